@@ -79,6 +79,10 @@ pub trait Replica: Send + Sync + 'static {
     fn leased(&self) -> bool;
     /// Waits until every operation that had finished anywhere before this call is applied here.
     async fn catch_up(&self) -> Result<()>;
+    /// Waits until the session was renewed a moment ago, so that its locks last for nearly a whole session lease. [`Kind::Fenced`].
+    async fn renewed(&self) -> Result<()> {
+        Ok(())
+    }
     /// The newest index applied here that is not known to be settled; 0 if there is none. See
     /// [`hfcache_base::seam::Meta::settled`].
     fn newest(&self) -> u64 {

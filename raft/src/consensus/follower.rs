@@ -146,6 +146,24 @@ impl Follower {
         self.awake.notify_one();
     }
 
+    /// Waits until the last renewal of the session is younger than a read lease. [`Kind::Fenced`].
+    pub async fn session_renewed(&self) -> Result<()> {
+        let mut tries = 0;
+        loop {
+            let SessionState { asked, lost, .. } = *self.session.borrow();
+            if lost {
+                return Err(Error::new(Kind::Fenced, "this node's session has ended"));
+            }
+            if asked.is_some_and(|asked| self.clock.now().since(asked) < READ_LEASE) {
+                return Ok(());
+            }
+            // An idle node renews its session rarely.
+            self.awake.notify_one();
+            self.pause(tries).await;
+            tries += 1;
+        }
+    }
+
     /// The session has ended: stop serving.
     pub fn session_lost(&self) {
         let first = self.session.send_if_modified(|s| !std::mem::replace(&mut s.lost, true));

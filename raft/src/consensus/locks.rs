@@ -55,6 +55,10 @@ impl Replica for LockReplica {
         self.follower.read_point(CALL_DEADLINE).await
     }
 
+    async fn renewed(&self) -> Result<()> {
+        self.follower.session_renewed().await
+    }
+
     fn newest(&self) -> u64 {
         self.store.settling().newest().unwrap_or(0)
     }

@@ -24,14 +24,20 @@ impl Inner {
             if result.is_ok() && self.table.lock().transit.is_early(ino, lock.kind, lock.owner) {
                 break;
             }
+            let is_granted = result.is_ok();
+            let settles = async {
+                self.settle().await?;
+                // This node may have been suspended since the grant, and others may have the lock by now.
+                if is_granted { self.replica.renewed().await } else { Ok(()) }
+            };
             let settled = tokio::select! {
-                settled = self.settle() => settled,
+                settled = settles => settled,
                 () = answer.closed() => break,
             };
             match settled {
                 Ok(()) => break,
                 // Keep a lock that is held.
-                Err(e) if result.is_ok() && e.kind() == Kind::Unavailable => {}
+                Err(e) if is_granted && e.kind() == Kind::Unavailable => {}
                 Err(e) => {
                     result = Err(e);
                     break;

@@ -46,6 +46,8 @@ struct Node {
     leased: bool,
     /// Applies nothing for now.
     paused: AtomicBool,
+    /// The next renewal shows that its session has ended.
+    expired: AtomicBool,
 }
 
 /// Requests between nodes: slow, and sometimes without a reply.
@@ -130,6 +132,9 @@ impl Replica for Node {
     async fn catch_up(&self) -> Result<()> {
         Ok(())
     }
+    async fn renewed(&self) -> Result<()> {
+        if self.expired.load(Ordering::SeqCst) { Err(Kind::Fenced.into()) } else { Ok(()) }
+    }
 }
 
 impl Node {
@@ -203,6 +208,7 @@ impl Cluster {
                 proposals: AtomicU64::new(0),
                 leased,
                 paused: AtomicBool::new(false),
+                expired: AtomicBool::new(false),
             });
             let here = tokio::runtime::Handle::current();
             let (wires_here, ticks) = (wires.clone(), Arc::new(Ticks::default()));
@@ -550,4 +556,16 @@ async fn an_interrupted_wait_leaves_what_was_held() {
     assert!(locks.lock_held(ino, LockKind::Posix, 1));
     let refused = there.lock(ino, posix(2, true, 0, 9), false).await.unwrap_err();
     assert_eq!(refused.kind(), Kind::WouldBlock);
+}
+
+#[tokio::test]
+async fn a_grant_that_arrives_after_the_end_of_the_session_is_not_passed_on() {
+    let cluster = Cluster::new(1, true, 9);
+    let (ino, (node, locks)) = (cluster.files[0], cluster.nodes[0].clone());
+    node.paused.store(true, Ordering::SeqCst);
+    let request = tokio::spawn(async move { locks.lock(ino, flock(1, true), false).await });
+    pause(500).await;
+    node.expired.store(true, Ordering::SeqCst);
+    node.paused.store(false, Ordering::SeqCst);
+    assert_eq!(request.await.unwrap().unwrap_err().kind(), Kind::Fenced);
 }
