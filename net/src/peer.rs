@@ -229,7 +229,8 @@ impl Peer {
             _ if self.refuses.load(Ordering::Relaxed) => Health::Refuses,
             _ if self.heard.lock().is_none() => Health::Unknown,
             State::Resting if self.is_live() != Some(false) => Health::Up,
-            State::Connecting if self.silent_for() < SUSPECT_AFTER => Health::Up,
+            // Not `silent_for`: borrowing the state twice is a deadlock if somebody changes it in between.
+            State::Connecting if self.unheard_for() < SUSPECT_AFTER => Health::Up,
             State::Connecting | State::Suspect(_) | State::Down | State::Resting => Health::Suspect,
         }
     }

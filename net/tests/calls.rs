@@ -237,3 +237,17 @@ async fn a_port_in_use_is_named() {
         assert_eq!(e.kind(), kind, "{e}");
     }
 }
+
+/// This once ended in a deadlock.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn health_can_be_asked_while_calls_wait_for_a_new_connection() {
+    let nodes = cluster(2, true).await;
+    all_up(&nodes).await;
+    nodes[1].shutdown().await;
+    let node = nodes[0].clone();
+    let asking = std::thread::spawn(move || while node.health(NodeId(2)) == Health::Up {});
+    while !asking.is_finished() {
+        let calls = (0..100).map(|_| nodes[0].call(NodeId(2), shards(b"e"), Duration::from_millis(1)));
+        assert!(futures::future::join_all(calls).await.iter().all(Result::is_err));
+    }
+}
