@@ -24,6 +24,12 @@ const PUT: u8 = 1;
 const REMOVE: u8 = 2;
 /// The file is written anew when it is larger than this, and much larger than what it contains.
 const REWRITE_FROM: u64 = 8 << 20;
+/// From this size on, the file is used again from its start if possible: new pages cost more than the writes themselves.
+const REWIND_FROM: u64 = 256 << 10;
+/// A process is never killed in the middle of writing a page.
+const PAGE: usize = 4_096;
+/// Bytes of a record with one entry, without its key and value.
+const ENTRY_OVERHEAD: usize = 15;
 /// Larger than any file that this program writes.
 const READ_MAX: u64 = 1 << 30;
 /// After an error, try again to write the file after this many changes.
@@ -96,6 +102,17 @@ impl Book {
         !keys.is_empty()
     }
 
+    /// All entries, as in the file.
+    fn records(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        for ((table, key), value) in &self.entries {
+            let mut changes = Changes::default();
+            changes.put_bytes(*table, key, value);
+            records::add(&mut out, &changes.0);
+        }
+        out
+    }
+
     /// Applies one record. Returns `None` if it is malformed.
     fn apply(&mut self, mut record: &[u8]) -> Option<()> {
         while let Some((kind, rest)) = record.split_first() {
@@ -132,15 +149,9 @@ impl Copy {
     fn create(disk: &Arc<dyn Disk>, path: &Path, book: &Book) -> Result<Self> {
         let next = path.with_extension("next");
         let file = disk.open(&next, true)?;
-        let mut end = 0;
-        for ((table, key), value) in &book.entries {
-            let mut out = Vec::new();
-            let mut changes = Changes::default();
-            changes.put_bytes(*table, key, value);
-            records::add(&mut out, &changes.0);
-            file.write_at(&out, end)?;
-            end += out.len() as u64;
-        }
+        let records = book.records();
+        file.write_at(&records, 0)?;
+        let end = records.len() as u64;
         disk.rename(&next, path)?;
         Ok(Self { disk: disk.clone(), path: path.to_owned(), file, end, failed: None })
     }
@@ -154,22 +165,34 @@ impl Copy {
             }
             return;
         }
-        let mut out = Vec::with_capacity(changes.len() + 8);
-        records::add(&mut out, changes);
-        match self.file.write_at(&out, self.end) {
-            Ok(()) => self.end += out.len() as u64,
-            Err(e) => {
-                tracing::warn!(error = %e, "cannot write notes for the next process: if this one ends now, open files fail");
-                self.failed = Some(0);
-                // Old notes would be wrong.
-                if let Err(e) = self.file.set_len(0) {
-                    tracing::error!(error = %e, "cannot remove old notes");
-                }
+        if let Err(e) = self.write(changes, book) {
+            tracing::warn!(error = %e, "cannot write notes for the next process: if this one ends now, open files fail");
+            self.failed = Some(0);
+            // Old notes would be wrong.
+            if let Err(e) = self.file.set_len(0) {
+                tracing::error!(error = %e, "cannot remove old notes");
             }
         }
         if self.end > REWRITE_FROM && self.end > book.size * 4 {
             self.rewrite(book);
         }
+    }
+
+    /// `book` contains the changes already.
+    fn write(&mut self, changes: &[u8], book: &Book) -> Result<()> {
+        let most = book.size as usize + (book.entries.len() + 1) * ENTRY_OVERHEAD;
+        if self.end > REWIND_FROM && most <= PAGE {
+            // Readers stop at the zeros. So the first page replaces all old notes at once.
+            let mut out = book.records();
+            let old = std::mem::replace(&mut self.end, out.len() as u64);
+            out.resize(old as usize, 0);
+            return self.file.write_at(&out, 0);
+        }
+        let mut out = Vec::with_capacity(changes.len() + 8);
+        records::add(&mut out, changes);
+        self.file.write_at(&out, self.end)?;
+        self.end += out.len() as u64;
+        Ok(())
     }
 
     fn rewrite(&mut self, book: &Book) {

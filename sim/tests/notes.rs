@@ -78,3 +78,18 @@ fn the_file_stays_small() {
     assert_eq!(next.all::<Vec<u8>>(Topic::Unsaved).unwrap().len(), 2);
     assert_eq!(next.get::<u64>(Topic::Handle, b"last").unwrap(), Some(1));
 }
+
+#[test]
+fn old_notes_do_not_come_back_when_the_file_is_used_again() {
+    for count in 250..280u64 {
+        let disk = disk();
+        let notes = Notes::new(&disk, Path::new(FILE)).unwrap();
+        notes.put(Topic::Handle, b"first", &0u64);
+        for n in 1..=count {
+            notes.put(Topic::Unsaved, b"bytes", &vec![7u8; 1_950]);
+            notes.put(Topic::Handle, b"last", &n);
+        }
+        assert!(disk.open(Path::new(FILE), false).unwrap().len().unwrap() < 300_000);
+        assert_eq!(read(&disk), [(b"first".to_vec(), 0), (b"last".to_vec(), count)]);
+    }
+}
