@@ -144,7 +144,13 @@ async fn serve(files: &Arc<Files>, handles: &Handles, request: Request) -> Resul
             files.readdir(ino, cookie, limit, plus, handle == NO_ATIME).await.map(Reply::Rows)
         }
         Call::Statfs => files.statfs(ino).await.map(Reply::Statfs),
-        Call::Getxattr { name, .. } => files.xattr(ino, &name).await.map(Reply::Value),
+        Call::Getxattr { name, .. } => match files.xattr(ino, &name).await {
+            // SELinux labels a FUSE mount as a whole. With this error, `ls -l` stops asking for the label of each file.
+            Err(e) if e.kind() == Kind::NoData && name == b"security.selinux" => {
+                Err(Kind::NotSupported.into())
+            }
+            value => value.map(Reply::Value),
+        },
         Call::Listxattr { .. } => files.xattrs(caller, ino).await.map(Reply::Names),
         Call::Setxattr { name, value, mode: Some(mode), kill_sgid } => {
             files.set_xattr(ino, &name, &value, mode, kill_sgid).await.map(done)

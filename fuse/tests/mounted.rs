@@ -242,3 +242,11 @@ async fn a_mapping_shows_what_another_node_adds_behind_the_old_end() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ls_is_told_that_files_have_no_selinux_labels() {
+    let Some(mounted) = mount(&World::empty(), "labels") else { return };
+    let get = |name| rustix::fs::getxattr(&mounted.points[0], name, &mut [0; 64]);
+    assert_eq!(get("security.selinux"), Err(rustix::io::Errno::OPNOTSUPP));
+    assert_eq!(get("security.other"), Err(rustix::io::Errno::NODATA));
+}
