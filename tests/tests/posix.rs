@@ -295,7 +295,12 @@ fn sendfile(two: &Two) {
     let (a, b) = two.both("f");
     let pattern = Pattern::new(31, 9_000_001);
     pattern.write(&a).expect("write");
-    let out = std::env::temp_dir().join(format!("hfcache-posix-{}", std::process::id()));
+    // Two tests run this at the same time.
+    let out = std::env::temp_dir().join(format!(
+        "hfcache-posix-{}-{:?}",
+        std::process::id(),
+        std::thread::current().id()
+    ));
     fs::copy(&b, &out).expect("copy out of the mount");
     pattern.check(&out).expect("the copy is correct");
     fs::copy(&out, two.b.join("back")).expect("copy into the mount");
