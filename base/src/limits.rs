@@ -47,16 +47,15 @@ pub const JOURNAL_AFTER: Duration = Duration::from_millis(250);
 pub const JOURNAL_AGE_MAX: Duration = Duration::from_secs(1);
 /// A delegated directory that did not change for this long is returned.
 pub const DIRECTORY_IDLE: Duration = Duration::from_secs(30);
-/// How long other nodes may still show the entries of a directory from a cache after it was delegated.
-pub const CACHES_EXPIRE: Duration = Duration::from_secs(2);
+/// Time for nodes that have a file open to recall its directory after it was delegated.
+pub const RECALL_OPEN_WITHIN: Duration = Duration::from_secs(2);
 /// Most directories that one command delegates.
 pub const DELEGATE_MAX: usize = 1_024;
 /// Most directories delegated to a node.
 pub const DIRECTORIES_MAX: usize = 16_384;
-/// Files up to this size may be closed before the log contains them.
-pub const LATE_COMMIT_MAX: u64 = 256 * KIB;
-/// Files up to this size may be closed before their bytes are on the disks of other nodes. Then several share a chunk.
-pub const LATE_BYTES_MAX: usize = 64 * KIB as usize;
+/// Files up to this size may be closed before the log contains them and their bytes are on the disks of other nodes. Then several
+/// share a chunk.
+pub const LATE_BYTES_MAX: usize = 256 * KIB as usize;
 /// Most such bytes that wait to be stored.
 pub const JOURNAL_LATE_MAX: usize = 16 * MIB as usize;
 /// How long the directories of a node that started again are kept for its last decisions.
@@ -162,13 +161,12 @@ const _: () = {
     assert!(CHUNK_TARGET <= CHUNK_MAX);
     assert!(CHUNK_TARGET.is_multiple_of(CELL));
     assert!(INLINE_MAX < LATE_BYTES_MAX);
-    assert!(LATE_BYTES_MAX < COPY_MAX as usize);
+    assert!(LATE_BYTES_MAX <= COPY_MAX as usize);
     assert!(XATTR_VALUE_MAX < XATTR_INODE_MAX);
     // A partitioned leader stops granting leases before another one can be elected.
     assert!(READ_LEASE.as_millis() < RAFT_ELECTION_MIN.as_millis());
     assert!(LEASE_RENEW.as_millis() * 3 < READ_LEASE.as_millis());
-    // The mount's caches expire with the lease, counted from when the kernel gets the reply.
-    assert!(CACHES_EXPIRE.as_millis() > READ_LEASE.as_millis() + 1_000);
+
     assert!(RAFT_HEARTBEAT.as_millis() * 3 < RAFT_ELECTION_MIN.as_millis());
     assert!(READ_LEASE.as_millis() < SESSION_LEASE.as_millis());
     assert!(ORPHAN_GRACE.as_millis() >= SESSION_LEASE.as_millis());

@@ -38,6 +38,12 @@ pub enum Bug {
     SharedLock,
     /// A command that arrives twice takes effect twice
     ForgottenReply,
+    /// A small file can be changed again while its bytes wait to be stored
+    EarlyRewrite,
+    /// Nodes keep cached attributes of a directory that is delegated to another node
+    KeptCache,
+    /// A new process ignores the decisions that the last one did not record
+    ForgottenJournal,
 }
 
 static PLANTED: OnceLock<Bug> = OnceLock::new();

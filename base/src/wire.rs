@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use std::cmp::Ordering;
 
 /// The newest cluster version that this program supports.
-pub const VERSION: u8 = 7;
+pub const VERSION: u8 = 8;
 /// The oldest cluster version, and the oldest data, that this program can read.
 pub const OLDEST: u8 = 3;
 
@@ -44,12 +44,31 @@ macro_rules! versioned {
 // Plain values never change. A record that outgrows one becomes a type of its own, with a newer version.
 versioned!(3: (), bool, u32, u64, Vec<u8>, Vec<u64>, InodeId);
 
+/// Grows with room for the fields that follow, so that long byte strings are not copied again.
+struct Output(Vec<u8>);
+
+impl Output {
+    const ROOM: usize = 128;
+}
+
+impl bincode::enc::write::Writer for Output {
+    #[inline]
+    fn write(&mut self, bytes: &[u8]) -> Result<(), bincode::error::EncodeError> {
+        if bytes.len() > Self::ROOM {
+            self.0.reserve(bytes.len() + Self::ROOM);
+        }
+        self.0.extend_from_slice(bytes);
+        Ok(())
+    }
+}
+
 pub fn encode<T: Versioned>(value: &T) -> Vec<u8> {
-    let mut out = vec![T::VERSION];
-    let written = bincode::serde::encode_into_std_write(value, &mut out, bincode::config::standard());
+    let mut out = Output(Vec::with_capacity(Output::ROOM));
+    out.0.push(T::VERSION);
+    let written = bincode::serde::encode_into_writer(value, &mut out, bincode::config::standard());
     // Writing to memory only fails for types serde cannot represent, which tests would catch.
     assert!(written.is_ok(), "encode: {written:?}");
-    out
+    out.0
 }
 
 /// Decodes a value that fills all of `bytes`, with the current or an older layout. Fails with [`Kind::Version`] for

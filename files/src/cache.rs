@@ -13,6 +13,7 @@ use crate::file::OpenFile;
 use crate::front::{Front, FrontCache};
 use crate::table::Table;
 use hfcache_base::meta::{Attr, FileKind};
+use hfcache_base::planted::{Bug, planted};
 use hfcache_base::seam::View;
 use hfcache_base::{InodeId, Result};
 use std::sync::Arc;
@@ -94,7 +95,9 @@ impl Cache {
             return (ttl, ttl);
         }
         let end = now.after(ttl + LATE).0.as_millis() as u64;
-        self.attrs.add(ino, end);
+        if !self.attrs.add(ino, end, now.0.as_millis() as u64) {
+            return (Duration::ZERO, Duration::ZERO);
+        }
         let name_cacheable = name.is_some_and(|name| {
             self.front().is_some_and(FrontCache::keeps_names)
                 && self.names.add(ino, name, end, now.0.as_millis() as u64)
@@ -108,14 +111,25 @@ impl Cache {
 
     /// The attributes of an inode have changed.
     pub(crate) fn attr_changed(&self, ino: InodeId, remote: bool) {
-        if self.attrs.has(ino, self.env.clock.now().0)
+        if self.attrs.has(ino, self.now_ms())
             && let Some(front) = self.front()
         {
             front.attr_changed(ino);
             if remote {
-                self.stale.attr_again(ino);
+                self.stale.attrs_again(vec![ino]);
             }
         }
+    }
+
+    /// Invalidates the attributes of everything that another node decides about. That is enough for names, too: the kernel checks the
+    /// permissions of a directory before it uses a name in it. So it asks for the directory's attributes, which recalls it.
+    pub(crate) fn forget_delegated(&self) {
+        let Some(front) = self.front().filter(|_| !planted(Bug::KeptCache)) else { return };
+        let view = self.env.meta.read_stale();
+        let mut inodes = self.attrs.all(self.now_ms());
+        inodes.retain(|ino| view.is_elsewhere(*ino));
+        inodes.iter().for_each(|ino| front.attr_changed(*ino));
+        self.stale.attrs_again(inodes);
     }
 
     /// Invalidates the cached pages of an inode, soon.

@@ -81,6 +81,7 @@ impl Files {
             }
         }
         if !taken.is_empty() {
+            self.cache.forget_delegated();
             self.keep_directories(&taken);
         }
     }

@@ -171,7 +171,9 @@ impl Export {
     /// Whether the kernel may cache names in a directory. It uses them without asking, even for callers who may not
     /// search the directory.
     fn is_searchable(&self, view: &dyn View, dir: InodeId) -> bool {
-        view.attr(dir).is_ok_and(|attr| rights::may(&attr, self.ids.anon, rights::SEARCH))
+        // A kernel that checks no permissions would not notice that the directory is delegated to another node.
+        self.ids.squash != Squash::All
+            && view.attr(dir).is_ok_and(|attr| rights::may(&attr, self.ids.anon, rights::SEARCH))
     }
 
     /// If CREATE has opened an existing file, that file's own mode decides.

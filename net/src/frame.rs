@@ -110,6 +110,7 @@ fn service_code(service: ServiceId) -> u8 {
         ServiceId::Locks => 5,
         ServiceId::Hub => 6,
         ServiceId::Cells => 7,
+        ServiceId::Recall => 8,
     }
 }
 
@@ -122,6 +123,7 @@ fn service_of(code: u8) -> Result<ServiceId> {
         5 => ServiceId::Locks,
         6 => ServiceId::Hub,
         7 => ServiceId::Cells,
+        8 => ServiceId::Recall,
         other => return Err(Error::new(Kind::NotSupported, format!("service {other}"))),
     })
 }

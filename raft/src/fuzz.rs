@@ -2,6 +2,7 @@
 
 use crate::consensus::calls::{MetaCall, Proposed, Renewed};
 use crate::consensus::delegations::journal_file::JournalFile;
+use crate::consensus::delegations::recall::Recall;
 use crate::consensus::locks::UntilReleased;
 use crate::consensus::node::SessionNote;
 use crate::consensus::records::{
@@ -11,7 +12,7 @@ use crate::consensus::records::{
 use crate::consensus::sums::Comparison;
 use crate::consensus::types::{Entry, LogId, SnapshotMeta, StoredMembership, Types, Vote};
 use crate::consensus::{snapshot, store};
-use crate::kv::{Memory, Read, Table, Write};
+use crate::kv::{Memory, Read, Table, Value, Write};
 use crate::locks::LockNote;
 use crate::state::record::{
     ChunkBatch, ChunkRecord, Counters, ExtentRecord, Inode, JournalRecord, Maintenance, MapRecord, NextKeys,
@@ -74,7 +75,7 @@ fn raft_call(bytes: &[u8]) {
 
 /// What nodes send each other for consensus and locks.
 pub fn messages(bytes: &[u8]) {
-    let types: [fn(&[u8]); 10] = [
+    let types: [fn(&[u8]); 11] = [
         raft_call,
         |bytes| through::<AppendReply, AppendEntriesResponse<Types>>(bytes, Into::into, Into::into),
         |bytes| through::<VoteReply, VoteResponse<Types>>(bytes, Into::into, Into::into),
@@ -85,6 +86,7 @@ pub fn messages(bytes: &[u8]) {
         check::<Renewed>,
         check::<Comparison>,
         check::<UntilReleased>,
+        check::<Recall>,
     ];
     one_of(&types, bytes);
 }
@@ -129,8 +131,8 @@ pub fn journal(disk: &Arc<dyn Disk>, dir: &Path) {
 struct Pairs(BTreeMap<Vec<u8>, Vec<u8>>);
 
 impl Read for Pairs {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        Ok(self.0.get(&[&[table as u8], key].concat()).cloned())
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Value>> {
+        Ok(self.0.get(&[&[table as u8], key].concat()).map(|value| value.as_slice().into()))
     }
 
     fn scan(
@@ -282,7 +284,7 @@ fn start() -> Memory {
 /// A state that remembers what was overwritten.
 struct Watched<'a> {
     state: &'a mut Memory,
-    old: BTreeMap<(Table, Vec<u8>), Option<Vec<u8>>>,
+    old: BTreeMap<(Table, Vec<u8>), Option<Value>>,
 }
 
 impl Watched<'_> {
@@ -300,7 +302,7 @@ impl Watched<'_> {
 }
 
 impl Read for Watched<'_> {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Value>> {
         self.state.get(table, key)
     }
 

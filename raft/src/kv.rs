@@ -4,6 +4,7 @@
 use hfcache_base::Result;
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::sync::Arc;
 
 /// A part of the state. The number is the first byte of every key on disk and must never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -58,8 +59,11 @@ pub enum Table {
     Journal = 42,
 }
 
+/// Shared, because an inode may contain a whole file and is read several times for each operation.
+pub type Value = Arc<[u8]>;
+
 pub trait Read {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>>;
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Value>>;
     /// Passes the pairs of a range in order to `visit` until it returns `false`.
     fn scan(
         &self,
@@ -70,8 +74,8 @@ pub trait Read {
     ) -> Result<()>;
 }
 
-impl<R: Read + ?Sized> Read for &R {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>> {
+impl<P: std::ops::Deref<Target: Read>> Read for P {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Value>> {
         (**self).get(table, key)
     }
 
@@ -96,7 +100,7 @@ pub trait Write: Read {
 /// An in-memory store for tests, models and the simulator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
-    pairs: BTreeMap<(Table, Vec<u8>), Vec<u8>>,
+    pairs: BTreeMap<(Table, Vec<u8>), Value>,
 }
 
 impl Memory {
@@ -106,12 +110,12 @@ impl Memory {
 
     /// Sorted by table and key.
     pub fn iter(&self) -> impl Iterator<Item = (Table, &[u8], &[u8])> {
-        self.pairs.iter().map(|((table, key), value)| (*table, key.as_slice(), value.as_slice()))
+        self.pairs.iter().map(|((table, key), value)| (*table, key.as_slice(), &**value))
     }
 }
 
 impl Read for Memory {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Value>> {
         Ok(self.pairs.get(&(table, key.to_vec())).cloned())
     }
 
@@ -143,7 +147,7 @@ impl Read for Memory {
 
 impl Write for Memory {
     fn put(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<()> {
-        self.pairs.insert((table, key.to_vec()), value.to_vec());
+        self.pairs.insert((table, key.to_vec()), value.into());
         Ok(())
     }
 

@@ -1,17 +1,15 @@
 //! Changes on top of a store that stays as it is: readers see both as one.
 
-use crate::kv::{Read, Table, Write};
+use crate::kv::{Read, Table, Value, Write};
 use hfcache_base::Result;
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// A new value; `None` if the key was deleted. Shared, because readers may keep older rows.
-type Value = Option<Arc<[u8]>>;
-
+/// New values; `None` if the key was deleted.
 #[derive(Clone, Debug, Default)]
-pub struct Rows(BTreeMap<Table, BTreeMap<Vec<u8>, Value>>);
+pub struct Rows(BTreeMap<Table, BTreeMap<Vec<u8>, Option<Value>>>);
 
 impl Rows {
     pub fn is_empty(&self) -> bool {
@@ -25,9 +23,12 @@ impl Rows {
         }
     }
 
-    /// Keeps only the changes of these tables.
-    pub fn retain(&mut self, keep: impl Fn(Table) -> bool) {
-        self.0.retain(|table, _| keep(*table));
+    /// Keeps only some changes, by their table and whether they are deletions.
+    pub fn retain(&mut self, keep: impl Fn(Table, bool) -> bool) {
+        self.0.retain(|table, rows| {
+            rows.retain(|_, value| keep(*table, value.is_none()));
+            !rows.is_empty()
+        });
     }
 
     /// Makes these changes in a store.
@@ -71,9 +72,9 @@ fn is_empty(from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
 }
 
 impl<R: Read, M: Borrow<Rows>> Read for Overlay<R, M> {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Value>> {
         match self.rows.borrow().0.get(&table).and_then(|rows| rows.get(key)) {
-            Some(value) => Ok(value.as_deref().map(<[u8]>::to_vec)),
+            Some(value) => Ok(value.clone()),
             None => self.under.get(table, key),
         }
     }

@@ -4,7 +4,7 @@
 //! redb table "state":   [table: u8][key …]  →  value
 //! ```
 
-use crate::kv::{self, Table};
+use crate::kv::{self, Table, Value};
 use hfcache_base::placement::mix;
 use hfcache_base::{Error, Kind, Result};
 use parking_lot::Mutex;
@@ -54,9 +54,9 @@ fn full_key(table: Table, key: &[u8]) -> Vec<u8> {
     full
 }
 
-fn get<T: ReadableTable<&'static [u8], &'static [u8]>>(rows: &T, key: &[u8]) -> Result<Option<Vec<u8>>> {
+fn get<T: ReadableTable<&'static [u8], &'static [u8]>>(rows: &T, key: &[u8]) -> Result<Option<Value>> {
     let found = rows.get(key).map_err(failed)?;
-    Ok(found.map(|value| value.value().to_vec()))
+    Ok(found.map(|value| value.value().into()))
 }
 
 fn scan<T: ReadableTable<&'static [u8], &'static [u8]>>(
@@ -102,7 +102,7 @@ fn is_empty(from: &Bound<Vec<u8>>, to: &Bound<Vec<u8>>) -> bool {
 }
 
 /// Keys and values; `None` if there is no such key.
-type Seen = HashMap<Vec<u8>, Option<Vec<u8>>>;
+type Seen = HashMap<Vec<u8>, Option<Value>>;
 
 /// A snapshot of the file. Pins its pages, so never keep it across an `await`. Cheap to clone.
 #[derive(Clone)]
@@ -141,7 +141,7 @@ impl Reader {
 }
 
 impl kv::Read for Reader {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Value>> {
         let key = full_key(table, key);
         if let Some(known) = self.seen.lock().get(&key) {
             return Ok(known.clone());
@@ -192,7 +192,7 @@ impl<'t> Writer<'t> {
 }
 
 impl kv::Read for Writer<'_> {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Value>> {
         get(&self.rows, &full_key(table, key))
     }
 
@@ -265,7 +265,7 @@ mod tests {
         assert!(keys(Bound::Included(b"b"), Bound::Excluded(b"a")).is_empty());
         assert!(keys(Bound::Excluded(b"a"), Bound::Excluded(b"a")).is_empty());
         assert_eq!(reader.get(Table::Inode, b"x").unwrap(), None);
-        assert_eq!(reader.get(Table::Single, &[255, 255]).unwrap().unwrap(), b"low");
+        assert_eq!(&*reader.get(Table::Single, &[255, 255]).unwrap().unwrap(), b"low");
     }
 
     #[test]

@@ -29,6 +29,9 @@ use tracing::instrument;
 /// How often to check for slow holders.
 const TICK: Duration = Duration::from_millis(40);
 
+/// The first cluster version in which holders send parts of cells.
+const PARTS_SINCE: u8 = 8;
+
 pub struct Fetcher {
     holders: Arc<Holders>,
     pool: Arc<IoPool>,
@@ -171,7 +174,35 @@ impl Fetcher {
         let permits = cells.len().min(FETCHES_IN_FLIGHT_MAX / 2) as u32;
         let _permit = self.permits.acquire_many(permits).await.map_err(|_| Error::from(Kind::Canceled))?;
         let map = self.holders.map()?;
-        let mut read = self.prepare(&map, chunk, cells.clone());
+        let fetched = match self.get_part(&map, chunk, &range).await {
+            Some(data) => Fetched { data, from_disk: 0 },
+            None => self.get_cells(&map, chunk, cells, &range).await?,
+        };
+        histogram!("hfcache_fetch_seconds").record(self.holders.clock.now().since(began));
+        counter!("hfcache_fetch_bytes_total").increment(range.len() as u64);
+        Ok(fetched)
+    }
+
+    /// Asks one holder for a small file that shares its chunk with others. `None` if whole cells have to be fetched.
+    async fn get_part(&self, map: &ClusterMap, chunk: ChunkRef, range: &Range<u32>) -> Option<Bytes> {
+        let is_part = chunk.scheme.data == 1 && chunk.len <= CELL && range.len() < chunk.len as usize;
+        if !is_part || map.version() < PARTS_SINCE {
+            return None;
+        }
+        let key = ShardKey::at(chunk.id, chunk.scheme, 0);
+        let node = self.candidates(map, chunk, key).pop_front().filter(|node| *node != self.holders.me())?;
+        let part = self.holders.get_part(node, key, range, HEDGE_AFTER).await;
+        part.inspect_err(|e| tracing::debug!(shard = %key, %node, "cannot read a part: {e}")).ok()
+    }
+
+    async fn get_cells(
+        &self,
+        map: &ClusterMap,
+        chunk: ChunkRef,
+        cells: Range<u32>,
+        range: &Range<u32>,
+    ) -> Result<Fetched> {
+        let mut read = self.prepare(map, chunk, cells.clone());
         self.run(&mut read).await?;
         let k = u32::from(chunk.scheme.data);
         if read.sources.iter().any(|source| !source.whole()) {
@@ -192,8 +223,6 @@ impl Fetcher {
             from_disk += if is_here { piece.len() as u64 } else { 0 };
             pieces.push(piece);
         }
-        histogram!("hfcache_fetch_seconds").record(self.holders.clock.now().since(began));
-        counter!("hfcache_fetch_bytes_total").increment(range.len() as u64);
         Ok(Fetched { data: join(pieces, range.len()), from_disk })
     }
 

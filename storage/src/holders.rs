@@ -87,7 +87,10 @@ impl Holders {
             Ok(answer) => Ok((wire::decode(&answer.head)?, answer.body)),
             Err(e) => {
                 // Failures of these say little about a node: it may reject them, and they may have short timeouts.
-                let refused = matches!(request, Request::Confirm { .. } | Request::Drop(_) | Request::Free);
+                let refused = matches!(
+                    request,
+                    Request::Confirm { .. } | Request::Drop(_) | Request::Free | Request::Part { .. }
+                );
                 if !refused && matches!(e.kind(), Kind::TimedOut | Kind::Unavailable) {
                     self.avoided.lock().insert(to, self.clock.now());
                 }
@@ -152,6 +155,23 @@ impl Holders {
         match reply {
             (Reply::Cells { chunk_len, crcs }, data) => {
                 Ok(verify(&data, &crcs).then_some(Cells { chunk_len, crcs, data }))
+            }
+            (other, _) => Err(unexpected(&other)),
+        }
+    }
+
+    /// Reads and verifies some bytes of the first cell of a shard on another node.
+    pub async fn get_part(
+        &self,
+        from: NodeId,
+        key: ShardKey,
+        range: &Range<u32>,
+        wait: Duration,
+    ) -> Result<Bytes> {
+        let request = Request::Part { key, start: range.start, end: range.end };
+        match self.call(from, &request, Vec::new(), true, wait).await? {
+            (Reply::Cells { crcs, .. }, data) if data.len() == range.len() && verify(&data, &crcs) => {
+                Ok(data)
             }
             (other, _) => Err(unexpected(&other)),
         }

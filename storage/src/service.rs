@@ -52,12 +52,14 @@ pub enum Request {
     Free,
     /// Like `Get` for one cell, but the reply may name another reader that has it.
     Share { key: ShardKey, row: u32 },
+    /// Read some bytes of the first cell. The checksum in the reply is that of these bytes.
+    Part { key: ShardKey, start: u32, end: u32 },
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Reply {
     Stored,
-    /// To `Get`.
+    /// To `Get` and `Part`.
     Cells {
         /// Length of the whole chunk.
         chunk_len: u32,
@@ -167,6 +169,15 @@ impl ShardService {
                 let Some(node) = source else { return self.cells(key, row, 1).await };
                 let (chunk_len, crc) = self.local.checksum(key, row).await?;
                 Reply::Elsewhere { node, chunk_len, crc }
+            }
+            Request::Part { key, start, end } => {
+                self.local.reads.fetch_add(1, Ordering::Relaxed);
+                let Cells { chunk_len, data, .. } = self.local.get(key, 0, 1).await?;
+                let outside =
+                    || Error::new(Kind::Protocol, format!("no bytes {start}..{end} in shard {key}"));
+                let part = data.get(start as usize..end as usize).ok_or_else(outside)?;
+                let crcs = vec![crc32c::crc32c(part)];
+                return Ok((Reply::Cells { chunk_len, crcs }, data.slice_ref(part)));
             }
             Request::Has(keys) if keys.len() <= LIST_MAX => {
                 Reply::Has(keys.into_iter().map(|key| self.local.index.has(key)).collect())

@@ -24,6 +24,7 @@ fn messages_are_written_as_ever() {
         Request::Confirm { epoch: Epoch(300), keys: vec![key] },
         Request::Free,
         Request::Share { key, row: 3 },
+        Request::Part { key, start: 5, end: 7 },
     ];
     golden.variants("request", requests, |request| request);
     let status = Redundancy {

@@ -208,3 +208,42 @@ fn an_old_tree_is_deleted_with_few_log_entries() {
     assert!(!other.exists());
     cluster.stop_all();
 }
+
+/// They share a chunk, which was once freed with the first version of the first file, before the others referred to it.
+#[test]
+fn small_files_can_be_written_again_before_they_are_recorded() {
+    let mut cluster = Cluster::start("delegations-again", 3);
+    let (dir, other) = (cluster.path(0, "d"), cluster.path(1, "d"));
+    fs::create_dir(&dir).expect("mkdir");
+    let version = |n: u64, round: u64| Pattern::new(2 * n + round, 3_000 + 500 * n);
+    for n in 0..20 {
+        for round in 0..2 {
+            let path = dir.join(n.to_string());
+            fs::write(&path, version(n, round).bytes()).expect("write");
+            version(n, round).check(&path).expect("read on the same node");
+        }
+    }
+    for n in 0..20 {
+        version(n, 1).check(&other.join(n.to_string())).expect("read on another node");
+    }
+    cluster.stop_all();
+}
+
+#[test]
+fn other_kernels_show_nothing_old_of_a_directory_that_was_just_delegated() {
+    let mut cluster = Cluster::start("delegations-cached", 3);
+    for round in 0..5 {
+        let (dir, other) = (cluster.path(0, &format!("d{round}")), cluster.path(1, &format!("d{round}")));
+        // On a third node, so that the other kernel may cache the names, and the first node has no reason to leave them alone.
+        let third = cluster.path(2, &format!("d{round}"));
+        fs::create_dir(&third).expect("mkdir");
+        (0..30).for_each(|n| fs::write(third.join(n.to_string()), "").expect("write"));
+        // The look that recalls it is not cached.
+        for _ in 0..2 {
+            assert!(other.join("29").exists());
+        }
+        (0..30).for_each(|n| fs::remove_file(dir.join(n.to_string())).expect("unlink"));
+        assert!(!other.join("29").exists(), "round {round}");
+    }
+    cluster.stop_all();
+}

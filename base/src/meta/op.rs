@@ -14,7 +14,7 @@ pub enum NewNode {
     File,
     Directory,
     /// With this target, kept byte for byte.
-    Symlink(Vec<u8>),
+    Symlink(#[serde(with = "serde_bytes")] Vec<u8>),
     /// A pipe, socket or device, with its device number.
     Special(FileKind, u32),
 }
@@ -38,6 +38,7 @@ pub enum Op {
     /// Creates a name and an inode. Unless `exclusive`, an existing file is returned instead.
     Create {
         parent: InodeId,
+        #[serde(with = "serde_bytes")]
         name: Vec<u8>,
         node: NewNode,
         /// Before the umask is applied.
@@ -54,23 +55,28 @@ pub enum Op {
     Link {
         ino: InodeId,
         parent: InodeId,
+        #[serde(with = "serde_bytes")]
         name: Vec<u8>,
     },
     /// Removes a name of anything but a directory.
     Unlink {
         parent: InodeId,
+        #[serde(with = "serde_bytes")]
         name: Vec<u8>,
         /// The proposing session has the inode open: keep it if this was its last name.
         hold: bool,
     },
     Rmdir {
         parent: InodeId,
+        #[serde(with = "serde_bytes")]
         name: Vec<u8>,
     },
     Rename {
         parent: InodeId,
+        #[serde(with = "serde_bytes")]
         name: Vec<u8>,
         new_parent: InodeId,
+        #[serde(with = "serde_bytes")]
         new_name: Vec<u8>,
         /// What to do if the new name exists.
         mode: RenameMode,
@@ -182,6 +188,7 @@ pub enum Op {
     SetXattr {
         ino: InodeId,
         /// Including its namespace.
+        #[serde(with = "serde_bytes")]
         name: Vec<u8>,
         /// At most [`crate::limits::XATTR_VALUE_MAX`].
         #[serde(with = "serde_bytes")]
@@ -193,6 +200,7 @@ pub enum Op {
     RemoveXattr {
         ino: InodeId,
         /// Including its namespace.
+        #[serde(with = "serde_bytes")]
         name: Vec<u8>,
     },
     /// Appends to a file, wherever its end is when this is applied. Returns the attributes: the new bytes are the last
@@ -259,6 +267,7 @@ pub enum Op {
         id: TrashId,
         parent: InodeId,
         /// Must not exist yet.
+        #[serde(with = "serde_bytes")]
         name: Vec<u8>,
     },
     /// Records the newest cluster version that each of these members supports, see [`crate::ClusterMap::version`].
@@ -277,6 +286,7 @@ pub enum Op {
     /// ([`Op::RecallDirectories`]), only that session changes it and what is in it.
     CreateDelegated {
         parent: InodeId,
+        #[serde(with = "serde_bytes")]
         name: Vec<u8>,
         mode: u32,
         umask: u32,

@@ -22,6 +22,8 @@ pub enum ServiceId {
     Hub,
     /// Cells of chunks that another node has read. Since cluster version 6.
     Cells,
+    /// Recalls of delegated directories. Since cluster version 8.
+    Recall,
 }
 
 impl ServiceId {
@@ -35,6 +37,7 @@ impl ServiceId {
             Self::Locks => "locks",
             Self::Hub => "hub",
             Self::Cells => "cells",
+            Self::Recall => "recall",
         }
     }
 }

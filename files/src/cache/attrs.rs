@@ -1,35 +1,47 @@
-//! Which attributes may be cached. Small and lock-free: several inodes may share a slot, which can cause a needless
-//! notification but never a missing one.
+//! Which attributes may be cached.
 //!
 //! The order of steps matters: whoever returns attributes first records them, then checks the change counter; whoever
 //! reports a change first increments the counter, then checks the records. So one of them always sees the other.
 
 use hfcache_base::InodeId;
-use hfcache_base::placement::mix;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use parking_lot::Mutex;
+use std::collections::HashMap;
 
-const SLOTS: usize = 1 << 16;
+/// Most inodes whose attributes may be cached.
+const INODES_MAX: usize = 1 << 18;
+const SWEEP_EVERY_MS: u64 = 1_000;
 
-/// By hash of the inode number: when its attributes expire, in ms.
-pub(super) struct CachedAttrs(Box<[AtomicU64]>);
+/// All times are in milliseconds.
+#[derive(Default)]
+pub(super) struct CachedAttrs(Mutex<Expiries>);
 
-impl Default for CachedAttrs {
-    fn default() -> Self {
-        Self((0..SLOTS).map(|_| AtomicU64::new(0)).collect())
-    }
+#[derive(Default)]
+struct Expiries {
+    until: HashMap<InodeId, u64>,
+    next_sweep: u64,
 }
 
 impl CachedAttrs {
-    fn slot(&self, ino: InodeId) -> &AtomicU64 {
-        &self.0[mix(ino.0) as usize % SLOTS]
+    /// Returns whether they may be cached.
+    pub(super) fn add(&self, ino: InodeId, until: u64, now: u64) -> bool {
+        let mut all = self.0.lock();
+        if now >= all.next_sweep {
+            all.until.retain(|_, until| *until >= now);
+            all.next_sweep = now + SWEEP_EVERY_MS;
+        }
+        if all.until.len() >= INODES_MAX {
+            return false;
+        }
+        let known = all.until.entry(ino).or_default();
+        *known = until.max(*known);
+        true
     }
 
-    pub(super) fn add(&self, ino: InodeId, until: u64) {
-        self.slot(ino).fetch_max(until, Ordering::SeqCst);
+    pub(super) fn has(&self, ino: InodeId, now: u64) -> bool {
+        self.0.lock().until.get(&ino).is_some_and(|until| *until >= now)
     }
 
-    pub(super) fn has(&self, ino: InodeId, now: Duration) -> bool {
-        self.slot(ino).load(Ordering::SeqCst) >= now.as_millis() as u64
+    pub(super) fn all(&self, now: u64) -> Vec<InodeId> {
+        self.0.lock().until.iter().filter(|(_, until)| **until >= now).map(|(ino, _)| *ino).collect()
     }
 }

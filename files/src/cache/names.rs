@@ -202,7 +202,7 @@ impl Drop for OwnChange<'_> {
 }
 
 impl Cache {
-    fn now_ms(&self) -> u64 {
+    pub(super) fn now_ms(&self) -> u64 {
         self.env.clock.now().0.as_millis() as u64
     }
 

@@ -15,7 +15,7 @@ const NOTICES_MAX: usize = 1 << 14;
 enum Notice {
     Pages(InodeId),
     /// Invalidate attributes again: a result on its way during the first invalidation may have brought back old ones.
-    AttrAgain(InodeId),
+    AttrsAgain(Vec<InodeId>),
     /// The pages of all open files.
     All,
     /// Everything queued before this was sent.
@@ -59,8 +59,8 @@ impl StaleQueue {
         self.push(Notice::Pages(ino));
     }
 
-    pub(super) fn attr_again(&self, ino: InodeId) {
-        self.push(Notice::AttrAgain(ino));
+    pub(super) fn attrs_again(&self, inodes: Vec<InodeId>) {
+        self.push(Notice::AttrsAgain(inodes));
     }
 
     pub(super) fn all(&self) {
@@ -90,7 +90,9 @@ async fn invalidate(mut receive: Receiver<Notice>, front: &Front, table: &Table,
         };
         match (notice, front.get()) {
             (Notice::Pages(ino), Some(front)) if table.is_open(ino) => front.data_changed(ino),
-            (Notice::AttrAgain(ino), Some(front)) => front.attr_changed(ino),
+            (Notice::AttrsAgain(inodes), Some(front)) => {
+                inodes.into_iter().for_each(|ino| front.attr_changed(ino))
+            }
             (Notice::All, _) => all(),
             (Notice::Sent(sent), _) => {
                 // Nobody may wait any more.

@@ -289,7 +289,7 @@ pub const KEYS: &[Key] = &[
     Key {
         name: "mount.small_files",
         default: "fast",
-        about: "fast: in a directory that only this node uses, names and files up to 64 KiB are on other nodes shortly \
+        about: "fast: in a directory that only this node uses, names and files up to 256 KiB are on other nodes shortly \
                 after the call has returned (at most a second), unless a program calls fsync; safe: before it returns",
     },
     Key {

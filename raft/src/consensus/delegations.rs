@@ -7,7 +7,8 @@
 //! record         records the journal: one command at a time, while the next journal fills up
 //! small_files    stores the bytes of small files on other nodes before that
 //! journal_file   a copy of the journal on this node's disk
-//! in_log         what only the log can decide, and directories of other nodes
+//! in_log         what only the log can decide
+//! recall         gets directories back from other nodes
 //! existing       asks for existing directories
 //! changes        notices which directories are delegated and recalled
 //! ```
@@ -20,6 +21,7 @@ mod existing;
 mod in_log;
 pub(crate) mod journal_file;
 mod own;
+pub(crate) mod recall;
 mod record;
 mod small_files;
 
@@ -33,9 +35,10 @@ use crate::consensus::store::Store;
 use crate::kv::Table;
 use crate::kv_overlay::Overlay;
 use crate::state::{self, StateView};
-use hfcache_base::limits::{INLINE_MAX, JOURNAL_MAX, LATE_BYTES_MAX, LATE_COMMIT_MAX, OPERATION_DEADLINE};
+use hfcache_base::limits::{INLINE_MAX, JOURNAL_MAX, LATE_BYTES_MAX, OPERATION_DEADLINE};
 use hfcache_base::meta::{Applied, Change, Journal, JournalEntry, NewNode, Op, Piece, Reply};
 use hfcache_base::notes::Topic;
+use hfcache_base::planted::{Bug, planted};
 use hfcache_base::seam::{Chunks, Clock, Disk};
 use hfcache_base::{Error, InodeId, Kind, Notes, Result, SessionId, wire};
 use journal_file::{JournalFile, Left};
@@ -55,15 +58,21 @@ const NUMBERS: u32 = 1 << 16;
 
 /// The first cluster version with delegated directories.
 const SINCE: u8 = 5;
+/// The first one in which a directory can be delegated again: journals take effect exactly once, and other nodes drop what they
+/// have cached of it.
+const EXISTING_SINCE: u8 = 8;
 
 /// What a decision changes on this node. Usage, totals and the trash are left to the log.
-const fn is_shown(table: Table) -> bool {
+const fn is_shown(table: Table, is_deletion: bool) -> bool {
+    // The shards of a chunk that seems to be gone would be deleted, although the decision can still be lost.
+    if matches!(table, Table::Chunk) {
+        return !is_deletion;
+    }
     matches!(
         table,
         Table::Inode
             | Table::Dentry
             | Table::Extent
-            | Table::Chunk
             | Table::Orphan
             | Table::Xattr
             | Table::Names
@@ -132,7 +141,9 @@ impl Delegations {
     /// delegated to this node if `enabled`.
     pub async fn start(&self, session: SessionId, chunks: Arc<dyn Chunks>, enabled: bool) -> Result<()> {
         self.small_files.attach(chunks);
-        self.recover().await;
+        if !planted(Bug::ForgottenJournal) {
+            self.recover().await?;
+        }
         let recorded = state::journaled(&self.store.reader(), session)?.unwrap_or_default();
         self.requests.decisions_settled(recorded);
         let file = JournalFile::create(&self.disk, &self.dir, session)?;
@@ -147,13 +158,21 @@ impl Delegations {
         Ok(())
     }
 
-    async fn recover(&self) {
+    async fn recover(&self) -> Result<()> {
         let left = JournalFile::left(&self.disk, &self.dir).unwrap_or_else(|e| {
             tracing::error!(error = %e, "cannot read the last changes of the previous run");
             None
         });
-        let Some(Left { session, first, decisions }) = left else { return };
-        let (count, mut first) = (decisions.len(), first);
+        let Some(Left { session, first, mut decisions }) = left else { return Ok(()) };
+        let Some(done) = state::journaled(&self.store.reader(), session)? else {
+            if !decisions.is_empty() {
+                // Recorded before, or another node needed the directories while this one was away.
+                tracing::warn!(%session, "the last changes of the previous run may be lost");
+            }
+            return Ok(());
+        };
+        decisions.drain(..decisions.len().min(done.saturating_sub(first) as usize));
+        let (count, mut first) = (decisions.len(), first.max(done));
         let mut journals: Vec<Journal> = Vec::new();
         for part in decisions.chunks(JOURNAL_MAX) {
             journals.push(Journal { session, first, decisions: part.to_vec(), returned: Vec::new() });
@@ -168,16 +187,17 @@ impl Delegations {
                 Err(e) if count == 0 => {
                     tracing::debug!(%session, error = %e, "nothing is delegated to the previous run")
                 }
-                // Recorded before, or another node needed the directories while this one was away.
+                // Another node has just taken the directories.
                 Err(e) => {
                     tracing::warn!(%session, error = %e, "the last {count} changes of the previous run may be lost");
-                    return;
+                    return Ok(());
                 }
             }
         }
         if count > 0 {
             tracing::info!(%session, "recorded the last {count} changes of the previous run");
         }
+        Ok(())
     }
 
     /// Returns everything: the session is about to end.
@@ -239,20 +259,18 @@ impl Delegations {
         let needed = state::directories_of(&state, op)?;
         let settling = self.store.settling();
         let is_held = |dir| {
-            own.held.get(dir).is_some_and(|held| {
-                held.in_log == 0
-                    && held.cached_until.is_some_and(|until| until <= now)
-                    && settling.is_settled(held.since)
-            })
+            !own.in_log.contains_key(dir)
+                && own.held.get(dir).is_some_and(|held| held.is_ready && settling.is_settled(held.since))
         };
         let has_numbers = own.created < u32::MAX;
         if own.session != Some(session) || !has_numbers || needed.is_empty() || !needed.iter().all(is_held) {
             return Ok(Attempt::Log);
         }
         self.store.disk_space().admit(op)?;
-        // The log does not know the bytes of late files as part of the inode.
-        let appends_to_late = matches!(op, Op::Append { ino, .. } if own.late.contains_key(ino));
-        if own.is_full(now) || appends_to_late {
+        if content_of(op).is_some_and(|ino| !own.may_change_content(ino, now)) {
+            return Ok(Attempt::Log);
+        }
+        if own.is_full(now) {
             return Ok(Attempt::Full);
         }
         let late = small_files::bytes_of(op);
@@ -282,11 +300,11 @@ impl Delegations {
         }
         own.next += 1;
         own.created += u32::from(matches!(reply, Ok(Reply::Entry { created: true, .. })));
+        let journal = own.closed + 1;
         if late > 0
-            && let Op::Commit { ino, .. } | Op::CommitWithAttr { ino, .. } = op
+            && let Some(ino) = content_of(op)
         {
-            let number = own.closed + 1;
-            own.late.insert(*ino, number);
+            own.late.insert(ino, journal);
             own.open.late += late;
         }
         own.open.bytes += bytes.len() - late;
@@ -299,6 +317,10 @@ impl Delegations {
             match change {
                 Change::DirectoryDelegated { dir, .. } => {
                     own.held.insert(*dir, Held::new(0, now, true));
+                }
+                // The new row of the inode contains the bytes, too.
+                Change::Inode { ino, .. } => {
+                    own.late.entry(*ino).and_modify(|last| *last = journal);
                 }
                 Change::DirectoryReturned(dir) => {
                     own.held.remove(dir);
@@ -333,6 +355,15 @@ impl Delegations {
     }
 }
 
+/// The file whose bytes an operation changes.
+fn content_of(op: &Op) -> Option<InodeId> {
+    match op {
+        Op::Commit { ino, .. } | Op::CommitWithAttr { ino, .. } | Op::Append { ino, .. } => Some(*ino),
+        Op::SetAttr { ino, set } => set.size.map(|_| *ino),
+        _ => None,
+    }
+}
+
 /// Whether a program may expect that these bytes are safe when `close` returns, whatever happens to this machine.
 fn is_large(op: &Op) -> bool {
     let (Op::Commit { pieces, .. } | Op::CommitWithAttr { pieces, .. } | Op::Append { pieces, .. }) = op
@@ -340,5 +371,5 @@ fn is_large(op: &Op) -> bool {
         return false;
     };
     let bytes = |piece: &Piece| if let Piece::Chunk(extent) = piece { u64::from(extent.len) } else { 0 };
-    pieces.iter().map(bytes).sum::<u64>() > LATE_COMMIT_MAX
+    pieces.iter().map(bytes).sum::<u64>() > LATE_BYTES_MAX as u64
 }

@@ -47,7 +47,7 @@ type ReadWaiter = oneshot::Sender<Result<()>>;
 
 pub struct Follower {
     pub(super) me: NodeId,
-    net: Arc<dyn Net>,
+    pub(super) net: Arc<dyn Net>,
     pub(super) clock: Arc<dyn Clock>,
     rng: Arc<dyn Rng>,
     pub(super) store: Arc<Store>,

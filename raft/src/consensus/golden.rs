@@ -2,6 +2,7 @@
 
 use super::calls::{MetaCall, Proposed, Renewal, Renewed};
 use super::delegations::journal_file::{JournalOf, Numbered};
+use super::delegations::recall::Recall;
 use super::locks::UntilReleased;
 use super::node::SessionNote;
 use super::records::{
@@ -288,6 +289,7 @@ fn messages_are_written_as_ever() {
 
     let holder = |session, kind| LockHolder { session: SessionId(session), lock: lock(kind) };
     let (holder, next) = (holder(1, LockKind::Flock), holder(2, LockKind::Flock));
+    golden.writes("recall", &Recall(vec![InodeId(300)]));
     golden.writes("lock-released", &UntilReleased { ino: InodeId(300), holder, next });
     golden.writes("lock-released-reply", &true);
     golden.finish();

@@ -262,6 +262,7 @@ impl Consensus {
         net.serve(ServiceId::Meta, this.leader.clone());
         let (locks, store) = (this.locks.clone(), this.store.clone());
         net.serve(ServiceId::Locks, Arc::new(LockService { locks, store }));
+        net.serve(ServiceId::Recall, this.delegations.clone());
         this.start_tasks(proposals, reads);
         let short_log = log.clone();
         let keep_log_below = move |bytes| short_log.keep_at_most(bytes);

@@ -69,6 +69,11 @@ impl Sequences {
         (!failed.is_empty()).then(|| (self.next(), failed))
     }
 
+    /// The oldest command that may still take effect.
+    fn first_open(&self) -> Option<u64> {
+        self.outstanding.first().into_iter().chain(self.failed.first()).min().copied()
+    }
+
     /// All replies below this number have arrived.
     fn acknowledged(&self) -> u64 {
         self.outstanding.first().copied().unwrap_or(self.last + 1)
@@ -188,6 +193,17 @@ impl Proposer {
         let outcome = outcome.instrument(debug_span!("propose", op = name, %session, sequence)).await;
         histogram!("hfcache_proposal_seconds").record(self.clock.now().since(asked));
         outcome
+    }
+
+    /// Waits until every command that was proposed so far is applied here, or never will be.
+    pub async fn drain(&self) -> Result<()> {
+        let (last, mut tries) = (self.sequences.lock().last, 0);
+        while self.sequences.lock().first_open().is_some_and(|first| first <= last) {
+            self.follower.live_session()?;
+            self.follower.pause(tries).await;
+            tries += 1;
+        }
+        Ok(())
     }
 
     /// Tells the cluster which commands failed here as soon as possible, even if this node proposes nothing else.
@@ -341,6 +357,9 @@ impl Proposer {
             for one in &waiting {
                 sequences.outstanding.remove(&one.sequence);
             }
+            if outcome.as_ref().is_err_and(|e| e.kind().is_transient()) {
+                sequences.failed.extend(waiting.iter().map(|one| one.sequence));
+            }
             if let Some((sequence, failed)) = refusal {
                 sequences.outstanding.remove(&sequence);
                 if outcome.is_ok() {
@@ -359,7 +378,6 @@ impl Proposer {
             }
             Err(e) => {
                 if e.kind().is_transient() {
-                    self.sequences.lock().failed.extend(waiting.iter().map(|one| one.sequence));
                     self.refuse_soon();
                 }
                 for one in waiting {
@@ -384,6 +402,7 @@ fn weight(op: &Op) -> usize {
             .sum(),
         Op::RaiseParity { chunks, .. } => chunks.len() * 9,
         Op::Recode { extents, .. } => extents.len() * 18,
+        Op::Journal(journal) => journal.decisions.iter().map(|decision| decision.len()).sum(),
         Op::Touch(reads) => reads.len() * 18,
         Op::CloseSessions(sessions) => sessions.len() * 9,
         Op::Refuse(sequences) => sequences.len() * 9,

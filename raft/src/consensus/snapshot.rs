@@ -293,7 +293,7 @@ mod tests {
         };
         assert_eq!(read(file.open(false).unwrap(), &mut collect).unwrap(), meta);
         assert_eq!(seen.len(), 501);
-        assert_eq!(reader.get(Table::Inode, &seen[100].0[1..]).unwrap().unwrap(), seen[100].1);
+        assert_eq!(*reader.get(Table::Inode, &seen[100].0[1..]).unwrap().unwrap(), *seen[100].1);
 
         let mut good = Vec::new();
         file.open(false).unwrap().read_to_end(&mut good).unwrap();

@@ -7,7 +7,7 @@
 
 use super::executor::{Executor, Fail, Given, Step};
 use super::key;
-use super::record::{self, Counters, Inode, JournalRecord, damaged};
+use super::record::{self, Counters, InodeHead, JournalRecord, damaged};
 use super::transaction::{Ledger, Transaction};
 use crate::kv::{Read, Table, Write};
 use hfcache_base::limits::{DELEGATE_MAX, INLINE_MAX, JOURNAL_MAX, LATE_BYTES_MAX, RECOVERY_GRACE};
@@ -114,7 +114,7 @@ impl<R: Read + ?Sized> Needed<'_, R> {
     /// The attributes or content of this inode are used.
     fn home(&mut self, ino: Option<InodeId>) -> Result<()> {
         let Some(ino) = ino else { return Ok(()) };
-        let inode: Option<Inode> = record::get(self.store, Table::Inode, &key::inode(ino))?;
+        let inode: Option<InodeHead> = record::get(self.store, Table::Inode, &key::inode(ino))?;
         self.dirs.extend(inode.and_then(|inode| home(&inode)));
         Ok(())
     }
@@ -122,7 +122,11 @@ impl<R: Read + ?Sized> Needed<'_, R> {
     /// A name of this inode is added or removed, so that it may get another home.
     fn homes(&mut self, ino: Option<InodeId>) -> Result<()> {
         let Some(ino) = ino else { return Ok(()) };
-        self.home(Some(ino))?;
+        let inode: Option<InodeHead> = record::get(self.store, Table::Inode, &key::inode(ino))?;
+        self.dirs.extend(inode.as_ref().and_then(home));
+        if inode.is_none_or(|inode| inode.attr.nlink < 2) {
+            return Ok(());
+        }
         record::scan_prefix(self.store, Table::Names, &key::inode(ino), &mut |at, _| {
             self.dirs.extend(key::second_inode(at));
             true
@@ -131,7 +135,7 @@ impl<R: Read + ?Sized> Needed<'_, R> {
 }
 
 /// The directory whose session decides about an inode; `None` for one without a name.
-pub(crate) fn home(inode: &Inode) -> Option<InodeId> {
+pub(crate) fn home(inode: &InodeHead) -> Option<InodeId> {
     (inode.attr.nlink > 0).then(|| inode.directory())
 }
 
@@ -159,7 +163,7 @@ fn is_decidable<R: Read + ?Sized>(store: &R, op: &Op) -> Result<bool> {
         Op::Rename { parent, name, new_parent, .. } if parent != new_parent => {
             let ino: Option<InodeId> = record::get(store, Table::Dentry, &key::dentry(*parent, name))?;
             let Some(ino) = ino else { return Ok(true) };
-            let inode: Option<Inode> = record::get(store, Table::Inode, &key::inode(ino))?;
+            let inode: Option<InodeHead> = record::get(store, Table::Inode, &key::inode(ino))?;
             inode.is_some_and(|inode| !inode.is_directory())
         }
         Op::Rename { .. } => true,

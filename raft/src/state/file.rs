@@ -119,9 +119,9 @@ impl Executor<'_> {
         let inline_max = self.given.map_or(INLINE_MAX, |given| given.inline_max);
         let end = check_pieces(ask.pieces, ask.size, inline_max)?;
         let fresh = self.check_chunks(ask.pieces)?;
-        if late_bytes(ask.pieces).is_some() && ask.size < inode.attr.size {
-            // It will be a chunk when it is recorded, and chunks do not make a file shorter.
-            return Err(Kind::Invalid.into());
+        if inline_max > INLINE_MAX && matches!(ask.pieces, [Piece::Inline(_)]) && ask.size < inode.attr.size {
+            // It may be a chunk when it is recorded, and chunks do not make a file shorter.
+            return Err(Kind::Changed.into());
         }
         if ask.base.is_some_and(|version| version != inode.attr.data_version) {
             return Err(Kind::Changed.into());
@@ -533,7 +533,7 @@ const fn sets_owner(set: &SetAttr) -> bool {
 
 /// Sets owner, group and mode, by the rules of chown(2) and of the shared tree that the inode is in. Returns whether the
 /// tree's policy had to change something.
-fn set_permissions<R: Read + ?Sized>(store: &R, inode: &mut Inode, set: &SetAttr) -> Result<bool> {
+fn set_permissions<R: Read + ?Sized, I>(store: &R, inode: &mut Inode<I>, set: &SetAttr) -> Result<bool> {
     let share = if set.mode.is_some() || sets_owner(set) { share_of(store, inode)? } else { None };
     let attr = &mut inode.attr;
     attr.uid = set.uid.unwrap_or(attr.uid);
@@ -550,7 +550,7 @@ fn set_permissions<R: Read + ?Sized>(store: &R, inode: &mut Inode, set: &SetAttr
 }
 
 /// See [`View::has_attr`](hfcache_base::seam::View::has_attr).
-pub(crate) fn has_attr(store: &impl Read, mut inode: Inode, set: &SetAttr) -> Result<bool> {
+pub(crate) fn has_attr<I>(store: &impl Read, mut inode: Inode<I>, set: &SetAttr) -> Result<bool> {
     let changes_more = set.size.is_some() || set.atime.is_some() || set.mtime.is_some();
     // An ACL may differ although the mode is the same, and a chown removes capabilities.
     if changes_more || !inode.xattrs.is_empty() {
@@ -581,14 +581,6 @@ fn from_extent(extent: &Extent) -> ExtentRecord {
 
 fn valid_scheme(scheme: Scheme) -> bool {
     scheme.data > 0 && usize::from(scheme.data) + usize::from(scheme.parity) <= PARTITION_WIDTH_MAX
-}
-
-/// The content of a small file that is too large for its inode, and has to be stored as a chunk before it is in the log.
-pub(crate) fn late_bytes(pieces: &[Piece]) -> Option<&[u8]> {
-    match pieces {
-        [Piece::Inline(bytes)] if bytes.len() > INLINE_MAX => Some(bytes),
-        _ => None,
-    }
 }
 
 /// Validates pieces on their own. Returns the minimum length of the file afterwards.

@@ -97,7 +97,7 @@ fn records_are_written_as_ever() {
     golden.writes("maintenance", &Maintenance([(NodeId(2), Timestamp(1 << 60))].into()));
 
     let bodies = [
-        (FileKind::File, Body::File { inline: b"inline".to_vec() }),
+        (FileKind::File, Body::File { inline: serde_bytes::ByteBuf::from(*b"inline") }),
         (FileKind::Directory, Body::Directory { tree: Usage { bytes: 3, inodes: 4 } }),
         (FileKind::Symlink, Body::Symlink { target: b"target".to_vec() }),
         (FileKind::Fifo, Body::Special),

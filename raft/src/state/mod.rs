@@ -37,7 +37,7 @@ mod xattr;
 
 pub use delegation::{Decided, decide};
 pub(crate) use delegation::{delegations, directories_of, journaled};
-pub(crate) use file::late_bytes;
+
 pub use lock::LockRecord;
 pub(crate) use session::{locks_of, reply_to};
 pub use view::StateView;
@@ -133,7 +133,7 @@ const ROOT_ALONE: Usage = Usage { bytes: 0, inodes: 1 };
 
 /// The initial root directory. Like `/tmp`, anyone can create files in it, because the mount may belong to an
 /// unprivileged user. An admin can restrict it with `chmod`.
-fn root() -> Inode {
+fn root<Inline>() -> Inode<Inline> {
     let start = Timestamp(0);
     let attr = Attr {
         ino: InodeId::ROOT,
@@ -157,7 +157,7 @@ fn root() -> Inode {
 /// Initializes an empty store.
 fn found(txn: &mut dyn Write) -> Result<Counters> {
     let counters = Counters::default();
-    txn.put(Table::Inode, &key::inode(InodeId::ROOT), &wire::encode(&root()))?;
+    txn.put(Table::Inode, &key::inode(InodeId::ROOT), &wire::encode::<Inode>(&root()))?;
     for owner in [Subject::User(0), Subject::Group(0)] {
         txn.put(Table::Account, &key::subject(owner), &wire::encode(&ROOT_ALONE))?;
     }

@@ -34,7 +34,7 @@ impl Executor<'_> {
             ctime: now,
             data_version: self.next_version(0),
         };
-        let body = Body::File { inline: Vec::new() };
+        let body = Body::File { inline: Default::default() };
         let mut inode = Inode { attr, body, home: parent, xattrs: Xattrs::default() };
         self.give_lists(&mut inode, &lists)?;
         if let Some(share) = self.share_over(parent)? {

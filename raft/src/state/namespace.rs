@@ -364,7 +364,7 @@ impl Executor<'_> {
 
 fn new_body(node: &NewNode) -> Result<(FileKind, Body, u32), Kind> {
     Ok(match node {
-        NewNode::File => (FileKind::File, Body::File { inline: Vec::new() }, 0),
+        NewNode::File => (FileKind::File, Body::File { inline: Default::default() }, 0),
         NewNode::Directory => (FileKind::Directory, Body::Directory { tree: Usage::default() }, 0),
         NewNode::Symlink(target) => match target.len() {
             0 => return Err(Kind::NotFound),

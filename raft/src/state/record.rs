@@ -12,10 +12,11 @@ use hfcache_base::{
     versioned,
 };
 use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
 use std::collections::{BTreeMap, BTreeSet};
 
 versioned!(3: Counters, Inode, ExtentRecord, ChunkRecord, Orphan, TrashRecord, SessionRecord, ChunkBatch);
-versioned!(3: ReplyRecord, Shares);
+versioned!(3: InodeHead, ReplyRecord, Shares);
 versioned!(5: Maintenance);
 versioned!(7: NextKeys);
 
@@ -47,15 +48,34 @@ impl Default for Counters {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Inode {
+pub(crate) struct Inode<Inline = ByteBuf> {
     pub attr: Attr,
-    pub body: Body,
+    pub body: Body<Inline>,
     /// The directory in whose usage it is included: one that contains one of its names.
     pub home: InodeId,
     pub xattrs: Xattrs,
 }
 
-impl Inode {
+/// An inode without the bytes of a small file, which most readers need not copy.
+pub(crate) type InodeHead = Inode<Skipped>;
+
+/// Decodes from any bytes, and cannot be encoded.
+#[derive(Clone, Debug)]
+pub(crate) struct Skipped;
+
+impl<'de> Deserialize<'de> for Skipped {
+    fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        from.deserialize_bytes(serde::de::IgnoredAny).map(|_| Self)
+    }
+}
+
+impl Serialize for Skipped {
+    fn serialize<S: serde::Serializer>(&self, _: S) -> Result<S::Ok, S::Error> {
+        Err(serde::ser::Error::custom("an inode without its bytes"))
+    }
+}
+
+impl<Inline> Inode<Inline> {
     pub fn is_directory(&self) -> bool {
         self.attr.kind == FileKind::Directory
     }
@@ -75,16 +95,16 @@ pub(crate) struct Xattrs {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Body {
+pub(crate) enum Body<Inline = ByteBuf> {
     File {
-        #[serde(with = "serde_bytes")]
-        inline: Vec<u8>,
+        inline: Inline,
     },
     /// `tree` is the usage of the directory and everything below it.
     Directory {
         tree: Usage,
     },
     Symlink {
+        #[serde(with = "serde_bytes")]
         target: Vec<u8>,
     },
     Special,

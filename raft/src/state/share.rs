@@ -35,7 +35,7 @@ fn share_over<R: Read + ?Sized>(store: &R, dir: InodeId) -> Result<Option<Share>
 }
 
 /// The policy for an inode.
-pub(crate) fn share_of<R: Read + ?Sized>(store: &R, inode: &Inode) -> Result<Option<Share>> {
+pub(crate) fn share_of<R: Read + ?Sized, I>(store: &R, inode: &Inode<I>) -> Result<Option<Share>> {
     share_over(store, inode.directory())
 }
 

@@ -1,14 +1,14 @@
 //! What one command changes, as far as it matters at its end: overwritten values, to roll back, and differences of usage.
 
 use super::record::{Inode, damaged};
-use crate::kv::{Read, Table, Write};
+use crate::kv::{Read, Table, Value, Write};
 use hfcache_base::meta::{Limit, Subject, Usage};
 use hfcache_base::{InodeId, Result};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
 /// A key and its previous value.
-type Overwritten = (Table, Vec<u8>, Option<Vec<u8>>);
+type Overwritten = (Table, Vec<u8>, Option<Value>);
 
 /// The transaction of one command. Can be rolled back while recording.
 pub(crate) struct Transaction<'a> {
@@ -46,7 +46,7 @@ impl<'a> Transaction<'a> {
 }
 
 impl Read for Transaction<'_> {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Value>> {
         self.txn.get(table, key)
     }
 
@@ -118,7 +118,7 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    pub fn count(&mut self, inode: &Inode, sign: i128) {
+    pub fn count<I>(&mut self, inode: &Inode<I>, sign: i128) {
         let one = UsageDelta { bytes: i128::from(inode.attr.allocated), inodes: 1 };
         for owner in [Subject::User(inode.attr.uid), Subject::Group(inode.attr.gid)] {
             self.accounts.entry(owner).or_default().add(one, sign);

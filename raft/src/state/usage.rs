@@ -13,7 +13,7 @@
 
 use super::executor::{Executor, Fail, Step};
 use super::key;
-use super::record::{Body, Inode, damaged, decode};
+use super::record::{Body, Inode, InodeHead, damaged, decode};
 use super::transaction::UsageDelta;
 use crate::kv::{Read as _, Table};
 use hfcache_base::meta::{Change, FileKind, Limit, Op, Rate, Reply, Subject, Usage};
@@ -79,7 +79,7 @@ impl Executor<'_> {
     /// Writes an inode and records the change of usage.
     pub fn put_inode(&mut self, inode: &Inode) -> Result<()> {
         let ino = inode.attr.ino;
-        if let Some(old) = self.inode(ino)? {
+        if let Some(old) = self.get::<InodeHead>(Table::Inode, &key::inode(ino))? {
             self.ledger.count(&old, -1);
             if let (Body::Directory { tree }, true) = (&old.body, inode.attr.nlink > 0)
                 && old.home != inode.home
@@ -95,7 +95,7 @@ impl Executor<'_> {
     }
 
     pub fn delete_inode(&mut self, ino: InodeId) -> Result<()> {
-        if let Some(old) = self.inode(ino)? {
+        if let Some(old) = self.get::<InodeHead>(Table::Inode, &key::inode(ino))? {
             self.ledger.count(&old, -1);
         }
         self.delete(Table::Inode, &key::inode(ino))

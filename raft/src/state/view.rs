@@ -3,8 +3,8 @@
 use super::key::{self, Item};
 use super::lock::LockRecord;
 use super::record::{
-    self, Body, ChunkRecord, Counters, ExtentRecord, Inode, Maintenance, SessionRecord, Shares, TrashRecord,
-    damaged, decode, get,
+    self, Body, ChunkRecord, Counters, ExtentRecord, Inode, InodeHead, Maintenance, SessionRecord, Shares,
+    TrashRecord, damaged, decode, get,
 };
 use crate::kv::{Read, Table};
 use hfcache_base::limits::TRASH_ENTRIES_MAX;
@@ -92,7 +92,7 @@ impl<R: Read> StateView<R> {
         Ok(limit.map(|limit| Quota { subject, limit, used }))
     }
 
-    fn inode(&self, ino: InodeId) -> Result<Inode> {
+    fn inode(&self, ino: InodeId) -> Result<InodeHead> {
         match get(&self.store, Table::Inode, &key::inode(ino))? {
             Some(inode) => Ok(inode),
             // Before the first command.
@@ -101,7 +101,7 @@ impl<R: Read> StateView<R> {
         }
     }
 
-    fn directory(&self, ino: InodeId) -> Result<Inode> {
+    fn directory(&self, ino: InodeId) -> Result<InodeHead> {
         let inode = self.inode(ino)?;
         if inode.attr.kind == FileKind::Directory { Ok(inode) } else { Err(Kind::NotDirectory.into()) }
     }
@@ -187,9 +187,10 @@ impl<R: Read + Send> View for StateView<R> {
     }
 
     fn content(&self, ino: InodeId) -> Result<(Attr, Content)> {
-        let Inode { attr, body, .. } = self.inode(ino)?;
+        let inode: Option<Inode> = get(&self.store, Table::Inode, &key::inode(ino))?;
+        let Inode { attr, body, .. } = inode.ok_or(Kind::NotFound)?;
         let inline = match body {
-            Body::File { inline } => inline,
+            Body::File { inline } => inline.into_vec(),
             Body::Directory { .. } => return Err(Kind::IsDirectory.into()),
             Body::Symlink { .. } | Body::Special => return Err(Kind::Invalid.into()),
         };

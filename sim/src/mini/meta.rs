@@ -231,7 +231,7 @@ impl NodeMeta {
 pub struct Snapshot(Arc<Memory>);
 
 impl Read for Snapshot {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Arc<[u8]>>> {
         self.0.get(table, key)
     }
 

@@ -1,7 +1,7 @@
 //! Notices which directories are delegated to this node, and which it must return.
 
 use super::Delegations;
-use super::existing::NOTES_MAX;
+
 use super::own::Held;
 use hfcache_base::meta::{Applied, Change};
 use hfcache_base::seam::ChangeSink;
@@ -23,7 +23,12 @@ impl ChangeSink for DelegationChanges {
                             let now = clock.now();
                             own.time = (*time, now);
                             let since = store.settling().newest().unwrap_or(0);
-                            own.held.insert(*dir, Held::new(since, now, *is_new));
+                            if own.returning.contains(dir) || own.open.returned.contains(dir) {
+                                // The answer to an earlier recall may end this delegation, too.
+                                own.give_back(*dir);
+                            } else {
+                                own.held.insert(*dir, Held::new(since, now, *is_new));
+                            }
                             drop(own);
                             changed.notify_one();
                         }
@@ -31,11 +36,7 @@ impl ChangeSink for DelegationChanges {
                     Change::DirectoryRecalled { session, dir } => {
                         let mut own = own.lock();
                         if own.session == Some(*session) {
-                            own.give_back(*dir);
-                            if own.needed_elsewhere.len() < NOTES_MAX {
-                                let (times, at) = own.needed_elsewhere.entry(*dir).or_default();
-                                (*times, *at) = (*times + 1, clock.now());
-                            }
+                            own.recalled(*dir, clock.now());
                             drop(own);
                             changed.notify_one();
                         }

@@ -3,7 +3,7 @@
 use super::Delegations;
 use super::own::Own;
 use crate::state::StateView;
-use hfcache_base::limits::{CACHES_EXPIRE, DELEGATE_MAX, DIRECTORIES_MAX};
+use hfcache_base::limits::{DELEGATE_MAX, DIRECTORIES_MAX, RECALL_OPEN_WITHIN};
 use hfcache_base::meta::{FileKind, Op};
 use hfcache_base::seam::{Moment, View};
 use hfcache_base::{InodeId, Result};
@@ -22,7 +22,7 @@ const ASK_MAX: usize = DIRECTORIES_MAX / 4;
 const LEAVE_ALONE: Duration = Duration::from_millis(500);
 const LEAVE_ALONE_MAX: Duration = Duration::from_secs(64);
 /// Most directories to remember for these two.
-pub(super) const NOTES_MAX: usize = 4_096;
+const NOTES_MAX: usize = 4_096;
 
 /// The parent of a directory, except the root: nobody asks for everything.
 fn above(view: &dyn View, dir: InodeId) -> Option<InodeId> {
@@ -30,6 +30,15 @@ fn above(view: &dyn View, dir: InodeId) -> Option<InodeId> {
 }
 
 impl Own {
+    /// Another node needs this directory.
+    pub(super) fn recalled(&mut self, dir: InodeId, now: Moment) {
+        self.give_back(dir);
+        if self.needed_elsewhere.len() < NOTES_MAX {
+            let (times, at) = self.needed_elsewhere.entry(dir).or_default();
+            (*times, *at) = (*times + 1, now);
+        }
+    }
+
     /// Whether another node has needed this directory so recently that it is left alone.
     fn is_needed_elsewhere(&self, dir: InodeId, now: Moment) -> bool {
         let needed = self.needed_elsewhere.get(&dir);
@@ -57,7 +66,7 @@ impl Delegations {
     /// This node has changed something in these directories through the log. Asks for those where it does so often, with all that is
     /// below them: whoever unpacks or deletes a tree changes little in each directory.
     pub(super) fn note_changes(self: &Arc<Self>, dirs: &BTreeSet<InodeId>) {
-        if !self.enabled.load(Ordering::Relaxed) {
+        if !self.enabled.load(Ordering::Relaxed) || self.store.map().version() < super::EXISTING_SINCE {
             return;
         }
         let now = self.clock.now();
@@ -117,14 +126,12 @@ impl Delegations {
         }
         for part in dirs.chunks(DELEGATE_MAX) {
             self.proposer.commit(Op::DelegateDirectories(part.to_vec())).await?;
-            // From now on, no node caches anything new of them.
-            let until = self.clock.now().after(CACHES_EXPIRE);
+            // Even commands whose callers have given up can still change these directories.
+            self.proposer.drain().await?;
             let mut own = self.own.lock();
+            own.open_elsewhere = (self.clock.now().after(RECALL_OPEN_WITHIN), own.created);
             for dir in part {
-                if let Some(held) = own.held.get_mut(dir).filter(|held| held.cached_until.is_none()) {
-                    held.cached_until = Some(until);
-                    held.changed = until;
-                }
+                own.held.entry(*dir).and_modify(|held| held.is_ready = true);
             }
         }
         Ok(())

@@ -6,6 +6,7 @@ use hfcache_base::limits::{
     JOURNAL_MAX,
 };
 use hfcache_base::meta::Timestamp;
+use hfcache_base::planted::{Bug, planted};
 use hfcache_base::seam::Moment;
 use hfcache_base::{InodeId, SessionId};
 use serde_bytes::ByteBuf;
@@ -26,15 +27,13 @@ pub(super) struct Held {
     /// Other nodes may not know about the delegation before this index is settled.
     pub since: u64,
     pub changed: Moment,
-    /// Until then, other nodes may show its entries from a cache.
-    pub cached_until: Option<Moment>,
-    /// Commands in flight that need it.
-    pub in_log: u32,
+    /// No command from before the delegation is in flight.
+    pub is_ready: bool,
 }
 
 impl Held {
     pub fn new(since: u64, now: Moment, is_new: bool) -> Self {
-        Self { since, changed: now, cached_until: is_new.then_some(now), in_log: 0 }
+        Self { since, changed: now, is_ready: is_new }
     }
 }
 
@@ -61,7 +60,7 @@ impl Open {
     pub fn is_due(&self) -> bool {
         self.wanted
             || !self.returned.is_empty()
-            || self.decisions.len() >= JOURNAL_MAX / 2
+            || self.decisions.len() >= JOURNAL_MAX * 7 / 8
             || self.bytes >= JOURNAL_BYTES_MAX / 2
             || self.late >= JOURNAL_LATE_MAX / 2
     }
@@ -71,6 +70,13 @@ impl Open {
 pub(super) struct Own {
     pub session: Option<SessionId>,
     pub held: HashMap<InodeId, Held>,
+    /// Directories that commands in flight need, and how many of them.
+    pub in_log: HashMap<InodeId, u32>,
+    /// Time of the first decision of the journal in flight, and the directories that it returns.
+    pub recording_since: Option<Moment>,
+    pub returning: Vec<InodeId>,
+    /// Until when other nodes may have files open in existing directories, and how many inodes were created before.
+    pub open_elsewhere: (Moment, u32),
     /// How many inodes were created, and how many numbers are taken for that.
     pub created: u32,
     pub numbered: u32,
@@ -87,7 +93,7 @@ pub(super) struct Own {
     pub needed_elsewhere: HashMap<InodeId, (u32, Moment)>,
     /// This node is asking for directories.
     pub asking: bool,
-    /// Files whose bytes have to be stored first, with the number of the journal.
+    /// Files whose bytes have to be stored first, with the number of the last journal that changes them.
     pub late: HashMap<InodeId, u64>,
     pub file: Option<JournalFile>,
 }
@@ -101,13 +107,22 @@ impl Own {
         Timestamp(wall.0.clamp(least, least.saturating_add(LATE.as_nanos() as i64)))
     }
 
+    /// Whether this node may decide about the bytes of a file in one of its directories.
+    pub fn may_change_content(&self, ino: InodeId, now: Moment) -> bool {
+        // Late bytes are part of the inode here, but of a shared chunk in the log. A change would have different results.
+        let is_late = self.late.contains_key(&ino) && !planted(Bug::EarlyRewrite);
+        let (until, created) = self.open_elsewhere;
+        let is_new = |session| ino.is_of_session(session) && ino >= InodeId::of_session(session, created);
+        !is_late && (now >= until || self.session.is_some_and(is_new))
+    }
+
     /// Whether decisions have to wait for the log.
     pub fn is_full(&self, now: Moment) -> bool {
         let open = &self.open;
         open.decisions.len() >= JOURNAL_MAX
             || open.bytes >= JOURNAL_BYTES_MAX
             || open.late >= JOURNAL_LATE_MAX
-            || open.since.is_some_and(|since| now.since(since) > JOURNAL_AGE_MAX)
+            || self.recording_since.or(open.since).is_some_and(|since| now.since(since) > JOURNAL_AGE_MAX)
             || self.file.as_ref().is_some_and(JournalFile::is_full)
             || self.held.len() >= DIRECTORIES_MAX
     }
@@ -126,9 +141,9 @@ impl Own {
             count if count >= DIRECTORIES_MAX / 2 || !self.open.returned.is_empty() => QUIET,
             _ => DIRECTORY_IDLE,
         };
-        let is_idle = |held: &Held| now.since(held.changed) >= limit && held.in_log == 0;
+        let is_idle = |dir, held: &Held| now.since(held.changed) >= limit && !self.in_log.contains_key(dir);
         let idle: Vec<InodeId> =
-            self.held.iter().filter(|(_, held)| is_idle(held)).map(|(dir, _)| *dir).collect();
+            self.held.iter().filter(|(dir, held)| is_idle(*dir, held)).map(|(dir, _)| *dir).collect();
         idle.into_iter().for_each(|dir| self.give_back(dir));
     }
 }

@@ -33,6 +33,8 @@ impl Delegations {
                 file.reset();
             }
             gauge!("hfcache_delegated_directories").set(own.held.len() as f64);
+            own.recording_since = None;
+            own.returning.clear();
             let closed = own.closed;
             own.late.retain(|_, number| *number > closed);
             drop(own);
@@ -74,8 +76,10 @@ impl Delegations {
         own.give_back_idle(self.clock.now());
         own.open.wanted = false;
         let session = own.session.filter(|_| !own.open.is_empty())?;
-        let Open { decisions, returned, .. } = std::mem::take(&mut own.open);
+        let Open { decisions, returned, since, .. } = std::mem::take(&mut own.open);
         own.closed += 1;
+        own.recording_since = since;
+        own.returning.clone_from(&returned);
         self.store.record_decided(session, own.next);
         Some(Journal { session, first: own.next - decisions.len() as u64, decisions, returned })
     }
@@ -84,11 +88,18 @@ impl Delegations {
     /// [`Kind::Fenced`] if the directories were taken away.
     pub(super) async fn record(&self, mut journal: Journal) -> Result<()> {
         let mut session = self.follower.session();
+        let is_own = session.borrow().id == Some(journal.session);
         let mut tries = 0;
         loop {
             let once = async {
                 self.small_files.store(&mut journal.decisions).await?;
-                self.proposer.commit_for_cluster(Op::Journal(journal.clone())).await
+                let op = Op::Journal(journal.clone());
+                // Without a sequence number, a late copy could return a directory that was delegated again meanwhile.
+                if is_own && self.store.map().version() >= super::EXISTING_SINCE {
+                    self.proposer.commit_patiently(op).await
+                } else {
+                    self.proposer.commit_for_cluster(op).await
+                }
             };
             let answer = tokio::select! {
                 answer = once => answer,

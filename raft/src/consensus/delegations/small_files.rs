@@ -3,7 +3,7 @@
 //! of several files in one chunk.
 
 use crate::consensus::chunk_ids::ChunkIds;
-use crate::state::late_bytes;
+
 use bytes::Bytes;
 use futures::future::join_all;
 use hfcache_base::limits::{GIB, INLINE_MAX, LATE_BYTES_MAX};
@@ -14,25 +14,25 @@ use serde_bytes::ByteBuf;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::Semaphore;
 
-/// Most bytes of files that share a chunk. Reading one of them costs as much as reading all.
+/// Most bytes of files that share a chunk. To send one of them, a holder has to read and check all.
 const SHARED_MAX: usize = LATE_BYTES_MAX;
 /// Chunks being stored at a time.
 const PUTS_MAX: usize = 4;
 
-/// The bytes of an operation that have to be stored first.
-fn late(op: &mut Op) -> Option<&mut Vec<Piece>> {
-    let (Op::Commit { pieces, .. } | Op::CommitWithAttr { pieces, .. }) = op else { return None };
-    late_bytes(pieces).is_some().then_some(pieces)
+fn inline(pieces: &[Piece]) -> &[u8] {
+    if let [Piece::Inline(bytes)] = pieces { bytes } else { &[] }
 }
 
-/// How many bytes of an operation have to be stored first.
+fn pieces_of(op: &mut Op) -> Option<&mut Vec<Piece>> {
+    let (Op::Commit { pieces, .. } | Op::CommitWithAttr { pieces, .. }) = op else { return None };
+    Some(pieces)
+}
+
+/// How many bytes of a decision have to be stored first.
 pub(crate) fn bytes_of(op: &Op) -> usize {
-    match op {
-        Op::Commit { pieces, .. } | Op::CommitWithAttr { pieces, .. } => {
-            late_bytes(pieces).map_or(0, <[u8]>::len)
-        }
-        _ => 0,
-    }
+    let (Op::Commit { pieces, .. } | Op::CommitWithAttr { pieces, .. }) = op else { return 0 };
+    let len = inline(pieces).len();
+    if len > INLINE_MAX { len } else { 0 }
 }
 
 /// Whether there is so much space that these bytes will find some, even if other nodes write at full speed.
@@ -70,7 +70,7 @@ impl SmallFiles {
                 found.push((at, decision));
             }
         }
-        let files = found.iter_mut().filter_map(|(_, decision)| late(&mut decision.op)).collect();
+        let files = found.iter_mut().filter_map(|(_, decision)| pieces_of(&mut decision.op)).collect();
         let stored = self.store_all(files).await;
         // Also after a failure: what was stored need not be stored again.
         for (at, decision) in found {
@@ -81,7 +81,7 @@ impl SmallFiles {
 
     /// Stores the bytes of an operation that cannot be decided on this node after all.
     pub async fn store_one(&self, op: &mut Op) -> Result<()> {
-        match late(op) {
+        match pieces_of(op).filter(|pieces| inline(pieces).len() > INLINE_MAX) {
             Some(pieces) => self.store_all(vec![pieces]).await,
             None => Ok(()),
         }
@@ -90,7 +90,7 @@ impl SmallFiles {
     async fn store_all(&self, files: Vec<&mut Vec<Piece>>) -> Result<()> {
         let mut groups: Vec<(usize, Vec<&mut Vec<Piece>>)> = Vec::new();
         for file in files {
-            let len = late_bytes(file).map_or(0, <[u8]>::len);
+            let len = inline(file).len();
             if len > LATE_BYTES_MAX {
                 return Err(Kind::Invalid.into());
             }
@@ -112,8 +112,7 @@ impl SmallFiles {
     /// Stores the bytes of several files as one chunk.
     async fn store_group(&self, files: Vec<&mut Vec<Piece>>) -> Result<()> {
         let chunks = self.chunks.get().ok_or_else(|| Error::new(Kind::Unavailable, "no chunk store yet"))?;
-        let bytes = files.iter().map(|file| late_bytes(file).unwrap_or_default());
-        let parts: Vec<Bytes> = bytes.map(Bytes::copy_from_slice).collect();
+        let parts: Vec<Bytes> = files.iter().map(|file| Bytes::copy_from_slice(inline(file))).collect();
         let _permit = self.puts.acquire().await;
         let id = self.chunk_ids.take().await?;
         let chunk: ChunkRef = match chunks.put(id, parts.clone()).await {
