@@ -24,6 +24,8 @@ const CHECK_EVERY: u64 = 16 * MIB;
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Most unused hot copies. Each needs a file descriptor.
 const COPIES_MAX: usize = 4_096;
+/// How many to evict then. Finding them takes as long as finding one.
+const SURPLUS: usize = 32;
 
 /// Free space that hot files must leave.
 #[derive(Clone, Copy, Debug)]
@@ -60,6 +62,17 @@ impl State {
     fn tick(&mut self) -> u64 {
         self.clock += 1;
         self.clock
+    }
+
+    /// Makes room for another copy. Small ones go first, so that reading a dataset does not evict all models.
+    fn take_surplus(&mut self) -> Vec<HotCopy> {
+        if self.copies.len() < COPIES_MAX {
+            return Vec::new();
+        }
+        let unused = self.copies.iter().filter(|(_, copy)| copy.is_unused());
+        let mut order: Vec<_> = unused.map(|(key, copy)| (copy.bytes() >= MIB, copy.used, *key)).collect();
+        order.sort_unstable();
+        order.iter().take(SURPLUS).filter_map(|(.., key)| self.copies.remove(key)).collect()
     }
 
     fn take_oldest_unused(&mut self) -> Option<HotCopy> {
@@ -150,7 +163,7 @@ impl Hot {
         let made = self.make(len)?;
         let _evicted;
         let mut state = self.state.lock();
-        _evicted = if state.copies.len() >= COPIES_MAX { state.take_oldest_unused() } else { None };
+        _evicted = state.take_surplus();
         let used = state.tick();
         let copy = state.copies.entry(key).or_insert_with(|| HotCopy { file: made.clone(), used });
         Ok(copy.file.clone())
@@ -206,6 +219,7 @@ impl Hot {
                 .map(|(old, _)| *old)
                 .collect();
             let mut gone: Vec<HotCopy> = old.iter().filter_map(|k| state.copies.remove(k)).collect();
+            gone.extend(state.take_surplus());
             // A reader may already have a copy of the same content. Both are valid; new readers get this one.
             gone.extend(state.copies.insert(key, HotCopy { file, used }));
             gone
