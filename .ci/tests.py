@@ -48,13 +48,13 @@ def build():
     return programs, others
 
 
-def new_seeds(simulator):
+def new_seeds(simulator, workload):
     """Simulates clusters with seeds that depend on the commit, so that a failure can be repeated."""
     found = subprocess.run(["git", "rev-parse", "HEAD"], stdout=subprocess.PIPE, text=True)
     # Without a repository, any new seeds will do.
     first = int(found.stdout[:8], 16) if found.returncode == 0 else int(time.time())
-    command = [simulator, "--from", str(first), "--seconds", "40", "--trouble", "20", "--jobs", "1"]
-    return "sim/new_seeds", command, "."
+    command = [simulator, "--workload", workload, "--from", str(first), "--seconds", "30", "--trouble", "20", "--jobs", "1"]
+    return f"sim/new_seeds_{workload}", command, "."
 
 
 def nightly_tests(folder):
@@ -121,7 +121,7 @@ def main():
     hfcache = nightly or others["hfcache"]
     all_jobs = sorted(jobs(programs, nightly), key=order)
     if not nightly:
-        all_jobs.append(new_seeds(others["sim"]))
+        all_jobs += [new_seeds(others["sim"], workload) for workload in ["shared", "trees"]]
     alone = [job for job in all_jobs if job[0].split("/")[1] in ALONE]
     shared = [job for job in all_jobs if job not in alone]
     results, reasons, lock = [], {}, threading.Lock()

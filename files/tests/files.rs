@@ -154,6 +154,7 @@ async fn a_name_that_was_moved_here_is_known_by_its_new_one() {
 async fn the_kernel_asks_for_attributes_that_are_changed_here_as_soon_as_others_show_them() {
     let world = World::empty();
     let a = world.node();
+    let _other = world.node();
     let ino = a.put(ROOT, "g", b"").await;
     a.getattr(ino).await.expect("getattr");
     let before = a.told.attrs.lock().len();

@@ -109,7 +109,7 @@ async fn create(node: &Running, dir: InodeId, name: &str) -> Result<Arc<Handle>>
     Ok(handle)
 }
 
-async fn close(node: &Running, handle: &Handle) -> Result<()> {
+pub async fn close(node: &Running, handle: &Handle) -> Result<()> {
     let flushed = node.files.flush(handle, handle.id()).await;
     let closed = node.files.close(handle, true).await;
     flushed.and(closed)

@@ -8,6 +8,7 @@ use hfcache_base::seam::{Clock, Moment};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// Simulations start at 2027-01-01.
@@ -21,6 +22,7 @@ pub struct MachineClock {
     drift: i64,
     /// Nanoseconds by which its wall clock is ahead.
     ahead: AtomicI64,
+    skipped: watch::Sender<Duration>,
 }
 
 impl MachineClock {
@@ -28,7 +30,7 @@ impl MachineClock {
     pub fn new(start: Instant, drift: i64) -> Arc<Self> {
         // Two clocks may differ by the limit, so each may be wrong by half of it.
         let drift = drift * i64::from(CLOCK_DRIFT_PER_MILLE) / 2;
-        Arc::new(Self { start, drift, ahead: AtomicI64::new(0) })
+        Arc::new(Self { start, drift, ahead: AtomicI64::new(0), skipped: watch::Sender::default() })
     }
 
     /// Somebody sets the wall clock.
@@ -49,10 +51,25 @@ pub struct SimClock {
     pub power: Power,
 }
 
+impl SimClock {
+    /// For tests of single crates: a clock without drift on a machine that never fails.
+    pub fn exact() -> Arc<Self> {
+        Arc::new(Self { machine: MachineClock::new(Instant::now(), 0), power: Power::default() })
+    }
+
+    /// Skips time, as if the machine had been suspended.
+    pub fn skip(&self, time: Duration) {
+        self.machine.skipped.send_modify(|skipped| *skipped += time);
+    }
+}
+
 #[async_trait]
 impl Clock for SimClock {
     fn now(&self) -> Moment {
-        Moment(self.machine.scaled(self.machine.start.elapsed(), self.machine.drift))
+        Moment(
+            self.machine.scaled(self.machine.start.elapsed(), self.machine.drift)
+                + *self.machine.skipped.borrow(),
+        )
     }
 
     fn wall(&self) -> Timestamp {
@@ -61,11 +78,16 @@ impl Clock for SimClock {
 
     async fn sleep(&self, d: Duration) {
         let end = self.now().after(d);
+        let mut skipped = self.machine.skipped.subscribe();
         while self.now() < end {
             // The timer has a resolution of a millisecond.
             let left =
                 self.machine.scaled(end.since(self.now()), -self.machine.drift).max(Duration::from_micros(1));
-            tokio::time::sleep(left).await;
+            tokio::select! {
+                biased;
+                () = tokio::time::sleep(left) => {}
+                _ = skipped.changed() => {}
+            }
         }
         self.power.needed().await;
     }

@@ -12,6 +12,7 @@ use hfcache_base::seam::{Disk, DiskFile, Space};
 use hfcache_base::{Error, Kind, Result};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -150,7 +151,8 @@ fn pieces(offset: u64, len: usize) -> impl Iterator<Item = (u64, Range<usize>, R
 
 #[derive(Debug)]
 struct Platter {
-    names: BTreeMap<PathBuf, Name>,
+    /// Not by `Path`, which is slow to compare.
+    names: BTreeMap<OsString, Name>,
     /// Changes that are not durable: names, and what they were before.
     journal: Vec<Vec<(PathBuf, Option<Name>)>>,
     files: BTreeMap<FileId, File>,
@@ -168,8 +170,8 @@ struct Platter {
 impl Platter {
     fn set_name(&mut self, path: &Path, name: Option<Name>) -> Option<Name> {
         match name {
-            Some(name) => self.names.insert(path.to_owned(), name),
-            None => self.names.remove(path),
+            Some(name) => self.names.insert(path.into(), name),
+            None => self.names.remove(path.as_os_str()),
         }
     }
 
@@ -191,7 +193,7 @@ impl Platter {
 
     /// Whether there is a directory for this name.
     fn check_directory(&self, path: &Path) -> Result<()> {
-        match path.parent().and_then(|parent| self.names.get(parent)) {
+        match path.parent().and_then(|parent| self.names.get(parent.as_os_str())) {
             Some(Name::Directory) => Ok(()),
             _ => Err(Kind::NotFound.into()),
         }
@@ -310,7 +312,7 @@ impl SimDisk {
             .names
             .iter()
             .filter_map(|(path, name)| match name {
-                Name::File(id) if path.starts_with(below) => Some(*id),
+                Name::File(id) if Path::new(path).starts_with(below) => Some(*id),
                 _ => None,
             })
             .collect();
@@ -350,7 +352,7 @@ impl SimDisk {
 
     fn open_file(&self, path: &Path, create: bool, truncate: bool) -> Result<SimFile> {
         let id = self.act(create, |platter| {
-            let id = match platter.names.get(path) {
+            let id = match platter.names.get(path.as_os_str()) {
                 Some(Name::File(id)) => *id,
                 Some(Name::Directory) => return Err(Kind::IsDirectory.into()),
                 None if create => {
@@ -395,7 +397,7 @@ impl Disk for SimDisk {
 
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
         self.act(true, |platter| {
-            let name = platter.names.get(from).copied().ok_or(Kind::NotFound)?;
+            let name = platter.names.get(from.as_os_str()).copied().ok_or(Kind::NotFound)?;
             platter.check_directory(to)?;
             platter.set_names(&[(from, None), (to, Some(name))]);
             Ok(())
@@ -405,7 +407,7 @@ impl Disk for SimDisk {
 
     fn remove(&self, path: &Path) -> Result<()> {
         self.act(true, |platter| {
-            if let Some(Name::File(_)) = platter.names.get(path) {
+            if let Some(Name::File(_)) = platter.names.get(path.as_os_str()) {
                 platter.set_names(&[(path, None)]);
             }
             Ok(())
@@ -415,7 +417,7 @@ impl Disk for SimDisk {
     fn create_dir(&self, path: &Path) -> Result<()> {
         self.act(true, |platter| {
             let missing: Vec<&Path> =
-                path.ancestors().take_while(|dir| !platter.names.contains_key(*dir)).collect();
+                path.ancestors().take_while(|dir| !platter.names.contains_key(dir.as_os_str())).collect();
             let made: Vec<_> = missing.into_iter().map(|dir| (dir, Some(Name::Directory))).collect();
             platter.set_names(&made);
             Ok(())
@@ -424,9 +426,10 @@ impl Disk for SimDisk {
 
     fn list(&self, path: &Path) -> Result<Vec<PathBuf>> {
         self.act(false, |platter| {
-            let below = platter.names.range(path.to_owned()..).map(|(at, _)| at);
-            let below = below.take_while(|at| at.starts_with(path));
-            Ok(below.filter(|at| at.parent() == Some(path)).cloned().collect())
+            let prefix = path.join("").into_os_string();
+            let all = platter.names.range(prefix.clone()..).map(|(at, _)| at);
+            let below = all.take_while(|at| at.as_encoded_bytes().starts_with(prefix.as_encoded_bytes()));
+            Ok(below.map(PathBuf::from).filter(|at| at.parent() == Some(path)).collect())
         })
     }
 

@@ -12,15 +12,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Breaks things for this long, and ends with the last of them still broken.
-pub async fn strike(world: &Arc<World>, dice: &Dice, time: Duration) -> usize {
+/// Breaks things for this long, and ends with the last of them still broken. `pause`: most milliseconds between two faults.
+pub async fn strike(world: &Arc<World>, dice: &Dice, time: Duration, pause: u64) -> usize {
     let end = world.elapsed() + time;
     let mut count = 0;
     // Only the disk of this one damages data or fails, so that enough shards of each chunk remain.
     let unlucky = dice.pick(&world.machines).clone();
     let alone = world.machines.len() == 1;
     while world.elapsed() < end {
-        tokio::time::sleep(dice.millis(100..6_000)).await;
+        tokio::time::sleep(dice.millis(100..pause)).await;
         count += 1;
         let machine = dice.pick(&world.machines).clone();
         match dice.below(15) {
@@ -54,6 +54,21 @@ pub async fn strike(world: &Arc<World>, dice: &Dice, time: Duration) -> usize {
                 freeze(&machine, dice.millis(100..most));
             }
             _ => fill_the_disk(&machine, dice),
+        }
+    }
+    count
+}
+
+/// Kills one program after the other, and starts it again at once.
+pub async fn kill(world: &Arc<World>, dice: &Dice, time: Duration) -> usize {
+    let (end, mut count) = (world.elapsed() + time, 0);
+    while world.elapsed() < end {
+        tokio::time::sleep(dice.millis(100..3_000)).await;
+        if world.running().len() == world.machines.len() {
+            let machine = dice.pick(&world.machines);
+            note(machine, "its program is killed");
+            world.restart(machine, false);
+            count += 1;
         }
     }
     count
@@ -94,11 +109,8 @@ fn isolate(world: &World, dice: &Dice, machine: &Machine) {
         if other.id == lonely || alone {
             other.is_connected(false);
         }
-        if other.id != lonely {
-            world.wires.cut(lonely, other.id);
-            world.wires.cut(other.id, lonely);
-        }
     }
+    world.wires.isolate(lonely, world.machines.iter().map(|other| other.id));
 }
 
 fn split(world: &World, dice: &Dice) {

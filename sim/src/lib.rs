@@ -4,10 +4,11 @@
 //! ```text
 //! run      one simulation: work, faults, recovery, checks
 //! clients  programs that use the files of the cluster
+//! trees    programs that work in delegated directories
 //! faults   what goes wrong while they work
 //! ordeals  accidents in a healthy cluster
 //! world    machines, and the real parts that run on them
-//! net  disk  clock  power  dice      the simulated machines
+//! net  disk  clock  power  dice  kernel      the simulated machines
 //! ```
 //!
 //! [`mini`] is a smaller cluster, for the tests of single crates.
@@ -17,11 +18,13 @@ pub mod clock;
 pub mod dice;
 pub mod disk;
 pub mod faults;
+pub mod kernel;
 pub mod mini;
 pub mod net;
 pub mod ordeals;
 pub mod power;
 pub mod run;
+pub mod trees;
 pub mod world;
 
 pub use disk::SimDisk;

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use clap::Parser;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use hfcache_base::planted::{Bug, plant};
-use hfcache_sim::run::{Plan, Report, simulate};
+use hfcache_sim::run::{Plan, Report, Workload, simulate};
 use series::Series;
 use std::process::ExitCode;
 use std::sync::OnceLock;
@@ -35,9 +35,12 @@ struct Options {
     /// Simulations at a time
     #[arg(long, default_value_t = 2)]
     jobs: usize,
-    /// Simulated seconds during which things break
-    #[arg(long, default_value_t = 40)]
-    trouble: u64,
+    /// What the clients do
+    #[arg(long, default_value_t = Workload::Shared, conflicts_with = "planted")]
+    workload: Workload,
+    /// Simulated seconds during which things break [default: 40, or 15 for trees]
+    #[arg(long)]
+    trouble: Option<u64>,
     /// Run it with a known bug, which the simulator should find
     #[arg(long, value_name = "BUG", requires = "seed", value_parser = bugs())]
     plant: Option<Bug>,
@@ -74,7 +77,12 @@ fn many(options: &Options) -> Result<bool> {
     }
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
     let from = options.from.unwrap_or(now % 1_000_000 * 1_000);
-    series.search(from, options.count.unwrap_or(u64::MAX), Duration::from_secs(options.seconds))
+    series.search(
+        options.workload,
+        from,
+        options.count.unwrap_or(u64::MAX),
+        Duration::from_secs(options.seconds),
+    )
 }
 
 static START: OnceLock<tokio::time::Instant> = OnceLock::new();
@@ -103,7 +111,8 @@ fn one(seed: u64, options: &Options) -> Result<bool> {
         eprintln!("{panic}");
         PANIC.get_or_init(|| panic.to_string());
     }));
-    let plan = Plan { seed, trouble: Duration::from_secs(options.trouble) };
+    let trouble = options.trouble.map_or(options.workload.trouble(), Duration::from_secs);
+    let plan = Plan { seed, workload: options.workload, trouble };
     // A new thread has used no random numbers yet, whatever the options are.
     let simulation = std::thread::spawn(move || {
         entropy::set_seed(seed);

@@ -4,6 +4,10 @@
 //! at most once. But a caller that gives up, or loses the connection, does not know whether its request has arrived. If it
 //! repeats the call, the other side may serve it twice, in any order.
 
+mod script;
+
+pub use script::{Fault, Script};
+
 use crate::dice::Dice;
 use crate::power::Power;
 use async_trait::async_trait;
@@ -35,7 +39,9 @@ struct Host {
 
 /// All links between nodes.
 pub struct Wires {
-    dice: Dice,
+    pub script: Script,
+    /// `None` if nothing goes wrong by chance.
+    dice: Option<Dice>,
     start: Instant,
     hosts: Mutex<BTreeMap<NodeId, Host>>,
     /// Directed links that lose everything, and since when.
@@ -50,8 +56,18 @@ pub struct Wires {
 
 impl Wires {
     pub fn new(seed: u64) -> Arc<Self> {
+        Self::with(Some(Dice::new(seed, "network")))
+    }
+
+    /// For tests of single crates: messages arrive at once, unless the test prevents it.
+    pub fn reliable() -> Arc<Self> {
+        Self::with(None)
+    }
+
+    fn with(dice: Option<Dice>) -> Arc<Self> {
         Arc::new(Self {
-            dice: Dice::new(seed, "network"),
+            script: Script::default(),
+            dice,
             start: Instant::now(),
             hosts: Mutex::default(),
             cut: Mutex::default(),
@@ -66,6 +82,24 @@ impl Wires {
     pub fn plug(self: &Arc<Self>, me: NodeId, power: Power) -> Arc<SimNet> {
         self.hosts.lock().insert(me, Host { power: power.clone(), services: HashMap::new() });
         Arc::new(SimNet { me, power, wires: self.clone() })
+    }
+
+    /// From now on, calls to this node are refused.
+    pub fn unplug(&self, node: NodeId) {
+        self.hosts.lock().remove(&node);
+    }
+
+    /// Lets a test make calls in the name of a node.
+    pub fn tap(self: &Arc<Self>, me: NodeId) -> Arc<SimNet> {
+        Arc::new(SimNet { me, power: Power::default(), wires: self.clone() })
+    }
+
+    /// Cuts all links between a node and these others.
+    pub fn isolate(&self, node: NodeId, others: impl IntoIterator<Item = NodeId>) {
+        for other in others.into_iter().filter(|other| *other != node) {
+            self.cut(node, other);
+            self.cut(other, node);
+        }
     }
 
     /// Cuts a link in one direction.
@@ -98,11 +132,13 @@ impl Wires {
     async fn travel(&self, from: NodeId, to: NodeId) {
         self.messages.fetch_add(1, Ordering::Relaxed);
         loop {
-            let mut delay = self.dice.millis(0..1 + self.slowness.load(Ordering::Relaxed));
-            if self.dice.happens(LOST_PER_MILLE) {
-                delay += self.dice.millis(20..300);
+            if let Some(dice) = &self.dice {
+                let mut delay = dice.millis(0..1 + self.slowness.load(Ordering::Relaxed));
+                if dice.happens(LOST_PER_MILLE) {
+                    delay += dice.millis(20..300);
+                }
+                tokio::time::sleep(delay).await;
             }
-            tokio::time::sleep(delay).await;
             if !self.is_cut(from, to) {
                 break;
             }
@@ -122,9 +158,9 @@ impl Wires {
 
     /// Waits until a program handles what has just arrived. After it was frozen, that happens in any order.
     async fn noticed(&self, by: &Power) {
-        if by.frozen_since().is_some() {
+        if let Some(dice) = self.dice.as_ref().filter(|_| by.frozen_since().is_some()) {
             by.needed().await;
-            tokio::time::sleep(self.dice.millis(0..BACKLOG)).await;
+            tokio::time::sleep(dice.millis(0..BACKLOG)).await;
         }
     }
 
@@ -134,12 +170,24 @@ impl Wires {
             self.travel(from, to).await;
         }
         let refused = || Error::new(Kind::Unavailable, "connection refused");
+        match (self.script.fault(from), self.script.fault(to)) {
+            (Some(Fault::Dead), _) | (_, Some(Fault::Dead)) => return Err(refused()),
+            (_, Some(Fault::Mute)) => std::future::pending().await,
+            (_, Some(Fault::Slow(delay))) => tokio::time::sleep(delay).await,
+            _ => {}
+        }
         let power = self.power(to).ok_or_else(refused)?;
         self.noticed(&power).await;
         let service = self.hosts.lock().get(&to).and_then(|host| host.services.get(&call.service).cloned());
         let answer = service.ok_or_else(refused)?.serve(from, call.head, call.body.concat().into()).await;
         power.needed().await;
-        answer
+        let mut answer = answer?;
+        if self.script.fault(to) == Some(Fault::Flip) && !answer.body.is_empty() {
+            let mut body = answer.body.to_vec();
+            body[answer.body.len() / 2] ^= 4;
+            answer.body = body.into();
+        }
+        Ok(answer)
     }
 }
 
@@ -177,8 +225,16 @@ impl Drop for Serving {
 impl SimNet {
     async fn exchange(&self, to: NodeId, call: Call) -> Result<Answer> {
         let (wires, link) = (self.wires.clone(), (self.me, to));
-        let served = tokio::spawn(async move { wires.serve(link, call).await });
-        let serving = Serving { task: served.abort_handle(), wires: self.wires.clone(), link };
+        let held = wires.script.depart(to, &call);
+        let is_held = held.is_some();
+        let served = tokio::spawn(async move {
+            if let Some(mut released) = held {
+                let _never_closed = released.changed().await;
+            }
+            wires.serve(link, call).await
+        });
+        let serving =
+            (!is_held).then(|| Serving { task: served.abort_handle(), wires: self.wires.clone(), link });
         let answered = async {
             let answer = served.await;
             if to != self.me {
@@ -186,8 +242,11 @@ impl SimNet {
             }
             answer.map_err(|e| Error::new(Kind::Internal, "a service failed").with_source(e))?
         };
-        let answer = if to != self.me && self.wires.dice.happens(BROKEN_PER_MILLE) {
-            let patience = self.wires.dice.millis(0..2 * self.wires.slowness.load(Ordering::Relaxed));
+        let answer = if to != self.me
+            && let Some(dice) = &self.wires.dice
+            && dice.happens(BROKEN_PER_MILLE)
+        {
+            let patience = dice.millis(0..2 * self.wires.slowness.load(Ordering::Relaxed));
             let lost = |_| Error::new(Kind::Unavailable, "connection lost");
             tokio::time::timeout(patience, answered).await.map_err(lost)?
         } else {
@@ -230,7 +289,12 @@ impl Net for SimNet {
         let Some(power) = self.wires.power(node) else { return Some(SUSPECT_AFTER * 2) };
         let cut = self.wires.cut.lock();
         let links = [(self.me, node), (node, self.me)];
-        let since = links.iter().filter_map(|link| cut.get(link).copied()).chain(power.frozen_since()).min();
+        let since = links
+            .iter()
+            .filter_map(|link| cut.get(link).copied())
+            .chain(power.frozen_since())
+            .chain(self.wires.script.silent_since(node))
+            .min();
         Some(since.map_or(Duration::ZERO, |since| since.elapsed()))
     }
 

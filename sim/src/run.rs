@@ -2,6 +2,7 @@
 
 use crate::clients::{self, Client, Notes, REGISTERS};
 use crate::dice::Dice;
+use crate::trees::Trees;
 use crate::world::{Running, World};
 use crate::{faults, ordeals};
 use hfcache_base::meta::FileKind;
@@ -22,9 +23,30 @@ const RECOVERY: Duration = Duration::from_secs(240);
 /// On each machine.
 const CLIENTS: usize = 4;
 
+/// What the clients do.
+#[derive(Clone, Copy, Debug, clap::ValueEnum, strum::Display)]
+#[strum(serialize_all = "kebab-case")]
+pub enum Workload {
+    /// All nodes use the same files and locks
+    Shared,
+    /// Nodes work in delegated directories, and others look at them
+    Trees,
+}
+
+impl Workload {
+    /// How long things break by default.
+    pub fn trouble(self) -> Duration {
+        Duration::from_secs(match self {
+            Self::Shared => 40,
+            Self::Trees => 15,
+        })
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
     pub seed: u64,
+    pub workload: Workload,
     /// How long things break.
     pub trouble: Duration,
 }
@@ -57,7 +79,10 @@ impl fmt::Display for Report {
 /// Runs one simulation.
 pub async fn simulate(plan: Plan) -> Report {
     let dice = Dice::new(plan.seed, "plan");
-    let nodes = *dice.pick(&[1, 2, 2, 3, 3, 3, 4, 5]);
+    let nodes = match plan.workload {
+        Workload::Shared => *dice.pick(&[1, 2, 2, 3, 3, 3, 4, 5]),
+        Workload::Trees => *dice.pick(&[2, 2, 3, 3, 3, 4]),
+    };
     let world = match World::found(plan.seed, nodes).await {
         Ok(world) => world,
         Err(e) => {
@@ -65,13 +90,12 @@ pub async fn simulate(plan: Plan) -> Report {
             return Report { wrong, seed: plan.seed, nodes, ..Report::default() };
         }
     };
-    let notes = Arc::new(Notes::default());
-    let faults = match work(&world, &notes, &dice, plan).await {
-        Ok(faults) => faults,
-        Err(e) => {
+    let (faults, operations) = match plan.workload {
+        Workload::Trees => work_in_trees(&world, &dice, plan).await,
+        Workload::Shared => work(&world, &dice, plan).await.unwrap_or_else(|e| {
             world.wrong(|| format!("cannot prepare the files: {e}"));
-            0
-        }
+            (0, 0)
+        }),
     };
     Report {
         wrong: world.first_wrong(),
@@ -79,13 +103,36 @@ pub async fn simulate(plan: Plan) -> Report {
         nodes,
         simulated: world.elapsed(),
         faults,
-        operations: notes.operations.lock().len() + notes.increments.lock().len(),
+        operations,
         messages: world.wires.messages(),
         trace: world.wires.trace(),
     }
 }
 
-async fn work(world: &Arc<World>, notes: &Arc<Notes>, dice: &Dice, plan: Plan) -> Result<usize> {
+/// Returns the numbers of faults and operations.
+async fn work_in_trees(world: &Arc<World>, dice: &Dice, plan: Plan) -> (usize, usize) {
+    let (trees, mut clients) = Trees::start(world, plan.seed);
+    let only_kills = dice.happens(150);
+    let faults = match only_kills {
+        true => faults::kill(world, dice, plan.trouble).await,
+        false => faults::strike(world, dice, plan.trouble, 4_000).await,
+    };
+    faults::repair(world);
+    trees.stop();
+    while clients.join_next().await.is_some() {}
+    recover(world, "the nodes", not_ready).await;
+    recover(world, "the data", not_whole).await;
+    if world.first_wrong().is_none()
+        && let Some(why) = trees.judge(!only_kills).await.or(different_states(&world.running()).await)
+    {
+        world.wrong(|| why);
+    }
+    (faults, trees.steps())
+}
+
+/// Returns the numbers of faults and operations.
+async fn work(world: &Arc<World>, dice: &Dice, plan: Plan) -> Result<(usize, usize)> {
+    let notes = &Arc::new(Notes::default());
     let first = world.machines[0].running().ok_or(hfcache_base::Kind::Unavailable)?;
     clients::prepare(&first, notes).await?;
     let client = |name: &str, id: usize| Client {
@@ -96,7 +143,7 @@ async fn work(world: &Arc<World>, notes: &Arc<Notes>, dice: &Dice, plan: Plan) -
         id,
     };
     let trouble = async {
-        let faults = faults::strike(world, dice, plan.trouble).await;
+        let faults = faults::strike(world, dice, plan.trouble, 6_000).await;
         faults::repair(world);
         faults
     };
@@ -110,7 +157,7 @@ async fn work(world: &Arc<World>, notes: &Arc<Notes>, dice: &Dice, plan: Plan) -
         }
         judge(world, notes, &client("judge", 0)).await;
     }
-    Ok(faults)
+    Ok((faults, notes.operations.lock().len() + notes.increments.lock().len()))
 }
 
 /// Lets clients work while something goes wrong. Then everything must recover.
@@ -154,7 +201,7 @@ fn not_ready(world: &World) -> Option<String> {
     world.machines.iter().find_map(|machine| {
         let Some(node) = machine.running() else { return Some(format!("{} is not ready", machine.id)) };
         let status = node.consensus.status();
-        (!status.leased || status.session.is_none())
+        (node.power.frozen_since().is_some() || !status.leased || status.session.is_none())
             .then(|| format!("{} may not answer: {status:?}", machine.id))
     })
 }

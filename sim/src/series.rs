@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, bail, ensure};
 use hfcache_base::planted::Bug;
-use hfcache_sim::run::Report;
+use hfcache_sim::run::{Report, Workload};
 use hfcache_tests::sys;
 use std::path::PathBuf;
 use std::process::Command;
@@ -22,29 +22,32 @@ fn cpu_seconds_of_children() -> f64 {
 pub struct Series {
     program: PathBuf,
     /// Simulated seconds during which things break.
-    trouble: u64,
+    trouble: Option<u64>,
     /// Simulations at a time.
     jobs: usize,
 }
 
 impl Series {
-    pub fn new(trouble: u64, jobs: usize) -> Result<Self> {
+    pub fn new(trouble: Option<u64>, jobs: usize) -> Result<Self> {
         let program = std::env::current_exe().context("find this program")?;
         Ok(Self { program, trouble, jobs: jobs.max(1) })
     }
 
-    fn arguments(&self, seed: u64, plant: Option<Bug>) -> Vec<String> {
-        let mut arguments =
-            vec!["--seed".into(), seed.to_string(), "--trouble".into(), self.trouble.to_string()];
+    fn arguments(&self, workload: Workload, seed: u64, plant: Option<Bug>) -> Vec<String> {
+        let mut arguments = vec![format!("--workload={workload}"), format!("--seed={seed}")];
+        arguments.extend(self.trouble.map(|seconds| format!("--trouble={seconds}")));
         arguments.extend(plant.map(|bug| format!("--plant={}", <&str>::from(bug))));
         arguments
     }
 
     /// Runs one simulation. A violation is part of its report.
-    fn simulate(&self, seed: u64, plant: Option<Bug>) -> Result<Report> {
+    fn simulate(&self, workload: Workload, seed: u64, plant: Option<Bug>) -> Result<Report> {
         let mut command = Command::new(&self.program);
-        let done =
-            command.args(self.arguments(seed, plant)).arg("--json").output().context("run a simulation")?;
+        let done = command
+            .args(self.arguments(workload, seed, plant))
+            .arg("--json")
+            .output()
+            .context("run a simulation")?;
         serde_json::from_slice(&done.stdout).with_context(|| {
             format!("seed {seed} ended with {}: {}", done.status, String::from_utf8_lossy(&done.stderr))
         })
@@ -62,7 +65,7 @@ impl Series {
     }
 
     /// Tries these seeds for a while, or until one shows a violation. Returns whether none did.
-    pub fn search(&self, from: u64, count: u64, time: Duration) -> Result<bool> {
+    pub fn search(&self, workload: Workload, from: u64, count: u64, time: Duration) -> Result<bool> {
         let (next, end) = (AtomicU64::new(0), Instant::now() + time);
         let (found, seeds, simulated) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(0));
         self.in_parallel(|| {
@@ -71,13 +74,13 @@ impl Series {
                 if at >= count {
                     break;
                 }
-                let report = self.simulate(from + at, None)?;
+                let report = self.simulate(workload, from + at, None)?;
                 seeds.fetch_add(1, Ordering::Relaxed);
                 simulated.fetch_add(report.simulated.as_secs(), Ordering::Relaxed);
                 println!("{report}");
                 if report.wrong.is_some() {
                     found.store(true, Ordering::Relaxed);
-                    let arguments = self.arguments(from + at, None).join(" ");
+                    let arguments = self.arguments(workload, from + at, None).join(" ");
                     println!(
                         "Repeat it with: cargo run --locked -p hfcache-sim -- {arguments} --log hfcache=info"
                     );
@@ -97,9 +100,13 @@ impl Series {
         println!("| `--plant` | bug | seeds | simulated seconds | found |\n|---|---|---|---|---|");
         self.in_parallel(|| {
             while let Some(bug) = Bug::iter().nth(next.fetch_add(1, Ordering::Relaxed) as usize) {
+                let workload = match bug {
+                    Bug::EarlyRewrite | Bug::KeptCache | Bug::ForgottenJournal => Workload::Trees,
+                    _ => Workload::Shared,
+                };
                 let (mut seeds, mut simulated, mut wrong) = (0, 0, None);
                 while wrong.is_none() && seeds < count {
-                    let report = self.simulate(from + seeds, Some(bug))?;
+                    let report = self.simulate(workload, from + seeds, Some(bug))?;
                     (seeds, simulated) = (seeds + 1, simulated + report.simulated.as_secs());
                     wrong = report.wrong;
                 }

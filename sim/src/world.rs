@@ -3,6 +3,7 @@
 use crate::clock::{MachineClock, SimClock};
 use crate::dice::Dice;
 use crate::disk::SimDisk;
+use crate::kernel::Kernel;
 use crate::net::Wires;
 use crate::power::Power;
 use hfcache_base::limits::{GIB, MIB};
@@ -37,6 +38,7 @@ pub struct Running {
     pub consensus: Arc<Consensus>,
     pub store: Arc<Store>,
     pub files: Arc<Files>,
+    pub kernel: Arc<Kernel>,
 }
 
 /// Why a node may lose its session.
@@ -147,12 +149,12 @@ pub(crate) fn token() -> Token {
     }
 }
 
-pub(crate) fn add_node(id: NodeId) -> Op {
+pub(crate) fn add_node(id: NodeId, storage: bool) -> Op {
     Op::AddNode {
         name: format!("node{}", id.0),
         addr: ([10, 0, 0, id.0 as u8], 7946).into(),
         domain: format!("rack{}", id.0),
-        storage: true,
+        storage,
         key: [id.0 as u8; 32],
         token: (id.0 > 1).then(|| TokenUse { id: "t".into(), secret_hash: [9; 32] }),
     }
@@ -192,7 +194,7 @@ impl World {
         let consensus = first.running().ok_or(Kind::Unavailable)?.consensus;
         consensus.commit_for_cluster(Op::CreateToken(token())).await?;
         for machine in &world.machines[1..] {
-            match consensus.commit_for_cluster(add_node(machine.id)).await? {
+            match consensus.commit_for_cluster(add_node(machine.id, true)).await? {
                 Reply::Node(node) if node.id == machine.id => {}
                 other => return Err(Error::new(Kind::Internal, format!("joined as {other:?}"))),
             }
@@ -287,7 +289,7 @@ impl World {
         options.pace = Pace { full_pass: Duration::from_secs(30), ..Pace::default() };
         let store = Store::open(options).await?;
         if found {
-            consensus.initialize(add_node(machine.id)).await?;
+            consensus.initialize(add_node(machine.id, true)).await?;
         }
         consensus.open_session().await?;
         let meta: Arc<dyn Meta> = consensus.clone();
@@ -298,12 +300,13 @@ impl World {
             atime: true,
             write_back: Some(Duration::from_secs(5)),
             notes: Notes::unread(),
-            clock,
+            clock: clock.clone(),
             runtime: tokio::runtime::Handle::current(),
         };
         let chunks: Arc<dyn Chunks> = store.clone();
         let files = Files::new(options, meta, chunks)?;
-        Ok(Running { power: power.clone(), consensus, store, files })
+        let kernel = Kernel::mount(&files, clock);
+        Ok(Running { power: power.clone(), consensus, store, files, kernel })
     }
 
     /// Restarts the program when it gives up, like a service manager.

@@ -30,3 +30,10 @@ fn an_earlier_violation_is_gone() {
     let (text, good) = simulate("40", &["--seed", "7000006"]);
     assert!(good, "{text}");
 }
+
+#[test]
+fn work_in_delegated_directories_survives_faults() {
+    let (text, good) =
+        simulate("15", &["--workload", "trees", "--from", "1", "--count", "10", "--jobs", "1"]);
+    assert!(good, "{text}");
+}

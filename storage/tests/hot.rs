@@ -2,9 +2,9 @@
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests")]
 
-mod double;
+mod harness;
 
-use double::{Cluster, FullableDisk, SharedDisk, TempDir, bytes};
+use harness::{Cluster, FullableDisk, SharedDisk, TempDir, bytes};
 use hfcache_base::limits::MIB;
 use hfcache_base::seam::{Chunks, LocalFile, LocalKey};
 use hfcache_base::{InodeId, Kind};
@@ -160,4 +160,18 @@ async fn through_the_store_and_over_a_restart() {
     cluster.start(1, true).await;
     assert_eq!(cluster.stores[&1].local(key(7, 1), 5).unwrap().missing(0..5), vec![0..5u64]);
     assert_eq!(std::fs::read_dir(cluster.dir(1).join("hot")).unwrap().count(), 1);
+}
+
+#[test]
+fn many_small_files_evict_each_other_and_no_large_one() {
+    let hot = Hot::open(Arc::new(hfcache_sim::SimDisk::default()), "/hot".into(), NONE, false).unwrap();
+    hot.local(key(0, 1), MIB).unwrap().fill_at(&vec![1; MIB as usize], 0).unwrap();
+    for ino in 1..5_000 {
+        hot.local(key(ino, 1), 1).unwrap();
+    }
+    for ino in 5_000..6_000 {
+        hot.publish(hot.stage().unwrap(), key(ino, 1));
+    }
+    assert!(hot.usage().0 <= 4_096, "each copy needs a file descriptor");
+    assert!(hot.local(key(0, 1), MIB).unwrap().missing(0..MIB).is_empty());
 }

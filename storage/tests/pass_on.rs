@@ -1,14 +1,14 @@
 //! Nodes that read the same chunk get its cells from each other.
 
-mod double;
+mod harness;
 
-use double::{Cluster, Fault, bytes};
+use harness::{Cluster, bytes};
 use hfcache_base::InodeId;
 use hfcache_base::limits::CELL;
 use hfcache_base::meta::ChunkRef;
-use hfcache_base::seam::{Chunks, LocalFile, LocalKey};
+use hfcache_base::seam::{Chunks, LocalFile, LocalKey, ServiceId};
+use hfcache_sim::net::Fault;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 /// Reads a chunk into a local file, as the mount does.
 async fn read(cluster: &Cluster, node: u64, chunk: ChunkRef) -> Arc<dyn LocalFile> {
@@ -32,8 +32,8 @@ async fn a_third_reader_gets_the_cells_from_the_others_if_they_can_send_them() {
     for node in 4..=9 {
         cluster.start(node, false).await;
     }
-    let passed_on = |cluster: &Cluster| cluster.world.cells.swap(0, Ordering::Relaxed);
-    let chunk = cluster.put(1, 1, (4 << 20) + 9_000).await;
+    let passed_on = |cluster: &Cluster| cluster.wires.script.take_calls(ServiceId::Cells);
+    let chunk = cluster.put(1, (4 << 20) + 9_000).await;
     let one = read(&cluster, 4, chunk).await;
     let other = read(&cluster, 5, chunk).await;
     assert_eq!(passed_on(&cluster), 0);
@@ -41,17 +41,17 @@ async fn a_third_reader_gets_the_cells_from_the_others_if_they_can_send_them() {
     assert_eq!(passed_on(&cluster), 4, "all but the last cell, which is small");
     // Damaged on the way, then gone, then not there any more.
     for node in 4..=6 {
-        cluster.world.fault(node, Fault { flip: true, ..Fault::default() });
+        cluster.wires.script.inject(node, Fault::Flip);
     }
     read(&cluster, 7, chunk).await;
     assert_eq!(passed_on(&cluster), 4);
     for node in 4..=7 {
-        cluster.world.fault(node, Fault { dead: true, ..Fault::default() });
+        cluster.wires.script.inject(node, Fault::Dead);
     }
     read(&cluster, 8, chunk).await;
     drop((one, other, third));
     for node in 4..=8 {
-        cluster.world.fault(node, Fault::default());
+        cluster.wires.script.repair(node);
         // A newer version replaces unused local files.
         let (store, key) = (&cluster.stores[&node], LocalKey { ino: InodeId(1), version: 2 });
         store.publish(store.stage().unwrap(), key);

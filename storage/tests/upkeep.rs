@@ -2,13 +2,14 @@
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests")]
 
-mod double;
+mod harness;
 
-use double::{Cluster, Fault, pieces};
+use harness::Cluster;
 use hfcache_base::limits::CELL;
-use hfcache_base::meta::ChunkRef;
+use hfcache_base::meta::{ChunkRef, Op};
 use hfcache_base::seam::Chunks;
-use hfcache_base::{ChunkId, ClusterMap, NodeId, NodeState, Scheme, SessionId};
+use hfcache_base::{ChunkId, ClusterMap, NodeId, NodeState, Scheme};
+use hfcache_sim::net::Fault;
 use hfcache_storage::ScrubOrder;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ fn file_of(cluster: &Cluster, node: u64, id: u64) -> PathBuf {
 }
 
 fn at_home(cluster: &Cluster, chunk: ChunkRef) {
-    let map: Arc<ClusterMap> = cluster.world.map();
+    let map: Arc<ClusterMap> = cluster.state.map();
     let homes = &map.homes(chunk.id)[..usize::from(chunk.scheme.total())];
     for node in map.nodes.keys() {
         let expected = usize::from(homes.contains(node));
@@ -39,13 +40,13 @@ async fn a_shard_that_was_handed_over_goes_home() {
     let mut cluster = Cluster::new(4).await;
     cluster.kill(2).await;
     let mut chunks = Vec::new();
-    for id in 1..=12 {
-        chunks.push(cluster.put(1, id, 2 * MIB + 3).await);
-        chunks.push(cluster.put(3, 100 + id, 9_000).await);
+    for _ in 0..12 {
+        chunks.push(cluster.put(1, 2 * MIB + 3).await);
+        chunks.push(cluster.put(3, 9_000).await);
     }
     assert_eq!(chunks[0].scheme, Scheme { data: 2, parity: 1 });
     let away = chunks.iter().any(|c| {
-        let home = cluster.world.map().homes(c.id)[3];
+        let home = cluster.state.map().homes(c.id)[3];
         c.scheme.total() == 3 && !cluster.files(home.0, c.id.0).is_empty()
     });
     assert!(away, "no shard was handed over");
@@ -62,8 +63,8 @@ async fn nodes_come_and_go_and_everything_stays_readable() {
     let mut cluster = Cluster::new(3).await;
     let mut chunks = Vec::new();
     for id in 1..=10 {
-        chunks.push(cluster.put(1, id, 2 * MIB + id as usize).await);
-        chunks.push(cluster.put(2, 100 + id, 5_000).await);
+        chunks.push(cluster.put(1, 2 * MIB + id as usize).await);
+        chunks.push(cluster.put(2, 5_000).await);
     }
     let stop = Arc::new(AtomicBool::new(false));
     let reader = tokio::spawn({
@@ -73,7 +74,7 @@ async fn nodes_come_and_go_and_everything_stays_readable() {
             while !stop.load(Ordering::Relaxed) {
                 for chunk in &chunks {
                     let got = store.get(*chunk, 0..chunk.len).await.unwrap().data;
-                    assert!(got == double::bytes(chunk.id.0, chunk.len as usize));
+                    assert!(got == harness::bytes(chunk.id.0, chunk.len as usize));
                     reads += 1;
                 }
             }
@@ -82,7 +83,12 @@ async fn nodes_come_and_go_and_everything_stays_readable() {
     });
     cluster.join(4).await;
     cluster.settle().await;
-    cluster.world.change_map(|map| map.nodes.get_mut(&NodeId(2)).unwrap().state = NodeState::Leaving);
+    cluster.state.run(Op::UpdateNode {
+        id: NodeId(2),
+        addr: None,
+        capacity: None,
+        state: Some(NodeState::Leaving),
+    });
     cluster.settle().await;
     let moved = chunks.iter().filter(|c| !cluster.files(4, c.id.0).is_empty()).count();
     assert!(moved > 0, "nothing moved to the new node");
@@ -102,9 +108,9 @@ async fn nodes_come_and_go_and_everything_stays_readable() {
 async fn an_empty_disk_is_filled_again() {
     let mut cluster = Cluster::new(3).await;
     let mut chunks = Vec::new();
-    for id in 1..=6 {
-        chunks.push(cluster.put(1, id, 3 * MIB + 11).await);
-        chunks.push(cluster.put(1, 100 + id, 300).await);
+    for _ in 0..6 {
+        chunks.push(cluster.put(1, 3 * MIB + 11).await);
+        chunks.push(cluster.put(1, 300).await);
     }
     cluster.kill(2).await;
     std::fs::remove_dir_all(cluster.dir(2)).unwrap();
@@ -125,8 +131,8 @@ async fn damage_anywhere_in_a_shard_file_is_found_and_mended() {
     let cluster = Cluster::new(3).await;
     let mut damages = 0;
     for (id, len) in [(1, 5 * MIB + 9), (2, 16_384)] {
-        let chunk = cluster.put(1, id, len).await;
-        let node = cluster.world.map().homes(chunk.id)[0].0;
+        let chunk = cluster.put(1, len).await;
+        let node = cluster.state.map().homes(chunk.id)[0].0;
         let path = file_of(&cluster, node, id);
         let good = std::fs::read(&path).unwrap();
         let flips =
@@ -166,7 +172,7 @@ async fn a_scrub_finds_all_damage() {
     let cluster = Cluster::new(3).await;
     let mut damaged = Vec::new();
     for id in 1..=20 {
-        cluster.put(1, id, if id % 2 == 0 { MIB + 9 } else { 5_000 }).await;
+        cluster.put(1, if id % 2 == 0 { MIB + 9 } else { 5_000 }).await;
         for path in cluster.files(2, id) {
             let good = std::fs::read(&path).unwrap();
             let mut bad = good.clone();
@@ -201,8 +207,8 @@ async fn a_scrub_finds_all_damage() {
 #[tokio::test(flavor = "multi_thread")]
 async fn remote_damage_is_found_by_the_holder() {
     let cluster = Cluster::new(3).await;
-    let chunk = cluster.put(1, 1, 2 * MIB).await;
-    let home = cluster.world.map().homes(chunk.id)[0].0;
+    let chunk = cluster.put(1, 2 * MIB).await;
+    let home = cluster.state.map().homes(chunk.id)[0].0;
     let reader = (1..=3).find(|n| *n != home).unwrap();
     let path = file_of(&cluster, home, 1);
     let good = std::fs::read(&path).unwrap();
@@ -217,7 +223,7 @@ async fn remote_damage_is_found_by_the_holder() {
 #[tokio::test(flavor = "multi_thread")]
 async fn strange_files_are_left_alone_and_temporary_ones_go() {
     let mut cluster = Cluster::new(1).await;
-    let chunk = cluster.put(1, 1, 3_000).await;
+    let chunk = cluster.put(1, 3_000).await;
     cluster.kill(1).await;
     let dir = cluster.dir(1);
     let shard = file_of(&cluster, 1, 1);
@@ -247,28 +253,28 @@ async fn strange_files_are_left_alone_and_temporary_ones_go() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn garbage_goes_only_when_nobody_may_still_want_it() {
-    let cluster = Cluster::new(3).await;
-    let (wanted, orphan, forgotten) = (ChunkId(1), ChunkId(2), ChunkId(3));
-    for id in [wanted, orphan, forgotten] {
-        cluster.world.claim(id, Some(SessionId(7)));
-        cluster.stores[&1].put(id, pieces(id.0, 2 * MIB)).await.unwrap();
-    }
+    let mut cluster = Cluster::new(3).await;
+    cluster.start(4, false).await;
+    let store = async |at| cluster.store(at, 2 * MIB).await.unwrap().id;
+    let (wanted, orphan, forgotten) = (store(1).await, store(4).await, store(1).await);
     let count = |c: &Cluster, id: ChunkId| (1..=3).map(|n| c.files(n, id.0).len()).sum::<usize>();
     cluster.stores[&1].forget(forgotten);
     cluster.until("forgotten chunks go at once", |c| count(c, forgotten) == 0).await;
-    cluster.world.claim(orphan, None);
+    cluster.kill(4).await;
+    cluster.end_session(4);
     cluster.until("orphans go after a while", |c| count(c, orphan) == 0).await;
     let passes = cluster.stores[&1].redundancy().passes;
     cluster.until("two more passes", |c| c.stores[&1].redundancy().passes > passes + 2).await;
     assert_eq!(count(&cluster, wanted), 3, "a live session may still commit it");
     // A committed chunk is never dropped, whoever asks for it.
     let chunk = ChunkRef { id: wanted, len: 2 * CELL, scheme: Scheme { data: 2, parity: 1 } };
-    cluster.world.commit(chunk);
+    cluster.commit(1, chunk);
+    cluster.stores[&1].forget(wanted);
     cluster.stores[&2].forget(wanted);
     cluster.settle().await;
     cluster.check(3, chunk).await;
     assert_eq!(count(&cluster, wanted), 3);
-    cluster.world.free(wanted);
+    cluster.free(wanted);
     cluster.until("freed chunks go", |c| count(c, wanted) == 0).await;
 }
 
@@ -276,9 +282,9 @@ async fn garbage_goes_only_when_nobody_may_still_want_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_shard_of_a_deleted_file_goes_at_once() {
     let mut cluster = Cluster::new(1).await;
-    let chunk = cluster.put(1, 1, 3_000).await;
+    let chunk = cluster.put(1, 3_000).await;
     cluster.kill(1).await;
-    cluster.world.free(chunk.id);
+    cluster.free(chunk.id);
     std::fs::write(file_of(&cluster, 1, 1), b"damaged").unwrap();
     cluster.grace = Duration::from_secs(3_600);
     cluster.start(1, true).await;
@@ -290,11 +296,10 @@ async fn a_damaged_shard_of_a_deleted_file_goes_at_once() {
 async fn a_disk_that_cannot_delete_does_not_stop_repairs() {
     let cluster = Cluster::new(3).await;
     // On every node, and first in the order of a pass.
-    cluster.world.claim(ChunkId(1), Some(SessionId(7)));
-    cluster.stores[&1].put(ChunkId(1), pieces(1, 2 * MIB)).await.unwrap();
-    let chunk = cluster.put(1, 2, 2 * MIB).await;
+    cluster.store(3, 2 * MIB).await.unwrap();
+    let chunk = cluster.put(1, 2 * MIB).await;
     cluster.disks[&2].keeps_all.store(true, Ordering::Relaxed);
-    cluster.world.claim(ChunkId(1), None);
+    cluster.end_session(3);
     cluster.until("the others delete it", |c| c.files(1, 1).is_empty() && c.files(3, 1).is_empty()).await;
     let passes = cluster.stores[&2].redundancy().passes;
     cluster.until("the passes go on", |c| c.stores[&2].redundancy().passes > passes + 1).await;
@@ -308,11 +313,11 @@ async fn a_disk_that_cannot_delete_does_not_stop_repairs() {
 #[tokio::test(flavor = "multi_thread")]
 async fn more_copies_are_made_when_the_cluster_can_afford_them() {
     let mut cluster = Cluster::new(1).await;
-    let mut chunk = cluster.put(1, 5, 3 * MIB).await;
+    let mut chunk = cluster.put(1, 3 * MIB).await;
     assert_eq!(chunk.scheme, Scheme { data: 1, parity: 0 });
     cluster.join(2).await;
     chunk.scheme.parity = 1;
-    cluster.world.commit(chunk);
+    cluster.state.run(Op::RaiseParity { chunks: vec![chunk.id], parity: chunk.scheme.parity });
     cluster.settle().await;
     at_home(&cluster, chunk);
     cluster.kill(1).await;
@@ -322,15 +327,15 @@ async fn more_copies_are_made_when_the_cluster_can_afford_them() {
 #[tokio::test(flavor = "multi_thread")]
 async fn more_parity_is_made_when_the_cluster_can_afford_it() {
     let mut cluster = Cluster::new(3).await;
-    let mut chunk = cluster.put(1, 5, 5 * MIB + 7).await;
+    let mut chunk = cluster.put(1, 5 * MIB + 7).await;
     assert_eq!(chunk.scheme, Scheme { data: 2, parity: 1 });
     cluster.join(4).await;
     chunk.scheme.parity = 2;
-    cluster.world.commit(chunk);
+    cluster.state.run(Op::RaiseParity { chunks: vec![chunk.id], parity: chunk.scheme.parity });
     cluster.settle().await;
     at_home(&cluster, chunk);
     // Any two shards are enough now, also the two with parity.
-    let homes: Vec<u64> = cluster.world.map().homes(chunk.id)[..4].iter().map(|node| node.0).collect();
+    let homes: Vec<u64> = cluster.state.map().homes(chunk.id)[..4].iter().map(|node| node.0).collect();
     cluster.kill(homes[0]).await;
     cluster.kill(homes[1]).await;
     cluster.check(homes[2], chunk).await;
@@ -341,8 +346,8 @@ async fn a_surplus_shard_stays_while_its_home_is_away() {
     let mut cluster = Cluster::new(4).await;
     cluster.kill(2).await;
     let mut chunks = Vec::new();
-    for id in 1..=8 {
-        chunks.push(cluster.put(1, id, 2 * MIB).await);
+    for _ in 0..8 {
+        chunks.push(cluster.put(1, 2 * MIB).await);
     }
     let files = |c: &Cluster| -> usize {
         chunks.iter().flat_map(|chunk| [1, 3, 4].map(|n| c.files(n, chunk.id.0).len())).sum()
@@ -353,7 +358,7 @@ async fn a_surplus_shard_stays_while_its_home_is_away() {
     assert_eq!(files(&cluster), before);
     // It is back, but unreachable: still no reason to delete anything.
     cluster.start(2, true).await;
-    cluster.world.fault(2, Fault { dead: true, ..Fault::default() });
+    cluster.wires.script.inject(2, Fault::Dead);
     let passes = cluster.stores[&3].redundancy().passes;
     cluster.until("a few passes", |c| c.stores[&3].redundancy().passes > passes + 1).await;
     assert!(files(&cluster) >= before);

@@ -1,8 +1,8 @@
 //! Invalid requests are rejected and never cause a panic.
 
-mod double;
+mod harness;
 
-use double::{Cluster, bytes};
+use harness::{Cluster, bytes};
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::{Call, ServiceId};
 use hfcache_base::wire::{self, Versioned as _};
@@ -43,7 +43,7 @@ async fn nonsense_is_refused() {
     let scheme = Scheme { data: 2, parity: 1 };
     let data = bytes(4, 3 << 20);
     let shards = codec::encode(scheme, &[data.into()]).unwrap();
-    let chunk = ChunkRef { id: ChunkId(4), len: 3 << 20, scheme };
+    let chunk = ChunkRef { id: cluster.chunk_id(1).await, len: 3 << 20, scheme };
     let key = ShardKey::at(chunk.id, scheme, 1);
     let good = Header::new(key, chunk, shards[1].crcs()).unwrap();
     let body = shards[1].parts().concat();
@@ -68,12 +68,15 @@ async fn nonsense_is_refused() {
         let error = ask(call(&Request::Put(header.clone()), body)).await.unwrap_err();
         assert_eq!(error.kind(), Kind::Protocol, "{header:?}");
     }
-    assert!(cluster.files(2, 4).is_empty());
+    assert!(cluster.files(2, chunk.id.0).is_empty());
     ask(call(&Request::Put(good), body)).await.unwrap();
-    assert_eq!(cluster.files(2, 4).len(), 1);
+    assert_eq!(cluster.files(2, chunk.id.0).len(), 1);
     for (first, count) in [(0, 3), (2, 1), (u32::MAX, 1), (1, u32::MAX), (0, 64)] {
         let request = Request::Get { key, first, count };
         assert!(ask(call(&request, Vec::new())).await.is_err(), "{first}+{count}");
+    }
+    for (start, end) in [(2, 1), (0, u32::MAX)] {
+        assert!(ask(call(&Request::Part { key, start, end }, Vec::new())).await.is_err(), "{start}..{end}");
     }
     let many = vec![key; 5_000];
     assert!(ask(call(&Request::Has(many.clone()), Vec::new())).await.is_err());
@@ -84,30 +87,29 @@ async fn nonsense_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_node_can_replace_data_by_other_data() {
     let cluster = Cluster::new(2).await;
-    let chunk = cluster.put(1, 9, 20_000).await;
-    let put = |data: Vec<u8>| {
+    let chunk = cluster.store(1, 20_000).await.unwrap();
+    let put = |from: u64, data: Vec<u8>| {
         let shards = codec::encode(chunk.scheme, &[data.into()]).unwrap();
         let copy = shards.last().unwrap();
         let header = Header::new(ShardKey::at(chunk.id, chunk.scheme, 1), chunk, copy.crcs()).unwrap();
         let call = call(&Request::Put(header), copy.parts().concat());
-        let net = cluster.net(1);
+        let net = cluster.net(from);
         async move { net.call(hfcache_base::NodeId(2), call, WAIT).await }
     };
-    assert_eq!(put(bytes(5, 20_000)).await.unwrap_err().kind(), Kind::Exists);
+    assert_eq!(put(1, bytes(5, 20_000)).await.unwrap_err().kind(), Kind::Exists);
     cluster.check(2, chunk).await;
     // A writer may have to repeat what it has sent.
-    put(bytes(chunk.id.0, 20_000)).await.unwrap();
+    put(1, bytes(chunk.id.0, 20_000)).await.unwrap();
     cluster.check(2, chunk).await;
     // Even if the data is missing there, only its writer can store it.
-    cluster.world.writers.lock().insert(chunk.id, hfcache_base::NodeId(2));
-    assert_eq!(put(bytes(5, 20_000)).await.unwrap_err().kind(), Kind::Unauthorized);
+    assert_eq!(put(2, bytes(5, 20_000)).await.unwrap_err().kind(), Kind::Unauthorized);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn questions_have_answers() {
     let cluster = Cluster::new(2).await;
     let net = cluster.net(1);
-    let chunk = cluster.put(1, 9, 20_000).await;
+    let chunk = cluster.put(1, 20_000).await;
     let key = ShardKey::at(chunk.id, chunk.scheme, 1);
     let absent = ShardKey { chunk: ChunkId(10), ..key };
     let ask = |request: Request| {
@@ -119,7 +121,7 @@ async fn questions_have_answers() {
     };
     let Reply::Has(has) = ask(Request::Has(vec![key, absent])).await.unwrap() else { panic!() };
     assert_eq!(has, [true, false]);
-    let epoch = cluster.world.map().epoch;
+    let epoch = cluster.state.map().epoch;
     let Reply::Has(has) = ask(Request::Confirm { epoch, keys: vec![absent, key] }).await.unwrap() else {
         panic!()
     };

@@ -1,11 +1,12 @@
 //! Accidents that a cluster must survive unnoticed: returning leaders, wrong clocks, late messages.
 
 use crate::continues::flock;
-use crate::harness::{Cluster, TestClock, create, lookup};
+use crate::harness::{Cluster, create, lookup};
 use hfcache_base::limits::{OPERATION_DEADLINE, ORPHAN_GRACE, SESSION_LEASE};
 use hfcache_base::meta::{Op, Reply, Timestamp};
 use hfcache_base::seam::{Clock, Meta, ServiceId};
 use hfcache_base::{InodeId, Kind, NodeId, NodeState, SessionId};
+use hfcache_sim::clock::SimClock;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -86,7 +87,9 @@ async fn a_clock_that_is_a_day_ahead_affects_nobody_else() {
     let mut cluster = Cluster::founded(2).await;
     let token = |n| crate::harness::add_node(n);
     cluster.node(1).commit_for_cluster(token(3)).await.unwrap();
-    let wrong = cluster.open_with(3, TestClock::ahead(Duration::from_secs(86_400))).await;
+    let clock = SimClock::exact();
+    clock.machine.set_ahead(86_400);
+    let wrong = cluster.open_with(3, clock).await;
     wrong.open_session().await.unwrap();
     cluster.wait("three voters", || wrong.status().voters.len() == 3).await;
     wrong.commit(create("by the wrong one")).await.unwrap();
@@ -108,12 +111,12 @@ async fn with_a_late_command() -> Cluster {
     let other = cluster.node(2).clone();
     assert_eq!(cluster.leader(), Some(NodeId(1)));
     other.commit(create("f")).await.expect("create");
-    cluster.wires.hold(ServiceId::Meta, NodeId(1));
+    cluster.wires.script.hold(ServiceId::Meta, NodeId(1));
     let removing = tokio::spawn(async move { other.commit(unlink("f")).await });
     tokio::time::sleep(Duration::from_millis(100)).await;
     cluster.clock.skip(OPERATION_DEADLINE);
     assert_eq!(removing.await.expect("join").map_err(|e| e.kind()), Err(Kind::TimedOut));
-    cluster.wires.overtake();
+    cluster.wires.script.overtake();
     cluster
 }
 
@@ -125,7 +128,7 @@ async fn what_was_reported_as_failed_does_not_happen_later() {
     cluster.wait("a session that holds", || other.status().session.is_some()).await;
     other.commit(unlink("f")).await.unwrap();
     other.commit(create("f")).await.unwrap();
-    cluster.wires.let_go();
+    cluster.wires.script.let_go();
     tokio::time::sleep(Duration::from_millis(300)).await;
     leader.commit(create("later")).await.unwrap();
     lookup(&leader, "f").await.unwrap();
@@ -135,7 +138,7 @@ async fn what_was_reported_as_failed_does_not_happen_later() {
 async fn what_failed_does_not_happen_later_though_its_node_does_nothing_more() {
     let cluster = with_a_late_command().await;
     tokio::time::sleep(Duration::from_secs(2)).await;
-    cluster.wires.let_go();
+    cluster.wires.script.let_go();
     tokio::time::sleep(Duration::from_millis(300)).await;
     cluster.node(1).commit(create("later")).await.unwrap();
     lookup(cluster.node(1), "f").await.unwrap();

@@ -4,12 +4,13 @@
 #![expect(clippy::unwrap_used, reason = "a helper of a test may fail the test")]
 
 use crate::continues::flock;
-use crate::harness::{Cluster, Wires, create, lookup};
+use crate::harness::{Cluster, create, lookup};
 use hfcache_base::limits::{RAFT_HEARTBEAT, READ_LEASE, SESSION_LEASE};
 use hfcache_base::meta::{Op, Reply, XattrMode};
 use hfcache_base::seam::{Meta, ServiceId, Unlocked, View};
 use hfcache_base::{InodeId, Kind, NodeId};
 use hfcache_raft::consensus::node::Failure;
+use hfcache_sim::net::Wires;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -133,7 +134,7 @@ async fn a_node_that_comes_late_gets_a_snapshot_while_writes_go_on() {
     for n in 0..300 {
         cluster.node(1).commit(create(&format!("f{n}"))).await.unwrap();
     }
-    let before = cluster.wires.bodies.load(Ordering::Relaxed);
+    let before = cluster.wires.script.bodies.load(Ordering::Relaxed);
     let first = cluster.node(1).clone();
     let writer = tokio::spawn(async move {
         for n in 300..400 {
@@ -144,7 +145,7 @@ async fn a_node_that_comes_late_gets_a_snapshot_while_writes_go_on() {
     writer.await.unwrap();
     late.read_point(Duration::from_secs(10)).await.unwrap();
     assert_eq!(names(&*late.read_stale()).len(), 400);
-    assert!(cluster.wires.bodies.load(Ordering::Relaxed) > before, "no snapshot was sent");
+    assert!(cluster.wires.script.bodies.load(Ordering::Relaxed) > before, "no snapshot was sent");
     late.commit(create("by the late one")).await.unwrap();
     lookup(cluster.node(1), "by the late one").await.unwrap();
 }
@@ -266,7 +267,7 @@ async fn a_node_without_a_vote_only_hears_of_changes() {
     let quiet = cluster.join(4).await;
     let first = cluster.node(1).clone();
     cluster.wait("a learner", || first.status().learners == [NodeId(4)]).await;
-    let heard = |wires: &Wires, node| wires.calls(ServiceId::Raft, NodeId(node));
+    let heard = |wires: &Wires, node| wires.script.calls(ServiceId::Raft, NodeId(node));
     let mut is_silent = false;
     for _ in 0..10 {
         let before = heard(&cluster.wires, 4);

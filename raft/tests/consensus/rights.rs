@@ -39,7 +39,7 @@ async fn a_node_that_is_not_trusted_any_more_does_not_vote() {
 async fn a_node_cannot_use_the_session_of_another_or_speak_for_the_cluster() {
     let cluster = with_a_limited_node().await;
     let leader = cluster.leader().unwrap();
-    let net = cluster.net(4);
+    let net = cluster.wires.tap(NodeId(4));
     let propose = async |session, op| -> Result<Proposed> {
         let command = Command { session, sequence: 1 << 40, acknowledged: 0, op };
         let call = MetaCall::Propose(Batch::new(vec![command]));

@@ -36,7 +36,7 @@ async fn a_change_is_told_by_no_node_before_all_show_it() {
     for n in 0..ATTEMPTS {
         cluster.wait_leased().await;
         let name = format!("new{n}");
-        cluster.wires.hold(ServiceId::Raft, slow_id);
+        cluster.wires.script.hold(ServiceId::Raft, slow_id);
         let writer = tokio::spawn({
             let (leader, name) = (leader.clone(), name.clone());
             async move { leader.commit(create(&name)).await }
@@ -59,7 +59,7 @@ async fn a_change_is_told_by_no_node_before_all_show_it() {
         if let Some((view, _)) = slow.read_local() {
             view.lookup(InodeId::ROOT, name.as_bytes()).expect("it was returned before this node showed it");
         }
-        cluster.wires.let_go();
+        cluster.wires.script.let_go();
         assert!(told.iter().all(Result::is_ok), "{told:?}");
         writer.await.unwrap().unwrap();
         lookup(&slow, &name).await.unwrap();
@@ -95,7 +95,7 @@ async fn a_lock_that_was_let_go_is_told_by_no_node_before_all_show_it() {
         leader.lock(ino, lock(1), true).await.unwrap();
         assert!(others(&quick).await && others(&slow).await);
         cluster.wait_leased().await;
-        cluster.wires.hold(ServiceId::Raft, slow_id);
+        cluster.wires.script.hold(ServiceId::Raft, slow_id);
         let at = quick.applied_index();
         let unlock = tokio::spawn({
             let leader = leader.clone();
@@ -107,7 +107,7 @@ async fn a_lock_that_was_let_go_is_told_by_no_node_before_all_show_it() {
         if !told && slow.read_local().is_some() {
             assert!(!others(&slow).await, "it was reported free before this node showed it");
         }
-        cluster.wires.let_go();
+        cluster.wires.script.let_go();
         unlock.await.unwrap().unwrap();
         assert!(!others(&slow).await && !others(&quick).await);
         if apart > 2 {

@@ -11,13 +11,12 @@ use hfcache_base::meta::{
 };
 use hfcache_base::seam::{ChangeSink, Clock, Meta, Moment, Unlocked, View};
 use hfcache_base::{ChunkId, Error, InodeId, Kind, NodeId, Notes, Result, Rights, SessionId};
-use hfcache_raft::kv::{Memory, Read, Table};
+use hfcache_raft::kv::Memory;
 use hfcache_raft::kv_overlay::Overlay;
 use hfcache_raft::locks::{LocalLocks, Neighbours, Propose, Replica};
 use hfcache_raft::state::{LockRecord, StateView, apply};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -30,38 +29,46 @@ pub struct Cluster {
     state: Mutex<Arc<Memory>>,
     in_order: Mutex<()>,
     commands: AtomicU64,
-    store: Arc<Store>,
+    /// `None` if a test brings the real chunk store.
+    store: Option<Arc<Store>>,
+    map: Mutex<SharedMap>,
     sinks: Mutex<Vec<Arc<dyn ChangeSink>>>,
     locks: Mutex<BTreeMap<SessionId, LocalLocks>>,
 }
 
 impl Cluster {
-    pub fn new(store: Arc<Store>) -> Self {
+    pub fn new(store: Option<Arc<Store>>) -> Self {
         let cluster = Self {
             state: Mutex::default(),
             in_order: Mutex::default(),
             commands: AtomicU64::new(0),
             store,
+            map: Mutex::default(),
             sinks: Mutex::default(),
             locks: Mutex::default(),
         };
-        cluster.join(NodeId(1));
+        cluster.join(NodeId(1), true);
         cluster.run(Op::CreateToken(token()));
         cluster
     }
 
     /// Admits a node, which must be the next one.
-    fn join(&self, id: NodeId) {
-        let node = self.run(add_node(id));
+    fn join(&self, id: NodeId, storage: bool) {
+        let node = self.run(add_node(id, storage));
         assert!(matches!(&node, Reply::Node(node) if node.id == id), "{node:?}");
     }
 
-    fn run(&self, op: Op) -> Reply {
+    /// Applies an operation of the cluster itself.
+    pub fn run(&self, op: Op) -> Reply {
         self.apply(NOBODY, Timestamp(0), op).expect("an operation of the cluster")
     }
 
-    pub fn view(&self) -> StateView<Snapshot> {
-        StateView::new(Snapshot(self.state.lock().clone()))
+    pub fn map(&self) -> SharedMap {
+        self.map.lock().clone()
+    }
+
+    pub fn view(&self) -> StateView<Arc<Memory>> {
+        StateView::new(self.state.lock().clone())
     }
 
     /// Every chunk that a file refers to.
@@ -84,8 +91,8 @@ impl Cluster {
     fn apply(&self, session: SessionId, now: Timestamp, op: Op) -> Result<Reply> {
         if let Op::Commit { pieces, .. } | Op::CommitWithAttr { pieces, .. } = &op {
             for piece in pieces {
-                if let Piece::Chunk(e) = piece {
-                    let chunks = self.store.chunks.lock();
+                if let (Piece::Chunk(e), Some(store)) = (piece, &self.store) {
+                    let chunks = store.chunks.lock();
                     assert!(chunks.contains_key(&e.chunk.id), "only durable chunks are committed");
                 }
             }
@@ -93,7 +100,7 @@ impl Cluster {
         let _in_order = self.in_order.lock();
         let sequence = self.commands.fetch_add(1, Ordering::SeqCst) + 1;
         let command = Command { session, sequence, acknowledged: sequence, op };
-        let mut state = Overlay::new(Snapshot(self.state.lock().clone()));
+        let mut state = Overlay::new(self.state.lock().clone());
         let done = apply(&mut state, now, &command)?;
         let rows = state.rows;
         drop(state.under);
@@ -104,8 +111,10 @@ impl Cluster {
         }
         rows.write_to(Arc::<Memory>::make_mut(&mut self.state.lock()))?;
         for change in &batch[0].changes {
-            if let Change::ChunkFreed(id) = change {
-                self.store.chunks.lock().remove(id);
+            match (change, &self.store) {
+                (Change::ChunkFreed(id), Some(store)) => drop(store.chunks.lock().remove(id)),
+                (Change::Map, _) => *self.map.lock() = Arc::new(self.view().map()?),
+                _ => {}
             }
         }
         let locks: Vec<LocalLocks> = self.locks.lock().values().cloned().collect();
@@ -182,10 +191,10 @@ pub struct NodeMeta {
 
 impl NodeMeta {
     /// Adds a node to the cluster.
-    pub fn new(cluster: &Arc<Cluster>, clock: Arc<dyn Clock>) -> Self {
+    pub fn new(cluster: &Arc<Cluster>, clock: Arc<dyn Clock>, storage: bool) -> Self {
         let node = NodeId(cluster.locks.lock().len() as u64 + 1);
         if node > NodeId(1) {
-            cluster.join(node);
+            cluster.join(node, storage);
         }
         let Reply::Session(session) = cluster.run(Op::OpenSession { node, nonce: 1 }) else {
             unreachable!("the reply to another operation")
@@ -222,33 +231,15 @@ impl NodeMeta {
         !self.fenced.load(Ordering::SeqCst) && !self.cut_off.load(Ordering::SeqCst)
     }
 
-    fn apply(&self, op: Op) -> Result<Reply> {
+    /// Like [`Meta::commit`], without faults.
+    pub fn apply(&self, op: Op) -> Result<Reply> {
         self.cluster.apply(self.session, self.clock.wall(), op)
-    }
-}
-
-/// The state at one moment.
-pub struct Snapshot(Arc<Memory>);
-
-impl Read for Snapshot {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Arc<[u8]>>> {
-        self.0.get(table, key)
-    }
-
-    fn scan(
-        &self,
-        table: Table,
-        from: Bound<&[u8]>,
-        to: Bound<&[u8]>,
-        visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
-    ) -> Result<()> {
-        self.0.scan(table, from, to, visit)
     }
 }
 
 /// What a node sees, which may not be settled yet.
 struct Seen {
-    view: StateView<Snapshot>,
+    view: StateView<Arc<Memory>>,
     settles_at: Option<u64>,
 }
 
@@ -393,7 +384,7 @@ impl Meta for NodeMeta {
     }
 
     fn map(&self) -> SharedMap {
-        SharedMap::default()
+        self.cluster.map()
     }
 
     fn subscribe(&self, sink: Arc<dyn ChangeSink>) {

@@ -133,7 +133,7 @@ impl World {
     /// Without nodes.
     pub fn empty() -> Self {
         let store = Arc::new(Store::default());
-        Self { cluster: Arc::new(Cluster::new(Arc::clone(&store))), store }
+        Self { cluster: Arc::new(Cluster::new(Some(Arc::clone(&store)))), store }
     }
 
     pub fn node(&self) -> Node {
@@ -161,7 +161,7 @@ impl World {
 
     fn start(&self, speed: u32, set: impl FnOnce(&mut FilesOptions)) -> Node {
         let clock = Arc::new(FastClock { start: Instant::now(), factor: speed });
-        let meta = Arc::new(NodeMeta::new(&self.cluster, clock.clone()));
+        let meta = Arc::new(NodeMeta::new(&self.cluster, clock.clone(), true));
         let chunks = Arc::new(MemChunks::new(&self.store));
         let mut options = FilesOptions {
             read_only: false,

@@ -1,0 +1,170 @@
+//! Work in delegated directories. Writers change small files in bursts, in new and in existing directories. Other nodes look at them
+//! from time to time, also through the kernel's caches. They must see nothing old. If the machine of a writer fails, only its last steps
+//! may be lost, and none that was synced or seen.
+
+mod history;
+mod tree;
+mod writer;
+
+use crate::dice::Dice;
+use crate::world::{Machine, Running, World};
+use hfcache_base::meta::NewNode;
+use hfcache_base::{InodeId, Kind, Result};
+use hfcache_files::Caller;
+use history::Fact;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use tree::{NAMES, Tree};
+use writer::Writer;
+
+const WRITERS: usize = 2;
+
+pub struct Trees {
+    world: Arc<World>,
+    all: Mutex<Vec<Arc<Tree>>>,
+    next: AtomicUsize,
+    stop: AtomicBool,
+}
+
+impl Trees {
+    /// Starts writers and readers, which end after [`Trees::stop`].
+    pub fn start(world: &Arc<World>, seed: u64) -> (Arc<Self>, JoinSet<()>) {
+        let trees = Arc::new(Self {
+            world: world.clone(),
+            all: Mutex::default(),
+            next: AtomicUsize::new(0),
+            stop: AtomicBool::new(false),
+        });
+        let mut clients = JoinSet::new();
+        for writer in 0..WRITERS {
+            clients.spawn(trees.clone().write(Dice::new(seed, &format!("writer {writer}"))));
+        }
+        for machine in &world.machines {
+            clients.spawn(
+                trees.clone().look(machine.clone(), Dice::new(seed, &format!("reader {}", machine.id))),
+            );
+        }
+        (trees, clients)
+    }
+
+    pub fn stop(&self) {
+        self.stop.store(true, Ordering::Relaxed);
+    }
+
+    fn goes_on(&self) -> bool {
+        !self.stop.load(Ordering::Relaxed)
+    }
+
+    pub fn steps(&self) -> usize {
+        self.all.lock().iter().map(|tree| tree.history.lock().answered()).sum()
+    }
+
+    fn recent(&self, dice: &Dice) -> Option<Arc<Tree>> {
+        self.all.lock().iter().rev().nth(dice.below(WRITERS + 1)).cloned()
+    }
+
+    async fn write(self: Arc<Self>, dice: Dice) {
+        while self.goes_on() {
+            let machine = dice.pick(&self.world.machines);
+            if let Some(node) = machine.running()
+                && let Some(Err(e)) = node.power.run(self.write_tree(machine, &node, &dice)).await
+            {
+                tracing::debug!(node = %machine.id, error = %e, "a writer gives up");
+                if matches!(
+                    e.kind(),
+                    Kind::NotFound | Kind::Exists | Kind::Invalid | Kind::Internal | Kind::Delegated
+                ) {
+                    self.world
+                        .wrong(|| format!("a writer on {} has lost track of its files: {e}", machine.id));
+                }
+            }
+            sleep(dice.millis(0..500)).await;
+        }
+    }
+
+    async fn write_tree(&self, machine: &Machine, node: &Running, dice: &Dice) -> Result<()> {
+        let number = self.next.fetch_add(1, Ordering::Relaxed);
+        let dirs = match self.recent(dice).filter(|_| dice.happens(300)) {
+            Some(other) => other.dirs,
+            None => {
+                let name = number.to_string();
+                let make = |parent| {
+                    node.files.make(Caller::default(), parent, name.as_bytes(), NewNode::Directory, 0o755)
+                };
+                let top = make(InodeId::ROOT).await?.attr.ino;
+                let below = make(top).await?.attr.ino;
+                node.files.fsync_names().await?;
+                [top, below]
+            }
+        };
+        tracing::debug!(tree = number, node = %machine.id, ?dirs, "a writer starts");
+        let tree = Arc::new(Tree {
+            number,
+            dirs,
+            node: machine.id,
+            power: node.power.clone(),
+            history: Mutex::default(),
+        });
+        self.all.lock().push(tree.clone());
+        let mut writer = Writer::new(&self.world, node, dice, &tree);
+        let pause = *dice.pick(&[3, 20, 80]);
+        while self.goes_on() && !dice.happens(10) {
+            writer.act().await?;
+            sleep(dice.millis(0..if dice.happens(30) { 2_000 } else { pause })).await;
+        }
+        Ok(())
+    }
+
+    async fn look(self: Arc<Self>, machine: Arc<Machine>, dice: Dice) {
+        // Each look ends a delegation, so some readers are rarely there.
+        let eagerness = *dice.pick(&[30, 100, 500]);
+        while self.goes_on() {
+            sleep(dice.millis(0..1_000)).await;
+            let tree = self.recent(&dice).filter(|tree| tree.node != machine.id && dice.happens(eagerness));
+            let (Some(tree), Some(node)) = (tree, machine.running()) else { continue };
+            let (looks, reads) = (*dice.pick(&[1, 5, 100]), *dice.pick(&[0, 300]));
+            let mut name = dice.below(NAMES);
+            for _ in (0..looks).take_while(|_| self.goes_on()) {
+                let from = tree.history.lock().answered();
+                let look = async {
+                    if dice.happens(reads) {
+                        tree.read(&node, name).await
+                    } else {
+                        tree.stat(&node, name).await
+                    }
+                };
+                let Some(Ok(facts)) = node.power.run(look).await else { break };
+                tracing::debug!(tree = tree.number, node = %machine.id, from, ?facts, "seen");
+                // Watches a name while it exists: only then is it cached.
+                if facts.contains(&(Fact::Name(name), 0)) {
+                    name = dice.below(NAMES);
+                }
+                tree.history.lock().saw(facts, from);
+                sleep(dice.millis(0..80)).await;
+            }
+        }
+    }
+
+    /// Reads all trees on all nodes. `may_lose`: there were worse faults than programs that were killed and started again at once.
+    pub async fn judge(&self, may_lose: bool) -> Option<String> {
+        let all = self.all.lock().clone();
+        for tree in all {
+            let mut end = Vec::new();
+            for (id, node) in self.world.running() {
+                for name in 0..NAMES {
+                    match tree.read(&node, name).await {
+                        Ok(facts) => end.extend(facts),
+                        Err(e) => return Some(format!("{id} cannot read tree {}: {e}", tree.number)),
+                    }
+                }
+            }
+            if let Some(wrong) = tree.history.lock().judge(&end, may_lose && !tree.power.is_on()) {
+                return Some(format!("tree {} of {}: {wrong}", tree.number, tree.node));
+            }
+        }
+        None
+    }
+}
