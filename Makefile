@@ -23,11 +23,11 @@ conformance:
 fuzz:
 	tests/fuzz/run.py
 
-# How long `make nightly` simulates clusters.
-HFCACHE_SIM_SECONDS ?= 1200
+# How long `make nightly` simulates clusters with each of the two workloads.
+HFCACHE_SIM_SECONDS ?= 3600
 
 # The last program with the previous cluster version. The nightly tests upgrade a cluster from it.
-PREVIOUS_COMMIT := 4e4094a
+PREVIOUS_COMMIT := 69920f1
 PREVIOUS := target/previous/$(PREVIOUS_COMMIT)/hfcache
 $(PREVIOUS):
 	rm -rf $(@D) && mkdir -p $(@D)/source
@@ -35,10 +35,11 @@ $(PREVIOUS):
 	cd $(@D)/source && cargo build --profile sim --locked -p hfcache --target-dir $(abspath target/previous/build)
 	cp target/previous/build/$(shell rustc --print host-tuple)/sim/hfcache $@
 
-# All that takes too long for every change, with the binary that is shipped. Takes about an hour and a half on two cores. Some
+# All that takes too long for every change, with the binary that is shipped. Takes about three hours on two cores. Some
 # tests boot hosts with Debian, which needs debootstrap and systemd-container; the fuzzer needs g++.
 nightly: $(PREVIOUS)
 	cargo run --profile sim --locked -p hfcache-sim -- --seconds $(HFCACHE_SIM_SECONDS)
+	cargo run --profile sim --locked -p hfcache-sim -- --seconds $(HFCACHE_SIM_SECONDS) --workload trees
 	cargo run --profile sim --locked -p hfcache-sim -- --planted
 	HFCACHE_FUZZ_SECONDS=60 tests/fuzz/run.py
 	cargo run --release --locked -- demo
@@ -49,6 +50,7 @@ nightly: $(PREVIOUS)
 # Quiet machine, root (to drop the page cache); figures go to bench.json.
 bench:
 	cargo bench -p hfcache-tests --bench spine -- --out bench.json
+	cargo bench -p hfcache-tests --bench small_files
 
 # The sizes of the promises: 4 GiB past a node's memory.
 large:
