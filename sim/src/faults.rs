@@ -6,6 +6,7 @@ use hfcache_base::ChunkId;
 use hfcache_base::limits::MIB;
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::Meta;
+use hfcache_storage::shard::ShardKey;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -157,7 +158,12 @@ fn others_have_all(world: &World, machine: &Machine) -> bool {
     }
     let is_there =
         |chunk: &ChunkRef| found.get(&(chunk.id, chunk.scheme.data)).is_some_and(|n| *n >= chunk.scheme.data);
-    chunks.iter().all(is_there)
+    // A node that is cut off may have the only copy of a chunk that is not in the log yet.
+    let is_safe = |key: &ShardKey| {
+        found.get(&(key.chunk, key.data)).is_some_and(|n| *n >= key.data)
+            || node.consensus.read_stale().is_spent(key.chunk).unwrap_or(false)
+    };
+    chunks.iter().all(is_there) && machine.shards().is_ok_and(|own| own.iter().all(is_safe))
 }
 
 pub fn damage(machine: &Machine, dice: &Dice) {
