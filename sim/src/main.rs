@@ -26,7 +26,7 @@ struct Options {
     /// Try seeds from this one on [default: a random one, or 1 for --planted]
     #[arg(long, conflicts_with = "seed")]
     from: Option<u64>,
-    /// Stop after this many seeds [default for --planted: 50 for each bug]
+    /// Stop after this many seeds [default for --planted: 200 for each bug]
     #[arg(long, conflicts_with = "seed")]
     count: Option<u64>,
     /// Stop after this many seconds
@@ -73,7 +73,7 @@ fn main() -> Result<ExitCode> {
 fn many(options: &Options) -> Result<bool> {
     let series = Series::new(options.trouble, options.jobs)?;
     if options.planted {
-        return series.find_planted(options.from.unwrap_or(1), options.count.unwrap_or(50)).map(|()| true);
+        return series.find_planted(options.from.unwrap_or(1), options.count.unwrap_or(200)).map(|()| true);
     }
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
     let from = options.from.unwrap_or(now % 1_000_000 * 1_000);
