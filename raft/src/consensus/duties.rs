@@ -23,6 +23,8 @@ use std::time::Duration;
 const EVERY: Duration = Duration::from_millis(500);
 /// Rounds between checks for orphans.
 const REAP_ROUNDS: u64 = 6;
+/// The same while a node may not have heard of them. A node that comes and goes must not keep their space for ever.
+const REAP_ROUNDS_MAX: u64 = 240;
 /// Most commands per round that empty the trash, so that a large trash does not slow down other operations.
 const EXPIRE_COMMANDS: usize = 4;
 /// A voter that has been silent for this long is replaced if a spare is available.
@@ -106,12 +108,13 @@ impl Duties {
     /// Runs forever.
     pub async fn run(self) {
         let mut raising = Raising::default();
-        for round in 0u64.. {
+        let mut since_reap = 0;
+        loop {
             self.clock.sleep(EVERY).await;
             if !self.leader.on_duty() {
                 self.leader.elected().await;
                 // A new leader starts from scratch.
-                raising = Raising::default();
+                (raising, since_reap) = (Raising::default(), 0);
                 self.news.few.lock().clear();
                 continue;
             }
@@ -126,7 +129,9 @@ impl Duties {
             log_failure("change membership", self.change_membership().await);
             log_failure("update the cluster version", self.update_versions().await);
             log_failure("replace the gossip key", self.replace_gossip_key().await);
-            if round.is_multiple_of(REAP_ROUNDS) {
+            since_reap += 1;
+            if since_reap >= if self.leader.all_in_contact() { REAP_ROUNDS } else { REAP_ROUNDS_MAX } {
+                since_reap = 0;
                 log_failure("delete nameless inodes", self.reap().await);
             }
             log_failure("empty the trash", self.expire_trash().await);

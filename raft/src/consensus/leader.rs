@@ -418,6 +418,8 @@ impl Leader {
     /// while it is cut off itself.
     pub async fn listen(&self) -> Result<()> {
         let (_, term) = self.confirm(CONFIRMED_WITHIN).await?;
+        // Entries of the last leader may have been applied since the election.
+        self.time.lock().advance(StateView::new(self.store.reader()).time()?, self.clock.now());
         let live = self.live_sessions()?;
         let members = self.store.map().nodes.keys().copied().collect();
         self.in_term(term, |t, now| {
@@ -431,6 +433,11 @@ impl Leader {
     pub fn expired_sessions(&self) -> Vec<SessionId> {
         let now = self.clock.now();
         self.term.lock().as_mut().map(|t| t.sessions.expire(now)).unwrap_or_default()
+    }
+
+    /// See [`Sessions::all_in_contact`].
+    pub fn all_in_contact(&self) -> bool {
+        self.term.lock().as_ref().is_some_and(|t| t.sessions.all_in_contact(self.clock.now()))
     }
 
     /// Members that have been silent for at least this long, not counting time in which this leader was cut off.

@@ -6,7 +6,7 @@
 //! lease never expires there first. A new leader does not know its predecessor's leases, so it neither grants nor
 //! acknowledges anything until they must have expired.
 
-use hfcache_base::limits::{CLOCK_DRIFT_PER_MILLE, READ_LEASE, SESSION_LEASE};
+use hfcache_base::limits::{CLOCK_DRIFT_PER_MILLE, IDLE_RENEW, ORPHAN_GRACE, READ_LEASE, SESSION_LEASE};
 use hfcache_base::planted::{Bug, planted};
 use hfcache_base::seam::Moment;
 use hfcache_base::{NodeId, SessionId};
@@ -220,10 +220,18 @@ impl<K: Copy + Ord> Silence<K> {
     }
 }
 
+/// A session that is silent for longer than this is out of contact.
+const CONTACT_GAP: Duration = IDLE_RENEW.saturating_add(Duration::from_secs(1));
+/// How long a node needs after that to catch up, and to report which deleted files it has open.
+const CONTACT_MIN: Duration = Duration::from_secs(5);
+const _: () = assert!(CONTACT_GAP.as_millis() + CONTACT_MIN.as_millis() <= ORPHAN_GRACE.as_millis());
+
 /// When a leader last heard from each session.
 #[derive(Debug, Default)]
 pub struct Sessions {
     silence: Silence<SessionId>,
+    /// The first and the last renewal since each was out of contact.
+    contact: BTreeMap<SessionId, (Moment, Moment)>,
     /// Being closed; cannot be renewed any more.
     closing: BTreeSet<SessionId>,
 }
@@ -236,6 +244,7 @@ impl Sessions {
     /// Tracks the sessions that exist in the state. The timer of new ones starts now.
     pub fn reconcile(&mut self, live: &BTreeSet<SessionId>, now: Moment) {
         self.silence.reconcile(live, now);
+        self.contact.retain(|session, _| live.contains(session));
         self.closing.retain(|session| live.contains(session));
     }
 
@@ -244,7 +253,24 @@ impl Sessions {
         if self.closing.contains(&session) {
             return Some(false);
         }
-        self.silence.heard(session, now).then_some(true)
+        if !self.silence.heard(session, now) {
+            return None;
+        }
+        let (first, last) = self.contact.entry(session).or_insert((now, now));
+        if now.since(*last) > CONTACT_GAP {
+            *first = now;
+        }
+        *last = now;
+        Some(true)
+    }
+
+    /// Whether all sessions had time to react to what happened [`ORPHAN_GRACE`] ago. A session can survive a longer silence if
+    /// the leader changes or has no quorum.
+    pub fn all_in_contact(&self, now: Moment) -> bool {
+        let is_steady = |(first, last): &(Moment, Moment)| {
+            now.since(*last) <= CONTACT_GAP && last.since(*first) >= CONTACT_MIN
+        };
+        self.silence.heard.keys().all(|session| self.contact.get(session).is_some_and(is_steady))
     }
 
     /// Returns sessions that have been silent for too long. They cannot be renewed any more.
@@ -405,6 +431,22 @@ mod tests {
         assert_eq!(sessions.renew(two, at(10_001)), Some(false));
         sessions.reconcile(&[one].into(), at(10_002));
         assert_eq!(sessions.renew(two, at(10_003)), None);
+    }
+
+    #[test]
+    fn a_session_needs_time_to_catch_up_after_a_silence() {
+        let (session, mut sessions) = (SessionId(1), Sessions::default());
+        sessions.reconcile(&[session].into(), at(0));
+        assert!(!sessions.all_in_contact(at(0)), "a new leader has not heard of it");
+        for first in [1_000, 13_000] {
+            for (later, expected) in [(0, false), (2_000, false), (4_000, false), (6_000, true)] {
+                sessions.renew(session, at(first + later));
+                assert_eq!(sessions.all_in_contact(at(first + later)), expected, "{first} + {later}");
+            }
+            assert!(!sessions.all_in_contact(at(first + 10_000)), "it is silent");
+        }
+        sessions.reconcile(&[].into(), at(30_000));
+        assert!(sessions.all_in_contact(at(30_000)), "it has ended");
     }
 
     #[test]
