@@ -165,10 +165,10 @@ fn what_was_just_deleted_is_listed(w: &World) {
         let name = format!("new/{n}");
         write(&w.path(1, &name), b"note");
         fs::remove_file(w.path(1, &name)).expect("remove");
-        assert_eq!(w.trashed(1, &name), [name]);
+        assert_eq!(w.trashed(n % NODES, &name), [name]);
     }
     fs::remove_dir(w.path(1, "new")).expect("rmdir");
-    assert_eq!(w.json(1, &["trash", "empty", "--yes"])["entries"], 11);
+    assert_eq!(w.json(2, &["trash", "empty", "--yes"])["entries"], 11);
 }
 
 fn a_tree_comes_back_on_every_node(w: &World) {

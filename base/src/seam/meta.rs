@@ -164,8 +164,8 @@ pub trait Meta: Send + Sync + 'static {
     /// which matters for caches with an expiry. For when results may be returned see [`View::settles_at`].
     fn read_local(&self) -> Option<(Box<dyn View + '_>, Moment)>;
     /// Waits until this node may read. [`Meta::read_stale`] then shows every operation that had finished anywhere
-    /// before this call. Fails with [`Kind::Unavailable`] if there is no quorum within the deadline, or
-    /// [`Kind::Fenced`].
+    /// before this call, except in directories that are delegated to other nodes. Fails with [`Kind::Unavailable`] if
+    /// there is no quorum within the deadline, or [`Kind::Fenced`].
     async fn read_point(&self, deadline: Duration) -> Result<()>;
     /// The newest state on this node, however old.
     fn read_stale(&self) -> Box<dyn View + '_>;
@@ -202,6 +202,11 @@ pub trait Meta: Send + Sync + 'static {
     /// Waits until everything that this node has changed is durable, whatever happens to this machine.
     async fn recorded(&self) -> Result<()> {
         Ok(())
+    }
+    /// Like [`Meta::read_point`], but [`Meta::read_stale`] then also shows what nodes had decided in their delegated directories,
+    /// unless they are down. They keep the directories. For commands that read whole trees, usage or the trash.
+    async fn catch_up(&self, deadline: Duration) -> Result<()> {
+        self.read_point(deadline).await
     }
     /// Waits until no other node changes these directories by itself.
     async fn recall(&self, _dirs: BTreeSet<InodeId>, _deadline: Duration) -> Result<()> {
@@ -264,15 +269,14 @@ impl<'a> dyn Meta + 'a {
         }
     }
 
-    /// Like [`read`](Self::read), for usage and the trash. Only the log keeps them, so what this node has decided by itself is
+    /// Like [`read`](Self::read), for usage and the trash. Only the log keeps them, so what nodes have decided by themselves is
     /// recorded first: users see what they have just deleted.
     pub async fn read_recorded<T>(
         &self,
         deadline: Duration,
         read: impl Fn(&dyn View) -> Result<T>,
     ) -> Result<T> {
-        self.read_point(deadline).await?;
-        self.recorded().await?;
+        self.catch_up(deadline).await?;
         self.read(deadline, read).await
     }
 }

@@ -172,6 +172,7 @@ async fn open_below(
     dry_run: bool,
     progress: &Progress,
 ) -> Result<Changed> {
+    meta.catch_up(QUORUM_DEADLINE).await?;
     let mut shares: BTreeMap<InodeId, Share> = meta.read_stale().shares()?.into_iter().collect();
     shares.insert(top.ino, share);
     let mut done = Changed::default();

@@ -220,7 +220,7 @@ impl Parts {
         store.ask_space().await;
         let chunks: Arc<dyn Chunks> = store.clone();
         let ids = config.mount.ids()?.limited_to(meta.map().rights_of(me).users);
-        let export = ExportOptions { root: shown_root(meta.as_ref(), &config)?, ids };
+        let export = ExportOptions { root: shown_root(meta.as_ref(), &config).await?, ids };
         let files =
             self.mount(data, &config, export.clone(), &meta, chunks, (notes, found), &clock, stop).await?;
         let ExportOptions { root, ids } = export;
@@ -453,11 +453,16 @@ impl Parts {
 }
 
 /// The directory to mount; see `mount.subdir`.
-fn shown_root(meta: &dyn Meta, config: &Config) -> Result<InodeId> {
+async fn shown_root(meta: &dyn Meta, config: &Config) -> Result<InodeId> {
     let subdir = &config.mount.subdir;
     let names = paths::names(subdir).unwrap_or_default();
     let shown = subdir.display();
-    match paths::look_up(meta.read_stale().as_ref(), &names) {
+    let look_up = || paths::look_up(meta.read_stale().as_ref(), &names);
+    if look_up().is_err() {
+        // Another node may have created it a moment ago.
+        meta.catch_up(QUORUM_PATIENCE).await.context("look up mount.subdir")?;
+    }
+    match look_up() {
         Ok(attr) if attr.kind == FileKind::Directory => Ok(attr.ino),
         Ok(_) => bail!("mount.subdir = {shown} is not a directory"),
         Err(e) if matches!(e.kind(), Kind::NotFound | Kind::NotDirectory) => bail!(

@@ -60,6 +60,11 @@ impl Delegated {
         self.sessions.get(&dir).copied()
     }
 
+    /// The sessions that have directories.
+    pub fn sessions(&self) -> impl Iterator<Item = SessionId> {
+        self.counts.keys().copied()
+    }
+
     /// The directories of a session.
     pub fn of(&self, session: SessionId) -> Vec<InodeId> {
         self.sessions.iter().filter(|(_, of)| **of == session).map(|(dir, _)| *dir).collect()

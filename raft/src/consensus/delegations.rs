@@ -204,7 +204,14 @@ impl Delegations {
     pub async fn end(&self) -> Result<()> {
         self.enabled.store(false, Ordering::Relaxed);
         let held: Vec<InodeId> = self.own.lock().held.keys().copied().collect();
-        self.give_back(&held).await
+        self.give_back(&held).await?;
+        let mut own = self.own.lock();
+        if own.held.is_empty() && own.open.is_empty() && own.file.take().is_some() {
+            own.session = None;
+            // Otherwise the next run could not tell that nothing was lost.
+            JournalFile::remove(&self.disk, &self.dir)?;
+        }
+        Ok(())
     }
 
     /// Executes an operation of this node: at once if everything it needs is delegated to this node, else in the log.
@@ -237,10 +244,10 @@ impl Delegations {
 
     /// Asks for the delegation of a new directory.
     fn with_delegation(&self, op: Op) -> Op {
-        let is_possible = self.enabled.load(Ordering::Relaxed) && self.store.map().version() >= SINCE;
+        let is_possible = || self.enabled.load(Ordering::Relaxed) && self.store.map().version() >= SINCE;
         match op {
             Op::Create { parent, name, node: NewNode::Directory, mode, umask, uid, gid, .. }
-                if is_possible =>
+                if is_possible() =>
             {
                 Op::CreateDelegated { parent, name, mode, umask, uid, gid }
             }

@@ -314,6 +314,12 @@ impl Meta for Consensus {
         self.delegations.recorded().await
     }
 
+    async fn catch_up(&self, deadline: Duration) -> Result<()> {
+        self.follower.read_point(deadline).await?;
+        self.delegations.recorded_everywhere(deadline).await?;
+        self.follower.read_point(deadline).await
+    }
+
     async fn recall(&self, dirs: BTreeSet<InodeId>, deadline: Duration) -> Result<()> {
         tokio::select! {
             done = self.delegations.recall(&dirs) => done,

@@ -142,10 +142,10 @@ impl AdminRequest for Backup {
     type Reply = ListedBackup;
 
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<ListedBackup> {
-        // So that it has everything that programs on this node did before. Without a quorum, it is still worth having.
+        // So that it has everything that programs did before. Without a quorum, it is still worth having.
         let recorded = async {
             tokio::select! {
-                _ = node.meta.recorded() => {}
+                _ = node.meta.catch_up(QUORUM_DEADLINE) => {}
                 () = node.clock.sleep(QUORUM_DEADLINE) => {}
             }
         };

@@ -285,7 +285,7 @@ impl Work<'_> {
     }
 
     async fn run(&mut self) -> Result<()> {
-        self.meta.read_point(QUORUM_DEADLINE).await?;
+        self.meta.catch_up(QUORUM_DEADLINE).await?;
         let was_there = self.walk().await?;
         if !was_there && !self.deleted.after.keys().any(|path| is_below(path, &self.from)) {
             let shown = describe(self.paths, &self.from);

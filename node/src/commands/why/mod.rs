@@ -192,7 +192,7 @@ impl AdminRequest for Why {
     }
 
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<Report> {
-        let has_quorum = node.meta.read_point(QUORUM_DEADLINE).await.is_ok();
+        let has_quorum = node.meta.catch_up(QUORUM_DEADLINE).await.is_ok();
         let names = node.paths.names(&self.path)?;
         let found = follow(node.meta.read_stale().as_ref(), &node.paths, names.clone(), self.user.as_ref());
         let (names, attr) = match found {

@@ -23,7 +23,7 @@ impl ChangeSink for DelegationChanges {
                             let now = clock.now();
                             own.time = (*time, now);
                             let since = store.settling().newest().unwrap_or(0);
-                            if own.returning.contains(dir) || own.open.returned.contains(dir) {
+                            if own.recording.returned.contains(dir) || own.open.returned.contains(dir) {
                                 // The answer to an earlier recall may end this delegation, too.
                                 own.give_back(*dir);
                             } else {

@@ -66,7 +66,7 @@ impl Delegations {
     /// This node has changed something in these directories through the log. Asks for those where it does so often, with all that is
     /// below them: whoever unpacks or deletes a tree changes little in each directory.
     pub(super) fn note_changes(self: &Arc<Self>, dirs: &BTreeSet<InodeId>) {
-        if !self.enabled.load(Ordering::Relaxed) || self.store.map().version() < super::EXISTING_SINCE {
+        if !self.enabled.load(Ordering::Relaxed) {
             return;
         }
         let now = self.clock.now();
@@ -117,6 +117,9 @@ impl Delegations {
 
     /// Asks for a directory and all below it.
     async fn ask(&self, top: InodeId) -> Result<()> {
+        if self.store.map().version() < super::EXISTING_SINCE {
+            return Ok(());
+        }
         let mut dirs = self.tree(top)?;
         let now = self.clock.now();
         {

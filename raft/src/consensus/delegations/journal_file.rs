@@ -70,6 +70,10 @@ impl JournalFile {
         create().map_err(|e| e.context(format!("create {}", path(dir).display())))
     }
 
+    pub fn remove(disk: &Arc<dyn Disk>, dir: &Path) -> Result<()> {
+        disk.remove(&path(dir))
+    }
+
     /// What an earlier run left; `None` if there was none.
     pub fn left(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Option<Left>> {
         let file = match disk.open(&path(dir), false) {

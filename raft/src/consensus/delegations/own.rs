@@ -66,15 +66,21 @@ impl Open {
     }
 }
 
+/// The journal in flight, if any.
+#[derive(Default)]
+pub(super) struct Recording {
+    /// Time of its first decision.
+    pub since: Option<Moment>,
+    pub returned: Vec<InodeId>,
+}
+
 #[derive(Default)]
 pub(super) struct Own {
     pub session: Option<SessionId>,
     pub held: HashMap<InodeId, Held>,
     /// Directories that commands in flight need, and how many of them.
     pub in_log: HashMap<InodeId, u32>,
-    /// Time of the first decision of the journal in flight, and the directories that it returns.
-    pub recording_since: Option<Moment>,
-    pub returning: Vec<InodeId>,
+    pub recording: Recording,
     /// Until when other nodes may have files open in existing directories, and how many inodes were created before.
     pub open_elsewhere: (Moment, u32),
     /// How many inodes were created, and how many numbers are taken for that.
@@ -122,7 +128,7 @@ impl Own {
         open.decisions.len() >= JOURNAL_MAX
             || open.bytes >= JOURNAL_BYTES_MAX
             || open.late >= JOURNAL_LATE_MAX
-            || self.recording_since.or(open.since).is_some_and(|since| now.since(since) > JOURNAL_AGE_MAX)
+            || self.recording.since.or(open.since).is_some_and(|since| now.since(since) > JOURNAL_AGE_MAX)
             || self.file.as_ref().is_some_and(JournalFile::is_full)
             || self.held.len() >= DIRECTORIES_MAX
     }

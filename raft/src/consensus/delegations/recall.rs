@@ -7,10 +7,11 @@ use crate::consensus::delegated::Delegated;
 use crate::state::StateView;
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::join_all;
 use hfcache_base::meta::Op;
 use hfcache_base::seam::{Answer, Call, Service, ServiceId};
 use hfcache_base::wire::Versioned;
-use hfcache_base::{InodeId, NodeId, Result, SessionId, versioned, wire};
+use hfcache_base::{InodeId, Kind, NodeId, Result, SessionId, versioned, wire};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,7 +21,7 @@ const PATIENCE: Duration = Duration::from_millis(250);
 /// How long to wait for a directory before asking again. Its node may have died meanwhile.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 
-/// Answered once the called node has returned those of these directories that it has.
+/// Answered once the called node has recorded its decisions, and returned those of these directories that it has.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Recall(pub Vec<InodeId>);
 
@@ -29,7 +30,7 @@ versioned!(8: Recall);
 impl Delegations {
     /// Waits until none of these directories is delegated to another node.
     pub async fn recall(&self, dirs: &BTreeSet<InodeId>) -> Result<()> {
-        let mut asks_directly = self.store.map().version() >= Recall::VERSION;
+        let mut asks_directly = true;
         loop {
             let delegated = self.store.delegated();
             if delegated.is_empty() {
@@ -42,7 +43,7 @@ impl Delegations {
                 return Ok(());
             };
             if std::mem::take(&mut asks_directly) {
-                if let Err(e) = self.recall_from(session, others).await {
+                if let Err(e) = self.recall_from(session, others, PATIENCE).await {
                     tracing::debug!(%session, error = %e, "cannot recall directories directly");
                 }
                 continue;
@@ -60,10 +61,26 @@ impl Delegations {
         }
     }
 
-    async fn recall_from(&self, session: SessionId, dirs: Vec<InodeId>) -> Result<()> {
+    /// Waits until all nodes that answer in time have recorded their decisions.
+    pub async fn recorded_everywhere(&self, deadline: Duration) -> Result<()> {
+        let own = self.follower.session().borrow().id;
+        let delegated = self.store.delegated();
+        let others = delegated.sessions().filter(|session| Some(*session) != own);
+        let asked = others.map(|session| async move {
+            if let Err(e) = self.recall_from(session, Vec::new(), deadline).await {
+                tracing::debug!(%session, error = %e, "cannot ask for the last changes");
+            }
+        });
+        tokio::join!(self.recorded(), join_all(asked)).0
+    }
+
+    async fn recall_from(&self, session: SessionId, dirs: Vec<InodeId>, deadline: Duration) -> Result<()> {
+        if self.store.map().version() < Recall::VERSION {
+            return Err(Kind::Version.into());
+        }
         let node = StateView::new(self.store.reader()).node_of(session)?;
         let call = Call::new(ServiceId::Recall, wire::encode(&Recall(dirs)));
-        self.follower.net.call(node, call, PATIENCE).await.map(drop)
+        self.follower.net.call(node, call, deadline).await.map(drop)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Records decisions in the log.
 
 use super::Delegations;
-use super::own::Open;
+use super::own::{Open, Recording};
 use hfcache_base::limits::{JOURNAL_AFTER, OPERATION_DEADLINE};
 use hfcache_base::meta::{Journal, Op, Reply};
 use hfcache_base::{Error, Kind, Result};
@@ -33,8 +33,7 @@ impl Delegations {
                 file.reset();
             }
             gauge!("hfcache_delegated_directories").set(own.held.len() as f64);
-            own.recording_since = None;
-            own.returning.clear();
+            own.recording = Recording::default();
             let closed = own.closed;
             own.late.retain(|_, number| *number > closed);
             drop(own);
@@ -78,8 +77,7 @@ impl Delegations {
         let session = own.session.filter(|_| !own.open.is_empty())?;
         let Open { decisions, returned, since, .. } = std::mem::take(&mut own.open);
         own.closed += 1;
-        own.recording_since = since;
-        own.returning.clone_from(&returned);
+        own.recording = Recording { since, returned: returned.clone() };
         self.store.record_decided(session, own.next);
         Some(Journal { session, first: own.next - decisions.len() as u64, decisions, returned })
     }

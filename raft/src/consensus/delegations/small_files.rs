@@ -81,10 +81,10 @@ impl SmallFiles {
 
     /// Stores the bytes of an operation that cannot be decided on this node after all.
     pub async fn store_one(&self, op: &mut Op) -> Result<()> {
-        match pieces_of(op).filter(|pieces| inline(pieces).len() > INLINE_MAX) {
-            Some(pieces) => self.store_all(vec![pieces]).await,
-            None => Ok(()),
+        if bytes_of(op) == 0 {
+            return Ok(());
         }
+        self.store_all(Vec::from_iter(pieces_of(op))).await
     }
 
     async fn store_all(&self, files: Vec<&mut Vec<Piece>>) -> Result<()> {
