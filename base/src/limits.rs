@@ -82,7 +82,7 @@ pub const CHUNK_MAX: u32 = 64 * MIB as u32;
 /// Chunk size used by this version: large enough to keep metadata small, small enough that a writer has several in
 /// flight.
 pub const CHUNK_TARGET: u32 = 16 * MIB as u32;
-/// Chunks up to this size are replicated (`k = 1`) instead of erasure-coded.
+/// Chunks up to this size count as small: they have a short header, and are checksummed without changing threads.
 pub const COPY_MAX: u32 = 256 * KIB as u32;
 /// The unit of striping, checksums, fetching and caching.
 pub const CELL: u32 = MIB as u32;

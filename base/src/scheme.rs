@@ -1,6 +1,6 @@
 //! Redundancy of a chunk: `k` data and `m` parity shards, or `m + 1` copies (`k = 1`).
 
-use crate::limits::{CELL, COPY_MAX};
+use crate::limits::CELL;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -32,17 +32,16 @@ impl Scheme {
     /// node. Uses copies if there are too few nodes for erasure coding.
     pub const fn choose(nodes: usize, len: u32) -> Self {
         let parity = Self::parity_for(nodes);
-        let data = if len <= COPY_MAX {
-            1
-        } else {
-            match nodes {
-                0..=2 => 1,
-                3 | 4 => 2,
-                5 => 3,
-                6..=10 => 4,
-                _ => 8,
-            }
+        let most = match nodes {
+            0..=2 => 1,
+            3 | 4 => 2,
+            5 => 3,
+            6..=10 => 4,
+            _ => 8,
         };
+        // More data shards than cells would be empty, and still cost a file each.
+        let cells = len.saturating_sub(1) / CELL + 1;
+        let data = if cells < most { cells } else { most } as u8;
         Self { data, parity }
     }
 
@@ -106,6 +105,13 @@ mod tests {
     }
 
     #[test]
+    fn new_chunks_have_no_empty_shards() {
+        for (len, data) in [(1, 1), (CELL, 1), (CELL + 1, 2), (3 * CELL, 3), (16 * CELL, 8)] {
+            assert_eq!(Scheme::choose(12, len), Scheme { data, parity: 3 }, "{len}");
+        }
+    }
+
+    #[test]
     fn chunks_get_the_parity_of_new_ones_if_there_are_enough_nodes() {
         let is_low = |data, parity, nodes| Scheme { data, parity }.is_low(nodes);
         assert!(is_low(1, 0, 2) && is_low(1, 1, 4) && is_low(2, 1, 4) && is_low(4, 2, 11));
@@ -132,11 +138,11 @@ mod tests {
     #[test]
     fn what_new_chunks_get_is_never_outdated() {
         for nodes in 1..40 {
-            for len in [1, COPY_MAX + 1] {
+            for len in [1, CELL + 1, 16 * CELL] {
                 assert!(!Scheme::choose(nodes, len).is_outdated(nodes), "{nodes}");
             }
             // Nor is anything that only needs more parity.
-            let old = Scheme::choose(nodes, COPY_MAX + 1);
+            let old = Scheme::choose(nodes, 16 * CELL);
             for more in nodes..40 {
                 assert!(!(old.is_outdated(more) && old.is_low(more)), "{old} on {more}");
             }
@@ -150,7 +156,7 @@ mod tests {
     #[test]
     fn a_cluster_never_needs_more_shards_than_nodes() {
         for nodes in 1..40 {
-            for len in [1, COPY_MAX, COPY_MAX + 1, CELL * 16] {
+            for len in [1, CELL, CELL + 1, CELL * 16] {
                 let s = Scheme::choose(nodes, len);
                 assert!(usize::from(s.total()) <= nodes.max(1), "{nodes} nodes: {s}");
                 assert_eq!(s.parity, Scheme::parity_for(nodes));

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 const ROOT: InodeId = InodeId::ROOT;
 /// Bytes of a register's file, by register: in the inode, as copies, erasure-coded, and in a new directory.
-const SIZES: [usize; 4] = [100, 20_000, 300_000, 30_000];
+const SIZES: [usize; 4] = [100, 20_000, 1_100_000, 30_000];
 pub const REGISTERS: usize = SIZES.len();
 /// A link that leads to the new directory.
 const IN_DIRECTORY: usize = 3;

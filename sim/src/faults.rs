@@ -156,12 +156,11 @@ fn others_have_all(world: &World, machine: &Machine) -> bool {
     for key in others.flat_map(|other| other.shards().unwrap_or_default()) {
         *found.entry((key.chunk, key.data)).or_default() += 1;
     }
-    let is_there =
-        |chunk: &ChunkRef| found.get(&(chunk.id, chunk.scheme.data)).is_some_and(|n| *n >= chunk.scheme.data);
+    let has_enough = |chunk, data| found.get(&(chunk, data)).is_some_and(|n| *n >= data);
+    let is_there = |chunk: &ChunkRef| has_enough(chunk.id, chunk.scheme.data);
     // A node that is cut off may have the only copy of a chunk that is not in the log yet.
     let is_safe = |key: &ShardKey| {
-        found.get(&(key.chunk, key.data)).is_some_and(|n| *n >= key.data)
-            || node.consensus.read_stale().is_spent(key.chunk).unwrap_or(false)
+        has_enough(key.chunk, key.data) || node.consensus.read_stale().is_spent(key.chunk).unwrap_or(false)
     };
     chunks.iter().all(is_there) && machine.shards().is_ok_and(|own| own.iter().all(is_safe))
 }

@@ -1,10 +1,11 @@
-//! Writes that bypass the page cache. The kernel requires aligned memory, aligned offsets and whole blocks, so data is
+//! I/O that bypasses the page cache. The kernel requires aligned memory, aligned offsets and whole blocks, so data to write is
 //! copied into a buffer that each thread keeps: copying into warm memory is several times cheaper than filling new
 //! cache pages. Measured by the test `speed` in `storage/tests/put_get.rs`.
 //!
 //! The kernel keeps direct and cached I/O coherent: a direct write first writes back dirty pages, and drops the cached
 //! pages it replaces. A partial block at the end is written through the cache, into its own page.
 
+use bytes::Bytes;
 use std::cell::RefCell;
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -22,11 +23,23 @@ thread_local! {
 
 /// Writes `parts` one after the other at `offset`. If it fails, some of it may have been written.
 pub fn write(file: &File, parts: &[&[u8]], offset: u64) -> io::Result<()> {
+    write_to(file, reopen(file), parts, offset)
+}
+
+/// Reads exactly `len` bytes. `None` if that fails: a normal read will report any real problem.
+pub fn read(file: &File, offset: u64, len: usize) -> Option<Bytes> {
+    let blocks = len.next_multiple_of(UNIT);
+    let mut memory = vec![0; blocks + UNIT];
+    let skip = memory.as_ptr().align_offset(UNIT);
+    let got = reopen(file)?.read_at(&mut memory[skip..skip + blocks], offset).ok()?;
+    (got >= len).then(|| Bytes::from(memory).slice(skip..skip + len))
+}
+
+/// The same file for direct I/O, if the file system supports that.
+fn reopen(file: &File) -> Option<File> {
     // Use the descriptor, because the name may refer to another file by now.
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-    // On errors fall back to normal writes, which will report any real problem.
-    let direct = OpenOptions::new().write(true).custom_flags(libc::O_DIRECT).open(path).ok();
-    write_to(file, direct, parts, offset)
+    OpenOptions::new().read(true).write(true).custom_flags(libc::O_DIRECT).open(path).ok()
 }
 
 /// `direct` is the same file opened for direct I/O, if the file system supports that.

@@ -1,6 +1,7 @@
 //! The [`Disk`] implementation: plain system calls, no runtime.
 
 use crate::direct_io;
+use bytes::Bytes;
 use hfcache_base::error::Context;
 use hfcache_base::limits::MIB;
 use hfcache_base::seam::{Disk, DiskFile, Space};
@@ -16,7 +17,7 @@ use std::path::{Path, PathBuf};
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk;
 
-/// Larger writes bypass the page cache: filling fresh pages costs more than the disk write.
+/// Larger transfers bypass the page cache: filling fresh pages costs more than using the disk.
 const DIRECT_FROM: usize = 256 << 10;
 
 struct RealFile(File);
@@ -33,6 +34,11 @@ impl DiskFile for RealFile {
             }
         }
         Ok(done)
+    }
+
+    fn read_once(&self, offset: u64, len: usize) -> Result<Bytes> {
+        let direct = (len > DIRECT_FROM).then(|| direct_io::read(&self.0, offset, len)).flatten();
+        direct.map_or_else(|| self.read_bytes(offset, len), Ok)
     }
 
     fn write_at(&self, data: &[u8], offset: u64) -> Result<()> {

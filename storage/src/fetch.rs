@@ -7,7 +7,7 @@
 
 use crate::arrivals::{Arrivals, Departure};
 use crate::codec::{self, Maker};
-use crate::holders::Holders;
+use crate::holders::{Holders, Purpose};
 use crate::pool::IoPool;
 use crate::shard::ShardKey;
 use bytes::{Bytes, BytesMut};
@@ -46,6 +46,7 @@ pub struct Fetcher {
 
 /// One shard of the chunk being read.
 struct Source {
+    purpose: Purpose,
     key: ShardKey,
     /// Rows requested by the caller.
     need: Range<u32>,
@@ -160,7 +161,7 @@ impl Fetcher {
     /// Reads verified bytes of a chunk. [`Kind::Corrupt`] if all nodes replied and too few shards are intact;
     /// [`Kind::Unavailable`] if too few responded.
     #[instrument(name = "fetch", level = "debug", skip_all, fields(chunk = %chunk.id, ?range))]
-    pub async fn get(&self, chunk: ChunkRef, range: Range<u32>) -> Result<Fetched> {
+    pub async fn get(&self, chunk: ChunkRef, range: Range<u32>, purpose: Purpose) -> Result<Fetched> {
         let began = self.holders.clock.now();
         let scheme = chunk.scheme;
         let possible = scheme.data > 0 && scheme.data.checked_add(scheme.parity).is_some();
@@ -174,9 +175,10 @@ impl Fetcher {
         let permits = cells.len().min(FETCHES_IN_FLIGHT_MAX / 2) as u32;
         let _permit = self.permits.acquire_many(permits).await.map_err(|_| Error::from(Kind::Canceled))?;
         let map = self.holders.map()?;
-        let fetched = match self.get_part(&map, chunk, &range).await {
+        let read = self.prepare(&map, chunk, cells.clone(), purpose);
+        let fetched = match self.get_part(&map, &read, &range).await {
             Some(data) => Fetched { data, from_disk: 0 },
-            None => self.get_cells(&map, chunk, cells, &range).await?,
+            None => self.get_cells(read, cells, &range).await?,
         };
         histogram!("hfcache_fetch_seconds").record(self.holders.clock.now().since(began));
         counter!("hfcache_fetch_bytes_total").increment(range.len() as u64);
@@ -184,27 +186,21 @@ impl Fetcher {
     }
 
     /// Asks one holder for a small file that shares its chunk with others. `None` if whole cells have to be fetched.
-    async fn get_part(&self, map: &ClusterMap, chunk: ChunkRef, range: &Range<u32>) -> Option<Bytes> {
+    async fn get_part(&self, map: &ClusterMap, read: &Read, range: &Range<u32>) -> Option<Bytes> {
+        let chunk = read.chunk;
         let is_part = chunk.scheme.data == 1 && chunk.len <= CELL && range.len() < chunk.len as usize;
         if !is_part || map.version() < PARTS_SINCE {
             return None;
         }
-        let key = ShardKey::at(chunk.id, chunk.scheme, 0);
-        let node = self.candidates(map, chunk, key).pop_front().filter(|node| *node != self.holders.me())?;
-        let part = self.holders.get_part(node, key, range, HEDGE_AFTER).await;
+        let Source { key, nodes, .. } = read.sources.first()?;
+        let node = *nodes.front().filter(|node| **node != self.holders.me())?;
+        let part = self.holders.get_part(node, *key, range, HEDGE_AFTER).await;
         part.inspect_err(|e| tracing::debug!(shard = %key, %node, "cannot read a part: {e}")).ok()
     }
 
-    async fn get_cells(
-        &self,
-        map: &ClusterMap,
-        chunk: ChunkRef,
-        cells: Range<u32>,
-        range: &Range<u32>,
-    ) -> Result<Fetched> {
-        let mut read = self.prepare(map, chunk, cells.clone());
+    async fn get_cells(&self, mut read: Read, cells: Range<u32>, range: &Range<u32>) -> Result<Fetched> {
         self.run(&mut read).await?;
-        let k = u32::from(chunk.scheme.data);
+        let k = u32::from(read.chunk.scheme.data);
         if read.sources.iter().any(|source| !source.whole()) {
             read = self.pool.run(move || reconstruct(read)).await?;
             self.reconstructed.fetch_add(1, Ordering::Relaxed);
@@ -227,7 +223,7 @@ impl Fetcher {
     }
 
     /// Prepares the sources of a read.
-    fn prepare(&self, map: &ClusterMap, chunk: ChunkRef, cells: Range<u32>) -> Read {
+    fn prepare(&self, map: &ClusterMap, chunk: ChunkRef, cells: Range<u32>, purpose: Purpose) -> Read {
         let k = u32::from(chunk.scheme.data);
         let copies = k == 1;
         let sources = if copies { 1 } else { chunk.scheme.total() };
@@ -239,6 +235,7 @@ impl Fetcher {
                 let row = |cell: u32| (cell + k - 1).saturating_sub(at) / k;
                 let need = if at < k { row(cells.start)..row(cells.end) } else { 0..0 };
                 Source {
+                    purpose,
                     key,
                     target: need.clone(),
                     need,
@@ -338,9 +335,9 @@ impl Fetcher {
         let Some(rows) = source.lacks() else { return };
         let ahead = FETCHES_IN_FLIGHT_MAX - self.permits.available_permits();
         source.flying.push((node, self.arrivals.lock().depart(now, ahead)));
-        let key = source.key;
+        let (key, purpose) = (source.key, source.purpose);
         flying.push(Box::pin(async move {
-            let result = self.holders.get(node, chunk, key, rows.clone()).await;
+            let result = self.holders.get(node, chunk, key, rows.clone(), purpose).await;
             (at, node, rows, result.map(|cells| cells.data))
         }));
     }

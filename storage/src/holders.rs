@@ -24,6 +24,14 @@ const AVOID: Duration = Duration::from_secs(2);
 /// The same for a node that has never been seen.
 const AVOID_UNKNOWN: Duration = Duration::from_secs(30);
 
+/// Why cells are read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// For a file. Holders slow down their repairs for such readers, and send other readers to them.
+    User,
+    Repair,
+}
+
 pub struct Holders {
     pub net: Arc<dyn Net>,
     pub namespace: Arc<Namespace>,
@@ -116,12 +124,19 @@ impl Holders {
 
     /// Reads and verifies consecutive cells of a shard. They arrive in one piece. [`Kind::Corrupt`] if they are
     /// damaged.
-    pub async fn get(&self, from: NodeId, chunk: ChunkRef, key: ShardKey, rows: Range<u32>) -> Result<Cells> {
+    pub async fn get(
+        &self,
+        from: NodeId,
+        chunk: ChunkRef,
+        key: ShardKey,
+        rows: Range<u32>,
+        purpose: Purpose,
+    ) -> Result<Cells> {
         let (first, count) = (rows.start, rows.end - rows.start);
         let len = rows.map(|row| codec::cell_len(chunk.scheme, chunk.len, key.index.0, row) as usize).sum();
         let cells = match self.here(from) {
             Some(local) => Some(local.get(key, first, count).await?),
-            None => self.get_remote(from, key, (first, count), len >= BULK_FROM).await?,
+            None => self.get_remote(from, key, (first, count), len >= BULK_FROM, purpose).await?,
         };
         cells
             .filter(|cells| cells.chunk_len == chunk.len && cells.data.len() == len)
@@ -135,9 +150,11 @@ impl Holders {
         key: ShardKey,
         (first, count): (u32, u32),
         bulk: bool,
+        purpose: Purpose,
     ) -> Result<Option<Cells>> {
         let get = Request::Get { key, first, count };
-        let can_share = || self.map().is_ok_and(|map| map.version() >= pass_on::SINCE);
+        let can_share =
+            || purpose == Purpose::User && self.map().is_ok_and(|map| map.version() >= pass_on::SINCE);
         let cell = CellId::of_shard(key, first).filter(|_| count == 1 && bulk && can_share());
         let request = if cell.is_some() { Request::Share { key, row: first } } else { get.clone() };
         let mut reply = self.call(from, &request, Vec::new(), bulk, CALL_DEADLINE).await?;

@@ -120,7 +120,7 @@ impl LocalShards {
     pub async fn get(&self, key: ShardKey, first: u32, count: u32) -> Result<Cells> {
         let (header, data) = self.read(key, first, count).await?;
         let crcs = header.crcs[first as usize..(first + count) as usize].to_vec();
-        Ok(Cells { chunk_len: header.chunk_len, crcs, data: data.into() })
+        Ok(Cells { chunk_len: header.chunk_len, crcs, data })
     }
 
     /// The length of the chunk, and the checksum of a cell.
@@ -148,7 +148,7 @@ impl LocalShards {
     }
 
     /// Damage ([`Kind::Corrupt`]) is also counted, logged and queued for repair.
-    async fn read(&self, key: ShardKey, first: u32, count: u32) -> Result<(Header, Vec<u8>)> {
+    async fn read(&self, key: ShardKey, first: u32, count: u32) -> Result<(Header, Bytes)> {
         let entry =
             self.index.get(key).ok_or_else(|| Error::new(Kind::NotFound, format!("no shard {key} here")))?;
         let files = self.files.clone();
@@ -307,7 +307,7 @@ impl LocalShards {
                 };
                 match all {
                     Ok((header, data)) => {
-                        self.put(header, vec![data.into()]).await?;
+                        self.put(header, vec![data]).await?;
                         moved += 1;
                     }
                     // It is rebuilt on another disk, or was deleted.

@@ -5,7 +5,7 @@
 //! So a crash leaves either one or the other, and readers never notice.
 
 use crate::fetch::Fetcher;
-use crate::holders::Holders;
+use crate::holders::{Holders, Purpose};
 use crate::pace::CHUNKS_KIB;
 use crate::put::Putter;
 use crate::upkeep::Upkeep;
@@ -159,7 +159,7 @@ impl Recoder {
         if uses.is_empty() || uses.len() > RECODE_EXTENTS_MAX {
             return Err(Error::from(Kind::Changed));
         }
-        let data = self.fetcher.get(old, 0..old.len).await?.data;
+        let data = self.fetcher.get(old, 0..old.len, Purpose::Repair).await?.data;
         let id = meta.chunk_id().await?;
         let new = self.putter.put(id, vec![data]).await?;
         let replaced = meta.commit(Op::Recode { from: old.id, to: new, extents: uses }).await;

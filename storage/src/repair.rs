@@ -4,7 +4,7 @@
 use crate::codec;
 use crate::compare::{Difference, compare, homes};
 use crate::fetch::Fetcher;
-use crate::holders::Holders;
+use crate::holders::{Holders, Purpose};
 use crate::local::LocalShards;
 use crate::pace::CHUNKS_KIB;
 use crate::pool::IoPool;
@@ -13,7 +13,7 @@ use futures::stream::{self, StreamExt};
 use hfcache_base::limits::{CALL_DEADLINE, CELL};
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::Meta;
-use hfcache_base::{ClusterMap, Epoch, Error, Kind, NodeId, Result};
+use hfcache_base::{ClusterMap, Epoch, Error, Kind, NodeId, Result, Scheme};
 use metrics::histogram;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -115,15 +115,17 @@ impl Repairer {
     async fn rebuild(&self, chunk: ChunkRef, key: ShardKey, holders: &[NodeId]) -> Result<()> {
         let cells = chunk.scheme.shard_len(chunk.len, key.index.0).div_ceil(CELL);
         for node in holders {
-            match self.holders.get(*node, chunk, key, 0..cells).await {
+            match self.holders.get(*node, chunk, key, 0..cells, Purpose::Repair).await {
                 Ok(cells) => {
                     return self.local.put(Header::new(key, chunk, cells.crcs)?, vec![cells.data]).await;
                 }
                 Err(e) => tracing::debug!(shard = %key, %node, "cannot fetch shard: {e}"),
             }
         }
-        let data = self.fetcher.get(chunk, 0..chunk.len).await?.data;
-        let made = self.pool.run(move || codec::encode(chunk.scheme, &[data])).await?;
+        let data = self.fetcher.get(chunk, 0..chunk.len, Purpose::Repair).await?.data;
+        // No parity after the missing shard is needed.
+        let scheme = Scheme { parity: (key.index.0 + 1).saturating_sub(key.data), ..chunk.scheme };
+        let made = self.pool.run(move || codec::encode(scheme, &[data])).await?;
         let shard = made
             .into_iter()
             .nth(usize::from(key.index.0))

@@ -274,11 +274,11 @@ impl ShardFiles {
 
     /// Reads and verifies `count` cells starting with `first`. [`Kind::Corrupt`] for any damage; [`Kind::Invalid`] if
     /// there are no such cells.
-    pub fn read(&self, at: usize, key: ShardKey, first: u32, count: u32) -> Result<(Header, Vec<u8>)> {
+    pub fn read(&self, at: usize, key: ShardKey, first: u32, count: u32) -> Result<(Header, Bytes)> {
         self.read_inner(at, key, first, count).doing(|| format!("read shard {key}"))
     }
 
-    fn read_inner(&self, at: usize, key: ShardKey, first: u32, count: u32) -> Result<(Header, Vec<u8>)> {
+    fn read_inner(&self, at: usize, key: ShardKey, first: u32, count: u32) -> Result<(Header, Bytes)> {
         let file = self.disk.open(&self.path(at, key), false)?;
         let mut head = [0u8; HEADER_LARGE];
         let got = file.read_at(&mut head, 0)?;
@@ -294,9 +294,9 @@ impl ShardFiles {
             return Err(Error::new(Kind::Invalid, format!("cells {first}+{count} of {cells}")));
         }
         let len: u32 = (first..first + count).map(|row| header.cell_len(row)).sum();
-        let mut data = vec![0u8; len as usize];
         let offset = header.header_len() as u64 + u64::from(first) * u64::from(CELL);
-        if file.read_at(&mut data, offset)? != data.len() {
+        let data = file.read_once(offset, len as usize)?;
+        if data.len() != len as usize {
             return Err(Error::new(Kind::Corrupt, "short file"));
         }
         for (cell, row) in data.chunks(CELL as usize).zip(first..) {

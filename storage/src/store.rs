@@ -2,7 +2,7 @@
 
 use crate::fetch::Fetcher;
 use crate::free_space::FreeSpace;
-use crate::holders::Holders;
+use crate::holders::{Holders, Purpose};
 use crate::hot::{Floors, Hot};
 use crate::local::LocalShards;
 use crate::namespace::Namespace;
@@ -318,7 +318,7 @@ impl Chunks for Store {
             local.reads.fetch_add(1, Ordering::Relaxed);
         }
         self.received.expect(chunk, &range);
-        let got = self.fetcher.get(chunk, range.clone()).await;
+        let got = self.fetcher.get(chunk, range.clone(), Purpose::User).await;
         got.inspect_err(|_| self.received.failed(chunk, &range))
     }
 

@@ -6,7 +6,7 @@ use harness::{Cluster, bytes};
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::{Call, ServiceId};
 use hfcache_base::wire::{self, Versioned as _};
-use hfcache_base::{ChunkId, Epoch, Kind, Scheme, ShardIndex, placement::mix};
+use hfcache_base::{ChunkId, Epoch, Kind, NodeId, Scheme, ShardIndex, placement::mix};
 use hfcache_storage::codec;
 use hfcache_storage::service::{Reply, Request};
 use hfcache_storage::shard::{Header, ShardKey};
@@ -24,7 +24,7 @@ fn call(request: &Request, body: Vec<u8>) -> Call {
 async fn nonsense_is_refused() {
     let cluster = Cluster::new(2).await;
     let net = cluster.net(1);
-    let to = hfcache_base::NodeId(2);
+    let to = NodeId(2);
     let ask = |c: Call| {
         let net = net.clone();
         async move { net.call(to, c, WAIT).await }
@@ -94,7 +94,7 @@ async fn no_node_can_replace_data_by_other_data() {
         let header = Header::new(ShardKey::at(chunk.id, chunk.scheme, 1), chunk, copy.crcs()).unwrap();
         let call = call(&Request::Put(header), copy.parts().concat());
         let net = cluster.net(from);
-        async move { net.call(hfcache_base::NodeId(2), call, WAIT).await }
+        async move { net.call(NodeId(2), call, WAIT).await }
     };
     assert_eq!(put(1, bytes(5, 20_000)).await.unwrap_err().kind(), Kind::Exists);
     cluster.check(2, chunk).await;
@@ -115,7 +115,7 @@ async fn questions_have_answers() {
     let ask = |request: Request| {
         let net = net.clone();
         async move {
-            let answer = net.call(hfcache_base::NodeId(2), call(&request, Vec::new()), WAIT).await?;
+            let answer = net.call(NodeId(2), call(&request, Vec::new()), WAIT).await?;
             wire::decode::<Reply>(&answer.head)
         }
     };
@@ -137,4 +137,22 @@ async fn questions_have_answers() {
     assert!(found.is_empty());
     let Reply::Status(status) = ask(Request::Status).await.unwrap() else { panic!() };
     assert_eq!((status.shards, status.bytes, status.missing), (1, 20_000, 0));
+}
+
+/// A holder slows down its own repairs for readers, and sends later readers to them.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_repairs_does_not_count_as_a_reader() {
+    let mut cluster = Cluster::new(2).await;
+    let chunk = cluster.put(1, 500_000).await;
+    cluster.kill(2).await;
+    cluster.files(2, chunk.id.0).iter().for_each(|file| std::fs::remove_file(file).unwrap());
+    cluster.start(2, true).await;
+    cluster.until("the copy is back", |cluster| !cluster.files(2, chunk.id.0).is_empty()).await;
+    // The first two readers get a cell from the holder itself.
+    let share = Request::Share { key: ShardKey::at(chunk.id, chunk.scheme, 0), row: 0 };
+    for reader in [3, 4] {
+        cluster.start(reader, false).await;
+        let answer = cluster.net(reader).call(NodeId(1), call(&share, Vec::new()), WAIT).await.unwrap();
+        assert_eq!(answer.body.len(), 500_000, "reader {reader}");
+    }
 }

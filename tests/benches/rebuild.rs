@@ -4,7 +4,8 @@
 //! cargo bench -p hfcache-tests --bench rebuild -- --gib N --files N      (20 GiB in 50000 files)
 //! ```
 //!
-//! Eight nodes store data, so large chunks have four data shards and two for parity. Two nodes are lost for good, one after the
+//! Eight nodes store data, so chunks have a data shard for each MiB, at most four, and two for parity.
+//! Two nodes are lost for good, one after the
 //! other, and the rest rebuild their shards: first undisturbed, then while another node, which only mounts, reads files that it
 //! has never read. All nodes share one disk, so the speed is compared with copying files of the size of a shard on that disk in
 //! the same run, each one synced.
@@ -122,7 +123,7 @@ fn main() {
     let (gib, files) = options();
     let size = (gib << 30) / files as u64;
     let lab = Arc::new(Lab::with_patience("rebuild", VERY_LONG));
-    let disk = copy_speed(&lab.dir("copies"), size / 4);
+    let disk = copy_speed(&lab.dir("copies"), size / size.div_ceil(1 << 20).min(4));
     let mut cluster = Cluster::start_in(&lab, "", STORAGE);
     let reader = cluster.add_node(&["--no-storage"]);
     cluster.wait_healthy();

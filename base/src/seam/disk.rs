@@ -2,6 +2,7 @@
 //! out of space; unsynced data may be lost in a crash.
 
 use crate::Result;
+use bytes::Bytes;
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 
@@ -14,6 +15,17 @@ pub struct Space {
 pub trait DiskFile: Send + Sync {
     /// Reads up to `buf.len()` bytes; fewer only at the end of the file.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize>;
+    /// Like [`DiskFile::read_at`], for bytes that are not read again soon. Large ranges may bypass the page cache.
+    fn read_once(&self, offset: u64, len: usize) -> Result<Bytes> {
+        self.read_bytes(offset, len)
+    }
+    /// Like [`DiskFile::read_at`], into a new buffer.
+    fn read_bytes(&self, offset: u64, len: usize) -> Result<Bytes> {
+        let mut bytes = vec![0; len];
+        let got = self.read_at(&mut bytes, offset)?;
+        bytes.truncate(got);
+        Ok(bytes.into())
+    }
     /// Writes all of `data`. If it fails, some of it may have been written.
     fn write_at(&self, data: &[u8], offset: u64) -> Result<()>;
     /// Writes `parts` one after the other to an empty file that is not read soon. Large ones may bypass the page cache.

@@ -193,7 +193,7 @@ pub fn shard(bytes: &[u8]) {
         let disk = MemoryDisk::with(&path, &[header.encode(), cells.clone()].concat());
         let files = ShardFiles::open(disk, vec!["/".into()], Vec::new(), 0, Weak::new());
         let found = files.and_then(|files| files.read(0, key, 0, header.crcs.len() as u32));
-        assert_eq!(found.ok(), Some((header, cells)));
+        assert_eq!(found.ok(), Some((header, cells.into())));
     }
 }
 
