@@ -17,6 +17,8 @@ pub struct Header {
     pub ino: InodeId,
     pub uid: u32,
     pub gid: u32,
+    /// The calling thread.
+    pub(super) pid: u32,
 }
 
 impl Header {
@@ -74,13 +76,13 @@ pub fn header(bytes: &[u8]) -> Result<(Header, Reader<'_>), Malformed> {
     let ino = InodeId(reader.u64()?);
     let uid = reader.u32()?;
     let gid = reader.u32()?;
-    let _pid = reader.u32()?;
+    let pid = reader.u32()?;
     // Length of extensions: always 0, because none were negotiated.
     reader.u32()?;
     if usize::try_from(len) != Ok(bytes.len()) || bytes.len() < IN_HEADER {
         return Err(Malformed);
     }
-    Ok((Header { opcode, unique, ino, uid, gid }, reader))
+    Ok((Header { pid, opcode, unique, ino, uid, gid }, reader))
 }
 
 /// Decodes what follows the header. `agreed`: the negotiated capabilities. Written data is not copied: it refers to

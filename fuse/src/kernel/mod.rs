@@ -4,6 +4,7 @@
 //! ```text
 //! Mount        mounting and unmounting                 mount_point  checks, dead mounts    fusermount, mountinfo
 //!   Session    threads that read and serve requests    inflight     interrupts, shutdown
+//!     standby  one thread for one caller
 //!     Device   one descriptor of /dev/fuse             init         the INIT handshake
 //!     decode   bytes → Request                         encode       Reply → bytes
 //!     notify   invalidates the kernel's caches         relay        lets another process send that
@@ -26,6 +27,7 @@ pub mod mountinfo;
 mod notify;
 pub mod relay;
 mod session;
+mod standby;
 mod take_over;
 
 pub use mount::{Mount, MountMethod, MountOptions, mount_method};

@@ -6,7 +6,8 @@ use super::device::Device;
 use super::encode::{Encoded, Layout, encode};
 use super::inflight::InFlight;
 use super::init::{Agreed, buffer_len};
-use crate::request::{FileSystem, Gate, Reply, Request};
+use super::standby::Standby;
+use crate::request::{Call, FileSystem, Gate, Reply, Request};
 use bytes::Bytes;
 use hfcache_base::{Error, Kind, Result};
 use hfcache_files::Data;
@@ -38,6 +39,7 @@ pub(super) struct Session {
     pub(super) queues: Vec<Arc<Device>>,
     scratch: Mutex<Vec<Vec<u8>>>,
     threads: AtomicUsize,
+    standby: Standby,
     /// Another process takes over: new requests are left to it …
     leaving: AtomicBool,
     /// … and so are those that are not answered by now.
@@ -73,6 +75,7 @@ impl Session {
             queues,
             scratch: Mutex::default(),
             threads: AtomicUsize::new(0),
+            standby: Standby::default(),
             leaving: AtomicBool::new(false),
             left: AtomicBool::new(false),
             over: Mutex::new(false),
@@ -90,7 +93,7 @@ impl Session {
             let channel = Arc::new(Channel { session: Arc::clone(self), device: Arc::clone(device) });
             let work = move || {
                 let _context = channel.session.runtime.enter();
-                channel.work();
+                channel.work(number == 0);
             };
             if let Err(e) = std::thread::Builder::new().name(format!("fuse-{number}")).spawn(work) {
                 if self.threads.fetch_sub(threads - number, Ordering::AcqRel) == threads - number {
@@ -170,9 +173,12 @@ impl Session {
 }
 
 impl Channel {
-    fn work(self: &Arc<Self>) {
+    fn work(self: &Arc<Self>, is_first: bool) {
         let mut buffer = Buffer::default();
         loop {
+            if !is_first {
+                self.session.standby.wait();
+            }
             match self.device.read(buffer.space()) {
                 Ok(_) if self.session.leaving.load(Ordering::SeqCst) => return,
                 Ok(len) => self.handle(&Bytes::from_owner(buffer.clone()).slice(..len)),
@@ -200,7 +206,12 @@ impl Channel {
             }
         };
         match decode::decode(&header, body, bytes, self.session.agreed) {
-            Ok(Message::Request(request)) => self.serve(header.unique, request),
+            Ok(Message::Request(request)) => {
+                let size =
+                    if let Call::Read { size, .. } = request.call { size as usize } else { bytes.len() };
+                self.session.standby.note(header.pid, size);
+                self.serve(header.unique, request);
+            }
             Ok(Message::Interrupt { unique }) => self.session.interrupt(unique),
             Ok(Message::Nothing) => self.answer(header.unique, &[]),
             Ok(Message::Ignored) => {}
