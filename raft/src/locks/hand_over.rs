@@ -1,7 +1,7 @@
 //! Passes a contended `flock` directly from node to node, without waiting for Raft.
 //!
 //! The first waiter in the replicated queue gets the lock no matter how its holder releases it: nobody can overtake it.
-//! So the waiter's node asks the holder's node to report the release, and acts on that at once. At the same time the
+//! So the waiter's node asks the holder's node to report the release, and acts on that at once. Then the
 //! holder proposes the unlock. Until that is applied here, the lock is held *early*: its owner has it, while everyone
 //! else still sees the previous holder, which makes no difference for exclusive locks. It cannot be released before the
 //! state has granted it.
@@ -21,6 +21,8 @@ use tokio::sync::oneshot;
 const ASK_AFTER: Duration = Duration::from_millis(1);
 /// Delay between requests for the same waiter.
 const ASK_EVERY: Duration = Duration::from_millis(200);
+/// How long the unlock waits after a lock was passed on. Otherwise its messages compete with the one that the waiter needs.
+const HEAD_START: Duration = Duration::from_micros(300);
 /// Most requests of other nodes waiting for a release here.
 const QUESTIONS_MAX: usize = 4_096;
 
@@ -115,6 +117,9 @@ impl Inner {
     /// Releases a lock, or leaves the queue, in the state. A lock held early first waits for its grant: until then,
     /// this session only has its place in the queue.
     pub(super) async fn give_up(&self, ino: InodeId, lock: Lock) -> Result<Reply> {
+        if self.table.lock().transit.is_passed(ino, &lock) {
+            self.clock.sleep(HEAD_START).await;
+        }
         let number = loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
