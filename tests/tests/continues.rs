@@ -10,7 +10,7 @@ use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -384,59 +384,43 @@ fn a_process_is_replaced_while_a_program_waits_for_it_in_a_changed_directory() {
         return;
     }
     let mut cluster = Cluster::start("in-use", 3);
-    let (here, there) = (cluster.path(0, "dir"), cluster.path(1, "dir"));
-    fs::create_dir(&here).expect("mkdir");
-    fs::set_permissions(&here, fs::Permissions::from_mode(0o777)).expect("chmod");
-    fs::write(here.join("name"), "x").expect("write");
-    fs::write(here.join("open"), "x").expect("write");
+    fs::write(cluster.path(0, "open"), "x").expect("write");
+    let open = File::open(cluster.path(1, "open")).expect("open");
     // Each request of this user waits for a second, and creating a name locks the directory.
     cluster.node(0).json(&["rate", "set", "--uid", "4711", "--ops", "1"]);
-    let mut slow = Command::new("setpriv")
-        .args([
-            "--reuid=4711",
-            "--regid=4711",
-            "--clear-groups",
-            "sh",
-            "-c",
-            "while : > new$((n += 1)); do :; done",
-        ])
-        .current_dir(&there)
-        .stderr(Stdio::null())
-        .spawn()
-        .expect("start a script");
-    let stop = Arc::new(AtomicBool::new(false));
-    let (name, over) = (there.join("name"), Arc::clone(&stop));
-    let looking = thread::spawn(move || {
-        while !over.load(Ordering::Relaxed) {
-            // The kernel keeps the name for a moment, and has to be told when it changes.
-            let _ = fs::metadata(&name);
-            thread::sleep(Duration::from_millis(1));
-        }
-    });
-    let over = Arc::clone(&stop);
-    let changing = thread::spawn(move || {
-        while !over.load(Ordering::Relaxed) {
-            fs::rename(here.join("name"), here.join("other")).expect("rename");
-            fs::rename(here.join("other"), here.join("name")).expect("rename it back");
-        }
-    });
-    let open = File::open(there.join("open")).expect("open");
     cluster.node_mut(1).prepare_starts(ENDS.len());
     let guard = cluster.node(1).guard();
-    for end in ENDS {
-        eventually("the guard waits for the lock of the directory", Duration::from_secs(60), || {
-            waits(guard, "relay")
-        });
-        renew(&mut cluster, 1, end);
-        let mut read = [0; 1];
-        open.read_at(&mut read, 0).expect("read an open file");
-        assert_eq!(slow.try_wait().expect("ask for the script"), None, "its file was closed, {end:?}");
+    let mut ends = ENDS.into_iter().peekable();
+    // The kernel keeps a name only for a moment, so a busy machine may need several attempts.
+    for attempt in 0.. {
+        let Some(&end) = ends.peek() else { break };
+        assert!(attempt < 30, "the guard never waits for the lock of the directory");
+        let [here, there] = [0, 1].map(|node| cluster.path(node, &attempt.to_string()));
+        fs::create_dir(&here).expect("mkdir");
+        fs::set_permissions(&here, fs::Permissions::from_mode(0o777)).expect("chmod");
+        fs::write(here.join("name"), "x").expect("write");
+        // The first look recalls the directory, and its result is not cached.
+        (0..2).for_each(|_| assert!(there.join("name").exists()));
+        let mut slow = Command::new("setpriv")
+            .args(["--reuid=4711", "--regid=4711", "--clear-groups", "sh", "-c", ": > new && : > next"])
+            .current_dir(&there)
+            .spawn()
+            .expect("start a script");
+        thread::sleep(Duration::from_millis(100));
+        let changing = thread::spawn(move || fs::rename(here.join("name"), here.join("other")));
+        while !changing.is_finished() {
+            if waits(guard, "relay") {
+                renew(&mut cluster, 1, end);
+                open.read_exact_at(&mut [0], 0).expect("read an open file");
+                ends.next();
+                break;
+            }
+            thread::sleep(Duration::from_millis(1));
+        }
+        changing.join().expect("no panic").expect("rename on the other node");
+        assert!(slow.wait().expect("wait for the script").success(), "{end:?}");
+        assert!(!there.join("name").exists());
+        assert_eq!(fs::read(there.join("other")).expect("read"), b"x");
     }
-    stop.store(true, Ordering::Relaxed);
-    looking.join().expect("looking ends");
-    changing.join().expect("changing names works on the other node");
-    let _ = slow.kill();
-    slow.wait().expect("the script ends, too");
     cluster.wait_healthy();
-    assert_eq!(fs::read(there.join("name")).expect("read"), b"x");
 }
