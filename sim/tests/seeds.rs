@@ -24,11 +24,16 @@ fn a_known_bug_is_found() {
     assert!(!good && text.contains("VIOLATION"), "{text}");
 }
 
-/// This seed has found that programs saw changes that the database had given up when its disk failed.
 #[test]
-fn an_earlier_violation_is_gone() {
-    let (text, good) = simulate("40", &["--seed", "7000006"]);
-    assert!(good, "{text}");
+fn earlier_violations_are_gone() {
+    for (workload, trouble, seed, violation) in [
+        ("shared", "40", "7000006", "programs saw changes that the database gave up when its disk failed"),
+        ("shared", "40", "104", "an open file was deleted while its node was cut off"),
+        ("trees", "15", "1364", "the cluster time stood still after a power cut"),
+    ] {
+        let (text, good) = simulate(trouble, &["--workload", workload, "--seed", seed]);
+        assert!(good, "{violation}: {text}");
+    }
 }
 
 #[test]

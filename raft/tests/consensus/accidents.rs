@@ -83,6 +83,19 @@ async fn a_lock_that_is_released_during_a_long_interruption_is_free_afterwards()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deleted_file_is_kept_while_a_node_that_may_have_it_open_is_cut_off() {
+    let cluster = Cluster::founded(2).await;
+    let leader = cluster.node(1);
+    let Reply::Entry { attr, .. } = leader.commit(create("f")).await.unwrap() else { panic!() };
+    cluster.wires.isolate(NodeId(2), [NodeId(1)]);
+    leader.commit(unlink("f")).await.unwrap();
+    // The leader is suspended, which does not count against the other session.
+    cluster.clock.skip(ORPHAN_GRACE);
+    cluster.wait("the file to be freed", || leader.read_stale().attr(attr.ino).is_err()).await;
+    assert_eq!(leader.read_stale().sessions().unwrap().len(), 1, "the other node still has its session");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_clock_that_is_a_day_ahead_affects_nobody_else() {
     let mut cluster = Cluster::founded(2).await;
     let token = |n| crate::harness::add_node(n);
