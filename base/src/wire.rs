@@ -63,7 +63,18 @@ impl bincode::enc::write::Writer for Output {
 }
 
 pub fn encode<T: Versioned>(value: &T) -> Vec<u8> {
-    let mut out = Output(Vec::with_capacity(Output::ROOM));
+    encode_with_room(value, 0)
+}
+
+/// Like [`encode`], for values that may have hundreds of kilobytes. Measuring them first is cheaper than growing a buffer.
+pub fn encode_large<T: Versioned>(value: &T) -> Vec<u8> {
+    let mut size = bincode::enc::write::SizeWriter::default();
+    let measured = bincode::serde::encode_into_writer(value, &mut size, bincode::config::standard());
+    encode_with_room(value, measured.map_or(0, |()| 1 + size.bytes_written))
+}
+
+fn encode_with_room<T: Versioned>(value: &T, room: usize) -> Vec<u8> {
+    let mut out = Output(Vec::with_capacity(room + Output::ROOM));
     out.0.push(T::VERSION);
     let written = bincode::serde::encode_into_writer(value, &mut out, bincode::config::standard());
     // Writing to memory only fails for types serde cannot represent, which tests would catch.

@@ -299,7 +299,9 @@ impl Peer {
 
     async fn call_over(&self, link: &Link, mut call: Call, deadline: Duration) -> Result<Answer> {
         let large = call.bulk_answer || call.body_len() >= BULK_FROM;
-        if let Some(bulk) = link.bulk.as_ref().filter(|_| large) {
+        // Log entries are cheaper there, too, but must not wait behind shards.
+        let long_head = call.head.len() >= BULK_FROM;
+        if let Some(bulk) = link.bulk.as_ref().filter(|bulk| large || long_head && bulk.has_room()) {
             match bulk.call(call, deadline).await {
                 Ok(answer) => return answer,
                 // The bulk lane is unavailable and nothing was sent, so use QUIC.

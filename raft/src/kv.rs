@@ -59,6 +59,9 @@ pub enum Table {
     Journal = 42,
 }
 
+/// A key in memory. Only those with names need an allocation.
+pub(crate) type Key = smallvec::SmallVec<[u8; 24]>;
+
 /// Shared, because an inode may contain a whole file and is read several times for each operation.
 pub type Value = Arc<[u8]>;
 

@@ -1,6 +1,6 @@
 //! Changes on top of a store that stays as it is: readers see both as one.
 
-use crate::kv::{Read, Table, Value, Write};
+use crate::kv::{Key, Read, Table, Value, Write};
 use hfcache_base::Result;
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 /// New values; `None` if the key was deleted.
 #[derive(Clone, Debug, Default)]
-pub struct Rows(BTreeMap<Table, BTreeMap<Vec<u8>, Option<Value>>>);
+pub struct Rows(BTreeMap<Table, BTreeMap<Key, Option<Value>>>);
 
 impl Rows {
     pub fn is_empty(&self) -> bool {
@@ -45,7 +45,7 @@ impl Rows {
     }
 
     fn set(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) {
-        self.0.entry(table).or_default().insert(key.to_vec(), value.map(Arc::from));
+        self.0.entry(table).or_default().insert(Key::from_slice(key), value.map(Arc::from));
     }
 }
 

@@ -4,7 +4,7 @@
 //! redb table "state":   [table: u8][key …]  →  value
 //! ```
 
-use crate::kv::{self, Table, Value};
+use crate::kv::{self, Key, Table, Value};
 use hfcache_base::placement::mix;
 use hfcache_base::{Error, Kind, Result};
 use parking_lot::Mutex;
@@ -47,8 +47,8 @@ pub(crate) fn os_error(error: Error) -> std::io::Error {
     std::io::Error::from_raw_os_error(error.errno())
 }
 
-fn full_key(table: Table, key: &[u8]) -> Vec<u8> {
-    let mut full = Vec::with_capacity(1 + key.len());
+fn full_key(table: Table, key: &[u8]) -> Key {
+    let mut full = Key::with_capacity(1 + key.len());
     full.push(table as u8);
     full.extend_from_slice(key);
     full
@@ -69,18 +69,18 @@ fn scan<T: ReadableTable<&'static [u8], &'static [u8]>>(
     let from = match from {
         Bound::Included(key) => Bound::Included(full_key(table, key)),
         Bound::Excluded(key) => Bound::Excluded(full_key(table, key)),
-        Bound::Unbounded => Bound::Included(vec![table as u8]),
+        Bound::Unbounded => Bound::Included(full_key(table, &[])),
     };
     let to = match to {
         Bound::Included(key) => Bound::Included(full_key(table, key)),
         Bound::Excluded(key) => Bound::Excluded(full_key(table, key)),
-        Bound::Unbounded => Bound::Excluded(vec![table as u8 + 1]),
+        Bound::Unbounded => Bound::Excluded(Key::from_slice(&[table as u8 + 1])),
     };
     if is_empty(&from, &to) {
         return Ok(());
     }
     let range: (Bound<&[u8]>, Bound<&[u8]>) =
-        (from.as_ref().map(Vec::as_slice), to.as_ref().map(Vec::as_slice));
+        (from.as_ref().map(Key::as_slice), to.as_ref().map(Key::as_slice));
     for row in rows.range::<&[u8]>(range).map_err(failed)? {
         let (key, value) = row.map_err(failed)?;
         let key = key.value();
@@ -92,7 +92,7 @@ fn scan<T: ReadableTable<&'static [u8], &'static [u8]>>(
 }
 
 /// Whether a range is empty: a B-tree may panic if the start is after the end.
-fn is_empty(from: &Bound<Vec<u8>>, to: &Bound<Vec<u8>>) -> bool {
+fn is_empty(from: &Bound<Key>, to: &Bound<Key>) -> bool {
     match (from, to) {
         (Bound::Included(a), Bound::Included(b)) => a > b,
         (Bound::Included(a) | Bound::Excluded(a), Bound::Excluded(b))
@@ -102,7 +102,7 @@ fn is_empty(from: &Bound<Vec<u8>>, to: &Bound<Vec<u8>>) -> bool {
 }
 
 /// Keys and values; `None` if there is no such key.
-type Seen = HashMap<Vec<u8>, Option<Value>>;
+type Seen = HashMap<Key, Option<Value>, foldhash::fast::FixedState>;
 
 /// A snapshot of the file. Pins its pages, so never keep it across an `await`. Cheap to clone.
 #[derive(Clone)]

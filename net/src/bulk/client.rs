@@ -45,6 +45,11 @@ impl BulkPool {
         }
     }
 
+    /// Whether a call would be sent at once.
+    pub(crate) fn has_room(&self) -> bool {
+        self.slots.available_permits() > 0
+    }
+
     /// Closes connections that have been idle for too long.
     pub(crate) fn sweep(&self) {
         self.idle.lock().retain(|(since, _)| since.elapsed() < BULK_KEEP);

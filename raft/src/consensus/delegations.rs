@@ -312,11 +312,8 @@ impl Delegations {
             && let Some(ino) = content_of(op)
         {
             own.late.insert(ino, journal);
-            own.open.late += late;
         }
-        own.open.bytes += bytes.len() - late;
-        own.open.decisions.push(bytes);
-        own.open.since.get_or_insert(now);
+        let has_work = own.open.push(bytes, late, now);
         for dir in needed {
             own.held.entry(dir).and_modify(|held| held.changed = now);
         }
@@ -340,9 +337,8 @@ impl Delegations {
         drop(under);
         rows.retain(is_shown);
         self.store.show_decided(rows);
-        let is_due = own.open.decisions.len() == 1 || own.open.is_due();
         drop(own);
-        if is_due {
+        if has_work {
             self.changed.notify_one();
         }
         let changes = changes.into_iter().filter(Change::is_of_namespace).collect();

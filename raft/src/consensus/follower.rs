@@ -68,6 +68,10 @@ pub struct Follower {
     pub(super) differs: AtomicBool,
 }
 
+pub(crate) fn session_ended() -> Error {
+    Error::new(Kind::Fenced, "this node's session has ended")
+}
+
 impl Follower {
     /// Also returns the queue for [`Follower::run_reads`].
     pub fn new(
@@ -122,7 +126,7 @@ impl Follower {
     pub fn live_session(&self) -> Result<SessionId> {
         let state = *self.session.borrow();
         if state.lost {
-            return Err(Error::new(Kind::Fenced, "this node's session has ended"));
+            return Err(session_ended());
         }
         let id = state.id.ok_or_else(|| Error::new(Kind::Unavailable, "this node has no session yet"))?;
         if !state.asked.is_some_and(|asked| session_holds(asked, self.clock.now())) {
@@ -152,7 +156,7 @@ impl Follower {
         loop {
             let SessionState { asked, lost, .. } = *self.session.borrow();
             if lost {
-                return Err(Error::new(Kind::Fenced, "this node's session has ended"));
+                return Err(session_ended());
             }
             if asked.is_some_and(|asked| self.clock.now().since(asked) < READ_LEASE) {
                 return Ok(());
@@ -239,7 +243,8 @@ impl Follower {
         call: &MetaCall,
         deadline: Duration,
     ) -> Result<T> {
-        let answer = self.net.call(to, Call::new(ServiceId::Meta, wire::encode(call)), deadline).await?;
+        let answer =
+            self.net.call(to, Call::new(ServiceId::Meta, wire::encode_large(call)), deadline).await?;
         wire::decode(&answer.head)
     }
 
@@ -293,7 +298,7 @@ impl Follower {
             return Ok(());
         }
         if self.session.borrow().lost {
-            return Err(Error::new(Kind::Fenced, "this node's session has ended"));
+            return Err(session_ended());
         }
         let wait = async {
             let (done, answer) = oneshot::channel();
@@ -535,11 +540,10 @@ impl Follower {
     /// [`Kind::Unavailable`] after the deadline; [`Kind::Fenced`].
     pub async fn settled(&self, index: u64, deadline: Duration) -> Result<()> {
         let mut session = self.session.subscribe();
-        let fenced = || Error::new(Kind::Fenced, "this node's session has ended");
         tokio::select! {
             biased;
             () = self.store.settling().wait(index) => Ok(()),
-            _ = session.wait_for(|s| s.lost) => Err(fenced()),
+            _ = session.wait_for(|s| s.lost) => Err(session_ended()),
             () = self.clock.sleep(deadline) => {
                 self.live_session()?;
                 Err(Error::new(Kind::Unavailable, "no quorum"))

@@ -41,11 +41,11 @@ const META: TableDefinition<'static, &'static str, &'static [u8]> = TableDefinit
 /// Layout version of the file.
 const FORMAT: u8 = 3;
 /// Small, because only nodes that fell behind need old entries from disk.
-const CACHE_BYTES: usize = 16 << 20;
+const CACHE_BYTES: usize = 2 << 20;
 /// Newest entries kept in memory.
 const TAIL_ENTRIES: usize = 8_192;
 /// Bytes of newest entries kept in memory.
-const TAIL_BYTES: usize = 16 << 20;
+const TAIL_BYTES: usize = 2 << 20;
 /// Most writes waiting for the writer thread.
 const QUEUE: usize = 1_024;
 /// Most writes per sync.
@@ -529,7 +529,7 @@ impl RaftLogStorage<Types> for LogStore {
         let entries: Vec<(Entry, Vec<u8>)> = entries
             .into_iter()
             .map(|entry| {
-                let bytes = wire::encode(&EntryRecord::from(&entry));
+                let bytes = wire::encode_large(&EntryRecord::from(&entry));
                 (entry, bytes)
             })
             .collect();

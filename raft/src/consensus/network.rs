@@ -126,7 +126,7 @@ static NEXT_SNAPSHOT: AtomicU64 = AtomicU64::new(1);
 
 impl Sender {
     async fn call<T: Versioned>(&self, call: &RaftCall, body: Vec<Bytes>, deadline: Duration) -> Result<T> {
-        let call = Call { body, ..Call::new(ServiceId::Raft, wire::encode(call)) };
+        let call = Call { body, ..Call::new(ServiceId::Raft, wire::encode_large(call)) };
         let answer = self.net.call(self.to, call, deadline).await?;
         wire::decode(&answer.head)
     }

@@ -5,7 +5,7 @@
 //! therefore starts with [`Op::Refuse`], so that a late copy cannot undo anything this node does later.
 
 use crate::consensus::cluster_version;
-use crate::consensus::follower::Follower;
+use crate::consensus::follower::{Follower, session_ended};
 use crate::consensus::request_notes::RequestNotes;
 use crate::consensus::store::Store;
 use crate::consensus::types::Batch;
@@ -261,7 +261,7 @@ impl Proposer {
                 done = once => done,
                 () = self.clock.sleep(left.min(OPERATION_DEADLINE)) => Err(Kind::TimedOut.into()),
                 _ = session.wait_for(|s| s.lost && (own || s.closing)) => {
-                    return Err(Error::new(Kind::Fenced, "this node's session has ended"));
+                    return Err(session_ended());
                 }
             };
             match done {

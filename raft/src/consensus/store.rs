@@ -21,7 +21,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::{Mutex, watch};
 
-const CACHE_BYTES: usize = 96 << 20;
+/// Enough for the inner pages of a large state. The kernel caches the others, and gives that memory back when jobs need it.
+const CACHE_BYTES: usize = 16 << 20;
 pub(crate) const STATE_FILE: &str = "state.redb";
 /// A new state being built from a snapshot.
 const NEXT: &str = "state.next.redb";

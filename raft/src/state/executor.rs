@@ -1,10 +1,10 @@
 //! The context of one command: transaction, counters, changes, and typed access to records.
 
 use super::key;
-use super::record::{self, Counters, Inode, Orphan, damaged};
+use super::record::{self, Counters, Inode, InodeHead, Orphan, damaged};
 use super::transaction::{Ledger, Transaction};
 use crate::kv::{Read as _, Table, Write as _};
-use hfcache_base::meta::{Change, Reply, Timestamp};
+use hfcache_base::meta::{Attr, Change, Reply, Timestamp};
 use hfcache_base::wire::{self, Versioned};
 use hfcache_base::{Error, InodeId, Kind, Result, SessionId};
 
@@ -96,6 +96,12 @@ impl Executor<'_> {
     /// An inode that something references, so it must exist.
     pub fn known_inode(&self, ino: InodeId) -> Result<Inode> {
         self.inode(ino)?.ok_or_else(|| damaged("name without inode"))
+    }
+
+    /// Like [`Executor::known_inode`], without copying the bytes of a small file.
+    pub fn known_attr(&self, ino: InodeId) -> Result<Attr> {
+        let inode: Option<InodeHead> = self.get(Table::Inode, &key::inode(ino))?;
+        inode.map(|inode| inode.attr).ok_or_else(|| damaged("name without inode"))
     }
 
     pub fn orphan(&self, ino: InodeId) -> Result<Option<Orphan>> {

@@ -63,9 +63,13 @@ impl Executor<'_> {
     pub fn edit(&mut self, ino: InodeId, change: impl FnOnce(&mut Inode)) -> Result<()> {
         let mut inode = self.known_inode(ino)?;
         change(&mut inode);
+        self.put_edited(inode)
+    }
+
+    fn put_edited(&mut self, mut inode: Inode) -> Result<()> {
         inode.attr.ctime = self.now();
         self.put_inode(&inode)?;
-        self.changed(Change::Inode { ino, data: false });
+        self.changed(Change::Inode { ino: inode.attr.ino, data: false });
         Ok(())
     }
 
@@ -84,7 +88,7 @@ impl Executor<'_> {
         {
             self.open(&mut now, share)?;
         }
-        self.edit(ino, |inode| *inode = now)
+        self.put_edited(now)
     }
 
     /// Updates a directory after its entries changed.
@@ -105,7 +109,7 @@ impl Executor<'_> {
         let dir = self.directory(ask.parent)?;
         check_name(ask.name)?;
         if let Some(ino) = self.named(ask.parent, ask.name)? {
-            let attr = self.known_inode(ino)?.attr;
+            let attr = self.known_attr(ino)?;
             return match (ask.node, ask.exclusive, attr.kind) {
                 (NewNode::File, false, FileKind::File) => Ok(Reply::Entry { attr, created: false }),
                 (NewNode::File, false, FileKind::Directory) => Err(Kind::IsDirectory.into()),
@@ -188,7 +192,7 @@ impl Executor<'_> {
             old.home = inode.home;
         })?;
         self.edit_directory(parent, 1, 0)?;
-        let attr = self.known_inode(ino)?.attr;
+        let attr = self.known_attr(ino)?;
         Ok(Reply::Entry { attr, created: false })
     }
 
@@ -196,7 +200,7 @@ impl Executor<'_> {
         self.directory(parent)?;
         check_name(name)?;
         let ino = self.named(parent, name)?.ok_or(Kind::NotFound)?;
-        if self.known_inode(ino)?.attr.kind == FileKind::Directory {
+        if self.known_attr(ino)?.kind == FileKind::Directory {
             return Err(Kind::IsDirectory.into());
         }
         self.drop_name(parent, name)?;
@@ -209,7 +213,7 @@ impl Executor<'_> {
         self.directory(parent)?;
         check_name(name)?;
         let ino = self.named(parent, name)?.ok_or(Kind::NotFound)?;
-        let attr = self.known_inode(ino)?.attr;
+        let attr = self.known_attr(ino)?;
         if attr.kind != FileKind::Directory {
             return Err(Kind::NotDirectory.into());
         }
@@ -272,7 +276,7 @@ impl Executor<'_> {
             (RenameMode::Exchange, None) => return Err(Kind::NotFound.into()),
             _ => {}
         }
-        let is_dir = self.known_inode(ino)?.attr.kind == FileKind::Directory;
+        let is_dir = self.known_attr(ino)?.kind == FileKind::Directory;
         if is_dir && across && self.is_below(new_parent, ino)? {
             return Err(Kind::Invalid.into());
         }
@@ -286,7 +290,7 @@ impl Executor<'_> {
             // Two names of the same inode: POSIX keeps both.
             return Ok(Reply::Done);
         }
-        let there = self.known_inode(target)?.attr;
+        let there = self.known_attr(target)?;
         let target_is_dir = there.kind == FileKind::Directory;
         if ask.mode == RenameMode::Exchange {
             if target_is_dir && across && self.is_below(parent, target)? {

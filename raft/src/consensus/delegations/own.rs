@@ -1,6 +1,7 @@
 //! What this node may decide about, and what it has decided since the last journal.
 
 use super::journal_file::JournalFile;
+use super::small_files::SHARED_MAX;
 use hfcache_base::limits::{
     DIRECTORIES_MAX, DIRECTORY_IDLE, JOURNAL_AFTER, JOURNAL_AGE_MAX, JOURNAL_BYTES_MAX, JOURNAL_LATE_MAX,
     JOURNAL_MAX,
@@ -11,6 +12,7 @@ use hfcache_base::seam::Moment;
 use hfcache_base::{InodeId, SessionId};
 use serde_bytes::ByteBuf;
 use std::collections::HashMap;
+use std::ops::Range;
 use std::time::Duration;
 
 /// When one directory is returned, so are those that did not change for this long: whoever asked for one probably wants
@@ -44,6 +46,9 @@ pub(super) struct Open {
     /// Bytes for the log, and of small files that have to be stored first.
     pub bytes: usize,
     pub late: usize,
+    /// Decisions whose small files fill whole chunks that are not stored yet, and the bytes for the next chunk.
+    pub packed: Range<usize>,
+    pub packing: usize,
     pub returned: Vec<InodeId>,
     /// Time of the first decision.
     pub since: Option<Moment>,
@@ -54,6 +59,20 @@ pub(super) struct Open {
 impl Open {
     pub fn is_empty(&self) -> bool {
         self.decisions.is_empty() && self.returned.is_empty()
+    }
+
+    /// Adds a decision with `late` bytes that have to be stored first. Returns whether the recorder has something new to do.
+    pub fn push(&mut self, decision: ByteBuf, late: usize, now: Moment) -> bool {
+        let fills_chunk = self.packing + late > SHARED_MAX;
+        if fills_chunk {
+            (self.packed.end, self.packing) = (self.decisions.len(), 0);
+        }
+        self.packing += late;
+        self.late += late;
+        self.bytes += decision.len() - late;
+        self.decisions.push(decision);
+        self.since.get_or_insert(now);
+        fills_chunk || self.decisions.len() == 1 || self.is_due()
     }
 
     /// Whether to record it without waiting for more.

@@ -2,6 +2,7 @@
 
 use super::Delegations;
 use super::own::{Open, Recording};
+use crate::consensus::follower::session_ended;
 use hfcache_base::limits::{JOURNAL_AFTER, OPERATION_DEADLINE};
 use hfcache_base::meta::{Journal, Op, Reply};
 use hfcache_base::{Error, Kind, Result};
@@ -63,11 +64,33 @@ impl Delegations {
             if wait.is_zero() {
                 return;
             }
+            if self.store_packed().await {
+                continue;
+            }
             tokio::select! {
                 () = self.changed.notified() => {}
                 () = self.clock.sleep(wait) => return,
             }
         }
+    }
+
+    /// Stores the full chunks of the open journal, so that a recall has less to wait for. Returns whether there were any.
+    async fn store_packed(&self) -> bool {
+        let (packed, mut decisions) = {
+            let open = &mut self.own.lock().open;
+            let packed = open.packed.clone();
+            open.packed.start = packed.end;
+            (packed.clone(), open.decisions[packed].to_vec())
+        };
+        if packed.is_empty() {
+            return false;
+        }
+        if let Err(e) = self.small_files.store(&mut decisions).await {
+            tracing::debug!(error = %e, "cannot store small files yet");
+        }
+        // It is the same journal: only this task closes it.
+        self.own.lock().open.decisions[packed].swap_with_slice(&mut decisions);
+        true
     }
 
     pub(super) fn close_journal(&self) -> Option<Journal> {
@@ -151,7 +174,7 @@ impl Delegations {
         tokio::select! {
             // The sender lives as long as `self`.
             _ = recorded.wait_for(|n| *n >= upto) => Ok(()),
-            _ = session.wait_for(|s| s.lost) => Err(Error::new(Kind::Fenced, "this node's session has ended")),
+            _ = session.wait_for(|s| s.lost) => Err(session_ended()),
             () = self.clock.sleep(OPERATION_DEADLINE) => Err(Error::new(Kind::TimedOut, "no quorum")),
         }
     }

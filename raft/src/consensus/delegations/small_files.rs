@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 use tokio::sync::Semaphore;
 
 /// Most bytes of files that share a chunk. To send one of them, a holder has to read and check all.
-const SHARED_MAX: usize = LATE_BYTES_MAX;
+pub(super) const SHARED_MAX: usize = LATE_BYTES_MAX;
 /// Chunks being stored at a time.
 const PUTS_MAX: usize = 4;
 
