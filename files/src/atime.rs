@@ -46,10 +46,10 @@ impl Reads {
         self.notes.lock().iter().take(TOUCH_MAX).map(|(ino, read)| (*ino, *read)).collect()
     }
 
-    fn written(&self, done: &[(InodeId, Timestamp)]) {
+    pub(crate) fn forget(&self, inodes: impl IntoIterator<Item = InodeId>) {
         let mut notes = self.notes.lock();
-        for (ino, _) in done {
-            notes.remove(ino);
+        for ino in inodes {
+            notes.remove(&ino);
         }
         self.count.store(notes.len(), Ordering::Release);
     }
@@ -102,7 +102,7 @@ impl Files {
                     return;
                 }
             }
-            self.reads.written(&some);
+            self.reads.forget(some.into_iter().map(|(ino, _)| ino));
         }
     }
 }

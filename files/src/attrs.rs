@@ -28,6 +28,10 @@ impl Files {
         if set.size.is_some_and(|size| size > FILE_SIZE_MAX) {
             return Err(Kind::TooLarge.into());
         }
+        if set.atime.is_some() {
+            // An earlier read could seem newer than this change, whose time comes from another clock.
+            self.reads.forget([ino]);
+        }
         if let Some(entry) = self.entry_with(ino, &set) {
             return Ok(entry);
         }
