@@ -30,6 +30,7 @@ fn earlier_violations_are_gone() {
         ("shared", "40", "7000006", "programs saw changes that the database gave up when its disk failed"),
         ("shared", "40", "104", "an open file was deleted while its node was cut off"),
         ("trees", "15", "1364", "the cluster time stood still after a power cut"),
+        ("trees", "15", "2559", "the last intact copy was deleted as surplus"),
     ] {
         let (text, good) = simulate(trouble, &["--workload", workload, "--seed", seed]);
         assert!(good, "{violation}: {text}");

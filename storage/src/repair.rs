@@ -5,7 +5,7 @@ use crate::codec;
 use crate::compare::{Difference, compare, homes};
 use crate::fetch::Fetcher;
 use crate::holders::{Holders, Purpose};
-use crate::local::LocalShards;
+use crate::local::{Cells, LocalShards};
 use crate::pace::CHUNKS_KIB;
 use crate::pool::IoPool;
 use crate::shard::{Header, ShardKey};
@@ -113,13 +113,9 @@ impl Repairer {
     /// Fetches a shard from another holder, or rebuilds it from the rest of the chunk.
     #[instrument(level = "debug", skip_all, fields(shard = %key))]
     async fn rebuild(&self, chunk: ChunkRef, key: ShardKey, holders: &[NodeId]) -> Result<()> {
-        let cells = chunk.scheme.shard_len(chunk.len, key.index.0).div_ceil(CELL);
         for node in holders {
-            match self.holders.get(*node, chunk, key, 0..cells, Purpose::Repair).await {
-                Ok(cells) => {
-                    return self.local.put(Header::new(key, chunk, cells.crcs)?, vec![cells.data]).await;
-                }
-                Err(e) => tracing::debug!(shard = %key, %node, "cannot fetch shard: {e}"),
+            if let Ok(cells) = self.read_shard(*node, chunk, key).await {
+                return self.local.put(Header::new(key, chunk, cells.crcs)?, vec![cells.data]).await;
             }
         }
         let data = self.fetcher.get(chunk, 0..chunk.len, Purpose::Repair).await?.data;
@@ -131,6 +127,22 @@ impl Repairer {
             .nth(usize::from(key.index.0))
             .ok_or_else(|| Error::new(Kind::Internal, format!("no shard {key}")))?;
         self.local.put(Header::new(key, chunk, shard.crcs())?, shard.parts()).await
+    }
+
+    async fn read_shard(&self, node: NodeId, chunk: ChunkRef, key: ShardKey) -> Result<Cells> {
+        let cells = chunk.scheme.shard_len(chunk.len, key.index.0).div_ceil(CELL);
+        let read = self.holders.get(node, chunk, key, 0..cells, Purpose::Repair).await;
+        read.inspect_err(|e| tracing::debug!(shard = %key, %node, "cannot fetch shard: {e}"))
+    }
+
+    /// Reads shards. A holder that finds damage rebuilds its shard.
+    async fn are_intact(&self, chunk: ChunkRef, shards: &[(NodeId, ShardKey)]) -> bool {
+        for (node, key) in shards {
+            if self.read_shard(*node, chunk, *key).await.is_err() {
+                return false;
+            }
+        }
+        true
     }
 
     /// Deletes shards of these chunks that are not needed here.
@@ -152,14 +164,16 @@ impl Repairer {
             for (node, key) in homes.iter().filter(|(node, _)| *node != me) {
                 ask.entry(*node).or_default().push(*key);
             }
-            surplus.push((homes, difference.surplus));
+            surplus.push((*chunk, homes, difference.surplus));
         }
         let found = self.locate(ask, Some(map.epoch)).await;
-        for (homes, keys) in surplus {
+        for (chunk, homes, keys) in surplus {
             let confirmed = |(node, key): &(NodeId, ShardKey)| {
                 *node == me || found.get(key).is_some_and(|nodes| nodes.contains(node))
             };
-            if homes.iter().all(confirmed) {
+            // Holders confirm shards without reading them. That is not enough if none of them can be spared.
+            let has_spare = homes.len() > usize::from(chunk.scheme.data);
+            if homes.iter().all(confirmed) && (has_spare || self.are_intact(chunk, &homes).await) {
                 for key in keys {
                     report(key, self.local.give_up(&[key], || meta.map().epoch == map.epoch).await);
                 }

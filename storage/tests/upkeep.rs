@@ -59,6 +59,21 @@ async fn a_shard_that_was_handed_over_goes_home() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_last_intact_copy_is_not_deleted_as_surplus() {
+    let cluster = Cluster::new(2).await;
+    let chunk = cluster.put(1, 9_000).await;
+    cluster.settle().await;
+    let file = file_of(&cluster, 1, chunk.id.0);
+    let mut bytes = std::fs::read(&file).unwrap();
+    bytes[5_000] ^= 1;
+    std::fs::write(&file, bytes).unwrap();
+    let state = Some(NodeState::Out);
+    cluster.state.run(Op::UpdateNode { id: NodeId(2), addr: None, capacity: None, state });
+    cluster.until("the surplus copy is gone", |cluster| cluster.files(2, chunk.id.0).is_empty()).await;
+    cluster.check(1, chunk).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn nodes_come_and_go_and_everything_stays_readable() {
     let mut cluster = Cluster::new(3).await;
     let mut chunks = Vec::new();

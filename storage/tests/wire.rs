@@ -148,11 +148,11 @@ async fn a_node_that_repairs_does_not_count_as_a_reader() {
     cluster.files(2, chunk.id.0).iter().for_each(|file| std::fs::remove_file(file).unwrap());
     cluster.start(2, true).await;
     cluster.until("the copy is back", |cluster| !cluster.files(2, chunk.id.0).is_empty()).await;
-    // The first two readers get a cell from the holder itself.
     let share = Request::Share { key: ShardKey::at(chunk.id, chunk.scheme, 0), row: 0 };
     for reader in [3, 4] {
         cluster.start(reader, false).await;
         let answer = cluster.net(reader).call(NodeId(1), call(&share, Vec::new()), WAIT).await.unwrap();
-        assert_eq!(answer.body.len(), 500_000, "reader {reader}");
+        let reply: Reply = wire::decode(&answer.head).unwrap();
+        assert!(!matches!(reply, Reply::Elsewhere { node: NodeId(2), .. }), "reader {reader}");
     }
 }
