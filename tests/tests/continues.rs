@@ -8,7 +8,7 @@ use hfcache_tests::{Cluster, Lab, binary, eventually};
 use serde_json::Value;
 use std::fs::{self, File};
 use std::io::{Read, Write};
-use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
@@ -397,15 +397,15 @@ fn a_process_is_replaced_while_a_program_waits_for_it_in_a_changed_directory() {
         assert!(attempt < 30, "the guard never waits for the lock of the directory");
         let [here, there] = [0, 1].map(|node| cluster.path(node, &attempt.to_string()));
         fs::create_dir(&here).expect("mkdir");
-        fs::set_permissions(&here, fs::Permissions::from_mode(0o777)).expect("chmod");
+        std::os::unix::fs::chown(&here, Some(4711), None).expect("chown");
         fs::write(here.join("name"), "x").expect("write");
         // The first look recalls the directory, and its result is not cached.
         (0..2).for_each(|_| assert!(there.join("name").exists()));
         let mut slow = Command::new("setpriv")
-            .args(["--reuid=4711", "--regid=4711", "--clear-groups", "sh", "-c", ": > new && : > next"])
+            .args(["--reuid=4711", "--regid=4711", "--clear-groups", "mkdir", "new", "next"])
             .current_dir(&there)
             .spawn()
-            .expect("start a script");
+            .expect("start mkdir");
         thread::sleep(Duration::from_millis(100));
         let changing = thread::spawn(move || fs::rename(here.join("name"), here.join("other")));
         while !changing.is_finished() {
@@ -418,7 +418,7 @@ fn a_process_is_replaced_while_a_program_waits_for_it_in_a_changed_directory() {
             thread::sleep(Duration::from_millis(1));
         }
         changing.join().expect("no panic").expect("rename on the other node");
-        assert!(slow.wait().expect("wait for the script").success(), "{end:?}");
+        assert!(slow.wait().expect("wait for mkdir").success(), "{end:?}");
         assert!(!there.join("name").exists());
         assert_eq!(fs::read(there.join("other")).expect("read"), b"x");
     }
