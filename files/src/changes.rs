@@ -20,7 +20,9 @@ pub(crate) struct Sink(pub(crate) Weak<Files>);
 
 impl ChangeSink for Sink {
     fn announced(&self, batch: &[Applied]) -> Option<Wait> {
-        self.0.upgrade()?.cache.announced(batch)
+        let files = self.0.upgrade()?;
+        files.note_sizes(batch);
+        files.cache.announced(batch)
     }
 
     fn applied(&self, batch: &[Applied]) {
@@ -46,6 +48,18 @@ impl ChangeSink for Sink {
 }
 
 impl Files {
+    /// Remembers how large open files are before these changes.
+    fn note_sizes(&self, batch: &[Applied]) {
+        for change in batch.iter().flat_map(|applied| &applied.changes) {
+            if let Change::Inode { ino, data: true } = change
+                && let Some(file) = self.table.file(*ino)
+                && let Ok(attr) = self.env.meta.read_stale().attr(*ino)
+            {
+                file.is_about_to_change(attr.size);
+            }
+        }
+    }
+
     fn applied(self: &Arc<Self>, batch: &[Applied]) {
         self.env.count_change();
         self.cache.changes_applied();

@@ -5,6 +5,7 @@
 //! modules below this one change these states.
 
 mod append;
+mod end;
 mod hot;
 mod link;
 mod merge;
@@ -16,6 +17,7 @@ mod save;
 mod set_id;
 mod write;
 
+pub(crate) use end::Growing;
 pub(crate) use passthrough::{CopyNote, KernelCopy, Use};
 pub use ranges::Allocate;
 pub use read::Data;
@@ -35,9 +37,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::{Notify, Semaphore};
 
-/// Mappings end at page boundaries.
-const PAGE: u64 = 4096;
-
 pub(crate) struct OpenFile {
     pub(crate) ino: InodeId,
     env: Arc<Env>,
@@ -55,8 +54,6 @@ pub(crate) struct OpenFile {
     saving_late: AtomicBool,
     /// Known to have no set-id bits; reset when the inode changes.
     no_set_id: AtomicBool,
-    /// Pages the file had when another node last changed it.
-    pages: AtomicU64,
     usage: Mutex<passthrough::Usage>,
     pub(crate) lock_owners: LockOwners,
 }
@@ -75,6 +72,7 @@ struct State {
     put_error: Option<Kind>,
     /// How many unsaved bytes fit into this file's quotas, and until when that figure is trusted.
     room: Option<(u64, Moment)>,
+    end: end::End,
 }
 
 impl State {
@@ -124,6 +122,7 @@ impl OpenFile {
             stale: Stale::default(),
             link: Mutex::default(),
             state: Mutex::new(State {
+                end: end::End::new(committed.size()),
                 committed,
                 unsaved: None,
                 written: None,
@@ -137,7 +136,6 @@ impl OpenFile {
             slots: Semaphore::new(WRITER_CHUNKS_IN_FLIGHT),
             saving_late: AtomicBool::new(false),
             no_set_id: AtomicBool::new(false),
-            pages: AtomicU64::new(0),
             usage: Mutex::default(),
             lock_owners: LockOwners::default(),
         }
@@ -201,16 +199,6 @@ impl OpenFile {
 
     pub(crate) fn is_stale(&self) -> bool {
         self.stale.due().is_some()
-    }
-
-    /// Another node has changed the bytes, and this is the new size. If the file has more pages than after the last such
-    /// change, returns where its old last page starts.
-    pub(crate) fn grew_to(&self, size: u64) -> Option<u64> {
-        // Not compared with the known size: a reader may have refreshed that already.
-        let pages = size.div_ceil(PAGE);
-        let old = self.pages.swap(pages, Ordering::Relaxed);
-        let old_size = if old == 0 { self.committed().size() } else { old * PAGE };
-        (pages > old).then(|| old_size.saturating_sub(1) / PAGE * PAGE)
     }
 
     /// The committed content, if it differs from the cached one.

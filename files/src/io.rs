@@ -62,7 +62,7 @@ impl Files {
         let written = file.write(at, data, flags.request).await?;
         if !self.for_cache {
             self.pages_are_old(file.ino);
-        } else if let Written::Elsewhere = written {
+        } else if let Written::BehindCache = written {
             self.cache.pages_changed(file.ino);
             if handle.bypasses_cache {
                 // Else the writer may hold locks of these pages until this returns.

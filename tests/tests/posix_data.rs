@@ -30,6 +30,7 @@ const CHECKS: &[Check] = &[
     ("direct_in_the_background", direct_in_the_background),
     ("truncate_under_a_reader", truncate_under_a_reader),
     ("growth_under_a_mapping", growth_under_a_mapping),
+    ("growth_under_a_reader", growth_under_a_reader),
 ];
 
 #[test]
@@ -551,5 +552,37 @@ fn growth_under_a_mapping(two: &Two) {
         file.sync_all().expect("sync");
         let last = (page + 1) * PAGE - 1;
         assert_eq!(reader.ask(&format!("mapped f {last}")), format!("byte {}", b'a' + page as u8));
+    }
+}
+
+/// A program follows a log, like `tail -f`, on the writer's node and on another one. It must not find zeros at the old end.
+fn growth_under_a_reader(two: &Two) {
+    const LINE: [u8; 500] = [b'x'; 500];
+    for (name, dir, lines, syncs) in [("here", &two.a, 5_000, false), ("there", &two.b, 100, true)] {
+        let mut log = appender(&two.a.join(name));
+        let follower = File::open(dir.join(name)).expect("open");
+        thread::scope(|scope| {
+            let writer = scope.spawn(move || {
+                for _ in 0..lines {
+                    log.write_all(&LINE).expect("append");
+                    if syncs {
+                        log.sync_all().expect("sync");
+                    }
+                }
+            });
+            let (mut page, mut at) = ([0; 4096], 0);
+            loop {
+                let is_complete = writer.is_finished();
+                let got = follower.read_at(&mut page, at).expect("read");
+                let zero = page[..got].iter().position(|byte| *byte == 0);
+                assert_eq!(zero, None, "{name}: a zero in the page at {at}");
+                if got == page.len() {
+                    at += got as u64;
+                } else if is_complete {
+                    assert_eq!(at as usize + got, lines * LINE.len(), "{name}");
+                    break;
+                }
+            }
+        });
     }
 }

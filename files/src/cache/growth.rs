@@ -22,8 +22,8 @@ impl Cache {
     /// Another node has changed the bytes of an open file.
     pub(crate) fn bytes_changed(&self, file: Arc<OpenFile>) {
         let size = self.env.meta.read_stale().attr(file.ino).map_or(0, |attr| attr.size);
-        if let Some(from) = file.grew_to(size) {
-            let sent = self.notifier.send(Notice::Grown { ino: file.ino, from, size });
+        if let Some(growing) = file.grew_to(size) {
+            let sent = self.notifier.send(Notice::Grown(growing));
             self.growth.0.lock().push((file, sent));
         } else {
             self.show_new_bytes(&file);

@@ -2,6 +2,7 @@
 //! request, so threads of their own send them, and nobody waits for long.
 
 use super::{Front, FrontCache};
+use crate::file::Growing;
 use futures::future::join_all;
 use hfcache_base::seam::{Clock, Wait};
 use hfcache_base::{InodeId, Result, blocking};
@@ -19,8 +20,7 @@ const THREADS: usize = 4;
 pub(super) type Name = (InodeId, Vec<u8>);
 
 pub(super) enum Notice {
-    /// An open file has grown to this size. Its old last page starts at `from`.
-    Grown { ino: InodeId, from: u64, size: u64 },
+    Grown(Growing),
     /// This name was removed or refers to something else.
     Gone(Name),
     /// Attributes behind this name have changed: look it up again.
@@ -28,11 +28,11 @@ pub(super) enum Notice {
 }
 
 impl Notice {
-    fn tell(&self, front: &dyn FrontCache) {
+    fn tell(self, front: &dyn FrontCache) {
         match self {
-            Self::Grown { ino, from, size } => front.grown(*ino, *from, *size),
-            Self::Gone((dir, name)) => front.name_gone(*dir, name),
-            Self::Doubtful((dir, name)) => front.name_doubtful(*dir, name),
+            Self::Grown(growing) => front.grown(growing.file.ino, growing.old_last_page(), growing.size),
+            Self::Gone((dir, name)) => front.name_gone(dir, &name),
+            Self::Doubtful((dir, name)) => front.name_doubtful(dir, &name),
         }
     }
 }

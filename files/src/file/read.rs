@@ -59,9 +59,11 @@ struct Plan {
 
 impl Plan {
     fn new(file: &OpenFile, offset: u64, size: u32) -> Self {
-        let state = file.state.lock();
+        let mut state = file.state.lock();
         let committed = Arc::clone(&state.committed);
-        let end = offset.saturating_add(u64::from(size)).min(state.size());
+        let wanted = offset.saturating_add(u64::from(size));
+        let end = wanted.min(state.size());
+        state.end.was_read |= end < wanted;
         if offset >= end {
             return Self { committed, parts: Vec::new() };
         }
@@ -208,7 +210,7 @@ impl OpenFile {
         size: u32,
         readahead: &Mutex<Readahead>,
     ) -> Result<Data> {
-        if self.refresh_now() {
+        if self.refresh_growth(offset.saturating_add(u64::from(size))) || self.refresh_now() {
             let plan = Plan::new(self, offset, size);
             let now = plan.read(&self.env, &[]);
             if plan.needs_committed() {
@@ -264,7 +266,9 @@ impl OpenFile {
     }
 
     async fn read_once(self: &Arc<Self>, offset: u64, size: u32) -> Result<Data> {
-        self.refresh().await?;
+        if !self.refresh_growth(offset.saturating_add(u64::from(size))) {
+            self.refresh().await?;
+        }
         Plan::new(self, offset, size).fetch_and_read(&self.env).await
     }
 

@@ -22,9 +22,9 @@ pub(crate) enum WriteAt {
 }
 
 pub(crate) enum Written {
-    Here,
-    /// At another offset than the writer assumes.
-    Elsewhere,
+    AsExpected,
+    /// Cached pages are wrong: the bytes are at another offset than the writer assumes, or a reader has the old last page.
+    BehindCache,
 }
 
 /// What a task needs to store one piece.
@@ -109,13 +109,15 @@ impl OpenFile {
             return Err(full.into());
         }
         let (offset, written) = match at {
-            WriteAt::Offset(offset) => (offset, Written::Here),
+            WriteAt::Offset(offset) => (offset, Written::AsExpected),
             WriteAt::End(assumed) => {
                 let end = state.size();
                 if end + len > FILE_SIZE_MAX {
                     return Err(Kind::TooLarge.into());
                 }
-                let written = if end == assumed { Written::Here } else { Written::Elsewhere };
+                let was_read = std::mem::take(&mut state.end.was_read);
+                let written =
+                    if was_read || end != assumed { Written::BehindCache } else { Written::AsExpected };
                 (state.append_at(), written)
             }
         };

@@ -4,8 +4,8 @@
 //! - *attributes*: sets a flag on the inode. It may only block on an eviction of that very inode, and then only for
 //!   WRITEs of pages dirtied through `mmap`. So a WRITE must never wait for the thread that sends notifications.
 //! - *pages*: locks each page, so it waits for READs in flight on it.
-//! - *size*: there is no notification for it, but storing bytes past the end extends the file. It waits for a READ or
-//!   WRITE of the page they are in.
+//! - *size*: there is no notification for it, but storing a byte past the end extends the file. It waits for a READ or
+//!   WRITE of the page it is in.
 //! - *names*: takes the directory's lock, so it waits for every request in flight there: lookups, listings, and changes
 //!   of the directory or its attributes. A name that is gone is removed, along with anything mounted on it, so a late
 //!   reply about it does no harm. A doubtful name is looked up on its next use; if it still refers to the same inode,
@@ -112,13 +112,14 @@ impl FrontCache for Notifier {
     }
 
     fn grown(&self, ino: InodeId, from: u64, size: u64) {
-        // The kernel may have read ahead past the old end, where it found zeros.
-        self.inval_inode(ino, i64::try_from(from).unwrap_or(i64::MAX));
-        // Store one byte in the first page past the end of the file. Not its first byte: then the page would count as
-        // read. The kernel gets the exact size when it next asks for attributes.
+        let from = i64::try_from(from).unwrap_or(i64::MAX);
+        self.inval_inode(ino, from);
+        // Storing the last byte sets the size. Any value will do, because the page still has to be read. That is not so if the
+        // byte is the first of its page. Then store the next one, and the kernel corrects the size when it reads the page.
+        let last = size.saturating_sub(1);
         let mut out = Small::default();
         out.u64(ino.0);
-        out.u64(size.next_multiple_of(rustix::param::page_size() as u64) + 1);
+        out.u64(if last.is_multiple_of(rustix::param::page_size() as u64) { size } else { last });
         out.u32(1);
         out.u32(0);
         out.put(&[0]);
@@ -126,6 +127,8 @@ impl FrontCache for Notifier {
             Ok(()) | Err(Errno::NOENT | Errno::NODEV | Errno::NOTCONN | Errno::PERM) => {}
             Err(error) => warn!(%ino, %error, "report a new file size to the kernel"),
         }
+        // If this came late, the kernel may have read that page already.
+        self.inval_inode(ino, from);
     }
 
     fn name_gone(&self, dir: InodeId, name: &[u8]) {
