@@ -29,9 +29,14 @@ pub fn write(file: &File, parts: &[&[u8]], offset: u64) -> io::Result<()> {
 /// Reads exactly `len` bytes. `None` if that fails: a normal read will report any real problem.
 pub fn read(file: &File, offset: u64, len: usize) -> Option<Bytes> {
     let blocks = len.next_multiple_of(UNIT);
-    let mut memory = vec![0; blocks + UNIT];
+    let mut memory = Vec::<u8>::with_capacity(blocks + UNIT);
     let skip = memory.as_ptr().align_offset(UNIT);
-    let got = reopen(file)?.read_at(&mut memory[skip..skip + blocks], offset).ok()?;
+    memory.resize(skip, 0);
+    let (read, _) =
+        rustix::io::pread(reopen(file)?, &mut memory.spare_capacity_mut()[..blocks], offset).ok()?;
+    let got = read.len();
+    // SAFETY: the read has initialized that many bytes of the spare capacity.
+    unsafe { memory.set_len(skip + got) };
     (got >= len).then(|| Bytes::from(memory).slice(skip..skip + len))
 }
 

@@ -16,6 +16,9 @@ use tokio::time::timeout;
 
 const LEN: usize = 4;
 const TAG: usize = 16;
+/// Unused bytes before the records to be sent. Bodies and large buffers start at page boundaries, and AMD processors copy ten
+/// times slower if the destination is only a few bytes further into its page than the source.
+const SKEW: usize = 1_024;
 
 /// The key of one direction and its record counter.
 struct Direction {
@@ -43,7 +46,7 @@ pub(super) struct Lane {
     stream: TcpStream,
     seal: Direction,
     open: Direction,
-    /// Encrypted records to be sent.
+    /// Encrypted records to be sent, after [`SKEW`].
     out: Vec<u8>,
     /// Received records that are not part of a body.
     scratch: Vec<u8>,
@@ -86,7 +89,7 @@ async fn read_counting(stream: &mut TcpStream, buf: &mut [u8], count: impl Fn(us
 impl Lane {
     pub(super) fn new(stream: TcpStream, seal: &[u8; 16], open: &[u8; 16]) -> Result<Self> {
         let (seal, open) = (Direction::new(seal)?, Direction::new(open)?);
-        Ok(Self { stream, seal, open, out: Vec::new(), scratch: Vec::new() })
+        Ok(Self { stream, seal, open, out: vec![0; SKEW], scratch: Vec::new() })
     }
 
     /// Whether the connection is open and has no pending data, as it must be between calls.
@@ -124,7 +127,7 @@ impl Lane {
     }
 
     async fn flush(&mut self) -> Result<()> {
-        let mut at = 0;
+        let mut at = SKEW;
         while at < self.out.len() {
             match timeout(BULK_STALL, self.stream.write(&self.out[at..])).await {
                 Ok(Ok(0)) => return Err(broken(ErrorKind::WriteZero.into())),
@@ -133,7 +136,7 @@ impl Lane {
                 Err(_) => return Err(idle()),
             }
         }
-        self.out.clear();
+        self.out.truncate(SKEW);
         Ok(())
     }
 
@@ -153,7 +156,7 @@ impl Lane {
         let mut piece: &[u8] = &[];
         let mut left = frame.body;
         while left > 0 {
-            if self.out.len() >= BULK_GATHER - BULK_RECORD {
+            if self.out.len() - SKEW >= BULK_GATHER - BULK_RECORD {
                 self.flush().await?;
             }
             let at = self.begin();
