@@ -117,7 +117,7 @@ pub enum Op {
     /// Opens a session for a node and closes the node's previous one. Proposed with session 0.
     OpenSession {
         node: NodeId,
-        /// Random, so that a retry finds the session it already opened.
+        /// Differs from those of earlier sessions, so that a retry finds the session it already opened.
         nonce: u64,
     },
     /// Closes sessions and drops their locks, delegations and holds. Proposed by the leader or the node itself.

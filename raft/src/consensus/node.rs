@@ -350,11 +350,11 @@ impl Consensus {
     pub async fn open_session(&self) -> Result<OpenedSession> {
         let mut last: Option<SessionNote> = self.notes.get(Topic::Session, OF_PROCESS)?;
         let is_first = last.is_none();
-        let mut nonce = last.map_or_else(|| self.rng.next_u64(), |last| last.nonce);
+        let mut nonce = last.map(|last| last.nonce);
         loop {
             let asked = self.clock.now();
-            match self.proposer.commit_for_cluster(Op::OpenSession { node: self.me, nonce }).await {
-                Ok(Reply::Session(id)) => {
+            match self.ask_for_session(&mut nonce).await {
+                Ok((Reply::Session(id), nonce)) => {
                     if let Some(last) = last.filter(|last| last.session == id) {
                         self.continue_session(last).await.map_err(|e| e.context("continue session"))?;
                         tracing::info!(session = %id, "continuing the session of the last process");
@@ -379,8 +379,8 @@ impl Consensus {
                     return Ok(OpenedSession { id, is_continued: false });
                 }
                 // The session of the last process has ended.
-                Err(e) if e.kind() == Kind::Fenced && last.take().is_some() => nonce = self.rng.next_u64(),
-                Ok(other) => {
+                Err(e) if e.kind() == Kind::Fenced && last.take().is_some() => nonce = None,
+                Ok((other, _)) => {
                     return Err(Error::new(
                         Kind::Internal,
                         format!("unexpected reply to opening a session: {other:?}"),
@@ -392,6 +392,20 @@ impl Consensus {
                 Err(e) => return Err(e.context("open session")),
             }
         }
+    }
+
+    /// Without a nonce, it takes the next one of this node. An earlier process that ended while it was asking has used the same one, so
+    /// its request cannot arrive late and close the new session.
+    async fn ask_for_session(&self, nonce: &mut Option<u64>) -> Result<(Reply, u64)> {
+        let nonce = match *nonce {
+            Some(known) => known,
+            None => {
+                // Changes nothing, but afterwards the state has every session that an earlier process has used.
+                self.proposer.commit_for_cluster(Op::CloseSessions(Vec::new())).await?;
+                *nonce.insert(state::next_nonce(&self.store.reader(), self.me)?)
+            }
+        };
+        Ok((self.proposer.commit_for_cluster(Op::OpenSession { node: self.me, nonce }).await?, nonce))
     }
 
     async fn continue_session(&self, last: SessionNote) -> Result<()> {

@@ -25,6 +25,15 @@ pub(crate) enum Admission {
     Refuse(Kind),
 }
 
+fn nonces<R: Read + ?Sized>(store: &R, node: NodeId) -> Result<Vec<u64>> {
+    Ok(record::get(store, Table::Single, &key::nonces(node))?.unwrap_or_default())
+}
+
+/// The nonce for the next session of a node.
+pub(crate) fn next_nonce(store: &dyn Read, node: NodeId) -> Result<u64> {
+    Ok(nonces(store, node)?.last().map_or(1, |last| last.wrapping_add(1)))
+}
+
 /// The remembered reply to a command of a session.
 pub(crate) fn reply_to(
     store: &dyn Read,
@@ -149,7 +158,7 @@ impl Executor<'_> {
         if let Some((id, _)) = earlier.iter().find(|(_, s)| s.nonce == nonce) {
             return Ok(Reply::Session(*id));
         }
-        let mut nonces: Vec<u64> = self.get(Table::Single, &key::nonces(node))?.unwrap_or_default();
+        let mut nonces = nonces(&*self.txn, node)?;
         if nonces.contains(&nonce) {
             // A late copy of an old proposal must not close the node's newer session.
             return Err(Kind::Fenced.into());

@@ -42,6 +42,25 @@ async fn a_leader_that_comes_back_ends_no_session_of_the_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_late_request_of_a_dead_process_does_not_end_the_session_of_the_next() {
+    let mut cluster = Cluster::founded(2).await;
+    cluster.kill(NodeId(2)).await;
+    let first = cluster.open(2).await;
+    cluster.wait("it knows the leader", || first.status().leader.is_some()).await;
+    cluster.wires.script.hold(ServiceId::Meta, NodeId(1));
+    tokio::time::timeout(Duration::from_millis(300), first.open_session()).await.unwrap_err();
+    drop(first);
+    cluster.kill(NodeId(2)).await;
+    cluster.wires.script.overtake();
+    let next = cluster.open(2).await;
+    let session = next.open_session().await.unwrap().id;
+    cluster.wires.script.let_go();
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    next.commit(create("after")).await.unwrap();
+    assert_eq!(next.status().session, Some(session));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_machine_that_was_suspended_keeps_its_session() {
     let cluster = Cluster::founded(1).await;
     cluster.wait_leased().await;
