@@ -78,6 +78,6 @@ pub use plain::{PlainCache, PlainFile, PlainRepo};
 pub use response::HubBody;
 pub use rules::DownloadRules;
 pub use server::{TcpAccess, serve_tcp, serve_unix};
-pub use stored::{MissingRepo, StoredRepo, missing_repos, stored_repos};
+pub use stored::{MissingRepo, StoredRepo, is_pinned, missing_repos, stored_repos};
 pub use tls::Tls;
 pub use wanted::{Wanted, WantedRepo, clear_wanted, read_wanted};

@@ -4,8 +4,10 @@ use crate::access::User;
 use crate::cache::entries::{hub_directory, if_found, list, walk};
 use crate::cache::repos;
 use crate::names::RepoId;
+use crate::plain::pins::PINS;
 use crate::wanted;
-use hfcache_base::meta::Timestamp;
+use hfcache_base::meta::{FileKind, Timestamp};
+use hfcache_base::seam::View;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::Files;
 
@@ -22,6 +24,14 @@ pub async fn stored_repos(files: &Files, root: InodeId, user: Option<&User>) -> 
         Err(e) if e.kind() == Kind::AccessDenied => Ok(Vec::new()),
         found => Ok(found?.into_iter().map(|(id, attr)| StoredRepo { id, directory: attr.ino }).collect()),
     }
+}
+
+/// Whether this file is a blob of a repository that has a pin.
+pub fn is_pinned(view: &dyn View, file: InodeId) -> bool {
+    let repo = view.directory_of(file).and_then(|blobs| view.parent(blobs));
+    let pins = repo.and_then(|repo| view.lookup(repo, PINS.as_bytes()));
+    // The size of a directory is the number of its entries.
+    pins.is_ok_and(|pins| pins.kind == FileKind::Directory && pins.size > 0)
 }
 
 /// A repository that clients have asked for.

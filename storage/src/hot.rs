@@ -1,13 +1,13 @@
 //! Local files: data staged by writers and fetched by readers. They are sparse files under `DATA/hot`, with an
 //! in-memory map of what is present. Files that nobody holds stay as hot copies until their space is needed; shards
-//! always take priority. The maps are gone after a restart, so the directory is emptied then, except for staging files with
+//! always take priority. Pinned copies never make room for other copies. The maps are gone after a restart, so the directory is emptied then, except for staging files with
 //! which the new process continues.
 
 use crate::pool::IoPool;
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::MIB;
 use hfcache_base::seam::{Clock, Disk, DiskFile, LocalFile, LocalKey};
-use hfcache_base::{Error, Kind, Result};
+use hfcache_base::{Error, InodeId, Kind, Result};
 use parking_lot::Mutex;
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +15,7 @@ use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 /// Check free space after this many written bytes.
@@ -34,6 +34,15 @@ pub struct Floors {
     pub evict: u64,
     /// Below this, writes to local files fail.
     pub refuse: u64,
+}
+
+/// What space is needed for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Need {
+    /// Bytes that can be fetched again.
+    Copy,
+    /// Bytes that would be lost otherwise.
+    Data,
 }
 
 struct HotCopy {
@@ -65,19 +74,27 @@ impl State {
     }
 
     /// Makes room for another copy. Small ones go first, so that reading a dataset does not evict all models.
-    fn take_surplus(&mut self) -> Vec<HotCopy> {
+    fn take_surplus(&mut self, is_pinned: impl Fn(InodeId) -> bool) -> Vec<HotCopy> {
         if self.copies.len() < COPIES_MAX {
             return Vec::new();
         }
         let unused = self.copies.iter().filter(|(_, copy)| copy.is_unused());
         let mut order: Vec<_> = unused.map(|(key, copy)| (copy.bytes() >= MIB, copy.used, *key)).collect();
         order.sort_unstable();
-        order.iter().take(SURPLUS).filter_map(|(.., key)| self.copies.remove(key)).collect()
+        let unpinned = order.iter().filter(|(is_large, _, key)| !(*is_large && is_pinned(key.ino)));
+        unpinned.chain(&order).filter_map(|(.., key)| self.copies.remove(key)).take(SURPLUS).collect()
     }
 
-    fn take_oldest_unused(&mut self) -> Option<HotCopy> {
+    /// The least recently used first.
+    fn unused(&self) -> Vec<LocalKey> {
         let unused = self.copies.iter().filter(|(_, copy)| copy.is_unused());
-        let key = unused.min_by_key(|(_, copy)| copy.used).map(|(key, _)| *key)?;
+        let mut order: Vec<_> = unused.map(|(key, copy)| (copy.used, *key)).collect();
+        order.sort_unstable();
+        order.into_iter().map(|(_, key)| key).collect()
+    }
+
+    fn take_unused(&mut self, key: LocalKey) -> Option<HotCopy> {
+        self.copies.get(&key).filter(|copy| copy.is_unused())?;
         self.copies.remove(&key)
     }
 }
@@ -88,6 +105,9 @@ pub struct Hot {
     floors: Floors,
     next: AtomicU64,
     written: AtomicU64,
+    /// The last check found no space, so each write checks again.
+    was_full: AtomicBool,
+    is_pinned: OnceLock<Box<dyn Fn(InodeId) -> bool + Send + Sync>>,
     /// The last removal failed. Warn once, not for every file on a broken disk.
     removal_failed: AtomicBool,
     /// The next process may need the files.
@@ -118,6 +138,8 @@ impl Hot {
             floors,
             next: AtomicU64::new(first),
             written: AtomicU64::new(0),
+            was_full: AtomicBool::new(false),
+            is_pinned: OnceLock::new(),
             removal_failed: AtomicBool::new(false),
             leaves_files: AtomicBool::new(false),
             first,
@@ -127,21 +149,30 @@ impl Hot {
         }))
     }
 
+    /// Says which files are pinned. Only the first call has an effect.
+    pub fn use_pins(&self, is_pinned: impl Fn(InodeId) -> bool + Send + Sync + 'static) {
+        self.is_pinned.get_or_init(|| Box::new(is_pinned));
+    }
+
+    fn is_pinned(&self, ino: InodeId) -> bool {
+        self.is_pinned.get().is_some_and(|is_pinned| is_pinned(ino))
+    }
+
     /// Enforces the limits even if something else fills the disk. Ends when the last owner drops `hot`.
     pub async fn watch(hot: Weak<Self>, clock: Arc<dyn Clock>, pool: Arc<IoPool>) {
         loop {
             clock.sleep(LOOK_EVERY).await;
             let Some(hot) = hot.upgrade() else { return };
             // Writers will get the error themselves.
-            let _full = pool.run(move || hot.room()).await;
+            let _full = pool.run(move || hot.room(Need::Copy)).await;
         }
     }
 
-    fn make(&self, len: u64) -> Result<Arc<HotFile>> {
+    fn make(&self, len: u64, need: Need) -> Result<Arc<HotFile>> {
         let path = self.dir.join(format!("{:08x}", self.next.fetch_add(1, Ordering::Relaxed)));
         let file = self.disk.open(&path, true).or_else(|e| {
             // Out of space or file descriptors: unused copies have both.
-            if self.evict(MIB) { self.disk.open(&path, true) } else { Err(e) }
+            if self.evict_for(need, MIB) { self.disk.open(&path, true) } else { Err(e) }
         })?;
         if len > 0 {
             file.set_len(len)?;
@@ -160,18 +191,18 @@ impl Hot {
             }
         }
         // Files are created and removed without the lock, because that accesses the disk.
-        let made = self.make(len)?;
+        let made = self.make(len, Need::Copy)?;
         let _evicted;
         let mut state = self.state.lock();
-        _evicted = state.take_surplus();
+        _evicted = state.take_surplus(|ino| self.is_pinned(ino));
         let used = state.tick();
         let copy = state.copies.entry(key).or_insert_with(|| HotCopy { file: made.clone(), used });
         Ok(copy.file.clone())
     }
 
     pub fn stage(&self) -> Result<Arc<HotFile>> {
-        self.room()?;
-        self.make(0)
+        self.room(Need::Data)?;
+        self.make(0, Need::Data)
     }
 
     /// See [`hfcache_base::seam::Chunks::staged`].
@@ -219,7 +250,7 @@ impl Hot {
                 .map(|(old, _)| *old)
                 .collect();
             let mut gone: Vec<HotCopy> = old.iter().filter_map(|k| state.copies.remove(k)).collect();
-            gone.extend(state.take_surplus());
+            gone.extend(state.take_surplus(|ino| self.is_pinned(ino)));
             // A reader may already have a copy of the same content. Both are valid; new readers get this one.
             gone.extend(state.copies.insert(key, HotCopy { file, used }));
             gone
@@ -228,12 +259,21 @@ impl Hot {
         drop(gone);
     }
 
-    /// Evicts unused copies, least recently used first, until `bytes` are free. Returns `false` if there were none.
+    /// Makes room for shards by evicting unused copies. Returns `false` if there were none.
     pub fn evict(&self, bytes: u64) -> bool {
-        let mut freed = 0;
-        let mut any = false;
-        while freed < bytes {
-            let Some(copy) = self.state.lock().take_oldest_unused() else { break };
+        self.evict_for(Need::Data, bytes)
+    }
+
+    /// Evicts unused copies until `bytes` are free: the least recently used first, and pinned ones last. Returns whether there were any.
+    fn evict_for(&self, need: Need, bytes: u64) -> bool {
+        let unused = self.state.lock().unused();
+        let unpinned = unused.iter().filter(|key| !self.is_pinned(key.ino));
+        let mut order = unpinned.chain(unused.iter().filter(|_| need == Need::Data));
+        let (mut freed, mut any) = (0, false);
+        while freed < bytes
+            && let Some(key) = order.next()
+        {
+            let Some(copy) = self.state.lock().take_unused(*key) else { continue };
             freed += copy.bytes();
             any = true;
             // The last owner removes the file.
@@ -248,21 +288,23 @@ impl Hot {
     }
 
     /// Enforces the limits.
-    fn room(&self) -> Result<()> {
-        let free = self.disk.space(&self.dir)?.free;
-        if free < self.floors.evict {
-            self.evict(self.floors.evict - free);
+    fn room(&self, need: Need) -> Result<()> {
+        let mut free = self.disk.space(&self.dir)?.free;
+        for (floor, need) in [(self.floors.evict, Need::Copy), (self.floors.refuse, need)] {
+            if free < floor && self.evict_for(need, floor - free) {
+                free = self.disk.space(&self.dir)?.free;
+            }
         }
-        if free < self.floors.refuse && self.disk.space(&self.dir)?.free < self.floors.refuse {
-            return Err(Error::new(Kind::NoSpace, "the disk for hot files is full"));
-        }
-        Ok(())
+        let is_full = free < self.floors.refuse;
+        self.was_full.store(is_full, Ordering::Relaxed);
+        if is_full { Err(Error::new(Kind::NoSpace, "the disk for hot files is full")) } else { Ok(()) }
     }
 
     /// Accounts for bytes that are about to be written.
-    fn charge(&self, bytes: u64) -> Result<()> {
+    fn charge(&self, bytes: u64, need: Need) -> Result<()> {
         let before = self.written.fetch_add(bytes, Ordering::Relaxed);
-        if before / CHECK_EVERY != (before + bytes) / CHECK_EVERY { self.room() } else { Ok(()) }
+        let is_due = before / CHECK_EVERY != (before + bytes) / CHECK_EVERY;
+        if is_due || self.was_full.load(Ordering::Relaxed) { self.room(need) } else { Ok(()) }
     }
 
     /// Bytes in unused hot copies.
@@ -303,13 +345,15 @@ pub struct HotFile {
 
 impl HotFile {
     /// Writes. If the disk is full, evicts copies and tries again.
-    fn write(&self, data: &[u8], offset: u64) -> Result<()> {
+    fn write(&self, data: &[u8], offset: u64, need: Need) -> Result<()> {
         let hot = self.hot.upgrade();
         if let Some(hot) = &hot {
-            hot.charge(data.len() as u64)?;
+            hot.charge(data.len() as u64, need)?;
         }
         match self.file.write_at(data, offset) {
-            Err(e) if e.kind() == Kind::NoSpace && hot.is_some_and(|h| h.evict(data.len() as u64)) => {
+            Err(e)
+                if e.kind() == Kind::NoSpace && hot.is_some_and(|h| h.evict_for(need, data.len() as u64)) =>
+            {
                 self.file.write_at(data, offset)
             }
             other => other,
@@ -348,7 +392,7 @@ impl LocalFile for HotFile {
     fn write_at(&self, data: &[u8], offset: u64) -> Result<()> {
         let range = range_of(data, offset)?;
         let _writing = self.writing.lock();
-        self.write(data, offset)?;
+        self.write(data, offset, Need::Data)?;
         self.mark(range);
         Ok(())
     }
@@ -358,7 +402,7 @@ impl LocalFile for HotFile {
         let _writing = self.writing.lock();
         for gap in self.missing(range) {
             let part = &data[(gap.start - offset) as usize..(gap.end - offset) as usize];
-            self.write(part, gap.start)?;
+            self.write(part, gap.start, Need::Copy)?;
             self.mark(gap);
         }
         Ok(())
@@ -381,7 +425,7 @@ impl LocalFile for HotFile {
                     let mut at = inside.start;
                     while at < inside.end {
                         let n = (inside.end - at).min(MIB);
-                        self.write(&zeros[..n as usize], at)?;
+                        self.write(&zeros[..n as usize], at, Need::Copy)?;
                         at += n;
                     }
                 }

@@ -22,9 +22,9 @@ use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::MIB;
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::{
-    Chunks, Clock, Disk, Fetched, LocalFile, LocalKey, Meta, Net, Rng, ServiceId, Space,
+    Chunks, Clock, Disk, Fetched, LocalFile, LocalKey, Meta, Net, Rng, ServiceId, Space, View,
 };
-use hfcache_base::{ChunkId, Error, Kind, Result};
+use hfcache_base::{ChunkId, Error, InodeId, Kind, Result};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -55,6 +55,8 @@ pub struct StoreOptions {
     pub reserve: u64,
     /// Evict hot copies if less than this is free.
     pub hot_floor: u64,
+    /// Whether the hot copy of a file must not make room for other copies.
+    pub is_pinned: fn(&dyn View, InodeId) -> bool,
     pub pace: Pace,
     /// How often to scrub; `None` for only when ordered.
     pub scrub: Option<Duration>,
@@ -85,6 +87,7 @@ impl StoreOptions {
             threads: 8,
             reserve: 64 * MIB,
             hot_floor: 1_024 * MIB,
+            is_pinned: |_, _| false,
             pace: Pace::default(),
             scrub: None,
             scrubbed: ScrubProgress::default(),
@@ -113,7 +116,7 @@ impl Store {
     /// Opens the directories, lists the shards and starts serving them. Chunks can be read and written after
     /// [`Store::attach`].
     pub async fn open(options: StoreOptions) -> Result<Arc<Self>> {
-        let StoreOptions { dir, disks, storage, disk, net, clock, rng, .. } = options;
+        let StoreOptions { dir, disks, storage, disk, net, clock, rng, is_pinned, .. } = options;
         let StoreOptions { threads, reserve, hot_floor, pace, scrub, scrubbed, continues, unusable, .. } =
             options;
         let pool = Arc::new(IoPool::new("read", threads, threads * 32)?);
@@ -133,6 +136,8 @@ impl Store {
         let (hot, local) = pool.run(open).await?;
         tokio::spawn(Hot::watch(Arc::downgrade(&hot), clock.clone(), pool.clone()));
         let namespace: Arc<Namespace> = Arc::default();
+        let names = namespace.clone();
+        hot.use_pins(move |ino| names.get().is_ok_and(|meta| is_pinned(meta.read_stale().as_ref(), ino)));
         let holders = Arc::new(Holders {
             net: net.clone(),
             namespace: namespace.clone(),

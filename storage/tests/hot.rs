@@ -8,6 +8,7 @@ use harness::{Cluster, FullableDisk, SharedDisk, TempDir, bytes};
 use hfcache_base::limits::MIB;
 use hfcache_base::seam::{Chunks, LocalFile, LocalKey};
 use hfcache_base::{InodeId, Kind};
+use hfcache_sim::SimDisk;
 use hfcache_storage::hot::{Floors, Hot};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -164,7 +165,7 @@ async fn through_the_store_and_over_a_restart() {
 
 #[test]
 fn many_small_files_evict_each_other_and_no_large_one() {
-    let hot = Hot::open(Arc::new(hfcache_sim::SimDisk::default()), "/hot".into(), NONE, false).unwrap();
+    let hot = Hot::open(Arc::new(SimDisk::default()), "/hot".into(), NONE, false).unwrap();
     hot.local(key(0, 1), MIB).unwrap().fill_at(&vec![1; MIB as usize], 0).unwrap();
     for ino in 1..5_000 {
         hot.local(key(ino, 1), 1).unwrap();
@@ -174,4 +175,36 @@ fn many_small_files_evict_each_other_and_no_large_one() {
     }
     assert!(hot.usage().0 <= 4_096, "each copy needs a file descriptor");
     assert!(hot.local(key(0, 1), MIB).unwrap().missing(0..MIB).is_empty());
+}
+
+#[test]
+fn pinned_copies_make_room_for_data_but_not_for_other_copies() {
+    let (disk, part) = (SimDisk::default(), vec![1; MIB as usize]);
+    let floors = Floors { evict: 40 * MIB, refuse: 20 * MIB };
+    let hot = Hot::open(Arc::new(disk.clone()), "/hot".into(), floors, false).unwrap();
+    hot.use_pins(|ino| ino == InodeId(1));
+    disk.leave_free(100 * MIB);
+    let read = |ino, parts: u64| {
+        let copy = hot.local(key(ino, 1), parts * MIB).unwrap();
+        (0..parts).filter(|at| copy.fill_at(&part, at * MIB).is_ok()).count()
+    };
+    let has = |ino| hot.copies().iter().any(|(key, _)| key.ino == InodeId(ino));
+    assert_eq!([read(1, 30), read(2, 20), read(3, 20)], [30, 20, 20]);
+    assert_eq!([has(1), has(2), has(3)], [true, false, true]);
+    assert!(read(4, 200) < 70, "a model that is too large must not fill the disk");
+    assert!(has(1));
+    let staged = hot.stage().unwrap();
+    (0..75).for_each(|at| staged.write_at(&part, at * MIB).unwrap());
+    assert!(!has(1));
+}
+
+#[test]
+fn a_pinned_copy_stays_while_many_large_files_are_read() {
+    let hot = Hot::open(Arc::new(SimDisk::default()), "/hot".into(), NONE, false).unwrap();
+    hot.use_pins(|ino| ino == InodeId(1));
+    for ino in 0..5_000 {
+        hot.local(key(ino, 1), MIB).unwrap().zero(0..MIB).unwrap();
+    }
+    assert_eq!(hot.copies()[0], (key(1, 1), MIB));
+    assert!(hot.usage().0 <= 4_096);
 }

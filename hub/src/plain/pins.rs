@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::Result;
 
-const PINS: &str = ".pins";
+pub(crate) const PINS: &str = ".pins";
 const ALL: &str = "all";
 
 /// The pins of a repository.

@@ -152,6 +152,7 @@ impl Parts {
             })
             .unwrap_or_default();
         options.continues = found.is_some();
+        options.is_pinned = hfcache_hub::is_pinned;
         let store = Store::open(options).await.context("open chunk store")?;
         self.store = Some(store.clone());
 
