@@ -4,7 +4,6 @@ use crate::commands::status;
 use crate::commands::status::report::Status;
 use crate::running::RunningNode;
 use crate::running::activity::{Busy, PlaceFacts, STEP, TrafficFacts, UserFacts, busiest};
-use crate::running::node_facts::ask_traffic;
 use crate::units::utc;
 use hfcache_base::meta::{Subject, Usage};
 use hfcache_base::seam::View;
@@ -14,10 +13,7 @@ use hfcache_hub::{User, missing_repos, stored_repos};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 
-/// Timeout for the traffic of other nodes. Those that do not respond in time are left out.
-const TRAFFIC_DEADLINE: Duration = Duration::from_millis(1_500);
 /// Most missing repositories to list.
 const MISSING_MAX: usize = 100;
 
@@ -85,12 +81,8 @@ pub struct Collected {
 impl Collected {
     /// Asks all nodes.
     pub async fn new(node: &Arc<RunningNode>) -> Result<Self> {
-        let (me, map) = (node.net.me(), node.meta.map());
-        let others = map.nodes.keys().copied().filter(|other| *other != me);
-        let traffic = ask_traffic(node.net.as_ref(), others, TRAFFIC_DEADLINE);
-        let (status, mut traffic) = tokio::join!(status::collect(node), traffic);
-        traffic.push(node.traffic());
-        Ok(Self::add_up(status?, traffic))
+        let (status, traffic) = tokio::join!(status::collect(node), node.traffic_of_all());
+        Ok(Self::add_up(status?, traffic.into_values().collect()))
     }
 
     fn add_up(status: Status, traffic: Vec<TrafficFacts>) -> Self {

@@ -172,9 +172,16 @@ fn other_nodes_have_copies_before_a_job_starts(cluster: &mut Cluster) {
         line.map_or(0, |value| value.parse::<u64>().expect("a number"))
     };
     let start = fetched(cluster);
+    let copied = |cluster: &Cluster| {
+        let listed = json(0, &cluster.path(0, "hub"), &["ls", REPOS[0].0, "--copies"]);
+        let copies = listed[0]["copies"].as_array().expect("a list").clone();
+        copies.iter().find(|copy| copy["node"] == 2).and_then(|copy| copy["bytes"].as_u64())
+    };
+    assert_eq!(copied(cluster), None);
     let args = ["warm", REPOS[0].0, "--nodes", "all", "--include", "*.onnx"];
     let warmed = cluster.node(0).json(&args);
     assert!(warmed.as_array().is_some_and(|nodes| nodes.len() == 2), "{warmed}");
+    assert_eq!(copied(cluster), Some(size));
     let warm = fetched(cluster);
     assert!(warm >= start + size, "fetched {start}, then {warm}");
     assert_eq!(fs::read(&model).expect("read a model").len() as u64, size);

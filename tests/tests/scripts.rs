@@ -215,7 +215,7 @@ fn commands_print_the_documented_fields() {
             ("share clear", "/hf/hub/dir"),
             ("import", "/var/cache"),
             ("ls", ""),
-            ("ls", "org/name"),
+            ("ls", "org/name --copies"),
             ("verify", ""),
             ("warm", "org/name"),
             ("pin", "org/name"),

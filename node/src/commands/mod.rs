@@ -141,6 +141,7 @@ impl Handler for Requests {
             entry::<trash::Empty>(),
             entry::<trash::Retention>(),
             entry::<trash::restore::Restore>(),
+            entry::<cache::copies::GetCopies>(),
             entry::<cache::warm::Warm>(),
             entry::<why::Why>(),
         ];

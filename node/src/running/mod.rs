@@ -30,10 +30,10 @@ use hfcache_files::Files;
 use hfcache_net::Identity;
 use hfcache_storage::Store;
 use hfcache_storage::losses::{Losses, losses};
-use node_facts::{LeaveProgress, NodeFacts, ShardFacts};
+use node_facts::{LeaveProgress, NodeFacts, ShardFacts, ask_traffic};
 use parking_lot::Mutex;
 use schemes::{SchemeCounter, SchemeCounts};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -44,6 +44,8 @@ use stop::Stop;
 const HUB: &[u8] = b"hub";
 /// Timeout for [`RunningNode::look`].
 const LOOK_DEADLINE: Duration = Duration::from_secs(1);
+/// Timeout for the traffic of other nodes.
+const TRAFFIC_DEADLINE: Duration = Duration::from_millis(1_500);
 /// How often to check free disk space.
 const CHECK_DISKS_EVERY: Duration = Duration::from_secs(5);
 const SAVE_SCRUB_EVERY: Duration = Duration::from_secs(60);
@@ -152,6 +154,15 @@ impl RunningNode {
         let hub = look_up(view.as_ref(), &hub).ok().map(|hub| hub.ino);
         let mut places = Places::new(view.as_ref(), hub);
         self.activity.report(&hot, &mut places)
+    }
+
+    /// The same for all nodes that respond in time.
+    pub async fn traffic_of_all(&self) -> BTreeMap<NodeId, TrafficFacts> {
+        let (me, map) = (self.net.me(), self.meta.map());
+        let others: Vec<NodeId> = map.nodes.keys().copied().filter(|other| *other != me).collect();
+        let mut all = ask_traffic(self.net.as_ref(), others, TRAFFIC_DEADLINE).await;
+        all.insert(me, self.traffic());
+        all
     }
 
     /// What this node reports to the others.

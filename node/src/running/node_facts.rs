@@ -150,9 +150,10 @@ pub async fn ask_traffic(
     net: &dyn Net,
     nodes: impl IntoIterator<Item = NodeId>,
     deadline: Duration,
-) -> Vec<TrafficFacts> {
+) -> BTreeMap<NodeId, TrafficFacts> {
     let request = StatusRequest { traffic: true, ..StatusRequest::default() };
-    let asked = nodes.into_iter().map(|node| ask_for(net, node, request, deadline));
+    let ask = async |node| Some((node, ask_for(net, node, request, deadline).await.ok()?));
+    let asked = nodes.into_iter().map(ask);
     futures::future::join_all(asked).await.into_iter().flatten().collect()
 }
 

@@ -1,5 +1,6 @@
 //! `hfcache ls`.
 
+use super::copies::{self, LocalCopies, LocalCopy};
 use super::{CacheOptions, ago, now, require_commit, scan, select};
 use crate::terminal::{escape, print, print_json};
 use crate::units::{bytes, count, utc};
@@ -29,6 +30,7 @@ enum Sort {
     hfcache ls\n  \
     hfcache ls --sort size\n  \
     hfcache ls datasets/org/name@main\n  \
+    hfcache ls org/name --copies\n  \
     hfcache ls --cache ~/.cache/huggingface/hub --json"
 )]
 pub struct LsCommand {
@@ -38,6 +40,9 @@ pub struct LsCommand {
     /// Order of the repositories
     #[arg(long, value_enum, default_value_t = Sort::Name)]
     sort: Sort,
+    /// Show which nodes have the repositories on their own disks, and how much of them
+    #[arg(long, conflicts_with = "quiet")]
+    copies: bool,
     #[command(flatten)]
     options: CacheOptions,
 }
@@ -52,6 +57,8 @@ struct ListedRepo<'a> {
     /// Whether all revisions are pinned.
     pinned: bool,
     downloading: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    copies: Option<&'a [LocalCopy]>,
     revisions: Vec<ListedRevision<'a>>,
 }
 
@@ -89,8 +96,15 @@ impl LsCommand {
             Sort::Used => repos.sort_by_key(CachedRepo::accessed),
         }
         let detailed = !self.repos.is_empty();
+        let copies = self.copies.then(|| copies::ask(&cache)).transpose()?;
         if self.options.json {
-            return print_json(&repos.iter().map(|repo| listed(repo, detailed)).collect::<Vec<_>>())
+            let all: Vec<_> = repos.iter().map(|repo| listed(repo, detailed, copies.as_ref())).collect();
+            return print_json(&all).map(|()| 0);
+        }
+        if let Some(copies) = copies.filter(|_| !repos.is_empty()) {
+            return repos
+                .iter()
+                .try_for_each(|repo| print_copies(repo, copies_of(repo, &copies)))
                 .map(|()| 0);
         }
         if self.options.quiet {
@@ -142,7 +156,11 @@ fn listed_revision<'a>(
     }
 }
 
-fn listed(repo: &CachedRepo, detailed: bool) -> ListedRepo<'_> {
+fn copies_of<'a>(repo: &CachedRepo, all: &'a LocalCopies) -> &'a [LocalCopy] {
+    all.get(&repo.repo.id.to_string()).map_or(&[], Vec::as_slice)
+}
+
+fn listed<'a>(repo: &'a CachedRepo, detailed: bool, copies: Option<&'a LocalCopies>) -> ListedRepo<'a> {
     ListedRepo {
         repo: repo.repo.id.to_string(),
         kind: repo.repo.id.kind.plural(),
@@ -151,6 +169,7 @@ fn listed(repo: &CachedRepo, detailed: bool) -> ListedRepo<'_> {
         accessed: repo.accessed().map(utc),
         pinned: repo.pins.all,
         downloading: repo.downloads.iter().any(|download| download.locked),
+        copies: copies.map(|all| copies_of(repo, all)),
         revisions: repo.revisions.iter().map(|revision| listed_revision(repo, revision, detailed)).collect(),
     }
 }
@@ -213,6 +232,15 @@ fn print_table(repos: &[CachedRepo]) -> Result<()> {
     }
     let total = repos.iter().map(CachedRepo::size).sum();
     print(format!("{}, {}", count(repos.len() as u64, "repository", "repositories"), bytes(total)))
+}
+
+fn print_copies(repo: &CachedRepo, copies: &[LocalCopy]) -> Result<()> {
+    let nodes = count(copies.len() as u64, "node", "nodes");
+    print(format!("{}  {}, copies on {nodes}", repo.repo.id, bytes(repo.size())))?;
+    for LocalCopy { node, name, bytes: size } in copies {
+        print(format!("  {:>10}  {} ({node})", bytes(*size), escape(name)))?;
+    }
+    Ok(())
 }
 
 fn print_repo(repo: &CachedRepo) -> Result<()> {

@@ -1,6 +1,7 @@
 //! Commands for the repositories in the cache: what is there, whether it is undamaged, and what to keep. They work on ordinary
 //! files with the permissions of the user, so they need no running node for a cache elsewhere.
 
+pub mod copies;
 pub mod evict;
 pub mod import;
 pub mod ls;

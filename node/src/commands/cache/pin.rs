@@ -8,7 +8,7 @@ use hfcache_hub::{PlainRepo, RepoAt};
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "`hfcache evict` never removes what is pinned. Without @REVISION, all revisions are pinned, also future ones. \
+    after_help = "`hfcache evict` never removes what is pinned, and nodes keep their local copies of it. Without @REVISION, all revisions are pinned, also future ones. \
     A branch is pinned at its current commit. `hfcache ls` shows pins, and all nodes see the same ones.\n\n\
     EXAMPLES:\n  \
     hfcache pin org/name\n  \

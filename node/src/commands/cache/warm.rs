@@ -34,7 +34,7 @@ const ALL: &str = "all";
 #[derive(Debug, Args)]
 #[command(
     after_help = "Nodes copy a file to their own disk when they read it for the first time. This command does so in advance. Copies \
-    that nobody uses are deleted when their space is needed.\n\n\
+    that nobody uses are deleted when their space is needed; `hfcache pin` keeps them. `hfcache ls --copies` shows who has one.\n\n\
     The repositories must be in the cluster; `hfcache pull` downloads them.\n\n\
     EXAMPLES:\n  \
     hfcache warm org/model                           on this node\n  \

@@ -1,0 +1,67 @@
+//! Which nodes have local copies of which repositories, for `hfcache ls --copies`.
+
+use crate::admin::client::Client;
+use crate::admin::{AdminRequest, Progress};
+use crate::data::registry;
+use crate::running::RunningNode;
+use anyhow::Context;
+use hfcache_base::access::User;
+use hfcache_base::{InodeId, NodeId, Result};
+use hfcache_hub::{PlainCache, stored_repos};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+/// What one node has of a repository.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct LocalCopy {
+    pub node: NodeId,
+    pub name: String,
+    pub bytes: u64,
+}
+
+/// By the name of the repository.
+pub type LocalCopies = BTreeMap<String, Vec<LocalCopy>>;
+
+/// Asks the node that has mounted this cache.
+pub fn ask(cache: &PlainCache) -> anyhow::Result<LocalCopies> {
+    let has_cache =
+        |mount: &std::path::Path| mount.canonicalize().is_ok_and(|at| cache.path().starts_with(at));
+    let node = registry::running().into_iter().find(|node| has_cache(&node.mount));
+    let node = node.with_context(|| {
+        format!("{} is not in the mount of a running node; leave out --copies", cache.path().display())
+    })?;
+    Client { data: Some(node.data), json: false }.ask(GetCopies::default())
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub struct GetCopies {
+    #[serde(skip)]
+    user: Option<User>,
+}
+
+impl AdminRequest for GetCopies {
+    const OP: &str = "copies";
+    type Reply = LocalCopies;
+
+    /// Only about repositories that the user may read.
+    fn for_user(self, user: &User) -> Result<Self> {
+        Ok(Self { user: Some(user.clone()) })
+    }
+
+    async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<LocalCopies> {
+        let user = self.user.unwrap_or(User::SUPERUSER);
+        let repos = node.look(async |files, root| stored_repos(&files, root, Some(&user)).await).await?;
+        let repos: HashMap<InodeId, _> = repos.into_iter().map(|repo| (repo.directory, repo.id)).collect();
+        let (map, mut found) = (node.meta.map(), LocalCopies::new());
+        for (id, traffic) in node.traffic_of_all().await {
+            let Some(member) = map.nodes.get(&id) else { continue };
+            for place in traffic.places.into_iter().filter(|place| place.hot > 0) {
+                let Some(repo) = repos.get(&place.directory) else { continue };
+                let copy = LocalCopy { node: id, name: member.name.clone(), bytes: place.hot };
+                found.entry(repo.to_string()).or_default().push(copy);
+            }
+        }
+        Ok(found)
+    }
+}
