@@ -1,7 +1,7 @@
 RELEASE = $(abspath target/$(shell rustc --print host-tuple)/release/hfcache)
 
 # verify changes nothing and is what CI runs, without installing anything; fix changes files.
-.PHONY: verify fix test conformance fuzz nightly bench large manual
+.PHONY: verify fix test conformance fuzz previous nightly bench large manual
 
 verify:
 	cargo fmt --all -- --check
@@ -26,14 +26,19 @@ fuzz:
 # How long `make nightly` simulates clusters with each of the two workloads.
 HFCACHE_SIM_SECONDS ?= 3600
 
-# The last program with the previous cluster version. The nightly tests upgrade a cluster from it.
+# The last program with the previous cluster version. CI and the nightly tests upgrade a cluster from it. It shares the compiled
+# dependencies with the tests; its own crates are kept apart by another setting of the profile.
 PREVIOUS_COMMIT := 69920f1
-PREVIOUS := target/previous/$(PREVIOUS_COMMIT)/hfcache
+TARGET = $(abspath $(or $(CARGO_TARGET_DIR),target))
+PREVIOUS = $(TARGET)/previous/$(PREVIOUS_COMMIT)/hfcache
+previous: $(PREVIOUS)
+	@echo $<
+
 $(PREVIOUS):
-	rm -rf $(@D) && mkdir -p $(@D)/source
-	git archive $(PREVIOUS_COMMIT) | tar -x -C $(@D)/source
-	cd $(@D)/source && cargo build --profile sim --locked -p hfcache --target-dir $(abspath target/previous/build)
-	cp target/previous/build/$(shell rustc --print host-tuple)/sim/hfcache $@
+	@mkdir -p $(@D)
+	@source=$$(mktemp -d) && trap 'rm -rf $$source' EXIT && git archive $(PREVIOUS_COMMIT) | tar -x -C $$source && cd $$source && \
+		cargo build --workspace --bin hfcache --locked --config profile.dev.debug=false --target-dir $(TARGET)
+	@mv $(TARGET)/$(shell rustc --print host-tuple)/debug/hfcache $@
 
 # All that takes too long for every change, with the binary that is shipped. Takes about three hours on two cores. Some
 # tests boot hosts with Debian, which needs debootstrap and systemd-container; the fuzzer needs g++.
@@ -43,7 +48,8 @@ nightly: $(PREVIOUS)
 	cargo run --profile sim --locked -p hfcache-sim -- --planted
 	HFCACHE_FUZZ_SECONDS=60 tests/fuzz/run.py
 	cargo run --release --locked -- demo
-	HFCACHE_PREVIOUS=$(abspath $(PREVIOUS)) .ci/tests.py --nightly $(RELEASE)
+	.ci/tests.py --nightly $(RELEASE)
+	HFCACHE_BIN=$(RELEASE) HFCACHE_PREVIOUS=$(PREVIOUS) cargo test --workspace --locked --test continues -- rolling_upgrade
 	HFCACHE_BIN=$(RELEASE) HFCACHE_FSX_OPERATIONS=8000 cargo test --workspace --locked --test fsx -- --nocapture
 	HFCACHE_BIN=$(RELEASE) HFCACHE_JEPSEN_SECONDS=300 cargo test -p hfcache-jepsen --locked -- --nocapture
 

@@ -27,6 +27,7 @@ ALONE = ["stall"]
 # Long ones first, so that they don't run on after all others.
 LONG = ["operations", "damage", "spine", "locks", "conformance", "fsx", "hf_client", "hub_endpoint", "clients", "register"]
 LONG += ["gateway", "consensus", "manual", "scripts", "large_dir", "names", "fence", "full_disk", "remove", "trash"]
+LONG += ["continues"]
 
 
 def build():

@@ -318,7 +318,6 @@ fn read_again(file: File, pattern: Pattern, stop: Arc<AtomicBool>) -> thread::Jo
 }
 
 #[test]
-#[ignore = "nightly: takes minutes"]
 fn nothing_fails_during_a_rolling_upgrade() {
     let older = binary::previous();
     let mut cluster = Cluster::start_older("upgrade", 5, older.clone());
