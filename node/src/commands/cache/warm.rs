@@ -26,8 +26,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Parts that a node reads at a time.
 const PARTS_AT_ONCE: usize = 4;
-/// Most nodes that read at a time. The others wait, because all get the data from the same disks.
-const NODES_AT_ONCE: usize = 16;
+/// Most nodes that read at a time. They pass the data on to each other, so many hardly take longer than a few.
+const NODES_AT_ONCE: usize = 1_024;
 /// Names that mean every node.
 const ALL: &str = "all";
 
