@@ -1,0 +1,213 @@
+"""The file systems to compare. Each has three storage nodes and two clients, in network namespaces on this machine."""
+
+import os
+import shutil
+import signal
+import subprocess
+import time
+
+SERVERS = {"server1": "10.77.0.11", "server2": "10.77.0.12", "server3": "10.77.0.13"}
+CLIENTS = {"writer": "10.77.0.21", "reader": "10.77.0.22"}
+NODES = SERVERS | CLIENTS
+FIRST = SERVERS["server1"]
+
+
+def run(*command):
+    """Runs a command and returns its output."""
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, cwd="/")
+    if done.returncode:
+        raise RuntimeError(f"{' '.join(map(str, command))}: {done.stderr.strip() or done.stdout.strip()}")
+    return done.stdout
+
+
+def wait_for(what, is_done):
+    deadline = time.monotonic() + 60
+    while not is_done():
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"gave up waiting for {what}")
+        time.sleep(0.1)
+
+
+def drop_page_cache():
+    os.sync()
+    with open("/proc/sys/vm/drop_caches", "w", encoding="ascii") as file:
+        file.write("3")
+
+
+class Local:
+    """The file system of the working directory, without network and redundancy."""
+
+    programs = []
+
+    def __init__(self, root):
+        self.root = self.writer = self.reader = root
+
+    def start(self):
+        self.root.mkdir()
+
+    def stop(self):
+        shutil.rmtree(self.root)
+
+    def make_cold(self):
+        drop_page_cache()
+
+    def cpu_seconds(self):
+        return 0
+
+    def stored_bytes(self):
+        os.sync()
+        return int(run("du", "-sB1", self.root).split()[0])
+
+
+class Cluster:
+    """What all network file systems have in common. Subclasses add `start_servers` and `mount`."""
+
+    def __init__(self, root):
+        self.root = root
+        self.writer, self.reader = root / "mounts/writer", root / "mounts/reader"
+        self.children = []
+
+    def start(self):
+        switch = self.namespace("switch")
+        run("ip", "netns", "add", switch)
+        run("ip", "-n", switch, "link", "add", "name", "bridge0", "up", "type", "bridge")
+        for node, address in NODES.items():
+            (self.root / node).mkdir(parents=True)
+            (self.root / "mounts" / node).mkdir(parents=True)
+            own = self.namespace(node)
+            run("ip", "netns", "add", own)
+            run("ip", "-n", own, "link", "add", "eth0", "type", "veth", "peer", "name", node, "netns", switch)
+            run("ip", "-n", switch, "link", "set", node, "up", "master", "bridge0")
+            run("ip", "-n", own, "address", "add", f"{address}/24", "dev", "eth0")
+            run("ip", "-n", own, "link", "set", "eth0", "up")
+            run("ip", "-n", own, "link", "set", "lo", "up")
+        self.start_servers()
+        for node in CLIENTS:
+            self.mount(node)
+
+    def stop(self):
+        for node in reversed(NODES):
+            self.stop_node(node)
+        for node in [*NODES, "switch"]:
+            subprocess.run(["ip", "netns", "delete", self.namespace(node)], stderr=subprocess.DEVNULL)
+        shutil.rmtree(self.root)
+
+    def make_cold(self):
+        """Restarts the reader without its caches. All nodes share a kernel, so the servers lose their page cache, too."""
+        self.stop_node("reader")
+        self.mount("reader")
+        drop_page_cache()
+
+    def cpu_seconds(self):
+        """CPU time of the processes of all nodes."""
+        ticks = 0
+        for pid in (pid for node in NODES for pid in self.processes(node)):
+            with open(f"/proc/{pid}/stat", encoding="utf-8") as stat:
+                user, system = stat.read().rsplit(")", 1)[1].split()[11:13]
+            ticks += int(user) + int(system)
+        return ticks / os.sysconf("SC_CLK_TCK")
+
+    def stored_bytes(self):
+        os.sync()
+        # Fails if a file is deleted meanwhile, but still prints the sum.
+        listed = subprocess.run(["du", "-scB1", *SERVERS], cwd=self.root, capture_output=True, text=True)
+        return int(listed.stdout.splitlines()[-1].split()[0])
+
+    def namespace(self, node):
+        return f"compare-{os.getpid()}-{self.root.name}-{node}"
+
+    def on(self, node, *command):
+        """A command that runs in the network of a node. Its mounts are visible to everybody."""
+        return ["nsenter", f"--net=/run/netns/{self.namespace(node)}", *command]
+
+    def spawn(self, node, *command):
+        with open(self.root / f"{node}.log", "ab") as log:
+            streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
+            self.children.append(subprocess.Popen(self.on(node, *command), cwd="/", start_new_session=True, **streams))
+
+    def processes(self, node):
+        self.children = [child for child in self.children if child.poll() is None]
+        listed = subprocess.run(["ip", "netns", "pids", self.namespace(node)], capture_output=True, text=True)
+        return [int(pid) for pid in listed.stdout.split()]
+
+    def wait_for_mount(self, node):
+        wait_for(f"the mount of {node}", (self.root / "mounts" / node).is_mount)
+
+    def stop_node(self, node):
+        for pid in self.processes(node):
+            os.kill(pid, signal.SIGTERM)
+        wait_for(f"{node} to stop", lambda: not self.processes(node))
+        subprocess.run(["umount", "--lazy", self.root / "mounts" / node], stderr=subprocess.DEVNULL)
+
+
+class Hfcache(Cluster):
+    """Two data shards and one parity shard."""
+
+    binary = os.environ.get("HFCACHE_BIN", "hfcache")
+    programs = [binary]
+
+    def hfcache(self, node, *args):
+        return run(*self.on(node, self.binary, *args, "--data", self.root / node / "data"))
+
+    def start_servers(self):
+        for node, address in NODES.items():
+            options = ["--mount", self.root / "mounts" / node, "--listen", f"{address}:7946", "--no-run"]
+            if address == FIRST:
+                self.hfcache(node, "node", "init", *options)
+            else:
+                token = self.hfcache("server1", "token", "create").strip()
+                self.hfcache(node, "node", "join", token, *options, *["--no-storage"] * (node in CLIENTS))
+            if node in SERVERS:
+                self.mount(node)
+
+    def start(self):
+        super().start()
+        self.hfcache("server1", "status", "--wait", "1m")
+
+    def mount(self, node):
+        data = self.root / node / "data"
+        shutil.rmtree(data / "hot", ignore_errors=True)
+        self.spawn(node, self.binary, "node", "run", "--data", data)
+        self.wait_for_mount(node)
+
+
+class MooseFS(Cluster):
+    """Two copies, no trash, and a single metadata server."""
+
+    programs = ["mfsmaster", "mfschunkserver", "mfsmount", "mfscli"]
+
+    def serve(self, node, program, **settings):
+        state = self.root / node / program
+        state.mkdir(exist_ok=True)
+        settings |= {"WORKING_USER": "root", "WORKING_GROUP": "root", "DATA_PATH": state}
+        (state / "config").write_text("".join(f"{name} = {value}\n" for name, value in settings.items()))
+        self.spawn(node, program, "-f", "-c", state / "config")
+
+    def start_servers(self):
+        state = self.root / "server1/mfsmaster"
+        state.mkdir()
+        shutil.copy("/var/lib/mfs/metadata.mfs.empty", state / "metadata.mfs")
+        (state / "exports").write_text("* / rw,alldirs,admin,maproot=0:0\n")
+        self.serve("server1", "mfsmaster", EXPORTS_FILENAME=state / "exports")
+        for node in SERVERS:
+            disk, disks = self.root / node / "disk", self.root / node / "disks"
+            disk.mkdir()
+            disks.write_text(f"{disk}\n")
+            self.serve(node, "mfschunkserver", HDD_CONF_FILENAME=disks, MASTER_HOST=FIRST, MASTER_RECONNECTION_DELAY=1)
+        wait_for("the chunk servers", self.has_all_servers)
+
+    def has_all_servers(self):
+        listed = subprocess.run(self.on("server1", "mfscli", "-H", FIRST, "-SCS"), capture_output=True, text=True)
+        return all(address in listed.stdout for address in SERVERS.values())
+
+    def start(self):
+        super().start()
+        run(*self.on("writer", "mfssetgoal", "2", self.writer))
+        run(*self.on("writer", "mfssettrashtime", "0", self.writer))
+
+    def mount(self, node):
+        self.spawn(node, "mfsmount", "-f", "-H", FIRST, self.root / "mounts" / node)
+        self.wait_for_mount(node)
+
+
+SYSTEMS = {"hfcache": Hfcache, "moosefs": MooseFS, "local": Local}
