@@ -60,15 +60,21 @@ async fn a_shard_that_was_handed_over_goes_home() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_last_intact_copy_is_not_deleted_as_surplus() {
-    let cluster = Cluster::new(2).await;
-    let chunk = cluster.put(1, 9_000).await;
-    cluster.settle().await;
-    let file = file_of(&cluster, 1, chunk.id.0);
-    let mut bytes = std::fs::read(&file).unwrap();
-    bytes[5_000] ^= 1;
-    std::fs::write(&file, bytes).unwrap();
+    let mut cluster = Cluster::new(2).await;
+    cluster.kill(2).await;
     let state = Some(NodeState::Out);
     cluster.state.run(Op::UpdateNode { id: NodeId(2), addr: None, capacity: None, state });
+    let chunk = cluster.put(1, 9_000).await;
+    assert_eq!(chunk.scheme, Scheme { data: 1, parity: 0 });
+    // Node 2 has a copy that does not belong there, and the one that belongs on node 1 is damaged.
+    let file = file_of(&cluster, 1, chunk.id.0);
+    let surplus = cluster.dir(2).join(file.strip_prefix(cluster.dir(1)).unwrap());
+    let mut bytes = std::fs::read(&file).unwrap();
+    std::fs::create_dir_all(surplus.parent().unwrap()).unwrap();
+    std::fs::write(surplus, &bytes).unwrap();
+    bytes[5_000] ^= 1;
+    std::fs::write(file, bytes).unwrap();
+    cluster.start(2, true).await;
     cluster.until("the surplus copy is gone", |cluster| cluster.files(2, chunk.id.0).is_empty()).await;
     cluster.check(1, chunk).await;
 }
