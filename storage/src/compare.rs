@@ -46,9 +46,9 @@ pub fn compare(map: &ClusterMap, me: NodeId, chunk: ChunkRef, have: &[(ShardKey,
     difference
 }
 
-/// How many more nodes can be lost before the chunk is, according to the map and `alive`. Lower is more urgent.
-pub fn margin(map: &ClusterMap, chunk: ChunkRef, alive: impl Fn(NodeId) -> bool) -> i32 {
-    let good = homes(map, chunk).iter().filter(|(node, _)| alive(*node)).count();
+/// How many more nodes can be lost before the chunk is, if only the shards at their homes count. Lower is more urgent.
+pub fn margin(map: &ClusterMap, chunk: ChunkRef, has: impl Fn(NodeId, ShardKey) -> bool) -> i32 {
+    let good = homes(map, chunk).into_iter().filter(|(node, key)| has(*node, *key)).count();
     good as i32 - i32::from(chunk.scheme.data)
 }
 
@@ -109,9 +109,9 @@ mod tests {
     #[test]
     fn the_most_endangered_comes_first() {
         let map = map(&[3, 1, 2]);
-        let all = |_: NodeId| true;
+        let all = |_, _| true;
         assert_eq!(margin(&map, chunk(2, 1), all), 1);
-        assert_eq!(margin(&map, chunk(2, 1), |n| n.0 != 1), 0);
+        assert_eq!(margin(&map, chunk(2, 1), |n, _| n.0 != 1), 0);
         assert_eq!(margin(&map, chunk(1, 0), all), 0);
         assert_eq!(margin(&map, chunk(2, 2), all), 1);
     }

@@ -22,6 +22,8 @@ use tracing::instrument;
 const MOVES: usize = 64;
 /// How long to wait for shards of a drained disk that are being written or rebuilt.
 const REST: Duration = Duration::from_secs(1);
+/// How long after a read users are expected to read more.
+const READING: Duration = Duration::from_secs(2);
 /// Cells to read at a time when checking a shard.
 const CHECK_STEP: u32 = 8;
 
@@ -59,8 +61,8 @@ pub struct LocalShards {
     pub strangers: u64,
     /// Damaged shards found since the start.
     pub corrupt_found: AtomicU64,
-    /// How often users have read something: through this node, or large parts of what is stored here.
-    pub reads: AtomicU64,
+    /// When users last read something: through this node, or from what is stored here.
+    last_read: Mutex<Option<Moment>>,
     /// Signalled when a damaged shard is found.
     pub damage: Notify,
     damaged: Mutex<BTreeSet<ShardKey>>,
@@ -91,7 +93,7 @@ impl LocalShards {
             clock,
             strangers: scan.strangers,
             corrupt_found: AtomicU64::new(0),
-            reads: AtomicU64::new(0),
+            last_read: Mutex::default(),
             damage: Notify::new(),
             damaged: Mutex::default(),
             gate: Mutex::default(),
@@ -113,6 +115,16 @@ impl LocalShards {
                 }
             })
             .await
+    }
+
+    /// A user reads something.
+    pub fn note_read(&self) {
+        *self.last_read.lock() = Some(self.clock.now());
+    }
+
+    /// Whether background work should leave time for users.
+    pub fn is_read(&self) -> bool {
+        self.last_read.lock().is_some_and(|last| self.clock.now().since(last) < READING)
     }
 
     /// Reads and verifies cells.

@@ -16,7 +16,7 @@ pub struct Pace {
     pub grace: Duration,
     /// Delay before freed chunks are deleted, so that running reads can finish.
     pub freed_delay: Duration,
-    /// Most chunks repaired at once; only a quarter while users read.
+    /// Most chunks repaired at once. While users read: a quarter if another failure would lose them, else one.
     pub concurrency: usize,
     /// How often to ask all storage nodes for their free space.
     pub free_space: Duration,

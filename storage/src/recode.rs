@@ -132,7 +132,7 @@ impl Recoder {
                 let (memory, done) = (&memory, &done);
                 async move {
                     let _room = memory.acquire_many((chunk.len >> 10).max(1)).await;
-                    let (began, reads) = (self.holders.clock.now(), self.reads());
+                    let began = self.holders.clock.now();
                     match self.recode(meta.as_ref(), chunk, uses).await {
                         Ok(()) => drop(done.fetch_add(1, Ordering::Relaxed)),
                         // Its files were changed or deleted.
@@ -141,18 +141,14 @@ impl Recoder {
                             tracing::warn!(chunk = %chunk.id, error = %e, "cannot encode a chunk again")
                         }
                     }
-                    if self.reads() != reads {
+                    // While users read, this takes twice as long.
+                    if self.holders.local.as_ref().is_some_and(|local| local.is_read()) {
                         self.holders.clock.sleep(self.holders.clock.now().since(began)).await;
                     }
                 }
             })
             .await;
         Ok(done.into_inner())
-    }
-
-    /// Counts what users read. While they do, this takes twice as long.
-    fn reads(&self) -> u64 {
-        self.holders.local.as_ref().map_or(0, |local| local.reads.load(Ordering::Relaxed))
     }
 
     async fn recode(&self, meta: &dyn Meta, old: ChunkRef, uses: Vec<(InodeId, u64)>) -> Result<()> {

@@ -2,7 +2,7 @@
 //! shards. Surplus shards are deleted once every node that should hold a shard of the chunk has confirmed it.
 
 use crate::codec;
-use crate::compare::{Difference, compare, homes};
+use crate::compare::{Difference, compare, homes, margin};
 use crate::fetch::Fetcher;
 use crate::holders::{Holders, Purpose};
 use crate::local::{Cells, LocalShards};
@@ -62,6 +62,25 @@ impl Repairer {
             }
         }
         found
+    }
+
+    /// Sorts chunks by their [`margin`], which is returned with each. Those that only have surplus shards here come last.
+    pub async fn by_urgency(&self, map: &ClusterMap, chunks: Vec<ChunkRef>) -> Vec<(i32, ChunkRef)> {
+        let (missing, others): (Vec<_>, Vec<_>) =
+            chunks.into_iter().partition(|chunk| self.compare(map, *chunk).missing.is_some());
+        // The map cannot tell: the nodes that have replaced lost ones are up, but may have nothing yet.
+        let mut ask: HashMap<NodeId, Vec<ShardKey>> = HashMap::new();
+        for (node, key) in missing.iter().flat_map(|chunk| homes(map, *chunk)) {
+            if node != self.holders.me() && self.holders.alive(node) {
+                ask.entry(node).or_default().push(key);
+            }
+        }
+        let found = self.locate(ask, None).await;
+        let has = |node, key| found.get(&key).is_some_and(|nodes| nodes.contains(&node));
+        let mut order = Vec::from_iter(missing.into_iter().map(|chunk| (margin(map, chunk, has), chunk)));
+        order.sort_by_key(|(margin, _)| *margin);
+        order.extend(others.into_iter().map(|chunk| (i32::MAX, chunk)));
+        order
     }
 
     /// Restores missing shards of these chunks, until `stopped`. Processes at most `at_once` at the same time.

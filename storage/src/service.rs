@@ -13,7 +13,6 @@ use hfcache_base::seam::{Answer, Service};
 use hfcache_base::{ChunkId, Epoch, Error, Kind, NodeId, Result, versioned, wire};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 /// Most keys or chunks per request.
 pub const LIST_MAX: usize = 4_096;
@@ -155,7 +154,7 @@ impl ShardService {
                 return self.cells(key, first, count).await;
             }
             Request::Share { key, row } => {
-                self.local.reads.fetch_add(1, Ordering::Relaxed);
+                self.local.note_read();
                 let map = self.namespace.get().map(|meta| meta.map()).unwrap_or_default();
                 let domain_of = |node| map.nodes.get(&node).map_or("", |node| node.domain.as_str());
                 let source = CellId::of_shard(key, row).and_then(|cell| {
@@ -171,7 +170,7 @@ impl ShardService {
                 Reply::Elsewhere { node, chunk_len, crc }
             }
             Request::Part { key, start, end } => {
-                self.local.reads.fetch_add(1, Ordering::Relaxed);
+                self.local.note_read();
                 let Cells { chunk_len, data, .. } = self.local.get(key, 0, 1).await?;
                 let outside =
                     || Error::new(Kind::Protocol, format!("no bytes {start}..{end} in shard {key}"));

@@ -30,7 +30,6 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinHandle, JoinSet};
@@ -320,7 +319,7 @@ impl Chunks for Store {
 
     async fn get(&self, chunk: ChunkRef, range: Range<u32>) -> Result<Fetched> {
         if let Some(local) = &self.holders.local {
-            local.reads.fetch_add(1, Ordering::Relaxed);
+            local.note_read();
         }
         self.received.expect(chunk, &range);
         let got = self.fetcher.get(chunk, range.clone(), Purpose::User).await;

@@ -5,7 +5,6 @@
 //! was freed, or if no live session could still commit it and it has been here for a while. That is only decided on a
 //! state known to be current.
 
-use crate::compare::margin;
 use crate::fetch::Fetcher;
 use crate::holders::Holders;
 use crate::pace::Pace;
@@ -433,22 +432,19 @@ impl Upkeep {
 
     /// Processes the to-do list, most endangered chunks first. Returns whether anything improved.
     async fn work(&self, repairer: &Repairer, meta: &dyn Meta, round: &mut Round) -> Result<bool> {
-        let map = meta.map();
-        let mut order: Vec<ChunkRef> = round.todo.values().copied().collect();
-        order.sort_by_cached_key(|c| (margin(&map, *c, |n| self.holders.alive(n)), c.id));
+        let order = repairer.by_urgency(&meta.map(), round.todo.values().copied().collect()).await;
         let mut progress = false;
         let (mut missing, mut surplus) = (Missing::default(), 0);
-        let mut is_read = false;
         for batch in order.chunks(BATCH) {
             if self.stopped() {
                 return Ok(progress);
             }
-            let (began, reads) = (self.holders.clock.now(), repairer.local.reads.load(Ordering::Relaxed));
+            let (began, is_read) = (self.holders.clock.now(), repairer.local.is_read());
             // They may have been freed or given more copies in the meantime.
             let mut chunks = Vec::with_capacity(batch.len());
             {
                 let view = meta.read_stale();
-                for chunk in batch {
+                for (_, chunk) in batch {
                     match view.chunk(chunk.id)? {
                         Some(now) => chunks.push(now),
                         None => {
@@ -457,7 +453,12 @@ impl Upkeep {
                     }
                 }
             }
-            let at_once = if is_read { self.pace.concurrency / 4 } else { self.pace.concurrency };
+            let is_urgent = batch.iter().any(|(margin, _)| *margin <= 0);
+            let at_once = match (is_read, is_urgent) {
+                (false, _) => self.pace.concurrency,
+                (true, true) => self.pace.concurrency / 4,
+                (true, false) => 1,
+            };
             repairer.repair(&meta.map(), &chunks, at_once, || self.stopped()).await;
             repairer.prune(meta, &chunks).await;
             let map = meta.map();
@@ -471,7 +472,6 @@ impl Upkeep {
                 surplus += difference.surplus.len() as u64;
             }
             let took = self.holders.clock.now().since(began);
-            is_read = repairer.local.reads.load(Ordering::Relaxed) != reads;
             if is_read && self.pace.tranquility > 0 && batch.len() == BATCH {
                 self.holders.clock.sleep(took * self.pace.tranquility / 100).await;
             }

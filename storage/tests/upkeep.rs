@@ -384,3 +384,36 @@ async fn a_surplus_shard_stays_while_its_home_is_away() {
     cluster.until("a few passes", |c| c.stores[&3].redundancy().passes > passes + 1).await;
     assert!(files(&cluster) >= before);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn chunks_that_lost_two_copies_are_rebuilt_before_those_that_lost_one() {
+    let mut cluster = Cluster::new(8).await;
+    let mut chunks = Vec::new();
+    for _ in 0..600 {
+        chunks.push(cluster.put(2, 5_000).await.id);
+    }
+    let copies_on = |cluster: &Cluster, nodes: &[u64], id: ChunkId| {
+        nodes.iter().filter(|node| !cluster.files(**node, id.0).is_empty()).count()
+    };
+    chunks.retain(|id| copies_on(&cluster, &[1], *id) == 0);
+    // Only node 1 rebuilds, and only after both are lost.
+    cluster.disks.range(2..).for_each(|(_, disk)| disk.full.store(true, Ordering::SeqCst));
+    cluster.kill(1).await;
+    for lost in [7, 8] {
+        cluster.kill(lost).await;
+        let state = Some(NodeState::Out);
+        cluster.state.run(Op::UpdateNode { id: NodeId(lost), addr: None, capacity: None, state });
+    }
+    chunks.retain(|id| cluster.state.map().homes(*id)[..3].contains(&NodeId(1)));
+    cluster.start(1, true).await;
+    let is_done = |cluster: &Cluster| chunks.iter().all(|id| copies_on(cluster, &[1], *id) == 1);
+    cluster.until("node 1 has its copies", is_done).await;
+
+    chunks.sort_by_cached_key(|id| file_of(&cluster, 1, id.0).metadata().unwrap().modified().unwrap());
+    let endangered =
+        |ids: &[ChunkId]| ids.iter().filter(|id| copies_on(&cluster, &[7, 8], **id) == 2).count();
+    let (early, late) = chunks.split_at(chunks.len() / 2);
+    // Several are written at a time, so the order is not exact.
+    let (early, late) = (endangered(early), endangered(late));
+    assert!(early >= 10 && late * 5 <= early, "{early} in the first half, {late} in the second");
+}

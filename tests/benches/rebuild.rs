@@ -15,6 +15,7 @@ use hfcache_tests::{Cluster, Lab, eventually};
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
@@ -26,6 +27,8 @@ const COPIES: usize = 2_000;
 /// Files that are read before the loss.
 const READS: usize = 1_000;
 const PAUSE: Duration = Duration::from_millis(20);
+/// Each `status` is a new process that asks all nodes, which readers would notice.
+const STATUS_EVERY: Duration = Duration::from_millis(500);
 const STORAGE: usize = 8;
 const VERY_LONG: Duration = Duration::from_secs(7_200);
 
@@ -105,18 +108,28 @@ fn copy_speed(dir: &Path, size: u64) -> f64 {
     speed
 }
 
-/// Loses a node with its disk, removes it, and returns the MB/s at which the others restore its data.
-fn rebuild(cluster: &mut Cluster, node: usize) -> f64 {
+/// Loses a node with its disk. Returns how many MB it had.
+fn lose(cluster: &mut Cluster, node: usize) -> f64 {
     let lost = cluster.status(0)["nodes"][node]["used"].as_u64().expect("the size of its data") as f64 / 1e6;
     cluster.node_mut(node).kill();
+    // This keeps the disk of all nodes busy, so it must be over before anything is measured.
     fs::remove_dir_all(cluster.node(node).data()).expect("remove the data of the lost node");
+    assert!(Command::new("sync").status().expect("run sync").success());
+    lost
+}
+
+/// Removes a lost node. Returns the seconds in which the others restore its data.
+fn rebuild(cluster: &Cluster, node: usize) -> f64 {
     let (data, id) = (cluster.node(0).data_arg(), format!("n{}", node + 1));
     eventually("the node is removed", Duration::from_secs(60), || {
         cluster.node(0).call(&["node", "remove", &id, "--yes", "--data", &data]).status.success()
     });
     let began = Instant::now();
-    eventually("the data is rebuilt", VERY_LONG, || cluster.status(0)["redundancy"]["full"] == true);
-    lost / began.elapsed().as_secs_f64()
+    eventually("the data is rebuilt", VERY_LONG, || {
+        thread::sleep(STATUS_EVERY);
+        cluster.status(0)["redundancy"]["full"] == true
+    });
+    began.elapsed().as_secs_f64()
 }
 
 fn main() {
@@ -140,11 +153,12 @@ fn main() {
     cluster.make_cold(reader);
     let before = read(&mount, 0..READS, size, || false);
 
-    let quiet = rebuild(&mut cluster, STORAGE - 1);
+    let quiet = lose(&mut cluster, STORAGE - 1) / rebuild(&cluster, STORAGE - 1);
+    let lost = lose(&mut cluster, STORAGE - 2);
     let ended = AtomicBool::new(false);
     let (busy, during) = thread::scope(|scope| {
         let reading = scope.spawn(|| read(&mount, READS..files, size, || ended.load(Ordering::Relaxed)));
-        let busy = rebuild(&mut cluster, STORAGE - 2);
+        let busy = lost / rebuild(&cluster, STORAGE - 2);
         ended.store(true, Ordering::Relaxed);
         (busy, reading.join().expect("no file is wrong"))
     });
