@@ -21,7 +21,10 @@ impl Delegations {
             let Some(journal) = self.close_journal() else { continue };
             let (session, count) = (journal.session, journal.decisions.len() as u64);
             if let Err(e) = self.record(journal).await {
-                tracing::error!(%session, error = %e, "the last {count} changes are not in the log");
+                match count {
+                    0 => tracing::info!(%session, error = %e, "cannot return delegated directories"),
+                    _ => tracing::error!(%session, error = %e, "the last {count} changes are not in the log"),
+                }
                 // The node starts again, and tries to record them then.
                 self.follower.session_lost();
                 return;
