@@ -1,18 +1,21 @@
-//! Committed content of a file. Inline bytes and holes come from memory; extents from the local file, into which each
-//! missing cell is fetched only once, however many readers wait for it.
+//! Committed content of a file. Inline bytes and holes come from memory; extents from the local file, into which
+//! [`flight`] brings the missing cells.
 
-use crate::env::{CHUNK_DEADLINE, Env};
-use crate::prefetch::Prefetch;
+mod flight;
+
+pub(crate) use flight::Wanted;
+
+use crate::env::Env;
 use bytes::Bytes;
+use flight::{Flight, Landed};
 use hfcache_base::limits::CELL;
 use hfcache_base::meta::{Attr, ChunkRef, Content, Extent};
-use hfcache_base::seam::{Fetched, LocalFile, LocalKey};
-use hfcache_base::{Backoff, Error, Kind, Result};
+use hfcache_base::seam::{LocalFile, LocalKey};
+use hfcache_base::{Kind, Result};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
-use tokio::sync::watch;
 
 /// Shared by all holes.
 static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
@@ -25,18 +28,6 @@ pub(crate) fn zeros(len: u64, out: &mut Vec<Bytes>) {
         left -= n;
     }
 }
-
-/// Result of a fetch.
-#[derive(Clone)]
-enum Landed {
-    /// The bytes are in the local file.
-    Filled,
-    /// The local file could not store them.
-    Bytes(Bytes),
-    Failed(Kind),
-}
-
-type Flight = watch::Receiver<Option<Landed>>;
 
 /// The part of a chunk's cell that an extent uses.
 struct Cell {
@@ -65,7 +56,7 @@ impl Committed {
 
     /// For content that was just written here.
     pub(crate) fn with_local(attr: Attr, content: Content, local: Arc<dyn LocalFile>) -> Self {
-        Self { attr, content, local: OnceLock::from(Some(local)), flights: Mutex::default() }
+        Self { local: OnceLock::from(Some(local)), ..Self::new(attr, content) }
     }
 
     pub(crate) fn version(&self) -> u64 {
@@ -231,114 +222,17 @@ impl Committed {
         }
         let cells = self.cells(env, &range);
         let flights: Vec<(u64, Flight)> =
-            cells.into_iter().map(|c| (c.file.start, self.flight(env, c, None))).collect();
+            cells.into_iter().map(|c| (c.file.start, self.flight(env, c))).collect();
         self.lay_plain(env, &range);
         let mut unstored = Unstored::new();
-        for (at, mut flight) in flights {
-            let landed = flight.wait_for(Option::is_some).await.map(|l| l.clone());
-            match landed {
-                Ok(Some(Landed::Filled)) => {}
-                Ok(Some(Landed::Bytes(bytes))) => unstored.push((at, bytes)),
-                Ok(Some(Landed::Failed(kind))) => return Err(kind),
-                // The fetch task was dropped with its runtime.
-                Ok(None) | Err(_) => return Err(Kind::Canceled),
+        for (at, flight) in flights {
+            match flight.landed().await {
+                Landed::Filled => {}
+                Landed::Bytes(bytes) => unstored.push((at, bytes)),
+                Landed::Failed(kind) => return Err(kind),
             }
         }
         Ok(unstored)
-    }
-
-    /// Starts to fetch what is missing of a range, within the read-ahead limit. Returns how far it got.
-    pub(crate) fn prefetch(self: &Arc<Self>, env: &Arc<Env>, range: Range<u64>) -> u64 {
-        let range = range.start..range.end.min(self.attr.size).max(range.start);
-        if range.is_empty() || self.local(env).is_none() {
-            return range.end;
-        }
-        for cell in self.cells(env, &range) {
-            if self.flights.lock().contains_key(&cell.file.start) {
-                continue;
-            }
-            let Some(early) = env.prefetches.begin(env.clock.now()) else {
-                return cell.file.start.max(range.start);
-            };
-            self.flight(env, cell, Some(early));
-        }
-        range.end
-    }
-
-    fn flight(self: &Arc<Self>, env: &Arc<Env>, cell: Cell, early: Option<Prefetch>) -> Flight {
-        let mut flights = self.flights.lock();
-        if let Some(flight) = flights.get(&cell.file.start) {
-            return flight.clone();
-        }
-        let (send, flight) = watch::channel(None);
-        flights.insert(cell.file.start, flight.clone());
-        drop(flights);
-        let (content, env) = (Arc::clone(self), Arc::clone(env));
-        let runtime = env.runtime.clone();
-        runtime.spawn(async move {
-            let landed = {
-                // Also runs if this task is dropped or panics, so that the next reader retries. Before the result is sent:
-                // who reads again after a failure must not find it here.
-                let _gone = Departed { content: &content, at: cell.file.start };
-                content.land(&env, &cell).await
-            };
-            if let Some(early) = early {
-                early.arrived(env.clock.now());
-            }
-            send.send_replace(Some(landed));
-        });
-        flight
-    }
-
-    async fn land(&self, env: &Env, cell: &Cell) -> Landed {
-        let _permit = env.fetches.acquire().await;
-        let bytes = match fetch(env, cell).await {
-            Ok(Fetched { data, from_disk }) => {
-                env.counting.fetched(self.attr.ino, from_disk, (data.len() as u64).saturating_sub(from_disk));
-                data
-            }
-            Err(e) => {
-                tracing::warn!(ino = %self.attr.ino, chunk = %cell.chunk.id, error = %e, "read chunk");
-                return Landed::Failed(e.kind());
-            }
-        };
-        match self.local(env) {
-            Some(local) if local.fill_at(&bytes, cell.file.start).is_ok() => {
-                env.chunks.arrived(cell.chunk, &cell.range, local, cell.file.start);
-                Landed::Filled
-            }
-            _ => Landed::Bytes(bytes),
-        }
-    }
-}
-
-/// Removes a flight when its task ends.
-struct Departed<'a> {
-    content: &'a Committed,
-    at: u64,
-}
-
-impl Drop for Departed<'_> {
-    fn drop(&mut self) {
-        self.content.flights.lock().remove(&self.at);
-    }
-}
-
-/// Fetches a cell, retrying transient errors: a holder may die meanwhile.
-async fn fetch(env: &Env, cell: &Cell) -> Result<Fetched> {
-    let mut backoff = Backoff::new(env.clock.as_ref(), CHUNK_DEADLINE);
-    loop {
-        let got = env.within(backoff.left(), env.chunks.get(cell.chunk, cell.range.clone())).await;
-        let error = match got {
-            Ok(fetched) if fetched.data.len() == cell.range.len() => return Ok(fetched),
-            Ok(Fetched { data, .. }) => {
-                Error::new(Kind::Corrupt, format!("{} bytes of {}", data.len(), cell.range.len()))
-            }
-            Err(e) => e,
-        };
-        if !backoff.again(&error).await {
-            return Err(error);
-        }
     }
 }
 

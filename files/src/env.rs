@@ -1,5 +1,6 @@
 //! What all files of this node share: the cluster, the clock, and limits.
 
+use crate::committed::Wanted;
 use crate::pages::PageVersions;
 use crate::prefetch::Prefetches;
 use crate::traffic::Counting;
@@ -7,6 +8,7 @@ use hfcache_base::limits::FETCHES_IN_FLIGHT_MAX;
 use hfcache_base::meta::{Attr, Op, Reply, SetAttr};
 use hfcache_base::seam::{Chunks, Clock, Meta, Moment, View};
 use hfcache_base::{ChunkId, Error, InodeId, Kind, Notes, Result};
+use parking_lot::Mutex;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -43,7 +45,7 @@ pub(crate) struct Env {
     /// Number of batches of changes applied so far.
     applied: AtomicU64,
     pub(crate) fetches: Semaphore,
-    pub(crate) prefetches: Arc<Prefetches>,
+    pub(crate) prefetches: Mutex<Prefetches<Wanted>>,
     pub(crate) puts: Semaphore,
 }
 
@@ -99,7 +101,7 @@ impl Env {
             uncached_changes: AtomicUsize::new(0),
             applied: AtomicU64::new(0),
             fetches: Semaphore::new(FETCHES_IN_FLIGHT_MAX),
-            prefetches: Arc::default(),
+            prefetches: Mutex::default(),
             puts: Semaphore::new(PUTS_MAX),
         }
     }

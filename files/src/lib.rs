@@ -55,6 +55,10 @@ pub use handle::{Handle, OpenMode};
 pub use io::{Position, WriteFlags};
 pub use names::Row;
 pub use open::Opened;
+#[doc(hidden)]
+pub use prefetch::Prefetches;
+#[doc(hidden)]
+pub use readahead::{Ahead, Readahead};
 pub use traffic::{Traffic, TrafficReport};
 
 use hfcache_base::seam::{Chunks, Clock, Meta};

@@ -1,58 +1,63 @@
-//! Limits what is fetched before a reader asks for it.
+//! Decides in which order cells are fetched before a reader asks for them, and how many at a time. Pure.
 
 use hfcache_base::limits::FETCHES_IN_FLIGHT_MAX;
-use hfcache_base::seam::Moment;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use hfcache_base::placement::mix;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Most cells at a time. The rest of [`FETCHES_IN_FLIGHT_MAX`] is reserved for readers that wait.
 const MOST: usize = FETCHES_IN_FLIGHT_MAX * 3 / 4;
-const FEWEST: usize = 12;
-/// If a cell takes longer, the network is slow: then readers would have to wait for what was requested ahead of them.
-const SLOW: Duration = Duration::from_secs(3);
+/// Also the number to begin with.
+const FEWEST: usize = 8;
+/// If a cell takes longer, the network is slow. More of them would only delay what readers wait for, and run into timeouts.
+const SLOW: Duration = Duration::from_millis(1_500);
+/// Most cells that wait for their turn.
+const QUEUE_MAX: usize = 2_048;
 
-pub(crate) struct Prefetches {
-    limit: AtomicUsize,
-    flying: AtomicUsize,
+pub struct Prefetches<T> {
+    limit: usize,
+    flying: usize,
+    /// How many cells were added so far.
+    added: u64,
+    /// By their turn, then by when they were added.
+    queue: BTreeMap<(u64, u64), T>,
 }
 
-impl Default for Prefetches {
+impl<T> Default for Prefetches<T> {
     fn default() -> Self {
-        Self { limit: AtomicUsize::new(MOST), flying: AtomicUsize::new(0) }
+        Self { limit: FEWEST, flying: 0, added: 0, queue: BTreeMap::new() }
     }
 }
 
-/// A cell that is being fetched early.
-pub(crate) struct Prefetch {
-    all: Arc<Prefetches>,
-    since: Moment,
-}
-
-impl Prefetches {
-    /// `None` if there are enough.
-    pub(crate) fn begin(self: &Arc<Self>, now: Moment) -> Option<Prefetch> {
-        let limit = self.limit.load(Ordering::Relaxed);
-        let more = |flying| (flying < limit).then_some(flying + 1);
-        self.flying.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).ok()?;
-        Some(Prefetch { all: Arc::clone(self), since: now })
+impl<T> Prefetches<T> {
+    /// Queues a cell, unless too many wait. Up to `spread` later ones may overtake it; `seed` decides how many.
+    pub fn add(&mut self, cell: T, spread: u64, seed: u64) -> bool {
+        let has_room = self.queue.len() < QUEUE_MAX;
+        if has_room {
+            self.added += 1;
+            let turn = self.added + mix(mix(seed) ^ self.added) % (spread + 1);
+            self.queue.insert((turn, self.added), cell);
+        }
+        has_room
     }
-}
 
-impl Prefetch {
-    pub(crate) fn arrived(self, now: Moment) {
-        let adapt = |limit: usize| match now.since(self.since) > SLOW {
-            true => limit * 7 / 8,
-            false => limit + 1,
-        };
-        let limit = adapt(self.all.limit.load(Ordering::Relaxed));
-        self.all.limit.store(limit.clamp(FEWEST, MOST), Ordering::Relaxed);
+    /// The cell to fetch now, if there is room for one. Call [`Prefetches::end`] for each.
+    pub fn begin(&mut self) -> Option<T> {
+        if self.flying >= self.limit {
+            return None;
+        }
+        let (_, cell) = self.queue.pop_first()?;
+        self.flying += 1;
+        Some(cell)
     }
-}
 
-impl Drop for Prefetch {
-    fn drop(&mut self) {
-        self.all.flying.fetch_sub(1, Ordering::Relaxed);
+    /// `took` is `None` if the cell was not fetched after all.
+    pub fn end(&mut self, took: Option<Duration>) {
+        self.flying -= 1;
+        if let Some(took) = took {
+            let limit = if took > SLOW { self.limit * 7 / 8 } else { self.limit + 1 };
+            self.limit = limit.clamp(FEWEST, MOST);
+        }
     }
 }
 
@@ -60,16 +65,34 @@ impl Drop for Prefetch {
 mod tests {
     use super::*;
 
+    fn full(spread: u64, seed: u64) -> Prefetches<u64> {
+        let mut all = Prefetches::default();
+        assert_eq!((0..).take_while(|cell| all.add(*cell, spread, seed)).count(), QUEUE_MAX);
+        all
+    }
+
     #[test]
     fn fewer_are_on_their_way_on_a_slow_network() {
-        let all = Arc::<Prefetches>::default();
-        let begin_all = || std::iter::from_fn(|| all.begin(Moment::default())).collect::<Vec<_>>();
-        let slow = begin_all();
-        assert_eq!(slow.len(), MOST);
-        slow.into_iter().for_each(|one| one.arrived(Moment(SLOW * 2)));
-        let few = begin_all();
-        assert_eq!(few.len(), FEWEST);
-        few.into_iter().for_each(|one| one.arrived(Moment(SLOW / 2)));
-        assert_eq!(begin_all().len(), FEWEST * 2);
+        let mut all = full(0, 0);
+        let mut round = |took| {
+            let count = std::iter::from_fn(|| all.begin()).count();
+            (0..count).for_each(|_| all.end(Some(took)));
+            count
+        };
+        let (fast, slow) = (SLOW / 2, SLOW * 2);
+        let counts = [fast, fast, fast, slow, fast, fast].map(&mut round);
+        assert_eq!(counts, [FEWEST, FEWEST * 2, FEWEST * 4, MOST, FEWEST, FEWEST * 2]);
+    }
+
+    #[test]
+    fn each_node_has_its_own_order_in_which_no_cell_is_far_from_its_place() {
+        let order = |spread, seed| {
+            let mut all = full(spread, seed);
+            Vec::from_iter(std::iter::from_fn(|| all.begin().inspect(|_| all.end(None))))
+        };
+        assert_eq!(order(0, 1), Vec::from_iter(0..QUEUE_MAX as u64));
+        let (one, other) = (order(100, 1), order(100, 2));
+        assert!(one.iter().zip(&other).filter(|(a, b)| a == b).count() < QUEUE_MAX / 10);
+        assert!(one.len() == QUEUE_MAX && one.iter().zip(0..).all(|(cell, at)| cell.abs_diff(at) <= 100));
     }
 }

@@ -11,8 +11,9 @@
 //! net  disk  clock  power  dice  kernel      the simulated machines
 //! ```
 //!
-//! [`mini`] is a smaller cluster, for the tests of single crates.
+//! [`mini`] is a smaller cluster, for the tests of single crates. [`broadcast`] is a much larger one that only loads a model.
 
+pub mod broadcast;
 pub mod clients;
 pub mod clock;
 pub mod dice;

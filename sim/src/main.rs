@@ -7,6 +7,7 @@ use anyhow::{Result, ensure};
 use clap::Parser;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use hfcache_base::planted::{Bug, plant};
+use hfcache_sim::broadcast::Load;
 use hfcache_sim::run::{Plan, Report, Workload, simulate};
 use series::Series;
 use std::process::ExitCode;
@@ -47,6 +48,9 @@ struct Options {
     /// Show how many seeds it takes to find each known bug
     #[arg(long, conflicts_with_all = ["seed", "seconds"])]
     planted: bool,
+    /// Show how long 1,000 nodes take to load the same model of 140 GB
+    #[arg(long, exclusive = true)]
+    broadcast: bool,
     /// Print what happens, at this level (error, warn, info, debug), or with a filter like `hfcache=info`
     #[arg(long, requires = "seed")]
     log: Option<String>,
@@ -65,9 +69,16 @@ fn main() -> Result<ExitCode> {
     let options = Options::parse();
     let good = match options.seed {
         Some(seed) => one(seed, &options)?,
+        None if options.broadcast => broadcast(),
         None => many(&options)?,
     };
     Ok(if good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn broadcast() -> bool {
+    let outcome = Load { nodes: 1_000, holders: 8, files: 30, cells: 4_451 }.simulate();
+    println!("{outcome}");
+    outcome.time <= 1.3
 }
 
 fn many(options: &Options) -> Result<bool> {

@@ -8,6 +8,7 @@
 use crate::arrivals::{Arrivals, Departure};
 use crate::codec::{self, Maker};
 use crate::holders::{Holders, Purpose};
+use crate::pass_on::CellId;
 use crate::pool::IoPool;
 use crate::shard::ShardKey;
 use bytes::{Bytes, BytesMut};
@@ -389,7 +390,10 @@ impl Fetcher {
             let dead = source.flying.iter().all(|(node, _)| !self.holders.alive(*node));
             // Each further hedge waits longer, so that a slow network is not flooded.
             let due = if copies { HEDGE_AFTER } else { HEDGE_AFTER * (source.hedges + 1) };
-            let is_late = || waited >= due && arrivals.is_late(newest, now);
+            // Another reader may still be waiting for the cell itself. If that takes too long, the holder sends it.
+            let cell = CellId::of_shard(source.key, source.target.start);
+            let is_passed_on = || cell.is_some_and(|cell| self.holders.received.comes_from_reader(cell));
+            let is_late = || waited >= due && arrivals.is_late(newest, now) && !is_passed_on();
             if source.lacks().is_none() || !(dead && waited >= TICK || is_late()) {
                 continue;
             }

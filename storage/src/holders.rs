@@ -3,7 +3,7 @@
 use crate::codec;
 use crate::local::{Cells, LocalShards};
 use crate::namespace::Namespace;
-use crate::pass_on::{self, CellId};
+use crate::pass_on::{self, CellId, Received};
 use crate::service::{LIST_MAX, Reply, Request, verify};
 use crate::shard::{Header, ShardKey};
 use bytes::Bytes;
@@ -38,6 +38,7 @@ pub struct Holders {
     pub clock: Arc<dyn Clock>,
     /// This node's shards, if it stores any.
     pub local: Option<Arc<LocalShards>>,
+    pub received: Arc<Received>,
     pub avoided: Mutex<HashMap<NodeId, Moment>>,
 }
 
@@ -159,6 +160,7 @@ impl Holders {
         let request = if cell.is_some() { Request::Share { key, row: first } } else { get.clone() };
         let mut reply = self.call(from, &request, Vec::new(), bulk, CALL_DEADLINE).await?;
         if let (Some(cell), (Reply::Elsewhere { node, chunk_len, crc }, _)) = (cell, &reply) {
+            self.received.expect_from_reader(cell, self.clock.now());
             match self.get_from_reader(*node, cell).await {
                 Ok(data) if verify(&data, &[*crc]) => {
                     counter!("hfcache_passed_on_bytes_total").increment(data.len() as u64);

@@ -3,7 +3,6 @@
 use crate::compare::homes;
 use crate::local::LocalShards;
 use crate::locate::{Found, PAGE, Views, reachable, survey};
-use crate::pass_on::Readers;
 use crate::pool::IoPool;
 use crate::service::ShardService;
 use crate::shard::ShardKey;
@@ -161,8 +160,8 @@ pub fn serve_stopped(
     let files = ShardFiles::open(disk, roots, Vec::new(), 0, Weak::new())?;
     let (readers, writers) = (IoPool::new("read", 1, 8)?, IoPool::new("write", 1, 8)?);
     let local = Arc::new(LocalShards::open(files, Arc::new(readers), Arc::new(writers), clock)?);
-    let (readers, status) = (Readers::new(net.me()), Box::new(Redundancy::default));
-    let service = ShardService { local, namespace: Arc::default(), readers, status };
+    let (me, readers, status) = (net.me(), Default::default(), Box::new(Redundancy::default));
+    let service = ShardService { me, local, namespace: Arc::default(), readers, status };
     net.serve(ServiceId::Shards, Arc::new(service));
     Ok(())
 }

@@ -6,8 +6,12 @@
 //! reader   asks that node, which waits until it has received the cell itself
 //! ```
 //!
-//! So the readers of a cell form a tree, in which no reader sends it to more than [`FAN_OUT`] others. Each cell has another tree. It enters
-//! each failure domain, such as a rack, only once.
+//! So the readers of a cell form a tree, which [`Readers`] builds. Each cell has another one. It enters each failure domain, such as a rack,
+//! only once.
+
+mod readers;
+
+pub use readers::{Place, Readers};
 
 use crate::pool::IoPool;
 use crate::shard::ShardKey;
@@ -27,16 +31,12 @@ use tokio::sync::Notify;
 
 /// The first cluster version in which nodes ask each other for cells.
 pub const SINCE: u8 = 6;
-/// To how many nodes each one passes a cell on.
-const FAN_OUT: usize = 2;
-/// How many steps longer than necessary the way of a cell may be.
-const DEEPER: u32 = 8;
-/// How long a holder remembers who has read a cell.
-const REMEMBER: Duration = Duration::from_secs(30);
-/// Most cells to remember, on both sides.
+/// Most cells to remember.
 const CELLS_MAX: usize = 16_384;
 /// How long to wait for a cell that is on its way here. Less than the timeout of a call.
-const PATIENCE: Duration = Duration::from_secs(4);
+pub const PATIENCE: Duration = Duration::from_secs(4);
+/// How long after a cell was passed on, in either direction, others count as reading along.
+pub const SHARING: Duration = Duration::from_secs(5);
 
 versioned!(6: CellId);
 
@@ -64,130 +64,28 @@ impl CellId {
     }
 }
 
-/// On a holder: who has read which cell.
-pub struct Readers {
-    holder: NodeId,
-    known: Mutex<Known>,
-}
-
-#[derive(Default)]
-struct Known {
-    cells: BTreeMap<CellId, ReadBy>,
-    /// How many cells each node was asked to send.
-    busy: BTreeMap<NodeId, u64>,
-    /// Numbers of the domains.
-    domains: BTreeMap<String, u32>,
-}
-
-impl Known {
-    fn number_of(&mut self, domain: &str) -> u32 {
-        if let Some(number) = self.domains.get(domain) {
-            return *number;
-        }
-        let number = self.domains.len() as u32;
-        self.domains.insert(domain.to_owned(), number);
-        number
-    }
-}
-
-struct ReadBy {
-    /// The holder is the first.
-    readers: Vec<Reader>,
-    last: Moment,
-}
-
-struct Reader {
-    node: NodeId,
-    domain: u32,
-    /// Steps from the holder.
-    depth: u32,
-    /// To how many others it may pass the cell on.
-    limit: usize,
-    /// How many others get it from this node.
-    passes_on: usize,
-    /// How many of these are in other domains.
-    passes_out: usize,
-}
-
-impl Reader {
-    const fn new(node: NodeId, domain: u32, depth: u32, limit: usize) -> Self {
-        Self { node, domain, depth, limit, passes_on: 0, passes_out: 0 }
-    }
-
-    /// Whether it can pass the cell on to a node in this domain. `is_first`: nobody there has it. One transfer is reserved for its own
-    /// domain.
-    const fn can_send(&self, domain: u32, is_first: bool) -> bool {
-        let is_near = self.domain == domain;
-        self.passes_on < self.limit && (is_near || is_first && self.passes_out + 1 < self.limit)
-    }
-}
-
-impl Readers {
-    pub fn new(holder: NodeId) -> Self {
-        Self { holder, known: Mutex::default() }
-    }
-
-    /// Notes that a node wants a cell. Returns the node where it should get it; `None`: from here. Of the cells of its chunk, this
-    /// node has one in `shares`. Links between domains may be slow.
-    pub fn source<'a>(
-        &self,
-        (cell, shares): (CellId, usize),
-        reader: NodeId,
-        domain_of: impl Fn(NodeId) -> &'a str,
-        now: Moment,
-    ) -> Option<NodeId> {
-        let mut known = self.known.lock();
-        let [near, domain] = [self.holder, reader].map(|node| known.number_of(domain_of(node)));
-        let Known { cells, busy, .. } = &mut *known;
-        if cells.len() >= CELLS_MAX && !cells.contains_key(&cell) {
-            cells.retain(|_, read| now.since(read.last) < REMEMBER);
-            if cells.len() >= CELLS_MAX {
-                cells.clear();
-            }
-        }
-        // It has fewer cells to send than readers, which get all of them.
-        let start = || vec![Reader::new(self.holder, near, 0, FAN_OUT.max(shares * 3 / 2))];
-        let read = cells.entry(cell).or_insert_with(|| ReadBy { readers: start(), last: now });
-        if now.since(read.last) >= REMEMBER {
-            read.readers = start();
-        }
-        read.last = now;
-        if read.readers.iter().any(|known| known.node == reader) {
-            // The other node could not send it.
-            return None;
-        }
-        // Only the first reader of a domain gets it from another one.
-        let is_first = read.readers.iter().all(|known| known.domain != domain);
-        // Usually the same nodes ask first. The tree may be a little deeper than necessary, so that not only they have to send.
-        let deepest = read.readers.len().ilog2() + DEEPER;
-        let work =
-            |from: &Reader| busy.get(&from.node).copied().unwrap_or(0) * FAN_OUT as u64 / from.limit as u64;
-        let able = read.readers.iter_mut().filter(|from| from.can_send(domain, is_first));
-        // The shortest way is from the holder.
-        let is_near = |from: &Reader| from.depth == 0 && from.passes_on < FAN_OUT;
-        let from = able.min_by_key(|from| (!is_near(from), from.depth >= deepest, work(from), from.depth))?;
-        from.passes_on += 1;
-        from.passes_out += usize::from(from.domain != domain);
-        *busy.entry(from.node).or_default() += 1;
-        let (source, depth) = (from.node, from.depth + 1);
-        read.readers.push(Reader::new(reader, domain, depth, FAN_OUT));
-        (source != self.holder).then_some(source)
-    }
-}
-
 /// On a reader: the cells in its local files.
 #[derive(Default)]
 pub struct Received {
     cells: Mutex<Cells>,
     changed: Notify,
+    /// When a cell was last passed on to this node, or by it.
+    shared: Mutex<Option<Moment>>,
 }
 
 #[derive(Default)]
 struct Cells {
-    /// `None`: on its way.
-    known: BTreeMap<CellId, Option<InFile>>,
+    known: BTreeMap<CellId, State>,
     /// The oldest first.
     order: VecDeque<CellId>,
+}
+
+enum State {
+    /// On its way from the holder, as far as is known.
+    Requested,
+    /// The holder has named another reader.
+    PassedOn,
+    Here(InFile),
 }
 
 #[derive(Clone)]
@@ -197,11 +95,28 @@ struct InFile {
 }
 
 impl Received {
+    /// Another reader is going to send this cell.
+    pub fn expect_from_reader(&self, cell: CellId, now: Moment) {
+        *self.shared.lock() = Some(now);
+        if let Some(state @ State::Requested) = self.cells.lock().known.get_mut(&cell) {
+            *state = State::PassedOn;
+        }
+    }
+
+    pub fn comes_from_reader(&self, cell: CellId) -> bool {
+        matches!(self.cells.lock().known.get(&cell), Some(State::PassedOn))
+    }
+
+    /// See [`hfcache_base::seam::Chunks::is_sharing`].
+    pub fn is_sharing(&self, now: Moment) -> bool {
+        self.shared.lock().is_some_and(|last| now.since(last) < SHARING)
+    }
+
     /// A range of a chunk is about to be fetched.
     pub fn expect(&self, chunk: ChunkRef, range: &Range<u32>) {
         let Some(cell) = CellId::of_range(chunk, range) else { return };
         let mut cells = self.cells.lock();
-        if cells.known.insert(cell, None).is_none() {
+        if cells.known.insert(cell, State::Requested).is_none() {
             cells.order.push_back(cell);
         }
         if cells.order.len() > CELLS_MAX
@@ -224,7 +139,7 @@ impl Received {
         if let Some(cell) = CellId::of_range(chunk, range)
             && let Some(known) = self.cells.lock().known.get_mut(&cell)
         {
-            *known = Some(InFile { file: Arc::downgrade(file), range: at..at + range.len() as u64 });
+            *known = State::Here(InFile { file: Arc::downgrade(file), range: at..at + range.len() as u64 });
         }
         self.changed.notify_waiters();
     }
@@ -235,7 +150,7 @@ impl Received {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
-            if let Some(found) = self.cells.lock().known.get(&cell)? {
+            if let State::Here(found) = self.cells.lock().known.get(&cell)? {
                 return Some(found.clone());
             }
             changed.await;
@@ -254,6 +169,7 @@ pub struct PassOn {
 impl Service for PassOn {
     async fn serve(&self, from: NodeId, head: Bytes, _: Bytes) -> Result<Answer> {
         let cell: CellId = wire::decode(&head).map_err(|e| e.context(format!("read request from {from}")))?;
+        *self.received.shared.lock() = Some(self.clock.now());
         let gone = || Error::new(Kind::NotFound, "this cell is not here");
         let found = tokio::select! {
             found = self.received.find(cell) => found.ok_or_else(gone)?,
@@ -269,38 +185,10 @@ impl Service for PassOn {
 }
 
 #[cfg(test)]
-mod simulated;
-
-#[cfg(test)]
 mod tests {
     use super::*;
 
     const CELL_ID: CellId = CellId { chunk: ChunkId(7), number: 3 };
-
-    #[test]
-    fn readers_share_the_work() {
-        let readers = Readers::new(NodeId(5_000));
-        let mut sent: BTreeMap<Option<NodeId>, usize> = BTreeMap::new();
-        for number in 0..50 {
-            let mut depth: BTreeMap<Option<NodeId>, u32> = [(None, 0)].into();
-            let mut here: BTreeMap<Option<NodeId>, usize> = BTreeMap::new();
-            // Always in the same order.
-            for node in (1..=300).map(NodeId) {
-                let source =
-                    readers.source((CellId { number, ..CELL_ID }, 1), node, |_| "", Moment::default());
-                *here.entry(source).or_default() += 1;
-                depth.insert(Some(node), depth[&source] + 1);
-            }
-            assert!(here.values().all(|count| *count <= FAN_OUT), "{here:?}");
-            assert!(depth.values().all(|depth| *depth <= 17), "{depth:?}");
-            here.into_iter().for_each(|(node, count)| *sent.entry(node).or_default() += count);
-        }
-        sent.remove(&None);
-        assert!(sent.len() > 150 && sent.values().all(|count| *count <= 90), "{sent:?}");
-        // Who asks again gets it from the holder, and so does who asks much later.
-        assert_eq!(readers.source((CELL_ID, 1), NodeId(200), |_| "", Moment::default()), None);
-        assert_eq!(readers.source((CELL_ID, 1), NodeId(1_001), |_| "", Moment(REMEMBER)), None);
-    }
 
     #[test]
     fn cells_are_counted_over_all_data_shards() {

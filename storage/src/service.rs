@@ -2,7 +2,7 @@
 
 use crate::local::{Cells, LocalShards};
 use crate::namespace::Namespace;
-use crate::pass_on::{CellId, Readers};
+use crate::pass_on::{CellId, Place, Readers};
 use crate::shard::{CELLS_MAX, Header, ShardKey};
 use crate::status::Redundancy;
 use async_trait::async_trait;
@@ -11,6 +11,7 @@ use hfcache_base::limits::{CALL_DEADLINE, CELL};
 use hfcache_base::planted::{Bug, planted};
 use hfcache_base::seam::{Answer, Service};
 use hfcache_base::{ChunkId, Epoch, Error, Kind, NodeId, Result, versioned, wire};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -89,9 +90,10 @@ pub fn verify(cells: &[u8], crcs: &[u32]) -> bool {
 }
 
 pub struct ShardService {
+    pub me: NodeId,
     pub local: Arc<LocalShards>,
     pub namespace: Arc<Namespace>,
-    pub readers: Readers,
+    pub readers: Mutex<Readers>,
     pub status: Box<dyn Fn() -> Redundancy + Send + Sync>,
 }
 
@@ -157,14 +159,10 @@ impl ShardService {
                 self.local.note_read();
                 let map = self.namespace.get().map(|meta| meta.map()).unwrap_or_default();
                 let domain_of = |node| map.nodes.get(&node).map_or("", |node| node.domain.as_str());
-                let source = CellId::of_shard(key, row).and_then(|cell| {
-                    self.readers.source(
-                        (cell, usize::from(key.data)),
-                        from,
-                        domain_of,
-                        self.local.clock.now(),
-                    )
-                });
+                let [holder, reader] = [self.me, from].map(|node| Place { node, domain: domain_of(node) });
+                let (shares, now) = (usize::from(key.data), self.local.clock.now());
+                let source = CellId::of_shard(key, row)
+                    .and_then(|cell| self.readers.lock().source((cell, shares), holder, reader, now));
                 let Some(node) = source else { return self.cells(key, row, 1).await };
                 let (chunk_len, crc) = self.local.checksum(key, row).await?;
                 Reply::Elsewhere { node, chunk_len, crc }

@@ -7,7 +7,7 @@ use crate::hot::{Floors, Hot};
 use crate::local::LocalShards;
 use crate::namespace::Namespace;
 use crate::pace::Pace;
-use crate::pass_on::{PassOn, Readers, Received};
+use crate::pass_on::{PassOn, Received};
 use crate::pool::IoPool;
 use crate::put::Putter;
 use crate::recode::Recoder;
@@ -99,7 +99,6 @@ pub struct Store {
     holders: Arc<Holders>,
     putter: Arc<Putter>,
     fetcher: Arc<Fetcher>,
-    received: Arc<Received>,
     hot: Arc<Hot>,
     upkeep: Arc<Upkeep>,
     free_space: Arc<FreeSpace>,
@@ -137,17 +136,18 @@ impl Store {
         let namespace: Arc<Namespace> = Arc::default();
         let names = namespace.clone();
         hot.use_pins(move |ino| names.get().is_ok_and(|meta| is_pinned(meta.read_stale().as_ref(), ino)));
+        let received = Arc::<Received>::default();
         let holders = Arc::new(Holders {
             net: net.clone(),
             namespace: namespace.clone(),
             clock: clock.clone(),
             local: local.clone(),
+            received: received.clone(),
             avoided: Mutex::default(),
         });
         let fetcher = Arc::new(Fetcher::new(holders.clone(), pool.clone()));
         let putter = Arc::new(Putter { holders: holders.clone(), pool: pool.clone() });
-        let received = Arc::<Received>::default();
-        let pass_on = PassOn { received: received.clone(), pool: pool.clone(), clock: clock.clone() };
+        let pass_on = PassOn { received, pool: pool.clone(), clock: clock.clone() };
         net.serve(ServiceId::Cells, Arc::new(pass_on));
         let upkeep = Arc::new(Upkeep::new(holders.clone(), fetcher.clone(), pool, rng, pace));
         let free_space = Arc::new(FreeSpace {
@@ -162,15 +162,13 @@ impl Store {
         if let Some(local) = local {
             let status = upkeep.clone();
             let status = Box::new(move || status.redundancy());
-            let readers = Readers::new(net.me());
-            let service = ShardService { local, namespace, readers, status };
+            let service = ShardService { me: net.me(), local, namespace, readers: Mutex::default(), status };
             net.serve(ServiceId::Shards, Arc::new(service));
         }
         Ok(Arc::new(Self {
             holders,
             putter,
             fetcher,
-            received,
             hot,
             upkeep,
             free_space,
@@ -321,13 +319,17 @@ impl Chunks for Store {
         if let Some(local) = &self.holders.local {
             local.note_read();
         }
-        self.received.expect(chunk, &range);
+        self.holders.received.expect(chunk, &range);
         let got = self.fetcher.get(chunk, range.clone(), Purpose::User).await;
-        got.inspect_err(|_| self.received.failed(chunk, &range))
+        got.inspect_err(|_| self.holders.received.failed(chunk, &range))
     }
 
     fn arrived(&self, chunk: ChunkRef, range: &Range<u32>, file: &Arc<dyn LocalFile>, at: u64) {
-        self.received.arrived(chunk, range, file, at);
+        self.holders.received.arrived(chunk, range, file, at);
+    }
+
+    fn is_sharing(&self) -> bool {
+        self.holders.received.is_sharing(self.holders.clock.now())
     }
 
     fn forget(&self, id: ChunkId) {

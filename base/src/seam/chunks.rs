@@ -77,6 +77,10 @@ pub trait Chunks: Send + Sync + 'static {
     async fn get(&self, chunk: ChunkRef, range: Range<u32>) -> Result<Fetched>;
     /// Bytes of a chunk are in this local file now, where other nodes may read them.
     fn arrived(&self, _chunk: ChunkRef, _range: &Range<u32>, _file: &Arc<dyn LocalFile>, _offset: u64) {}
+    /// Whether other nodes are reading the same chunks as this one, so that they get cells from each other.
+    fn is_sharing(&self) -> bool {
+        false
+    }
     /// This stored chunk will never become part of a file: its shards can be deleted.
     fn forget(&self, id: ChunkId);
     /// Opens or creates the local file for this content. Once nobody holds it any more, it is a hot copy that can be

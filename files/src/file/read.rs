@@ -237,11 +237,8 @@ impl OpenFile {
         if offset >= end {
             return;
         }
-        if let Some(ahead) = readahead.note(offset, end) {
-            let reached = committed.prefetch(&self.env, ahead);
-            if readahead.is_sequential() {
-                readahead.until = reached;
-            }
+        if let Some(ahead) = readahead.note(offset, end, self.env.chunks.is_sharing()) {
+            readahead.reached(committed.prefetch(&self.env, &ahead));
         }
     }
 

@@ -34,6 +34,7 @@ pub struct MemChunks {
     pub putting: AtomicUsize,
     pub putting_most: AtomicUsize,
     pub no_local: AtomicBool,
+    pub is_sharing: AtomicBool,
     pub published: AtomicUsize,
     pub cells: Mutex<HashMap<(ChunkId, u32), usize>>,
 }
@@ -52,6 +53,7 @@ impl MemChunks {
             putting: AtomicUsize::new(0),
             putting_most: AtomicUsize::new(0),
             no_local: AtomicBool::new(false),
+            is_sharing: AtomicBool::new(false),
             published: AtomicUsize::new(0),
             cells: Mutex::default(),
         }
@@ -97,6 +99,10 @@ impl Chunks for MemChunks {
         let chunks = self.store.chunks.lock();
         let data = chunks.get(&chunk.id).ok_or_else(|| Error::new(Kind::NotFound, "no such chunk"))?;
         Ok(Fetched { data: data.slice(range.start as usize..range.end as usize), from_disk: 0 })
+    }
+
+    fn is_sharing(&self) -> bool {
+        self.is_sharing.load(Ordering::SeqCst)
     }
 
     fn forget(&self, id: ChunkId) {

@@ -21,7 +21,7 @@ use hfcache_net::JoinToken;
 use hfcache_raft::kv::Memory;
 use hfcache_raft::state::StateView;
 use hfcache_storage::local::LocalShards;
-use hfcache_storage::pass_on::{CellId, Readers};
+use hfcache_storage::pass_on::CellId;
 use hfcache_storage::pool::IoPool;
 use hfcache_storage::service::{Reply, Request as ShardRequest, ShardService};
 use hfcache_storage::shard::{HEADER_LARGE, HEADER_SMALL, Header, ShardKey};
@@ -219,9 +219,8 @@ async fn serve(request: &[u8], body: Vec<u8>) -> Result<()> {
     let files = ShardFiles::open(disk, vec!["/".into()], Vec::new(), 0, Weak::new())?;
     let pool = Arc::new(IoPool::new("fuzz", 1, 1)?);
     let local = Arc::new(LocalShards::open(files, pool.clone(), pool, Arc::new(NoClock))?);
-    let (namespace, readers, status) =
-        (Arc::default(), Readers::new(NodeId(1)), Box::new(Redundancy::default));
-    let service = ShardService { local, namespace, readers, status };
+    let (namespace, readers, status) = (Arc::default(), Default::default(), Box::new(Redundancy::default));
+    let service = ShardService { me: NodeId(1), local, namespace, readers, status };
     let answer = service.serve(NodeId(2), Bytes::copy_from_slice(request), body.into()).await?;
     assert!(value::<Reply>(&answer.head).is_some());
     Ok(())

@@ -16,6 +16,7 @@ use anyhow::{Context, bail};
 use clap::Args;
 use futures::{StreamExt, stream};
 use hfcache_base::access::User;
+use hfcache_base::placement::mix;
 use hfcache_base::{Error, InodeId, Kind, NodeId, Result};
 use hfcache_hub::{PlainCache, RepoAt};
 use indicatif::ProgressBar;
@@ -26,6 +27,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Parts that a node reads at a time.
 const PARTS_AT_ONCE: usize = 4;
+/// Each node reads the parts in its own order, so that each is among the first for some and passes them on. So many may overtake one.
+const PARTS_SPREAD: u64 = 8;
 /// Most nodes that read at a time. They pass the data on to each other, so many hardly take longer than a few.
 const NODES_AT_ONCE: usize = 1_024;
 /// Names that mean every node.
@@ -174,9 +177,10 @@ impl AdminRequest for Warm {
             Ok(())
         };
         let warm = async |(id, name): (NodeId, String)| {
-            let mut reads = stream::iter(parts.iter().copied())
-                .map(|part| read(id, part))
-                .buffer_unordered(PARTS_AT_ONCE);
+            let mut order = Vec::from_iter((0..).zip(parts.iter().copied()));
+            order.sort_by_key(|(at, _)| at + mix(mix(id.0) ^ at) % PARTS_SPREAD);
+            let mut reads =
+                stream::iter(order).map(|(_, part)| read(id, part)).buffer_unordered(PARTS_AT_ONCE);
             while let Some(result) = reads.next().await {
                 if let Err(e) = result {
                     let e: Error = e;

@@ -1,0 +1,269 @@
+//! Many nodes in racks load the same model at once. The read-ahead of the readers and the decisions of the holders are the real ones; the
+//! network is a model. Time passes in ticks, in which each node can send one cell and receive one. Small messages take no time.
+
+use hfcache_base::limits::{CELL, CHUNK_TARGET};
+use hfcache_base::placement::mix;
+use hfcache_base::seam::Moment;
+use hfcache_base::{ChunkId, NodeId};
+use hfcache_files::{Prefetches, Readahead};
+use hfcache_storage::pass_on::{CellId, PATIENCE, Place, Readers, SHARING};
+use std::collections::VecDeque;
+use std::fmt;
+use std::time::Duration;
+
+/// A cell at 1 Gbit/s.
+const TICK: Duration = Duration::from_nanos(CELL as u64 * 8);
+const RACK: usize = 40;
+/// How many cells cross the link of a rack in a tick: a quarter of what its nodes could send.
+const RACK_LINK: usize = RACK / 4;
+/// Data shards of a chunk.
+const SHARES: usize = 4;
+const CHUNK: usize = (CHUNK_TARGET / CELL) as usize;
+/// How many cells the kernel asks for at once.
+const KERNEL_AHEAD: usize = 4;
+/// The programs begin within this many ticks.
+const START: u64 = 120;
+
+#[derive(Clone, Copy, Debug)]
+pub struct Load {
+    /// Including the holders.
+    pub nodes: usize,
+    /// The first nodes store the model, and do not load it.
+    pub holders: usize,
+    /// They are read one after the other.
+    pub files: usize,
+    /// Of each file.
+    pub cells: usize,
+}
+
+pub struct Outcome {
+    /// Until the last node has read everything, in multiples of size ÷ link speed.
+    pub time: f64,
+    /// The most copies of the model that a node has sent, and that have entered a rack.
+    pub sent: f64,
+    pub entered: f64,
+    /// How often a reader gave up waiting for another one.
+    pub timeouts: usize,
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { time, sent, entered, timeouts } = self;
+        write!(f, "{time:.2} times size ÷ link speed; ")?;
+        write!(f, "a node sent up to {sent:.2} copies, {entered:.2} entered a rack; {timeouts} timeouts")
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Missing,
+    Requested,
+    Here,
+}
+
+#[derive(Clone, Copy)]
+struct Request {
+    reader: usize,
+    cell: usize,
+    since: u32,
+    is_prefetch: bool,
+}
+
+#[derive(Default)]
+struct Node {
+    cells: Vec<State>,
+    /// The program has read all cells before this one, and the kernel has asked for those before the other.
+    read: usize,
+    asked: usize,
+    readahead: Readahead,
+    prefetches: Prefetches<usize>,
+    /// When it last had to do with another reader.
+    shared: Option<u32>,
+    /// Who waits for its cells.
+    queue: VecDeque<Request>,
+    sent: usize,
+}
+
+struct Cluster {
+    load: Load,
+    now: u32,
+    nodes: Vec<Node>,
+    holders: Vec<Readers>,
+    racks: Vec<String>,
+    /// How many cells have entered each rack.
+    entered: Vec<usize>,
+    timeouts: usize,
+}
+
+impl Load {
+    const fn size(&self) -> usize {
+        self.files * self.cells
+    }
+
+    fn holder(&self, cell: usize) -> usize {
+        (mix((cell / CHUNK) as u64) as usize % self.holders + cell % SHARES) % self.holders
+    }
+
+    pub fn simulate(self) -> Outcome {
+        let node = |number| {
+            let state = if number < self.holders { State::Here } else { State::Missing };
+            Node { cells: vec![state; self.size()], ..Node::default() }
+        };
+        let racks = self.nodes.div_ceil(RACK);
+        let mut cluster = Cluster {
+            load: self,
+            now: 0,
+            nodes: (0..self.nodes).map(node).collect(),
+            holders: (0..self.holders).map(|_| Readers::default()).collect(),
+            racks: (0..racks).map(|rack| format!("rack{rack}")).collect(),
+            entered: vec![0; racks],
+            timeouts: 0,
+        };
+        while cluster.nodes[self.holders..].iter().any(|node| node.read < self.size()) {
+            cluster.tick();
+        }
+        let copies = |cells: Option<usize>| cells.unwrap_or(0) as f64 / self.size() as f64;
+        Outcome {
+            time: copies(Some(cluster.now as usize)),
+            sent: copies(cluster.nodes.iter().map(|node| node.sent).max()),
+            entered: copies(cluster.entered.iter().copied().max()),
+            timeouts: cluster.timeouts,
+        }
+    }
+}
+
+impl Cluster {
+    fn rack_of(&self, node: usize) -> usize {
+        node % self.racks.len()
+    }
+
+    fn tick(&mut self) {
+        let mut order = Vec::from_iter(0..self.load.nodes);
+        order.sort_by_cached_key(|node| mix(u64::from(self.now) << 32 | *node as u64));
+        for &node in &order {
+            if node >= self.load.holders && u64::from(self.now) >= mix(node as u64) % START {
+                self.read(node);
+                self.prefetch(node);
+                self.give_up(node);
+            }
+        }
+        self.transfer(&order);
+        self.now += 1;
+    }
+
+    /// The program reads as far as it can.
+    fn read(&mut self, number: usize) {
+        let (per_file, bytes) = (self.load.cells, |cells: usize| cells as u64 * u64::from(CELL));
+        loop {
+            let node = &mut self.nodes[number];
+            while node.read < node.asked && node.cells[node.read] == State::Here {
+                node.read += 1;
+            }
+            let file = node.read / per_file * per_file;
+            let cell = node.asked;
+            if cell >= (node.read + KERNEL_AHEAD).min(file + per_file).min(self.load.size()) {
+                return;
+            }
+            node.asked += 1;
+            if cell == file {
+                node.readahead = Readahead::default();
+            }
+            let is_shared = node.shared.is_some_and(|last| TICK * (self.now - last) < SHARING);
+            if let Some(ahead) = node.readahead.note(bytes(cell - file), bytes(cell - file + 1), is_shared) {
+                let cell_at = |offset: u64| file + per_file.min((offset / u64::from(CELL)) as usize);
+                for cell in cell_at(ahead.range.start)..cell_at(ahead.range.end) {
+                    assert!(
+                        node.prefetches.add(cell, ahead.spread, number as u64),
+                        "a file fits into the queue"
+                    );
+                }
+                node.readahead.reached(ahead.range.end);
+            }
+            self.request(number, cell, false);
+        }
+    }
+
+    fn prefetch(&mut self, node: usize) {
+        while let Some(cell) = self.nodes[node].prefetches.begin() {
+            if !self.request(node, cell, true) {
+                self.nodes[node].prefetches.end(None);
+            }
+        }
+    }
+
+    /// Returns whether the cell was missing.
+    fn request(&mut self, reader: usize, cell: usize, is_prefetch: bool) -> bool {
+        if self.nodes[reader].cells[cell] != State::Missing {
+            return false;
+        }
+        self.nodes[reader].cells[cell] = State::Requested;
+        let holder = self.load.holder(cell);
+        let id = CellId { chunk: ChunkId((cell / CHUNK) as u64), number: (cell % CHUNK) as u32 };
+        let racks = [holder, reader].map(|node| (node, self.rack_of(node)));
+        let [from, to] =
+            racks.map(|(node, rack)| Place { node: NodeId(node as u64), domain: &self.racks[rack] });
+        let other = self.holders[holder].source((id, SHARES), from, to, Moment(TICK * self.now));
+        let source = other.map_or(holder, |node| node.0 as usize);
+        if other.is_some() {
+            (self.nodes[reader].shared, self.nodes[source].shared) = (Some(self.now), Some(self.now));
+        }
+        self.nodes[source].queue.push_back(Request { reader, cell, since: self.now, is_prefetch });
+        true
+    }
+
+    /// Who has waited too long for this node asks the holder.
+    fn give_up(&mut self, node: usize) {
+        let now = self.now;
+        while let Some(late) =
+            self.nodes[node].queue.pop_front_if(|late| TICK * (now - late.since) > PATIENCE)
+        {
+            self.timeouts += 1;
+            self.nodes[self.load.holder(late.cell)].queue.push_back(late);
+        }
+    }
+
+    /// Each node sends at most one cell, and receives at most one.
+    fn transfer(&mut self, order: &[usize]) {
+        let mut is_receiving = vec![false; self.load.nodes];
+        let (mut leaving, mut entering) = (vec![0; self.racks.len()], vec![0; self.racks.len()]);
+        let mut sent = Vec::new();
+        for &number in order {
+            let (node, from) = (&self.nodes[number], self.rack_of(number));
+            let has_link = |to| from == to || leaving[from] < RACK_LINK && entering[to] < RACK_LINK;
+            let can_send = |&Request { reader, cell, .. }: &Request| {
+                !is_receiving[reader] && node.cells[cell] == State::Here && has_link(self.rack_of(reader))
+            };
+            let at = node.queue.iter().position(can_send);
+            let Some(request) = at.and_then(|at| self.nodes[number].queue.remove(at)) else { continue };
+            self.nodes[number].sent += 1;
+            is_receiving[request.reader] = true;
+            let to = self.rack_of(request.reader);
+            if from != to {
+                leaving[from] += 1;
+                entering[to] += 1;
+                self.entered[to] += 1;
+            }
+            sent.push(request);
+        }
+        for Request { reader, cell, since, is_prefetch } in sent {
+            self.nodes[reader].cells[cell] = State::Here;
+            if is_prefetch {
+                self.nodes[reader].prefetches.end(Some(TICK * (self.now - since)));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `sim --broadcast` has five times the nodes and sixty times the bytes.
+    #[test]
+    fn two_hundred_nodes_load_a_model_nearly_as_fast_as_one() {
+        for holders in [8, 50] {
+            let outcome = Load { nodes: 200, holders, files: 1, cells: 2_048 }.simulate();
+            assert!(outcome.time < 1.3 && outcome.entered < 1.1, "{holders} holders: {outcome}");
+        }
+    }
+}

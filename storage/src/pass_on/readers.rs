@@ -1,0 +1,194 @@
+//! On a holder: decides from which node each reader gets a cell. Pure.
+//!
+//! A node can only pass a cell on to nodes that ask for it later. The next one goes to the reader that has recently sent least, so that
+//! all links are equally busy. Among equals, the reader nearest to the holder is chosen, so that nobody waits long.
+
+use super::CellId;
+use hfcache_base::NodeId;
+use hfcache_base::seam::Moment;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// To how many nodes a reader passes a cell on, unless no other one can.
+const FAN_OUT: u32 = 2;
+/// How long to remember who has read a cell.
+const REMEMBER: Duration = Duration::from_secs(30);
+/// Most readers to remember, over all cells.
+const READERS_MAX: usize = 1 << 18;
+/// What each cell that a node sends adds to its load.
+const CELL_LOAD: u32 = 256;
+/// What each step from the holder counts.
+const STEP_LOAD: u32 = CELL_LOAD / 8;
+/// How often old cells are forgotten, and a quarter of each load.
+const SWEEP_EVERY: Duration = Duration::from_secs(4);
+
+/// A node and its failure domain. Links between domains may be slow.
+#[derive(Clone, Copy)]
+pub struct Place<'a> {
+    pub node: NodeId,
+    pub domain: &'a str,
+}
+
+#[derive(Default)]
+pub struct Readers {
+    cells: BTreeMap<CellId, ReadBy>,
+    /// Readers of all cells.
+    count: usize,
+    swept: Moment,
+    /// Positions in `loads`.
+    nodes: BTreeMap<NodeId, usize>,
+    /// How much each node has recently sent.
+    loads: Vec<u32>,
+    domains: BTreeMap<String, usize>,
+}
+
+#[derive(Default)]
+struct ReadBy {
+    readers: Vec<Reader>,
+    last: Moment,
+}
+
+struct Reader {
+    node: NodeId,
+    /// Position in [`Readers::loads`].
+    number: usize,
+    domain: usize,
+    /// Steps from the holder.
+    depth: u32,
+    /// How many others get the cell from this node.
+    passes_on: u32,
+}
+
+impl Readers {
+    /// Notes that a node wants a cell. Returns the node where it should get it; `None`: from the holder.
+    ///
+    /// The holder has one in `shares` of the cells of the chunk. So it can send each that often in the time that a reader needs for all.
+    pub fn source(
+        &mut self,
+        (cell, shares): (CellId, usize),
+        holder: Place<'_>,
+        reader: Place<'_>,
+        now: Moment,
+    ) -> Option<NodeId> {
+        self.sweep(now);
+        let (number, domain) = self.numbers(reader);
+        let Self { cells, loads, .. } = self;
+        let ReadBy { readers, last } = cells.entry(cell).or_default();
+        *last = now;
+        let (mut direct, mut is_first) = (0, true);
+        for known in readers.iter() {
+            if known.number == number {
+                // It has lost the cell. The others may depend on it.
+                return None;
+            }
+            direct += usize::from(known.depth == 1);
+            is_first &= known.domain != domain;
+        }
+        // Only the first reader of a domain gets the cell from outside.
+        let is_direct = direct < shares && (is_first || reader.domain == holder.domain);
+        let able = readers.iter_mut().filter(|from| !is_direct && (is_first || from.domain == domain));
+        let cost = |from: &Reader| loads[from.number].saturating_add(from.depth * STEP_LOAD);
+        let from = able.min_by_key(|from| (from.passes_on >= FAN_OUT, cost(from)));
+        let (source, depth) = from.map_or((None, 1), |from| {
+            from.passes_on += 1;
+            loads[from.number] = loads[from.number].saturating_add(CELL_LOAD);
+            (Some(from.node), from.depth + 1)
+        });
+        readers.push(Reader { node: reader.node, number, domain, depth, passes_on: 0 });
+        self.count += 1;
+        source
+    }
+
+    /// Numbers for a node and its domain, which are faster to compare and to look up.
+    fn numbers(&mut self, Place { node, domain }: Place<'_>) -> (usize, usize) {
+        let number = *self.nodes.entry(node).or_insert(self.loads.len());
+        self.loads.resize(self.nodes.len(), 0);
+        if !self.domains.contains_key(domain) {
+            self.domains.insert(domain.to_owned(), self.domains.len());
+        }
+        (number, self.domains[domain])
+    }
+
+    /// Forgets old cells, and the older half of all if there are too many readers.
+    fn sweep(&mut self, now: Moment) {
+        let is_full = self.count >= READERS_MAX;
+        if !is_full && now.since(self.swept) < SWEEP_EVERY {
+            return;
+        }
+        self.cells.retain(|_, read| now.since(read.last) < REMEMBER);
+        if is_full {
+            let mut by_age: Vec<_> = self.cells.iter().map(|(cell, read)| (read.last, *cell)).collect();
+            by_age.sort_unstable();
+            for (_, cell) in &by_age[..by_age.len().div_ceil(2)] {
+                self.cells.remove(cell);
+            }
+        }
+        self.loads.iter_mut().for_each(|load| *load -= *load / 4);
+        if self.cells.is_empty() {
+            *self = Self::default();
+        }
+        self.count = self.cells.values().map(|read| read.readers.len()).sum();
+        self.swept = now;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hfcache_base::ChunkId;
+
+    fn ask(readers: &mut Readers, number: u32, node: u64, domain: &str, now: Moment) -> Option<NodeId> {
+        let cell = CellId { chunk: ChunkId(7), number };
+        let holder = Place { node: NodeId(5_000), domain: "" };
+        readers.source((cell, 2), holder, Place { node: NodeId(node), domain }, now)
+    }
+
+    #[test]
+    fn readers_share_the_work_even_if_they_always_ask_in_the_same_order() {
+        let mut readers = Readers::default();
+        let mut sent: BTreeMap<Option<NodeId>, u32> = BTreeMap::new();
+        for number in 0..50 {
+            let mut depth: BTreeMap<Option<NodeId>, u32> = [(None, 0)].into();
+            let mut here: BTreeMap<Option<NodeId>, u32> = BTreeMap::new();
+            for node in 1..=300 {
+                let source = ask(&mut readers, number, node, "", Moment::default());
+                *here.entry(source).or_default() += 1;
+                depth.insert(Some(NodeId(node)), depth[&source] + 1);
+            }
+            assert!(here.values().all(|count| *count <= FAN_OUT), "{here:?}");
+            // At first everybody waits for the same cell, so its way must be short.
+            assert!(number > 0 || depth.values().all(|depth| *depth <= 17), "{depth:?}");
+            here.into_iter().for_each(|(node, count)| *sent.entry(node).or_default() += count);
+        }
+        sent.remove(&None);
+        assert!(sent.len() > 150 && sent.values().all(|count| *count <= 90), "{sent:?}");
+        // Who asks again gets it from the holder, and so does who asks much later.
+        assert_eq!(ask(&mut readers, 3, 200, "", Moment::default()), None);
+        assert_eq!(ask(&mut readers, 3, 1_001, "", Moment(REMEMBER)), None);
+    }
+
+    #[test]
+    fn a_cell_enters_each_domain_once() {
+        let mut readers = Readers::default();
+        let rack = |node: u64| node % 10;
+        let mut entered = Vec::new();
+        for node in 0..200 {
+            let source = ask(&mut readers, 0, node, &format!("rack{}", rack(node)), Moment::default());
+            entered.extend(source.is_none_or(|from| rack(from.0) != rack(node)).then_some(rack(node)));
+        }
+        assert_eq!(entered, Vec::from_iter(0..10));
+    }
+
+    #[test]
+    fn memory_is_bounded_and_the_newest_cells_stay() {
+        let mut readers = Readers::default();
+        let cells = READERS_MAX as u32;
+        for number in 0..cells {
+            for node in 1..=2 {
+                ask(&mut readers, number, node, "", Moment(Duration::from_micros(number.into())));
+                assert!(readers.count <= READERS_MAX);
+            }
+        }
+        assert!(ask(&mut readers, cells - 1_000, 3, "", Moment(Duration::from_secs(1))).is_some());
+    }
+}
