@@ -58,6 +58,7 @@ def loaders(system, writer, reader):
         for name, load in loads.items():
             system.make_cold()
             yield f"{name}: cold", "s", seconds(load)
-            yield f"{name}: again", "s", seconds(load)
+            yield f"{name}: a second time", "s", seconds(load)
             drop_page_cache()
-            yield f"{name}: again, page cache dropped", "s", seconds(load)
+            yield f"{name}: page cache dropped", "s", seconds(load)
+            yield f"{name}: from the page cache", "s", seconds(load)
