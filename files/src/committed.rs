@@ -3,8 +3,6 @@
 
 mod flight;
 
-pub(crate) use flight::Wanted;
-
 use crate::env::Env;
 use bytes::Bytes;
 use flight::{Flight, Landed};

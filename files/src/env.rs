@@ -1,6 +1,5 @@
 //! What all files of this node share: the cluster, the clock, and limits.
 
-use crate::committed::Wanted;
 use crate::pages::PageVersions;
 use crate::prefetch::Prefetches;
 use crate::traffic::Counting;
@@ -24,6 +23,9 @@ pub(crate) const CHUNK_DEADLINE: Duration = Duration::from_secs(25);
 pub(crate) const CHANGE_DEADLINE: Duration = Duration::from_secs(35);
 /// Chunks being stored at a time, by all writers: each is in memory with its parity.
 const PUTS_MAX: usize = 6;
+
+/// Begins to fetch a cell that a reader will probably ask for.
+pub(crate) type Wanted = Box<dyn FnOnce(&Arc<Env>) + Send>;
 
 pub(crate) struct Env {
     pub(crate) meta: Arc<dyn Meta>,

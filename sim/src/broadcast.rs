@@ -6,7 +6,7 @@ use hfcache_base::placement::mix;
 use hfcache_base::seam::Moment;
 use hfcache_base::{ChunkId, NodeId};
 use hfcache_files::{Prefetches, Readahead};
-use hfcache_storage::pass_on::{CellId, PATIENCE, Place, Readers, SHARING};
+use hfcache_storage::pass_on::{CellId, NodeInDomain, PATIENCE, Readers, SHARING};
 use std::collections::VecDeque;
 use std::fmt;
 use std::time::Duration;
@@ -201,7 +201,7 @@ impl Cluster {
         let id = CellId { chunk: ChunkId((cell / CHUNK) as u64), number: (cell % CHUNK) as u32 };
         let racks = [holder, reader].map(|node| (node, self.rack_of(node)));
         let [from, to] =
-            racks.map(|(node, rack)| Place { node: NodeId(node as u64), domain: &self.racks[rack] });
+            racks.map(|(node, rack)| NodeInDomain { node: NodeId(node as u64), domain: &self.racks[rack] });
         let other = self.holders[holder].source((id, SHARES), from, to, Moment(TICK * self.now));
         let source = other.map_or(holder, |node| node.0 as usize);
         if other.is_some() {

@@ -11,7 +11,7 @@
 
 mod readers;
 
-pub use readers::{Place, Readers};
+pub use readers::{NodeInDomain, Readers};
 
 use crate::pool::IoPool;
 use crate::shard::ShardKey;

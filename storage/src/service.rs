@@ -2,7 +2,7 @@
 
 use crate::local::{Cells, LocalShards};
 use crate::namespace::Namespace;
-use crate::pass_on::{CellId, Place, Readers};
+use crate::pass_on::{CellId, NodeInDomain, Readers};
 use crate::shard::{CELLS_MAX, Header, ShardKey};
 use crate::status::Redundancy;
 use async_trait::async_trait;
@@ -159,7 +159,8 @@ impl ShardService {
                 self.local.note_read();
                 let map = self.namespace.get().map(|meta| meta.map()).unwrap_or_default();
                 let domain_of = |node| map.nodes.get(&node).map_or("", |node| node.domain.as_str());
-                let [holder, reader] = [self.me, from].map(|node| Place { node, domain: domain_of(node) });
+                let [holder, reader] =
+                    [self.me, from].map(|node| NodeInDomain { node, domain: domain_of(node) });
                 let (shares, now) = (usize::from(key.data), self.local.clock.now());
                 let source = CellId::of_shard(key, row)
                     .and_then(|cell| self.readers.lock().source((cell, shares), holder, reader, now));

@@ -45,6 +45,6 @@ fn nodes_that_load_the_same_model_help_each_other() {
     for (node, before) in before.into_iter().enumerate() {
         let [sent, received] = [0, 1].map(|way| (traffic(node)[way] - before[way]) as f64 / size as f64);
         println!("  node {node} sent {sent:.2} and received {received:.2} times the file");
-        assert!(sent < 2.0 && received < 2.0, "the links carried the same bytes several times");
+        assert!(sent < 1.6 && received < 1.6, "the links carried the same bytes several times");
     }
 }

@@ -1,7 +1,7 @@
 //! Brings cells into the local file: each one only once, however many readers wait for it.
 
 use super::{Cell, Committed};
-use crate::env::{CHUNK_DEADLINE, Env};
+use crate::env::{CHUNK_DEADLINE, Env, Wanted};
 use crate::readahead::Ahead;
 use bytes::Bytes;
 use hfcache_base::limits::COPY_MAX;
@@ -34,14 +34,6 @@ impl Flight {
     }
 }
 
-/// A cell that a reader will probably ask for.
-pub(crate) struct Wanted {
-    content: Weak<Committed>,
-    cell: Cell,
-    /// Gone once the reader has jumped elsewhere or closed the file.
-    run: Weak<()>,
-}
-
 /// Counts a prefetch until it is dropped.
 struct Prefetch {
     env: Arc<Env>,
@@ -54,16 +46,23 @@ impl Drop for Prefetch {
     }
 }
 
-/// Starts the prefetches for which there is room.
-fn start_prefetches(env: &Arc<Env>) {
-    loop {
-        let Some(Wanted { content, cell, run }) = env.prefetches.lock().begin() else { return };
+/// What happens when it is the turn of a cell. Nothing if its reader has meanwhile jumped elsewhere or closed the file.
+fn wanted(content: Weak<Committed>, cell: Cell, run: Weak<()>) -> Wanted {
+    Box::new(move |env| {
         let prefetch = Prefetch { env: Arc::clone(env), took: None };
         if let Some(content) = content.upgrade().filter(|_| run.strong_count() > 0)
             && content.local(env).is_some_and(|local| !local.missing(cell.file.clone()).is_empty())
         {
             content.start(env, cell, Some(prefetch));
         }
+    })
+}
+
+/// Starts the prefetches for which there is room.
+fn start_prefetches(env: &Arc<Env>) {
+    loop {
+        let Some(wanted) = env.prefetches.lock().begin() else { return };
+        wanted(env);
     }
 }
 
@@ -78,7 +77,7 @@ impl Committed {
         let mut reached = range.end;
         for cell in self.cells(env, &range) {
             let start = cell.file.start;
-            let wanted = Wanted { content: Arc::downgrade(self), cell, run: ahead.run.clone() };
+            let wanted = wanted(Arc::downgrade(self), cell, ahead.run.clone());
             if !env.prefetches.lock().add(wanted, ahead.spread, seed) {
                 reached = start.max(range.start);
                 break;

@@ -13,7 +13,7 @@ use std::time::Duration;
 const FAN_OUT: u32 = 2;
 /// How long to remember who has read a cell.
 const REMEMBER: Duration = Duration::from_secs(30);
-/// Most readers to remember, over all cells.
+/// Most readers to remember, over all cells. Each needs 32 bytes.
 const READERS_MAX: usize = 1 << 18;
 /// What each cell that a node sends adds to its load.
 const CELL_LOAD: u32 = 256;
@@ -24,7 +24,7 @@ const SWEEP_EVERY: Duration = Duration::from_secs(4);
 
 /// A node and its failure domain. Links between domains may be slow.
 #[derive(Clone, Copy)]
-pub struct Place<'a> {
+pub struct NodeInDomain<'a> {
     pub node: NodeId,
     pub domain: &'a str,
 }
@@ -66,8 +66,8 @@ impl Readers {
     pub fn source(
         &mut self,
         (cell, shares): (CellId, usize),
-        holder: Place<'_>,
-        reader: Place<'_>,
+        holder: NodeInDomain<'_>,
+        reader: NodeInDomain<'_>,
         now: Moment,
     ) -> Option<NodeId> {
         self.sweep(now);
@@ -100,7 +100,7 @@ impl Readers {
     }
 
     /// Numbers for a node and its domain, which are faster to compare and to look up.
-    fn numbers(&mut self, Place { node, domain }: Place<'_>) -> (usize, usize) {
+    fn numbers(&mut self, NodeInDomain { node, domain }: NodeInDomain<'_>) -> (usize, usize) {
         let number = *self.nodes.entry(node).or_insert(self.loads.len());
         self.loads.resize(self.nodes.len(), 0);
         if !self.domains.contains_key(domain) {
@@ -139,8 +139,8 @@ mod tests {
 
     fn ask(readers: &mut Readers, number: u32, node: u64, domain: &str, now: Moment) -> Option<NodeId> {
         let cell = CellId { chunk: ChunkId(7), number };
-        let holder = Place { node: NodeId(5_000), domain: "" };
-        readers.source((cell, 2), holder, Place { node: NodeId(node), domain }, now)
+        let holder = NodeInDomain { node: NodeId(5_000), domain: "" };
+        readers.source((cell, 2), holder, NodeInDomain { node: NodeId(node), domain }, now)
     }
 
     #[test]
