@@ -220,7 +220,7 @@ impl Committed {
         }
         let cells = self.cells(env, &range);
         let flights: Vec<(u64, Flight)> =
-            cells.into_iter().map(|c| (c.file.start, self.flight(env, c))).collect();
+            cells.into_iter().map(|c| (c.file.start, self.flight(env, c, None))).collect();
         self.lay_plain(env, &range);
         let mut unstored = Unstored::new();
         for (at, flight) in flights {

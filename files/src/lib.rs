@@ -57,6 +57,7 @@ pub use names::Row;
 pub use open::Opened;
 #[doc(hidden)]
 pub use prefetch::Prefetches;
+pub use prefetch::turn_of;
 #[doc(hidden)]
 pub use readahead::{Ahead, Readahead};
 pub use traffic::{Traffic, TrafficReport};

@@ -14,6 +14,11 @@ const SLOW: Duration = Duration::from_millis(1_500);
 /// Most cells that wait for their turn.
 const QUEUE_MAX: usize = 2_048;
 
+/// When to fetch the item with this number, so that up to `spread` later ones may overtake it. Each `seed` gives another order.
+pub fn turn_of(number: u64, spread: u64, seed: u64) -> u64 {
+    number + mix(mix(seed) ^ number) % (spread + 1)
+}
+
 pub struct Prefetches<T> {
     limit: usize,
     flying: usize,
@@ -30,13 +35,12 @@ impl<T> Default for Prefetches<T> {
 }
 
 impl<T> Prefetches<T> {
-    /// Queues a cell, unless too many wait. Up to `spread` later ones may overtake it; `seed` decides how many.
+    /// Queues a cell, unless too many wait. For `spread` and `seed`, see [`turn_of`].
     pub fn add(&mut self, cell: T, spread: u64, seed: u64) -> bool {
         let has_room = self.queue.len() < QUEUE_MAX;
         if has_room {
             self.added += 1;
-            let turn = self.added + mix(mix(seed) ^ self.added) % (spread + 1);
-            self.queue.insert((turn, self.added), cell);
+            self.queue.insert((turn_of(self.added, spread, seed), self.added), cell);
         }
         has_room
     }

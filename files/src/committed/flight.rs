@@ -35,7 +35,7 @@ impl Flight {
 }
 
 /// Counts a prefetch until it is dropped.
-struct Prefetch {
+pub(super) struct Prefetch {
     env: Arc<Env>,
     took: Option<Duration>,
 }
@@ -53,7 +53,7 @@ fn wanted(content: Weak<Committed>, cell: Cell, run: Weak<()>) -> Wanted {
         if let Some(content) = content.upgrade().filter(|_| run.strong_count() > 0)
             && content.local(env).is_some_and(|local| !local.missing(cell.file.clone()).is_empty())
         {
-            content.start(env, cell, Some(prefetch));
+            content.flight(env, cell, Some(prefetch));
         }
     })
 }
@@ -88,11 +88,7 @@ impl Committed {
     }
 
     /// Starts to fetch a cell, unless it is on its way.
-    pub(super) fn flight(self: &Arc<Self>, env: &Arc<Env>, cell: Cell) -> Flight {
-        self.start(env, cell, None)
-    }
-
-    fn start(self: &Arc<Self>, env: &Arc<Env>, cell: Cell, early: Option<Prefetch>) -> Flight {
+    pub(super) fn flight(self: &Arc<Self>, env: &Arc<Env>, cell: Cell, early: Option<Prefetch>) -> Flight {
         let mut flights = self.flights.lock();
         if let Some(flight) = flights.get(&cell.file.start) {
             return flight.clone();

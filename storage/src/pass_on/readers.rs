@@ -13,7 +13,7 @@ use std::time::Duration;
 const FAN_OUT: u32 = 2;
 /// How long to remember who has read a cell.
 const REMEMBER: Duration = Duration::from_secs(30);
-/// Most readers to remember, over all cells. Each needs 32 bytes.
+/// Most readers to remember, over all cells.
 const READERS_MAX: usize = 1 << 18;
 /// What each cell that a node sends adds to its load.
 const CELL_LOAD: u32 = 256;

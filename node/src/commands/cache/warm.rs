@@ -16,8 +16,8 @@ use anyhow::{Context, bail};
 use clap::Args;
 use futures::{StreamExt, stream};
 use hfcache_base::access::User;
-use hfcache_base::placement::mix;
 use hfcache_base::{Error, InodeId, Kind, NodeId, Result};
+use hfcache_files::turn_of;
 use hfcache_hub::{PlainCache, RepoAt};
 use indicatif::ProgressBar;
 use serde::{Deserialize, Serialize};
@@ -28,7 +28,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Parts that a node reads at a time.
 const PARTS_AT_ONCE: usize = 4;
 /// Each node reads the parts in its own order, so that each is among the first for some and passes them on. So many may overtake one.
-const PARTS_SPREAD: u64 = 8;
+const PARTS_SPREAD: u64 = 7;
 /// Most nodes that read at a time. They pass the data on to each other, so many hardly take longer than a few.
 const NODES_AT_ONCE: usize = 1_024;
 /// Names that mean every node.
@@ -178,7 +178,7 @@ impl AdminRequest for Warm {
         };
         let warm = async |(id, name): (NodeId, String)| {
             let mut order = Vec::from_iter((0..).zip(parts.iter().copied()));
-            order.sort_by_key(|(at, _)| at + mix(mix(id.0) ^ at) % PARTS_SPREAD);
+            order.sort_by_key(|(at, _)| turn_of(*at, PARTS_SPREAD, id.0));
             let mut reads =
                 stream::iter(order).map(|(_, part)| read(id, part)).buffer_unordered(PARTS_AT_ONCE);
             while let Some(result) = reads.next().await {
