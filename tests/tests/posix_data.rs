@@ -31,6 +31,7 @@ const CHECKS: &[Check] = &[
     ("truncate_under_a_reader", truncate_under_a_reader),
     ("growth_under_a_mapping", growth_under_a_mapping),
     ("growth_under_a_reader", growth_under_a_reader),
+    ("nothing_behind_the_end", nothing_behind_the_end),
 ];
 
 #[test]
@@ -585,4 +586,27 @@ fn growth_under_a_reader(two: &Two) {
             }
         });
     }
+}
+
+/// A program waits for the byte behind the next end of a growing file. Each end is one byte into a page.
+fn nothing_behind_the_end(two: &Two) {
+    const PAGE: [u8; 4096] = [b'x'; 4096];
+    let (a, b) = two.both("log");
+    write(&a, b"x");
+    let (mut log, follower) = (appender(&a), File::open(b).expect("open"));
+    thread::scope(|scope| {
+        let writer = scope.spawn(move || {
+            for _ in 0..200 {
+                log.write_all(&PAGE).expect("append");
+                log.sync_all().expect("sync");
+            }
+        });
+        let (mut byte, mut at) = ([0], 1);
+        while !writer.is_finished() {
+            if follower.read_at(&mut byte, at).expect("read") == 1 {
+                assert_eq!(byte, *b"x", "at {at}");
+                at += PAGE.len() as u64;
+            }
+        }
+    });
 }

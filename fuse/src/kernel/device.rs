@@ -1,6 +1,6 @@
 //! One descriptor of `/dev/fuse`.
 
-use super::abi::{OUT_HEADER, flag};
+use super::abi::{OUT_HEADER, flag, notice};
 use hfcache_base::{Error, Kind, Result};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
@@ -10,6 +10,8 @@ use std::path::Path;
 
 /// Join the parts of a reply if there are more; the kernel takes at most 1,024.
 const PARTS_MAX: usize = 512;
+/// Size of `fuse_notify_store_out`.
+const STORE_HEAD: usize = 24;
 
 /// `FUSE_DEV_IOC_BACKING_OPEN` with its argument.
 #[repr(C)]
@@ -121,9 +123,28 @@ impl Device {
         self.send(unique | flag::INT_REQ, -libc::EAGAIN, &[]).is_ok()
     }
 
-    /// Sends a notification.
+    /// Sends a notification. A STORE without its one byte only extends the file.
     pub(super) fn notice(&self, code: i32, body: &[u8]) -> Result<(), Errno> {
+        if code == notice::STORE && body.len() == STORE_HEAD {
+            return self.extend(body);
+        }
         self.send(0, code, &[body])
+    }
+
+    /// The kernel sets the size before it copies the data of a STORE. If it cannot read the data, no page changes. It would ignore a
+    /// STORE of no bytes, and a made-up byte could reach a reader.
+    fn extend(&self, store: &[u8]) -> Result<(), Errno> {
+        let head = [&header(0, notice::STORE, store.len() + 1)?, store].concat();
+        let parts = [
+            libc::iovec { iov_base: head.as_ptr().cast_mut().cast(), iov_len: head.len() },
+            libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 1 },
+        ];
+        // SAFETY: both parts outlive the call. The kernel only reads them, and fails with EFAULT at the null pointer.
+        let sent = unsafe { libc::writev(self.0.as_raw_fd(), parts.as_ptr(), 2) };
+        match Errno::from_io_error(&std::io::Error::last_os_error()) {
+            Some(errno) if sent < 0 && errno != Errno::FAULT => Err(errno),
+            _ => Ok(()),
+        }
     }
 
     fn send(&self, unique: u64, error: i32, parts: &[&[u8]]) -> Result<(), Errno> {
@@ -131,11 +152,7 @@ impl Device {
             let joined = parts.concat();
             return self.send(unique, error, &[&joined]);
         }
-        let len = OUT_HEADER + parts.iter().map(|part| part.len()).sum::<usize>();
-        let mut header = [0; OUT_HEADER];
-        header[..4].copy_from_slice(&u32::try_from(len).map_err(|_| Errno::INVAL)?.to_ne_bytes());
-        header[4..8].copy_from_slice(&error.to_ne_bytes());
-        header[8..].copy_from_slice(&unique.to_ne_bytes());
+        let header = header(unique, error, parts.iter().map(|part| part.len()).sum())?;
         let done = if parts.is_empty() {
             rustix::io::write(&self.0, &header)
         } else if let [part] = parts {
@@ -148,6 +165,15 @@ impl Device {
         };
         done.map(drop)
     }
+}
+
+/// The header of a reply or notification with a body of `len` bytes.
+fn header(unique: u64, error: i32, len: usize) -> Result<[u8; OUT_HEADER], Errno> {
+    let mut header = [0; OUT_HEADER];
+    header[..4].copy_from_slice(&u32::try_from(OUT_HEADER + len).map_err(|_| Errno::INVAL)?.to_ne_bytes());
+    header[4..8].copy_from_slice(&error.to_ne_bytes());
+    header[8..].copy_from_slice(&unique.to_ne_bytes());
+    Ok(header)
 }
 
 impl AsFd for Device {

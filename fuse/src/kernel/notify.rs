@@ -4,8 +4,8 @@
 //! - *attributes*: sets a flag on the inode. It may only block on an eviction of that very inode, and then only for
 //!   WRITEs of pages dirtied through `mmap`. So a WRITE must never wait for the thread that sends notifications.
 //! - *pages*: locks each page, so it waits for READs in flight on it.
-//! - *size*: there is no notification for it, but storing a byte past the end extends the file. It waits for a READ or
-//!   WRITE of the page it is in.
+//! - *size*: there is no notification for it, but an attempt to store a byte past the end extends the file. It waits for a
+//!   READ or WRITE of the page it is in.
 //! - *names*: takes the directory's lock, so it waits for every request in flight there: lookups, listings, and changes
 //!   of the directory or its attributes. A name that is gone is removed, along with anything mounted on it, so a late
 //!   reply about it does no harm. A doubtful name is looked up on its next use; if it still refers to the same inode,
@@ -114,16 +114,18 @@ impl FrontCache for Notifier {
     fn grown(&self, ino: InodeId, from: u64, size: u64) {
         let from = i64::try_from(from).unwrap_or(i64::MAX);
         self.inval_inode(ino, from);
-        // Storing the last byte sets the size. Any value will do, because the page still has to be read. That is not so if the
-        // byte is the first of its page. Then store the next one, and the kernel corrects the size when it reads the page.
-        let last = size.saturating_sub(1);
+        // Announces the last byte, but leaves it out.
         let mut out = Small::default();
         out.u64(ino.0);
-        out.u64(if last.is_multiple_of(rustix::param::page_size() as u64) { size } else { last });
+        out.u64(size.saturating_sub(1));
         out.u32(1);
         out.u32(0);
-        out.put(&[0]);
-        match self.notice(notice::STORE, out.as_slice()) {
+        let told = match self.notice(notice::STORE, out.as_slice()) {
+            // The helper outlives upgrades, and an older one cannot send this.
+            Err(Errno::INVAL) => self.device.notice(notice::STORE, out.as_slice()),
+            told => told,
+        };
+        match told {
             Ok(()) | Err(Errno::NOENT | Errno::NODEV | Errno::NOTCONN | Errno::PERM) => {}
             Err(error) => warn!(%ino, %error, "report a new file size to the kernel"),
         }
