@@ -23,8 +23,9 @@ use tracing_subscriber::{EnvFilter, Registry, reload};
 
 const LEVEL_VARIABLE: &str = "HFCACHE_LOG";
 
-/// What libraries log.
-const LIBRARIES: &str = "warn,openraft=error";
+/// What libraries log. `raft_inner` logs an error for each message that arrives during a normal stop. Its callers get these errors
+/// too, and a real failure of Raft is logged as such.
+const LIBRARIES: &str = "warn,openraft=error,openraft::raft::raft_inner=off";
 
 /// Changes the filter while the node runs.
 static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
