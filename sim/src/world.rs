@@ -7,9 +7,9 @@ use crate::kernel::Kernel;
 use crate::net::Wires;
 use crate::power::Power;
 use hfcache_base::limits::{GIB, MIB};
-use hfcache_base::meta::{Op, Reply, Timestamp, Token, TokenUse};
-use hfcache_base::seam::{Chunks, Clock, Meta};
-use hfcache_base::{Error, Kind, NodeId, Notes, Result};
+use hfcache_base::meta::{Applied, Change, Op, Reply, Timestamp, Token, TokenUse};
+use hfcache_base::seam::{ChangeSink, Chunks, Clock, Meta};
+use hfcache_base::{Error, Kind, NodeId, Notes, Result, SessionId};
 use hfcache_files::{Files, FilesOptions};
 use hfcache_raft::consensus::log_sizes::Keep;
 use hfcache_raft::consensus::node::{Consensus, Failure, OpenOptions};
@@ -17,10 +17,10 @@ use hfcache_storage::shard::ShardKey;
 use hfcache_storage::shard_files::ShardFiles;
 use hfcache_storage::{Pace, Store, StoreOptions};
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -61,6 +61,8 @@ pub struct Machine {
     starts: AtomicU64,
     start: Instant,
     excuse: Mutex<Excuse>,
+    /// The session of the current run.
+    session: Mutex<Option<SessionId>>,
     /// When it lost power last.
     lost_power: Mutex<Option<Duration>>,
 }
@@ -100,7 +102,7 @@ impl Machine {
         }
     }
 
-    fn may_lose_session(&self) -> bool {
+    fn has_excuse(&self) -> bool {
         let excuse = self.excuse.lock();
         excuse.cut_off || self.start.elapsed() < excuse.until
     }
@@ -136,6 +138,25 @@ pub struct World {
     pub repaired: AtomicBool,
     /// What went wrong first.
     wrong: Mutex<Option<String>>,
+    /// For each closed session: the nodes that had an excuse when it was closed.
+    excused: Mutex<BTreeMap<SessionId, BTreeSet<NodeId>>>,
+}
+
+/// Notes when a session is closed. Its node may learn of that much later, when its excuse has expired.
+struct ClosedSessions(Weak<World>);
+
+impl ChangeSink for ClosedSessions {
+    fn applied(&self, batch: &[Applied]) {
+        let Some(world) = self.0.upgrade() else { return };
+        let excused = || world.machines.iter().filter(|m| m.has_excuse()).map(|m| m.id).collect();
+        for change in batch.iter().flat_map(|applied| &applied.changes) {
+            if let Change::SessionClosed(session) = change {
+                world.excused.lock().entry(*session).or_insert_with(excused);
+            }
+        }
+    }
+
+    fn replaced(&self) {}
 }
 
 /// The join token of all nodes but the first.
@@ -175,6 +196,7 @@ impl World {
                 starts: AtomicU64::new(0),
                 start,
                 excuse: Mutex::default(),
+                session: Mutex::default(),
                 lost_power: Mutex::default(),
             })
         };
@@ -188,6 +210,7 @@ impl World {
             down_out: Duration::from_secs(if dice.happens(300) { 20 } else { 600 }),
             repaired: AtomicBool::new(false),
             wrong: Mutex::default(),
+            excused: Mutex::default(),
         });
         let first = &world.machines[0];
         world.start_program(first, None).await?;
@@ -283,6 +306,8 @@ impl World {
             OpenOptions::new(raft, machine.id, disk.clone(), net.clone(), clock.clone(), rng.clone());
         (options.log_keep, options.down_out) = (self.log_keep, Some(self.down_out));
         let consensus = Consensus::open(options).await?;
+        *machine.session.lock() = None;
+        consensus.subscribe(Arc::new(ClosedSessions(Arc::downgrade(self))));
         self.watch(machine, power, &consensus);
         let mut options = StoreOptions::new(DATA.into(), disk, net, clock.clone(), rng);
         (options.reserve, options.hot_floor) = (64 * MIB, GIB / 4);
@@ -291,7 +316,8 @@ impl World {
         if found {
             consensus.initialize(add_node(machine.id, true)).await?;
         }
-        consensus.open_session().await?;
+        let session = consensus.open_session().await?;
+        *machine.session.lock() = Some(session.id);
         let meta: Arc<dyn Meta> = consensus.clone();
         store.attach(&meta);
         consensus.decide_with(store.clone(), true).await?;
@@ -319,7 +345,7 @@ impl World {
             tracing::info!(node = %machine.id, %why, "failed");
             let expected = match why {
                 Failure::Raft(_) => machine.disk().is_faulty(),
-                Failure::SessionLost => machine.may_lose_session(),
+                Failure::SessionLost => world.may_lose_session(&machine),
             };
             if !expected {
                 world.wrong(|| format!("{} failed: {why}", machine.id));
@@ -329,6 +355,13 @@ impl World {
                 world.restart(&machine, false);
             }
         });
+    }
+
+    fn may_lose_session(&self, machine: &Machine) -> bool {
+        let session = *machine.session.lock();
+        let was_excused = session.and_then(|id| Some(self.excused.lock().get(&id)?.contains(&machine.id)));
+        // A node also gives up a session that is still open, if it cannot record its changes.
+        was_excused.unwrap_or_else(|| machine.has_excuse())
     }
 
     /// The nodes that are ready, by id.

@@ -31,6 +31,7 @@ fn earlier_violations_are_gone() {
         ("shared", "40", "104", "an open file was deleted while its node was cut off"),
         ("trees", "15", "1364", "the cluster time stood still after a power cut"),
         ("trees", "15", "2559", "the last intact copy was deleted as surplus"),
+        ("trees", "20", "2386451981", "a false alarm: a node learned late that its session had ended"),
     ] {
         let (text, good) = simulate(trouble, &["--workload", workload, "--seed", seed]);
         assert!(good, "{violation}: {text}");
