@@ -9,7 +9,7 @@ use serde_json::Value;
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -390,36 +390,47 @@ fn a_process_is_replaced_while_a_program_waits_for_it_in_a_changed_directory() {
     cluster.node_mut(1).prepare_starts(ENDS.len());
     let guard = cluster.node(1).guard();
     let mut ends = ENDS.into_iter().peekable();
-    // The kernel keeps a name only for a moment, so a busy machine may need several attempts.
+    // A busy machine may need several attempts.
     for attempt in 0.. {
         let Some(&end) = ends.peek() else { break };
         assert!(attempt < 30, "the guard never waits for the lock of the directory");
         let [here, there] = [0, 1].map(|node| cluster.path(node, &attempt.to_string()));
         fs::create_dir(&here).expect("mkdir");
         std::os::unix::fs::chown(&here, Some(4711), None).expect("chown");
-        fs::write(here.join("name"), "x").expect("write");
+        let names: Vec<String> = (0..60).map(|n| format!("name{n}")).collect();
+        names.iter().for_each(|name| fs::write(here.join(name), "x").expect("write"));
         // The first look recalls the directory, and its result is not cached.
-        (0..2).for_each(|_| assert!(there.join("name").exists()));
+        (0..2).for_each(|_| assert!(names.iter().all(|name| there.join(name).exists())));
         let mut slow = Command::new("setpriv")
             .args(["--reuid=4711", "--regid=4711", "--clear-groups", "mkdir", "new", "next"])
             .current_dir(&there)
             .spawn()
             .expect("start mkdir");
-        thread::sleep(Duration::from_millis(100));
-        let changing = thread::spawn(move || fs::rename(here.join("name"), here.join("other")));
-        while !changing.is_finished() {
-            if waits(guard, "relay") {
-                renew(&mut cluster, 1, end);
-                open.read_exact_at(&mut [0], 0).expect("read an open file");
-                ends.next();
-                break;
+        let other = |dir: &Path, name: &str| dir.join(name).with_extension("other");
+        // `mkdir` also waits without the lock, so names keep changing for a while.
+        let change = |name: &String| {
+            thread::sleep(Duration::from_millis(100));
+            // The kernel keeps a name only for a moment. Looking at it again needs no lock.
+            assert!(there.join(name).exists());
+            fs::rename(here.join(name), other(&here, name)).expect("rename on the other node");
+        };
+        thread::scope(|scope| {
+            let changing = scope.spawn(|| names.iter().for_each(change));
+            while !changing.is_finished() {
+                if waits(guard, "relay") {
+                    renew(&mut cluster, 1, end);
+                    open.read_exact_at(&mut [0], 0).expect("read an open file");
+                    ends.next();
+                    break;
+                }
+                thread::sleep(Duration::from_millis(1));
             }
-            thread::sleep(Duration::from_millis(1));
-        }
-        changing.join().expect("no panic").expect("rename on the other node");
+        });
         assert!(slow.wait().expect("wait for mkdir").success(), "{end:?}");
-        assert!(!there.join("name").exists());
-        assert_eq!(fs::read(there.join("other")).expect("read"), b"x");
+        for name in &names {
+            assert!(!there.join(name).exists());
+            assert_eq!(fs::read(other(&there, name)).expect("read"), b"x");
+        }
     }
     cluster.wait_healthy();
 }
