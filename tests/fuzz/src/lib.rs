@@ -15,7 +15,7 @@ mod memory;
 pub mod seeds;
 mod targets;
 
-use hfcache_base::limits::{KIB, MIB};
+use hfcache_base::limits::{CELL, KIB, MIB};
 use std::path::{Path, PathBuf};
 
 /// Something that reads bytes from outside.
@@ -32,6 +32,8 @@ pub struct Target {
 const MEMORY_PER_BYTE: u64 = 200;
 /// A message can state any length up to 64 MiB, for which zeros are allocated before it turns out to be shorter.
 const MESSAGE: u64 = 65 * MIB;
+/// The target makes up a shard of up to one cell for the header, and has four copies of it.
+const SHARD: u64 = 4 * CELL as u64 + 64 * KIB;
 
 const fn target(name: &'static str, reads: &'static str, run: fn(&[u8]), memory: u64) -> Target {
     Target { name, reads, run, memory }
@@ -52,7 +54,7 @@ pub const TARGETS: &[Target] = &[
     target("snapshot", "snapshots, and the state in them", targets::snapshot, 2 * MESSAGE),
     target("backup", "packed backups", hfcache_raft::fuzz::backup, 2 * MESSAGE),
     target("journal", "decisions that are not in the log yet", targets::journal, 2 * MESSAGE),
-    target("shard", "shard files and their names", targets::shard, MIB),
+    target("shard", "shard files and their names", targets::shard, SHARD),
     target("shard_message", "requests for shards, and their answers", targets::shard_message, 2 * MESSAGE),
     target("kernel", "requests of the kernel", targets::kernel, 64 * KIB),
     target("request", "heads of HTTP requests", hfcache_hub::fuzz::request, MIB),
