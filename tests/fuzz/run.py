@@ -8,12 +8,15 @@ does, and prints how to repeat that.
 """
 
 import json
+import operator
 import os
 import re
 import shutil
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from functools import reduce
+from itertools import islice
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
@@ -57,16 +60,26 @@ def is_regression(path):
 
 
 def reached(fuzzer, target, inputs):
-    """Which code each file in these directories reaches."""
+    """Which code each file in these directories reaches, as a bit mask.
+
+    Sets would take gigabytes after an hour. A fuzzer inherits the peak memory of this process, and would report that as a finding.
+    """
     work = WORK / target
     control, none = work / "reached", work / "none"
     control.unlink(missing_ok=True)
     none.mkdir(exist_ok=True)
     run(fuzzer, target, "-set_cover_merge=1", "-use_counters=0", f"-merge_control_file={control}", none, *inputs)
-    lines = control.read_text().splitlines()
-    paths = [Path(line) for line in lines[2 : 2 + int(lines[0])]]
-    found = (line.split() for line in lines if line.startswith("FT "))
-    return {paths[int(number)]: set(parts) for _, number, *parts in found}
+    bits, code = {}, {}
+    with control.open() as lines:
+        count = int(next(lines))
+        paths = [Path(line.rstrip("\n")) for line in islice(lines, 1, 1 + count)]
+        for _, number, *parts in (line.split() for line in lines if line.startswith("FT ")):
+            code[paths[int(number)]] = union(1 << bits.setdefault(part, len(bits)) for part in parts)
+    return code
+
+
+def union(masks):
+    return reduce(operator.or_, masks, 0)
 
 
 def keep(fuzzer, target, found, seeds):
@@ -75,26 +88,26 @@ def keep(fuzzer, target, found, seeds):
     code = reached(fuzzer, target, [saved, found, seeds])
     old = {path for path in code if path.parent == saved and not is_regression(path)}
     always = [path for path in code if path.parent == seeds or path.parent == saved and path not in old]
-    known = set().union(*(code[path] for path in always))
-    before = len(known.union(*(code[path] for path in old)))
-    others, chosen, left = {path: code[path] - known for path in code if path not in always}, [], BYTES_MAX
+    known = union(code[path] for path in always)
+    before = (known | union(code[path] for path in old)).bit_count()
+    others, chosen, left = {path: code[path] & ~known for path in code if path not in always}, [], BYTES_MAX
     while others:
-        worth = {path: len(parts) / (path.stat().st_size + FILE_COST) for path, parts in others.items()}
+        worth = {path: parts.bit_count() / (path.stat().st_size + FILE_COST) for path, parts in others.items()}
         best = max(worth, key=worth.get)
         left -= best.stat().st_size + FILE_COST
         if left < 0 or not worth[best]:
             break
         known |= others[best]
         chosen.append((best.name, best.read_bytes()))
-        others = {path: parts - others[best] for path, parts in others.items() if parts - others[best]}
+        others = {path: parts & ~known for path, parts in others.items() if parts & ~known}
     # Not everything depends on the input only, such as what is computed once.
-    if len(known) <= before * 1.01:
+    if known.bit_count() <= before * 1.01:
         return 0
     for path in old:
         path.unlink()
     for name, content in chosen:
         (saved / name).write_bytes(content)
-    return len(known) - before
+    return known.bit_count() - before
 
 
 def fuzz(fuzzer, target):
