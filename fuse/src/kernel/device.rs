@@ -1,7 +1,7 @@
 //! One descriptor of `/dev/fuse`.
 
-use super::abi::{OUT_HEADER, flag, notice};
-use hfcache_base::{Error, Kind, Result};
+use super::abi::{OUT_HEADER, Small, flag, notice};
+use hfcache_base::{Error, InodeId, Kind, Result};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use std::io::IoSlice;
@@ -10,8 +10,6 @@ use std::path::Path;
 
 /// Join the parts of a reply if there are more; the kernel takes at most 1,024.
 const PARTS_MAX: usize = 512;
-/// Size of `fuse_notify_store_out`.
-const STORE_HEAD: usize = 24;
 
 /// `FUSE_DEV_IOC_BACKING_OPEN` with its argument.
 #[repr(C)]
@@ -123,17 +121,23 @@ impl Device {
         self.send(unique | flag::INT_REQ, -libc::EAGAIN, &[]).is_ok()
     }
 
-    /// Sends a notification. A STORE without its one byte only extends the file.
+    /// Sends a notification.
     pub(super) fn notice(&self, code: i32, body: &[u8]) -> Result<(), Errno> {
-        if code == notice::STORE && body.len() == STORE_HEAD {
-            return self.extend(body);
-        }
         self.send(0, code, &[body])
     }
 
-    /// The kernel sets the size before it copies the data of a STORE. If it cannot read the data, no page changes. It would ignore a
-    /// STORE of no bytes, and a made-up byte could reach a reader.
-    fn extend(&self, store: &[u8]) -> Result<(), Errno> {
+    /// Tells the kernel that a file has grown to `size`, with a STORE of its last byte that the kernel cannot read.
+    ///
+    /// The kernel sets the size before it copies the data, so no page changes. It would ignore a STORE of no bytes, and a made-up
+    /// byte could reach a reader.
+    pub(super) fn extend(&self, ino: InodeId, size: u64) -> Result<(), Errno> {
+        // `fuse_notify_store_out`: inode, offset, length, padding.
+        let mut store = Small::default();
+        store.u64(ino.0);
+        store.u64(size.saturating_sub(1));
+        store.u32(1);
+        store.u32(0);
+        let store = store.as_slice();
         let head = [&header(0, notice::STORE, store.len() + 1)?, store].concat();
         let parts = [
             libc::iovec { iov_base: head.as_ptr().cast_mut().cast(), iov_len: head.len() },

@@ -114,18 +114,7 @@ impl FrontCache for Notifier {
     fn grown(&self, ino: InodeId, from: u64, size: u64) {
         let from = i64::try_from(from).unwrap_or(i64::MAX);
         self.inval_inode(ino, from);
-        // Announces the last byte, but leaves it out.
-        let mut out = Small::default();
-        out.u64(ino.0);
-        out.u64(size.saturating_sub(1));
-        out.u32(1);
-        out.u32(0);
-        let told = match self.notice(notice::STORE, out.as_slice()) {
-            // The helper outlives upgrades, and an older one cannot send this.
-            Err(Errno::INVAL) => self.device.notice(notice::STORE, out.as_slice()),
-            told => told,
-        };
-        match told {
+        match self.relay.extend(ino, size).unwrap_or_else(|| self.device.extend(ino, size)) {
             Ok(()) | Err(Errno::NOENT | Errno::NODEV | Errno::NOTCONN | Errno::PERM) => {}
             Err(error) => warn!(%ino, %error, "report a new file size to the kernel"),
         }

@@ -5,7 +5,7 @@
 //! helper process waits for the lock, this one only waits for a socket, and can end at any time.
 
 use super::device::Device;
-use hfcache_base::{Error, Result};
+use hfcache_base::{Error, InodeId, Result};
 use parking_lot::Mutex;
 use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socketpair};
@@ -15,6 +15,8 @@ use std::os::fd::OwnedFd;
 const SOCKETS: usize = 5;
 /// A code, and a notification with the longest name.
 const MESSAGE_MAX: usize = 512;
+/// The code for [`Device::extend`], followed by the inode and the size. The kernel's own codes are positive.
+const EXTEND: i32 = -1;
 
 /// The sockets to the helper, if there is one.
 #[derive(Debug, Default)]
@@ -35,6 +37,13 @@ impl Relay {
                 return Some(sent);
             }
         }
+    }
+
+    /// Makes the helper extend a file. `None` if there is no helper that can.
+    pub(super) fn extend(&self, ino: InodeId, size: u64) -> Option<Result<(), Errno>> {
+        let sent = self.notice(EXTEND, [ino.0, size].map(u64::to_ne_bytes).as_flattened());
+        // The helper outlives upgrades. An older one passes the code to the kernel, which rejects it.
+        sent.filter(|sent| *sent != Err(Errno::INVAL))
     }
 }
 
@@ -65,9 +74,55 @@ pub fn serve(socket: &OwnedFd, device: OwnedFd) {
     while let Ok((len, _)) = retry_on_intr(|| recv(socket, &mut message, RecvFlags::empty()))
         && let Some((code, body)) = message[..len].split_first_chunk()
     {
-        let sent = device.notice(i32::from_ne_bytes(*code), body);
+        let sent = match (i32::from_ne_bytes(*code), body.as_chunks()) {
+            (EXTEND, ([ino, size], [])) => {
+                device.extend(InodeId(u64::from_ne_bytes(*ino)), u64::from_ne_bytes(*size))
+            }
+            (code, _) => device.notice(code, body),
+        };
         let errno = sent.map_or_else(Errno::raw_os_error, |()| 0);
         // The other process may have ended.
         let _gone = retry_on_intr(|| send(socket, &errno.to_ne_bytes(), SendFlags::NOSIGNAL));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kernel::abi::{OUT_HEADER, notice};
+    use rustix::fs::{MemfdFlags, memfd_create};
+    use std::io::{Read, Seek};
+
+    /// Asks a helper to extend inode 7 to 4,097 bytes.
+    fn extend_with(helper: impl FnOnce(&OwnedFd) + Send) -> Option<Result<(), Errno>> {
+        let (mut ours, mut theirs) = sockets().unwrap();
+        let (ours, theirs) = (ours.pop().unwrap(), theirs.pop().unwrap());
+        std::thread::scope(|scope| {
+            scope.spawn(move || helper(&theirs));
+            Relay(Mutex::new(vec![ours])).extend(InodeId(7), 4097)
+        })
+    }
+
+    #[test]
+    fn the_helper_extends_a_file_without_storing_a_byte() {
+        let mut written = std::fs::File::from(memfd_create("device", MemfdFlags::CLOEXEC).unwrap());
+        let device = written.try_clone().unwrap().into();
+        assert_eq!(extend_with(|socket| serve(socket, device)), Some(Ok(())));
+
+        let mut message = Vec::new();
+        written.rewind().unwrap();
+        written.read_to_end(&mut message).unwrap();
+        assert_eq!(message[4..8], notice::STORE.to_ne_bytes());
+        let store = [&7u64.to_ne_bytes()[..], &4096u64.to_ne_bytes(), &1u32.to_ne_bytes(), &[0; 4]].concat();
+        assert_eq!(message[OUT_HEADER..], store);
+    }
+
+    #[test]
+    fn an_older_helper_leaves_extending_to_the_caller() {
+        let older = |socket: &OwnedFd| {
+            recv(socket, &mut [0; MESSAGE_MAX], RecvFlags::empty()).unwrap();
+            send(socket, &libc::EINVAL.to_ne_bytes(), SendFlags::NOSIGNAL).unwrap();
+        };
+        assert_eq!(extend_with(older), None);
     }
 }
