@@ -90,16 +90,15 @@ def keep(fuzzer, target, found, seeds):
     always = [path for path in code if path.parent == seeds or path.parent == saved and path not in old]
     known = union(code[path] for path in always)
     before = (known | union(code[path] for path in old)).bit_count()
-    others, chosen, left = {path: code[path] & ~known for path in code if path not in always}, [], BYTES_MAX
-    while others:
-        worth = {path: parts.bit_count() / (path.stat().st_size + FILE_COST) for path, parts in others.items()}
-        best = max(worth, key=worth.get)
-        left -= best.stat().st_size + FILE_COST
-        if left < 0 or not worth[best]:
+    cost = {path: path.stat().st_size + FILE_COST for path in code}
+    others, chosen, left = code, [], BYTES_MAX
+    while others := {path: parts & ~known for path, parts in others.items() if parts & ~known}:
+        best = max(others, key=lambda path: others[path].bit_count() / cost[path])
+        left -= cost[best]
+        if left < 0:
             break
         known |= others[best]
         chosen.append((best.name, best.read_bytes()))
-        others = {path: parts & ~known for path, parts in others.items() if parts & ~known}
     # Not everything depends on the input only, such as what is computed once.
     if known.bit_count() <= before * 1.01:
         return 0
