@@ -1,12 +1,8 @@
-RELEASE = $(abspath target/$(shell rustc --print host-tuple)/release/hfcache)
-
-# verify changes nothing and is what CI runs, without installing anything; fix changes files.
 .PHONY: verify fix test conformance fuzz previous nightly bench large manual
 
+# What CI runs.
 verify:
-	cargo fmt --all -- --check
-	cargo clippy --workspace --all-targets --locked -- -D warnings
-	cargo test --workspace --locked
+	scripts/test.sh
 
 fix:
 	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
@@ -23,35 +19,16 @@ conformance:
 fuzz:
 	tests/fuzz/run.py
 
-# How long `make nightly` simulates clusters with each of the two workloads.
-HFCACHE_SIM_SECONDS ?= 3600
+# Builds the released version and prints its path, for HFCACHE_PREVIOUS.
+previous:
+	@bash -c '. scripts/setup.sh && program_at "$$(release)"'
 
-# The last program with the previous cluster version. CI and the nightly tests upgrade a cluster from it. It shares the compiled
-# dependencies with the tests; its own crates are kept apart by another setting of the profile.
-PREVIOUS_COMMIT := 69920f1
-TARGET = $(abspath $(or $(CARGO_TARGET_DIR),target))
-PREVIOUS = $(TARGET)/previous/$(PREVIOUS_COMMIT)/hfcache
-previous: $(PREVIOUS)
-	@echo $<
+# All that takes too long for every change. `make nightly-PART` runs one part; scripts/nightly.sh lists them.
+nightly:
+	scripts/nightly.sh all
 
-$(PREVIOUS):
-	@mkdir -p $(@D)
-	@source=$$(mktemp -d) && trap 'rm -rf $$source' EXIT && git archive $(PREVIOUS_COMMIT) | tar -x -C $$source && cd $$source && \
-		cargo build --workspace --bin hfcache --locked --config profile.dev.debug=false --target-dir $(TARGET)
-	@mv $(TARGET)/$(shell rustc --print host-tuple)/debug/hfcache $@
-
-# All that takes too long for every change, with the binary that is shipped. Takes about three hours on two cores. Some
-# tests boot hosts with Debian, which needs debootstrap and systemd-container; the fuzzer needs g++.
-nightly: $(PREVIOUS)
-	cargo run --profile sim --locked -p hfcache-sim -- --seconds $(HFCACHE_SIM_SECONDS)
-	cargo run --profile sim --locked -p hfcache-sim -- --seconds $(HFCACHE_SIM_SECONDS) --workload trees
-	cargo run --profile sim --locked -p hfcache-sim -- --planted
-	HFCACHE_FUZZ_SECONDS=60 tests/fuzz/run.py
-	cargo run --release --locked -- demo
-	.ci/tests.py --nightly $(RELEASE)
-	HFCACHE_BIN=$(RELEASE) HFCACHE_PREVIOUS=$(PREVIOUS) cargo test --workspace --locked --test continues -- rolling_upgrade
-	HFCACHE_BIN=$(RELEASE) HFCACHE_FSX_OPERATIONS=8000 cargo test --workspace --locked --test fsx -- --nocapture
-	HFCACHE_BIN=$(RELEASE) HFCACHE_JEPSEN_SECONDS=300 cargo test -p hfcache-jepsen --locked -- --nocapture
+nightly-%:
+	scripts/nightly.sh $*
 
 # Quiet machine, root (to drop the page cache); figures go to bench.json.
 bench:

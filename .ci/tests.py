@@ -5,9 +5,11 @@
 takes about half the time. Tests that measure how long something takes run alone, at the end. The simulator also tries
 seeds that no one has tried before, for a minute.
 
-    .ci/tests.py [--nightly HFCACHE]
+Each test runs once. Tests that lack root or a tool print SKIPPED; they are listed at the end, and fail if CI is set.
 
-With --nightly, it runs the tests that take minutes instead: those ignored with a reason that begins with "nightly". They
+    .ci/tests.py [--nightly HFCACHE --part PART]
+
+With --nightly, it runs tests that take minutes instead: those ignored with a reason that begins with "nightly PART". They
 test the given binary.
 """
 
@@ -58,9 +60,9 @@ def new_seeds(simulator, workload):
     return f"sim/new_seeds_{workload}", command, "."
 
 
-def nightly_tests(folder):
-    """The names of the tests in a folder that are ignored as nightly."""
-    marked = re.compile(r'#\[ignore = "nightly[^"]*"\]\s*(?:async )?fn (\w+)')
+def nightly_tests(folder, part):
+    """The names of the tests in a folder that are ignored as a part of the nightly tests."""
+    marked = re.compile(rf'#\[ignore = "nightly {part}:[^"]*"\]\s*(?:async )?fn (\w+)')
     for parent, _, files in os.walk(folder):
         for file in files:
             if file.endswith(".rs"):
@@ -68,16 +70,17 @@ def nightly_tests(folder):
                     yield from marked.findall(source.read())
 
 
-def jobs(programs, nightly):
+def jobs(programs, part):
     """What to run: name, command, folder."""
     found = []
     for name, kind, path, folder in programs:
         if kind == "bench":
             continue
-        command = [path]
-        if nightly:
+        # Without this, what tests print is lost when they pass, also SKIPPED.
+        command = [path, "--show-output"]
+        if part:
             listed = subprocess.run([path, "--list", "--ignored"], stdout=subprocess.PIPE, text=True, check=True).stdout
-            wanted = [test for test in nightly_tests(f"{folder}/tests") if f"{test}: test" in listed]
+            wanted = [test for test in nightly_tests(f"{folder}/tests", part) if f"{test}: test" in listed]
             if not wanted:
                 continue
             command += ["--ignored", "--exact", "--nocapture", "--test-threads=1", *wanted]
@@ -96,7 +99,12 @@ def panics(output):
     return re.findall(rf"^(?:{panic}|VIOLATION .*(?:\n.+){{0,6}})", output, re.MULTILINE)
 
 
-def run(job, hfcache, scratch, results, reasons, lock):
+def skipped(output):
+    """What a test program has left out."""
+    return sorted(set(re.findall(r"SKIPPED[: ].*", output)))
+
+
+def run(job, hfcache, scratch, results, lock):
     label, command, folder = job
     start = time.monotonic()
     # Cluster tests with the same temporary directory take turns.
@@ -109,23 +117,27 @@ def run(job, hfcache, scratch, results, reasons, lock):
         print(f"\n--- {label}: {seconds:.0f} s", flush=True)
         sys.stdout.buffer.write(done.stdout)
         sys.stdout.flush()
-        results.append((seconds, label, done.returncode))
-        if done.returncode:
-            reasons[label] = panics(done.stdout.decode(errors="replace"))
+        results.append((seconds, label, done.returncode, done.stdout.decode(errors="replace")))
 
 
 def main():
     options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     options.add_argument("--nightly", type=os.path.abspath, metavar="HFCACHE")
-    nightly = options.parse_args().nightly
+    options.add_argument("--part")
+    chosen = options.parse_args()
+    nightly = chosen.nightly
+    if bool(nightly) != bool(chosen.part):
+        options.error("--nightly and --part must be given together")
     programs, others = build()
     hfcache = nightly or others["hfcache"]
-    all_jobs = sorted(jobs(programs, nightly), key=order)
+    all_jobs = sorted(jobs(programs, chosen.part), key=order)
+    if not all_jobs:
+        sys.exit("there are no tests to run")
     if not nightly:
         all_jobs += [new_seeds(others["sim"], workload) for workload in ["shared", "trees"]]
     alone = [job for job in all_jobs if job[0].split("/")[1] in ALONE]
     shared = [job for job in all_jobs if job not in alone]
-    results, reasons, lock = [], {}, threading.Lock()
+    results, lock = [], threading.Lock()
 
     def work():
         with tempfile.TemporaryDirectory(prefix="hfcache-ci-", ignore_cleanup_errors=True) as scratch:
@@ -135,29 +147,30 @@ def main():
                     if not shared:
                         return
                     job = shared.pop(0)
-                run(job, hfcache, scratch, results, reasons, lock)
+                run(job, hfcache, scratch, results, lock)
 
     workers = [threading.Thread(target=work) for _ in range(AT_ONCE)]
     for worker in workers:
         worker.start()
     for worker in workers:
         worker.join()
-    # A machine busy with other tests can be too slow for a time limit: only a failure without company counts.
-    failed = {label for _, label, code in results if code}
-    again = [job for job in all_jobs if job[0] in failed]
-    results = [result for result in results if result[1] not in failed]
-    for job in alone + again:
-        run(job, hfcache, tempfile.gettempdir(), results, reasons, lock)
+    for job in alone:
+        run(job, hfcache, tempfile.gettempdir(), results, lock)
 
     print("\nslowest:")
-    for seconds, label, _ in sorted(results, reverse=True)[:12]:
+    for seconds, label, _, _ in sorted(results, reverse=True)[:12]:
         print(f"{seconds:6.0f} s  {label}")
-    failed = [label for _, label, code in results if code]
-    for label in sorted(reasons):
-        print(f"\nFAILED: {label}" if label in failed else f"\npassed only when run alone: {label}")
-        print(*reasons[label], sep="\n")
+    # Whatever ended a worker, its tests did not pass.
+    failed = len(all_jobs) - len(results)
+    for _, label, code, output in sorted(results, key=lambda result: result[1]):
+        left_out = skipped(output)
+        if code or (left_out and os.environ.get("CI")):
+            failed += 1
+            print(f"\nFAILED: {label}", *panics(output), *left_out, sep="\n")
+        elif left_out:
+            print(f"\nincomplete: {label}", *left_out, sep="\n")
     # The closing line that test runners print.
-    print(f"\n{len(results) - len(failed)} passed, {len(failed)} failed")
+    print(f"\n{len(all_jobs) - failed} passed, {failed} failed")
     return bool(failed)
 
 

@@ -43,7 +43,7 @@ fn mount(world: &World, name: &str) -> Option<Mounted> {
         match Mount::start(MountOptions::new(point, runtime), server) {
             Ok(mount) => mounts.push(mount),
             Err(e) => {
-                eprintln!("skipped: {e}");
+                eprintln!("SKIPPED: {e}");
                 return None;
             }
         }

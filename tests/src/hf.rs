@@ -37,6 +37,8 @@ pub enum Pins {
     Newest,
     /// `datasets`, `safetensors` and `pillow`.
     Data,
+    /// `transformers` and `torch`.
+    Torch,
     Lmdb,
     /// Not a client, but `ansible-core`.
     Ansible,
@@ -51,6 +53,7 @@ impl Pins {
             Self::Hub0 => "hub0.txt",
             Self::Newest => "newest.txt",
             Self::Data => "data.txt",
+            Self::Torch => "torch.txt",
             Self::Lmdb => "lmdb.txt",
             Self::Ansible => "ansible.txt",
             Self::Triton => "triton.txt",
@@ -60,27 +63,12 @@ impl Pins {
     /// A program of the environment (`python`, `hf`). The environment is created in the target directory if there is
     /// none for these pins yet.
     pub fn program(self, name: &str) -> PathBuf {
-        let requirements = sources().join(self.file());
-        let pins = crate::pattern::sha256_file(&requirements).expect("read the pinned requirements");
-        let base = binary::target_dirs().0.join("hfcache-tests");
-        std::fs::create_dir_all(&base).expect("create a directory for the environment");
-        let venv = base.join(format!("venv-{}", &pins[..12]));
-        let guard = File::create(venv.with_extension("lock")).expect("create the environment's lock");
-        guard.lock().expect("wait for the environment");
-        let complete = venv.join("complete");
-        if !complete.is_file() {
-            let _ = std::fs::remove_dir_all(&venv);
-            let mut make = Command::new(system_python());
-            make.args(["-m", "venv"]).arg(&venv);
-            must(make, "create a virtual environment (apt-get install python3-venv)");
-            let mut install = Command::new(venv.join("bin/python"));
-            install
-                .args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "-r"])
-                .arg(&requirements);
-            must(install, &format!("install the packages in {}", requirements.display()));
-            File::create(complete).expect("mark the environment as complete");
-        }
-        venv.join("bin").join(name)
+        let mut create = Command::new(binary::workspace().join("scripts/venv.sh"));
+        create.arg(sources().join(self.file())).env("CARGO_TARGET_DIR", binary::target_dirs().0);
+        let output = node::run(create, INSTALL);
+        let output =
+            output.unwrap_or_else(|| panic!("install {}: not finished within {INSTALL:?}", self.file()));
+        Path::new(must_say(&output).trim_end()).join("bin").join(name)
     }
 }
 
@@ -88,12 +76,6 @@ impl Pins {
 pub fn system_python() -> &'static str {
     let own = "/usr/bin/python3";
     if Path::new(own).exists() { own } else { "python3" }
-}
-
-fn must(command: Command, what: &str) {
-    let output =
-        node::run(command, INSTALL).unwrap_or_else(|| panic!("{what}: not finished within {INSTALL:?}"));
-    assert!(output.status.success(), "{what}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
 /// A script in `tests/hf` that needs no packages, run by the system's Python.

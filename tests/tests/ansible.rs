@@ -49,7 +49,7 @@ impl World {
 }
 
 #[test]
-#[ignore = "nightly: boots three hosts with their own Debian"]
+#[ignore = "nightly hosts: boots three hosts with their own Debian"]
 fn a_cluster_is_run_with_ansible() {
     if let Some(why) = debian::missing() {
         eprintln!("SKIPPED: {why}");

@@ -10,7 +10,7 @@ use std::thread;
 use std::time::Instant;
 
 #[test]
-#[ignore = "nightly: measures for a minute"]
+#[ignore = "nightly faults: measures for a minute"]
 fn nodes_that_load_the_same_model_help_each_other() {
     if let Some(why) = netns::missing() {
         eprintln!("SKIPPED: {why}");

@@ -259,7 +259,7 @@ fn scrub(cluster: &Cluster) -> u64 {
 }
 
 #[test]
-#[ignore = "nightly: takes minutes"]
+#[ignore = "nightly faults: takes minutes"]
 fn one_scrub_repairs_ten_thousand_flipped_bits() {
     let mut cluster = Cluster::start("flipped-bits", 3);
     let mut random = Random::new(seed());

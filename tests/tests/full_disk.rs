@@ -108,7 +108,7 @@ fn small_files_on_full_disks_take_no_node_down() {
 }
 
 #[test]
-#[ignore = "nightly: takes two minutes"]
+#[ignore = "nightly faults: takes two minutes"]
 fn thousands_of_small_files_on_a_full_ext4() {
     fill_up("full-ext4", sys::mount_ext4, 200_000, Duration::from_secs(60));
 }

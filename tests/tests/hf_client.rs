@@ -141,7 +141,7 @@ fn clients_share_a_cache_over_nodes() {
 }
 
 #[test]
-#[ignore = "nightly: takes minutes"]
+#[ignore = "nightly clients: takes minutes"]
 fn more_clients_share_a_cache_over_nodes() {
     on_nodes("hf-more", MORE);
 }
@@ -154,7 +154,7 @@ fn the_first_check_holds_on_a_local_cache() {
 
 /// Proves that the checks are correct.
 #[test]
-#[ignore = "nightly: takes minutes"]
+#[ignore = "nightly clients: takes minutes"]
 fn all_checks_hold_on_a_local_cache() {
     on_a_local_cache("hfcache-hub-quick", CHECKS);
     on_a_local_cache("hfcache-hub-more", MORE);

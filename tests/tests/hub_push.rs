@@ -183,7 +183,7 @@ const CLIENTS: &[Check<World>] = &[
 ];
 
 #[test]
-#[ignore = "nightly: all clients with large files, some minutes"]
+#[ignore = "nightly clients: all clients with large files, some minutes"]
 fn clients_upload() {
     for pins in [Pins::Newest, Pins::Hub2, Pins::Hub1, Pins::Hub0] {
         pins.program("python");

@@ -106,7 +106,7 @@ fn the_quick_start_works() {
 }
 
 #[test]
-#[ignore = "nightly: installs a Debian first"]
+#[ignore = "nightly hosts: installs a Debian first"]
 fn the_quick_start_works_on_a_fresh_debian() {
     if let Some(why) = debian::missing() {
         eprintln!("SKIPPED: {why}");

@@ -315,7 +315,7 @@ fn owner_and_mode(two: &Two) {
     drop(made);
     assert_eq!(stat(&two.b.join("umask")).mode() & 0o7777 & !0o666, 0, "no bits the caller did not ask for");
     if !sys::is_root() {
-        return;
+        return eprintln!("SKIPPED: changing owners needs root");
     }
     std::os::unix::fs::chown(&a, Some(1_234), Some(5_678)).expect("chown");
     assert_eq!((stat(&b).uid(), stat(&b).gid()), (1_234, 5_678));

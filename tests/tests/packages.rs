@@ -72,7 +72,7 @@ fn whole_life(world: &World, host: &Machine, kind: &Kind) {
 }
 
 #[test]
-#[ignore = "nightly: boots hosts with their own Debian"]
+#[ignore = "nightly hosts: boots hosts with their own Debian"]
 fn packages_leave_only_data() {
     if let Some(why) = debian::missing() {
         eprintln!("SKIPPED: {why}");
@@ -96,7 +96,7 @@ fn boot_again(world: &World, host: &mut Machine) {
 }
 
 #[test]
-#[ignore = "nightly: boots hosts with their own Debian"]
+#[ignore = "nightly hosts: boots hosts with their own Debian"]
 fn hosts_can_boot_from_an_image() {
     if let Some(why) = debian::missing() {
         eprintln!("SKIPPED: {why}");
@@ -136,7 +136,7 @@ fn hosts_can_boot_from_an_image() {
 
 /// systemd restarts a node that hangs, but not one that only has no quorum.
 #[test]
-#[ignore = "nightly: boots hosts with their own Debian"]
+#[ignore = "nightly hosts: boots hosts with their own Debian"]
 fn systemd_watches_nodes() {
     if let Some(why) = debian::missing() {
         eprintln!("SKIPPED: {why}");

@@ -190,7 +190,7 @@ fn work(dir: &Path, stop: &AtomicBool) -> usize {
 }
 
 #[test]
-#[ignore = "nightly: takes some minutes"]
+#[ignore = "nightly faults: takes some minutes"]
 fn all_storage_nodes_are_replaced_under_load() {
     let mut cluster = Cluster::start("replace", 3);
     let client = cluster.add_node(&["--no-storage"]);

@@ -416,11 +416,16 @@ fn ignored_tests_run_at_night_or_are_measurements() {
     let mut wrong = Vec::new();
     // Split, so that this file does not match.
     let mark = concat!("#[ignore", " = \"");
+    let parts = text(&workspace().join("scripts/nightly.sh"));
+    let is_run = |reason: &str| {
+        let part = reason.strip_prefix("nightly ").and_then(|rest| rest.split_once(": "));
+        part.is_some_and(|(part, _)| parts.contains(&format!(" marked {part}\n")))
+    };
     for path in files(&["rs"]) {
         for reason in text(&path).split(mark).skip(1).map(|rest| rest.split('"').next().unwrap_or_default()) {
-            if !reason.starts_with("nightly: ") && !reason.contains("measure") {
+            if !is_run(reason) && (reason.starts_with("nightly") || !reason.contains("measure")) {
                 wrong.push(format!(
-                    "{}: ignored, but neither at night nor a measurement: {reason}",
+                    "{}: ignored, but neither in a part of scripts/nightly.sh nor a measurement: {reason}",
                     short(&path)
                 ));
             }

@@ -51,6 +51,7 @@ fn the_checks_hold_on_the_local_file_system() {
 /// Runs a script as a user. Returns its output or its error messages; `None` if this process can't change users.
 fn as_user(uid: u32, dir: &Path, script: &str) -> Option<Result<String, String>> {
     if !sys::is_root() {
+        eprintln!("SKIPPED: changing users needs root");
         return None;
     }
     let mut command = Command::new("setpriv");
@@ -268,7 +269,7 @@ fn many(two: &Two) {
 /// Who may read and set which attributes.
 fn whose(two: &Two) {
     if !sys::is_root() {
-        return;
+        return eprintln!("SKIPPED: changing users needs root");
     }
     let (a, b) = two.both("f");
     write(&a, b"");
@@ -472,7 +473,7 @@ fn directories(two: &Two) {
 /// Only the owner may set an ACL. This clears the set-gid bit if the owner is not in the file's group.
 fn owners_only(two: &Two) {
     if !sys::is_root() {
-        return;
+        return eprintln!("SKIPPED: changing users needs root");
     }
     let (a, _) = two.both("f");
     write(&a, b"");
@@ -531,7 +532,7 @@ fn copied(two: &Two) {
 /// Set-id bits and capabilities are removed when the file is changed.
 fn privileges_go(two: &Two) {
     if !sys::is_root() {
-        return;
+        return eprintln!("SKIPPED: changing users needs root");
     }
     let (a, b) = two.both("f");
     write(&a, b"program");

@@ -1,0 +1,19 @@
+#!/usr/bin/env bash
+# Builds hfcache and runs its demo with real clients. Installs what is missing: Debian packages, and below target/ `hf`,
+# `transformers` and `torch`. Arguments are those of `hfcache demo`. With HFCACHE_BIN, runs that program instead of building one.
+set -euo pipefail
+caller=$PWD
+. "$(dirname "$0")/setup.sh"
+
+need_basics
+step "build hfcache and install its clients; the first time takes some minutes"
+scripts/venv.sh tests/hf/torch.txt >/dev/null &
+installing=$!
+[[ -n ${HFCACHE_BIN:-} ]] || cargo build --release --locked
+wait "$installing"
+clients=$(scripts/venv.sh tests/hf/torch.txt)/bin
+hfcache=${HFCACHE_BIN:-$(program release)}
+
+step "demo"
+cd "$caller"
+PATH=$clients:$PATH exec "$hfcache" demo "$@"

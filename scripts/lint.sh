@@ -1,0 +1,56 @@
+#!/usr/bin/env bash
+# Checks format, lints, types and dependencies. Installs what is missing, and changes no file of the repository.
+set -euo pipefail
+. "$(dirname "$0")/setup.sh"
+
+DENY_VERSION=0.19.0
+
+# Installs cargo-deny once for all checkouts, and prints its path.
+cargo_deny() {
+  local root=${XDG_CACHE_HOME:-$HOME/.cache}/hfcache/cargo-deny-$DENY_VERSION
+  if [[ ! -x $root/bin/cargo-deny ]]; then
+    rm -rf "$root"
+    # Building it takes minutes. Outside the repository, whose flags would make it static.
+    { command -v micromamba >/dev/null && micromamba create -qy -p "$root" -c conda-forge "cargo-deny=$DENY_VERSION" >&2; } ||
+      (cd / && cargo install --quiet --locked --debug --version "=$DENY_VERSION" --root "$root" cargo-deny) || return
+  fi
+  echo "$root/bin/cargo-deny"
+}
+
+# Lists the files with an extension, and the programs without one that name this interpreter. Leaves out those in unchecked.txt.
+sources() {
+  local extension=$1 interpreter=$2 file
+  git ls-files --cached --others --exclude-standard ':!tests/fuzz/corpus' | grep -vxFf scripts/unchecked.txt |
+    while read -r file; do
+      if [[ -f $file ]] && { [[ $file == *.$extension ]] || { [[ -x $file ]] && head -n 1 "$file" | grep -q "^#!.*$interpreter"; }; }; then
+        echo "$file"
+      fi
+    done
+}
+
+need_basics git shellcheck
+cargo fmt --version >/dev/null 2>&1 || rustup component add rustfmt
+cargo clippy --version >/dev/null 2>&1 || rustup component add clippy
+git rev-parse --git-dir >/dev/null || fail "The checks take the list of files from git. Run them in a clone of the repository."
+
+step "format"
+cargo fmt --all -- --check
+cargo fmt --manifest-path tests/hf/rust/Cargo.toml -- --check
+
+step "shell"
+sources sh sh | xargs shellcheck --external-sources --source-path=SCRIPTDIR
+
+step "Python"
+tools=$(scripts/venv.sh scripts/lint.txt)/bin
+sources py python | xargs "$tools/ruff" check --config scripts/ruff.toml
+sources py python | xargs "$tools/ruff" format --config scripts/ruff.toml --check
+# Tests need no types.
+sources py python | grep -v '^tests/' | xargs "$tools/mypy" --strict --ignore-missing-imports --cache-dir "$TARGET/mypy"
+
+step "dependencies"
+deny=$(cargo_deny)
+# The check for advisories needs the internet.
+"$deny" --locked check bans licenses sources
+
+step "Rust"
+cargo clippy --workspace --all-targets --locked -- -D warnings

@@ -1,0 +1,118 @@
+#!/usr/bin/env bash
+# What takes too long for every change, in parts. Each installs and builds what it needs, and then fails if it runs for more than
+# 30 minutes. Most need root.
+#
+#     scripts/nightly.sh PART...
+#     scripts/nightly.sh all
+set -euo pipefail
+. "$(dirname "$0")/setup.sh"
+
+LIMIT=30m
+SIM_SECONDS=${HFCACHE_SIM_SECONDS:-1500}
+# The last commits with cluster version 7 and with data format 2.
+VERSION_7=69920f1
+FORMAT_2=6097a03
+
+PARTS="\
+clients      all clients of the Hub, on the mount and through the endpoint
+programs     compilers and databases that share files between nodes
+faults       kills, frozen leaders, damage, full disks and many nodes
+hosts        packages, Ansible and the quick start, on hosts with their own Debian
+conformance  pjdfstest and stress-ng, compared with ext4
+upgrades     upgrades and migrations from earlier versions
+fsx          random operations on one file
+jepsen       long histories under faults
+sim-shared   new seeds of the simulator, with shared files
+sim-trees    new seeds of the simulator, with delegated directories
+sim-planted  the simulator finds each planted bug
+fuzz         every fuzz target for a minute"
+
+names() { cut -d ' ' -f 1 <<<"$PARTS"; }
+
+limited() { timeout --verbose "$LIMIT" "$@"; }
+
+# Tests use the binary that is shipped.
+build_tests() {
+  need_test_packages "$@"
+  cargo build --release --locked
+  cargo test --workspace --locked --no-run
+  HFCACHE_BIN=$(program release)
+  export HFCACHE_BIN
+}
+
+# Runs the tests that are marked for a part.
+marked() { limited .ci/tests.py --nightly "$HFCACHE_BIN" --part "$1"; }
+
+simulate() {
+  need_basics
+  cargo build --profile sim --locked -p hfcache-sim
+  limited cargo run --profile sim --locked -p hfcache-sim -- "$@"
+}
+
+run() {
+  case $1 in
+    clients)
+      build_tests
+      marked clients
+      ;;
+    programs)
+      build_tests
+      marked programs
+      ;;
+    faults)
+      build_tests
+      marked faults
+      ;;
+    hosts)
+      build_tests debootstrap openssh-client systemd-container
+      marked hosts
+      ;;
+    conformance)
+      build_tests stress-ng
+      marked conformance
+      ;;
+    upgrades)
+      HFCACHE_PREVIOUS=$(program_at "$(release)")
+      HFCACHE_VERSION_7=$(program_at $VERSION_7)
+      HFCACHE_FORMAT_2=$(program_at $FORMAT_2)
+      export HFCACHE_PREVIOUS HFCACHE_VERSION_7 HFCACHE_FORMAT_2
+      build_tests
+      marked upgrades
+      ;;
+    fsx)
+      build_tests
+      HFCACHE_FSX_OPERATIONS=8000 limited cargo test --workspace --locked --test fsx -- --nocapture
+      ;;
+    jepsen)
+      build_tests
+      HFCACHE_JEPSEN_SECONDS=300 limited cargo test -p hfcache-jepsen --locked -- --nocapture
+      ;;
+    sim-shared | sim-trees) simulate --seconds "$SIM_SECONDS" --workload "${1#sim-}" ;;
+    sim-planted) simulate --planted ;;
+    fuzz)
+      need_basics g++
+      HFCACHE_FUZZ_SECONDS=60 limited tests/fuzz/run.py
+      ;;
+  esac
+}
+
+if [[ $* == all ]]; then
+  mapfile -t all < <(names)
+  set -- "${all[@]}"
+fi
+(($#)) || fail "Name the parts to run, or 'all':" "" "$PARTS"
+for part; do
+  names | grep -xF -- "$part" >/dev/null || fail "There is no part '$part'. Choose from:" "" "$PARTS"
+done
+if (($# == 1)); then
+  step "$1"
+  need_basics git
+  run "$1"
+  exit
+fi
+# Each part in a process of its own, so that a failure ends only that one.
+failed=()
+for part; do
+  scripts/nightly.sh "$part" || failed+=("$part")
+done
+((${#failed[@]} == 0)) || fail "These parts failed: ${failed[*]}"
