@@ -6,6 +6,7 @@
 mod cache;
 mod cluster;
 mod hub;
+mod load;
 mod model;
 mod show;
 
@@ -33,7 +34,7 @@ const SPACE_FACTOR: u64 = 6;
 #[derive(Debug, Args)]
 #[command(
     after_help = "Three nodes share a Hugging Face cache. Node 2 is killed, all files are read again, and node 2 \
-    recovers. Takes less than a minute and cleans up after itself. Needs /dev/fuse, and root or fusermount3.\n\n\
+    recovers. If Python has transformers and torch, they then load the model there. Takes less than a minute and cleans up after itself. Needs /dev/fuse, and root or fusermount3.\n\n\
     EXAMPLES:\n  \
     hfcache demo\n  \
     hfcache demo --from ~/.cache/huggingface/hub --keep"
@@ -207,6 +208,10 @@ fn story(cluster: &Cluster, source: Option<Found>, show: &Show) -> Result<()> {
     manifest.verify(&cluster.hub(1), &step)?;
     update.verify(&cluster.hub(1), &step)?;
     step.done("all hashes match");
+
+    if is_generated {
+        load::by_name(cluster, show, 1, &source.root)?;
+    }
     Ok(())
 }
 

@@ -13,6 +13,8 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
+pub(super) const REPO: &str = "demo/tiny";
+
 const HIDDEN: u64 = 512;
 const INNER: u64 = 1_376;
 const LAYERS: u64 = 4;
@@ -30,7 +32,7 @@ pub(super) fn generate(dir: &Path) -> Result<Found> {
         ("tokenizer.json", pretty(&tokenizer())?, false),
         ("tokenizer_config.json", pretty(&tokenizer_config())?, false),
     ];
-    repository(dir, "models--demo--tiny", &files)
+    repository(dir, &format!("models--{}", REPO.replace('/', "--")), &files)
 }
 
 /// Generates a second, smaller repository.
