@@ -20,10 +20,18 @@ pub fn hfcache() -> &'static Path {
     })
 }
 
-/// An older `hfcache` to upgrade from: `HFCACHE_PREVIOUS`.
+/// The released `hfcache`, to upgrade from: `HFCACHE_PREVIOUS`.
 pub fn previous() -> Option<PathBuf> {
-    let path = PathBuf::from(std::env::var_os("HFCACHE_PREVIOUS")?);
-    assert!(path.is_file(), "HFCACHE_PREVIOUS is not a file: {}", path.display());
+    older("HFCACHE_PREVIOUS")
+}
+
+/// The older `hfcache` that a variable names. The scripts that run the tests build it from the history.
+pub fn older(variable: &str) -> Option<PathBuf> {
+    let Some(path) = std::env::var_os(variable).map(PathBuf::from) else {
+        eprintln!("SKIPPED: {variable} names no older program; see docs/testing.md");
+        return None;
+    };
+    assert!(path.is_file(), "{variable} is not a file: {}", path.display());
     Some(path)
 }
 

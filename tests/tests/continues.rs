@@ -296,7 +296,7 @@ fn nothing_fails_while_the_process_is_killed_repeatedly() {
 }
 
 #[test]
-#[ignore = "nightly: takes minutes"]
+#[ignore = "nightly faults: takes minutes"]
 fn nothing_fails_during_fifty_kills() {
     under_kills("fifty-kills", 50);
 }
@@ -319,8 +319,19 @@ fn read_again(file: File, pattern: Pattern, stop: Arc<AtomicBool>) -> thread::Jo
 
 #[test]
 fn nothing_fails_during_a_rolling_upgrade() {
-    let older = binary::previous();
-    let mut cluster = Cluster::start_older("upgrade", 5, older.clone());
+    rolling_upgrade(binary::previous(), false);
+}
+
+#[test]
+#[ignore = "nightly upgrades: needs another old program"]
+fn an_upgrade_raises_the_cluster_version() {
+    let Some(older) = binary::older("HFCACHE_VERSION_7") else { return };
+    rolling_upgrade(Some(older), true);
+}
+
+/// Without an older program, the nodes are only restarted.
+fn rolling_upgrade(older: Option<PathBuf>, raises_version: bool) {
+    let mut cluster = Cluster::start_older("upgrade", 5, older);
     let stop = Arc::new(AtomicBool::new(false));
     let pattern = Pattern::new(5, 5 << 20);
     pattern.write(&cluster.path(0, "model")).expect("write");
@@ -348,7 +359,7 @@ fn nothing_fails_during_a_rolling_upgrade() {
             assert!(there.try_lock().is_err(), "after the upgrade of node {node}, lock {held} was free");
         }
     }
-    if older.is_some() {
+    if raises_version {
         let raised = |node: usize| cluster.node(node).log_text().contains("members were upgraded");
         eventually("the cluster uses the new formats", Duration::from_secs(30), || (0..5).any(raised));
         thread::sleep(Duration::from_secs(2));

@@ -1,12 +1,11 @@
-//! What `docs/scripts.md` says about the output of commands, compared with what they print.
+//! What commands print with `--json`, compared with `docs/scripts.md` and with what was released.
 
-use hfcache_tests::binary::{hfcache, workspace};
+use hfcache_tests::binary::workspace;
 use hfcache_tests::netns::{self, Network};
-use hfcache_tests::{Checks, Lab, Machine, wait};
+use hfcache_tests::{Checks, Lab, Machine, help, released, wait};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::process::Command;
 use std::time::Duration;
 
 const SOON: Duration = Duration::from_secs(120);
@@ -25,6 +24,9 @@ hfcache trash retention 1d
 address=http://127.0.0.1:8610/org/other/resolve/main/config.json
 python3 -c 'import sys, urllib.request; urllib.request.urlopen(sys.argv[1])' $address 2>/dev/null || true
 until hfcache wanted | grep org/other; do sleep 0.1; done";
+
+/// The type of a field that is null, or has nothing in it.
+const EMPTY: &str = "empty";
 
 /// The fields of each command.
 type Fields = BTreeMap<String, BTreeSet<String>>;
@@ -59,21 +61,27 @@ fn documented() -> Fields {
     found
 }
 
-/// All fields in a value: `a.b` for objects in objects, `a[].b` for those in lists. A list itself has no name.
-fn fields(value: &Value, path: &str, found: &mut BTreeSet<String>) {
-    match value {
+/// All fields in a value, with their types: `a.b` for objects in objects, `a[].b` for those in lists. A list itself has no name.
+fn fields(value: &Value, path: &str, found: &mut BTreeSet<(String, &'static str)>) {
+    let kind = match value {
         Value::Object(object) if !object.is_empty() => {
             for (name, value) in object {
                 fields(value, &if path.is_empty() { name.clone() } else { format!("{path}.{name}") }, found);
             }
+            return;
         }
         Value::Array(list) if list.iter().any(Value::is_object) => {
             let path = if path.is_empty() { String::new() } else { format!("{path}[]") };
-            list.iter().for_each(|value| fields(value, &path, found));
+            return list.iter().for_each(|value| fields(value, &path, found));
         }
-        _ if path.is_empty() => {}
-        _ => drop(found.insert(path.to_owned())),
-    }
+        _ if path.is_empty() => return,
+        Value::Array(list) if !list.is_empty() => "list",
+        Value::Null | Value::Array(_) | Value::Object(_) => EMPTY,
+        Value::Bool(_) => "boolean",
+        Value::Number(_) => "number",
+        Value::String(_) => "string",
+    };
+    found.insert((path.to_owned(), kind));
 }
 
 /// Whether a documented field is this one, or stands for everything in it.
@@ -81,29 +89,11 @@ fn covers(documented: &str, field: &str) -> bool {
     field.strip_prefix(documented).is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
 }
 
-/// All commands with `--json`, from the help.
-fn commands_with_json(path: &[&str], found: &mut BTreeSet<String>) {
-    let help = Command::new(hfcache()).args(path).arg("--help").output().expect("run hfcache");
-    let help = String::from_utf8(help.stdout).expect("the help is text");
-    match help.split_once("\nCommands:\n") {
-        Some((_, commands)) => {
-            let lines = commands.lines().take_while(|line| !line.is_empty());
-            for name in lines.filter_map(|line| line.strip_prefix("  ")?.split(' ').next()) {
-                // Continued lines are indented.
-                if !name.is_empty() && name != "help" {
-                    commands_with_json(&[path, &[name]].concat(), found);
-                }
-            }
-        }
-        None if help.contains("--json") => drop(found.insert(path.join(" "))),
-        None => {}
-    }
-}
-
 #[test]
 fn every_command_with_json_is_documented() {
-    let mut commands = BTreeSet::new();
-    commands_with_json(&[], &mut commands);
+    let with_json = |help: &String| help::subcommands(help).next().is_none() && help.contains("--json");
+    let commands: BTreeSet<String> =
+        help::all().into_iter().filter(|(_, help)| with_json(help)).map(|(command, _)| command).collect();
     assert!(commands.contains("quota get"), "{commands:?}");
     assert_eq!(
         documented().into_keys().collect::<BTreeSet<_>>(),
@@ -115,7 +105,7 @@ fn every_command_with_json_is_documented() {
 /// Machines, and what their commands must print.
 struct World {
     documented: Fields,
-    seen: Fields,
+    seen: BTreeMap<String, BTreeSet<(String, &'static str)>>,
 }
 
 impl World {
@@ -136,7 +126,7 @@ impl World {
     fn compare(&self, command: &str) {
         let seen = self.seen.get(command).unwrap_or_else(|| panic!("{command} was not tried"));
         let documented = &self.documented[command];
-        for field in seen {
+        for (field, _) in seen {
             assert!(
                 documented.iter().any(|known| covers(known, field)),
                 "{command}: {field} is not documented"
@@ -144,10 +134,33 @@ impl World {
         }
         for known in documented {
             assert!(
-                seen.iter().any(|field| covers(known, field)),
+                seen.iter().any(|(field, _)| covers(known, field)),
                 "{command} does not print {known}: {seen:?}"
             );
         }
+    }
+
+    /// Every released field is still there, with its type.
+    fn compare_with_release(&self) {
+        let mut present = BTreeSet::new();
+        for (command, seen) in &self.seen {
+            // Which counters a node has depends on what has happened to it.
+            let fixed = seen.iter().filter(|(field, _)| !field.contains(".counters."));
+            present.extend(fixed.map(|(field, kind)| format!("{command}: {field} {kind}")));
+        }
+        released::check_with("fields", &present, |line| {
+            let (command, rest) = line.split_once(": ").expect("a command");
+            let (field, kind) = rest.rsplit_once(' ').expect("a type");
+            let seen = self.seen.get(command).into_iter().flatten();
+            let (inside, around): (Vec<_>, Vec<_>) = seen.partition(|(seen, _)| covers(field, seen));
+            // What is empty in one run may be filled in another, and then shows its type and fields.
+            let is_filled = |name: &str| {
+                inside.iter().chain(&around).any(|(seen, kind)| covers(name, seen) && *kind != EMPTY)
+            };
+            present.contains(line)
+                || (kind == EMPTY && !inside.is_empty())
+                || inside.iter().chain(&around).any(|(seen, _)| covers(seen, field) && !is_filled(seen))
+        });
     }
 }
 
@@ -159,7 +172,7 @@ fn commands_print_the_documented_fields() {
     }
     let (lab, mut network) = (Lab::new("scripts"), Network::new("f"));
     let [one, two] = ["node1", "node2"].map(|name| Machine::new(&lab, &mut network, name));
-    let mut world = World { documented: documented(), seen: Fields::new() };
+    let mut world = World { documented: documented(), seen: BTreeMap::new() };
     let usual = "--data /var/lib/hfcache --mount /hf --no-run";
     world.run(&one, &[("node init", usual)]);
     one.ok("systemctl start hfcache");
@@ -262,5 +275,6 @@ fn commands_print_the_documented_fields() {
     for command in world.documented.keys() {
         checks.run(command, || world.compare(command));
     }
+    checks.run("released fields", || world.compare_with_release());
     checks.finish();
 }
