@@ -177,7 +177,7 @@ async fn live(
             if let Err(e) = clean {
                 warn!(error = format!("{e:#}"), "stop after a failure");
             }
-            Err(anyhow!(why))
+            Err(anyhow!(parts.damage(data).unwrap_or(why)))
         }
         End::Restart(_) => {
             if let Err(e) = clean {

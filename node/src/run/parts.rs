@@ -235,6 +235,11 @@ impl Parts {
         Ok(())
     }
 
+    /// What to tell if the node ends because its metadata is damaged, whichever part failed over that first.
+    pub(super) fn damage(&self, data: &DataDir) -> Option<String> {
+        Some(format!("{};\n{}", self.consensus.as_ref()?.damage()?, data.way_back()))
+    }
+
     /// Answers other users of this machine, if the node is registered where they can see it.
     fn serve_users(&mut self, node: &Arc<RunningNode>) -> Result<()> {
         let Some(path) = registry::socket(node.data.path()) else { return Ok(()) };

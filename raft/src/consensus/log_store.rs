@@ -13,28 +13,33 @@
 //! completion. The newest entries are also kept in memory, so that they can be read as soon as they are accepted, and
 //! replication and apply do not read them back from disk. Purged rows are deleted in small steps, so that appends do
 //! not have to wait.
+//!
+//! A *checkpoint* is a commit after which the file opens at once. It takes a second sync, so it is only made when the log is quiet.
 
-use crate::consensus::database::open_database;
+mod writer;
+
+use crate::consensus::database::{DatabaseFile, commit_for_restart, open_database};
 use crate::consensus::log_sizes::{Keep, LogSizes};
 use crate::consensus::records::{EntryRecord, LogIdRecord, VoteRecord};
 use crate::consensus::types::{Entry, LogId, Types, Vote};
 use crate::kv_redb::failed;
-use hfcache_base::planted::{Bug, planted};
-use hfcache_base::seam::Disk;
+use hfcache_base::seam::{Clock, Disk};
 use hfcache_base::wire::{self, Versioned};
 use hfcache_base::{Error, Kind, Result, blocking};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{LogIdOptionExt, OptionalSend};
 use parking_lot::Mutex;
-use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
+use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::path::Path;
 use std::sync::Arc;
-use tokio::sync::{Notify, mpsc, oneshot};
+use std::time::Duration;
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+use writer::{Job, Writer};
 
 const LOG: TableDefinition<'static, u64, &'static [u8]> = TableDefinition::new("log");
 const META: TableDefinition<'static, &'static str, &'static [u8]> = TableDefinition::new("meta");
@@ -48,21 +53,10 @@ const TAIL_ENTRIES: usize = 8_192;
 const TAIL_BYTES: usize = 2 << 20;
 /// Most writes waiting for the writer thread.
 const QUEUE: usize = 1_024;
-/// Most writes per sync.
-const GROUP: usize = 512;
-/// Most purged rows deleted per sync.
-const PURGE_STEP: usize = 2_048;
-/// Most bytes of purged rows deleted per sync.
-const PURGE_BYTES: u64 = 16 << 20;
+/// A checkpoint is made when nothing was written for this long.
+const QUIET: Duration = Duration::from_millis(500);
 /// Most bytes of entries per replication request; well below the largest call.
 pub(crate) const READ_BYTES: usize = 2 << 20;
-
-enum Job {
-    Append { rows: Vec<(u64, Vec<u8>)>, done: IOFlushed<Types> },
-    Vote { vote: Vec<u8>, done: oneshot::Sender<io::Result<()>> },
-    Truncate { from: u64, done: oneshot::Sender<io::Result<()>> },
-    Purge { purged: LogId, done: oneshot::Sender<io::Result<()>> },
-}
 
 /// What readers see; may be ahead of the disk.
 struct Memory {
@@ -135,25 +129,52 @@ impl Memory {
 #[derive(Clone)]
 pub struct LogStore {
     db: Arc<Database>,
+    file: Arc<DatabaseFile>,
     memory: Arc<Mutex<Memory>>,
     jobs: mpsc::Sender<Job>,
     /// Signalled when the log can be trimmed.
     long: Arc<Notify>,
+    /// Signalled when a checkpoint is needed.
+    changed: watch::Sender<()>,
 }
 
 impl LogStore {
     /// Opens or creates a log and starts its writer thread, which ends when the last clone is dropped. [`Kind::Busy`]
     /// if another process has it open.
     pub fn open(disk: &Arc<dyn Disk>, path: &Path, keep: Keep) -> Result<Self> {
-        let (db, _) = open_database(disk, path, CACHE_BYTES)?;
+        let (db, file) = open_database(disk, path, CACHE_BYTES)?;
         let (memory, bytes) =
             load(&db, keep).map_err(|e| e.context(format!("open log {}", path.display())))?;
         let db = Arc::new(db);
         let memory = Arc::new(Mutex::new(memory));
         let (jobs, queue) = mpsc::channel(QUEUE);
-        let mut writer = Writer { db: db.clone(), memory: memory.clone(), purging: true, bytes };
+        let changed = watch::Sender::new(());
+        let mut writer =
+            Writer { db: db.clone(), memory: memory.clone(), changed: changed.clone(), purging: true, bytes };
         blocking::start("raft-log", async move { writer.run(queue).await })?;
-        Ok(Self { db, memory, jobs, long: Arc::default() })
+        Ok(Self { db, file, memory, jobs, long: Arc::default(), changed })
+    }
+
+    pub(crate) fn file(&self) -> Arc<DatabaseFile> {
+        self.file.clone()
+    }
+
+    /// Makes everything durable, and lets the next start skip reading the file unless more is written.
+    pub async fn checkpoint(&self) -> Result<()> {
+        self.write(|done| Job::Checkpoint { done }).await.map_err(Error::io)
+    }
+
+    /// Makes a checkpoint after each series of writes, until the log fails.
+    pub async fn checkpoint_when_quiet(self, clock: Arc<dyn Clock>) {
+        let mut changed = self.changed.subscribe();
+        loop {
+            changed.mark_unchanged();
+            clock.sleep(QUIET).await;
+            let is_quiet = !changed.has_changed().unwrap_or(false);
+            if is_quiet && (self.checkpoint().await.is_err() || changed.changed().await.is_err()) {
+                return;
+            }
+        }
     }
 
     /// Waits until the log can be trimmed; returns the last entry to remove.
@@ -300,7 +321,7 @@ fn load(db: &Database, keep: Keep) -> Result<(Memory, u64)> {
             memory.sizes = LogSizes::new(keep, memory.durable, entries, bytes);
         }
     }
-    txn.commit().map_err(failed)?;
+    commit_for_restart(txn)?;
     Ok((memory, bytes))
 }
 
@@ -310,153 +331,6 @@ fn decoded<T: Versioned>(
 ) -> Result<Option<T>> {
     let value = meta.get(key).map_err(failed)?;
     value.map(|v| wire::decode(v.value())).transpose()
-}
-
-fn encoded(id: LogId) -> Vec<u8> {
-    wire::encode(&LogIdRecord::from(id))
-}
-
-struct Writer {
-    db: Arc<Database>,
-    memory: Arc<Mutex<Memory>>,
-    /// Some purged rows may not be deleted yet.
-    purging: bool,
-    /// Total size of all rows.
-    bytes: u64,
-}
-
-impl Writer {
-    async fn run(&mut self, mut queue: mpsc::Receiver<Job>) {
-        loop {
-            let first = if self.purging {
-                match queue.try_recv() {
-                    Ok(job) => Some(job),
-                    Err(mpsc::error::TryRecvError::Empty) => None,
-                    Err(mpsc::error::TryRecvError::Disconnected) => return,
-                }
-            } else {
-                match queue.recv().await {
-                    Some(job) => Some(job),
-                    None => break,
-                }
-            };
-            let mut jobs: Vec<Job> = first.into_iter().collect();
-            while jobs.len() < GROUP
-                && let Ok(job) = queue.try_recv()
-            {
-                jobs.push(job);
-            }
-            if let Err(e) = self.commit(jobs) {
-                // openraft is notified through the callbacks and stops this node.
-                tracing::error!(error = %e, "cannot write Raft log");
-                return;
-            }
-        }
-        // Saving the commit position on shutdown saves some work at the next start.
-        if let Err(e) = self.commit(Vec::new()) {
-            tracing::warn!(error = %e, "cannot write Raft log");
-        }
-    }
-
-    fn commit(&mut self, jobs: Vec<Job>) -> Result<()> {
-        let outcome = self.write(&jobs);
-        let report = || match &outcome {
-            Ok(_) => Ok(()),
-            Err(e) => Err(io::Error::other(e.to_string())),
-        };
-        if let Ok(Some(last)) = &outcome {
-            let mut memory = self.memory.lock();
-            memory.durable = *last;
-            memory.trim();
-        }
-        for job in jobs {
-            match job {
-                Job::Append { done, .. } => done.io_completed(report()),
-                Job::Vote { done, .. } | Job::Truncate { done, .. } | Job::Purge { done, .. } => {
-                    let _gone = done.send(report());
-                }
-            }
-        }
-        outcome.map(|_| ())
-    }
-
-    /// Writes all jobs in one transaction; returns the last index on disk if it changed.
-    fn write(&mut self, jobs: &[Job]) -> Result<Option<u64>> {
-        let committed = {
-            let mut memory = self.memory.lock();
-            let changed = std::mem::take(&mut memory.committed_changed);
-            if changed { memory.committed } else { None }
-        };
-        if jobs.is_empty() && committed.is_none() && !self.purging {
-            return Ok(None);
-        }
-        let mut txn = self.db.begin_write().map_err(failed)?;
-        let sync = if planted(Bug::UnsyncedLog) { Durability::None } else { Durability::Immediate };
-        txn.set_durability(sync).map_err(failed)?;
-        let mut last = None;
-        let mut bytes = self.bytes;
-        {
-            let mut log = txn.open_table(LOG).map_err(failed)?;
-            let mut meta = txn.open_table(META).map_err(failed)?;
-            for job in jobs {
-                match job {
-                    Job::Append { rows, .. } => {
-                        for (index, entry) in rows {
-                            let old = log.insert(index, entry.as_slice()).map_err(failed)?;
-                            bytes += entry.len() as u64;
-                            bytes -= old.map_or(0, |old| old.value().len() as u64);
-                            last = Some(*index);
-                        }
-                    }
-                    Job::Vote { vote, .. } => {
-                        meta.insert("vote", vote.as_slice()).map_err(failed)?;
-                    }
-                    Job::Truncate { from, .. } => {
-                        let drop_row = |_, row: &[u8]| {
-                            bytes = bytes.saturating_sub(row.len() as u64);
-                            false
-                        };
-                        log.retain_in(*from.., drop_row).map_err(failed)?;
-                        let kept = last.unwrap_or_else(|| self.memory.lock().durable);
-                        last = Some(kept.min(from.saturating_sub(1)));
-                    }
-                    Job::Purge { purged, .. } => {
-                        meta.insert("purged", encoded(*purged).as_slice()).map_err(failed)?;
-                        self.purging = true;
-                    }
-                }
-            }
-            if let Some(committed) = committed {
-                meta.insert("committed", encoded(committed).as_slice()).map_err(failed)?;
-            }
-            if self.purging {
-                let purged: Option<LogId> = decoded::<LogIdRecord>(&meta, "purged")?.map(Into::into);
-                let (deleted, more) = delete_some(&mut log, purged.next_index())?;
-                bytes = bytes.saturating_sub(deleted);
-                self.purging = more;
-            }
-            if bytes != self.bytes {
-                meta.insert("bytes", wire::encode(&bytes).as_slice()).map_err(failed)?;
-            }
-        }
-        txn.commit().map_err(failed)?;
-        self.bytes = bytes;
-        Ok(last)
-    }
-}
-
-/// Deletes some rows below `end`. Returns their size, and whether there may be more.
-fn delete_some(log: &mut redb::Table<'_, u64, &'static [u8]>, end: u64) -> Result<(u64, bool)> {
-    let mut bytes = 0;
-    for _ in 0..PURGE_STEP {
-        let first = log.first().map_err(failed)?.map(|(index, _)| index.value());
-        let Some(index) = first.filter(|index| *index < end) else { return Ok((bytes, false)) };
-        bytes += log.remove(index).map_err(failed)?.map_or(0, |row| row.value().len() as u64);
-        if bytes >= PURGE_BYTES {
-            break;
-        }
-    }
-    Ok((bytes, true))
 }
 
 fn span(range: &impl RangeBounds<u64>) -> (u64, u64) {

@@ -10,6 +10,7 @@ mod delegated;
 pub(crate) mod delegations;
 pub mod disk_space;
 pub mod duties;
+mod failure;
 pub mod follower;
 pub mod leader;
 pub mod lease;

@@ -3,6 +3,8 @@
 use crate::consensus::chunk_ids::ChunkIds;
 use crate::consensus::delegations::{DelegationChanges, Delegations};
 use crate::consensus::duties::Duties;
+pub use crate::consensus::failure::Failure;
+use crate::consensus::failure::{check_pages, flush_often, watch_raft, watch_session};
 use crate::consensus::follower::Follower;
 use crate::consensus::leader::Leader;
 use crate::consensus::lease::lengthened;
@@ -12,7 +14,7 @@ use crate::consensus::log_store::LogStore;
 use crate::consensus::network::{Network, Receiver, Snapshots};
 use crate::consensus::propose::Proposer;
 use crate::consensus::request_notes::RequestNotes;
-use crate::consensus::state_machine::{FLUSH_EVERY, Raft, StateMachine};
+use crate::consensus::state_machine::{Raft, StateMachine};
 use crate::consensus::store::{self, STATE_FILE, Store};
 use crate::consensus::sums::StateSum;
 use crate::consensus::trim;
@@ -109,30 +111,12 @@ impl OpenOptions {
     }
 }
 
-/// Why this node cannot continue. The process should exit and be restarted.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Failure {
-    Raft(String),
-    /// The session has ended: locks and open files of this run are invalid.
-    SessionLost,
-}
-
-impl std::fmt::Display for Failure {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Raft(why) => write!(f, "Raft failed: {why}"),
-            Self::SessionLost => {
-                write!(f, "this node was unreachable for too long and its session was closed")
-            }
-        }
-    }
-}
-
 pub struct Consensus {
     pub(crate) me: NodeId,
     pub(crate) clock: Arc<dyn Clock>,
     rng: Arc<dyn Rng>,
     pub(crate) raft: Raft,
+    log: LogStore,
     pub(crate) store: Arc<Store>,
     pub(crate) leader: Arc<Leader>,
     pub(crate) follower: Arc<Follower>,
@@ -240,6 +224,7 @@ impl Consensus {
             rng: rng.clone(),
             chunk_ids,
             raft,
+            log: log.clone(),
             store,
             leader,
             follower,
@@ -304,6 +289,10 @@ impl Consensus {
         tasks.push(tokio::spawn(duties.run()));
         let (raft, clock, store) = (self.raft.clone(), self.clock.clone(), self.store.clone());
         tasks.push(tokio::spawn(flush_often(store, clock.clone(), self.failure.clone())));
+        tasks.push(tokio::spawn(self.log.clone().checkpoint_when_quiet(clock.clone())));
+        for file in [self.log.file(), self.store.file()] {
+            tasks.push(tokio::spawn(check_pages(file, clock.clone(), self.failure.clone())));
+        }
         tasks.push(tokio::spawn(watch_raft(raft.clone(), self.failure.clone())));
         tasks.push(tokio::spawn(watch_session(
             self.follower.session(),
@@ -437,6 +426,11 @@ impl Consensus {
         self.failure.subscribe()
     }
 
+    /// Which file of this node is damaged, if that was found.
+    pub fn damage(&self) -> Option<String> {
+        self.log.file().damage().or_else(|| self.store.file().damage())
+    }
+
     pub fn applied_index(&self) -> u64 {
         self.store.applied_index()
     }
@@ -501,7 +495,8 @@ impl Consensus {
         self.follower.give_back().await;
         self.hand_over().await;
         self.stop().await;
-        self.store.flush().await
+        self.store.flush().await?;
+        self.log.checkpoint().await
     }
 
     /// Stops immediately, as in a crash, but closes the files.
@@ -529,53 +524,6 @@ impl Consensus {
             Ok(true) => {}
             Ok(false) => tracing::info!("no other node took over leadership in time"),
             Err(e) => tracing::info!(error = %e, "cannot transfer leadership"),
-        }
-    }
-}
-
-async fn flush_often(store: Arc<Store>, clock: Arc<dyn Clock>, failure: watch::Sender<Option<Failure>>) {
-    loop {
-        store.is_dirty().await;
-        clock.sleep(FLUSH_EVERY).await;
-        if let Err(e) = store.flush().await {
-            tracing::error!(error = %e, "cannot sync state");
-            failure.send_replace(Some(Failure::Raft(format!("cannot sync state: {e}"))));
-            return;
-        }
-    }
-}
-
-/// Reports if the Raft core panicked or lost its store: it never recovers from that.
-async fn watch_raft(raft: Raft, failure: watch::Sender<Option<Failure>>) {
-    let mut metrics = raft.metrics();
-    loop {
-        let state = metrics.borrow_and_update().running_state.clone();
-        let why = match state {
-            Err(openraft::error::Fatal::Stopped) => return,
-            Err(fatal) => Some(fatal.to_string()),
-            Ok(()) => None,
-        };
-        let gone = why.is_none() && metrics.changed().await.is_err();
-        let why = match (why, gone) {
-            (Some(why), _) => why,
-            (None, true) => "the core stopped".to_owned(),
-            (None, false) => continue,
-        };
-        tracing::error!(%why, "Raft failed");
-        failure.send_replace(Some(Failure::Raft(why)));
-        return;
-    }
-}
-
-async fn watch_session(
-    mut session: watch::Receiver<crate::consensus::follower::SessionState>,
-    locks: LocalLocks,
-    failure: watch::Sender<Option<Failure>>,
-) {
-    if session.wait_for(|s| s.lost).await.is_ok() {
-        locks.set_session(None);
-        if !session.borrow().closing {
-            failure.send_replace(Some(Failure::SessionLost));
         }
     }
 }

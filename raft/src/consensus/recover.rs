@@ -38,7 +38,11 @@ impl Survivor {
         let log = dir.join(LOG_FILE);
         disk.open(&log, false)?;
         let log = LogStore::open(&disk, &log, Keep::default())?;
-        Ok(Self { log, store: Arc::new(Store::open(disk, dir)?) })
+        let store = Arc::new(Store::open(disk, dir)?);
+        // The whole cluster is about to depend on these files.
+        log.file().check(u64::MAX)?;
+        store.file().check(u64::MAX)?;
+        Ok(Self { log, store })
     }
 
     /// The state, without log entries that were not applied yet.

@@ -1,7 +1,7 @@
 //! The state file of this node: provides snapshots for readers, serializes writes, and notifies subscribers of applied
 //! batches.
 
-use crate::consensus::database::{Broken, open_database};
+use crate::consensus::database::{DatabaseFile, commit_for_restart, open_database};
 use crate::consensus::delegated::Delegated;
 use crate::consensus::disk_space::DiskSpace;
 use crate::consensus::records::{Position, StoredMembershipRecord};
@@ -90,7 +90,7 @@ impl Latest {
 pub struct Store {
     files: Arc<dyn Disk>,
     dir: PathBuf,
-    db: RwLock<(Arc<Database>, Broken)>,
+    db: RwLock<(Arc<Database>, Arc<DatabaseFile>)>,
     latest: RwLock<Latest>,
     /// Held while a transaction is written or the file is replaced.
     gate: Mutex<()>,
@@ -108,7 +108,7 @@ impl Store {
     pub fn open(files: Arc<dyn Disk>, dir: &Path) -> Result<Self> {
         files.remove(&dir.join(NEXT))?;
         let disk = DiskSpace::open(files.clone(), dir)?;
-        let (db, broken) = open_database(&files, &dir.join(STATE_FILE), CACHE_BYTES)?;
+        let (db, file) = open_database(&files, &dir.join(STATE_FILE), CACHE_BYTES)?;
         check_format(&db).map_err(|e| e.context(format!("open {}", dir.join(STATE_FILE).display())))?;
         let (applied, _) = watch::channel(0);
         let latest = RwLock::new(Latest::new(Reader::new(&db)?)?);
@@ -116,7 +116,7 @@ impl Store {
             files,
             dir: dir.to_owned(),
             latest,
-            db: RwLock::new((Arc::new(db), broken)),
+            db: RwLock::new((Arc::new(db), file)),
             gate: Mutex::new(()),
             dirty: watch::Sender::new(false),
             applied,
@@ -144,9 +144,13 @@ impl Store {
         (Overlay { under: Overlay { under: reader, rows: recording }, rows: decided }, delegated)
     }
 
-    /// Whether what was read may be wrong, because the state could not be written. This node has to start again.
+    /// Whether what was read may be wrong, because the state is damaged or could not be written. This node has to start again.
     pub fn is_broken(&self) -> bool {
-        self.db.read().1.is_set()
+        self.db.read().1.is_broken()
+    }
+
+    pub(crate) fn file(&self) -> Arc<DatabaseFile> {
+        self.db.read().1.clone()
     }
 
     pub fn delegated(&self) -> Arc<Delegated> {
@@ -293,12 +297,7 @@ impl Store {
         let _gate = self.gate.lock().await;
         self.dirty.send_replace(false);
         let db = self.db.read().0.clone();
-        let synced = blocking::run(move || {
-            let mut txn = db.begin_write().map_err(failed)?;
-            txn.set_durability(Durability::Immediate).map_err(failed)?;
-            txn.commit().map_err(failed)
-        })
-        .await;
+        let synced = blocking::run(move || commit_for_restart(db.begin_write().map_err(failed)?)).await;
         if synced.is_err() {
             self.dirty.send_replace(true);
         }
@@ -334,16 +333,16 @@ impl Store {
             // Otherwise what was read from the old state would count as good.
             return Err(Error::new(Kind::Io, "the state could not be written"));
         }
-        let (next, file, dir) = (self.dir.join(NEXT), self.dir.join(STATE_FILE), self.dir.clone());
+        let (next, path, dir) = (self.dir.join(NEXT), self.dir.join(STATE_FILE), self.dir.clone());
         let files = self.files.clone();
-        let (db, broken) = blocking::run(move || {
+        let (db, file) = blocking::run(move || {
             files.remove(&next)?;
-            let (db, broken) = open_database(&files, &next, CACHE_BYTES)?;
+            let (db, file) = open_database(&files, &next, CACHE_BYTES)?;
             fill(&db)?;
             check_format(&db)?;
-            files.rename(&next, &file)?;
+            files.rename(&next, &path)?;
             files.sync_dir(&dir)?;
-            Ok((db, broken))
+            Ok((db, file))
         })
         .await
         .map_err(|e| e.context("replace state"))?;
@@ -352,7 +351,7 @@ impl Store {
             // Before the new state is visible.
             self.settling.all_changed(at.index);
         }
-        *self.db.write() = (Arc::new(db), broken);
+        *self.db.write() = (Arc::new(db), file);
         *self.sums.lock() = Sums::default();
         let delegated = Arc::new(Delegated::read(&reader)?);
         {
@@ -410,7 +409,7 @@ fn check_format(db: &Database) -> Result<()> {
             }
         }
     }
-    txn.commit().map_err(failed)
+    commit_for_restart(txn)
 }
 
 /// The last log entry applied to a state, and the membership at that point.

@@ -81,6 +81,12 @@ impl Cluster {
         Arc::new(self.disks.entry(n).or_default().clone())
     }
 
+    /// Releases the files of a killed node, like the end of its process.
+    pub fn restart_disk(&mut self, n: u64) {
+        let disk = self.disks[&n].restarted(Power::default(), None);
+        self.disks.insert(n, disk);
+    }
+
     /// The content of one of a node's files.
     pub fn read(&mut self, n: u64, name: &str) -> Vec<u8> {
         let file = self.disk(n).open(&Path::new(DIR).join(name), false).unwrap();

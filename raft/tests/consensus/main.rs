@@ -7,6 +7,7 @@ mod compare;
 mod continues;
 mod harness;
 mod recover;
+mod restart;
 mod rights;
 mod settled;
 mod suite;
