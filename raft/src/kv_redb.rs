@@ -122,9 +122,21 @@ impl Reader {
 
     /// Visits every pair of every table in order, with full keys.
     pub fn all(&self, visit: &mut Visit<'_>) -> Result<()> {
-        for row in self.rows.iter().map_err(failed)? {
+        self.all_after(None, |key, value| visit(key, value).map(|()| true))
+    }
+
+    /// Like [`Reader::all`], from after a full key until `visit` returns `false`.
+    pub fn all_after(
+        &self,
+        after: Option<&[u8]>,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool>,
+    ) -> Result<()> {
+        let range = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        for row in self.rows.range::<&[u8]>(range).map_err(failed)? {
             let (key, value) = row.map_err(failed)?;
-            visit(key.value(), value.value())?;
+            if !visit(key.value(), value.value())? {
+                break;
+            }
         }
         Ok(())
     }

@@ -228,10 +228,15 @@ impl DiskSpace {
         Ok(())
     }
 
+    /// Free bytes of the disk. Blocks.
+    pub fn free(&self) -> Result<u64> {
+        Ok(self.disk.space(&self.dir)?.free)
+    }
+
     /// Rejects a snapshot that does not fit next to the state it replaces.
     pub fn check_snapshot(&self, len: u64) -> Result<()> {
         // Space for the file and the state created from it.
-        if self.disk.space(&self.dir)?.free < len.saturating_mul(3) {
+        if self.free()? < len.saturating_mul(3) {
             return Err(Error::new(Kind::NoSpace, format!("not enough space for a snapshot of {len} bytes")));
         }
         Ok(())

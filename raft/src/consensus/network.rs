@@ -1,87 +1,79 @@
-//! Raft messages over the network seam.
+//! Sends Raft messages over the network seam.
 //!
 //! The head of a call is an encoded [`RaftCall`], that of the reply depends on the call. Snapshots are sent in pieces as
 //! bodies.
+//!
+//! A member that is switched off gets a heartbeat now and then. Nothing is read for it until the network hears from it.
 
-use crate::consensus::calls::reply;
-use crate::consensus::leader::Leader;
+use crate::consensus::disk_space::DiskSpace;
 use crate::consensus::records::{AppendReply, RaftCall, SnapshotReply, TransferReply, VoteReply};
-use crate::consensus::snapshot::{self, Image, Stream, TempFile, no_image};
-use crate::consensus::state_machine::{Raft, StateSnapshot};
-use crate::consensus::store::Store;
+use crate::consensus::snapshot::{Encoder, Image, no_image};
+use crate::consensus::state_machine::StateSnapshot;
 use crate::consensus::types::{LogId, SnapshotMeta, Types, Vote};
-use async_trait::async_trait;
 use bytes::Bytes;
-use hfcache_base::limits::{CALL_DEADLINE, MIB};
-use hfcache_base::seam::{Answer, Call, Clock, Disk, Moment, Net, Service, ServiceId};
+use futures::future::{BoxFuture, ready};
+use futures::stream::{self, BoxStream};
+use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
+use hfcache_base::limits::{CALL_DEADLINE, RAFT_HEARTBEAT};
+use hfcache_base::seam::{Call, Clock, Health, Moment, Net, ServiceId};
 use hfcache_base::wire::{self, Versioned};
 use hfcache_base::{Error, Kind, NodeId, Result, blocking};
 use openraft::OptionalSend;
 use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
-use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, v2::RaftNetworkV2};
+use openraft::network::{
+    RPCOption, RPCTypes, RaftNetworkFactory, stream_append_sequential, v2::RaftNetworkV2,
+};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::future::Future;
-use std::io::{Read, Write};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-/// Bytes of a snapshot per call.
-const PIECE: usize = MIB as usize;
 /// How long entries may take to reach the other node's disk before they are sent again.
 const APPEND_DEADLINE: Duration = Duration::from_secs(2);
-/// How long to wait before offering a snapshot again to a node without enough disk space.
-const FULL_PAUSE: Duration = Duration::from_secs(10);
-/// How long the receiver waits for the installation before it replies "not yet".
-const INSTALL_POLL: Duration = Duration::from_secs(2);
+/// Time between the heartbeats of a node without a vote, while there is no news for it or it is off.
+const REMIND_EVERY: Duration = Duration::from_secs(60);
+/// How long entries wait for a node that is off. The log cannot be trimmed past them meanwhile.
+const ENTRIES_WAIT: Duration = Duration::from_secs(1);
+/// Most snapshots that are sent at a time.
+const SNAPSHOTS_MAX: usize = 2;
+/// The pause after a node has refused a snapshot. After transfers that fail it doubles, up to the maximum.
+const SNAPSHOT_PAUSE: Duration = Duration::from_secs(1);
+const SNAPSHOT_PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// Where snapshots are written before they are sent, and when they arrive.
 #[derive(Clone)]
-pub struct Snapshots {
-    disk: Arc<dyn Disk>,
-    dir: PathBuf,
-}
-
-impl Snapshots {
-    /// Creates the directory and removes leftovers of a crash.
-    pub fn open(disk: Arc<dyn Disk>, dir: PathBuf) -> Result<Self> {
-        disk.create_dir(&dir)?;
-        disk.list(&dir)?.iter().try_for_each(|left| disk.remove(left))?;
-        Ok(Self { disk, dir })
-    }
-
-    fn file(&self, name: String) -> TempFile {
-        TempFile::new(self.disk.clone(), self.dir.join(name))
-    }
-}
-
 pub struct Network {
-    me: NodeId,
     net: Arc<dyn Net>,
-    snapshots: Snapshots,
+    clock: Arc<dyn Clock>,
+    disk: Arc<DiskSpace>,
     voters: watch::Receiver<BTreeSet<NodeId>>,
+    /// One permit for each snapshot that is being sent.
+    turns: Arc<Semaphore>,
 }
 
 impl Network {
-    pub fn new(
-        me: NodeId,
+    pub(crate) fn new(
         net: Arc<dyn Net>,
-        snapshots: Snapshots,
+        clock: Arc<dyn Clock>,
+        disk: Arc<DiskSpace>,
         voters: watch::Receiver<BTreeSet<NodeId>>,
     ) -> Self {
-        Self { me, net, snapshots, voters }
+        Self { net, clock, disk, voters, turns: Arc::new(Semaphore::new(SNAPSHOTS_MAX)) }
     }
 
     fn sender(&self, to: u64, heartbeats: Option<Heartbeats>) -> Sender {
-        let (net, snapshots) = (self.net.clone(), self.snapshots.clone());
-        Sender { me: self.me, to: NodeId(to), net, snapshots, heartbeats }
+        Sender {
+            network: self.clone(),
+            to: NodeId(to),
+            is_unanswered: false,
+            heartbeats,
+            offer: Offer::default(),
+        }
     }
 }
 
@@ -93,33 +85,40 @@ impl RaftNetworkFactory<Types> for Network {
     }
 
     async fn new_heartbeat_client(&mut self, to: u64, _: &openraft::EmptyNode) -> Sender {
-        self.sender(to, Some(Heartbeats { voters: self.voters.clone(), last: None }))
+        self.sender(to, Some(Heartbeats::default()))
     }
 }
 
 /// What a heartbeat tells.
 type Heartbeat = (Vote, Option<LogId>, Option<LogId>);
 
+#[derive(Default)]
 struct Heartbeats {
-    voters: watch::Receiver<BTreeSet<NodeId>>,
     /// The last one that was confirmed.
     last: Option<Heartbeat>,
+    /// When one is due in any case.
+    remind: Moment,
 }
 
-impl Heartbeats {
-    /// Nodes without a vote elect nobody, so they only need heartbeats with news. There may be hundreds of them.
-    fn is_needed(&self, to: NodeId, heartbeat: Heartbeat) -> bool {
-        self.last != Some(heartbeat) || self.voters.borrow().contains(&to)
-    }
+/// The attempts to send a snapshot to a node.
+#[derive(Default)]
+struct Offer {
+    /// The node has agreed, and the next attempt may begin at once.
+    turn: Option<OwnedSemaphorePermit>,
+    /// The size of the last snapshot, so that a node without space can refuse before the state is read.
+    size: u64,
+    /// Before the next attempt.
+    pause: Duration,
 }
 
 pub struct Sender {
-    me: NodeId,
+    network: Network,
     to: NodeId,
-    net: Arc<dyn Net>,
-    snapshots: Snapshots,
+    /// The last entries or heartbeat got no reply.
+    is_unanswered: bool,
     /// If it sends heartbeats. Unlike entries, they may not wait for a disk.
     heartbeats: Option<Heartbeats>,
+    offer: Offer,
 }
 
 static NEXT_SNAPSHOT: AtomicU64 = AtomicU64::new(1);
@@ -127,7 +126,7 @@ static NEXT_SNAPSHOT: AtomicU64 = AtomicU64::new(1);
 impl Sender {
     async fn call<T: Versioned>(&self, call: &RaftCall, body: Vec<Bytes>, deadline: Duration) -> Result<T> {
         let call = Call { body, ..Call::new(ServiceId::Raft, wire::encode_large(call)) };
-        let answer = self.net.call(self.to, call, deadline).await?;
+        let answer = self.network.net.call(self.to, call, deadline).await?;
         wire::decode(&answer.head)
     }
 
@@ -144,7 +143,7 @@ impl Sender {
         match e.kind() {
             Kind::TimedOut => RPCError::Timeout(Timeout {
                 action: RPCTypes::AppendEntries,
-                id: self.me.0,
+                id: self.network.net.me().0,
                 target: self.to.0,
                 timeout,
             }),
@@ -153,53 +152,120 @@ impl Sender {
         }
     }
 
-    async fn send_snapshot(
-        &self,
-        vote: Vote,
-        snapshot: StateSnapshot,
-    ) -> Result<SnapshotResponse<Types>, Error> {
-        let id = NEXT_SNAPSHOT.fetch_add(1, Ordering::Relaxed);
-        let meta = snapshot.meta;
-        let Image::Live(reader) = snapshot.snapshot else {
-            return Err(no_image());
-        };
-        let file = self.snapshots.file(format!("out-{}-{id}", self.to.0));
-        let head = meta.clone();
-        let (file, len) = blocking::run(move || {
-            let len = snapshot::write_file(&reader, &head, &file)?;
-            Ok((file, len))
-        })
-        .await?;
-        tracing::info!(to = %self.to, bytes = len, at = ?meta.last_log_id, "sending snapshot");
-        let start = RaftCall::SnapshotStart { id, vote: vote.into(), meta: (&meta).into(), len };
-        if let Err(e) = self.call::<()>(&start, Vec::new(), CALL_DEADLINE).await {
-            if e.kind() == Kind::NoSpace {
-                // The snapshot has to be written again for each attempt, so wait.
-                tokio::time::sleep(FULL_PAUSE).await;
+    /// Makes openraft try again at once, or with the next heartbeat.
+    fn not_now(&self) -> RPCError<Types> {
+        self.rpc_error(&Kind::TimedOut.into(), Duration::ZERO)
+    }
+
+    fn is_up(&self) -> bool {
+        self.network.net.health(self.to) == Health::Up
+    }
+
+    fn is_off(&self) -> bool {
+        self.is_unanswered && !self.is_up()
+    }
+
+    /// Nodes without a vote elect nobody, so they only need heartbeats with news. There may be hundreds of them.
+    fn needs(&self, heartbeats: &Heartbeats, heartbeat: Heartbeat) -> bool {
+        self.network.voters.borrow().contains(&self.to)
+            || self.network.clock.now() >= heartbeats.remind
+            || heartbeats.last != Some(heartbeat) && !self.is_off()
+    }
+
+    /// Waits for a moment while the node is off; fails if it stays so.
+    async fn wait_until_on(&self) -> Result<(), RPCError<Types>> {
+        let clock = &self.network.clock;
+        let end = clock.now().after(ENTRIES_WAIT);
+        while self.is_off() {
+            if clock.now() >= end {
+                return Err(self.rpc_error(&Kind::Unavailable.into(), ENTRIES_WAIT));
             }
-            return Err(e);
+            clock.sleep(RAFT_HEARTBEAT).await;
         }
-        let mut input = file.open(false)?;
-        let mut offset = 0;
-        while offset < len {
-            let size = (len - offset).min(PIECE as u64) as usize;
-            let (back, piece) = blocking::run(move || {
-                let mut piece = vec![0; size];
-                input.read_exact(&mut piece).map_err(Error::io)?;
-                Ok((input, piece))
-            })
-            .await?;
-            input = back;
+        Ok(())
+    }
+
+    /// Announces a snapshot, in place of any earlier one. Returns the id of the transfer.
+    async fn announce(&self, vote: Vote, meta: &SnapshotMeta) -> Result<u64> {
+        let id = NEXT_SNAPSHOT.fetch_add(1, Ordering::Relaxed);
+        let start =
+            RaftCall::SnapshotStart { id, vote: vote.into(), meta: meta.into(), len: self.offer.size };
+        self.call::<()>(&start, Vec::new(), CALL_DEADLINE).await?;
+        Ok(id)
+    }
+
+    /// Waits until it is this node's turn, and it agrees to take a snapshot.
+    async fn wait_for_turn(&mut self, vote: Vote, meta: &SnapshotMeta) -> Option<OwnedSemaphorePermit> {
+        let clock = self.network.clock.clone();
+        let (mut next, mut is_reported) = (clock.now().after(self.offer.pause), false);
+        loop {
+            if !self.is_up() {
+                // What failed before it went away does not count against it when it returns.
+                next = clock.now();
+            } else if clock.now() >= next {
+                let turn = self.network.turns.clone().acquire_owned().await.ok()?;
+                let Err(e) = self.announce(vote, meta).await else { return Some(turn) };
+                if !std::mem::replace(&mut is_reported, true) {
+                    tracing::warn!(to = %self.to, error = %e, "cannot send snapshot yet");
+                }
+                next = clock.now().after(SNAPSHOT_PAUSE);
+            }
+            clock.sleep(RAFT_HEARTBEAT).await;
+        }
+    }
+
+    /// Sends all pieces of a snapshot. Returns the id of the transfer.
+    async fn send_pieces(&mut self, vote: Vote, snapshot: StateSnapshot) -> Result<u64> {
+        let Image::Live(reader) = snapshot.snapshot else { return Err(no_image()) };
+        let (mut encoder, disk) = (Encoder::new(reader, &snapshot.meta)?, self.network.disk.clone());
+        let free;
+        (self.offer.size, free, encoder) =
+            blocking::run(move || Ok((encoder.size()?, disk.free()?, encoder))).await?;
+        tracing::info!(to = %self.to, bytes = self.offer.size, at = ?snapshot.meta.last_log_id, "sending snapshot");
+        let (id, mut offset) = (self.announce(vote, &snapshot.meta).await?, 0);
+        loop {
+            let disk = self.network.disk.clone();
+            let (piece, left, back) =
+                blocking::run(move || Ok((encoder.piece()?, disk.free()?, encoder))).await?;
+            let Some(piece) = piece else { return Ok(id) };
+            // While the state is pinned, each change makes its file grow.
+            if left < free / 2 {
+                return Err(Error::new(Kind::NoSpace, "this node's disk is filling up"));
+            }
             let call = RaftCall::SnapshotPiece { id, offset };
+            (encoder, offset) = (back, offset + piece.len() as u64);
             self.call::<()>(&call, vec![piece.into()], CALL_DEADLINE).await?;
-            offset += size as u64;
         }
+    }
+
+    async fn wait_installed(&self, id: u64) -> Result<SnapshotResponse<Types>> {
         loop {
             let end = RaftCall::SnapshotEnd { id };
             if let SnapshotReply(Some(vote)) = self.call(&end, Vec::new(), CALL_DEADLINE).await? {
                 return Ok(SnapshotResponse::new(vote.into()));
             }
         }
+    }
+
+    async fn send_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: StateSnapshot,
+    ) -> Result<SnapshotResponse<Types>, RPCError<Types>> {
+        let Some(turn) = self.offer.turn.take() else {
+            // The wait may take months, so the state must not stay pinned. openraft comes back with the newest one.
+            drop(snapshot.snapshot);
+            self.offer.turn = self.wait_for_turn(vote, &snapshot.meta).await;
+            return Err(self.not_now());
+        };
+        let sent = self.send_pieces(vote, snapshot).await;
+        drop(turn);
+        let installed = async { self.wait_installed(sent?).await }.await;
+        installed.map_err(|e| {
+            tracing::warn!(to = %self.to, error = %e, "cannot send snapshot");
+            self.offer.pause = (2 * self.offer.pause).clamp(SNAPSHOT_PAUSE, SNAPSHOT_PAUSE_MAX);
+            self.not_now()
+        })
     }
 }
 
@@ -214,15 +280,43 @@ impl RaftNetworkV2<Types> for Sender {
         let heartbeat = (rpc.vote, rpc.prev_log_id, rpc.leader_commit);
         let deadline = match &self.heartbeats {
             None => APPEND_DEADLINE,
-            Some(heartbeats) if heartbeats.is_needed(self.to, heartbeat) => option.hard_ttl(),
+            Some(heartbeats) if self.needs(heartbeats, heartbeat) => option.hard_ttl(),
             // Not a success: the node may just have got a vote, and has not confirmed this leader with it.
-            Some(_) => return Err(self.rpc_error(&Kind::TimedOut.into(), Duration::ZERO)),
+            Some(_) => return Err(self.not_now()),
         };
-        let answer = self.ask::<AppendReply, _>(RaftCall::Append((&rpc).into()), deadline).await;
+        // Before the call, because openraft may give up first.
+        self.is_unanswered = true;
         if let Some(heartbeats) = &mut self.heartbeats {
-            heartbeats.last = matches!(answer, Ok(AppendEntriesResponse::Success)).then_some(heartbeat);
+            *heartbeats = Heartbeats { last: None, remind: self.network.clock.now().after(REMIND_EVERY) };
         }
-        answer
+        let answer = self.ask::<AppendReply, _>(RaftCall::Append((&rpc).into()), deadline).await?;
+        self.is_unanswered = false;
+        if let Some(heartbeats) = &mut self.heartbeats {
+            heartbeats.last = matches!(answer, AppendEntriesResponse::Success).then_some(heartbeat);
+        }
+        Ok(answer)
+    }
+
+    /// Taking a request from `input` reads its entries from the log.
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<
+        's,
+        Result<BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>, RPCError<Types>>,
+    >
+    where
+        S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
+    {
+        // Inside of the stream, where openraft can cancel the wait.
+        let replies = stream::once(async move {
+            if self.heartbeats.is_none() {
+                self.wait_until_on().await?;
+            }
+            stream_append_sequential(self, input, option).await
+        });
+        ready(Ok(replies.try_flatten().boxed())).boxed()
     }
 
     async fn vote(
@@ -250,11 +344,7 @@ impl RaftNetworkV2<Types> for Sender {
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
-            sent = self.send_snapshot(vote, snapshot) => sent.map_err(|e| {
-                tracing::warn!(to = %self.to, error = %e, "cannot send snapshot");
-                // This error makes openraft back off: a snapshot is expensive.
-                StreamingError::Unreachable(Unreachable::new(&e))
-            }),
+            sent = self.send_snapshot(vote, snapshot) => Ok(sent?),
         }
     }
 
@@ -264,193 +354,5 @@ impl RaftNetworkV2<Types> for Sender {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
         self.ask::<TransferReply, _>(rpc.into(), option.hard_ttl()).await
-    }
-}
-
-type Installed = watch::Receiver<Option<Result<Vote, String>>>;
-
-/// A snapshot being received.
-struct Incoming {
-    from: NodeId,
-    id: u64,
-    vote: Vote,
-    meta: SnapshotMeta,
-    len: u64,
-    arrived: u64,
-    /// Taken while a piece is written, and once all have arrived.
-    file: Option<(Stream, TempFile)>,
-    installing: Option<Installed>,
-}
-
-/// Handles Raft messages.
-pub struct Receiver {
-    raft: Raft,
-    snapshots: Snapshots,
-    clock: Arc<dyn Clock>,
-    /// This node may have confirmed a leader just before it restarted, so it must not vote before this time.
-    silent_until: Moment,
-    store: Arc<Store>,
-    leader: Arc<Leader>,
-    incoming: Mutex<Option<Incoming>>,
-}
-
-impl Receiver {
-    pub fn new(
-        raft: Raft,
-        snapshots: Snapshots,
-        clock: Arc<dyn Clock>,
-        silent_until: Moment,
-        store: Arc<Store>,
-        leader: Arc<Leader>,
-    ) -> Self {
-        Self { raft, snapshots, clock, silent_until, store, leader, incoming: Mutex::new(None) }
-    }
-
-    /// A vote names its candidate or leader, which must be the sender. One that is not trusted any more may still have to hand
-    /// over.
-    fn check_sender(&self, from: NodeId, vote: &Vote) -> Result<()> {
-        let named = vote.leader_id.node_id;
-        if named != from.0 {
-            return Err(Error::new(Kind::Unauthorized, format!("{from} sent a vote of n{named}")));
-        }
-        if !self.store.map().trusts(from) && !self.leader.is_voter(from) {
-            return Err(Error::new(Kind::Unauthorized, format!("{from} may not lead the cluster")));
-        }
-        Ok(())
-    }
-
-    fn may_vote(&self) -> Result<()> {
-        if self.clock.now() < self.silent_until {
-            return Err(Error::new(Kind::Unavailable, "just restarted; cannot vote yet"));
-        }
-        Ok(())
-    }
-
-    async fn start(&self, mut incoming: Incoming, file: TempFile) -> Result<()> {
-        incoming.file = Some(blocking::run(move || Ok((file.open(true)?, file))).await?);
-        // Drops an earlier abandoned transfer along with its file.
-        *self.incoming.lock() = Some(incoming);
-        Ok(())
-    }
-
-    async fn piece(&self, from: NodeId, id: u64, offset: u64, body: Bytes) -> Result<()> {
-        let (mut file, temp) = {
-            let mut slot = self.incoming.lock();
-            let incoming = expected(&mut slot, from, id)?;
-            if offset != incoming.arrived || offset + body.len() as u64 > incoming.len {
-                return Err(Error::new(Kind::Protocol, "snapshot piece out of order"));
-            }
-            incoming.file.take().ok_or_else(|| Error::new(Kind::Protocol, "concurrent snapshot pieces"))?
-        };
-        let len = body.len() as u64;
-        let back = blocking::run(move || {
-            file.write_all(&body).map_err(|e| Error::io(e).context("write snapshot file"))?;
-            Ok((file, temp))
-        })
-        .await?;
-        let mut slot = self.incoming.lock();
-        let incoming = expected(&mut slot, from, id)?;
-        incoming.arrived += len;
-        incoming.file = Some(back);
-        Ok(())
-    }
-
-    /// Returns this node's vote once the snapshot is installed, or `None` if that takes longer.
-    async fn end(&self, from: NodeId, id: u64) -> Result<Option<Vote>> {
-        let mut installed = {
-            let mut slot = self.incoming.lock();
-            let incoming = expected(&mut slot, from, id)?;
-            match &incoming.installing {
-                Some(running) => running.clone(),
-                None => {
-                    if incoming.arrived != incoming.len {
-                        return Err(Error::new(Kind::Protocol, "incomplete snapshot"));
-                    }
-                    let (_, temp) = incoming.file.take().ok_or_else(|| {
-                        Error::new(Kind::Protocol, "snapshot ended while a piece was being written")
-                    })?;
-                    let (done, running) = watch::channel(None);
-                    incoming.installing = Some(running.clone());
-                    let raft = self.raft.clone();
-                    let (vote, meta) = (incoming.vote, incoming.meta.clone());
-                    // In its own task, because the caller may time out and ask again.
-                    tokio::spawn(async move {
-                        let snapshot = StateSnapshot { meta, snapshot: Image::File(temp) };
-                        let result = raft.install_full_snapshot(vote, snapshot).await;
-                        done.send_replace(Some(result.map(|r| r.vote).map_err(|e| e.to_string())));
-                    });
-                    running
-                }
-            }
-        };
-        let Ok(waited) = tokio::time::timeout(INSTALL_POLL, installed.wait_for(Option::is_some)).await else {
-            return Ok(None);
-        };
-        let result = waited.map_err(|_| Error::new(Kind::Unavailable, "install snapshot"))?.clone();
-        self.incoming.lock().take_if(|incoming| incoming.id == id);
-        result.transpose().map_err(|why| Error::new(Kind::Io, why).context("install snapshot"))
-    }
-}
-
-fn expected(slot: &mut Option<Incoming>, from: NodeId, id: u64) -> Result<&mut Incoming> {
-    slot.as_mut()
-        .filter(|incoming| incoming.from == from && incoming.id == id)
-        .ok_or_else(|| Error::new(Kind::NotFound, "unknown snapshot transfer"))
-}
-
-fn raft_failed(e: impl std::fmt::Display) -> Error {
-    Error::new(Kind::Unavailable, format!("Raft: {e}"))
-}
-
-#[async_trait]
-impl Service for Receiver {
-    async fn serve(&self, from: NodeId, head: Bytes, body: Bytes) -> Result<Answer> {
-        match wire::decode::<RaftCall>(&head)? {
-            RaftCall::Append(call) => {
-                let rpc = AppendEntriesRequest::from(call);
-                self.check_sender(from, &rpc.vote)?;
-                if !rpc.entries.is_empty() {
-                    self.store.disk_space().check_entries()?;
-                }
-                let done = self.raft.append_entries(rpc).await.map_err(raft_failed)?;
-                Ok(reply(&AppendReply::from(done)))
-            }
-            RaftCall::Vote(call) => {
-                let rpc = VoteRequest::from(call);
-                self.check_sender(from, &rpc.vote)?;
-                self.may_vote()?;
-                Ok(reply(&VoteReply::from(self.raft.vote(rpc).await.map_err(raft_failed)?)))
-            }
-            RaftCall::PreVote(call) => {
-                let rpc = VoteRequest::from(call);
-                self.check_sender(from, &rpc.vote)?;
-                self.may_vote()?;
-                Ok(reply(&VoteReply::from(self.raft.pre_vote(rpc).await.map_err(raft_failed)?)))
-            }
-            RaftCall::Transfer { from: leader, to, last } => {
-                let rpc = TransferLeaderRequest::new(leader.into(), to, last.map(Into::into));
-                self.check_sender(from, rpc.from_leader())?;
-                self.may_vote()?;
-                let done = self.raft.handle_transfer_leader(rpc).await.map_err(raft_failed)?;
-                Ok(reply(&TransferReply::from(done)))
-            }
-            RaftCall::SnapshotStart { id, vote, meta, len } => {
-                let (vote, meta) = (vote.into(), meta.into());
-                self.check_sender(from, &vote)?;
-                self.store.disk_space().check_snapshot(len)?;
-                let file = self.snapshots.file(format!("in-{}-{id}", from.0));
-                let incoming =
-                    Incoming { from, id, vote, meta, len, arrived: 0, file: None, installing: None };
-                self.start(incoming, file).await?;
-                Ok(reply(&()))
-            }
-            RaftCall::SnapshotPiece { id, offset } => {
-                self.piece(from, id, offset, body).await?;
-                Ok(reply(&()))
-            }
-            RaftCall::SnapshotEnd { id } => {
-                Ok(reply(&SnapshotReply(self.end(from, id).await?.map(Into::into))))
-            }
-        }
     }
 }

@@ -11,8 +11,9 @@ use crate::consensus::lease::lengthened;
 use crate::consensus::locks::{LockCalls, LockChanges, LockPropose, LockReplica, LockService};
 use crate::consensus::log_sizes::Keep;
 use crate::consensus::log_store::LogStore;
-use crate::consensus::network::{Network, Receiver, Snapshots};
+use crate::consensus::network::Network;
 use crate::consensus::propose::Proposer;
+use crate::consensus::receiver::{Receiver, Snapshots};
 use crate::consensus::request_notes::RequestNotes;
 use crate::consensus::state_machine::{Raft, StateMachine};
 use crate::consensus::store::{self, STATE_FILE, Store};
@@ -175,7 +176,7 @@ impl Consensus {
         let had_state = !log.is_pristine();
         let OpenOptions { me, ref net, ref clock, ref rng, .. } = options;
         let (voters, known_voters) = watch::channel(BTreeSet::new());
-        let factory = Network::new(me, net.clone(), snapshots.clone(), known_voters);
+        let factory = Network::new(net.clone(), clock.clone(), store.disk_space().clone(), known_voters);
         let machine = StateMachine::new(store.clone());
         let raft = Raft::new(me.0, config(had_state)?, factory, log.clone(), machine)
             .await

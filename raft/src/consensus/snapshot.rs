@@ -1,4 +1,4 @@
-//! Snapshots: a logical copy of the state, written only for nodes that fell too far behind the log.
+//! Snapshots: a logical copy of the state, made only for nodes that fell too far behind the log.
 //!
 //! ```text
 //! file:   "hfsnap" [version: u8 = 2]
@@ -7,8 +7,8 @@
 //!         [0xffff_ffff][pairs: u64][crc32c of everything before: u32]
 //! ```
 //!
-//! All numbers are little endian. The sender pins a state only while it writes the file, so a slow receiver does not
-//! affect it. The receiver fills a new state file and swaps it in.
+//! All numbers are little endian. The sender encodes a pinned state piece by piece, without a file. The receiver stores
+//! the pieces, fills a new state file from them and swaps it in.
 
 use crate::consensus::records::SnapshotRecord;
 use crate::consensus::store::{self, Store};
@@ -17,7 +17,7 @@ use crate::kv_redb::{Reader, Visit, Writer, failed, os_error};
 use hfcache_base::seam::{Disk, DiskFile};
 use hfcache_base::{Error, Kind, Result, wire};
 use redb::{Database, Durability};
-use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufReader, Read, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -26,12 +26,14 @@ const VERSION: u8 = 2;
 const END: u32 = u32::MAX;
 /// Largest accepted key or value; far above anything in the state.
 const PART_MAX: u32 = 64 << 20;
+/// A piece ends with the pair that reaches this size.
+const PIECE: usize = 1 << 20;
 /// Pairs per transaction when filling a state.
 const PAIRS_PER_TXN: usize = 100_000;
 
 /// The snapshot data type for openraft.
 pub enum Image {
-    /// A pinned state of this node, to be written to a file and sent.
+    /// A pinned state of this node, to be sent.
     Live(Reader),
     /// A received file.
     File(TempFile),
@@ -91,17 +93,10 @@ impl Write for Stream {
     }
 }
 
-/// Computes the checksum of everything read or written.
+/// Computes the checksum of everything read.
 struct Summed<T> {
     inner: T,
     crc: u32,
-}
-
-impl<T: Write> Summed<T> {
-    fn put(&mut self, bytes: &[u8]) -> Result<()> {
-        self.crc = crc32c::crc32c_append(self.crc, bytes);
-        self.inner.write_all(bytes).map_err(Error::io)
-    }
 }
 
 impl<T: Read> Summed<T> {
@@ -137,32 +132,69 @@ fn length(bytes: &[u8]) -> Result<[u8; 4]> {
     }
 }
 
-/// Writes a pinned state to a file and returns its length. Blocks. If it fails, the file is unusable.
-pub fn write_file(reader: &Reader, meta: &SnapshotMeta, file: &TempFile) -> Result<u64> {
-    Ok(write(reader, meta, file.open(true)?)?.at)
+/// Turns a pinned state into the pieces of a snapshot.
+pub(crate) struct Encoder {
+    reader: Reader,
+    /// What comes before the pairs, until the first piece takes it.
+    head: Vec<u8>,
+    /// The last key so far.
+    after: Option<Vec<u8>>,
+    pairs: u64,
+    crc: u32,
+    is_done: bool,
+}
+
+impl Encoder {
+    pub fn new(reader: Reader, meta: &SnapshotMeta) -> Result<Self> {
+        let meta = wire::encode(&SnapshotRecord::from(meta));
+        let head = [&MAGIC[..], &[VERSION], &length(&meta)?, &meta].concat();
+        Ok(Self { reader, head, after: None, pairs: 0, crc: 0, is_done: false })
+    }
+
+    /// The bytes of all pieces. Must be asked before the first one. Reads the whole state, and blocks.
+    pub fn size(&self) -> Result<u64> {
+        let mut size = (self.head.len() + size_of::<u32>() + size_of::<u64>() + size_of::<u32>()) as u64;
+        self.reader.all(&mut |key, value| {
+            size += (2 * size_of::<u32>() + key.len() + value.len()) as u64;
+            Ok(())
+        })?;
+        Ok(size)
+    }
+
+    /// The next piece; `None` after the last one. Blocks.
+    pub fn piece(&mut self) -> Result<Option<Vec<u8>>> {
+        if self.is_done {
+            return Ok(None);
+        }
+        let (mut piece, after) = (std::mem::take(&mut self.head), self.after.take());
+        self.reader.all_after(after.as_deref(), |key, value| {
+            self.pairs += 1;
+            for part in [&length(key)?[..], &length(value)?, key, value] {
+                piece.extend_from_slice(part);
+            }
+            self.after = (piece.len() >= PIECE).then(|| key.to_vec());
+            Ok(self.after.is_none())
+        })?;
+        self.is_done = self.after.is_none();
+        if self.is_done {
+            piece.extend(END.to_le_bytes());
+            piece.extend(self.pairs.to_le_bytes());
+        }
+        self.crc = crc32c::crc32c_append(self.crc, &piece);
+        if self.is_done {
+            piece.extend(self.crc.to_le_bytes());
+        }
+        Ok(Some(piece))
+    }
 }
 
 /// Writes a pinned state to `out` and returns it. Blocks.
-pub(crate) fn write<W: Write>(reader: &Reader, meta: &SnapshotMeta, out: W) -> Result<W> {
-    let mut out = Summed { inner: BufWriter::with_capacity(1 << 20, out), crc: 0 };
-    out.put(MAGIC)?;
-    out.put(&[VERSION])?;
-    let encoded = wire::encode(&SnapshotRecord::from(meta));
-    out.put(&length(&encoded)?)?;
-    out.put(&encoded)?;
-    let mut pairs = 0u64;
-    reader.all(&mut |key, value| {
-        pairs += 1;
-        out.put(&length(key)?)?;
-        out.put(&length(value)?)?;
-        out.put(key)?;
-        out.put(value)
-    })?;
-    out.put(&END.to_le_bytes())?;
-    out.put(&pairs.to_le_bytes())?;
-    let crc = out.crc;
-    out.put(&crc.to_le_bytes())?;
-    out.inner.into_inner().map_err(|e| Error::io(e.into_error()))
+pub(crate) fn write<W: Write>(reader: &Reader, meta: &SnapshotMeta, mut out: W) -> Result<W> {
+    let mut encoder = Encoder::new(reader.clone(), meta)?;
+    while let Some(piece) = encoder.piece()? {
+        out.write_all(&piece).map_err(Error::io)?;
+    }
+    Ok(out)
 }
 
 /// Reads a snapshot and passes each pair to `pair`. Blocks. The pairs may only be used if this succeeds.
@@ -285,7 +317,8 @@ mod tests {
         let file = TempFile::new(Arc::new(SimDisk::default()), "/one".into());
         let reader = Reader::new(&sample()).unwrap();
         let meta = SnapshotMeta::default();
-        let len = write_file(&reader, &meta, &file).unwrap();
+        write(&reader, &meta, file.open(true).unwrap()).unwrap();
+        let len = Encoder::new(reader.clone(), &meta).unwrap().size().unwrap();
         let mut seen = Vec::new();
         let mut collect = |k: &[u8], v: &[u8]| {
             seen.push((k.to_vec(), v.to_vec()));

@@ -158,7 +158,7 @@ impl RaftStateMachine<Types> for StateMachine {
     }
 }
 
-/// The newest state as a snapshot. Pins its pages until it is dropped or written to a file.
+/// The newest state as a snapshot. Pins its pages until it is dropped.
 fn current(store: &Store) -> Result<StateSnapshot> {
     let reader = store.reader();
     let (last_log_id, last_membership) = store::position(&reader)?;
@@ -166,7 +166,7 @@ fn current(store: &Store) -> Result<StateSnapshot> {
     Ok(Snapshot { meta, snapshot: Image::Live(reader) })
 }
 
-/// Creates snapshots. The state is already on disk, so this only syncs it; a copy is written when a node needs one.
+/// Creates snapshots. The state is already on disk, so this only syncs it; it is sent when a node needs one.
 pub struct Builder {
     store: Arc<Store>,
     has_snapshot: Arc<AtomicBool>,

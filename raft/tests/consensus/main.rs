@@ -1,5 +1,6 @@
 //! The consensus: real Raft nodes on a network that tests can cut. One program, because each takes long to link.
 
+mod absent;
 mod accidents;
 mod backup;
 mod cluster;
