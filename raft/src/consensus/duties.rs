@@ -1,4 +1,4 @@
-//! Background work of the leader: membership, unreachable nodes, orphans, the trash, and more copies for chunks that
+//! Background work of the leader: membership, unreachable nodes, and more copies for chunks that
 //! were written when the cluster was smaller.
 
 use crate::consensus::cluster_version;
@@ -21,12 +21,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 const EVERY: Duration = Duration::from_millis(500);
-/// Rounds between checks for orphans.
-const REAP_ROUNDS: u64 = 6;
-/// The same while a node may not have heard of them. A node that comes and goes must not keep their space for ever.
-const REAP_ROUNDS_MAX: u64 = 240;
-/// Most commands per round that empty the trash, so that a large trash does not slow down other operations.
-const EXPIRE_COMMANDS: usize = 4;
 /// A voter that has been silent for this long is replaced if a spare is available.
 const VOTER_SILENCE: Duration = Duration::from_secs(180);
 /// A node at most this many entries behind counts as caught up.
@@ -108,13 +102,12 @@ impl Duties {
     /// Runs forever.
     pub async fn run(self) {
         let mut raising = Raising::default();
-        let mut since_reap = 0;
         loop {
             self.clock.sleep(EVERY).await;
             if !self.leader.on_duty() {
                 self.leader.elected().await;
                 // A new leader starts from scratch.
-                (raising, since_reap) = (Raising::default(), 0);
+                raising = Raising::default();
                 self.news.few.lock().clear();
                 continue;
             }
@@ -129,12 +122,6 @@ impl Duties {
             log_failure("change membership", self.change_membership().await);
             log_failure("update the cluster version", self.update_versions().await);
             log_failure("replace the gossip key", self.replace_gossip_key().await);
-            since_reap += 1;
-            if since_reap >= if self.leader.all_in_contact() { REAP_ROUNDS } else { REAP_ROUNDS_MAX } {
-                since_reap = 0;
-                log_failure("delete nameless inodes", self.reap().await);
-            }
-            log_failure("empty the trash", self.expire_trash().await);
             log_failure("add parity", self.raise_parity(&mut raising).await);
         }
     }
@@ -251,23 +238,6 @@ impl Duties {
             }
             self.leader.decide(Op::SetGossipKey(Secret(key))).await?;
             tracing::info!("replaced the gossip key");
-        }
-        Ok(())
-    }
-
-    async fn reap(&self) -> Result<()> {
-        if self.view().has_orphans()? {
-            self.leader.decide(Op::Reap).await?;
-        }
-        Ok(())
-    }
-
-    async fn expire_trash(&self) -> Result<()> {
-        for _ in 0..EXPIRE_COMMANDS {
-            if !self.view().trash_is_due(self.leader.time())? {
-                break;
-            }
-            self.leader.decide(Op::ExpireTrash).await?;
         }
         Ok(())
     }

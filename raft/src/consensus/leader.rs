@@ -290,6 +290,9 @@ impl Leader {
         let full = self.store.disk_space().heard(node, short, self.clock.now(), |node| self.is_voter(node));
         self.in_term(term, |t, now| {
             t.seen.insert(node, now);
+            if let Some(session) = session.filter(|_| alive) {
+                t.sessions.applied(session, applied, now);
+            }
             // Everything acknowledged is applied here, and acknowledgements are decided under this same lock.
             let index = index.max(self.store.applied_index());
             let granted = t.grants.renew(node, applied, index, now);
@@ -435,9 +438,14 @@ impl Leader {
         self.term.lock().as_mut().map(|t| t.sessions.expire(now)).unwrap_or_default()
     }
 
-    /// See [`Sessions::all_in_contact`].
-    pub fn all_in_contact(&self) -> bool {
-        self.term.lock().as_ref().is_some_and(|t| t.sessions.all_in_contact(self.clock.now()))
+    /// See [`Sessions::reacted`].
+    pub fn reacted(&self, session: SessionId) -> Option<u64> {
+        self.term.lock().as_ref()?.sessions.reacted(session)
+    }
+
+    /// See [`Sessions::dismiss`].
+    pub fn dismiss(&self, session: SessionId) -> bool {
+        self.term.lock().as_mut().is_some_and(|t| t.sessions.dismiss(session))
     }
 
     /// Members that have been silent for at least this long, not counting time in which this leader was cut off.

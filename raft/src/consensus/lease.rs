@@ -6,7 +6,9 @@
 //! lease never expires there first. A new leader does not know its predecessor's leases, so it neither grants nor
 //! acknowledges anything until they must have expired.
 
-use hfcache_base::limits::{CLOCK_DRIFT_PER_MILLE, IDLE_RENEW, ORPHAN_GRACE, READ_LEASE, SESSION_LEASE};
+use hfcache_base::limits::{
+    CALL_DEADLINE, CLOCK_DRIFT_PER_MILLE, IDLE_RENEW, LEASE_RENEW, ORPHAN_GRACE, READ_LEASE, SESSION_LEASE,
+};
 use hfcache_base::planted::{Bug, planted};
 use hfcache_base::seam::Moment;
 use hfcache_base::{NodeId, SessionId};
@@ -222,16 +224,27 @@ impl<K: Copy + Ord> Silence<K> {
 
 /// A session that is silent for longer than this is out of contact.
 const CONTACT_GAP: Duration = IDLE_RENEW.saturating_add(Duration::from_secs(1));
-/// How long a node needs after that to catch up, and to report which deleted files it has open.
-const CONTACT_MIN: Duration = Duration::from_secs(5);
-const _: () = assert!(CONTACT_GAP.as_millis() + CONTACT_MIN.as_millis() <= ORPHAN_GRACE.as_millis());
+/// How long a node in contact needs to report which deleted files it has open, after it has applied their deletion. A report that
+/// was lost in a shorter gap has timed out by then.
+const REACTION: Duration = Duration::from_secs(3);
+const _: () = assert!(CONTACT_GAP.as_millis() + REACTION.as_millis() > CALL_DEADLINE.as_millis());
+// Idle nodes delay nothing.
+const _: () = assert!(2 * IDLE_RENEW.as_millis() + REACTION.as_millis() < ORPHAN_GRACE.as_millis());
+
+/// What a session has applied.
+#[derive(Debug, Default)]
+struct Progress {
+    /// Its renewals since it was last out of contact, as far as they are newer than [`REACTION`].
+    recent: VecDeque<(Moment, u64)>,
+    /// It stayed in contact for long enough after it had applied this index.
+    reacted: Option<u64>,
+}
 
 /// When a leader last heard from each session.
 #[derive(Debug, Default)]
 pub struct Sessions {
     silence: Silence<SessionId>,
-    /// The first and the last renewal since each was out of contact.
-    contact: BTreeMap<SessionId, (Moment, Moment)>,
+    progress: BTreeMap<SessionId, Progress>,
     /// Being closed; cannot be renewed any more.
     closing: BTreeSet<SessionId>,
 }
@@ -244,7 +257,7 @@ impl Sessions {
     /// Tracks the sessions that exist in the state. The timer of new ones starts now.
     pub fn reconcile(&mut self, live: &BTreeSet<SessionId>, now: Moment) {
         self.silence.reconcile(live, now);
-        self.contact.retain(|session, _| live.contains(session));
+        self.progress.retain(|session, _| live.contains(session));
         self.closing.retain(|session| live.contains(session));
     }
 
@@ -253,24 +266,35 @@ impl Sessions {
         if self.closing.contains(&session) {
             return Some(false);
         }
-        if !self.silence.heard(session, now) {
-            return None;
-        }
-        let (first, last) = self.contact.entry(session).or_insert((now, now));
-        if now.since(*last) > CONTACT_GAP {
-            *first = now;
-        }
-        *last = now;
-        Some(true)
+        self.silence.heard(session, now).then_some(true)
     }
 
-    /// Whether all sessions had time to react to what happened [`ORPHAN_GRACE`] ago. A session can survive a longer silence if
-    /// the leader changes or has no quorum.
-    pub fn all_in_contact(&self, now: Moment) -> bool {
-        let is_steady = |(first, last): &(Moment, Moment)| {
-            now.since(*last) <= CONTACT_GAP && last.since(*first) >= CONTACT_MIN
-        };
-        self.silence.heard.keys().all(|session| self.contact.get(session).is_some_and(is_steady))
+    /// A living session has applied this index.
+    pub fn applied(&mut self, session: SessionId, index: u64, now: Moment) {
+        let Progress { recent, reacted } = self.progress.entry(session).or_default();
+        if recent.back().is_some_and(|(last, _)| now.since(*last) > CONTACT_GAP) {
+            recent.clear();
+        }
+        while let Some((at, index)) = recent.front()
+            && now.since(*at) >= REACTION
+        {
+            *reacted = Some(*index).max(*reacted);
+            recent.pop_front();
+        }
+        // A node may renew much more often.
+        if recent.back().is_none_or(|(last, _)| now.since(*last) >= LEASE_RENEW / 2) {
+            recent.push_back((now, index));
+        }
+    }
+
+    /// The index up to which a session had time to report which deleted files it has open.
+    pub fn reacted(&self, session: SessionId) -> Option<u64> {
+        self.progress.get(&session)?.reacted
+    }
+
+    /// Stops renewing a session, so that it expires. Returns whether that is news.
+    pub fn dismiss(&mut self, session: SessionId) -> bool {
+        self.closing.insert(session)
     }
 
     /// Returns sessions that have been silent for too long. They cannot be renewed any more.
@@ -437,16 +461,13 @@ mod tests {
     fn a_session_needs_time_to_catch_up_after_a_silence() {
         let (session, mut sessions) = (SessionId(1), Sessions::default());
         sessions.reconcile(&[session].into(), at(0));
-        assert!(!sessions.all_in_contact(at(0)), "a new leader has not heard of it");
-        for first in [1_000, 13_000] {
-            for (later, expected) in [(0, false), (2_000, false), (4_000, false), (6_000, true)] {
-                sessions.renew(session, at(first + later));
-                assert_eq!(sessions.all_in_contact(at(first + later)), expected, "{first} + {later}");
-            }
-            assert!(!sessions.all_in_contact(at(first + 10_000)), "it is silent");
+        assert_eq!(sessions.reacted(session), None, "a new leader has not heard of it");
+        let renewals = [(1_000, 5, None), (3_000, 6, None), (5_000, 7, Some(5)), (7_000, 8, Some(6))];
+        let after_a_silence = [(13_000, 9, Some(6)), (15_000, 9, Some(6)), (17_000, 9, Some(9))];
+        for (ms, applied, expected) in renewals.into_iter().chain(after_a_silence) {
+            sessions.applied(session, applied, at(ms));
+            assert_eq!(sessions.reacted(session), expected, "at {ms}");
         }
-        sessions.reconcile(&[].into(), at(30_000));
-        assert!(sessions.all_in_contact(at(30_000)), "it has ended");
     }
 
     #[test]

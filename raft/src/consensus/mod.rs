@@ -23,6 +23,7 @@ mod meta;
 pub mod network;
 pub mod node;
 pub mod propose;
+mod reaper;
 mod receiver;
 pub(crate) mod records;
 pub mod recover;

@@ -13,6 +13,7 @@ use crate::consensus::log_sizes::Keep;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::network::Network;
 use crate::consensus::propose::Proposer;
+use crate::consensus::reaper::Reaper;
 use crate::consensus::receiver::{Receiver, Snapshots};
 use crate::consensus::request_notes::RequestNotes;
 use crate::consensus::state_machine::{Raft, StateMachine};
@@ -289,6 +290,8 @@ impl Consensus {
         tasks.push(tokio::spawn(self.delegations.clone().run()));
         tasks.push(tokio::spawn(duties.run()));
         let (raft, clock, store) = (self.raft.clone(), self.clock.clone(), self.store.clone());
+        let reaper = Reaper::new(raft.clone(), store.clone(), clock.clone(), self.leader.clone());
+        tasks.push(tokio::spawn(reaper.run()));
         tasks.push(tokio::spawn(flush_often(store, clock.clone(), self.failure.clone())));
         tasks.push(tokio::spawn(self.log.clone().checkpoint_when_quiet(clock.clone())));
         for file in [self.log.file(), self.store.file()] {

@@ -39,7 +39,7 @@ pub use delegation::{Decided, decide};
 pub(crate) use delegation::{delegations, directories_of, journaled};
 
 pub use lock::LockRecord;
-pub(crate) use session::{locks_of, next_nonce, reply_to};
+pub(crate) use session::{locks_of, next_nonce, next_reap, reply_to};
 pub use view::StateView;
 
 use crate::kv::{Table, Write};

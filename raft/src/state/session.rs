@@ -6,7 +6,7 @@ use super::lock::LockRecord;
 use super::record::{self, ChunkBatch, JournalRecord, Orphan, ReplyRecord, SessionRecord, decode, map};
 use crate::kv::{Read, Table};
 use hfcache_base::limits::ORPHAN_GRACE;
-use hfcache_base::meta::{Change, Reply};
+use hfcache_base::meta::{Change, Reply, Timestamp};
 use hfcache_base::planted::{Bug, planted};
 use hfcache_base::{InodeId, Kind, NodeId, Result, SessionId};
 use std::ops::Bound::Unbounded;
@@ -17,6 +17,10 @@ const NONCES: usize = 16;
 const PRUNE_EVERY: u64 = 64;
 /// Most inodes deleted by one `Reap`. The leader proposes the next one soon.
 const REAP_MAX: usize = 1_024;
+const GRACE_NANOS: i64 = ORPHAN_GRACE.as_nanos() as i64;
+/// How much later than [`next_reap`] a `Reap` may get its time, and how many of its inodes may be claimed meanwhile.
+const REAP_LATE_NANOS: i64 = 1_000_000_000;
+const REAP_SPARE: usize = 256;
 
 pub(crate) enum Admission {
     Apply,
@@ -67,6 +71,42 @@ pub(crate) fn locks_of(store: &dyn Read, session: SessionId) -> Result<Vec<(Inod
         Ok((ino, record.unwrap_or_default()))
     };
     inodes.into_iter().map(read).collect()
+}
+
+/// What a `Reap` is about to free.
+pub(crate) struct NextReap {
+    /// None of its inodes was deleted later, even if it comes a little late or holders let go meanwhile.
+    pub newest: Timestamp,
+    /// It has to be proposed by then.
+    pub valid_until: Timestamp,
+    pub last: InodeId,
+    /// More inodes may be due than it takes.
+    pub is_full: bool,
+}
+
+/// `None` if a `Reap` at this time would find nothing.
+pub(crate) fn next_reap(store: &dyn Read, now: Timestamp) -> Result<Option<NextReap>> {
+    let (mut newest, mut due, mut last, mut failed) = (Timestamp(i64::MIN), 0, None, Ok(()));
+    store.scan(Table::Orphan, Unbounded, Unbounded, &mut |at, value| {
+        let orphan = match decode::<Orphan>(Table::Orphan, value) {
+            Ok(orphan) => orphan,
+            Err(e) => {
+                failed = Err(e);
+                return false;
+            }
+        };
+        let age = now.0.saturating_sub(orphan.since.0);
+        if age >= GRACE_NANOS - REAP_LATE_NANOS {
+            newest = newest.max(orphan.since);
+        }
+        if age >= GRACE_NANOS && orphan.holders.is_empty() {
+            (due, last) = (due + 1, key::first_number(at));
+        }
+        due < REAP_MAX + REAP_SPARE
+    })?;
+    failed?;
+    let valid_until = Timestamp(now.0.saturating_add(REAP_LATE_NANOS));
+    Ok(last.map(|last| NextReap { newest, valid_until, last: InodeId(last), is_full: due > REAP_MAX }))
 }
 
 impl Executor<'_> {
@@ -266,12 +306,12 @@ impl Executor<'_> {
 
     /// Deletes inodes that have been nameless for long enough and have no holders and no held or queued locks.
     pub fn reap(&mut self) -> Step {
-        let grace = i64::try_from(ORPHAN_GRACE.as_nanos()).unwrap_or(i64::MAX);
         let now = self.now().0;
         let mut due = Vec::new();
         self.txn.scan(Table::Orphan, Unbounded, Unbounded, &mut |at, value| {
             match decode::<Orphan>(Table::Orphan, value) {
-                Ok(orphan) if !orphan.holders.is_empty() || now.saturating_sub(orphan.since.0) < grace => {}
+                Ok(orphan)
+                    if !orphan.holders.is_empty() || now.saturating_sub(orphan.since.0) < GRACE_NANOS => {}
                 orphan => due.push((key::first_number(at), orphan)),
             }
             due.len() < REAP_MAX

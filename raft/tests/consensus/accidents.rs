@@ -14,7 +14,7 @@ fn sessions(cluster: &Cluster) -> BTreeMap<NodeId, Option<SessionId>> {
     cluster.nodes.iter().map(|(id, node)| (*id, node.status().session)).collect()
 }
 
-fn unlink(name: &str) -> Op {
+pub fn unlink(name: &str) -> Op {
     Op::Unlink { parent: InodeId::ROOT, name: name.as_bytes().to_vec(), hold: false }
 }
 

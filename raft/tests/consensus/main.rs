@@ -6,6 +6,7 @@ mod backup;
 mod cluster;
 mod compare;
 mod continues;
+mod deleted;
 mod harness;
 mod recover;
 mod restart;
