@@ -5,8 +5,11 @@ use super::systemd;
 use crate::commands::status::quorum;
 use crate::running::{RunningNode, is_full};
 use crate::units::{count, list};
-use hfcache_base::seam::{Health, Meta, Net};
-use hfcache_base::{NodeId, NodeState};
+use async_trait::async_trait;
+use bytes::Bytes;
+use hfcache_base::seam::{Answer, Health, Meta, Net, Service};
+use hfcache_base::{Error, Kind, NodeId, NodeState, Result};
+use hfcache_raft::consensus::node::Consensus;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +20,20 @@ pub fn reaches_majority(meta: &dyn Meta, net: &dyn Net, me: NodeId) -> bool {
     let voters = meta.status().voters;
     let heard = voters.iter().filter(|v| **v == me || net.health(**v) == Health::Up).count();
     heard > voters.len() / 2
+}
+
+/// Tells other nodes the status of this one, except while it runs from an old copy of its metadata. Then neither `status` nor
+/// `recover` may count it as a voter that is up.
+pub struct UnlessOldCopy(pub Arc<Consensus>, pub Arc<RunningNode>);
+
+#[async_trait]
+impl Service for UnlessOldCopy {
+    async fn serve(&self, from: NodeId, head: Bytes, body: Bytes) -> Result<Answer> {
+        match self.0.old_copy() {
+            Some(waiting) => Err(Error::new(Kind::Unavailable, waiting)),
+            None => self.1.serve(from, head, body).await,
+        }
+    }
 }
 
 /// Reports changes for as long as the node runs.

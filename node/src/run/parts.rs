@@ -1,6 +1,6 @@
 //! The parts of a node, in the order in which they start.
 
-use super::health::{self, reaches_majority};
+use super::health::{self, UnlessOldCopy, reaches_majority};
 use super::systemd;
 use crate::admin::{Requester, server, users};
 use crate::backups::Backups;
@@ -109,6 +109,7 @@ impl Parts {
             OpenOptions::new(data.raft(), me, disk.clone(), net.clone(), clock.clone(), rng.clone());
         options.down_out = config.down_out()?;
         options.notes = notes.clone();
+        options.count_file = Some(data.path().join("raft-count"));
         let consensus = Consensus::open(options).await.map_err(|e| {
             let damaged =
                 !matches!(e.kind(), Kind::Busy | Kind::Version | Kind::NoSpace | Kind::NotPermitted);
@@ -181,7 +182,7 @@ impl Parts {
         self.tasks.spawn(node.clone().save_scrub_progress());
         self.tasks.spawn(node.clone().watch_activity());
         self.tasks.spawn(metrics::merge_samples());
-        net.serve(ServiceId::Status, node.clone());
+        net.serve(ServiceId::Status, Arc::new(UnlessOldCopy(consensus.clone(), node.clone())));
         self.serve_users(&node)?;
         let requests = Requests { node: node.clone(), caller: Requester::Owner };
         let (socket, requests) = (server::bind(data.path())?, Arc::new(requests));
@@ -194,7 +195,7 @@ impl Parts {
         init::start_cluster(&consensus, data, &config, &identity).await?;
         let session = tokio::select! {
             reached = wait_for_cluster(&consensus, &meta) => reached?,
-            never = tell_what_is_missing(data, &meta, &net) => match never {},
+            never = tell_what_is_missing(data, &consensus, &net) => match never {},
         };
         if let Some(found) = found.as_mut().filter(|_| !session.is_continued) {
             found.has_session = false;
@@ -524,14 +525,15 @@ async fn wait_for_cluster(consensus: &Arc<Consensus>, meta: &Arc<dyn Meta>) -> R
 }
 
 /// Reports to the log and systemd what the node is waiting for.
-async fn tell_what_is_missing(data: &DataDir, meta: &Arc<dyn Meta>, net: &Arc<dyn Net>) -> Infallible {
+async fn tell_what_is_missing(data: &DataDir, meta: &Consensus, net: &Arc<dyn Net>) -> Infallible {
     let mut told = String::new();
     loop {
         tokio::time::sleep(TELL_EVERY).await;
         let raft = meta.status();
-        let missing = match raft.voters.is_empty() {
-            true => quorum::unheard(&FirstMembers::addresses(data)),
-            false => quorum::missing(&raft, &meta.map(), |node| net.health(node)),
+        let missing = match meta.old_copy() {
+            Some(waiting) => waiting,
+            None if raft.voters.is_empty() => quorum::unheard(&FirstMembers::addresses(data)),
+            None => quorum::missing(&raft, &meta.map(), |node| net.health(node)),
         };
         if missing != told {
             warn!("waiting for the cluster: {missing}");

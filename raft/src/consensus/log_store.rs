@@ -7,6 +7,8 @@
 //!                 "committed"         →  wire::encode(LogIdRecord), written along with the next write
 //!                 "purged"            →  wire::encode(LogIdRecord); rows up to it may not be deleted yet
 //!                 "bytes"             →  wire::encode(u64): total size of all rows
+//!                 "commits"           →  wire::encode(u64): commits with a vote or a change of entries
+//!                 "witness"           →  wire::encode(WitnessRecord), written along with the next write
 //! ```
 //!
 //! A single thread writes. It drains its queue, puts everything into one transaction, syncs once and only then reports
@@ -20,7 +22,7 @@ mod writer;
 
 use crate::consensus::database::{DatabaseFile, commit_for_restart, open_database};
 use crate::consensus::log_sizes::{Keep, LogSizes};
-use crate::consensus::records::{EntryRecord, LogIdRecord, VoteRecord};
+use crate::consensus::records::{EntryRecord, LogIdRecord, VoteRecord, WitnessRecord};
 use crate::consensus::types::{Entry, LogId, Types, Vote};
 use crate::kv_redb::failed;
 use hfcache_base::seam::{Clock, Disk};
@@ -73,6 +75,10 @@ struct Memory {
     /// Entries up to this index are on disk.
     durable: u64,
     sizes: LogSizes,
+    /// Commits on disk with a vote or a change of entries.
+    commits: u64,
+    witness: WitnessRecord,
+    witness_changed: bool,
 }
 
 impl Memory {
@@ -193,6 +199,34 @@ impl LogStore {
         memory.vote.is_none() && memory.last.is_none()
     }
 
+    /// The vote and the last entry.
+    pub(crate) fn newest(&self) -> (Option<Vote>, Option<LogId>) {
+        let memory = self.memory.lock();
+        (memory.vote, memory.last)
+    }
+
+    /// Grows with each promise of this node, so an old copy of the file has a smaller one.
+    pub(crate) fn count(&self) -> u64 {
+        let memory = self.memory.lock();
+        memory.commits.saturating_add(memory.witness.skipped)
+    }
+
+    /// Whether this is known to be an old copy, and has not caught up.
+    pub(crate) fn has_forgotten(&self) -> bool {
+        self.memory.lock().witness.forgotten.is_some()
+    }
+
+    /// The change is durable with the next write or checkpoint.
+    pub(crate) fn change_witness_record(&self, change: impl FnOnce(&mut WitnessRecord)) {
+        let mut memory = self.memory.lock();
+        let before = memory.witness.clone();
+        change(&mut memory.witness);
+        if memory.witness != before {
+            memory.witness_changed = true;
+            self.changed.send_replace(());
+        }
+    }
+
     /// Lowers the limit while the disk is short of space.
     pub fn keep_at_most(&self, bytes: u64) {
         let mut memory = self.memory.lock();
@@ -287,6 +321,9 @@ fn load(db: &Database, keep: Keep) -> Result<(Memory, u64)> {
         tail_bytes: 0,
         durable: 0,
         sizes: LogSizes::new(keep, 0, 0, 0),
+        commits: 0,
+        witness: WitnessRecord::default(),
+        witness_changed: false,
     };
     let bytes;
     {
@@ -309,6 +346,8 @@ fn load(db: &Database, keep: Keep) -> Result<(Memory, u64)> {
         memory.committed = decoded::<LogIdRecord>(&meta, "committed")?.map(Into::into);
         memory.purged = decoded::<LogIdRecord>(&meta, "purged")?.map(Into::into);
         memory.last = memory.purged;
+        memory.commits = decoded(&meta, "commits")?.unwrap_or(0);
+        memory.witness = decoded(&meta, "witness")?.unwrap_or_default();
         bytes = decoded(&meta, "bytes")?.unwrap_or(0);
         if let Some((index, value)) = log.last().map_err(failed)?
             && index.value() >= memory.purged.next_index()

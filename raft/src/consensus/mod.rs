@@ -28,6 +28,7 @@ mod receiver;
 pub(crate) mod records;
 pub mod recover;
 mod request_notes;
+mod rollback;
 pub mod settle;
 pub mod snapshot;
 pub mod state_machine;

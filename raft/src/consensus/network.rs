@@ -7,6 +7,7 @@
 
 use crate::consensus::disk_space::DiskSpace;
 use crate::consensus::records::{AppendReply, RaftCall, SnapshotReply, TransferReply, VoteReply};
+use crate::consensus::rollback::Witnesses;
 use crate::consensus::snapshot::{Encoder, Image, no_image};
 use crate::consensus::state_machine::StateSnapshot;
 use crate::consensus::types::{LogId, SnapshotMeta, Types, Vote};
@@ -51,6 +52,7 @@ pub struct Network {
     net: Arc<dyn Net>,
     clock: Arc<dyn Clock>,
     disk: Arc<DiskSpace>,
+    witnesses: Arc<Witnesses>,
     voters: watch::Receiver<BTreeSet<NodeId>>,
     /// One permit for each snapshot that is being sent.
     turns: Arc<Semaphore>,
@@ -61,9 +63,10 @@ impl Network {
         net: Arc<dyn Net>,
         clock: Arc<dyn Clock>,
         disk: Arc<DiskSpace>,
+        witnesses: Arc<Witnesses>,
         voters: watch::Receiver<BTreeSet<NodeId>>,
     ) -> Self {
-        Self { net, clock, disk, voters, turns: Arc::new(Semaphore::new(SNAPSHOTS_MAX)) }
+        Self { net, clock, disk, witnesses, voters, turns: Arc::new(Semaphore::new(SNAPSHOTS_MAX)) }
     }
 
     fn sender(&self, to: u64, heartbeats: Option<Heartbeats>) -> Sender {
@@ -125,6 +128,7 @@ static NEXT_SNAPSHOT: AtomicU64 = AtomicU64::new(1);
 
 impl Sender {
     async fn call<T: Versioned>(&self, call: &RaftCall, body: Vec<Bytes>, deadline: Duration) -> Result<T> {
+        self.network.witnesses.may_lead(self.to).await?;
         let call = Call { body, ..Call::new(ServiceId::Raft, wire::encode_large(call)) };
         let answer = self.network.net.call(self.to, call, deadline).await?;
         wire::decode(&answer.head)

@@ -16,6 +16,7 @@ use crate::consensus::propose::Proposer;
 use crate::consensus::reaper::Reaper;
 use crate::consensus::receiver::{Receiver, Snapshots};
 use crate::consensus::request_notes::RequestNotes;
+use crate::consensus::rollback::{CountFile, Witnesses};
 use crate::consensus::state_machine::{Raft, StateMachine};
 use crate::consensus::store::{self, STATE_FILE, Store};
 use crate::consensus::sums::StateSum;
@@ -95,6 +96,8 @@ pub struct OpenOptions {
     pub version: u8,
     /// For the next process. With the notes of the last one, this one continues its session.
     pub notes: Arc<Notes>,
+    /// A file outside of `dir` that shows how far the log has come, so that an old copy of `dir` is noticed.
+    pub count_file: Option<PathBuf>,
 }
 
 impl OpenOptions {
@@ -109,7 +112,7 @@ impl OpenOptions {
     ) -> Self {
         let (log_keep, down_out) = (Keep::default(), Some(DOWN_OUT));
         let (version, notes) = (wire::VERSION, Notes::unread());
-        Self { dir, me, disk, net, clock, rng, log_keep, down_out, version, notes }
+        Self { dir, me, disk, net, clock, rng, log_keep, down_out, version, notes, count_file: None }
     }
 }
 
@@ -119,6 +122,8 @@ pub struct Consensus {
     rng: Arc<dyn Rng>,
     pub(crate) raft: Raft,
     log: LogStore,
+    witnesses: Arc<Witnesses>,
+    count_file: Option<CountFile>,
     pub(crate) store: Arc<Store>,
     pub(crate) leader: Arc<Leader>,
     pub(crate) follower: Arc<Follower>,
@@ -153,6 +158,8 @@ fn config(had_state: bool) -> Result<Arc<Config>> {
         // A leader that leaves hands over by itself, after its read leases have expired.
         removed_leader_step_down: StepDownPolicy::Never,
         enable_elect: !had_state,
+        // A node that runs from an old copy gets its entries again. See `rollback` for why that is safe.
+        allow_log_reversion: Some(true),
         backoff: "20ms 50ms 100ms ...400ms".to_owned(),
         ..Config::default()
     };
@@ -165,11 +172,13 @@ impl Consensus {
     /// [`Consensus::initialize`]. [`Kind::Busy`] if another process has the files open.
     pub async fn open(options: OpenOptions) -> Result<Arc<Self>> {
         let (dir, disk, keep) = (options.dir.clone(), options.disk.clone(), options.log_keep);
-        let (log, store, snapshots) = blocking::run(move || {
+        let count_file = options.count_file.clone().map(|path| CountFile(disk.clone(), path));
+        let noted = count_file.clone();
+        let (log, store, snapshots, noted) = blocking::run(move || {
             disk.create_dir(&dir)?;
             let snapshots = Snapshots::open(disk.clone(), dir.join("snapshots"))?;
             let log = LogStore::open(&disk, &dir.join(LOG_FILE), keep)?;
-            Ok((log, Arc::new(Store::open(disk, &dir)?), snapshots))
+            Ok((log, Arc::new(Store::open(disk, &dir)?), snapshots, noted.and_then(|file| file.read())))
         })
         .await
         .map_err(|e| e.context("open Raft files"))?;
@@ -177,7 +186,15 @@ impl Consensus {
         let had_state = !log.is_pristine();
         let OpenOptions { me, ref net, ref clock, ref rng, .. } = options;
         let (voters, known_voters) = watch::channel(BTreeSet::new());
-        let factory = Network::new(net.clone(), clock.clone(), store.disk_space().clone(), known_voters);
+        let witnesses =
+            Arc::new(Witnesses::new(net.clone(), clock.clone(), log.clone(), store.clone(), noted));
+        let factory = Network::new(
+            net.clone(),
+            clock.clone(),
+            store.disk_space().clone(),
+            witnesses.clone(),
+            known_voters,
+        );
         let machine = StateMachine::new(store.clone());
         let raft = Raft::new(me.0, config(had_state)?, factory, log.clone(), machine)
             .await
@@ -227,6 +244,8 @@ impl Consensus {
             chunk_ids,
             raft,
             log: log.clone(),
+            witnesses: witnesses.clone(),
+            count_file,
             store,
             leader,
             follower,
@@ -244,7 +263,7 @@ impl Consensus {
         let silent_until =
             if had_state { clock.now().after(lengthened(VOTE_LEASE)) } else { Moment::default() };
         let (raft, store, leader) = (this.raft.clone(), this.store.clone(), this.leader.clone());
-        let receiver = Receiver::new(raft, snapshots, clock.clone(), silent_until, store, leader);
+        let receiver = Receiver::new(raft, snapshots, clock.clone(), silent_until, store, leader, witnesses);
         net.serve(ServiceId::Raft, Arc::new(receiver));
         net.serve(ServiceId::Meta, this.leader.clone());
         let (locks, store) = (this.locks.clone(), this.store.clone());
@@ -303,12 +322,18 @@ impl Consensus {
             self.locks.clone(),
             self.failure.clone(),
         )));
-        if self.had_state {
-            tasks.push(tokio::spawn(async move {
-                clock.sleep(lengthened(VOTE_LEASE)).await;
-                raft.runtime_config().elect(true);
-            }));
-        }
+        let (witnesses, file, failure) =
+            (self.witnesses.clone(), self.count_file.clone(), self.failure.clone());
+        let had_state = self.had_state;
+        tasks.push(tokio::spawn(async move {
+            if had_state {
+                let silent = lengthened(VOTE_LEASE);
+                tokio::join!(clock.sleep(silent), witnesses.ask_at_start(&raft, silent));
+            }
+            // Allows elections.
+            let why = witnesses.run(&raft, file.as_ref()).await;
+            failure.send_replace(Some(Failure::Raft(why)));
+        }));
     }
 
     /// Founds a cluster with this node as its only member. [`Kind::Exists`] if it is or was a member of a cluster.
@@ -430,6 +455,11 @@ impl Consensus {
         self.failure.subscribe()
     }
 
+    /// What this node is waiting for if it runs from an old copy of its files. It does not count as a voter meanwhile.
+    pub fn old_copy(&self) -> Option<String> {
+        self.witnesses.waiting_for()
+    }
+
     /// Which file of this node is damaged, if that was found.
     pub fn damage(&self) -> Option<String> {
         self.log.file().damage().or_else(|| self.store.file().damage())
@@ -500,7 +530,11 @@ impl Consensus {
         self.hand_over().await;
         self.stop().await;
         self.store.flush().await?;
-        self.log.checkpoint().await
+        self.log.checkpoint().await?;
+        if let Some(file) = self.count_file.as_ref().filter(|_| !self.witnesses.has_forgotten()) {
+            file.write(self.log.count()).await;
+        }
+        Ok(())
     }
 
     /// Stops immediately, as in a crash, but closes the files.

@@ -3,6 +3,7 @@
 use crate::consensus::calls::reply;
 use crate::consensus::leader::Leader;
 use crate::consensus::records::{AppendReply, RaftCall, SnapshotReply, TransferReply, VoteReply};
+use crate::consensus::rollback::Witnesses;
 use crate::consensus::snapshot::{Image, Stream, TempFile};
 use crate::consensus::state_machine::{Raft, StateSnapshot};
 use crate::consensus::store::Store;
@@ -65,6 +66,7 @@ pub struct Receiver {
     silent_until: Moment,
     store: Arc<Store>,
     leader: Arc<Leader>,
+    witnesses: Arc<Witnesses>,
     incoming: Mutex<Option<Incoming>>,
 }
 
@@ -76,8 +78,9 @@ impl Receiver {
         silent_until: Moment,
         store: Arc<Store>,
         leader: Arc<Leader>,
+        witnesses: Arc<Witnesses>,
     ) -> Self {
-        Self { raft, snapshots, clock, silent_until, store, leader, incoming: Mutex::new(None) }
+        Self { raft, snapshots, clock, silent_until, store, leader, witnesses, incoming: Mutex::new(None) }
     }
 
     /// A vote names its candidate or leader, which must be the sender. One that is not trusted any more may still have to hand
@@ -183,6 +186,7 @@ impl Service for Receiver {
             RaftCall::Append(call) => {
                 let rpc = AppendEntriesRequest::from(call);
                 self.check_sender(from, &rpc.vote)?;
+                self.witnesses.may_follow(from, rpc.vote).await?;
                 if !rpc.entries.is_empty() {
                     self.store.disk_space().check_entries()?;
                 }
@@ -193,24 +197,28 @@ impl Service for Receiver {
                 let rpc = VoteRequest::from(call);
                 self.check_sender(from, &rpc.vote)?;
                 self.may_vote()?;
+                self.witnesses.may_elect(from, &rpc).await?;
                 Ok(reply(&VoteReply::from(self.raft.vote(rpc).await.map_err(raft_failed)?)))
             }
             RaftCall::PreVote(call) => {
                 let rpc = VoteRequest::from(call);
                 self.check_sender(from, &rpc.vote)?;
                 self.may_vote()?;
+                self.witnesses.may_elect(from, &rpc).await?;
                 Ok(reply(&VoteReply::from(self.raft.pre_vote(rpc).await.map_err(raft_failed)?)))
             }
             RaftCall::Transfer { from: leader, to, last } => {
                 let rpc = TransferLeaderRequest::new(leader.into(), to, last.map(Into::into));
                 self.check_sender(from, rpc.from_leader())?;
                 self.may_vote()?;
+                self.witnesses.may_lead(from).await?;
                 let done = self.raft.handle_transfer_leader(rpc).await.map_err(raft_failed)?;
                 Ok(reply(&TransferReply::from(done)))
             }
             RaftCall::SnapshotStart { id, vote, meta, len } => {
                 let (vote, meta) = (vote.into(), meta.into());
                 self.check_sender(from, &vote)?;
+                self.witnesses.may_follow(from, vote).await?;
                 self.store.disk_space().check_snapshot(len)?;
                 let file = self.snapshots.file(format!("in-{}-{id}", from.0));
                 let incoming =
@@ -222,6 +230,7 @@ impl Service for Receiver {
                 self.piece(from, id, offset, body).await?;
                 Ok(reply(&()))
             }
+            RaftCall::Witness { count } => Ok(reply(&self.witnesses.testify(&self.raft, from, count))),
             RaftCall::SnapshotEnd { id } => {
                 Ok(reply(&SnapshotReply(self.end(from, id).await?.map(Into::into))))
             }

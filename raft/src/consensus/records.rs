@@ -12,10 +12,11 @@ use openraft::raft::{
 use openraft::vote::leader_id_adv::LeaderId;
 use openraft::{EntryPayload, Membership};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 versioned!(3: VoteRecord, LogIdRecord, EntryRecord, Position, StoredMembershipRecord, SnapshotRecord);
 versioned!(3: RaftCall, AppendReply, VoteReply, TransferReply, SnapshotReply);
+versioned!(8: WitnessRecord, Testimony);
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct VoteRecord {
@@ -159,7 +160,7 @@ impl From<EntryRecord> for Entry {
     }
 }
 
-/// Only append variants, and only send new ones if [`hfcache_base::ClusterMap::version`] allows it.
+/// Only append variants, and only rely on new ones if [`hfcache_base::ClusterMap::version`] allows it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum RaftCall {
     /// New entries, or a heartbeat.
@@ -188,6 +189,39 @@ pub(crate) enum RaftCall {
     SnapshotEnd {
         id: u64,
     },
+    /// How many commits the caller's log has had, or 0. Returns [`Testimony`]. Older programs do not know this call.
+    Witness {
+        count: u64,
+    },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Testimony {
+    /// The greatest count that the caller has told before.
+    pub known: u64,
+    pub vote: Option<VoteRecord>,
+    pub last: Option<LogIdRecord>,
+    pub voters: Vec<BTreeSet<u64>>,
+    /// The witness has not forgotten anything itself, as far as it knows.
+    pub is_sound: bool,
+}
+
+/// What a log knows about old copies, of itself and of others.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct WitnessRecord {
+    /// Added to the commits of this log to get its count.
+    pub skipped: u64,
+    /// A count that this node once had and has lost, until it has caught up.
+    pub forgotten: Option<u64>,
+    /// The greatest count of each node that has told one.
+    pub others: BTreeMap<u64, u64>,
+}
+
+impl WitnessRecord {
+    /// Makes the count exceed what any witness knows.
+    pub fn start_again(&mut self) {
+        self.skipped = self.skipped.max(self.forgotten.take().unwrap_or(0)).saturating_add(1 << 36);
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -71,6 +71,11 @@ impl Survivor {
         }
     }
 
+    /// Whether these files are known to be an old copy. Then this node is no voter that the cluster could count on.
+    pub fn has_forgotten(&self) -> bool {
+        self.log.has_forgotten()
+    }
+
     /// Index of the newest log entry.
     pub async fn last(&self) -> Result<u64> {
         let log = self.log.clone().get_log_state().await.map_err(Error::io)?;
@@ -108,6 +113,12 @@ impl Survivor {
             Ok(((), Vec::new(), Some(at)))
         };
         self.store.write(write).await.map_err(|e| e.context("rewrite state"))?;
-        self.store.flush().await
+        self.store.flush().await?;
+        // Whatever this node has forgotten is given up, and the others come back with empty logs.
+        self.log.change_witness_record(|record| {
+            record.start_again();
+            record.others.clear();
+        });
+        self.log.checkpoint().await
     }
 }

@@ -11,6 +11,7 @@ mod harness;
 mod recover;
 mod restart;
 mod rights;
+mod rollback;
 mod settled;
 mod suite;
 mod versions;

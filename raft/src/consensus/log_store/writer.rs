@@ -105,12 +105,15 @@ impl Writer {
 
     /// Writes all jobs in one transaction; returns the last index on disk if it changed.
     fn write(&mut self, jobs: &[Job]) -> Result<Option<u64>> {
-        let committed = {
+        let promises = jobs.iter().any(|job| !matches!(job, Job::Purge { .. } | Job::Checkpoint { .. }));
+        let (committed, witness, commits) = {
             let mut memory = self.memory.lock();
-            let changed = std::mem::take(&mut memory.committed_changed);
-            if changed { memory.committed } else { None }
+            let committed = memory.committed.filter(|_| memory.committed_changed);
+            let witness = memory.witness_changed.then(|| wire::encode(&memory.witness));
+            (memory.committed_changed, memory.witness_changed) = (false, false);
+            (committed, witness, memory.commits + u64::from(promises))
         };
-        if jobs.is_empty() && committed.is_none() && !self.purging {
+        if jobs.is_empty() && committed.is_none() && witness.is_none() && !self.purging {
             return Ok(None);
         }
         let mut txn = self.db.begin_write().map_err(failed)?;
@@ -153,6 +156,12 @@ impl Writer {
             if let Some(committed) = committed {
                 meta.insert("committed", encoded(committed).as_slice()).map_err(failed)?;
             }
+            if let Some(witness) = witness {
+                meta.insert("witness", witness.as_slice()).map_err(failed)?;
+            }
+            if promises {
+                meta.insert("commits", wire::encode(&commits).as_slice()).map_err(failed)?;
+            }
             if self.purging {
                 let purged: Option<LogId> = decoded::<LogIdRecord>(&meta, "purged")?.map(Into::into);
                 let (deleted, more) = delete_some(&mut log, purged.next_index())?;
@@ -170,6 +179,7 @@ impl Writer {
             self.changed.send_replace(());
         }
         self.bytes = bytes;
+        self.memory.lock().commits = commits;
         Ok(last)
     }
 }
