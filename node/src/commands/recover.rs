@@ -258,8 +258,11 @@ impl Recovery {
             |id: &NodeId| map.nodes.get(id).map_or_else(|| id.to_string(), |n| format!("{} ({id})", n.name));
 
         let voters = self.survivor.voters()?;
-        let alive: BTreeSet<NodeId> =
-            voters.iter().copied().filter(|id| *id == me || heard.contains_key(id)).collect();
+        let alive: BTreeSet<NodeId> = voters
+            .iter()
+            .copied()
+            .filter(|id| *id == me && !self.survivor.has_forgotten() || heard.contains_key(id))
+            .collect();
         if alive.len() > voters.len() / 2 {
             bail!(
                 "the majority is not lost, because {} of {} voters are available: {}. Start this node instead:\n  \
