@@ -33,6 +33,9 @@ const EVERY: Duration = Duration::from_secs(1);
 const START_PAUSE: Duration = Duration::from_millis(100);
 /// How long the only voter tries to ask its witnesses before it elects itself.
 const ALONE_AFTER: Duration = Duration::from_millis(1_500);
+/// A node whose calls arrive, but which cannot be asked this often, is believed without that. It may have a new address, which
+/// this node only learns from the log.
+const ASKS_MAX: u32 = 20;
 /// Other members make up for missing voters.
 const WITNESSES_MIN: usize = 2;
 /// Rounds without hope before this node gives up. Until a newer node calls, it only knows the voters of its old copy.
@@ -64,6 +67,8 @@ struct Known {
     at_start: u64,
     /// Nodes that have answered since then, and the count that each was told.
     told: BTreeMap<NodeId, u64>,
+    /// How often this node has tried to ask those that call it.
+    asks: BTreeMap<NodeId, u32>,
     /// The voters according to the answer with the newest entry.
     voters: (Option<LogId>, Voters),
     floor: Option<Floor>,
@@ -201,6 +206,17 @@ impl Witnesses {
         Ok(())
     }
 
+    async fn consult_caller(&self, node: NodeId) -> Result<()> {
+        let asks = *self
+            .known
+            .lock()
+            .asks
+            .entry(node)
+            .and_modify(|asks| *asks = asks.saturating_add(1))
+            .or_default();
+        if asks < ASKS_MAX { self.consult(node).await } else { Ok(()) }
+    }
+
     /// Fails unless this node may ask another one for its vote, or lead it.
     pub async fn may_lead(&self, node: NodeId) -> Result<()> {
         self.consult(node).await?;
@@ -209,13 +225,13 @@ impl Witnesses {
 
     /// Fails unless this node may follow the leader with this vote.
     pub async fn may_follow(&self, leader: NodeId, vote: Vote) -> Result<()> {
-        self.consult(leader).await?;
+        self.consult_caller(leader).await?;
         self.check(|floor| floor.allows_vote(Some(vote)))
     }
 
     /// Fails unless this node may answer a candidate.
     pub async fn may_elect(&self, candidate: NodeId, request: &VoteRequest<Types>) -> Result<()> {
-        self.consult(candidate).await?;
+        self.consult_caller(candidate).await?;
         self.check(|floor| floor.allows_vote(Some(request.vote)) && request.last_log_id >= floor.last)
     }
 

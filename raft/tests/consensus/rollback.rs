@@ -4,7 +4,7 @@
 
 use crate::harness::{Cluster, DIR, create, lookup};
 use hfcache_base::NodeId;
-use hfcache_base::seam::Meta;
+use hfcache_base::seam::{Meta, ServiceId};
 use hfcache_raft::consensus::node::STATE_FILES;
 use hfcache_raft::consensus::recover::Survivor;
 use std::path::Path;
@@ -112,6 +112,7 @@ async fn the_only_voter_stops_until_the_loss_is_accepted() {
     cluster.kill_all().await;
     cluster.restart_disk(1);
     Survivor::open(cluster.disk(1), Path::new(DIR)).unwrap().recover(NodeId(1)).await.unwrap();
+    cluster.restart_disk(1);
     cluster.open(1).await;
     open_session(&cluster, 1).await;
 }
@@ -130,4 +131,16 @@ async fn a_majority_with_old_copies_stops() {
         assert!(failure(&cluster, n).contains("hfcache recover"), "{}", failure(&cluster, n));
     }
     assert_eq!(failure(&cluster, 1), "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_cannot_ask_the_leader_still_gets_its_entries() {
+    let mut cluster = Cluster::founded(2).await;
+    cluster.kill(NodeId(2)).await;
+    cluster.restart_disk(2);
+    cluster.node(1).commit(create("new address")).await.unwrap();
+    cluster.wires.script.hold(ServiceId::Raft, NodeId(1));
+    let back = cluster.open(2).await;
+    sleep(Duration::from_secs(20)).await;
+    lookup(&back, "new address").await.unwrap();
 }
