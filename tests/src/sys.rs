@@ -4,7 +4,7 @@ use std::ffi::CString;
 use std::fs::File;
 use std::io;
 use std::ops::{Deref, DerefMut};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, IntoRawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
@@ -224,6 +224,12 @@ pub fn link_open(file: &File, to: &Path) -> io::Result<()> {
     check(unsafe {
         libc::linkat(libc::AT_FDCWD, from.as_ptr(), libc::AT_FDCWD, to.as_ptr(), libc::AT_SYMLINK_FOLLOW)
     })
+}
+
+/// Closes a file. Dropping it would ignore an error.
+pub fn close(file: File) -> io::Result<()> {
+    // SAFETY: nothing else owns this descriptor.
+    check(unsafe { libc::close(file.into_raw_fd()) })
 }
 
 /// Sets the file status flags (F_SETFL).
