@@ -103,6 +103,7 @@ impl Files {
     fn inode_changed(&self, ino: InodeId, data: bool, remote: bool, own_attrs: bool) {
         if let Some(file) = self.table.file(ino) {
             file.attr_changed();
+            file.follow_copy();
             if remote && data {
                 self.cache.bytes_changed(file);
             }
@@ -135,6 +136,7 @@ impl Files {
         self.env.pages.distrust_all();
         for file in self.table.files() {
             file.mark_stale();
+            file.follow_copy();
             self.cache.bytes_changed(file);
         }
         self.cache.all_pages_changed();

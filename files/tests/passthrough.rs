@@ -1,8 +1,9 @@
 //! Which files a front end may read by itself.
 
 use hfcache_base::InodeId;
-use hfcache_base::meta::SetAttr;
-use hfcache_sim::mini::{Node, ROOT, World, noise};
+use hfcache_base::meta::{ChunkRef, Op, SetAttr, SetTime};
+use hfcache_base::seam::Meta;
+use hfcache_sim::mini::{Node, ROOT, World, noise, until};
 use std::sync::atomic::Ordering;
 
 const SIZE: usize = 2 << 20;
@@ -64,4 +65,59 @@ async fn nothing_is_passed_that_is_incomplete_open_otherwise_or_writable() {
     node.close(ino, handle).await.expect("close");
     node.setattr(ino, mode(0o444)).await.expect("chmod");
     assert_eq!(open(&node, ino, libc::O_RDONLY).await.1, Some(1));
+}
+
+/// A node whose kernel reads a file by itself, and another node.
+async fn with_copy(world: &World) -> (Node, Node, InodeId) {
+    let (node, other) = (world.node_with(false, 20), world.node());
+    node.told.passes.store(true, Ordering::SeqCst);
+    let ino = read_only_file(&node, "f").await;
+    assert_eq!(open(&node, ino, libc::O_RDONLY).await.1, Some(1));
+    (node, other, ino)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn changes_of_other_files_do_not_make_a_copy_busy() {
+    let (node, other, ino) = with_copy(&World::empty()).await;
+    node.meta.settled.send_replace(false);
+    let change = async {
+        until("the open waits", || node.meta.settled.receiver_count() > 0).await;
+        other.create(ROOT, "unrelated", libc::O_WRONLY).await.expect("create");
+        node.meta.settled.send_replace(true);
+    };
+    assert_eq!(tokio::join!(open(&node, ino, libc::O_RDONLY), change).0.1, Some(1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reconnection_does_not_make_a_copy_busy() {
+    let (node, _, ino) = with_copy(&World::empty()).await;
+    let writer = node.create(ROOT, "other", libc::O_WRONLY).await.expect("create");
+    node.meta.cut_off.store(true, Ordering::SeqCst);
+    // Writes are accepted until the node has noticed it.
+    while node.write(writer.0.ino, writer.1, 0, b"x").await.is_ok() {
+        tokio::task::yield_now().await;
+    }
+    node.meta.cut_off.store(false, Ordering::SeqCst);
+    until("it distrusts its pages", || node.told.data.lock().contains(&ino)).await;
+    assert_eq!(open(&node, ino, libc::O_RDONLY).await.1, Some(1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_other_bytes_make_a_copy_busy_and_not_other_chunks() {
+    let (node, other, ino) = with_copy(&World::empty()).await;
+    other.setattr(ino, SetAttr { mode: Some(0o440), ..SetAttr::default() }).await.expect("chmod");
+    let (before, content) = other.meta.read_stale().content(ino).expect("read extents");
+    let from = content.extents[0].chunk;
+    let to = ChunkRef { id: other.meta.chunk_id().await.expect("allocate"), ..from };
+    other.meta.apply(Op::Recode { from: from.id, to, extents: vec![(ino, SIZE as u64)] }).expect("recode");
+    assert_ne!(other.getattr(ino).await.expect("stat").data_version, before.data_version);
+    assert_eq!(open(&node, ino, libc::O_RDONLY).await.1, Some(1));
+
+    // Like `cp -p`, this keeps size and mtime.
+    let (writer, _) = open(&other, ino, libc::O_WRONLY).await;
+    other.write_all(ino, writer, &noise(2, SIZE)).await;
+    let mtime = Some(SetTime::To(before.mtime));
+    other.setattr(ino, SetAttr { mtime, ..SetAttr::default() }).await.expect("set mtime");
+    other.close(ino, writer).await.expect("close");
+    assert_eq!(node.open(ino, libc::O_RDONLY).await.expect_err("the copy is old"), libc::ETXTBSY);
 }

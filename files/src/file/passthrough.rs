@@ -9,6 +9,7 @@
 use super::OpenFile;
 use crate::front::Front;
 use hfcache_base::limits::MIB;
+use hfcache_base::meta::{Attr, Timestamp};
 use hfcache_base::notes::Topic;
 use hfcache_base::seam::LocalFile;
 use hfcache_base::{InodeId, Kind, Result, versioned};
@@ -27,6 +28,15 @@ pub(super) struct Usage {
     handles: usize,
     /// The copy that it reads. `None`: it uses its page cache.
     copy: Option<KernelCopy>,
+    /// How the inode looked when it was last seen with the content of that copy.
+    stamp: Option<Stamp>,
+}
+
+/// Size, mtime and ctime. Each change of the bytes changes these. Storing them in other chunks only changes the version.
+type Stamp = (u64, Timestamp, Timestamp);
+
+const fn stamp_of(attr: &Attr) -> Stamp {
+    (attr.size, attr.mtime, attr.ctime)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,8 +84,11 @@ impl OpenFile {
     /// `waits`, also if the kernel could have a copy once the others are closed.
     pub(crate) fn used(self: &Arc<Self>, front: &Front, writes: bool, waits: bool) -> Result<Use> {
         let mut usage = self.usage.lock();
-        if usage.copy.is_none()
-            && !writes
+        if usage.copy.is_some() {
+            if writes || self.is_unsaved() || !self.copy_is_current(&mut usage) {
+                return Err(Kind::InUse.into());
+            }
+        } else if !writes
             && (waits || usage.handles == 0)
             && self.is_constant()
             && let Some((version, copy)) = self.complete_copy()
@@ -84,13 +97,32 @@ impl OpenFile {
                 return Err(Kind::InUse.into());
             }
             usage.copy = self.share(front, version, copy.as_ref());
-        }
-        if let Some(KernelCopy { version, .. }) = usage.copy
-            && (writes || self.settled_version() != Some(version))
-        {
-            return Err(Kind::InUse.into());
+            usage.stamp = None;
+            self.copy_is_current(&mut usage);
         }
         Ok(self.begin_use(&mut usage, front))
+    }
+
+    /// Call this after each change of the inode, so that a later one can be told apart from it.
+    pub(crate) fn follow_copy(&self) {
+        self.copy_is_current(&mut self.usage.lock());
+    }
+
+    /// Whether the kernel has a copy with the newest content. An open has waited until this node knows that. Whether the
+    /// file is stale says nothing here: it only means that it may have changed.
+    fn copy_is_current(&self, usage: &mut Usage) -> bool {
+        let Some(copy) = &mut usage.copy else { return false };
+        let Ok(attr) = self.env.meta.read_stale().attr(self.ino) else { return false };
+        if attr.data_version != copy.version {
+            if usage.stamp != Some(stamp_of(&attr)) {
+                usage.stamp = None;
+                return false;
+            }
+            copy.version = attr.data_version;
+            self.note_copy(*copy);
+        }
+        usage.stamp = Some(stamp_of(&attr));
+        true
     }
 
     fn begin_use(self: &Arc<Self>, usage: &mut Usage, front: &Front) -> Use {
@@ -102,7 +134,10 @@ impl OpenFile {
     /// For a handle of the last process, which has given the kernel this copy.
     pub(crate) fn used_before(self: &Arc<Self>, front: &Front, copy: Option<KernelCopy>) -> Use {
         let mut usage = self.usage.lock();
-        usage.copy = copy;
+        if usage.handles == 0 {
+            usage.copy = copy;
+            self.copy_is_current(&mut usage);
+        }
         self.begin_use(&mut usage, front)
     }
 
@@ -119,26 +154,24 @@ impl OpenFile {
         view.attr(self.ino).is_ok_and(|attr| attr.mode & WRITABLE == 0) || is_blob()
     }
 
-    /// The version of the content, unless it may just be changing.
-    fn settled_version(&self) -> Option<u64> {
-        let state = self.state.lock();
-        (state.unsaved.is_none() && !self.is_stale()).then(|| state.committed.version())
-    }
-
     /// The copy on this node with its version, if it has all bytes.
     fn complete_copy(&self) -> Option<(u64, Arc<dyn LocalFile>)> {
-        let version = self.settled_version()?;
-        let committed = self.committed();
+        let committed = {
+            let state = self.state.lock();
+            state.unsaved.is_none().then(|| Arc::clone(&state.committed))?
+        };
         let copy = committed.local(&self.env)?;
-        let is_complete = committed.version() == version && copy.missing(0..committed.size()).is_empty();
-        is_complete.then(|| (version, Arc::clone(copy)))
+        copy.missing(0..committed.size()).is_empty().then(|| (committed.version(), Arc::clone(copy)))
     }
 
     /// Gives the kernel a copy.
     fn share(&self, front: &Front, version: u64, copy: &dyn LocalFile) -> Option<KernelCopy> {
-        let number = front.get()?.share(copy)?;
-        let note = CopyNote { ino: self.ino, version };
-        self.env.notes.put(Topic::Copy, &number.to_be_bytes(), &note);
-        Some(KernelCopy { number, version })
+        let copy = KernelCopy { number: front.get()?.share(copy)?, version };
+        self.note_copy(copy);
+        Some(copy)
+    }
+
+    fn note_copy(&self, KernelCopy { number, version }: KernelCopy) {
+        self.env.notes.put(Topic::Copy, &number.to_be_bytes(), &CopyNote { ino: self.ino, version });
     }
 }
