@@ -49,6 +49,14 @@ pub enum Topic {
     Unsaved = 5,
     /// Local copies that the kernel reads by itself, by their number.
     Copy = 6,
+    /// The inodes that a decision concerns, until it is in the log. By session and number of the decision.
+    Decision = 7,
+    /// How many decisions are in the log, by session.
+    Recorded = 8,
+    /// Inodes whose last changes were lost, see [`Loss`].
+    Lost = 9,
+    /// Open files that only return errors, by the number of the handle.
+    FailedHandle = 10,
 }
 
 /// A key of [`Topic::Session`]: the notes of open files are from an earlier session, which has ended.
@@ -66,6 +74,17 @@ pub enum RequestNote {
 }
 
 versioned!(5: RequestNote);
+
+/// Changes of an inode were lost after programs had been told that they succeeded. The key is the inode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Loss {
+    /// Its handles have not failed yet.
+    New,
+    /// The next `fsync` has to report it.
+    Unreported,
+}
+
+versioned!(8: Loss);
 
 type Key = (u8, Vec<u8>);
 
@@ -141,8 +160,10 @@ struct Copy {
     path: PathBuf,
     file: Box<dyn DiskFile>,
     end: u64,
-    /// The file could not be written, and is empty. Counts the changes since then.
+    /// The file could not be written. Counts the changes since then.
     failed: Option<u32>,
+    /// It could not be emptied either, so the next process would take old notes for the last ones.
+    is_outdated: bool,
 }
 
 impl Copy {
@@ -153,7 +174,7 @@ impl Copy {
         file.write_at(&records, 0)?;
         let end = records.len() as u64;
         disk.rename(&next, path)?;
-        Ok(Self { disk: disk.clone(), path: path.to_owned(), file, end, failed: None })
+        Ok(Self { disk: disk.clone(), path: path.to_owned(), file, end, failed: None, is_outdated: false })
     }
 
     fn append(&mut self, changes: &[u8], book: &Book) {
@@ -163,19 +184,20 @@ impl Copy {
                 *since = 0;
                 self.rewrite(book);
             }
-            return;
+            return self.empty_if_outdated();
         }
         if let Err(e) = self.write(changes, book) {
             tracing::warn!(error = %e, "cannot write notes for the next process: if this one ends now, open files fail");
-            self.failed = Some(0);
-            // Old notes would be wrong.
-            if let Err(e) = self.file.set_len(0) {
-                tracing::error!(error = %e, "cannot remove old notes");
-            }
+            (self.failed, self.is_outdated) = (Some(0), true);
+            self.empty_if_outdated();
         }
         if self.end > REWRITE_FROM && self.end > book.size * 4 {
             self.rewrite(book);
         }
+    }
+
+    fn empty_if_outdated(&mut self) {
+        self.is_outdated = self.is_outdated && self.file.set_len(0).is_err();
     }
 
     /// `book` contains the changes already.
@@ -232,23 +254,24 @@ impl Changes {
 
 pub struct Notes {
     book: Mutex<(Book, Option<Copy>)>,
+    are_inherited: bool,
 }
 
 impl Notes {
     /// Notes that nobody will read.
     pub fn unread() -> Arc<Self> {
-        Arc::new(Self { book: Mutex::default() })
+        Arc::new(Self { book: Mutex::default(), are_inherited: false })
     }
 
     /// Starts without any notes.
     pub fn new(disk: &Arc<dyn Disk>, path: &Path) -> Result<Arc<Self>> {
-        Self::with(disk, path, Book::default())
+        Self::with(disk, path, None)
     }
 
     /// Starts with the notes of the last process. What it wrote last may be missing if it was killed in that moment.
     pub fn of_last_process(disk: &Arc<dyn Disk>, path: &Path) -> Result<Arc<Self>> {
         let file = match disk.open(path, false) {
-            Err(e) if e.kind() == Kind::NotFound => return Self::new(disk, path),
+            Err(e) if e.kind() == Kind::NotFound => return Self::with(disk, path, Some(Book::default())),
             file => file?,
         };
         let mut bytes = vec![0; file.len()?.min(READ_MAX) as usize];
@@ -258,18 +281,39 @@ impl Notes {
             book.apply(record).ok_or_else(|| Error::new(Kind::Corrupt, "malformed notes"))?;
             rest = more;
         }
-        Self::with(disk, path, book)
+        Self::with(disk, path, Some(book))
     }
 
-    fn with(disk: &Arc<dyn Disk>, path: &Path, book: Book) -> Result<Arc<Self>> {
+    fn with(disk: &Arc<dyn Disk>, path: &Path, inherited: Option<Book>) -> Result<Arc<Self>> {
+        let (are_inherited, book) = (inherited.is_some(), inherited.unwrap_or_default());
         let copy = Copy::create(disk, path, &book)
             .map_err(|e| e.context(format!("write notes to {}", path.display())))?;
-        Ok(Arc::new(Self { book: Mutex::new((book, Some(copy))) }))
+        Ok(Arc::new(Self { book: Mutex::new((book, Some(copy))), are_inherited }))
+    }
+
+    /// Whether this process continues after another one.
+    pub fn are_inherited(&self) -> bool {
+        self.are_inherited
+    }
+
+    /// Fails while the next process would find outdated notes. It would continue with open files without their last changes,
+    /// so none may be accepted.
+    pub fn check(&self) -> Result<()> {
+        let (_, Some(copy)) = &mut *self.book.lock() else { return Ok(()) };
+        copy.empty_if_outdated();
+        if copy.is_outdated {
+            return Err(Error::new(
+                Kind::Io,
+                format!("cannot write {}; check its disk", copy.path.display()),
+            ));
+        }
+        Ok(())
     }
 
     pub fn change(&self, changes: &Changes) {
         let (book, copy) = &mut *self.book.lock();
-        let Some(copy) = copy else { return };
+        // An empty record would end the file.
+        let Some(copy) = copy.as_mut().filter(|_| !changes.0.is_empty()) else { return };
         // `Changes` only makes well-formed ones.
         let _ = book.apply(&changes.0);
         copy.append(&changes.0, book);

@@ -44,6 +44,8 @@ pub enum Bug {
     KeptCache,
     /// A new process ignores the decisions that the last one did not record
     ForgottenJournal,
+    /// Open files and directories keep working although their last changes were lost
+    SilentLoss,
 }
 
 static PLANTED: OnceLock<Bug> = OnceLock::new();

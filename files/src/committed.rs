@@ -7,9 +7,9 @@ use crate::env::Env;
 use bytes::Bytes;
 use flight::{Flight, Landed};
 use hfcache_base::limits::CELL;
-use hfcache_base::meta::{Attr, ChunkRef, Content, Extent};
+use hfcache_base::meta::{Attr, ChunkRef, Content, Extent, FileKind, Timestamp};
 use hfcache_base::seam::{LocalFile, LocalKey};
-use hfcache_base::{Kind, Result};
+use hfcache_base::{InodeId, Kind, Result};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::ops::Range;
@@ -50,6 +50,27 @@ pub(crate) struct Committed {
 impl Committed {
     pub(crate) fn new(attr: Attr, content: Content) -> Self {
         Self { attr, content, local: OnceLock::new(), flights: Mutex::default() }
+    }
+
+    /// Stands for content that was not read. Every real version is newer.
+    pub(crate) fn unread(ino: InodeId) -> Self {
+        let never = Timestamp(0);
+        let attr = Attr {
+            ino,
+            kind: FileKind::File,
+            mode: 0,
+            nlink: 0,
+            uid: 0,
+            gid: 0,
+            rdev: 0,
+            size: 0,
+            allocated: 0,
+            atime: never,
+            mtime: never,
+            ctime: never,
+            data_version: 0,
+        };
+        Self::new(attr, Content::default())
     }
 
     /// For content that was just written here.

@@ -60,7 +60,7 @@ pub(crate) struct Session {
     pub(crate) lost: AtomicBool,
     /// The node is shutting down and reports no changes any more.
     pub(crate) over: AtomicBool,
-    /// That of the last process was lost a moment ago, see [`crate::Files::resume`].
+    /// That of the last process, or its last changes, were lost a moment ago, see [`crate::Files::resume`].
     pub(crate) is_after_loss: AtomicBool,
 }
 
@@ -231,7 +231,7 @@ impl Env {
             let why = "this node was away for too long: locks and the last changes of programs may be lost";
             return Err(Error::new(Kind::Fenced, why));
         }
-        Ok(())
+        self.notes.check()
     }
 
     pub(crate) fn is_fenced(&self) -> bool {

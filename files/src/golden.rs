@@ -1,10 +1,12 @@
 //! Checks that notes for the next process are written as ever: it may have another version.
 
 use crate::file::CopyNote;
-use crate::resume::HandleNote;
+use crate::handle::{Failure, HandleNote};
+use crate::lost::FailedNote;
 use crate::unsaved::UnsavedNote;
 use hfcache_base::golden::Golden;
 use hfcache_base::meta::Timestamp;
+use hfcache_base::notes::Loss;
 use hfcache_base::{ChunkId, InodeId};
 
 #[test]
@@ -32,5 +34,8 @@ fn notes_are_written_as_ever() {
     };
     golden.writes("handle", &handle);
     golden.writes("copy", &CopyNote { ino: InodeId(300), version: 5 });
+    let failures = [Failure::LostChanges, Failure::NotContinued];
+    golden.variants("failed", failures, |why| FailedNote { handle: handle.clone(), why });
+    golden.variants("loss", [Loss::New, Loss::Unreported], |loss| loss);
     golden.finish();
 }

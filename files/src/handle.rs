@@ -3,8 +3,9 @@
 use crate::file::{OpenFile, Use};
 use crate::readahead::Readahead;
 use crate::traffic::HandleTraffic;
-use hfcache_base::InodeId;
+use hfcache_base::{Error, InodeId, Kind, Result, versioned};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
@@ -20,6 +21,32 @@ pub struct OpenMode {
     pub no_atime: bool,
 }
 
+/// A handle, for the next process.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct HandleNote {
+    pub(crate) ino: InodeId,
+    pub(crate) uid: u32,
+    pub(crate) write: bool,
+    pub(crate) no_atime: bool,
+    pub(crate) bypasses_cache: bool,
+    pub(crate) needs_flush: bool,
+    /// A lock was taken through it.
+    pub(crate) locked: bool,
+    /// The request that opened it.
+    pub(crate) request: u64,
+}
+
+versioned!(5: HandleNote);
+
+/// Why a handle of an earlier process can only be closed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Failure {
+    /// Changes of its file were lost.
+    LostChanges,
+    /// It may have lost a lock, or its file cannot be opened any more.
+    NotContinued,
+}
+
 pub struct Handle {
     pub(crate) id: u64,
     pub(crate) file: Arc<OpenFile>,
@@ -28,6 +55,7 @@ pub struct Handle {
     pub(crate) write: bool,
     pub(crate) bypasses_cache: bool,
     pub(crate) needs_flush: bool,
+    pub(crate) failure: Option<Failure>,
     /// `None` if it does not belong to the kernel.
     pub(crate) kernel: Option<Use>,
     /// The read is already recorded in the access time, or must not be.
@@ -47,6 +75,18 @@ impl Handle {
 
     pub fn ino(&self) -> InodeId {
         self.file.ino
+    }
+
+    /// Fails if this handle can only be closed.
+    pub fn check(&self) -> Result<()> {
+        match self.failure {
+            None => Ok(()),
+            Some(Failure::NotContinued) => Err(Kind::BadHandle.into()),
+            Some(Failure::LostChanges) => {
+                let why = format!("the last changes of {} were lost; open and write it again", self.ino());
+                Err(Error::new(Kind::Io, why))
+            }
+        }
     }
 
     /// Whether a front end must read and write past its page cache: appended bytes may land elsewhere than it assumes.

@@ -32,6 +32,7 @@ impl Files {
 
     /// Reads up to `size` bytes; fewer only at the end of the file.
     pub async fn read(&self, handle: &Handle, offset: u64, size: u32) -> Result<Data> {
+        handle.check()?;
         if !handle.read_noted.swap(true, Ordering::Relaxed) {
             self.was_read(self.env.meta.read_stale().as_ref(), handle.file.ino);
         }
@@ -60,6 +61,8 @@ impl Files {
         }
         let at = if flags.append { WriteAt::End(offset) } else { WriteAt::Offset(offset) };
         let written = file.write(at, data, flags.request).await?;
+        // The note about this write may be the first that has failed.
+        self.env.notes.check()?;
         if !self.for_cache {
             self.pages_are_old(file.ino);
         } else if let Written::BehindCache = written {
@@ -93,17 +96,20 @@ impl Files {
         }
         let end = check_end(offset, len)?;
         self.change_as(caller, handle).await?;
-        handle.file.allocate(offset..end, how).await
+        handle.file.allocate(offset..end, how).await?;
+        self.env.notes.check()
     }
 
     /// The first data byte, or the first hole, at or after `offset`. The end of the file counts as a hole. Fails with
     /// [`Kind::NoDevice`] if there is none.
     pub async fn seek(&self, handle: &Handle, offset: u64, data: bool) -> Result<u64> {
+        handle.check()?;
         handle.file.seek(offset, data).await
     }
 
     /// Copies bytes between open files, or within one, by referring to the same chunks. Returns how many.
     pub async fn copy(&self, caller: Caller, from: Position<'_>, to: Position<'_>, len: u64) -> Result<u64> {
+        from.handle.check()?;
         self.check_writable(to.handle)?;
         check_end(to.offset, len)?;
         from.offset.checked_add(len).ok_or(Kind::TooLarge)?;
@@ -114,6 +120,7 @@ impl Files {
     }
 
     fn check_writable(&self, handle: &Handle) -> Result<()> {
+        handle.check()?;
         if !handle.write {
             return Err(Kind::BadHandle.into());
         }

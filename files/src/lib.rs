@@ -9,6 +9,7 @@
 //! Files      names  attrs  xattrs  open  io  locks       what front ends call
 //!            changes  write_back  atime  unlinked        what happens by itself
 //! resume     what the last process of this node had open
+//! lost       how programs learn that changes were lost
 //! cache      what a front end has cached, and must be told
 //! front      what it does for us
 //! table      the files open on this node
@@ -34,6 +35,7 @@ mod handle;
 mod io;
 mod lock_owners;
 mod locks;
+mod lost;
 mod names;
 mod open;
 mod pages;

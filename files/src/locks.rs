@@ -20,6 +20,7 @@ impl Files {
             return Err(Kind::Fenced.into());
         }
         if let Some(handle) = handle {
+            handle.check()?;
             self.note_lock(handle);
             if lock.kind == LockKind::Posix {
                 handle.file.lock_owners.take(handle.id, &lock).await;

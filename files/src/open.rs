@@ -68,6 +68,14 @@ impl Files {
         opening.finish().map(|(file, _)| file)
     }
 
+    /// Registers an open by a handle that has failed. Its inode may not exist.
+    pub(crate) fn attach_unread(&self, ino: InodeId) -> Result<Arc<OpenFile>> {
+        let (committed, unlinked) = (Arc::new(Committed::unread(ino)), !self.has_name(ino));
+        let file = self.attach(Found { committed, unlinked, seen: self.env.seen() })?;
+        file.mark_stale();
+        Ok(file)
+    }
+
     async fn begin_open(self: &Arc<Self>, ino: InodeId) -> Result<Opening<'_>> {
         let found = self.env.view(|view, lease| self.find(view, ino, lease)).await?;
         Ok(Opening { files: self, file: Some(self.attach(found)?), kernel: None })
@@ -136,6 +144,7 @@ impl Files {
             write: mode.write,
             bypasses_cache: mode.append && coherent(),
             needs_flush: mode.write || file.lock_owners.any_lock_taken(),
+            failure: None,
             read_noted: AtomicBool::new(mode.no_atime),
             locked: AtomicBool::new(false),
             readahead: Mutex::default(),
@@ -227,22 +236,31 @@ impl Files {
         if locked {
             self.drop_locks(file.ino, whole(LockKind::Posix, lock_owner)).await;
         }
-        saved
+        handle.check().and(saved)?;
+        let meta = &self.env.meta;
+        if handle.write && meta.read_local().is_none() && meta.status().session.is_none() {
+            // Without a session, what an earlier flush has left to this node may be lost already.
+            meta.recorded().await?;
+        }
+        Ok(())
     }
 
     /// Makes everything written to the file durable, with its name.
     pub async fn fsync(&self, handle: &Handle) -> Result<()> {
+        handle.check()?;
         if handle.file.is_unsaved() {
             handle.file.save().await?;
         } else if let Some(kind) = handle.file.take_error() {
             return Err(kind.into());
         }
-        self.fsync_names().await
+        self.fsync_names(handle.ino()).await
     }
 
-    /// Makes all changes of names and attributes by this node durable.
-    pub async fn fsync_names(&self) -> Result<()> {
-        self.env.meta.recorded().await
+    /// Makes all changes of names and attributes by this node durable. Fails once if changes of `ino`, or in that directory,
+    /// were lost.
+    pub async fn fsync_names(&self, ino: InodeId) -> Result<()> {
+        self.env.meta.recorded().await?;
+        self.report_loss(ino)
     }
 
     /// Call this once when the last descriptor is closed. Releases the handle's `flock`, if `flocked`.
@@ -354,6 +372,8 @@ impl Opening<'_> {
             let mtime = Some(SetTime::Now);
             let set = SetAttr { size: Some(0), mtime, kill_suid, ..SetAttr::default() };
             file.set_attr(set).await?;
+            // Nothing that it has lost matters any more.
+            self.files.take_loss(file.ino)?;
         }
         Ok(())
     }

@@ -1,15 +1,15 @@
 //! Continues with the files that were open when the last process of this node ended. The kernel still has them open, and
 //! knows them by the number of their handle.
 
-use crate::file::{CopyNote, KernelCopy};
-use crate::handle::Handle;
+use crate::file::{CopyNote, KernelCopy, OpenFile};
+use crate::handle::{Failure, Handle, HandleNote};
+use crate::lost::{FailedNote, fail_handle};
 use crate::open::Opened;
-use crate::unsaved::{UnsavedNote, of_last_process};
+use crate::unsaved::of_last_process;
 use crate::{Caller, Files, FrontCache};
-use hfcache_base::notes::{OLD_FILES, Topic};
-use hfcache_base::{Error, InodeId, Kind, Result, versioned};
+use hfcache_base::notes::{Changes, OLD_FILES, Topic};
+use hfcache_base::{Error, InodeId, Kind, Result};
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -17,23 +17,6 @@ use std::time::Duration;
 
 /// Programs that have waited for this node go on within this time.
 const REFUSES_AFTER_LOSS: Duration = Duration::from_secs(1);
-
-/// A handle, for the next process.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct HandleNote {
-    pub(crate) ino: InodeId,
-    pub(crate) uid: u32,
-    pub(crate) write: bool,
-    pub(crate) no_atime: bool,
-    pub(crate) bypasses_cache: bool,
-    pub(crate) needs_flush: bool,
-    /// A lock was taken through it.
-    pub(crate) locked: bool,
-    /// The request that opened it.
-    pub(crate) request: u64,
-}
-
-versioned!(5: HandleNote);
 
 fn key_of<const N: usize>(key: Vec<u8>) -> Result<[u8; N]> {
     key.try_into().map_err(|_| Error::new(Kind::Corrupt, "malformed notes"))
@@ -61,71 +44,68 @@ impl Files {
     }
 
     pub(crate) fn forget_handle(&self, handle: &Handle) {
-        self.env.notes.remove(Topic::Handle, &handle.id.to_be_bytes());
+        let topic = if handle.failure.is_some() { Topic::FailedHandle } else { Topic::Handle };
+        self.env.notes.remove(topic, &handle.id.to_be_bytes());
     }
 
     /// Opens all files that the last process had open, with their unsaved bytes. Call this before anything else uses them.
-    /// What cannot be opened any more is logged.
+    /// It also returns the handles that have failed ([`Handle::check`]): the kernel keeps their pages or copy until it closes them.
     ///
-    /// With `is_continued: false`, its session has ended, and others may have changed everything since. Then only files
-    /// without locks and unsaved bytes are opened; the others fail with EBADF. Programs that waited for this node may have lost a
-    /// lock or their last changes without noticing. So all changes are refused until [`Files::accept_changes_soon`].
+    /// With `is_continued: false`, its session has ended, and others may have changed everything since. Then handles with locks
+    /// or unsaved bytes fail. Programs that waited for this node may have lost a lock or their last changes without noticing. So
+    /// all changes are refused until [`Files::accept_changes_soon`].
     pub async fn resume(self: &Arc<Self>, is_continued: bool) -> Result<Vec<Arc<Handle>>> {
+        let notes = &self.env.notes;
         // The last process may have ended before it came here.
-        let are_old = self.env.notes.get(Topic::Session, OLD_FILES)?.unwrap_or(false);
-        if are_old || !is_continued {
-            self.give_up_unsaved()?;
-            self.env.notes.remove(Topic::Session, OLD_FILES);
-            self.env.session.is_after_loss.store(true, Ordering::Relaxed);
-        }
-        // Requests and locks of the last process may still refer to handles that it has closed. So their numbers are not used again.
-        self.table.handle_taken(self.env.clock.wall().0.unsigned_abs());
-        let copies: HashMap<InodeId, KernelCopy> = self.copies()?.into_iter().collect();
-        let mut handles = Vec::new();
-        for (id, note) in self.env.notes.all::<HandleNote>(Topic::Handle)? {
-            let id = u64::from_be_bytes(key_of(id)?);
-            match self.reopen(id, &note, copies.get(&note.ino).copied()).await {
-                Ok(handle) => handles.push(handle),
-                Err(e) => tracing::warn!(ino = %note.ino, error = %e, "cannot continue with an open file"),
+        let has_ended = !is_continued || notes.get(Topic::Session, OLD_FILES)?.unwrap_or(false);
+        let lost = self.lost_inodes(has_ended)?;
+        self.fail_handles(&lost, has_ended)?;
+        self.env.session.is_after_loss.store(has_ended || !lost.is_empty(), Ordering::Relaxed);
+        let left = of_last_process(notes, self.env.chunks.as_ref(), self.env.meta.read_stale().as_ref())?;
+        let mut unreadable = BTreeSet::new();
+        for (ino, left) in &left {
+            if let Err(e) = left {
+                tracing::error!(%ino, error = %e, "written bytes of the last process are lost");
+                unreadable.insert(*ino);
             }
         }
-        let left = {
-            let view = self.env.meta.read_stale();
-            of_last_process(&self.env.notes, self.env.chunks.as_ref(), view.as_ref())?
-        };
+        self.fail_handles(&unreadable, false)?;
+        let handles = self.reopen_all().await?;
         let count = left.len();
         for (ino, left) in left {
             match (self.table.file(ino), left) {
                 (Some(file), Ok(left)) => file.continue_with(left),
-                (None, _) => self.env.notes.remove(Topic::Unsaved, &ino.0.to_be_bytes()),
-                (Some(file), Err(e)) => {
-                    tracing::error!(%ino, error = %e, "written bytes of the last process are lost");
-                    file.report_later(Kind::Io);
-                }
+                _ => notes.remove(Topic::Unsaved, &ino.0.to_be_bytes()),
             }
         }
         self.env.chunks.remove_left();
-        tracing::info!(handles = handles.len(), unsaved = count, "continuing with open files");
+        let failed = handles.iter().filter(|handle| handle.failure.is_some()).count();
+        tracing::info!(handles = handles.len(), failed, unsaved = count, "continuing with open files");
         Ok(handles)
     }
 
-    /// Drops all unsaved bytes, and all handles of files that had some or that may have been locked.
-    fn give_up_unsaved(&self) -> Result<()> {
+    async fn reopen_all(self: &Arc<Self>) -> Result<Vec<Arc<Handle>>> {
         let notes = &self.env.notes;
-        let mut lost = BTreeSet::new();
-        for (key, _) in notes.all::<UnsavedNote>(Topic::Unsaved)? {
-            lost.extend(key.first_chunk::<8>().map(|ino| InodeId(u64::from_be_bytes(*ino))));
-        }
-        for ino in &lost {
-            tracing::error!(%ino, "written bytes of the last process were not saved and are lost");
-        }
-        notes.remove(Topic::Unsaved, &[]);
-        for (id, note) in notes.all::<HandleNote>(Topic::Handle)? {
-            if note.locked || lost.contains(&note.ino) {
-                notes.remove(Topic::Handle, &id);
+        // Requests and locks of the last process may still refer to handles that it has closed. So their numbers are not used again.
+        self.table.handle_taken(self.env.clock.wall().0.unsigned_abs());
+        let copies: HashMap<InodeId, KernelCopy> = self.copies()?.into_iter().collect();
+        let mut handles = Vec::new();
+        for (key, note) in notes.all::<HandleNote>(Topic::Handle)? {
+            match self.reopen_file(Caller { uid: note.uid, ..Caller::default() }, note.ino).await {
+                Ok(file) => handles.push(self.handle_again(key, &note, file, None, &copies)?),
+                Err(e) => {
+                    tracing::warn!(ino = %note.ino, error = %e, "cannot continue with an open file");
+                    let mut changes = Changes::default();
+                    fail_handle(&mut changes, &key, note, Failure::NotContinued);
+                    notes.change(&changes);
+                }
             }
         }
-        Ok(())
+        for (key, FailedNote { handle, why }) in notes.all(Topic::FailedHandle)? {
+            let file = self.attach_unread(handle.ino)?;
+            handles.push(self.handle_again(key, &handle, file, Some(why), &copies)?);
+        }
+        Ok(handles)
     }
 
     /// What the last process has given the kernel to read by itself.
@@ -146,14 +126,16 @@ impl Files {
         }
     }
 
-    async fn reopen(
-        self: &Arc<Self>,
-        id: u64,
+    /// The handle for a note with this key.
+    fn handle_again(
+        &self,
+        key: Vec<u8>,
         note: &HandleNote,
-        copy: Option<KernelCopy>,
+        file: Arc<OpenFile>,
+        failure: Option<Failure>,
+        copies: &HashMap<InodeId, KernelCopy>,
     ) -> Result<Arc<Handle>> {
-        let caller = Caller { uid: note.uid, ..Caller::default() };
-        let file = self.reopen_file(caller, note.ino).await?;
+        let (id, copy) = (u64::from_be_bytes(key_of(key)?), copies.get(&note.ino).copied());
         file.lock_owners.of_last_process(&self.env.meta.locks_held(note.ino));
         self.table.handle_taken(id);
         let handle = Arc::new(Handle {
@@ -162,6 +144,7 @@ impl Files {
             write: note.write,
             bypasses_cache: note.bypasses_cache,
             needs_flush: note.needs_flush,
+            failure,
             kernel: Some(file.used_before(&self.cache.front, copy)),
             read_noted: AtomicBool::new(note.no_atime),
             locked: AtomicBool::new(note.locked),

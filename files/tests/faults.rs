@@ -4,7 +4,7 @@ use hfcache_base::limits::CHUNK_TARGET;
 use hfcache_base::notes::{OLD_FILES, Topic};
 use hfcache_base::seam::Disk;
 use hfcache_base::{InodeId, Kind, Notes};
-use hfcache_files::{Caller, OpenMode, WriteFlags};
+use hfcache_files::{Caller, Handle, OpenMode, WriteFlags};
 use hfcache_sim::SimDisk;
 use hfcache_sim::mini::{Node, ROOT, USER, World, flock, noise, until};
 use std::path::Path;
@@ -311,8 +311,53 @@ async fn what_an_ended_session_has_not_saved_is_not_saved_by_a_later_process() {
         let next = world.node_where(1, |options| options.notes = notes.clone());
         let open = next.files.resume(true).await.expect("continue");
         assert!(next.files.shutdown().await.is_empty());
+        let works = open.iter().filter(|handle| handle.check().is_ok()).count();
         let (open_files, saved) = if session_has_ended { (0, &b""[..]) } else { (1, &b"not saved"[..]) };
-        assert_eq!((open.len(), other.get(ROOT, "f").await), (open_files, Ok(saved.to_vec())));
+        assert_eq!((works, other.get(ROOT, "f").await), (open_files, Ok(saved.to_vec())));
         assert_eq!(notes.get::<bool>(Topic::Session, OLD_FILES).expect("read a note"), None);
     }
+}
+
+/// A node with notes on this disk, and a file that its mount has open.
+async fn with_open_file(world: &World, disk: &Arc<dyn Disk>) -> (Node, Arc<Handle>) {
+    let notes = Notes::new(disk, Path::new("/notes")).expect("make notes");
+    let node = world.node_where(1, |options| options.notes = notes);
+    let (caller, mode) = (Caller { request: 1, ..USER }, OpenMode { write: true, ..OpenMode::default() });
+    let handle = node.files.create(caller, ROOT, b"f", 0o644, mode, true).await.expect("create").1.handle;
+    (node, handle)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_handle_fails_for_good_if_its_staging_file_is_gone() {
+    let (world, disk): (_, Arc<dyn Disk>) = (World::empty(), Arc::new(SimDisk::default()));
+    let (last, handle) = with_open_file(&world, &disk).await;
+    // Too much for the notes, and staging files of this cluster end with their process.
+    last.files.write(&handle, 0, &noise(1, 1 << 20), WriteFlags::default()).await.expect("write");
+    for is_last in [false, true] {
+        let notes = Notes::of_last_process(&disk, Path::new("/notes")).expect("read notes");
+        let files = world.node_where(1, |options| options.notes = notes).files;
+        let open = files.resume(true).await.expect("continue");
+        assert_eq!(open.len(), 1);
+        for _ in 0..2 {
+            assert_eq!(files.fsync(&open[0]).await.map_err(|e| e.errno()), Err(libc::EIO));
+        }
+        if is_last {
+            files.close(&open[0], false).await.expect("close");
+        }
+    }
+    let notes = Notes::of_last_process(&disk, Path::new("/notes")).expect("read notes");
+    let files = world.node_where(1, |options| options.notes = notes).files;
+    assert!(files.resume(true).await.expect("continue").is_empty(), "it was closed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_write_is_accepted_that_the_next_process_would_miss() {
+    let (world, platter) = (World::empty(), SimDisk::default());
+    let (node, handle) = with_open_file(&world, &(Arc::new(platter.clone()) as Arc<dyn Disk>)).await;
+    let write =
+        async || node.files.write(&handle, 0, b"x", WriteFlags::default()).await.map_err(|e| e.errno());
+    platter.set_failing(true);
+    assert_eq!(write().await, Err(libc::EIO));
+    platter.set_failing(false);
+    assert_eq!(write().await, Ok(()));
 }

@@ -26,10 +26,10 @@ pub enum Call {
         name: Vec<u8>,
     },
     Getattr,
-    /// `open`: the caller has the file open.
+    /// `handle`: the caller has the file open, as for ftruncate(2).
     Setattr {
         set: SetAttr,
-        open: bool,
+        handle: Option<u64>,
     },
     Readlink,
     /// access(2). Only asked if the kernel does not check permissions itself.

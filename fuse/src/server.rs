@@ -31,10 +31,13 @@ impl Handles {
         handle.filter(|handle| handle.ino() == ino).ok_or_else(|| Kind::BadHandle.into())
     }
 
-    fn add(&self, opened: hfcache_files::Opened) -> Opened {
+    /// `flags` are open(2)'s.
+    fn add(&self, opened: hfcache_files::Opened, flags: u32) -> Opened {
         let hfcache_files::Opened { handle, keep_cache } = opened;
         let (number, copy) = (handle.id(), handle.copy());
-        let (direct_io, no_flush) = (handle.bypasses_cache(), !handle.needs_flush());
+        // The kernel would pass O_DIRECT on to the disk of the copy, which only accepts aligned reads.
+        let is_direct = copy.is_some() && flags as i32 & libc::O_DIRECT != 0;
+        let (direct_io, no_flush) = (is_direct || handle.bypasses_cache(), !handle.needs_flush());
         self.0.write().insert(number, handle);
         Opened { handle: number, keep_cache, direct_io, no_flush, copy }
     }
@@ -78,7 +81,12 @@ async fn serve(files: &Arc<Files>, handles: &Handles, request: Request) -> Resul
     match call {
         Call::Lookup { name } => files.lookup(ino, &name).await.map(Reply::Entry),
         Call::Getattr => files.attr(ino).await.map(Reply::Attr),
-        Call::Setattr { set, .. } => files.set_attr(ino, set).await.map(Reply::Attr),
+        Call::Setattr { set, handle } => {
+            if let Some(handle) = handle.filter(|_| set.size.is_some()) {
+                handles.get(ino, handle)?.check()?;
+            }
+            files.set_attr(ino, set).await.map(Reply::Attr)
+        }
         Call::Readlink => files.readlink(ino).await.map(Reply::Value),
         // The kernel has checked the permissions, or `export` has.
         Call::Access { .. } | Call::Releasedir => Ok(Reply::Done),
@@ -89,16 +97,17 @@ async fn serve(files: &Arc<Files>, handles: &Handles, request: Request) -> Resul
         Call::Rename { name, new_parent, new_name, mode } => {
             files.rename(caller, (ino, &name), (new_parent, &new_name), mode).await.map(done)
         }
-        Call::Open { flags } => {
-            files.open(caller, ino, open_mode(flags)).await.map(|opened| Reply::Opened(handles.add(opened)))
-        }
+        Call::Open { flags } => files
+            .open(caller, ino, open_mode(flags))
+            .await
+            .map(|opened| Reply::Opened(handles.add(opened, flags))),
         Call::Create { name, mode, flags } => {
             let created = files.create(caller, ino, &name, mode, open_mode(flags), exclusive(flags)).await;
-            created.map(|(entry, opened)| Reply::Created(entry, handles.add(opened)))
+            created.map(|(entry, opened)| Reply::Created(entry, handles.add(opened, flags)))
         }
         Call::Tmpfile { mode, flags } => {
             let created = files.create_nameless(caller, ino, mode, open_mode(flags), exclusive(flags)).await;
-            created.map(|(entry, opened)| Reply::Created(entry, handles.add(opened)))
+            created.map(|(entry, opened)| Reply::Created(entry, handles.add(opened, flags)))
         }
         Call::Read { handle, offset, size } => {
             files.read(&*handles.get(ino, handle)?, offset, size).await.map(Reply::Data)
@@ -111,7 +120,7 @@ async fn serve(files: &Arc<Files>, handles: &Handles, request: Request) -> Resul
             files.flush(&*handles.get(ino, handle)?, lock_owner).await.map(done)
         }
         Call::Fsync { handle } => files.fsync(&*handles.get(ino, handle)?).await.map(done),
-        Call::Fsyncdir => files.fsync_names().await.map(done),
+        Call::Fsyncdir => files.fsync_names(ino).await.map(done),
         Call::Release { handle, flocked } => {
             let handle = handles.0.write().remove(&handle).ok_or(Kind::BadHandle)?;
             files.close(&handle, flocked).await.map(done)

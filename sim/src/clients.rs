@@ -226,7 +226,7 @@ impl Client {
         let renamed = async {
             node.files.rename(Caller::default(), from, (ROOT, to.as_bytes()), RenameMode::Replace).await?;
             // Else it may be lost with the machine.
-            node.files.fsync_names().await
+            node.files.fsync_names(ROOT).await
         };
         let renamed = node.power.run(renamed).await;
         self.knows(&temporary, &renamed);
@@ -369,7 +369,7 @@ impl Client {
         let (name, value) = (format!("user.{}", self.id), format!("{next:0DIGITS$}"));
         let set = async {
             node.files.set_xattr(ROOT, name.as_bytes(), value.as_bytes(), XattrMode::Any, false).await?;
-            node.files.fsync_names().await
+            node.files.fsync_names(ROOT).await
         };
         let good = matches!(node.power.run(set).await, Some(Ok(())));
         let mut marks = self.notes.marks.lock();

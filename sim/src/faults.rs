@@ -61,13 +61,16 @@ pub async fn strike(world: &Arc<World>, dice: &Dice, time: Duration, pause: u64)
 }
 
 /// Kills one program after the other, and starts it again at once.
-pub async fn kill(world: &Arc<World>, dice: &Dice, time: Duration) -> usize {
+pub async fn kill(world: &Arc<World>, dice: &Dice, time: Duration, loses_journals: bool) -> usize {
     let (end, mut count) = (world.elapsed() + time, 0);
     while world.elapsed() < end {
         tokio::time::sleep(dice.millis(100..3_000)).await;
         if world.running().len() == world.machines.len() {
             let machine = dice.pick(&world.machines);
             note(machine, "its program is killed");
+            if loses_journals && dice.happens(500) {
+                lose_journal(machine);
+            }
             world.restart(machine, false);
             count += 1;
         }
@@ -138,6 +141,9 @@ fn crash(world: &Arc<World>, machine: &Arc<Machine>, dice: &Dice, power: bool) {
     } else {
         machine.kill();
     }
+    if !power && world.keeps_mounts && dice.happens(400) {
+        lose_journal(machine);
+    }
     let (world, machine) = (world.clone(), machine.clone());
     tokio::spawn(async move {
         tokio::time::sleep(back).await;
@@ -145,6 +151,11 @@ fn crash(world: &Arc<World>, machine: &Arc<Machine>, dice: &Dice, power: bool) {
             world.restart(&machine, power);
         }
     });
+}
+
+fn lose_journal(machine: &Machine) {
+    note(machine, "its journal is lost");
+    machine.loses_journal.store(true, Ordering::Relaxed);
 }
 
 /// Whether all data can be read without this machine.

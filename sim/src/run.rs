@@ -83,7 +83,10 @@ pub async fn simulate(plan: Plan) -> Report {
         Workload::Shared => *dice.pick(&[1, 2, 2, 3, 3, 3, 4, 5]),
         Workload::Trees => *dice.pick(&[2, 2, 3, 3, 3, 4]),
     };
-    let world = match World::found(plan.seed, nodes).await {
+    // Old kernels cannot do that. The clients of `shared` end with their process, and would never release their locks.
+    let keeps_mounts =
+        matches!(plan.workload, Workload::Trees) && Dice::new(plan.seed, "mounts").happens(700);
+    let world = match World::found(plan.seed, nodes, keeps_mounts).await {
         Ok(world) => world,
         Err(e) => {
             let wrong = Some(format!("cannot found a cluster: {e}"));
@@ -112,9 +115,10 @@ pub async fn simulate(plan: Plan) -> Report {
 /// Returns the numbers of faults and operations.
 async fn work_in_trees(world: &Arc<World>, dice: &Dice, plan: Plan) -> (usize, usize) {
     let (trees, mut clients) = Trees::start(world, plan.seed);
-    let only_kills = dice.happens(150);
+    let only_kills = dice.happens(if world.keeps_mounts { 300 } else { 150 });
+    let loses_journals = only_kills && world.keeps_mounts && dice.happens(500);
     let faults = match only_kills {
-        true => faults::kill(world, dice, plan.trouble).await,
+        true => faults::kill(world, dice, plan.trouble, loses_journals).await,
         false => faults::strike(world, dice, plan.trouble, 4_000).await,
     };
     faults::repair(world);
@@ -123,7 +127,8 @@ async fn work_in_trees(world: &Arc<World>, dice: &Dice, plan: Plan) -> (usize, u
     recover(world, "the nodes", not_ready).await;
     recover(world, "the data", not_whole).await;
     if world.first_wrong().is_none()
-        && let Some(why) = trees.judge(!only_kills).await.or(different_states(&world.running()).await)
+        && let Some(why) =
+            trees.judge(!only_kills || loses_journals).await.or(different_states(&world.running()).await)
     {
         world.wrong(|| why);
     }

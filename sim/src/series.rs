@@ -101,7 +101,9 @@ impl Series {
         self.in_parallel(|| {
             while let Some(bug) = Bug::iter().nth(next.fetch_add(1, Ordering::Relaxed) as usize) {
                 let workload = match bug {
-                    Bug::EarlyRewrite | Bug::KeptCache | Bug::ForgottenJournal => Workload::Trees,
+                    Bug::EarlyRewrite | Bug::KeptCache | Bug::ForgottenJournal | Bug::SilentLoss => {
+                        Workload::Trees
+                    }
                     _ => Workload::Shared,
                 };
                 let (mut seeds, mut simulated, mut wrong) = (0, 0, None);

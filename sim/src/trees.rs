@@ -1,8 +1,9 @@
 //! Work in delegated directories. Writers change small files in bursts, in new and in existing directories. Other nodes look at them
 //! from time to time, also through the kernel's caches. They must see nothing old. If the machine of a writer fails, only its last steps
-//! may be lost, and none that was synced or seen.
+//! may be lost, and none that was synced or seen. Holders keep a file open through all faults, and rely on `fsync`.
 
 mod history;
+mod holder;
 mod tree;
 mod writer;
 
@@ -12,6 +13,7 @@ use hfcache_base::meta::NewNode;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::Caller;
 use history::Fact;
+use holder::{Holder, Synced};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -21,10 +23,12 @@ use tree::{NAMES, Tree};
 use writer::Writer;
 
 const WRITERS: usize = 2;
+const HOLDERS: usize = 2;
 
 pub struct Trees {
     world: Arc<World>,
     all: Mutex<Vec<Arc<Tree>>>,
+    synced: Mutex<Vec<Synced>>,
     next: AtomicUsize,
     stop: AtomicBool,
 }
@@ -35,12 +39,16 @@ impl Trees {
         let trees = Arc::new(Self {
             world: world.clone(),
             all: Mutex::default(),
-            next: AtomicUsize::new(0),
+            synced: Mutex::default(),
+            next: AtomicUsize::new(1),
             stop: AtomicBool::new(false),
         });
         let mut clients = JoinSet::new();
         for writer in 0..WRITERS {
             clients.spawn(trees.clone().write(Dice::new(seed, &format!("writer {writer}"))));
+        }
+        for holder in (0..HOLDERS).filter(|_| world.keeps_mounts) {
+            clients.spawn(trees.clone().hold(Dice::new(seed, &format!("holder {holder}"))));
         }
         for machine in &world.machines {
             clients.spawn(
@@ -96,7 +104,7 @@ impl Trees {
                 };
                 let top = make(InodeId::ROOT).await?.attr.ino;
                 let below = make(top).await?.attr.ino;
-                node.files.fsync_names().await?;
+                node.files.fsync_names(top).await?;
                 [top, below]
             }
         };
@@ -116,6 +124,20 @@ impl Trees {
             sleep(dice.millis(0..if dice.happens(30) { 2_000 } else { pause })).await;
         }
         Ok(())
+    }
+
+    async fn hold(self: Arc<Self>, dice: Dice) {
+        while self.goes_on() {
+            let (machine, number) =
+                (dice.pick(&self.world.machines), self.next.fetch_add(1, Ordering::Relaxed));
+            if let Some(node) = machine.running()
+                && let Some(Ok(holder)) = node.power.run(Holder::open(machine, &node, &dice, number)).await
+            {
+                let synced = holder.work(|| self.goes_on()).await;
+                self.synced.lock().push(synced);
+            }
+            sleep(dice.millis(0..500)).await;
+        }
     }
 
     async fn look(self: Arc<Self>, machine: Arc<Machine>, dice: Dice) {
@@ -163,6 +185,15 @@ impl Trees {
             }
             if let Some(wrong) = tree.history.lock().judge(&end, may_lose && !tree.power.is_on()) {
                 return Some(format!("tree {} of {}: {wrong}", tree.number, tree.node));
+            }
+        }
+        let all = self.synced.lock().clone();
+        for (id, node) in self.world.running() {
+            for synced in &all {
+                let unreadable = |e| Some(format!("{id} cannot read what was synced: {e}"));
+                if let Some(wrong) = synced.missing(&node).await.unwrap_or_else(unreadable) {
+                    return Some(wrong);
+                }
             }
         }
         None

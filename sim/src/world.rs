@@ -8,9 +8,9 @@ use crate::net::Wires;
 use crate::power::Power;
 use hfcache_base::limits::{GIB, MIB};
 use hfcache_base::meta::{Applied, Change, Op, Reply, Timestamp, Token, TokenUse};
-use hfcache_base::seam::{ChangeSink, Chunks, Clock, Meta};
+use hfcache_base::seam::{ChangeSink, Chunks, Clock, Disk, Meta};
 use hfcache_base::{Error, Kind, NodeId, Notes, Result, SessionId};
-use hfcache_files::{Files, FilesOptions};
+use hfcache_files::{Files, FilesOptions, Handle};
 use hfcache_raft::consensus::log_sizes::Keep;
 use hfcache_raft::consensus::node::{Consensus, Failure, OpenOptions};
 use hfcache_storage::shard::ShardKey;
@@ -39,6 +39,8 @@ pub struct Running {
     pub store: Arc<Store>,
     pub files: Arc<Files>,
     pub kernel: Arc<Kernel>,
+    /// The handles that it has taken over from the last process.
+    pub reopened: Arc<[Arc<Handle>]>,
 }
 
 /// Why a node may lose its session.
@@ -65,6 +67,10 @@ pub struct Machine {
     session: Mutex<Option<SessionId>>,
     /// When it lost power last.
     lost_power: Mutex<Option<Duration>>,
+    /// A process has left a mount for the next one.
+    has_mount: AtomicBool,
+    /// The next process finds no journal.
+    pub loses_journal: AtomicBool,
 }
 
 impl Machine {
@@ -103,8 +109,9 @@ impl Machine {
     }
 
     fn has_excuse(&self) -> bool {
+        let is_between_processes = self.has_mount.load(Ordering::Relaxed) && self.running().is_none();
         let excuse = self.excuse.lock();
-        excuse.cut_off || self.start.elapsed() < excuse.until
+        is_between_processes || excuse.cut_off || self.start.elapsed() < excuse.until
     }
 
     /// Whether it lost power after this moment.
@@ -132,6 +139,8 @@ pub struct World {
     start: Instant,
     pub wires: Arc<Wires>,
     pub machines: Vec<Arc<Machine>>,
+    /// A new process continues with the session and the open files of the last one, unless the machine has lost power.
+    pub keeps_mounts: bool,
     log_keep: Keep,
     down_out: Duration,
     /// No more faults: what was planned does not happen any more.
@@ -183,7 +192,7 @@ pub(crate) fn add_node(id: NodeId, storage: bool) -> Op {
 
 impl World {
     /// Founds a cluster and waits until all nodes are ready.
-    pub async fn found(seed: u64, nodes: u64) -> Result<Arc<Self>> {
+    pub async fn found(seed: u64, nodes: u64, keeps_mounts: bool) -> Result<Arc<Self>> {
         let (start, dice) = (Instant::now(), Dice::new(seed, "world"));
         let machine = |n| {
             Arc::new(Machine {
@@ -198,6 +207,8 @@ impl World {
                 excuse: Mutex::default(),
                 session: Mutex::default(),
                 lost_power: Mutex::default(),
+                has_mount: AtomicBool::new(false),
+                loses_journal: AtomicBool::new(false),
             })
         };
         let world = Arc::new(Self {
@@ -205,6 +216,7 @@ impl World {
             start,
             wires: Wires::new(seed),
             machines: (1..=nodes).map(machine).collect(),
+            keeps_mounts,
             // With a short log, nodes that were away need a snapshot.
             log_keep: if dice.happens(500) { Keep { entries: 200, bytes: MIB } } else { Keep::default() },
             down_out: Duration::from_secs(if dice.happens(300) { 20 } else { 600 }),
@@ -274,6 +286,7 @@ impl World {
         let loses = lost_power.unwrap_or(false).then_some(&machine.dice);
         let disk = machine.disk().restarted(power.clone(), loses);
         *machine.disk.lock() = disk.clone();
+        machine.has_mount.fetch_and(loses.is_none(), Ordering::Relaxed);
         let found = lost_power.is_none() && machine.id == NodeId(1);
         match power.run(self.start_parts(machine, &power, disk, found)).await {
             Some(Ok(running)) => {
@@ -302,9 +315,15 @@ impl World {
             Arc::new(SimClock { machine: machine.clock.clone(), power: power.clone() });
         let rng = Arc::new(Dice::new(self.seed ^ machine.dice.within(0..1 << 40), "node"));
         let raft = Path::new(DATA).join("raft");
+        if machine.loses_journal.swap(false, Ordering::Relaxed) {
+            disk.remove(&raft.join("journal"))?;
+        }
+        let takes_over = machine.has_mount.load(Ordering::Relaxed);
+        let notes = self.notes(disk.clone(), takes_over)?;
         let mut options =
             OpenOptions::new(raft, machine.id, disk.clone(), net.clone(), clock.clone(), rng.clone());
         (options.log_keep, options.down_out) = (self.log_keep, Some(self.down_out));
+        options.notes = notes.clone();
         let consensus = Consensus::open(options).await?;
         *machine.session.lock() = None;
         consensus.subscribe(Arc::new(ClosedSessions(Arc::downgrade(self))));
@@ -312,6 +331,7 @@ impl World {
         let mut options = StoreOptions::new(DATA.into(), disk, net, clock.clone(), rng);
         (options.reserve, options.hot_floor) = (64 * MIB, GIB / 4);
         options.pace = Pace { full_pass: Duration::from_secs(30), ..Pace::default() };
+        options.continues = takes_over;
         let store = Store::open(options).await?;
         if found {
             consensus.initialize(add_node(machine.id, true)).await?;
@@ -325,14 +345,30 @@ impl World {
             read_only: false,
             atime: true,
             write_back: Some(Duration::from_secs(5)),
-            notes: Notes::unread(),
+            notes,
             clock: clock.clone(),
             runtime: tokio::runtime::Handle::current(),
         };
         let chunks: Arc<dyn Chunks> = store.clone();
         let files = Files::new(options, meta, chunks)?;
+        let reopened = if takes_over { files.resume(session.is_continued).await? } else { Vec::new() }.into();
         let kernel = Kernel::mount(&files, clock);
-        Ok(Running { power: power.clone(), consensus, store, files, kernel })
+        if takes_over {
+            files.accept_changes_soon();
+            // The leader may be about to close the session that it has continued.
+            machine.is_away(Duration::ZERO);
+        }
+        machine.has_mount.store(self.keeps_mounts, Ordering::Relaxed);
+        Ok(Running { power: power.clone(), consensus, store, files, kernel, reopened })
+    }
+
+    fn notes(&self, disk: Arc<dyn Disk>, takes_over: bool) -> Result<Arc<Notes>> {
+        if !self.keeps_mounts {
+            return Ok(Notes::unread());
+        }
+        disk.create_dir(Path::new(DATA))?;
+        let path = Path::new(DATA).join("notes");
+        if takes_over { Notes::of_last_process(&disk, &path) } else { Notes::new(&disk, &path) }
     }
 
     /// Restarts the program when it gives up, like a service manager.

@@ -93,3 +93,18 @@ fn old_notes_do_not_come_back_when_the_file_is_used_again() {
         assert_eq!(read(&disk), [(b"first".to_vec(), 0), (b"last".to_vec(), count)]);
     }
 }
+
+#[test]
+fn notes_that_cannot_be_written_are_reported_until_they_are_removed() {
+    let platter = SimDisk::default();
+    let disk: Arc<dyn Disk> = Arc::new(platter.clone());
+    disk.create_dir(Path::new("/data")).unwrap();
+    let notes = Notes::new(&disk, Path::new(FILE)).unwrap();
+    notes.put(Topic::Handle, b"old", &1u64);
+    platter.set_failing(true);
+    notes.put(Topic::Handle, b"new", &2u64);
+    assert!(notes.check().is_err());
+    platter.set_failing(false);
+    notes.check().unwrap();
+    assert!(read(&disk).is_empty(), "incomplete notes would be wrong");
+}

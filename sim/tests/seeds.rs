@@ -24,6 +24,16 @@ fn a_known_bug_is_found() {
     assert!(!good && text.contains("VIOLATION"), "{text}");
 }
 
+/// Any change of the program changes the course of a seed, so this does not rely on a single one. About one in ten finds it.
+#[test]
+fn a_loss_that_fsync_does_not_report_is_found() {
+    let run = |seed: u64| {
+        simulate("15", &["--workload", "trees", "--plant", "silent-loss", "--seed", &seed.to_string()])
+    };
+    let (text, _) = (13..200).map(run).find(|(_, good)| !good).expect("a seed that finds it");
+    assert!(text.contains("VIOLATION") && text.contains("fsync of"), "{text}");
+}
+
 #[test]
 fn earlier_violations_are_gone() {
     for (workload, trouble, seed, violation) in [

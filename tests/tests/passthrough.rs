@@ -5,12 +5,18 @@ use hfcache_tests::sys::{self, Map, MapKind};
 use hfcache_tests::{Cluster, eventually};
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt;
-use std::sync::mpsc;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread;
 use std::time::Duration;
 
 const SIZE: u64 = 5 << 20;
+
+/// A program that another test starts would keep the files of this one open for a moment.
+fn alone() -> MutexGuard<'static, ()> {
+    static ONE: Mutex<()> = Mutex::new(());
+    ONE.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// Whether an open file can be read and mapped while the process of its node is stopped.
 fn is_passed(cluster: &Cluster, node: usize, file: &File, content: &Pattern) -> bool {
@@ -52,6 +58,7 @@ fn open_passed(cluster: &Cluster, node: usize, name: &str, content: &Pattern) ->
 
 #[test]
 fn files_that_nobody_changes_are_read_without_the_node() {
+    let _alone = alone();
     let mut cluster = Cluster::start("passthrough", 2);
     let blobs = "hub/models--a--b/blobs";
     fs::create_dir_all(cluster.path(0, blobs)).expect("mkdir");
@@ -103,4 +110,82 @@ fn files_that_nobody_changes_are_read_without_the_node() {
     let file = File::options().read(true).write(true).open(&path).expect("open to write again");
     Map::new(&file, SIZE as usize, MapKind::SharedWrite).expect("map");
     cluster.stop_all();
+}
+
+const BLOB: &str = "blobs/blob";
+
+/// A cluster of two nodes with a blob. The second one has no vote.
+fn with_blob(name: &str) -> (Cluster, Pattern) {
+    let (cluster, content) = (Cluster::start(name, 2), Pattern::new(1, SIZE));
+    fs::create_dir(cluster.path(0, "blobs")).expect("mkdir");
+    content.write(&cluster.path(0, BLOB)).expect("write");
+    (cluster, content)
+}
+
+#[test]
+fn an_open_blob_can_be_opened_again_while_other_files_change() {
+    let _alone = alone();
+    let (cluster, content) = with_blob("passthrough-busy");
+    let _held = open_passed(&cluster, 1, BLOB, &content);
+    thread::scope(|scope| {
+        let changing = scope.spawn(|| {
+            for _ in 0..100 {
+                fs::write(cluster.path(0, "other"), "x").expect("write");
+                // Otherwise the directory would be delegated.
+                fs::remove_file(cluster.path(1, "other")).expect("remove");
+            }
+        });
+        while !changing.is_finished() {
+            File::open(cluster.path(1, BLOB)).expect("open a blob that nobody has changed");
+        }
+    });
+}
+
+#[test]
+fn a_blob_is_read_with_o_direct_at_any_offset() {
+    let _alone = alone();
+    let (cluster, content) = with_blob("passthrough-direct");
+    let (held, wanted) = (open_passed(&cluster, 1, BLOB, &content), content.bytes());
+    let direct =
+        File::options().read(true).custom_flags(libc::O_DIRECT).open(cluster.path(1, BLOB)).expect("open");
+    sys::set_flags(&held, libc::O_DIRECT).expect("turn on O_DIRECT");
+    for file in [&direct, &held] {
+        for (at, len) in [(0, 4_096), (1, 1), (4_095, 70_001), (wanted.len() - 7, 7)] {
+            // The buffer is not aligned either.
+            let bytes = &mut vec![0; len + 1][1..];
+            file.read_exact_at(bytes, at as u64).unwrap_or_else(|e| panic!("read {len} bytes at {at}: {e}"));
+            assert!(bytes == &wanted[at..at + len]);
+        }
+    }
+    assert!(Map::new(&direct, wanted.len(), MapKind::Read).expect("map")[..] == wanted[..]);
+}
+
+/// The kernel reads an inode either from one copy or through its page cache, as long as any program has it open.
+#[test]
+fn a_blob_can_be_opened_while_a_handle_that_has_lost_its_lock_stays_open() {
+    let _alone = alone();
+    let (mut cluster, content) = with_blob("passthrough-lost");
+    cluster.node_mut(1).prepare_starts(2);
+    content.write(&cluster.path(0, "blobs/cached")).expect("write");
+    let cached = File::open(cluster.path(1, "blobs/cached")).expect("open without a copy");
+    let passed = open_passed(&cluster, 1, BLOB, &content);
+    [&cached, &passed].into_iter().for_each(|file| file.try_lock().expect("flock"));
+    for ends_session in [true, false] {
+        cluster.node_mut(1).kill();
+        if ends_session {
+            eventually("the session has ended", Duration::from_secs(60), || {
+                File::open(cluster.path(0, BLOB)).expect("open").try_lock().is_ok()
+            });
+        }
+        cluster.node_mut(1).start();
+        // The first reader of `cached` leaves a complete copy for the second.
+        for name in [BLOB, "blobs/cached", "blobs/cached"] {
+            content.check(&cluster.path(1, name)).expect(name);
+        }
+        assert_eq!(passed.sync_all().expect_err("it has lost its lock").raw_os_error(), Some(libc::EBADF));
+    }
+    drop(passed);
+    eventually("the copy is taken back", Duration::from_secs(60), || {
+        File::options().write(true).open(cluster.path(1, BLOB)).is_ok()
+    });
 }

@@ -48,8 +48,9 @@ pub(super) fn check(view: &dyn View, who: Who, request: &Request) -> Result<Opti
             check_removal(view, request.ino, name, who)?;
             check_removal(view, *new_parent, new_name, who)?;
         }
-        Call::Setattr { set, open } => {
-            return Ok(Some(Call::Setattr { set: may_set(&attr()?, who, set, *open)?, open: *open }));
+        Call::Setattr { set, handle } => {
+            let set = may_set(&attr()?, who, set, handle.is_some())?;
+            return Ok(Some(Call::Setattr { set, handle: *handle }));
         }
         Call::Getxattr { name, .. } => may_get_xattr(&attr()?, who, XattrSpace::of(name)?)?,
         Call::Removexattr { name } => may_set_xattr(&attr()?, who, XattrSpace::of(name)?)?,

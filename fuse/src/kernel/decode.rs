@@ -233,7 +233,7 @@ fn name(body: &mut Reader<'_>) -> Result<Vec<u8>, Malformed> {
 fn setattr(body: &mut Reader<'_>) -> Result<Call, Malformed> {
     let valid = body.u32()?;
     body.u32()?;
-    let _handle = body.u64()?;
+    let handle = body.u64()?;
     let size = body.u64()?;
     let _lock_owner = body.u64()?;
     let (atime, mtime, _ctime) = (body.u64()?, body.u64()?, body.u64()?);
@@ -255,7 +255,7 @@ fn setattr(body: &mut Reader<'_>) -> Result<Call, Malformed> {
         mtime: time(fattr::MTIME, fattr::MTIME_NOW, mtime, mtime_nanos),
         kill_suid: has(fattr::KILL_SUIDGID),
     };
-    Ok(Call::Setattr { set, open: has(fattr::FH) })
+    Ok(Call::Setattr { set, handle: has(fattr::FH).then_some(handle) })
 }
 
 fn special(mode: u32, rdev: u32) -> Result<NewNode, Unserved> {

@@ -7,6 +7,8 @@
 //! record         records the journal: one command at a time, while the next journal fills up
 //! small_files    stores the bytes of small files on other nodes before that
 //! journal_file   a copy of the journal on this node's disk
+//! at_risk        which inodes are concerned if it is lost
+//! recover        records the journal of the last process
 //! in_log         what only the log can decide
 //! recall         gets directories back from other nodes
 //! existing       asks for existing directories
@@ -16,6 +18,7 @@
 //! What this node cannot decide, it proposes like any other operation. Meanwhile it decides nothing about the directories
 //! that this needs.
 
+mod at_risk;
 mod changes;
 mod existing;
 mod in_log;
@@ -23,6 +26,7 @@ pub(crate) mod journal_file;
 mod own;
 pub(crate) mod recall;
 mod record;
+mod recover;
 mod small_files;
 
 pub(crate) use changes::DelegationChanges;
@@ -35,13 +39,14 @@ use crate::consensus::store::Store;
 use crate::kv::Table;
 use crate::kv_overlay::Overlay;
 use crate::state::{self, StateView};
-use hfcache_base::limits::{INLINE_MAX, JOURNAL_MAX, LATE_BYTES_MAX, OPERATION_DEADLINE};
-use hfcache_base::meta::{Applied, Change, Journal, JournalEntry, NewNode, Op, Piece, Reply};
+use at_risk::AtRisk;
+use hfcache_base::limits::{INLINE_MAX, LATE_BYTES_MAX, OPERATION_DEADLINE};
+use hfcache_base::meta::{Applied, Change, JournalEntry, NewNode, Op, Piece, Reply};
 use hfcache_base::notes::Topic;
 use hfcache_base::planted::{Bug, planted};
 use hfcache_base::seam::{Chunks, Clock, Disk};
 use hfcache_base::{Error, InodeId, Kind, Notes, Result, SessionId, wire};
-use journal_file::{JournalFile, Left};
+use journal_file::JournalFile;
 use own::{Held, Own};
 use parking_lot::Mutex;
 use serde_bytes::ByteBuf;
@@ -100,6 +105,7 @@ pub struct Delegations {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     notes: Arc<Notes>,
+    at_risk: AtRisk,
     small_files: SmallFiles,
     /// Whether new directories are delegated to this node.
     enabled: AtomicBool,
@@ -125,6 +131,7 @@ impl Delegations {
             follower,
             proposer,
             requests,
+            at_risk: AtRisk(notes.clone()),
             notes,
             clock,
             disk,
@@ -155,48 +162,6 @@ impl Delegations {
         own.numbered = own.created;
         own.file = Some(file);
         self.enabled.store(enabled, Ordering::Relaxed);
-        Ok(())
-    }
-
-    async fn recover(&self) -> Result<()> {
-        let left = JournalFile::left(&self.disk, &self.dir).unwrap_or_else(|e| {
-            tracing::error!(error = %e, "cannot read the last changes of the previous run");
-            None
-        });
-        let Some(Left { session, first, mut decisions }) = left else { return Ok(()) };
-        let Some(done) = state::journaled(&self.store.reader(), session)? else {
-            if !decisions.is_empty() {
-                // Recorded before, or another node needed the directories while this one was away.
-                tracing::warn!(%session, "the last changes of the previous run may be lost");
-            }
-            return Ok(());
-        };
-        decisions.drain(..decisions.len().min(done.saturating_sub(first) as usize));
-        let (count, mut first) = (decisions.len(), first.max(done));
-        let mut journals: Vec<Journal> = Vec::new();
-        for part in decisions.chunks(JOURNAL_MAX) {
-            journals.push(Journal { session, first, decisions: part.to_vec(), returned: Vec::new() });
-            first += part.len() as u64;
-        }
-        // Nobody else can use them before that.
-        let returned = self.store.delegated().of(session);
-        journals.push(Journal { session, first, decisions: Vec::new(), returned });
-        for journal in journals {
-            match self.record(journal).await {
-                Ok(()) => {}
-                Err(e) if count == 0 => {
-                    tracing::debug!(%session, error = %e, "nothing is delegated to the previous run")
-                }
-                // Another node has just taken the directories.
-                Err(e) => {
-                    tracing::warn!(%session, error = %e, "the last {count} changes of the previous run may be lost");
-                    return Ok(());
-                }
-            }
-        }
-        if count > 0 {
-            tracing::info!(%session, "recorded the last {count} changes of the previous run");
-        }
         Ok(())
     }
 
@@ -301,10 +266,13 @@ impl Delegations {
         let bytes = ByteBuf::from(wire::encode(&decision));
         let next = own.next;
         self.requests.deciding(request, next);
-        if let Err(e) = own.file.as_mut().map_or(Ok(()), |file| file.append(next, &bytes)) {
+        let append = |()| own.file.as_mut().map_or(Ok(()), |file| file.append(next, &bytes));
+        if let Err(e) = self.notes.check().and_then(append) {
             tracing::warn!(error = %e, "cannot write the journal; using the log");
             return Ok(Attempt::Log);
         }
+        let changed = at_risk::changed_by(&StateView::new(self.store.decided().0), &decision);
+        self.at_risk.add(session, next, changed.into_iter().chain(needed.iter().copied()));
         own.next += 1;
         own.created += u32::from(matches!(reply, Ok(Reply::Entry { created: true, .. })));
         let journal = own.closed + 1;

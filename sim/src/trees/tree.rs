@@ -49,7 +49,7 @@ impl Tree {
     }
 }
 
-fn exists(found: Result<Attr>) -> Result<Option<Attr>> {
+pub fn exists<T>(found: Result<T>) -> Result<Option<T>> {
     match found {
         Err(e) if e.kind() == Kind::NotFound => Ok(None),
         found => found.map(Some),

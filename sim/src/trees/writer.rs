@@ -66,7 +66,7 @@ impl<'a> Writer<'a> {
             }
             13..16 => self.step(vec![(Fact::Name(name), 0)], files.unlink(caller, dir, &text)).await?,
             16 if self.dice.happens(300) => {
-                files.fsync_names().await?;
+                files.fsync_names(dir).await?;
                 self.tree.history.lock().sync();
             }
             _ => {

@@ -13,6 +13,13 @@ use std::time::Duration;
 /// How often idle directories are looked for.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
+/// Which decisions of a journal have taken effect.
+pub(super) enum Accepted {
+    All,
+    /// The log does not say which it has refused, so all count as lost.
+    NotAll,
+}
+
 impl Delegations {
     /// Records decisions, forever.
     pub async fn run(self: Arc<Self>) {
@@ -20,12 +27,12 @@ impl Delegations {
             self.due().await;
             let Some(journal) = self.close_journal() else { continue };
             let (session, count) = (journal.session, journal.decisions.len() as u64);
-            if let Err(e) = self.record(journal).await {
-                match count {
-                    0 => tracing::info!(%session, error = %e, "cannot return delegated directories"),
-                    _ => tracing::error!(%session, error = %e, "the last {count} changes are not in the log"),
-                }
-                // The node starts again, and tries to record them then.
+            let recorded = self.record(journal).await.inspect_err(|e| match count {
+                0 => tracing::info!(%session, error = %e, "cannot return delegated directories"),
+                _ => tracing::error!(%session, error = %e, "the last {count} changes are not in the log"),
+            });
+            if !matches!(recorded, Ok(Accepted::All)) {
+                // This node shows what the log does not have. The next process records what it can, and reports the rest.
                 self.follower.session_lost();
                 return;
             }
@@ -110,7 +117,8 @@ impl Delegations {
 
     /// Stores the bytes of small files and records the journal. Retries until there is an answer, or the session is lost.
     /// [`Kind::Fenced`] if the directories were taken away.
-    pub(super) async fn record(&self, mut journal: Journal) -> Result<()> {
+    pub(super) async fn record(&self, mut journal: Journal) -> Result<Accepted> {
+        let numbers = journal.first..journal.first + journal.decisions.len() as u64;
         let mut session = self.follower.session();
         let is_own = session.borrow().id == Some(journal.session);
         let mut tries = 0;
@@ -130,13 +138,18 @@ impl Delegations {
                 _ = session.wait_for(|s| s.lost) => return Err(Kind::Fenced.into()),
             };
             match answer {
-                Ok(Reply::Count(0)) => return Ok(()),
+                Ok(Reply::Count(0)) => {
+                    self.at_risk.recorded(journal.session, numbers.end)?;
+                    return Ok(Accepted::All);
+                }
                 Ok(Reply::Count(refused)) => {
-                    // Both are executed by the same code, so this is a defect.
+                    // Both are executed by the same code, so this is a defect, unless this node has just lost rights.
                     tracing::error!(refused, "the log has refused decisions of this node");
                     counter!("hfcache_decisions_refused_total").increment(refused);
+                    self.at_risk.lost(journal.session, numbers.clone())?;
+                    self.at_risk.recorded(journal.session, numbers.end)?;
                     self.store.forget_caches().await;
-                    return Ok(());
+                    return Ok(Accepted::NotAll);
                 }
                 Ok(other) => {
                     return Err(Error::new(

@@ -1,0 +1,97 @@
+//! What programs are told when this node has lost changes that it had accepted. Each handle of an inode that they concern
+//! fails until it is closed. Where no writer learns of it in that way, as with directories, the next `fsync` fails.
+//!
+//! A node only loses changes between two of its processes, so all of this is kept in the notes.
+
+use crate::Files;
+use crate::handle::{Failure, HandleNote};
+use crate::unsaved::UnsavedNote;
+use hfcache_base::notes::{Changes, Loss, OLD_FILES, Topic};
+use hfcache_base::planted::{Bug, planted};
+use hfcache_base::{Error, InodeId, Kind, Result, versioned};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// A handle that has failed, and that the kernel still has open.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FailedNote {
+    pub(crate) handle: HandleNote,
+    pub(crate) why: Failure,
+}
+
+versioned!(8: FailedNote);
+
+fn inode_of(key: &[u8]) -> Option<InodeId> {
+    key.first_chunk().map(|ino| InodeId(u64::from_be_bytes(*ino)))
+}
+
+/// Makes the handle with this key fail, in all later processes, too.
+pub(crate) fn fail_handle(changes: &mut Changes, key: &[u8], handle: HandleNote, why: Failure) {
+    changes.remove(Topic::Handle, key);
+    changes.put(Topic::FailedHandle, key, &FailedNote { handle, why });
+}
+
+impl Files {
+    /// The inodes whose changes were lost since the last process served them. Unsaved bytes end with their session.
+    pub(crate) fn lost_inodes(&self, session_has_ended: bool) -> Result<BTreeSet<InodeId>> {
+        let notes = &self.env.notes;
+        let mut lost = BTreeSet::new();
+        for (key, loss) in notes.all::<Loss>(Topic::Lost)? {
+            lost.extend(inode_of(&key).filter(|_| loss == Loss::New && !planted(Bug::SilentLoss)));
+        }
+        if session_has_ended {
+            let unsaved = notes.all::<UnsavedNote>(Topic::Unsaved)?;
+            for ino in unsaved.iter().filter_map(|(key, _)| inode_of(key)) {
+                if lost.insert(ino) {
+                    tracing::error!(%ino, "written bytes of the last process were not saved and are lost");
+                }
+            }
+        }
+        Ok(lost)
+    }
+
+    /// Fails the noted handles of these inodes and drops their unsaved bytes. If the session has ended, so do all handles
+    /// that may have had a lock. This is one step, because this process may end at any time, too.
+    pub(crate) fn fail_handles(&self, lost: &BTreeSet<InodeId>, session_has_ended: bool) -> Result<()> {
+        let mut changes = Changes::default();
+        let mut with_writer = BTreeSet::new();
+        for (key, handle) in self.env.notes.all::<HandleNote>(Topic::Handle)? {
+            if lost.contains(&handle.ino) {
+                with_writer.extend(handle.write.then_some(handle.ino));
+                fail_handle(&mut changes, &key, handle, Failure::LostChanges);
+            } else if session_has_ended && handle.locked {
+                fail_handle(&mut changes, &key, handle, Failure::NotContinued);
+            }
+        }
+        for ino in lost {
+            let key = ino.0.to_be_bytes();
+            changes.remove(Topic::Unsaved, &key);
+            match with_writer.contains(ino) {
+                true => changes.remove(Topic::Lost, &key),
+                false => changes.put(Topic::Lost, &key, &Loss::Unreported),
+            }
+        }
+        changes.remove(Topic::Session, OLD_FILES);
+        self.env.notes.change(&changes);
+        Ok(())
+    }
+
+    /// Fails once if changes of this inode were lost and no writer was told.
+    pub(crate) fn report_loss(&self, ino: InodeId) -> Result<()> {
+        // Other front ends have no writers from before the loss.
+        if !self.for_cache || !self.take_loss(ino)? {
+            return Ok(());
+        }
+        Err(Error::new(Kind::Io, format!("the last changes of {ino} were lost; make them again")))
+    }
+
+    /// Whether there is a loss to report. From then on, there is none.
+    pub(crate) fn take_loss(&self, ino: InodeId) -> Result<bool> {
+        let key = ino.0.to_be_bytes();
+        let is_unreported = self.env.notes.get(Topic::Lost, &key)? == Some(Loss::Unreported);
+        if is_unreported {
+            self.env.notes.remove(Topic::Lost, &key);
+        }
+        Ok(is_unreported)
+    }
+}
