@@ -1,10 +1,10 @@
 //! What programs are told when this node has lost changes that it had accepted. Each handle of an inode that they concern
-//! fails until it is closed. Where no writer learns of it in that way, as with directories, the next `fsync` fails.
+//! fails until it is closed. Where no `close` or `fsync` has reported it in that way, as with directories, the next `fsync` fails.
 //!
 //! A node only loses changes between two of its processes, so all of this is kept in the notes.
 
 use crate::Files;
-use crate::handle::{Failure, HandleNote};
+use crate::handle::{Failure, Handle, HandleNote};
 use crate::unsaved::UnsavedNote;
 use hfcache_base::notes::{Changes, Loss, OLD_FILES, Topic};
 use hfcache_base::planted::{Bug, planted};
@@ -54,10 +54,8 @@ impl Files {
     /// that may have had a lock. This is one step, because this process may end at any time, too.
     pub(crate) fn fail_handles(&self, lost: &BTreeSet<InodeId>, session_has_ended: bool) -> Result<()> {
         let mut changes = Changes::default();
-        let mut with_writer = BTreeSet::new();
         for (key, handle) in self.env.notes.all::<HandleNote>(Topic::Handle)? {
             if lost.contains(&handle.ino) {
-                with_writer.extend(handle.write.then_some(handle.ino));
                 fail_handle(&mut changes, &key, handle, Failure::LostChanges);
             } else if session_has_ended && handle.locked {
                 fail_handle(&mut changes, &key, handle, Failure::NotContinued);
@@ -66,17 +64,22 @@ impl Files {
         for ino in lost {
             let key = ino.0.to_be_bytes();
             changes.remove(Topic::Unsaved, &key);
-            match with_writer.contains(ino) {
-                true => changes.remove(Topic::Lost, &key),
-                false => changes.put(Topic::Lost, &key, &Loss::Unreported),
-            }
+            changes.put(Topic::Lost, &key, &Loss::Unreported);
         }
         changes.remove(Topic::Session, OLD_FILES);
         self.env.notes.change(&changes);
         Ok(())
     }
 
-    /// Fails once if changes of this inode were lost and no writer was told.
+    /// [`Handle::check`] for `close` and `fsync`. After their error, new handles need not report the same loss.
+    pub(crate) fn report_failure(&self, handle: &Handle) -> Result<()> {
+        if handle.failure == Some(Failure::LostChanges) {
+            self.take_loss(handle.ino())?;
+        }
+        handle.check()
+    }
+
+    /// Fails once if changes of this inode were lost and nobody was told.
     pub(crate) fn report_loss(&self, ino: InodeId) -> Result<()> {
         // Other front ends have no writers from before the loss.
         if !self.for_cache || !self.take_loss(ino)? {

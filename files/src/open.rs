@@ -236,7 +236,7 @@ impl Files {
         if locked {
             self.drop_locks(file.ino, whole(LockKind::Posix, lock_owner)).await;
         }
-        handle.check().and(saved)?;
+        self.report_failure(handle).and(saved)?;
         let meta = &self.env.meta;
         if handle.write && meta.read_local().is_none() && meta.status().session.is_none() {
             // Without a session, what an earlier flush has left to this node may be lost already.
@@ -247,7 +247,7 @@ impl Files {
 
     /// Makes everything written to the file durable, with its name.
     pub async fn fsync(&self, handle: &Handle) -> Result<()> {
-        handle.check()?;
+        self.report_failure(handle)?;
         if handle.file.is_unsaved() {
             handle.file.save().await?;
         } else if let Some(kind) = handle.file.take_error() {

@@ -30,7 +30,7 @@ fn a_loss_that_fsync_does_not_report_is_found() {
     let run = |seed: u64| {
         simulate("15", &["--workload", "trees", "--plant", "silent-loss", "--seed", &seed.to_string()])
     };
-    let (text, _) = (13..200).map(run).find(|(_, good)| !good).expect("a seed that finds it");
+    let (text, _) = (1..200).map(run).find(|(_, good)| !good).expect("a seed that finds it");
     assert!(text.contains("VIOLATION") && text.contains("fsync of"), "{text}");
 }
 
