@@ -107,6 +107,8 @@ pub struct Hot {
     written: AtomicU64,
     /// The last check found no space, so each write checks again.
     was_full: AtomicBool,
+    /// How often a writer was told that there is no space.
+    refusals: AtomicU64,
     is_pinned: OnceLock<Box<dyn Fn(InodeId) -> bool + Send + Sync>>,
     /// The last removal failed. Warn once, not for every file on a broken disk.
     removal_failed: AtomicBool,
@@ -139,6 +141,7 @@ impl Hot {
             next: AtomicU64::new(first),
             written: AtomicU64::new(0),
             was_full: AtomicBool::new(false),
+            refusals: AtomicU64::new(0),
             is_pinned: OnceLock::new(),
             removal_failed: AtomicBool::new(false),
             leaves_files: AtomicBool::new(false),
@@ -297,6 +300,7 @@ impl Hot {
         }
         let is_full = free < self.floors.refuse;
         self.was_full.store(is_full, Ordering::Relaxed);
+        self.refusals.fetch_add(u64::from(is_full && need == Need::Data), Ordering::Relaxed);
         if is_full { Err(Error::new(Kind::NoSpace, "the disk for hot files is full")) } else { Ok(()) }
     }
 
@@ -305,6 +309,10 @@ impl Hot {
         let before = self.written.fetch_add(bytes, Ordering::Relaxed);
         let is_due = before / CHECK_EVERY != (before + bytes) / CHECK_EVERY;
         if is_due || self.was_full.load(Ordering::Relaxed) { self.room(need) } else { Ok(()) }
+    }
+
+    pub fn refusals(&self) -> u64 {
+        self.refusals.load(Ordering::Relaxed)
     }
 
     /// Bytes in unused hot copies.
