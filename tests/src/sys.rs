@@ -86,6 +86,16 @@ pub fn mount_ext4(at: &Path, size: u64) -> io::Result<()> {
     Ok(())
 }
 
+/// Lets an ext4 or XFS fail as if its disk had died, until it is mounted again.
+pub fn shut_down(at: &Path) -> io::Result<()> {
+    // EXT4_IOC_SHUTDOWN, without flushing the log.
+    const SHUT_DOWN: u32 = 0x8004_587d;
+    const NO_FLUSH: u32 = 2;
+    let dir = File::open(at)?;
+    // SAFETY: the descriptor is open, and the call only reads the number.
+    check(unsafe { libc::ioctl(dir.as_raw_fd(), SHUT_DOWN as _, &NO_FLUSH) })
+}
+
 /// Type of a record lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RangeLock {
