@@ -4,7 +4,8 @@ use crate::limits::CELL;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Recorded with each chunk. Only its parity can change, and only to a higher value.
+/// Recorded with each chunk. Only its parity can change, and only to a higher value. If the cluster shrinks, it may be more
+/// than the nodes store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Scheme {
     /// Data shards (`k`). With 1, every shard is a copy of the chunk.

@@ -1,5 +1,6 @@
 //! Compares the shards of a chunk on this node with what it should have. Pure.
 
+use crate::condition::{homes, wanted};
 use crate::shard::ShardKey;
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::{ClusterMap, NodeId};
@@ -8,7 +9,7 @@ use hfcache_base::{ClusterMap, NodeId};
 pub struct Difference {
     /// Should be here, but is not.
     pub missing: Option<ShardKey>,
-    /// Belongs on other nodes. Can be deleted once all of them confirm that they have their shards.
+    /// Belongs on another node, or is more than the cluster calls for. Can be deleted once all homes confirm that they have their shards.
     pub surplus: Vec<ShardKey>,
     /// Has another scheme than the chunk: left over from a write that had to change the scheme.
     pub useless: Vec<ShardKey>,
@@ -20,12 +21,6 @@ impl Difference {
     }
 }
 
-/// Which node should hold which shard of a chunk. Fewer than the scheme requires if there are too few nodes.
-pub fn homes(map: &ClusterMap, chunk: ChunkRef) -> Vec<(NodeId, ShardKey)> {
-    let row = map.homes(chunk.id).iter().take(usize::from(chunk.scheme.total()));
-    row.zip(0..).map(|(node, place)| (*node, ShardKey::at(chunk.id, chunk.scheme, place))).collect()
-}
-
 /// Compares the shards of a chunk on node `me`. `have` lists them, with whether they are intact.
 pub fn compare(map: &ClusterMap, me: NodeId, chunk: ChunkRef, have: &[(ShardKey, bool)]) -> Difference {
     let homes = homes(map, chunk);
@@ -35,7 +30,7 @@ pub fn compare(map: &ClusterMap, me: NodeId, chunk: ChunkRef, have: &[(ShardKey,
         ..Difference::default()
     };
     // With too few nodes for the scheme, some shards have no home and must be kept.
-    let all_have_homes = homes.len() == usize::from(chunk.scheme.total());
+    let all_have_homes = homes.len() == usize::from(wanted(map, chunk).total());
     for (key, _) in have {
         if key.data != chunk.scheme.data || key.index.0 >= chunk.scheme.total() {
             difference.useless.push(*key);
@@ -55,15 +50,13 @@ pub fn margin(map: &ClusterMap, chunk: ChunkRef, has: impl Fn(NodeId, ShardKey) 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::condition::tests::{self, chunk};
     use hfcache_base::{ChunkId, Scheme};
 
     fn map(row: &[u64]) -> ClusterMap {
         let row: Vec<NodeId> = row.iter().copied().map(NodeId).collect();
-        ClusterMap { table: vec![row; 1_024], ..ClusterMap::default() }
-    }
-
-    fn chunk(data: u8, parity: u8) -> ChunkRef {
-        ChunkRef { id: ChunkId(9), len: 3 << 20, scheme: Scheme { data, parity } }
+        // The fourth node is away.
+        ClusterMap { table: vec![row; 1_024], ..tests::map(3, 1) }
     }
 
     fn key(data: u8, index: u8) -> ShardKey {
@@ -104,6 +97,14 @@ mod tests {
     fn a_shard_without_a_home_is_kept() {
         let (map, chunk) = (map(&[3, 1, 2]), chunk(2, 2));
         assert!(compare(&map, NodeId(1), chunk, &[(key(2, 1), true), (key(2, 3), true)]).is_fine());
+    }
+
+    #[test]
+    fn parity_for_a_node_that_was_removed_is_surplus() {
+        let map = ClusterMap { table: map(&[3, 1, 2]).table, ..tests::map(3, 0) };
+        let have = [(key(2, 0), true), (key(2, 1), true), (key(2, 3), true)];
+        assert_eq!(compare(&map, NodeId(1), chunk(2, 2), &have).surplus, [key(2, 0), key(2, 3)]);
+        assert_eq!(compare(&map, NodeId(2), chunk(1, 2), &[(key(1, 0), true)]).surplus, [key(1, 0)]);
     }
 
     #[test]

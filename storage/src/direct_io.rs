@@ -23,28 +23,36 @@ thread_local! {
 
 /// Writes `parts` one after the other at `offset`. If it fails, some of it may have been written.
 pub fn write(file: &File, parts: &[&[u8]], offset: u64) -> io::Result<()> {
-    write_to(file, reopen(file), parts, offset)
+    write_to(file, reopen(file, true), parts, offset)
 }
 
 /// Reads exactly `len` bytes. `None` if that fails: a normal read will report any real problem.
 pub fn read(file: &File, offset: u64, len: usize) -> Option<Bytes> {
+    read_up_to(file, offset, len)?.ok().filter(|bytes| bytes.len() == len)
+}
+
+/// Reads `len` bytes; fewer at the end of the file. `None` if the file system cannot do that directly.
+pub fn read_up_to(file: &File, offset: u64, len: usize) -> Option<io::Result<Bytes>> {
+    let direct = reopen(file, false)?;
     let blocks = len.next_multiple_of(UNIT);
     let mut memory = Vec::<u8>::with_capacity(blocks + UNIT);
     let skip = memory.as_ptr().align_offset(UNIT);
     memory.resize(skip, 0);
-    let (read, _) =
-        rustix::io::pread(reopen(file)?, &mut memory.spare_capacity_mut()[..blocks], offset).ok()?;
-    let got = read.len();
+    let got = match rustix::io::pread(direct, &mut memory.spare_capacity_mut()[..blocks], offset) {
+        Ok((read, _)) => read.len(),
+        Err(rustix::io::Errno::INVAL | rustix::io::Errno::INTR) => return None,
+        Err(e) => return Some(Err(e.into())),
+    };
     // SAFETY: the read has initialized that many bytes of the spare capacity.
     unsafe { memory.set_len(skip + got) };
-    (got >= len).then(|| Bytes::from(memory).slice(skip..skip + len))
+    Some(Ok(Bytes::from(memory).slice(skip..skip + len.min(got))))
 }
 
 /// The same file for direct I/O, if the file system supports that.
-fn reopen(file: &File) -> Option<File> {
+fn reopen(file: &File, write: bool) -> Option<File> {
     // Use the descriptor, because the name may refer to another file by now.
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-    OpenOptions::new().read(true).write(true).custom_flags(libc::O_DIRECT).open(path).ok()
+    OpenOptions::new().read(true).write(write).custom_flags(libc::O_DIRECT).open(path).ok()
 }
 
 /// `direct` is the same file opened for direct I/O, if the file system supports that.

@@ -104,6 +104,19 @@ impl Disk for RealDisk {
         Ok(Box::new(RealFile(file)))
     }
 
+    fn open_to_read(&self, path: &Path) -> Result<Box<dyn DiskFile>> {
+        Ok(Box::new(RealFile(File::open(path).doing(|| format!("open {}", path.display()))?)))
+    }
+
+    fn read_uncached(&self, path: &Path, len: usize) -> Result<Bytes> {
+        let file = File::open(path).doing(|| format!("open {}", path.display()))?;
+        let read = match direct_io::read_up_to(&file, 0, len) {
+            Some(read) => read.map_err(Error::io),
+            None => RealFile(file).read_bytes(0, len),
+        };
+        read.doing(|| format!("read {}", path.display()))
+    }
+
     fn open_alone(&self, path: &Path) -> Result<Box<dyn DiskFile>> {
         let mut options = OpenOptions::new();
         let file = options.read(true).write(true).create(true).truncate(false).open(path);

@@ -7,6 +7,7 @@
 
 use crate::arrivals::{Arrivals, Departure};
 use crate::codec::{self, Maker};
+use crate::condition::wanted;
 use crate::holders::{Holders, Purpose};
 use crate::pass_on::CellId;
 use crate::pool::IoPool;
@@ -257,8 +258,8 @@ impl Fetcher {
         let me = self.holders.me();
         let mut order: Vec<NodeId> = Vec::new();
         if chunk.scheme.data == 1 {
-            let mut homes: Vec<NodeId> =
-                map.homes(chunk.id).iter().take(usize::from(chunk.scheme.total())).copied().collect();
+            let copies = usize::from(wanted(map, chunk).total());
+            let mut homes: Vec<NodeId> = map.homes(chunk.id).iter().take(copies).copied().collect();
             if !homes.is_empty() {
                 let turn = self.turn.fetch_add(1, Ordering::Relaxed) % homes.len();
                 homes.rotate_left(turn);

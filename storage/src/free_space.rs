@@ -3,6 +3,7 @@
 
 use crate::holders::Holders;
 use crate::put::scheme_for;
+use crate::room::is_full;
 use futures::stream::{self, StreamExt};
 use hfcache_base::NodeId;
 use hfcache_base::limits::{CHUNK_TARGET, CONNECT_DEADLINE};
@@ -79,6 +80,13 @@ impl FreeSpace {
                 Err(e) => tracing::debug!(%node, "cannot get free space: {e}"),
             }
         }
+    }
+
+    /// Whether too few nodes have space for new chunks.
+    pub fn is_full(&self) -> bool {
+        let said = self.said.lock();
+        let usable = said.values().filter(|(free, _)| !is_full(*free)).count();
+        scheme_for(said.len(), usable, CHUNK_TARGET).is_none()
     }
 
     /// Bytes of data that the cluster can still store.

@@ -1,9 +1,9 @@
 //! Compares the namespace with the shards that nodes have: chunks that cannot be read, and shards that no file needs. Reads no
 //! data: damage that nobody has found yet is up to [`crate::scrub`].
 
-use crate::compare::homes;
+use crate::condition::{Condition, Judge, homes};
 use crate::locate::{Found, Views, find_some, reachable, survey};
-use crate::losses::{LOST_MAX, Left, Without, files_with};
+use crate::losses::{LOST_MAX, files_with};
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::Net;
 use hfcache_base::{ChunkId, ClusterMap, InodeId, NodeId, Result};
@@ -17,7 +17,7 @@ pub struct Findings {
     /// Chunks of which too few shards were found.
     pub unreadable_chunks: u64,
     pub unreadable_bytes: u64,
-    /// Chunks that can be read, but have fewer shards than they should.
+    /// Chunks that can be read, but do not have their full redundancy.
     pub incomplete_chunks: u64,
     /// Shards of chunks that no file has.
     pub unused_shards: u64,
@@ -32,26 +32,27 @@ pub async fn fsck(
     view: &Views<'_>,
     progress: &(dyn Fn(u64) + Send + Sync),
 ) -> Result<(Findings, Vec<InodeId>)> {
-    let (judge, unheard) = judge(net, map).await;
+    let (judge, (answering, unheard)) = (Judge::new(map), ask_around(net, map).await);
     let mut findings = Findings { unheard, ..Findings::default() };
     let mut lost = BTreeSet::new();
-    let is_lost = |chunk: ChunkRef, found: &Found| judge.judge(chunk, found.of(chunk.id)) == Left::Lost;
+    let condition = |chunk: ChunkRef, found: &Found| judge.condition(chunk, Some(found.of(chunk.id)));
+    let is_lost = |chunk: ChunkRef, found: &Found| condition(chunk, found) == Condition::Lost;
     let check = |chunks: Vec<ChunkRef>, found: Found| {
         let now = view();
         for chunk in &chunks {
             findings.chunks += 1;
-            match judge.judge(*chunk, found.of(chunk.id)) {
-                Left::Whole => {}
-                Left::Rebuilt | Left::Reduced => findings.incomplete_chunks += 1,
+            match condition(*chunk, &found) {
+                Condition::Full => {}
                 // Its file may have been deleted in the meantime.
-                Left::Lost if now.chunk(chunk.id)?.is_none() => {}
-                Left::Lost => {
+                _ if now.chunk(chunk.id)?.is_none() => {}
+                Condition::Lost => {
                     findings.unreadable_chunks += 1;
                     findings.unreadable_bytes += u64::from(chunk.len);
                     if lost.len() < LOST_MAX {
                         lost.insert(chunk.id);
                     }
                 }
+                _ => findings.incomplete_chunks += 1,
             }
         }
         let known: BTreeSet<ChunkId> = chunks.iter().map(|chunk| chunk.id).collect();
@@ -64,16 +65,16 @@ pub async fn fsck(
         progress(findings.chunks);
         Ok(())
     };
-    survey(net, &judge.answering, view, is_lost, check).await?;
+    survey(net, &answering, view, is_lost, check).await?;
     Ok((findings, files_with(view, &lost)?))
 }
 
-/// Judges chunks by what is there now, without removing a node. Also returns the storage nodes that do not respond.
-async fn judge(net: &dyn Net, map: &ClusterMap) -> (Without, Vec<NodeId>) {
+/// The storage nodes that respond, and those that do not.
+async fn ask_around(net: &dyn Net, map: &ClusterMap) -> (BTreeSet<NodeId>, Vec<NodeId>) {
     let storage: Vec<NodeId> = map.nodes.values().filter(|n| n.storage).map(|n| n.id).collect();
     let answering = reachable(net, storage.iter().copied()).await;
     let unheard = storage.into_iter().filter(|id| !answering.contains(id)).collect();
-    (Without::new(map, NodeId(0), answering), unheard)
+    (answering, unheard)
 }
 
 /// What a node has of some chunks.
@@ -100,16 +101,16 @@ pub async fn locate(
     map: &ClusterMap,
     chunks: &BTreeMap<ChunkId, ChunkRef>,
 ) -> Result<Located> {
-    let (judge, unheard) = judge(net, map).await;
+    let (judge, (answering, unheard)) = (Judge::new(map), ask_around(net, map).await);
     let ids: Vec<ChunkId> = chunks.keys().copied().collect();
-    let found = find_some(net, &judge.answering, &ids).await?;
+    let found = find_some(net, &answering, &ids).await?;
     let mut located = Located { unheard, ..Located::default() };
     for chunk in chunks.values() {
         let shards = found.of(chunk.id);
-        match judge.judge(*chunk, shards) {
-            Left::Whole => {}
-            Left::Rebuilt | Left::Reduced => located.incomplete_chunks += 1,
-            Left::Lost => located.unreadable_chunks += 1,
+        match judge.condition(*chunk, Some(shards)) {
+            Condition::Full => {}
+            Condition::Lost => located.unreadable_chunks += 1,
+            _ => located.incomplete_chunks += 1,
         }
         for (node, _) in shards {
             located.holders.entry(*node).or_default().shards += 1;

@@ -232,7 +232,7 @@ impl Holders {
     /// How many bytes of shards a node can still store.
     pub async fn free(&self, node: NodeId, wait: Duration) -> Result<u64> {
         if let Some(local) = self.here(node) {
-            return Ok(local.space().await?.free);
+            return local.free().await;
         }
         match self.call(node, &Request::Free, Vec::new(), false, wait).await?.0 {
             Reply::Free(bytes) => Ok(bytes),

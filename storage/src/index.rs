@@ -4,7 +4,7 @@ use crate::shard::ShardKey;
 use hfcache_base::seam::Moment;
 use hfcache_base::{ChunkId, ShardIndex};
 use parking_lot::RwLock;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 /// What is known about a shard without opening its file.
@@ -31,6 +31,10 @@ pub struct Counts {
 struct State {
     shards: BTreeMap<ShardKey, Entry>,
     counts: Counts,
+    /// Shards and their bytes.
+    by_disk: BTreeMap<usize, (u64, u64)>,
+    /// Disks on which every shard is damaged.
+    failed: BTreeSet<usize>,
 }
 
 impl State {
@@ -38,6 +42,9 @@ impl State {
         self.counts.shards = self.counts.shards.wrapping_add_signed(sign);
         self.counts.bytes = self.counts.bytes.wrapping_add_signed(sign * i64::from(entry.len));
         self.counts.damaged = self.counts.damaged.wrapping_add_signed(sign * i64::from(entry.damaged));
+        let (shards, bytes) = self.by_disk.entry(entry.disk).or_default();
+        *shards = shards.wrapping_add_signed(sign);
+        *bytes = bytes.wrapping_add_signed(sign * i64::from(entry.len));
     }
 }
 
@@ -56,8 +63,9 @@ pub(crate) fn last_of(chunk: ChunkId) -> ShardKey {
 
 impl Index {
     /// Returns the previous entry.
-    pub fn insert(&self, key: ShardKey, entry: Entry) -> Option<Entry> {
+    pub fn insert(&self, key: ShardKey, mut entry: Entry) -> Option<Entry> {
         let mut state = self.0.write();
+        entry.damaged |= state.failed.contains(&entry.disk);
         let old = state.shards.insert(key, entry);
         if let Some(old) = old {
             state.count(old, -1);
@@ -127,22 +135,34 @@ impl Index {
     pub fn on_disk(&self, disk: usize, after: Option<ShardKey>, limit: usize) -> Vec<ShardKey> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let state = self.0.read();
+        let limit = limit.min(state.by_disk.get(&disk).map_or(0, |(shards, _)| *shards as usize));
         let here = state.shards.range((from, Bound::Unbounded)).filter(|(_, entry)| entry.disk == disk);
         here.take(limit).map(|(key, _)| *key).collect()
     }
 
     /// Shards and their bytes, by disk.
     pub fn by_disk(&self) -> BTreeMap<usize, (u64, u64)> {
-        let mut disks: BTreeMap<usize, (u64, u64)> = BTreeMap::new();
-        for entry in self.0.read().shards.values() {
-            let (shards, bytes) = disks.entry(entry.disk).or_default();
-            (*shards, *bytes) = (*shards + 1, *bytes + u64::from(entry.len));
+        self.0.read().by_disk.clone()
+    }
+
+    /// Marks all shards on a disk as damaged, also those that are still being written.
+    pub fn fail_disk(&self, disk: usize) {
+        let State { shards, counts, failed, .. } = &mut *self.0.write();
+        failed.insert(disk);
+        for entry in shards.values_mut().filter(|entry| entry.disk == disk && !entry.damaged) {
+            entry.damaged = true;
+            counts.damaged += 1;
         }
-        disks
+    }
+
+    /// Shards that are inserted for this disk are intact again. Returns whether it had failed.
+    pub fn trust_disk(&self, disk: usize) -> bool {
+        self.0.write().failed.remove(&disk)
     }
 
     /// Forgets all shards on a disk.
     pub fn forget_disk(&self, disk: usize) {
+        self.trust_disk(disk);
         for key in self.on_disk(disk, None, usize::MAX) {
             self.remove(key);
         }

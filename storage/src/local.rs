@@ -3,9 +3,10 @@
 use crate::index::{Entry, Index};
 use crate::pool::IoPool;
 use crate::shard::{Header, ShardKey};
-use crate::shard_files::{Scan, ShardFiles};
+use crate::shard_files::{Fault, Scan, ShardDisk, ShardFiles, no_disk};
 use crate::status::{DiskStatus, DiskUse};
 use bytes::Bytes;
+use futures::stream::{self, StreamExt};
 use hfcache_base::seam::{Clock, Moment, Space};
 use hfcache_base::{ChunkId, Error, Kind, Result};
 use metrics::counter;
@@ -26,19 +27,37 @@ const REST: Duration = Duration::from_secs(1);
 const READING: Duration = Duration::from_secs(2);
 /// Cells to read at a time when checking a shard.
 const CHECK_STEP: u32 = 8;
+/// Shards to remove with one job, and jobs at a time. Other threads stay free for writers.
+const REMOVALS: usize = 64;
+const REMOVERS: usize = 4;
 
-/// Adds shards that were found on disks.
-fn add_found(files: &ShardFiles, index: &Index, found: Vec<(ShardKey, usize)>, since: Moment) -> Result<()> {
-    for (key, disk) in found {
-        if let Some(old) = index.insert(key, Entry { disk, len: 0, since, damaged: false })
-            && old.disk != disk
-        {
-            // A crash while it was moved, or a disk that is back after its shards were rebuilt. Both are intact.
-            tracing::debug!(shard = %key, "found the same shard on two disks; removing one");
-            files.remove(old.disk, key)?;
+/// Adds shards that were found on disks. With `is_back`, it was their disk that made them count as damaged.
+fn add_found(files: &ShardFiles, index: &Index, scan: Scan, since: Moment, is_back: bool) {
+    for (key, disk) in scan.shards {
+        let extra = match index.get(key) {
+            Some(old) if old.disk == disk && !(old.damaged && is_back) => continue,
+            // A crash while it was moved, or a disk that is back after its shards were rebuilt.
+            Some(old) if !old.damaged => Some(disk),
+            old => {
+                index.insert(key, Entry { disk, len: old.map_or(0, |old| old.len), since, damaged: false });
+                old.map(|old| old.disk).filter(|old| *old != disk)
+            }
+        };
+        if let Some(Err(e)) = extra.map(|disk| files.remove(disk, key)) {
+            tracing::debug!(shard = %key, "cannot remove a second copy: {e}");
         }
     }
-    Ok(())
+}
+
+/// Removes the file of a shard that was taken from the index, or else puts it back.
+fn remove_file(files: &ShardFiles, index: &Index, key: ShardKey, entry: Entry) -> Result<()> {
+    files.remove(entry.disk, key).inspect_err(|_| {
+        index.insert(key, entry);
+    })
+}
+
+fn abandoned() -> Error {
+    Error::new(Kind::TimedOut, "a disk of this node does not respond")
 }
 
 /// Verified cells of a shard.
@@ -51,7 +70,7 @@ pub struct Cells {
 }
 
 pub struct LocalShards {
-    files: Arc<ShardFiles>,
+    pub(crate) files: Arc<ShardFiles>,
     pub index: Arc<Index>,
     /// Separate threads for reading and for writing with sync, so that a slow sync does not delay reads.
     readers: Arc<IoPool>,
@@ -68,6 +87,8 @@ pub struct LocalShards {
     damaged: Mutex<BTreeSet<ShardKey>>,
     /// See [`LocalShards::confirm`].
     gate: Mutex<()>,
+    /// See [`LocalShards::abandon_calls`].
+    hang: Notify,
 }
 
 impl LocalShards {
@@ -79,10 +100,10 @@ impl LocalShards {
         clock: Arc<dyn Clock>,
     ) -> Result<Self> {
         let scan = files.scan()?;
-        let index = Index::default();
-        add_found(&files, &index, scan.shards, clock.now())?;
-        if scan.strangers > 0 {
-            tracing::warn!(files = scan.strangers, "found unknown files in the shard directories");
+        let (index, strangers) = (Index::default(), scan.strangers);
+        add_found(&files, &index, scan, clock.now(), false);
+        if strangers > 0 {
+            tracing::warn!(files = strangers, "found unknown files in the shard directories");
         }
         let (files, index) = (Arc::new(files), Arc::new(index));
         Ok(Self {
@@ -91,30 +112,58 @@ impl LocalShards {
             readers,
             writers,
             clock,
-            strangers: scan.strangers,
+            strangers,
             corrupt_found: AtomicU64::new(0),
             last_read: Mutex::default(),
             damage: Notify::new(),
             damaged: Mutex::default(),
             gate: Mutex::default(),
+            hang: Notify::new(),
         })
+    }
+
+    /// Runs a job that changes disks. It continues even if this fails because a disk hangs.
+    async fn change<T: Send + 'static>(&self, job: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+        tokio::select! {
+            biased;
+            () = self.hang.notified() => Err(abandoned()),
+            done = self.writers.run(job) => done,
+        }
+    }
+
+    /// A disk hangs, and may have blocked all threads. Starts new ones for the other disks, and ends the waiting for changes. With
+    /// `reads`, the same for reads from that disk.
+    pub(crate) fn abandon_calls(&self, reads: bool) {
+        let renewed = if reads { self.readers.renew() } else { Ok(()) };
+        if let Err(e) = renewed.and(self.writers.renew()) {
+            tracing::warn!(error = %e, "replace the threads that wait for a disk");
+        }
+        self.hang.notify_waiters();
+    }
+
+    async fn until_hangs(&self, at: usize) {
+        loop {
+            self.hang.notified().await;
+            if self.files.hangs(at) {
+                return;
+            }
+        }
     }
 
     /// Stores a shard durably.
     #[instrument(name = "store_shard", level = "debug", skip_all, fields(shard = %header.key))]
     pub async fn put(&self, header: Header, parts: Vec<Bytes>) -> Result<()> {
         let (files, index, since) = (self.files.clone(), self.index.clone(), self.clock.now());
-        self.writers
-            .run(move || {
-                let disk = files.write(&header, &parts)?;
-                // On the same thread as the write, so that a file is indexed even if the caller gives up.
-                let entry = Entry { disk, len: header.shard_len(), since, damaged: false };
-                match index.insert(header.key, entry) {
-                    Some(old) if old.disk != disk => files.remove(old.disk, header.key),
-                    _ => Ok(()),
-                }
-            })
-            .await
+        self.change(move || {
+            let disk = files.write(&header, &parts)?;
+            // On the same thread as the write, so that a file is indexed even if the caller gives up.
+            let entry = Entry { disk, len: header.shard_len(), since, damaged: false };
+            match index.insert(header.key, entry) {
+                Some(old) if old.disk != disk => files.remove(old.disk, header.key),
+                _ => Ok(()),
+            }
+        })
+        .await
     }
 
     /// A user reads something.
@@ -164,26 +213,90 @@ impl LocalShards {
         let entry =
             self.index.get(key).ok_or_else(|| Error::new(Kind::NotFound, format!("no shard {key} here")))?;
         let files = self.files.clone();
-        let read = self.readers.run(move || files.read(entry.disk, key, first, count)).await;
+        let read = tokio::select! {
+            biased;
+            () = self.until_hangs(entry.disk) => Err(abandoned()),
+            read = self.readers.run(move || files.read(entry.disk, key, first, count)) => read,
+        };
         read.inspect_err(|e| {
             // Removed or moved to another disk during the read, or an invalid request: no damage.
             let same = self.index.get(key).is_some_and(|now| now.disk == entry.disk);
-            if same && matches!(e.kind(), Kind::Corrupt | Kind::Io | Kind::NotFound) {
-                self.mark_damaged(key, e);
+            if same
+                && matches!(e.kind(), Kind::Corrupt | Kind::Io | Kind::NotFound)
+                && self.mark_damaged(key, entry)
+            {
+                tracing::error!(shard = %key, "found damaged shard; rebuilding it: {e}");
             }
         })
     }
 
-    fn mark_damaged(&self, key: ShardKey, why: &Error) {
+    /// Queues a shard for repair, unless it was replaced since it was `seen`. Returns whether the damage is news.
+    fn mark_damaged(&self, key: ShardKey, seen: Entry) -> bool {
         let mut fresh = false;
-        self.index.update(key, |entry| fresh = !std::mem::replace(&mut entry.damaged, true));
+        self.index.update(key, |entry| {
+            if (entry.disk, entry.since) == (seen.disk, seen.since) {
+                fresh = !std::mem::replace(&mut entry.damaged, true);
+            }
+        });
         if fresh {
             self.corrupt_found.fetch_add(1, Ordering::Relaxed);
             counter!("hfcache_damaged_shards_total").increment(1);
-            tracing::error!(shard = %key, "found damaged shard; rebuilding it: {why}");
             self.damaged.lock().insert(key);
             self.damage.notify_one();
         }
+        fresh
+    }
+
+    /// A probe could not read this shard from a disk that works otherwise. If its file is gone, others probably are, too.
+    pub(crate) async fn examine(&self, at: usize, key: ShardKey, error: &Error) -> Result<()> {
+        // It may have been removed or moved in the meantime.
+        if !self.index.get(key).is_some_and(|entry| entry.disk == at && !entry.damaged) {
+            return Ok(());
+        }
+        if error.kind() != Kind::NotFound {
+            return self.check(key).await.map(drop);
+        }
+        let (files, index) = (self.files.clone(), self.index.clone());
+        let find = move || {
+            let known = index.on_disk(at, None, usize::MAX).into_iter();
+            let mut gone: BTreeMap<_, _> = known.filter_map(|key| Some((key, index.get(key)?))).collect();
+            let mut scan = Scan::default();
+            files.scan_one(at, &mut scan)?;
+            for (key, _) in scan.shards {
+                gone.remove(&key);
+            }
+            Ok(gone)
+        };
+        let gone = self.change(find).await?;
+        let gone = gone.into_iter().filter(|(key, seen)| seen.disk == at && self.mark_damaged(*key, *seen));
+        match gone.count() {
+            0 => {}
+            shards => tracing::error!(shards, "shard files have disappeared; rebuilding them"),
+        }
+        Ok(())
+    }
+
+    /// Uses the shards of a disk again that had a fault. `fault` is what is still wrong with it.
+    pub(crate) async fn take_back(
+        &self,
+        at: usize,
+        disk: Arc<ShardDisk>,
+        fault: Option<Fault>,
+    ) -> Result<()> {
+        let (files, index, now) = (self.files.clone(), self.index.clone(), self.clock.now());
+        self.change(move || {
+            let (mut scan, mut is_back) = (Scan::default(), false);
+            files.scan_one(at, &mut scan)?;
+            let trust = || {
+                is_back = index.trust_disk(at);
+                disk.set_fault(fault);
+            };
+            if files.while_used(at, &disk, trust) {
+                add_found(&files, &index, scan, now, is_back);
+            }
+            Ok(())
+        })
+        .await
     }
 
     /// Shards found damaged since the last call.
@@ -191,19 +304,21 @@ impl LocalShards {
         std::mem::take(&mut *self.damaged.lock())
     }
 
-    /// Removes a shard. If that fails, it stays in the index.
-    pub async fn remove(&self, key: ShardKey) -> Result<()> {
-        let (files, index) = (self.files.clone(), self.index.clone());
-        self.writers
-            .run(move || {
-                let Some(entry) = index.remove(key) else { return Ok(()) };
-                let removed = files.remove(entry.disk, key);
-                if removed.is_err() {
-                    index.insert(key, entry);
+    /// Removes shards. Those for which that fails stay in the index; one of their errors is returned.
+    pub async fn remove(&self, keys: &[ShardKey]) -> Result<()> {
+        let batches: Vec<Vec<ShardKey>> = keys.chunks(REMOVALS).map(<[_]>::to_vec).collect();
+        let jobs = stream::iter(batches).map(|keys| {
+            let (files, index) = (self.files.clone(), self.index.clone());
+            self.change(move || {
+                let mut result = Ok(());
+                for key in keys {
+                    let Some(entry) = index.remove(key) else { continue };
+                    result = result.and(remove_file(&files, &index, key, entry));
                 }
-                removed
+                result
             })
-            .await
+        });
+        jobs.buffer_unordered(REMOVERS).collect::<Vec<_>>().await.into_iter().collect()
     }
 
     /// Reports which shards are here to a node that will delete others based on the reply. Fails unless `same_map`
@@ -230,12 +345,8 @@ impl LocalShards {
             keys.iter().filter_map(|key| Some((*key, self.index.remove(*key)?))).collect()
         };
         for (key, entry) in taken {
-            let files = self.files.clone();
-            let removed = self.writers.run(move || files.remove(entry.disk, key)).await;
-            if removed.is_err() {
-                self.index.insert(key, entry);
-            }
-            removed?;
+            let (files, index) = (self.files.clone(), self.index.clone());
+            self.change(move || remove_file(&files, &index, key, entry)).await?;
         }
         Ok(())
     }
@@ -273,18 +384,18 @@ impl LocalShards {
     /// Starts to use a disk, with the shards that it has.
     pub async fn add_disk(&self, root: PathBuf) -> Result<()> {
         let (files, index, now) = (self.files.clone(), self.index.clone(), self.clock.now());
-        self.writers
-            .run(move || {
-                if files.disks().contains(&(root.clone(), DiskUse::Normal)) {
-                    return Ok(());
-                }
-                let (at, mut scan) = (files.add(&root)?, Scan::default());
-                // It may be a new disk in the place of one that has failed.
-                index.forget_disk(at);
-                files.scan_one(at, &mut scan)?;
-                add_found(&files, &index, scan.shards, now)
-            })
-            .await
+        self.change(move || {
+            if files.disks().contains(&(root.clone(), DiskUse::Normal)) {
+                return Ok(());
+            }
+            let (at, mut scan) = (files.add(&root)?, Scan::default());
+            // It may be a new disk in the place of one that has failed.
+            index.forget_disk(at);
+            files.scan_one(at, &mut scan)?;
+            add_found(&files, &index, scan, now, false);
+            Ok(())
+        })
+        .await
     }
 
     fn number_of(&self, root: &Path) -> Result<usize> {
@@ -298,6 +409,11 @@ impl LocalShards {
     pub async fn drain_disk(&self, root: &Path, progress: impl Fn(u64)) -> Result<()> {
         let at = self.number_of(root)?;
         self.files.set_use(at, DiskUse::Draining);
+        self.move_all(at, progress).await
+    }
+
+    /// Moves all shards of a disk that takes no new ones.
+    pub(crate) async fn move_all(&self, at: usize, progress: impl Fn(u64)) -> Result<()> {
         let (mut after, mut moved) = (None, 0);
         loop {
             let keys = self.index.on_disk(at, after, MOVES);
@@ -339,19 +455,22 @@ impl LocalShards {
         Ok(())
     }
 
-    /// Removes all shards of a chunk; returns how many.
-    pub async fn remove_chunk(&self, chunk: ChunkId) -> Result<u64> {
-        let all = self.index.of_chunk(chunk);
-        for (key, _) in &all {
-            self.remove(*key).await?;
-        }
-        Ok(all.len() as u64)
+    /// Removes all shards of these chunks; returns how many.
+    pub async fn remove_chunks(&self, chunks: &[ChunkId]) -> Result<u64> {
+        let all = chunks.iter().flat_map(|chunk| self.index.of_chunk(*chunk));
+        let keys: Vec<ShardKey> = all.map(|(key, _)| key).collect();
+        self.remove(&keys).await.map(|()| keys.len() as u64)
     }
 
     /// Whether there is enough space for a shard, so that it is worth fetching.
     pub async fn fits(&self, len: u32) -> bool {
         let files = self.files.clone();
-        self.writers.run(move || Ok(files.fits(len))).await.unwrap_or(false)
+        self.change(move || Ok(files.fits(len))).await.unwrap_or(false)
+    }
+
+    /// What writers can still fill. Fails without a usable disk, so that this node does not count as full.
+    pub async fn free(&self) -> Result<u64> {
+        if self.files.has_writable() { Ok(self.space().await?.free) } else { Err(no_disk()) }
     }
 
     /// What writers can still fill, and that plus what shards already use.

@@ -1,6 +1,6 @@
 //! What would be lost with a node, judged by the shards that the other nodes have.
 
-use crate::compare::homes;
+use crate::condition::{homes, pieces, wanted};
 use crate::local::LocalShards;
 use crate::locate::{Found, PAGE, Views, reachable, survey};
 use crate::pool::IoPool;
@@ -41,38 +41,33 @@ pub struct Without {
     pub answering: BTreeSet<NodeId>,
     /// The cluster map after the removal.
     pub map: ClusterMap,
+    before: ClusterMap,
 }
 
 impl Without {
     pub fn new(map: &ClusterMap, node: NodeId, answering: BTreeSet<NodeId>) -> Self {
-        let mut map = map.clone();
+        let (before, mut map) = (map.clone(), map.clone());
         if map.nodes.remove(&node).is_some_and(|n| n.takes_shards()) {
             map.rebuild();
         }
-        Self { node, answering, map }
+        Self { node, answering, map, before }
     }
 
     /// Judges a chunk by the shards that were found.
     pub fn judge(&self, chunk: ChunkRef, found: &[(NodeId, ShardKey)]) -> Left {
-        let (data, total) = (usize::from(chunk.scheme.data), usize::from(chunk.scheme.total()));
-        // Copies are interchangeable, so each node with one counts; coded shards count by index.
-        let piece = |node: NodeId, key: ShardKey| if data == 1 { node.0 } else { u64::from(key.index.0) };
-        let useful = |key: &ShardKey| key.data == chunk.scheme.data && key.index.0 < chunk.scheme.total();
-        let found = || found.iter().filter(|(_, key)| useful(key));
-        let now: BTreeSet<u64> = found().map(|(node, key)| piece(*node, *key)).collect();
-        let stays: BTreeSet<u64> =
-            found().filter(|(node, _)| *node != self.node).map(|(node, key)| piece(*node, *key)).collect();
+        let (data, total) =
+            (usize::from(chunk.scheme.data), usize::from(wanted(&self.before, chunk).total()));
+        let now = pieces(chunk, found.iter().copied());
+        let stays = pieces(chunk, found.iter().copied().filter(|(node, _)| *node != self.node));
         let mut after = stays.clone();
         let homes = homes(&self.map, chunk);
-        // With fewer nodes than shards, some node has two, and losing it costs both.
+        // With fewer homes than shards, a shard is given up, or some node has two, and losing it costs both.
         let crowded = homes.len() < total;
-        for (home, key) in homes {
-            let piece = piece(home, key);
-            // Rebuilt from others, or moved.
-            if self.answering.contains(&home) && (now.len() >= data || now.contains(&piece)) {
-                after.insert(piece);
-            }
-        }
+        let homes = homes.into_iter().filter(|(home, _)| self.answering.contains(home));
+        // Rebuilt from others, or moved.
+        after.extend(
+            pieces(chunk, homes).into_iter().filter(|piece| now.len() >= data || now.contains(piece)),
+        );
         if after.len() < data {
             Left::Lost
         } else if after.len() < total || crowded {
@@ -187,34 +182,11 @@ pub(crate) fn files_with(view: &Views<'_>, chunks: &BTreeSet<ChunkId>) -> Result
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hfcache_base::{Node, NodeState, Scheme};
-
-    fn map(nodes: u64) -> ClusterMap {
-        let mut map = ClusterMap::default();
-        for i in 1..=nodes {
-            let node = Node {
-                id: NodeId(i),
-                key: [0; 32],
-                name: format!("node{i}"),
-                addr: ([127, 0, 0, 1], 7000).into(),
-                domain: String::new(),
-                storage: true,
-                capacity: 1,
-                state: NodeState::Active,
-            };
-            map.nodes.insert(node.id, node);
-        }
-        map.rebuild();
-        map
-    }
-
-    fn chunk(data: u8, parity: u8) -> ChunkRef {
-        ChunkRef { id: ChunkId(9), len: 3 << 20, scheme: Scheme { data, parity } }
-    }
+    use crate::condition::tests::{chunk, map};
 
     /// Judges a chunk whose shards are where the map wants them, on nodes that are reachable.
     fn judge(nodes: u64, chunk: ChunkRef, node: usize, answers: bool, down: &[usize]) -> Left {
-        let map = map(nodes);
+        let map = map(nodes, 0);
         let homes = homes(&map, chunk);
         let id = |place: usize| map.homes(chunk.id)[place];
         let down: Vec<NodeId> = down.iter().map(|place| id(*place)).collect();
@@ -251,7 +223,7 @@ mod tests {
 
     #[test]
     fn shards_are_counted_where_they_are_and_only_if_they_fit() {
-        let (map, chunk) = (map(4), chunk(2, 1));
+        let (map, chunk) = (map(4, 0), chunk(2, 1));
         let (dead, rest) = (map.homes(chunk.id)[0], &map.homes(chunk.id)[1..]);
         let without = Without::new(&map, dead, rest.iter().copied().collect());
         let shard = |place| ShardKey::at(chunk.id, chunk.scheme, place);

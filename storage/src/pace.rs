@@ -20,6 +20,8 @@ pub struct Pace {
     pub concurrency: usize,
     /// How often to ask all storage nodes for their free space.
     pub free_space: Duration,
+    /// How often to test each disk.
+    pub probe: Duration,
     /// Pause after each batch while users read, in percent of the time the batch took.
     pub tranquility: u32,
 }
@@ -34,6 +36,7 @@ impl Default for Pace {
             freed_delay: Duration::from_secs(5),
             concurrency: 8,
             free_space: Duration::from_secs(3),
+            probe: Duration::from_secs(3),
             tranquility: 100,
         }
     }

@@ -5,6 +5,7 @@
 use hfcache_base::{Error, Kind, Result, blocking};
 use parking_lot::Mutex;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use tokio::sync::{Semaphore, oneshot};
@@ -16,26 +17,52 @@ pub struct IoPool {
     /// `None` without threads, and while it is dropped.
     jobs: Option<mpsc::Sender<Job>>,
     slots: Arc<Semaphore>,
-    threads: Vec<JoinHandle<()>>,
+    queue: Arc<Queue>,
+    name: String,
+    size: usize,
+    threads: Mutex<Vec<JoinHandle<()>>>,
+}
+
+struct Queue {
+    jobs: Mutex<mpsc::Receiver<Job>>,
+    /// Threads of earlier generations end after their next job.
+    generation: AtomicU64,
 }
 
 impl IoPool {
     /// Starts `threads` threads with a queue of up to `queue` jobs.
     pub fn new(what: &str, threads: usize, queue: usize) -> Result<Self> {
-        if blocking::is_single_threaded() {
-            return Ok(Self { jobs: None, slots: Arc::new(Semaphore::new(1)), threads: Vec::new() });
-        }
         let (jobs, received) = mpsc::channel();
-        let received = Arc::new(Mutex::new(received));
-        let slots = Arc::new(Semaphore::new(queue.max(1) + threads));
-        let mut pool = Self { jobs: Some(jobs), slots, threads: Vec::new() };
-        for n in 0..threads.max(1) {
-            let received = received.clone();
-            let thread =
-                std::thread::Builder::new().name(format!("{what}-{n}")).spawn(move || work(&received));
-            pool.threads.push(thread.map_err(|e| Error::io(e).context("start disk thread"))?);
-        }
+        let has_threads = !blocking::is_single_threaded();
+        let pool = Self {
+            jobs: has_threads.then_some(jobs),
+            slots: Arc::new(Semaphore::new(if has_threads { queue.max(1) } else { 1 })),
+            queue: Arc::new(Queue { jobs: Mutex::new(received), generation: AtomicU64::new(0) }),
+            name: what.into(),
+            size: if has_threads { threads.max(1) } else { 0 },
+            threads: Mutex::default(),
+        };
+        pool.renew()?;
         Ok(pool)
+    }
+
+    /// Replaces all threads, because they may be stuck on a disk that hangs. Nobody waits for the old ones.
+    pub fn renew(&self) -> Result<()> {
+        let mut threads = self.threads.lock();
+        let generation = self.queue.generation.load(Ordering::Relaxed) + 1;
+        let start = |n| {
+            let (queue, slots) = (self.queue.clone(), self.slots.clone());
+            std::thread::Builder::new().name(format!("{}-{n}", self.name)).spawn(move || {
+                // Each thread has a slot for its job, so stuck ones take nothing from the queue.
+                slots.add_permits(1);
+                work(&queue, generation);
+                slots.forget_permits(1);
+            })
+        };
+        let started: std::io::Result<_> = (0..self.size).map(start).collect();
+        *threads = started.map_err(|e| Error::io(e).context("start disk thread"))?;
+        self.queue.generation.store(generation, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Runs a job and waits for its result. [`Kind::Internal`] if it panicked.
@@ -67,7 +94,7 @@ impl Drop for IoPool {
         // Ends the threads after the last job.
         self.jobs = None;
         let me = std::thread::current().id();
-        for thread in self.threads.drain(..) {
+        for thread in self.threads.get_mut().drain(..) {
             // The last owner may be a job on one of these threads.
             if thread.thread().id() != me {
                 // Never fails, because panics of jobs are caught.
@@ -77,9 +104,9 @@ impl Drop for IoPool {
     }
 }
 
-fn work(jobs: &Mutex<mpsc::Receiver<Job>>) {
-    loop {
-        let next = jobs.lock().recv();
+fn work(queue: &Queue, generation: u64) {
+    while queue.generation.load(Ordering::Relaxed) <= generation {
+        let next = queue.jobs.lock().recv();
         match next {
             Ok(job) => job(),
             Err(_) => return,

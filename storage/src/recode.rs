@@ -4,6 +4,7 @@
 //! The bytes become a new chunk, stored like that of any writer. Only then does the namespace replace the old one everywhere.
 //! So a crash leaves either one or the other, and readers never notice.
 
+use crate::condition::{Condition, Judge};
 use crate::fetch::Fetcher;
 use crate::holders::{Holders, Purpose};
 use crate::pace::CHUNKS_KIB;
@@ -13,7 +14,7 @@ use futures::stream::{self, StreamExt};
 use hfcache_base::limits::{READDIR_PAGE, RECODE_EXTENTS_MAX};
 use hfcache_base::meta::{ChunkRef, Op};
 use hfcache_base::seam::Meta;
-use hfcache_base::{ChunkId, ClusterMap, Epoch, Error, InodeId, Kind, NodeId, NodeState, Result};
+use hfcache_base::{ChunkId, ClusterMap, Epoch, Error, InodeId, Kind, NodeId, Result};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -89,10 +90,10 @@ impl Recoder {
         map: &ClusterMap,
         mut after: ChunkId,
     ) -> Result<Option<(ChunkId, Uses)>> {
-        // Nodes that are only away may come back, and only count if the loss of another one would destroy the chunk.
-        let here = map.storage_nodes().count();
-        let left = map.nodes.values().filter(|n| n.storage && n.state != NodeState::Leaving).count();
-        let is_outdated = |chunk: &ChunkRef| chunk.scheme.is_fragile(here) || chunk.scheme.is_outdated(left);
+        let judge = Judge::new(map);
+        let is_outdated = |chunk: &ChunkRef| {
+            matches!(judge.condition(*chunk, None), Condition::Fragile | Condition::Outdated)
+        };
         let mut found = Uses::new();
         let from = after;
         while found.len() < BATCH {

@@ -2,7 +2,8 @@
 //! shards. Surplus shards are deleted once every node that should hold a shard of the chunk has confirmed it.
 
 use crate::codec;
-use crate::compare::{Difference, compare, homes, margin};
+use crate::compare::{Difference, compare, margin};
+use crate::condition::homes;
 use crate::fetch::Fetcher;
 use crate::holders::{Holders, Purpose};
 use crate::local::{Cells, LocalShards};
@@ -83,29 +84,30 @@ impl Repairer {
         order
     }
 
-    /// Restores missing shards of these chunks, until `stopped`. Processes at most `at_once` at the same time.
+    /// Restores missing shards of these chunks, until `stopped`. Processes at most `at_once` at the same time. Returns for how
+    /// many of them too few shards are left.
     pub async fn repair(
         &self,
         map: &ClusterMap,
         chunks: &[ChunkRef],
         at_once: usize,
         stopped: impl Fn() -> bool,
-    ) {
+    ) -> u64 {
         let me = self.holders.me();
         let missing: Vec<(ChunkRef, ShardKey)> =
             chunks.iter().filter_map(|c| Some((*c, self.compare(map, *c).missing?))).collect();
         if missing.is_empty() {
-            return;
+            return 0;
         }
         let keys: Vec<ShardKey> = missing.iter().map(|(_, key)| *key).collect();
         let others = map.nodes.values().filter(|n| n.storage && n.id != me && self.holders.alive(n.id));
         let found = self.locate(others.map(|n| (n.id, keys.clone())).collect(), None).await;
         let (count, before) = (missing.len(), self.rebuilt.load(Ordering::Relaxed));
-        let memory = Semaphore::new(CHUNKS_KIB);
+        let (memory, lost) = (Semaphore::new(CHUNKS_KIB), AtomicU64::new(0));
         stream::iter(missing)
             .for_each_concurrent(at_once.max(1), |(chunk, key)| {
                 let holders = found.get(&key).map_or(&[][..], Vec::as_slice);
-                let (stopped, memory) = (&stopped, &memory);
+                let (stopped, memory, lost) = (&stopped, &memory, &lost);
                 async move {
                     let _room = memory.acquire_many((chunk.len >> 10).max(1)).await;
                     let len = chunk.scheme.shard_len(chunk.len, key.index.0);
@@ -115,6 +117,7 @@ impl Repairer {
                     let began = self.holders.clock.now();
                     if let Err(e) = self.rebuild(chunk, key, holders).await {
                         tracing::warn!(shard = %key, "cannot rebuild shard: {e}");
+                        lost.fetch_add(u64::from(e.kind() == Kind::Corrupt), Ordering::Relaxed);
                         return;
                     }
                     histogram!("hfcache_rebuild_seconds").record(self.holders.clock.now().since(began));
@@ -127,6 +130,7 @@ impl Repairer {
         if rebuilt > 0 {
             tracing::info!("rebuilt {rebuilt} of {count} missing shards");
         }
+        lost.into_inner()
     }
 
     /// Fetches a shard from another holder, or rebuilds it from the rest of the chunk.
@@ -172,7 +176,7 @@ impl Repairer {
         for chunk in chunks {
             let difference = self.compare(&map, *chunk);
             for key in difference.useless {
-                report(key, self.local.remove(key).await);
+                report(key, self.local.remove(&[key]).await);
             }
             let homes = homes(&map, *chunk);
             // If one of them is down, there is no point in asking the others.

@@ -14,9 +14,12 @@ use hfcache_base::{ChunkId, Epoch, Error, Kind, NodeId, Result, versioned, wire}
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Most keys or chunks per request.
 pub const LIST_MAX: usize = 4_096;
+/// How long a shard waits for a node that is starting. Nodes that start together should not write around each other.
+const START_PATIENCE: Duration = Duration::from_secs(2);
 
 versioned!(3: Request, Reply);
 
@@ -101,8 +104,8 @@ impl ShardService {
     /// Fails unless this node is the one that stores this chunk. Otherwise, it could replace data that is missing here by something
     /// else, and nobody would notice.
     async fn check_writer(&self, from: NodeId, chunk: ChunkId) -> Result<()> {
-        // A node that is starting cannot tell.
-        let Ok(meta) = self.namespace.get() else { return Ok(()) };
+        // A node that is starting or stopping cannot tell, so the writer has to go on without it.
+        let meta = self.namespace.wait(self.local.clock.as_ref(), START_PATIENCE).await?;
         let is_writer = || meta.read_stale().is_writer(from, chunk);
         let mut found = is_writer()?;
         if found.is_none() {
@@ -181,11 +184,7 @@ impl ShardService {
                 Reply::Has(keys.into_iter().map(|key| self.local.index.has(key)).collect())
             }
             Request::Drop(chunks) if chunks.len() <= LIST_MAX => {
-                let mut dropped = 0;
-                for chunk in self.unused(from, chunks)? {
-                    dropped += self.local.remove_chunk(chunk).await?;
-                }
-                Reply::Dropped(dropped)
+                Reply::Dropped(self.local.remove_chunks(&self.unused(from, chunks)?).await?)
             }
             Request::Confirm { epoch, keys } if keys.len() <= LIST_MAX => {
                 let meta = self.namespace.get()?;
@@ -199,7 +198,7 @@ impl ShardService {
                 Reply::List(page.into_iter().map(|(key, held)| (key, held.len)).collect())
             }
             Request::Status => Reply::Status(Box::new((self.status)())),
-            Request::Free => Reply::Free(self.local.space().await?.free),
+            Request::Free => Reply::Free(self.local.free().await?),
         };
         Ok((reply, Bytes::new()))
     }

@@ -11,9 +11,13 @@ use hfcache_base::planted::{Bug, planted};
 use hfcache_base::seam::{Disk, Space};
 use hfcache_base::{Error, Kind, Partition, Result};
 use parking_lot::{Mutex, RwLock};
+use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+
+/// The file that tests a disk.
+pub(crate) const PROBE: &str = "tmp/probe";
 
 #[derive(Debug, Default)]
 pub struct Scan {
@@ -33,23 +37,76 @@ fn create_partitions(disk: &dyn Disk, shards: &Path) -> Result<()> {
     created.or_else(|e| if e.kind() == Kind::NoSpace { Ok(()) } else { Err(e) })
 }
 
-struct ShardDisk {
-    root: PathBuf,
+/// What is wrong with a disk.
+#[derive(Clone, Debug)]
+pub(crate) enum Fault {
+    /// Its shards can still be read.
+    Unwritable(String),
+    Unreadable(String),
+    /// Reads do not return.
+    Hangs,
+}
+
+impl Fault {
+    pub fn loses_shards(&self) -> bool {
+        !matches!(self, Self::Unwritable(_))
+    }
+}
+
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unwritable(why) | Self::Unreadable(why) => f.write_str(why),
+            Self::Hangs => f.write_str("it does not respond"),
+        }
+    }
+}
+
+pub(crate) struct ShardDisk {
+    pub root: PathBuf,
+    /// What the administrator wants. Never [`DiskUse::Unusable`].
     how: Mutex<DiskUse>,
+    fault: Mutex<Option<Fault>>,
+    /// It worked when it was added, and is not being probed yet.
+    is_new: AtomicBool,
+    /// It reports free space, but refuses files: it has no inodes left, or a quota.
+    is_exhausted: AtomicBool,
+    /// Shards written since the start.
+    written: AtomicU64,
 }
 
 impl ShardDisk {
-    fn new(root: PathBuf, how: DiskUse) -> Arc<Self> {
-        Arc::new(Self { root, how: Mutex::new(how) })
+    fn new(root: PathBuf, unusable: Option<String>) -> Arc<Self> {
+        Arc::new(Self {
+            root,
+            how: Mutex::new(DiskUse::Normal),
+            is_new: AtomicBool::new(unusable.is_none()),
+            fault: Mutex::new(unusable.map(Fault::Unreadable)),
+            is_exhausted: AtomicBool::new(false),
+            written: AtomicU64::new(0),
+        })
     }
 
-    fn is(&self, how: &DiskUse) -> bool {
-        *self.how.lock() == *how
+    pub fn fault(&self) -> Option<Fault> {
+        self.fault.lock().clone()
     }
 
-    /// Whether its shards can be read.
-    fn has_shards(&self) -> bool {
-        matches!(*self.how.lock(), DiskUse::Normal | DiskUse::Draining)
+    pub fn set_fault(&self, fault: Option<Fault>) {
+        *self.fault.lock() = fault;
+    }
+
+    pub fn written(&self) -> u64 {
+        self.written.load(Ordering::Relaxed)
+    }
+
+    fn state(&self) -> DiskUse {
+        let how = self.how.lock().clone();
+        let fault = self.fault().filter(|_| how != DiskUse::Removed);
+        fault.map_or(how, |fault| DiskUse::Unusable(fault.to_string()))
+    }
+
+    fn is_writable(&self) -> bool {
+        self.state() == DiskUse::Normal
     }
 }
 
@@ -58,7 +115,7 @@ fn prepare(disk: &dyn Disk, root: &Path) -> Result<()> {
     for dir in ["shards", "tmp"] {
         disk.create_dir(&root.join(dir))?;
     }
-    for left in disk.list(&root.join("tmp"))? {
+    for left in disk.list(&root.join("tmp"))?.into_iter().filter(|left| !left.ends_with(PROBE)) {
         disk.remove(&left)?;
     }
     create_partitions(disk, &root.join("shards"))?;
@@ -66,11 +123,13 @@ fn prepare(disk: &dyn Disk, root: &Path) -> Result<()> {
 }
 
 pub struct ShardFiles {
-    disk: Arc<dyn Disk>,
+    pub(crate) disk: Arc<dyn Disk>,
     /// They keep their numbers, also when they are removed.
     disks: RwLock<Vec<Arc<ShardDisk>>>,
     reserve: u64,
     nonce: AtomicU64,
+    /// Shards for which no disk had space.
+    refusals: AtomicU64,
     /// Hot copies, which give way to shards on the same disk.
     hot: Weak<Hot>,
 }
@@ -88,18 +147,19 @@ impl ShardFiles {
     ) -> Result<Self> {
         let (mut disks, count) = (Vec::new(), roots.len() + unusable.len());
         for root in roots {
-            let how = match prepare(disk.as_ref(), &root) {
+            let unusable = match prepare(disk.as_ref(), &root) {
                 Err(e) if count == 1 => return Err(e),
                 Err(e) => {
                     tracing::error!(disk = %root.display(), error = %e, "cannot use this disk");
-                    DiskUse::Unusable(e.to_string())
+                    Some(e.to_string())
                 }
-                Ok(()) => DiskUse::Normal,
+                Ok(()) => None,
             };
-            disks.push(ShardDisk::new(root, how));
+            disks.push(ShardDisk::new(root, unusable));
         }
-        disks.extend(unusable.into_iter().map(|(root, why)| ShardDisk::new(root, DiskUse::Unusable(why))));
-        Ok(Self { disk, disks: RwLock::new(disks), reserve, nonce: AtomicU64::new(0), hot })
+        disks.extend(unusable.into_iter().map(|(root, why)| ShardDisk::new(root, Some(why))));
+        let (nonce, refusals) = Default::default();
+        Ok(Self { disk, disks: RwLock::new(disks), reserve, nonce, refusals, hot })
     }
 
     /// Starts to use another disk, or one that was unusable, drained or removed. Returns its number.
@@ -107,10 +167,10 @@ impl ShardFiles {
         prepare(self.disk.as_ref(), root)?;
         let mut disks = self.disks.write();
         if let Some(at) = disks.iter().position(|disk| disk.root == root) {
-            *disks[at].how.lock() = DiskUse::Normal;
+            disks[at] = ShardDisk::new(root.to_owned(), None);
             return Ok(at);
         }
-        disks.push(ShardDisk::new(root.to_owned(), DiskUse::Normal));
+        disks.push(ShardDisk::new(root.to_owned(), None));
         Ok(disks.len() - 1)
     }
 
@@ -120,7 +180,34 @@ impl ShardFiles {
 
     /// The directories of all disks, and how they are used, by number.
     pub fn disks(&self) -> Vec<(PathBuf, DiskUse)> {
-        self.disks.read().iter().map(|disk| (disk.root.clone(), disk.how.lock().clone())).collect()
+        self.disks.read().iter().map(|disk| (disk.root.clone(), disk.state())).collect()
+    }
+
+    /// The disks that were added since the last call, with their numbers.
+    pub(crate) fn take_new(&self) -> Vec<(usize, Arc<ShardDisk>)> {
+        let disks = self.disks.read();
+        let is_new = |(_, disk): &(usize, &Arc<ShardDisk>)| disk.is_new.swap(false, Ordering::Relaxed);
+        disks.iter().enumerate().filter(is_new).map(|(at, disk)| (at, disk.clone())).collect()
+    }
+
+    /// Calls `act`, unless this disk was removed or another one has taken its number. Returns whether it did.
+    pub(crate) fn while_used(&self, at: usize, disk: &Arc<ShardDisk>, act: impl FnOnce()) -> bool {
+        let disks = self.disks.read();
+        (Arc::ptr_eq(&disks[at], disk) && disk.state() != DiskUse::Removed).then(act).is_some()
+    }
+
+    pub(crate) fn hangs(&self, at: usize) -> bool {
+        matches!(self.at(at).fault(), Some(Fault::Hangs))
+    }
+
+    /// Notes whether a small file has just been refused for lack of space. Only blocks if so.
+    pub(crate) fn set_exhausted(&self, disk: &ShardDisk, is_refused: bool) {
+        let has_space = || self.disk.space(&disk.root).is_ok_and(|space| space.free > self.reserve);
+        disk.is_exhausted.store(is_refused && has_space(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn refusals(&self) -> u64 {
+        self.refusals.load(Ordering::Relaxed)
     }
 
     fn at(&self, at: usize) -> Arc<ShardDisk> {
@@ -131,11 +218,12 @@ impl ShardFiles {
     pub fn scan(&self) -> Result<Scan> {
         let mut scan = Scan::default();
         let disks = self.disks.read().clone();
-        for (at, disk) in disks.iter().enumerate().filter(|(_, disk)| disk.has_shards()) {
+        for (at, disk) in disks.iter().enumerate().filter(|(_, disk)| disk.fault().is_none()) {
             match self.scan_one(at, &mut scan) {
                 Err(e) if disks.len() > 1 => {
                     tracing::error!(disk = %disk.root.display(), error = %e, "cannot use this disk");
-                    *disk.how.lock() = DiskUse::Unusable(e.to_string());
+                    disk.set_fault(Some(Fault::Unreadable(e.to_string())));
+                    disk.is_new.store(false, Ordering::Relaxed);
                 }
                 done => done?,
             }
@@ -164,7 +252,7 @@ impl ShardFiles {
         self.at(at).root.join("shards").join(key.directory())
     }
 
-    fn path(&self, at: usize, key: ShardKey) -> PathBuf {
+    pub(crate) fn path(&self, at: usize, key: ShardKey) -> PathBuf {
         self.dir(at, key).join(key.file_name())
     }
 
@@ -179,7 +267,10 @@ impl ShardFiles {
                 None => free,
             }
         };
-        self.disks.read().iter().filter(|disk| disk.is(&DiskUse::Normal)).map(free).sum()
+        // Not under the lock, because a disk may hang.
+        let disks = self.disks.read().clone();
+        let takes = |disk: &&Arc<ShardDisk>| disk.is_writable() && !disk.is_exhausted.load(Ordering::Relaxed);
+        disks.iter().filter(takes).map(free).sum()
     }
 
     /// Size and free space of one disk.
@@ -191,6 +282,9 @@ impl ShardFiles {
     /// different order, so that they fill evenly, and skips full ones.
     pub fn write(&self, header: &Header, parts: &[Bytes]) -> Result<usize> {
         let mut order = self.writable();
+        if order.is_empty() {
+            return Err(no_disk());
+        }
         order.sort_by_key(|at| mix(header.key.chunk.0 ^ mix(*at as u64)));
         let need = header.file_len() + 4_096;
         let mut last = Error::new(Kind::NoSpace, "all disks are full");
@@ -199,15 +293,18 @@ impl ShardFiles {
                 continue;
             }
             match self.write_to(at, header, parts).doing(|| format!("write shard {}", header.key)) {
-                Ok(()) => return Ok(at),
+                Ok(()) => {
+                    self.at(at).written.fetch_add(1, Ordering::Relaxed);
+                    return Ok(at);
+                }
+                Err(e) if e.kind().is_full() => last = Error::new(Kind::NoSpace, e.to_string()),
                 Err(e) => {
-                    if e.kind() != Kind::NoSpace {
-                        self.note_failure(at, &e);
-                    }
+                    self.note_failure(at, &e);
                     last = e;
                 }
             }
         }
+        self.refusals.fetch_add(u64::from(last.kind() == Kind::NoSpace), Ordering::Relaxed);
         Err(last)
     }
 
@@ -216,7 +313,7 @@ impl ShardFiles {
         let disk = self.at(at);
         tracing::error!(disk = %disk.root.display(), "cannot write: {e}");
         if self.writable().iter().any(|other| *other != at) {
-            *disk.how.lock() = DiskUse::Unusable(format!("cannot write: {e}"));
+            disk.fault.lock().get_or_insert_with(|| Fault::Unwritable(format!("cannot write: {e}")));
         }
     }
 
@@ -226,9 +323,14 @@ impl ShardFiles {
         self.writable().into_iter().any(|at| self.has_room(at, need))
     }
 
+    /// Whether any disk takes shards if it has space. Does not block.
+    pub(crate) fn has_writable(&self) -> bool {
+        !self.writable().is_empty()
+    }
+
     fn writable(&self) -> Vec<usize> {
         let disks = self.disks.read();
-        (0..disks.len()).filter(|at| disks[*at].is(&DiskUse::Normal)).collect()
+        (0..disks.len()).filter(|at| disks[*at].is_writable()).collect()
     }
 
     fn has_room(&self, at: usize, need: u64) -> bool {
@@ -279,7 +381,10 @@ impl ShardFiles {
     }
 
     fn read_inner(&self, at: usize, key: ShardKey, first: u32, count: u32) -> Result<(Header, Bytes)> {
-        let file = self.disk.open(&self.path(at, key), false)?;
+        if self.hangs(at) {
+            return Err(Error::new(Kind::Io, "its disk does not respond"));
+        }
+        let file = self.disk.open_to_read(&self.path(at, key))?;
         let mut head = [0u8; HEADER_LARGE];
         let got = file.read_at(&mut head, 0)?;
         let header = Header::decode(&head[..got])?;
@@ -307,8 +412,17 @@ impl ShardFiles {
         Ok((header, data))
     }
 
-    /// Removes a shard. It may reappear after a crash, which is harmless.
+    /// Removes a shard. It may reappear after a crash, which is harmless. On a disk with a fault it stays, and is found
+    /// again if that disk comes back.
     pub fn remove(&self, at: usize, key: ShardKey) -> Result<()> {
+        if self.at(at).fault().is_some() {
+            return Ok(());
+        }
         self.disk.remove(&self.path(at, key)).doing(|| format!("remove shard {key}"))
     }
+}
+
+/// Not [`Kind::NoSpace`]: writers go on without such a node, as they do without one that is down.
+pub(crate) fn no_disk() -> Error {
+    Error::new(Kind::Io, "this node has no usable disk")
 }

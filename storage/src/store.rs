@@ -9,8 +9,10 @@ use crate::namespace::Namespace;
 use crate::pace::Pace;
 use crate::pass_on::{PassOn, Received};
 use crate::pool::IoPool;
+use crate::probe::Prober;
 use crate::put::Putter;
 use crate::recode::Recoder;
+use crate::room::{Room, RoomMeter};
 use crate::scrub::{ScrubOrder, ScrubProgress, Scrubber};
 use crate::service::ShardService;
 use crate::shard_files::ShardFiles;
@@ -102,6 +104,7 @@ pub struct Store {
     hot: Arc<Hot>,
     upkeep: Arc<Upkeep>,
     free_space: Arc<FreeSpace>,
+    room: RoomMeter,
     /// `None` if this node stores no shards.
     scrubber: Option<Arc<Scrubber>>,
     /// Ends after [`Upkeep::stop`].
@@ -120,8 +123,9 @@ impl Store {
         let pool = Arc::new(IoPool::new("read", threads, threads * 32)?);
         let writers = Arc::new(IoPool::new("write", threads, threads * 32)?);
         let (readers, shards_clock) = (pool.clone(), clock.clone());
+        let floors = Floors { evict: hot_floor.max(2 * reserve), refuse: 2 * reserve };
+        let (staging_disk, staging) = (disk.clone(), (dir.clone(), floors.refuse));
         let open = move || {
-            let floors = Floors { evict: hot_floor.max(2 * reserve), refuse: 2 * reserve };
             let hot = Hot::open(disk.clone(), dir.join("hot"), floors, continues)?;
             if !storage {
                 return Ok((hot, None));
@@ -149,7 +153,16 @@ impl Store {
         let putter = Arc::new(Putter { holders: holders.clone(), pool: pool.clone() });
         let pass_on = PassOn { received, pool: pool.clone(), clock: clock.clone() };
         net.serve(ServiceId::Cells, Arc::new(pass_on));
-        let upkeep = Arc::new(Upkeep::new(holders.clone(), fetcher.clone(), pool, rng, pace));
+        let room = RoomMeter {
+            local: local.clone(),
+            hot: hot.clone(),
+            disk: staging_disk,
+            staging,
+            pool: pool.clone(),
+            clock: clock.clone(),
+            shortages: Mutex::default(),
+        };
+        let upkeep = Arc::new(Upkeep::new(holders.clone(), fetcher.clone(), pool, rng.clone(), pace));
         let free_space = Arc::new(FreeSpace {
             holders: holders.clone(),
             every: pace.free_space,
@@ -159,7 +172,10 @@ impl Store {
         });
         let scrubber =
             local.clone().map(|local| Arc::new(Scrubber::new(local, clock.clone(), scrub, scrubbed)));
+        let mut tasks = JoinSet::new();
         if let Some(local) = local {
+            let prober = Prober { local: local.clone(), upkeep: upkeep.clone(), rng, every: pace.probe };
+            tasks.spawn(async move { prober.run().await });
             let status = upkeep.clone();
             let status = Box::new(move || status.redundancy());
             let service = ShardService { me: net.me(), local, namespace, readers: Mutex::default(), status };
@@ -172,9 +188,10 @@ impl Store {
             hot,
             upkeep,
             free_space,
+            room,
             scrubber,
             upkeep_task: Mutex::default(),
-            tasks: Mutex::default(),
+            tasks: Mutex::new(tasks),
         }))
     }
 
@@ -253,6 +270,22 @@ impl Store {
             Some(local) => local.space().await,
             None => Ok(Space::default()),
         }
+    }
+
+    /// How many of its missing shards cannot be rebuilt, because too few others are left.
+    pub fn lost_shards(&self) -> u64 {
+        self.upkeep.lost()
+    }
+
+    /// Whether this node has room for new data.
+    pub async fn room(&self) -> Result<Room> {
+        self.room.measure().await
+    }
+
+    /// Whether too few nodes have space for new chunks.
+    pub async fn is_cluster_full(&self) -> bool {
+        self.free_space.refresh().await;
+        self.free_space.is_full()
     }
 
     fn local(&self) -> Result<&Arc<LocalShards>> {

@@ -28,7 +28,10 @@ use tracing::instrument;
 
 /// Most events and unfinished chunks to remember. Beyond that, a full pass finds the rest.
 const REMEMBER_MAX: usize = 65_536;
-/// Chunks per step of a full pass.
+/// Most freed chunks to remember: those of two minutes in which files are deleted as fast as possible. A full pass only finds
+/// the rest after the grace period.
+const FREED_MAX: usize = 1 << 20;
+/// Chunks per step of a full pass, and of deleting.
 const PAGE: usize = 1_000;
 /// Chunks per batch of work. New events are handled between batches.
 const BATCH: usize = 64;
@@ -72,6 +75,8 @@ impl Missing {
 #[derive(Default)]
 struct Seen {
     missing: Missing,
+    /// Missing shards that could not be rebuilt, because too few others are left.
+    lost: u64,
     surplus: u64,
     busy: bool,
     passes: u64,
@@ -193,6 +198,11 @@ impl Upkeep {
         (repairer.rebuilt.load(Ordering::Relaxed), repairer.rebuilt_bytes.load(Ordering::Relaxed))
     }
 
+    /// How many of the missing shards cannot be rebuilt, because too few others are left.
+    pub fn lost(&self) -> u64 {
+        self.seen.lock().lost
+    }
+
     pub fn repair_work(&self) -> RepairWork {
         let rebuilt = self.rebuilt();
         let (missing_shards, missing_bytes) = self.seen.lock().missing.left(rebuilt);
@@ -277,12 +287,13 @@ impl Upkeep {
 
     async fn step(&self, repairer: &Repairer, round: &mut Round) -> Result<()> {
         let meta = self.holders.namespace.get()?;
+        // Before anything leaves the inbox, so that there is no moment in which work seems to be done.
+        self.seen.lock().busy = true;
         self.news(repairer, &*meta, round)?;
         self.free(repairer, &*meta).await?;
         let now = self.holders.clock.now();
         let asked = std::mem::take(&mut self.inbox.lock().full_pass);
         if asked || now >= round.next_pass {
-            self.seen.lock().busy = true;
             if let Err(e) = self.full_pass(repairer, &*meta, round).await {
                 self.inbox.lock().full_pass |= asked;
                 return Err(e);
@@ -300,7 +311,7 @@ impl Upkeep {
         }
         if round.todo.is_empty() {
             let mut seen = self.seen.lock();
-            (seen.missing, seen.surplus, seen.busy) = (Missing::default(), 0, false);
+            (seen.missing, seen.lost, seen.surplus, seen.busy) = (Missing::default(), 0, 0, false);
         }
         Ok(())
     }
@@ -329,30 +340,37 @@ impl Upkeep {
             }
         }
         if round.todo.len() > before {
-            self.seen.lock().busy = true;
             (round.retry, round.next_try) = (self.pace.retry_min, now);
         }
         Ok(())
     }
 
-    /// Deletes freed chunks after their delay.
+    /// Deletes the freed chunks whose delay is over. Leaves those that become due meanwhile, so that repairs get their turn.
     async fn free(&self, repairer: &Repairer, meta: &dyn Meta) -> Result<()> {
-        loop {
-            let now = self.holders.clock.now();
-            let due = {
-                let mut inbox = self.inbox.lock();
-                match inbox.freed.front() {
-                    Some((_, due)) if *due <= now => inbox.freed.pop_front(),
-                    _ => None,
-                }
+        let now = self.holders.clock.now();
+        while !self.stopped() {
+            let due: Vec<ChunkId> = {
+                let freed = &mut self.inbox.lock().freed;
+                let count = freed.iter().take(PAGE).take_while(|(_, due)| *due <= now).count();
+                freed.drain(..count).map(|(id, _)| id).collect()
             };
-            let Some((id, _)) = due else { return Ok(()) };
-            let known = meta.read_stale().chunk(id)?.is_some();
-            if !known && let Err(e) = repairer.local.remove_chunk(id).await {
-                // The next full pass tries again.
-                tracing::warn!(chunk = %id, "cannot delete freed chunk: {e}");
+            if due.is_empty() {
+                break;
             }
+            let mut unused = Vec::with_capacity(due.len());
+            {
+                let view = meta.read_stale();
+                for id in due {
+                    unused.extend(view.chunk(id)?.is_none().then_some(id));
+                }
+            }
+            if let Err(e) = repairer.local.remove_chunks(&unused).await {
+                // The next full pass tries again.
+                tracing::warn!("cannot delete freed chunks: {e}");
+            }
+            tokio::task::yield_now().await;
         }
+        Ok(())
     }
 
     /// Compares all shards on this node with what it should have.
@@ -404,12 +422,12 @@ impl Upkeep {
                     self.remember(round, chunk);
                 }
             }
-            for key in garbage {
-                tracing::info!(shard = %key, "deleting shard of an unused chunk");
-                // A disk that cannot delete must not stop the repair of other shards. The next pass tries again.
-                if let Err(e) = local.remove(key).await {
-                    undeleted.get_or_insert(e);
-                }
+            if !garbage.is_empty() {
+                tracing::info!(shards = garbage.len(), "deleting shards of unused chunks");
+            }
+            // A disk that cannot delete must not stop the repair of other shards. The next pass tries again.
+            if let Err(e) = local.remove(&garbage).await {
+                undeleted.get_or_insert(e);
             }
             after = upto;
             if upto.0 == u64::MAX {
@@ -434,11 +452,13 @@ impl Upkeep {
     async fn work(&self, repairer: &Repairer, meta: &dyn Meta, round: &mut Round) -> Result<bool> {
         let order = repairer.by_urgency(&meta.map(), round.todo.values().copied().collect()).await;
         let mut progress = false;
-        let (mut missing, mut surplus) = (Missing::default(), 0);
+        let (mut missing, mut lost, mut surplus) = (Missing::default(), 0, 0);
         for batch in order.chunks(BATCH) {
             if self.stopped() {
                 return Ok(progress);
             }
+            // A long repair must not keep the space of deleted files, which it may need.
+            self.free(repairer, meta).await?;
             let (began, is_read) = (self.holders.clock.now(), repairer.local.is_read());
             // They may have been freed or given more copies in the meantime.
             let mut chunks = Vec::with_capacity(batch.len());
@@ -459,7 +479,7 @@ impl Upkeep {
                 (true, true) => self.pace.concurrency / 4,
                 (true, false) => 1,
             };
-            repairer.repair(&meta.map(), &chunks, at_once, || self.stopped()).await;
+            lost += repairer.repair(&meta.map(), &chunks, at_once, || self.stopped()).await;
             repairer.prune(meta, &chunks).await;
             let map = meta.map();
             for chunk in chunks {
@@ -478,7 +498,7 @@ impl Upkeep {
         }
         missing.rebuilt = self.rebuilt();
         let mut seen = self.seen.lock();
-        (seen.missing, seen.surplus) = (missing, surplus);
+        (seen.missing, seen.lost, seen.surplus) = (missing, lost, surplus);
         Ok(progress)
     }
 }
@@ -495,7 +515,7 @@ impl ChangeSink for Upkeep {
                 Change::ChunkAdded(chunk) if inbox.added.len() < REMEMBER_MAX => {
                     inbox.added.push_back(*chunk)
                 }
-                Change::ChunkFreed(id) if inbox.freed.len() < REMEMBER_MAX => {
+                Change::ChunkFreed(id) if inbox.freed.len() < FREED_MAX => {
                     let due = self.holders.clock.now().after(self.pace.freed_delay);
                     inbox.freed.push_back((*id, due));
                 }

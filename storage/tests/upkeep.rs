@@ -363,6 +363,32 @@ async fn more_parity_is_made_when_the_cluster_can_afford_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn parity_follows_the_size_of_the_cluster() {
+    let mut cluster = Cluster::new(4).await;
+    let mut chunks = Vec::new();
+    for _ in 0..8 {
+        chunks.push(cluster.put(1, 2 * MIB + 3).await);
+        chunks.push(cluster.put(1, 9_000).await);
+    }
+    cluster.kill(4).await;
+    cluster.state.run(Op::RemoveNode(NodeId(4)));
+    cluster.settle().await;
+    for chunk in &chunks {
+        assert_eq!(chunk.scheme.parity, 2);
+        at_home(&cluster, ChunkRef { scheme: Scheme { parity: 1, ..chunk.scheme }, ..*chunk });
+        cluster.check(2, *chunk).await;
+    }
+    cluster.join(5).await;
+    cluster.settle().await;
+    cluster.kill(1).await;
+    cluster.kill(2).await;
+    for chunk in chunks {
+        at_home(&cluster, chunk);
+        cluster.check(5, chunk).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_surplus_shard_stays_while_its_home_is_away() {
     let mut cluster = Cluster::new(4).await;
     cluster.kill(2).await;

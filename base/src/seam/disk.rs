@@ -51,6 +51,14 @@ pub trait DiskFile: Send + Sync {
 pub trait Disk: Send + Sync + 'static {
     /// Opens a file for reading and writing; `create` creates or truncates it.
     fn open(&self, path: &Path, create: bool) -> Result<Box<dyn DiskFile>>;
+    /// Opens a file that is only read, which also works on a read-only file system.
+    fn open_to_read(&self, path: &Path) -> Result<Box<dyn DiskFile>> {
+        self.open(path, false)
+    }
+    /// Reads up to `len` bytes from the start of a file. Asks the device, even if they are cached.
+    fn read_uncached(&self, path: &Path, len: usize) -> Result<Bytes> {
+        self.open_to_read(path)?.read_bytes(0, len)
+    }
     /// Opens a file that nobody else may open like this, and creates it if it does not exist. [`crate::Kind::Busy`] if it
     /// is open.
     fn open_alone(&self, path: &Path) -> Result<Box<dyn DiskFile>>;

@@ -160,6 +160,12 @@ impl Cluster {
 
     /// A new node must have the next number.
     pub async fn start(&mut self, node: u64, storage: bool) {
+        let store = self.open(node, |options| options.storage = storage).await;
+        self.attach(node, store, storage);
+    }
+
+    /// The first half of a start: the store responds, but has no namespace yet.
+    pub async fn open(&mut self, node: u64, change: impl FnOnce(&mut StoreOptions)) -> Arc<Store> {
         let net = self.wires.plug(NodeId(node), Power::default());
         let disk = self.disks.entry(node).or_default().clone();
         let mut options = StoreOptions::new(
@@ -169,7 +175,6 @@ impl Cluster {
             SimClock::exact(),
             Arc::new(Dice::new(node, "store")),
         );
-        options.storage = storage;
         options.threads = 2;
         options.reserve = 1 << 20;
         options.hot_floor = 1 << 20;
@@ -181,8 +186,11 @@ impl Cluster {
             full_pass: Duration::from_millis(300),
             ..Pace::default()
         };
+        change(&mut options);
+        Store::open(options).await.unwrap()
+    }
 
-        let store = Store::open(options).await.unwrap();
+    pub fn attach(&mut self, node: u64, store: Arc<Store>, storage: bool) {
         // Only now, so that nobody calls it too early.
         let join = || Arc::new(NodeMeta::new(&self.state, SimClock::exact(), storage));
         let meta: Arc<dyn Meta> = self.metas.entry(node).or_insert_with(join).clone();
@@ -217,7 +225,12 @@ impl Cluster {
 
     /// Makes a file of a chunk that this node has stored.
     pub fn commit(&self, at: u64, chunk: ChunkRef) {
-        let (parent, name) = (InodeId::ROOT, chunk.id.to_string().into_bytes());
+        self.commit_all(at, &[chunk]);
+    }
+
+    /// The same for several chunks of one length. The file belongs to the first one.
+    pub fn commit_all(&self, at: u64, chunks: &[ChunkRef]) {
+        let (parent, name) = (InodeId::ROOT, chunks[0].id.to_string().into_bytes());
         let create = Op::Create {
             parent,
             name,
@@ -229,10 +242,12 @@ impl Cluster {
             exclusive: true,
         };
         let Ok(Reply::Entry { attr, .. }) = self.metas[&at].apply(create) else { panic!("create a file") };
-        let pieces = vec![Piece::Chunk(Extent { offset: 0, len: chunk.len, chunk_offset: 0, chunk })];
-        self.metas[&at]
-            .apply(Op::Commit { ino: attr.ino, pieces, size: chunk.len.into(), mtime: None, base: None })
-            .unwrap();
+        let len = chunks[0].len;
+        let piece = |(n, chunk): (u64, &ChunkRef)| {
+            Piece::Chunk(Extent { offset: n * u64::from(len), len, chunk_offset: 0, chunk: *chunk })
+        };
+        let (pieces, size) = ((0..).zip(chunks).map(piece).collect(), chunks.len() as u64 * u64::from(len));
+        self.metas[&at].apply(Op::Commit { ino: attr.ino, pieces, size, mtime: None, base: None }).unwrap();
     }
 
     pub async fn put(&self, at: u64, len: usize) -> ChunkRef {
