@@ -72,6 +72,14 @@ groups:
           summary: "the disks of {{ $labels.instance }} are nearly full, or will be within a day"
           runbook: docs/runbook.md#hfcachediskfullsoon
 
+      - alert: HfcacheWritesFail
+        expr: count by (job, reason) (hfcache_writes_fail > 0)
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "writes fail on {{ $value }} nodes for lack of {{ $labels.reason }}; see `hfcache status`"
+          runbook: docs/runbook.md#hfcachewritesfail
+
       - alert: HfcacheClockWrong
         expr: abs(hfcache_clock_offset_seconds) > 2
         for: 10m

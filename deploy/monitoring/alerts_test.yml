@@ -14,6 +14,7 @@ tests:
       - { series: 'hfcache_disk_free_bytes{job="hfcache", instance="node1"}', values: "900x600" }
       - { series: 'hfcache_disk_capacity_bytes{job="hfcache", instance="node1"}', values: "1000x600" }
       - { series: 'hfcache_unusable_disks{job="hfcache", instance="node1"}', values: "0x600" }
+      - { series: 'hfcache_writes_fail{job="hfcache", instance="node1", reason="space"}', values: "0x600" }
       - { series: 'hfcache_metadata_differs{job="hfcache", instance="node1"}', values: "0x600" }
       - { series: 'hfcache_wanted_repositories{job="hfcache", instance="node1"}', values: "0x600" }
       - { series: 'hfcache_clock_offset_seconds{job="hfcache", instance="node1"}', values: "-0.3x600" }
@@ -112,6 +113,22 @@ tests:
             exp_annotations:
               summary: the disks of node1 are nearly full, or will be within a day
               runbook: docs/runbook.md#hfcachediskfullsoon
+
+  - name: a quota that is used up is one alert, however many nodes see it
+    interval: 1m
+    input_series:
+      - { series: 'hfcache_writes_fail{job="hfcache", instance="node1", reason="space"}', values: "1 0x20" }
+      - { series: 'hfcache_writes_fail{job="hfcache", instance="node1", reason="quota"}', values: "0 0 1x20" }
+      - { series: 'hfcache_writes_fail{job="hfcache", instance="node2", reason="quota"}', values: "0 0 1x20" }
+    alert_rule_test:
+      - { eval_time: 3m, alertname: HfcacheWritesFail }
+      - eval_time: 5m
+        alertname: HfcacheWritesFail
+        exp_alerts:
+          - exp_labels: { severity: warning, job: hfcache, reason: quota }
+            exp_annotations:
+              summary: writes fail on 2 nodes for lack of quota; see `hfcache status`
+              runbook: docs/runbook.md#hfcachewritesfail
 
   - name: a disk is not mounted after a restart
     interval: 1m

@@ -94,6 +94,10 @@ fn the_reason_is_named() {
         code == Some(1) && report["why"].as_str().expect("text").starts_with("Data is lost: 1 of 1"),
         "{report}"
     );
+    eventually("status does not promise to rebuild it", SOON, || {
+        let problems = cluster.status(1)["problems"].to_string();
+        problems.contains("2 missing shards cannot be rebuilt") && !problems.contains("rebuilding")
+    });
     let (code, found) = ask(&cluster, 1, &["fsck"]);
     let path = cluster.path(1, BLOB);
     let path = path.to_str().expect("a UTF-8 path");

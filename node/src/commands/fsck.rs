@@ -89,7 +89,8 @@ fn describe(found: &Findings, files: &[UnreadableFile]) -> String {
         });
     } else if !files.is_empty() {
         lines.push(
-            "All nodes are reachable, so the data is lost. Delete these files, and download them again."
+            "All nodes are reachable, so the data is lost, unless `hfcache status` names a disk that can be mounted again. Otherwise, \
+             delete these files, and download them again."
                 .into(),
         );
     }

@@ -1,20 +1,53 @@
 //! Metrics that describe a state. They are measured when somebody asks.
 
 use super::RunningNode;
+use super::quotas::{used_ratio, used_up};
 use crate::metrics;
 use ::metrics::gauge;
-use hfcache_base::NodeState;
+use hfcache_base::meta::Subject;
 use hfcache_base::seam::Health;
+use hfcache_base::{NodeState, Result};
 use hfcache_files::Files;
 use hfcache_hub::{User, missing_repos};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+fn gauge_if(is: bool) -> f64 {
+    f64::from(u8::from(is))
+}
+
 impl RunningNode {
+    fn measure_quotas(&self) -> Result<()> {
+        let on_cache = self.cache_quotas()?;
+        let on_cache = || on_cache.iter().map(|found| &found.quota);
+        gauge!("hfcache_cache_quota_used_ratio").set(on_cache().map(used_ratio).fold(0.0, f64::max));
+        let is_used_up = on_cache().any(|quota| used_up(quota).is_some());
+        gauge!("hfcache_writes_fail", "reason" => "quota").set(gauge_if(is_used_up));
+        let (mut directories, mut users, mut groups) = (0, 0, 0);
+        for quota in self.meta.read_stale().quotas()?.iter().filter(|quota| used_up(quota).is_some()) {
+            match quota.subject {
+                Subject::Tree(_) => directories += 1,
+                Subject::User(_) => users += 1,
+                Subject::Group(_) => groups += 1,
+            }
+        }
+        for (kind, count) in [("directory", directories), ("user", users), ("group", groups)] {
+            gauge!("hfcache_used_up_quotas", "kind" => kind).set(f64::from(count));
+        }
+        Ok(())
+    }
+
     /// All metrics of this node in the Prometheus text format.
     pub async fn metrics(&self) -> String {
-        let facts = self.facts();
-        let gauge_if = |is: bool| f64::from(u8::from(is));
+        let facts = self.fresh_facts().await;
+        let is_full = facts.staging_full
+            || facts.disk_full && self.meta.status().voters.contains(&self.net.me())
+            // Nodes that only mount may be many, and should not keep connections open for this.
+            || self.config.storage && self.store.is_cluster_full().await;
+        gauge!("hfcache_writes_fail", "reason" => "space").set(gauge_if(is_full));
+        if let Err(e) = self.measure_quotas() {
+            tracing::debug!(error = %e, "read the quotas");
+        }
         gauge!("hfcache_mounted").set(gauge_if(facts.mounted));
         gauge!("hfcache_quorum").set(gauge_if(facts.leased));
         gauge!("hfcache_metadata_differs").set(gauge_if(facts.metadata_differs));

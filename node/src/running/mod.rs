@@ -7,6 +7,7 @@ pub mod file_use;
 mod gauges;
 pub mod member_names;
 pub mod node_facts;
+pub mod quotas;
 pub mod read_ahead;
 pub mod repair_speed;
 pub mod schemes;
@@ -23,13 +24,12 @@ use activity::{Activity, Flow, Places, TrafficFacts};
 use async_trait::async_trait;
 use bytes::Bytes;
 use call::StatusRequest;
-use hfcache_base::limits::CHUNK_TARGET;
-use hfcache_base::seam::{Answer, Clock, Meta, Moment, Net, Service, Space};
+use hfcache_base::seam::{Answer, Clock, Meta, Moment, Net, Service};
 use hfcache_base::{Epoch, Error, InodeId, Kind, NodeId, Result};
 use hfcache_files::Files;
 use hfcache_net::Identity;
-use hfcache_storage::Store;
 use hfcache_storage::losses::{Losses, losses};
+use hfcache_storage::{Room, Store};
 use node_facts::{LeaveProgress, NodeFacts, ShardFacts, ask_traffic};
 use parking_lot::Mutex;
 use schemes::{SchemeCounter, SchemeCounts};
@@ -48,6 +48,8 @@ const LOOK_DEADLINE: Duration = Duration::from_secs(1);
 const TRAFFIC_DEADLINE: Duration = Duration::from_millis(1_500);
 /// How often to check free disk space.
 const CHECK_DISKS_EVERY: Duration = Duration::from_secs(5);
+/// How long a report waits for that. After this, the last result is used.
+const CHECK_DISKS_DEADLINE: Duration = Duration::from_millis(300);
 const SAVE_SCRUB_EVERY: Duration = Duration::from_secs(60);
 
 pub struct RunningNode {
@@ -67,7 +69,7 @@ pub struct RunningNode {
     pub disks: tokio::sync::Mutex<Vec<PathBuf>>,
     pub leaving: Leaving,
     /// Space on the disks of this node; see [`RunningNode::watch_disks`].
-    pub space: Mutex<Space>,
+    pub space: Mutex<Room>,
     pub schemes: SchemeCounter,
     pub activity: Activity,
     /// When this node was last seen to have a read lease.
@@ -89,21 +91,31 @@ impl RunningNode {
     /// Keeps [`RunningNode::space`] up to date.
     pub async fn watch_disks(self: Arc<Self>) {
         loop {
-            match self.store.capacity().await {
-                Ok(space) => {
-                    let before = std::mem::replace(&mut *self.space.lock(), space);
-                    match (is_full(before), is_full(space)) {
-                        (false, true) => tracing::warn!(
-                            "the disks are full, so new data goes to other nodes. Delete files, or add disks or nodes"
-                        ),
-                        (true, false) => tracing::info!("the disks have free space again"),
-                        _ => {}
-                    }
-                }
-                Err(e) => tracing::debug!(error = %e, "check free disk space"),
-            }
+            self.check_disks().await;
             self.clock.sleep(CHECK_DISKS_EVERY).await;
         }
+    }
+
+    async fn check_disks(&self) {
+        match self.store.room().await {
+            Ok(room) => {
+                let before = std::mem::replace(&mut *self.space.lock(), room);
+                match (before.shards_full, room.shards_full) {
+                    (false, true) => tracing::warn!(
+                        "the disks are full. Free space with `hfcache evict`, delete files, or add disks or nodes"
+                    ),
+                    (true, false) => tracing::info!("the disks have free space again"),
+                    _ => {}
+                }
+            }
+            Err(e) => tracing::debug!(error = %e, "check free disk space"),
+        }
+    }
+
+    /// Like [`RunningNode::facts`], with the space that is free right now.
+    pub async fn fresh_facts(&self) -> NodeFacts {
+        let _slow = tokio::time::timeout(CHECK_DISKS_DEADLINE, self.check_disks()).await;
+        self.facts()
     }
 
     /// Saves how far scrubbing has come, so that the next start continues there.
@@ -168,19 +180,21 @@ impl RunningNode {
     /// What this node reports to the others.
     pub fn facts(&self) -> NodeFacts {
         let (raft, hub) = (self.meta.status(), self.hub.get());
-        let space = *self.space.lock();
+        let room = *self.space.lock();
         let shards = self.config.storage.then(|| {
             let r = self.store.redundancy();
             ShardFacts {
                 held: r.shards,
                 bytes: r.bytes,
                 missing: r.missing,
+                lost: self.store.lost_shards().min(r.missing),
                 surplus: r.surplus,
                 checked: r.passes > 0 && r.idle,
                 epoch: Epoch(r.epoch),
                 damaged: r.corrupt_found,
                 rebuilt: r.rebuilt,
-                full: is_full(space),
+                full: room.shards_full,
+                no_disk: room.no_disk,
                 repair: self.activity.repair(),
             }
         });
@@ -196,10 +210,11 @@ impl RunningNode {
                 .then(|| self.clock.now().since(*self.last_lease.lock()).as_secs()),
             applied: raft.applied,
             wall: self.clock.wall(),
-            capacity: space.total,
-            free: space.free,
+            capacity: room.shards.total,
+            free: room.shards.free,
             leaving: self.leaving.progress.lock().clone(),
             disk_full: raft.disk_full,
+            staging_full: room.staging_full && !self.config.mount.read_only,
             metadata_differs: raft.differs,
             unusable_disks: self.store.unusable_disks(),
             hub: hub.map(|hub| hub.url.clone()).unwrap_or_default(),
@@ -242,11 +257,6 @@ impl RunningNode {
     }
 }
 
-/// Whether the disks are too full for new chunks.
-pub fn is_full(space: Space) -> bool {
-    space.total > 0 && space.free < u64::from(CHUNK_TARGET)
-}
-
 /// Serves [`hfcache_base::seam::ServiceId::Status`].
 #[async_trait]
 impl Service for RunningNode {
@@ -263,7 +273,7 @@ impl Service for RunningNode {
             StatusRequest { read: Some(part), .. } => serde_json::to_vec(&self.read_part(part).await?),
             StatusRequest { file_use: Some(ino), .. } => serde_json::to_vec(&self.file_use(ino).await?),
             StatusRequest { traffic: true, .. } => serde_json::to_vec(&self.traffic()),
-            _ => serde_json::to_vec(&self.facts()),
+            _ => serde_json::to_vec(&self.fresh_facts().await),
         };
         let head = reply.map_err(|e| Error::new(Kind::Internal, "encode reply").with_source(e))?;
         Ok(Answer { head: head.into(), body: Bytes::new() })

@@ -38,6 +38,8 @@ pub struct NodeFacts {
     pub leaving: Option<LeaveProgress>,
     /// The disk with its metadata is nearly full.
     pub disk_full: bool,
+    /// Programs on it cannot write files, because the disk of its data directory is too full.
+    pub staging_full: bool,
     /// Its copy of the metadata differs from the leader's.
     pub metadata_differs: bool,
     /// Disks for stored data that cannot be used, and why.
@@ -71,6 +73,8 @@ pub struct ShardFacts {
     pub bytes: u64,
     /// Shards that should be here but are not yet.
     pub missing: u64,
+    /// Those of them that cannot be rebuilt, because too few other shards are left.
+    pub lost: u64,
     /// Shards that belong elsewhere, and are kept until they have been moved.
     pub surplus: u64,
     /// Whether all chunks have been checked against the cluster map of `epoch` and no work is left. Briefly unset
@@ -83,12 +87,21 @@ pub struct ShardFacts {
     pub rebuilt: u64,
     /// Its disks are too full for more shards.
     pub full: bool,
+    /// None of its disks can be used for new shards.
+    pub no_disk: bool,
     pub repair: RepairFacts,
+}
+
+impl ShardFacts {
+    /// How many shards it is rebuilding. The other missing ones need help.
+    pub fn rebuilding(&self) -> u64 {
+        if self.full || self.no_disk { 0 } else { self.missing.saturating_sub(self.lost) }
+    }
 }
 
 /// How long it takes until these nodes miss nothing. They work at the same time. `None` if that is unknown for one of them.
 pub fn repair_seconds_left<'a>(nodes: impl IntoIterator<Item = &'a ShardFacts>) -> Option<u64> {
-    let busy = nodes.into_iter().filter(|shards| shards.missing > 0 && !shards.full);
+    let busy = nodes.into_iter().filter(|shards| shards.rebuilding() > 0);
     let left: Option<Vec<u64>> = busy.map(|shards| shards.repair.seconds_left).collect();
     left?.into_iter().max()
 }

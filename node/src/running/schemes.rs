@@ -3,6 +3,7 @@
 use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::seam::Meta;
 use hfcache_base::{ChunkId, ClusterMap, Epoch, Result};
+use hfcache_storage::condition::{Condition, Judge, wanted};
 use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 
@@ -12,6 +13,7 @@ pub struct SchemeCounts {
     pub below_parity: u64,
     pub older_scheme: u64,
     pub fragile: u64,
+    pub too_few_nodes: u64,
     /// Most shards of any chunk, which is the number of nodes needed to keep them apart.
     pub widest: u8,
 }
@@ -40,18 +42,23 @@ impl SchemeCounter {
             return Ok(last.counts);
         }
         let began = Instant::now();
-        let nodes = map.storage_nodes().count();
+        let judge = Judge::new(map);
         let mut counted = SchemeCounts::default();
         let mut after = ChunkId(0);
         loop {
             let page = meta.read_stale().chunks(after, READDIR_PAGE)?;
-            for scheme in page.iter().map(|c| c.scheme) {
-                counted.widest = counted.widest.max(scheme.total());
-                counted.fragile += u64::from(scheme.is_fragile(nodes));
-                if scheme.is_low(nodes) {
-                    counted.below_parity += 1;
-                } else if scheme.is_outdated(nodes) {
-                    counted.older_scheme += 1;
+            for chunk in &page {
+                counted.widest = counted.widest.max(wanted(map, *chunk).total());
+                match judge.condition(*chunk, None) {
+                    Condition::LowParity => counted.below_parity += 1,
+                    Condition::TooFewNodes => counted.too_few_nodes += 1,
+                    Condition::Outdated => counted.older_scheme += 1,
+                    Condition::Fragile => {
+                        counted.older_scheme += 1;
+                        counted.fragile += 1;
+                    }
+                    // The nodes report the shards that they lack.
+                    Condition::Full | Condition::Incomplete | Condition::Lost => {}
                 }
             }
             match page.last() {

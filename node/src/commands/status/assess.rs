@@ -3,10 +3,11 @@
 use super::report::{
     LeaderStatus, MountStatus, NodeStatus, RedundancyStatus, Role, State, Status, StoredTotals,
 };
-use super::{copies, dates, disks, domains, planned, quorum};
+use super::{copies, dates, disks, domains, planned, quorum, writes};
 use crate::running::clocks;
 use crate::running::member_names::argument;
-use crate::running::node_facts::{LeaveProgress, NodeFacts, repair_seconds_left};
+use crate::running::node_facts::{LeaveProgress, NodeFacts, ShardFacts, repair_seconds_left};
+use crate::running::quotas::CacheQuota;
 use crate::running::schemes::SchemeCounts;
 use crate::units::{count, rough, utc};
 use hfcache_base::limits::CHUNK_TARGET;
@@ -35,6 +36,7 @@ pub struct Seen {
     pub trash: u64,
     pub space: Space,
     pub schemes: SchemeCounts,
+    pub quotas: Vec<CacheQuota>,
     /// Nodes that are expected to be away, and until when.
     pub maintenance: BTreeMap<NodeId, Timestamp>,
 }
@@ -99,14 +101,24 @@ pub fn assess(seen: Seen) -> Status {
     }
     let few_voters = quorum::few_voters(&nodes, seen.raft.changing_voters);
     problems.extend(few_voters.clone());
-    let full: Vec<_> = nodes.iter().filter_map(disks::problem).collect();
+    let has_room = writes::has_room(&seen.map, &nodes);
+    let full: Vec<_> = nodes.iter().filter_map(|node| disks::problem(node, has_room)).collect();
     problems.extend(full.iter().cloned());
+    let refused = writes::problems(&nodes, seen.me, has_room, &seen.quotas);
+    problems.extend(refused.iter().cloned());
     let broken: Vec<_> = nodes.iter().flat_map(disks::broken).collect();
     problems.extend(broken.iter().cloned());
     let different = copies::problems(&nodes, seen.raft.leader);
     problems.extend(different.iter().cloned());
-    let rebuilding = nodes.iter().filter(|n| !n.shards_full()).filter_map(NodeStatus::shards);
-    let rebuilding: u64 = rebuilding.map(|s| s.missing).sum();
+    let shards = || nodes.iter().filter_map(NodeStatus::shards);
+    let lost: u64 = shards().map(|s| s.lost).sum();
+    if lost > 0 {
+        let missing = count(lost, "missing shard", "missing shards");
+        problems.push(format!(
+            "{missing} cannot be rebuilt, because too few others are left. `hfcache fsck` lists the files that cannot be read"
+        ));
+    }
+    let rebuilding: u64 = shards().map(ShardFacts::rebuilding).sum();
     if rebuilding > 0 {
         let left = redundancy.repair_seconds_left.map(|left| format!(", about {} left", rough(left)));
         let missing = count(rebuilding, "missing shard", "missing shards");
@@ -127,6 +139,11 @@ pub fn assess(seen: Seen) -> Status {
     }
     // While a node is away, others keep data for it, and are never done.
     let is_planned = nodes.iter().any(NodeStatus::is_away_as_planned);
+    if redundancy.too_few_nodes > 0 && !is_planned {
+        let chunks = count(redundancy.too_few_nodes, "chunk has", "chunks have");
+        problems
+            .push(format!("{chunks} less redundancy until the missing nodes are back, or others are added"));
+    }
     if redundancy.unchecked_nodes > 0 && !is_planned {
         let (one, many) = ("node is still checking its data", "nodes are still checking their data");
         problems.push(count(redundancy.unchecked_nodes, one, many));
@@ -137,12 +154,14 @@ pub fn assess(seen: Seen) -> Status {
         && idle.is_empty()
         && few_voters.is_none()
         && full.is_empty()
+        && refused.is_empty()
         && broken.is_empty()
         && different.is_empty()
         && nodes.iter().all(|n| !n.counts() || n.is_fine());
     Status {
         healthy: works && (redundancy.full || (is_planned && redundancy.lacks_nothing())),
         checking: works && redundancy.is_only_unchecked(),
+        writes_fail: !refused.is_empty(),
         problems,
         notes: quorum::single_loss(&nodes)
             .into_iter()
@@ -226,7 +245,8 @@ fn redundancy(seen: &Seen, nodes: &[NodeStatus]) -> RedundancyStatus {
     let shards = || storage.iter().filter_map(|n| n.shards());
     let takes = seen.map.storage_nodes().count();
     let full = storage.iter().filter(|n| n.shards_full()).count();
-    let scheme = scheme_for(takes, takes.saturating_sub(full), CHUNK_TARGET);
+    let takes_new = takes.saturating_sub(shards().filter(|s| s.no_disk).count());
+    let scheme = scheme_for(takes_new, takes_new.saturating_sub(full), CHUNK_TARGET);
     let scheme = scheme.unwrap_or_else(|| Scheme::choose(takes, CHUNK_TARGET));
     // What a node outside the placement holds, others hold too or rebuild.
     let placed = |n: &NodeStatus| seen.map.nodes.get(&n.id).is_some_and(Node::takes_shards);
@@ -251,9 +271,10 @@ fn redundancy(seen: &Seen, nodes: &[NodeStatus]) -> RedundancyStatus {
         below_parity: seen.schemes.below_parity,
         older_scheme: seen.schemes.older_scheme,
         fragile: seen.schemes.fragile,
+        too_few_nodes: seen.schemes.too_few_nodes,
         damaged: shards().map(|s| s.damaged).sum(),
     };
-    r.full = takes > 0 && down.is_empty() && unchecked == 0 && r.lacks_nothing();
+    r.full = takes > 0 && unchecked == 0 && r.seems_full();
     r
 }
 

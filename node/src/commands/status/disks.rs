@@ -4,12 +4,12 @@ use super::report::NodeStatus;
 use crate::units::count;
 use std::path::PathBuf;
 
-/// Describes full disks of a node that affect the cluster.
-pub fn problem(node: &NodeStatus) -> Option<String> {
+/// Describes full disks of a node that affect the cluster. `has_room`: other nodes can store new data.
+pub fn problem(node: &NodeStatus, has_room: bool) -> Option<String> {
     let facts = node.facts.as_ref()?;
     let missing = node.shards().map_or(0, |shards| shards.missing);
     let what = match () {
-        () if facts.disk_full && node.votes() => {
+        () if node.stops_growth() => {
             "so no new files can be created in the cluster. Delete files, or free space on the disk of its data \
             directory"
                 .to_owned()
@@ -18,9 +18,13 @@ pub fn problem(node: &NodeStatus) -> Option<String> {
             let missing = count(missing, "shard", "shards");
             format!("so {missing} cannot be stored there. Delete files, or add disks or nodes")
         }
-        () if node.shards_full() => {
+        () if facts.staging_full && node.storage => {
+            "so programs there cannot write. Delete files, or free space on the disk of its data directory".to_owned()
+        }
+        () if node.shards_full() && has_room => {
             "so new data goes to other nodes. Delete files, or add disks or nodes".to_owned()
         }
+        () if node.shards_full() => "so it takes no new data".to_owned(),
         () => return None,
     };
     Some(format!("{}: disk is full, {what}", node.name))
@@ -36,16 +40,23 @@ pub fn broken(node: &NodeStatus) -> Vec<String> {
              disk remove {dir})"
         )
     };
-    disks.map(describe).collect()
+    let stranded = node.shards().filter(|shards| shards.no_disk).map(|shards| {
+        let (name, missing) = (&node.name, count(shards.missing, "shard", "shards"));
+        format!(
+            "{name} has no usable disk, so {missing} cannot be rebuilt there. Give it a disk, or use the other nodes: hfcache node \
+             drain {name}"
+        )
+    });
+    disks.map(describe).chain(stranded).collect()
 }
 
-/// Describes a full disk that affects only the node itself, because it does not vote.
+/// Describes a full disk that affects only the node itself.
 pub fn note(node: &NodeStatus) -> Option<String> {
-    let full = node.facts.as_ref().is_some_and(|f| f.disk_full) && problem(node).is_none();
-    full.then(|| {
-        format!(
-            "{}: disk is full, so its mount may stop working. Free space on the disk of its data directory",
-            node.name
-        )
-    })
+    let facts = node.facts.as_ref().filter(|_| problem(node, true).is_none())?;
+    let what = match () {
+        () if facts.disk_full => "its mount may stop working",
+        () if facts.staging_full => "programs there cannot write",
+        () => return None,
+    };
+    Some(format!("{}: disk is full, so {what}. Free space on the disk of its data directory", node.name))
 }

@@ -9,6 +9,7 @@ pub mod nhc;
 mod planned;
 pub mod quorum;
 pub mod report;
+mod writes;
 
 use crate::admin::client::{Client, RequestError, parse};
 use crate::admin::{AdminRequest, Progress};
@@ -175,9 +176,10 @@ async fn gather(node: &Arc<RunningNode>) -> Result<Status> {
     let others = map.nodes.keys().copied().filter(|n| *n != me);
     let mut facts: BTreeMap<NodeId, NodeFacts> = BTreeMap::new();
     // Both at once, so that a node that fails is seen within seconds.
-    let (quorum, replies, ()) = tokio::join!(
+    let (quorum, replies, own, ()) = tokio::join!(
         node.meta.read_point(QUORUM_DEADLINE),
         ask_all(net, others, FACTS_DEADLINE),
+        node.fresh_facts(),
         node.store.refresh_space()
     );
     for (node, reply) in replies {
@@ -186,7 +188,7 @@ async fn gather(node: &Arc<RunningNode>) -> Result<Status> {
             Err(e) => tracing::debug!(%node, error = %e, "ask for facts"),
         }
     }
-    facts.insert(me, NodeFacts { wall, ..node.facts() });
+    facts.insert(me, NodeFacts { wall, ..own });
     let schemes = match node.schemes.recent(&map) {
         Some(recent) => recent,
         None => node.schemes().await?,
@@ -208,6 +210,7 @@ async fn gather(node: &Arc<RunningNode>) -> Result<Status> {
         trash,
         space: node.store.space(),
         schemes,
+        quotas: node.cache_quotas()?,
         maintenance,
         map,
     }))

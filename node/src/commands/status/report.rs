@@ -11,11 +11,14 @@ use std::path::PathBuf;
 /// Output of `status --json`. Scripts depend on it: add fields, but never remove any.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Status {
-    /// There is a leader with a quorum, all storage nodes and voters are up, and redundancy is full.
+    /// There is a leader with a quorum, all storage nodes and voters are up, redundancy is full, and writes work.
     pub healthy: bool,
     /// Nothing is wrong, but nodes are still checking new data, as they do while much is written.
     #[serde(default)]
     pub checking: bool,
+    /// New data is refused on some or all nodes, because disks are full or the quota of the cache is used up.
+    #[serde(default)]
+    pub writes_fail: bool,
     /// What is wrong and what to do, in words.
     pub problems: Vec<String>,
     pub cluster: String,
@@ -126,6 +129,11 @@ impl NodeStatus {
         self.shards().is_some_and(|shards| shards.full)
     }
 
+    /// Whether the disk with its metadata is so full that nothing can be created in the cluster.
+    pub fn stops_growth(&self) -> bool {
+        self.votes() && self.facts.as_ref().is_some_and(|facts| facts.disk_full)
+    }
+
     fn limits(&self) -> Option<String> {
         let users = self.users.as_ref().map(|users| format!(" as {users}")).unwrap_or_default();
         (self.allowed != Allowed::All).then(|| format!("{}{users}", self.allowed))
@@ -169,6 +177,9 @@ pub struct RedundancyStatus {
     /// node holds several of their shards.
     #[serde(default)]
     pub fragile: u64,
+    /// Chunks with more shards than there are nodes for them, while nodes have been away for long.
+    #[serde(default)]
+    pub too_few_nodes: u64,
     /// Damaged shards found since the nodes started.
     pub damaged: u64,
 }
@@ -179,9 +190,14 @@ impl RedundancyStatus {
         [self.missing_shards, self.below_parity, self.older_scheme, self.fragile] == [0; 4]
     }
 
+    /// Whether no chunk is known to lack anything, counting the nodes that are away.
+    pub fn seems_full(&self) -> bool {
+        self.down_nodes == 0 && self.too_few_nodes == 0 && self.lacks_nothing()
+    }
+
     /// Whether everything would be fine if all nodes had checked their shards.
     pub fn is_only_unchecked(&self) -> bool {
-        self.unchecked_nodes > 0 && self.down_nodes == 0 && self.lacks_nothing()
+        self.unchecked_nodes > 0 && self.seems_full()
     }
 }
 
@@ -279,6 +295,10 @@ impl fmt::Display for Status {
             r if r.down_nodes > 0 => {
                 format!("reduced: about {} are on unreachable nodes", bytes(r.at_risk_bytes))
             }
+            r if r.too_few_nodes > 0 => {
+                format!("reduced: too few nodes are left for {}", count(r.too_few_nodes, "chunk", "chunks"))
+            }
+            r if r.below_parity > 0 => format!("being added to {}", count(r.below_parity, "chunk", "chunks")),
             _ => "being checked".to_owned(),
         };
         writeln!(
@@ -286,6 +306,7 @@ impl fmt::Display for Status {
             "redundancy  {protection}\nnew data    {} ({})",
             r.scheme,
             match r.tolerates {
+                _ if self.writes_fail => "but writes fail, see above".to_owned(),
                 0 => "no redundancy".to_owned(),
                 1 => "survives the loss of any storage node".to_owned(),
                 n => format!("survives the loss of any {n} storage nodes"),

@@ -27,7 +27,8 @@ pub fn explain(report: &Report, me: NodeId, has_quorum: bool) -> (State, String)
         let chunks = format!("{} of {}", report.unreadable_chunks, count(report.chunks, "chunk", "chunks"));
         let why = match away.is_empty() {
             true => format!(
-                "Data is lost: {chunks} cannot be read from any node. Delete it and download it again."
+                "Data is lost: {chunks} cannot be read from any node. Unless `hfcache status` names a disk that can be mounted \
+                 again, delete it and download it again."
             ),
             false => format!(
                 "Data is unavailable: {chunks} cannot be read while {away} cannot be reached. Start these nodes."
@@ -42,9 +43,14 @@ pub fn explain(report: &Report, me: NodeId, has_quorum: bool) -> (State, String)
     }
     if report.incomplete_chunks > 0 {
         let chunks = count(report.incomplete_chunks, "chunk", "chunks");
+        if report.nodes.iter().all(|node| node.missing == 0) {
+            let why =
+                format!("It can be read, but redundancy is reduced for {chunks}. `hfcache status` says why.");
+            return (State::Fine, why);
+        }
         let why = match away.is_empty() {
             true => {
-                format!("It can be read, but slower than usual: missing data of {chunks} is being rebuilt.")
+                format!("It can be read, but slower than usual: missing data of {chunks} has to be rebuilt.")
             }
             false => format!(
                 "It can be read, but slower than usual: {away} cannot be reached, which has data of {chunks}."
@@ -94,7 +100,9 @@ mod tests {
         assert!(told(&report, 1, true).1.contains("The first read on this node"));
         assert!(told(&report, 2, true).1.contains("local copy"));
         report.incomplete_chunks = 2;
-        assert!(told(&report, 1, true).1.contains("of 2 chunks is being rebuilt"));
+        assert!(told(&report, 1, true).1.contains("redundancy is reduced for 2 chunks"));
+        report.nodes[0].missing = 2;
+        assert!(told(&report, 1, true).1.contains("of 2 chunks has to be rebuilt"));
         report.locks.push(LockReport {
             node: Some(NodeId(2)),
             kind: "flock".into(),

@@ -1,5 +1,4 @@
 use super::*;
-use crate::running::node_facts::ShardFacts;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::{Epoch, SessionId};
 
@@ -50,6 +49,7 @@ fn seen(storage: u64, mount_only: u64) -> Seen {
         trash: 0,
         space: Space::default(),
         schemes: SchemeCounts::default(),
+        quotas: Vec::new(),
         maintenance: BTreeMap::new(),
     }
 }
@@ -162,6 +162,49 @@ fn a_full_disk_is_named_with_what_to_do() {
 }
 
 #[test]
+fn new_data_only_goes_to_other_nodes_if_enough_of_them_have_space() {
+    let mut s = seen(3, 0);
+    let mut fill = |id| {
+        s.facts.get_mut(&NodeId(id)).unwrap().shards.as_mut().unwrap().full = true;
+        assess(s.clone())
+    };
+    let one = fill(1);
+    assert!(!one.writes_fail && one.to_string().contains("goes to other nodes"), "{one}");
+    let two = fill(2);
+    assert!(two.writes_fail && !two.healthy && !two.to_string().contains("other nodes"), "{two}");
+    assert!(
+        two.problems[2].starts_with("writes fail: ") && two.problems[2].contains("hfcache evict"),
+        "{two}"
+    );
+}
+
+#[test]
+fn writes_that_fail_on_a_node_without_storage_are_only_its_own_problem() {
+    let mut s = seen(3, 1);
+    s.facts.insert(NodeId(4), NodeFacts { staging_full: true, ..NodeFacts::default() });
+    let elsewhere = assess(s.clone());
+    assert!(elsewhere.healthy && elsewhere.notes[0].contains("cannot write"), "{elsewhere}");
+    s.me = NodeId(4);
+    let here = assess(s);
+    assert!(!here.healthy && here.problems[0].starts_with("writes fail on node4"), "{here}");
+}
+
+#[test]
+fn shards_that_cannot_be_rebuilt_are_not_said_to_be() {
+    for (change, why) in [
+        ((|s| s.no_disk = true) as fn(&mut ShardFacts), "node2 has no usable disk, so 5 shards"),
+        (|s| s.lost = 5, "hfcache fsck"),
+    ] {
+        let mut s = seen(3, 0);
+        let shards = s.facts.get_mut(&NodeId(2)).unwrap().shards.as_mut().unwrap();
+        shards.missing = 5;
+        change(shards);
+        let text = assess(s).to_string();
+        assert!(text.starts_with("DEGRADED") && text.contains(why) && !text.contains("rebuilding"), "{text}");
+    }
+}
+
+#[test]
 fn wrong_clocks_and_old_certificates_are_named_but_no_problem() {
     let mut s = seen(3, 0);
     let minute = 60 * 1_000_000_000;
@@ -241,7 +284,8 @@ fn three_nodes_are_healthy_only_if_any_one_may_fail() {
 
 #[test]
 fn redundancy_is_full_only_when_every_node_has_compared_this_map_and_misses_nothing() {
-    let change: [fn(&mut Seen); 6] = [
+    let change: [fn(&mut Seen); 7] = [
+        |s| s.schemes.too_few_nodes = 2,
         |s| s.facts.get_mut(&NodeId(3)).unwrap().shards.as_mut().unwrap().missing = 1,
         |s| s.facts.get_mut(&NodeId(3)).unwrap().shards.as_mut().unwrap().checked = false,
         |s| s.facts.get_mut(&NodeId(3)).unwrap().shards.as_mut().unwrap().epoch = Epoch(77),
