@@ -3,7 +3,7 @@
 
 use super::systemd;
 use crate::commands::status::quorum;
-use crate::running::{RunningNode, is_full};
+use crate::running::RunningNode;
 use crate::units::{count, list};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -61,7 +61,9 @@ fn describe(node: &RunningNode) -> String {
     let missing = node.store.redundancy().missing;
     if !silent.is_empty() {
         format!("degraded: no response from {}", list(silent))
-    } else if node.config.storage && is_full(*node.space.lock()) {
+    } else if !node.store.unusable_disks().is_empty() {
+        "degraded: this node cannot use all of its disks".into()
+    } else if node.space.lock().shards_full {
         "degraded: the disks of this node are full".into()
     } else if missing > 0 {
         format!("degraded: rebuilding {}", count(missing, "shard", "shards"))
