@@ -220,8 +220,16 @@ async fn serve(request: &[u8], body: Vec<u8>) -> Result<()> {
     let pool = Arc::new(IoPool::new("fuzz", 1, 1)?);
     let local = Arc::new(LocalShards::open(files, pool.clone(), pool, Arc::new(NoClock))?);
     let (namespace, readers, status) = (Arc::default(), Default::default(), Box::new(Redundancy::default));
-    let service = ShardService { me: NodeId(1), local, namespace, readers, status };
-    let answer = service.serve(NodeId(2), Bytes::copy_from_slice(request), body.into()).await?;
+    let service = ShardService { me: NodeId(1), local: local.clone(), namespace, readers, status };
+    let body = Bytes::from(body);
+    let answer = service.serve(NodeId(2), Bytes::copy_from_slice(request), body.clone()).await;
+    let answer = match (answer, hfcache_base::wire::decode(request)) {
+        // Without a namespace, a valid shard is refused because its writer is unknown.
+        (Err(e), Ok(ShardRequest::Put(header))) if e.kind() == hfcache_base::Kind::Unavailable => {
+            return local.put(header, vec![body]).await;
+        }
+        (answer, _) => answer?,
+    };
     assert!(value::<Reply>(&answer.head).is_some());
     Ok(())
 }
