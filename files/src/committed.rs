@@ -78,6 +78,11 @@ impl Committed {
         Self { local: OnceLock::from(Some(local)), ..Self::new(attr, content) }
     }
 
+    /// To read from the shards only.
+    pub(crate) fn without_local(attr: Attr, content: Content) -> Self {
+        Self { local: OnceLock::from(None), ..Self::new(attr, content) }
+    }
+
     pub(crate) fn version(&self) -> u64 {
         self.attr.data_version
     }

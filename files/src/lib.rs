@@ -8,6 +8,7 @@
 //! ```text
 //! Files      names  attrs  xattrs  open  io  locks       what front ends call
 //!            changes  write_back  atime  unlinked        what happens by itself
+//! copies     compares local copies with the shards
 //! resume     what the last process of this node had open
 //! lost       how programs learn that changes were lost
 //! cache      what a front end has cached, and must be told
@@ -24,6 +25,7 @@ mod attrs;
 mod cache;
 mod changes;
 mod committed;
+mod copies;
 mod env;
 mod file;
 mod front;
@@ -51,6 +53,7 @@ mod xattrs;
 
 pub use attrs::StatFs;
 pub use cache::Entry;
+pub use copies::StoredBytes;
 pub use file::{Allocate, Data};
 pub use front::FrontCache;
 pub use handle::{Handle, OpenMode};
@@ -172,6 +175,11 @@ impl Files {
             write_backs: Arc::clone(&self.write_backs),
             for_cache: false,
         })
+    }
+
+    /// Where the background tasks run.
+    pub fn runtime(&self) -> &Runtime {
+        &self.env.runtime
     }
 
     /// From now on this front end hears of changes. Only the first one does.

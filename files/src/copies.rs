@@ -1,0 +1,72 @@
+//! The copies that this node has of a file: what they contain, and whether that is what the cluster has stored. They have no
+//! checksums of their own.
+
+use crate::Files;
+use crate::committed::Committed;
+use crate::handle::Handle;
+use hfcache_base::seam::LocalFile;
+use hfcache_base::{Error, Kind, Result, blocking};
+use std::ops::Range;
+use std::sync::Arc;
+
+/// Committed bytes as the shards have them.
+pub struct StoredBytes {
+    pub bytes: Vec<u8>,
+    /// The version of the content that they belong to.
+    pub version: u64,
+    /// A local copy had other bytes, or could not be read.
+    pub repaired: bool,
+}
+
+impl Files {
+    /// Whether a read of this range needs nothing from the shard holders.
+    pub fn is_local(&self, handle: &Handle, range: Range<u64>) -> bool {
+        let committed = handle.file.committed();
+        let range = range.start..range.end.min(committed.size()).max(range.start);
+        !committed.has_extents(&range)
+            || committed.local(&self.env).is_some_and(|local| local.missing(range).is_empty())
+    }
+
+    /// Reads up to `size` committed bytes from the shards, and corrects the local copy where it differs. That happens in place,
+    /// because the kernel may be reading it for programs, and takes no other copy meanwhile.
+    pub async fn read_stored(&self, handle: &Handle, offset: u64, size: u32) -> Result<StoredBytes> {
+        let open = handle.file.committed();
+        let range = offset..offset.saturating_add(size.into()).min(open.size()).max(offset);
+        let stored = Arc::new(Committed::without_local(open.attr.clone(), open.content.clone()));
+        let fetched =
+            stored.ensure(&self.env, &range).await.map_err(|kind| Error::new(kind, "fetch chunk"))?;
+        let env = Arc::clone(&self.env);
+        let compare = move || {
+            let mut parts = Vec::new();
+            stored.read_now(&env, &range, &fetched, &mut parts).ok_or(Kind::Internal)??;
+            let (bytes, mut repaired) = (parts.concat(), false);
+            // The next open may get another copy than this one has.
+            let next = Committed::new(open.attr.clone(), open.content.clone());
+            for copy in [open.local(&env), next.local(&env)].into_iter().flatten() {
+                repaired |= repair(copy.as_ref(), range.clone(), &bytes)?;
+            }
+            Ok(StoredBytes { bytes, version: open.version(), repaired })
+        };
+        blocking::run_in(&self.env.runtime, compare).await
+    }
+
+    /// Makes the front end with caches read an open file again.
+    pub async fn drop_pages(&self, handle: &Handle) {
+        self.pages_are_old(handle.ino());
+        self.cache.pages_invalidated().await;
+    }
+}
+
+/// Returns whether the copy had wrong bytes.
+fn repair(copy: &dyn LocalFile, range: Range<u64>, right: &[u8]) -> Result<bool> {
+    let (mut at, mut is_damaged) = (range.start, false);
+    for gap in copy.missing(range.clone()).into_iter().chain(std::iter::once(range.end..range.end)) {
+        let wanted = &right[(at - range.start) as usize..(gap.start - range.start) as usize];
+        if !copy.read_range(&(at..gap.start)).is_ok_and(|found| found == wanted) {
+            copy.write_at(wanted, at).map_err(|e| e.context("repair the local copy"))?;
+            is_damaged = true;
+        }
+        at = gap.end;
+    }
+    Ok(is_damaged)
+}
