@@ -6,7 +6,7 @@
 //! verify     damaged and missing files         remove    revisions, and what only they need
 //! import     copies from another cache         evict     which revisions to remove
 //! hashing    content and its name              parallel  several files at a time
-//! beneath    changes that no link leads elsewhere
+//! beneath    changes that no link leads elsewhere     sync      makes names durable
 //! ```
 
 mod beneath;
@@ -17,6 +17,7 @@ pub(crate) mod parallel;
 pub mod pins;
 mod remove;
 pub mod scan;
+pub(crate) mod sync;
 pub mod verify;
 
 use crate::listing::{RepoFile, Tree, parse_tree, tree_file};
@@ -247,9 +248,13 @@ impl PlainRepo {
         Ok(commits)
     }
 
+    pub(crate) fn tree_file(&self, commit: &str) -> PathBuf {
+        self.dir.join("trees").join(format!("{commit}.json"))
+    }
+
     /// The complete list of files of a commit, whether they are in the cache or not; `None` if nobody has stored it.
     pub(crate) fn tree(&self, commit: &str) -> Result<Option<Tree>> {
-        match read_small(&self.dir.join("trees").join(format!("{commit}.json")), TREE_MAX) {
+        match read_small(&self.tree_file(commit), TREE_MAX) {
             Ok(json) => Ok(json.and_then(|json| parse_tree(&json))),
             // Clients create it for themselves only, and others do without.
             Err(e) if matches!(e.kind(), ErrorKind::PermissionDenied | ErrorKind::FileTooLarge) => Ok(None),

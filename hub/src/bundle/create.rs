@@ -14,6 +14,7 @@ use crate::describe::date;
 use crate::names::{RepoAt, is_hex};
 use crate::plain::PlainCache;
 use crate::plain::hashing::open;
+use crate::plain::sync::{create_dirs, sync_dir};
 use hfcache_base::error::Context;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::{Error, Kind, Result};
@@ -88,7 +89,7 @@ impl BundlePlan {
         signer: Option<&BundleSigner>,
         progress: BundleProgress<'_>,
     ) -> Result<Manifest> {
-        fs::create_dir_all(dir).doing(|| format!("create {}", dir.display()))?;
+        create_dirs(dir).doing(|| format!("create {}", dir.display()))?;
         self.check_directory(dir)?;
         let mut left: u64 = self.parts.iter().map(|part| part_size(part)).sum();
         let old = |number| fs::metadata(dir.join(part_name(number))).map_or(0, |found| found.len());
@@ -128,7 +129,9 @@ impl BundlePlan {
                 _ => {}
             },
         }
+        sync_dir(dir)?;
         put(dir, MANIFEST, &json)?;
+        sync_dir(dir)?;
         Ok(manifest)
     }
 
@@ -188,7 +191,10 @@ impl BundlePlan {
                     })
                 })
                 .doing(|| {
-                    format!("{}; download it again with `hf download --force-download`", source.file)
+                    format!(
+                        "{}; run `hfcache verify`, and download the file again if it is damaged",
+                        source.file
+                    )
                 })?;
                 writer.write(
                     &[0; BLOCK as usize][..(entry.size.next_multiple_of(BLOCK) - entry.size) as usize],

@@ -11,13 +11,14 @@ use crate::names::RepoId;
 use crate::plain::hashing::open;
 use crate::plain::import::TEMPORARY;
 use crate::plain::parallel::each_on;
+use crate::plain::sync::create_dirs;
 use crate::plain::{PlainCache, PlainRepo};
 use hfcache_base::error::Context;
 use hfcache_base::{Error, Kind, Result};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write};
+use std::io::{ErrorKind, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -29,8 +30,6 @@ const SMALL_THREADS: usize = 16;
 const LARGE_THREADS: usize = 2;
 /// What a file takes on most disks is a multiple of this.
 const DISK_BLOCK: u64 = 4 << 10;
-/// The file system type of FUSE, see statfs(2).
-const FUSE: u64 = 0x6573_5546;
 
 /// What happens to a branch or tag.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -148,14 +147,14 @@ impl<'a> BundleImport<'a> {
         &self.refs
     }
 
-    /// Continues where an interrupted import has stopped.
+    /// Continues where an interrupted import has stopped. Returns when everything is durable.
     pub fn run(&self, progress: BundleProgress<'_>) -> Result<()> {
         let parts: BTreeSet<usize> = self.jobs.iter().flat_map(|job| job.parts()).collect();
         for part in parts.into_iter().filter_map(|number| self.manifest.parts.get(number)) {
             check_size(self.dir, part)?;
         }
         let root = self.cache.path();
-        fs::create_dir_all(root).doing(|| format!("create {}", root.display()))?;
+        create_dirs(root).doing(|| format!("create {}", root.display()))?;
         let _locks = self.lock()?;
         self.store_blobs(progress)?;
         let files: Vec<_> = self
@@ -170,14 +169,12 @@ impl<'a> BundleImport<'a> {
         for (repo, bundled) in &self.repos {
             repo.mark_absent(&bundled.commit, &bundled.absent)?;
             // The files of a commit never change, so an older list is as good.
-            let known = repo.dir().join("trees").join(format!("{}.json", bundled.commit)).exists();
+            let known = repo.tree_file(&bundled.commit).exists();
             if let Some(tree) = bundled.tree().filter(|_| !known) {
                 repo.put_tree(&bundled.commit, &tree)?;
             }
+            repo.sync_commit(&bundled.commit, bundled.present().map(|file| &file.path), &bundled.absent)?;
         }
-        rustix::fs::syncfs(File::open(root)?)
-            .map_err(io::Error::from)
-            .doing(|| format!("sync {}", root.display()))?;
         for (repo, bundled) in &self.repos {
             let id = repo.id.to_string();
             let of_repo =
@@ -185,6 +182,7 @@ impl<'a> BundleImport<'a> {
             for change in of_repo.filter(|change| !change.kept) {
                 repo.set_ref(&change.name, &change.new)?;
             }
+            repo.sync_refs()?;
         }
         Ok(())
     }
@@ -204,12 +202,11 @@ impl<'a> BundleImport<'a> {
         for (repo, _) in &self.repos {
             fs::create_dir_all(repo.dir().join("blobs"))?;
         }
-        let is_fuse = rustix::fs::statfs(root).is_ok_and(|found| found.f_type as u64 == FUSE);
         let (small, large): (Vec<&Job<'_>>, Vec<_>) =
             self.jobs.iter().partition(|job| job.facts.size <= SMALL);
         for (threads, jobs) in [(SMALL_THREADS, small), (LARGE_THREADS, large)] {
             let stored = until_error(threads, &jobs, |job| {
-                self.store(job, is_fuse, progress)?;
+                self.store(job, progress)?;
                 left.fetch_sub(on_disk(job), Ordering::Relaxed);
                 Ok(())
             });
@@ -218,7 +215,7 @@ impl<'a> BundleImport<'a> {
         Ok(())
     }
 
-    fn store(&self, job: &Job<'_>, is_fuse: bool, progress: BundleProgress<'_>) -> Result<()> {
+    fn store(&self, job: &Job<'_>, progress: BundleProgress<'_>) -> Result<()> {
         // Nobody else uses this name, because the repository is locked.
         let temporary = job.target.with_file_name(format!("{}{TEMPORARY}", job.etag));
         let write = || {
@@ -237,10 +234,7 @@ impl<'a> BundleImport<'a> {
                     format!("the content of blob {} is damaged", job.etag),
                 ));
             }
-            if is_fuse {
-                // There, files are saved when they are closed, which cannot report errors here.
-                file.sync_all()?;
-            }
+            file.sync_all()?;
             drop(file);
             Ok(fs::rename(&temporary, &job.target)?)
         };
@@ -253,7 +247,10 @@ impl<'a> BundleImport<'a> {
     /// What to do if the content of a blob is wrong.
     fn advice(&self, job: &Job<'_>) -> String {
         if let Source::Cache(path) = &job.source {
-            return format!("{} is damaged; remove it and import a bundle that has it", path.display());
+            return format!(
+                "{} reads as damaged; run `hfcache verify --remove`, which repairs or removes it, and repeat the import",
+                path.display()
+            );
         }
         let parts = job.parts().filter_map(|number| self.manifest.parts.get(number));
         let parts: Vec<&str> = parts.map(|part| part.name.as_str()).collect();

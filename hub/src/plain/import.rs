@@ -165,7 +165,7 @@ impl PlainImport {
         Ok(imported)
     }
 
-    /// Imports the repository. `progress` gets the number of bytes of each piece. An error means that it is not complete;
+    /// Imports the repository, durably. `progress` gets the number of bytes of each piece. An error means that it is not complete;
     /// files with wrong content are only left out.
     pub fn run(self, options: ImportOptions, progress: &(dyn Fn(u64) + Sync)) -> Result<Imported> {
         fs::create_dir_all(self.to.dir().join("blobs"))?;
@@ -207,9 +207,14 @@ impl PlainImport {
                 None => imported.linked += 1,
             }
         }
+        for commit in &self.commits {
+            let files = self.files.iter().filter(|file| file.commit == *commit).map(|file| &file.path);
+            self.to.sync_commit(commit, files, &self.to.absent(commit)?)?;
+        }
         let refs = self.refs(options)?;
         imported.kept_refs = refs.kept;
         imported.sort_refs(refs.new, |name, commit| self.to.set_ref(name, commit))?;
+        self.to.sync_refs()?;
         Ok(imported)
     }
 

@@ -34,7 +34,9 @@ impl PlainRepo {
 
     /// Pins a commit, or with `None` all of them. The repository must exist.
     pub fn pin(&self, commit: Option<&str>) -> Result<()> {
-        self.create_at(&format!("{PINS}/{}", commit.unwrap_or(ALL)), create_mark)
+        let pin = format!("{PINS}/{}", commit.unwrap_or(ALL));
+        self.create_at(&pin, create_mark)?;
+        self.sync([pin])
     }
 
     /// Removes the pin of a commit, or with `None` all pins of the repository. Returns whether there was one.
