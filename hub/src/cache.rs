@@ -21,14 +21,16 @@ use crate::access::{READ, SEARCH, User};
 use crate::listing::{RepoFile, Tree, parse_tree};
 use crate::names::{RepoId, RepoKind, follow, is_commit, is_hex, is_short_commit, split_path};
 use crate::naming::{Naming, git_oid};
+use crate::node_files::NodeFiles;
 use crate::revision::{commit_of_entry, find_commit, is_ref, parse_ref, ref_names};
+use crate::threads::compute;
 use content::Content;
 use entries::{FILES_MAX, hub_directory, if_found, list, require, walk};
 use hfcache_base::meta::{Attr, FileKind, Timestamp};
 use hfcache_base::{InodeId, Kind, Result};
-use hfcache_files::Files;
 use std::collections::HashMap;
 use std::sync::Arc;
+use tokio::sync::Semaphore;
 
 /// Where clients share blobs between repositories.
 const SHARED_BLOBS: &[u8] = b"blobs";
@@ -38,10 +40,13 @@ const LINKS_MAX: usize = 3;
 const REF_MAX: usize = 4 << 10;
 /// Largest `trees/COMMIT.json`, with about 300,000 files.
 const TREE_MAX: usize = 64 << 20;
+/// Only a few larger ones are read at a time, because each needs several times its size in memory.
+const TREE_LARGE: u64 = 1 << 20;
+static LARGE_TREES: Semaphore = Semaphore::const_new(8);
 
 /// A repository, as one user sees it.
 pub(crate) struct Repo<'a> {
-    files: &'a Arc<Files>,
+    files: &'a Arc<NodeFiles>,
     pub(crate) user: Option<&'a User>,
     hub: Attr,
     dir: Attr,
@@ -58,7 +63,7 @@ pub(crate) struct Blob {
 
 /// The repositories of one or every kind that this user may read, sorted by name.
 pub(crate) async fn repos(
-    files: &Files,
+    files: &NodeFiles,
     root: InodeId,
     user: Option<&User>,
     kind: Option<RepoKind>,
@@ -80,7 +85,7 @@ pub(crate) async fn repos(
 impl<'a> Repo<'a> {
     /// `None` if it is not in the cache.
     pub(crate) async fn find(
-        files: &'a Arc<Files>,
+        files: &'a Arc<NodeFiles>,
         root: InodeId,
         user: Option<&'a User>,
         id: &RepoId,
@@ -260,6 +265,7 @@ impl<'a> Repo<'a> {
     /// All files of a commit, whether they are in the cache or not; `None` if nobody has stored the list.
     pub(crate) async fn known_tree(&self, commit: &str) -> Result<Option<Tree>> {
         let Some(attr) = self.walk(&["trees", &format!("{commit}.json")]).await? else { return Ok(None) };
+        let _place = if attr.size > TREE_LARGE { LARGE_TREES.acquire().await.ok() } else { None };
         let json = match self.read(&attr, TREE_MAX).await {
             Ok(json) => json,
             // Clients create it for themselves only, and others do without.
@@ -267,7 +273,7 @@ impl<'a> Repo<'a> {
             Err(e) => return Err(e),
         };
         // Parsing a large one takes longer than other tasks should wait.
-        Ok(tokio::task::spawn_blocking(move || parse_tree(&json)).await.unwrap_or_default())
+        compute(move || parse_tree(&json)).await
     }
 
     /// The files of a commit: all, or those in the cache if nobody knows the others.

@@ -6,10 +6,11 @@
 //! message    what nodes say to each other
 //! service    answers on a gateway                   fetch     downloads one file, and checks it
 //! upstream   the other Hub's API                    pieces    its bytes, in parallel ranges
-//! visitor    users with tokens of their own
+//! visitor    users with tokens of their own         interest  ends work that nobody waits for
 //! ```
 
 mod fetch;
+mod interest;
 pub(crate) mod message;
 mod pieces;
 pub(crate) mod relay;
@@ -19,9 +20,11 @@ pub(crate) mod visitor;
 
 use crate::names::RepoId;
 use crate::refusal::Refusal;
+use crate::threads::run_on;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared, join_all};
+use hfcache_base::limits::{BULK_FROM, CALLS_PER_PEER_MAX};
 use hfcache_base::placement::mix;
 use hfcache_base::seam::{Call, Clock, Health, Meta, Moment, Net, ServiceId};
 use hfcache_base::{Backoff, Error, Kind, NodeId, Result, wire};
@@ -31,6 +34,8 @@ use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::runtime::Handle as Runtime;
+use tokio::sync::Semaphore;
 use visitor::{Token, Visitor};
 
 /// How long the list of gateways is valid, and how long if it is empty.
@@ -49,6 +54,10 @@ const ANSWER_AGE_MAX: Duration = Duration::from_secs(10);
 const TROUBLE_AGE_MAX: Duration = Duration::from_secs(60);
 /// Most remembered answers.
 const ANSWERS_MAX: usize = 10_000;
+/// Most calls to a gateway at a time. Consensus and shards need the others.
+const CALLS_MAX: usize = CALLS_PER_PEER_MAX / 4;
+/// The same for large replies, each of which occupies one of the few connections for shards.
+const BULK_CALLS_MAX: usize = 3;
 
 /// The commit of a revision, and when a gateway said so.
 type Resolved = (Moment, Result<String, Refusal>);
@@ -61,7 +70,13 @@ pub struct Gateways {
     net: Arc<dyn Net>,
     meta: Arc<dyn Meta>,
     clock: Arc<dyn Clock>,
+    /// That of the node, which makes the calls. See [`crate::threads`].
+    runtime: Runtime,
+    /// Limits calls, by gateway and by whether their replies are large.
+    places: Mutex<HashMap<(NodeId, bool), Arc<Semaphore>>>,
     known: Mutex<Option<(Moment, Vec<NodeId>)>>,
+    /// Held while asking all nodes whether they are gateways.
+    finding: tokio::sync::Mutex<()>,
     /// What was found out about revisions a moment ago.
     answers: Mutex<HashMap<String, Resolved>>,
     /// Why the upstream Hub could not be asked last time.
@@ -82,12 +97,15 @@ pub(crate) enum Arrival {
 }
 
 impl Gateways {
-    pub fn new(net: Arc<dyn Net>, meta: Arc<dyn Meta>, clock: Arc<dyn Clock>) -> Self {
+    pub fn new(net: Arc<dyn Net>, meta: Arc<dyn Meta>, clock: Arc<dyn Clock>, runtime: Runtime) -> Self {
         Self {
             net,
             meta,
             clock,
+            runtime,
+            places: Mutex::default(),
             known: Mutex::default(),
+            finding: tokio::sync::Mutex::default(),
             answers: Mutex::default(),
             trouble: Mutex::default(),
             fetching: Mutex::default(),
@@ -96,6 +114,7 @@ impl Gateways {
 
     /// The gateways that respond.
     async fn find(&self) -> Vec<NodeId> {
+        let _one_at_a_time = self.finding.lock().await;
         let now = self.clock.now();
         let known = self.known.lock().clone();
         let is_new = |asked, is_empty| {
@@ -113,7 +132,7 @@ impl Gateways {
             matches!(hello, Ok((Reply::Hello { gateway: true }, _))).then_some(*node)
         });
         let gateways: Vec<NodeId> = join_all(asked).await.into_iter().flatten().collect();
-        *self.known.lock() = Some((now, gateways.clone()));
+        *self.known.lock() = Some((self.clock.now(), gateways.clone()));
         gateways
     }
 
@@ -123,11 +142,29 @@ impl Gateways {
     }
 
     async fn call(&self, node: NodeId, request: &Request, deadline: Duration) -> Result<(Reply, Bytes)> {
-        let bulk_answer =
-            matches!(request, Request::Fetch { max, .. } | Request::FetchWith { max, .. } if *max > 0);
+        let bulk_answer = matches!(
+            request,
+            Request::Fetch { max, .. } | Request::FetchWith { max, .. } if *max as usize >= BULK_FROM
+        );
         let call = Call { bulk_answer, ..Call::new(ServiceId::Hub, wire::encode(request)) };
-        let answer = self.net.call(node, call, deadline).await?;
+        // There is only one of these at a time, and it cannot wait.
+        let places = (!matches!(request, Request::Hello)).then(|| self.places(node, bulk_answer));
+        let net = Arc::clone(&self.net);
+        let call = async move {
+            let place = match places {
+                Some(places) => places.acquire_owned().await.ok(),
+                None => None,
+            };
+            let call = async move { net.call(node, call, deadline).inspect(|_| drop(place)).await };
+            run_on(&self.runtime, call).await
+        };
+        let answer = tokio::time::timeout(deadline, call).await.map_err(|_| Kind::TimedOut)??;
         Ok((wire::decode(&answer.head)?, answer.body))
+    }
+
+    fn places(&self, node: NodeId, is_bulk: bool) -> Arc<Semaphore> {
+        let new = || Arc::new(Semaphore::new(if is_bulk { BULK_CALLS_MAX } else { CALLS_MAX }));
+        Arc::clone(self.places.lock().entry((node, is_bulk)).or_insert_with(new))
     }
 
     /// Asks the gateway that is responsible for `key`, so that all nodes ask the same one, or the next if it fails.
@@ -230,7 +267,9 @@ impl Gateways {
         let key = wire::encode(&request);
         let running: Shared<Fetching> = {
             let mut fetching = self.fetching.lock();
-            match fetching.get(&key).and_then(WeakShared::upgrade) {
+            // One that has finished stays until its last client has woken up. Its answer is old.
+            match fetching.get(&key).and_then(WeakShared::upgrade).filter(|running| running.peek().is_none())
+            {
                 Some(running) => running,
                 None => {
                     let me = Arc::clone(self);

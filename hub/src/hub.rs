@@ -11,6 +11,7 @@ use crate::describe::{date, has_tags, is_found, refs, repository, wanted_tags};
 use crate::gateway::Gateways;
 use crate::listing::{RepoEntry, entries_at, tree};
 use crate::names::RepoId;
+use crate::node_files::NodeFiles;
 use crate::pages::{self, Pages};
 use crate::pass;
 use crate::push::{self, Push};
@@ -45,7 +46,7 @@ const BODY_MAX: usize = 8 << 20;
 
 /// The cached repositories of a cluster, for clients of the Hugging Face Hub.
 pub struct Hub {
-    pub(crate) files: Arc<Files>,
+    pub(crate) files: Arc<NodeFiles>,
     pub(crate) root: InodeId,
     pub(crate) options: HubOptions,
     pub(crate) damaged: Damaged,
@@ -85,7 +86,7 @@ impl Hub {
     /// Serves the cache in the directory `hub` of `root`.
     pub fn new(files: &Files, root: InodeId, options: HubOptions) -> Arc<Self> {
         Arc::new(Self {
-            files: files.uncached(),
+            files: NodeFiles::new(files),
             root,
             options,
             damaged: Damaged::default(),

@@ -90,19 +90,14 @@ impl Hub {
 
 /// The same content as chunks of a xorb.
 fn framed(mut content: Pieces, mut framer: Framer) -> Pieces {
-    let (sender, body) = Pieces::channel();
-    tokio::spawn(async move {
+    Pieces::produce(async move |sender| {
         while let Some(next) = content.next().await {
-            let pieces = match next {
-                Ok(next) => framer.push(next).into_iter().map(Ok).collect(),
-                Err(error) => vec![Err(error)],
-            };
-            for piece in pieces {
-                if sender.send(piece).await.is_err() {
-                    return;
+            for piece in framer.push(next?) {
+                if sender.send(Ok(piece)).await.is_err() {
+                    return Ok(());
                 }
             }
         }
-    });
-    body
+        Ok(())
+    })
 }

@@ -17,6 +17,7 @@
 //! visit      repositories that are not public          rules     what may be downloaded
 //! audit      who has done what                accounts  names of users
 //! pieces     bodies that are still being read
+//! threads    keeps all this apart from the node        node_files   calls to the node, and their limits
 //! plain      a cache in a directory          bundle    repositories as files to carry
 //! ```
 
@@ -37,6 +38,7 @@ mod large;
 mod listing;
 mod names;
 mod naming;
+mod node_files;
 mod ollama;
 mod pages;
 mod pass;
@@ -51,6 +53,7 @@ mod route;
 mod rules;
 mod server;
 mod stored;
+mod threads;
 mod tls;
 mod visit;
 mod visits;
@@ -79,5 +82,6 @@ pub use response::HubBody;
 pub use rules::DownloadRules;
 pub use server::{TcpAccess, serve_tcp, serve_unix};
 pub use stored::{MissingRepo, StoredRepo, is_pinned, missing_repos, stored_repos};
+pub use threads::EndpointThreads;
 pub use tls::Tls;
 pub use wanted::{Wanted, WantedRepo, clear_wanted, read_wanted};

@@ -1,10 +1,28 @@
-//! Who is at the other end of a connection from this machine.
+//! Who is at the other end of a connection, and whether they are still there.
 
 use crate::access::User;
 use std::io::{Error, Result};
 use std::net::SocketAddr;
 use std::os::fd::AsRawFd;
-use tokio::net::UnixStream;
+use tokio::net::{TcpStream, UnixStream};
+
+/// Makes a silent connection fail within a minute if the client's machine is gone.
+pub(crate) fn keep_alive(stream: &TcpStream) -> Result<()> {
+    let options: [(_, _, libc::c_int); 4] = [
+        (libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1),
+        (libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, 30),
+        (libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, 5),
+        (libc::IPPROTO_TCP, libc::TCP_KEEPCNT, 6),
+    ];
+    for (level, name, value) in options {
+        let len = size_of_val(&value) as libc::socklen_t;
+        // SAFETY: `value` has `len` bytes, and the kernel only reads them.
+        if unsafe { libc::setsockopt(stream.as_raw_fd(), level, name, (&raw const value).cast(), len) } != 0 {
+            return Err(Error::last_os_error());
+        }
+    }
+    Ok(())
+}
 
 /// The process at the other end of a Unix socket.
 pub fn of_unix(stream: &UnixStream) -> Result<User> {

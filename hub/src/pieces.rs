@@ -16,10 +16,25 @@ pub(crate) type Sender = mpsc::Sender<Result<Bytes>>;
 pub struct Pieces(mpsc::Receiver<Result<Bytes>>);
 
 impl Pieces {
-    /// One piece can wait while the next one is read.
-    pub(crate) fn channel() -> (Sender, Self) {
+    /// Starts the task that sends the pieces. It ends as soon as the client is gone, whatever it is waiting for. If it fails, the
+    /// connection breaks.
+    pub(crate) fn produce<F>(produce: impl FnOnce(Sender) -> F) -> Self
+    where
+        F: Future<Output = Result<()>> + Send + 'static,
+    {
+        // One piece can wait while the next one is read.
         let (sender, pieces) = mpsc::channel(1);
-        (sender, Self(pieces))
+        let work = produce(sender.clone());
+        tokio::spawn(async move {
+            let done = tokio::select! {
+                done = work => done,
+                () = sender.closed() => return,
+            };
+            if let Err(error) = done {
+                let _client_gone = sender.send(Err(error)).await;
+            }
+        });
+        Self(pieces)
     }
 
     /// `None` at the end.
@@ -46,8 +61,10 @@ mod tests {
     async fn the_last_piece_arrives_however_soon_the_sender_is_gone() {
         // It was lost once in 30,000 times.
         for _ in 0..100_000 {
-            let (sender, body) = Pieces::channel();
-            tokio::spawn(async move { sender.send(Ok(Bytes::from_static(b"piece"))).await });
+            let body = Pieces::produce(async |sender| {
+                sender.send(Ok(Bytes::from_static(b"piece"))).await.unwrap();
+                Ok(())
+            });
             assert_eq!(body.collect().await.unwrap().to_bytes(), "piece");
         }
     }

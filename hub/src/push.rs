@@ -35,11 +35,11 @@ use crate::cache::Repo;
 use crate::cache::store::Store;
 use crate::connection::Asker;
 use crate::names::RepoId;
+use crate::node_files::NodeFiles;
 use crate::refusal::{GATED, Refusal};
 use crate::response::{Answered, BoxError, json_response};
 use body::Sent;
 use hfcache_base::InodeId;
-use hfcache_files::Files;
 use hyper::StatusCode;
 use hyper::body::Body;
 use hyper::http::request::Parts;
@@ -49,7 +49,7 @@ use std::sync::Arc;
 
 /// A request to change something.
 pub(crate) struct Push<'a> {
-    files: &'a Arc<Files>,
+    files: &'a Arc<NodeFiles>,
     root: InodeId,
     accounts: &'a Arc<dyn AccountNames>,
     user: Option<&'a User>,
@@ -59,7 +59,7 @@ pub(crate) struct Push<'a> {
 
 impl<'a> Push<'a> {
     pub(crate) fn new(
-        files: &'a Arc<Files>,
+        files: &'a Arc<NodeFiles>,
         root: InodeId,
         accounts: &'a Arc<dyn AccountNames>,
         user: Option<&'a User>,

@@ -17,6 +17,8 @@ pub(crate) struct Refusal {
     pub(crate) commit: Option<String>,
     /// When to try again.
     pub(crate) retry_after: Option<Duration>,
+    /// There was no connection to the upstream Hub.
+    pub(crate) is_offline: bool,
 }
 
 /// What clients act on.
@@ -24,7 +26,14 @@ const CODES: [&str; 4] = ["RepoNotFound", "RevisionNotFound", "EntryNotFound", "
 
 impl Refusal {
     pub(crate) fn new(status: StatusCode, message: impl Into<String>) -> Self {
-        Self { status, code: None, message: message.into(), commit: None, retry_after: None }
+        Self {
+            status,
+            code: None,
+            message: message.into(),
+            commit: None,
+            retry_after: None,
+            is_offline: false,
+        }
     }
 
     /// A code that another Hub has sent.

@@ -31,7 +31,7 @@ pub(crate) fn json_response(status: StatusCode, answer: &Value) -> Response<HubB
 }
 
 pub(crate) fn refused(refusal: Refusal, is_known_user: bool) -> Response<HubBody> {
-    let Refusal { status, code, message, commit, retry_after } = refusal;
+    let Refusal { status, code, message, commit, retry_after, .. } = refusal;
     // Who is unknown may be somebody with more rights.
     let status =
         if status == StatusCode::FORBIDDEN && !is_known_user { StatusCode::UNAUTHORIZED } else { status };

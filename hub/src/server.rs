@@ -5,6 +5,7 @@ use crate::connection::Connection;
 use crate::gate::Gate;
 use crate::hub::Hub;
 use crate::peer;
+use crate::threads::within_descriptors;
 use crate::tls::Tls;
 use futures::FutureExt;
 use futures::future::ready;
@@ -24,6 +25,8 @@ use tokio::task::JoinSet;
 
 /// Most connections per socket. Further ones wait, because clients treat a closed connection as a failure.
 const CONNECTIONS_MAX: usize = 1_024;
+/// Each needs two, for itself and a file. So both sockets together use at most a quarter of all.
+const DESCRIPTORS_PER_CONNECTION: u64 = 16;
 /// Longest head of a request, and most headers.
 const HEAD_MAX: usize = 64 << 10;
 const HEADERS_MAX: usize = 100;
@@ -57,6 +60,7 @@ pub async fn serve_tcp(
         let place = clients.place().await;
         let accepted = listener.accept().await.and_then(|(stream, client)| {
             stream.set_nodelay(true)?;
+            peer::keep_alive(&stream)?;
             let (server, identify) = (stream.local_addr()?, identify.clone());
             let who = tokio::task::spawn_blocking(move || identify(peer::of_tcp(client, server)?));
             let connection = Connection { client: Some(client.ip()), is_encrypted: tls.is_some(), has_token };
@@ -105,7 +109,8 @@ struct Clients {
 
 impl Clients {
     fn new(hub: Arc<Hub>, gate: Gate) -> Self {
-        let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        let places =
+            Arc::new(Semaphore::new(within_descriptors(CONNECTIONS_MAX, DESCRIPTORS_PER_CONNECTION)));
         Self { hub, gate: Arc::new(gate), places, connections: JoinSet::new() }
     }
 

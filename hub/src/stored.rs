@@ -4,6 +4,7 @@ use crate::access::User;
 use crate::cache::entries::{hub_directory, if_found, list, walk};
 use crate::cache::repos;
 use crate::names::RepoId;
+use crate::node_files::NodeFiles;
 use crate::plain::pins::PINS;
 use crate::wanted;
 use hfcache_base::meta::{FileKind, Timestamp};
@@ -20,7 +21,7 @@ pub struct StoredRepo {
 
 /// All repositories that this user may read; `None` is anybody. Empty if the user may not read the cache.
 pub async fn stored_repos(files: &Files, root: InodeId, user: Option<&User>) -> Result<Vec<StoredRepo>> {
-    match repos(files, root, user, None).await {
+    match repos(&NodeFiles::new(files), root, user, None).await {
         Err(e) if e.kind() == Kind::AccessDenied => Ok(Vec::new()),
         found => Ok(found?.into_iter().map(|(id, attr)| StoredRepo { id, directory: attr.ino }).collect()),
     }
@@ -46,6 +47,7 @@ pub struct MissingRepo {
 
 /// Repositories that clients have asked for and the cache does not have, the newest requests first.
 pub async fn missing_repos(files: &Files, root: InodeId, user: Option<&User>) -> Result<Vec<MissingRepo>> {
+    let files = &NodeFiles::new(files);
     let find = async {
         let hub = hub_directory(files, root, user).await?;
         let wanted = walk(files, user, &hub, &[wanted::DIRECTORY]).await?;

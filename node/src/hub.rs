@@ -11,14 +11,15 @@ use hfcache_files::Files;
 use hfcache_fuse::export::Ids;
 use hfcache_hub::bundle::BundleKey;
 use hfcache_hub::{
-    AccountNames, DownloadRules, Gateways, Hub, HubOptions, Pages, TcpAccess, Tls, UpstreamOptions, User,
+    AccountNames, DownloadRules, EndpointThreads, Gateways, Hub, HubOptions, Pages, TcpAccess, Tls,
+    UpstreamOptions, User,
 };
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
@@ -26,6 +27,8 @@ pub const DEFAULT_LISTEN: &str = "127.0.0.1:8610";
 
 /// How often each node looks for unfinished uploads.
 const CLEAN_UP_PAUSE: Duration = Duration::from_secs(6 * 60 * 60);
+/// Most connections that wait to be accepted.
+const BACKLOG: u32 = 1_024;
 /// When to warn about a certificate. The alert HfcacheCertificateExpires does so, too.
 const RENEW_BEFORE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
@@ -111,8 +114,10 @@ impl HubConfig {
         if self.certificate.as_os_str().is_empty() != self.key.as_os_str().is_empty() {
             bail!("hub.certificate and hub.key must be set together");
         }
-        if !self.url.is_empty() && !is_url(&self.url) {
-            bail!("hub.url must start with http:// or https://, not {}", self.url);
+        for (key, url) in [("hub.url", &self.url), ("hub.upstream", &self.upstream)] {
+            if !url.is_empty() && !is_url(url) {
+                bail!("{key} must start with http:// or https://, not {url}");
+            }
         }
         self.address().map(drop)
     }
@@ -136,9 +141,6 @@ impl HubConfig {
     pub fn upstream(&self) -> Result<Option<UpstreamOptions>> {
         let given = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
         let Some(url) = given(&self.upstream) else { return Ok(None) };
-        if !is_url(&url) {
-            bail!("hub.upstream must start with http:// or https://, not {url}");
-        }
         let ca = match self.ca.as_os_str().is_empty() {
             true => Vec::new(),
             false => {
@@ -226,8 +228,7 @@ impl Endpoint {
     }
 }
 
-/// Starts to serve the cache. An address in use is only an error if it is not the default one, because several nodes of a
-/// machine have the same default.
+/// Starts to serve the cache, on threads of its own. They end with `tasks`.
 pub async fn start(
     config: &HubConfig,
     ids: Ids,
@@ -235,20 +236,39 @@ pub async fn start(
     cluster: Cluster,
     tasks: &mut JoinSet<()>,
 ) -> Result<Endpoint> {
+    let threads = EndpointThreads::start()?;
+    let endpoint = serve(config, ids, data, cluster, &threads)?;
+    tasks.spawn(async move {
+        let _threads = threads;
+        std::future::pending().await
+    });
+    Ok(endpoint)
+}
+
+/// An address in use is only an error if it is not the default one, because several nodes of a machine have the same default.
+fn serve(
+    config: &HubConfig,
+    ids: Ids,
+    data: &Path,
+    cluster: Cluster,
+    threads: &EndpointThreads,
+) -> Result<Endpoint> {
+    // All sockets and tasks below belong to these threads.
+    let _threads = threads.handle().enter();
     let Cluster { files, root, net, meta, clock, pages } = cluster;
     let upstream = config.upstream()?;
     if let Some(upstream) = &upstream {
         info!(url = upstream.url, "this node is a gateway to another Hub");
     }
     let gateway = hfcache_hub::gateway(upstream, &files, root).context("set up hub.upstream")?;
-    net.serve(ServiceId::Hub, gateway);
+    net.serve(ServiceId::Hub, threads.service(gateway));
     let (Some(address), Some(url)) = (config.address()?, config.url()) else {
         return Ok(Endpoint::none("off"));
     };
     let ids = Arc::new(ids);
     let options = HubOptions {
         accounts: Arc::new(Names(Arc::clone(&ids))),
-        gateways: Some(Arc::new(Gateways::new(net, meta, Arc::clone(&clock)))),
+        gateways: Some(Arc::new(Gateways::new(net, meta, Arc::clone(&clock), files.runtime().clone()))),
         recheck: config.recheck()?,
         pages: Some(pages),
         ..HubOptions::new(clock)
@@ -257,7 +277,7 @@ pub async fn start(
     let hub = Hub::new(&files, root, options);
     let socket = data.join(&config.socket);
     let upkeep = Arc::clone(&hub);
-    tasks.spawn(async move {
+    tokio::spawn(async move {
         loop {
             tokio::time::sleep(CLEAN_UP_PAUSE).await;
             if let Err(error) = upkeep.clean_up().await {
@@ -268,13 +288,13 @@ pub async fn start(
     match bind_for_all(&socket) {
         Ok(listener) => {
             let (hub, ids) = (Arc::clone(&hub), Arc::clone(&ids));
-            tasks.spawn(async move {
+            tokio::spawn(async move {
                 match hfcache_hub::serve_unix(hub, listener, |user| in_cluster(&ids, &user)).await {}
             });
         }
         Err(e) => warn!(error = %e, socket = %socket.display(), "the Hub endpoint has no Unix socket"),
     }
-    let listener = match TcpListener::bind(address).await {
+    let listener = match listen(address) {
         Ok(listener) => listener,
         Err(e) if config.listen == DEFAULT_LISTEN => {
             warn!(error = %e, %address, "the Hub endpoint is not available; choose another address with hub.listen");
@@ -287,14 +307,21 @@ pub async fn start(
         warn!(%address, "the Hub endpoint sends files and tokens unencrypted; set hub.certificate and hub.key");
     }
     if let Some(tls) = tls.clone() {
-        tasks.spawn(async move { match tls.watch().await {} });
+        tokio::spawn(async move { match tls.watch().await {} });
     }
     let token = Some(config.token.clone()).filter(|token| !token.is_empty());
     let access = TcpAccess { token, url: url.clone(), tls: tls.clone() };
     let accounts = Arc::<Accounts>::default();
     let identify = move |uid| in_cluster(&ids, &User { uid, gids: accounts.groups(uid) });
-    tasks.spawn(async move { match hfcache_hub::serve_tcp(hub, listener, access, identify).await {} });
+    tokio::spawn(async move { match hfcache_hub::serve_tcp(hub, listener, access, identify).await {} });
     Ok(Endpoint { url, tls })
+}
+
+fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
 }
 
 /// The names of users and groups on this machine, by their IDs in the cluster.
@@ -355,9 +382,12 @@ mod tests {
         assert!(HubConfig { url: "node1".into(), ..HubConfig::default() }.check().is_err());
         assert!(config("10.0.0.1:443", "hf_secret").is_exposed() && !config(DEFAULT_LISTEN, "").is_exposed());
         assert!(!with_tls("10.0.0.1:443").is_exposed());
-        let upstream = |url: &str| HubConfig { upstream: url.into(), ..HubConfig::default() }.upstream();
-        assert!(upstream("").unwrap().is_none() && upstream("huggingface.co").is_err());
-        assert_eq!(upstream("https://huggingface.co").unwrap().unwrap().url, "https://huggingface.co");
+        let upstream = |url: &str| HubConfig { upstream: url.into(), ..HubConfig::default() };
+        assert!(upstream("").upstream().unwrap().is_none() && upstream("huggingface.co").check().is_err());
+        assert_eq!(
+            upstream("https://huggingface.co").upstream().unwrap().unwrap().url,
+            "https://huggingface.co"
+        );
         for (listen, token) in [
             ("10.0.0.1:8610", ""),
             ("0.0.0.0:8610", ""),

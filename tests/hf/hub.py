@@ -12,6 +12,8 @@ without Xet. Tests control it with GET requests:
                                             with that token, and "FIRST NAME/PATH": when the first byte was sent (ms since 1970)
   /_reload?repo=NAME                        reads the directory of a repository again; changes become a new commit of `main`
   /_pace?bytes=N                            limits each download to N bytes per second; 0: no limit
+  /_stall?on=1                              sends no more content, and no response for unknown repositories, until on=0; "STALLED"
+                                            is the number of connections that wait
   /_cut?file=NAME/PATH&after=N&times=K      ends the next K downloads of that file after N bytes
   /_gate?repo=NAME&tokens=T,U               restricts that repository to clients with these tokens; other tokens that were named
                                             once are valid, but get no access
@@ -25,6 +27,7 @@ import hashlib
 import json
 import os
 import re
+import select
 import threading
 import time
 import urllib.parse
@@ -130,7 +133,7 @@ class Repo:
 class Hub(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     repos, counts, cuts, troubles, lock = {}, Counter(), {}, {}, threading.Lock()
-    pace, cdn, people = 0, None, set()
+    pace, cdn, people, stalls = 0, None, set(), False
 
     def log_message(self, *_):
         pass
@@ -181,6 +184,8 @@ class Hub(BaseHTTPRequestHandler):
                 self.repos[query["repo"]].reload()
             elif what == "pace":
                 Hub.pace = int(query["bytes"])
+            elif what == "stall":
+                Hub.stalls = query["on"] == "1"
             elif what == "cut":
                 self.cuts[query["file"]] = [int(query["after"]), int(query["times"])]
             elif what == "gate":
@@ -202,6 +207,7 @@ class Hub(BaseHTTPRequestHandler):
         if token:
             self.count("TOKEN " + token)
         if repo is None:
+            self.stall()
             self.refuse(401, "RepoNotFound", "Repository not found")
         elif repo.tokens and token not in repo.tokens:
             self.refuse(403 if token in self.people else 401, "GatedRepo", "Access to this repository is restricted")
@@ -303,6 +309,7 @@ class Hub(BaseHTTPRequestHandler):
         allowed = min(left, after) if times else left
         begin, sent = time.monotonic(), 0
         while sent < allowed:
+            self.stall()
             pace = self.pace
             piece = f.read(min(allowed - sent, max(pace // 20, 1) if pace else PIECE))
             if corrupt:
@@ -319,6 +326,17 @@ class Hub(BaseHTTPRequestHandler):
             self.close_connection = True
             return
         self.count(f"GET {full}")
+
+    def stall(self):
+        """Waits while the Hub stalls, unless the client closes its connection."""
+        if not self.stalls:
+            return
+        self.count("STALLED")
+        while self.stalls and not select.select([self.connection], [], [], 0.5)[0]:
+            pass
+        self.count("STALLED", -1)
+        if self.stalls:
+            raise ConnectionError
 
     def count(self, what, by=1):
         with self.lock:

@@ -1,54 +1,46 @@
 //! Open files: reading, writing, and sending them to clients.
 
 use crate::access::{NOBODY, User};
+use crate::node_files::{NodeFiles, OpenHandle};
 use crate::pieces::{Pieces, Sender};
+use crate::threads::compute;
 use bytes::Bytes;
-use hfcache_base::meta::{Lock, LockKind};
 use hfcache_base::{Error, InodeId, Kind, Result};
-use hfcache_files::{Caller, Data, Files, Handle, OpenMode, Position, WriteFlags};
+use hfcache_files::{Caller, Data};
 use std::ops::Range;
 use std::sync::Arc;
-use tokio::runtime::Handle as Runtime;
 
 /// Bytes per read. One piece is read while the previous one is being sent.
 const PIECE: u64 = 512 << 10;
 
 /// An open file. Closed when dropped, so that a client may go away at any time; this also releases its lock.
 pub(crate) struct Content {
-    files: Arc<Files>,
-    handle: Arc<Handle>,
-    runtime: Runtime,
+    files: Arc<NodeFiles>,
+    handle: Arc<OpenHandle>,
 }
 
 impl Content {
-    pub(crate) async fn open(files: &Arc<Files>, ino: InodeId) -> Result<Self> {
-        let opened = files.open(Caller::default(), ino, OpenMode::default()).await?;
-        Ok(Self::new(files, opened.handle))
+    pub(crate) async fn open(files: &Arc<NodeFiles>, ino: InodeId) -> Result<Self> {
+        Ok(Self::new(files, files.open(Caller::default(), ino).await?))
     }
 
     /// Like [`Content::open`], and counts what is read as traffic of this user.
-    pub(crate) async fn open_for(files: &Arc<Files>, user: Option<&User>, ino: InodeId) -> Result<Self> {
+    pub(crate) async fn open_for(files: &Arc<NodeFiles>, user: Option<&User>, ino: InodeId) -> Result<Self> {
         let caller = Caller { uid: user.map_or(NOBODY, |user| user.uid), ..Caller::default() };
-        Ok(Self::new(files, files.open(caller, ino, OpenMode::default()).await?.handle))
+        Ok(Self::new(files, files.open(caller, ino).await?))
     }
 
-    pub(crate) fn new(files: &Arc<Files>, handle: Arc<Handle>) -> Self {
-        Self { files: Arc::clone(files), handle, runtime: Runtime::current() }
-    }
-
-    pub(crate) const fn runtime(&self) -> &Runtime {
-        &self.runtime
+    pub(crate) fn new(files: &Arc<NodeFiles>, handle: Arc<OpenHandle>) -> Self {
+        Self { files: Arc::clone(files), handle }
     }
 
     pub(crate) async fn write(&self, offset: u64, data: &[u8]) -> Result<()> {
-        self.files.write(&self.handle, offset, data, WriteFlags::default()).await
+        self.files.write(&self.handle, offset, data).await
     }
 
     /// Waits until no other file handle in the cluster holds the lock of this file. Closing the file releases it.
     pub(crate) async fn lock(&self) -> Result<()> {
-        let (kind, owner) = (LockKind::Flock, self.handle.id());
-        let lock = Lock { kind, owner, exclusive: true, start: 0, end: u64::MAX, pid: std::process::id() };
-        self.files.lock(self.handle.ino(), Some(&self.handle), lock, true).await
+        self.files.lock(&self.handle).await
     }
 
     /// Makes what was written durable.
@@ -61,10 +53,7 @@ impl Content {
         match self.files.read(&self.handle, offset, size as u32).await? {
             Data::Bytes(parts) => Ok(parts),
             // This may read from a disk.
-            local => match self.runtime.spawn_blocking(|| local.into_vec()).await {
-                Ok(bytes) => Ok(vec![bytes?.into()]),
-                Err(e) => Err(Error::new(Kind::Canceled, "read local file").with_source(e)),
-            },
+            local => Ok(vec![compute(|| local.into_vec()).await??.into()]),
         }
     }
 
@@ -84,10 +73,7 @@ impl Content {
 
     /// Copies a range of another file to this offset by referring to the same chunks. Returns how many bytes.
     pub(crate) async fn copy(&self, offset: u64, from: &Self, range: Range<u64>) -> Result<u64> {
-        let len = range.end - range.start;
-        let from = Position { handle: &from.handle, offset: range.start };
-        let to = Position { handle: &self.handle, offset };
-        match self.files.copy(Caller::default(), from, to, len).await {
+        match self.files.copy(&from.handle, range, &self.handle, offset).await {
             Err(e) if e.kind() == Kind::NotSupported => Ok(0),
             copied => copied,
         }
@@ -110,14 +96,10 @@ impl Content {
     /// The body of a response with this range. If reading fails, the connection breaks, and the client can continue from
     /// there.
     pub(crate) fn send(self, range: Range<u64>) -> Pieces {
-        let (sender, body) = Pieces::channel();
-        self.runtime.clone().spawn(async move {
-            if let Err(error) = self.send_to(&sender, range).await {
-                tracing::warn!(ino = %self.handle.ino(), error = %error, "send file");
-                let _client_gone = sender.send(Err(error)).await;
-            }
-        });
-        body
+        Pieces::produce(async move |sender| {
+            let sent = self.send_to(&sender, range).await;
+            sent.inspect_err(|error| tracing::warn!(ino = %self.handle.ino(), %error, "send file"))
+        })
     }
 
     /// Sends a range. Ends early if the client goes away.
@@ -137,17 +119,6 @@ impl Content {
             }
         }
         Ok(())
-    }
-}
-
-impl Drop for Content {
-    fn drop(&mut self) {
-        let (files, handle) = (Arc::clone(&self.files), Arc::clone(&self.handle));
-        self.runtime.spawn(async move {
-            if let Err(error) = files.close(&handle, true).await {
-                tracing::debug!(ino = %handle.ino(), error = %error, "close file");
-            }
-        });
     }
 }
 

@@ -1,11 +1,12 @@
 //! Looks up and lists files and directories with the permissions of a user.
 
 use crate::access::{READ, SEARCH, User, depends_on_acl, may};
+use crate::node_files::NodeFiles;
 use hfcache_base::acl::{ACCESS, Acl};
 use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::{InodeId, Kind, Result};
-use hfcache_files::{Files, Row};
+use hfcache_files::Row;
 
 /// The directory of the cache, see `hfcache env`.
 const HUB: &[u8] = b"hub";
@@ -21,7 +22,7 @@ pub(crate) fn if_found<T>(result: Result<T>) -> Result<Option<T>> {
     }
 }
 
-pub(crate) async fn require(files: &Files, user: Option<&User>, attr: &Attr, want: u32) -> Result<()> {
+pub(crate) async fn require(files: &NodeFiles, user: Option<&User>, attr: &Attr, want: u32) -> Result<()> {
     let acl = match depends_on_acl(user, attr) {
         true => match files.xattr(attr.ino, ACCESS).await {
             Ok(value) => Acl::parse(&value)?,
@@ -35,7 +36,7 @@ pub(crate) async fn require(files: &Files, user: Option<&User>, attr: &Attr, wan
 
 /// Looks up a path below a directory. Does not follow links.
 pub(crate) async fn walk(
-    files: &Files,
+    files: &NodeFiles,
     user: Option<&User>,
     dir: &Attr,
     path: &[impl AsRef<[u8]>],
@@ -52,12 +53,12 @@ pub(crate) async fn walk(
 }
 
 /// Lists a directory with attributes.
-pub(crate) async fn list(files: &Files, user: Option<&User>, dir: &Attr) -> Result<Vec<Row>> {
+pub(crate) async fn list(files: &NodeFiles, user: Option<&User>, dir: &Attr) -> Result<Vec<Row>> {
     require(files, user, dir, READ | SEARCH).await?;
     let mut rows: Vec<Row> = Vec::new();
     loop {
         let cookie = rows.last().map_or(0, |row| row.cookie);
-        let page = files.readdir(dir.ino, cookie, READDIR_PAGE, true, false).await?;
+        let page = files.readdir(dir.ino, cookie, READDIR_PAGE).await?;
         if page.is_empty() {
             rows.retain(|row| row.entry.is_some());
             return Ok(rows);
@@ -69,6 +70,6 @@ pub(crate) async fn list(files: &Files, user: Option<&User>, dir: &Attr) -> Resu
     }
 }
 
-pub(crate) async fn hub_directory(files: &Files, root: InodeId, user: Option<&User>) -> Result<Attr> {
+pub(crate) async fn hub_directory(files: &NodeFiles, root: InodeId, user: Option<&User>) -> Result<Attr> {
     walk(files, user, &files.attr(root).await?.attr, &[HUB]).await
 }

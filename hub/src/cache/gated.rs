@@ -10,7 +10,7 @@ use crate::names::RepoId;
 use crate::refusal::Refusal;
 use futures::future::try_join_all;
 use hfcache_base::acl::{ACCESS, Acl, DEFAULT, Tag};
-use hfcache_base::meta::{Attr, FileKind, Share, XattrMode};
+use hfcache_base::meta::{Attr, FileKind, Share};
 use hfcache_base::{Kind, Result};
 use hyper::StatusCode;
 
@@ -45,7 +45,7 @@ impl Store {
                 );
                 return Err(Refusal::new(StatusCode::FORBIDDEN, message));
             }
-            self.files.set_xattr(dir.ino, MARK, b"1", XattrMode::Any, false).await?;
+            self.files.set_xattr(dir.ino, MARK, b"1").await?;
         }
         if is_open {
             let closed = self.files.set_share(dir.ino, Some(Share { group: Some(0) })).await;
@@ -102,6 +102,6 @@ impl Store {
 
     async fn change_acl(&self, inode: &Attr, name: &[u8], uid: u32, permissions: Option<u32>) -> Result<()> {
         let list = self.acl(inode, name).await?.with_user(uid, permissions).to_bytes();
-        if_found(self.files.set_xattr(inode.ino, name, &list, XattrMode::Any, false).await).map(drop)
+        if_found(self.files.set_xattr(inode.ino, name, &list).await).map(drop)
     }
 }

@@ -9,7 +9,6 @@ use crate::names::{RepoId, split_path};
 use futures::future::try_join_all;
 use hfcache_base::meta::{Attr, FileKind, NewNode, RenameMode, SetAttr, Share};
 use hfcache_base::{Error, Kind, Result};
-use hfcache_files::OpenMode;
 
 /// Names that are changed at the same time.
 pub(super) const AT_ONCE: usize = 32;
@@ -20,14 +19,13 @@ const STICKY: u32 = 0o1000;
 impl Store {
     /// Opens a file for writing. Creates it if it does not exist.
     async fn open(&self, dir: &Attr, name: &str) -> Result<Content> {
-        let mode = OpenMode { write: true, ..OpenMode::default() };
         let name = name.as_bytes();
         if if_found(self.files.lookup(dir.ino, name).await)?.is_none() {
             self.require_write(dir).await?;
         }
-        let (entry, opened) = self.files.create(self.caller(), dir.ino, name, 0o644, mode, false).await?;
-        let content = Content::new(&self.files, opened.handle);
-        require(&self.files, self.user.as_ref(), &entry.attr, WRITE).await?;
+        let (attr, file) = self.files.create(self.caller(), dir.ino, name, 0o644, false).await?;
+        let content = Content::new(&self.files, file);
+        require(&self.files, self.user.as_ref(), &attr, WRITE).await?;
         Ok(content)
     }
 

@@ -6,9 +6,10 @@ use super::entries::{hub_directory, if_found, require, walk};
 use crate::access::{NOBODY, READ, SEARCH, User, WRITE};
 use crate::listing::{Tree, tree_file};
 use crate::names::{RepoId, split_path};
+use crate::node_files::NodeFiles;
 use hfcache_base::meta::{Attr, FileKind, NewNode, RenameMode};
 use hfcache_base::{InodeId, Kind, Result};
-use hfcache_files::{Caller, Files, OpenMode};
+use hfcache_files::Caller;
 use ring::rand::{SecureRandom, SystemRandom};
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,14 +21,14 @@ const FILE_MODE: u32 = 0o644;
 /// The cache, as one user may change it.
 #[derive(Clone)]
 pub(crate) struct Store {
-    pub(super) files: Arc<Files>,
+    pub(super) files: Arc<NodeFiles>,
     root: InodeId,
     /// `None`: somebody unknown, with the rights that everybody has.
     pub(super) user: Option<User>,
 }
 
 impl Store {
-    pub(crate) fn new(files: &Arc<Files>, root: InodeId, user: Option<&User>) -> Self {
+    pub(crate) fn new(files: &Arc<NodeFiles>, root: InodeId, user: Option<&User>) -> Self {
         Self { files: Arc::clone(files), root, user: user.cloned() }
     }
 
@@ -96,17 +97,15 @@ impl Store {
     /// Creates the temporary file. Only one that is kept may exist already.
     async fn open_draft(&self, dir: &Attr, name: &str, temporary: String, is_kept: bool) -> Result<Draft> {
         self.require_write(dir).await?;
-        let mode = OpenMode { write: true, ..OpenMode::default() };
-        let created =
-            self.files.create(self.caller(), dir.ino, temporary.as_bytes(), FILE_MODE, mode, !is_kept);
-        let (entry, opened) = created.await?;
+        let created = self.files.create(self.caller(), dir.ino, temporary.as_bytes(), FILE_MODE, !is_kept);
+        let (attr, file) = created.await?;
         Ok(Draft {
-            content: Arc::new(Content::new(&self.files, opened.handle)),
+            content: Arc::new(Content::new(&self.files, file)),
             store: self.clone(),
             dir: dir.ino,
             temporary: Some(temporary),
             name: name.to_owned(),
-            len: entry.attr.size,
+            len: attr.size,
             is_kept,
         })
     }
@@ -242,7 +241,7 @@ impl Drop for Draft {
     fn drop(&mut self) {
         let Some(temporary) = self.temporary.take().filter(|_| !self.is_kept) else { return };
         let (files, caller, dir) = (Arc::clone(&self.store.files), self.store.caller(), self.dir);
-        self.content.runtime().spawn(async move {
+        self.store.files.runtime().spawn(async move {
             if let Err(error) = if_found(files.unlink(caller, dir, temporary.as_bytes()).await) {
                 tracing::debug!(name = temporary, error = %error, "remove an unfinished file");
             }

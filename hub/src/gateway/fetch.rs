@@ -1,6 +1,7 @@
 //! Downloads one file into the cache. However many ask for it, it is downloaded once, and it gets its name after its hash was
 //! checked.
 
+use super::interest::Interest;
 use super::message::{Reply, WantedFile};
 use super::pieces::{Pieces, Source};
 use crate::cache::content::Content;
@@ -10,19 +11,15 @@ use crate::naming::Naming;
 use crate::refusal::Refusal;
 use bytes::Bytes;
 use hfcache_base::{Error, Result};
-use hyper::StatusCode;
-use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 /// Another gateway can continue from what was saved. This is the size of a chunk.
 const SAVE_EVERY: u64 = 16 << 20;
 /// How long a call waits for bytes. Shorter than the patience of clients.
 const WAIT_MAX: Duration = Duration::from_secs(4);
-/// A download that nobody has asked about for so long ends. It continues when somebody asks again.
-const INTEREST: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Default)]
 struct Progress {
@@ -51,11 +48,11 @@ impl From<Error> for Trouble {
     }
 }
 
-/// A download in progress.
+/// A download in progress. If it ends because nobody waits, the next one continues it.
 pub(crate) struct Fetch {
     size: u64,
     progress: watch::Receiver<Progress>,
-    asked: Arc<Mutex<Instant>>,
+    interest: Interest,
 }
 
 impl Fetch {
@@ -66,25 +63,11 @@ impl Fetch {
         over: impl FnOnce(&Result<(), Trouble>) + Send + 'static,
     ) -> Self {
         let (report, progress) = watch::channel(Progress::default());
-        let asked = Arc::new(Mutex::new(Instant::now()));
-        let fetch = Self { size: source.file.size, progress, asked: Arc::clone(&asked) };
+        let interest = Interest::default();
+        let fetch = Self { size: source.file.size, progress, interest: interest.clone() };
         tokio::spawn(async move {
             let source = Arc::new(source);
-            let abandoned = async {
-                loop {
-                    let since = asked.lock().elapsed();
-                    match INTEREST.checked_sub(since) {
-                        Some(left) => tokio::time::sleep(left).await,
-                        None => return,
-                    }
-                }
-            };
-            let end = tokio::select! {
-                end = download(&store, &source, &report) => end,
-                () = abandoned => {
-                    Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "nobody waits for this file any more").into())
-                }
-            };
+            let end = interest.run(download(&store, &source, &report)).await;
             let WantedFile { repo, path, size, .. } = &source.file;
             match &end {
                 Ok(()) => tracing::info!(repo, path, bytes = size, "downloaded file"),
@@ -103,7 +86,7 @@ impl Fetch {
 
     /// Waits for bytes after `offset` and returns at most `max` of them.
     pub(crate) async fn read(&self, offset: u64, max: u32, damages: u32) -> Result<(Reply, Bytes)> {
-        *self.asked.lock() = Instant::now();
+        let _waiting = self.interest.show();
         // The last byte has to wait until the hash is checked, so that nobody takes a damaged file for complete.
         let readable = |progress: &Progress| progress.done.min(self.size.saturating_sub(1));
         let mut progress = self.progress.clone();

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 /// Ranges downloaded at a time, per file. They are in memory until it is their turn.
 const AT_ONCE: usize = 8;
@@ -23,6 +24,8 @@ const PIECE_MAX: u64 = 8 << 20;
 const TRIES: u32 = 8;
 const PAUSE_MIN: Duration = Duration::from_millis(300);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// How long a new download tries to connect. Its clients have no response yet, and are refused if this fails.
+const CONNECT_PATIENCE: Duration = Duration::from_millis(500);
 /// Bytes to return at a time, if there are so many.
 const BATCH: usize = 1 << 20;
 
@@ -53,7 +56,7 @@ impl Pieces {
             return Ok(pieces);
         }
         let first = pieces.left.start..pieces.left.end.min(pieces.left.start + piece);
-        let (response, is_part) = pieces.source.open(&first).await?;
+        let (response, is_part) = pieces.source.open(&first, true).await?;
         let first = if is_part { first } else { pieces.left.clone() };
         pieces.launch(first, Some((response, is_part)));
         Ok(pieces)
@@ -98,11 +101,13 @@ impl Pieces {
 
 impl Source {
     /// Asks for a range, several times if the other Hub is overloaded or cannot be reached.
-    async fn open(&self, range: &Range<u64>) -> Result<(Response, bool), Refusal> {
-        let (mut tries, mut pause) = (1, PAUSE_MIN);
+    async fn open(&self, range: &Range<u64>, is_new: bool) -> Result<(Response, bool), Refusal> {
+        let (mut tries, mut pause, began) = (1, PAUSE_MIN, Instant::now());
+        let is_hopeless =
+            |refusal: &Refusal| is_new && refusal.is_offline && began.elapsed() > CONNECT_PATIENCE;
         loop {
             match self.upstream.open(&self.repo, &self.file.commit, &self.file.path, range).await {
-                Err(refusal) if refusal.is_transient() && tries < TRIES => {
+                Err(refusal) if refusal.is_transient() && tries < TRIES && !is_hopeless(&refusal) => {
                     tokio::time::sleep(refusal.retry_after.unwrap_or(pause).min(PAUSE_MAX)).await;
                     (tries, pause) = (tries + 1, (pause * 2).min(PAUSE_MAX));
                 }
@@ -123,7 +128,7 @@ impl Source {
             let start = range.start;
             let (response, is_part) = match response.take() {
                 Some(response) => response,
-                None => self.open(&range).await?,
+                None => self.open(&range, false).await?,
             };
             let end = copy(response, if is_part { 0 } else { start }, &mut range, send).await;
             if range.is_empty() || send.is_closed() {

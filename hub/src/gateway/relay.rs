@@ -6,20 +6,25 @@ use super::{Arrival, Gateways};
 use crate::access::User;
 use crate::cache::Repo;
 use crate::cache::content::Content;
-use crate::pieces::Pieces;
+use crate::node_files::NodeFiles;
+use crate::pieces::{Pieces, Sender};
 use crate::refusal::Refusal;
 use hfcache_base::{Error, InodeId, Kind, Result};
-use hfcache_files::Files;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Bytes per call.
 const PIECE: u32 = 4 << 20;
+/// The same for a call that may have to wait for them. It is too small to occupy a connection for shards meanwhile.
+const PIECE_AWAITED: u32 = 4 << 10;
+/// Pause after an answer without bytes, so that no fault of a gateway makes this node spin.
+const PAUSE: Duration = Duration::from_millis(50);
 
 /// A file that is on its way.
 pub(crate) struct Relay {
     pub(crate) gateways: Arc<Gateways>,
-    pub(crate) files: Arc<Files>,
+    pub(crate) files: Arc<NodeFiles>,
     pub(crate) root: InodeId,
     pub(crate) file: WantedFile,
     /// The client's own.
@@ -27,55 +32,54 @@ pub(crate) struct Relay {
 }
 
 impl Relay {
-    async fn next(&self, range: &Range<u64>, damages: Option<u32>) -> Result<Arrival, Refusal> {
-        let max = u64::from(PIECE).min(range.end - range.start) as u32;
-        self.gateways.fetch(&self.file, self.token.as_ref(), damages, range.start, max).await
+    /// `done` and `damages` are what the gateway has said last.
+    async fn next(&self, range: &Range<u64>, done: u64, damages: Option<u32>) -> Result<Arrival, Refusal> {
+        // The last byte is held back until the hash is checked.
+        let has_arrived = range.start < done.min(self.file.size.saturating_sub(1));
+        let max = u64::from(if has_arrived { PIECE } else { PIECE_AWAITED }).min(range.end - range.start);
+        self.gateways.fetch(&self.file, self.token.as_ref(), damages, range.start, max as u32).await
     }
 
     /// Starts to send a range. Fails if the upstream Hub refuses the file. `damaged` is called if what was sent may be wrong;
     /// then the connection breaks.
     pub(crate) async fn send(
         self,
-        mut range: Range<u64>,
-        damaged: impl Fn() + Send + 'static,
+        range: Range<u64>,
+        damaged: impl FnOnce() + Send + 'static,
     ) -> Result<Pieces, Refusal> {
-        let mut arrival = self.next(&range, None).await?;
-        let (sender, body) = Pieces::channel();
-        tokio::spawn(async move {
-            let mut seen;
-            let broken = loop {
-                match arrival {
-                    Arrival::Some { damages, next, .. } => {
-                        seen = Some(damages);
-                        range.start += next.len() as u64;
-                        if !next.is_empty() && sender.send(Ok(next)).await.is_err() {
-                            return;
-                        }
-                    }
-                    Arrival::Stored => {
-                        let stored = async { self.stored().await?.send_to(&sender, range).await };
-                        match stored.await {
-                            Ok(()) => return,
-                            Err(e) => break e,
-                        }
-                    }
-                    Arrival::Damaged => {
-                        damaged();
-                        break Error::new(Kind::Corrupt, "the upstream Hub sent damaged content");
-                    }
+        let first = self.next(&range, 0, None).await?;
+        Ok(Pieces::produce(async move |sender| {
+            let WantedFile { repo, path, .. } = &self.file;
+            let sent = self.send_to(&sender, first, range, damaged).await;
+            sent.inspect_err(|error| tracing::warn!(repo, path, %error, "send file that is being downloaded"))
+        }))
+    }
+
+    async fn send_to(
+        &self,
+        sender: &Sender,
+        mut arrival: Arrival,
+        mut range: Range<u64>,
+        damaged: impl FnOnce(),
+    ) -> Result<()> {
+        loop {
+            let (done, damages, next) = match arrival {
+                Arrival::Some { done, damages, next } => (done, damages, next),
+                Arrival::Stored => return self.stored().await?.send_to(sender, range).await,
+                Arrival::Damaged => {
+                    damaged();
+                    return Err(Error::new(Kind::Corrupt, "the upstream Hub sent damaged content"));
                 }
-                if range.is_empty() {
-                    return;
-                }
-                arrival = match self.next(&range, seen).await {
-                    Ok(arrival) => arrival,
-                    Err(refusal) => break Error::new(Kind::Unavailable, refusal.message),
-                };
             };
-            tracing::warn!(repo = self.file.repo, path = self.file.path, error = %broken, "send file that is being downloaded");
-            let _client_gone = sender.send(Err(broken)).await;
-        });
-        Ok(body)
+            range.start += next.len() as u64;
+            if next.is_empty() {
+                tokio::time::sleep(PAUSE).await;
+            } else if sender.send(Ok(next)).await.is_err() || range.is_empty() {
+                return Ok(());
+            }
+            let next = self.next(&range, done, Some(damages)).await;
+            arrival = next.map_err(|refusal| Error::new(Kind::Unavailable, refusal.message))?;
+        }
     }
 
     /// The file, which is in the cache now.

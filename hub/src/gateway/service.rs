@@ -1,6 +1,7 @@
 //! What a node does for others, if it is a gateway.
 
 use super::fetch::{Fetch, Trouble, key};
+use super::interest::Interest;
 use super::message::{Reply, Request, WantedFile};
 use super::pieces::Source;
 use super::upstream::{Upstream, UpstreamOptions};
@@ -9,8 +10,10 @@ use crate::access::User;
 use crate::cache::Repo;
 use crate::cache::store::Store;
 use crate::names::{RepoId, is_commit};
+use crate::node_files::NodeFiles;
 use crate::refusal::Refusal;
 use crate::rules::Rules;
+use crate::threads::within_descriptors;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::FutureExt;
@@ -28,6 +31,8 @@ use tokio::time::Instant;
 
 /// Most downloads at a time.
 const FETCHES_MAX: usize = 64;
+/// Each needs about ten. So all together use at most an eighth.
+const DESCRIPTORS_PER_FETCH: u64 = 80;
 /// How long to wait before a file that was damaged twice is downloaded again.
 const DAMAGE_PAUSE: Duration = Duration::from_secs(600);
 /// How long to remember damaged files. Longer than any download.
@@ -41,10 +46,10 @@ struct Gateway {
     /// `None` if this node cannot download anything.
     upstream: Option<Arc<Upstream>>,
     rules: Rules,
-    files: Arc<Files>,
+    files: Arc<NodeFiles>,
     root: InodeId,
     fetches: Mutex<HashMap<String, Arc<Fetch>>>,
-    resolving: Mutex<HashMap<String, Resolving>>,
+    resolving: Mutex<HashMap<String, (Resolving, Interest)>>,
     /// How often each blob was damaged, and when last.
     damaged: Mutex<HashMap<String, (u32, Instant)>>,
 }
@@ -53,11 +58,11 @@ struct Gateway {
 /// contains the cache.
 pub fn gateway(upstream: Option<UpstreamOptions>, files: &Files, root: InodeId) -> Result<Arc<dyn Service>> {
     let rules = Rules::new(&upstream.as_ref().map(|options| options.rules.clone()).unwrap_or_default())?;
-    Ok(Gateway::new(upstream.map(Upstream::new).transpose()?, rules, files.uncached(), root))
+    Ok(Gateway::new(upstream.map(Upstream::new).transpose()?, rules, NodeFiles::new(files), root))
 }
 
 impl Gateway {
-    fn new(upstream: Option<Upstream>, rules: Rules, files: Arc<Files>, root: InodeId) -> Arc<Self> {
+    fn new(upstream: Option<Upstream>, rules: Rules, files: Arc<NodeFiles>, root: InodeId) -> Arc<Self> {
         Arc::new_cyclic(|me| Self {
             me: me.clone(),
             upstream: upstream.map(Arc::new),
@@ -83,22 +88,25 @@ impl Gateway {
         revision: String,
     ) -> Result<String, Refusal> {
         let name = format!("{}@{revision}", repo.directory());
-        let resolving = {
+        let (resolving, interest) = {
             let mut all = self.resolving.lock();
-            let start = || -> Resolving {
+            let start = || -> (Resolving, Interest) {
+                let interest = Interest::default();
+                let shown = interest.clone();
                 let (me, upstream, name) = (self.me.clone(), Arc::clone(upstream), name.clone());
                 let task = tokio::spawn(async move {
                     let Some(me) = me.upgrade() else { return Err(Error::from(Kind::Canceled).into()) };
-                    let resolved = me.store_commit(&upstream, &repo, &revision).await;
+                    let resolved =
+                        interest.run(me.store_commit(&upstream, &repo, &revision, Some(&interest))).await;
                     me.resolving.lock().remove(&name);
                     resolved
                 });
-                task.map(|done| done.unwrap_or_else(|_| Err(Error::from(Kind::Canceled).into())))
-                    .boxed()
-                    .shared()
+                let task = task.map(|done| done.unwrap_or_else(|_| Err(Error::from(Kind::Canceled).into())));
+                (task.boxed().shared(), shown)
             };
             all.entry(name.clone()).or_insert_with(start).clone()
         };
+        let _waiting = interest.show();
         resolving.await
     }
 
@@ -108,6 +116,7 @@ impl Gateway {
         upstream: &Upstream,
         id: &RepoId,
         revision: &str,
+        interest: Option<&Interest>,
     ) -> Result<String, Refusal> {
         if let Some(commit) = self.uploaded(id, revision).await? {
             return Ok(commit);
@@ -121,6 +130,8 @@ impl Gateway {
         };
         let store = self.store();
         if !is_known {
+            // A long list takes longer than any client waits, and cannot be continued. Their next attempt finds it.
+            let _to_the_end = interest.map(Interest::show);
             store.put_tree(id, &commit, &upstream.tree(id, &commit, about).await?).await?;
         }
         if !is_commit(revision) {
@@ -158,7 +169,7 @@ impl Gateway {
             }
         }
         self.store().admit(id, visitor.uid).await?;
-        self.store_commit(&upstream, id, revision).await
+        self.store_commit(&upstream, id, revision, None).await
     }
 
     /// What the upstream Hub says about a repository, as far as the rules need it.
@@ -243,7 +254,7 @@ impl Gateway {
 
     /// Why a download must not start.
     fn refuse(&self, key: &str, running: usize, file: &WantedFile) -> Option<Refusal> {
-        if running >= FETCHES_MAX {
+        if running >= within_descriptors(FETCHES_MAX, DESCRIPTORS_PER_FETCH) {
             return Some(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "too many downloads at a time"));
         }
         let mut damaged = self.damaged.lock();

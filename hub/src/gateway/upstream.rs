@@ -5,6 +5,7 @@ use crate::listing::{RepoFile, Tree};
 use crate::names::{RepoId, RepoKind, is_commit, is_hex, split_path};
 use crate::refusal::Refusal;
 use crate::rules::DownloadRules;
+use crate::threads::{compute, within_descriptors};
 use futures::StreamExt;
 use hfcache_base::{Error, Kind, Result};
 use hyper::StatusCode;
@@ -12,7 +13,9 @@ use hyper::header::{ACCEPT_ENCODING, LINK, RANGE, RETRY_AFTER};
 use reqwest::{Certificate, Client, ClientBuilder, Proxy, Response, Url};
 use serde_json::{Value, json};
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Semaphore;
 
 /// Most entries of a page of a tree, as on the Hub.
 const JSON_MAX: usize = 64 << 20;
@@ -23,6 +26,9 @@ const ABOUT_MAX: usize = 256 << 10;
 /// How long the other side may be silent.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 const CONNECT_MAX: Duration = Duration::from_secs(8);
+/// Most requests for descriptions at a time, and for lists of files. Each needs a connection, and memory for its response.
+const REQUESTS_MAX: usize = 32;
+const DESCRIPTORS_PER_REQUEST: u64 = 64;
 
 /// Where to download from.
 #[derive(Clone, Default)]
@@ -38,6 +44,13 @@ pub struct UpstreamOptions {
     pub rules: DownloadRules,
 }
 
+impl UpstreamOptions {
+    /// Fails if a gateway cannot start with these. Sends nothing.
+    pub fn check(self) -> Result<()> {
+        Upstream::new(self).map(drop)
+    }
+}
+
 /// Prepares an HTTP client with the cryptography of the other crates.
 pub fn http_client() -> ClientBuilder {
     // Fails if it is installed already.
@@ -50,6 +63,8 @@ pub(crate) struct Upstream {
     client: Client,
     base: Url,
     token: Option<String>,
+    describing: Arc<Semaphore>,
+    listing: Arc<Semaphore>,
 }
 
 impl Upstream {
@@ -68,7 +83,8 @@ impl Upstream {
             client = client.tls_certs_merge(certificates.map_err(|e| invalid("parse certificates", e))?);
         }
         let client = client.build().map_err(|e| invalid("set up HTTP client", e))?;
-        Ok(Self { client, base, token: options.token })
+        let places = || Arc::new(Semaphore::new(within_descriptors(REQUESTS_MAX, DESCRIPTORS_PER_REQUEST)));
+        Ok(Self { client, base, token: options.token, describing: places(), listing: places() })
     }
 
     /// The same Hub, as a user sees it.
@@ -110,7 +126,8 @@ impl Upstream {
     fn unreachable(&self, error: &reqwest::Error) -> Refusal {
         tracing::debug!(host = self.host(), error = error as &dyn std::error::Error, "ask the upstream Hub");
         let why = if error.is_timeout() { "does not respond" } else { "cannot be reached" };
-        Refusal::new(StatusCode::SERVICE_UNAVAILABLE, format!("{} {why}", self.host()))
+        let refusal = Refusal::new(StatusCode::SERVICE_UNAVAILABLE, format!("{} {why}", self.host()));
+        Refusal { is_offline: error.is_connect(), ..refusal }
     }
 
     /// Passes on what clients understand.
@@ -139,12 +156,13 @@ impl Upstream {
             }
         }
         // Parsing a large one takes longer than other tasks should wait.
-        let parsed = tokio::task::spawn_blocking(move || serde_json::from_slice(&body).ok()).await;
-        parsed.ok().flatten().ok_or_else(invalid)
+        let parsed = compute(move || serde_json::from_slice(&body).ok()).await?;
+        parsed.ok_or_else(invalid)
     }
 
     /// The commit that a revision means at the moment, and the description of the repository.
     pub(crate) async fn describe(&self, repo: &RepoId, revision: &str) -> Result<(String, Value), Refusal> {
+        let _place = self.describing.acquire().await;
         let response = self.get(self.api(repo, &["revision", revision]), None).await?;
         let mut about = self.json(response).await?;
         let commit = about["sha"].as_str().filter(|commit| is_commit(commit)).map(str::to_owned);
@@ -163,6 +181,7 @@ impl Upstream {
 
     /// All files of a commit.
     pub(crate) async fn files(&self, repo: &RepoId, commit: &str) -> Result<Vec<RepoFile>, Refusal> {
+        let _place = self.listing.acquire().await;
         let mut url = self.api(repo, &["tree", commit]);
         url.query_pairs_mut().append_pair("recursive", "true");
         let mut files = Vec::new();

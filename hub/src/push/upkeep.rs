@@ -6,15 +6,15 @@ use crate::cache::entries::{if_found, list};
 use crate::cache::manage::REMOVED;
 use crate::cache::store::Store;
 use crate::names::RepoId;
+use crate::node_files::NodeFiles;
 use crate::pass::{DAY, today};
 use hfcache_base::meta::Attr;
 use hfcache_base::{InodeId, Result};
-use hfcache_files::Files;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 /// Removes what was last used more than a day ago.
-pub(crate) async fn clean_up(files: &Arc<Files>, root: InodeId) -> Result<()> {
+pub(crate) async fn clean_up(files: &Arc<NodeFiles>, root: InodeId) -> Result<()> {
     let admin = User { uid: 0, gids: vec![0] };
     let store = Store::new(files, root, Some(&admin));
     let Some(hub) = if_found(store.hub().await)? else { return Ok(()) };

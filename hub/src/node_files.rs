@@ -1,0 +1,255 @@
+//! The files of the node, as the endpoint uses them. A call that has to wait continues on the node's threads, see
+//! [`crate::threads`], and only so many at a time that the mount gets its share.
+
+use crate::threads::{run_on, task_failed};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use hfcache_base::limits::{FETCHES_IN_FLIGHT_MAX, PROPOSALS_IN_FLIGHT_MAX};
+use hfcache_base::meta::{Attr, Lock, LockKind, NewNode, RenameMode, SetAttr, Share, XattrMode};
+use hfcache_base::{InodeId, Kind, Result};
+use hfcache_files::{Caller, Data, Entry, Files, Handle, OpenMode, Position, Row, StoredBytes, WriteFlags};
+use std::ops::Range;
+use std::sync::Arc;
+use tokio::runtime::Handle as Runtime;
+use tokio::sync::Semaphore;
+use tokio::task::coop::consume_budget;
+
+/// Most changes at a time.
+const CHANGES_MAX: usize = PROPOSALS_IN_FLIGHT_MAX / 16;
+/// Most reads that wait for shard holders. Reading ahead keeps the network busy, so few are enough.
+const FETCHES_MAX: usize = FETCHES_IN_FLIGHT_MAX / 8;
+
+/// For the calls see [`Files`].
+pub(crate) struct NodeFiles {
+    files: Arc<Files>,
+    changes: Arc<Semaphore>,
+    fetches: Arc<Semaphore>,
+}
+
+/// Closed when the last call has ended, which also releases its lock.
+pub(crate) struct OpenHandle {
+    files: Arc<Files>,
+    handle: Arc<Handle>,
+}
+
+impl OpenHandle {
+    pub(crate) fn ino(&self) -> InodeId {
+        self.handle.ino()
+    }
+}
+
+impl Drop for OpenHandle {
+    fn drop(&mut self) {
+        let (files, handle) = (Arc::clone(&self.files), Arc::clone(&self.handle));
+        self.files.runtime().spawn(async move {
+            if let Err(error) = files.close(&handle, true).await {
+                tracing::debug!(ino = %handle.ino(), error = %error, "close file");
+            }
+        });
+    }
+}
+
+impl NodeFiles {
+    pub(crate) fn new(files: &Files) -> Arc<Self> {
+        let [changes, fetches] = [CHANGES_MAX, FETCHES_MAX].map(|most| Arc::new(Semaphore::new(most)));
+        Arc::new(Self { files: files.uncached(), changes, fetches })
+    }
+
+    /// The node's runtime.
+    pub(crate) fn runtime(&self) -> &Runtime {
+        self.files.runtime()
+    }
+
+    /// Most calls need not wait, and finish on this thread. Tasks and timers that they create belong to the node.
+    fn begin<T>(&self, call: &mut BoxFuture<'static, T>) -> Option<T> {
+        let _node = self.runtime().enter();
+        call.now_or_never()
+    }
+
+    /// Makes a call that ends if the caller gives up.
+    async fn call<T: Send + 'static, F>(&self, call: impl FnOnce(Arc<Files>) -> F) -> Result<T>
+    where
+        F: Future<Output = Result<T>> + Send + 'static,
+    {
+        // Otherwise a loop of calls that need not wait would never yield.
+        consume_budget().await;
+        let mut call = call(Arc::clone(&self.files)).boxed();
+        match self.begin(&mut call) {
+            Some(done) => done,
+            None => run_on(self.runtime(), call).await,
+        }
+    }
+
+    /// Makes a call that cannot be taken back once it has begun. It keeps its place until it ends, even if the caller gives up.
+    async fn limited<T: Send + 'static, F>(
+        &self,
+        places: &Arc<Semaphore>,
+        call: impl FnOnce(Arc<Files>) -> F,
+    ) -> Result<T>
+    where
+        F: Future<Output = Result<T>> + Send + 'static,
+    {
+        let place = Arc::clone(places).acquire_owned().await.map_err(|_| Kind::Canceled)?;
+        let mut call = call(Arc::clone(&self.files)).inspect(|_| drop(place)).boxed();
+        match self.begin(&mut call) {
+            Some(done) => done,
+            None => self.runtime().spawn(call).await.map_err(task_failed)?,
+        }
+    }
+
+    pub(crate) async fn attr(&self, ino: InodeId) -> Result<Entry> {
+        self.call(async move |files| files.attr(ino).await).await
+    }
+
+    pub(crate) async fn lookup(&self, dir: InodeId, name: &[u8]) -> Result<Entry> {
+        let name = name.to_vec();
+        self.call(async move |files| files.lookup(dir, &name).await).await
+    }
+
+    pub(crate) async fn readlink(&self, ino: InodeId) -> Result<Vec<u8>> {
+        self.call(async move |files| files.readlink(ino).await).await
+    }
+
+    /// With attributes.
+    pub(crate) async fn readdir(&self, dir: InodeId, cookie: u64, limit: usize) -> Result<Vec<Row>> {
+        self.call(async move |files| files.readdir(dir, cookie, limit, true, false).await).await
+    }
+
+    pub(crate) async fn xattr(&self, ino: InodeId, name: &[u8]) -> Result<Vec<u8>> {
+        let name = name.to_vec();
+        self.call(async move |files| files.xattr(ino, &name).await).await
+    }
+
+    pub(crate) async fn set_xattr(&self, ino: InodeId, name: &[u8], value: &[u8]) -> Result<()> {
+        let (name, value) = (name.to_vec(), value.to_vec());
+        let set =
+            async move |files: Arc<Files>| files.set_xattr(ino, &name, &value, XattrMode::Any, false).await;
+        self.limited(&self.changes, set).await
+    }
+
+    pub(crate) async fn set_attr(&self, ino: InodeId, set: SetAttr) -> Result<Entry> {
+        self.limited(&self.changes, async move |files| files.set_attr(ino, set).await).await
+    }
+
+    pub(crate) async fn set_share(&self, dir: InodeId, share: Option<Share>) -> Result<()> {
+        self.limited(&self.changes, async move |files| files.set_share(dir, share).await).await
+    }
+
+    pub(crate) async fn make(
+        &self,
+        caller: Caller,
+        dir: InodeId,
+        name: &[u8],
+        node: NewNode,
+        mode: u32,
+    ) -> Result<Entry> {
+        let name = name.to_vec();
+        self.limited(&self.changes, async move |files| files.make(caller, dir, &name, node, mode).await).await
+    }
+
+    pub(crate) async fn unlink(&self, caller: Caller, dir: InodeId, name: &[u8]) -> Result<()> {
+        let name = name.to_vec();
+        self.limited(&self.changes, async move |files| files.unlink(caller, dir, &name).await).await
+    }
+
+    pub(crate) async fn rmdir(&self, caller: Caller, dir: InodeId, name: &[u8]) -> Result<()> {
+        let name = name.to_vec();
+        self.limited(&self.changes, async move |files| files.rmdir(caller, dir, &name).await).await
+    }
+
+    pub(crate) async fn rename(
+        &self,
+        caller: Caller,
+        from: (InodeId, &[u8]),
+        to: (InodeId, &[u8]),
+        mode: RenameMode,
+    ) -> Result<()> {
+        let [from, to] = [from, to].map(|(dir, name)| (dir, name.to_vec()));
+        let rename =
+            async move |files: Arc<Files>| files.rename(caller, (from.0, &from.1), (to.0, &to.1), mode).await;
+        self.limited(&self.changes, rename).await
+    }
+
+    /// Opens a file for reading.
+    pub(crate) async fn open(&self, caller: Caller, ino: InodeId) -> Result<Arc<OpenHandle>> {
+        let open = async move |files: Arc<Files>| {
+            let handle = files.open(caller, ino, OpenMode::default()).await?.handle;
+            Ok(Arc::new(OpenHandle { files, handle }))
+        };
+        self.call(open).await
+    }
+
+    /// Opens a file for writing.
+    pub(crate) async fn create(
+        &self,
+        caller: Caller,
+        dir: InodeId,
+        name: &[u8],
+        permissions: u32,
+        exclusive: bool,
+    ) -> Result<(Attr, Arc<OpenHandle>)> {
+        let (name, mode) = (name.to_vec(), OpenMode { write: true, ..OpenMode::default() });
+        let create = async move |files: Arc<Files>| {
+            let (entry, opened) = files.create(caller, dir, &name, permissions, mode, exclusive).await?;
+            Ok((entry.attr, Arc::new(OpenHandle { files, handle: opened.handle })))
+        };
+        self.limited(&self.changes, create).await
+    }
+
+    pub(crate) async fn read(&self, file: &Arc<OpenHandle>, offset: u64, size: u32) -> Result<Data> {
+        let is_local = self.files.is_local(&file.handle, offset..offset.saturating_add(size.into()));
+        let file = Arc::clone(file);
+        let read = async move |files: Arc<Files>| files.read(&file.handle, offset, size).await;
+        if is_local { self.call(read).await } else { self.limited(&self.fetches, read).await }
+    }
+
+    pub(crate) async fn read_stored(
+        &self,
+        file: &Arc<OpenHandle>,
+        offset: u64,
+        size: u32,
+    ) -> Result<StoredBytes> {
+        let file = Arc::clone(file);
+        self.limited(&self.fetches, async move |files| files.read_stored(&file.handle, offset, size).await)
+            .await
+    }
+
+    pub(crate) async fn drop_pages(&self, file: &Arc<OpenHandle>) -> Result<()> {
+        let file = Arc::clone(file);
+        self.call(async move |files| files.drop_pages(&file.handle).map(Ok).await).await
+    }
+
+    pub(crate) async fn write(&self, file: &Arc<OpenHandle>, offset: u64, data: &[u8]) -> Result<()> {
+        let (file, data, flags) = (Arc::clone(file), data.to_vec(), WriteFlags::default());
+        self.limited(&self.changes, async move |files| files.write(&file.handle, offset, &data, flags).await)
+            .await
+    }
+
+    pub(crate) async fn fsync(&self, file: &Arc<OpenHandle>) -> Result<()> {
+        let file = Arc::clone(file);
+        self.limited(&self.changes, async move |files| files.fsync(&file.handle).await).await
+    }
+
+    pub(crate) async fn copy(
+        &self,
+        from: &Arc<OpenHandle>,
+        range: Range<u64>,
+        to: &Arc<OpenHandle>,
+        offset: u64,
+    ) -> Result<u64> {
+        let (from, to) = (Arc::clone(from), Arc::clone(to));
+        let copy = async move |files: Arc<Files>| {
+            let source = Position { handle: &from.handle, offset: range.start };
+            let target = Position { handle: &to.handle, offset };
+            files.copy(Caller::default(), source, target, range.end - range.start).await
+        };
+        self.limited(&self.changes, copy).await
+    }
+
+    /// Waits for an exclusive `flock`.
+    pub(crate) async fn lock(&self, file: &Arc<OpenHandle>) -> Result<()> {
+        let (file, kind, pid) = (Arc::clone(file), LockKind::Flock, std::process::id());
+        let lock = Lock { kind, owner: file.handle.id(), exclusive: true, start: 0, end: u64::MAX, pid };
+        self.call(async move |files| files.lock(file.ino(), Some(&file.handle), lock, true).await).await
+    }
+}
