@@ -1,16 +1,23 @@
-//! Lists what is in the cache, and what is not although somebody wants it. For overviews of the cluster.
+//! Lists what is in the cache, and what is not although somebody wants it. For overviews of the cluster. Also tells what
+//! the shards of a file contain.
 
 use crate::access::User;
 use crate::cache::entries::{hub_directory, if_found, list, walk};
 use crate::cache::repos;
 use crate::names::RepoId;
+use crate::naming::Naming;
 use crate::node_files::NodeFiles;
 use crate::plain::pins::PINS;
+use crate::plain::verify::StoredHash;
+use crate::threads::compute;
 use crate::wanted;
-use hfcache_base::meta::{FileKind, Timestamp};
+use hfcache_base::meta::{Attr, FileKind, Timestamp};
 use hfcache_base::seam::View;
-use hfcache_base::{InodeId, Kind, Result};
-use hfcache_files::Files;
+use hfcache_base::{Error, InodeId, Kind, Result};
+use hfcache_files::{Caller, Files};
+
+/// Bytes to fetch at a time for a hash.
+const PIECE: u32 = 8 << 20;
 
 /// A repository in the cache.
 #[derive(Clone, Debug)]
@@ -33,6 +40,29 @@ pub fn is_pinned(view: &dyn View, file: InodeId) -> bool {
     let pins = repo.and_then(|repo| view.lookup(repo, PINS.as_bytes()));
     // The size of a directory is the number of its entries.
     pins.is_ok_and(|pins| pins.kind == FileKind::Directory && pins.size > 0)
+}
+
+/// Hashes a file as its shards have it. Afterwards, this node returns the same bytes, whatever its local copy and the page cache
+/// had before.
+pub async fn hash_stored(files: &Files, file: &Attr, is_sha256: bool) -> Result<StoredHash> {
+    let files = NodeFiles::new(files);
+    let open = files.open(Caller::default(), file.ino).await?;
+    let mut hash = if is_sha256 { Naming::Sha256 } else { Naming::Git }.hash(file.size);
+    let mut repaired = false;
+    for offset in (0..file.size).step_by(PIECE as usize) {
+        let stored = files.read_stored(&open, offset, PIECE).await?;
+        if stored.version != file.data_version {
+            return Err(Error::new(Kind::Changed, "the file changed while it was read"));
+        }
+        repaired |= stored.repaired;
+        hash = compute(move || {
+            hash.update(&stored.bytes);
+            hash
+        })
+        .await?;
+    }
+    files.drop_pages(&open).await?;
+    Ok(StoredHash { hash: hash.finish(), repaired })
 }
 
 /// A repository that clients have asked for.

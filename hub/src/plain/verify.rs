@@ -1,10 +1,14 @@
 //! Finds files whose content is damaged or absent, and moves damaged ones away.
+//!
+//! In the mount, a read may come from a local copy that is damaged while the cluster has the right content. So nothing counts as
+//! damaged there before the node has read its shards, neither content nor the lists that say what it should be.
 
 use super::hashing::{hash, open};
 use super::parallel::each;
-use super::{PlainRepo, SnapshotEntry, random, regular_file};
+use super::{PlainRepo, SnapshotEntry, invalid, random, regular_file};
 use crate::names::RepoId;
 use crate::naming::Naming;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{ErrorKind, Result};
@@ -18,7 +22,7 @@ const DAMAGED: &str = ".damaged";
 pub enum Defect {
     /// The content is not what its name says.
     Damaged,
-    /// Reading fails.
+    /// Reading fails, or it is not certain that what was read is what is stored.
     Unreadable(String),
     /// The link leads to the content of another file, according to the list of files of the commit.
     Mismatch,
@@ -41,6 +45,60 @@ pub struct DefectiveFile {
     content: Option<(String, (u64, u64))>,
 }
 
+/// What the shards of a file contain.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct StoredHash {
+    pub hash: String,
+    /// The local copy had something else.
+    pub repaired: bool,
+}
+
+/// Hashes the shards of a file, with sha256 or else as git does, and repairs its local copy. `None` if it is in no cluster.
+type AskNode = Box<dyn Fn(&Path, bool) -> Result<Option<StoredHash>>>;
+
+/// Compares what was read with what is stored.
+#[derive(Default)]
+struct Shards {
+    ask: Option<AskNode>,
+    repaired: Vec<PathBuf>,
+}
+
+impl Shards {
+    /// The hash of what is stored. `read` is what reading the file has given.
+    fn confirm(&mut self, path: &Path, naming: Naming, read: Result<String>) -> Result<String> {
+        let is_absent =
+            |e: &std::io::Error| matches!(e.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied);
+        let Some(ask) = self.ask.as_ref().filter(|_| !read.as_ref().is_err_and(is_absent)) else {
+            return read;
+        };
+        let stored = ask(path, naming == Naming::Sha256);
+        let stored = stored
+            .map_err(|e| invalid(format!("cannot compare it with what the cluster has stored: {e}")))?;
+        let Some(stored) = stored else { return read };
+        if read.as_ref().is_ok_and(|read| *read == stored.hash) {
+            return read;
+        }
+        if hash(&open(path)?, naming, &|_| ())? != stored.hash {
+            return Err(invalid(
+                "the copy on this node is damaged and in use; end the programs that have it open (`hfcache why` lists them)",
+            ));
+        }
+        // Otherwise, a read has failed once.
+        if stored.repaired || read.is_ok() {
+            self.repaired.push(path.to_owned());
+        }
+        Ok(stored.hash)
+    }
+
+    /// Why the list of files of a commit cannot be trusted.
+    fn doubt(&mut self, repo: &PlainRepo, commit: &str) -> Option<Defect> {
+        let (path, naming) = (repo.tree_file(commit), Naming::Sha256);
+        let read = open(&path).and_then(|file| hash(&file, naming, &|_| ()));
+        let error = self.confirm(&path, naming, read).err()?;
+        Some(Defect::Unreadable(format!("it differs from trees/{commit}.json, which may be wrong: {error}")))
+    }
+}
+
 /// Content to hash.
 struct Check {
     repo: RepoId,
@@ -52,6 +110,8 @@ struct Check {
     is_blob: bool,
     /// The files with this content, by commit and path.
     names: Vec<(String, String)>,
+    /// What it means if the content has another hash.
+    if_other: Defect,
 }
 
 /// What has to be read, and what is known without reading.
@@ -61,6 +121,7 @@ pub struct Verification {
     defective: Vec<DefectiveFile>,
     /// Files whose hash nobody knows.
     unknown: u64,
+    shards: Shards,
 }
 
 /// What was found.
@@ -72,11 +133,18 @@ pub struct Verified {
     pub unknown: u64,
     /// Content that this user may not read.
     pub forbidden: Vec<PathBuf>,
+    /// Files of which this node had a damaged copy, and returns the stored content again.
+    pub repaired: Vec<PathBuf>,
     /// Sorted by repository, commit and path.
     pub defective: Vec<DefectiveFile>,
 }
 
 impl Verification {
+    /// For a cache that may be in the mount. `ask` gets a file and whether it is named by its sha256; see [`crate::hash_stored`].
+    pub fn with_node(ask: impl Fn(&Path, bool) -> Result<Option<StoredHash>> + 'static) -> Self {
+        Self { shards: Shards { ask: Some(Box::new(ask)), repaired: Vec::new() }, ..Self::default() }
+    }
+
     /// Adds a repository, or only one of its commits. Adds nothing if it fails.
     pub fn add(&mut self, repo: &PlainRepo, only: Option<&str>) -> Result<()> {
         let mut blobs = BTreeMap::new();
@@ -88,6 +156,7 @@ impl Verification {
             inode: (about.dev(), about.ino()),
             etag: etag.to_owned(),
             names: Vec::new(),
+            if_other: Defect::Damaged,
         };
         if only.is_none() {
             for etag in repo.blobs()? {
@@ -106,6 +175,7 @@ impl Verification {
                 defect,
                 content: None,
             };
+            let doubt = self.shards.doubt(repo, &commit);
             let tree = repo.tree(&commit)?.unwrap_or_default();
             let mut expected: BTreeMap<&str, &str> =
                 tree.files.iter().map(|file| (file.path.as_str(), file.etag())).collect();
@@ -118,14 +188,15 @@ impl Verification {
                 let name = (commit.clone(), path.clone());
                 match (etag, wanted) {
                     (Some(etag), Some(wanted)) if etag != wanted => {
-                        found.push(defective(&path, Defect::Mismatch));
+                        found.push(defective(&path, doubt.clone().unwrap_or(Defect::Mismatch)));
                     }
                     (Some(etag), _) => {
                         let blob = blobs.entry(etag.clone()).or_insert_with(|| check(content, &about, &etag));
                         blob.names.push(name);
                     }
                     (None, Some(wanted)) => {
-                        unnamed.push(Check { names: vec![name], ..check(content, &about, wanted) });
+                        let if_other = doubt.clone().unwrap_or(Defect::Damaged);
+                        unnamed.push(Check { names: vec![name], if_other, ..check(content, &about, wanted) });
                     }
                     (None, None) => unknown += 1,
                 }
@@ -144,15 +215,19 @@ impl Verification {
     }
 
     /// Reads everything, several files at a time. `progress` gets the number of bytes of each piece.
-    pub fn run(self, progress: &(dyn Fn(u64) + Sync)) -> Verified {
+    pub fn run(mut self, progress: &(dyn Fn(u64) + Sync)) -> Verified {
         let hashes =
             each(&self.checks, |check| hash(&open(&check.content)?, Naming::of(&check.etag), progress));
         let mut verified =
             Verified { unknown: self.unknown, defective: self.defective, ..Verified::default() };
         for (check, found) in self.checks.into_iter().zip(hashes) {
+            let found = match found {
+                Ok(etag) if etag == check.etag => Ok(etag),
+                other => self.shards.confirm(&check.content, Naming::of(&check.etag), other),
+            };
             let defect = match found {
                 Ok(etag) if etag == check.etag => None,
-                Ok(_) => Some(Defect::Damaged),
+                Ok(_) => Some(check.if_other.clone()),
                 // Somebody has removed it since.
                 Err(e) if e.kind() == ErrorKind::NotFound => continue,
                 Err(e) if e.kind() == ErrorKind::PermissionDenied => {
@@ -166,6 +241,7 @@ impl Verification {
                 verified.defective.extend(check.files(&defect));
             }
         }
+        verified.repaired = self.shards.repaired;
         verified.defective.sort_by(|a, b| (&a.repo, &a.commit, &a.path).cmp(&(&b.repo, &b.commit, &b.path)));
         verified
     }

@@ -1,8 +1,8 @@
 //! Which nodes have local copies of which repositories, for `hfcache ls --copies`.
 
+use super::node_of;
 use crate::admin::client::Client;
 use crate::admin::{AdminRequest, Progress};
-use crate::data::registry;
 use crate::running::RunningNode;
 use anyhow::Context;
 use hfcache_base::access::User;
@@ -25,10 +25,7 @@ pub type LocalCopies = BTreeMap<String, Vec<LocalCopy>>;
 
 /// Asks the node that has mounted this cache.
 pub fn ask(cache: &PlainCache) -> anyhow::Result<LocalCopies> {
-    let has_cache =
-        |mount: &std::path::Path| mount.canonicalize().is_ok_and(|at| cache.path().starts_with(at));
-    let node = registry::running().into_iter().find(|node| has_cache(&node.mount));
-    let node = node.with_context(|| {
+    let node = node_of(cache.path()).with_context(|| {
         format!("{} is not in the mount of a running node; leave out --copies", cache.path().display())
     })?;
     Client { data: Some(node.data), json: false }.ask(GetCopies::default())

@@ -1,6 +1,6 @@
 //! `hfcache import`.
 
-use super::{CacheOptions, note, progress_bar, select};
+use super::{CacheOptions, note, progress_bar, select, stored};
 use crate::terminal::{escape, print, print_json};
 use crate::units::{bytes, count, list};
 use anyhow::{Context, Result, bail};
@@ -115,6 +115,14 @@ impl ImportCommand {
             done.iter().for_each(ImportedRepo::explain);
         } else {
             self.print_text(&done)?;
+        }
+        if done.iter().any(|repo| !repo.refused.is_empty())
+            && stored::is_in_cluster(from.path()).unwrap_or(false)
+        {
+            note(&format!(
+                "only the copies on this node may be damaged; `hfcache verify --cache {}` repairs those",
+                from.path().display()
+            ));
         }
         Ok(u8::from(done.iter().any(ImportedRepo::failed)))
     }

@@ -8,12 +8,13 @@ pub mod ls;
 pub mod pin;
 pub mod pull;
 pub mod rm;
+pub mod stored;
 pub mod verify;
 pub mod wanted;
 pub mod warm;
 
 use super::share::CACHES;
-use crate::data::registry;
+use crate::data::registry::{self, RegisteredNode};
 use crate::terminal::escape;
 use crate::units::rough;
 use anyhow::{Context, Result, bail};
@@ -22,7 +23,7 @@ use globset::{Glob, GlobSet, GlobSetBuilder};
 use hfcache_base::meta::Timestamp;
 use hfcache_hub::{CachedRepo, PlainCache, PlainRepo, RepoAt, RepoId};
 use indicatif::{ProgressBar, ProgressStyle};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 /// Options of all commands for the cache.
@@ -51,6 +52,13 @@ impl CacheOptions {
         }
         Ok(PlainCache::new(path))
     }
+}
+
+/// The running node in whose mount a path is. Its links must be resolved.
+fn node_of(path: &Path) -> Option<RegisteredNode> {
+    registry::running()
+        .into_iter()
+        .find(|node| node.mount.canonicalize().is_ok_and(|at| path.starts_with(at)))
 }
 
 /// Chooses files of repositories. As in `hf download`, * also matches slashes.

@@ -1,6 +1,6 @@
 //! `hfcache verify`.
 
-use super::{CacheOptions, note, progress_bar, require_commit, select, short};
+use super::{CacheOptions, note, progress_bar, require_commit, select, short, stored};
 use crate::terminal::{escape, print, print_json};
 use crate::units::{bytes, count};
 use anyhow::Result;
@@ -8,13 +8,16 @@ use clap::Args;
 use hfcache_hub::{Defect, DefectiveFile, PlainCache, RepoAt, RepoId, Verification, Verified};
 use serde::Serialize;
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 #[derive(Debug, Args)]
 #[command(
     after_help = "Reads all content and compares it with its hash, which is the name of its blob. Also checks each revision \
     against the list of its files, if a client has stored one. The exit status is 1 if anything is wrong. Programs often \
     download only the files they need; --ignore-missing accepts that.\n\n\
-    Nothing is changed without --remove, which moves damaged files to the directory `.damaged` of their repository. Clients \
+    In the mount, a file only counts as damaged if the cluster has stored it that way. If only the copy on this node is damaged, \
+    that is repaired.\n\n\
+    Nothing else is changed without --remove, which moves damaged files to the directory `.damaged` of their repository. Clients \
     then download them again.\n\n\
     EXAMPLES:\n  \
     hfcache verify\n  \
@@ -31,6 +34,9 @@ pub struct VerifyCommand {
     /// Move damaged files away, so that clients download them again
     #[arg(long)]
     remove: bool,
+    /// Data directory of the node that has mounted the cache [default: found by its mount]
+    #[arg(long, value_name = "DIR")]
+    data: Option<PathBuf>,
     #[command(flatten)]
     options: CacheOptions,
 }
@@ -44,6 +50,8 @@ struct Report {
     unknown: u64,
     /// Content that this user may not read.
     forbidden: Vec<String>,
+    /// Files of which only this node had a damaged copy.
+    repaired: Vec<String>,
     defective: Vec<ReportedFile>,
 }
 
@@ -80,6 +88,9 @@ impl VerifyCommand {
             verified.defective.retain(|file| file.defect != Defect::Missing);
         }
         let removed: Vec<bool> = verified.defective.iter().map(|file| self.take_away(&cache, file)).collect();
+        for path in &verified.repaired {
+            note(&format!("repaired the damaged copy of {} on this node; check its disk", path.display()));
+        }
         let status = u8::from(!verified.defective.is_empty());
         if self.options.json {
             print_json(&report(verified, size, &removed))?;
@@ -94,7 +105,10 @@ impl VerifyCommand {
     }
 
     fn prepare(&self, cache: &PlainCache) -> Result<Verification> {
-        let mut verification = Verification::default();
+        let data = self.data.clone();
+        let mut verification = Verification::with_node(move |path, is_sha256| {
+            stored::ask(data.as_deref(), path, is_sha256).map_err(|e| std::io::Error::other(format!("{e:#}")))
+        });
         for repo in select(cache, &self.repos)? {
             let named: Vec<&RepoAt> = self.repos.iter().filter(|at| at.id == repo.id).collect();
             let mut only = Vec::new();
@@ -144,6 +158,7 @@ fn report(verified: Verified, bytes: u64, removed: &[bool]) -> Report {
         bytes,
         unknown: verified.unknown,
         forbidden: verified.forbidden.iter().map(|path| path.display().to_string()).collect(),
+        repaired: verified.repaired.iter().map(|path| path.display().to_string()).collect(),
         defective: verified.defective.into_iter().zip(removed).map(file).collect(),
     }
 }
@@ -186,8 +201,9 @@ fn print_text(verified: &Verified, size: u64, removed: bool) -> Result<()> {
         (0, 0) => format!("Verified {read}. Everything is right."),
         _ => format!("Verified {read}. Damaged: {bad}. Missing: {lost}."),
     })?;
-    match (bad, removed) {
-        (0, _) => Ok(()),
+    let can_go = |file: &DefectiveFile| !matches!(file.defect, Defect::Missing | Defect::Unreadable(_));
+    match (verified.defective.iter().any(can_go), removed) {
+        (false, _) => Ok(()),
         (_, true) => print("Damaged files were moved away; clients download them again."),
         (_, false) => {
             print("`hfcache verify --remove` moves damaged files away, so that clients download them again.")
