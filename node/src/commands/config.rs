@@ -1,7 +1,10 @@
 //! `hfcache config`: shows, changes and checks the configuration, and changes the log level of a running node.
 
+pub mod startup;
+
 use crate::admin::client::{Client, RequestError, parse};
-use crate::admin::{AdminRequest, Progress};
+use crate::admin::{AdminRequest, ErrorReply, Progress};
+use crate::data::DataDir;
 use crate::data::config::{Config, KEYS};
 use crate::log;
 use crate::running::RunningNode;
@@ -9,8 +12,10 @@ use crate::terminal::{print, print_json};
 use crate::units::list;
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
-use hfcache_base::{Error, Kind, Result};
+use hfcache_base::{Error, Kind, Result, blocking};
+use hfcache_fuse::kernel::{mount_point, mountinfo};
 use serde::{Deserialize, Serialize};
+use startup::Occupied;
 use std::io::Read;
 use std::sync::Arc;
 use toml::{Table, Value};
@@ -29,7 +34,8 @@ pub enum ConfigCommand {
     Show(Client),
     /// Change keys in DATA/hfcache.toml
     #[command(
-        after_help = "The node uses the new values after a restart. Comments in the file are lost.\n\n\
+        after_help = "Values with which the node could not start are refused. The node uses the new ones after a restart. \
+        Comments in the file are lost.\n\n\
         EXAMPLES:\n  hfcache config set mount.write_back=10s hub.listen=off\n  \
         hfcache config set 'disks=[\"/disk1\", \"/disk2\"]' --dry-run\n  \
         echo hub.token=SECRET | hfcache config set --stdin"
@@ -38,10 +44,16 @@ pub enum ConfigCommand {
     /// Check DATA/hfcache.toml, and whether the running node has to be restarted
     #[command(
         after_help = "Exit status: 0 if the node uses the installed program and the current hfcache.toml, 1 if \
-        not.\n\n\
-        EXAMPLE:\n  hfcache config check || systemctl restart hfcache"
+        not, or if it could not start with that file.\n\n\
+        EXAMPLE:\n  hfcache config check || { hfcache config check --file-only && systemctl restart hfcache; }"
     )]
-    Check(Client),
+    Check {
+        /// Only check whether the node can start with the file; it need not be running
+        #[arg(long, conflicts_with = "json")]
+        file_only: bool,
+        #[command(flatten)]
+        client: Client,
+    },
     /// Change the log level of the running node until it restarts
     #[command(after_help = "To change it permanently, set log.level in DATA/hfcache.toml.\n\n\
         EXAMPLES:\n  hfcache config log-level info,hfcache_storage=debug\n  hfcache config log-level info")]
@@ -58,7 +70,7 @@ impl ConfigCommand {
         match self {
             Self::Show(client) => show(&client).map(|()| 0),
             Self::Set(set) => set.run().map(|()| 0),
-            Self::Check(client) => check(&client),
+            Self::Check { file_only, client } => check(&client, file_only),
             Self::LogLevel { level, client } => {
                 client.show(level, |set| format!("The log level is now {}.", set.level))
             }
@@ -123,7 +135,8 @@ pub struct SetKeys {
 impl SetKeys {
     fn run(self) -> anyhow::Result<()> {
         let data = self.client.data_dir()?;
-        let old = table(&Config::load(&data)?)?;
+        let before = Config::load_unchecked(&data)?;
+        let old = table(&before)?;
         let mut new = old.clone();
         let mut input = String::new();
         if self.stdin {
@@ -134,6 +147,7 @@ impl SetKeys {
             set(&mut new, assignment)?;
         }
         let config = Config::parse(&toml::to_string(&new)?)?;
+        check_start(&self.client, &data, &before, &config)?;
         if self.dry_run && !self.client.json {
             return print(config.to_text()?.trim_end());
         }
@@ -186,13 +200,68 @@ fn difference(old: &Table, new: &Table) -> Vec<String> {
     names.filter(|name| value(old, name) != value(new, name)).map(str::to_owned).collect()
 }
 
-fn check(client: &Client) -> anyhow::Result<u8> {
-    Config::load(&client.data_dir()?)?;
-    let outdated = match client.ask_json(GetOutdated {}, |_| ()) {
-        // The running version is so old that it does not know this request.
-        Err(RequestError::Refused(e)) if e.kind == format!("{:?}", Kind::Protocol) => {
-            Outdated { restart: vec!["program".into()] }
+/// Fails if the node could not start with `config`. `saved` is what its file says.
+fn check_start(client: &Client, data: &DataDir, saved: &Config, config: &Config) -> anyhow::Result<()> {
+    // The node knows best: it has its cluster, and may see other files than this command.
+    match client.ask_json(CheckStart { config: config.to_text()? }, |_| ()) {
+        Ok(_) => return Ok(()),
+        Err(RequestError::Refused(e)) if !is_unknown(&e) => bail!(e.message),
+        Err(_) => {}
+    }
+    startup::keeps_name(&saved.name, config)?;
+    let running = (data.in_use() == Some(true)).then_some(saved);
+    let is_ours = |mount: mountinfo::MountEntry| mount.kind == mount_point::TYPE;
+    let is_mounted = running.is_some() || mountinfo::top(&saved.mount.point)?.is_some_and(is_ours);
+    startup::check_machine(
+        data,
+        config,
+        Occupied { running, mount: is_mounted.then_some(&saved.mount.point) },
+    )
+}
+
+/// Whether the running version is so old that it does not know a request.
+fn is_unknown(error: &ErrorReply) -> bool {
+    error.kind == format!("{:?}", Kind::Protocol)
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct CheckStart {
+    /// As in `hfcache.toml`.
+    config: String,
+}
+
+impl AdminRequest for CheckStart {
+    const OP: &str = "check-start";
+    type Reply = ();
+
+    async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<()> {
+        // A newer program may know more keys. Then it checks them by itself.
+        let config = Config::parse(&self.config).map_err(|e| Error::new(Kind::Protocol, format!("{e:#}")))?;
+        let invalid = |e| Error::new(Kind::Invalid, format!("{e:#}"));
+        startup::check_name(node.meta.as_ref(), node.net.me(), &config).map_err(invalid)?;
+        // The root needs no quorum, and a wrong setting may be the reason why there is none.
+        if config.mount.subdir.file_name().is_some() {
+            startup::shown_root(node.meta.as_ref(), &config).await.map_err(invalid)?;
         }
+        let node = Arc::clone(node);
+        blocking::run(move || {
+            let occupied = Occupied { running: Some(&node.config), mount: Some(&node.config.mount.point) };
+            startup::check_machine(&node.data, &config, occupied).map_err(invalid)
+        })
+        .await
+    }
+}
+
+fn check(client: &Client, file_only: bool) -> anyhow::Result<u8> {
+    let data = client.data_dir()?;
+    let config = Config::load(&data)?;
+    check_start(client, &data, &config, &config)
+        .with_context(|| format!("correct {} before you restart the node", data.config().display()))?;
+    if file_only {
+        return print("The node can start with the current hfcache.toml.").map(|()| 0);
+    }
+    let outdated = match client.ask_json(GetOutdated {}, |_| ()) {
+        Err(RequestError::Refused(e)) if is_unknown(&e) => Outdated { restart: vec!["program".into()] },
         reply => parse(reply?)?,
     };
     if client.json {

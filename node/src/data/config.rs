@@ -234,7 +234,7 @@ pub struct Key {
 
 /// All keys; a test compares them with [`Config`].
 pub const KEYS: &[Key] = &[
-    Key { name: "name", default: "", about: "display name of this node" },
+    Key { name: "name", default: "", about: "display name of this node; cannot be changed" },
     Key {
         name: "domain",
         default: "\"\"",
@@ -435,6 +435,15 @@ fn default_level() -> String {
 
 impl Config {
     pub fn load(data: &DataDir) -> Result<Self> {
+        Self::load_with(data, Self::parse)
+    }
+
+    /// Also accepts wrong values, so that they can be corrected.
+    pub fn load_unchecked(data: &DataDir) -> Result<Self> {
+        Self::load_with(data, |text| Ok(toml::from_str(text)?))
+    }
+
+    fn load_with(data: &DataDir, parse: fn(&str) -> Result<Self>) -> Result<Self> {
         let path = data.config();
         let text = match std::fs::read_to_string(&path) {
             Ok(text) => text,
@@ -445,7 +454,7 @@ impl Config {
             ),
             Err(e) => return Err(e).with_context(|| format!("read {}", path.display())),
         };
-        Self::parse(&text).with_context(|| format!("invalid configuration {}", path.display()))
+        parse(&text).with_context(|| format!("invalid configuration {}", path.display()))
     }
 
     pub fn parse(text: &str) -> Result<Self> {
