@@ -114,7 +114,7 @@ where
 }
 
 /// A plain level applies to hfcache, not to its libraries.
-fn filter(level: &str) -> Result<EnvFilter> {
+pub fn filter(level: &str) -> Result<EnvFilter> {
     let is_plain = !level.contains(['=', ',']);
     let text = if is_plain { format!("{LIBRARIES},hfcache={level}") } else { level.to_owned() };
     EnvFilter::try_new(text).ok().with_context(|| {

@@ -100,6 +100,7 @@ impl Handler for Requests {
     async fn handle(&self, op: &str, request: Value, progress: Progress) -> Result<Value> {
         let all = [
             entry::<allow::Allow>(),
+            entry::<config::CheckStart>(),
             entry::<config::GetOutdated>(),
             entry::<config::SetLogLevel>(),
             entry::<disk::List>(),
@@ -142,6 +143,7 @@ impl Handler for Requests {
             entry::<trash::Retention>(),
             entry::<trash::restore::Restore>(),
             entry::<cache::copies::GetCopies>(),
+            entry::<cache::stored::HashStored>(),
             entry::<cache::warm::Warm>(),
             entry::<why::Why>(),
         ];

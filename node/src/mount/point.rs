@@ -12,15 +12,21 @@ const MODE_OF_ROOT: u32 = 0o555;
 /// Checks the mount point of an existing node. Creates it if it has disappeared, as on machines that boot from a fresh
 /// image and only keep their data disk. Does not create its parent, which may be a disk that is not mounted.
 pub fn check(point: &Path) -> Result<()> {
-    if mount_point::check(point)? == MountPoint::Missing {
-        if !point.parent().is_some_and(Path::exists) {
-            let shown = point.display();
-            bail!("mount point {shown} is missing.\nCreate it (`mkdir -p {shown}`) and start again.");
-        }
+    if is_missing(point)? {
         create(point)?;
         protect(point);
     }
     Ok(())
+}
+
+/// Whether [`check`] would create it. Fails where that does, but changes nothing.
+pub fn is_missing(point: &Path) -> Result<bool> {
+    let is_missing = mount_point::check(point)? == MountPoint::Missing;
+    if is_missing && !point.parent().is_some_and(Path::exists) {
+        let shown = point.display();
+        bail!("mount point {shown} is missing.\nCreate it (`mkdir -p {shown}`) and start again.");
+    }
+    Ok(is_missing)
 }
 
 /// Checks the mount point of a new node and creates it if it is missing.

@@ -15,6 +15,7 @@ mod parts;
 mod systemd;
 mod watchdog;
 
+use crate::commands::config::startup::{self, Occupied};
 use crate::commands::recover;
 use crate::data::config::{Config, absolute};
 use crate::data::{DataDir, private, registry};
@@ -22,7 +23,7 @@ use crate::log::LogOptions;
 use crate::mount::guard::{self, FoundMount};
 use crate::mount::point;
 use crate::running::stop::{End, Stop};
-use crate::{address, metrics, process};
+use crate::{metrics, process};
 use anyhow::{Context, Result, anyhow};
 use clap::Args;
 use hfcache_fuse::kernel::mount_method;
@@ -88,10 +89,11 @@ fn run(data: &DataDir, config: Config) -> Result<u8> {
     data.clear_leftovers(config.disks.is_empty(), found.is_some());
     let identity = Identity::load(&data.identity())?;
     mount_method()?;
+    let mount = found.is_some().then_some(config.mount.point.as_path());
+    startup::check_machine(data, &config, Occupied { running: None, mount })?;
     if found.is_none() {
         point::check(&config.mount.point)?;
     }
-    address::check_ports(config.listen)?;
     process::raise_open_files();
     // Before waiting for anything, because people run `hfcache status` when a node does not start.
     let registered = registry::register(&registry::RegisteredNode {

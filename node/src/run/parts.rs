@@ -4,6 +4,7 @@ use super::health::{self, UnlessOldCopy, reaches_majority};
 use super::systemd;
 use crate::admin::{Requester, server, users};
 use crate::backups::Backups;
+use crate::commands::config::startup;
 use crate::commands::status::quorum;
 use crate::commands::trash::trim;
 use crate::commands::{Requests, disk, init, recover, remove, rotate_key};
@@ -15,7 +16,7 @@ use crate::hub;
 use crate::metrics;
 use crate::mount::NodeMount;
 use crate::mount::guard::{self, FoundMount, Guard};
-use crate::mount::paths::{self, MountPaths};
+use crate::mount::paths::MountPaths;
 use crate::running::activity::Activity;
 use crate::running::schemes::SchemeCounter;
 use crate::running::stop::Stop;
@@ -25,9 +26,9 @@ use crate::web::Web;
 use crate::world::{RealClock, RealRng};
 use anyhow::{Context, Result, bail};
 use hfcache_base::access::User;
-use hfcache_base::meta::{Applied, Change, FileKind, Op};
+use hfcache_base::meta::{Applied, Change, Op};
 use hfcache_base::seam::{ChangeSink, Chunks, Clock, Disk, Meta, Net, Rng, ServiceId};
-use hfcache_base::{Allowed, Epoch, InodeId, Kind, Member, NodeId, Notes, Secret};
+use hfcache_base::{Allowed, Epoch, Kind, Member, NodeId, Notes, Secret};
 use hfcache_files::{Files, FilesOptions};
 use hfcache_fuse::Server;
 use hfcache_fuse::export::{Export, ExportOptions, Pace};
@@ -208,6 +209,9 @@ impl Parts {
         init::set_up_cluster(meta.as_ref(), data).await?;
         network.serve_joins(node.clone());
         announce(&meta, &store, me, &config).await;
+        if let Err(e) = startup::check_name(meta.as_ref(), me, &config) {
+            warn!("{e}");
+        }
         self.tasks.spawn(announce_domain(meta.clone(), me, config.domain.clone()));
         self.tasks.spawn(rotate_key::retire_old_key(meta.clone(), me, identity.key().clone()));
         self.tasks.spawn(remove::replace_old_memberships(node.clone()));
@@ -222,7 +226,7 @@ impl Parts {
         store.ask_space().await;
         let chunks: Arc<dyn Chunks> = store.clone();
         let ids = config.mount.ids()?.limited_to(meta.map().rights_of(me).users);
-        let export = ExportOptions { root: shown_root(meta.as_ref(), &config).await?, ids };
+        let export = ExportOptions { root: startup::shown_root(meta.as_ref(), &config).await?, ids };
         let files =
             self.mount(data, &config, export.clone(), &meta, chunks, (notes, found), &clock, stop).await?;
         let ExportOptions { root, ids } = export;
@@ -456,27 +460,6 @@ impl Parts {
         self.tasks.shutdown().await;
         saved?;
         closed.context("close the metadata")
-    }
-}
-
-/// The directory to mount; see `mount.subdir`.
-async fn shown_root(meta: &dyn Meta, config: &Config) -> Result<InodeId> {
-    let subdir = &config.mount.subdir;
-    let names = paths::names(subdir).unwrap_or_default();
-    let shown = subdir.display();
-    let look_up = || paths::look_up(meta.read_stale().as_ref(), &names);
-    if look_up().is_err() {
-        // Another node may have created it a moment ago.
-        meta.catch_up(QUORUM_PATIENCE).await.context("look up mount.subdir")?;
-    }
-    match look_up() {
-        Ok(attr) if attr.kind == FileKind::Directory => Ok(attr.ino),
-        Ok(_) => bail!("mount.subdir = {shown} is not a directory"),
-        Err(e) if matches!(e.kind(), Kind::NotFound | Kind::NotDirectory) => bail!(
-            "mount.subdir = {shown} does not exist: create it in the mount of another node, or remove the key from \
-             hfcache.toml"
-        ),
-        Err(e) => Err(e).context("look up mount.subdir"),
     }
 }
 
