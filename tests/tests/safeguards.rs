@@ -1,0 +1,239 @@
+//! Commands that could do harm: `verify --remove` only removes what the cluster has stored wrongly, imports only report success when
+//! everything is safe, and `config` accepts nothing with which the node cannot start.
+
+use hfcache_tests::pattern::Pattern;
+use hfcache_tests::{Cluster, Node, sys};
+use serde_json::{Value, json};
+use std::fs::{self, File};
+use std::net::TcpListener;
+use std::os::unix::fs::{FileExt, symlink};
+use std::path::{Path, PathBuf};
+
+const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
+/// The kernel reads the large ones from their local copies, if it can, and the small one through its page cache.
+const FILES: [(&str, Pattern); 4] = [
+    ("closed.bin", Pattern::new(1, 2 << 20)),
+    ("open.bin", Pattern::new(2, (9 << 20) + 5)),
+    ("small.bin", Pattern::new(3, 300_000)),
+    ("short.bin", Pattern::new(4, 400_000)),
+];
+
+/// Writes a repository as a client does. Returns its directory.
+fn write_repo(cache: &Path, name: &str, files: &[(&str, Pattern)]) -> PathBuf {
+    let repo = cache.join(format!("models--acme--{name}"));
+    for dir in ["blobs", "refs", "trees", &format!("snapshots/{COMMIT}")] {
+        fs::create_dir_all(repo.join(dir)).expect("create a directory");
+    }
+    let mut listed = json!({});
+    for (path, content) in files {
+        let blob = format!("blobs/{}", content.sha256());
+        content.write(&repo.join(&blob)).expect("write a blob");
+        symlink(format!("../../{blob}"), in_snapshot(&repo, path)).expect("link a blob");
+        listed[path] = json!({
+            "size": content.len, "blob_id": "1".repeat(40), "lfs_sha256": content.sha256(), "lfs_size": content.len,
+        });
+    }
+    // Too long to be stored in the metadata, so that it has a local copy.
+    let tree = format!("{}{}", json!({ "format_version": 1, "files": listed }), " ".repeat(8_000));
+    fs::write(repo.join(format!("trees/{COMMIT}.json")), tree).expect("write the list of files");
+    fs::write(repo.join("refs/main"), COMMIT).expect("write the branch");
+    repo
+}
+
+fn in_snapshot(repo: &Path, path: &str) -> PathBuf {
+    repo.join("snapshots").join(COMMIT).join(path)
+}
+
+fn text(path: &Path) -> &str {
+    path.to_str().expect("a UTF-8 path")
+}
+
+/// Reads a file in the mount, and opens the local copy that this leaves.
+fn local_copy(node: &Node, path: &Path) -> File {
+    let content = fs::read(path).expect("read a file");
+    let copies = fs::read_dir(node.data().join("hot")).expect("list the local copies");
+    let mut copies = copies.map(|entry| entry.expect("list the local copies").path());
+    let copy = copies.find(|copy| fs::read(copy).is_ok_and(|found| found == content));
+    File::options().write(true).open(copy.expect("a local copy")).expect("open a local copy")
+}
+
+/// Changes a local copy, and sees that programs get the wrong bytes.
+fn damage(node: &Node, path: &Path, at: usize, bytes: &[u8]) {
+    local_copy(node, path).write_all_at(bytes, at as u64).expect("change a local copy");
+    sys::drop_cached(&File::open(path).expect("open a file")).expect("drop cached pages");
+    assert_eq!(&fs::read(path).expect("read a file")[at..at + bytes.len()], bytes);
+}
+
+fn verify(node: &Node, more: &[&str]) -> (Option<i32>, Value, String) {
+    let output =
+        node.call(&[&["verify", "--remove", "--json", "--cache", text(&node.path("hub"))], more].concat());
+    let said = String::from_utf8_lossy(&output.stderr).into_owned();
+    (output.status.code(), serde_json::from_slice(&output.stdout).expect(&said), said)
+}
+
+#[test]
+fn a_damaged_local_copy_is_repaired_and_nothing_is_removed() {
+    let cluster = Cluster::start("verify", 2);
+    let written = write_repo(&cluster.path(0, "hub"), "tiny", &FILES);
+    File::open(&written).and_then(|dir| dir.sync_all()).expect("sync");
+    let (node, repo) = (cluster.node(1), cluster.path(1, "hub/models--acme--tiny"));
+    let [closed, open, small, short] = FILES.map(|(path, _)| in_snapshot(&repo, path));
+    for path in [&closed, &small] {
+        damage(node, path, 100_000, b"oops");
+    }
+    damage(node, &open, 9 << 20, b"oops");
+    let held = File::open(&open).expect("open a file");
+    local_copy(node, &short).set_len(1_000).expect("shorten a local copy");
+    sys::drop_cached(&File::open(&short).expect("open a file")).expect("drop cached pages");
+    // Now the list names other content for a file.
+    let tree = repo.join(format!("trees/{COMMIT}.json"));
+    let hash_at = fs::read_to_string(&tree).expect("read the list").find(&FILES[0].1.sha256());
+    damage(node, &tree, hash_at.expect("a hash"), b"00000000");
+
+    let (status, found, said) = verify(node, &[]);
+    assert_eq!((status, &found["defective"]), (Some(0), &json!([])), "{found} {said}");
+    assert_eq!(found["repaired"].as_array().map(Vec::len), Some(5), "{found}");
+    assert!(said.contains("repaired the damaged copy"), "{said}");
+    let mut bytes = vec![0; FILES[1].1.len as usize];
+    held.read_exact_at(&mut bytes, 0).expect("read the open file");
+    assert!(bytes == FILES[1].1.bytes(), "who has the file open gets the right bytes, too");
+    for (path, content) in FILES {
+        content.check(&in_snapshot(&repo, path)).expect("this node returns the right bytes");
+        content.check(&in_snapshot(&written, path)).expect("the cluster still has the file");
+    }
+
+    // Without the node, nobody knows what the cluster has stored.
+    damage(node, &closed, 7, b"oops");
+    damage(node, &tree, hash_at.expect("a hash"), b"00000000");
+    let (status, found, _) = verify(node, &["--data", text(&cluster.lab().dir("no-node"))]);
+    let defects = Vec::from_iter(found["defective"].as_array().into_iter().flatten());
+    assert_eq!((status, defects.len()), (Some(1), 2), "{found}");
+    assert!(defects.iter().all(|file| file["defect"] == "unreadable" && file["removed"] == false), "{found}");
+
+    // What is stored wrongly is still removed.
+    let blob = File::options().write(true).open(in_snapshot(&written, "small.bin")).expect("open a blob");
+    blob.write_all_at(b"oops", 5).and_then(|()| blob.sync_all()).expect("change a blob");
+    let (status, found, _) = verify(node, &[]);
+    let removed = json!([{
+        "repo": "acme/tiny", "commit": COMMIT, "path": "small.bin", "defect": "damaged", "removed": true,
+    }]);
+    assert_eq!((status, &found["defective"]), (Some(1), &removed));
+    assert!(!small.exists() && closed.exists());
+}
+
+#[test]
+fn an_import_survives_the_loss_of_its_machine() {
+    let mut cluster = Cluster::start("imports", 3);
+    let victim = (cluster.leader() + 1) % 3;
+    let (source, bundle) = (cluster.lab().dir("source"), cluster.lab().root().join("bundle"));
+    let (cache, files) = (cluster.path(victim, "hub"), &FILES[2..]);
+    for name in ["copied", "bundled"] {
+        write_repo(&source, name, files);
+    }
+    cluster.node(victim).call_ok(&[
+        "bundle",
+        "create",
+        "acme/bundled",
+        "--cache",
+        text(&source),
+        "-o",
+        text(&bundle),
+    ]);
+    let mut lost = Vec::new();
+    for (name, command) in [
+        ("copied", &["import", text(&source), "acme/copied"][..]),
+        ("bundled", &["bundle", "import", text(&bundle), "--unsigned"]),
+    ] {
+        cluster.node(victim).call_ok(&[command, &["--cache", text(&cache)]].concat());
+        cluster.node_mut(victim).kill();
+        // What the kernel would not have written to the disk yet.
+        fs::remove_file(cluster.node(victim).data().join("raft/journal")).expect("remove the journal");
+        cluster.node_mut(victim).start();
+        cluster.wait_healthy();
+        let repo = cluster.path((victim + 1) % 3, &format!("hub/models--acme--{name}"));
+        if !fs::read_to_string(repo.join("refs/main")).is_ok_and(|commit| commit == COMMIT) {
+            lost.push(name);
+        }
+        for (path, content) in files {
+            content.check(&in_snapshot(&repo, path)).expect("the file is there");
+        }
+    }
+    assert!(lost.is_empty(), "the branch is lost: {lost:?}");
+}
+
+#[test]
+fn a_configuration_that_cannot_start_is_refused() {
+    let mut cluster = Cluster::start("config", 1);
+    let (dir, ip) = (cluster.lab().dir("files"), cluster.node(0).addr().ip());
+    let (absent, nonsense) = (dir.join("absent"), dir.join("nonsense"));
+    fs::write(&nonsense, "nonsense").expect("write a file");
+    let (absent, nonsense) = (text(&absent), text(&nonsense));
+    let listener = TcpListener::bind((ip, 0)).expect("listen");
+    let taken = listener.local_addr().expect("an address");
+    let upstream = format!("hub.upstream=http://{taken}");
+    // The changes, and what the error names.
+    let wrong = [
+        (format!("hub.upstream={taken}"), "hub.upstream"),
+        ("hub.upstream=http://".to_owned(), "hub.upstream"),
+        (format!("{upstream} hub.ca={absent}"), "hub.ca"),
+        (format!("{upstream} hub.proxy=http://["), "proxy"),
+        (format!("hub.certificate={absent} hub.key={absent}"), "hub.certificate"),
+        (format!("hub.certificate={nonsense} hub.key={nonsense}"), "hub.certificate"),
+        (format!("hub.listen={taken}"), "hub.listen"),
+        (format!("hub.listen={}", cluster.node(0).addr()), "hub.listen"),
+        (format!("listen={taken}"), "in use"),
+        (format!("mount.point={}", text(&dir)), "not empty"),
+        (format!("mount.point={absent}/below"), "mkdir"),
+        (format!("disks=[\"{nonsense}/below\"]"), "disks"),
+        ("log.level=loud".to_owned(), "log.level"),
+        ("name=new".to_owned(), "name"),
+        ("mount.subdir=absent".to_owned(), "mount.subdir"),
+    ];
+    let file = cluster.node(0).data().join("hfcache.toml");
+    let good = fs::read_to_string(&file).expect("read the configuration");
+    let accepted = |node: &Node, wrong: &[(String, &str)]| {
+        let is_accepted = |(changes, named): &&(String, &str)| {
+            let (status, _, why) = node.tell(&[vec!["config", "set"], changes.split(' ').collect()].concat());
+            let is_changed = fs::read_to_string(&file).expect("read the configuration") != good;
+            fs::write(&file, &good).expect("write the configuration");
+            status != Some(1) || !why.contains(named) || is_changed
+        };
+        Vec::from_iter(wrong.iter().filter(is_accepted).map(|(changes, _)| changes.clone()))
+    };
+    let node = cluster.node(0);
+    assert_eq!(accepted(node, &wrong), [""; 0]);
+
+    // Mistakes in the file are found, too, and can be corrected.
+    for (right, edited) in [
+        ("upstream = \"\"".to_owned(), format!("upstream = \"{taken}\"")),
+        ("level = \"info\"".to_owned(), "level = \"loud\"".to_owned()),
+        (
+            good.lines().find(|line| line.starts_with("name = ")).expect("a name").to_owned(),
+            "name = \"new\"".into(),
+        ),
+    ] {
+        fs::write(&file, good.replace(&right, &edited)).expect("write the configuration");
+        for check in [&["config", "check"][..], &["config", "check", "--file-only"]] {
+            let (status, out, why) = node.tell(check);
+            assert!(
+                status == Some(1) && out.is_empty() && why.contains("hfcache.toml"),
+                "{edited}: {out}{why}"
+            );
+        }
+        let key = right.replace("upstream", "hub.upstream").replace("level", "log.level");
+        node.json(&["config", "set", &key]);
+        assert_eq!(node.json(&["config", "check"])["restart"], json!([]));
+    }
+
+    // Only the cluster knows its directories.
+    cluster.node_mut(0).stop();
+    assert_eq!(accepted(cluster.node(0), &wrong[..wrong.len() - 1]), [""; 0]);
+    cluster.node_mut(0).start();
+
+    // Its own ports and its mount are not in the way.
+    let point = format!("mount.point={}", text(&cluster.node(0).mount()));
+    cluster.node(0).json(&["config", "set", &upstream, &point, "mount.subdir=hub"]);
+    assert_eq!(cluster.node(0).tell(&["config", "check", "--file-only"]).0, Some(0));
+    cluster.node_mut(0).stop();
+    cluster.node_mut(0).start();
+}
