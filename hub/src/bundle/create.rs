@@ -192,7 +192,7 @@ impl BundlePlan {
                 })
                 .doing(|| {
                     format!(
-                        "{}; run `hfcache verify`, and download the file again if it is damaged",
+                        "{}; if `hfcache verify` finds it damaged, too, download it again with `hf download --force-download`",
                         source.file
                     )
                 })?;

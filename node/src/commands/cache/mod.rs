@@ -56,9 +56,15 @@ impl CacheOptions {
 
 /// The running node in whose mount a path is. Its links must be resolved.
 fn node_of(path: &Path) -> Option<RegisteredNode> {
-    registry::running()
-        .into_iter()
-        .find(|node| node.mount.canonicalize().is_ok_and(|at| path.starts_with(at)))
+    let nodes = registry::running();
+    // Resolving a mount point waits for its node, so other nodes are only touched if that is necessary.
+    let is_behind_link =
+        |node: &&RegisteredNode| node.mount.canonicalize().is_ok_and(|at| path.starts_with(at));
+    nodes
+        .iter()
+        .find(|node| path.starts_with(&node.mount))
+        .or_else(|| nodes.iter().find(is_behind_link))
+        .cloned()
 }
 
 /// Chooses files of repositories. As in `hf download`, * also matches slashes.
