@@ -3,6 +3,7 @@
 use super::{TrashPages, describe, is_below, is_shown, tree_path};
 use crate::admin::client::{Client, parse};
 use crate::admin::{AdminRequest, Progress};
+use crate::commands::exposure::{Destination, PRIVATE, REPLACED, check_directories, levels};
 use crate::mount::paths::{MountPaths, look_up, require};
 use crate::running::RunningNode;
 use crate::terminal::{escape, print, print_json};
@@ -13,7 +14,7 @@ use hfcache_base::seam::Meta;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -127,8 +128,8 @@ impl AdminRequest for Restore {
         }
         let (dirs, rest): (Vec<_>, Vec<_>) =
             newest.into_values().partition(|t| t.attr.kind == FileKind::Directory);
-        let (known, done) = (HashMap::new(), Restored::default());
-        let mut work = Restoring { meta, paths, user, from, to, dry_run, progress, known, done };
+        let (known, made, done) = (HashMap::new(), HashSet::new(), Restored::default());
+        let mut work = Restoring { meta, paths, user, from, to, dry_run, progress, known, made, done };
         // Sorted by path, so each directory comes before its contents.
         for some in dirs.chunks(CHANGES_MAX) {
             for dir in some {
@@ -208,6 +209,8 @@ struct Restoring<'a> {
     progress: &'a Progress,
     /// Existing directories by path; `None` for one that a dry run would create.
     known: HashMap<Vec<u8>, Option<InodeId>>,
+    /// The directories that were restored.
+    made: HashSet<InodeId>,
     done: Restored,
 }
 
@@ -257,6 +260,16 @@ impl Restoring<'_> {
         Ok(found)
     }
 
+    /// Like [`Self::place`], for an entry at this path. Fails if that would open it to other users.
+    fn place_for(&mut self, entry: &Trashed, path: &[u8]) -> Result<Option<InodeId>, Kind> {
+        let Some(directory) = self.place(split(path).0)? else { return Ok(None) };
+        let (view, levels) = (self.meta.read_stale(), levels(path, self.to.as_deref()));
+        let to = Destination { directory, levels, is_restored: self.made.contains(&directory) };
+        let check = |was_in| check_directories(view.as_ref(), was_in, &entry.attr, view.as_ref(), to);
+        view.directory_of(entry.id.ino).and_then(check).map_err(|e| e.kind())?;
+        Ok(Some(directory))
+    }
+
     async fn directory(&mut self, entry: &Trashed) -> Result<()> {
         let path = self.target(&entry.path);
         let (above, name) = split(&path);
@@ -275,7 +288,7 @@ impl Restoring<'_> {
             Some(Err(e)) if e.kind() != Kind::NotFound => return Err(e),
             _ => {}
         }
-        if let Err(kind) = self.place(above) {
+        if let Err(kind) = self.place_for(entry, &path) {
             return self.failed(&path, kind).await;
         }
         let made = match parent {
@@ -291,6 +304,7 @@ impl Restoring<'_> {
             _ => None,
         };
         self.known.insert(path, made);
+        self.made.extend(made);
         self.done.directories += 1;
         Ok(())
     }
@@ -299,8 +313,7 @@ impl Restoring<'_> {
         let mut tries = Vec::new();
         for entry in entries {
             let path = self.target(&entry.path);
-            let (above, name) = split(&path);
-            let (parent, name) = (self.place(above), name.to_vec());
+            let (parent, name) = (self.place_for(entry, &path), split(&path).1.to_vec());
             let (meta, id, dry_run) = (self.meta, entry.id, self.dry_run);
             tries.push(async move {
                 let tried = match parent {
@@ -349,6 +362,11 @@ pub const fn explain(kind: Kind) -> &'static str {
         Kind::Quota => "it would exceed a directory's quota",
         Kind::Invalid => "the name is invalid",
         Kind::NameTooLong => "the name is too long",
+        REPLACED => {
+            "a directory above it was replaced by one that other users can access; give that its old owner and \
+             permissions, or choose a place with --to"
+        }
+        PRIVATE => "a shared directory would let other users read it; choose another place with --to",
         _ => "too many links",
     }
 }
@@ -365,6 +383,8 @@ pub const fn affects_one_entry(kind: Kind) -> bool {
             | Kind::Invalid
             | Kind::NameTooLong
             | Kind::TooManyLinks
+            | REPLACED
+            | PRIVATE
     )
 }
 
