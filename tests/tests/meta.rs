@@ -5,7 +5,7 @@ use hfcache_tests::two::{names, read, write};
 use hfcache_tests::{Checks, Cluster, eventually, sys, xattr};
 use serde_json::{Value, json};
 use std::fs;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown, symlink};
 use std::path::PathBuf;
 use std::process::Command;
 use std::thread;
@@ -13,6 +13,10 @@ use std::time::Duration;
 
 const SOON: Duration = Duration::from_secs(30);
 const CLOCKS: Duration = Duration::from_millis(100);
+
+const ALICE: u32 = 1_001;
+const BOB: u32 = 1_002;
+const ACL: &str = "system.posix_acl_access";
 
 type Check = hfcache_tests::Check<World>;
 
@@ -56,6 +60,32 @@ impl World {
 
     fn chunks(&self) -> Value {
         self.cluster.status(0)["totals"]["chunks"].clone()
+    }
+
+    /// Creates a directory, or a file that contains its name and owner.
+    fn make(&self, name: &str, owner: u32, mode: u32) {
+        match name.ends_with('/') {
+            true => fs::create_dir(self.path(name)).expect("mkdir"),
+            false => write(&self.path(name), format!("{name} of {owner}").as_bytes()),
+        }
+        self.give(name, owner, mode);
+    }
+
+    fn give(&self, name: &str, owner: u32, mode: u32) {
+        chown(self.path(name), Some(owner), Some(owner)).expect("chown");
+        fs::set_permissions(self.path(name), fs::Permissions::from_mode(mode)).expect("chmod");
+    }
+
+    /// Owner and mode on the other node.
+    fn access(&self, name: &str) -> (u32, u32) {
+        let is = fs::symlink_metadata(self.cluster.path(1, name)).expect("stat");
+        (is.uid(), is.mode() & 0o7777)
+    }
+
+    /// Saves a backup. Returns the time to restore it with.
+    fn back_up(&self) -> String {
+        self.json(&["meta", "backup"]);
+        now()
     }
 
     /// Names on the other node.
@@ -224,6 +254,146 @@ fn directories_are_restored_to_a_point_in_time() {
         ),
         ("what_exists_is_left_alone", what_exists_is_left_alone),
         ("a_damaged_backup_is_skipped", a_damaged_backup_is_skipped),
+    ];
+    checks.run_each(&w, &all);
+    checks.finish();
+}
+
+fn what_was_replaced_keeps_its_owner(w: &World) {
+    w.make("own/", 0, 0o777);
+    for (name, mode) in [("own/file", 0o644), ("own/dir/", 0o755), ("own/given", 0o644), ("own/same", 0o640)]
+    {
+        w.make(name, ALICE, mode);
+    }
+    w.make("own/program", ALICE, 0o4755);
+    symlink("file", w.path("own/link")).expect("symlink");
+    fs::hard_link(w.path("own/given"), w.path("own/second")).expect("link");
+    let before = w.back_up();
+    for name in ["own/file", "own/link", "own/second"] {
+        fs::remove_file(w.path(name)).expect("remove");
+    }
+    w.remove("own/dir");
+    w.make("own/file", BOB, 0o600);
+    w.make("own/dir/", BOB, 0o700);
+    symlink("dir", w.path("own/link")).expect("symlink");
+    lchown(w.path("own/link"), Some(BOB), None).expect("chown");
+    // These keep their inodes.
+    w.make("own/given", BOB, 0o600);
+    w.make("own/program", ALICE, 0o700);
+    w.give("own/same", BOB, 0o666);
+    let (code, done) = w.restore("own", &before, &["--permissions"]);
+    let owners =
+        ["file", "dir", "link", "given", "program", "same"].map(|name| w.access(&format!("own/{name}")));
+    assert_eq!(
+        owners,
+        [(BOB, 0o600), (BOB, 0o700), (BOB, 0o777), (BOB, 0o600), (ALICE, 0o700), (ALICE, 0o640)]
+    );
+    assert_eq!((code, &done["changed"], &done["permissions"]), (Some(0), &json!(5), &json!(1)), "{done}");
+    assert!(!w.path("own/second").exists(), "Bob's file has not got the name of Alice's");
+}
+
+fn acls_are_restored_with_the_mode(w: &World) {
+    let (for_bob, hidden) = ("u::rw u:1002:rw g::- m::rw o::-", "u::rw u:1002:rw g::r m::- o::-");
+    w.make("acl/", ALICE, 0o755);
+    for name in ["acl/with", "acl/without", "acl/deleted"] {
+        w.make(name, ALICE, 0o640);
+    }
+    xattr::sets(&w.path("acl/with"), ACL, &xattr::acl(for_bob));
+    let before = w.back_up();
+    // The old group bits alone would open the first file to its group, and the second to Bob.
+    xattr::remove(&w.path("acl/with"), ACL).expect("remove the ACL");
+    w.give("acl/with", ALICE, 0o600);
+    xattr::sets(&w.path("acl/without"), ACL, &xattr::acl(hidden));
+    fs::remove_file(w.path("acl/deleted")).expect("remove");
+    xattr::sets(&w.path("acl"), "system.posix_acl_default", &xattr::acl(for_bob));
+    let (code, done) = w.restore("acl", &before, &["--permissions"]);
+    assert_eq!(code, Some(0), "{done}");
+    xattr::has(&w.cluster.path(1, "acl/with"), ACL, &xattr::acl(for_bob));
+    for name in ["acl", "acl/without", "acl/deleted"] {
+        xattr::lists(&w.cluster.path(1, name), &[]);
+    }
+    assert_eq!([w.access("acl/without"), w.access("acl/deleted")], [(ALICE, 0o640); 2]);
+}
+
+fn shared_directories_open_nothing_private(w: &World) {
+    w.make("later/", ALICE, 0o755);
+    w.make("later/private", ALICE, 0o600);
+    w.make("later/public", ALICE, 0o644);
+    w.make("hub/gated/", ALICE, 0o755);
+    w.json(&["share", "set", &w.text("hub/gated"), "--group", "1001"]);
+    w.make("hub/gated/model", ALICE, 0o644);
+    let before = w.back_up();
+    for name in ["later/private", "later/public"] {
+        fs::remove_file(w.path(name)).expect("remove");
+    }
+    w.json(&["share", "set", &w.text("later")]);
+    let (code, done) = w.restore("later", &before, &[]);
+    assert_eq!((code, w.names("later")), (Some(1), vec!["public".to_owned()]), "{done}");
+    let (code, done) = w.restore("hub/gated", &before, &["--to", &w.text("hub/gated-copy")]);
+    assert_eq!(code, Some(0), "{done}");
+    assert_eq!(
+        [w.access("hub/gated-copy"), w.access("hub/gated-copy/model")],
+        [(ALICE, 0o2770), (ALICE, 0o660)]
+    );
+}
+
+/// Restores Alice's private directory with `restore`, after others have taken its name.
+fn nothing_goes_into_a_replaced_directory(w: &World, top: &str, restore: impl Fn(&str, &str) -> Option<i32>) {
+    let [dir, inner, file] = ["/", "/inner/", "/inner/file"].map(|name| format!("{top}{name}"));
+    w.make(&dir, ALICE, 0o700);
+    w.make(&inner, ALICE, 0o755);
+    w.make(&file, ALICE, 0o644);
+    let before = w.back_up();
+    w.remove(top);
+    w.make(&dir, BOB, 0o700);
+    assert_eq!((restore(top, &before), w.names(top)), (Some(1), vec![]), "another owner");
+    w.give(&dir, ALICE, 0o755);
+    w.make(&inner, ALICE, 0o755);
+    assert_eq!((restore(&file, &before), w.names(&inner)), (Some(1), vec![]), "open further up");
+    xattr::sets(&w.path(&dir), ACL, &xattr::acl("u::rwx u:1002:rx g::- m::rx o::-"));
+    assert_eq!((restore(top, &before), w.names(&inner)), (Some(1), vec![]), "open by an ACL");
+    w.give(&dir, ALICE, 0o700);
+    assert_eq!((restore(top, &before), w.access(&file)), (Some(0), (ALICE, 0o644)), "as private as before");
+}
+
+fn replaced_directories_get_nothing(w: &World) {
+    nothing_goes_into_a_replaced_directory(w, "from-backup", |name, at| w.restore(name, at, &[]).0);
+    w.json(&["trash", "retention", "1h"]);
+    nothing_goes_into_a_replaced_directory(w, "from-both", |name, at| w.restore(name, at, &[]).0);
+}
+
+fn replaced_directories_get_nothing_from_the_trash(w: &World) {
+    w.json(&["trash", "retention", "1h"]);
+    let restore = |name: &str| w.cluster.node(0).tell(&["trash", "restore", &w.text(name)]);
+    nothing_goes_into_a_replaced_directory(w, "from-trash", |name, _| restore(name).0);
+    // The old directory is not in the trash if it was moved away.
+    fs::remove_file(w.path("from-trash/inner/file")).expect("remove");
+    fs::rename(w.path("from-trash/inner"), w.path("from-trash/moved")).expect("rename");
+    w.make("from-trash/inner/", BOB, 0o755);
+    let (code, _, err) = restore("from-trash/inner/file");
+    assert!(code == Some(1) && err.contains("was replaced") && err.contains("--to"), "{err}");
+    // In a shared directory, it does not matter who has created it again.
+    w.make("hub/model/", ALICE, 0o755);
+    w.make("hub/model/file", ALICE, 0o644);
+    w.remove("hub/model");
+    w.make("hub/model/", BOB, 0o755);
+    assert_eq!((restore("hub/model").0, w.access("hub/model/file")), (Some(0), (ALICE, 0o666)));
+}
+
+#[test]
+fn a_restore_gives_no_file_to_another_user() {
+    if !sys::is_root() {
+        eprintln!("SKIPPED: files of other users need root");
+        return;
+    }
+    let w = World { cluster: Cluster::start("meta-owners", 2) };
+    let mut checks = Checks::default();
+    let all: [Check; 5] = [
+        ("what_was_replaced_keeps_its_owner", what_was_replaced_keeps_its_owner),
+        ("acls_are_restored_with_the_mode", acls_are_restored_with_the_mode),
+        ("shared_directories_open_nothing_private", shared_directories_open_nothing_private),
+        ("replaced_directories_get_nothing", replaced_directories_get_nothing),
+        ("replaced_directories_get_nothing_from_the_trash", replaced_directories_get_nothing_from_the_trash),
     ];
     checks.run_each(&w, &all);
     checks.finish();

@@ -10,6 +10,7 @@ pub mod disk;
 pub mod doctor;
 pub mod drain;
 pub mod env;
+mod exposure;
 pub mod fsck;
 pub mod init;
 pub mod join;

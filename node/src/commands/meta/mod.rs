@@ -1,5 +1,6 @@
 //! `hfcache meta`: backups of the metadata.
 
+mod deleted;
 pub mod recreate;
 pub mod restore;
 
@@ -52,7 +53,8 @@ pub enum MetaCommand {
         files are not changed, and moved ones stay where they are. With --to, it creates a copy of the directory as it was, \
         which uses no additional space.\n\n\
         Deleted files come from the trash, exactly as they were. What is not there comes from the newest backup before that time, \
-        if its data still exists. The rest is reported, and the exit status is 1.\n\n\
+        if its data still exists. The rest is reported, and the exit status is 1. So is what more users could access than before, \
+        because its directory was replaced or shared.\n\n\
         EXAMPLES:\n  \
         hfcache meta restore /hf/hub --at 10m --dry-run\n  \
         hfcache meta restore /hf/hub --at 2026-12-20T14:36:00Z\n  \
@@ -68,7 +70,7 @@ pub enum MetaCommand {
         /// Restore to this path instead; its parent directory must exist
         #[arg(long, value_name = "PATH")]
         to: Option<PathBuf>,
-        /// Also restore the owner and permissions of what exists, for example after a wrong chmod -R
+        /// Also restore the owner and permissions of what exists and was not replaced, for example after a wrong chmod -R
         #[arg(long, conflicts_with = "to")]
         permissions: bool,
         /// Only show what would be restored

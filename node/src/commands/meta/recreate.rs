@@ -1,8 +1,11 @@
 //! Creates files and directories again as they were in a backup. Backups have no data of large files, only which chunks they
 //! consist of. So these must still exist: in the trash, or in another file.
 
+use hfcache_base::acl::{ACCESS, DEFAULT};
 use hfcache_base::limits::COMMIT_PIECES_MAX;
-use hfcache_base::meta::{Attr, Content, FileKind, NewNode, Op, Piece, Reply, SetAttr, SetTime, XattrMode};
+use hfcache_base::meta::{
+    Attr, Content, FileKind, NewNode, Op, Piece, Reply, SetAttr, SetTime, Share, XattrMode,
+};
 use hfcache_base::seam::{Meta, View};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_raft::consensus::backup::LoadedBackup;
@@ -17,11 +20,12 @@ pub fn content(now: &dyn View, then: &dyn View, ino: InodeId) -> Result<Content>
     Ok(content)
 }
 
-/// Creates an entry as it was in a backup, which must not exist. Fails like [`content`].
+/// Creates an entry as it was in a backup, which must not exist. Fails like [`content`]. `share` is for a shared directory.
 pub async fn recreate(
     meta: &dyn Meta,
     then: &LoadedBackup,
     was: &Attr,
+    share: Option<Share>,
     parent: InodeId,
     name: &[u8],
 ) -> Result<InodeId> {
@@ -35,6 +39,10 @@ pub async fn recreate(
     let name = name.to_vec();
     let create = Op::Create { parent, name, node, mode, umask: 0, uid, gid, exclusive: true };
     let ino = created(meta.commit(create).await?)?;
+    // First, or the policy of a directory above would decide about its permissions.
+    if share.is_some() {
+        meta.commit(Op::SetShare { dir: ino, share }).await?;
+    }
     set_attributes(meta, then, was, ino).await?;
     Ok(ino)
 }
@@ -93,18 +101,51 @@ fn pieces(content: Content) -> Vec<Vec<Piece>> {
     all
 }
 
+/// The names of the ACLs that an inode can have.
+const fn acls(kind: FileKind) -> &'static [&'static [u8]] {
+    match kind {
+        FileKind::Symlink => &[],
+        FileKind::Directory => &[ACCESS, DEFAULT],
+        _ => &[ACCESS],
+    }
+}
+
+/// Whether an inode still has the owner, mode and ACLs that it has in a backup.
+pub fn has_permissions(now: &dyn View, then: &dyn View, ino: InodeId) -> Result<bool> {
+    let permissions = |view: &dyn View| -> Result<_> {
+        let Attr { kind, mode, uid, gid, .. } = view.attr(ino)?;
+        let acls: Result<Vec<_>> = acls(kind).iter().map(|name| view.xattr(ino, name)).collect();
+        Ok((mode, uid, gid, acls?))
+    };
+    Ok(permissions(now)? == permissions(then)?)
+}
+
+/// Gives an inode the owner, mode and ACLs of `was`. They belong together: with an ACL, the group bits are its mask.
+pub async fn set_permissions(meta: &dyn Meta, then: &LoadedBackup, was: &Attr, ino: InodeId) -> Result<()> {
+    for name in acls(was.kind) {
+        let (value, name) = (then.view().xattr(was.ino, name)?, name.to_vec());
+        let op = match value {
+            Some(value) => Op::SetXattr { ino, name, value, mode: XattrMode::Any, kill_sgid: false },
+            // A new inode may have inherited one.
+            None => Op::RemoveXattr { ino, name },
+        };
+        meta.commit(op).await?;
+    }
+    let mode = (was.kind != FileKind::Symlink).then_some(was.mode);
+    let set = SetAttr { mode, uid: Some(was.uid), gid: Some(was.gid), ..SetAttr::default() };
+    meta.commit(Op::SetAttr { ino, set }).await.map(drop)
+}
+
 async fn set_attributes(meta: &dyn Meta, then: &LoadedBackup, was: &Attr, ino: InodeId) -> Result<()> {
+    set_permissions(meta, then, was, ino).await?;
     let set = SetAttr {
-        mode: (was.kind != FileKind::Symlink).then_some(was.mode),
-        uid: Some(was.uid),
-        gid: Some(was.gid),
         atime: Some(SetTime::To(was.atime)),
         mtime: Some(SetTime::To(was.mtime)),
         ..SetAttr::default()
     };
     meta.commit(Op::SetAttr { ino, set }).await?;
     let names = then.view().xattrs(was.ino)?;
-    for name in names {
+    for name in names.into_iter().filter(|name| !acls(was.kind).contains(&name.as_slice())) {
         let value = then.view().xattr(was.ino, &name)?;
         let Some(value) = value else { continue };
         meta.commit(Op::SetXattr { ino, name, value, mode: XattrMode::Any, kill_sgid: false }).await?;

@@ -4,20 +4,22 @@
 //! to restore. Without them, everything that was created since the backup would be missing, and everything that was deleted
 //! between the backup and that time would come back.
 
-use super::recreate::{content, recreate};
+use super::deleted::Deleted;
+use super::recreate::{content, has_permissions, recreate, set_permissions};
 use super::{WITHOUT_TRASH, spinner};
 use crate::admin::client::{Client, parse};
 use crate::admin::{AdminRequest, Progress, QUORUM_DEADLINE};
 use crate::backups::OpenBackup;
+use crate::commands::exposure::{Destination, check_directories, check_sharing, levels};
 use crate::commands::trash::restore::{Failed, affects_one_entry, explain, names, split};
-use crate::commands::trash::{TrashPages, describe, is_below, retention, tree_path};
+use crate::commands::trash::{describe, is_below, retention, tree_path};
 use crate::mount::paths::{MountPaths, look_up};
 use crate::running::RunningNode;
 use crate::terminal::{escape, print, print_json};
 use crate::units::{bytes, count, utc};
 use futures::future::join_all;
 use hfcache_base::limits::READDIR_PAGE;
-use hfcache_base::meta::{Attr, FileKind, Op, Reply, SetAttr, Share, Timestamp, TrashId, Trashed};
+use hfcache_base::meta::{Attr, FileKind, Op, Reply, Share, Timestamp, TrashId, Trashed};
 use hfcache_base::seam::{Meta, View};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use serde::{Deserialize, Serialize};
@@ -28,6 +30,8 @@ use std::sync::Arc;
 
 /// Maximum number of concurrent changes.
 const CHANGES_MAX: usize = 64;
+/// The mode bits that let a program run as its owner or group.
+const SET_ID: u32 = 0o6000;
 
 /// Sends the request and prints the result; the exit status is 1 if something could not be restored.
 pub fn restore(request: Restore, client: &Client) -> anyhow::Result<u8> {
@@ -82,7 +86,7 @@ pub struct Restored {
     bytes: u64,
     /// Existing entries whose owner and permissions were restored.
     permissions: u64,
-    /// Files that have other content than in the backup. They were not changed.
+    /// Files with other content than in the backup, and entries that were replaced. They were left as they are.
     changed: u64,
     /// Files and directories that are elsewhere now. They stay there.
     moved: u64,
@@ -105,7 +109,7 @@ impl Restored {
         )];
         let notes = [
             (self.permissions, "Existing files and directories that got their owner and permissions back"),
-            (self.changed, "Files with other content than in the backup, which were left as they are"),
+            (self.changed, "Files and directories that were changed or replaced since, and stay as they are"),
             (self.moved, "Files and directories that were moved since, and stay where they are"),
             (self.failed, "Files and directories that could not be restored"),
             (self.damaged_backups, "Newer backups that are damaged"),
@@ -160,6 +164,7 @@ impl AdminRequest for Restore {
             dry_run,
             progress,
             later,
+            made: HashSet::new(),
             done,
         };
         work.run().await?;
@@ -171,58 +176,14 @@ impl AdminRequest for Restore {
     }
 }
 
-/// What the trash says about the time since the backup.
-#[derive(Default)]
-struct Deleted {
-    /// What existed at the time to restore and was deleted later: the oldest version of each path below the one to restore. Also
-    /// directories above it.
-    after: BTreeMap<Vec<u8>, Trashed>,
-    /// All inodes in `after`.
-    inodes: HashSet<InodeId>,
-    /// Deleted before that time.
-    before: HashSet<InodeId>,
-}
-
-impl Deleted {
-    async fn find(
-        meta: &dyn Meta,
-        backup: &OpenBackup,
-        from: &[u8],
-        above: bool,
-        at: Timestamp,
-    ) -> Result<Self> {
-        let mut found = Self::default();
-        let mut pages = TrashPages::new(meta);
-        loop {
-            let page = pages.next().await?;
-            if page.is_empty() {
-                return Ok(found);
-            }
-            let then = backup.content.view();
-            for entry in page {
-                let is_directory = entry.attr.kind == FileKind::Directory;
-                let on_the_way = above && is_directory && is_below(from, &entry.path);
-                // Nobody knows when a file was created. Temporary files were also written after that time. Directories
-                // change when they are emptied.
-                let existed = || is_directory || entry.attr.mtime <= at || then.attr(entry.id.ino).is_ok();
-                if entry.id.at <= at {
-                    found.before.insert(entry.id.ino);
-                } else if (is_below(&entry.path, from) || on_the_way) && existed() {
-                    found.inodes.insert(entry.id.ino);
-                    found.after.entry(entry.path.clone()).or_insert(entry);
-                }
-            }
-        }
-    }
-}
-
 /// Where an entry comes from.
 #[derive(Clone, Copy)]
 enum Source {
     Trash(TrashId),
-    Backup,
-    /// Another name of a file that exists.
-    Link,
+    /// With the directory that it is in there.
+    Backup(InodeId),
+    /// Another name of a file that exists, with the directory of that name in the backup.
+    Link(InodeId),
     /// The owner and permissions of something that exists.
     Permissions,
 }
@@ -266,11 +227,28 @@ struct Work<'a> {
     progress: &'a Progress,
     /// What needs everything else first: links to files, and permissions that restoring changes.
     later: Vec<Item>,
+    /// The directories that were restored.
+    made: HashSet<InodeId>,
     done: Restored,
 }
 
 fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
     if dir.is_empty() { name.to_vec() } else { [dir, name].join(&b'/') }
+}
+
+/// Whether an inode has the content that it had. The entries of directories are compared one by one.
+fn has_content(now: &Attr, was: &Attr) -> bool {
+    now.kind != FileKind::File || now.data_version == was.data_version
+}
+
+/// Whether an inode was given to another user and was written to, so that it is not the old owner's any more.
+fn has_new_owners_data(now: &Attr, was: &Attr) -> bool {
+    now.uid != was.uid && !has_content(now, was)
+}
+
+/// Whether `now` may get the owner and permissions of `was`. New content never becomes a set-id program.
+fn may_reset(now: &Attr, was: &Attr) -> bool {
+    now.ino == was.ino && !has_new_owners_data(now, was) && (has_content(now, was) || was.mode & SET_ID == 0)
 }
 
 impl Work<'_> {
@@ -343,7 +321,7 @@ impl Work<'_> {
     async fn entry(&mut self, dir: &Pair, name: &[u8], was: Attr) -> Result<Option<Pair>> {
         let path = join(&dir.path, name);
         let (then, is_directory) = (was.ino, was.kind == FileKind::Directory);
-        let now = match self.judge(&path, dir.now, was)? {
+        let now = match self.judge(&path, dir, was)? {
             Fate::Skip => return Ok(None),
             Fate::Exists(now) => Some((now.kind, Some(now.ino))),
             Fate::Restore(source, attr) => {
@@ -372,7 +350,7 @@ impl Work<'_> {
                     continue;
                 }
                 let path = join(&dir.path, &row.name);
-                if let Fate::Restore(source, attr) = self.judge(&path, dir.now, row.attr)? {
+                if let Fate::Restore(source, attr) = self.judge(&path, dir, row.attr)? {
                     items.push(Item { target: self.target(&path), parent: dir.now, source, attr });
                 }
             }
@@ -380,24 +358,20 @@ impl Work<'_> {
         }
     }
 
-    fn judge(&mut self, path: &[u8], parent: Option<InodeId>, was: Attr) -> Result<Fate> {
+    fn judge(&mut self, path: &[u8], dir: &Pair, was: Attr) -> Result<Fate> {
         let view = self.meta.read_stale();
-        let target = self.target(path);
+        let (target, parent) = (self.target(path), dir.now);
         if let Some(parent) = parent {
             match view.lookup(parent, split(&target).1) {
                 Ok(now) => {
-                    let is_same = now.kind == was.kind
-                        && (now.kind != FileKind::File || now.data_version == was.data_version);
+                    let is_same = now.ino == was.ino && has_content(&now, &was);
                     self.done.changed += u64::from(!is_same && self.to.is_none());
-                    let owners = |attr: &Attr| (attr.mode, attr.uid, attr.gid);
-                    if self.permissions && now.kind == was.kind && owners(&now) != owners(&was) {
-                        let attr = Attr { ino: now.ino, ..was };
-                        self.later.push(Item {
-                            target,
-                            parent: Some(parent),
-                            source: Source::Permissions,
-                            attr,
-                        });
+                    if self.permissions
+                        && may_reset(&now, &was)
+                        && !has_permissions(view.as_ref(), &self.backup.content.view(), was.ino)?
+                    {
+                        let source = Source::Permissions;
+                        self.later.push(Item { target, parent: Some(parent), source, attr: was });
                     }
                     return Ok(Fate::Exists(now));
                 }
@@ -411,17 +385,17 @@ impl Work<'_> {
         if self.deleted.before.contains(&was.ino) {
             return Ok(Fate::Skip);
         }
-        let is_elsewhere = match view.attr(was.ino) {
-            Ok(now) => now.nlink > 0 || self.deleted.inodes.contains(&was.ino),
-            Err(e) if e.kind() == Kind::NotFound => false,
+        let elsewhere = match view.attr(was.ino) {
+            Ok(now) => Some(now).filter(|now| now.nlink > 0 || self.deleted.inodes.contains(&was.ino)),
+            Err(e) if e.kind() == Kind::NotFound => None,
             Err(e) => return Err(e),
         };
         drop(view);
-        if self.to.is_some() || !is_elsewhere {
-            return Ok(Fate::Restore(Source::Backup, was));
-        }
-        if was.kind != FileKind::Directory && was.nlink > 1 {
-            self.later.push(Item { target, parent, source: Source::Link, attr: was });
+        let Some(now) = elsewhere.filter(|_| self.to.is_none()) else {
+            return Ok(Fate::Restore(Source::Backup(dir.then), was));
+        };
+        if was.kind != FileKind::Directory && was.nlink > 1 && !has_new_owners_data(&now, &was) {
+            self.later.push(Item { target, parent, source: Source::Link(dir.then), attr: was });
         } else {
             self.done.moved += 1;
         }
@@ -472,29 +446,46 @@ impl Work<'_> {
         Ok(())
     }
 
+    /// Fails if restoring an entry would open it to other users.
+    fn check_exposure(&self, item: &Item) -> Result<()> {
+        let Some(directory) = item.parent else { return Ok(()) };
+        let (now, then) = (self.meta.read_stale(), self.backup.content.view());
+        let (now, attr) = (now.as_ref(), &item.attr);
+        let levels = levels(&item.target, self.to.as_deref());
+        let to = Destination { directory, levels, is_restored: self.made.contains(&directory) };
+        match item.source {
+            Source::Trash(id) => check_directories(now, now.directory_of(id.ino)?, attr, now, to),
+            Source::Link(was_in) => check_directories(&then, was_in, attr, now, to),
+            Source::Backup(was_in) => {
+                check_directories(&then, was_in, attr, now, to)?;
+                check_sharing(attr, self.shares.get(&attr.ino).copied(), now, directory)
+            }
+            Source::Permissions => Ok(()),
+        }
+    }
+
     /// Returns `None` for what a dry run would restore.
     async fn restore(&self, item: &Item) -> Result<Option<InodeId>> {
+        self.check_exposure(item)?;
         let name = split(&item.target).1;
         let Some(parent) = item.parent.filter(|_| !self.dry_run) else {
-            if matches!(item.source, Source::Backup) && item.attr.kind == FileKind::File {
+            if matches!(item.source, Source::Backup(_)) && item.attr.kind == FileKind::File {
                 content(self.meta.read_stale().as_ref(), &self.backup.content.view(), item.attr.ino)?;
             }
             return Ok(None);
         };
         let op = match item.source {
             Source::Trash(id) => Op::Restore { id, parent, name: name.to_vec() },
-            Source::Link => Op::Link { ino: item.attr.ino, parent, name: name.to_vec() },
+            Source::Link(_) => Op::Link { ino: item.attr.ino, parent, name: name.to_vec() },
             Source::Permissions => {
-                let Attr { ino, mode, uid, gid, .. } = item.attr;
-                let set = SetAttr { mode: Some(mode), uid: Some(uid), gid: Some(gid), ..SetAttr::default() };
-                Op::SetAttr { ino, set }
+                set_permissions(self.meta, &self.backup.content, &item.attr, item.attr.ino).await?;
+                return Ok(Some(item.attr.ino));
             }
-            Source::Backup => {
-                let ino = recreate(self.meta, &self.backup.content, &item.attr, parent, name).await?;
-                if let Some(share) = self.shares.get(&item.attr.ino).filter(|_| self.to.is_none()) {
-                    self.meta.commit(Op::SetShare { dir: ino, share: Some(*share) }).await?;
-                }
-                return Ok(Some(ino));
+            Source::Backup(_) => {
+                // Copies need it, too, or a shared directory above would open what only one group could read.
+                let share = self.shares.get(&item.attr.ino).copied();
+                let made = recreate(self.meta, &self.backup.content, &item.attr, share, parent, name);
+                return made.await.map(Some);
             }
         };
         match self.meta.commit(op).await? {
@@ -517,6 +508,7 @@ impl Work<'_> {
                     self.done.permissions += 1;
                 } else if item.attr.kind == FileKind::Directory {
                     self.done.directories += 1;
+                    self.made.extend(ino);
                 } else {
                     self.done.files += 1;
                     self.done.bytes += item.attr.size;
