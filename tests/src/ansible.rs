@@ -6,9 +6,11 @@ use crate::lab::Lab;
 use crate::machine::Machine;
 use crate::netns::{self, Network};
 use crate::{binary, node};
+use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -62,27 +64,19 @@ impl Admin {
         let path =
             format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", programs.parent().expect("a directory").display());
         let mut command = netns::command_in(&self.namespace, Path::new("sh"));
-        command.args(["-euc", script]).current_dir(&self.dir).env("PATH", path).env("LC_ALL", "C.UTF-8");
-        command.env("HOME", &self.home).env("ANSIBLE_HOME", self.home.join("ansible"));
+        command.args(["-euc", script]).current_dir(&self.dir).env("PATH", path);
+        configure(&mut command, &self.home);
         command.env(
             "ANSIBLE_SSH_ARGS",
             format!("-F {} -o ControlMaster=auto -o ControlPersist=10s", self.home.join("ssh").display()),
         );
-        command.env("ANSIBLE_PIPELINING", "1").env("ANSIBLE_NOCOLOR", "1").env("ANSIBLE_TIMEOUT", "5");
-        command.env("ANSIBLE_PYTHON_INTERPRETER", "/usr/bin/python3");
         command
     }
 
     /// Runs a playbook. Returns what it has printed, and the totals of each host.
     pub fn play(&self, script: &str) -> (String, BTreeMap<String, Done>) {
         println!("  # {script}");
-        let output =
-            node::run(self.command(script), PLAY).unwrap_or_else(|| panic!("{script}: takes too long"));
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let said = text(&output.stdout) + &text(&output.stderr);
-        let done = recap(&said);
-        assert!(!done.is_empty(), "{script}: {}\n{said}", output.status);
-        (said, done)
+        play(self.command(script), script)
     }
 
     /// Runs a playbook that must succeed. Returns the number of changes on all hosts.
@@ -93,6 +87,45 @@ impl Admin {
         assert!(fine, "{script}:\n{said}");
         done.values().map(|host| host.changed).sum()
     }
+}
+
+/// Runs a playbook of the role on this machine, with these variables, as on a host without the service. A mount namespace hides
+/// the directories in which the role installs files; `prepare` is a script that runs in it first. Needs root. Returns what Ansible
+/// has printed, and the totals.
+pub fn play_here(lab: &Lab, playbook: &str, variables: &Value, prepare: &str) -> (String, Done) {
+    let home = lab.dir("admin");
+    let systemctl = home.join("systemctl");
+    fs::write(&systemctl, "#!/bin/sh\n[ \"$1\" = show ] && echo LoadState=not-found\n")
+        .expect("write systemctl");
+    fs::set_permissions(&systemctl, fs::Permissions::from_mode(0o755)).expect("chmod");
+    fs::write(home.join("hosts"), "[hfcache]\nhere ansible_connection=local\n").expect("write the inventory");
+    let script = format!(
+        "for dir in /usr/local/bin /etc/systemd; do [ ! -d $dir ] || mount -t tmpfs hidden $dir; done\n{prepare}\nexec \"$@\""
+    );
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "--propagation", "private", "sh", "-euc", &script, "sh"]);
+    command.arg(Pins::Ansible.program("ansible-playbook"));
+    command.arg(binary::workspace().join("deploy/ansible/playbooks").join(playbook));
+    command.args(["-i", "hosts", "--limit", "here", "-e", &variables.to_string()]).current_dir(&home);
+    command.env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", home.display()));
+    configure(&mut command, &home);
+    let (said, done) = play(command, playbook);
+    (said, done["here"])
+}
+
+fn configure(command: &mut Command, home: &Path) {
+    command.env("HOME", home).env("ANSIBLE_HOME", home.join("ansible")).env("LC_ALL", "C.UTF-8");
+    command.env("ANSIBLE_PIPELINING", "1").env("ANSIBLE_NOCOLOR", "1").env("ANSIBLE_TIMEOUT", "5");
+    command.env("ANSIBLE_PYTHON_INTERPRETER", "/usr/bin/python3");
+}
+
+fn play(command: Command, what: &str) -> (String, BTreeMap<String, Done>) {
+    let output = node::run(command, PLAY).unwrap_or_else(|| panic!("{what}: takes too long"));
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let said = text(&output.stdout) + &text(&output.stderr);
+    let done = recap(&said);
+    assert!(!done.is_empty(), "{what}: {}\n{said}", output.status);
+    (said, done)
 }
 
 /// Parses the lines below `PLAY RECAP`: `node1 : ok=9 changed=2 unreachable=0 failed=0 …`.

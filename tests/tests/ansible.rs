@@ -1,12 +1,14 @@
 //! Installs, changes, upgrades and shrinks a cluster of bare hosts with the commands of docs/ansible.md.
 
-use hfcache_tests::ansible::{Admin, release};
+use hfcache_tests::ansible::{Admin, play_here, release};
 use hfcache_tests::netns::Network;
-use hfcache_tests::{Lab, Machine, Page, binary, debian, measure};
+use hfcache_tests::two::{names, read, write};
+use hfcache_tests::{Cluster, Lab, Machine, Page, binary, debian, measure, sys};
+use serde_json::json;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
@@ -71,6 +73,45 @@ fn a_cluster_is_run_with_ansible() {
     replaces_a_host(&mut world);
     forgets_a_lost_host(&mut world);
     removes_a_host(&world);
+}
+
+/// The node was started by hand and with another data directory, so the role neither finds nor stops it.
+#[test]
+fn removing_a_host_deletes_nothing_through_a_mount() {
+    if !sys::is_root() {
+        eprintln!("SKIPPED: a mount namespace needs root");
+        return;
+    }
+    let mut cluster = Cluster::start("ansible-mounts", 1);
+    let (lab, mount) = (cluster.lab().clone(), cluster.node(0).mount());
+    let (data, disk, other) = (lab.dir("data (1)"), lab.dir("disk"), lab.dir("other"));
+    let (below_data, below_disk) = (data.join("backups"), disk.join("shards/more"));
+    for dir in [&below_data, &below_disk] {
+        fs::create_dir_all(dir).expect("mkdir");
+    }
+    let precious = [mount.join("hub/model"), other.join("file")];
+    for path in precious.iter().chain([&below_disk.join("shard"), &disk.join("foreign")]) {
+        write(path, b"precious");
+    }
+    let link = lab.root().join("link");
+    std::os::unix::fs::symlink(&disk, &link).expect("symlink");
+    let variables = json!({ "hfcache_data": data, "hfcache_mount": mount, "hfcache_disks": [link] });
+    // Of the same file system, so `find -xdev` would not stop at them.
+    let bind = |from: &Path, at: &Path| format!("mount --bind '{}' '{}'\n", from.display(), at.display());
+    let (said, done) =
+        play_here(&lab, "remove.yml", &variables, &(bind(&other, &below_data) + &bind(&other, &below_disk)));
+    assert!(precious.iter().all(|path| path.exists()), "files were deleted:\n{said}");
+    assert_eq!((done.failed, done.changed), (1, 0), "{said}");
+    for path in [&mount, &below_data, &below_disk] {
+        assert!(said.contains(&path.display().to_string()), "{} is not named:\n{said}", path.display());
+    }
+
+    cluster.stop_all();
+    // The data directory may be a disk of its own.
+    let (said, done) = play_here(&lab, "remove.yml", &variables, &bind(&data, &data));
+    assert_eq!(done.failed, 0, "{said}");
+    assert_eq!((names(&data), names(&disk), mount.exists()), (vec![], vec!["foreign".to_owned()], false));
+    assert_eq!(read(&other.join("file")), b"precious");
 }
 
 /// `meta/argument_specs.yml` describes the variables in `defaults/main.yml`, with the same default values.

@@ -13,11 +13,50 @@
   register: hfcache_stopped
   failed_when: hfcache_stopped is failed and 'Could not find' not in hfcache_stopped.msg
 
-# The directory itself may be the mount point of a disk.
+# Disks with relative paths are in the data directory.
+- name: Resolve the directories to delete
+  ansible.builtin.command:
+    argv: >-
+      {{ ['realpath', '--canonicalize-missing', '--', hfcache_data, hfcache_mount]
+         + hfcache_disks | select('match', '/') | map('regex_replace', '$', '/shards') | list }}
+  register: hfcache_resolved
+  changed_when: false
+  check_mode: false
+
+- name: List the mounts
+  ansible.builtin.command:
+    argv: [findmnt, --list, --json, --output, TARGET]
+  register: hfcache_mounts
+  changed_when: false
+  check_mode: false
+
+# A node that was started without the service still has its mount. Deleting through it would empty the cache on all nodes.
+# The data directory itself may be the mount point of a disk.
+- name: Check that nothing is mounted in these directories
+  ansible.builtin.assert:
+    that: hfcache_in_the_way | length == 0
+    quiet: true
+    fail_msg: >-
+      Nothing was deleted, because this is still mounted: {{ hfcache_in_the_way | join(', ') }}.
+      Stop the node that uses it, or unmount it, and run the playbook again.
+  vars:
+    hfcache_pattern: "({{ hfcache_resolved.stdout_lines | map('regex_escape') | join('|') }})(/|$)"
+    hfcache_in_the_way: >-
+      {{ (hfcache_mounts.stdout | from_json).filesystems | map(attribute='target') | select('match', hfcache_pattern)
+         | reject('equalto', hfcache_resolved.stdout_lines[0]) | list }}
+  # With --check, the node was not stopped.
+  when: not ansible_check_mode
+
 - name: Delete the data directory
   ansible.builtin.command:
-    argv: [find, "{{ hfcache_data }}", -mindepth, "1", -delete]
+    argv: [find, "{{ hfcache_data }}", -xdev, -mindepth, "1", -delete]
     removes: "{{ hfcache_data }}/*"
+
+- name: Delete the data on the disks
+  ansible.builtin.command:
+    argv: [find, "{{ item }}", -xdev, -delete]
+    removes: "{{ item }}"
+  loop: "{{ hfcache_resolved.stdout_lines[2:] }}"
 
 # A node that leaves does this itself.
 - name: Make the mount point deletable
@@ -27,14 +66,16 @@
   changed_when: false
   failed_when: false
 
-- name: Delete everything else
+- name: Delete the empty mount point
+  ansible.builtin.command:
+    argv: [rmdir, "{{ hfcache_resolved.stdout_lines[1] }}"]
+    removes: "{{ hfcache_mount }}"
+
+- name: Delete the program and the units
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent
-  loop: "{{ hfcache_leftovers + hfcache_disks | map('regex_replace', '$', '/shards') | list }}"
-  vars:
-    hfcache_leftovers:
-      - "{{ hfcache_mount }}"
-      - /usr/local/bin/hfcache
-      - /etc/systemd/system/hfcache.service
-      - /etc/systemd/system/slurmd.service.d/hfcache.conf
+  loop:
+    - /usr/local/bin/hfcache
+    - /etc/systemd/system/hfcache.service
+    - /etc/systemd/system/slurmd.service.d/hfcache.conf
