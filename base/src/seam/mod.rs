@@ -12,5 +12,5 @@ pub use chunks::{Chunks, Fetched, LocalFile, LocalKey};
 pub use clock::{Clock, Moment};
 pub use disk::{Disk, DiskFile, Space};
 pub use meta::{ChangeSink, Meta, Unlocked, View, Wait};
-pub use net::{Answer, Call, Health, Net, Service, ServiceId};
+pub use net::{Answer, Call, Health, MtuFault, Net, Service, ServiceId};
 pub use rng::Rng;
