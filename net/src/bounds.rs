@@ -45,8 +45,19 @@ pub const INTRODUCTION_DEADLINE: Duration = Duration::from_millis(500);
 pub const INTRODUCTIONS_MAX: usize = 32;
 /// Longest error message in a reply.
 pub const MESSAGE_MAX: usize = 4 << 10;
-/// Most bytes of bodies being received or served; beyond that, senders wait.
-pub const BODIES_INBOUND_MAX: usize = 128 << 20;
+/// Calls up to this size use the reserve of their caller, so they wait for no other member.
+pub const SMALL_CALL_MAX: usize = 16 << 10;
+/// The size of that reserve.
+pub const SMALL_CALLS_PER_PEER: usize = 256 << 10;
+/// Most bytes of larger replies that wait to be sent to one member.
+pub const REPLIES_PER_PEER_MAX: usize = 256 << 20;
+/// A head that makes no progress over QUIC for this long loses its memory.
+pub const HEAD_STALL: Duration = Duration::from_secs(3);
+/// Bytes per second at which a call must arrive, after [`BULK_STALL`].
+pub const ARRIVAL_RATE_MIN: usize = 256 << 10;
+/// The first and the longest pause before a call is sent again that its receiver had no memory for.
+pub const FULL_PAUSE_MIN: Duration = Duration::from_millis(20);
+pub const FULL_PAUSE_MAX: Duration = Duration::from_millis(320);
 
 /// Most bulk connections to one peer; further calls wait.
 pub const BULK_CONNECTIONS_MAX: usize = 8;
@@ -62,6 +73,16 @@ pub const BULK_GREETING: Duration = Duration::from_millis(1_000);
 pub const BULK_STRANGERS_MAX: usize = 128;
 /// Most bulk connections served at once.
 pub const BULK_SERVED_MAX: usize = 8_192;
+/// Most of them for one member.
+pub const BULK_SERVED_PER_PEER_MAX: usize = 64;
+/// Bytes of a probe: more than the largest packet.
+pub const PROBE: usize = 64 << 10;
+/// How long a transfer may take before its path is probed, and how long a probe may take.
+pub const PROBE_PATIENCE: Duration = Duration::from_millis(700);
+/// Least time between probes.
+pub const PROBE_PAUSE: Duration = Duration::from_secs(1);
+/// How long a dialer that does not probe gets no bulk connections after a stall.
+pub const STALLED_REFUSED: Duration = Duration::from_secs(300);
 /// How long a receiver may accept no data while it still replies to pings, because it may be waiting for its disks. If
 /// it stops replying, its QUIC connection is lost much sooner, and its bulk connections with it.
 pub const BULK_STALL: Duration = Duration::from_secs(8);
@@ -92,5 +113,6 @@ const _: () = {
     assert!(CONNECTION_IDLE.as_millis() < 3_000);
     assert!(INTRODUCTION_DEADLINE.as_millis() < limits::CONNECT_DEADLINE.as_millis());
     assert!(UDP_PAYLOAD_MAX as usize * 10 <= DATAGRAM_MAX);
-    assert!(BODIES_INBOUND_MAX >= limits::CALL_BODY_MAX);
+    // Older peers must read all of a probe before they see its type.
+    assert!(PROBE < limits::BULK_RECORD / 2);
 };

@@ -10,7 +10,7 @@
 //! Numbers are little endian. The version comes first, so that later versions can change everything after it. Both
 //! lengths precede the data, so that a frame can be rejected before memory is allocated for it.
 
-use crate::bounds::{JOIN_MAX, MESSAGE_MAX};
+use crate::bounds::{JOIN_MAX, MESSAGE_MAX, PROBE};
 use bytes::Bytes;
 use hfcache_base::limits::{CALL_BODY_MAX, CALL_HEAD_MAX};
 use hfcache_base::seam::{Answer, ServiceId};
@@ -34,6 +34,8 @@ pub(crate) enum Type {
     Join,
     /// Asks which node has this public key.
     Who,
+    /// Tests a bulk connection with large packets. The reply is another one.
+    Probe,
     /// The reply.
     Done,
     /// An error: the head is its encoded kind and message.
@@ -56,6 +58,7 @@ impl Frame {
             Type::Ping => (2, 0),
             Type::Join => (3, 0),
             Type::Who => (4, 0),
+            Type::Probe => (5, 0),
             Type::Done => (128, 0),
             Type::Failed => (129, 0),
         };
@@ -79,6 +82,7 @@ impl Frame {
             2 => Type::Ping,
             3 => Type::Join,
             4 => Type::Who,
+            5 => Type::Probe,
             128 => Type::Done,
             129 => Type::Failed,
             other => return Err(Error::new(Kind::Protocol, format!("frame type {other}"))),
@@ -90,6 +94,7 @@ impl Frame {
             Type::Failed => (2 * MESSAGE_MAX, 0),
             Type::Who => (32, 0),
             Type::Ping => (PING_MAX, 0),
+            Type::Probe => (PROBE, 0),
         };
         if head > head_max || body > body_max {
             return Err(Error::new(
@@ -187,6 +192,7 @@ mod tests {
             frame(Type::Ping, PING_MAX + 1, 0),
             frame(Type::Join, 1, 1),
             frame(Type::Who, 33, 0),
+            frame(Type::Probe, PROBE + 1, 0),
             frame(Type::Failed, 1 << 20, 0),
         ] {
             assert_eq!(Frame::decode(&bad).unwrap_err().kind(), Kind::Protocol);

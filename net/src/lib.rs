@@ -8,12 +8,13 @@
 //! - `network` starts and stops everything and implements `Net`.
 //! - `server` accepts connections and handles requests; `gossip` learns where nodes are.
 //! - `peers` has all other members, with a connection to each (`peer`); `members` says who may connect.
-//! - `bulk` is for large bodies; `services` is what members can call.
+//! - `bulk` is for large bodies; `services` is what members can call, and `budget` how much memory they get.
 //! - `join` admits new nodes, which need a `token`; `generation` separates a recovered cluster from its old members.
 //! - `rpc` makes a call over a QUIC stream; `frame` is what a call looks like.
 //! - `tls` and `quic` open connections; `identity` has the keys of this node.
 
 pub mod bounds;
+mod budget;
 mod bulk;
 mod crypto;
 mod frame;
@@ -33,6 +34,7 @@ mod quic;
 mod rpc;
 mod server;
 mod services;
+mod stalls;
 mod tls;
 pub mod token;
 

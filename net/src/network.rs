@@ -14,7 +14,7 @@ use crate::tls;
 use async_trait::async_trait;
 use bytes::Bytes;
 use hfcache_base::limits::{CALL_BODY_MAX, CALL_HEAD_MAX};
-use hfcache_base::seam::{Answer, Call, Health, Net, Service, ServiceId};
+use hfcache_base::seam::{Answer, Call, Health, MtuFault, Net, Service, ServiceId};
 use hfcache_base::{Epoch, Error, Kind, Member, NodeId, Result};
 use metrics::{counter, histogram};
 use parking_lot::Mutex;
@@ -229,6 +229,10 @@ impl Net for Network {
 
     fn silence(&self, node: NodeId) -> Option<Duration> {
         self.peers.get(node).map(|peer| peer.silent_for())
+    }
+
+    async fn check_mtu(&self, node: NodeId) -> Option<MtuFault> {
+        self.peers.get(node)?.check_mtu().await
     }
 
     fn set_members(&self, epoch: Epoch, members: Vec<Member>) {

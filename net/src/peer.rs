@@ -26,7 +26,7 @@ use crate::rpc;
 use crate::tls::{self, Purpose};
 use bytes::Bytes;
 use hfcache_base::limits::{BULK_FROM, CALLS_PER_PEER_MAX, CONNECT_DEADLINE, PING_EVERY, SUSPECT_AFTER};
-use hfcache_base::seam::{Answer, Call, Health};
+use hfcache_base::seam::{Answer, Call, Health, MtuFault};
 use hfcache_base::{Error, Kind, Member, NodeId, Result, wire};
 use metrics::counter;
 use parking_lot::Mutex;
@@ -278,6 +278,10 @@ impl Peer {
         let head = Bytes::copy_from_slice(&key);
         let answer = rpc::exchange(&link.connection, Type::Who, CONNECT_DEADLINE, head, Vec::new()).await?;
         Ok(wire::decode::<WhoReply>(&answer.head)?.0)
+    }
+
+    pub(crate) async fn check_mtu(&self) -> Option<MtuFault> {
+        self.link().await.ok()?.bulk.as_ref()?.check_mtu().await
     }
 
     pub(crate) async fn call(&self, call: Call, deadline: Duration) -> Result<Answer> {

@@ -26,6 +26,8 @@ pub(crate) mod code {
     pub(crate) const REFUSED: VarInt = VarInt::from_u32(2);
     /// Replaced by a newer connection, or not responding.
     pub(crate) const REPLACED: VarInt = VarInt::from_u32(3);
+    /// There is no memory for this call. It was not handled, and may be sent again.
+    pub(crate) const FULL: VarInt = VarInt::from_u32(4);
 }
 
 /// The error for an address that cannot be bound.

@@ -1,15 +1,17 @@
 //! Tests with clients that violate the protocol, using hand-made frames and records.
 
+use crate::budget::HEADS;
 use crate::frame::{FRAME_LEN, Frame, Type, decode_error};
 use crate::identity::key::{NAME, NodeKey};
 use crate::tls::Purpose;
 use crate::{Identity, NetConfig, Network, bulk, quic, tls};
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::select_all;
 use hfcache_base::limits::{CALL_BODY_MAX, CALL_HEAD_MAX};
 use hfcache_base::seam::{Answer, Net, Service, ServiceId};
 use hfcache_base::{Epoch, Kind, Member, NodeId, Result};
-use quinn::{Connection, Endpoint};
+use quinn::{Connection, Endpoint, ReadError, ReadToEndError, RecvStream, SendStream};
 use rustls::SignatureScheme;
 use rustls::client::ResolvesClientCert;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -19,6 +21,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 #[derive(Default)]
 struct Count(AtomicUsize);
@@ -193,4 +196,106 @@ async fn a_bulk_connection_without_the_keys_is_closed() {
     }
     assert_ne!(nonces[0], nonces[1]);
     assert_eq!(target.served(), 0);
+}
+
+/// Counts the bytes of the calls that it has got, and never answers.
+#[derive(Default)]
+struct Hold(AtomicUsize);
+
+#[async_trait]
+impl Service for Hold {
+    async fn serve(&self, _from: NodeId, head: Bytes, _body: Bytes) -> Result<Answer> {
+        self.0.fetch_add(head.len(), Ordering::SeqCst);
+        std::future::pending().await
+    }
+}
+
+const LONG: Duration = Duration::from_secs(120);
+
+async fn members(target: &Target, count: usize) -> Vec<Connection> {
+    let keys: Vec<NodeKey> = (0..count).map(|_| NodeKey::generate().unwrap()).collect();
+    target.admit(&keys.iter().collect::<Vec<_>>());
+    let mut connections = Vec::new();
+    for key in &keys {
+        connections.push(target.dial(key, Purpose::Member).await);
+    }
+    connections
+}
+
+/// Starts a call and sends this much of its head. Keep the stream, or the call is canceled.
+async fn begin(
+    member: &Connection,
+    service: ServiceId,
+    head: usize,
+    sent: usize,
+) -> (SendStream, RecvStream) {
+    let (mut send, recv) = member.open_bi().await.unwrap();
+    let frame = Frame { kind: Type::Call(service), deadline: LONG, head, body: 0 };
+    // The server may defer it at any time.
+    let _ = send.write_all(&[&frame.encode()[..], &vec![0; sent]].concat()).await;
+    if sent == head {
+        let _ = send.finish();
+    }
+    (send, recv)
+}
+
+async fn ask(member: &Connection, service: ServiceId, head: usize) -> Result<Answer> {
+    let asked = crate::rpc::exchange(member, Type::Call(service), LONG, vec![0; head].into(), Vec::new());
+    timeout(LONG, asked).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn heads_are_held_within_a_budget() {
+    const HEAD: usize = 4 << 20;
+    let (target, held) = (target().await, Arc::new(Hold::default()));
+    target.node.serve(ServiceId::Meta, held.clone());
+    target.node.serve(ServiceId::Raft, target.served.clone());
+    let mut streams = Vec::new();
+    for (before, member) in members(&target, 5).await.iter().enumerate() {
+        // Three calls may wait, so one is deferred.
+        let expected = HEADS.total.min((before + 1) * HEADS.share);
+        let calls = (expected - held.0.load(Ordering::SeqCst)) / HEAD + 4;
+        let mut own = Vec::new();
+        for _ in 0..calls {
+            own.push(begin(member, ServiceId::Meta, HEAD, HEAD).await);
+        }
+        let resets = select_all(own.iter_mut().map(|(_, recv)| Box::pin(recv.received_reset())));
+        assert_eq!(timeout(LONG, resets).await.unwrap().0.unwrap(), Some(quic::code::FULL));
+        let arrived = async {
+            while held.0.load(Ordering::SeqCst) < expected {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        timeout(LONG, arrived).await.unwrap();
+        // The calls that wait leave room on the connection, and Raft has its own pool.
+        ask(member, ServiceId::Raft, 1 << 20).await.unwrap();
+        assert_eq!(held.0.load(Ordering::SeqCst), expected);
+        streams.push(own);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_that_stall_in_a_head_hold_up_nobody() {
+    let target = target().await;
+    target.node.serve(ServiceId::Raft, target.served.clone());
+    target.node.serve(ServiceId::Meta, target.served.clone());
+    let members = members(&target, 2).await;
+    let mut stalled = Vec::new();
+    for service in [ServiceId::Raft, ServiceId::Meta, ServiceId::Shards] {
+        for _ in 0..8 {
+            stalled.push(begin(&members[0], service, CALL_HEAD_MAX, 100).await);
+        }
+    }
+    for service in [ServiceId::Raft, ServiceId::Meta, ServiceId::Shards] {
+        ask(&members[0], service, 100).await.unwrap();
+        ask(&members[1], service, 1 << 20).await.unwrap();
+    }
+    // It is deferred until the stalled calls have lost their memory.
+    ask(&members[0], ServiceId::Raft, 5 << 20).await.unwrap();
+    for (_, recv) in &mut stalled {
+        match timeout(LONG, recv.read_to_end(1 << 20)).await.unwrap() {
+            Ok(reply) => assert_eq!(decode_error(&reply[FRAME_LEN..]).kind(), Kind::TimedOut),
+            Err(e) => assert_eq!(e, ReadToEndError::Read(ReadError::Reset(quic::code::FULL))),
+        }
+    }
 }

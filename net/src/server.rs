@@ -1,6 +1,7 @@
 //! Accepts QUIC connections and handles their requests: members can make calls, others can only ask to join.
 
 use crate::bounds;
+use crate::budget::{Account, in_time};
 use crate::bulk;
 use crate::frame::{Frame, Type};
 use crate::generation::Generation;
@@ -120,7 +121,7 @@ impl Server {
     async fn serve_member(self: &Arc<Self>, node: NodeId, key: [u8; 32], connection: Connection) {
         let mut changed = self.peers.changes();
         let Ok(session) = bulk::session_key(&connection) else { return self.refuse(&connection, "no keys") };
-        let calls = self.services.connected(node, session, &connection);
+        let account = self.services.connected(node, session, &connection);
         // It may have been removed after the look-up, before that change could see this connection.
         if self.peers.node_of(&key) != Some(node) {
             self.services.disconnected(node, session);
@@ -144,33 +145,40 @@ impl Server {
                 }
             };
             let Ok(stream) = stream else { break };
-            let (server, calls) = (self.clone(), calls.clone());
-            tokio::spawn(async move { server.serve_request(node, &calls, Stream::new(stream)).await });
+            let (server, account) = (self.clone(), account.clone());
+            tokio::spawn(async move { server.serve_request(node, &account, Stream::new(stream)).await });
         }
         self.services.disconnected(node, session);
     }
 
     /// Handles one stream of a member.
-    async fn serve_request(&self, from: NodeId, calls: &Semaphore, mut stream: Stream) {
+    async fn serve_request(&self, from: NodeId, account: &Account, mut stream: Stream) {
         let stopped = stream.send.stopped();
         let answer = tokio::select! {
             biased;
-            answer = self.answer(from, calls, &mut stream) => answer,
+            answer = self.answer(from, account, &mut stream) => answer,
             // The caller gave up.
             _ = stopped => return,
         };
+        let Some(answer) = answer.transpose() else {
+            counter!("hfcache_deferred_calls_total").increment(1);
+            return stream.defer();
+        };
+        let (answer, _unsent) = account.reply(answer);
         stream.respond(answer).await;
     }
 
-    async fn answer(&self, from: NodeId, calls: &Semaphore, stream: &mut Stream) -> Result<Answer> {
-        let Frame { kind, deadline, head, body } = stream.read_frame().await?;
-        match kind {
+    /// `None` if there is no memory for the call.
+    async fn answer(&self, from: NodeId, account: &Account, stream: &mut Stream) -> Result<Option<Answer>> {
+        let frame = stream.read_frame().await?;
+        let Frame { kind, deadline, head, body } = frame;
+        let answer = match kind {
             Type::Call(service) => {
-                let _permit = calls.acquire().await.map_err(|_| Error::from(Kind::Unavailable))?;
-                let head = stream.read(head).await?;
-                let _room = self.services.room_for(body).await?;
-                let body = stream.read_last(body).await?;
+                let Some(_room) = account.room_for_stream(&frame).await? else { return Ok(None) };
+                let arrival = async { Ok((stream.read_head(head).await?, stream.read_last(body).await?)) };
+                let (head, body) = in_time(&frame, arrival).await?;
                 counter!("hfcache_received_bytes_total", "lane" => "quic").increment(body.len() as u64);
+                let _turn = account.turn().await?;
                 self.services.dispatch(from, service, deadline, head, body).await
             }
             Type::Ping => self.generation.reply(from, &stream.read_last(head).await?),
@@ -182,7 +190,8 @@ impl Server {
                 Ok(Answer { head: wire::encode(&WhoReply(introduction)).into(), body: Bytes::new() })
             }
             _ => Err(Error::new(Kind::Protocol, "unexpected frame type")),
-        }
+        };
+        answer.map(Some)
     }
 
     async fn serve_joining(&self, connection: Connection, key: [u8; 32]) {

@@ -1,9 +1,10 @@
 //! What other members can call: the services of this node, and the limits for callers.
 
-use crate::bounds::{BODIES_INBOUND_MAX, CONNECTIONS_FROM_NODE_MAX};
+use crate::bounds::CONNECTIONS_FROM_NODE_MAX;
+use crate::budget::{Account, Budget};
 use crate::quic::code;
+use crate::stalls::Stalls;
 use bytes::Bytes;
-use hfcache_base::limits::CALLS_PER_PEER_MAX;
 use hfcache_base::seam::{Answer, Service, ServiceId};
 use hfcache_base::{Error, Kind, NodeId, Result};
 use metrics::histogram;
@@ -12,7 +13,6 @@ use quinn::Connection;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout};
 use tracing::instrument;
 
@@ -21,23 +21,24 @@ pub(crate) type SessionKey = [u8; 16];
 
 /// A member with connections to this node.
 struct Caller {
-    /// Limits its concurrent calls.
-    calls: Arc<Semaphore>,
-    connections: Vec<(SessionKey, Connection)>,
+    account: Arc<Account>,
+    connections: Vec<(SessionKey, Session)>,
 }
 
+/// A QUIC connection from a member.
+#[derive(Clone)]
+pub(crate) struct Session {
+    pub(crate) node: NodeId,
+    pub(crate) connection: Connection,
+    pub(crate) account: Arc<Account>,
+    pub(crate) stalls: Arc<Stalls>,
+}
+
+#[derive(Default)]
 pub(crate) struct Services {
     services: RwLock<HashMap<ServiceId, Arc<dyn Service>>>,
     callers: Mutex<HashMap<NodeId, Caller>>,
-    /// Limits the memory for bodies, in KiB.
-    bodies: Semaphore,
-}
-
-impl Default for Services {
-    fn default() -> Self {
-        let bodies = Semaphore::new(BODIES_INBOUND_MAX >> 10);
-        Self { services: RwLock::default(), callers: Mutex::default(), bodies }
-    }
+    budget: Budget,
 }
 
 impl Services {
@@ -64,25 +65,19 @@ impl Services {
         answer.unwrap_or_else(|_| Err(Error::new(Kind::TimedOut, "deadline exceeded")))
     }
 
-    /// Waits until there is memory for a body.
-    pub(crate) async fn room_for(&self, body: usize) -> Result<SemaphorePermit<'_>> {
-        let kib = body.div_ceil(1 << 10) as u32;
-        self.bodies.acquire_many(kib).await.map_err(|_| Error::from(Kind::Unavailable))
-    }
-
-    /// Registers a connection from a member. Returns the limit for its calls.
-    pub(crate) fn connected(&self, node: NodeId, key: SessionKey, connection: &Connection) -> Arc<Semaphore> {
+    /// Registers a connection from a member. Returns the limits for its calls.
+    pub(crate) fn connected(&self, node: NodeId, key: SessionKey, connection: &Connection) -> Arc<Account> {
         let mut callers = self.callers.lock();
-        let caller = callers.entry(node).or_insert_with(|| Caller {
-            calls: Arc::new(Semaphore::new(CALLS_PER_PEER_MAX)),
-            connections: Vec::new(),
-        });
+        let caller = callers
+            .entry(node)
+            .or_insert_with(|| Caller { account: Arc::new(self.budget.account()), connections: Vec::new() });
         if caller.connections.len() >= CONNECTIONS_FROM_NODE_MAX {
             let (_, oldest) = caller.connections.remove(0);
-            oldest.close(code::REPLACED, b"too many connections");
+            oldest.connection.close(code::REPLACED, b"too many connections");
         }
-        caller.connections.push((key, connection.clone()));
-        caller.calls.clone()
+        let (connection, account) = (connection.clone(), caller.account.clone());
+        caller.connections.push((key, Session { node, connection, account, stalls: Arc::default() }));
+        caller.account.clone()
     }
 
     pub(crate) fn disconnected(&self, node: NodeId, key: SessionKey) {
@@ -99,18 +94,16 @@ impl Services {
     pub(crate) fn exclude(&self, nodes: &BTreeSet<NodeId>) {
         let mut callers = self.callers.lock();
         for caller in nodes.iter().filter_map(|node| callers.remove(node)) {
-            for (_, connection) in caller.connections {
-                connection.close(code::REFUSED, b"not a member any more");
+            for (_, session) in caller.connections {
+                session.connection.close(code::REFUSED, b"not a member any more");
             }
         }
     }
 
     /// The QUIC connection that a bulk connection belongs to.
-    pub(crate) fn session(&self, key: &SessionKey) -> Option<(NodeId, Connection, Arc<Semaphore>)> {
+    pub(crate) fn session(&self, key: &SessionKey) -> Option<Session> {
         let callers = self.callers.lock();
-        callers.iter().find_map(|(node, caller)| {
-            let (_, connection) = caller.connections.iter().find(|(k, _)| k == key)?;
-            Some((*node, connection.clone(), caller.calls.clone()))
-        })
+        let mut all = callers.values().flat_map(|caller| &caller.connections);
+        all.find(|(k, _)| k == key).map(|(_, session)| session.clone())
     }
 }

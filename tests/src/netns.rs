@@ -117,6 +117,26 @@ impl Network {
         }
     }
 
+    /// Makes a node send single packets, as on a wire. Batches of them pass a bridge whatever its MTU is.
+    pub fn send_single_packets(&self, address: IpAddr) {
+        ip(&format!("-n {} link set eth0 gso_max_segs 1", self.namespace(Self::index(address))));
+    }
+
+    /// Sets the MTU of the bridge's port for a node. The node keeps its own, and larger packets are dropped without a word.
+    pub fn set_mtu(&self, address: IpAddr, mtu: u32) {
+        ip(&format!("-n {} link set n{} mtu {mtu}", self.switch(), Self::index(address)));
+    }
+
+    /// Drops the packets to a node that are larger than this. Those from it still pass.
+    pub fn set_mtu_towards(&self, address: IpAddr, mtu: u32) {
+        // A token bucket drops what is larger than its burst. The frame has 14 bytes more than the packet.
+        let (switch, port, burst) = (self.switch(), Self::index(address), mtu + 14);
+        run(
+            "tc",
+            &format!("-n {switch} qdisc replace dev n{port} root tbf rate 1gbit burst {burst} limit 32mb"),
+        );
+    }
+
     /// The bytes that a node has sent and received.
     pub fn traffic(&self, address: IpAddr) -> [u64; 2] {
         let link = format!("-n {} -s -j link show dev n{}", self.switch(), Self::index(address));

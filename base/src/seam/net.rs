@@ -83,6 +83,15 @@ pub enum Health {
     Refuses,
 }
 
+/// A path between two nodes that loses large packets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MtuFault {
+    /// The MTU that this machine uses for the path.
+    pub mtu: u32,
+    /// The size of packets that are known to reach the other node, if larger ones do not.
+    pub passes: Option<u32>,
+}
+
 #[async_trait]
 pub trait Service: Send + Sync + 'static {
     /// Handles a call from `from`. The body arrives in one piece. Errors are sent back with kind and message. The
@@ -106,6 +115,10 @@ pub trait Net: Send + Sync + 'static {
     }
     /// How long a member has not responded, if known.
     fn silence(&self, _node: NodeId) -> Option<Duration> {
+        None
+    }
+    /// Tries whether large packets reach a member and come back. `None` if they do, or if it is unreachable.
+    async fn check_mtu(&self, _node: NodeId) -> Option<MtuFault> {
         None
     }
     /// Sets the members, from the cluster map of this epoch. Nobody else may call: connections to nodes that are not

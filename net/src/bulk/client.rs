@@ -1,14 +1,13 @@
 //! The calling side of the bulk lane: a few connections per peer, each with one call at a time.
 
 use super::buffers::Buffers;
+use super::dial::dial;
 use super::lane::Lane;
-use super::{HELLO, MAGIC, NONCE, WELCOME, lane_keys, session_key};
-use crate::bounds::{BULK_CONNECTIONS_MAX, BULK_GREETING, BULK_KEEP, BULK_RETRY};
-use crate::crypto::random;
+use super::path::Path;
+use crate::bounds::{BULK_CONNECTIONS_MAX, BULK_KEEP, BULK_RETRY, PROBE_PATIENCE};
 use crate::frame::{Frame, Type, decode_error};
 use crate::rpc::lost;
-use hfcache_base::limits::CONNECT_DEADLINE;
-use hfcache_base::seam::{Answer, Call};
+use hfcache_base::seam::{Answer, Call, MtuFault};
 use hfcache_base::{Error, Kind, NodeId, Result};
 use metrics::counter;
 use parking_lot::Mutex;
@@ -16,10 +15,9 @@ use quinn::Connection;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 /// Tied to one QUIC connection, whose keys it uses.
@@ -31,10 +29,25 @@ pub(crate) struct BulkPool {
     slots: Semaphore,
     /// TCP is blocked. Only the lifeline keeps trying it.
     blocked: AtomicBool,
+    path: Arc<Path>,
+    /// Watches the path until it is dropped.
+    _watcher: JoinSet<()>,
+}
+
+/// Has the path probed if a call ends without a reply: its caller may give up before it counts as slow.
+struct Unanswered<'a>(&'a Path);
+
+impl Drop for Unanswered<'_> {
+    fn drop(&mut self) {
+        self.0.doubt();
+    }
 }
 
 impl BulkPool {
     pub(crate) fn new(peer: NodeId, connection: Connection, buffers: Arc<Buffers>) -> Self {
+        let path = Arc::new(Path::new(peer, connection.clone()));
+        let (mut watcher, watched) = (JoinSet::new(), path.clone());
+        watcher.spawn(async move { watched.watch().await });
         Self {
             peer,
             connection,
@@ -42,7 +55,13 @@ impl BulkPool {
             idle: Mutex::default(),
             slots: Semaphore::new(BULK_CONNECTIONS_MAX),
             blocked: AtomicBool::new(false),
+            path,
+            _watcher: watcher,
         }
+    }
+
+    pub(crate) async fn check_mtu(&self) -> Option<MtuFault> {
+        self.path.check().await
     }
 
     /// Whether a call would be sent at once.
@@ -68,7 +87,7 @@ impl BulkPool {
             }
             match &held {
                 Some(lane) => tokio::select! {
-                    () = lane.disturbed() => return,
+                    _ = lane.disturbed() => return,
                     () = sleep(BULK_RETRY) => {}
                 },
                 None => sleep(BULK_RETRY).await,
@@ -87,12 +106,20 @@ impl BulkPool {
         }
     }
 
+    async fn carries(&self, call: &Call) -> bool {
+        self.path.carries(call).await && !self.blocked.load(Ordering::Relaxed)
+    }
+
     /// Makes a call. Returns the call if it was not sent, so that it can go over QUIC.
     pub(crate) async fn call(&self, call: Call, deadline: Duration) -> Result<Result<Answer>, Call> {
-        if self.blocked.load(Ordering::Relaxed) {
+        if !self.carries(&call).await {
             return Err(call);
         }
         let Ok(_slot) = self.slots.acquire().await else { return Err(call) };
+        // That may have changed while the call was queued.
+        if !self.carries(&call).await {
+            return Err(call);
+        }
         // Calls that were queued for a dead peer must not each try to connect to it.
         let lane = tokio::select! {
             biased;
@@ -102,26 +129,52 @@ impl BulkPool {
         let Some(mut lane) = lane else { return Err(call) };
         let frame =
             Frame { kind: Type::Call(call.service), deadline, head: call.head.len(), body: call.body_len() };
+        let unanswered = Unanswered(&self.path);
+        let mut failure = std::pin::pin!(self.failure());
         let sent = tokio::select! {
             biased;
             sent = lane.send(frame, &call.head, &call.body) => sent,
-            e = self.connection.closed() => return Ok(Err(lost(e))),
+            e = &mut failure => Err(e),
         };
-        match sent {
-            Ok(()) => {}
+        let answer = match sent {
+            Ok(()) => tokio::select! {
+                biased;
+                answer = self.receive(&mut lane) => answer,
+                e = &mut failure => Err(e),
+            },
             // Its end was never sent, so the peer cannot have handled it.
-            Err(e) if e.kind() == Kind::Unavailable => return Err(call),
-            Err(e) => return Ok(Err(e)),
-        }
-        let answer = tokio::select! {
-            biased;
-            answer = self.receive(&mut lane) => answer,
-            e = self.connection.closed() => Err(lost(e)),
+            Err(e) if e.kind() == Kind::Unavailable && self.connection.close_reason().is_none() => {
+                lane.reset();
+                return Err(call);
+            }
+            Err(e) => Err(e),
         };
-        Ok(answer.and_then(|answer| {
-            self.idle.lock().push((Instant::now(), lane));
-            answer
-        }))
+        match answer {
+            Ok(answer) => {
+                std::mem::forget(unanswered);
+                self.idle.lock().push((Instant::now(), lane));
+                Ok(answer)
+            }
+            Err(e) => {
+                lane.reset();
+                Ok(Err(e))
+            }
+        }
+    }
+
+    /// Returns when a call cannot succeed any more. Has the path probed while it waits.
+    async fn failure(&self) -> Error {
+        let doubts = async {
+            loop {
+                sleep(PROBE_PATIENCE).await;
+                self.path.doubt();
+            }
+        };
+        tokio::select! {
+            e = self.connection.closed() => lost(e),
+            () = self.path.narrowed() => Error::new(Kind::Unavailable, "large packets are lost; check the MTU"),
+            never = doubts => never,
+        }
     }
 
     /// The outer error is from the connection, the inner one from the service.
@@ -139,11 +192,9 @@ impl BulkPool {
 
     /// Opens a connection. `None` if TCP is blocked.
     async fn connect(&self) -> Option<Lane> {
-        let connected = timeout(CONNECT_DEADLINE.min(BULK_GREETING), connect(&self.connection)).await;
-        let error = match connected {
-            Ok(Ok(lane)) => return Some(lane),
-            Ok(Err(e)) => e,
-            Err(_) => Error::from(Kind::TimedOut),
+        let error = match dial(&self.connection).await {
+            Ok((lane, _)) => return Some(lane),
+            Err(e) => e,
         };
         if self.connection.close_reason().is_none() && !self.blocked.swap(true, Ordering::Relaxed) {
             counter!("hfcache_bulk_blocked_total").increment(1);
@@ -154,24 +205,4 @@ impl BulkPool {
         }
         None
     }
-}
-
-async fn connect(connection: &Connection) -> Result<Lane> {
-    let mut stream = TcpStream::connect(connection.remote_address()).await.map_err(Error::io)?;
-    stream.set_nodelay(true).map_err(Error::io)?;
-    let mut nonces = [0; 2 * NONCE];
-    nonces[..NONCE].copy_from_slice(&random::<NONCE>()?);
-    let mut hello = [0; HELLO];
-    hello[..4].copy_from_slice(MAGIC);
-    hello[4..20].copy_from_slice(&session_key(connection)?);
-    hello[20..].copy_from_slice(&nonces[..NONCE]);
-    stream.write_all(&hello).await.map_err(Error::io)?;
-    let mut welcome = [0; WELCOME];
-    stream.read_exact(&mut welcome).await.map_err(Error::io)?;
-    if &welcome[..4] != MAGIC {
-        return Err(Error::new(Kind::Protocol, "not an hfcache bulk connection"));
-    }
-    nonces[NONCE..].copy_from_slice(&welcome[4..]);
-    let (seal, open) = lane_keys(connection, &nonces)?;
-    Lane::new(stream, &seal, &open)
 }

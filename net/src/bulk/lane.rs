@@ -8,8 +8,10 @@ use hfcache_base::limits::{BULK_IDLE, BULK_RECORD};
 use hfcache_base::{Error, Kind, Result};
 use metrics::counter;
 use ring::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use rustix::net::sockopt;
 use std::io::ErrorKind;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -48,16 +50,20 @@ pub(super) struct Lane {
     open: Direction,
     /// Encrypted records to be sent, after [`SKEW`].
     out: Vec<u8>,
-    /// Received records that are not part of a body.
-    scratch: Vec<u8>,
 }
 
 fn broken(e: std::io::Error) -> Error {
-    Error::new(Kind::Unavailable, "bulk connection lost").with_source(e)
+    // The kernel has given up sending.
+    let kind = if e.kind() == ErrorKind::TimedOut { Kind::TimedOut } else { Kind::Unavailable };
+    Error::new(kind, "bulk connection lost").with_source(e)
 }
 
 fn protocol(what: impl Into<std::borrow::Cow<'static, str>>) -> Error {
     Error::new(Kind::Protocol, what).context("read bulk record")
+}
+
+fn record_len(len: usize) -> Result<usize> {
+    if len > BULK_RECORD { Err(protocol(format!("record of {len} bytes"))) } else { Ok(len) }
 }
 
 fn idle() -> Error {
@@ -89,7 +95,24 @@ async fn read_counting(stream: &mut TcpStream, buf: &mut [u8], count: impl Fn(us
 impl Lane {
     pub(super) fn new(stream: TcpStream, seal: &[u8; 16], open: &[u8; 16]) -> Result<Self> {
         let (seal, open) = (Direction::new(seal)?, Direction::new(open)?);
-        Ok(Self { stream, seal, open, out: vec![0; SKEW], scratch: Vec::new() })
+        Ok(Self { stream, seal, open, out: vec![0; SKEW] })
+    }
+
+    /// The size of the packets that this machine sends.
+    pub(super) fn mtu(&self) -> Result<u32> {
+        let is_v4 = self.stream.peer_addr().map_err(broken)?.is_ipv4();
+        let mtu = if is_v4 { sockopt::ip_mtu(&self.stream) } else { sockopt::ipv6_mtu(&self.stream) };
+        mtu.map_err(|e| Error::io(e.into()))
+    }
+
+    /// Makes the connection fail with [`Kind::TimedOut`] if sent bytes are not acknowledged in this time.
+    pub(super) fn limit_unacknowledged(&self, time: Duration) -> Result<()> {
+        sockopt::set_tcp_user_timeout(&self.stream, time.as_millis() as u32).map_err(|e| Error::io(e.into()))
+    }
+
+    /// Closes the connection and discards what is unsent. The other side would not see a normal end behind lost packets.
+    pub(super) fn reset(self) {
+        let _ = sockopt::set_socket_linger(&self.stream, Some(Duration::ZERO));
     }
 
     /// Whether the connection is open and has no pending data, as it must be between calls.
@@ -98,11 +121,10 @@ impl Lane {
         matches!(self.stream.try_read(&mut byte), Err(e) if e.kind() == ErrorKind::WouldBlock)
     }
 
-    /// Waits until the other side closes the connection or sends something unexpected.
-    pub(super) async fn disturbed(&self) {
-        let mut byte = [0];
-        // In either case, the caller of the current call is gone.
-        let _ = self.stream.peek(&mut byte).await;
+    /// Waits until the other side closes the connection or sends something. Returns the error for a call that this interrupts.
+    pub(super) async fn disturbed(&self) -> Error {
+        let peeked = self.stream.peek(&mut [0]).await;
+        peeked.map_or_else(broken, |_| Error::new(Kind::Unavailable, "the caller is gone"))
     }
 
     /// Starts a record in `out`.
@@ -183,32 +205,48 @@ impl Lane {
 
     /// Waits for the next message without a timeout, then reads its frame and head.
     pub(super) async fn receive_head(&mut self) -> Result<(Frame, Bytes)> {
+        let len = self.next_message().await?;
+        let (frame, start) = self.receive_frame(len).await?;
+        Ok((frame, self.complete_head(start, frame.head).await?))
+    }
+
+    /// Waits for the next message without a timeout. Returns the length of its first record.
+    pub(super) async fn next_message(&mut self) -> Result<usize> {
         let mut len = [0; LEN];
         let got = match self.stream.read(&mut len).await.map_err(broken)? {
             0 => return Err(broken(ErrorKind::UnexpectedEof.into())),
             got => got,
         };
         read_exact(&mut self.stream, &mut len[got..]).await?;
-        let first = self.receive_sealed(u32::from_le_bytes(len) as usize).await?;
-        let Some((start, rest)) = first.split_first_chunk::<FRAME_LEN>() else {
-            return Err(protocol("no frame in the first record"));
-        };
-        let frame = Frame::decode(start)?;
-        if rest.len() == frame.head {
-            return Ok((frame, Bytes::copy_from_slice(rest)));
+        record_len(u32::from_le_bytes(len) as usize)
+    }
+
+    /// Reads the first record: the frame, and the start of the head.
+    pub(super) async fn receive_frame(&mut self, len: usize) -> Result<(Frame, Vec<u8>)> {
+        let mut first = Vec::new();
+        self.receive_sealed(len, &mut first).await?;
+        let frame =
+            Frame::decode(first.first_chunk().ok_or_else(|| protocol("no frame in the first record"))?)?;
+        first.drain(..FRAME_LEN);
+        Ok((frame, first))
+    }
+
+    /// Reads the rest of a head of `len` bytes.
+    pub(super) async fn complete_head(&mut self, mut head: Vec<u8>, len: usize) -> Result<Bytes> {
+        if head.len() < len {
+            head.reserve_exact(len - head.len() + TAG);
         }
-        let mut head = rest.to_vec();
-        while head.len() < frame.head {
-            let more = self.receive_record().await?;
-            if more.is_empty() {
-                return Err(protocol("empty record"));
+        while head.len() < len {
+            let more = record_len(self.receive_len().await?)?;
+            if more == 0 || head.len() + more > len {
+                return Err(protocol(format!("record of {more} bytes in a head")));
             }
-            head.extend_from_slice(more);
+            self.receive_sealed(more, &mut head).await?;
         }
-        if head.len() != frame.head {
+        if head.len() != len {
             return Err(protocol("head is longer than announced"));
         }
-        Ok((frame, head.into()))
+        Ok(head.into())
     }
 
     async fn receive_len(&mut self) -> Result<usize> {
@@ -217,21 +255,16 @@ impl Lane {
         Ok(u32::from_le_bytes(len) as usize)
     }
 
-    async fn receive_record(&mut self) -> Result<&[u8]> {
-        let len = self.receive_len().await?;
-        self.receive_sealed(len).await
-    }
-
-    async fn receive_sealed(&mut self, len: usize) -> Result<&[u8]> {
-        if len > BULK_RECORD {
-            return Err(protocol(format!("record of {len} bytes")));
-        }
-        self.scratch.resize(len + TAG, 0);
-        read_exact(&mut self.stream, &mut self.scratch).await?;
+    /// Reads a record and appends its content.
+    async fn receive_sealed(&mut self, len: usize, to: &mut Vec<u8>) -> Result<()> {
+        let at = to.len();
+        to.resize(at + len + TAG, 0);
+        read_exact(&mut self.stream, &mut to[at..]).await?;
         let nonce = self.open.nonce();
-        let opened =
-            self.open.key.open_in_place(nonce, Aad::from((len as u32).to_le_bytes()), &mut self.scratch);
-        Ok(opened.map_err(|_| protocol("record authentication failed"))?)
+        let opened = self.open.key.open_in_place(nonce, Aad::from((len as u32).to_le_bytes()), &mut to[at..]);
+        opened.map_err(|_| protocol("record authentication failed"))?;
+        to.truncate(at + len);
+        Ok(())
     }
 
     /// Reads a body of `len` bytes, decrypting each record in place.

@@ -2,14 +2,15 @@
 
 use super::buffers::Buffers;
 use super::lane::Lane;
-use super::{HELLO, MAGIC, NONCE, WELCOME, lane_keys};
-use crate::bounds::{BULK_GREETING, BULK_SERVED_MAX, BULK_STRANGERS_MAX};
-use crate::crypto::random;
+use super::path::send_probe;
+use super::{HELLO, MAGIC, NONCE, PROBES, WELCOME, lane_keys, nonce};
+use crate::bounds::{BULK_GREETING, BULK_SERVED_MAX, BULK_STALL, BULK_STRANGERS_MAX};
+use crate::budget::in_time;
 use crate::frame::{Type, reply};
-use crate::services::{Services, SessionKey};
-use hfcache_base::{Error, Kind, NodeId, Result};
+use crate::services::{Services, Session, SessionKey};
+use hfcache_base::limits::BULK_IDLE;
+use hfcache_base::{Error, Kind, Result};
 use metrics::counter;
-use quinn::Connection;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -58,9 +59,9 @@ pub(crate) async fn accept(services: Arc<Services>, buffers: Arc<Buffers>, liste
 }
 
 struct Member {
-    node: NodeId,
-    connection: Connection,
-    calls: Arc<Semaphore>,
+    session: Session,
+    /// Whether it probes its path by itself.
+    probes: bool,
     lane: Lane,
 }
 
@@ -74,52 +75,104 @@ async fn greet(services: &Services, mut stream: TcpStream) -> Result<Member> {
     let mut key = SessionKey::default();
     key.copy_from_slice(&hello[4..20]);
     let session = services.session(&key);
-    let (node, connection, calls) =
+    let session =
         session.ok_or_else(|| Error::new(Kind::Unauthorized, "no QUIC connection with this session key"))?;
+    let probes = hello[20..].starts_with(PROBES);
+    if !probes && session.stalls.is_refused() {
+        return Err(Error::new(Kind::Unavailable, "its transfers have stalled"));
+    }
     let mut nonces = [0; 2 * NONCE];
     nonces[..NONCE].copy_from_slice(&hello[20..]);
-    nonces[NONCE..].copy_from_slice(&random::<NONCE>()?);
+    nonces[NONCE..].copy_from_slice(&nonce()?);
     let mut welcome = [0; WELCOME];
     welcome[..4].copy_from_slice(MAGIC);
     welcome[4..].copy_from_slice(&nonces[NONCE..]);
     stream.write_all(&welcome).await.map_err(Error::io)?;
-    let (open, seal) = lane_keys(&connection, &nonces)?;
-    Ok(Member { node, connection, calls, lane: Lane::new(stream, &seal, &open)? })
+    let (open, seal) = lane_keys(&session.connection, &nonces)?;
+    Ok(Member { session, probes, lane: Lane::new(stream, &seal, &open)? })
 }
 
-async fn serve(services: &Services, buffers: &Arc<Buffers>, mut member: Member) {
-    let connection = member.connection.clone();
-    let node = member.node;
+async fn serve(services: &Services, buffers: &Arc<Buffers>, member: Member) {
+    let Member { session, probes, mut lane } = member;
+    let Session { node, connection, account, stalls } = &session;
+    let Some(_counted) = account.lane() else {
+        return counter!("hfcache_rejected_connections_total").increment(1);
+    };
     let work = async {
-        loop {
-            serve_one(services, buffers, &mut member).await?;
+        if probes {
+            return serve_calls(services, buffers, &session, &mut lane).await;
+        }
+        if !stalls.first_use(async { drop(lane.disturbed().await) }).await {
+            return Error::new(Kind::TimedOut, "no call arrives");
+        }
+        // A dialer reads its replies at once.
+        if let Err(e) = lane.limit_unacknowledged(BULK_IDLE) {
+            return e;
+        }
+        tokio::select! {
+            e = serve_calls(services, buffers, &session, &mut lane) => e,
+            () = stalls.next() => Error::new(Kind::TimedOut, "another connection has stalled"),
         }
     };
-    let ended: Result<()> = tokio::select! {
-        ended = work => ended,
+    let error = tokio::select! {
+        error = work => error,
         _ = connection.closed() => return,
     };
-    match ended {
-        Err(e) if e.kind() == Kind::Unavailable => {}
-        Err(e) => debug!(op = "bulk_serve", %node, error = %e, "closing bulk connection"),
-        Ok(()) => {}
+    if error.kind() == Kind::Unavailable {
+        return;
+    }
+    debug!(op = "bulk_serve", %node, %error, "closing bulk connection");
+    lane.reset();
+    if error.kind() == Kind::TimedOut && !probes && stalls.note() {
+        counter!("hfcache_bulk_stalled_total").increment(1);
+        warn!(op = "bulk_serve", %node, "transfers of the node stall; they use QUIC and more CPU. Check the MTU of hosts and switches");
     }
 }
 
-async fn serve_one(services: &Services, buffers: &Arc<Buffers>, member: &mut Member) -> Result<()> {
-    let Member { node, calls, lane, .. } = member;
-    let (frame, head) = lane.receive_head().await?;
-    let Type::Call(service) = frame.kind else {
-        return Err(Error::new(Kind::Protocol, "only calls are allowed on the bulk lane"));
+/// Returns why the connection has ended.
+async fn serve_calls(
+    services: &Services,
+    buffers: &Arc<Buffers>,
+    session: &Session,
+    lane: &mut Lane,
+) -> Error {
+    loop {
+        if let Err(e) = serve_one(services, buffers, session, lane).await {
+            return e;
+        }
+    }
+}
+
+async fn serve_one(
+    services: &Services,
+    buffers: &Arc<Buffers>,
+    session: &Session,
+    lane: &mut Lane,
+) -> Result<()> {
+    let Session { node, account, .. } = session;
+    let len = lane.next_message().await?;
+    let record = account.room_for_record(len).await?;
+    let first = timeout(BULK_STALL, lane.receive_frame(len)).await;
+    let (frame, start) = first.map_err(|_| Error::from(Kind::TimedOut))??;
+    let service = match frame.kind {
+        Type::Call(service) => service,
+        Type::Probe if start.len() == frame.head => return send_probe(lane).await,
+        _ => return Err(Error::new(Kind::Protocol, "only calls and probes are allowed on the bulk lane")),
     };
-    let _permit = calls.acquire().await.map_err(|_| Error::from(Kind::Unavailable))?;
-    let _room = services.room_for(frame.body).await?;
-    let body = lane.receive_body(frame.body, buffers).await?;
+    let room = account.room(&frame).await?;
+    drop(record);
+    let arrival = async {
+        Ok((lane.complete_head(start, frame.head).await?, lane.receive_body(frame.body, buffers).await?))
+    };
+    let (head, body) = in_time(&frame, arrival).await?;
+    let turn = account.turn().await?;
     let answer = tokio::select! {
         biased;
         answer = services.dispatch(*node, service, frame.deadline, head, body) => answer,
-        () = lane.disturbed() => return Err(Error::new(Kind::Unavailable, "the caller is gone")),
+        e = lane.disturbed() => return Err(e),
     };
+    drop((room, turn));
+    let (answer, _unsent) = account.reply(answer);
     let (frame, head, body) = reply(answer);
     lane.send(frame, &head, &[body]).await
 }

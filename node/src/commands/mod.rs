@@ -108,6 +108,7 @@ impl Handler for Requests {
             entry::<disk::Add>(),
             entry::<disk::Drain>(),
             entry::<disk::Remove>(),
+            entry::<doctor::mtu::CheckMtu>(),
             entry::<drain::Drain>(),
             entry::<drain::Undrain>(),
             entry::<fsck::Fsck>(),

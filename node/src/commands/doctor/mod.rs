@@ -2,6 +2,7 @@
 
 mod disk;
 mod machine;
+pub mod mtu;
 mod node;
 
 use crate::admin::client::Client;

@@ -1,6 +1,6 @@
 //! Checks ports and mount and, if the node is running, the other nodes and their clocks.
 
-use super::{Finding, Level};
+use super::{Finding, Level, mtu};
 use crate::address::{self, DEFAULT_PORT};
 use crate::admin::client;
 use crate::commands::status::GetStatus;
@@ -73,7 +73,7 @@ pub(super) fn examine(data: &DataDir, config: &Config) -> Vec<Finding> {
     }
     let reply = client::ask(data, GetStatus {}, Duration::from_secs(15), |_| ());
     match reply.map_err(anyhow::Error::from).and_then(client::parse::<Status>) {
-        Ok(status) => judge(&status),
+        Ok(status) => [judge(&status), mtu::examine(data)].concat(),
         Err(e) => vec![Finding::fail("node", format!("{e:#}"), "check its log; if it hangs, restart it")],
     }
 }

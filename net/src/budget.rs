@@ -1,0 +1,196 @@
+//! Limits what other members can make this node hold.
+//!
+//! A call gets its memory before its head is read, and keeps it until it is answered. Memory comes from separate pools, and a
+//! member can only take its share of each. So one that stalls leaves room for the others, and data never delays consensus. Small
+//! calls, such as heartbeats, votes and lease renewals, use a reserve that each member has for itself.
+
+use crate::bounds::{self, SMALL_CALL_MAX, STREAM_WINDOW};
+use crate::frame::{Frame, Type};
+use hfcache_base::limits::{CALL_BODY_MAX, CALL_HEAD_MAX, CALLS_PER_PEER_MAX};
+use hfcache_base::seam::{Answer, ServiceId};
+use hfcache_base::{Error, Kind, Result};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::timeout;
+
+/// The size of a pool, in bytes.
+#[derive(Clone, Copy)]
+pub(crate) struct Size {
+    /// For all members together.
+    pub(crate) total: usize,
+    /// For one member.
+    pub(crate) share: usize,
+}
+
+/// Heads of Raft's calls, and again of other calls about metadata.
+pub(crate) const HEADS: Size = Size { total: 64 << 20, share: CALL_HEAD_MAX };
+/// Calls of other services, and all calls with a body. A share has room for the chunks that a node writes at once.
+pub(crate) const DATA: Size = Size { total: 128 << 20, share: 100 << 20 };
+/// What QUIC buffers for calls that wait for another pool. A share must not fill the window of a connection, or the calls that have
+/// memory could not arrive.
+const WAITING: Size = Size { total: 64 << 20, share: 12 << 20 };
+/// First records on the bulk lane, which have to be read to learn what a call needs.
+const RECORDS: Size = Size { total: 16 << 20, share: 2 << 20 };
+
+const _: () = {
+    assert!(DATA.share >= CALL_HEAD_MAX + CALL_BODY_MAX && DATA.total > DATA.share + CALL_HEAD_MAX);
+    assert!(STREAM_WINDOW as usize <= WAITING.share && WAITING.share < bounds::CONNECTION_WINDOW as usize);
+};
+
+/// The pools of a node.
+pub(crate) struct Budget {
+    raft: Arc<Semaphore>,
+    meta: Arc<Semaphore>,
+    data: Arc<Semaphore>,
+    waiting: Arc<Semaphore>,
+    records: Arc<Semaphore>,
+}
+
+impl Default for Budget {
+    fn default() -> Self {
+        let pool = |size: Size| Arc::new(Semaphore::new(size.total));
+        Self {
+            raft: pool(HEADS),
+            meta: pool(HEADS),
+            data: pool(DATA),
+            waiting: pool(WAITING),
+            records: pool(RECORDS),
+        }
+    }
+}
+
+impl Budget {
+    pub(crate) fn account(&self) -> Account {
+        let share =
+            |all: &Arc<Semaphore>, size: Size| Share { own: Semaphore::new(size.share), all: all.clone() };
+        Account {
+            raft: share(&self.raft, HEADS),
+            meta: share(&self.meta, HEADS),
+            data: share(&self.data, DATA),
+            waiting: share(&self.waiting, WAITING),
+            records: share(&self.records, RECORDS),
+            reserve: Semaphore::new(bounds::SMALL_CALLS_PER_PEER),
+            replies: Semaphore::new(bounds::REPLIES_PER_PEER_MAX),
+            calls: Semaphore::new(CALLS_PER_PEER_MAX),
+            lanes: Semaphore::new(bounds::BULK_SERVED_PER_PEER_MAX),
+        }
+    }
+}
+
+/// The part of a pool that one member may use.
+struct Share {
+    own: Semaphore,
+    all: Arc<Semaphore>,
+}
+
+/// Memory that is given back when this is dropped.
+pub(crate) struct Room<'a> {
+    _own: SemaphorePermit<'a>,
+    _all: Option<SemaphorePermit<'a>>,
+}
+
+async fn acquire(from: &Semaphore, count: usize) -> Result<SemaphorePermit<'_>> {
+    from.acquire_many(count as u32).await.map_err(|_| Error::from(Kind::Unavailable))
+}
+
+impl Share {
+    /// Its own part first, so that a member never has more than its share in the queue of all.
+    async fn take(&self, bytes: usize) -> Result<Room<'_>> {
+        Ok(Room { _own: acquire(&self.own, bytes).await?, _all: Some(acquire(&self.all, bytes).await?) })
+    }
+
+    fn try_take(&self, bytes: usize) -> Option<Room<'_>> {
+        let own = self.own.try_acquire_many(bytes as u32).ok()?;
+        Some(Room { _own: own, _all: Some(self.all.try_acquire_many(bytes as u32).ok()?) })
+    }
+}
+
+/// What one member may use, over all its connections.
+pub(crate) struct Account {
+    raft: Share,
+    meta: Share,
+    data: Share,
+    waiting: Share,
+    records: Share,
+    reserve: Semaphore,
+    replies: Semaphore,
+    calls: Semaphore,
+    lanes: Semaphore,
+}
+
+impl Account {
+    fn pool(&self, frame: &Frame) -> &Share {
+        match frame.kind {
+            _ if frame.body > 0 => &self.data,
+            Type::Call(ServiceId::Raft) => &self.raft,
+            Type::Call(ServiceId::Meta | ServiceId::Locks | ServiceId::Recall) => &self.meta,
+            _ => &self.data,
+        }
+    }
+
+    fn small(&self, bytes: usize) -> Option<Room<'_>> {
+        let own = (bytes <= SMALL_CALL_MAX).then(|| self.reserve.try_acquire_many(bytes as u32).ok())??;
+        Some(Room { _own: own, _all: None })
+    }
+
+    /// Waits until there is memory for a call.
+    pub(crate) async fn room(&self, frame: &Frame) -> Result<Room<'_>> {
+        let bytes = frame.head + frame.body;
+        match self.small(bytes) {
+            Some(room) => Ok(room),
+            None => self.pool(frame).take(bytes).await,
+        }
+    }
+
+    /// Like [`Self::room`], for a call that goes on arriving while it waits. `None` if there is no memory for that, either.
+    pub(crate) async fn room_for_stream(&self, frame: &Frame) -> Result<Option<Room<'_>>> {
+        let bytes = frame.head + frame.body;
+        if let Some(room) = self.small(bytes).or_else(|| self.pool(frame).try_take(bytes)) {
+            return Ok(Some(room));
+        }
+        let Some(_buffered) = self.waiting.try_take(bytes.min(STREAM_WINDOW as usize)) else {
+            return Ok(None);
+        };
+        self.pool(frame).take(bytes).await.map(Some)
+    }
+
+    /// Waits until there is memory for the first record of a call.
+    pub(crate) async fn room_for_record(&self, bytes: usize) -> Result<Room<'_>> {
+        match self.small(bytes) {
+            Some(room) => Ok(room),
+            None => self.records.take(bytes).await,
+        }
+    }
+
+    /// Waits until another call may be served.
+    pub(crate) async fn turn(&self) -> Result<SemaphorePermit<'_>> {
+        acquire(&self.calls, 1).await
+    }
+
+    /// `None` if the member has too many bulk connections.
+    pub(crate) fn lane(&self) -> Option<SemaphorePermit<'_>> {
+        self.lanes.try_acquire().ok()
+    }
+
+    /// Counts a reply until it is sent. Replaces it by an error if the member does not read its replies.
+    pub(crate) fn reply(&self, answer: Result<Answer>) -> (Result<Answer>, Option<SemaphorePermit<'_>>) {
+        let bytes = answer.as_ref().map_or(0, |answer| answer.head.len() + answer.body.len());
+        if bytes <= SMALL_CALL_MAX {
+            return (answer, None);
+        }
+        match self.replies.try_acquire_many(u32::try_from(bytes).unwrap_or(u32::MAX)) {
+            Ok(unsent) => (answer, Some(unsent)),
+            Err(_) => (Err(Error::new(Kind::Unavailable, "too many replies wait to be sent")), None),
+        }
+    }
+}
+
+/// Fails if a call that has got its memory arrives too slowly.
+pub(crate) async fn in_time<T>(frame: &Frame, arrival: impl Future<Output = Result<T>>) -> Result<T> {
+    let seconds = (frame.head + frame.body) / bounds::ARRIVAL_RATE_MIN;
+    let limit = bounds::BULK_STALL + Duration::from_secs(seconds as u64);
+    timeout(limit, arrival)
+        .await
+        .unwrap_or_else(|_| Err(Error::new(Kind::TimedOut, "the call arrives too slowly")))
+}

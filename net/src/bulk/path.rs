@@ -1,0 +1,149 @@
+//! Finds out whether large packets reach a peer, and come back.
+//!
+//! If a switch has a smaller MTU than the hosts, it drops large packets without a word. TCP connects, and then hangs with the
+//! first full segment. QUIC finds the size that gets through, so transfers use it until a probe succeeds again.
+
+use super::dial::dial;
+use super::lane::Lane;
+use crate::bounds::{BULK_RETRY, PROBE, PROBE_PATIENCE, PROBE_PAUSE, UDP_PAYLOAD_MAX};
+use crate::frame::{Frame, Type};
+use hfcache_base::seam::{Call, MtuFault};
+use hfcache_base::{Error, Kind, NodeId, Result};
+use metrics::counter;
+use quinn::Connection;
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+use tokio::time::sleep;
+use tracing::{debug, info, warn};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Verdict {
+    /// The first probe is under way.
+    Pending,
+    /// Nothing speaks against TCP.
+    Open,
+    /// Large packets arrive, but the peer's program is too old to send any back.
+    OneWay,
+    /// Packets of this size are lost.
+    Narrow(u32),
+}
+
+pub(super) struct Path {
+    peer: NodeId,
+    connection: Connection,
+    verdict: watch::Sender<Verdict>,
+    doubt: Notify,
+}
+
+impl Path {
+    pub(super) fn new(peer: NodeId, connection: Connection) -> Self {
+        Self { peer, connection, verdict: watch::Sender::new(Verdict::Pending), doubt: Notify::new() }
+    }
+
+    /// Whether TCP can carry this call and its reply. Waits for the first probe.
+    pub(super) async fn carries(&self, call: &Call) -> bool {
+        match self.verdict.subscribe().wait_for(|verdict| *verdict != Verdict::Pending).await.as_deref() {
+            Ok(Verdict::Open) => true,
+            // Replies to calls with a body are short.
+            Ok(Verdict::OneWay) => !call.bulk_answer && !call.body.is_empty(),
+            _ => false,
+        }
+    }
+
+    /// Returns when large packets are known to be lost.
+    pub(super) async fn narrowed(&self) {
+        let _ = self.verdict.subscribe().wait_for(|verdict| matches!(verdict, Verdict::Narrow(_))).await;
+    }
+
+    /// Asks for a probe, because a transfer is slow or has failed.
+    pub(super) fn doubt(&self) {
+        self.doubt.notify_one();
+    }
+
+    /// Probes at first, after each doubt, and from time to time while packets are lost. Never returns.
+    pub(super) async fn watch(&self) {
+        loop {
+            let is_narrow = self.check().await.is_some();
+            sleep(if is_narrow { BULK_RETRY } else { PROBE_PAUSE }).await;
+            if !is_narrow {
+                self.doubt.notified().await;
+            }
+        }
+    }
+
+    /// Probes the path and records the result.
+    pub(super) async fn check(&self) -> Option<MtuFault> {
+        let (node, addr) = (self.peer, self.connection.remote_address());
+        let verdict = probe(&self.connection).await.unwrap_or_else(|e| {
+            // The peer is gone or TCP is blocked. Calls find that out by themselves.
+            debug!(op = "probe", %node, error = %e, "cannot probe the path");
+            Some(*self.verdict.borrow()).filter(|old| *old != Verdict::Pending).unwrap_or(Verdict::Open)
+        });
+        let was_narrow = matches!(self.verdict.send_replace(verdict), Verdict::Narrow(_));
+        let Verdict::Narrow(mtu) = verdict else {
+            if was_narrow {
+                info!(op = "probe", %node, %addr, "large packets get through again");
+            }
+            return None;
+        };
+        if !was_narrow {
+            counter!("hfcache_bulk_stalled_total").increment(1);
+            warn!(
+                op = "probe", %node, %addr, mtu,
+                "large packets to or from the node are lost; transfers use QUIC and more CPU. Check the MTU of hosts and switches"
+            );
+        }
+        Some(MtuFault { mtu, passes: self.largest_packet().filter(|passes| *passes < mtu) })
+    }
+
+    /// The largest packet that QUIC gets through, unless that is the largest that it tries.
+    fn largest_packet(&self) -> Option<u32> {
+        let payload = self.connection.stats().path.current_mtu;
+        let headers = if self.connection.remote_address().is_ipv4() { 28 } else { 48 };
+        (payload < UDP_PAYLOAD_MAX).then_some(u32::from(payload) + headers)
+    }
+}
+
+/// Sends [`PROBE`] bytes each way on a connection of its own.
+async fn probe(connection: &Connection) -> Result<Verdict> {
+    let (mut lane, peer_probes) = dial(connection).await?;
+    let mtu = lane.mtu()?;
+    let exchange = async {
+        match exchange(&mut lane).await {
+            Ok(()) => Ok(Verdict::Open),
+            // An older peer reads the whole record, does not know its type, and closes the connection.
+            Err(e) if e.kind() == Kind::Unavailable && !peer_probes => Ok(Verdict::OneWay),
+            Err(e) if e.kind() == Kind::TimedOut => std::future::pending().await,
+            Err(e) => Err(e),
+        }
+    };
+    // A peer that is only busy would not answer a later greeting before the probe.
+    let overtaken = async {
+        sleep(PROBE_PATIENCE).await;
+        dial(connection).await?;
+        sleep(PROBE_PATIENCE / 2).await;
+        Ok(Verdict::Narrow(mtu))
+    };
+    let verdict = tokio::select! {
+        biased;
+        verdict = exchange => verdict,
+        verdict = overtaken => verdict,
+    };
+    lane.reset();
+    verdict
+}
+
+async fn exchange(lane: &mut Lane) -> Result<()> {
+    send_probe(lane).await?;
+    let (frame, _) = lane.receive_head().await?;
+    match frame.kind {
+        Type::Probe => Ok(()),
+        other => Err(Error::new(Kind::Protocol, format!("unexpected reply type {other:?}"))),
+    }
+}
+
+/// A probe and its reply look the same.
+pub(super) async fn send_probe(lane: &mut Lane) -> Result<()> {
+    let frame = Frame { kind: Type::Probe, deadline: Duration::ZERO, head: PROBE, body: 0 };
+    lane.send(frame, &vec![0; PROBE], &[]).await
+}
