@@ -2,7 +2,6 @@
 //! disk is full: then they free space from the ballast.
 
 mod pages;
-mod xxh3;
 
 use crate::consensus::disk_space;
 use crate::kv_redb::{failed, os_error};

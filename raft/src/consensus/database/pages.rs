@@ -4,8 +4,8 @@
 //! the header has those of the roots, and each page has those of its children. Nobody finds a page without reading its parent. So
 //! it is enough to remember the children of the pages that were checked. Pages that are in use are never overwritten.
 
-use super::xxh3;
 use std::collections::BTreeMap;
+use twox_hash::XxHash3_128;
 
 pub const HEADER_LEN: usize = 320;
 const MAGIC: &[u8] = b"redb\x1a\x0a\xa9\x0d\x0a";
@@ -72,7 +72,7 @@ impl UncheckedPages {
     pub fn of(header: &[u8]) -> Option<(Self, u64)> {
         let flags = *header.strip_prefix(MAGIC)?.first()?;
         let slot = header.get(if flags & SECOND_SLOT == 0 { 64..192 } else { 192..320 })?;
-        let is_whole = xxh3::hash(&slot[..112])? == u128::from_le_bytes(bytes(slot, 112)?);
+        let is_whole = XxHash3_128::oneshot(&slot[..112]) == u128::from_le_bytes(bytes(slot, 112)?);
         let field = |n: usize| number(header, 12 + 4 * n).map(|field| field as u64);
         if flags & TWO_PHASE == 0 || !is_whole || slot[0] != FORMAT || field(0)? != PAGE {
             return None;
@@ -119,7 +119,7 @@ impl UncheckedPages {
 
     /// Checks a page and notes its children. `None` if it is damaged.
     fn descend(&mut self, page: Page, read: &[u8]) -> Option<()> {
-        let check = |used: usize| (xxh3::hash(read.get(..used)?)? == page.checksum).then_some(());
+        let check = |used: usize| (XxHash3_128::oneshot(read.get(..used)?) == page.checksum).then_some(());
         let (key, value) = match page.tree {
             Tree::Tables => (None, None),
             Tree::Rows { key, value } => (key, value),
