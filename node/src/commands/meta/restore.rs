@@ -428,10 +428,11 @@ impl Work<'_> {
     fn place(&self, path: Vec<u8>, entry: Trashed) -> Option<Item> {
         let target = self.target(&path);
         let view = self.meta.read_stale();
-        // If it does not exist, restoring reports that.
+        // If it does not exist, restoring reports that. A dry run may only have pretended to create it.
         let parent = look_up(view.as_ref(), &names(split(&target).0)).map_or(InodeId(0), |dir| dir.ino);
         let exists = view.lookup(parent, split(&target).1).is_ok();
-        let item = Item { target, parent: Some(parent), source: Source::Trash(entry.id), attr: entry.attr };
+        let parent = Some(parent).filter(|parent| !self.dry_run || *parent != InodeId(0));
+        let item = Item { target, parent, source: Source::Trash(entry.id), attr: entry.attr };
         (!exists).then_some(item)
     }
 
