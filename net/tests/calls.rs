@@ -8,6 +8,7 @@ use hfcache_base::limits::{CALL_BODY_MAX, CALL_HEAD_MAX};
 use hfcache_base::seam::{Call, Health, Net, ServiceId};
 use hfcache_base::{Epoch, Kind, NodeId};
 use hfcache_net::{NetConfig, Network};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -157,6 +158,31 @@ async fn bodies_take_quic_where_tcp_does_not_get_through() {
     assert!(answer.body == call.body[0]);
     assert!(counts.get("hfcache_bulk_fallbacks_total") > 0);
     assert!(counts.get("hfcache_bulk_blocked_total") > 0);
+}
+
+#[tokio::test]
+async fn large_heads_take_turns_on_both_lanes() {
+    let counts = Counts::default();
+    let _counting = metrics::set_default_local_recorder(&counts);
+    let nodes = cluster(2, true).await;
+    let echo = Arc::new(Echo::default());
+    nodes[1].serve(ServiceId::Meta, echo.clone());
+    let call = |head: Vec<u8>| {
+        let net = nodes[0].clone();
+        tokio::spawn(async move { net.call(NodeId(2), Call::new(ServiceId::Meta, head), LONG * 6).await })
+    };
+    call(b"e".to_vec()).await.unwrap().unwrap();
+    // More than the bulk lane takes. Four fit into the share of a member.
+    let held: Vec<_> = (0..16).map(|_| call(vec![b'h'; 4 << 20])).collect();
+    let running = || echo.running.load(Ordering::SeqCst);
+    let is_full = || running() > 4 || running() == 4 && counts.get("hfcache_deferred_calls_total") > 0;
+    until("there is no more room", || async { is_full() }).await;
+    call(b"e".to_vec()).await.unwrap().unwrap();
+    assert_eq!(running(), 4);
+    // One that has to wait is served in the end.
+    let late = call(vec![b'e'; 4 << 20]);
+    held.iter().for_each(|call| call.abort());
+    assert_eq!(late.await.unwrap().unwrap().head.len(), 4 << 20);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -106,18 +106,10 @@ impl BulkPool {
         }
     }
 
-    async fn carries(&self, call: &Call) -> bool {
-        self.path.carries(call).await && !self.blocked.load(Ordering::Relaxed)
-    }
-
     /// Makes a call. Returns the call if it was not sent, so that it can go over QUIC.
     pub(crate) async fn call(&self, call: Call, deadline: Duration) -> Result<Result<Answer>, Call> {
-        if !self.carries(&call).await {
-            return Err(call);
-        }
         let Ok(_slot) = self.slots.acquire().await else { return Err(call) };
-        // That may have changed while the call was queued.
-        if !self.carries(&call).await {
+        if !self.path.carries(&call).await || self.blocked.load(Ordering::Relaxed) {
             return Err(call);
         }
         // Calls that were queued for a dead peer must not each try to connect to it.
