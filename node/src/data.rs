@@ -5,7 +5,7 @@
 //! DATA/format         "hfcache data 4"              DATA/shards/   shards, unless --disk is used
 //! DATA/lock           flock, with the holder's pid  DATA/hot/      cached files; can be deleted while stopped
 //! DATA/identity/      keys of the node (0700)       DATA/admin.sock
-//! DATA/backups/       backups of the metadata
+//! DATA/backups/       backups of the metadata       DATA/raft-count   to notice an old copy of DATA/raft
 //! DATA/superseded.json   the cluster was recovered without this node
 //! ```
 //!

@@ -327,7 +327,7 @@ fn who_may_use_a_gated_repository_there_may_do_so_here(world: &World) {
 /// But what is new there is not made public here.
 fn what_was_public_stays_public(world: &World) {
     if !sys::is_root() {
-        return;
+        return eprintln!("SKIPPED: acting as other users needs root");
     }
     let path = |revision: &str| format!("/acme/opened/resolve/{revision}/config.json");
     let old = world.ask(2, &path("main"), "").headers["x-repo-commit"].clone();

@@ -90,7 +90,7 @@ fn a_restart_reads_no_more_with_more_files_and_still_notices_damage() {
 }
 
 #[test]
-#[ignore = "nightly: writes 300 MB of log entries"]
+#[ignore = "nightly upgrades: writes 300 MB of log entries"]
 fn a_member_that_is_off_gets_no_snapshot_until_it_returns() {
     let mut cluster = Cluster::start("member-off", 2);
     cluster.node_mut(1).stop();

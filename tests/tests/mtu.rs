@@ -119,9 +119,7 @@ fn a_path_that_becomes_wrong_carries_files() {
 
 #[test]
 fn a_wrong_path_to_the_previous_version_carries_files() {
-    let Some(previous) = binary::previous() else {
-        return eprintln!("SKIPPED: HFCACHE_PREVIOUS is not set");
-    };
+    let Some(previous) = binary::previous() else { return };
     let Some(mut w) = World::new("older", 9_000, Some(previous.clone())) else { return };
     let reader = w.add_reader();
     w.transfer(1, reader);
