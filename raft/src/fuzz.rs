@@ -7,7 +7,7 @@ use crate::consensus::locks::UntilReleased;
 use crate::consensus::node::SessionNote;
 use crate::consensus::records::{
     AppendReply, EntryRecord, LogIdRecord, Position, RaftCall, SnapshotRecord, SnapshotReply,
-    StoredMembershipRecord, TransferReply, VoteRecord, VoteReply,
+    StoredMembershipRecord, Testimony, TransferReply, VoteRecord, VoteReply, WitnessRecord,
 };
 use crate::consensus::sums::Comparison;
 use crate::consensus::types::{Entry, LogId, SnapshotMeta, StoredMembership, Types, Vote};
@@ -50,7 +50,7 @@ fn entry(bytes: &[u8]) {
 
 /// What the log and the notes for the next process consist of.
 pub fn log(bytes: &[u8]) {
-    let types: [fn(&[u8]); 9] = [
+    let types: [fn(&[u8]); 10] = [
         entry,
         |bytes| through::<VoteRecord, Vote>(bytes, Into::into, Into::into),
         |bytes| through::<LogIdRecord, LogId>(bytes, Into::into, Into::into),
@@ -60,6 +60,7 @@ pub fn log(bytes: &[u8]) {
         check::<JournalEntry>,
         check::<SessionNote>,
         check::<LockNote>,
+        check::<WitnessRecord>,
     ];
     one_of(&types, bytes);
 }
@@ -75,7 +76,7 @@ fn raft_call(bytes: &[u8]) {
 
 /// What nodes send each other for consensus and locks.
 pub fn messages(bytes: &[u8]) {
-    let types: [fn(&[u8]); 11] = [
+    let types: [fn(&[u8]); 12] = [
         raft_call,
         |bytes| through::<AppendReply, AppendEntriesResponse<Types>>(bytes, Into::into, Into::into),
         |bytes| through::<VoteReply, VoteResponse<Types>>(bytes, Into::into, Into::into),
@@ -87,6 +88,7 @@ pub fn messages(bytes: &[u8]) {
         check::<Comparison>,
         check::<UntilReleased>,
         check::<Recall>,
+        check::<Testimony>,
     ];
     one_of(&types, bytes);
 }

@@ -7,7 +7,7 @@ use super::locks::UntilReleased;
 use super::node::SessionNote;
 use super::records::{
     AppendReply, EntryRecord, LogIdRecord, Position, RaftCall, SnapshotRecord, SnapshotReply,
-    StoredMembershipRecord, TransferReply, VoteRecord, VoteReply,
+    StoredMembershipRecord, Testimony, TransferReply, VoteRecord, VoteReply, WitnessRecord,
 };
 use super::sums::{Comparison, StateSum};
 use super::types::{Batch, Entry, LogId, Replies, SnapshotMeta, StoredMembership, Types, Vote};
@@ -202,6 +202,7 @@ fn the_log_is_written_as_ever() {
     golden.writes("vote", &VoteRecord::from(vote()));
     golden.writes("log-id", &LogIdRecord::from(log_id(300)));
     golden.writes("bytes", &(1u64 << 33));
+    golden.writes("witness", &WitnessRecord { skipped: 5, forgotten: Some(300), others: [(2, 7)].into() });
     let blank = Entry { log_id: log_id(5), payload: EntryPayload::Blank };
     golden.writes("entry-blank", &EntryRecord::from(&blank));
     let payload = EntryPayload::Membership(membership().membership().clone());
@@ -243,6 +244,7 @@ fn messages_are_written_as_ever() {
         RaftCall::SnapshotStart { id: 1, vote: vote().into(), meta: (&meta).into(), len: 1 << 33 },
         RaftCall::SnapshotPiece { id: 1, offset: 1 << 20 },
         RaftCall::SnapshotEnd { id: 1 },
+        RaftCall::Witness { count: 300 },
     ];
     golden.variants("raft", calls, |call| call);
     let appended = [
@@ -262,6 +264,8 @@ fn messages_are_written_as_ever() {
     golden.variants("transfer-refusal", refusals, |refusal| TransferReply(Err(refusal)));
     golden.writes("snapshot-reply", &SnapshotReply(Some(vote().into())));
     golden.writes("snapshot-reply-later", &SnapshotReply(None));
+    let (vote, last, voters) = (Some(vote().into()), Some(log_id(4).into()), vec![[1, 2].into()]);
+    golden.writes("testimony", &Testimony { known: 300, vote, last, voters, is_sound: true });
 
     let (session, wall) = (Some(SessionId(5)), Timestamp(1 << 60));
     let command = Command { session: SessionId(1), sequence: 300, acknowledged: 2, op: Op::Reap };
