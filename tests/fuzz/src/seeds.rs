@@ -280,8 +280,8 @@ pub fn of(target: &str) -> Vec<Vec<u8>> {
         }
         "gossip" => gossip(),
         "identity" => vec![IDENTITY.join("\0").into()],
-        "log" => for_types(9, golden(LOG, "")),
-        "raft_message" => for_types(10, golden(RAFT_MESSAGES, "")),
+        "log" => for_types(10, golden(LOG, "")),
+        "raft_message" => for_types(12, golden(RAFT_MESSAGES, "")),
         "record" => for_types(18, golden(RECORDS, "").chain(golden(REPLIES, ""))),
         "commands" => commands(),
         "snapshot" => vec![snapshot()],
