@@ -64,7 +64,7 @@ impl Program {
         fails("fsync of another handle", self.reader.sync_all());
     }
 
-    fn is_told(self, cluster: &mut Cluster) {
+    fn check_reports(self, cluster: &mut Cluster) {
         self.handles_fail();
         cluster.node_mut(VICTIM).kill();
         cluster.node_mut(VICTIM).start();
@@ -114,7 +114,7 @@ fn programs_are_told(name: &str, older: Option<PathBuf>, fault: impl Fn(&mut Clu
         let is_lost = fault(&mut cluster, &program);
         wait_writable(&cluster);
         if is_lost {
-            program.is_told(&mut cluster);
+            program.check_reports(&mut cluster);
         }
         is_lost
     });
