@@ -43,7 +43,9 @@ async fn delete(count: usize, delay: Duration) -> Duration {
     }
     cluster.until("the first shard is removed", |_| left() < count as u64).await;
     let began = Instant::now();
-    cluster.until("all shards are removed", |_| left() == 0).await;
+    while let before @ 1.. = left() {
+        cluster.until("more shards are removed", |_| left() < before).await;
+    }
     began.elapsed()
 }
 
