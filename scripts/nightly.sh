@@ -76,7 +76,7 @@ run() {
       HFCACHE_VERSION_7=$(program_at $VERSION_7)
       HFCACHE_FORMAT_2=$(program_at $FORMAT_2)
       export HFCACHE_PREVIOUS HFCACHE_VERSION_7 HFCACHE_FORMAT_2
-      build_tests
+      build_tests jq rsync
       marked upgrades
       ;;
     fsx)

@@ -96,7 +96,7 @@ fn settings(machine: &Machine) -> Vec<Vec<String>> {
 }
 
 #[test]
-#[ignore = "nightly: needs a build with data format 2 in HFCACHE_FORMAT_2"]
+#[ignore = "nightly upgrades: needs a build with data format 2 in HFCACHE_FORMAT_2"]
 fn a_cluster_with_data_format_2_is_migrated() {
     if let Some(why) = netns::missing() {
         return eprintln!("SKIPPED: {why}");
