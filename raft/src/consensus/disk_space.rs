@@ -23,8 +23,8 @@ use std::time::Duration;
 
 /// Name of the ballast file, next to the Raft files. It contains no data.
 pub const BALLAST: &str = "ballast";
-/// Bytes of ballast freed at a time.
-const PIECE: u64 = 4 * MIB;
+/// Bytes of ballast freed at a time. A program that keeps filling the disk takes what is left of each piece.
+const PIECE: u64 = MIB;
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// How often while there is so much space that it cannot be used up by then.
 const LOOK_SELDOM: Duration = Duration::from_secs(1);
@@ -60,7 +60,7 @@ pub fn give_up(disk: &dyn Disk, dir: &Path) -> bool {
 
 /// Ensures that a node can start writing even if its disk was completely full when it stopped.
 pub fn make_start(disk: &dyn Disk, dir: &Path) {
-    if disk.space(dir).is_ok_and(|space| space.free < PIECE / 4) {
+    if disk.space(dir).is_ok_and(|space| space.free < PIECE) {
         give_up(disk, dir);
     }
 }
