@@ -5,7 +5,7 @@ mod pages;
 
 use crate::consensus::disk_space;
 use crate::kv_redb::{failed, os_error};
-use hfcache_base::limits::MIB;
+use hfcache_base::limits::{GIB, MIB};
 use hfcache_base::seam::{Clock, Disk, DiskFile};
 use hfcache_base::{Error, Kind, Result, blocking};
 use pages::{HEADER_LEN, UncheckedPages};
@@ -21,6 +21,8 @@ use tokio::sync::watch;
 
 /// Retries if the file is still open: another part of this process may be closing it.
 const BUSY_TRIES: u32 = 100;
+/// redb grows a file by at most this. The length in its header has no checksum, so a larger difference is not believed.
+const REGION_MAX: u64 = 4 * GIB;
 /// When to check the pages that nobody has read. By then, the first checksum has read most of the state.
 const CHECK_AFTER: Duration = Duration::from_secs(15);
 /// How much is checked at a time, and the pause after it, which leaves the disk to others.
@@ -46,7 +48,7 @@ pub(crate) fn open_database(
     };
     let open = || {
         let (unchecked, len) = UncheckedPages::of(&file.read_bytes(0, HEADER_LEN)?).unwrap_or_default();
-        let is_short = file.len()? < len;
+        let missing = len.saturating_sub(file.len()?);
         let file = Arc::new(DatabaseFile {
             file: RwLock::new(Some(file)),
             disk: disk.clone(),
@@ -57,8 +59,12 @@ pub(crate) fn open_database(
         });
         // Otherwise a damaged node would mount and fail again at each start.
         let was_damaged = disk.open(&file.damage_note(), false).is_ok();
-        if was_damaged || is_short {
+        if was_damaged || missing > 0 {
             file.check(u64::MAX)?;
+        }
+        // No page is missing, but redb panics if it has yet to free one that was cut off.
+        if (1..=REGION_MAX).contains(&missing) {
+            file.persist(|file| file.set_len(len)).map_err(Error::io)?;
         }
         let db = Database::builder().set_cache_size(cache).create_with_backend(Backend(file.clone()));
         let db = db.map_err(failed)?;
