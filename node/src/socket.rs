@@ -1,17 +1,17 @@
 //! Unix sockets: paths of any length, and permissions.
 
 use std::fs::{File, Permissions, remove_file, set_permissions};
-use std::io::{ErrorKind, Result};
+use std::io::Result;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{FileTypeExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use tokio::net::UnixListener;
 
-/// Binds a socket that is open to everybody who can access its directory. Replaces one that a killed process has left.
+/// Binds a socket that is open to everybody who can access its directory. Replaces one that a killed process has left, but
+/// no other file.
 pub fn bind_for_all(path: &Path) -> Result<UnixListener> {
-    match remove_file(path) {
-        Err(e) if e.kind() != ErrorKind::NotFound => return Err(e),
-        _ => {}
+    if path.symlink_metadata().is_ok_and(|left| left.file_type().is_socket()) {
+        remove_file(path)?;
     }
     let listener = UnixListener::bind(path)?;
     set_permissions(path, Permissions::from_mode(0o666))?;
@@ -24,4 +24,21 @@ pub fn short_path(data: &Path, socket: &str) -> Result<(OwnedFd, PathBuf)> {
     let dir = File::options().read(true).custom_flags(libc::O_DIRECTORY | libc::O_PATH).open(data)?;
     let path = PathBuf::from(format!("/proc/self/fd/{}/{socket}", dir.as_raw_fd()));
     Ok((dir.into(), path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_socket_is_replaced() {
+        let path = std::env::temp_dir().join(format!("hfcache-socket-{}", std::process::id()));
+        drop(bind_for_all(&path).unwrap());
+        drop(bind_for_all(&path).unwrap());
+        remove_file(&path).unwrap();
+        std::fs::write(&path, "precious").unwrap();
+        assert!(bind_for_all(&path).is_err());
+        assert_eq!(std::fs::read(&path).unwrap(), b"precious");
+        remove_file(&path).unwrap();
+    }
 }
