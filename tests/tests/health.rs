@@ -166,16 +166,16 @@ fn status_says_that_writes_fail_on_full_disks() {
     cluster.wait_healthy();
     assert_eq!(metric(&cluster, 0, FAIL), 0.0);
     // Writers leave 128 MiB free.
-    let fill = |node: usize, name: &str, left: u64| {
+    let fill = |node: usize, left: u64| {
         let len = sys::space(&disks[node]).expect("statfs").available - left;
-        let file = File::create(disks[node].join(name)).expect("create a file");
+        let file = File::create(disks[node].join("others")).expect("create a file");
         sys::fallocate(&file, 0, 0, len as i64).expect("fill a disk");
     };
-    let is_refused = |node, len| {
+    let refused = |node, len| {
         let path = cluster.path(node, "hub/new");
         let written = Pattern::new(1, len).write(&path);
         fs::remove_file(path).expect("delete");
-        written.is_err_and(|e| e.kind() == ErrorKind::StorageFull)
+        assert_eq!(written.expect_err("it does not fit").kind(), ErrorKind::StorageFull);
     };
     let says = |node, what: &str| {
         // A busy node may answer with what it has measured before.
@@ -184,24 +184,25 @@ fn status_says_that_writes_fail_on_full_disks() {
         assert!(status["writes_fail"] == true && problems.contains("hfcache evict"), "{problems}");
         problems
     };
+    let free = |node: usize| fs::remove_file(disks[node].join("others")).expect("delete");
 
-    // The file that does not fit gives its space back.
-    fill(1, "others", 168 * MIB);
-    assert!(is_refused(1, 80 * MIB));
-    says(0, "writes fail on ");
-    assert_eq!(metric(&cluster, 1, FAIL), 1.0);
-
-    fill(1, "more", 50 * MIB);
-    fill(2, "more", 50 * MIB);
-    assert!(is_refused(0, 8 * MIB));
+    fill(1, 50 * MIB);
+    fill(2, 50 * MIB);
+    refused(0, 8 * MIB);
     let problems = says(0, "writes fail: the disks are too full");
     assert!(!problems.contains("other nodes"), "{problems}");
     eventually("a node with space knows it, too", SOON, || metric(&cluster, 0, FAIL) == 1.0);
     jobs_may_start(&cluster);
+    free(1);
+    free(2);
+    cluster.wait_healthy();
 
-    for (node, name) in [(1, "others"), (1, "more"), (2, "more")] {
-        fs::remove_file(disks[node].join(name)).expect("delete");
-    }
+    // Last, because the file that does not fit gives its space back, at a time that is not known.
+    fill(1, 168 * MIB);
+    refused(1, 80 * MIB);
+    says(0, "writes fail on ");
+    assert_eq!(metric(&cluster, 1, FAIL), 1.0);
+    free(1);
     cluster.wait_healthy();
     Pattern::new(2, 8 * MIB).write(&cluster.path(1, "hub/later")).expect("write");
     eventually("the metric is back", SOON, || metric(&cluster, 0, FAIL) == 0.0);
