@@ -24,7 +24,6 @@ need_packages() {
     [[ $(dpkg-query -W -f='${Status}' "$package" 2>/dev/null) == *'ok installed' ]] || missing+=("$package")
   done
   ((${#missing[@]})) || return 0
-  echo "installing ${missing[*]}"
   if ((EUID != 0)); then
     as_root=(sudo)
     # Only a terminal can answer the question for a password.
@@ -32,6 +31,7 @@ need_packages() {
       fail "Some packages are missing. Run this as root, then try again:" \
         "  apt-get update && apt-get install -y --no-install-recommends ${missing[*]}"
   fi
+  echo "installing ${missing[*]}"
   "${as_root[@]}" apt-get update -qq
   "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
 }
