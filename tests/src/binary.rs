@@ -49,11 +49,9 @@ pub fn target_dirs() -> (PathBuf, PathBuf) {
         profile = profile.parent().expect("deps is in the profile's directory");
     }
     let up = profile.parent().expect("a profile is in the target directory");
-    let target = if up.join("CACHEDIR.TAG").is_file() && up.join(".rustc_info.json").is_file() {
-        up
-    } else {
-        up.parent().unwrap_or(up)
-    };
+    // Cargo's own marks are absent if a script has created the directory first.
+    let is_triple = up.file_name().is_some_and(|name| name.to_string_lossy().contains("-linux-"));
+    let target = up.parent().filter(|_| is_triple).unwrap_or(up);
     (target.to_owned(), profile.to_owned())
 }
 
@@ -98,7 +96,10 @@ mod tests {
     fn the_target_directory_is_found() {
         let (target, profile) = target_dirs();
         assert!(profile.starts_with(&target));
-        assert!(target.join("CACHEDIR.TAG").is_file(), "{}", target.display());
+        let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+        cargo.current_dir(workspace()).args(["metadata", "--format-version", "1", "--no-deps", "--offline"]);
+        let told: serde_json::Value = serde_json::from_slice(&cargo.output().unwrap().stdout).unwrap();
+        assert_eq!(target, Path::new(told["target_directory"].as_str().unwrap()).canonicalize().unwrap());
         assert!(workspace().join("deny.toml").is_file());
     }
 }
