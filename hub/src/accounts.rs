@@ -1,7 +1,7 @@
 //! Names of users and groups.
 
 use crate::access::User;
-use crate::names::{RepoId, RepoKind};
+use crate::layout::repo_id::{RepoId, RepoKind};
 use std::sync::Arc;
 
 /// Who has no name that can be part of a repository's.

@@ -1,25 +1,26 @@
 //! For the crate `hfcache-fuzz` only: gives made-up bytes to what this crate reads from clients, other Hubs, other nodes and
 //! the cache.
 
+use crate::api::page;
 use crate::bundle::{Bundle, BundleKey};
-use crate::cache::content::{Part, part};
-use crate::connection::Connection;
-use crate::describe::{has_tags, is_found, wanted_tags};
-use crate::gate::Gate;
+use crate::cache::cluster::content::{Part, part};
 use crate::gateway::message::{Reply, Request as Call};
 use crate::gateway::upstream::{file_of, next_page};
-use crate::hub::page;
-use crate::large::plan::Plan;
-use crate::listing::{RepoFile, directories_above, entries_at, parse_tree, tree, tree_file};
-use crate::names::{RepoId, RepoKind, split_path};
-use crate::push::card;
-use crate::push::commit::{Preupload, ignored, is_ignored};
-use crate::push::operations::{Line, Lines, Operation, apply};
-use crate::push::{self, shard, xorb};
-use crate::refusal::Refusal;
-use crate::response::{refused, text};
-use crate::revision::parse_ref;
-use crate::route::{LargePart, Query, Route};
+use crate::http::admission::Gate;
+use crate::http::connection::Connection;
+use crate::http::describe::{has_tags, is_found, wanted_tags};
+use crate::http::refusal::Refusal;
+use crate::http::response::{refused, text};
+use crate::http::route::{LargePart, Query, Route};
+use crate::layout::repo_id::{RepoId, RepoKind, split_path};
+use crate::layout::revision::parse_ref;
+use crate::layout::tree::{RepoFile, directories_above, entries_at, parse_tree, tree, tree_file};
+use crate::upload;
+use crate::upload::card;
+use crate::upload::commit::{Preupload, ignored, is_ignored};
+use crate::upload::operations::{Line, Lines, Operation, apply};
+use crate::xet::plan::Plan;
+use crate::xet::{shard, xorb};
 use hfcache_base::fuzz::{one_of, value};
 use hyper::Request;
 use hyper::header::RANGE;
@@ -70,7 +71,7 @@ pub fn request(bytes: &[u8]) {
         Some(Route::LargePart { part, .. }) => large_part(&part, &range),
         _ => {}
     }
-    let _ = push::Route::find(&head.method, head.uri.path());
+    let _ = upload::Route::find(&head.method, head.uri.path());
 }
 
 fn large_part(part: &LargePart, range: &Range<u64>) {
@@ -111,7 +112,7 @@ pub fn commit(bytes: &[u8]) {
         let is_file = |path: &str| files.iter().any(|file| file.path == path);
         assert!(!directories_above(&file.path).any(is_file), "{file:?} is below a file");
     }
-    let stored = tree_file(&crate::listing::Tree { files: files.clone(), about: Value::Null });
+    let stored = tree_file(&crate::layout::tree::Tree { files: files.clone(), about: Value::Null });
     assert_eq!(parse_tree(&stored).map(|tree| tree.files), Some(files));
 }
 

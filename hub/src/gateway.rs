@@ -9,17 +9,20 @@
 //! visitor    users with tokens of their own         interest  ends work that nobody waits for
 //! ```
 
+pub(crate) mod damaged;
 mod fetch;
 mod interest;
 pub(crate) mod message;
 mod pieces;
 pub(crate) mod relay;
+pub(crate) mod rules;
 pub(crate) mod service;
 pub(crate) mod upstream;
 pub(crate) mod visitor;
+pub(crate) mod wanted;
 
-use crate::names::RepoId;
-use crate::refusal::Refusal;
+use crate::http::refusal::Refusal;
+use crate::layout::repo_id::RepoId;
 use crate::threads::run_on;
 use bytes::Bytes;
 use futures::FutureExt;

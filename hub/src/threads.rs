@@ -1,7 +1,7 @@
 //! The endpoint, the gateway and the web page have threads of their own, so that no fault or load in them can hold up consensus,
 //! leases or the mount.
 //!
-//! What they ask of the node runs on the node's threads, see [`crate::node_files`] and [`crate::gateway`]. A task here may never be
+//! What they ask of the node runs on the node's threads, see [`crate::cache::cluster::node_files`] and [`crate::gateway`]. A task here may never be
 //! polled again, so it must not own anything that the node waits for: a place in the queue of a lock, a connection to another
 //! node, or a task that the node has spawned on its behalf.
 

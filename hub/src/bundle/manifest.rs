@@ -1,8 +1,8 @@
 //! `manifest.json`: what a bundle contains, and where. Pure. The format is described in docs/formats/bundle.md.
 
 use super::part::{BLOCK, PartEntry, entry_name, parse_entry_name, part_name, part_size};
-use crate::listing::{RepoFile, Tree, directories_above};
-use crate::names::{RepoId, RepoKind, is_commit, is_hex, split_path};
+use crate::layout::repo_id::{RepoId, RepoKind, is_commit, is_hex, split_path};
+use crate::layout::tree::{RepoFile, Tree, directories_above};
 use hfcache_base::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -1,6 +1,6 @@
 //! The parts of a bundle: tar files of blobs. Pure.
 
-use crate::names::is_hex;
+use crate::layout::repo_id::is_hex;
 use hfcache_base::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
 use tar::Header;

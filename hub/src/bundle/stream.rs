@@ -1,7 +1,7 @@
 //! Reads and writes parts. A second thread does the input or output and computes the checksum of the part, while the first
 //! one checks blobs.
 
-use crate::naming::hex;
+use crate::layout::etag::hex;
 use hfcache_base::error::Context as _;
 use hfcache_base::{Error, Kind, Result};
 use ring::digest::{Context, SHA256};

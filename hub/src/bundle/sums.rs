@@ -1,7 +1,7 @@
 //! Checks the content of blobs against their names.
 
 use super::part::{PartEntry, parse_entry_name};
-use crate::naming::{BlobHash, Naming};
+use crate::layout::etag::{BlobHash, Naming};
 use hfcache_base::{Error, Kind, Result};
 use std::collections::HashMap;
 

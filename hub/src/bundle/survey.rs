@@ -1,11 +1,11 @@
 //! What a new bundle should contain: looks up revisions in a cache and describes them.
 
 use super::manifest::{BundledFile, BundledRepo};
-use crate::listing::{RepoFile, lfs_pointer};
-use crate::names::RepoAt;
-use crate::naming::git_oid;
-use crate::plain::hashing::open;
-use crate::plain::{PlainCache, PlainFile, PlainRepo};
+use crate::cache::directory::hashing::open;
+use crate::cache::directory::{PlainCache, PlainFile, PlainRepo};
+use crate::layout::etag::git_oid;
+use crate::layout::repo_id::RepoAt;
+use crate::layout::tree::{RepoFile, lfs_pointer};
 use hfcache_base::error::Context;
 use hfcache_base::{Error, Kind, Result};
 use serde_json::Value;

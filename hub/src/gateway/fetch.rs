@@ -4,11 +4,11 @@
 use super::interest::Interest;
 use super::message::{Reply, WantedFile};
 use super::pieces::{Pieces, Source};
-use crate::cache::content::Content;
-use crate::cache::store::{Draft, Store};
-use crate::names::RepoId;
-use crate::naming::Naming;
-use crate::refusal::Refusal;
+use crate::cache::cluster::content::Content;
+use crate::cache::cluster::store::{Draft, Store};
+use crate::http::refusal::Refusal;
+use crate::layout::etag::Naming;
+use crate::layout::repo_id::RepoId;
 use bytes::Bytes;
 use hfcache_base::{Error, Result};
 use std::sync::Arc;

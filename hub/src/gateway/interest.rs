@@ -1,6 +1,6 @@
 //! Work that many clients share ends soon after the last one has gone.
 
-use crate::refusal::Refusal;
+use crate::http::refusal::Refusal;
 use futures::FutureExt;
 use hfcache_base::{Error, Kind};
 use hyper::StatusCode;

@@ -1,9 +1,9 @@
 //! Calls between nodes about files that the cluster does not have yet.
 
 use super::visitor::{Token, Visitor};
-use crate::listing::RepoFile;
-use crate::names::{RepoId, is_commit, is_hex, split_path};
-use crate::refusal::Refusal;
+use crate::http::refusal::Refusal;
+use crate::layout::repo_id::{RepoId, is_commit, is_hex, split_path};
+use crate::layout::tree::RepoFile;
 use hfcache_base::{Error, Kind, Result, versioned};
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};

@@ -2,8 +2,8 @@
 
 use super::message::WantedFile;
 use super::upstream::Upstream;
-use crate::names::RepoId;
-use crate::refusal::Refusal;
+use crate::http::refusal::Refusal;
+use crate::layout::repo_id::RepoId;
 use bytes::Bytes;
 use futures::StreamExt;
 use hyper::StatusCode;

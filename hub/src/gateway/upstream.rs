@@ -1,10 +1,10 @@
 //! Another Hub from which a gateway downloads: huggingface.co, a mirror, or the endpoint of another cluster.
 
 use super::visitor::Token;
-use crate::listing::{RepoFile, Tree};
-use crate::names::{RepoId, RepoKind, is_commit, is_hex, split_path};
-use crate::refusal::Refusal;
-use crate::rules::DownloadRules;
+use crate::gateway::rules::DownloadRules;
+use crate::http::refusal::Refusal;
+use crate::layout::repo_id::{RepoId, RepoKind, is_commit, is_hex, split_path};
+use crate::layout::tree::{RepoFile, Tree};
 use crate::threads::{compute, within_descriptors};
 use futures::StreamExt;
 use hfcache_base::{Error, Kind, Result};

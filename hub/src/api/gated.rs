@@ -1,0 +1,50 @@
+//! Repositories that are not public: the other Hub decides who may use them, as long as it can be asked. The answer becomes a
+//! file permission, so that it also holds without the other Hub, and on the mount.
+
+use crate::access::User;
+use crate::api::Hub;
+use crate::cache::cluster::entries::if_found;
+use crate::cache::cluster::store::Store;
+use crate::gateway::visitor::Visitor;
+use crate::http::connection::Asker;
+use crate::http::refusal::Refusal;
+use crate::layout::repo_id::RepoId;
+
+impl Hub {
+    /// Asks the other Hub from time to time whether a user may still use a repository. Users without a token of their own have
+    /// the permissions that they have here.
+    pub(crate) async fn check_in(
+        &self,
+        asker: Asker<'_>,
+        id: &RepoId,
+        revision: &str,
+    ) -> Result<(), Refusal> {
+        let Some(visitor) = asker.visitor() else { return Ok(()) };
+        if self.visits.is_recent(id, visitor.uid, self.options.recheck) || !self.is_gated(id).await? {
+            return Ok(());
+        }
+        match self.visit(visitor, id, revision).await {
+            Err(refusal) if refusal.is_final() => Err(refusal),
+            // The token may have expired, or the other Hub does not respond.
+            _ => Ok(()),
+        }
+    }
+
+    async fn is_gated(&self, id: &RepoId) -> Result<bool, Refusal> {
+        let store = Store::new(&self.files, self.root, Some(&User::SUPERUSER));
+        let Some(hub) = if_found(store.hub().await)? else { return Ok(false) };
+        match store.find(&hub, &id.directory()).await? {
+            Some(dir) => Ok(store.is_gated(&dir).await?),
+            None => Ok(false),
+        }
+    }
+
+    /// Lets a gateway store a commit with the token of a user, who may then use the repository.
+    pub(crate) async fn visit(&self, visitor: Visitor, id: &RepoId, revision: &str) -> Result<(), Refusal> {
+        let Some(gateways) = self.gateways().await else { return Err(Refusal::no_repo(id)) };
+        let uid = visitor.uid;
+        gateways.resolve_for(visitor, id, revision).await?;
+        self.visits.add(id, uid);
+        Ok(())
+    }
+}

@@ -1,0 +1,101 @@
+//! Files that Python clients refuse to load over plain HTTP, because they are too large. They are told instead how to put the
+//! file together from parts, as Xet does it. All other clients, and all other files, get the file as it is.
+
+use crate::api::Hub;
+use crate::cache::cluster::content::{Content, Part, part};
+use crate::cache::cluster::{Blob, Repo};
+use crate::http::audit;
+use crate::http::body::Pieces;
+use crate::http::connection::{Asker, endpoint};
+use crate::http::refusal::Refusal;
+use crate::http::response::{Answered, HubBody, json_response, text, value};
+use crate::http::route::LargePart;
+use crate::http::signed_url::{Pass, Purpose, today, token_of};
+use crate::layout::etag::Naming;
+use crate::xet::plan::{Framer, Plan};
+use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE, HeaderMap, HeaderName, LINK, RANGE};
+use hyper::http::request::Parts;
+use hyper::{Response, StatusCode};
+
+const XET_HASH: HeaderName = HeaderName::from_static("x-xet-hash");
+
+impl Hub {
+    /// Adds where a client learns how to put a large file together.
+    pub(crate) fn offer_parts(
+        &self,
+        repo: &Repo<'_>,
+        commit: &str,
+        blob: &Blob,
+        head: &Parts,
+        headers: &mut HeaderMap,
+    ) {
+        if blob.attr.size <= self.options.plain_max || Naming::of(&blob.etag) != Naming::Sha256 {
+            return;
+        }
+        let (kind, name) = (repo.id.kind.plural(), &repo.id.name);
+        let url = format!("{}/api/{kind}/{name}/xet-read-token/{commit}", endpoint(head));
+        headers.insert(XET_HASH, value(&blob.etag));
+        headers.insert(LINK, value(&format!("<{url}>; rel=\"xet-auth\"")));
+    }
+
+    /// Tells where the large files of a repository are. The address itself is the secret, because clients send no token there.
+    pub(crate) fn large_files(&self, repo: &Repo<'_>, head: &Parts) -> Response<HubBody> {
+        Pass::new(Purpose::Download, &repo.id, repo.dir().ino, today(), &token_of(head)).for_xet(head)
+    }
+
+    /// Answers requests at that address. What the user may read is checked each time.
+    pub(crate) async fn large_part(&self, repo: &Repo<'_>, wanted: &LargePart, asker: Asker<'_>) -> Answered {
+        let head = asker.head;
+        let (LargePart::Plan(sha256) | LargePart::Xorb(sha256, _)) = wanted;
+        let blob = repo.blob_named(sha256).await?.filter(|blob| blob.attr.size > 0);
+        let blob = blob.ok_or_else(|| Refusal::no_entry(&repo.id, sha256))?;
+        let plan = Plan { sha256, size: blob.attr.size };
+        let outside = || Refusal::new(StatusCode::RANGE_NOT_SATISFIABLE, "the file has no such part");
+        let asked = |size| match part(text(head, RANGE), size) {
+            Part::Whole => Ok(0..size),
+            Part::Range(range) => Ok(range),
+            Part::Outside => Err(outside()),
+        };
+        match wanted {
+            LargePart::Plan(_) => {
+                let here = format!("{}{}", endpoint(head), head.uri.path());
+                let place = here.split_once("/v2/").map_or(here.as_str(), |(place, _)| place);
+                let url = |xorb| format!("{place}/xorbs/{sha256}/{xorb}");
+                let wanted = asked(plan.size)?;
+                if wanted.start == 0 {
+                    audit::downloaded(asker, &repo.id, sha256, "");
+                }
+                let described = plan.describe(&wanted, url);
+                Ok(json_response(StatusCode::OK, &described.ok_or_else(outside)?))
+            }
+            LargePart::Xorb(_, xorb) => {
+                let len = plan.xorb_len(*xorb);
+                let bytes = asked(len)?;
+                let content = plan.content(*xorb, &bytes).ok_or_else(outside)?;
+                let framer = Framer::new(content.end - content.start);
+                let file = Content::open(&self.files, blob.attr.ino).await?;
+                let mut response = Response::new(HubBody::Right(framed(file.send(content), framer)));
+                *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+                let headers = response.headers_mut();
+                headers.insert(CONTENT_LENGTH, (bytes.end - bytes.start).into());
+                headers
+                    .insert(CONTENT_RANGE, value(&format!("bytes {}-{}/{len}", bytes.start, bytes.end - 1)));
+                Ok(response)
+            }
+        }
+    }
+}
+
+/// The same content as chunks of a xorb.
+fn framed(mut content: Pieces, mut framer: Framer) -> Pieces {
+    Pieces::produce(async move |sender| {
+        while let Some(next) = content.next().await {
+            for piece in framer.push(next?) {
+                if sender.send(Ok(piece)).await.is_err() {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    })
+}

@@ -1,0 +1,146 @@
+//! What `ollama pull HOST:PORT/ORG/NAME:TAG` asks for: a GGUF file of a repository as an image with layers. The tag chooses the
+//! quantization, as on the Hub.
+
+use crate::api::Hub;
+use crate::cache::cluster::Repo;
+use crate::cache::cluster::content::Content;
+use crate::http::connection::Asker;
+use crate::http::refusal::Refusal;
+use crate::http::response::{Answered, HubBody, json_response, value};
+use crate::layout::etag::hex;
+use crate::layout::repo_id::is_hex;
+use crate::layout::tree::{RepoFile, Tree};
+use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
+use hyper::{Method, Response, StatusCode};
+use ring::digest::{SHA256, digest};
+use serde_json::{Value, json};
+
+/// What the Hub chooses without a tag.
+const DEFAULT_QUANTIZATION: &str = "Q4_K_M";
+/// Files of a repository that become layers, and their types. They are small.
+const SETTINGS: [(&str, &str); 3] = [("template", "template"), ("system", "system"), ("params", "params")];
+const SETTING_MAX: usize = 1 << 20;
+
+/// The GGUF file that a tag means. Ollama cannot load a model that is split into several.
+fn choose<'a>(tree: &'a Tree, tag: &str) -> Option<&'a RepoFile> {
+    let is_whole =
+        |file: &&RepoFile| file.path.to_lowercase().ends_with(".gguf") && !file.path.contains("-of-");
+    let models: Vec<&RepoFile> =
+        tree.files.iter().filter(is_whole).filter(|file| file.sha256.is_some()).collect();
+    let named = |tag: &str| {
+        let tag = tag.to_lowercase();
+        models.iter().find(|file| file.path.to_lowercase().contains(&tag)).copied()
+    };
+    match tag {
+        "latest" => named(DEFAULT_QUANTIZATION).or_else(|| models.first().copied()),
+        tag => named(tag),
+    }
+}
+
+/// Describes the model to Ollama, which reads everything else from the GGUF file.
+fn config(model: &RepoFile) -> Vec<u8> {
+    let sha256 = model.sha256.as_deref().unwrap_or_default();
+    json!({
+        "model_format": "gguf",
+        "architecture": "amd64",
+        "os": "linux",
+        "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{sha256}")] },
+    })
+    .to_string()
+    .into_bytes()
+}
+
+fn sha256(content: &[u8]) -> String {
+    hex(digest(&SHA256, content))
+}
+
+fn layer(kind: &str, sha256: &str, size: u64) -> Value {
+    json!({ "mediaType": format!("application/vnd.{kind}"), "digest": format!("sha256:{sha256}"), "size": size })
+}
+
+impl Hub {
+    /// The list of layers.
+    pub(crate) async fn ollama_manifest(&self, repo: &Repo<'_>, commit: &str, tag: &str) -> Answered {
+        let tree = repo.tree(commit).await?;
+        let model =
+            choose(&tree, tag).ok_or_else(|| Refusal::no_entry(&repo.id, &format!("GGUF file for {tag}")))?;
+        let config = config(model);
+        let mut layers =
+            vec![layer("ollama.image.model", model.sha256.as_deref().unwrap_or_default(), model.size)];
+        for (path, kind) in SETTINGS {
+            if let Some(content) = self.setting(repo, commit, path).await? {
+                layers.push(layer(&format!("ollama.image.{kind}"), &sha256(&content), content.len() as u64));
+            }
+        }
+        let manifest = json!({
+            "schemaVersion": 2,
+            "mediaType": "application/vnd.docker.distribution.manifest.v2+json",
+            "config": layer("docker.container.image.v1+json", &sha256(&config), config.len() as u64),
+            "layers": layers,
+        });
+        Ok(json_response(StatusCode::OK, &manifest))
+    }
+
+    async fn setting(&self, repo: &Repo<'_>, commit: &str, path: &str) -> Result<Option<Vec<u8>>, Refusal> {
+        let Some(blob) = repo.file(commit, path).await? else { return Ok(None) };
+        Ok(Some(Content::open(&self.files, blob.attr.ino).await?.read_all(SETTING_MAX).await?))
+    }
+
+    /// A layer: the model itself, or something small that is made from the repository.
+    pub(crate) async fn ollama_blob(
+        &self,
+        repo: &Repo<'_>,
+        commit: &str,
+        name: &str,
+        asker: Asker<'_>,
+    ) -> Answered {
+        let head = asker.head;
+        let wanted =
+            name.strip_prefix("sha256:").filter(|sha256| is_hex(sha256, 64)).ok_or_else(Refusal::no_page)?;
+        let tree = repo.tree(commit).await?;
+        let mut response = match tree.files.iter().find(|file| file.sha256.as_deref() == Some(wanted)) {
+            Some(model) => self.file(repo, commit, &model.path, asker).await?,
+            None => {
+                let mut small: Vec<Vec<u8>> =
+                    tree.files.iter().filter(|file| file.sha256.is_some()).map(config).collect();
+                for (path, _) in SETTINGS {
+                    small.extend(self.setting(repo, commit, path).await?);
+                }
+                let content = small.into_iter().find(|content| sha256(content) == wanted);
+                let content = content.ok_or_else(|| Refusal::no_entry(&repo.id, name))?;
+                let mut response = Response::new(HubBody::Left(Default::default()));
+                response.headers_mut().insert(CONTENT_LENGTH, content.len().into());
+                response.headers_mut().insert(CONTENT_TYPE, value("application/octet-stream"));
+                if head.method != Method::HEAD {
+                    *response.body_mut() = HubBody::Left(content.into());
+                }
+                response
+            }
+        };
+        // Ollama downloads from this address, which must not be missing.
+        response.headers_mut().insert(LOCATION, value(head.uri.path()));
+        Ok(response)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tag_chooses_the_quantization() {
+        let file = |path: &str| RepoFile {
+            path: path.into(),
+            size: 5,
+            oid: "0".repeat(40),
+            sha256: Some(sha256(path.as_bytes())),
+        };
+        let names = ["model-F16.gguf", "model-Q4_K_M.gguf", "model-Q8_0-00001-of-00002.gguf", "README.md"];
+        let tree = Tree { files: names.map(file).to_vec(), ..Tree::default() };
+        let chosen = |tag: &str| choose(&tree, tag).map(|file| file.path.as_str());
+        assert_eq!((chosen("latest"), chosen("q4_k_m")), (Some(names[1]), Some(names[1])));
+        assert_eq!((chosen("F16"), chosen("Q8_0"), chosen("Q2_K")), (Some(names[0]), None, None));
+        let without = Tree { files: vec![file(names[0])], ..Tree::default() };
+        assert_eq!(choose(&without, "latest").map(|file| file.path.as_str()), Some(names[0]));
+    }
+}

@@ -1,0 +1,27 @@
+//! Remembers which users the other Hub has let into repositories that are not public.
+
+use crate::layout::repo_id::RepoId;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+/// Most visits to remember.
+const VISITS_MAX: usize = 100_000;
+
+#[derive(Default)]
+pub(crate) struct Visits(Mutex<HashMap<(String, u32), Instant>>);
+
+impl Visits {
+    pub(crate) fn add(&self, repo: &RepoId, uid: u32) {
+        let mut all = self.0.lock();
+        if all.len() >= VISITS_MAX {
+            all.clear();
+        }
+        all.insert((repo.directory(), uid), Instant::now());
+    }
+
+    /// Whether the other Hub was asked within this time.
+    pub(crate) fn is_recent(&self, repo: &RepoId, uid: u32, time: Duration) -> bool {
+        self.0.lock().get(&(repo.directory(), uid)).is_some_and(|since| since.elapsed() < time)
+    }
+}

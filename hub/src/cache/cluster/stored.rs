@@ -1,0 +1,98 @@
+//! Lists what is in the cache, and what is not although somebody wants it. For overviews of the cluster. Also tells what
+//! the shards of a file contain.
+
+use crate::access::User;
+use crate::cache::cluster::entries::{hub_directory, if_found, list, walk};
+use crate::cache::cluster::node_files::NodeFiles;
+use crate::cache::cluster::repos;
+use crate::cache::directory::pins::PINS;
+use crate::cache::directory::verify::StoredHash;
+use crate::gateway::wanted;
+use crate::layout::etag::Naming;
+use crate::layout::repo_id::RepoId;
+use crate::threads::compute;
+use hfcache_base::meta::{Attr, FileKind, Timestamp};
+use hfcache_base::seam::View;
+use hfcache_base::{Error, InodeId, Kind, Result};
+use hfcache_files::{Caller, Files};
+
+/// Bytes to fetch at a time for a hash.
+const PIECE: u32 = 8 << 20;
+
+/// A repository in the cache.
+#[derive(Clone, Debug)]
+pub struct StoredRepo {
+    pub id: RepoId,
+    pub directory: InodeId,
+}
+
+/// All repositories that this user may read; `None` is anybody. Empty if the user may not read the cache.
+pub async fn stored_repos(files: &Files, root: InodeId, user: Option<&User>) -> Result<Vec<StoredRepo>> {
+    match repos(&NodeFiles::new(files), root, user, None).await {
+        Err(e) if e.kind() == Kind::AccessDenied => Ok(Vec::new()),
+        found => Ok(found?.into_iter().map(|(id, attr)| StoredRepo { id, directory: attr.ino }).collect()),
+    }
+}
+
+/// Whether this file is a blob of a repository that has a pin.
+pub fn is_pinned(view: &dyn View, file: InodeId) -> bool {
+    let repo = view.directory_of(file).and_then(|blobs| view.parent(blobs));
+    let pins = repo.and_then(|repo| view.lookup(repo, PINS.as_bytes()));
+    // The size of a directory is the number of its entries.
+    pins.is_ok_and(|pins| pins.kind == FileKind::Directory && pins.size > 0)
+}
+
+/// Hashes a file as its shards have it. Afterwards, this node returns the same bytes, whatever its local copy and the page cache
+/// had before.
+pub async fn hash_stored(files: &Files, file: &Attr, is_sha256: bool) -> Result<StoredHash> {
+    let files = NodeFiles::new(files);
+    let open = files.open(Caller::default(), file.ino).await?;
+    let mut hash = if is_sha256 { Naming::Sha256 } else { Naming::Git }.hash(file.size);
+    let mut repaired = false;
+    for offset in (0..file.size).step_by(PIECE as usize) {
+        let stored = files.read_stored(&open, offset, PIECE).await?;
+        if stored.version != file.data_version {
+            return Err(Error::new(Kind::Changed, "the file changed while it was read"));
+        }
+        repaired |= stored.repaired;
+        hash = compute(move || {
+            hash.update(&stored.bytes);
+            hash
+        })
+        .await?;
+    }
+    files.drop_pages(&open).await?;
+    Ok(StoredHash { hash: hash.finish(), repaired })
+}
+
+/// A repository that clients have asked for.
+#[derive(Clone, Debug)]
+pub struct MissingRepo {
+    pub id: RepoId,
+    /// How many users have asked.
+    pub users: u64,
+    /// When somebody asked last. The same user counts once in ten minutes.
+    pub time: Timestamp,
+}
+
+/// Repositories that clients have asked for and the cache does not have, the newest requests first.
+pub async fn missing_repos(files: &Files, root: InodeId, user: Option<&User>) -> Result<Vec<MissingRepo>> {
+    let files = &NodeFiles::new(files);
+    let find = async {
+        let hub = hub_directory(files, root, user).await?;
+        let wanted = walk(files, user, &hub, &[wanted::DIRECTORY]).await?;
+        let mut missing = Vec::new();
+        for row in list(files, user, &wanted).await? {
+            let (Some(id), Some(entry)) = (RepoId::from_directory(&row.name), row.entry) else { continue };
+            if if_found(files.lookup(hub.ino, &row.name).await)?.is_none() {
+                missing.push(MissingRepo { id, users: entry.attr.size, time: entry.attr.mtime });
+            }
+        }
+        missing.sort_by_key(|repo| std::cmp::Reverse(repo.time));
+        Ok(missing)
+    };
+    match if_found(find.await) {
+        Err(e) if e.kind() == Kind::AccessDenied => Ok(Vec::new()),
+        found => Ok(found?.unwrap_or_default()),
+    }
+}

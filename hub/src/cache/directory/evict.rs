@@ -1,0 +1,224 @@
+//! Decides which revisions to remove to free space. Pure.
+
+use super::scan::{CachedRepo, CachedRevision};
+use crate::layout::repo_id::RepoId;
+use hfcache_base::meta::Timestamp;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A download that nobody holds a lock for, but that grew less than this ago, may still be running.
+const DOWNLOAD: Duration = Duration::from_secs(3_600);
+
+#[derive(Clone, Copy, Debug)]
+pub struct EvictionRules {
+    pub now: Timestamp,
+    /// Stop as soon as this much space is free; `None` removes everything that may be removed.
+    pub free: Option<u64>,
+    /// Keep what was used in this time.
+    pub unused_for: Duration,
+}
+
+/// Why a revision is removed or kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EvictionVerdict {
+    Remove,
+    Pinned,
+    /// Somebody downloads files of this repository.
+    Downloading,
+    RecentlyUsed,
+    /// Other revisions that are kept need all of its content.
+    FreesNothing,
+    /// Enough space is free without it.
+    NotNeeded,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Decision {
+    pub repo: RepoId,
+    pub commit: String,
+    pub refs: Vec<String>,
+    pub size: u64,
+    pub accessed: Option<Timestamp>,
+    pub verdict: EvictionVerdict,
+}
+
+/// Whether `then` is less than `span` ago.
+fn within(now: Timestamp, then: Timestamp, span: Duration) -> bool {
+    i128::from(now.0) - i128::from(then.0) < i128::try_from(span.as_nanos()).unwrap_or(i128::MAX)
+}
+
+/// How many revisions use each content that is left, with its size.
+struct Users(BTreeMap<(u64, u64), (u64, u64)>);
+
+impl Users {
+    /// Returns how much space is free without this revision.
+    fn remove(&mut self, revision: &CachedRevision) -> u64 {
+        let mut freed = 0;
+        for inode in revision.inodes() {
+            if let Some((users, size)) = self.0.get_mut(&inode) {
+                *users -= 1;
+                freed += if *users == 0 { *size } else { 0 };
+            }
+        }
+        freed
+    }
+
+    fn add(&mut self, revision: &CachedRevision) {
+        for inode in revision.inodes() {
+            if let Some((users, _)) = self.0.get_mut(&inode) {
+                *users += 1;
+            }
+        }
+    }
+
+    fn needs(&self, revision: &CachedRevision) -> bool {
+        revision.inodes().iter().any(|inode| self.0.get(inode).is_some_and(|(users, _)| *users == 0))
+    }
+}
+
+/// Decides about each revision, the least recently used first.
+pub fn plan_eviction(repos: &[CachedRepo], rules: &EvictionRules) -> Vec<Decision> {
+    let mut all: Vec<(&CachedRepo, &CachedRevision)> =
+        repos.iter().flat_map(|repo| repo.revisions.iter().map(move |revision| (repo, revision))).collect();
+    all.sort_by_key(|(repo, revision)| (revision.accessed(), &repo.repo.id, &revision.commit));
+    let mut users = Users(BTreeMap::new());
+    for (repo, revision) in &all {
+        for file in &revision.files {
+            // Content that stays anyway always has one more user.
+            users.0.insert(file.inode, (u64::from(!repo.owns(file)), file.size));
+        }
+    }
+    all.iter().for_each(|(_, revision)| users.add(revision));
+
+    let mut freed = 0;
+    let mut verdicts: Vec<EvictionVerdict> = Vec::new();
+    for (repo, revision) in &all {
+        let downloading = |repo: &CachedRepo| {
+            repo.downloads.iter().any(|file| file.locked || within(rules.now, file.modified, DOWNLOAD))
+        };
+        verdicts.push(if repo.pins.keep(&revision.commit) {
+            EvictionVerdict::Pinned
+        } else if downloading(repo) {
+            EvictionVerdict::Downloading
+        } else if revision.accessed().is_some_and(|at| within(rules.now, at, rules.unused_for)) {
+            EvictionVerdict::RecentlyUsed
+        } else if rules.free.is_some_and(|wanted| freed >= wanted) {
+            EvictionVerdict::NotNeeded
+        } else {
+            freed += users.remove(revision);
+            EvictionVerdict::Remove
+        });
+    }
+    // What shares all of its content with revisions that are kept was chosen in vain.
+    for ((_, revision), verdict) in all.iter().zip(&mut verdicts) {
+        if *verdict == EvictionVerdict::Remove && !users.needs(revision) {
+            users.add(revision);
+            *verdict = EvictionVerdict::FreesNothing;
+        }
+    }
+    let decision =
+        |((repo, revision), verdict): (&(&CachedRepo, &CachedRevision), EvictionVerdict)| Decision {
+            repo: repo.repo.id.clone(),
+            commit: revision.commit.clone(),
+            refs: revision.refs.clone(),
+            size: revision.size(),
+            accessed: revision.accessed(),
+            verdict,
+        };
+    all.iter().zip(verdicts).map(decision).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::scan::Unfinished;
+    use super::super::{PlainCache, PlainFile};
+    use super::*;
+    use crate::layout::repo_id::RepoKind;
+
+    const DAY: i64 = 86_400_000_000_000;
+    const NOW: Timestamp = Timestamp(1_000 * DAY);
+
+    /// A revision that was used some days ago, with files by inode and size.
+    fn revision(commit: &str, days: i64, files: &[(u64, u64)]) -> CachedRevision {
+        let file = |(inode, size): &(u64, u64)| PlainFile {
+            path: inode.to_string(),
+            size: *size,
+            etag: None,
+            content: inode.to_string().into(),
+            inode: (1, *inode),
+            accessed: Timestamp(NOW.0 - days * DAY),
+        };
+        CachedRevision {
+            commit: commit.into(),
+            files: files.iter().map(file).collect(),
+            ..CachedRevision::default()
+        }
+    }
+
+    fn repo(name: &str, mut revisions: Vec<CachedRevision>) -> CachedRepo {
+        let repo = PlainCache::new("/cache").repo(RepoId::new(RepoKind::Model, name).unwrap());
+        for file in revisions.iter_mut().flat_map(|revision| &mut revision.files) {
+            file.content = repo.blob(&file.path);
+        }
+        CachedRepo { repo, revisions, pins: Default::default(), downloads: Vec::new() }
+    }
+
+    fn plan(repos: &[CachedRepo], free: Option<u64>) -> Vec<(String, EvictionVerdict)> {
+        let rules = EvictionRules { now: NOW, free, unused_for: Duration::from_secs(2 * 86_400) };
+        plan_eviction(repos, &rules).into_iter().map(|d| (d.commit, d.verdict)).collect()
+    }
+
+    fn expected(all: &[(&str, EvictionVerdict)]) -> Vec<(String, EvictionVerdict)> {
+        all.iter().map(|(commit, verdict)| ((*commit).to_owned(), *verdict)).collect()
+    }
+
+    #[test]
+    fn the_least_recently_used_go_first_until_there_is_enough_space() {
+        let repos = [
+            repo("a", vec![revision("a1", 10, &[(1, 100)]), revision("a2", 30, &[(2, 50)])]),
+            repo("b", vec![revision("b1", 20, &[(3, 100)]), revision("b2", 1, &[(4, 100)])]),
+        ];
+        use EvictionVerdict::{NotNeeded, RecentlyUsed, Remove};
+        let wanted = [("a2", Remove), ("b1", Remove), ("a1", NotNeeded), ("b2", RecentlyUsed)];
+        assert_eq!(plan(&repos, Some(51)), expected(&wanted));
+        let wanted = [("a2", Remove), ("b1", Remove), ("a1", Remove), ("b2", RecentlyUsed)];
+        assert_eq!(plan(&repos, None), expected(&wanted));
+    }
+
+    #[test]
+    fn pinned_revisions_and_running_downloads_are_kept() {
+        let mut repos = [
+            repo("a", vec![revision("a1", 10, &[(1, 1)]), revision("a2", 9, &[(2, 1)])]),
+            repo("b", vec![revision("b1", 8, &[(3, 1)])]),
+            repo("c", vec![revision("c1", 7, &[(4, 1)])]),
+            repo("d", vec![revision("d1", 6, &[(5, 1)])]),
+        ];
+        repos[0].pins.commits.insert("a1".into());
+        repos[1].pins.all = true;
+        let old = Timestamp(NOW.0 - DAY);
+        repos[2].downloads = vec![Unfinished { size: 1, modified: old, locked: true }];
+        repos[3].downloads = vec![Unfinished { size: 1, modified: old, locked: false }];
+        use EvictionVerdict::{Downloading, Pinned, Remove};
+        let wanted = [("a1", Pinned), ("a2", Remove), ("b1", Pinned), ("c1", Downloading), ("d1", Remove)];
+        assert_eq!(plan(&repos, None), expected(&wanted));
+        repos[3].downloads[0].modified = NOW;
+        assert_eq!(plan(&repos, None)[4].1, Downloading);
+    }
+
+    #[test]
+    fn shared_content_is_free_when_nobody_uses_it() {
+        use EvictionVerdict::{FreesNothing, NotNeeded, Pinned, Remove};
+        // 1 is the large file of both; each has one of its own, except a1.
+        let mut repos = [
+            repo("a", vec![revision("a1", 30, &[(1, 100)]), revision("a2", 20, &[(1, 100), (2, 5)])]),
+            repo("b", vec![revision("b1", 10, &[(3, 7)])]),
+        ];
+        assert_eq!(plan(&repos, Some(100)), expected(&[("a1", Remove), ("a2", Remove), ("b1", NotNeeded)]));
+        repos[0].pins.commits.insert("a2".into());
+        assert_eq!(plan(&repos, Some(5)), expected(&[("a1", FreesNothing), ("a2", Pinned), ("b1", Remove)]));
+
+        // In the store of clients that use Xet.
+        repos[1].revisions[0].files[0].content = "/cache/blobs/12/1234".into();
+        assert_eq!(plan(&repos, None)[2].1, FreesNothing);
+    }
+}

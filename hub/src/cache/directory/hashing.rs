@@ -1,0 +1,115 @@
+//! Content and its name: the Hub names LFS files by their sha256 and others by the id of their git object.
+
+use super::invalid;
+use crate::layout::etag::Naming;
+use std::fs::{File, OpenOptions};
+use std::io::{self, ErrorKind, Read, Result, Seek, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::Path;
+
+/// Bytes to read at once.
+const PIECE: usize = 1 << 20;
+/// The Hub only accepts larger files as LFS files.
+const GIT_MAX: u64 = 10 << 20;
+/// Where git looks for a zero byte to recognize binary files, which the Hub only accepts as LFS files, too.
+const TEXT_PROBE: u64 = 8_000;
+
+/// What the Hub most likely uses for a file with this content.
+pub(crate) fn guess(file: &File) -> Result<Naming> {
+    let mut start = Vec::new();
+    file.take(TEXT_PROBE).read_to_end(&mut start)?;
+    (&*file).rewind()?;
+    let is_lfs = file.metadata()?.size() > GIT_MAX || start.contains(&0);
+    Ok(if is_lfs { Naming::Sha256 } else { Naming::Git })
+}
+
+/// Opens a regular file without changing its access time, which tells when programs last used it.
+pub(crate) fn open(path: &Path) -> Result<File> {
+    // Opening a pipe would wait for a writer.
+    let open = |flags| OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK | flags).open(path);
+    let file = match open(libc::O_NOATIME) {
+        // Only the owner may do that.
+        Err(e) if e.raw_os_error() == Some(libc::EPERM) => open(0),
+        opened => opened,
+    }?;
+    if file.metadata()?.is_file() { Ok(file) } else { Err(invalid("this is not a regular file")) }
+}
+
+/// Reads a file from its start to its end, and returns the name that its content deserves. `write` gets each piece.
+fn read(file: &File, naming: Naming, mut write: impl FnMut(&[u8]) -> Result<()>) -> Result<String> {
+    let size = file.metadata()?.size();
+    let mut hash = naming.hash(size);
+    let (mut buffer, mut left) = (vec![0; PIECE], size);
+    loop {
+        let read = match (&*file).read(&mut buffer) {
+            Err(e) if e.kind() == ErrorKind::Interrupted => continue,
+            read => read.map_err(|e| invalid(format!("reading fails: {e}")))?,
+        };
+        if read == 0 && left == 0 {
+            return Ok(hash.finish());
+        }
+        left = match left.checked_sub(read as u64) {
+            Some(left) if read > 0 => left,
+            _ => return Err(invalid("the file changed while it was read")),
+        };
+        hash.update(&buffer[..read]);
+        write(&buffer[..read])?;
+    }
+}
+
+/// The name that the content of a file deserves. `progress` gets the number of bytes of each piece.
+pub(crate) fn hash(file: &File, naming: Naming, progress: &(dyn Fn(u64) + Sync)) -> Result<String> {
+    read(file, naming, |piece| {
+        progress(piece.len() as u64);
+        Ok(())
+    })
+}
+
+/// Copies a file to an empty one and returns the name that the copied content deserves. Reads the data once.
+pub(crate) fn copy(
+    from: &File,
+    to: &mut File,
+    naming: Naming,
+    progress: &(dyn Fn(u64) + Sync),
+) -> Result<String> {
+    if from.metadata()?.dev() == to.metadata()?.dev() {
+        // The file system may share the data between both files instead of copying it.
+        io::copy(&mut &*from, to)?;
+        to.rewind()?;
+        return hash(to, naming, progress);
+    }
+    read(from, naming, |piece| {
+        progress(piece.len() as u64);
+        to.write_all(piece)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+
+    const GIT: &str = "b6fc4c620b67d95f953a5c1c1230aaab5db5a1b0";
+    const SHA: &str = "2cf24dba5fb0a30e26e83b2ac5b9e29e1b161e5c1fa7425e73043362938b9824";
+
+    #[test]
+    fn content_gets_the_name_that_the_hub_gives_it() {
+        let dir = std::env::temp_dir().join(format!("hfcache-hashing-{}", std::process::id()));
+        fs::create_dir_all(&dir).unwrap();
+        let (from, to) = (dir.join("from"), dir.join("to"));
+        fs::write(&from, "hello").unwrap();
+        for (naming, etag) in [(Naming::Git, GIT), (Naming::Sha256, SHA)] {
+            assert_eq!(Naming::of(etag), naming);
+            assert_eq!(hash(&open(&from).unwrap(), naming, &|_| ()).unwrap(), etag);
+            let mut target =
+                File::options().read(true).write(true).create(true).truncate(true).open(&to).unwrap();
+            assert_eq!(copy(&open(&from).unwrap(), &mut target, naming, &|_| ()).unwrap(), etag);
+            assert_eq!(fs::read(&to).unwrap(), b"hello");
+        }
+        assert_eq!(guess(&open(&from).unwrap()).unwrap(), Naming::Git);
+        fs::write(&from, "hel\0o").unwrap();
+        assert_eq!(guess(&open(&from).unwrap()).unwrap(), Naming::Sha256);
+        assert!(open(&dir).is_err());
+        fs::remove_dir_all(dir).unwrap();
+    }
+}

@@ -1,0 +1,110 @@
+//! What users have asked for in vain, because no node can download it. `hfcache wanted` lists it.
+//!
+//! One file in the shared tree per repository and user, so that nodes need not agree: `hub/.wanted/REPOSITORY/UID.json`.
+
+use crate::access::{NOBODY, User};
+use crate::cache::cluster::store::Store;
+use crate::cache::directory::{PlainCache, names, read_small};
+use crate::layout::repo_id::{RepoId, split_path};
+use hfcache_base::Result;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::time::{Duration, Instant, SystemTime};
+use std::{fs, io};
+
+/// Directory of the cache with these files.
+pub(crate) const DIRECTORY: &str = ".wanted";
+/// Largest file to read. Names are much shorter, but all users can write there.
+const RECORD_MAX: u64 = 64 << 10;
+/// How often to record the same.
+const EVERY: Duration = Duration::from_secs(600);
+/// Most requests to remember as recorded.
+const NOTED_MAX: usize = 10_000;
+
+/// What a user has asked for last in a repository.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Wanted {
+    /// The last revision that was asked for.
+    pub revision: String,
+    /// A file that is missing; `None` if the whole revision is.
+    #[serde(default)]
+    pub path: Option<String>,
+}
+
+#[derive(Default)]
+pub(crate) struct WantedList {
+    noted: Mutex<HashMap<(String, u32), Instant>>,
+}
+
+impl WantedList {
+    /// Records a request in the background: the client need not wait.
+    pub(crate) fn note(
+        &self,
+        store: Store,
+        user: Option<&User>,
+        repo: &RepoId,
+        revision: &str,
+        path: Option<&str>,
+    ) {
+        let (directory, uid) = (repo.directory(), user.map_or(NOBODY, |user| user.uid));
+        let valid = split_path(revision).is_some() && path.is_none_or(|path| split_path(path).is_some());
+        let mut noted = self.noted.lock();
+        noted.retain(|_, since| since.elapsed() < EVERY);
+        if !valid || noted.len() >= NOTED_MAX || noted.contains_key(&(directory.clone(), uid)) {
+            return;
+        }
+        noted.insert((directory.clone(), uid), Instant::now());
+        let wanted = Wanted { revision: revision.to_owned(), path: path.map(str::to_owned) };
+        tokio::spawn(async move {
+            if let Err(error) = write(&store, &directory, uid, &wanted).await {
+                tracing::warn!(repo = directory, error = %error, "record a request for a missing repository");
+            }
+        });
+    }
+}
+
+async fn write(store: &Store, directory: &str, uid: u32, wanted: &Wanted) -> Result<()> {
+    let dir = store.dir(&[DIRECTORY, directory]).await?;
+    // Two strings always have a JSON form.
+    store.put(&dir, &format!("{uid}.json"), &serde_json::to_vec(wanted).unwrap_or_default()).await
+}
+
+/// What is missing, and who wants it.
+#[derive(Clone, Debug)]
+pub struct WantedRepo {
+    pub repo: RepoId,
+    pub uid: u32,
+    pub wanted: Wanted,
+    pub time: SystemTime,
+}
+
+/// Reads the list from a cache in an ordinary directory, the newest requests first.
+pub fn read_wanted(cache: &PlainCache) -> io::Result<Vec<WantedRepo>> {
+    let top = cache.path().join(DIRECTORY);
+    let mut found = Vec::new();
+    for directory in names(&top)? {
+        let Some(repo) = RepoId::from_directory(directory.as_bytes()) else { continue };
+        for name in names(&top.join(&directory))? {
+            let path = top.join(&directory).join(&name);
+            let Some(uid) = name.strip_suffix(".json").and_then(|uid| uid.parse().ok()) else { continue };
+            // Somebody may remove it at the same time.
+            let Ok(Some(text)) = read_small(&path, RECORD_MAX) else { continue };
+            let Ok(wanted) = serde_json::from_slice(&text) else { continue };
+            let time =
+                fs::metadata(&path).and_then(|about| about.modified()).unwrap_or(SystemTime::UNIX_EPOCH);
+            found.push(WantedRepo { repo: repo.clone(), uid, wanted, time });
+        }
+    }
+    found.sort_by_key(|wanted| Reverse(wanted.time));
+    Ok(found)
+}
+
+/// Empties the list.
+pub fn clear_wanted(cache: &PlainCache) -> io::Result<()> {
+    match fs::remove_dir_all(cache.path().join(DIRECTORY)) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}

@@ -1,0 +1,117 @@
+//! Errors as clients of the Hub understand them: they act on `X-Error-Code` and show `X-Error-Message`.
+
+use crate::layout::repo_id::RepoId;
+use hfcache_base::{Error, Kind};
+use hyper::StatusCode;
+use std::time::Duration;
+
+/// The code for a repository that only some may read.
+pub(crate) const GATED: &str = "GatedRepo";
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Refusal {
+    pub(crate) status: StatusCode,
+    pub(crate) code: Option<&'static str>,
+    pub(crate) message: String,
+    /// Clients remember that a file does not exist in this commit.
+    pub(crate) commit: Option<String>,
+    /// When to try again.
+    pub(crate) retry_after: Option<Duration>,
+    /// There was no connection to the upstream Hub.
+    pub(crate) is_offline: bool,
+}
+
+/// What clients act on.
+const CODES: [&str; 4] = ["RepoNotFound", "RevisionNotFound", "EntryNotFound", "GatedRepo"];
+
+impl Refusal {
+    pub(crate) fn new(status: StatusCode, message: impl Into<String>) -> Self {
+        Self {
+            status,
+            code: None,
+            message: message.into(),
+            commit: None,
+            retry_after: None,
+            is_offline: false,
+        }
+    }
+
+    /// A code that another Hub has sent.
+    pub(crate) fn known_code(sent: &str) -> Option<&'static str> {
+        CODES.into_iter().find(|code| *code == sent)
+    }
+
+    /// Adds why the upstream Hub could not help.
+    pub(crate) fn because(self, why: &Self) -> Self {
+        Self { message: format!("{}, and {}", self.message, why.message), ..self }
+    }
+
+    /// Whether a later attempt may succeed.
+    pub(crate) fn is_transient(&self) -> bool {
+        self.status == StatusCode::SERVICE_UNAVAILABLE
+    }
+
+    /// Whether the other Hub knows who asks and says no. Proxies send the same status, but no code.
+    pub(crate) fn is_final(&self) -> bool {
+        self.status == StatusCode::FORBIDDEN && self.code == Some(GATED)
+    }
+
+    /// Whether a repository may exist for somebody else.
+    pub(crate) fn is_hidden(&self) -> bool {
+        matches!(self.code, Some(GATED | "RepoNotFound")) || self.status == StatusCode::UNAUTHORIZED
+    }
+
+    fn with_code(code: &'static str, message: String) -> Self {
+        Self { code: Some(code), ..Self::new(StatusCode::NOT_FOUND, message) }
+    }
+
+    pub(crate) fn no_page() -> Self {
+        Self::new(StatusCode::NOT_FOUND, "hfcache does not serve this address")
+    }
+
+    pub(crate) fn no_repo(repo: &RepoId) -> Self {
+        Self::with_code("RepoNotFound", format!("{} is not in the cache of this cluster", repo.name))
+    }
+
+    pub(crate) fn no_revision(repo: &RepoId, revision: &str) -> Self {
+        let message = format!("revision {revision} of {} is not in the cache of this cluster", repo.name);
+        Self::with_code("RevisionNotFound", message)
+    }
+
+    pub(crate) fn no_entry(repo: &RepoId, path: &str) -> Self {
+        Self::with_code("EntryNotFound", format!("{} has no {path} in the cache of this cluster", repo.name))
+    }
+
+    /// The commit has this file, but the cluster does not. Without a code, clients look into their own cache.
+    pub(crate) fn not_held(repo: &RepoId, path: &str) -> Self {
+        let message = format!("{path} of {} has not been downloaded to this cluster", repo.name);
+        Self::new(StatusCode::NOT_FOUND, message)
+    }
+
+    pub(crate) fn in_commit(self, commit: &str) -> Self {
+        Self { commit: Some(commit.to_owned()), ..self }
+    }
+}
+
+impl From<Error> for Refusal {
+    fn from(error: Error) -> Self {
+        match error.kind() {
+            Kind::AccessDenied => {
+                let message = "only some users of this cluster may read this repository; if you have access to it on the Hub, \
+                               log in with `hf auth login`";
+                Self { code: Some(GATED), ..Self::new(StatusCode::FORBIDDEN, message) }
+            }
+            kind if kind.is_transient() || kind == Kind::Fenced => {
+                Self::new(StatusCode::SERVICE_UNAVAILABLE, "this node cannot reach its cluster")
+            }
+            kind if kind.is_full() => {
+                Self::new(StatusCode::INSUFFICIENT_STORAGE, format!("the shared cache is full: {error}"))
+            }
+            Kind::ReadOnly => Self::new(StatusCode::FORBIDDEN, "this node may only read the shared cache"),
+            _ => {
+                tracing::warn!(error = %error, "answer a client of the Hub endpoint");
+                Self::new(StatusCode::INTERNAL_SERVER_ERROR, format!("read the cache: {error}"))
+            }
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! Responses, and the headers that clients of the Hub look at.
+
+use crate::http::body::Pieces;
+use crate::http::refusal::Refusal;
+use bytes::Bytes;
+use http_body_util::{Either, Full};
+use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER};
+use hyper::http::request::Parts;
+use hyper::{Response, StatusCode};
+use serde_json::{Value, json};
+
+pub(crate) const REPO_COMMIT: HeaderName = HeaderName::from_static("x-repo-commit");
+pub(crate) const LINKED_ETAG: HeaderName = HeaderName::from_static("x-linked-etag");
+pub(crate) const LINKED_SIZE: HeaderName = HeaderName::from_static("x-linked-size");
+/// A topic and a message, which Python clients print once.
+pub(crate) const WARNING: HeaderName = HeaderName::from_static("x-hf-warning");
+pub(crate) const ERROR_CODE: HeaderName = HeaderName::from_static("x-error-code");
+pub(crate) const ERROR_MESSAGE: HeaderName = HeaderName::from_static("x-error-message");
+
+pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
+/// The body of a response: short and complete, or a file that is still being read.
+pub type HubBody = Either<Full<Bytes>, Pieces>;
+/// What a request leads to.
+pub(crate) type Answered = Result<Response<HubBody>, Refusal>;
+
+pub(crate) fn json_response(status: StatusCode, answer: &Value) -> Response<HubBody> {
+    let mut response = Response::new(HubBody::Left(answer.to_string().into()));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json; charset=utf-8"));
+    response
+}
+
+pub(crate) fn refused(refusal: Refusal, is_known_user: bool) -> Response<HubBody> {
+    let Refusal { status, code, message, commit, retry_after, .. } = refusal;
+    // Who is unknown may be somebody with more rights.
+    let status =
+        if status == StatusCode::FORBIDDEN && !is_known_user { StatusCode::UNAUTHORIZED } else { status };
+    let mut response = json_response(status, &json!({ "error": message }));
+    let headers = response.headers_mut();
+    headers.insert(ERROR_MESSAGE, value(&message));
+    if let Some(code) = code {
+        headers.insert(ERROR_CODE, HeaderValue::from_static(code));
+    }
+    if let Some(commit) = commit {
+        headers.insert(REPO_COMMIT, value(&commit));
+    }
+    if let Some(wait) = retry_after {
+        headers.insert(RETRY_AFTER, wait.as_secs().into());
+    }
+    response
+}
+
+/// A header with this text; characters that no header may contain are replaced.
+pub(crate) fn value(text: &str) -> HeaderValue {
+    let safe: String = text.chars().map(|c| if matches!(c, ' '..='~') { c } else { '?' }).collect();
+    HeaderValue::from_str(&safe).unwrap_or_else(|_| HeaderValue::from_static(""))
+}
+
+pub(crate) fn text(head: &Parts, name: HeaderName) -> Option<&str> {
+    head.headers.get(name)?.to_str().ok()
+}

@@ -1,0 +1,71 @@
+//! The rules that lead from a revision to a commit: a full commit, else a branch, tag or pull request, else the start of a
+//! commit. Pure.
+
+use crate::layout::repo_id::{is_commit, is_short_commit};
+
+/// The names below `refs` that a revision can mean, the likeliest first.
+pub(crate) fn ref_names(revision: &str) -> impl Iterator<Item = &str> {
+    let short = ["refs/heads/", "refs/tags/"].iter().find_map(|prefix| revision.strip_prefix(prefix));
+    [Some(revision), short].into_iter().flatten().filter(|name| !is_commit(name))
+}
+
+/// The commit in a file below `refs`; `None` if it is damaged.
+pub(crate) fn parse_ref(content: &[u8]) -> Option<String> {
+    let commit = std::str::from_utf8(content).ok()?.trim();
+    is_commit(commit).then(|| commit.to_owned())
+}
+
+/// Whether a name below `refs` is a branch, tag or pull request. Clients also store there which commit an abbreviation means.
+pub(crate) fn is_ref(name: &str, commit: &str) -> bool {
+    !commit.starts_with(name)
+}
+
+/// The commit of a name in `snapshots` or `trees`.
+pub(crate) fn commit_of_entry(name: &str) -> Option<&str> {
+    Some(name.strip_suffix(".json").unwrap_or(name)).filter(|name| is_commit(name))
+}
+
+/// The commit with this full or abbreviated name. `None` if there is none, or if it is not clear which one.
+pub(crate) fn find_commit<'a>(revision: &str, commits: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    let mut matching = commits.into_iter().filter(|commit| commit.starts_with(revision));
+    let found = matching.next().filter(|_| is_commit(revision) || is_short_commit(revision))?;
+    matching.all(|other| other == found).then_some(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
+
+    #[test]
+    fn a_revision_can_have_a_full_name() {
+        let names = |revision| ref_names(revision).collect::<Vec<_>>();
+        assert_eq!((names("main"), names("refs/pr/1")), (vec!["main"], vec!["refs/pr/1"]));
+        assert_eq!(names("refs/heads/try/it"), ["refs/heads/try/it", "try/it"]);
+        assert_eq!(names("refs/tags/v1"), ["refs/tags/v1", "v1"]);
+        assert!(names(COMMIT).is_empty());
+    }
+
+    #[test]
+    fn files_below_refs_contain_a_commit() {
+        assert_eq!(parse_ref(format!("{COMMIT}\n").as_bytes()).as_deref(), Some(COMMIT));
+        for damaged in ["", "main", &COMMIT[1..]] {
+            assert_eq!(parse_ref(damaged.as_bytes()), None, "{damaged}");
+        }
+        assert!(is_ref("main", COMMIT) && !is_ref(&COMMIT[..7], COMMIT));
+    }
+
+    #[test]
+    fn an_abbreviation_must_be_clear() {
+        let other = COMMIT.replace("89ab", "0000");
+        let known = [COMMIT, COMMIT, &other];
+        assert_eq!(find_commit(COMMIT, known), Some(COMMIT));
+        assert_eq!(find_commit(&COMMIT[..10], known), Some(COMMIT));
+        for unclear in [&COMMIT[..8], "", "0", "main"] {
+            assert_eq!(find_commit(unclear, known), None, "{unclear}");
+        }
+        assert_eq!(commit_of_entry(&format!("{COMMIT}.json")), Some(COMMIT));
+        assert_eq!((commit_of_entry(COMMIT), commit_of_entry("CACHEDIR.TAG")), (Some(COMMIT), None));
+    }
+}

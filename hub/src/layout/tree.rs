@@ -1,0 +1,284 @@
+//! The files of a repository at one commit, and how the Hub's API describes them. Pure.
+
+use crate::layout::etag::{git_oid, hex};
+use crate::layout::repo_id::split_path;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use sha1::{Digest, Sha1};
+use std::collections::BTreeMap;
+
+/// The version of [`KnownTree`] that clients write.
+const TREE_VERSION: u32 = 1;
+
+/// A file, as the Hub describes it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RepoFile {
+    pub path: String,
+    pub size: u64,
+    /// The id of its git object. For an LFS file, this is its pointer.
+    pub oid: String,
+    /// The sha256 of an LFS file.
+    pub sha256: Option<String>,
+}
+
+/// All files of a commit, sorted by path, and what else is known about it.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Tree {
+    pub(crate) files: Vec<RepoFile>,
+    /// `info`: the description of the repository by the Hub that the commit comes from. `commit`: title, date and parent of a
+    /// commit that was made in this cluster. `null` if nothing is known.
+    pub(crate) about: Value,
+}
+
+impl Tree {
+    /// Whether the commit was made in this cluster.
+    pub(crate) fn is_local(&self) -> bool {
+        !self.about["commit"].is_null()
+    }
+
+    pub(crate) fn file(&self, path: &str) -> Option<&RepoFile> {
+        let at = self.files.binary_search_by(|file| file.path.as_str().cmp(path)).ok()?;
+        Some(&self.files[at])
+    }
+}
+
+/// `trees/COMMIT.json`: the complete list of files, which `huggingface_hub` stores since version 2. It ignores other keys.
+#[derive(Serialize, Deserialize)]
+struct KnownTree {
+    format_version: u32,
+    files: BTreeMap<String, KnownFile>,
+    #[serde(default, rename = "hfcache", skip_serializing_if = "Value::is_null")]
+    about: Value,
+}
+
+#[derive(Serialize, Deserialize)]
+struct KnownFile {
+    size: u64,
+    blob_id: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lfs_sha256: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lfs_size: Option<u64>,
+}
+
+/// Parses `trees/COMMIT.json`; `None` if it is damaged or has another version.
+pub(crate) fn parse_tree(json: &[u8]) -> Option<Tree> {
+    let tree: KnownTree = serde_json::from_slice(json).ok()?;
+    let file = |(path, file): (String, KnownFile)| {
+        split_path(&path)?;
+        let size = file.lfs_size.unwrap_or(file.size);
+        Some(RepoFile { path, size, oid: file.blob_id, sha256: file.lfs_sha256 })
+    };
+    let files = (tree.format_version == TREE_VERSION).then_some(tree.files)?;
+    Some(Tree { files: files.into_iter().map(file).collect::<Option<_>>()?, about: tree.about })
+}
+
+/// The content of `trees/COMMIT.json`.
+pub(crate) fn tree_file(tree: &Tree) -> Vec<u8> {
+    let known = |file: &RepoFile| {
+        let lfs_size = file.sha256.as_ref().map(|_| file.size);
+        let known = KnownFile {
+            size: file.size,
+            blob_id: file.oid.clone(),
+            lfs_sha256: file.sha256.clone(),
+            lfs_size,
+        };
+        (file.path.clone(), known)
+    };
+    let files = tree.files.iter().map(known).collect();
+    let known = KnownTree { format_version: TREE_VERSION, files, about: tree.about.clone() };
+    // Text, numbers and JSON always have a JSON form.
+    serde_json::to_vec(&known).unwrap_or_default()
+}
+
+/// What git stores instead of an LFS file.
+pub(crate) fn lfs_pointer(sha256: &str, size: u64) -> String {
+    format!("version https://git-lfs.github.com/spec/v1\noid sha256:{sha256}\nsize {size}\n")
+}
+
+impl RepoFile {
+    /// A file that git knows by its pointer.
+    pub(crate) fn lfs_file(path: String, sha256: String, size: u64) -> Self {
+        Self { path, size, oid: git_oid(lfs_pointer(&sha256, size).as_bytes()), sha256: Some(sha256) }
+    }
+
+    /// The name of its blob.
+    pub(crate) fn etag(&self) -> &str {
+        self.sha256.as_deref().unwrap_or(&self.oid)
+    }
+
+    fn lfs(&self, id: &str) -> Option<Value> {
+        let sha256 = self.sha256.as_ref()?;
+        Some(json!({ id: sha256, "size": self.size, "pointerSize": lfs_pointer(sha256, self.size).len() }))
+    }
+
+    /// As in the description of a repository.
+    pub(crate) fn sibling(&self, with_blobs: bool) -> Value {
+        let mut sibling = json!({ "rfilename": self.path });
+        if with_blobs {
+            sibling["size"] = self.size.into();
+            sibling["blobId"] = self.oid.clone().into();
+            sibling["lfs"] = self.lfs("sha256").unwrap_or_default();
+        }
+        sibling
+    }
+}
+
+/// All directories above a path, the nearest first.
+pub(crate) fn directories_above(path: &str) -> impl Iterator<Item = &str> {
+    std::iter::successors(path.rsplit_once('/'), |(dir, _)| dir.rsplit_once('/')).map(|(dir, _)| dir)
+}
+
+/// The directories of a repository, with ids that change with their content, as git's do.
+fn directories(files: &[RepoFile]) -> BTreeMap<&str, String> {
+    let mut found: BTreeMap<&str, Sha1> = BTreeMap::new();
+    for file in files {
+        for dir in directories_above(&file.path) {
+            let hash = found.entry(dir).or_default();
+            hash.update(&file.path);
+            hash.update(&file.oid);
+        }
+    }
+    found.into_iter().map(|(dir, hash)| (dir, hex(hash.finalize()))).collect()
+}
+
+/// What is at a path.
+#[derive(Clone, Debug)]
+pub(crate) enum RepoEntry<'a> {
+    File(&'a RepoFile),
+    Directory { path: &'a str, oid: String },
+}
+
+impl RepoEntry<'_> {
+    /// As in the answers to `tree` and `paths-info`.
+    pub(crate) fn to_json(&self) -> Value {
+        match self {
+            Self::Directory { path, oid } => {
+                json!({ "type": "directory", "oid": oid, "size": 0, "path": path })
+            }
+            Self::File(file) => {
+                let RepoFile { path, size, oid, .. } = file;
+                let mut entry = json!({ "type": "file", "oid": oid, "size": size, "path": path });
+                if let Some(lfs) = file.lfs("oid") {
+                    entry["lfs"] = lfs;
+                }
+                entry
+            }
+        }
+    }
+}
+
+/// The entries of a directory (`""`: the whole repository), or everything below it. `None` if there is no such directory.
+pub(crate) fn tree<'a>(files: &'a [RepoFile], under: &str, recursive: bool) -> Option<Vec<RepoEntry<'a>>> {
+    let is_below = |path: &str| match path.strip_prefix(under) {
+        _ if under.is_empty() => recursive || !path.contains('/'),
+        Some(rest) => rest.starts_with('/') && (recursive || !rest[1..].contains('/')),
+        None => false,
+    };
+    let all = directories(files);
+    if !under.is_empty() && !all.contains_key(under) {
+        return None;
+    }
+    let directories = all.into_iter().filter(|(path, _)| is_below(path));
+    let directories = directories.map(|(path, oid)| RepoEntry::Directory { path, oid });
+    Some(directories.chain(files.iter().filter(|file| is_below(&file.path)).map(RepoEntry::File)).collect())
+}
+
+/// The files and directories at these paths; others are left out.
+pub(crate) fn entries_at<'a>(
+    files: &'a [RepoFile],
+    paths: impl Iterator<Item = &'a str>,
+) -> Vec<RepoEntry<'a>> {
+    let directories = directories(files);
+    let by_path: BTreeMap<&str, &RepoFile> = files.iter().map(|file| (file.path.as_str(), file)).collect();
+    let entry = |path: &'a str| match by_path.get(path) {
+        Some(file) => Some(RepoEntry::File(file)),
+        None => directories.get(path).map(|oid| RepoEntry::Directory { path, oid: oid.clone() }),
+    };
+    paths.filter_map(|path| entry(path.trim_matches('/'))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn file(path: &str, sha256: Option<&str>) -> RepoFile {
+        RepoFile {
+            path: path.into(),
+            size: 5,
+            oid: git_oid(path.as_bytes()),
+            sha256: sha256.map(str::to_owned),
+        }
+    }
+
+    fn files() -> Vec<RepoFile> {
+        let big = "ab".repeat(32);
+        vec![
+            file("README.md", None),
+            file("data/a/1.parquet", Some(&big)),
+            file("data/b.txt", None),
+            file("database", None),
+        ]
+    }
+
+    fn paths(entries: Option<Vec<RepoEntry<'_>>>) -> Vec<String> {
+        entries.unwrap().iter().map(|entry| entry.to_json()["path"].as_str().unwrap().to_owned()).collect()
+    }
+
+    #[test]
+    fn ids_are_those_of_git() {
+        // `printf hello | git hash-object --stdin`, and the same for a pointer.
+        assert_eq!(git_oid(b"hello"), "b6fc4c620b67d95f953a5c1c1230aaab5db5a1b0");
+        let pointer = lfs_pointer(&"0".repeat(64), 123_456_789);
+        assert_eq!(pointer.len(), 134);
+        assert!(pointer.ends_with("\nsize 123456789\n"));
+    }
+
+    #[test]
+    fn a_tree_is_listed_by_level_or_as_a_whole() {
+        let files = files();
+        assert_eq!(paths(tree(&files, "", false)), ["data", "README.md", "database"]);
+        assert_eq!(paths(tree(&files, "data", false)), ["data/a", "data/b.txt"]);
+        assert_eq!(paths(tree(&files, "data", true)), ["data/a", "data/a/1.parquet", "data/b.txt"]);
+        assert_eq!(tree(&files, "", true).unwrap().len(), 6);
+        assert!(tree(&files, "dat", true).is_none() && tree(&files, "README.md", true).is_none());
+        let entries = tree(&files, "data/a", false).unwrap();
+        let entry = entries[0].to_json();
+        let lfs = json!({ "oid": "ab".repeat(32), "size": 5, "pointerSize": 126 });
+        assert_eq!((&entry["type"], &entry["lfs"]), (&json!("file"), &lfs));
+    }
+
+    #[test]
+    fn a_directory_has_another_id_when_a_file_in_it_changes() {
+        let (before, mut after) = (files(), files());
+        after[1].oid = git_oid(b"new");
+        let (before, after) = (directories(&before), directories(&after));
+        assert!(before["data"] != after["data"] && before["data/a"] != after["data/a"]);
+        assert!(before["data"].len() == 40);
+    }
+
+    #[test]
+    fn unknown_paths_are_left_out() {
+        let files = files();
+        let found = entries_at(&files, ["data", "gone", "/README.md", "data/a/"].into_iter());
+        assert_eq!(paths(Some(found)), ["data", "README.md", "data/a"]);
+    }
+
+    #[test]
+    fn the_list_of_a_client_is_read_without_xet() {
+        let json = json!({ "format_version": 1, "files": {
+            "a.bin": { "size": 7, "blob_id": "b1", "lfs_sha256": "s1", "lfs_size": 7, "xet_hash": "x1" },
+            "b/c": { "size": 2, "blob_id": "b2" },
+        }});
+        let tree = parse_tree(json.to_string().as_bytes()).unwrap();
+        let found = &tree.files;
+        assert_eq!((found[0].sha256.as_deref(), found[1].path.as_str()), (Some("s1"), "b/c"));
+        assert!(!RepoEntry::File(&found[0]).to_json().to_string().contains("xet"));
+        assert!(!found[0].sibling(true).to_string().contains("xet"));
+        assert_eq!(parse_tree(json.to_string().replace("_version\":1", "_version\":2").as_bytes()), None);
+        assert_eq!(parse_tree(json.to_string().replace("b/c", "../c").as_bytes()), None);
+        assert_eq!(parse_tree(b"{"), None);
+        let with_more = Tree { about: json!({ "tags": ["gguf"] }), ..tree };
+        assert_eq!(parse_tree(&tree_file(&with_more)), Some(with_more));
+    }
+}

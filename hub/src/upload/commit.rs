@@ -1,0 +1,314 @@
+//! New commits. A commit that refers to content that is not here is refused, and changes nothing.
+
+use super::Push;
+use super::body::{Sent, invalid};
+use super::card;
+use super::operations::{Header, Line, Lines, Operation, apply, commit_id, not_uploaded};
+use crate::accounts;
+use crate::cache::cluster::Repo;
+use crate::http::connection::endpoint;
+use crate::http::describe::{TAGS, date};
+use crate::http::refusal::Refusal;
+use crate::http::response::BoxError;
+use crate::http::route::Query;
+use crate::layout::etag::git_oid;
+use crate::layout::repo_id::{RepoId, is_commit, split_path};
+use crate::layout::tree::{RepoFile, Tree};
+use data_encoding::BASE64;
+use hfcache_base::meta::{Attr, FileKind, Timestamp};
+use hyper::StatusCode;
+use hyper::body::Body;
+use ignore::gitignore::{Gitignore, GitignoreBuilder};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::collections::HashMap;
+use std::time::SystemTime;
+use tokio::sync::Semaphore;
+
+/// Larger files are sent on their own and not in a commit, as on the Hub.
+const REGULAR_MAX: u64 = 10 << 20;
+/// Largest README.md that is read.
+const README_MAX: u64 = 1 << 20;
+/// How many small files are stored at the same time, and which are small enough to wait for others.
+const BLOBS_AT_ONCE: usize = 64;
+const SMALL_MAX: u64 = 64 << 10;
+const PULL_REQUESTS: &str = "refs/pr/";
+const IGNORE_MAX: usize = 64 << 10;
+/// Most changes in a commit, and its longest message.
+const OPERATIONS_MAX: usize = 100_000;
+const MESSAGE_MAX: usize = 64 << 10;
+/// Commits that are received at the same time, each with up to one small file in memory.
+static RECEIVING: Semaphore = Semaphore::const_new(16);
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Preupload {
+    pub(crate) files: Vec<Candidate>,
+    /// The content of `.gitignore`.
+    #[serde(default)]
+    pub(crate) git_ignore: String,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct Candidate {
+    pub(crate) path: String,
+    size: u64,
+    /// The first bytes, in base64.
+    #[serde(default)]
+    sample: String,
+}
+
+impl Candidate {
+    /// Whether to send it in the commit. Git's rule: a file with a zero byte is no text.
+    pub(crate) fn is_regular(&self) -> bool {
+        let sample = BASE64.decode(self.sample.as_bytes()).unwrap_or_default();
+        self.size == 0 || self.size <= REGULAR_MAX && !sample.contains(&0)
+    }
+}
+
+impl Push<'_> {
+    /// Tells how to upload some files, and what the branch has at their paths: clients skip files that have not changed.
+    pub(super) async fn preupload(
+        &self,
+        id: &RepoId,
+        branch: &str,
+        asked: &Preupload,
+    ) -> Result<Value, Refusal> {
+        let repo = self.writable(id).await?;
+        let tree = match repo.commit(branch).await? {
+            Some(head) => repo.known_tree(&head).await?.unwrap_or_default(),
+            None => Tree::default(),
+        };
+        let held: HashMap<&str, &str> =
+            tree.files.iter().map(|file| (file.path.as_str(), file.etag())).collect();
+        let ignored = ignored(&asked.git_ignore)?;
+        let answer = |file: &Candidate| {
+            let mode = if file.is_regular() { "regular" } else { "lfs" };
+            let should_ignore = is_ignored(&ignored, &file.path);
+            let mut answer = json!({ "path": file.path, "uploadMode": mode, "shouldIgnore": should_ignore });
+            if let Some(oid) = held.get(file.path.as_str()) {
+                answer["oid"] = (*oid).into();
+            }
+            answer
+        };
+        Ok(json!({ "files": asked.files.iter().map(answer).collect::<Vec<_>>() }))
+    }
+
+    pub(super) async fn commit<B: Body<Error: Into<BoxError>>>(
+        &self,
+        id: &RepoId,
+        branch: &str,
+        sent: &mut Sent<'_, B>,
+    ) -> Result<Value, Refusal> {
+        let repo = self.writable(id).await?;
+        let (header, operations) = self.read_commit(&repo.id, sent).await?;
+        let lock = self.store.lock(&repo.id).await?;
+        let branch = branch.strip_prefix("refs/heads/").unwrap_or(branch);
+        let refs = repo.refs().await?;
+        let parent = head(&repo.id, branch, &refs)?;
+        let query = Query::parse(self.head.uri.query().unwrap_or_default().as_bytes());
+        let pull_request = query.is_set("create_pr").then(|| next_pull_request(&refs));
+        if header.parent_commit.is_some() && header.parent_commit != parent {
+            let message = format!("{branch} has changed since this commit was prepared; try again");
+            return Err(Refusal::new(StatusCode::PRECONDITION_FAILED, message));
+        }
+        let before = match &parent {
+            Some(parent) => known(&repo, parent).await?,
+            None => Vec::new(),
+        };
+        let blobs = repo.blobs().await?;
+        let size_of =
+            |sha256: &str| blobs.get(sha256).filter(|attr| attr.kind == FileKind::File).map(|attr| attr.size);
+        let unprocessable = |why| Refusal::new(StatusCode::UNPROCESSABLE_ENTITY, why);
+        let files = apply(before.clone(), &operations, size_of).map_err(unprocessable)?;
+        if let Some(missing) = files.iter().find(|file| !blobs.contains_key(file.etag())) {
+            return Err(unprocessable(match before.contains(missing) {
+                true => never_downloaded(&missing.path, &repo.id),
+                false => not_uploaded(&missing.path),
+            }));
+        }
+        let Header { summary, description, .. } = header;
+        let commit = match parent {
+            // There is nothing to commit, or this request was repeated.
+            Some(parent) if files == before && pull_request.is_none() => parent,
+            parent => {
+                let message = format!("{summary}\n\n{description}");
+                let commit = commit_id(parent.as_deref(), &files, &message);
+                let about = json!({
+                    "commit": self.about_commit(&summary, &description, parent.as_deref()).await,
+                    "info": self.info(&files, &blobs).await?,
+                });
+                self.store.put_commit(&repo.id, &commit, &Tree { files, about }).await?;
+                let target = pull_request.map(|number| format!("{PULL_REQUESTS}{number}"));
+                self.store.finish_ref(lock, &repo.id, target.as_deref().unwrap_or(branch), &commit).await?;
+                self.note(&repo.id, "committed", Some(&commit));
+                commit
+            }
+        };
+        let url = format!("{}/{}", endpoint(self.head), repo.id);
+        let mut answer = json!({ "success": true, "commitOid": commit, "hookOutput": "" });
+        answer["commitUrl"] = format!("{url}/commit/{commit}").into();
+        if let Some(number) = pull_request {
+            answer["pullRequestUrl"] = format!("{url}/discussions/{number}").into();
+        }
+        Ok(answer)
+    }
+
+    /// Receives the changes, and stores small files at once.
+    async fn read_commit<B: Body<Error: Into<BoxError>>>(
+        &self,
+        repo: &RepoId,
+        sent: &mut Sent<'_, B>,
+    ) -> Result<(Header, Vec<Operation>), Refusal> {
+        let _place = RECEIVING.acquire().await;
+        let (mut header, mut operations) = (None, Vec::new());
+        let mut small = Vec::new();
+        let mut lines = Some(Lines::default());
+        while let Some(open) = &mut lines {
+            let complete = match sent.next().await? {
+                Some(piece) => open.push(&piece).map_err(invalid)?,
+                None => lines.take().and_then(Lines::finish).into_iter().collect(),
+            };
+            for line in complete {
+                let line = serde_json::from_slice(&line);
+                operations.push(match line.map_err(|e| invalid(format!("parse the commit: {e}")))? {
+                    Line::Header(found) => {
+                        header = Some(found);
+                        continue;
+                    }
+                    Line::File(file) => {
+                        let is_base64 = file.encoding.is_none_or(|encoding| encoding == "base64");
+                        let content = BASE64.decode(file.content.as_bytes()).ok().filter(|_| is_base64);
+                        let content = content.ok_or_else(|| {
+                            invalid(format!("the content of {} is not in base64", file.path))
+                        })?;
+                        let (oid, size) = (git_oid(&content), content.len() as u64);
+                        small.push((oid.clone(), content));
+                        if small.len() >= BLOBS_AT_ONCE || size > SMALL_MAX {
+                            self.store.put_blobs(repo, &small).await?;
+                            small.clear();
+                        }
+                        Operation::Put { path: file.path, oid, size }
+                    }
+                    Line::LfsFile(file) => {
+                        Operation::PutLfs { path: file.path, sha256: file.oid, size: file.size }
+                    }
+                    Line::DeletedFile(deleted) => Operation::DeleteFile(deleted.path),
+                    Line::DeletedFolder(deleted) => Operation::DeleteFolder(deleted.path),
+                });
+                if operations.len() > OPERATIONS_MAX {
+                    return Err(invalid(format!("a commit can have at most {OPERATIONS_MAX} changes")));
+                }
+            }
+        }
+        self.store.put_blobs(repo, &small).await?;
+        let header: Header = header.ok_or_else(|| invalid("the commit has no header"))?;
+        if header.summary.len() + header.description.len() > MESSAGE_MAX {
+            return Err(invalid(format!("the message has more than {MESSAGE_MAX} bytes")));
+        }
+        Ok((header, operations))
+    }
+
+    /// What README.md tells about the repository.
+    async fn info(&self, files: &[RepoFile], blobs: &HashMap<String, Attr>) -> Result<Value, Refusal> {
+        let readme =
+            files.iter().find(|file| file.path == "README.md").and_then(|file| blobs.get(file.etag()));
+        let is_readable = |blob: &&Attr| blob.kind == FileKind::File && blob.size <= README_MAX;
+        let Some(blob) = readme.filter(is_readable) else { return Ok(Value::Null) };
+        let text = self.store.read(blob).await?.read_all(README_MAX as usize).await?;
+        Ok(card::info(&String::from_utf8_lossy(&text)))
+    }
+
+    /// What `trees/COMMIT.json` tells about the commit itself.
+    pub(super) async fn about_commit(&self, title: &str, message: &str, parent: Option<&str>) -> Value {
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        json!({
+            "title": title,
+            "message": message,
+            "author": accounts::name(self.accounts, self.user).await,
+            "date": date(Timestamp(now.as_millis() as i64 * 1_000_000)),
+            "parent": parent,
+        })
+    }
+}
+
+/// The rules in a `.gitignore`, without those that are invalid, as for git.
+pub(crate) fn ignored(rules: &str) -> Result<Gitignore, Refusal> {
+    if rules.len() > IGNORE_MAX {
+        return Err(invalid(format!(".gitignore has more than {IGNORE_MAX} bytes")));
+    }
+    let mut ignored = GitignoreBuilder::new("");
+    for rule in rules.lines() {
+        let _ = ignored.add_line(None, rule);
+    }
+    ignored.build().map_err(|e| invalid(format!("read .gitignore: {e}")))
+}
+
+/// Whether these rules exclude a file. Other paths are refused later, and would make this panic.
+pub(crate) fn is_ignored(rules: &Gitignore, path: &str) -> bool {
+    split_path(path).is_some() && rules.matched_path_or_any_parents(path, false).is_ignore()
+}
+
+fn never_downloaded(path: &str, repo: &RepoId) -> String {
+    let name = &repo.name;
+    format!(
+        "{path} was never downloaded to this cluster, so no commit can contain it; download all files of {name} first"
+    )
+}
+
+/// The newest commit of a branch. `None` in a repository without any.
+fn head(repo: &RepoId, branch: &str, refs: &[(String, String)]) -> Result<Option<String>, Refusal> {
+    let find = |name: &str| refs.iter().find(|(found, _)| found == name).map(|(_, commit)| commit.clone());
+    match find(branch) {
+        Some(_) if find(&format!("{TAGS}{branch}")).is_some() => {
+            Err(invalid(format!("{branch} is a tag; commits need a branch")))
+        }
+        Some(commit) => Ok(Some(commit)),
+        None if is_commit(branch) => Err(invalid("commits need a branch")),
+        None if refs.is_empty() && branch == "main" => Ok(None),
+        None => Err(Refusal::no_revision(repo, branch)),
+    }
+}
+
+/// A pull request is a branch with a number.
+fn next_pull_request(refs: &[(String, String)]) -> u64 {
+    let numbers = refs.iter().filter_map(|(name, _)| name.strip_prefix(PULL_REQUESTS)?.parse::<u64>().ok());
+    numbers.max().unwrap_or(0).saturating_add(1)
+}
+
+/// All files of a commit. A repository that was only downloaded in part cannot be continued.
+async fn known(repo: &Repo<'_>, commit: &str) -> Result<Vec<RepoFile>, Refusal> {
+    let tree = repo.known_tree(commit).await?;
+    tree.map(|tree| tree.files).ok_or_else(|| {
+        let message = format!(
+            "this cluster does not know all files of {} at {commit}; download it with a current client first",
+            repo.id.name
+        );
+        Refusal::new(StatusCode::UNPROCESSABLE_ENTITY, message)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_are_ignored_as_by_git() {
+        let rules = ignored("# comment\n*.log\n!keep.log\n/build/\n**/cache\n").unwrap();
+        let is_ignored = |path: &str| is_ignored(&rules, path);
+        assert!(["a.log", "x/a.log", "build/x/y", "x/cache/y"].into_iter().all(is_ignored));
+        assert!(
+            !["keep.log", "a.txt", "x/build/y", "comment", "/a.log", "//a.log"].into_iter().any(is_ignored)
+        );
+        assert!(ignored(&"x\n".repeat(IGNORE_MAX)).is_err());
+    }
+
+    #[test]
+    fn text_is_sent_in_the_commit() {
+        let is_regular = |size, sample: &[u8]| {
+            Candidate { path: String::new(), size, sample: BASE64.encode(sample) }.is_regular()
+        };
+        assert!(is_regular(0, b"") && is_regular(5, b"hello") && is_regular(10 << 20, "é".as_bytes()));
+        assert!(!is_regular(5, b"a\0b") && !is_regular((10 << 20) + 1, b"hello"));
+    }
+}

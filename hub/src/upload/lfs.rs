@@ -1,0 +1,123 @@
+//! Large files as a whole: clients send them to an address of their own.
+
+use super::Push;
+use super::body::{Sent, invalid};
+use super::route::Part;
+use crate::cache::cluster::Repo;
+use crate::http::refusal::Refusal;
+use crate::http::response::BoxError;
+use crate::http::signed_url::{Pass, Purpose, today, token_of};
+use crate::layout::etag::hex;
+use crate::layout::repo_id::{RepoId, is_hex};
+use hyper::StatusCode;
+use hyper::body::Body;
+use ring::digest::{Context, SHA256};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+/// Directory of a repository with what was sent but not completed, by day.
+pub(super) const UNFINISHED: &str = ".uploads";
+
+#[derive(Deserialize)]
+pub(crate) struct Batch {
+    operation: String,
+    #[serde(default)]
+    transfers: Vec<String>,
+    objects: Vec<Object>,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct Object {
+    oid: String,
+    size: u64,
+}
+
+impl Push<'_> {
+    /// Tells where to send files, and which of them are already here.
+    pub(super) async fn lfs_batch(&self, id: &RepoId, batch: &Batch) -> Result<Value, Refusal> {
+        if batch.operation != "upload" {
+            return Err(Refusal::new(StatusCode::NOT_IMPLEMENTED, "download files over HTTP instead of git"));
+        }
+        let repo = self.writable(id).await?;
+        let (blobs, pass) = (repo.blobs().await?, self.pass(&repo));
+        let url = pass.url(self.head);
+        // Those who know Xet prefer it, and the crate `hf-hub` would otherwise send large files in the commit.
+        let by_xet = batch.transfers.iter().any(|transfer| transfer == "xet");
+        let access = pass.xet_access(self.head).map(|(name, text)| (name.to_string(), text));
+        let access: BTreeMap<String, String> = access.into();
+        let answer = |object: &Object| {
+            let Object { oid, size } = object;
+            let mut answer = json!({ "oid": oid, "size": size });
+            if !is_hex(oid, 64) {
+                answer["error"] = json!({ "code": 422, "message": "the oid is not a sha256" });
+            } else if blobs.contains_key(oid) {
+                return answer;
+            } else if by_xet {
+                answer["actions"] = json!({ "upload": { "href": url, "header": access } });
+            } else {
+                answer["actions"] = json!({
+                    "upload": { "href": format!("{url}/lfs/{oid}") },
+                    "verify": { "href": format!("{url}/verify") },
+                });
+            }
+            answer
+        };
+        let transfer = if by_xet { "xet" } else { "basic" };
+        Ok(json!({ "transfer": transfer, "objects": batch.objects.iter().map(answer).collect::<Vec<_>>() }))
+    }
+
+    pub(super) fn pass(&self, repo: &Repo<'_>) -> Pass {
+        Pass::new(Purpose::Upload, &repo.id, repo.dir().ino, today(), &token_of(self.head))
+    }
+
+    /// Receives content.
+    pub(super) async fn receive<B: Body<Error: Into<BoxError>>>(
+        &self,
+        pass: &Pass,
+        part: &Part,
+        sent: &mut Sent<'_, B>,
+    ) -> Result<Value, Refusal> {
+        let repo = self.writable(&pass.repo).await?;
+        if repo.dir().ino != pass.dir {
+            let message = format!("{} was deleted and created again; start the upload again", repo.id.name);
+            return Err(Refusal::new(StatusCode::CONFLICT, message));
+        }
+        let repo = repo.id;
+        match part {
+            Part::File(oid) => self.receive_file(&repo, pass.day, oid, sent).await,
+            Part::Verify => self.verify(&repo, &sent.json().await?).await,
+            Part::Xorb(hash) => self.receive_xorb(&repo, pass.day, hash, sent).await,
+            Part::Shard => self.receive_shard(&repo, pass.day, sent).await,
+        }
+    }
+
+    async fn receive_file<B: Body<Error: Into<BoxError>>>(
+        &self,
+        repo: &RepoId,
+        day: u64,
+        oid: &str,
+        sent: &mut Sent<'_, B>,
+    ) -> Result<Value, Refusal> {
+        let blobs = self.store.repo_dir(repo, &["blobs"]).await?;
+        let unfinished = self.store.repo_dir(repo, &[UNFINISHED, &day.to_string()]).await?;
+        let mut draft = self.store.draft(&unfinished, oid).await?;
+        let mut hash = Context::new(&SHA256);
+        while let Some(piece) = sent.next().await? {
+            hash.update(&piece);
+            draft.append(&piece).await?;
+        }
+        if hex(hash.finish()) != oid {
+            return Err(invalid(format!("the content was damaged on its way: its sha256 is not {oid}")));
+        }
+        draft.publish_in(blobs.ino, oid).await?;
+        Ok(json!({}))
+    }
+
+    async fn verify(&self, repo: &RepoId, object: &Object) -> Result<Value, Refusal> {
+        match self.existing(repo).await?.blobs().await?.get(&object.oid) {
+            Some(attr) if attr.size == object.size => Ok(json!({})),
+            _ => Err(Refusal::new(StatusCode::NOT_FOUND, "this file was not uploaded completely; try again")),
+        }
+    }
+}

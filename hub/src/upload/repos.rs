@@ -1,0 +1,170 @@
+//! Creates, moves and removes repositories, and changes who may use them.
+
+use super::Push;
+use super::body::invalid;
+use super::operations::commit_id;
+use crate::accounts;
+use crate::http::connection::endpoint;
+use crate::http::describe::is_private;
+use crate::http::refusal::Refusal;
+use crate::http::response::{Answered, json_response};
+use crate::layout::repo_id::{RepoId, RepoKind};
+use crate::layout::tree::Tree;
+use hfcache_base::Kind;
+use hfcache_base::meta::Share;
+use hyper::StatusCode;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+#[derive(Deserialize)]
+pub(crate) struct NamedRepo {
+    name: String,
+    /// Absent for the namespace of the user.
+    organization: Option<String>,
+    #[serde(rename = "type")]
+    kind: Option<String>,
+    #[serde(flatten)]
+    settings: Settings,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Move {
+    from_repo: String,
+    to_repo: String,
+    #[serde(rename = "type")]
+    kind: Option<String>,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct Settings {
+    /// In newer clients.
+    visibility: Option<String>,
+    /// In older ones.
+    private: Option<bool>,
+    #[serde(default)]
+    gated: Value,
+}
+
+impl Settings {
+    /// `None` leaves it as it is.
+    fn is_private(&self) -> Result<Option<bool>, Refusal> {
+        match self.visibility.as_deref() {
+            None => Ok(self.private),
+            Some("private") => Ok(Some(true)),
+            Some("public") => Ok(Some(false)),
+            Some(other) => Err(invalid(format!("visibility must be public or private, not {other}"))),
+        }
+    }
+}
+
+pub(super) fn repo_id(kind: Option<&str>, name: &str) -> Result<RepoId, Refusal> {
+    let kind = RepoKind::from_singular(kind.unwrap_or("model"));
+    let kind = kind.ok_or_else(|| invalid("type must be model, dataset or space"))?;
+    RepoId::new(kind, name).ok_or_else(|| invalid(format!("{name:?} is not a valid name for a repository")))
+}
+
+impl Push<'_> {
+    async fn named(&self, repo: &NamedRepo) -> Result<RepoId, Refusal> {
+        let namespace = match &repo.organization {
+            Some(organization) => organization.clone(),
+            None => accounts::name(self.accounts, self.user).await,
+        };
+        repo_id(repo.kind.as_deref(), &format!("{namespace}/{}", repo.name))
+    }
+
+    pub(super) async fn create_repo(&self, wanted: &NamedRepo) -> Answered {
+        let repo = self.named(wanted).await?;
+        let url = format!("{}/{repo}", endpoint(self.head));
+        let share = match wanted.settings.is_private()? {
+            Some(true) => Some(self.private(&repo).await?),
+            _ => None,
+        };
+        let dir = match self.store.create_repo(&repo).await {
+            Err(e) if e.kind() == Kind::Exists => {
+                // Clients that accept this read the URL.
+                let answer = json!({ "error": format!("{} already exists", repo.name), "url": url });
+                return Ok(json_response(StatusCode::CONFLICT, &answer));
+            }
+            made => made?,
+        };
+        if let Some(share) = share {
+            self.store.share(&dir, share).await?;
+        }
+        self.start(&repo).await?;
+        self.note(&repo, "created", None);
+        Ok(json_response(StatusCode::OK, &json!({ "url": url, "name": repo.name })))
+    }
+
+    /// Gives a repository a first commit without files, so that it can be read and branched.
+    async fn start(&self, id: &RepoId) -> Result<(), Refusal> {
+        let lock = self.store.lock(id).await?;
+        if !self.existing(id).await?.refs().await?.is_empty() {
+            // Somebody was faster.
+            return Ok(());
+        }
+        let title = "initial commit";
+        let commit = commit_id(None, &[], title);
+        let about = json!({ "commit": self.about_commit(title, "", None).await });
+        self.store.put_commit(id, &commit, &Tree { files: Vec::new(), about }).await?;
+        Ok(self.store.finish_ref(lock, id, "main", &commit).await?)
+    }
+
+    /// Who may use a private repository.
+    async fn private(&self, repo: &RepoId) -> Result<Share, Refusal> {
+        let namespace = repo.name.split_once('/').map_or("", |(namespace, _)| namespace);
+        let group = match self.user {
+            Some(user) => accounts::group(self.accounts, user, namespace).await,
+            None => None,
+        };
+        match group {
+            Some(group) => Ok(Share { group: Some(group) }),
+            None => Err(Refusal::new(
+                StatusCode::FORBIDDEN,
+                "only users that this node can identify may have private repositories",
+            )),
+        }
+    }
+
+    pub(super) async fn change_settings(&self, id: &RepoId, settings: &Settings) -> Result<Value, Refusal> {
+        let repo = self.writable(id).await?;
+        if !matches!(settings.gated, Value::Null | Value::Bool(false)) {
+            return Err(invalid("access requests are not supported; make the repository private instead"));
+        }
+        let share = match settings.is_private()? {
+            Some(true) => self.private(&repo.id).await?,
+            Some(false) => Share { group: None },
+            None => return Ok(json!({})),
+        };
+        if is_private(repo.dir()) != share.group.is_some() {
+            self.store.share(repo.dir(), share).await?;
+            self.note(&repo.id, if share.group.is_some() { "made private" } else { "made public" }, None);
+        }
+        Ok(json!({}))
+    }
+
+    pub(super) async fn delete_repo(&self, named: &NamedRepo) -> Result<Value, Refusal> {
+        let repo = self.existing(&self.named(named).await?).await?;
+        let _lock = self.store.lock(&repo.id).await?;
+        self.store.remove_repo(&repo.id).await?;
+        self.note(&repo.id, "deleted", None);
+        Ok(json!({}))
+    }
+
+    pub(super) async fn move_repo(&self, wanted: &Move) -> Result<Value, Refusal> {
+        let kind = wanted.kind.as_deref();
+        let (from, to) = (repo_id(kind, &wanted.from_repo)?, repo_id(kind, &wanted.to_repo)?);
+        let repo = self.existing(&from).await?;
+        let _lock = self.store.lock(&repo.id).await?;
+        match self.store.move_repo(&repo.id, &to).await {
+            Err(e) if e.kind() == Kind::Exists => {
+                Err(Refusal::new(StatusCode::CONFLICT, format!("{} already exists", to.name)))
+            }
+            moved => {
+                moved?;
+                self.note(&repo.id, "renamed", Some(&to.name));
+                Ok(json!({}))
+            }
+        }
+    }
+}
