@@ -198,6 +198,11 @@ impl Files {
         (self.table.opens(ino), self.table.file(ino).is_some_and(|file| file.is_unsaved()))
     }
 
+    /// The files that are open or mapped on this node.
+    pub fn open_files(&self) -> Vec<InodeId> {
+        self.table.inodes()
+    }
+
     /// How much was read and written since the start.
     pub fn traffic(&self) -> TrafficReport {
         self.env.counting.report()

@@ -37,6 +37,10 @@ impl Table {
         self.files.read().values().map(|o| Arc::clone(&o.file)).collect()
     }
 
+    pub(crate) fn inodes(&self) -> Vec<InodeId> {
+        self.files.read().keys().copied().collect()
+    }
+
     /// Registers an open of an inode. If the file is already open with newer content, it keeps that.
     pub(crate) fn open(&self, env: &Arc<Env>, committed: Arc<Committed>) -> Result<Arc<OpenFile>> {
         if self.opens.load(Ordering::Relaxed) >= OPENS_MAX {

@@ -27,18 +27,30 @@ impl AccountNames for Unknown {
     }
 }
 
-/// The name of a user, below which clients create repositories.
-pub(crate) async fn name(accounts: &Arc<dyn AccountNames>, user: Option<&User>) -> String {
-    let Some(uid) = user.map(|user| user.uid) else { return UNNAMED.to_owned() };
+/// `None` if it cannot be part of a repository's.
+async fn valid_name(accounts: &Arc<dyn AccountNames>, uid: u32) -> Option<String> {
     let accounts = Arc::clone(accounts);
     let name = tokio::task::spawn_blocking(move || accounts.user_name(uid)).await.ok().flatten();
-    let is_valid = |name: &String| !name.contains('/') && RepoId::new(RepoKind::Model, name).is_some();
-    name.filter(is_valid).unwrap_or_else(|| UNNAMED.to_owned())
+    name.filter(|name| !name.contains('/') && RepoId::new(RepoKind::Model, name).is_some())
 }
 
-/// The group of a namespace if this user is a member, otherwise their primary group.
-pub(crate) async fn group(accounts: &Arc<dyn AccountNames>, user: &User, namespace: &str) -> Option<u32> {
+/// The name of a user in a managed cache, where it belongs to nobody else.
+pub(crate) async fn namespace(accounts: &Arc<dyn AccountNames>, uid: u32) -> String {
+    valid_name(accounts, uid).await.unwrap_or_else(|| format!("uid-{uid}"))
+}
+
+/// The name of a user, below which clients create repositories.
+pub(crate) async fn name(accounts: &Arc<dyn AccountNames>, user: Option<&User>, is_managed: bool) -> String {
+    match user {
+        Some(user) if is_managed => namespace(accounts, user.uid).await,
+        Some(user) => valid_name(accounts, user.uid).await.unwrap_or_else(|| UNNAMED.to_owned()),
+        None => UNNAMED.to_owned(),
+    }
+}
+
+/// The group of a namespace if this user is a member.
+pub(crate) async fn own_group(accounts: &Arc<dyn AccountNames>, user: &User, namespace: &str) -> Option<u32> {
     let (accounts, name) = (Arc::clone(accounts), namespace.to_owned());
     let group = tokio::task::spawn_blocking(move || accounts.group(&name)).await.ok().flatten();
-    group.filter(|group| user.gids.contains(group)).or_else(|| user.gids.first().copied())
+    group.filter(|group| user.gids.contains(group))
 }

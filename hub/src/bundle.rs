@@ -25,8 +25,11 @@ pub use manifest::{BundlePart, BundledFile, BundledRepo, Manifest};
 pub use signature::{BundleKey, BundleSigner, generate_key};
 pub use verify::verify;
 
+use crate::layout::etag::hex;
+use crate::layout::origin::CommitSource;
 use hfcache_base::error::Context;
 use hfcache_base::{Error, Kind, Result};
+use ring::digest::{SHA256, digest};
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -73,6 +76,12 @@ impl Bundle {
         };
         let signature = signature.map(|text| String::from_utf8_lossy(&text).into_owned());
         Ok(Self { dir: dir.to_owned(), manifest, signature })
+    }
+
+    /// As the origin of its commits. `key` has signed it.
+    pub fn source(&self, key: Option<&BundleKey>) -> CommitSource {
+        let manifest = hex(digest(&SHA256, &self.manifest));
+        CommitSource::Bundle { manifest, key: key.map(BundleKey::to_string) }
     }
 
     pub fn manifest(&self) -> Result<Manifest> {

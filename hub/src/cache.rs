@@ -1,4 +1,16 @@
-//! Reads and changes a cache.
+//! Reads and changes a cache. The rules and the order of steps are the same wherever it is: [`repo::Repo`] has them, and reaches
+//! the files through [`io::CacheIo`]. A node uses its own files (`cluster`), and commands use a directory (`directory`).
 
+pub(crate) mod add;
+pub(crate) mod branches;
 pub(crate) mod cluster;
 pub(crate) mod directory;
+pub(crate) mod evict;
+pub(crate) mod inspect;
+pub(crate) mod io;
+pub(crate) mod pins;
+pub(crate) mod remove;
+pub(crate) mod repo;
+pub(crate) mod scan;
+#[cfg(test)]
+mod tests;

@@ -1,7 +1,7 @@
 //! For the crate `hfcache-fuzz` only: gives made-up bytes to what this crate reads from clients, other Hubs, other nodes and
 //! the cache.
 
-use crate::api::page;
+use crate::api::info::page;
 use crate::bundle::{Bundle, BundleKey};
 use crate::cache::cluster::content::{Part, part};
 use crate::gateway::message::{Reply, Request as Call};

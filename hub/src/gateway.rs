@@ -1,29 +1,25 @@
 //! Files that the cluster does not have. Some nodes are *gateways*: they can reach another Hub, such as huggingface.co, and
 //! download from it into the cache. Every node asks them for what is missing, also a gateway itself.
 //!
-//! ```text
-//! gateway    finds the gateways, and asks them      relay     sends a file while it arrives
-//! message    what nodes say to each other
-//! service    answers on a gateway                   fetch     downloads one file, and checks it
-//! upstream   the other Hub's API                    pieces    its bytes, in parallel ranges
-//! visitor    users with tokens of their own         interest  ends work that nobody waits for
-//! ```
+//! This module finds the gateways and asks them; `service` answers there.
 
 pub(crate) mod damaged;
-mod fetch;
+pub(crate) mod fetch;
 mod interest;
 pub(crate) mod message;
 mod pieces;
 pub(crate) mod relay;
 pub(crate) mod rules;
 pub(crate) mod service;
+pub(crate) mod updates;
 pub(crate) mod upstream;
 pub(crate) mod visitor;
 pub(crate) mod wanted;
 
-use crate::http::refusal::Refusal;
+use crate::http::refusal::{GATED, Refusal};
 use crate::layout::repo_id::RepoId;
-use crate::threads::run_on;
+use crate::layout::tree::{Tree, parse_tree};
+use crate::threads::{compute, run_on};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared, join_all};
@@ -31,7 +27,7 @@ use hfcache_base::limits::{BULK_FROM, CALLS_PER_PEER_MAX};
 use hfcache_base::placement::mix;
 use hfcache_base::seam::{Call, Clock, Health, Meta, Moment, Net, ServiceId};
 use hfcache_base::{Backoff, Error, Kind, NodeId, Result, wire};
-use message::{Reply, Request, SINCE, WantedFile};
+use message::{PREVIEW_SINCE, Reply, Request, SINCE, WantedFile};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -61,6 +57,14 @@ const ANSWERS_MAX: usize = 10_000;
 const CALLS_MAX: usize = CALLS_PER_PEER_MAX / 4;
 /// The same for large replies, each of which occupies one of the few connections for shards.
 const BULK_CALLS_MAX: usize = 3;
+
+/// How long to wait for a file while the upstream Hub fails.
+const TROUBLE_PATIENCE: Duration = Duration::from_secs(10);
+/// The same while the cache is full, so that eviction can make room.
+const FULL_PATIENCE: Duration = Duration::from_secs(40);
+const TROUBLE_PAUSE: Duration = Duration::from_secs(1);
+/// What a gateway says if it has no place for another download.
+const BUSY: &str = "too many downloads at a time";
 
 /// The commit of a revision, and when a gateway said so.
 type Resolved = (Moment, Result<String, Refusal>);
@@ -140,7 +144,7 @@ impl Gateways {
     }
 
     /// Whether the cluster can download anything.
-    pub(crate) async fn any(&self) -> bool {
+    pub async fn any(&self) -> bool {
         !self.find().await.is_empty()
     }
 
@@ -250,6 +254,70 @@ impl Gateways {
     ) -> Result<String, Refusal> {
         let request = Request::ResolveFor { repo: repo.directory(), revision: revision.to_owned(), visitor };
         self.ask_commit(repo, &request).await
+    }
+
+    /// Whether all gateways understand [`Gateways::preview`].
+    pub(crate) fn can_preview(&self) -> bool {
+        self.meta.map().version() >= PREVIEW_SINCE
+    }
+
+    /// The commit of a revision upstream, and its files. Changes nothing.
+    pub(crate) async fn preview(
+        &self,
+        repo: &RepoId,
+        revision: &str,
+        token: Option<Token>,
+    ) -> Result<(String, Tree), Refusal> {
+        let request = Request::Preview { repo: repo.directory(), revision: revision.to_owned(), token };
+        let unexpected = || Error::new(Kind::Protocol, "unexpected reply of a gateway");
+        match self.ask(&repo.directory(), &request, RESOLVE_PATIENCE).await? {
+            (Reply::Commit(commit), json) => {
+                Ok((commit, compute(move || parse_tree(&json)).await?.ok_or_else(unexpected)?))
+            }
+            (Reply::Refused(refusal), _) => Err(refusal.into()),
+            _ => Err(unexpected().into()),
+        }
+    }
+
+    /// Whether a gateway could download this commit now. One that is gated counts if it was downloaded before. Fails if the
+    /// upstream Hub cannot be asked.
+    pub async fn can_download(&self, repo: &RepoId, commit: &str, was_downloaded: bool) -> Result<bool> {
+        match self.preview(repo, commit, None).await {
+            Ok(_) => Ok(true),
+            Err(refusal) if refusal.is_transient() => Err(Error::new(Kind::Unavailable, refusal.message)),
+            Err(refusal) => Ok(was_downloaded && refusal.code == Some(GATED)),
+        }
+    }
+
+    /// Waits until the cache has a file, however long its download takes.
+    pub(crate) async fn store(
+        self: &Arc<Self>,
+        file: &WantedFile,
+        token: Option<&Token>,
+    ) -> Result<(), Refusal> {
+        // When the download last got further.
+        let (mut fine, mut most) = (self.clock.now(), 0);
+        loop {
+            match self.fetch(file, token, None, 0, 0).await {
+                Ok(Arrival::Stored) => return Ok(()),
+                // A gateway refuses a file that is damaged again.
+                Ok(Arrival::Damaged) => {}
+                Ok(Arrival::Some { done, .. }) => {
+                    if done > most {
+                        (fine, most) = (self.clock.now(), done);
+                    }
+                    // The gateway has waited before it answered. This only keeps a faulty one from making this node spin.
+                    self.clock.sleep(TROUBLE_PAUSE / 100).await;
+                    continue;
+                }
+                Err(refusal) if refusal.message == BUSY => fine = self.clock.now(),
+                Err(refusal) if refusal.is_transient() && self.clock.now().since(fine) < TROUBLE_PATIENCE => {
+                }
+                Err(refusal) if refusal.is_full() && self.clock.now().since(fine) < FULL_PATIENCE => {}
+                Err(refusal) => return Err(refusal),
+            }
+            self.clock.sleep(TROUBLE_PAUSE).await;
+        }
     }
 
     /// Asks for up to `max` bytes of a file, which is downloaded if necessary. `damages` is what the first answer said.

@@ -5,6 +5,8 @@ pub(crate) mod audit;
 pub(crate) mod body;
 pub(crate) mod connection;
 pub(crate) mod describe;
+pub(crate) mod interim;
+pub(crate) mod mounted;
 pub(crate) mod pages;
 pub(crate) mod peer;
 pub(crate) mod refusal;

@@ -1,6 +1,11 @@
 //! Names, paths and formats of the cache, and the rules for them. Pure.
 
+pub(crate) mod branch;
 pub(crate) mod etag;
+pub(crate) mod managed;
+pub(crate) mod origin;
+pub(crate) mod paths;
+pub(crate) mod pins;
 pub(crate) mod repo_id;
 pub(crate) mod revision;
 pub(crate) mod tree;

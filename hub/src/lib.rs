@@ -3,7 +3,8 @@
 //! never through the node's own mount.
 //!
 //! A request comes in through `http`. `api` answers it from the `cache`, whose names and formats are in `layout`, and asks a
-//! `gateway` for what is missing. Requests that change something go to `upload`.
+//! `gateway` for what is missing. Requests that change something go to `upload`. In a `managed` cache, the node also
+//! makes the changes that commands ask for.
 
 mod accounts;
 mod api;
@@ -14,6 +15,7 @@ pub mod fuzz;
 mod gateway;
 mod http;
 mod layout;
+mod managed;
 mod threads;
 mod upload;
 mod xet;
@@ -22,27 +24,37 @@ use hfcache_base::access;
 
 pub use accounts::AccountNames;
 pub use api::{Hub, HubOptions};
+pub use cache::branches::Stay;
 pub use cache::cluster::stored::{
     MissingRepo, StoredRepo, hash_stored, is_pinned, missing_repos, stored_repos,
 };
-pub use cache::directory::evict::{Decision, EvictionRules, EvictionVerdict, plan_eviction};
 pub use cache::directory::import::{ImportOptions, Imported, PlainImport, Refused};
-pub use cache::directory::pins::Pins;
-pub use cache::directory::scan::{CachedRepo, CachedRevision, Unfinished};
-pub use cache::directory::verify::{Defect, DefectiveFile, StoredHash, Verification, Verified};
-pub use cache::directory::{PlainCache, PlainFile, PlainRepo};
+pub use cache::directory::intake::Inbox;
+pub use cache::directory::verify::{StoredHash, Verification, Verified};
+pub use cache::directory::{PlainCache, PlainRepo};
+pub use cache::evict::{Decision, EvictionRules, EvictionVerdict, plan_eviction};
+pub use cache::inspect::{Defect, DefectiveFile};
+pub use cache::scan::{CachedFile, CachedRepo, CachedRevision, Unfinished};
 pub use gateway::Gateways;
+pub use gateway::fetch::Download;
 pub use gateway::rules::DownloadRules;
-pub use gateway::service::gateway;
+pub use gateway::service::Gateway;
 pub use gateway::upstream::{UpstreamOptions, http_client};
 pub use gateway::wanted::{Wanted, WantedRepo, clear_wanted, read_wanted};
 pub use hfcache_base::access::User;
+pub use http::mounted::mounted_url;
 pub use http::pages::{NoPage, Page, PageRequest, Pages};
 pub use http::peer::of_unix as user_of_connection;
 pub use http::response::HubBody;
 pub use http::server::{TcpAccess, serve_tcp, serve_unix};
 pub use http::tls::Tls;
 pub use layout::etag::git_oid;
+pub use layout::managed::{Evictable, ManagedSettings};
+pub use layout::origin::{CommitSource, Origin};
+pub use layout::paths::HUB;
+pub use layout::pins::{Pin, Pinned, Pins};
 pub use layout::repo_id::{RepoAt, RepoId, RepoKind};
 pub use layout::tree::RepoFile;
+pub use managed::Keeper;
+pub use managed::convert::{Conversion, Findings};
 pub use threads::EndpointThreads;

@@ -1,15 +1,5 @@
-//! Uploads: everything with which clients of the Hub change repositories. It writes the layout that [`crate::cache::cluster`] reads.
-//!
-//! ```text
-//! route    what a request asks for          body        what it sends
-//! repos    whole repositories               refs        branches and tags
-//! commit   new commits                      operations  what they change
-//! lfs      large files as a whole           xet         large files in parts: xorb, shard
-//! copy     from other repositories          card        what README.md tells
-//! upkeep   removes what was never finished
-//! ```
-//!
-//! Content is stored first, under a hash that was verified. A commit only refers to stored content, and a branch moves last.
+//! Uploads: everything with which clients of the Hub change repositories. Content is stored first, under a hash that was verified.
+//! A commit only refers to stored content.
 
 mod body;
 pub(crate) mod card;
@@ -27,43 +17,57 @@ pub(crate) use route::Route;
 pub(crate) use upkeep::clean_up;
 
 use crate::access::User;
-use crate::accounts::AccountNames;
-use crate::cache::cluster::Repo;
-use crate::cache::cluster::node_files::NodeFiles;
+use crate::accounts::{self, AccountNames};
+use crate::cache::add::{Addition, NewCommit};
+use crate::cache::cluster::HeldRepo;
 use crate::cache::cluster::store::Store;
+use crate::cache::io::Locked;
 use crate::http::audit;
 use crate::http::connection::Asker;
 use crate::http::refusal::{GATED, Refusal};
 use crate::http::response::{Answered, BoxError, json_response};
+use crate::layout::managed::ManagedSettings;
+use crate::layout::origin::{CommitSource, Origin};
+use crate::layout::paths::RepoLock;
 use crate::layout::repo_id::RepoId;
+use crate::layout::tree::Tree;
+use crate::managed::rights;
+use crate::threads::task_failed;
 use body::Sent;
-use hfcache_base::InodeId;
+use hfcache_base::meta::Timestamp;
 use hyper::StatusCode;
 use hyper::body::Body;
 use hyper::http::request::Parts;
 use serde_json::json;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 /// A request to change something.
 pub(crate) struct Push<'a> {
-    files: &'a Arc<NodeFiles>,
-    root: InodeId,
     accounts: &'a Arc<dyn AccountNames>,
     user: Option<&'a User>,
     head: &'a Parts,
+    /// `None` if the cache is a shared directory.
+    managed: Option<ManagedSettings>,
+    /// Makes the changes: as the user, or in a managed cache as root.
     store: Store,
 }
 
+fn now() -> Timestamp {
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    Timestamp(now.as_millis() as i64 * 1_000_000)
+}
+
 impl<'a> Push<'a> {
-    pub(crate) fn new(
-        files: &'a Arc<NodeFiles>,
-        root: InodeId,
+    pub(crate) async fn new(
+        store: &Store,
         accounts: &'a Arc<dyn AccountNames>,
-        user: Option<&'a User>,
-        head: &'a Parts,
-    ) -> Self {
-        Self { files, root, accounts, user, head, store: Store::new(files, root, user) }
+        asker: Asker<'a>,
+    ) -> Result<Self, Refusal> {
+        let (Asker { user, head }, managed) = (asker, store.managed().await?);
+        let store = if managed.is_some() { store.as_root() } else { store.as_user(user) };
+        Ok(Self { accounts, user, head, managed, store })
     }
 
     pub(crate) async fn answer<B: Body<Error: Into<BoxError>>>(&self, route: Route, body: B) -> Answered {
@@ -106,9 +110,9 @@ impl<'a> Push<'a> {
         Ok(json_response(StatusCode::OK, &answer))
     }
 
-    async fn existing(&self, id: &RepoId) -> Result<Repo<'_>, Refusal> {
-        let found = Repo::find(self.files, self.root, self.user, id).await?;
-        found.ok_or_else(|| Refusal::no_repo(id))
+    /// A repository that this user may read.
+    async fn existing(&self, id: &RepoId) -> Result<HeldRepo, Refusal> {
+        self.store.as_user(self.user).held(id).await?.ok_or_else(|| Refusal::no_repo(id))
     }
 
     /// Records a change, see [`audit::changed`].
@@ -117,9 +121,53 @@ impl<'a> Push<'a> {
     }
 
     /// A repository that this user may change.
-    async fn writable(&self, id: &RepoId) -> Result<Repo<'_>, Refusal> {
+    async fn writable(&self, id: &RepoId) -> Result<HeldRepo, Refusal> {
         let repo = self.existing(id).await?;
+        self.authorize(&repo.id).await?;
         self.store.require_write(repo.dir()).await?;
         Ok(repo)
+    }
+
+    /// In a shared directory, only permissions count.
+    async fn authorize(&self, id: &RepoId) -> Result<(), Refusal> {
+        let Some(settings) = &self.managed else { return Ok(()) };
+        Ok(rights::authorize(settings, self.accounts, self.user, id).await?)
+    }
+
+    async fn user_name(&self) -> String {
+        accounts::name(self.accounts, self.user, self.managed.is_some()).await
+    }
+
+    /// Waits until nobody else changes the commits and branches of this repository, on any node.
+    async fn lock(&self, repo: &HeldRepo) -> Result<Locked, Refusal> {
+        Ok(self.store.repo(&repo.id).lock(RepoLock::Commit).await?)
+    }
+
+    async fn require_free(&self, repo: &HeldRepo, branch: &str) -> Result<(), Refusal> {
+        if repo.pins().await?.hold(branch) {
+            let message = format!("a pin holds {branch} of {0} at its commit; see `hfcache ls {0}`", repo.id);
+            return Err(Refusal::new(StatusCode::CONFLICT, message));
+        }
+        Ok(())
+    }
+
+    /// Stores a commit and moves a branch to it. That goes on if the client goes away, so that whoever gets the lock next finds
+    /// the result.
+    async fn add(
+        &self,
+        lock: Locked,
+        id: &RepoId,
+        branch: &str,
+        commit: &str,
+        tree: Tree,
+    ) -> Result<(), Refusal> {
+        let addition = Addition {
+            commits: vec![NewCommit::complete(commit, tree)],
+            refs: vec![(branch.to_owned(), commit.to_owned())],
+            origin: Origin::new(CommitSource::Upload, self.user.map(|user| user.uid), now()),
+        };
+        let repo = self.store.repo(id);
+        let added = tokio::spawn(async move { repo.add(&lock, &addition).await });
+        Ok(added.await.map_err(task_failed)?.map(drop)?)
     }
 }

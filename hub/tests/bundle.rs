@@ -3,7 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "tests may panic")]
 
 use hfcache_hub::bundle::{Bundle, BundleImport, BundlePlan, BundleSigner, Manifest, generate_key, verify};
-use hfcache_hub::{PlainCache, PlainRepo, RepoId, RepoKind};
+use hfcache_hub::{CommitSource, PlainCache, PlainRepo, RepoId, RepoKind};
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -125,8 +125,8 @@ fn create(cache: &PlainCache, dir: &Path, part_max: Option<u64>) -> Manifest {
 fn import_with(dir: &Path, cache: &PlainCache, update_refs: bool) -> Result<(usize, usize), String> {
     let run = || {
         let manifest = Bundle::open(dir)?.manifest()?;
-        let import = BundleImport::plan(dir, cache, &manifest, update_refs)?;
-        import.run(&|_| ())?;
+        let mut import = BundleImport::plan(dir, cache, &manifest, update_refs)?;
+        import.run(CommitSource::Bundle { manifest: "0".repeat(64), key: None }, &|_| ())?;
         Ok((import.files(), import.refs().len()))
     };
     run().map_err(|e: hfcache_base::Error| e.to_string())

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use hfcache_base::InodeId;
 use hfcache_base::meta::SetAttr;
-use hfcache_hub::{Hub, HubBody, HubOptions, User};
-use hfcache_sim::mini::{FastClock, Node, ROOT, World, noise};
+use hfcache_hub::{Hub, HubBody, HubOptions, User, git_oid};
+use hfcache_sim::mini::{FastClock, Node, ROOT, World};
 use http_body_util::{BodyExt, Full};
 use hyper::{Request, Response, StatusCode};
 use serde_json::{Value, json};
@@ -12,8 +12,13 @@ use std::sync::Arc;
 
 const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
 const OLDER: &str = "0123456fffffffffffffffffffffffffffffffff";
-const SHA256: &str = "5555555555555555555555555555555555555555555555555555555555555555";
-const GIT: &str = "4444444444444444444444444444444444444444";
+const SHA256: &str = "a1feacf0d812ba4d0b0e463ed45bbd583cea1de55c54693116754b30b5794745";
+const GIT: &str = "9e26dfeeb6e641a33dae4961196235bdb965b21b";
+
+/// Has the hash [`SHA256`].
+fn weights() -> Vec<u8> {
+    (0..3u32 << 20).map(|at| (at % 251) as u8).collect()
+}
 
 struct Shelf {
     node: Node,
@@ -27,7 +32,7 @@ impl Shelf {
         let hub = Hub::new(&node.files, ROOT, HubOptions::new(Arc::new(FastClock::default())));
         let shelf = Self { node, hub };
         shelf.put("hub/models--acme--tiny/refs/main", COMMIT.as_bytes()).await;
-        shelf.put(&format!("hub/models--acme--tiny/blobs/{SHA256}"), &noise(1, 3 << 20)).await;
+        shelf.put(&format!("hub/models--acme--tiny/blobs/{SHA256}"), &weights()).await;
         shelf.put(&format!("hub/models--acme--tiny/blobs/{GIT}"), b"{}").await;
         shelf.link("model.safetensors", &format!("../../blobs/{SHA256}")).await;
         shelf.link("onnx/config.json", &format!("../../../blobs/{GIT}")).await;
@@ -55,6 +60,16 @@ impl Shelf {
         let path = format!("hub/models--acme--tiny/snapshots/{COMMIT}/{path}");
         let (dir, name) = path.rsplit_once('/').expect("a path");
         self.node.symlink(self.dir(dir).await, name, target).await.expect("make a link");
+    }
+
+    /// Stores the complete list of files of the model: with these large files, and these small ones and their content.
+    async fn list(&self, large: &[&str], small: &[(&str, &str)]) {
+        let lfs = json!({ "size": 3 << 20, "blob_id": GIT, "lfs_sha256": SHA256, "lfs_size": 3 << 20 });
+        let git = |content: &str| json!({ "size": content.len(), "blob_id": git_oid(content.as_bytes()) });
+        let large = large.iter().map(|path| (*path, lfs.clone()));
+        let files: Value = large.chain(small.iter().map(|(path, content)| (*path, git(content)))).collect();
+        let tree = json!({ "format_version": 1, "files": files }).to_string();
+        self.put(&format!("hub/models--acme--tiny/trees/{COMMIT}.json"), tree.as_bytes()).await;
     }
 
     async fn set_mode(&self, path: &str, mode: u32) {
@@ -152,7 +167,7 @@ async fn a_file_has_the_headers_of_the_hub() {
         ];
         assert_eq!(headers(&response), pairs(&wanted));
         let sent = body(response).await;
-        assert!(if method == "GET" { sent == noise(1, 3 << 20) } else { sent.is_empty() }, "{method}");
+        assert!(if method == "GET" { sent == weights() } else { sent.is_empty() }, "{method}");
     }
     let small = shelf.ask(None, "GET", "/acme/tiny/resolve/main/onnx/config.json", &[]).await;
     let wanted = [
@@ -169,7 +184,7 @@ async fn a_file_has_the_headers_of_the_hub() {
 #[tokio::test(flavor = "multi_thread")]
 async fn parts_of_a_file_and_files_that_are_known() {
     let shelf = Shelf::new().await;
-    let (all, size) = (noise(1, 3 << 20), 3 << 20);
+    let (all, size) = (weights(), 3 << 20);
     for (range, from, to) in
         [("bytes=0-0", 0, 1), ("bytes=1048570-2000000", 1_048_570, 2_000_001), ("bytes=-5", size - 5, size)]
     {
@@ -229,20 +244,22 @@ async fn what_is_missing_is_refused_so_that_clients_draw_the_right_conclusion() 
     assert_eq!(shelf.refused(None, "/acme/gone/resolve/main/x").await, none("RepoNotFound"));
     assert_eq!(shelf.refused(None, "/api/datasets/acme/tiny").await, none("RepoNotFound"));
     assert_eq!(shelf.refused(None, "/acme/tiny/resolve/gone/x").await, none("RevisionNotFound"));
-    // Nobody knows whether this one exists, so no client may remember the answer.
+    // Nobody knows whether this one exists, so no client may conclude that it does not.
     let file = |name: &str| format!("/acme/tiny/resolve/main/{name}");
-    assert_eq!(shelf.refused(None, &file("README.md")).await, none("EntryNotFound"));
+    assert_eq!(shelf.refused(None, &file("README.md")).await, (404, None, None));
+    // Nor that the files here are all.
+    assert_eq!(shelf.json("/api/models/acme/tiny").await.get("siblings"), None);
+    assert_eq!(shelf.refused(None, "/api/models/acme/tiny/tree/main").await, none("RevisionNotFound"));
     shelf.put(&format!("hub/models--acme--tiny/.no_exist/{COMMIT}/README.md"), b"").await;
     let sure = (404, Some("EntryNotFound".to_owned()), some);
     assert_eq!(shelf.refused(None, &file("README.md")).await, sure);
     // From now on, the list of all files is known.
-    let entry = |size: u64| json!({ "size": size, "blob_id": GIT });
-    let tree =
-        json!({ "format_version": 1, "files": { "big.bin": entry(7), "model.safetensors": entry(9) } });
-    shelf.put(&format!("hub/models--acme--tiny/trees/{COMMIT}.json"), tree.to_string().as_bytes()).await;
+    shelf.list(&["big.bin", "model.safetensors"], &[("modules.json", "[]")]).await;
     assert_eq!(shelf.refused(None, &file("big.bin")).await, (404, None, None), "it exists, but not here");
+    // Libraries do without a small file after any other answer.
+    assert_eq!(shelf.refused(None, &file("modules.json")).await, none("RepoNotFound"));
     assert_eq!(shelf.refused(None, &file("other.bin")).await, sure);
-    assert_eq!(shelf.json("/api/models/acme/tiny").await["siblings"].as_array().map(Vec::len), Some(2));
+    assert_eq!(shelf.json("/api/models/acme/tiny").await["siblings"].as_array().map(Vec::len), Some(3));
     for path in ["/", "/acme/tiny", "/api/downloads/x/xorbs/x/0", "/v1/xorbs/x", "/api/buckets/a/b"] {
         assert_eq!(shelf.refused(None, path).await, (404, None, None), "{path}");
     }
@@ -266,8 +283,9 @@ async fn repositories_are_found_by_tag() {
 async fn ollama_finds_a_model_with_its_template() {
     let shelf = Shelf::new().await;
     shelf.link("tiny-Q8_0.gguf", &format!("../../blobs/{SHA256}")).await;
-    shelf.put("hub/models--acme--tiny/blobs/template", b"{{ .Prompt }}").await;
-    shelf.link("template", "../../blobs/template").await;
+    let template = git_oid(b"{{ .Prompt }}");
+    shelf.put(&format!("hub/models--acme--tiny/blobs/{template}"), b"{{ .Prompt }}").await;
+    shelf.link("template", &format!("../../blobs/{template}")).await;
     assert_eq!(shelf.refused(None, "/v2/acme/tiny/manifests/Q2_K").await.0, 404);
     let manifest = shelf.json("/v2/acme/tiny/manifests/latest").await;
     let layers = manifest["layers"].as_array().expect("layers").iter().chain([&manifest["config"]]);
@@ -294,7 +312,7 @@ async fn links_lead_out_of_no_repository() {
     shelf.put("outside/secret", b"s").await;
     shelf.put("hub/models--other--one/blobs/x", b"s").await;
     shelf.put("hub/blobs/ab/abcd", b"shared").await;
-    let blob = "6".repeat(64);
+    let blob = git_oid(b"shared");
     let blobs = shelf.dir("hub/models--acme--tiny/blobs").await;
     shelf.node.symlink(blobs, &blob, "../../blobs/ab/abcd").await.expect("make a link");
     for (name, target) in [
@@ -315,11 +333,23 @@ async fn links_lead_out_of_no_repository() {
             assert_eq!(response.status(), StatusCode::NOT_FOUND, "{name}");
         }
     }
-    let siblings = shelf.json("/api/models/acme/tiny").await["siblings"].clone();
-    assert_eq!(
-        siblings,
-        json!(["model.safetensors", "onnx/config.json", "shared"].map(|f| json!({ "rfilename": f })))
-    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_content_is_served_under_a_hash_that_it_does_not_have() {
+    let shelf = Shelf::new().await;
+    let config = "/acme/tiny/resolve/main/onnx/config.json";
+    assert_eq!(body(shelf.ask(None, "GET", config, &[]).await).await, b"{}");
+    // The same size in the same inode, as after `open(path, "r+")`.
+    let blobs = shelf.dir("hub/models--acme--tiny/blobs").await;
+    let blob = shelf.node.lookup(blobs, GIT).await.expect("find the blob").attr.ino;
+    let handle = shelf.node.open(blob, libc::O_WRONLY).await.expect("open the blob").handle;
+    shelf.node.write_all(blob, handle, b"[]").await;
+    shelf.node.close(blob, handle).await.expect("close the blob");
+    for range in ["bytes=0-", "bytes=1-1"] {
+        let response = shelf.ask(None, "GET", config, &[("range", range)]).await;
+        assert!(!response.status().is_success(), "{range}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -327,7 +357,7 @@ async fn everybody_reads_what_they_may_read_on_the_mount() {
     let shelf = Shelf::new().await;
     let member = User { uid: 5, gids: vec![5, 77] };
     let other = User { uid: 5, gids: vec![5] };
-    let model = "/api/models/acme/tiny";
+    shelf.list(&["model.safetensors"], &[("onnx/config.json", "{}")]).await;
     // The repository of a group, then a single file.
     shelf.set_mode("hub/models--acme--tiny", 0o750).await;
     assert_eq!(shelf.refused(None, MODEL).await, (401, Some("GatedRepo".into()), None));
@@ -338,7 +368,8 @@ async fn everybody_reads_what_they_may_read_on_the_mount() {
     shelf.set_mode(&format!("hub/models--acme--tiny/blobs/{SHA256}"), 0o640).await;
     assert_eq!(shelf.refused(None, MODEL).await, (401, Some("GatedRepo".into()), None));
     assert_eq!(shelf.ask(Some(&member), "GET", MODEL, &[]).await.status(), StatusCode::OK);
-    assert_eq!(shelf.json(model).await["siblings"], json!([{ "rfilename": "onnx/config.json" }]));
+    let siblings = json!([{ "rfilename": "model.safetensors" }, { "rfilename": "onnx/config.json" }]);
+    assert_eq!(shelf.json("/api/models/acme/tiny").await["siblings"], siblings, "a part is not the whole");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -346,6 +377,7 @@ async fn trees_and_searches_have_pages_on_the_host_that_was_asked() {
     let shelf = Shelf::new().await;
     shelf.dir("hub/models--acme--large").await;
     shelf.dir("hub/datasets--acme--rows").await;
+    shelf.list(&["model.safetensors"], &[("onnx/config.json", "{}")]).await;
     let tree = shelf.json("/api/models/acme/tiny/tree/main?recursive=True&expand=True").await;
     let paths: Vec<&str> =
         tree.as_array().expect("a list").iter().map(|e| e["path"].as_str().expect("a path")).collect();

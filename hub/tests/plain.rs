@@ -2,7 +2,8 @@
 //! the real clients.
 
 use hfcache_hub::{
-    Defect, ImportOptions, Imported, PlainCache, PlainImport, PlainRepo, RepoAt, Verification, Verified,
+    Defect, ImportOptions, Imported, Pinned, PlainCache, PlainImport, PlainRepo, RepoAt, Verification,
+    Verified,
 };
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use std::collections::BTreeSet;
@@ -89,7 +90,7 @@ fn defects(verified: &Verified) -> Vec<(&str, Defect)> {
 
 fn import(from: &PlainRepo, to: &PlainRepo, update_refs: bool) -> Imported {
     let plan = PlainImport::plan(from, to).expect("read the source");
-    plan.run(ImportOptions { update_refs }, &|_| ()).expect("import")
+    plan.run(ImportOptions { update_refs, complete: false }, &|_| ()).expect("import")
 }
 
 fn read(repo: &PlainRepo, commit: &str, path: &str) -> String {
@@ -111,7 +112,7 @@ fn a_scan_counts_shared_content_once() {
     download(&repo, NEW, &[("config.json", "{}"), ("README.md", "newer")]);
     store_tree(&repo, NEW, &[("config.json", "{}"), ("README.md", "newer"), ("more", "x")]);
     write(&repo.dir().join("blobs").join(format!("{}.0123abcd.incomplete", git("x"))), "half");
-    repo.pin(Some(OLD)).unwrap();
+    repo.pin(Pinned::Commit(OLD.into())).unwrap();
     let scan = repo.scan().unwrap();
     assert_eq!((scan.size(), scan.files()), (2 + 7 + 3 + 5, 4));
     let [old, new] = scan.revisions.as_slice() else { panic!("{scan:?}") };
@@ -292,7 +293,7 @@ fn links_lead_nobody_out_of_a_repository() {
     for file in verify(&repo).defective {
         repo.take_away(&file).unwrap();
     }
-    assert!(repo.pin(None).is_err() && !repo.unpin(Some("secret")).unwrap());
+    assert!(repo.pin(Pinned::All).is_err() && !repo.unpin(Some("secret")).unwrap());
     let done = import(&repo, &to, false);
     assert_eq!((done.copied, blobs_left(&to)), (1, 1), "{done:?}");
     repo.remove(&BTreeSet::from([OLD.to_owned(), NEW.to_owned()])).unwrap();

@@ -4,6 +4,7 @@
 use anyhow::{Context, Result, bail};
 use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -73,15 +74,18 @@ const GROUPS_AGE_MAX: Duration = Duration::from_secs(60);
 pub struct Accounts(Mutex<HashMap<u32, (Instant, Vec<u32>)>>);
 
 impl Accounts {
-    /// The groups of a user, the primary one first. Empty if this machine does not know the user.
+    /// The groups of a user, the primary one first. If this machine does not know the user, as is common with
+    /// containers, those of their processes.
     pub fn groups(&self, uid: u32) -> Vec<u32> {
         let known = self.0.lock().get(&uid).cloned();
         if let Some((_, groups)) = known.filter(|(asked, _)| asked.elapsed() < GROUPS_AGE_MAX) {
             return groups;
         }
-        let groups = groups(uid).unwrap_or_default();
-        self.0.lock().insert(uid, (Instant::now(), groups.clone()));
-        groups
+        let groups = groups(uid);
+        if let Some(groups) = &groups {
+            self.0.lock().insert(uid, (Instant::now(), groups.clone()));
+        }
+        groups.unwrap_or_else(|| groups_of_processes(uid))
     }
 }
 
@@ -93,6 +97,25 @@ fn groups(uid: u32) -> Option<Vec<u32>> {
     let others = String::from_utf8(asked.stdout).ok()?;
     let others = others.split_whitespace().skip(1).filter_map(|gid| gid.parse().ok());
     Some(std::iter::once(primary).chain(others.filter(|gid| *gid != primary)).collect())
+}
+
+fn groups_of_processes(uid: u32) -> Vec<u32> {
+    let mut found = Vec::new();
+    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    for process in processes.filter(|process| process.metadata().is_ok_and(|about| about.uid() == uid)) {
+        let status = std::fs::read_to_string(process.path().join("status")).unwrap_or_default();
+        let ids = |name: &str| -> Vec<u32> {
+            let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
+            line.split_whitespace().filter_map(|id| id.parse().ok()).collect()
+        };
+        // The first is the real one, which set-id programs do not change.
+        if ids("Uid:").iter().all(|id| *id == uid) {
+            for gid in ids("Gid:").into_iter().take(1).chain(ids("Groups:")) {
+                found.extend((!found.contains(&gid)).then_some(gid));
+            }
+        }
+    }
+    found
 }
 
 #[cfg(test)]

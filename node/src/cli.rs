@@ -3,8 +3,8 @@
 use crate::admin::client::RequestError;
 use crate::commands::cache::{evict, import, ls, pin, pull, rm, verify, wanted, warm};
 use crate::commands::{
-    allow, bundle, config, demo, disk, doctor, drain, env, fsck, init, join, leave, maintenance, manual,
-    meta, quota, rate, recover, remove, rotate_key, scrub, share, status, token, top, trash, why,
+    allow, bundle, config, demo, disk, doctor, drain, env, fsck, init, join, leave, maintenance, managed,
+    manual, meta, quota, rate, recover, remove, rotate_key, scrub, share, status, token, top, trash, why,
 };
 use crate::mount::guard;
 use crate::{log, run};
@@ -23,7 +23,8 @@ use std::process::ExitCode;
     after_help = "Exit status: 0 success, 1 failure, 2 wrong usage, 3 the node on this machine cannot be reached.\n\n\
         EXAMPLES:\n  \
         hfcache demo                              try a three-node cluster on this machine\n  \
-        hfcache node init --data DIR --mount /hf  create a cluster and print the join command\n  \
+        hfcache node init --managed --data DIR --mount /hf\n  \
+        \x20                                         create a cluster and print the join command\n  \
         eval \"$(hfcache env)\"                     use the cache in this shell"
 )]
 pub struct Cli {
@@ -59,6 +60,9 @@ enum Command {
     Unpin(pin::UnpinCommand),
     /// Free space by removing the least recently used revisions
     Evict(evict::EvictCommand),
+    /// Let the cluster own the cache, so that nobody changes a model by accident
+    #[command(subcommand)]
+    Managed(managed::ManagedCommand),
     /// Share directories between users
     #[command(subcommand)]
     Share(share::ShareCommand),
@@ -169,6 +173,7 @@ impl Cli {
             Command::Pin(c) => c.run(),
             Command::Unpin(c) => c.run(),
             Command::Evict(c) => c.run(),
+            Command::Managed(c) => c.run(),
             Command::Share(c) => c.run(),
             Command::Quota(c) => c.run(),
             Command::Rate(c) => c.run(),

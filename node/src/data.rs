@@ -140,6 +140,16 @@ impl DataDir {
         self.0.join("first-directories")
     }
 
+    /// Exists until the cache of a new cluster is managed.
+    pub fn first_managed(&self) -> PathBuf {
+        self.0.join("first-managed")
+    }
+
+    /// With this, root proves to the Hub endpoint that it is no proxy for others.
+    pub fn root_secret(&self) -> PathBuf {
+        self.0.join("root-secret")
+    }
+
     fn ran_file(&self) -> PathBuf {
         self.0.join("ran")
     }

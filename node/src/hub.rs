@@ -1,22 +1,24 @@
 //! Runs the Hub endpoint of a node; see `hfcache_hub`.
 
 use crate::accounts::{Accounts, Database};
+use crate::data::DataDir;
 use crate::socket::bind_for_all;
 use crate::units;
+use crate::world::RealRng;
 use anyhow::{Context, Result, anyhow, bail};
 use hfcache_base::InodeId;
 use hfcache_base::meta::Timestamp;
-use hfcache_base::seam::{Clock, Meta, Net, ServiceId};
+use hfcache_base::seam::{Clock, Meta, Net, Rng, ServiceId};
 use hfcache_files::Files;
 use hfcache_fuse::export::Ids;
 use hfcache_hub::bundle::BundleKey;
 use hfcache_hub::{
-    AccountNames, DownloadRules, EndpointThreads, Gateways, Hub, HubOptions, Pages, TcpAccess, Tls,
-    UpstreamOptions, User,
+    AccountNames, DownloadRules, EndpointThreads, Gateway, Gateways, Hub, HubOptions, Pages, TcpAccess, Tls,
+    UpstreamOptions, User, mounted_url,
 };
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpSocket};
@@ -185,6 +187,11 @@ impl HubConfig {
         let scheme = if self.certificate.as_os_str().is_empty() { "http" } else { "https" };
         Some(format!("{scheme}://{address}"))
     }
+
+    /// The same if their cache is the mount. They need no token then.
+    pub fn mounted_url(&self) -> Option<String> {
+        Some(mounted_url(&self.url()?, Some(self.token.as_str()).filter(|token| !token.is_empty())))
+    }
 }
 
 fn is_url(text: &str) -> bool {
@@ -220,19 +227,16 @@ pub struct Endpoint {
     /// Or why there is none.
     pub url: String,
     pub tls: Option<Arc<Tls>>,
-}
-
-impl Endpoint {
-    fn none(why: impl Into<String>) -> Self {
-        Self { url: why.into(), tls: None }
-    }
+    /// What this node downloads for the cluster, and how it asks those that do. Both also work without an endpoint.
+    pub gateway: Option<Arc<Gateway>>,
+    pub gateways: Option<Arc<Gateways>>,
 }
 
 /// Starts to serve the cache, on threads of its own. They end with `tasks`.
 pub async fn start(
     config: &HubConfig,
     ids: Ids,
-    data: &Path,
+    data: &DataDir,
     cluster: Cluster,
     tasks: &mut JoinSet<()>,
 ) -> Result<Endpoint> {
@@ -249,7 +253,7 @@ pub async fn start(
 fn serve(
     config: &HubConfig,
     ids: Ids,
-    data: &Path,
+    data: &DataDir,
     cluster: Cluster,
     threads: &EndpointThreads,
 ) -> Result<Endpoint> {
@@ -260,22 +264,25 @@ fn serve(
     if let Some(upstream) = &upstream {
         info!(url = upstream.url, "this node is a gateway to another Hub");
     }
-    let gateway = hfcache_hub::gateway(upstream, &files, root).context("set up hub.upstream")?;
-    net.serve(ServiceId::Hub, threads.service(gateway));
+    let gateway = Gateway::new(upstream, &files, root, Arc::clone(&clock)).context("set up hub.upstream")?;
+    net.serve(ServiceId::Hub, threads.service(gateway.clone()));
+    let gateways = Arc::new(Gateways::new(net, meta, Arc::clone(&clock), files.runtime().clone()));
+    let endpoint =
+        |url, tls| Endpoint { url, tls, gateway: Some(gateway), gateways: Some(Arc::clone(&gateways)) };
     let (Some(address), Some(url)) = (config.address()?, config.url()) else {
-        return Ok(Endpoint::none("off"));
+        return Ok(endpoint("off".into(), None));
     };
     let ids = Arc::new(ids);
     let options = HubOptions {
         accounts: Arc::new(Names(Arc::clone(&ids))),
-        gateways: Some(Arc::new(Gateways::new(net, meta, Arc::clone(&clock), files.runtime().clone()))),
+        gateways: Some(Arc::clone(&gateways)),
         recheck: config.recheck()?,
         pages: Some(pages),
         ..HubOptions::new(clock)
     };
     let tls = config.tls()?.map(Arc::new);
     let hub = Hub::new(&files, root, options);
-    let socket = data.join(&config.socket);
+    let socket = data.path().join(&config.socket);
     let upkeep = Arc::clone(&hub);
     tokio::spawn(async move {
         loop {
@@ -298,7 +305,7 @@ fn serve(
         Ok(listener) => listener,
         Err(e) if config.listen == DEFAULT_LISTEN => {
             warn!(error = %e, %address, "the Hub endpoint is not available; choose another address with hub.listen");
-            return Ok(Endpoint::none(format!("not available: {address}: {e}")));
+            return Ok(endpoint(format!("not available: {address}: {e}"), None));
         }
         Err(e) => return Err(e).with_context(|| format!("listen on hub.listen = {address}")),
     };
@@ -310,11 +317,18 @@ fn serve(
         tokio::spawn(async move { match tls.watch().await {} });
     }
     let token = Some(config.token.clone()).filter(|token| !token.is_empty());
-    let access = TcpAccess { token, url: url.clone(), tls: tls.clone() };
+    if !data.root_secret().exists() {
+        let random = RealRng::default();
+        let secret = format!("{:016x}{:016x}", random.next_u64(), random.next_u64());
+        if let Err(e) = data.write_atomic(&data.root_secret(), secret.as_bytes(), 0o600) {
+            warn!(error = format!("{e:#}"), "the Hub endpoint cannot identify root");
+        }
+    }
+    let access = TcpAccess { token, url: url.clone(), tls: tls.clone(), root_secret: data.root_secret() };
     let accounts = Arc::<Accounts>::default();
     let identify = move |uid| in_cluster(&ids, &User { uid, gids: accounts.groups(uid) });
     tokio::spawn(async move { match hfcache_hub::serve_tcp(hub, listener, access, identify).await {} });
-    Ok(Endpoint { url, tls })
+    Ok(endpoint(url, tls))
 }
 
 fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
@@ -325,7 +339,7 @@ fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
 }
 
 /// The names of users and groups on this machine, by their IDs in the cluster.
-struct Names(Arc<Ids>);
+pub struct Names(pub Arc<Ids>);
 
 impl AccountNames for Names {
     fn user_name(&self, uid: u32) -> Option<String> {

@@ -23,6 +23,7 @@ mod backups;
 pub mod cli;
 mod commands;
 mod data;
+mod eviction;
 #[doc(hidden)]
 pub mod fuzz;
 mod hub;

@@ -9,8 +9,9 @@ use hfcache_base::meta::{Subject, Usage};
 use hfcache_base::seam::View;
 use hfcache_base::{InodeId, Result};
 use hfcache_files::Files;
-use hfcache_hub::{User, missing_repos, stored_repos};
+use hfcache_hub::{Download, User, missing_repos, stored_repos};
 use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
@@ -34,6 +35,18 @@ pub struct Overview {
     pub users: Vec<UserFacts>,
     /// Repositories that users have asked for and the cache does not have.
     pub missing: Vec<MissingOverview>,
+    /// Files that gateways are downloading, the largest first.
+    #[serde(default)]
+    pub downloads: Vec<DownloadOverview>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DownloadOverview {
+    pub repo: String,
+    pub path: String,
+    /// Bytes that have arrived.
+    pub done: u64,
+    pub size: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,6 +89,7 @@ pub struct Collected {
     /// By directory, with the number of nodes that have hot copies.
     places: HashMap<InodeId, (PlaceFacts, u64)>,
     users: BTreeMap<u32, Busy>,
+    downloads: Vec<Download>,
 }
 
 impl Collected {
@@ -91,6 +105,7 @@ impl Collected {
             history: VecDeque::new(),
             places: HashMap::new(),
             users: BTreeMap::new(),
+            downloads: Vec::new(),
             status,
         };
         for facts in all.status.nodes.iter_mut().filter_map(|node| node.facts.as_mut()) {
@@ -110,7 +125,9 @@ impl Collected {
                 *all.users.entry(user.uid).or_default() += user.busy;
             }
             add_history(&mut all.history, facts.history);
+            all.downloads.extend(facts.downloads);
         }
+        all.downloads.sort_by_key(|download| (Reverse(download.size), download.path.clone()));
         all
     }
 
@@ -154,7 +171,16 @@ impl Collected {
             users: repo.users,
             last_asked: utc(repo.time),
         });
+        let downloads =
+            self.downloads.iter().filter(|download| repos.iter().any(|repo| repo.id == download.repo));
+        let downloads = downloads.map(|Download { repo, path, done, size }| DownloadOverview {
+            repo: repo.to_string(),
+            path: path.clone(),
+            done: *done,
+            size: *size,
+        });
         Ok(Overview {
+            downloads: downloads.collect(),
             status: self.status.clone(),
             traffic: self.traffic,
             history: self.history.clone(),

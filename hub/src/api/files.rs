@@ -1,30 +1,55 @@
 //! Answers requests for files: from the cache, or while a gateway downloads them.
 
-use crate::api::Hub;
-use crate::cache::cluster::Repo;
+use super::Hub;
 use crate::cache::cluster::content::{Content, Part, part};
+use crate::cache::cluster::{Blob, HeldRepo};
 use crate::gateway::Arrival;
 use crate::gateway::message::WantedFile;
 use crate::gateway::relay::Relay;
 use crate::http::audit;
 use crate::http::connection::Asker;
 use crate::http::describe::is_private;
+use crate::http::mounted::Mounted;
 use crate::http::refusal::Refusal;
-use crate::http::response::{Answered, HubBody, LINKED_ETAG, LINKED_SIZE, REPO_COMMIT, WARNING, text, value};
+use crate::http::response::{Answered, HubBody, LINKED_ETAG, LINKED_SIZE, REPO_COMMIT, text, value, warn};
 use crate::layout::etag::Naming;
-use crate::layout::tree::Tree;
+use hfcache_base::meta::Attr;
 use hyper::header::{
     ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderValue, IF_NONE_MATCH, IF_RANGE,
-    RANGE,
+    RANGE, USER_AGENT,
 };
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 use serde_json::{Value, json};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// How long HEAD waits for the hash of a file that was never checked. GET waits to the end.
+const HEAD_WAIT: Duration = Duration::from_secs(2);
+/// How often to look whether a file that was just written has been saved, and the pause in between.
+const SAVED_TRIES: usize = 100;
+const SAVED_PAUSE: Duration = Duration::from_millis(50);
+
+/// Where a file is.
+pub(super) enum Located {
+    Here(Blob),
+    Upstream(Relay),
+}
 
 impl Hub {
-    pub(crate) async fn file(&self, repo: &Repo<'_>, commit: &str, path: &str, asker: Asker<'_>) -> Answered {
+    pub(super) async fn file(&self, repo: &HeldRepo, commit: &str, path: &str, asker: Asker<'_>) -> Answered {
+        self.send(repo, commit, path, self.locate(repo, commit, path, asker).await?, asker).await
+    }
+
+    pub(super) async fn send(
+        &self,
+        repo: &HeldRepo,
+        commit: &str,
+        path: &str,
+        located: Located,
+        asker: Asker<'_>,
+    ) -> Answered {
         let head = asker.head;
         let downloaded = |start: u64| {
             // Clients ask for the other parts, too.
@@ -32,25 +57,31 @@ impl Hub {
                 audit::downloaded(asker, &repo.id, commit, path);
             }
         };
-        if let Some(blob) = repo.file(commit, path).await? {
-            let (mut response, range) = self.describe_file(commit, &blob.etag, blob.attr.size, head);
-            if head.method == Method::HEAD {
-                self.offer_parts(repo, commit, &blob, head, response.headers_mut());
+        let relay = match located {
+            Located::Upstream(relay) => relay,
+            Located::Here(blob) => {
+                let (file, etag) = self.checked(repo, commit, path, blob, head).await?;
+                let (mut response, range) = self.describe_file(commit, &etag, file.size, head);
+                if head.method == Method::HEAD {
+                    self.offer_parts(repo, commit, &etag, file.size, head, response.headers_mut());
+                }
+                if let Some(range) = range {
+                    downloaded(range.start);
+                    let content = Content::open_for(&self.store.files, asker.user, file.ino).await?;
+                    *response.body_mut() = HubBody::Right(content.send(file, range));
+                }
+                return Ok(response);
             }
-            if let Some(range) = range {
-                downloaded(range.start);
-                let content = Content::open_for(&self.files, repo.user, blob.attr.ino).await?;
-                *response.body_mut() = HubBody::Right(content.send(range));
-            }
-            return Ok(response);
-        }
-        let relay = self.absent(repo, commit, path, asker).await?;
+        };
         let (etag, commit) = (relay.file.etag().to_owned(), relay.file.commit.clone());
         let (mut response, range) = self.describe_file(&commit, &etag, relay.file.size, head);
         if head.method == Method::HEAD && relay.file.size > self.options.plain_max {
             // Clients check no parts, so they get them from a complete file only.
-            let warning = format!("large; Python clients can load {path} after `hfcache pull {}`", repo.id);
-            response.headers_mut().insert(WARNING, value(&warning));
+            warn(
+                &mut response,
+                "large",
+                &format!("Python clients can load {path} after `hfcache pull {}`", repo.id),
+            );
         }
         if let Some(range) = range {
             let (start, damaged) = (range.start, self.damaged.clone());
@@ -60,21 +91,61 @@ impl Hub {
         Ok(response)
     }
 
-    /// How much of a file has arrived in the cluster. Downloads it if it is missing.
-    pub(crate) async fn pull(
+    /// The version of a file that has the hash which the commit promises, and that hash.
+    pub(super) async fn checked(
         &self,
-        repo: &Repo<'_>,
+        repo: &HeldRepo,
+        commit: &str,
+        path: &str,
+        blob: Blob,
+        head: &Parts,
+    ) -> Result<(Attr, String), Refusal> {
+        let (files, file) = (&self.store.files, self.saved(blob.attr).await?);
+        let tree = repo.tree(commit).await?;
+        let listed = tree.as_ref().and_then(|tree| tree.file(path));
+        let Some(etag) = listed.map(|listed| listed.etag().to_owned()).or(blob.etag) else {
+            return Ok((file.clone(), files.etag_of(&file).await?));
+        };
+        let is_right = match (head.method == Method::HEAD, Mounted::of(head)) {
+            _ if listed.is_some_and(|listed| listed.size != file.size) => false,
+            // They read the file themselves.
+            (true, Some(_)) => true,
+            (true, None) => {
+                tokio::time::timeout(HEAD_WAIT, files.has_hash(&file, &etag)).await.unwrap_or(Ok(true))?
+            }
+            (false, _) => files.has_hash(&file, &etag).await?,
+        };
+        if is_right { Ok((file, etag)) } else { Err(changed(repo, path)) }
+    }
+
+    /// Waits until a file that a program on this node has written has a version.
+    async fn saved(&self, file: Attr) -> Result<Attr, Refusal> {
+        for _ in 0..SAVED_TRIES {
+            if !self.store.files.is_unsaved(file.ino) {
+                break;
+            }
+            tokio::time::sleep(SAVED_PAUSE).await;
+        }
+        let file = self.store.files.attr(file.ino).await?.attr;
+        self.store.files.require_unchanged(&file).await?;
+        Ok(file)
+    }
+
+    /// How much of a file has arrived in the cluster. Downloads it if it is missing.
+    pub(super) async fn pull(
+        &self,
+        repo: &HeldRepo,
         commit: &str,
         path: &str,
         asker: Asker<'_>,
     ) -> Result<Value, Refusal> {
-        if let Some(blob) = repo.file(commit, path).await? {
-            audit::downloaded(asker, &repo.id, commit, path);
-            return Ok(json!({ "done": blob.attr.size, "size": blob.attr.size, "stored": true }));
-        }
-        let relay = self.absent(repo, commit, path, asker).await?;
-        let size = relay.file.size;
-        match relay.gateways.fetch(&relay.file, relay.token.as_ref(), None, 0, 0).await? {
+        let (size, arrival) = match self.locate(repo, commit, path, asker).await? {
+            Located::Here(blob) => (blob.attr.size, Arrival::Stored),
+            Located::Upstream(Relay { gateways, file, token, .. }) => {
+                (file.size, gateways.fetch(&file, token.as_ref(), None, 0, 0).await?)
+            }
+        };
+        match arrival {
             Arrival::Some { done, .. } => Ok(json!({ "done": done, "size": size, "stored": false })),
             Arrival::Stored => {
                 audit::downloaded(asker, &repo.id, commit, path);
@@ -85,51 +156,50 @@ impl Hub {
         }
     }
 
-    /// How to get a file that is not in the cache.
-    async fn absent(
+    /// Only says that a file does not exist if that is certain.
+    pub(super) async fn locate(
         &self,
-        repo: &Repo<'_>,
+        repo: &HeldRepo,
         commit: &str,
         path: &str,
         asker: Asker<'_>,
-    ) -> Result<Relay, Refusal> {
-        let missing = || Refusal::no_entry(&repo.id, path);
-        if repo.is_missing(commit, path).await? {
-            return Err(missing().in_commit(commit));
+    ) -> Result<Located, Refusal> {
+        if let Some(blob) = repo.file(commit, path).await? {
+            return Ok(Located::Here(blob));
         }
-        // If nobody knows whether the file exists, `datasets` needs this code, because the file may be optional. Without a
-        // commit, no client remembers the answer.
-        let tree = self.complete_tree(repo, commit).await?.ok_or_else(missing)?;
-        let file = tree.file(path).ok_or_else(|| missing().in_commit(commit))?;
+        let absent = || Refusal::no_entry(&repo.id, path).in_commit(commit);
+        if repo.tree(commit).await?.is_none() && repo.is_absent(commit, path).await? {
+            return Err(absent());
+        }
+        let Some(tree) = self.complete_tree(repo, commit).await? else {
+            self.note_wanted(asker.user, &repo.id, commit, Some(path));
+            // Programs ask for many optional files, and get the same answer as without a network. But this library then builds
+            // another model than the one that was published.
+            let guesses =
+                text(asker.head, USER_AGENT).is_some_and(|agent| agent.contains("sentence-transformers"));
+            return Err(Refusal::unknown_file(&repo.id, path, !guesses));
+        };
+        let file = tree.file(path).ok_or_else(absent)?;
+        let cluster = self.store.repo(&repo.id);
+        // A node that may not change the cache leaves this to a gateway.
+        if cluster.link_if_here(commit, file).await.unwrap_or(false)
+            && let Some(blob) = repo.file(commit, path).await?
+        {
+            cluster.advance(commit).await?;
+            return Ok(Located::Here(blob));
+        }
         match self.gateways().await {
-            Some(gateways) if !tree.is_local() => {
-                let file = WantedFile::new(&repo.id, commit, file);
-                Ok(Relay {
-                    gateways: Arc::clone(gateways),
-                    files: Arc::clone(&self.files),
-                    root: self.root,
-                    file,
-                    // What everybody may use must not depend on the rights of one user.
-                    token: asker.token().filter(|_| is_private(repo.dir())),
-                })
-            }
+            Some(gateways) if !tree.is_local() => Ok(Located::Upstream(Relay {
+                gateways: Arc::clone(gateways),
+                store: self.store.clone(),
+                file: WantedFile::new(&repo.id, commit, file),
+                // What everybody may use must not depend on the rights of one user.
+                token: asker.token().filter(|_| is_private(repo.dir())),
+            })),
             _ => {
-                self.note_wanted(repo.user, &repo.id, commit, Some(path));
-                Err(Refusal::not_held(&repo.id, path))
+                self.note_wanted(asker.user, &repo.id, commit, Some(path));
+                Err(Refusal::not_held(&repo.id, path, file.sha256.is_some()).recorded())
             }
-        }
-    }
-
-    /// The complete list of files. Older clients do not store it, but a gateway can.
-    async fn complete_tree(&self, repo: &Repo<'_>, commit: &str) -> Result<Option<Tree>, Refusal> {
-        if let Some(tree) = repo.known_tree(commit).await? {
-            return Ok(Some(tree));
-        }
-        match self.gateways().await {
-            Some(gateways) if gateways.resolve(&repo.id, commit, false).await.is_ok() => {
-                Ok(repo.known_tree(commit).await?)
-            }
-            _ => Ok(None),
         }
     }
 
@@ -177,6 +247,16 @@ impl Hub {
         headers.insert(CONTENT_LENGTH, (range.end - range.start).into());
         (response, Some(range).filter(|range| head.method != Method::HEAD && !range.is_empty()))
     }
+}
+
+/// Somebody has changed a file in the cache.
+pub(super) fn changed(repo: &HeldRepo, path: &str) -> Refusal {
+    tracing::warn!(repo = %repo.id, path, "a file in the cache does not have its hash; run `hfcache verify --remove`");
+    let message = format!(
+        "{path} of {0} was changed in the shared cache; `hfcache verify {0} --remove` takes it away",
+        repo.id
+    );
+    Refusal::unusable(message, false).shown()
 }
 
 /// Whether an `If-None-Match` header names this etag.

@@ -1,10 +1,7 @@
 //! Repositories that are not public: the other Hub decides who may use them, as long as it can be asked. The answer becomes a
 //! file permission, so that it also holds without the other Hub, and on the mount.
 
-use crate::access::User;
-use crate::api::Hub;
-use crate::cache::cluster::entries::if_found;
-use crate::cache::cluster::store::Store;
+use super::Hub;
 use crate::gateway::visitor::Visitor;
 use crate::http::connection::Asker;
 use crate::http::refusal::Refusal;
@@ -31,10 +28,8 @@ impl Hub {
     }
 
     async fn is_gated(&self, id: &RepoId) -> Result<bool, Refusal> {
-        let store = Store::new(&self.files, self.root, Some(&User::SUPERUSER));
-        let Some(hub) = if_found(store.hub().await)? else { return Ok(false) };
-        match store.find(&hub, &id.directory()).await? {
-            Some(dir) => Ok(store.is_gated(&dir).await?),
+        match self.store.find(&id.directory()).await? {
+            Some(dir) => Ok(self.store.is_gated(&dir).await?),
             None => Ok(false),
         }
     }

@@ -1,9 +1,10 @@
 //! Files that Python clients refuse to load over plain HTTP, because they are too large. They are told instead how to put the
 //! file together from parts, as Xet does it. All other clients, and all other files, get the file as it is.
 
-use crate::api::Hub;
-use crate::cache::cluster::content::{Content, Part, part};
-use crate::cache::cluster::{Blob, Repo};
+use super::Hub;
+use super::files::changed;
+use crate::cache::cluster::HeldRepo;
+use crate::cache::cluster::content::{Part, part};
 use crate::http::audit;
 use crate::http::body::Pieces;
 use crate::http::connection::{Asker, endpoint};
@@ -23,33 +24,37 @@ impl Hub {
     /// Adds where a client learns how to put a large file together.
     pub(crate) fn offer_parts(
         &self,
-        repo: &Repo<'_>,
+        repo: &HeldRepo,
         commit: &str,
-        blob: &Blob,
+        etag: &str,
+        size: u64,
         head: &Parts,
         headers: &mut HeaderMap,
     ) {
-        if blob.attr.size <= self.options.plain_max || Naming::of(&blob.etag) != Naming::Sha256 {
+        if size <= self.options.plain_max || Naming::of(etag) != Naming::Sha256 {
             return;
         }
         let (kind, name) = (repo.id.kind.plural(), &repo.id.name);
         let url = format!("{}/api/{kind}/{name}/xet-read-token/{commit}", endpoint(head));
-        headers.insert(XET_HASH, value(&blob.etag));
+        headers.insert(XET_HASH, value(etag));
         headers.insert(LINK, value(&format!("<{url}>; rel=\"xet-auth\"")));
     }
 
     /// Tells where the large files of a repository are. The address itself is the secret, because clients send no token there.
-    pub(crate) fn large_files(&self, repo: &Repo<'_>, head: &Parts) -> Response<HubBody> {
+    pub(crate) fn large_files(&self, repo: &HeldRepo, head: &Parts) -> Response<HubBody> {
         Pass::new(Purpose::Download, &repo.id, repo.dir().ino, today(), &token_of(head)).for_xet(head)
     }
 
     /// Answers requests at that address. What the user may read is checked each time.
-    pub(crate) async fn large_part(&self, repo: &Repo<'_>, wanted: &LargePart, asker: Asker<'_>) -> Answered {
+    pub(crate) async fn large_part(&self, repo: &HeldRepo, wanted: &LargePart, asker: Asker<'_>) -> Answered {
         let head = asker.head;
         let (LargePart::Plan(sha256) | LargePart::Xorb(sha256, _)) = wanted;
-        let blob = repo.blob_named(sha256).await?.filter(|blob| blob.attr.size > 0);
+        let blob = repo.blob_named(sha256).await?.filter(|blob| blob.size > 0);
         let blob = blob.ok_or_else(|| Refusal::no_entry(&repo.id, sha256))?;
-        let plan = Plan { sha256, size: blob.attr.size };
+        if !self.store.files.has_hash(&blob, sha256).await? {
+            return Err(changed(repo, sha256));
+        }
+        let plan = Plan { sha256, size: blob.size };
         let outside = || Refusal::new(StatusCode::RANGE_NOT_SATISFIABLE, "the file has no such part");
         let asked = |size| match part(text(head, RANGE), size) {
             Part::Whole => Ok(0..size),
@@ -73,8 +78,8 @@ impl Hub {
                 let bytes = asked(len)?;
                 let content = plan.content(*xorb, &bytes).ok_or_else(outside)?;
                 let framer = Framer::new(content.end - content.start);
-                let file = Content::open(&self.files, blob.attr.ino).await?;
-                let mut response = Response::new(HubBody::Right(framed(file.send(content), framer)));
+                let file = repo.store.open(&blob).await?;
+                let mut response = Response::new(HubBody::Right(framed(file.send(blob, content), framer)));
                 *response.status_mut() = StatusCode::PARTIAL_CONTENT;
                 let headers = response.headers_mut();
                 headers.insert(CONTENT_LENGTH, (bytes.end - bytes.start).into());

@@ -1,9 +1,8 @@
 //! What `ollama pull HOST:PORT/ORG/NAME:TAG` asks for: a GGUF file of a repository as an image with layers. The tag chooses the
 //! quantization, as on the Hub.
 
-use crate::api::Hub;
-use crate::cache::cluster::Repo;
-use crate::cache::cluster::content::Content;
+use super::Hub;
+use crate::cache::cluster::HeldRepo;
 use crate::http::connection::Asker;
 use crate::http::refusal::Refusal;
 use crate::http::response::{Answered, HubBody, json_response, value};
@@ -14,12 +13,13 @@ use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
 use hyper::{Method, Response, StatusCode};
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
+use std::sync::Arc;
 
 /// What the Hub chooses without a tag.
 const DEFAULT_QUANTIZATION: &str = "Q4_K_M";
 /// Files of a repository that become layers, and their types. They are small.
 const SETTINGS: [(&str, &str); 3] = [("template", "template"), ("system", "system"), ("params", "params")];
-const SETTING_MAX: usize = 1 << 20;
+const SETTING_MAX: u64 = 1 << 20;
 
 /// The GGUF file that a tag means. Ollama cannot load a model that is split into several.
 fn choose<'a>(tree: &'a Tree, tag: &str) -> Option<&'a RepoFile> {
@@ -50,6 +50,17 @@ fn config(model: &RepoFile) -> Vec<u8> {
     .into_bytes()
 }
 
+/// The files of a commit, or else those that are here: a model is one file, and the user names it.
+async fn choices(repo: &HeldRepo, commit: &str) -> Result<Arc<Tree>, Refusal> {
+    if let Some(tree) = repo.tree(commit).await? {
+        return Ok(tree);
+    }
+    let held = repo.snapshot(commit).await?.into_iter();
+    let files =
+        held.filter_map(|entry| Some(RepoFile::of_blob(entry.path, entry.etag?, entry.content?.stat.size)));
+    Ok(Arc::new(Tree { files: files.collect(), ..Tree::default() }))
+}
+
 fn sha256(content: &[u8]) -> String {
     hex(digest(&SHA256, content))
 }
@@ -60,8 +71,8 @@ fn layer(kind: &str, sha256: &str, size: u64) -> Value {
 
 impl Hub {
     /// The list of layers.
-    pub(crate) async fn ollama_manifest(&self, repo: &Repo<'_>, commit: &str, tag: &str) -> Answered {
-        let tree = repo.tree(commit).await?;
+    pub(crate) async fn ollama_manifest(&self, repo: &HeldRepo, commit: &str, tag: &str) -> Answered {
+        let tree = choices(repo, commit).await?;
         let model =
             choose(&tree, tag).ok_or_else(|| Refusal::no_entry(&repo.id, &format!("GGUF file for {tag}")))?;
         let config = config(model);
@@ -81,15 +92,15 @@ impl Hub {
         Ok(json_response(StatusCode::OK, &manifest))
     }
 
-    async fn setting(&self, repo: &Repo<'_>, commit: &str, path: &str) -> Result<Option<Vec<u8>>, Refusal> {
+    async fn setting(&self, repo: &HeldRepo, commit: &str, path: &str) -> Result<Option<Vec<u8>>, Refusal> {
         let Some(blob) = repo.file(commit, path).await? else { return Ok(None) };
-        Ok(Some(Content::open(&self.files, blob.attr.ino).await?.read_all(SETTING_MAX).await?))
+        Ok(Some(repo.store.open(&blob.attr).await?.read_all(SETTING_MAX).await?))
     }
 
     /// A layer: the model itself, or something small that is made from the repository.
     pub(crate) async fn ollama_blob(
         &self,
-        repo: &Repo<'_>,
+        repo: &HeldRepo,
         commit: &str,
         name: &str,
         asker: Asker<'_>,
@@ -97,7 +108,7 @@ impl Hub {
         let head = asker.head;
         let wanted =
             name.strip_prefix("sha256:").filter(|sha256| is_hex(sha256, 64)).ok_or_else(Refusal::no_page)?;
-        let tree = repo.tree(commit).await?;
+        let tree = choices(repo, commit).await?;
         let mut response = match tree.files.iter().find(|file| file.sha256.as_deref() == Some(wanted)) {
             Some(model) => self.file(repo, commit, &model.path, asker).await?,
             None => {

@@ -13,6 +13,7 @@ use super::{BundleProgress, MANIFEST, SIGNATURE, explain_full, require_space};
 use crate::cache::directory::PlainCache;
 use crate::cache::directory::hashing::open;
 use crate::cache::directory::sync::{create_dirs, sync_dir};
+use crate::cache::directory::wait;
 use crate::http::describe::date;
 use crate::layout::repo_id::{RepoAt, is_hex};
 use hfcache_base::error::Context;
@@ -31,7 +32,7 @@ const PART_MIN: u64 = 1 << 20;
 pub fn blobs_of(cache: &PlainCache) -> Result<BTreeSet<String>> {
     let mut found = BTreeSet::new();
     for repo in cache.repos()? {
-        found.extend(repo.blobs()?);
+        found.extend(wait(repo.repo.blobs())?);
     }
     Ok(found)
 }

@@ -1,23 +1,26 @@
 //! Adds the content of a bundle to a cache. Each blob gets its name after its content was checked, files of a commit appear
 //! when all blobs are there, and branches move last.
 
-use super::manifest::{BlobFacts, BundledFile, BundledRepo, Manifest};
+use super::manifest::{BlobFacts, BundledRepo, Manifest};
 use super::part::{BLOCK, PartEntry, check_header, entry_name};
 use super::stream::BUFFER;
 use super::sums::BlobSum;
 use super::verify::check_size;
 use super::{BundleProgress, explain_full, require_space};
+use crate::cache::add::{Addition, NewCommit};
+use crate::cache::branches::Stay;
 use crate::cache::directory::hashing::open;
-use crate::cache::directory::import::TEMPORARY;
+use crate::cache::directory::intake::{Intake, origin};
 use crate::cache::directory::parallel::each_on;
 use crate::cache::directory::sync::create_dirs;
-use crate::cache::directory::{PlainCache, PlainRepo};
+use crate::cache::directory::{PlainCache, PlainRepo, wait};
+use crate::layout::origin::CommitSource;
 use crate::layout::repo_id::RepoId;
 use hfcache_base::error::Context;
 use hfcache_base::{Error, Kind, Result};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -41,6 +44,9 @@ pub struct RefChange {
     pub new: String,
     /// Whether it keeps its old commit, because it may not be moved.
     pub kept: bool,
+    /// Why it was kept although it was allowed to move.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<Stay>,
 }
 
 /// Where the content of a blob comes from.
@@ -54,7 +60,7 @@ struct Job<'a> {
     etag: &'a str,
     facts: BlobFacts<'a>,
     source: Source,
-    target: PathBuf,
+    repo: RepoId,
 }
 
 /// An import that has not started yet.
@@ -71,7 +77,13 @@ pub struct BundleImport<'a> {
 fn index(cache: &PlainCache) -> Result<HashMap<String, PathBuf>> {
     let mut found = HashMap::new();
     for repo in cache.repos()? {
-        found.extend(repo.blobs()?.into_iter().map(|etag| (etag.clone(), repo.blob(&etag))));
+        // Some belong to other users.
+        found.extend(
+            wait(repo.repo.blobs())
+                .unwrap_or_default()
+                .into_iter()
+                .map(|etag| (etag.clone(), repo.blob(&etag))),
+        );
     }
     Ok(found)
 }
@@ -89,14 +101,10 @@ impl<'a> BundleImport<'a> {
         let (mut seen, mut absent, mut elsewhere) = (HashSet::new(), Vec::new(), None);
         for bundled in &manifest.repositories {
             let repo = cache.repo(bundled.id()?);
-            let held = repo.blobs()?;
             for file in bundled.present() {
-                let (etag, target) = (file.etag(), repo.blob(file.etag()));
+                let etag = file.etag();
                 let Some(facts) = blobs.get(etag) else { continue };
-                // An interrupted import on a machine that lost power can leave a blob that is too short.
-                let is_held =
-                    || fs::metadata(&target).is_ok_and(|old| old.is_file() && old.len() == facts.size);
-                if !seen.insert(target.clone()) || (held.contains(etag) && is_held()) {
+                if !seen.insert(repo.blob(etag)) || repo.has_blob(etag, facts.size) {
                     continue;
                 }
                 let source = if facts.pieces.is_empty() {
@@ -111,14 +119,14 @@ impl<'a> BundleImport<'a> {
                 } else {
                     Source::Bundle
                 };
-                jobs.push(Job { etag, facts: facts.clone(), source, target });
+                jobs.push(Job { etag, facts: facts.clone(), source, repo: repo.id.clone() });
             }
             let old: BTreeMap<String, String> = repo.refs()?.into_iter().collect();
             for name in bundled.refs.iter().filter(|name| old.get(*name) != Some(&bundled.commit)) {
                 let (repository, name, new) = (repo.id.to_string(), name.clone(), bundled.commit.clone());
                 let old = old.get(&name).cloned();
                 let kept = old.is_some() && !update_refs;
-                refs.push(RefChange { repository, name, old, new, kept });
+                refs.push(RefChange { repository, name, old, new, kept, reason: None });
             }
             repos.push((repo, bundled));
         }
@@ -148,65 +156,56 @@ impl<'a> BundleImport<'a> {
     }
 
     /// Continues where an interrupted import has stopped. Returns when everything is durable.
-    pub fn run(&self, progress: BundleProgress<'_>) -> Result<()> {
+    pub fn run(&mut self, source: CommitSource, progress: BundleProgress<'_>) -> Result<()> {
         let parts: BTreeSet<usize> = self.jobs.iter().flat_map(|job| job.parts()).collect();
         for part in parts.into_iter().filter_map(|number| self.manifest.parts.get(number)) {
             check_size(self.dir, part)?;
         }
         let root = self.cache.path();
         create_dirs(root).doing(|| format!("create {}", root.display()))?;
-        let _locks = self.lock()?;
-        self.store_blobs(progress)?;
-        let files: Vec<_> = self
-            .repos
-            .iter()
-            .flat_map(|(repo, bundled)| bundled.present().map(move |file| (repo, bundled, file)))
-            .collect();
-        let link = |(repo, bundled, file): &(&PlainRepo, &&BundledRepo, &BundledFile)| {
-            Ok(repo.link(&bundled.commit, &file.path, file.etag())?)
-        };
-        until_error(SMALL_THREADS, &files, link)?;
-        for (repo, bundled) in &self.repos {
-            repo.mark_absent(&bundled.commit, &bundled.absent)?;
-            // The files of a commit never change, so an older list is as good.
-            let known = repo.tree_file(&bundled.commit).exists();
-            if let Some(tree) = bundled.tree().filter(|_| !known) {
-                repo.put_tree(&bundled.commit, &tree)?;
+        let repos: BTreeMap<&RepoId, &PlainRepo> =
+            self.repos.iter().map(|(repo, _)| (&repo.id, repo)).collect();
+        let begin =
+            |(id, repo): (&RepoId, _)| Ok((id.clone(), Intake::begin(repo).doing(|| id.to_string())?));
+        let intakes = repos.into_iter().map(begin).collect::<Result<BTreeMap<_, _>>>()?;
+        self.store_blobs(&intakes, progress)?;
+        for (id, intake) in &intakes {
+            let name = id.to_string();
+            let commits =
+                self.repos.iter().filter(|(repo, _)| repo.id == *id).map(|(_, bundled)| NewCommit {
+                    commit: bundled.commit.clone(),
+                    tree: bundled.tree(),
+                    files: bundled
+                        .present()
+                        .map(|file| (file.path.clone(), file.etag().to_owned()))
+                        .collect(),
+                    absent: bundled.absent.clone(),
+                });
+            let changes: Vec<&mut RefChange> =
+                self.refs.iter_mut().filter(|change| change.repository == name && !change.kept).collect();
+            let refs = changes.iter().map(|change| (change.name.clone(), change.new.clone())).collect();
+            let addition = Addition { commits: commits.collect(), refs, origin: origin(source.clone()) };
+            let stayed = intake.finish(&addition).doing(|| name.clone())?;
+            for change in changes {
+                change.reason = stayed.get(&change.name).copied();
+                change.kept = change.reason.is_some();
             }
-            repo.sync_commit(&bundled.commit, bundled.present().map(|file| &file.path), &bundled.absent)?;
-        }
-        for (repo, bundled) in &self.repos {
-            let id = repo.id.to_string();
-            let of_repo =
-                self.refs.iter().filter(|change| change.repository == id && change.new == bundled.commit);
-            for change in of_repo.filter(|change| !change.kept) {
-                repo.set_ref(&change.name, &change.new)?;
-            }
-            repo.sync_refs()?;
         }
         Ok(())
     }
 
-    /// Lets only one import write to each repository.
-    fn lock(&self) -> Result<Vec<File>> {
-        let repos: BTreeMap<&RepoId, &PlainRepo> =
-            self.repos.iter().map(|(repo, _)| (&repo.id, repo)).collect();
-        repos.into_iter().map(|(id, repo)| repo.lock().doing(|| format!("lock {id}"))).collect()
-    }
-
-    fn store_blobs(&self, progress: BundleProgress<'_>) -> Result<()> {
+    fn store_blobs(&self, intakes: &BTreeMap<RepoId, Intake>, progress: BundleProgress<'_>) -> Result<()> {
         let root = self.cache.path();
         let on_disk = |job: &Job<'_>| job.facts.size.next_multiple_of(DISK_BLOCK);
-        let left = AtomicU64::new(self.jobs.iter().map(on_disk).sum());
+        let (stored, jobs): (Vec<_>, Vec<_>) =
+            self.jobs.iter().partition(|job| intakes[&job.repo].has_blob(job.etag, job.facts.size));
+        progress(stored.iter().map(|job| job.facts.size).sum());
+        let left = AtomicU64::new(jobs.iter().copied().map(on_disk).sum());
         require_space(root, left.load(Ordering::Relaxed))?;
-        for (repo, _) in &self.repos {
-            fs::create_dir_all(repo.dir().join("blobs"))?;
-        }
-        let (small, large): (Vec<&Job<'_>>, Vec<_>) =
-            self.jobs.iter().partition(|job| job.facts.size <= SMALL);
+        let (small, large): (Vec<_>, Vec<_>) = jobs.into_iter().partition(|job| job.facts.size <= SMALL);
         for (threads, jobs) in [(SMALL_THREADS, small), (LARGE_THREADS, large)] {
             let stored = until_error(threads, &jobs, |job| {
-                self.store(job, progress)?;
+                self.store(&intakes[&job.repo], job, progress)?;
                 left.fetch_sub(on_disk(job), Ordering::Relaxed);
                 Ok(())
             });
@@ -215,15 +214,12 @@ impl<'a> BundleImport<'a> {
         Ok(())
     }
 
-    fn store(&self, job: &Job<'_>, progress: BundleProgress<'_>) -> Result<()> {
-        // Nobody else uses this name, because the repository is locked.
-        let temporary = job.target.with_file_name(format!("{}{TEMPORARY}", job.etag));
-        let write = || {
-            let mut file = File::create(&temporary)?;
+    fn store(&self, intake: &Intake, job: &Job<'_>, progress: BundleProgress<'_>) -> Result<()> {
+        let stored = intake.store(job.etag, |file| {
             let mut sum = BlobSum::new(job.etag, job.facts.size);
             self.read(job, |data| {
                 sum.update(data);
-                file.write_all(data).doing(|| format!("write {}", temporary.display()))?;
+                file.write_all(data).doing(|| format!("write blob {} of {}", job.etag, job.repo))?;
                 progress(data.len() as u64);
                 Ok(())
             })?;
@@ -234,14 +230,9 @@ impl<'a> BundleImport<'a> {
                     format!("the content of blob {} is damaged", job.etag),
                 ));
             }
-            file.sync_all()?;
-            drop(file);
-            Ok(fs::rename(&temporary, &job.target)?)
-        };
-        write().map_err(|e| {
-            drop(fs::remove_file(&temporary));
-            if e.kind() == Kind::Corrupt { e.context(self.advice(job)) } else { e }
-        })
+            Ok(())
+        });
+        stored.map_err(|e| if e.kind() == Kind::Corrupt { e.context(self.advice(job)) } else { e })
     }
 
     /// What to do if the content of a blob is wrong.

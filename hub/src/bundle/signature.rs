@@ -75,8 +75,8 @@ impl Bundle {
         self.signature.is_some()
     }
 
-    /// Checks that the manifest is signed by one of these keys.
-    pub fn check_signature(&self, keys: &[BundleKey]) -> Result<()> {
+    /// Checks that the manifest is signed by one of these keys, and returns that.
+    pub fn check_signature(&self, keys: &[BundleKey]) -> Result<BundleKey> {
         let refused = |what: &str| Err(Error::new(Kind::Unauthorized, what.to_owned()));
         let Some(signature) = &self.signature else { return refused("the bundle is not signed") };
         let Ok(signature) = SignatureBox::from_string(signature) else {
@@ -85,8 +85,8 @@ impl Bundle {
         let is_by = |key: &BundleKey| {
             minisign::verify(&key.0, &signature, Cursor::new(&self.manifest), true, false, false).is_ok()
         };
-        if keys.iter().any(is_by) {
-            return Ok(());
+        if let Some(key) = keys.iter().find(|key| is_by(key)) {
+            return Ok(key.clone());
         }
         match keys.iter().any(|key| key.0.keynum() == signature.keynum()) {
             true => refused("the manifest was changed after it was signed"),
@@ -113,7 +113,7 @@ mod tests {
             let bundle = Bundle { dir: PathBuf::new(), manifest: manifest.into(), signature };
             bundle.check_signature(keys).map_err(|e| e.to_string())
         };
-        assert_eq!(check("{}", Some(&signature), &[other.clone(), key.clone()]), Ok(()));
+        assert_eq!(check("{}", Some(&signature), &[other.clone(), key.clone()]), Ok(key.clone()));
         assert!(check("{}", Some(&signature), &[other]).unwrap_err().contains("another key"));
         assert!(check("{ }", Some(&signature), std::slice::from_ref(&key)).unwrap_err().contains("changed"));
         assert!(check("{}", Some("x"), std::slice::from_ref(&key)).unwrap_err().contains("damaged"));

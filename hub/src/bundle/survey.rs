@@ -2,10 +2,10 @@
 
 use super::manifest::{BundledFile, BundledRepo};
 use crate::cache::directory::hashing::open;
-use crate::cache::directory::{PlainCache, PlainFile, PlainRepo};
-use crate::layout::etag::git_oid;
+use crate::cache::directory::{PlainCache, PlainRepo, wait};
+use crate::cache::scan::CachedFile;
 use crate::layout::repo_id::RepoAt;
-use crate::layout::tree::{RepoFile, lfs_pointer};
+use crate::layout::tree::RepoFile;
 use hfcache_base::error::Context;
 use hfcache_base::{Error, Kind, Result};
 use serde_json::Value;
@@ -88,12 +88,8 @@ fn license(card: &str) -> Option<String> {
 }
 
 /// A file of which only the cache knows.
-fn described(file: &PlainFile) -> Option<RepoFile> {
-    let (path, size, etag) = (file.path.clone(), file.size, file.etag.clone()?);
-    Some(match etag.len() {
-        64 => RepoFile { path, size, oid: git_oid(lfs_pointer(&etag, size).as_bytes()), sha256: Some(etag) },
-        _ => RepoFile { path, size, oid: etag, sha256: None },
-    })
+fn described(file: &CachedFile) -> Option<RepoFile> {
+    Some(RepoFile::of_blob(file.path.clone(), file.etag.clone()?, file.size))
 }
 
 impl Survey {
@@ -113,21 +109,21 @@ impl Survey {
     fn add(&mut self, repo: &PlainRepo, commit: String, partial: bool) -> Result<()> {
         let refs = repo.refs()?.into_iter().filter(|(_, at)| *at == commit).map(|(name, _)| name).collect();
         let held = repo.files(&commit)?;
-        let tree = repo.tree(&commit)?;
+        let tree = wait(repo.repo.tree(&commit))?;
         let card = held.iter().find(|file| file.path == "README.md");
         let card = card.map(read_start).transpose()?.unwrap_or_default();
         let about = tree.as_ref().map(|tree| tree.about.clone()).unwrap_or_default();
         let complete_list = tree.is_some();
-        let unknown = |file: &PlainFile| {
+        let unknown = |file: &CachedFile| {
             not_found(format!("the hash of {} is unknown; download the repository again", file.path))
         };
         let listed = match tree {
-            Some(tree) => tree.files,
+            Some(tree) => tree.files.clone(),
             None => {
                 held.iter().map(|file| described(file).ok_or_else(|| unknown(file))).collect::<Result<_>>()?
             }
         };
-        let mut held: BTreeMap<String, PlainFile> =
+        let mut held: BTreeMap<String, CachedFile> =
             held.into_iter().map(|file| (file.path.clone(), file)).collect();
         let files: Vec<BundledFile> =
             listed.into_iter().map(|file| self.file(repo, file, &mut held)).collect();
@@ -143,7 +139,7 @@ impl Survey {
                 files.len(),
             )));
         }
-        let absent = repo.absent(&commit)?;
+        let absent = wait(repo.repo.absent(&commit))?;
         self.repositories.push(BundledRepo {
             kind: repo.id.kind,
             name: repo.id.name.clone(),
@@ -163,7 +159,7 @@ impl Survey {
         &mut self,
         repo: &PlainRepo,
         file: RepoFile,
-        held: &mut BTreeMap<String, PlainFile>,
+        held: &mut BTreeMap<String, CachedFile>,
     ) -> BundledFile {
         let lfs = file.sha256.is_some();
         let content = held.remove(&file.path);
@@ -182,7 +178,7 @@ impl Survey {
     }
 }
 
-fn read_start(file: &PlainFile) -> Result<String> {
+fn read_start(file: &CachedFile) -> Result<String> {
     let mut text = Vec::new();
     open(&file.content)?.take(CARD_MAX).read_to_end(&mut text)?;
     Ok(String::from_utf8_lossy(&text).into_owned())

@@ -5,12 +5,17 @@ use super::interest::Interest;
 use super::message::{Reply, WantedFile};
 use super::pieces::{Pieces, Source};
 use crate::cache::cluster::content::Content;
-use crate::cache::cluster::store::{Draft, Store};
+use crate::cache::cluster::draft::Draft;
+use crate::cache::cluster::store::Store;
+use crate::cache::io::Locked;
+use crate::cache::repo::Repo;
 use crate::http::refusal::Refusal;
 use crate::layout::etag::Naming;
+use crate::layout::paths::RepoLock;
 use crate::layout::repo_id::RepoId;
 use bytes::Bytes;
 use hfcache_base::{Error, Result};
+use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -20,6 +25,18 @@ use tokio::time::timeout;
 const SAVE_EVERY: u64 = 16 << 20;
 /// How long a call waits for bytes. Shorter than the patience of clients.
 const WAIT_MAX: Duration = Duration::from_secs(4);
+
+/// How long a client that has the lock of a blob may write nothing. Shorter than the patience of clients.
+const CLIENT_SILENCE_MAX: Duration = Duration::from_secs(3);
+
+/// A file that a gateway is downloading.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Download {
+    pub repo: RepoId,
+    pub path: String,
+    pub done: u64,
+    pub size: u64,
+}
 
 #[derive(Clone, Default)]
 struct Progress {
@@ -50,6 +67,8 @@ impl From<Error> for Trouble {
 
 /// A download in progress. If it ends because nobody waits, the next one continues it.
 pub(crate) struct Fetch {
+    repo: RepoId,
+    path: String,
     size: u64,
     progress: watch::Receiver<Progress>,
     interest: Interest,
@@ -64,7 +83,8 @@ impl Fetch {
     ) -> Self {
         let (report, progress) = watch::channel(Progress::default());
         let interest = Interest::default();
-        let fetch = Self { size: source.file.size, progress, interest: interest.clone() };
+        let (repo, path) = (source.repo.clone(), source.file.path.clone());
+        let fetch = Self { repo, path, size: source.file.size, progress, interest: interest.clone() };
         tokio::spawn(async move {
             let source = Arc::new(source);
             let end = interest.run(download(&store, &source, &report)).await;
@@ -82,6 +102,19 @@ impl Fetch {
             report.send_modify(|progress| progress.end = Some(end));
         });
         fetch
+    }
+
+    pub(crate) fn download(&self) -> Download {
+        Download {
+            repo: self.repo.clone(),
+            path: self.path.clone(),
+            done: self.progress.borrow().done,
+            size: self.size,
+        }
+    }
+
+    pub(crate) fn left(&self) -> u64 {
+        self.size.saturating_sub(self.progress.borrow().done)
     }
 
     /// Waits for bytes after `offset` and returns at most `max` of them.
@@ -113,19 +146,53 @@ async fn download(
     source: &Arc<Source>,
     report: &watch::Sender<Progress>,
 ) -> Result<(), Trouble> {
-    let Source { repo, file, .. } = source.as_ref();
-    let etag = file.etag();
-    // Also excludes clients that download through the mount, and other gateways.
-    let _lock = store.lock_blob(repo, etag).await?;
-    if !store.has_blob(repo, etag).await? {
-        let mut draft = store.resume(repo, etag).await?;
-        if !is_downloaded(&mut draft, source, report).await? {
-            draft.remove();
-            return Err(Trouble::Damaged);
+    let (repo, etag) = (store.repo(&source.repo), source.file.etag());
+    if repo.blob(etag).await?.is_none() {
+        let _lock = repo.lock(RepoLock::Download(etag)).await?;
+        let _of_clients = match store.managed().await? {
+            Some(_) => None,
+            None => wait_for_client(&repo, etag).await?,
+        };
+        // A list of files proves nothing, so content is only taken from where everybody may read it.
+        if repo.blob(etag).await?.is_none() && !store.copy_twin(&store.as_user(None), &repo.id, etag).await? {
+            let mut draft = store.resume(&repo.id, etag).await?;
+            if !is_downloaded(&mut draft, source, report).await? {
+                draft.remove();
+                return Err(Trouble::Damaged);
+            }
+            store.keep_blob(draft, &repo.id, etag).await?;
         }
-        draft.publish().await?;
     }
-    Ok(store.link(repo, &file.commit, &file.path, etag).await?)
+    Ok(link(&repo, &source.file).await?)
+}
+
+/// Puts a blob that has arrived into the snapshot, also at other paths with this content: clients do not ask for it twice.
+pub(crate) async fn link(repo: &Repo, file: &WantedFile) -> Result<()> {
+    let WantedFile { commit, path, .. } = file;
+    repo.link(commit, path, file.etag()).await?;
+    let tree = repo.tree(commit).await?.unwrap_or_default();
+    let same = tree.files.iter().filter(|other| other.etag() == file.etag() && other.path != *path);
+    repo.link_all_here(commit, same.collect()).await?;
+    repo.advance(commit).await
+}
+
+/// Takes the lock of clients that download through the mount. Waits for one that has it only as long as its file grows, because it
+/// may be waiting for this very download.
+async fn wait_for_client(repo: &Repo, etag: &str) -> Result<Option<Locked>> {
+    let mut lock = std::pin::pin!(repo.lock(RepoLock::Client(etag)));
+    let mut before = None;
+    loop {
+        if let Ok(lock) = timeout(CLIENT_SILENCE_MAX / 2, &mut lock).await {
+            return lock.map(Some);
+        }
+        let mut written = 0;
+        for (name, _) in repo.unfinished().await?.into_iter().filter(|(_, of)| of == etag) {
+            written += repo.io.stat(&repo.id.blob_path(&name)).await?.map_or(0, |file| file.size);
+        }
+        if before.replace(written) == Some(written) {
+            return Ok(None);
+        }
+    }
 }
 
 /// Downloads what is missing, and returns whether the whole file has the right hash.

@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 
 /// The first cluster version in which nodes understand these calls.
 pub(crate) const SINCE: u8 = 5;
+/// The same for [`Request::Preview`].
+pub(crate) const PREVIEW_SINCE: u8 = 9;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
@@ -24,6 +26,8 @@ pub(crate) enum Request {
     ResolveFor { repo: String, revision: String, visitor: Visitor },
     /// Like `Fetch`, with the token of a user.
     FetchWith { token: Token, file: WantedFile, damages: Option<u32>, offset: u64, max: u32 },
+    /// Like `Resolve`, but store nothing. The body of the reply has the list of files.
+    Preview { repo: String, revision: String, token: Option<Token> },
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -131,7 +135,12 @@ mod tests {
             resolve,
             Request::Fetch { file: file(), damages: Some(1), offset: 5, max: 100 },
             Request::ResolveFor { repo: "models--acme--tiny".into(), revision: "main".into(), visitor },
-            Request::FetchWith { token, file: file(), damages: None, offset: 5, max: 100 },
+            Request::FetchWith { token: token.clone(), file: file(), damages: None, offset: 5, max: 100 },
+            Request::Preview {
+                repo: "models--acme--tiny".into(),
+                revision: "main".into(),
+                token: Some(token),
+            },
         ];
         assert!(!format!("{requests:?}").contains("hf_a"), "tokens are never logged");
         golden.variants("request", requests, |request| request);

@@ -3,13 +3,10 @@
 use super::message::WantedFile;
 use super::visitor::Token;
 use super::{Arrival, Gateways};
-use crate::access::User;
-use crate::cache::cluster::Repo;
-use crate::cache::cluster::content::Content;
-use crate::cache::cluster::node_files::NodeFiles;
+use crate::cache::cluster::store::Store;
 use crate::http::body::{Pieces, Sender};
 use crate::http::refusal::Refusal;
-use hfcache_base::{Error, InodeId, Kind, Result};
+use hfcache_base::{Error, Kind, Result};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,8 +21,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// A file that is on its way.
 pub(crate) struct Relay {
     pub(crate) gateways: Arc<Gateways>,
-    pub(crate) files: Arc<NodeFiles>,
-    pub(crate) root: InodeId,
+    /// That of root: permissions were checked when the request arrived.
+    pub(crate) store: Store,
     pub(crate) file: WantedFile,
     /// The client's own.
     pub(crate) token: Option<Token>,
@@ -65,7 +62,7 @@ impl Relay {
         loop {
             let (done, damages, next) = match arrival {
                 Arrival::Some { done, damages, next } => (done, damages, next),
-                Arrival::Stored => return self.stored().await?.send_to(sender, range).await,
+                Arrival::Stored => return self.send_stored(sender, range).await,
                 Arrival::Damaged => {
                     damaged();
                     return Err(Error::new(Kind::Corrupt, "the upstream Hub sent damaged content"));
@@ -82,16 +79,15 @@ impl Relay {
         }
     }
 
-    /// The file, which is in the cache now.
-    async fn stored(&self) -> Result<Content> {
-        // Permissions were checked when the request arrived.
-        let user = User::SUPERUSER;
-        let repo = Repo::find(&self.files, self.root, Some(&user), &self.file.check()?).await?;
-        let blob = match &repo {
-            Some(repo) => repo.file(&self.file.commit, &self.file.path).await?,
-            None => None,
-        };
+    /// Sends from the file, which is in the cache now.
+    async fn send_stored(&self, sender: &Sender, range: Range<u64>) -> Result<()> {
+        let (store, etag) = (&self.store, self.file.etag());
+        let blob = store.readable(store.repo(&self.file.check()?).blob(etag).await?).await?;
         let blob = blob.ok_or_else(|| Error::new(Kind::NotFound, "the file was removed"))?;
-        Content::open(&self.files, blob.attr.ino).await
+        // A client of the mount may have stored it.
+        if !store.files.has_hash(&blob, etag).await? {
+            return Err(Error::new(Kind::Corrupt, "the file in the cache has another hash"));
+        }
+        store.open(&blob).await?.send_to(sender, &blob, range).await
     }
 }

@@ -1,24 +1,26 @@
 //! What a node does for others, if it is a gateway.
 
-use super::fetch::{Fetch, Trouble, key};
+use super::BUSY;
+use super::fetch::{Download, Fetch, Trouble, key, link};
 use super::interest::Interest;
 use super::message::{Reply, Request, WantedFile};
 use super::pieces::Source;
+use super::rules::Rules;
 use super::upstream::{Upstream, UpstreamOptions};
 use super::visitor::Visitor;
-use crate::access::User;
-use crate::cache::cluster::Repo;
-use crate::cache::cluster::node_files::NodeFiles;
 use crate::cache::cluster::store::Store;
-use crate::gateway::rules::Rules;
 use crate::http::refusal::Refusal;
+use crate::layout::origin::{CommitSource, Origin};
+use crate::layout::paths::RepoLock;
 use crate::layout::repo_id::{RepoId, is_commit};
+use crate::layout::tree::tree_file;
 use crate::threads::within_descriptors;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
-use hfcache_base::seam::{Answer, Service};
+use hfcache_base::limits::CALL_BODY_MAX;
+use hfcache_base::seam::{Answer, Clock, Service};
 use hfcache_base::{Error, InodeId, Kind, NodeId, Result, wire};
 use hfcache_files::Files;
 use hyper::StatusCode;
@@ -38,46 +40,64 @@ const DAMAGE_PAUSE: Duration = Duration::from_secs(600);
 /// How long to remember damaged files. Longer than any download.
 const DAMAGE_AGE_MAX: Duration = Duration::from_secs(7 * 86_400);
 
+/// How long a download that has found no space counts as waiting for it.
+const STALLED_AGE_MAX: Duration = Duration::from_secs(30);
+
 type Resolving = Shared<BoxFuture<'static, Result<String, Refusal>>>;
 
 /// Handles the calls of [`super::Gateways`].
-struct Gateway {
+pub struct Gateway {
     me: Weak<Self>,
     /// `None` if this node cannot download anything.
     upstream: Option<Arc<Upstream>>,
     rules: Rules,
-    files: Arc<NodeFiles>,
-    root: InodeId,
+    /// The cluster itself owns what it downloads.
+    store: Store,
+    clock: Arc<dyn Clock>,
     fetches: Mutex<HashMap<String, Arc<Fetch>>>,
     resolving: Mutex<HashMap<String, (Resolving, Interest)>>,
+    /// Downloads that have found no space, with the bytes that they lack, and when.
+    stalled: Mutex<HashMap<String, (u64, Instant)>>,
     /// How often each blob was damaged, and when last.
     damaged: Mutex<HashMap<String, (u32, Instant)>>,
 }
 
-/// The service for other nodes. Without `upstream`, it only says that this node is no gateway. `root` is the directory that
-/// contains the cache.
-pub fn gateway(upstream: Option<UpstreamOptions>, files: &Files, root: InodeId) -> Result<Arc<dyn Service>> {
-    let rules = Rules::new(&upstream.as_ref().map(|options| options.rules.clone()).unwrap_or_default())?;
-    Ok(Gateway::new(upstream.map(Upstream::new).transpose()?, rules, NodeFiles::new(files), root))
-}
-
 impl Gateway {
-    fn new(upstream: Option<Upstream>, rules: Rules, files: Arc<NodeFiles>, root: InodeId) -> Arc<Self> {
-        Arc::new_cyclic(|me| Self {
+    /// Without `upstream`, it only says that this node is no gateway. `root` is the directory that contains the cache.
+    pub fn new(
+        upstream: Option<UpstreamOptions>,
+        files: &Files,
+        root: InodeId,
+        clock: Arc<dyn Clock>,
+    ) -> Result<Arc<Self>> {
+        let rules = Rules::new(&upstream.as_ref().map(|options| options.rules.clone()).unwrap_or_default())?;
+        let upstream = upstream.map(Upstream::new).transpose()?.map(Arc::new);
+        Ok(Arc::new_cyclic(|me| Self {
             me: me.clone(),
-            upstream: upstream.map(Arc::new),
+            upstream,
             rules,
-            files,
-            root,
+            store: Store::new(files, root),
+            clock,
             fetches: Mutex::default(),
             resolving: Mutex::default(),
+            stalled: Mutex::default(),
             damaged: Mutex::default(),
-        })
+        }))
     }
 
-    /// The cluster itself owns what it downloads.
-    fn store(&self) -> Store {
-        Store::new(&self.files, self.root, Some(&User::SUPERUSER))
+    /// What this node is downloading.
+    pub fn downloads(&self) -> Vec<Download> {
+        self.fetches.lock().values().map(|fetch| fetch.download()).collect()
+    }
+
+    /// How many more bytes its downloads will store.
+    pub fn space_needed(&self) -> u64 {
+        let mut needed = self.stalled.lock().clone();
+        needed.retain(|_, (_, since)| since.elapsed() < STALLED_AGE_MAX);
+        needed.extend(
+            self.fetches.lock().iter().map(|(key, fetch)| (key.clone(), (fetch.left(), Instant::now()))),
+        );
+        needed.values().fold(0, |sum, (bytes, _)| sum.saturating_add(*bytes))
     }
 
     /// Many may ask for the same revision at once. The upstream Hub is asked once.
@@ -123,27 +143,38 @@ impl Gateway {
         }
         let (commit, about) = upstream.describe(id, revision).await?;
         self.rules.check(id, &about, None)?;
-        let user = User::SUPERUSER;
-        let is_known = match Repo::find(&self.files, self.root, Some(&user), id).await? {
-            Some(repo) => repo.known_tree(&commit).await?.is_some_and(|tree| !tree.about.is_null()),
-            None => false,
-        };
-        let store = self.store();
-        if !is_known {
-            // A long list takes longer than any client waits, and cannot be continued. Their next attempt finds it.
-            let _to_the_end = interest.map(Interest::show);
-            store.put_tree(id, &commit, &upstream.tree(id, &commit, about).await?).await?;
+        // A long list takes longer than any client waits, and cannot be continued. Their next attempt finds it.
+        let _to_the_end = interest.map(Interest::show);
+        let repo = self.store.repo(id);
+        if repo.tree(&commit).await?.is_none_or(|tree| tree.about.is_null()) {
+            let tree = upstream.tree(id, &commit, about).await?;
+            let source = CommitSource::Upstream { url: upstream.url() };
+            repo.record_origin(&commit, &Origin::new(source, None, self.clock.wall())).await?;
+            repo.put_tree(&commit, &tree).await?;
+        }
+        let lock = repo.lock(RepoLock::Commit).await?;
+        // Somebody may have uploaded a commit meanwhile.
+        if let Some(commit) = self.uploaded(id, revision).await? {
+            return Ok(commit);
         }
         if !is_commit(revision) {
-            let lock = store.lock(id).await?;
-            // Somebody may have uploaded a commit meanwhile.
-            if let Some(commit) = self.uploaded(id, revision).await? {
-                return Ok(commit);
-            }
-            // Also if it is the same commit: the time of the file says when the branch was checked.
-            store.finish_ref(lock, id, revision, &commit).await?;
+            repo.follow_upstream(&lock, revision, &commit).await?;
         }
         Ok(commit)
+    }
+
+    /// What the upstream Hub has, without storing anything.
+    async fn preview(&self, upstream: &Upstream, id: &RepoId, revision: &str) -> Result<Answer, Refusal> {
+        let (commit, about) = upstream.describe(id, revision).await?;
+        self.rules.check(id, &about, None)?;
+        let body = tree_file(&upstream.tree(id, &commit, about).await?);
+        if body.len() > CALL_BODY_MAX {
+            return Err(Refusal::new(
+                StatusCode::BAD_GATEWAY,
+                format!("{id} has too many files to list them"),
+            ));
+        }
+        Ok(Answer { body: body.into(), ..answer(&Reply::Commit(commit)) })
     }
 
     /// Stores a commit for a user, if the upstream Hub shows it to them. From then on, they may use the repository.
@@ -163,12 +194,12 @@ impl Gateway {
             Err(refusal) => {
                 // Other errors have other reasons, such as a token that has expired.
                 if refusal.is_final() {
-                    self.store().expel(id, visitor.uid).await?;
+                    self.store.expel(id, visitor.uid).await?;
                 }
                 return Err(refusal);
             }
         }
-        self.store().admit(id, visitor.uid).await?;
+        self.store.admit(id, visitor.uid).await?;
         self.store_commit(&upstream, id, revision, None).await
     }
 
@@ -177,11 +208,7 @@ impl Gateway {
         if !self.rules.has_licenses() {
             return Ok(Value::Null);
         }
-        let user = User::SUPERUSER;
-        let known = match Repo::find(&self.files, self.root, Some(&user), id).await? {
-            Some(repo) => repo.known_tree(commit).await?.map(|mut tree| tree.about["info"].take()),
-            None => None,
-        };
+        let known = self.store.repo(id).tree(commit).await?.map(|tree| tree.about["info"].clone());
         match known.filter(|about| !about.is_null()) {
             Some(about) => Ok(about),
             None => Ok(upstream.describe(id, commit).await?.1),
@@ -191,12 +218,11 @@ impl Gateway {
     /// The commit of a revision if the repository was uploaded to this cluster. Another one of the same name elsewhere does not
     /// matter then.
     async fn uploaded(&self, id: &RepoId, revision: &str) -> Result<Option<String>, Refusal> {
-        let user = User::SUPERUSER;
-        let Some(repo) = Repo::find(&self.files, self.root, Some(&user), id).await? else { return Ok(None) };
+        let Some(repo) = self.store.held(id).await? else { return Ok(None) };
         let wanted = repo.commit(revision).await?;
         let main = repo.commit("main").await?.filter(|main| wanted.as_ref() != Some(main));
         for commit in [wanted.clone(), main].into_iter().flatten() {
-            if repo.known_tree(&commit).await?.is_some_and(|tree| tree.is_local()) {
+            if repo.tree(&commit).await?.is_some_and(|tree| tree.is_local()) {
                 return wanted.map(Some).ok_or_else(|| Refusal::no_revision(id, revision));
             }
         }
@@ -238,16 +264,17 @@ impl Gateway {
                     };
                     let source =
                         Source { upstream: Arc::clone(upstream), repo: repo.clone(), file: file.clone() };
-                    let fetch = Arc::new(Fetch::start(self.store(), source, over));
+                    let fetch = Arc::new(Fetch::start(self.store.clone(), source, over));
                     fetches.insert(key, Arc::clone(&fetch));
                     fetch
                 }
             }
         };
         let (reply, body) = fetch.read(offset, max, damages).await?;
-        if matches!(reply, Reply::Stored) {
-            // The download may have begun for another file with the same content.
-            self.store().link(&repo, &file.commit, &file.path, file.etag()).await?;
+        let repo = self.store.repo(&repo);
+        // The download may have begun for another commit with the same content.
+        if matches!(reply, Reply::Stored) && !repo.has_file(&file.commit, &file.path).await? {
+            link(&repo, &file).await?;
         }
         Ok(Answer { head: wire::encode(&reply).into(), body })
     }
@@ -255,7 +282,7 @@ impl Gateway {
     /// Why a download must not start.
     fn refuse(&self, key: &str, running: usize, file: &WantedFile) -> Option<Refusal> {
         if running >= within_descriptors(FETCHES_MAX, DESCRIPTORS_PER_FETCH) {
-            return Some(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "too many downloads at a time"));
+            return Some(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, BUSY));
         }
         let mut damaged = self.damaged.lock();
         damaged.retain(|_, (_, last)| last.elapsed() < DAMAGE_AGE_MAX);
@@ -269,7 +296,13 @@ impl Gateway {
     }
 
     fn ended(&self, key: &str, end: &Result<(), Trouble>) {
-        self.fetches.lock().remove(key);
+        let left = self.fetches.lock().remove(key).map_or(0, |fetch| fetch.left());
+        let mut stalled = self.stalled.lock();
+        stalled.retain(|other, (_, since)| other != key && since.elapsed() < STALLED_AGE_MAX);
+        if matches!(end, Err(Trouble::Refused(refusal)) if refusal.is_full()) {
+            stalled.insert(key.to_owned(), (left, Instant::now()));
+        }
+        drop(stalled);
         if let Err(Trouble::Damaged) = end {
             let mut damaged = self.damaged.lock();
             let (times, last) = damaged.entry(key.to_owned()).or_insert((0, Instant::now()));
@@ -303,6 +336,14 @@ impl Service for Gateway {
             }
             Request::ResolveFor { repo, revision, visitor } => {
                 found(self.resolve_for(upstream, &repo_id(&repo)?, &revision, &visitor).await)
+            }
+            Request::Preview { repo, revision, token } => {
+                let upstream =
+                    token.map_or_else(|| upstream.as_ref().clone(), |token| upstream.with_token(&token));
+                match self.preview(&upstream, &repo_id(&repo)?, &revision).await {
+                    Ok(found) => return Ok(found),
+                    Err(refusal) => Reply::Refused(refusal.into()),
+                }
             }
             Request::FetchWith { token, file, damages, offset, max } => {
                 let upstream = Arc::new(upstream.with_token(&token));

@@ -97,6 +97,11 @@ impl Upstream {
         self.base.host_str().unwrap_or_default()
     }
 
+    /// The address, without a password.
+    pub(crate) fn url(&self) -> String {
+        format!("{}{}", self.base.origin().ascii_serialization(), self.base.path().trim_end_matches('/'))
+    }
+
     /// The address of a path below the base. Encodes each name, also slashes in it.
     fn address<'a>(&self, path: impl IntoIterator<Item = &'a str>) -> Url {
         let mut url = self.base.clone();

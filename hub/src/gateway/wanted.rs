@@ -4,20 +4,17 @@
 
 use crate::access::{NOBODY, User};
 use crate::cache::cluster::store::Store;
-use crate::cache::directory::{PlainCache, names, read_small};
+use crate::cache::directory::{PlainCache, wait};
+use crate::cache::io::CacheIo;
+use crate::layout::paths::{RECORD_MAX, WANTED};
 use crate::layout::repo_id::{RepoId, split_path};
-use hfcache_base::Result;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::HashMap;
+use std::io;
 use std::time::{Duration, Instant, SystemTime};
-use std::{fs, io};
 
-/// Directory of the cache with these files.
-pub(crate) const DIRECTORY: &str = ".wanted";
-/// Largest file to read. Names are much shorter, but all users can write there.
-const RECORD_MAX: u64 = 64 << 10;
 /// How often to record the same.
 const EVERY: Duration = Duration::from_secs(600);
 /// Most requests to remember as recorded.
@@ -58,17 +55,13 @@ impl WantedList {
         noted.insert((directory.clone(), uid), Instant::now());
         let wanted = Wanted { revision: revision.to_owned(), path: path.map(str::to_owned) };
         tokio::spawn(async move {
-            if let Err(error) = write(&store, &directory, uid, &wanted).await {
+            // Two strings always have a JSON form.
+            let json = serde_json::to_vec(&wanted).unwrap_or_default();
+            if let Err(error) = store.put(&format!("{WANTED}/{directory}/{uid}.json"), &json).await {
                 tracing::warn!(repo = directory, error = %error, "record a request for a missing repository");
             }
         });
     }
-}
-
-async fn write(store: &Store, directory: &str, uid: u32, wanted: &Wanted) -> Result<()> {
-    let dir = store.dir(&[DIRECTORY, directory]).await?;
-    // Two strings always have a JSON form.
-    store.put(&dir, &format!("{uid}.json"), &serde_json::to_vec(wanted).unwrap_or_default()).await
 }
 
 /// What is missing, and who wants it.
@@ -82,18 +75,19 @@ pub struct WantedRepo {
 
 /// Reads the list from a cache in an ordinary directory, the newest requests first.
 pub fn read_wanted(cache: &PlainCache) -> io::Result<Vec<WantedRepo>> {
-    let top = cache.path().join(DIRECTORY);
-    let mut found = Vec::new();
-    for directory in names(&top)? {
+    let (io, mut found) = (cache.io(), Vec::new());
+    for directory in wait(io.names(WANTED))? {
         let Some(repo) = RepoId::from_directory(directory.as_bytes()) else { continue };
-        for name in names(&top.join(&directory))? {
-            let path = top.join(&directory).join(&name);
+        for name in wait(io.names(&format!("{WANTED}/{directory}")))? {
+            let path = format!("{WANTED}/{directory}/{name}");
             let Some(uid) = name.strip_suffix(".json").and_then(|uid| uid.parse().ok()) else { continue };
             // Somebody may remove it at the same time.
-            let Ok(Some(text)) = read_small(&path, RECORD_MAX) else { continue };
+            let (Ok(Some(text)), Ok(Some(stat))) = (wait(io.read(&path, RECORD_MAX)), wait(io.stat(&path)))
+            else {
+                continue;
+            };
             let Ok(wanted) = serde_json::from_slice(&text) else { continue };
-            let time =
-                fs::metadata(&path).and_then(|about| about.modified()).unwrap_or(SystemTime::UNIX_EPOCH);
+            let time = SystemTime::UNIX_EPOCH + Duration::from_nanos(stat.modified.0.max(0).unsigned_abs());
             found.push(WantedRepo { repo: repo.clone(), uid, wanted, time });
         }
     }
@@ -103,8 +97,5 @@ pub fn read_wanted(cache: &PlainCache) -> io::Result<Vec<WantedRepo>> {
 
 /// Empties the list.
 pub fn clear_wanted(cache: &PlainCache) -> io::Result<()> {
-    match fs::remove_dir_all(cache.path().join(DIRECTORY)) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
+    wait(cache.io().remove_all(WANTED))
 }

@@ -2,7 +2,9 @@
 
 use crate::access::User;
 use crate::gateway::visitor::{Token, Visitor};
+use crate::http::mounted::Mounted;
 use crate::http::response::text;
+use crate::layout::repo_id::RepoId;
 use hyper::header::{AUTHORIZATION, HOST};
 use hyper::http::request::Parts;
 use std::net::IpAddr;
@@ -26,7 +28,16 @@ impl Connection {
 /// The endpoint as the client calls it, whatever its name for this node. Clients refuse answers that lead elsewhere.
 pub(crate) fn endpoint(head: &Parts) -> String {
     let scheme = if Connection::of(head).is_encrypted { "https" } else { "http" };
-    format!("{scheme}://{}", text(head, HOST).unwrap_or("localhost"))
+    let prefix = Mounted::of(head).map_or("", Mounted::prefix);
+    format!("{scheme}://{}{prefix}", text(head, HOST).unwrap_or("localhost"))
+}
+
+/// The page of a repository. Below a prefix, clients of version 0 take the name before the namespace for its kind.
+pub(crate) fn repo_url(head: &Parts, repo: &RepoId) -> String {
+    match Mounted::of(head) {
+        Some(_) => format!("{}/{}/{}", endpoint(head), repo.kind.plural(), repo.name),
+        None => format!("{}/{repo}", endpoint(head)),
+    }
 }
 
 /// The token that a client has sent.

@@ -56,14 +56,13 @@ fn groups(stream: &UnixStream) -> Result<Vec<u32>> {
 }
 
 /// The user who opened the other end of a TCP connection within this machine, from the kernel's list of sockets. `None` for
-/// other machines, and for root: a proxy that runs as root may pass on requests of anybody.
+/// other machines.
 pub(crate) fn of_tcp(client: SocketAddr, server: SocketAddr) -> Option<u32> {
     if !client.ip().to_canonical().is_loopback() && client.ip() != server.ip() {
         return None;
     }
     let tables = ["/proc/self/net/tcp", "/proc/self/net/tcp6"].map(std::fs::read_to_string);
-    let owner = tables.iter().flatten().find_map(|table| owner(table, client, server));
-    owner.filter(|uid| *uid != 0)
+    tables.iter().flatten().find_map(|table| owner(table, client, server))
 }
 
 /// The owner of the established connection from `local` to `remote`, in a table like `/proc/net/tcp`.

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 /// The code for a repository that only some may read.
 pub(crate) const GATED: &str = "GatedRepo";
+/// The code for a file that certainly does not exist.
+pub(crate) const NO_ENTRY: &str = "EntryNotFound";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Refusal {
@@ -19,10 +21,14 @@ pub(crate) struct Refusal {
     pub(crate) retry_after: Option<Duration>,
     /// There was no connection to the upstream Hub.
     pub(crate) is_offline: bool,
+    /// Also send the message as a warning, because many programs hide errors or replace their text.
+    pub(crate) is_shown: bool,
 }
 
+const README: &str = "README.md";
+
 /// What clients act on.
-const CODES: [&str; 4] = ["RepoNotFound", "RevisionNotFound", "EntryNotFound", "GatedRepo"];
+const CODES: [&str; 4] = ["RepoNotFound", "RevisionNotFound", NO_ENTRY, GATED];
 
 impl Refusal {
     pub(crate) fn new(status: StatusCode, message: impl Into<String>) -> Self {
@@ -33,6 +39,7 @@ impl Refusal {
             commit: None,
             retry_after: None,
             is_offline: false,
+            is_shown: false,
         }
     }
 
@@ -49,6 +56,10 @@ impl Refusal {
     /// Whether a later attempt may succeed.
     pub(crate) fn is_transient(&self) -> bool {
         self.status == StatusCode::SERVICE_UNAVAILABLE
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.status == StatusCode::INSUFFICIENT_STORAGE
     }
 
     /// Whether the other Hub knows who asks and says no. Proxies send the same status, but no code.
@@ -79,13 +90,47 @@ impl Refusal {
     }
 
     pub(crate) fn no_entry(repo: &RepoId, path: &str) -> Self {
-        Self::with_code("EntryNotFound", format!("{} has no {path} in the cache of this cluster", repo.name))
+        Self::with_code(NO_ENTRY, format!("{} has no {path} in the cache of this cluster", repo.name))
     }
 
-    /// The commit has this file, but the cluster does not. Without a code, clients look into their own cache.
-    pub(crate) fn not_held(repo: &RepoId, path: &str) -> Self {
+    /// A file that may exist, but cannot be used. Without a code, programs take it for optional and go on. With this one, clients
+    /// look into their own cache, and then fail.
+    pub(crate) fn unusable(message: String, is_optional: bool) -> Self {
+        Self { code: (!is_optional).then_some("RepoNotFound"), ..Self::new(StatusCode::NOT_FOUND, message) }
+    }
+
+    /// The commit has this file, but the cluster does not. Programs can do without the model card, and try other formats of
+    /// large files. Without another small one, they would silently use defaults.
+    pub(crate) fn not_held(repo: &RepoId, path: &str, is_large: bool) -> Self {
         let message = format!("{path} of {} has not been downloaded to this cluster", repo.name);
-        Self::new(StatusCode::NOT_FOUND, message)
+        Self::unusable(message, is_large || path == README)
+    }
+
+    /// Nobody knows whether the commit has this file.
+    pub(crate) fn unknown_file(repo: &RepoId, path: &str, is_optional: bool) -> Self {
+        let message =
+            format!("this cluster has only some files of {}, and does not know if {path} exists", repo.name);
+        Self::unusable(message, is_optional || path == README).recorded()
+    }
+
+    /// Nobody knows all files of the commit. After other codes, `snapshot_download` would return those that are in its cache.
+    pub(crate) fn unlisted(repo: &RepoId, is_whole: bool) -> Self {
+        let message = format!(
+            "this cluster does not know which files {} has; HF_HUB_OFFLINE=1 uses those that are in the mount",
+            repo.name
+        );
+        Self { code: is_whole.then_some("RevisionNotFound"), ..Self::new(StatusCode::NOT_FOUND, message) }
+            .recorded()
+    }
+
+    /// Says what to do about something that no gateway can download.
+    pub(crate) fn recorded(self) -> Self {
+        let advice = "Ask an administrator to import it; `hfcache wanted` shows them your request";
+        Self { message: format!("{}. {advice}", self.message), ..self }.shown()
+    }
+
+    pub(crate) fn shown(self) -> Self {
+        Self { is_shown: true, ..self }
     }
 
     pub(crate) fn in_commit(self, commit: &str) -> Self {
@@ -107,6 +152,8 @@ impl From<Error> for Refusal {
             kind if kind.is_full() => {
                 Self::new(StatusCode::INSUFFICIENT_STORAGE, format!("the shared cache is full: {error}"))
             }
+            Kind::NotPermitted => Self::new(StatusCode::FORBIDDEN, error.to_string()),
+            Kind::Changed => Self::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
             Kind::ReadOnly => Self::new(StatusCode::FORBIDDEN, "this node may only read the shared cache"),
             _ => {
                 tracing::warn!(error = %error, "answer a client of the Hub endpoint");

@@ -12,8 +12,7 @@ use serde_json::{Value, json};
 pub(crate) const REPO_COMMIT: HeaderName = HeaderName::from_static("x-repo-commit");
 pub(crate) const LINKED_ETAG: HeaderName = HeaderName::from_static("x-linked-etag");
 pub(crate) const LINKED_SIZE: HeaderName = HeaderName::from_static("x-linked-size");
-/// A topic and a message, which Python clients print once.
-pub(crate) const WARNING: HeaderName = HeaderName::from_static("x-hf-warning");
+const WARNING: HeaderName = HeaderName::from_static("x-hf-warning");
 pub(crate) const ERROR_CODE: HeaderName = HeaderName::from_static("x-error-code");
 pub(crate) const ERROR_MESSAGE: HeaderName = HeaderName::from_static("x-error-message");
 
@@ -31,11 +30,14 @@ pub(crate) fn json_response(status: StatusCode, answer: &Value) -> Response<HubB
 }
 
 pub(crate) fn refused(refusal: Refusal, is_known_user: bool) -> Response<HubBody> {
-    let Refusal { status, code, message, commit, retry_after, .. } = refusal;
+    let Refusal { status, code, message, commit, retry_after, is_shown, .. } = refusal;
     // Who is unknown may be somebody with more rights.
     let status =
         if status == StatusCode::FORBIDDEN && !is_known_user { StatusCode::UNAUTHORIZED } else { status };
     let mut response = json_response(status, &json!({ "error": message }));
+    if is_shown {
+        warn(&mut response, code.unwrap_or("missing"), &message);
+    }
     let headers = response.headers_mut();
     headers.insert(ERROR_MESSAGE, value(&message));
     if let Some(code) = code {
@@ -48,6 +50,11 @@ pub(crate) fn refused(refusal: Refusal, is_known_user: bool) -> Response<HubBody
         headers.insert(RETRY_AFTER, wait.as_secs().into());
     }
     response
+}
+
+/// Adds a message that Python clients print, once for each topic.
+pub(crate) fn warn(response: &mut Response<HubBody>, topic: &str, message: &str) {
+    response.headers_mut().append(WARNING, value(&format!("{topic}; {message}")));
 }
 
 /// A header with this text; characters that no header may contain are replaced.

@@ -4,6 +4,8 @@ use crate::access::User;
 use crate::api::Hub;
 use crate::http::admission::Gate;
 use crate::http::connection::Connection;
+use crate::http::interim::SharedStream;
+use crate::http::mounted::Mounted;
 use crate::http::peer;
 use crate::http::tls::Tls;
 use crate::threads::within_descriptors;
@@ -13,9 +15,11 @@ use hyper::Request;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
+use hyper::{Method, Version};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use std::convert::Infallible;
 use std::io::Result;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -43,6 +47,18 @@ pub struct TcpAccess {
     /// Where clients find the server, if they know it by a name. May be empty.
     pub url: String,
     pub tls: Option<Arc<Tls>>,
+    /// A file with a secret that only root can read.
+    pub root_secret: PathBuf,
+}
+
+/// Who is at the other end of a connection.
+#[derive(Default)]
+struct Peer {
+    user: Option<User>,
+    /// A proxy that runs as root may pass on requests of anybody. So root only counts with an address that proves this secret.
+    is_root: bool,
+    /// Lets a program on this machine do without the token, which would replace the user's own.
+    secret: Option<String>,
 }
 
 /// Serves clients on TCP. `identify` returns the user of the cluster with this uid on
@@ -53,7 +69,7 @@ pub async fn serve_tcp(
     access: TcpAccess,
     identify: impl Fn(u32) -> Option<User> + Clone + Send + 'static,
 ) -> Infallible {
-    let TcpAccess { token, url, tls } = access;
+    let TcpAccess { token, url, tls, root_secret } = access;
     let has_token = token.is_some();
     let mut clients = Clients::new(hub, Gate::of_tcp(token.as_deref(), &url));
     loop {
@@ -62,9 +78,18 @@ pub async fn serve_tcp(
             stream.set_nodelay(true)?;
             peer::keep_alive(&stream)?;
             let (server, identify) = (stream.local_addr()?, identify.clone());
-            let who = tokio::task::spawn_blocking(move || identify(peer::of_tcp(client, server)?));
+            let (token, root_secret) = (token.clone(), root_secret.clone());
+            let who = tokio::task::spawn_blocking(move || {
+                let uid = peer::of_tcp(client, server)?;
+                let secret = if uid == 0 { std::fs::read_to_string(root_secret).ok() } else { token };
+                Some(Peer {
+                    user: identify(uid),
+                    is_root: uid == 0,
+                    secret: secret.filter(|secret| !secret.is_empty()),
+                })
+            });
             let connection = Connection { client: Some(client.ip()), is_encrypted: tls.is_some(), has_token };
-            Ok((stream, connection, who.map(|who| who.ok().flatten())))
+            Ok((stream, connection, who.map(|who| who.ok().flatten().unwrap_or_default())))
         });
         match &tls {
             Some(tls) => {
@@ -93,7 +118,7 @@ pub async fn serve_unix(
         let place = clients.place().await;
         let accepted = listener.accept().await.and_then(|(stream, _)| {
             let user = identify(peer::of_unix(&stream)?);
-            Ok((ready(Ok(stream)), Connection::default(), ready(user)))
+            Ok((ready(Ok(stream)), Connection::default(), ready(Peer { user, ..Peer::default() })))
         });
         clients.serve(place, accepted).await;
     }
@@ -125,7 +150,7 @@ impl Clients {
         accepted: Result<(
             impl Future<Output = Result<S>> + Send + 'static,
             Connection,
-            impl Future<Output = Option<User>> + Send + 'static,
+            impl Future<Output = Peer> + Send + 'static,
         )>,
     ) {
         while self.connections.try_join_next().is_some() {}
@@ -135,7 +160,7 @@ impl Clients {
                 self.connections.spawn(async move {
                     let _place = place;
                     match stream.await {
-                        Ok(stream) => converse(&hub, stream, connection, who.await.as_ref(), &gate).await,
+                        Ok(stream) => converse(&hub, stream, connection, &who.await, &gate).await,
                         Err(error) => tracing::debug!(%error, "encrypt the connection of a client"),
                     }
                 });
@@ -153,15 +178,25 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     hub: &Hub,
     stream: S,
     connection: Connection,
-    user: Option<&User>,
+    peer: &Peer,
     gate: &Gate,
 ) {
+    let (stream, interim) = SharedStream::pair(stream);
     let service = service_fn(async |mut request: Request<Incoming>| {
-        if let Some(refused) = gate.refuse(&request, connection) {
+        let mounted = Mounted::take(&mut request);
+        let is_proven =
+            mounted.as_ref().zip(peer.secret.as_ref()).is_some_and(|(url, secret)| url.proves(secret));
+        if !is_proven && let Some(refused) = gate.refuse(&request, connection) {
             return Ok::<_, Infallible>(refused);
         }
-        request.extensions_mut().insert(connection);
-        Ok(hub.answer(user, request).await)
+        request
+            .extensions_mut()
+            .insert(Connection { has_token: connection.has_token && !is_proven, ..connection });
+        let may_wait = mounted.is_some()
+            && request.version() == Version::HTTP_11
+            && matches!(*request.method(), Method::HEAD | Method::GET);
+        let response = hub.answer(peer.user.as_ref().filter(|_| !peer.is_root || is_proven), request);
+        Ok(if may_wait { interim.keep_waiting(response).await } else { response.await })
     });
     let served = http1::Builder::new()
         .timer(TokioTimer::new())

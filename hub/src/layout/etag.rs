@@ -1,15 +1,26 @@
 //! How content is named: the Hub identifies LFS files by their sha256, and others by the id of their git object. Pure.
 
+use super::repo_id::is_hex;
 use data_encoding::HEXLOWER;
 use ring::digest::{Context, SHA256};
 use sha1::{Digest, Sha1};
+
+/// Largest file that git stores itself.
+pub(crate) const GIT_MAX: u64 = 10 << 20;
+/// How far git looks for a zero byte to recognize binary files.
+pub(crate) const TEXT_PROBE: u64 = 8_000;
 
 pub(crate) fn hex(digest: impl AsRef<[u8]>) -> String {
     HEXLOWER.encode(digest.as_ref())
 }
 
+/// Whether this can be the name of a blob.
+pub(crate) fn is_etag(text: &str) -> bool {
+    is_hex(text, 40) || is_hex(text, 64)
+}
+
 /// Which kind of name a blob has.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Naming {
     Sha256,
     Git,
@@ -18,6 +29,11 @@ pub(crate) enum Naming {
 impl Naming {
     pub(crate) fn of(etag: &str) -> Self {
         if etag.len() == 64 { Self::Sha256 } else { Self::Git }
+    }
+
+    /// What the Hub most likely uses for a file with this size and beginning. It takes large and binary files only as LFS files.
+    pub(crate) fn guess(size: u64, start: &[u8]) -> Self {
+        if size > GIT_MAX || start.contains(&0) { Self::Sha256 } else { Self::Git }
     }
 
     /// Starts the hash of a blob of this size.

@@ -2,7 +2,8 @@
 
 use hfcache_base::limits::{NAME_MAX, SYMLINK_MAX};
 use percent_encoding::percent_decode_str;
-use serde::{Deserialize, Serialize};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::str::FromStr;
 
@@ -51,6 +52,11 @@ impl RepoId {
         valid.then(|| Self { kind, name: name.to_owned() })
     }
 
+    /// The user or organization.
+    pub fn namespace(&self) -> Option<&str> {
+        self.name.split_once('/').map(|(namespace, _)| namespace)
+    }
+
     /// The name of its directory in the cache.
     pub fn directory(&self) -> String {
         format!("{}--{}", self.kind.plural(), self.name.replace('/', "--"))
@@ -60,6 +66,21 @@ impl RepoId {
     pub fn from_directory(name: &[u8]) -> Option<Self> {
         let (kind, name) = std::str::from_utf8(name).ok()?.split_once("--")?;
         Self::new(RepoKind::from_plural(kind)?, &name.replacen("--", "/", 1))
+    }
+}
+
+/// As the name of its directory.
+impl Serialize for RepoId {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&self.directory())
+    }
+}
+
+impl<'de> Deserialize<'de> for RepoId {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let directory = String::deserialize(deserializer)?;
+        Self::from_directory(directory.as_bytes())
+            .ok_or_else(|| D::Error::custom("invalid name of a repository"))
     }
 }
 
@@ -157,23 +178,6 @@ pub(crate) fn is_short_commit(text: &str) -> bool {
     (7..40).contains(&text.len()) && is_hex(text, text.len())
 }
 
-/// Where a symbolic link leads, as names from the directory of the cache. `dir` is the directory with the link. `None` if
-/// the target is absolute, because mount points differ, or outside of the cache.
-pub(crate) fn follow(dir: &[Vec<u8>], target: &[u8]) -> Option<Vec<Vec<u8>>> {
-    if target.first().is_none_or(|first| *first == b'/') {
-        return None;
-    }
-    let mut path = dir.to_vec();
-    for name in target.split(|b| *b == b'/') {
-        match name {
-            b"" | b"." => {}
-            b".." => drop(path.pop()?),
-            name => path.push(name.to_vec()),
-        }
-    }
-    Some(path)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -259,19 +263,6 @@ mod tests {
             assert_eq!(split_path(path), None, "{path:?}");
         }
         assert_eq!(split_path("onnx/mo del.onnx"), Some(vec!["onnx", "mo del.onnx"]));
-    }
-
-    #[test]
-    fn links_are_followed_within_the_cache() {
-        let path =
-            |text: &str| -> Vec<Vec<u8>> { text.split('/').map(|name| name.as_bytes().to_vec()).collect() };
-        let dir = path("models--a/snapshots/c0/onnx");
-        assert_eq!(follow(&dir, b"../../../blobs/e1"), Some(path("models--a/blobs/e1")));
-        assert_eq!(follow(&path("models--a/blobs"), b"../../blobs/e1/e1ff"), Some(path("blobs/e1/e1ff")));
-        assert_eq!(follow(&dir, b"./x//y"), Some(path("models--a/snapshots/c0/onnx/x/y")));
-        for target in ["", "/etc/passwd", "../../../../../secret"] {
-            assert_eq!(follow(&dir, target.as_bytes()), None, "{target}");
-        }
     }
 
     #[test]

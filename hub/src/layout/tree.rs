@@ -1,6 +1,6 @@
 //! The files of a repository at one commit, and how the Hub's API describes them. Pure.
 
-use crate::layout::etag::{git_oid, hex};
+use crate::layout::etag::{Naming, git_oid, hex};
 use crate::layout::repo_id::split_path;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -22,7 +22,8 @@ pub struct RepoFile {
 }
 
 /// All files of a commit, sorted by path, and what else is known about it.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(try_from = "KnownTree", into = "KnownTree")]
 pub(crate) struct Tree {
     pub(crate) files: Vec<RepoFile>,
     /// `info`: the description of the repository by the Hub that the commit comes from. `commit`: title, date and parent of a
@@ -61,34 +62,45 @@ struct KnownFile {
     lfs_size: Option<u64>,
 }
 
+impl TryFrom<KnownTree> for Tree {
+    type Error = &'static str;
+
+    fn try_from(tree: KnownTree) -> Result<Self, Self::Error> {
+        if tree.format_version != TREE_VERSION {
+            return Err("unknown version of a list of files");
+        }
+        let file = |(path, file): (String, KnownFile)| {
+            split_path(&path).ok_or("invalid path in a list of files")?;
+            let size = file.lfs_size.unwrap_or(file.size);
+            Ok::<_, Self::Error>(RepoFile { path, size, oid: file.blob_id, sha256: file.lfs_sha256 })
+        };
+        Ok(Self { files: tree.files.into_iter().map(file).collect::<Result<_, _>>()?, about: tree.about })
+    }
+}
+
+impl From<Tree> for KnownTree {
+    fn from(tree: Tree) -> Self {
+        let known = |RepoFile { path, size, oid, sha256 }| {
+            let lfs_size = sha256.as_ref().map(|_| size);
+            (path, KnownFile { size, blob_id: oid, lfs_sha256: sha256, lfs_size })
+        };
+        Self {
+            format_version: TREE_VERSION,
+            files: tree.files.into_iter().map(known).collect(),
+            about: tree.about,
+        }
+    }
+}
+
 /// Parses `trees/COMMIT.json`; `None` if it is damaged or has another version.
 pub(crate) fn parse_tree(json: &[u8]) -> Option<Tree> {
-    let tree: KnownTree = serde_json::from_slice(json).ok()?;
-    let file = |(path, file): (String, KnownFile)| {
-        split_path(&path)?;
-        let size = file.lfs_size.unwrap_or(file.size);
-        Some(RepoFile { path, size, oid: file.blob_id, sha256: file.lfs_sha256 })
-    };
-    let files = (tree.format_version == TREE_VERSION).then_some(tree.files)?;
-    Some(Tree { files: files.into_iter().map(file).collect::<Option<_>>()?, about: tree.about })
+    serde_json::from_slice(json).ok()
 }
 
 /// The content of `trees/COMMIT.json`.
 pub(crate) fn tree_file(tree: &Tree) -> Vec<u8> {
-    let known = |file: &RepoFile| {
-        let lfs_size = file.sha256.as_ref().map(|_| file.size);
-        let known = KnownFile {
-            size: file.size,
-            blob_id: file.oid.clone(),
-            lfs_sha256: file.sha256.clone(),
-            lfs_size,
-        };
-        (file.path.clone(), known)
-    };
-    let files = tree.files.iter().map(known).collect();
-    let known = KnownTree { format_version: TREE_VERSION, files, about: tree.about.clone() };
     // Text, numbers and JSON always have a JSON form.
-    serde_json::to_vec(&known).unwrap_or_default()
+    serde_json::to_vec(tree).unwrap_or_default()
 }
 
 /// What git stores instead of an LFS file.
@@ -100,6 +112,14 @@ impl RepoFile {
     /// A file that git knows by its pointer.
     pub(crate) fn lfs_file(path: String, sha256: String, size: u64) -> Self {
         Self { path, size, oid: git_oid(lfs_pointer(&sha256, size).as_bytes()), sha256: Some(sha256) }
+    }
+
+    /// A file of which only the name of its blob is known.
+    pub(crate) fn of_blob(path: String, etag: String, size: u64) -> Self {
+        match Naming::of(&etag) {
+            Naming::Sha256 => Self::lfs_file(path, etag, size),
+            Naming::Git => Self { path, size, oid: etag, sha256: None },
+        }
     }
 
     /// The name of its blob.

@@ -1,32 +1,28 @@
 //! New commits. A commit that refers to content that is not here is refused, and changes nothing.
 
-use super::Push;
 use super::body::{Sent, invalid};
 use super::card;
 use super::operations::{Header, Line, Lines, Operation, apply, commit_id, not_uploaded};
-use crate::accounts;
-use crate::cache::cluster::Repo;
-use crate::http::connection::endpoint;
+use super::{Push, now};
+use crate::cache::cluster::HeldRepo;
+use crate::http::connection::repo_url;
 use crate::http::describe::{TAGS, date};
 use crate::http::refusal::Refusal;
 use crate::http::response::BoxError;
 use crate::http::route::Query;
-use crate::layout::etag::git_oid;
+use crate::layout::etag::{Naming, git_oid};
 use crate::layout::repo_id::{RepoId, is_commit, split_path};
 use crate::layout::tree::{RepoFile, Tree};
 use data_encoding::BASE64;
-use hfcache_base::meta::{Attr, FileKind, Timestamp};
+use hfcache_base::meta::{Attr, FileKind};
 use hyper::StatusCode;
 use hyper::body::Body;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::HashMap;
-use std::time::SystemTime;
 use tokio::sync::Semaphore;
 
-/// Larger files are sent on their own and not in a commit, as on the Hub.
-const REGULAR_MAX: u64 = 10 << 20;
 /// Largest README.md that is read.
 const README_MAX: u64 = 1 << 20;
 /// How many small files are stored at the same time, and which are small enough to wait for others.
@@ -62,7 +58,7 @@ impl Candidate {
     /// Whether to send it in the commit. Git's rule: a file with a zero byte is no text.
     pub(crate) fn is_regular(&self) -> bool {
         let sample = BASE64.decode(self.sample.as_bytes()).unwrap_or_default();
-        self.size == 0 || self.size <= REGULAR_MAX && !sample.contains(&0)
+        self.size == 0 || Naming::guess(self.size, &sample) == Naming::Git
     }
 }
 
@@ -76,8 +72,8 @@ impl Push<'_> {
     ) -> Result<Value, Refusal> {
         let repo = self.writable(id).await?;
         let tree = match repo.commit(branch).await? {
-            Some(head) => repo.known_tree(&head).await?.unwrap_or_default(),
-            None => Tree::default(),
+            Some(head) => repo.tree(&head).await?.unwrap_or_default(),
+            None => Default::default(),
         };
         let held: HashMap<&str, &str> =
             tree.files.iter().map(|file| (file.path.as_str(), file.etag())).collect();
@@ -102,12 +98,15 @@ impl Push<'_> {
     ) -> Result<Value, Refusal> {
         let repo = self.writable(id).await?;
         let (header, operations) = self.read_commit(&repo.id, sent).await?;
-        let lock = self.store.lock(&repo.id).await?;
+        let lock = self.lock(&repo).await?;
         let branch = branch.strip_prefix("refs/heads/").unwrap_or(branch);
         let refs = repo.refs().await?;
         let parent = head(&repo.id, branch, &refs)?;
         let query = Query::parse(self.head.uri.query().unwrap_or_default().as_bytes());
         let pull_request = query.is_set("create_pr").then(|| next_pull_request(&refs));
+        if pull_request.is_none() {
+            self.require_free(&repo, branch).await?;
+        }
         if header.parent_commit.is_some() && header.parent_commit != parent {
             let message = format!("{branch} has changed since this commit was prepared; try again");
             return Err(Refusal::new(StatusCode::PRECONDITION_FAILED, message));
@@ -116,7 +115,7 @@ impl Push<'_> {
             Some(parent) => known(&repo, parent).await?,
             None => Vec::new(),
         };
-        let blobs = repo.blobs().await?;
+        let blobs = repo.blob_attrs().await?;
         let size_of =
             |sha256: &str| blobs.get(sha256).filter(|attr| attr.kind == FileKind::File).map(|attr| attr.size);
         let unprocessable = |why| Refusal::new(StatusCode::UNPROCESSABLE_ENTITY, why);
@@ -138,14 +137,14 @@ impl Push<'_> {
                     "commit": self.about_commit(&summary, &description, parent.as_deref()).await,
                     "info": self.info(&files, &blobs).await?,
                 });
-                self.store.put_commit(&repo.id, &commit, &Tree { files, about }).await?;
                 let target = pull_request.map(|number| format!("{PULL_REQUESTS}{number}"));
-                self.store.finish_ref(lock, &repo.id, target.as_deref().unwrap_or(branch), &commit).await?;
+                self.add(lock, &repo.id, target.as_deref().unwrap_or(branch), &commit, Tree { files, about })
+                    .await?;
                 self.note(&repo.id, "committed", Some(&commit));
                 commit
             }
         };
-        let url = format!("{}/{}", endpoint(self.head), repo.id);
+        let url = repo_url(self.head, &repo.id);
         let mut answer = json!({ "success": true, "commitOid": commit, "hookOutput": "" });
         answer["commitUrl"] = format!("{url}/commit/{commit}").into();
         if let Some(number) = pull_request {
@@ -215,18 +214,17 @@ impl Push<'_> {
             files.iter().find(|file| file.path == "README.md").and_then(|file| blobs.get(file.etag()));
         let is_readable = |blob: &&Attr| blob.kind == FileKind::File && blob.size <= README_MAX;
         let Some(blob) = readme.filter(is_readable) else { return Ok(Value::Null) };
-        let text = self.store.read(blob).await?.read_all(README_MAX as usize).await?;
+        let text = self.store.open(blob).await?.read_all(README_MAX).await?;
         Ok(card::info(&String::from_utf8_lossy(&text)))
     }
 
     /// What `trees/COMMIT.json` tells about the commit itself.
     pub(super) async fn about_commit(&self, title: &str, message: &str, parent: Option<&str>) -> Value {
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         json!({
             "title": title,
             "message": message,
-            "author": accounts::name(self.accounts, self.user).await,
-            "date": date(Timestamp(now.as_millis() as i64 * 1_000_000)),
+            "author": self.user_name().await,
+            "date": date(now()),
             "parent": parent,
         })
     }
@@ -277,9 +275,9 @@ fn next_pull_request(refs: &[(String, String)]) -> u64 {
 }
 
 /// All files of a commit. A repository that was only downloaded in part cannot be continued.
-async fn known(repo: &Repo<'_>, commit: &str) -> Result<Vec<RepoFile>, Refusal> {
-    let tree = repo.known_tree(commit).await?;
-    tree.map(|tree| tree.files).ok_or_else(|| {
+async fn known(repo: &HeldRepo, commit: &str) -> Result<Vec<RepoFile>, Refusal> {
+    let tree = repo.tree(commit).await?;
+    tree.map(|tree| tree.files.clone()).ok_or_else(|| {
         let message = format!(
             "this cluster does not know all files of {} at {commit}; download it with a current client first",
             repo.id.name

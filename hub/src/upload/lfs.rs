@@ -3,21 +3,20 @@
 use super::Push;
 use super::body::{Sent, invalid};
 use super::route::Part;
-use crate::cache::cluster::Repo;
+use crate::cache::cluster::HeldRepo;
 use crate::http::refusal::Refusal;
 use crate::http::response::BoxError;
 use crate::http::signed_url::{Pass, Purpose, today, token_of};
 use crate::layout::etag::hex;
+use crate::layout::paths::UNFINISHED;
 use crate::layout::repo_id::{RepoId, is_hex};
+use hfcache_base::meta::Attr;
 use hyper::StatusCode;
 use hyper::body::Body;
 use ring::digest::{Context, SHA256};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-
-/// Directory of a repository with what was sent but not completed, by day.
-pub(super) const UNFINISHED: &str = ".uploads";
 
 #[derive(Deserialize)]
 pub(crate) struct Batch {
@@ -40,7 +39,7 @@ impl Push<'_> {
             return Err(Refusal::new(StatusCode::NOT_IMPLEMENTED, "download files over HTTP instead of git"));
         }
         let repo = self.writable(id).await?;
-        let (blobs, pass) = (repo.blobs().await?, self.pass(&repo));
+        let (blobs, pass) = (repo.blob_attrs().await?, self.pass(&repo));
         let url = pass.url(self.head);
         // Those who know Xet prefer it, and the crate `hf-hub` would otherwise send large files in the commit.
         let by_xet = batch.transfers.iter().any(|transfer| transfer == "xet");
@@ -67,8 +66,13 @@ impl Push<'_> {
         Ok(json!({ "transfer": transfer, "objects": batch.objects.iter().map(answer).collect::<Vec<_>>() }))
     }
 
-    pub(super) fn pass(&self, repo: &Repo<'_>) -> Pass {
+    pub(super) fn pass(&self, repo: &HeldRepo) -> Pass {
         Pass::new(Purpose::Upload, &repo.id, repo.dir().ino, today(), &token_of(self.head))
+    }
+
+    /// The directory for what is sent on a day.
+    pub(super) async fn unfinished(&self, repo: &RepoId, day: u64) -> Result<Attr, Refusal> {
+        Ok(self.store.dir(&repo.path(&format!("{UNFINISHED}/{day}"))).await?)
     }
 
     /// Receives content.
@@ -83,7 +87,7 @@ impl Push<'_> {
             let message = format!("{} was deleted and created again; start the upload again", repo.id.name);
             return Err(Refusal::new(StatusCode::CONFLICT, message));
         }
-        let repo = repo.id;
+        let repo = repo.id.clone();
         match part {
             Part::File(oid) => self.receive_file(&repo, pass.day, oid, sent).await,
             Part::Verify => self.verify(&repo, &sent.json().await?).await,
@@ -99,9 +103,7 @@ impl Push<'_> {
         oid: &str,
         sent: &mut Sent<'_, B>,
     ) -> Result<Value, Refusal> {
-        let blobs = self.store.repo_dir(repo, &["blobs"]).await?;
-        let unfinished = self.store.repo_dir(repo, &[UNFINISHED, &day.to_string()]).await?;
-        let mut draft = self.store.draft(&unfinished, oid).await?;
+        let mut draft = self.store.draft(&self.unfinished(repo, day).await?, oid).await?;
         let mut hash = Context::new(&SHA256);
         while let Some(piece) = sent.next().await? {
             hash.update(&piece);
@@ -110,12 +112,12 @@ impl Push<'_> {
         if hex(hash.finish()) != oid {
             return Err(invalid(format!("the content was damaged on its way: its sha256 is not {oid}")));
         }
-        draft.publish_in(blobs.ino, oid).await?;
+        self.store.keep_blob(draft, repo, oid).await?;
         Ok(json!({}))
     }
 
     async fn verify(&self, repo: &RepoId, object: &Object) -> Result<Value, Refusal> {
-        match self.existing(repo).await?.blobs().await?.get(&object.oid) {
+        match self.existing(repo).await?.blob_attrs().await?.get(&object.oid) {
             Some(attr) if attr.size == object.size => Ok(json!({})),
             _ => Err(Refusal::new(StatusCode::NOT_FOUND, "this file was not uploaded completely; try again")),
         }

@@ -6,6 +6,7 @@ use super::body::invalid;
 use crate::http::describe::TAGS;
 use crate::http::refusal::Refusal;
 use crate::layout::repo_id::{RepoId, is_commit, split_path};
+use crate::threads::task_failed;
 use hyper::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -56,13 +57,20 @@ impl Push<'_> {
 
     async fn create_ref(&self, id: &RepoId, name: &str, start: &str, is_tag: bool) -> Result<Value, Refusal> {
         let repo = self.writable(id).await?;
-        let lock = self.store.lock(&repo.id).await?;
+        let lock = self.lock(&repo).await?;
         check_new(name, &repo.refs().await?)?;
         let commit = repo.commit(start).await?.ok_or_else(|| Refusal::no_revision(&repo.id, start))?;
-        if is_tag {
-            self.store.set_ref(&repo.id, &format!("{TAGS}{name}"), &commit).await?;
-        }
-        self.store.finish_ref(lock, &repo.id, name, &commit).await?;
+        let names: Vec<String> =
+            is_tag.then(|| format!("{TAGS}{name}")).into_iter().chain([name.to_owned()]).collect();
+        let changed = self.store.repo(&repo.id);
+        // Also if the client goes away, so that whoever gets the lock next finds the result.
+        let created = tokio::spawn(async move {
+            for name in &names {
+                changed.move_ref(&lock, name, &commit).await?;
+            }
+            changed.sync(names.iter().map(|name| changed.id.ref_path(name))).await
+        });
+        created.await.map_err(task_failed)??;
         self.note(&repo.id, "created branch or tag", Some(name));
         Ok(json!({}))
     }
@@ -80,16 +88,17 @@ impl Push<'_> {
 
     async fn delete_ref(&self, id: &RepoId, name: &str, is_tag: bool) -> Result<Value, Refusal> {
         let repo = self.writable(id).await?;
-        let _lock = self.store.lock(&repo.id).await?;
+        let _lock = self.lock(&repo).await?;
+        self.require_free(&repo, name).await?;
         let refs = repo.refs().await?;
         let tag = format!("{TAGS}{name}");
         let exists = |name: &str| refs.iter().any(|(old, _)| old == name);
         if !exists(name) || exists(&tag) != is_tag {
             return Err(Refusal::no_revision(&repo.id, name));
         }
-        self.store.remove_ref(&repo.id, name).await?;
+        self.store.repo(&repo.id).remove_ref(name).await?;
         if is_tag {
-            self.store.remove_ref(&repo.id, &tag).await?;
+            self.store.repo(&repo.id).remove_ref(&tag).await?;
         }
         self.note(&repo.id, "deleted branch or tag", Some(name));
         Ok(json!({}))

@@ -4,12 +4,16 @@ use super::Push;
 use super::body::invalid;
 use super::operations::commit_id;
 use crate::accounts;
-use crate::http::connection::endpoint;
+use crate::cache::cluster::HeldRepo;
+use crate::cache::remove::Departure;
+use crate::http::connection::repo_url;
 use crate::http::describe::is_private;
 use crate::http::refusal::Refusal;
 use crate::http::response::{Answered, json_response};
+use crate::layout::paths::RepoLock;
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::tree::Tree;
+use crate::managed::rights;
 use hfcache_base::Kind;
 use hfcache_base::meta::Share;
 use hyper::StatusCode;
@@ -68,14 +72,15 @@ impl Push<'_> {
     async fn named(&self, repo: &NamedRepo) -> Result<RepoId, Refusal> {
         let namespace = match &repo.organization {
             Some(organization) => organization.clone(),
-            None => accounts::name(self.accounts, self.user).await,
+            None => self.user_name().await,
         };
         repo_id(repo.kind.as_deref(), &format!("{namespace}/{}", repo.name))
     }
 
     pub(super) async fn create_repo(&self, wanted: &NamedRepo) -> Answered {
         let repo = self.named(wanted).await?;
-        let url = format!("{}/{repo}", endpoint(self.head));
+        self.authorize(&repo).await?;
+        let url = repo_url(self.head, &repo);
         let share = match wanted.settings.is_private()? {
             Some(true) => Some(self.private(&repo).await?),
             _ => None,
@@ -98,23 +103,25 @@ impl Push<'_> {
 
     /// Gives a repository a first commit without files, so that it can be read and branched.
     async fn start(&self, id: &RepoId) -> Result<(), Refusal> {
-        let lock = self.store.lock(id).await?;
-        if !self.existing(id).await?.refs().await?.is_empty() {
+        let repo = self.store.repo(id);
+        let lock = repo.lock(RepoLock::Commit).await?;
+        if !repo.refs().await?.is_empty() {
             // Somebody was faster.
             return Ok(());
         }
         let title = "initial commit";
         let commit = commit_id(None, &[], title);
         let about = json!({ "commit": self.about_commit(title, "", None).await });
-        self.store.put_commit(id, &commit, &Tree { files: Vec::new(), about }).await?;
-        Ok(self.store.finish_ref(lock, id, "main", &commit).await?)
+        self.add(lock, id, "main", &commit, Tree { files: Vec::new(), about }).await
     }
 
     /// Who may use a private repository.
     async fn private(&self, repo: &RepoId) -> Result<Share, Refusal> {
-        let namespace = repo.name.split_once('/').map_or("", |(namespace, _)| namespace);
+        let namespace = repo.namespace().unwrap_or_default();
         let group = match self.user {
-            Some(user) => accounts::group(self.accounts, user, namespace).await,
+            Some(user) => {
+                accounts::own_group(self.accounts, user, namespace).await.or(user.gids.first().copied())
+            }
             None => None,
         };
         match group {
@@ -137,16 +144,32 @@ impl Push<'_> {
             None => return Ok(json!({})),
         };
         if is_private(repo.dir()) != share.group.is_some() {
+            // Others would lose it.
+            self.require_unpinned(&repo).await?;
             self.store.share(repo.dir(), share).await?;
             self.note(&repo.id, if share.group.is_some() { "made private" } else { "made public" }, None);
         }
         Ok(json!({}))
     }
 
+    /// In a managed cache, pins hold against everybody else.
+    async fn require_unpinned(&self, repo: &HeldRepo) -> Result<(), Refusal> {
+        if self.managed.is_some() {
+            let pins = repo.pins().await?;
+            rights::require_unpinned(self.accounts, self.user, &repo.id, pins.iter().collect()).await?;
+        }
+        Ok(())
+    }
+
     pub(super) async fn delete_repo(&self, named: &NamedRepo) -> Result<Value, Refusal> {
-        let repo = self.existing(&self.named(named).await?).await?;
-        let _lock = self.store.lock(&repo.id).await?;
-        self.store.remove_repo(&repo.id).await?;
+        let repo = self.writable(&self.named(named).await?).await?;
+        let removed = self.store.repo(&repo.id);
+        let lock = removed.lock_to_remove().await?;
+        self.require_unpinned(&repo).await?;
+        match self.managed {
+            Some(_) => removed.remove(&lock, &removed.commits().await?, Departure::InPlace).await?,
+            None => self.store.remove_repo(&repo.id).await?,
+        }
         self.note(&repo.id, "deleted", None);
         Ok(json!({}))
     }
@@ -154,8 +177,10 @@ impl Push<'_> {
     pub(super) async fn move_repo(&self, wanted: &Move) -> Result<Value, Refusal> {
         let kind = wanted.kind.as_deref();
         let (from, to) = (repo_id(kind, &wanted.from_repo)?, repo_id(kind, &wanted.to_repo)?);
-        let repo = self.existing(&from).await?;
-        let _lock = self.store.lock(&repo.id).await?;
+        let repo = self.writable(&from).await?;
+        self.authorize(&to).await?;
+        let _lock = self.lock(&repo).await?;
+        self.require_unpinned(&repo).await?;
         match self.store.move_repo(&repo.id, &to).await {
             Err(e) if e.kind() == Kind::Exists => {
                 Err(Refusal::new(StatusCode::CONFLICT, format!("{} already exists", to.name)))

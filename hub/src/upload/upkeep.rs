@@ -1,45 +1,55 @@
-//! Removes what was never finished: parts of files, and repositories whose removal was interrupted.
+//! Removes what was never finished: parts of files, imports, and repositories whose removal was interrupted.
 
-use super::lfs::UNFINISHED;
-use crate::access::User;
-use crate::cache::cluster::entries::{if_found, list};
-use crate::cache::cluster::manage::REMOVED;
-use crate::cache::cluster::node_files::NodeFiles;
 use crate::cache::cluster::store::Store;
+use crate::cache::io::CacheIo;
 use crate::http::signed_url::{DAY, today};
+use crate::layout::paths::{BLOBS, GATEWAY_LOCKS, INBOXES, REMOVED_PREFIX, UNFINISHED};
 use crate::layout::repo_id::RepoId;
-use hfcache_base::meta::Attr;
-use hfcache_base::{InodeId, Result};
-use std::sync::Arc;
+use hfcache_base::Result;
 use std::time::{Duration, SystemTime};
 
-/// Removes what was last used more than a day ago.
-pub(crate) async fn clean_up(files: &Arc<NodeFiles>, root: InodeId) -> Result<()> {
-    let admin = User { uid: 0, gids: vec![0] };
-    let store = Store::new(files, root, Some(&admin));
-    let Some(hub) = if_found(store.hub().await)? else { return Ok(()) };
-    for row in list(files, Some(&admin), &hub).await? {
-        let Some(entry) = row.entry else { continue };
-        if row.name.starts_with(REMOVED.as_bytes()) {
-            store.remove_all(&hub, &row.name).await?;
-        } else if RepoId::from_directory(&row.name).is_some()
-            && let Some(unfinished) = store.find(&entry.attr, UNFINISHED).await?
-        {
-            for day in list(files, Some(&admin), &unfinished).await? {
-                let number = std::str::from_utf8(&day.name).ok().and_then(|name| name.parse().ok());
-                if day.entry.is_some_and(|entry| is_over(number, &entry.attr, today())) {
-                    store.remove_all(&unfinished, &day.name).await?;
+/// How long an interrupted import can be continued, in days.
+const IMPORT_DAYS: u32 = 7;
+
+/// Removes what nobody has used for some time.
+pub(crate) async fn clean_up(store: &Store) -> Result<()> {
+    let io: &dyn CacheIo = store;
+    for name in io.names("").await? {
+        if name.starts_with(REMOVED_PREFIX) {
+            io.remove_all(&name).await?;
+        } else if let Some(id) = RepoId::from_directory(name.as_bytes()) {
+            for day in io.names(&id.path(UNFINISHED)).await? {
+                // Clients only get the address of a day on that day, but may use it for as long as an upload takes.
+                let path = id.path(&format!("{UNFINISHED}/{day}"));
+                if day.parse::<u64>().ok().is_none_or(|day| day.saturating_add(1) < today())
+                    && is_older(io, &path, DAY).await?
+                {
+                    io.remove_all(&path).await?;
                 }
             }
+        }
+    }
+    for user in io.names(INBOXES).await? {
+        for name in io.names(&format!("{INBOXES}/{user}")).await?.iter().filter(|name| !name.starts_with('.'))
+        {
+            let (path, age) = (format!("{INBOXES}/{user}/{name}"), IMPORT_DAYS * DAY);
+            if is_older(io, &path, age).await? && is_older(io, &format!("{path}/{BLOBS}"), age).await? {
+                io.remove_all(&path).await?;
+            }
+        }
+    }
+    for name in io.names(GATEWAY_LOCKS).await? {
+        let path = format!("{GATEWAY_LOCKS}/{name}");
+        if is_older(io, &path, DAY).await? && !io.is_locked(&path).await {
+            io.remove(&path).await?;
         }
     }
     Ok(())
 }
 
-/// Whether nobody refers to these parts any more. Clients only get the address of a day on that day, but may use it for as
-/// long as an upload takes.
-fn is_over(day: Option<u64>, dir: &Attr, today: u64) -> bool {
-    let changed = Duration::from_nanos(dir.mtime.0.max(0).unsigned_abs());
+/// Whether nothing has changed at a path for this long.
+async fn is_older(io: &dyn CacheIo, path: &str, age: Duration) -> Result<bool> {
+    let changed = io.stat(path).await?.map_or(0, |stat| stat.modified.0.max(0).unsigned_abs());
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    day.is_none_or(|day| day + 1 < today) && now.saturating_sub(changed) > DAY
+    Ok(now.saturating_sub(Duration::from_nanos(changed)) > age)
 }

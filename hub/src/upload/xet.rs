@@ -3,9 +3,8 @@
 
 use super::Push;
 use super::body::{Sent, invalid};
-use super::lfs::UNFINISHED;
 use crate::cache::cluster::content::Content;
-use crate::cache::cluster::store::Draft;
+use crate::cache::cluster::draft::Draft;
 use crate::http::refusal::Refusal;
 use crate::http::response::{Answered, BoxError};
 use crate::layout::etag::hex;
@@ -40,10 +39,6 @@ impl Push<'_> {
         Ok(self.pass(&self.writable(id).await?).for_xet(self.head))
     }
 
-    async fn xorbs(&self, repo: &RepoId, day: u64) -> Result<Attr, Refusal> {
-        Ok(self.store.repo_dir(repo, &[UNFINISHED, &day.to_string()]).await?)
-    }
-
     pub(super) async fn receive_xorb<B: Body<Error: Into<BoxError>>>(
         &self,
         repo: &RepoId,
@@ -51,8 +46,8 @@ impl Push<'_> {
         hash: &str,
         sent: &mut Sent<'_, B>,
     ) -> Result<Value, Refusal> {
-        let xorbs = self.xorbs(repo, day).await?;
-        if self.store.find(&xorbs, hash).await?.is_some() {
+        let xorbs = self.unfinished(repo, day).await?;
+        if self.store.find_in(&xorbs, hash).await?.is_some() {
             sent.skip().await;
             return Ok(json!({ "was_inserted": false }));
         }
@@ -82,15 +77,15 @@ impl Push<'_> {
         let _place = SHARDS.acquire().await;
         let files = parse(&sent.read_all(SHARD_MAX).await?);
         let files = files.ok_or_else(|| invalid("the shard is damaged or of an unknown version"))?;
-        let (xorbs, blobs) = (self.xorbs(repo, day).await?, self.store.repo_dir(repo, &["blobs"]).await?);
+        let xorbs = self.unfinished(repo, day).await?;
         let mut open = HashMap::new();
         for file in files {
             let held = match &file.sha256 {
-                Some(sha256) => self.store.find(&blobs, sha256).await?,
+                Some(sha256) => self.store.repo(repo).blob(sha256).await?,
                 None => None,
             };
             if held.is_none() {
-                self.join(&file, &xorbs, &blobs, &mut open).await?;
+                self.join(&file, &xorbs, repo, &mut open).await?;
             }
         }
         Ok(json!({ "result": 1 }))
@@ -101,7 +96,7 @@ impl Push<'_> {
         &self,
         file: &ShardFile,
         xorbs: &Attr,
-        blobs: &Attr,
+        repo: &RepoId,
         open: &mut HashMap<Hash, Xorb>,
     ) -> Result<(), Refusal> {
         let mut draft = self.store.draft(xorbs, "file").await?;
@@ -121,16 +116,16 @@ impl Push<'_> {
         if file.sha256.as_ref().is_some_and(|wanted| *wanted != sha256) {
             return Err(invalid("the parts of a file do not have its sha256; upload it again"));
         }
-        Ok(draft.publish_in(blobs.ino, &sha256).await?)
+        Ok(self.store.keep_blob(draft, repo, &sha256).await?)
     }
 
     async fn open_xorb(&self, xorbs: &Attr, hash: &Hash) -> Result<Xorb, Refusal> {
         let damaged = || invalid(format!("the xorb {} is damaged in the shared cache", text(hash)));
-        let attr = self.store.find(xorbs, &text(hash)).await?.ok_or_else(|| {
+        let attr = self.store.find_in(xorbs, &text(hash)).await?.ok_or_else(|| {
             let message = "a part of the file is no longer here; upload it again after deleting ~/.cache/huggingface/xet";
             Refusal::new(StatusCode::CONFLICT, message)
         })?;
-        let content = self.store.read(&attr).await?;
+        let content = self.store.open(&attr).await?;
         let end = |len: u64| attr.size.checked_sub(len).ok_or_else(damaged);
         let count = content.read_exact(end(Chunks::COUNT)?, Chunks::COUNT).await?;
         let len = Chunks::stored_len(&count).ok_or_else(damaged)?;

@@ -37,6 +37,8 @@ const SOCKET: &str = "admin.sock";
 pub trait AdminRequest: Serialize + DeserializeOwned + Send + 'static {
     /// Identifies the request in the protocol.
     const OP: &'static str;
+    /// Whether an ordinary user's request may take any time, because it cannot be split.
+    const TAKES_LONG: bool = false;
     type Reply: Serialize + DeserializeOwned + Send;
 
     /// The same request for an ordinary user, restricted to what they may see and change. Unless this is implemented, only

@@ -1,6 +1,6 @@
 //! `hfcache node init`: creates a cluster with one node. The first start of that node completes it.
 
-use super::{share, token, trash};
+use super::{managed, share, token, trash};
 use crate::data::config::{self, Config};
 use crate::data::{DataDir, Lock, json_file, private};
 use crate::hub::{self, HubConfig};
@@ -12,14 +12,17 @@ use crate::world::RealClock;
 use crate::{address, process};
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use hfcache_base::NodeId;
 use hfcache_base::meta::{Op, Token};
 use hfcache_base::seam::{Clock, Meta};
+use hfcache_base::{InodeId, NodeId};
+use hfcache_files::Files;
 use hfcache_fuse::kernel::fusermount::user_allow_other;
+use hfcache_hub::{Keeper, ManagedSettings};
 use hfcache_net::{Identity, JoinToken, Seed};
 use hfcache_raft::consensus::node::Consensus;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Lifetime of the token that is printed.
@@ -28,15 +31,19 @@ const TOKEN_TTL: Duration = Duration::from_secs(24 * 3_600);
 #[derive(Debug, Args)]
 #[command(after_help = "Prints the join command for other nodes, then runs in the foreground.\n\n\
     EXAMPLES:\n  \
+    hfcache node init --managed --data /var/lib/hfcache --mount /hf --upstream https://huggingface.co\n  \
     hfcache node init --data /var/lib/hfcache --mount /hf\n  \
     hfcache node init --data /var/lib/hfcache --mount /hf --listen 10.0.0.1:7946 --no-run\n  \
     hfcache node init --data /var/lib/hfcache --mount /hf --trash 1d")]
 pub struct Init {
     #[command(flatten)]
     node: NewNodeArgs,
-    /// How long to keep deleted files: 12h, 7d; or off
-    #[arg(long, value_name = "DURATION", default_value = "off", value_parser = trash::parse_retention)]
-    trash: u64,
+    /// Let the cluster own the cache: it downloads for users, and nobody can change a model by accident
+    #[arg(long, conflicts_with_all = ["read_only", "subdir"])]
+    managed: bool,
+    /// How long to keep deleted files: 12h, 7d; or off [default: off; with --managed, 7d]
+    #[arg(long, value_name = "DURATION", value_parser = trash::parse_retention)]
+    trash: Option<u64>,
     /// How many nodes can join with the printed token
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = token::uses())]
     uses: u32,
@@ -172,7 +179,8 @@ impl NewNodeArgs {
 impl Init {
     pub fn run(self) -> Result<u8> {
         let (data, config) = (self.node.data_dir()?, self.node.config(true, address::for_first)?);
-        let (cluster, node, token) = create(&data, &config, self.trash, self.uses)?;
+        let trash = self.trash.unwrap_or(if self.managed { managed::convert::TRASH } else { 0 });
+        let (cluster, node, token) = create(&data, &config, trash, self.uses, self.managed)?;
         // `echo` is a shell builtin, so the token does not show up in the process list.
         let (dir, mount) = (quote(&self.node.data), quote(&self.node.mount));
         let join = format!("echo {token} | hfcache node join - --data {dir} --mount {mount}");
@@ -218,7 +226,13 @@ pub fn quote(path: &Path) -> String {
 }
 
 /// Creates a cluster with one node, a trash retention of `trash` seconds and a join token for `uses` nodes.
-fn create(data: &DataDir, config: &Config, trash: u64, uses: u32) -> Result<(String, NodeId, String)> {
+fn create(
+    data: &DataDir,
+    config: &Config,
+    trash: u64,
+    uses: u32,
+    is_managed: bool,
+) -> Result<(String, NodeId, String)> {
     data.refuse_node()?;
     if Identity::exists(&data.identity()) && !data.first_token().exists() {
         bail!(
@@ -236,6 +250,10 @@ fn create(data: &DataDir, config: &Config, trash: u64, uses: u32) -> Result<(Str
     data.write_atomic(&data.first_token(), &serde_json::to_vec(&token.record(uses))?, 0o600)?;
     if trash > 0 {
         data.write_atomic(&data.first_trash(), format!("{trash}\n").as_bytes(), 0o644)?;
+    }
+    match is_managed {
+        true => data.write_atomic(&data.first_managed(), b"sealed at the first start\n", 0o644)?,
+        false => data.remove(&data.first_managed())?,
     }
     data.write_atomic(&data.first_directories(), b"made at the first start\n", 0o644)?;
     identity.save(&data.identity())?;
@@ -282,13 +300,25 @@ pub async fn start_cluster(
 /// Creates the default directories and turns on the trash, at the first start of a cluster.
 pub async fn set_up_cluster(meta: &dyn Meta, data: &DataDir) -> Result<()> {
     if data.first_directories().exists() {
-        share::create_caches(meta).await.context("create the default directories")?;
+        share::create_caches(meta, data.first_managed().exists())
+            .await
+            .context("create the default directories")?;
         data.remove(&data.first_directories())?;
     }
     let advice = "delete it and run `hfcache trash retention` again";
     if let Some(retention) = json_file::read(&data.first_trash(), advice)? {
         meta.commit(Op::SetTrash { retention }).await.context("set the trash retention")?;
         data.remove(&data.first_trash())?;
+    }
+    Ok(())
+}
+
+/// Makes the cache of a new cluster a managed one, before anybody can use it.
+pub async fn set_up_managed(files: &Files, data: &DataDir) -> Result<()> {
+    if data.first_managed().exists() {
+        let keeper = Keeper::new(files, InodeId::ROOT, Arc::new(hub::Names(Arc::default())));
+        keeper.put_settings(&ManagedSettings::default()).await.context("set up the managed cache")?;
+        data.remove(&data.first_managed())?;
     }
     Ok(())
 }

@@ -17,6 +17,7 @@ pub mod join;
 pub mod leave;
 pub mod limits;
 pub mod maintenance;
+pub mod managed;
 pub mod manual;
 pub mod meta;
 pub mod quota;
@@ -59,6 +60,9 @@ async fn run<R: AdminRequest>(request: Value, from: &Requests, progress: &Progre
         .map_err(|e| Error::new(Kind::Protocol, format!("parse request: {e}")))?;
     let reply = match &from.caller {
         Requester::Owner => request.handle(&from.node, progress).await.map_err(|e| explain(&from.node, e))?,
+        Requester::User(user) if R::TAKES_LONG => {
+            request.for_user(user)?.handle(&from.node, progress).await?
+        }
         Requester::User(user) => {
             let handled = request.for_user(user)?.handle(&from.node, progress);
             tokio::time::timeout(USER_DEADLINE, handled).await.unwrap_or_else(|_| Err(too_slow()))?
@@ -115,6 +119,11 @@ impl Handler for Requests {
             entry::<leave::Leave>(),
             entry::<leave::Cancel>(),
             entry::<maintenance::Plan>(),
+            entry::<managed::GetManaged>(),
+            entry::<managed::SetManaged>(),
+            entry::<managed::changes::ChangeRepo>(),
+            entry::<managed::convert::TurnOn>(),
+            entry::<managed::convert::TurnOff>(),
             entry::<meta::Backup>(),
             entry::<meta::Check>(),
             entry::<meta::List>(),

@@ -11,13 +11,14 @@ use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::meta::{Attr, DirEntry, FileKind, NewNode, Op, Reply, SetAttr, Share};
 use hfcache_base::seam::{Meta, View};
 use hfcache_base::{Error, InodeId, Kind, Result};
+use hfcache_hub::{HUB, RepoId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The directories that `hfcache env` uses for the caches of Hugging Face clients. Exist in every new cluster.
-pub const CACHES: [&str; 3] = ["hub", "datasets", "assets"];
+/// The directories for what clients make of repositories. Exist in every new cluster, next to the cache.
+pub const DERIVED: [&str; 2] = ["datasets", "assets"];
 /// For compiled kernels, see `hfcache env --jit`. Every user can create a directory in it. It is not shared, because nobody
 /// should run what others have compiled.
 pub const JIT: &str = "jit";
@@ -32,6 +33,7 @@ pub enum ShareCommand {
         of --group, whatever umask or chmod programs use. Existing files are opened up once. If you move a \
         directory in later, run the command again. Shared directories can be nested; the innermost one \
         applies.\n\n\
+        In a managed cache, the command only decides who may read a repository.\n\n\
         EXAMPLES:\n  \
         hfcache share set /hf/hub\n  \
         hfcache share set /hf/hub/models--meta-llama--Llama-3.1-8B --group llama-users\n  \
@@ -74,8 +76,10 @@ impl ShareCommand {
                 let group = group.as_deref().map(|g| Database::Group.id(g)).transpose()?;
                 let path = resolve(&path)?;
                 let (shown, with) = (path.display().to_string(), shared_with(group));
-                client.show(Set { path, group, keep, dry_run }, |Changed { seen, opened }| {
+                client.show(Set { path, group, keep, dry_run }, |Changed { seen, opened, is_read_only }| {
                     match (dry_run, keep) {
+                        (true, _) if is_read_only => format!("{shown} would be readable for {with}."),
+                        _ if is_read_only => format!("{shown} is readable for {with}."),
                         (true, _) => format!(
                             "{shown} would be shared with {with}. Permissions to change: {opened} of {seen}."
                         ),
@@ -136,6 +140,9 @@ pub struct Changed {
     seen: u64,
     /// Those whose permissions or group changed.
     opened: u64,
+    /// It is a repository of a managed cache.
+    #[serde(default, rename = "read_only")]
+    is_read_only: bool,
 }
 
 impl AdminRequest for Set {
@@ -148,6 +155,13 @@ impl AdminRequest for Set {
         let dir = meta.read(QUORUM_DEADLINE, |view| node.paths.find(view, &path)).await?;
         if dir.kind != FileKind::Directory {
             return Err(not_a_directory(&path));
+        }
+        if let Some(repo) = managed_repo(node, &path).await? {
+            if !dry_run {
+                progress.during(node.keeper_to_change()?.restrict(&repo, group)).await?;
+                tracing::info!(target: "hfcache_audit", %repo, group, "changed who may read");
+            }
+            return Ok(Changed { is_read_only: true, ..Changed::default() });
         }
         if !dry_run {
             meta.commit(Op::SetShare { dir: dir.ino, share: Some(share) }).await.map_err(|e| {
@@ -164,8 +178,21 @@ impl AdminRequest for Set {
     }
 }
 
+/// The repository in this directory of a managed cache. Fails for other directories whose policy would open that cache.
+async fn managed_repo(node: &RunningNode, path: &Path) -> Result<Option<RepoId>> {
+    let hub = node.paths.mount.join(HUB);
+    if !(path.starts_with(&hub) || hub.starts_with(path)) || node.keeper()?.settings().await?.is_none() {
+        return Ok(None);
+    }
+    let name = path.strip_prefix(&hub).ok().and_then(Path::to_str).filter(|name| !name.contains('/'));
+    name.and_then(|name| RepoId::from_directory(name.as_bytes())).map(Some).ok_or_else(|| {
+        let why = format!("{} is managed, so users cannot write there; name a repository in it, or run `hfcache managed off`", hub.display());
+        Error::new(Kind::Invalid, why)
+    })
+}
+
 /// Changes the permissions of everything in a shared directory. Nested shared directories follow their own policy.
-async fn open_below(
+pub async fn open_below(
     meta: &dyn Meta,
     top: &Attr,
     share: Share,
@@ -229,25 +256,30 @@ async fn open_all(meta: &dyn Meta, inodes: Vec<(InodeId, u32)>) -> Result<()> {
     Ok(())
 }
 
-/// Creates [`CACHES`] in a new cluster and shares them with all users, and [`JIT`]. Can be repeated after an interruption.
-pub async fn create_caches(meta: &dyn Meta) -> Result<()> {
-    for name in CACHES {
-        let dir = create_directory(meta, name, 0o777).await?;
-        meta.commit(Op::SetShare { dir, share: Some(Share::default()) }).await?;
+/// Creates the cache of a new cluster, [`DERIVED`] and [`JIT`]. Can be repeated after an interruption.
+pub async fn create_caches(meta: &dyn Meta, is_managed: bool) -> Result<()> {
+    let me = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+    for name in [HUB].into_iter().chain(DERIVED) {
+        if is_managed {
+            create_directory(meta, name, if name == HUB { 0o755 } else { 0o1777 }, (0, 0)).await?;
+        } else {
+            let dir = create_directory(meta, name, 0o777, me).await?;
+            meta.commit(Op::SetShare { dir, share: Some(Share::default()) }).await?;
+        }
     }
-    create_directory(meta, JIT, 0o1777).await.map(drop)
+    create_directory(meta, JIT, 0o1777, me).await.map(drop)
 }
 
 /// Creates a directory at the top of the tree, unless it exists.
-async fn create_directory(meta: &dyn Meta, name: &str, mode: u32) -> Result<InodeId> {
+async fn create_directory(meta: &dyn Meta, name: &str, mode: u32, (uid, gid): (u32, u32)) -> Result<InodeId> {
     let create = Op::Create {
         parent: InodeId::ROOT,
         name: name.into(),
         node: NewNode::Directory,
         mode,
         umask: 0,
-        uid: rustix::process::geteuid().as_raw(),
-        gid: rustix::process::getegid().as_raw(),
+        uid,
+        gid,
         exclusive: true,
     };
     match meta.commit(create).await {

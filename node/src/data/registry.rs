@@ -20,6 +20,9 @@ pub struct RegisteredNode {
     /// The URL of its Hub endpoint, if that is on.
     #[serde(default)]
     pub hub: Option<String>,
+    /// The URL for programs of this machine whose cache is the mount.
+    #[serde(default)]
+    pub mounted: Option<String>,
     /// Whose bundles to import, see `hub.bundle_keys`.
     #[serde(default)]
     pub bundle_keys: Vec<String>,
@@ -176,6 +179,7 @@ mod tests {
             mount: "/mnt".into(),
             name: "a".into(),
             hub: None,
+            mounted: None,
             bundle_keys: Vec::new(),
         };
         write(registry.path(), &entry).unwrap();

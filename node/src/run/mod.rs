@@ -102,6 +102,7 @@ fn run(data: &DataDir, config: Config) -> Result<u8> {
         mount: config.mount.point.clone(),
         name: config.name.clone(),
         hub: config.hub.url(),
+        mounted: config.hub.mounted_url(),
         bundle_keys: config.hub.bundle_keys.clone(),
     });
     let workers =

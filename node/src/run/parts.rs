@@ -12,7 +12,6 @@ use crate::data::config::{Atime, Config, SmallFiles};
 use crate::data::json_file;
 use crate::data::members::FirstMembers;
 use crate::data::{DataDir, disks, registry};
-use crate::hub;
 use crate::metrics;
 use crate::mount::NodeMount;
 use crate::mount::guard::{self, FoundMount, Guard};
@@ -24,6 +23,7 @@ use crate::running::{Leaving, RunningNode};
 use crate::socket::bind_for_all;
 use crate::web::Web;
 use crate::world::{RealClock, RealRng};
+use crate::{eviction, hub};
 use anyhow::{Context, Result, bail};
 use hfcache_base::access::User;
 use hfcache_base::meta::{Applied, Change, Op};
@@ -231,11 +231,12 @@ impl Parts {
             self.mount(data, &config, export.clone(), &meta, chunks, (notes, found), &clock, stop).await?;
         let ExportOptions { root, ids } = export;
         let cluster = hub::Cluster { files, root, net, meta, clock, pages: Web::new(node.clone()) };
-        let endpoint = hub::start(&config.hub, ids, data.path(), cluster, &mut self.tasks).await?;
+        let endpoint = hub::start(&config.hub, ids, data, cluster, &mut self.tasks).await?;
         node.hub.get_or_init(|| endpoint);
         info!(mount = %config.mount.point.display(), listen = %config.listen, "ready");
         systemd::notify(&format!("READY=1\nSTATUS=mounted at {}", config.mount.point.display()));
         self.tasks.spawn(node.clone().watch_clock());
+        self.tasks.spawn(eviction::watch(node.clone()));
         self.tasks.spawn(health::report(node));
         Ok(())
     }
@@ -380,6 +381,7 @@ impl Parts {
             runtime: runtime.clone(),
         };
         let files = Files::new(options, meta.clone(), chunks)?;
+        init::set_up_managed(&files, data).await?;
         let mut options = MountOptions::new(&config.mount.point, runtime.clone());
         options.allow_other = config.mount.allow_other;
         options.read_only = read_only;

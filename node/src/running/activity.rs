@@ -5,6 +5,7 @@ use hfcache_base::InodeId;
 use hfcache_base::limits::KIB;
 use hfcache_base::seam::{Moment, View};
 use hfcache_files::{Traffic, TrafficReport};
+use hfcache_hub::Download;
 use hfcache_storage::RepairWork;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -147,6 +148,7 @@ pub struct TrafficFacts {
     pub history: VecDeque<(u64, u64)>,
     pub places: Vec<PlaceFacts>,
     pub users: Vec<UserFacts>,
+    pub downloads: Vec<Download>,
 }
 
 /// Measures the traffic of this node.
@@ -215,7 +217,8 @@ impl Activity {
         hot.iter().for_each(|(directory, bytes)| add(*directory, Busy::default(), *bytes));
         let places = busiest(found.into_values().collect(), |place: &PlaceFacts| (place.busy, place.hot));
         let users = users.into_iter().map(|(uid, busy)| UserFacts { uid, busy }).collect();
-        TrafficFacts { history, places, users: busiest(users, |user: &UserFacts| (user.busy, 0)) }
+        let users = busiest(users, |user: &UserFacts| (user.busy, 0));
+        TrafficFacts { history, places, users, downloads: Vec::new() }
     }
 }
 
@@ -261,6 +264,11 @@ pub struct Places<'a> {
 impl<'a> Places<'a> {
     pub fn new(view: &'a dyn View, hub: Option<InodeId>) -> Self {
         Self { view, hub, known: HashMap::new() }
+    }
+
+    /// `None` outside of the cache.
+    pub fn repo_of(&mut self, directory: InodeId) -> Option<InodeId> {
+        self.of(directory).filter(|place| self.view.parent(*place).ok() == self.hub)
     }
 
     /// The directory of the repository; outside of repositories, the directory itself. `None` if it does not exist.

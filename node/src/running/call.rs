@@ -22,6 +22,8 @@ pub struct StatusRequest {
     pub scrub: Option<ScrubOrder>,
     /// Send [`FileUse`](super::file_use::FileUse) of this file.
     pub file_use: Option<InodeId>,
+    /// Send the directories of the repositories with open files.
+    pub open_repos: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

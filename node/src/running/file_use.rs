@@ -2,10 +2,12 @@
 
 use super::RunningNode;
 use super::call::{StatusRequest, ask_for};
+use futures::future::try_join_all;
 use hfcache_base::seam::Net;
 use hfcache_base::{InodeId, NodeId, Result, blocking};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
+use std::collections::HashSet;
 use std::fs::read_dir;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -44,7 +46,27 @@ pub async fn ask(net: &dyn Net, node: NodeId, ino: InodeId) -> Result<FileUse> {
     ask_for(net, node, request, PATIENCE).await
 }
 
+/// The directories of the repositories in which a program on any node has a file open. Fails if a node that can still use files
+/// does not tell.
+pub async fn open_repos(node: &RunningNode) -> Result<HashSet<InodeId>> {
+    let sessions = node.meta.read_stale().sessions()?;
+    let others: HashSet<NodeId> =
+        sessions.iter().map(|session| session.node).filter(|id| *id != node.net.me()).collect();
+    let request = StatusRequest { open_repos: true, ..StatusRequest::default() };
+    let asked =
+        others.into_iter().map(|id| ask_for::<HashSet<InodeId>>(node.net.as_ref(), id, request, PATIENCE));
+    Ok(try_join_all(asked).await?.into_iter().flatten().chain(node.open_places()).collect())
+}
+
 impl RunningNode {
+    /// The directories of the repositories with open files.
+    pub(super) fn open_places(&self) -> HashSet<InodeId> {
+        let (view, open) =
+            (self.meta.read_stale(), self.mount.files().map(|files| files.open_files()).unwrap_or_default());
+        let mut places = self.places(view.as_ref());
+        open.into_iter().filter_map(|file| places.repo_of(view.directory_of(file).ok()?)).collect()
+    }
+
     pub async fn file_use(&self, ino: InodeId) -> Result<FileUse> {
         let (opens, unsaved) = self.mount.files().map(|files| files.in_use(ino)).unwrap_or_default();
         let version = self.meta.read_stale().attr(ino).map_or(0, |attr| attr.data_version);

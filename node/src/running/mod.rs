@@ -16,7 +16,7 @@ pub mod stop;
 use crate::backups::Backups;
 use crate::data::DataDir;
 use crate::data::config::Config;
-use crate::hub::Endpoint;
+use crate::hub::{Endpoint, Names};
 use crate::metrics;
 use crate::mount::NodeMount;
 use crate::mount::paths::{MountPaths, look_up};
@@ -24,9 +24,10 @@ use activity::{Activity, Flow, Places, TrafficFacts};
 use async_trait::async_trait;
 use bytes::Bytes;
 use call::StatusRequest;
-use hfcache_base::seam::{Answer, Clock, Meta, Moment, Net, Service};
-use hfcache_base::{Epoch, Error, InodeId, Kind, NodeId, Result};
+use hfcache_base::seam::{Answer, Clock, Meta, Moment, Net, Service, View};
+use hfcache_base::{Allowed, Epoch, Error, InodeId, Kind, NodeId, Result};
 use hfcache_files::Files;
+use hfcache_hub::{Gateways, HUB, Keeper};
 use hfcache_net::Identity;
 use hfcache_storage::losses::{Losses, losses};
 use hfcache_storage::{Room, Store};
@@ -40,8 +41,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use stop::Stop;
 
-/// The directory of the tree with the repositories.
-const HUB: &[u8] = b"hub";
 /// Timeout for [`RunningNode::look`].
 const LOOK_DEADLINE: Duration = Duration::from_secs(1);
 /// Timeout for the traffic of other nodes.
@@ -162,10 +161,41 @@ impl RunningNode {
                 *hot.entry(directory).or_default() += bytes;
             }
         }
-        let hub = [self.paths.subdir.as_slice(), &[HUB.to_vec()]].concat();
-        let hub = look_up(view.as_ref(), &hub).ok().map(|hub| hub.ino);
-        let mut places = Places::new(view.as_ref(), hub);
-        self.activity.report(&hot, &mut places)
+        let mut facts = self.activity.report(&hot, &mut self.places(view.as_ref()));
+        facts.downloads =
+            self.hub.get().and_then(|hub| Some(hub.gateway.as_ref()?.downloads())).unwrap_or_default();
+        facts
+    }
+
+    fn places<'a>(&self, view: &'a dyn View) -> Places<'a> {
+        let hub = [self.paths.subdir.as_slice(), &[HUB.into()]].concat();
+        Places::new(view, look_up(view, &hub).ok().map(|hub| hub.ino))
+    }
+
+    /// The cache in the mount of this node.
+    pub fn keeper(&self) -> Result<Keeper> {
+        let files =
+            self.mount.files().ok_or_else(|| Error::new(Kind::Unavailable, "the node has not mounted"))?;
+        let ids = self.config.mount.ids().map_err(|e| Error::new(Kind::Invalid, format!("{e:#}")))?;
+        Ok(Keeper::new(&files, self.shown_root()?, Arc::new(Names(Arc::new(ids)))))
+    }
+
+    /// The same if this node may write there as root.
+    pub fn keeper_to_change(&self) -> Result<Keeper> {
+        let rights = self.meta.map().rights_of(self.net.me());
+        if self.config.mount.read_only || rights.allowed == Allowed::Read || rights.users.is_some() {
+            return Err(Error::new(
+                Kind::ReadOnly,
+                "this node may not change a managed cache; use another node",
+            ));
+        }
+        self.keeper()
+    }
+
+    /// `None` if no node can download anything at the moment.
+    pub async fn gateways(&self) -> Option<&Arc<Gateways>> {
+        let gateways = self.hub.get()?.gateways.as_ref()?;
+        gateways.any().await.then_some(gateways)
     }
 
     /// The same for all nodes that respond in time.
@@ -272,6 +302,7 @@ impl Service for RunningNode {
         let reply = match request {
             StatusRequest { read: Some(part), .. } => serde_json::to_vec(&self.read_part(part).await?),
             StatusRequest { file_use: Some(ino), .. } => serde_json::to_vec(&self.file_use(ino).await?),
+            StatusRequest { open_repos: true, .. } => serde_json::to_vec(&self.open_places()),
             StatusRequest { traffic: true, .. } => serde_json::to_vec(&self.traffic()),
             _ => serde_json::to_vec(&self.fresh_facts().await),
         };

@@ -42,7 +42,7 @@ pub fn used_ratio(Quota { limit, used, .. }: &Quota) -> f64 {
 impl RunningNode {
     pub fn cache_quotas(&self) -> Result<Vec<CacheQuota>> {
         let view = self.meta.read_stale();
-        let names = [self.paths.subdir.as_slice(), &[HUB.to_vec()]].concat();
+        let names = [self.paths.subdir.as_slice(), &[HUB.into()]].concat();
         let mut found = Vec::new();
         // The nearest directory that exists has all the quotas that count.
         let nearest = (1..=names.len()).rev().find_map(|depth| look_up(view.as_ref(), &names[..depth]).ok());

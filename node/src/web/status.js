@@ -181,6 +181,16 @@ function showPlaces({ places, repositories }) {
   byId("places-note").textContent = note;
 }
 
+function showDownloads({ downloads }) {
+  byId("downloads-card").hidden = downloads.length === 0;
+  const columns = [
+    ["File", "", (file) => name({ name: `${file.repo}/${file.path}` })],
+    ["Done", "", (file) => percent(file.size > 0 ? file.done / file.size : 0)],
+    ["Size", "", (file) => bytes(file.size)],
+  ];
+  table("downloads", columns, downloads.slice(0, ROWS));
+}
+
 function showMissing({ missing }) {
   byId("missing-card").hidden = missing.length === 0;
   const columns = [
@@ -221,7 +231,7 @@ let newest = null;
 let newestTime = 0;
 
 function show() {
-  [showHealth, showFigures, showTraffic, showPlaces, showMissing, showNodes].forEach((part) => part(newest));
+  [showHealth, showFigures, showTraffic, showDownloads, showPlaces, showMissing, showNodes].forEach((part) => part(newest));
   byId("main").hidden = false;
 }
 

@@ -15,8 +15,8 @@ use hfcache_base::{ChunkId, Kind, NodeId, Notes, Result, records};
 use hfcache_fuse::kernel::abi::{IN_HEADER, cap};
 use hfcache_fuse::kernel::decode::{Message, decode, header};
 use hfcache_fuse::request::{Call, Request};
-use hfcache_hub::PlainCache;
 use hfcache_hub::bundle::{Bundle, BundleImport, Manifest, verify};
+use hfcache_hub::{CommitSource, PlainCache};
 use hfcache_net::JoinToken;
 use hfcache_raft::kv::Memory;
 use hfcache_raft::state::StateView;
@@ -295,8 +295,8 @@ pub fn bundle(bytes: &[u8]) {
     dir.write("part-0001.tar", part);
     let damage = Bundle::open(&dir.0).and_then(|bundle| verify(&bundle, &manifest, &|_| ()));
     let import = BundleImport::plan(&dir.0, &cache, &manifest, true);
-    if let Ok(import) = import {
-        let imported = import.run(&|_| ());
+    if let Ok(mut import) = import {
+        let imported = import.run(CommitSource::Bundle { manifest: "0".repeat(64), key: None }, &|_| ());
         if damage.is_ok_and(|damage| damage.is_empty()) {
             assert!(imported.is_ok(), "{imported:?}");
         }

@@ -1,10 +1,11 @@
 //! Open files: reading, writing, and sending them to clients.
 
+use super::node_files::{NodeFiles, OpenHandle};
 use crate::access::{NOBODY, User};
-use crate::cache::cluster::node_files::{NodeFiles, OpenHandle};
 use crate::http::body::{Pieces, Sender};
 use crate::threads::compute;
 use bytes::Bytes;
+use hfcache_base::meta::Attr;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_files::{Caller, Data};
 use std::ops::Range;
@@ -38,9 +39,13 @@ impl Content {
         self.files.write(&self.handle, offset, data).await
     }
 
-    /// Waits until no other file handle in the cluster holds the lock of this file. Closing the file releases it.
-    pub(crate) async fn lock(&self) -> Result<()> {
-        self.files.lock(&self.handle).await
+    pub(crate) fn ino(&self) -> InodeId {
+        self.handle.ino()
+    }
+
+    /// Excludes all other file handles in the cluster that lock this file. Closing the file releases the lock.
+    pub(crate) async fn lock(&self, wait: bool) -> Result<()> {
+        self.files.lock(&self.handle, wait).await
     }
 
     /// Makes what was written durable.
@@ -80,32 +85,33 @@ impl Content {
     }
 
     /// Reads a small file. Fails with [`Kind::TooLarge`] if it has more than `max` bytes.
-    pub(crate) async fn read_all(self, max: usize) -> Result<Vec<u8>> {
+    pub(crate) async fn read_all(self, max: u64) -> Result<Vec<u8>> {
         let mut all = Vec::new();
         loop {
             let parts = self.read(all.len() as u64, PIECE).await?;
             parts.iter().for_each(|part| all.extend_from_slice(part));
             match parts.iter().map(Bytes::len).sum() {
                 0 => return Ok(all),
-                _ if all.len() > max => return Err(Kind::TooLarge.into()),
+                _ if all.len() as u64 > max => return Err(Kind::TooLarge.into()),
                 _ => {}
             }
         }
     }
 
-    /// The body of a response with this range. If reading fails, the connection breaks, and the client can continue from
-    /// there.
-    pub(crate) fn send(self, range: Range<u64>) -> Pieces {
+    /// The body of a response with this range of this version of the file. If reading fails, the connection breaks, and the
+    /// client can continue from there.
+    pub(crate) fn send(self, version: Attr, range: Range<u64>) -> Pieces {
         Pieces::produce(async move |sender| {
-            let sent = self.send_to(&sender, range).await;
+            let sent = self.send_to(&sender, &version, range).await;
             sent.inspect_err(|error| tracing::warn!(ino = %self.handle.ino(), %error, "send file"))
         })
     }
 
     /// Sends a range. Ends early if the client goes away.
-    pub(crate) async fn send_to(&self, sender: &Sender, mut range: Range<u64>) -> Result<()> {
+    pub(crate) async fn send_to(&self, sender: &Sender, version: &Attr, mut range: Range<u64>) -> Result<()> {
         while !range.is_empty() {
             let parts = self.read(range.start, PIECE.min(range.end - range.start)).await?;
+            self.files.require_unchanged(version).await?;
             if parts.is_empty() {
                 return Err(Error::new(Kind::Changed, "the file became shorter"));
             }

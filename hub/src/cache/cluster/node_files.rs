@@ -1,13 +1,16 @@
 //! The files of the node, as the endpoint uses them. A call that has to wait continues on the node's threads, see
 //! [`crate::threads`], and only so many at a time that the mount gets its share.
 
+use super::memory::{Hashes, Trees};
 use crate::threads::{run_on, task_failed};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use hfcache_base::limits::{FETCHES_IN_FLIGHT_MAX, PROPOSALS_IN_FLIGHT_MAX};
 use hfcache_base::meta::{Attr, Lock, LockKind, NewNode, RenameMode, SetAttr, Share, XattrMode};
-use hfcache_base::{InodeId, Kind, Result};
-use hfcache_files::{Caller, Data, Entry, Files, Handle, OpenMode, Position, Row, StoredBytes, WriteFlags};
+use hfcache_base::{Error, InodeId, Kind, Result};
+use hfcache_files::{
+    Caller, Data, Entry, Files, Handle, OpenMode, Position, Row, StatFs, StoredBytes, WriteFlags,
+};
 use std::ops::Range;
 use std::sync::Arc;
 use tokio::runtime::Handle as Runtime;
@@ -24,6 +27,8 @@ pub(crate) struct NodeFiles {
     files: Arc<Files>,
     changes: Arc<Semaphore>,
     fetches: Arc<Semaphore>,
+    pub(super) trees: Trees,
+    pub(super) hashes: Hashes,
 }
 
 /// Closed when the last call has ended, which also releases its lock.
@@ -52,7 +57,13 @@ impl Drop for OpenHandle {
 impl NodeFiles {
     pub(crate) fn new(files: &Files) -> Arc<Self> {
         let [changes, fetches] = [CHANGES_MAX, FETCHES_MAX].map(|most| Arc::new(Semaphore::new(most)));
-        Arc::new(Self { files: files.uncached(), changes, fetches })
+        Arc::new(Self {
+            files: files.uncached(),
+            changes,
+            fetches,
+            trees: Trees::default(),
+            hashes: Hashes::default(),
+        })
     }
 
     /// The node's runtime.
@@ -115,9 +126,39 @@ impl NodeFiles {
         self.call(async move |files| files.readdir(dir, cookie, limit, true, false).await).await
     }
 
-    pub(crate) async fn xattr(&self, ino: InodeId, name: &[u8]) -> Result<Vec<u8>> {
+    pub(crate) async fn xattr(&self, ino: InodeId, name: &[u8]) -> Result<Option<Vec<u8>>> {
         let name = name.to_vec();
-        self.call(async move |files| files.xattr(ino, &name).await).await
+        match self.call(async move |files| files.xattr(ino, &name).await).await {
+            Err(e) if e.kind() == Kind::NoData => Ok(None),
+            value => value.map(Some),
+        }
+    }
+
+    /// Whether programs on this node have changed a file, and other nodes cannot see that yet.
+    pub(crate) fn is_unsaved(&self, ino: InodeId) -> bool {
+        self.files.in_use(ino).1
+    }
+
+    /// Fails if the content of a file is not that of this version any more. One that was removed stays the same.
+    pub(crate) async fn require_unchanged(&self, file: &Attr) -> Result<()> {
+        let is_unsaved = self.is_unsaved(file.ino);
+        let is_changed = match self.attr(file.ino).await {
+            Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => false,
+            now => now?.attr.data_version != file.data_version,
+        };
+        if is_unsaved || is_changed {
+            Err(Error::new(Kind::Changed, "the file changed while it was read"))
+        } else {
+            Ok(())
+        }
+    }
+
+    pub(crate) async fn statfs(&self, ino: InodeId) -> Result<StatFs> {
+        self.call(async move |files| files.statfs(ino).await).await
+    }
+
+    pub(crate) async fn fsync_names(&self, dir: InodeId) -> Result<()> {
+        self.call(async move |files| files.fsync_names(dir).await).await
     }
 
     pub(crate) async fn set_xattr(&self, ino: InodeId, name: &[u8], value: &[u8]) -> Result<()> {
@@ -246,10 +287,18 @@ impl NodeFiles {
         self.limited(&self.changes, copy).await
     }
 
-    /// Waits for an exclusive `flock`.
-    pub(crate) async fn lock(&self, file: &Arc<OpenHandle>) -> Result<()> {
-        let (file, kind, pid) = (Arc::clone(file), LockKind::Flock, std::process::id());
-        let lock = Lock { kind, owner: file.handle.id(), exclusive: true, start: 0, end: u64::MAX, pid };
-        self.call(async move |files| files.lock(file.ino(), Some(&file.handle), lock, true).await).await
+    /// Takes an exclusive `flock`.
+    pub(crate) async fn lock(&self, file: &Arc<OpenHandle>, wait: bool) -> Result<()> {
+        let (file, lock) = (Arc::clone(file), flock(file.handle.id()));
+        self.call(async move |files| files.lock(file.ino(), Some(&file.handle), lock, wait).await).await
     }
+
+    pub(crate) async fn is_locked(&self, ino: InodeId) -> Result<bool> {
+        // No handle has this number.
+        self.call(async move |files| Ok(files.conflicting_lock(ino, flock(0)).await?.is_some())).await
+    }
+}
+
+fn flock(owner: u64) -> Lock {
+    Lock { kind: LockKind::Flock, owner, exclusive: true, start: 0, end: u64::MAX, pid: std::process::id() }
 }

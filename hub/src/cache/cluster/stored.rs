@@ -1,14 +1,12 @@
 //! Lists what is in the cache, and what is not although somebody wants it. For overviews of the cluster. Also tells what
 //! the shards of a file contain.
 
+use super::node_files::NodeFiles;
+use super::store::Store;
 use crate::access::User;
-use crate::cache::cluster::entries::{hub_directory, if_found, list, walk};
-use crate::cache::cluster::node_files::NodeFiles;
-use crate::cache::cluster::repos;
-use crate::cache::directory::pins::PINS;
 use crate::cache::directory::verify::StoredHash;
-use crate::gateway::wanted;
 use crate::layout::etag::Naming;
+use crate::layout::paths::{PINS, WANTED};
 use crate::layout::repo_id::RepoId;
 use crate::threads::compute;
 use hfcache_base::meta::{Attr, FileKind, Timestamp};
@@ -28,7 +26,7 @@ pub struct StoredRepo {
 
 /// All repositories that this user may read; `None` is anybody. Empty if the user may not read the cache.
 pub async fn stored_repos(files: &Files, root: InodeId, user: Option<&User>) -> Result<Vec<StoredRepo>> {
-    match repos(&NodeFiles::new(files), root, user, None).await {
+    match Store::new(files, root).as_user(user).repos(None).await {
         Err(e) if e.kind() == Kind::AccessDenied => Ok(Vec::new()),
         found => Ok(found?.into_iter().map(|(id, attr)| StoredRepo { id, directory: attr.ino }).collect()),
     }
@@ -45,9 +43,12 @@ pub fn is_pinned(view: &dyn View, file: InodeId) -> bool {
 /// Hashes a file as its shards have it. Afterwards, this node returns the same bytes, whatever its local copy and the page cache
 /// had before.
 pub async fn hash_stored(files: &Files, file: &Attr, is_sha256: bool) -> Result<StoredHash> {
-    let files = NodeFiles::new(files);
+    hash_shards(&NodeFiles::new(files), file, if is_sha256 { Naming::Sha256 } else { Naming::Git }).await
+}
+
+pub(crate) async fn hash_shards(files: &NodeFiles, file: &Attr, naming: Naming) -> Result<StoredHash> {
     let open = files.open(Caller::default(), file.ino).await?;
-    let mut hash = if is_sha256 { Naming::Sha256 } else { Naming::Git }.hash(file.size);
+    let mut hash = naming.hash(file.size);
     let mut repaired = false;
     for offset in (0..file.size).step_by(PIECE as usize) {
         let stored = files.read_stored(&open, offset, PIECE).await?;
@@ -77,22 +78,21 @@ pub struct MissingRepo {
 
 /// Repositories that clients have asked for and the cache does not have, the newest requests first.
 pub async fn missing_repos(files: &Files, root: InodeId, user: Option<&User>) -> Result<Vec<MissingRepo>> {
-    let files = &NodeFiles::new(files);
+    let store = Store::new(files, root).as_user(user);
     let find = async {
-        let hub = hub_directory(files, root, user).await?;
-        let wanted = walk(files, user, &hub, &[wanted::DIRECTORY]).await?;
+        let Some(wanted) = store.find(WANTED).await? else { return Ok(Vec::new()) };
         let mut missing = Vec::new();
-        for row in list(files, user, &wanted).await? {
-            let (Some(id), Some(entry)) = (RepoId::from_directory(&row.name), row.entry) else { continue };
-            if if_found(files.lookup(hub.ino, &row.name).await)?.is_none() {
-                missing.push(MissingRepo { id, users: entry.attr.size, time: entry.attr.mtime });
+        for (name, attr) in store.entries(&wanted).await? {
+            let Some(id) = RepoId::from_directory(&name) else { continue };
+            if store.find(&id.directory()).await?.is_none() {
+                missing.push(MissingRepo { id, users: attr.size, time: attr.mtime });
             }
         }
         missing.sort_by_key(|repo| std::cmp::Reverse(repo.time));
-        Ok(missing)
+        Ok::<_, Error>(missing)
     };
-    match if_found(find.await) {
+    match find.await {
         Err(e) if e.kind() == Kind::AccessDenied => Ok(Vec::new()),
-        found => Ok(found?.unwrap_or_default()),
+        found => found,
     }
 }

@@ -1,7 +1,7 @@
 //! Content and its name: the Hub names LFS files by their sha256 and others by the id of their git object.
 
 use super::invalid;
-use crate::layout::etag::Naming;
+use crate::layout::etag::{Naming, TEXT_PROBE};
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Read, Result, Seek, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
@@ -9,18 +9,13 @@ use std::path::Path;
 
 /// Bytes to read at once.
 const PIECE: usize = 1 << 20;
-/// The Hub only accepts larger files as LFS files.
-const GIT_MAX: u64 = 10 << 20;
-/// Where git looks for a zero byte to recognize binary files, which the Hub only accepts as LFS files, too.
-const TEXT_PROBE: u64 = 8_000;
 
 /// What the Hub most likely uses for a file with this content.
 pub(crate) fn guess(file: &File) -> Result<Naming> {
     let mut start = Vec::new();
     file.take(TEXT_PROBE).read_to_end(&mut start)?;
     (&*file).rewind()?;
-    let is_lfs = file.metadata()?.size() > GIT_MAX || start.contains(&0);
-    Ok(if is_lfs { Naming::Sha256 } else { Naming::Git })
+    Ok(Naming::guess(file.metadata()?.size(), &start))
 }
 
 /// Opens a regular file without changing its access time, which tells when programs last used it.

@@ -3,24 +3,28 @@
 //! repeated, and copies only what is absent.
 
 use super::hashing::{copy, guess, hash, open};
+use super::intake::{Intake, origin};
 use super::parallel::each;
-use super::{PlainRepo, SnapshotEntry, invalid, names, random};
+use super::{PlainRepo, invalid, wait};
+use crate::cache::add::{Addition, NewCommit};
+use crate::cache::branches::Stay;
+use crate::cache::repo::SnapshotEntry;
 use crate::layout::etag::Naming;
+use crate::layout::origin::CommitSource;
 use crate::layout::repo_id::RepoId;
+use crate::layout::tree::{RepoFile, Tree};
 use std::collections::BTreeMap;
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File};
 use std::io::{Error, ErrorKind, Result, Seek};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::PathBuf;
-
-/// Ends the name of a blob that is being imported.
-pub(crate) const TEMPORARY: &str = ".import.incomplete";
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ImportOptions {
     /// Also move branches that exist already.
     pub update_refs: bool,
+    /// Take the files of a commit for all of them if there is no list.
+    pub complete: bool,
 }
 
 /// A file that was not imported.
@@ -45,6 +49,10 @@ pub struct Imported {
     pub kept_refs: Vec<String>,
     /// Branches that do not mean the commit of the source, because files of it were refused.
     pub partial_refs: Vec<String>,
+    /// Other branches that have not moved.
+    pub stayed: Vec<(String, Stay)>,
+    /// Commits of which nobody knows whether they have more files.
+    pub unlisted: Vec<String>,
     pub refused: Vec<Refused>,
 }
 
@@ -92,25 +100,22 @@ impl PlainImport {
         // Several files can have the same content. It is known by its hash, or else by its inode.
         let mut known: BTreeMap<std::result::Result<String, (u64, u64)>, usize> = BTreeMap::new();
         for commit in &commits {
-            let tree = from.tree(commit)?.unwrap_or_default();
+            let tree = Self::list(from, to, commit)?.unwrap_or_default();
             let expected: BTreeMap<&str, &str> =
                 tree.files.iter().map(|file| (file.path.as_str(), file.etag())).collect();
-            for SnapshotEntry { path, etag, content } in from.snapshot(commit)? {
+            for SnapshotEntry { path, etag, content } in wait(from.repo.snapshot(commit))? {
                 let wanted = expected.get(path.as_str()).map(|etag| (*etag).to_owned());
                 let source = match content {
                     None => Err("the link leads nowhere".to_owned()),
                     Some(_) if etag.is_some() && wanted.is_some() && etag != wanted => {
                         Err("it is not the content that the list of files names".to_owned())
                     }
-                    Some((content, about)) => {
-                        let etag = etag.or(wanted);
-                        let key = etag.clone().ok_or((about.dev(), about.ino()));
+                    Some(content) => {
+                        let (etag, size) = (etag.or(wanted), content.stat.size);
+                        let key = etag.clone().ok_or(content.stat.inode);
                         Ok(*known.entry(key).or_insert_with(|| {
-                            let held = etag.as_ref().is_some_and(|etag| {
-                                // Too short if the machine lost power.
-                                fs::metadata(to.blob(etag)).is_ok_and(|old| old.size() == about.size())
-                            });
-                            sources.push(Source { content, size: about.size(), etag, held });
+                            let held = etag.as_ref().is_some_and(|etag| to.has_blob(etag, size));
+                            sources.push(Source { content: content.resolved, size, etag, held });
                             sources.len() - 1
                         }))
                     }
@@ -120,6 +125,13 @@ impl PlainImport {
         }
         let source = fs::canonicalize(from.dir())?;
         Ok(Self { from: from.clone(), source, to: to.clone(), sources, commits, files })
+    }
+
+    /// All files of a commit, if one of the caches knows them.
+    fn list(from: &PlainRepo, to: &PlainRepo, commit: &str) -> Result<Option<Tree>> {
+        let known =
+            wait(to.repo.tree(commit))?.map_or_else(|| wait(from.repo.tree(commit)), |tree| Ok(Some(tree)));
+        Ok(known?.map(|tree| tree.as_ref().clone()))
     }
 
     /// How many files there are to copy.
@@ -160,17 +172,20 @@ impl PlainImport {
                 Err(reason) => imported.refused.push(file.refused(reason)),
             }
         }
-        imported.kept_refs = refs.kept;
-        imported.sort_refs(refs.new, |_, _| Ok(()))?;
+        imported.sort_refs(refs);
+        for commit in self.commits.iter().filter(|_| !options.complete) {
+            imported
+                .unlisted
+                .extend(Self::list(&self.from, &self.to, commit)?.is_none().then(|| commit.clone()));
+        }
         Ok(imported)
     }
 
     /// Imports the repository, durably. `progress` gets the number of bytes of each piece. An error means that it is not complete;
     /// files with wrong content are only left out.
     pub fn run(self, options: ImportOptions, progress: &(dyn Fn(u64) + Sync)) -> Result<Imported> {
-        fs::create_dir_all(self.to.dir().join("blobs"))?;
-        let _lock = self.to.lock()?;
-        let stored = each(&self.sources, |source| self.store(source, progress));
+        let intake = Intake::begin(&self.to)?;
+        let stored = each(&self.sources, |source| self.store(&intake, source, progress));
         let mut imported = Imported::default();
         for (source, stored) in self.sources.iter().zip(&stored) {
             match stored {
@@ -185,41 +200,45 @@ impl PlainImport {
                 }
             }
         }
-        if stored.iter().all(Result::is_err) {
-            // The same for an empty repository. Removes nothing that has content.
-            let _ = fs::remove_dir(self.to.dir().join("blobs")).and_then(|()| fs::remove_dir(self.to.dir()));
-        } else {
-            self.import_lists()?;
-        }
-        let linked = each(&self.files, |file| {
-            let etag = match &file.source {
-                Ok(index) => stored[*index].as_ref().map(|(etag, _)| etag).map_err(ToString::to_string),
-                Err(reason) => Err(reason.clone()),
-            };
-            match etag {
-                Ok(etag) => self.to.link(&file.commit, &file.path, etag).map(|()| None),
-                Err(reason) => Ok(Some(file.refused(&reason))),
-            }
-        });
-        for refused in linked {
-            match refused? {
-                Some(refused) => imported.refused.push(refused),
-                None => imported.linked += 1,
+        let mut files: BTreeMap<&str, Vec<RepoFile>> = BTreeMap::new();
+        for file in &self.files {
+            let blob = file.source.clone().and_then(|index| match &stored[index] {
+                Ok((etag, _)) => {
+                    Ok(RepoFile::of_blob(file.path.clone(), etag.clone(), self.sources[index].size))
+                }
+                Err(e) => Err(e.to_string()),
+            });
+            match blob {
+                Ok(blob) => files.entry(&file.commit).or_default().push(blob),
+                Err(reason) => imported.refused.push(file.refused(&reason)),
             }
         }
-        for commit in &self.commits {
-            let files = self.files.iter().filter(|file| file.commit == *commit).map(|file| &file.path);
-            self.to.sync_commit(commit, files, &self.to.absent(commit)?)?;
+        imported.linked = (self.files.len() - imported.refused.len()) as u64;
+        let mut commits = Vec::new();
+        for (commit, files) in files {
+            let is_whole = options.complete && imported.refused.iter().all(|file| file.commit != commit);
+            let links = files.iter().map(|file| (file.path.clone(), file.etag().to_owned())).collect();
+            let tree = Self::list(&self.from, &self.to, commit)?
+                .or(is_whole.then(|| Tree { files, ..Tree::default() }));
+            imported.unlisted.extend(tree.is_none().then(|| commit.to_owned()));
+            let absent = wait(self.from.repo.absent(commit))?;
+            commits.push(NewCommit { commit: commit.to_owned(), tree, files: links, absent });
         }
-        let refs = self.refs(options)?;
-        imported.kept_refs = refs.kept;
-        imported.sort_refs(refs.new, |name, commit| self.to.set_ref(name, commit))?;
-        self.to.sync_refs()?;
+        let refs = imported.sort_refs(self.refs(options)?);
+        let origin = origin(CommitSource::Import { path: self.from.cache.path().display().to_string() });
+        let stayed = intake.finish(&Addition { commits, refs, origin })?;
+        imported.refs.retain(|name| !stayed.contains_key(name));
+        imported.stayed = stayed.into_iter().collect();
         Ok(imported)
     }
 
     /// Copies a blob unless it is there. Returns its name, and whether it was copied.
-    fn store(&self, source: &Source, progress: &(dyn Fn(u64) + Sync)) -> Result<(String, bool)> {
+    fn store(
+        &self,
+        intake: &Intake,
+        source: &Source,
+        progress: &(dyn Fn(u64) + Sync),
+    ) -> Result<(String, bool)> {
         if let Some(etag) = source.etag.as_ref().filter(|_| source.held) {
             return Ok((etag.clone(), false));
         }
@@ -230,29 +249,17 @@ impl PlainImport {
             None => {
                 self.require_inside(&from).map_err(of_source)?;
                 let etag = hash(&from, guess(&from).map_err(of_source)?, &|_| ())?;
-                if self.to.blob(&etag).exists() {
-                    progress(source.size);
-                    return Ok((etag, false));
-                }
                 (&from).rewind()?;
                 etag
             }
         };
-        // Two files without a known hash can turn out to have the same content.
-        let temporary = format!("{etag}.{:08x}{TEMPORARY}", random()?);
-        self.to.create_at(&format!("blobs/{etag}"), |blob| {
-            let temporary = blob.with_file_name(&temporary);
-            let write = || {
-                let mut file = File::options().read(true).write(true).create_new(true).open(&temporary)?;
-                if copy(&from, &mut file, Naming::of(&etag), progress)? != etag {
-                    return Err(invalid("the content is damaged"));
-                }
-                // Closing a file does not tell whether its content was stored.
-                file.sync_all()?;
-                drop(file);
-                fs::rename(&temporary, blob)
-            };
-            write().inspect_err(|_| drop(fs::remove_file(&temporary)))
+        if intake.has_blob(&etag, source.size) {
+            progress(source.size);
+            return Ok((etag, false));
+        }
+        intake.store(&etag, |file| match copy(&from, file, Naming::of(&etag), progress)? == etag {
+            true => Ok(()),
+            false => Err(invalid("the content is damaged")),
         })?;
         Ok((etag, true))
     }
@@ -266,19 +273,6 @@ impl PlainImport {
         } else {
             Err(invalid("a link leads out of the repository"))
         }
-    }
-
-    /// Copies the lists of files, and the marks of files that do not exist.
-    fn import_lists(&self) -> Result<()> {
-        for commit in &self.commits {
-            if let Some(tree) = self.from.tree(commit)?
-                && self.to.tree(commit)?.is_none()
-            {
-                self.to.put_tree(commit, &tree)?;
-            }
-            self.to.mark_absent(commit, &self.from.absent(commit)?)?;
-        }
-        Ok(())
     }
 }
 
@@ -294,47 +288,15 @@ impl PlannedFile {
 }
 
 impl Imported {
-    /// Sets the branches whose commits were imported as a whole. Clients without a network would load others and fail in the
+    /// Returns the branches whose commits are imported as a whole. Clients without a network would load others and fail in the
     /// middle.
-    fn sort_refs(
-        &mut self,
-        refs: Vec<(String, String)>,
-        set: impl Fn(&str, &str) -> Result<()>,
-    ) -> Result<()> {
-        for (name, commit) in refs {
-            if self.refused.iter().any(|refused| refused.commit == commit) {
-                self.partial_refs.push(name);
-            } else {
-                set(&name, &commit)?;
-                self.refs.push(name);
-            }
-        }
-        Ok(())
-    }
-}
-
-impl PlainRepo {
-    /// Lets only one import write to a repository. So temporary files of others are left by interrupted ones.
-    pub(crate) fn lock(&self) -> Result<File> {
-        let dir = self.dir().with_file_name(".locks").join(self.id.directory());
-        fs::create_dir_all(&dir)?;
-        let mut options = File::options();
-        options.write(true).create(true).truncate(false).custom_flags(libc::O_NOFOLLOW);
-        let file = options.open(dir.join("import.lock"))?;
-        match file.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::Error(e)) => return Err(e),
-            Err(TryLockError::WouldBlock) => {
-                let busy =
-                    "another import is writing to this repository; repeat the command when that has finished";
-                return Err(Error::new(ErrorKind::ResourceBusy, busy));
-            }
-        }
-        for name in names(&self.dir().join("blobs"))? {
-            if name.ends_with(TEMPORARY) {
-                self.at(&format!("blobs/{name}"), |blob| fs::remove_file(blob))?;
-            }
-        }
-        Ok(file)
+    fn sort_refs(&mut self, refs: RefChanges) -> Vec<(String, String)> {
+        let is_whole =
+            |(_, commit): &(String, String)| self.refused.iter().all(|file| file.commit != *commit);
+        let (whole, partial): (Vec<_>, Vec<_>) = refs.new.into_iter().partition(is_whole);
+        self.refs = whole.iter().map(|(name, _)| name.clone()).collect();
+        self.partial_refs = partial.into_iter().map(|(name, _)| name).collect();
+        self.kept_refs = refs.kept;
+        whole
     }
 }

@@ -1,6 +1,8 @@
 //! `hfcache bundle import`.
 
 use super::{Output, node_cache};
+use crate::commands::cache::{describe_stay, managed};
+use crate::commands::managed::changes::Action;
 use crate::units::{bytes, count};
 use anyhow::Result;
 use clap::Args;
@@ -8,6 +10,7 @@ use hfcache_hub::PlainCache;
 use hfcache_hub::bundle::{Bundle, BundleImport, RefChange};
 use serde::Serialize;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 #[derive(Debug, Args)]
 #[command(
@@ -53,6 +56,9 @@ fn describe(change: &RefChange) -> String {
     let (name, new) = (format!("{} of {}", change.name, change.repository), short(&change.new));
     match &change.old {
         None => format!("{name}: {new} (new)"),
+        Some(old) if let Some(why) = change.reason => {
+            format!("{name}: stays at {}, because {}", short(old), describe_stay(why))
+        }
         Some(old) if change.kept => {
             format!("{name}: stays at {}; use --update-refs to move it to {new}", short(old))
         }
@@ -78,15 +84,20 @@ impl Imported<'_> {
 impl ImportBundle {
     pub fn run(self) -> Result<u8> {
         let bundle = Bundle::open(&self.bundle)?;
-        if !self.unsigned {
-            self.trust.require(&bundle)?;
-        }
+        let key = (!self.unsigned).then(|| self.trust.require(&bundle)).transpose()?;
         let manifest = bundle.manifest()?;
         let cache = PlainCache::new(self.cache.map_or_else(node_cache, Ok)?);
-        let import = BundleImport::plan(&bundle.dir, &cache, &manifest, self.update_refs)?;
+        let node = managed(&cache)?;
+        for (node, repo) in
+            node.iter().flat_map(|node| manifest.repositories.iter().map(move |repo| (node, repo)))
+        {
+            node.ask(&repo.id()?, Action::Check)?;
+        }
+        let cache = node.into_iter().fold(cache, |cache, node| cache.with_inbox(Arc::new(node)));
+        let mut import = BundleImport::plan(&bundle.dir, &cache, &manifest, self.update_refs)?;
         if !self.dry_run {
             let bar = self.output.bar(import.bytes(), "importing")?;
-            let done = import.run(&|n| bar.inc(n));
+            let done = import.run(bundle.source(key.as_ref()), &|n| bar.inc(n));
             bar.finish_and_clear();
             done?;
         }

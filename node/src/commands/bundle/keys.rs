@@ -110,10 +110,10 @@ impl Trust {
         }
     }
 
-    /// Fails unless the signature is valid.
-    pub fn require(&self, bundle: &Bundle) -> Result<()> {
+    /// The key that has signed a bundle. Fails unless the signature is valid.
+    pub fn require(&self, bundle: &Bundle) -> Result<BundleKey> {
         match self.look(bundle)? {
-            Signature::Valid => Ok(()),
+            Signature::Valid => Ok(bundle.check_signature(&self.keys()?)?),
             Signature::Unchecked => bail!(
                 "nobody knows who signed this bundle; give the public key of its creator with --key, or use --unsigned if you \
                  trust the bundle"

@@ -7,12 +7,12 @@ mod inspect;
 mod keys;
 
 use super::cache::progress_bar;
-use super::share::CACHES;
 use crate::data::registry;
 use crate::terminal::{print, print_json};
 use crate::units;
 use anyhow::{Context, Result, anyhow};
 use clap::{Args, Subcommand};
+use hfcache_hub::HUB;
 use hfcache_hub::PlainCache;
 use hfcache_hub::bundle::{Bundle, Manifest, verify};
 use indicatif::ProgressBar;
@@ -78,7 +78,7 @@ impl Output {
 
 /// The cache of the running node.
 fn node_cache() -> Result<PathBuf> {
-    Ok(registry::only("--cache", |node| node.mount.join(CACHES[0]))?.mount.join(CACHES[0]))
+    Ok(registry::only("--cache", |node| node.mount.join(HUB))?.mount.join(HUB))
 }
 
 /// The cache that Hugging Face clients of this user have without a cluster.

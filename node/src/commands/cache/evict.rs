@@ -1,7 +1,9 @@
 //! `hfcache evict`.
 
 use super::rm::{Removal, remove};
-use super::{CacheOptions, ago, note, now, scan, select, short};
+use super::{CacheOptions, ago, node_of, note, now, scan, select, short};
+use crate::admin::client::Client;
+use crate::commands::managed::GetManaged;
 use crate::terminal::{escape, print, print_json};
 use crate::units::{bytes, parse_size, parse_span, utc};
 use anyhow::Result;
@@ -15,7 +17,7 @@ const UNUSED_FOR: Duration = Duration::from_secs(2 * 86_400);
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Removes whole revisions, the least recently used first. Keeps what is pinned, and repositories that somebody \
+    after_help = "Removes whole revisions, the least recently used first. Keeps what is pinned, uploads, and repositories that somebody \
     downloads from. With --free, stops as soon as enough space is free; the exit status is 1 if that was not possible.\n\n\
     Access times are accurate to a day. On a file system without them (`noatime`), the time of the download counts.\n\n\
     EXAMPLES:\n  \
@@ -29,6 +31,9 @@ pub struct EvictCommand {
     /// Keep what was used in this time: 12h, 30d [default: 2d]
     #[arg(long, value_name = "DURATION", value_parser = parse_span)]
     unused_for: Option<Duration>,
+    /// Also remove uploads, which may exist nowhere else
+    #[arg(long)]
+    uploads: bool,
     /// Only show what would be removed, and why the rest is kept
     #[arg(long)]
     dry_run: bool,
@@ -55,6 +60,9 @@ const fn reason(verdict: EvictionVerdict) -> &'static str {
     match verdict {
         EvictionVerdict::Remove => "not used recently",
         EvictionVerdict::Pinned => "pinned",
+        EvictionVerdict::Upload => "uploaded; --uploads removes it",
+        EvictionVerdict::Irreplaceable => "cannot be downloaded again",
+        EvictionVerdict::Open => "in use",
         EvictionVerdict::Downloading => "a download is running",
         EvictionVerdict::RecentlyUsed => "used recently",
         EvictionVerdict::FreesNothing => "other revisions need its content",
@@ -67,11 +75,15 @@ impl EvictCommand {
         let cache = self.options.open()?;
         let repos = scan(&select(&cache, &[])?);
         let unused_for = self.unused_for.unwrap_or(UNUSED_FOR);
-        let decisions = plan_eviction(&repos, &EvictionRules { now: now(), free: self.free, unused_for });
+        let decisions = plan_eviction(
+            &repos,
+            &EvictionRules { now: now(), free: self.free, unused_for, uploads: self.uploads },
+            |_, _| None,
+        );
         let mut removals = Vec::new();
         for repo in repos {
             let of_repo =
-                decisions.iter().filter(|d| d.repo == repo.repo.id && d.verdict == EvictionVerdict::Remove);
+                decisions.iter().filter(|d| d.repo == repo.id && d.verdict == EvictionVerdict::Remove);
             let commits = of_repo.map(|decision| decision.commit.clone()).collect();
             removals.push(Removal { repo, commits });
         }
@@ -81,13 +93,18 @@ impl EvictCommand {
         if let Some(wanted) = too_little {
             note(&format!("only {} of {} can be freed; --dry-run shows why", bytes(freed), bytes(wanted)));
         }
+        let status = node_of(cache.path())
+            .map(|node| Client { data: Some(node.data), json: false }.ask(GetManaged {}));
+        if !removals.is_empty() && status.is_some_and(|status| status.is_ok_and(|status| !status.gateway)) {
+            note("this cluster has no gateway, so it cannot download again what you remove");
+        }
         let status = if self.dry_run && !self.options.quiet {
             self.explain(&decisions, freed)?
         } else if removals.is_empty() && !self.options.json {
             note("there is nothing to remove");
             0
         } else {
-            remove(&removals, self.dry_run, self.yes || removals.is_empty(), &self.options)?
+            remove(&cache, &removals, self.dry_run, self.yes || removals.is_empty(), true, &self.options)?
         };
         Ok(status.max(u8::from(too_little.is_some())))
     }

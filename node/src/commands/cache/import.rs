@@ -1,13 +1,16 @@
 //! `hfcache import`.
 
-use super::{CacheOptions, note, progress_bar, select, stored};
+use super::{CacheOptions, describe_stay, managed, note, progress_bar, select, stored};
+use crate::commands::managed::changes::Action;
 use crate::terminal::{escape, print, print_json};
 use crate::units::{bytes, count, list};
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use hfcache_hub::{ImportOptions, Imported, PlainCache, PlainImport, RepoAt, RepoId};
+use hfcache_hub::{ImportOptions, Imported, PlainCache, PlainImport, RepoAt, RepoId, Stay};
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 #[derive(Debug, Args)]
 #[command(
@@ -28,6 +31,9 @@ pub struct ImportCommand {
     /// Move branches that exist in this cache, too
     #[arg(long)]
     update_refs: bool,
+    /// The other cache has all files of each revision, also where it has no list of them
+    #[arg(long)]
+    complete: bool,
     /// Only show what would be imported, without checking hashes
     #[arg(long)]
     dry_run: bool,
@@ -45,6 +51,10 @@ struct ImportedRepo {
     refs: Vec<String>,
     kept_refs: Vec<String>,
     partial_refs: Vec<String>,
+    /// Other branches that have not moved.
+    stayed_refs: BTreeMap<String, Stay>,
+    /// Commits of which nobody knows all files.
+    unlisted: Vec<String>,
     refused: Vec<RefusedFile>,
     /// Why the import stopped.
     error: Option<String>,
@@ -74,6 +84,8 @@ impl ImportedRepo {
             refs: done.refs,
             kept_refs: done.kept_refs,
             partial_refs: done.partial_refs,
+            stayed_refs: done.stayed.into_iter().collect(),
+            unlisted: done.unlisted,
             refused: refused.collect(),
             error,
         }
@@ -87,6 +99,8 @@ impl ImportedRepo {
 impl ImportCommand {
     pub fn run(self) -> Result<u8> {
         let to = self.options.open()?;
+        let node = managed(&to)?;
+        let to = node.iter().fold(to, |to, node| to.with_inbox(Arc::new(node.clone())));
         let from = self.source(&to)?;
         if let Some(at) = self.repos.iter().find(|at| at.revision.is_some()) {
             bail!("{at}: only whole repositories can be imported; leave out @REVISION");
@@ -94,12 +108,16 @@ impl ImportCommand {
         let mut done = Vec::new();
         let mut plans = Vec::new();
         for repo in select(&from, &self.repos)? {
-            match PlainImport::plan(&repo, &to.repo(repo.id.clone())) {
+            let allowed = node.iter().try_for_each(|node| node.ask(&repo.id, Action::Check).map(drop));
+            match allowed
+                .map_err(std::io::Error::other)
+                .and_then(|()| PlainImport::plan(&repo, &to.repo(repo.id.clone())))
+            {
                 Ok(plan) => plans.push(plan),
                 Err(e) => done.push(ImportedRepo::new(&repo.id, Err(e))),
             }
         }
-        let options = ImportOptions { update_refs: self.update_refs };
+        let options = ImportOptions { update_refs: self.update_refs, complete: self.complete };
         let bar = progress_bar(plans.iter().map(PlainImport::bytes).sum(), "importing")?;
         for plan in plans {
             let repo = plan.repo().clone();
@@ -177,6 +195,16 @@ impl ImportedRepo {
         if !self.kept_refs.is_empty() {
             let refs = list(&self.kept_refs);
             note(&format!("{}: {refs} not changed, because it exists; --update-refs moves it", self.repo));
+        }
+        for (name, why) in &self.stayed_refs {
+            note(&format!("{}: {name} not changed, because {}", self.repo, describe_stay(*why)));
+        }
+        if !self.unlisted.is_empty() {
+            note(&format!(
+                "{}: the other cache has no list of files, so without a gateway it may only load offline; if no file is \
+                 missing, repeat with --complete",
+                self.repo
+            ));
         }
         if !self.partial_refs.is_empty() {
             let refs = list(&self.partial_refs);

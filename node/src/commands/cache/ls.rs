@@ -1,15 +1,17 @@
 //! `hfcache ls`.
 
 use super::copies::{self, LocalCopies, LocalCopy};
-use super::{CacheOptions, ago, now, require_commit, scan, select};
+use super::{CacheOptions, ago, describe_origin, now, require_commit, scan, select};
+use crate::accounts::Database;
 use crate::terminal::{escape, print, print_json};
-use crate::units::{bytes, count, utc};
+use crate::units::{bytes, count, list, utc};
 use anyhow::Result;
 use clap::{Args, ValueEnum};
 use hfcache_base::meta::Timestamp;
-use hfcache_hub::{CachedRepo, CachedRevision, RepoAt};
+use hfcache_hub::{CachedRepo, CachedRevision, CommitSource, Origin, Pinned, PlainCache, RepoAt};
 use serde::Serialize;
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Sort {
@@ -72,6 +74,11 @@ struct ListedRevision<'a> {
     /// `null` if nobody knows.
     complete: Option<bool>,
     missing: Option<u64>,
+    /// Branches that a pin keeps at this commit.
+    held: Vec<&'a str>,
+    /// Known in a managed cache.
+    pinned_by: BTreeSet<u32>,
+    origin: Option<&'a Origin>,
     #[serde(skip_serializing_if = "Option::is_none")]
     files: Option<Vec<ListedContent<'a>>>,
 }
@@ -88,10 +95,10 @@ impl LsCommand {
         let cache = self.options.open()?;
         let mut repos = scan(&select(&cache, &self.repos)?);
         for at in self.repos.iter().filter(|at| at.revision.is_some()) {
-            self.narrow(&mut repos, at)?;
+            self.narrow(&cache, &mut repos, at)?;
         }
         match self.sort {
-            Sort::Name => repos.sort_by(|a, b| a.repo.id.cmp(&b.repo.id)),
+            Sort::Name => repos.sort_by(|a, b| a.id.cmp(&b.id)),
             Sort::Size => repos.sort_by_key(|repo| Reverse(repo.size())),
             Sort::Used => repos.sort_by_key(CachedRepo::accessed),
         }
@@ -110,11 +117,10 @@ impl LsCommand {
         if self.options.quiet {
             for repo in &repos {
                 match detailed {
-                    true => repo
-                        .revisions
-                        .iter()
-                        .try_for_each(|of| print(format!("{}@{}", repo.repo.id, of.commit))),
-                    false => print(&repo.repo.id),
+                    true => {
+                        repo.revisions.iter().try_for_each(|of| print(format!("{}@{}", repo.id, of.commit)))
+                    }
+                    false => print(&repo.id),
                 }?;
             }
             return Ok(0);
@@ -123,13 +129,13 @@ impl LsCommand {
     }
 
     /// Leaves out the other revisions, unless the repository is also named without one.
-    fn narrow(&self, repos: &mut [CachedRepo], at: &RepoAt) -> Result<()> {
+    fn narrow(&self, cache: &PlainCache, repos: &mut [CachedRepo], at: &RepoAt) -> Result<()> {
         let all: Vec<&RepoAt> = self.repos.iter().filter(|other| other.id == at.id).collect();
-        let Some(repo) = repos.iter_mut().find(|repo| repo.repo.id == at.id) else { return Ok(()) };
+        let Some(repo) = repos.iter_mut().find(|repo| repo.id == at.id) else { return Ok(()) };
         let mut commits = Vec::new();
         for other in all {
             let Some(revision) = &other.revision else { return Ok(()) };
-            commits.push(require_commit(&repo.repo, other, revision)?);
+            commits.push(require_commit(&cache.repo(at.id.clone()), other, revision)?);
         }
         repo.revisions.retain(|revision| commits.contains(&revision.commit));
         Ok(())
@@ -152,22 +158,25 @@ fn listed_revision<'a>(
         pinned: repo.pins.keep(&revision.commit),
         complete: revision.complete(),
         missing: revision.missing,
+        held: revision.refs.iter().map(String::as_str).filter(|name| repo.pins.hold(name)).collect(),
+        pinned_by: repo.pins.on(&revision.commit).filter_map(|pin| pin.owner).collect(),
+        origin: revision.origin.as_ref(),
         files: detailed.then(|| files.collect()),
     }
 }
 
 fn copies_of<'a>(repo: &CachedRepo, all: &'a LocalCopies) -> &'a [LocalCopy] {
-    all.get(&repo.repo.id.to_string()).map_or(&[], Vec::as_slice)
+    all.get(&repo.id.to_string()).map_or(&[], Vec::as_slice)
 }
 
 fn listed<'a>(repo: &'a CachedRepo, detailed: bool, copies: Option<&'a LocalCopies>) -> ListedRepo<'a> {
     ListedRepo {
-        repo: repo.repo.id.to_string(),
-        kind: repo.repo.id.kind.plural(),
+        repo: repo.id.to_string(),
+        kind: repo.id.kind.plural(),
         size: repo.size(),
         file_count: repo.files(),
         accessed: repo.accessed().map(utc),
-        pinned: repo.pins.all,
+        pinned: repo.pins.all(),
         downloading: repo.downloads.iter().any(|download| download.locked),
         copies: copies.map(|all| copies_of(repo, all)),
         revisions: repo.revisions.iter().map(|revision| listed_revision(repo, revision, detailed)).collect(),
@@ -183,6 +192,19 @@ fn revisions(repo: &CachedRepo) -> String {
         others => shown.push(format!("{others} without a branch")),
     }
     shown.join(", ")
+}
+
+/// `download, upload`.
+fn origins(repo: &CachedRepo) -> String {
+    let word = |revision: &CachedRevision| match &revision.origin.as_ref()?.source {
+        CommitSource::Upstream { .. } => Some("download"),
+        CommitSource::Bundle { .. } => Some("bundle"),
+        CommitSource::Import { .. } => Some("import"),
+        CommitSource::Upload => Some("upload"),
+        CommitSource::Unmanaged => None,
+    };
+    let words: BTreeSet<&str> = repo.revisions.iter().filter_map(word).collect();
+    if words.is_empty() { "-".into() } else { list(words) }
 }
 
 fn used(at: Option<Timestamp>) -> String {
@@ -213,21 +235,23 @@ fn print_table(repos: &[CachedRepo]) -> Result<()> {
         return print("the cache is empty; `hfcache import DIR` copies an existing one");
     }
     let mut rows =
-        vec![["REPOSITORY", "SIZE", "FILES", "LAST USED", "REVISIONS", "STATE"].map(str::to_owned)];
+        vec![["REPOSITORY", "SIZE", "FILES", "LAST USED", "REVISIONS", "ORIGIN", "STATE"].map(str::to_owned)];
     for repo in repos {
         rows.push([
-            repo.repo.id.to_string(),
+            repo.id.to_string(),
             bytes(repo.size()),
             repo.files().to_string(),
             used(repo.accessed()),
             revisions(repo),
+            origins(repo),
             state(repo),
         ]);
     }
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let [name, size, files, when, revisions] = [0, 1, 2, 3, 4].map(width);
-    for [a, b, c, d, e, f] in &rows {
-        let row = format!("{a:<name$}  {b:>size$}  {c:>files$}  {d:<when$}  {e:<revisions$}  {f}");
+    let [name, size, files, when, revisions, origin] = [0, 1, 2, 3, 4, 5].map(width);
+    for [a, b, c, d, e, f, g] in &rows {
+        let row =
+            format!("{a:<name$}  {b:>size$}  {c:>files$}  {d:<when$}  {e:<revisions$}  {f:<origin$}  {g}");
         print(row.trim_end())?;
     }
     let total = repos.iter().map(CachedRepo::size).sum();
@@ -236,7 +260,7 @@ fn print_table(repos: &[CachedRepo]) -> Result<()> {
 
 fn print_copies(repo: &CachedRepo, copies: &[LocalCopy]) -> Result<()> {
     let nodes = count(copies.len() as u64, "node", "nodes");
-    print(format!("{}  {}, copies on {nodes}", repo.repo.id, bytes(repo.size())))?;
+    print(format!("{}  {}, copies on {nodes}", repo.id, bytes(repo.size())))?;
     for LocalCopy { node, name, bytes: size } in copies {
         print(format!("  {:>10}  {} ({node})", bytes(*size), escape(name)))?;
     }
@@ -244,12 +268,17 @@ fn print_copies(repo: &CachedRepo, copies: &[LocalCopy]) -> Result<()> {
 }
 
 fn print_repo(repo: &CachedRepo) -> Result<()> {
-    print(format!("{}  {} in {}", repo.repo.id, bytes(repo.size()), count(repo.files(), "file", "files")))?;
+    print(format!("{}  {} in {}", repo.id, bytes(repo.size()), count(repo.files(), "file", "files")))?;
     for revision in &repo.revisions {
         let mut facts = vec![format!("last used {}", used(revision.accessed()))];
-        if repo.pins.keep(&revision.commit) {
-            facts.push("pinned".into());
+        for pin in repo.pins.on(&revision.commit) {
+            let by = pin.owner.map(|uid| format!(" by {}", Database::Passwd.name(uid))).unwrap_or_default();
+            facts.push(match &pin.what {
+                Pinned::Branch(name) => format!("{} held{by}", escape(name)),
+                _ => format!("pinned{by}"),
+            });
         }
+        facts.dedup();
         match (revision.dangling, revision.missing) {
             (0, Some(0)) => facts.push("complete".into()),
             (0, Some(missing)) => facts.push(format!("{} not in the cache", count(missing, "file", "files"))),
@@ -262,6 +291,7 @@ fn print_repo(repo: &CachedRepo) -> Result<()> {
             format!(" ({})", escape(&revision.refs.join(", ")))
         };
         print(format!("  {}{refs}  {}", revision.commit, facts.join(", ")))?;
+        revision.origin.iter().try_for_each(|origin| print(format!("    {}", describe_origin(origin))))?;
         for file in &revision.files {
             print(format!("    {:>10}  {}", bytes(file.size), escape(&file.path)))?;
         }

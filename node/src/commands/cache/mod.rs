@@ -1,5 +1,6 @@
 //! Commands for the repositories in the cache: what is there, whether it is undamaged, and what to keep. They work on ordinary
-//! files with the permissions of the user, so they need no running node for a cache elsewhere.
+//! files with the permissions of the user, so they need no running node for a cache elsewhere. Only a managed cache is changed by its
+//! node.
 
 pub mod copies;
 pub mod evict;
@@ -13,15 +14,17 @@ pub mod verify;
 pub mod wanted;
 pub mod warm;
 
-use super::share::CACHES;
+use super::managed::changes::ManagedCache;
+use crate::accounts::Database;
+use crate::admin::client::Client;
 use crate::data::registry::{self, RegisteredNode};
 use crate::terminal::escape;
-use crate::units::rough;
+use crate::units::{rough, utc};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use globset::{Glob, GlobSet, GlobSetBuilder};
 use hfcache_base::meta::Timestamp;
-use hfcache_hub::{CachedRepo, PlainCache, PlainRepo, RepoAt, RepoId};
+use hfcache_hub::{CachedRepo, CommitSource, HUB, Origin, PlainCache, PlainRepo, RepoAt, RepoId, Stay};
 use indicatif::{ProgressBar, ProgressStyle};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -44,13 +47,57 @@ impl CacheOptions {
     fn open(&self) -> Result<PlainCache> {
         let path = match &self.cache {
             Some(path) => path.clone(),
-            None => registry::only("--cache", |node| node.mount.join(CACHES[0]))?.mount.join(CACHES[0]),
+            None => registry::only("--cache", |node| node.mount.join(HUB))?.mount.join(HUB),
         };
         let path = path.canonicalize().with_context(|| format!("open the cache {}", path.display()))?;
         if !path.is_dir() {
             bail!("{} is not a directory", path.display());
         }
         Ok(PlainCache::new(path))
+    }
+}
+
+/// The node to ask for changes; `None` if the cache is not managed.
+pub fn managed(cache: &PlainCache) -> Result<Option<ManagedCache>> {
+    let path = cache.path();
+    if cache.managed().with_context(|| format!("open the cache {}", path.display()))?.is_none()
+        || !stored::is_in_cluster(path)?
+    {
+        return Ok(None);
+    }
+    let node = node_of(&path.canonicalize()?).with_context(|| {
+        format!(
+            "{} is managed, and its node was not found; run this on the node itself, outside of containers",
+            path.display()
+        )
+    })?;
+    Ok(Some(ManagedCache { client: Client { data: Some(node.data), json: false }, path: path.to_owned() }))
+}
+
+/// `uploaded by alice`.
+pub fn describe_origin(origin: &Origin) -> String {
+    let by = origin.uid.map(|uid| format!(" by {}", Database::Passwd.name(uid))).unwrap_or_default();
+    let how = match &origin.source {
+        CommitSource::Upstream { url } => format!("downloaded from {url}"),
+        CommitSource::Bundle { manifest, key } => {
+            let signed = key
+                .as_ref()
+                .map_or_else(|| "without a checked signature".into(), |key| format!("signed with {key}"));
+            format!("imported{by} from bundle {}, {signed},", manifest.get(..12).unwrap_or(manifest))
+        }
+        CommitSource::Import { path } => format!("imported{by} from {path}"),
+        CommitSource::Upload => format!("uploaded{by}"),
+        CommitSource::Unmanaged => format!("written{by} before the cache was managed,"),
+    };
+    let time = Timestamp(i64::try_from(origin.time).unwrap_or(0).saturating_mul(1_000_000_000));
+    escape(&format!("{how} at {}", utc(time)))
+}
+
+/// Why a branch has not moved.
+pub const fn describe_stay(why: Stay) -> &'static str {
+    match why {
+        Stay::Held => "a pin holds it",
+        Stay::Incomplete => "the new commit lacks files that the old one has here",
     }
 }
 

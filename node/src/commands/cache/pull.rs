@@ -142,7 +142,7 @@ impl PullCommand {
         let is_wanted = self.patterns.matcher()?;
         let mut selections = Vec::new();
         for repo in &self.repos {
-            let selected = select(&endpoint, repo, &is_wanted).await;
+            let selected = select(&endpoint, repo, &is_wanted, self.dry_run).await;
             selections.push(selected.with_context(|| format!("look up {repo}"))?);
         }
         if self.dry_run {
@@ -194,12 +194,20 @@ impl PullCommand {
     }
 }
 
-async fn select(endpoint: &Endpoint, repo: &RepoAt, is_wanted: &impl Fn(&str) -> bool) -> Result<Selection> {
+async fn select(
+    endpoint: &Endpoint,
+    repo: &RepoAt,
+    is_wanted: &impl Fn(&str) -> bool,
+    dry_run: bool,
+) -> Result<Selection> {
     let revision = repo.revision.as_deref().unwrap_or("main");
-    let about = endpoint.ask(Method::GET, &api(repo, &["revision", revision]), "blobs=true").await?;
+    let query = if dry_run { "blobs=true&dry_run=true" } else { "blobs=true" };
+    let about = endpoint.ask(Method::GET, &api(repo, &["revision", revision]), query).await?;
     let commit = about["sha"].as_str().context("the endpoint does not name the commit")?.to_owned();
     let mut files = Vec::new();
-    for file in about["siblings"].as_array().into_iter().flatten() {
+    for file in
+        about["siblings"].as_array().context("the cluster does not know its files, and no gateway can ask")?
+    {
         let (Some(path), Some(size)) = (file["rfilename"].as_str(), file["size"].as_u64()) else { continue };
         if is_wanted(path) {
             files.push((path.to_owned(), size));

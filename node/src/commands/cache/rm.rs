@@ -1,11 +1,13 @@
 //! `hfcache rm`, and the removal of revisions for `hfcache evict`.
 
-use super::{CacheOptions, note, require_commit, select};
+use super::{CacheOptions, managed, note, require_commit, select};
+use crate::commands::init::quote;
+use crate::commands::managed::changes::Action;
 use crate::terminal::{confirm, print, print_json};
 use crate::units::{bytes, count};
 use anyhow::{Context, Result};
 use clap::Args;
-use hfcache_hub::{CachedRepo, RepoAt};
+use hfcache_hub::{CachedRepo, PlainCache, RepoAt};
 use indicatif::ProgressBar;
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -15,6 +17,8 @@ use std::time::Duration;
 #[command(
     after_help = "Removes revisions with their branches, and the content that no other revision needs. Without @REVISION, \
     removes all revisions. Programs that have a file open can still read it. Removes pinned revisions, too.\n\n\
+    In a managed cache, you can remove your own repositories and those of your groups, unless somebody else has pinned them. \
+    What cannot be downloaded again goes to the trash.\n\n\
     EXAMPLES:\n  \
     hfcache rm org/name --dry-run\n  \
     hfcache rm org/name@refs/pr/1 datasets/org/name --yes"
@@ -59,7 +63,7 @@ impl Removal {
     }
 
     fn describe(&self) -> String {
-        let id = &self.repo.repo.id;
+        let id = &self.repo.id;
         let what = match self.all() {
             true => id.to_string(),
             false => {
@@ -72,8 +76,19 @@ impl Removal {
     }
 }
 
-/// Shows what is to be removed, asks, and removes it. Returns the exit status.
-pub fn remove(removals: &[Removal], dry_run: bool, yes: bool, options: &CacheOptions) -> Result<u8> {
+/// Shows what is to be removed, asks, and removes it. Returns the exit status. `evict` spares the trash of a managed cache.
+pub fn remove(
+    cache: &PlainCache,
+    removals: &[Removal],
+    dry_run: bool,
+    yes: bool,
+    evict: bool,
+    options: &CacheOptions,
+) -> Result<u8> {
+    let node = managed(cache)?;
+    for (node, removal) in node.iter().flat_map(|node| removals.iter().map(move |removal| (node, removal))) {
+        node.ask(&removal.repo.id, Action::Check)?;
+    }
     let size = bytes(removals.iter().map(Removal::bytes).sum());
     let revisions: usize = removals.iter().map(|removal| removal.commits.len()).sum();
     let what = count(revisions as u64, "revision", "revisions");
@@ -87,18 +102,25 @@ pub fn remove(removals: &[Removal], dry_run: bool, yes: bool, options: &CacheOpt
     }
     let bar = ProgressBar::new_spinner();
     bar.enable_steady_tick(Duration::from_millis(100));
-    let mut done = Vec::new();
+    let (mut done, mut in_trash) = (Vec::new(), Vec::new());
     for removal in removals {
-        bar.set_message(format!("removing {}", removal.repo.repo.id));
-        let removed = match dry_run {
-            true => Ok(()),
-            false => removal.repo.repo.remove(&removal.commits),
+        bar.set_message(format!("removing {}", removal.repo.id));
+        let Removal { repo: CachedRepo { id, .. }, commits } = removal;
+        let removed = match &node {
+            _ if dry_run => Ok(false),
+            Some(node) => {
+                node.ask(id, Action::Remove { commits: commits.clone(), evict }).map(|done| done.is_in_trash)
+            }
+            None => cache.repo(id.clone()).remove(commits).map(|()| false).map_err(Into::into),
         };
+        if matches!(removed, Ok(true)) {
+            in_trash.push(cache.repo(id.clone()));
+        }
         if let Err(e) = &removed {
-            note(&format!("cannot remove {}: {e}", removal.repo.repo.id));
+            note(&format!("cannot remove {}: {e}", removal.repo.id));
         }
         done.push(RemovedRepo {
-            repo: removal.repo.repo.id.to_string(),
+            repo: removal.repo.id.to_string(),
             commits: removal.commits.clone(),
             all: removal.all(),
             bytes: removal.bytes(),
@@ -116,7 +138,15 @@ pub fn remove(removals: &[Removal], dry_run: bool, yes: bool, options: &CacheOpt
     } else if dry_run {
         print(format!("Would remove {what} and free {size}."))?;
     } else if !failed {
-        print(format!("Removed {what} and freed {size}."))?;
+        let freed = if in_trash.is_empty() { format!(" and freed {size}") } else { String::new() };
+        print(format!("Removed {what}{freed}."))?;
+        for repo in in_trash {
+            print(format!(
+                "{} is in the trash. To undo this: hfcache trash restore {}",
+                repo.id,
+                quote(repo.dir())
+            ))?;
+        }
     }
     Ok(u8::from(failed))
 }
@@ -125,17 +155,17 @@ impl RmCommand {
     pub fn run(self) -> Result<u8> {
         let cache = self.options.open()?;
         let mut removals = Vec::new();
-        for repo in select(&cache, &self.repos)? {
-            let repo = repo.scan().with_context(|| format!("read {}", repo.id))?;
+        for plain in select(&cache, &self.repos)? {
+            let repo = plain.scan().with_context(|| format!("read {}", plain.id))?;
             let mut commits = BTreeSet::new();
-            for at in self.repos.iter().filter(|at| at.id == repo.repo.id) {
+            for at in self.repos.iter().filter(|at| at.id == repo.id) {
                 match &at.revision {
-                    Some(revision) => drop(commits.insert(require_commit(&repo.repo, at, revision)?)),
+                    Some(revision) => drop(commits.insert(require_commit(&plain, at, revision)?)),
                     None => commits.extend(repo.revisions.iter().map(|revision| revision.commit.clone())),
                 }
             }
             removals.push(Removal { repo, commits });
         }
-        remove(&removals, self.dry_run, self.yes, &self.options)
+        remove(&cache, &removals, self.dry_run, self.yes, false, &self.options)
     }
 }

@@ -66,16 +66,6 @@ struct ReportedFile {
     removed: bool,
 }
 
-const fn name(defect: &Defect) -> &'static str {
-    match defect {
-        Defect::Damaged => "damaged",
-        Defect::Unreadable(_) => "unreadable",
-        Defect::Mismatch => "mismatch",
-        Defect::Dangling => "dangling",
-        Defect::Missing => "missing",
-    }
-}
-
 impl VerifyCommand {
     pub fn run(self) -> Result<u8> {
         let cache = self.options.open()?;
@@ -149,7 +139,7 @@ fn report(verified: Verified, bytes: u64, removed: &[bool]) -> Report {
         repo: file.repo.to_string(),
         commit: file.commit,
         path: file.path,
-        defect: name(&file.defect),
+        defect: file.defect.name(),
         error: if let Defect::Unreadable(error) = file.defect { Some(error) } else { None },
         removed: *removed,
     };
@@ -175,7 +165,7 @@ fn print_text(verified: &Verified, size: u64, removed: bool) -> Result<()> {
             Defect::Unreadable(error) => format!(": {error}"),
             _ => String::new(),
         };
-        print(escape(&format!("{:<10}  {}  {}{detail}", name(&file.defect), place(file), file.path)))?;
+        print(escape(&format!("{:<10}  {}  {}{detail}", file.defect.name(), place(file), file.path)))?;
     }
     for ((repo, commit), paths) in &missing {
         let place = short(repo, commit.as_deref().unwrap_or_default());

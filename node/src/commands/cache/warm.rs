@@ -3,7 +3,6 @@
 use super::{Patterns, note, progress_bar, require_commit, select};
 use crate::admin::client::{Client, parse};
 use crate::admin::{AdminRequest, Progress};
-use crate::commands::share::CACHES;
 use crate::data::config::Config;
 use crate::data::registry;
 use crate::running::RunningNode;
@@ -18,6 +17,7 @@ use futures::{StreamExt, stream};
 use hfcache_base::access::User;
 use hfcache_base::{Error, InodeId, Kind, NodeId, Result};
 use hfcache_files::turn_of;
+use hfcache_hub::HUB;
 use hfcache_hub::{PlainCache, RepoAt};
 use indicatif::ProgressBar;
 use serde::{Deserialize, Serialize};
@@ -101,7 +101,7 @@ impl WarmCommand {
             Some(_) => Config::load(&self.client.data_dir()?)?.mount.point,
             None => registry::only("--data", |node| node.data.clone())?.mount,
         };
-        let cache = PlainCache::new(mount.join(CACHES[0]));
+        let cache = PlainCache::new(mount.join(HUB));
         let is_wanted = self.patterns.matcher()?;
         let mut found = BTreeMap::new();
         for at in &self.repos {

@@ -24,6 +24,7 @@ pub(super) const NODES: usize = 3;
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// How long to wait for a node to stop before killing it.
 const STOP_PATIENCE: Duration = Duration::from_secs(15);
+const RUNTIME_DIR: &str = "XDG_RUNTIME_DIR";
 const LOG_TAIL: usize = 12;
 
 pub(super) struct Cluster {
@@ -79,11 +80,6 @@ impl Cluster {
         self.home(node).join("mount")
     }
 
-    /// The address for `HF_ENDPOINT`.
-    pub(super) fn endpoint(&self, node: usize) -> String {
-        format!("http://{}", self.http[node])
-    }
-
     /// The cache directory for Hugging Face clients.
     pub(super) fn hub(&self, node: usize) -> PathBuf {
         self.mount(node).join("hub")
@@ -97,10 +93,38 @@ impl Cluster {
         self.state.lock().nodes.iter().flatten().map(Child::id).collect()
     }
 
+    /// The variable with which commands find the nodes of an ordinary user, unless that is set.
+    pub(super) fn registry(&self) -> Option<(&'static str, &Path)> {
+        let is_found = rustix::process::geteuid().is_root()
+            || std::env::var_os(RUNTIME_DIR).is_some_and(|dir| !dir.is_empty());
+        (!is_found).then_some((RUNTIME_DIR, &self.dir))
+    }
+
+    /// A program on a node, after the one line that every job starts with.
+    pub(super) fn job(&self, node: usize, program: &str) -> Command {
+        let mut job = Command::new("sh");
+        job.args(["-c", r#"eval "$("$1" env --mount "$2")" || exit 1; shift 2; exec "$@""#, "job"]);
+        job.arg(&self.program).arg(self.mount(node)).arg(program).envs(self.registry());
+        // Python imports from its working directory.
+        job.current_dir(&self.dir)
+            .env("HF_HOME", self.dir.join("hf"))
+            .env_remove("HF_HUB_OFFLINE")
+            .stdin(Stdio::null());
+        job
+    }
+
+    /// `is_complete` says that the cache has all files of its commits.
+    pub(super) fn import(&self, node: usize, from: &Path, is_complete: bool) -> Result<()> {
+        let (from, hub) = (from.to_string_lossy(), self.hub(node));
+        let hub = hub.to_string_lossy();
+        let args = ["import", &from, "--cache", &hub].into_iter().chain(is_complete.then_some("--complete"));
+        self.command(&args.collect::<Vec<_>>(), None).map(drop)
+    }
+
     /// Runs an hfcache command and returns its output.
     fn command(&self, args: &[&str], token: Option<&str>) -> Result<String> {
         let mut command = Command::new(&self.program);
-        command.args(args).envs(token.map(|token| (TOKEN_VARIABLE, token)));
+        command.args(args).envs(self.registry()).envs(token.map(|token| (TOKEN_VARIABLE, token)));
         let out = command.stdin(Stdio::null()).output().context("run hfcache")?;
         if !out.status.success() {
             bail!("`hfcache {}`: {}", args[..2].join(" "), String::from_utf8_lossy(&out.stderr).trim());
@@ -117,6 +141,7 @@ impl Cluster {
         let mut args = vec!["node", verb];
         args.extend(["--data", &data, "--mount", &mount, "--listen", &listen, "--http", &http]);
         args.extend(["--name", &name, "--no-run"]);
+        args.extend((verb == "init").then_some("--managed"));
         self.command(&args, token).map(drop)
     }
 
@@ -141,7 +166,7 @@ impl Cluster {
             .open(self.log(node))
             .with_context(|| format!("open {}", self.log(node).display()))?;
         let mut command = Command::new(&self.program);
-        command.args(["node", "run", "--data"]).arg(self.data(node).path());
+        command.args(["node", "run", "--data"]).arg(self.data(node).path()).envs(self.registry());
         if !self.keep {
             command.arg("--with-parent");
         }

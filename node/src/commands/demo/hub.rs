@@ -1,15 +1,13 @@
-//! The part of the demo with a client of the Hugging Face Hub, which knows nothing but the address of a node.
+//! The part of the demo with a client of the Hugging Face Hub.
 
 use super::cluster::Cluster;
 use super::show::Show;
+use crate::accounts::Database;
 use anyhow::{Context, Result, bail, ensure};
 use hfcache_hub::PlainCache;
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
-
-/// In the namespace of nobody in particular.
-const REPO: &str = "demo/checkpoint";
 
 /// Uploads the model in a cache to one node with the real `hf`, and downloads it from another one.
 pub(super) fn upload_and_download(cluster: &Cluster, show: &Show, cache: &Path) -> Result<()> {
@@ -19,18 +17,12 @@ pub(super) fn upload_and_download(cluster: &Cluster, show: &Show, cache: &Path) 
         show.line("        skipped uploads to the Hub endpoint: this needs the program hf (pip install huggingface_hub)");
         return Ok(());
     }
-    let home = cluster.dir().join("hf");
+    let uid = rustix::process::geteuid().as_raw();
+    let name = Some(Database::Passwd.name(uid)).filter(|name| *name != uid.to_string());
+    let repo = format!("{}/checkpoint", name.unwrap_or_else(|| format!("uid-{uid}")));
     let hf = |node: usize, args: &[&str]| -> Result<()> {
-        let mut command = Command::new("hf");
-        command
-            .args(args)
-            .env("HF_ENDPOINT", cluster.endpoint(node))
-            .env("HF_HOME", &home)
-            .env("HF_HUB_CACHE", home.join("hub"))
-            .env("HF_TOKEN", "hf_demo")
-            .env("HF_HUB_DISABLE_TELEMETRY", "1")
-            .env("HF_HUB_DISABLE_UPDATE_CHECK", "1");
-        let output = command.stdin(Stdio::null()).output().context("run hf")?;
+        let output =
+            cluster.job(node, "hf").args(args).env("HF_TOKEN", "hf_demo").output().context("run hf")?;
         if !output.status.success() {
             bail!("`hf {}`: {}", args[0], String::from_utf8_lossy(&output.stderr).trim());
         }
@@ -40,12 +32,12 @@ pub(super) fn upload_and_download(cluster: &Cluster, show: &Show, cache: &Path) 
         Some(repo) => repo.dir().join("snapshots").join(repo.commits()?.concat()),
         None => bail!("{} has no repository", cache.display()),
     };
-    let (source, target) = (files.to_string_lossy(), home.join("downloaded"));
+    let (source, target) = (files.to_string_lossy(), cluster.dir().join("downloaded"));
     let step = show.step("upload the model to node 1 with `hf upload`, as if it were the Hugging Face Hub");
-    hf(0, &["upload", REPO, &source])?;
+    hf(0, &["upload", &repo, &source])?;
     step.done("");
     let step = show.step("download it from node 3 with `hf download`");
-    hf(2, &["download", REPO, "--local-dir", &target.to_string_lossy()])?;
+    hf(2, &["download", &repo, "--local-dir", &target.to_string_lossy()])?;
     let mut compared = 0;
     for entry in fs::read_dir(&files).with_context(|| format!("list {source}"))? {
         let entry = entry?;

@@ -9,8 +9,6 @@ use std::process::{Command, Stdio};
 
 const IS_INSTALLED: &str =
     "from importlib.util import find_spec; assert find_spec('transformers') and find_spec('torch')";
-/// The lines of a job script. Its arguments are the program, the mount, and those for Python.
-const JOB: &str = r#"eval "$("$1" env --mount "$2")" || exit 1; shift 2; HF_HUB_OFFLINE=1 exec python3 "$@""#;
 
 /// Loads the generated model on a node with the real `transformers`, and compares its output with that from the cache `local`.
 pub(super) fn by_name(cluster: &Cluster, show: &Show, node: usize, local: &Path) -> Result<()> {
@@ -22,12 +20,9 @@ pub(super) fn by_name(cluster: &Cluster, show: &Show, node: usize, local: &Path)
         return Ok(());
     }
     let step = show.step(&format!("load {REPO} by name on node {} with transformers and torch", node + 1));
-    let mut job = Command::new("sh");
-    job.args(["-c", JOB, "job"]).arg(cluster.program()).arg(cluster.mount(node));
-    job.args(["-c", include_str!("load.py"), REPO]).arg(local);
-    // Python imports from its working directory.
-    job.current_dir(cluster.dir()).env("HF_HOME", cluster.dir().join("hf"));
-    let output = job.stdin(Stdio::null()).output().context("run python3")?;
+    let mut job = cluster.job(node, "python3");
+    let output =
+        job.args(["-c", include_str!("load.py"), REPO]).arg(local).output().context("run python3")?;
     ensure!(output.status.success(), "load {REPO}: {}", String::from_utf8_lossy(&output.stderr).trim());
     step.done("same output as from a local disk");
     Ok(())

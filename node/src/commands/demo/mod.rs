@@ -14,7 +14,7 @@ use crate::data::config::absolute;
 use crate::units::bytes;
 use crate::world::RealRng;
 use anyhow::{Context, Result, bail, ensure};
-use cache::{Found, Manifest};
+use cache::Manifest;
 use clap::Args;
 use cluster::{Cluster, NODES};
 use hfcache_base::seam::Rng;
@@ -138,7 +138,7 @@ fn clean_up_on_signal(cluster: Arc<Cluster>) -> Result<()> {
     Ok(())
 }
 
-fn story(cluster: &Cluster, source: Option<Found>, show: &Show) -> Result<()> {
+fn story(cluster: &Cluster, source: Option<PathBuf>, show: &Show) -> Result<()> {
     let step = show.step("create a cluster and add two nodes");
     cluster.init()?;
     cluster.start(0, PATIENCE)?;
@@ -158,23 +158,23 @@ fn story(cluster: &Cluster, source: Option<Found>, show: &Show) -> Result<()> {
     let (source, manifest) = match source {
         Some(found) => {
             let step = show.step("hash your cache");
-            let manifest = Manifest::of(&found.root, &found.entries, &step)?;
+            let manifest = Manifest::of(&found, &step)?;
             step.done(&format!("{} in {} files", bytes(manifest.bytes()), manifest.files()));
             (found, manifest)
         }
         None => {
             let step = show.step("generate a small model: safetensors, tokenizer, config");
             let found = model::generate(&cluster.dir().join("source"))?;
-            let manifest = Manifest::of(&found.root, &found.entries, &step)?;
+            let manifest = Manifest::of(&found, &step)?;
             step.done(&format!("{} in {} files", bytes(manifest.bytes()), manifest.files()));
             (found, manifest)
         }
     };
     enough_space(cluster.dir(), manifest.bytes())?;
 
-    let step = show.step("copy it into the cache on node 1");
+    let step = show.step("import it into the managed cache on node 1");
     let start = Instant::now();
-    manifest.copy(&source.root, &cluster.hub(0), &step)?;
+    cluster.import(0, &source, is_generated)?;
     step.done(&rate(manifest.bytes(), start));
     for node in 1..NODES {
         let step = show.step(&format!("read it on node {} and verify all hashes", node + 1));
@@ -184,7 +184,7 @@ fn story(cluster: &Cluster, source: Option<Found>, show: &Show) -> Result<()> {
     }
 
     if is_generated {
-        hub::upload_and_download(cluster, show, &source.root)?;
+        hub::upload_and_download(cluster, show, &source)?;
     }
 
     let step = show.step("kill node 2 (SIGKILL), read everything on node 3");
@@ -193,10 +193,10 @@ fn story(cluster: &Cluster, source: Option<Found>, show: &Show) -> Result<()> {
     manifest.verify(&cluster.hub(2), &step)?;
     step.done(&rate(manifest.bytes(), start));
 
-    let step = show.step("write on node 1 while node 2 is down, read it on node 3");
+    let step = show.step("import on node 1 while node 2 is down, read it on node 3");
     let fresh = model::generate_update(&cluster.dir().join("update"))?;
-    let update = Manifest::of(&fresh.root, &fresh.entries, &step)?;
-    update.copy(&fresh.root, &cluster.hub(0), &step)?;
+    let update = Manifest::of(&fresh, &step)?;
+    cluster.import(0, &fresh, true)?;
     update.verify(&cluster.hub(2), &step)?;
     step.done(&format!("{}, all hashes match", bytes(update.bytes())));
 
@@ -210,7 +210,7 @@ fn story(cluster: &Cluster, source: Option<Found>, show: &Show) -> Result<()> {
     step.done("all hashes match");
 
     if is_generated {
-        load::by_name(cluster, show, 1, &source.root)?;
+        load::by_name(cluster, show, 1, &source)?;
     }
     Ok(())
 }
@@ -243,6 +243,10 @@ fn how_to_use(cluster: &Cluster, show: &Show) {
         show.line(&format!("  {}", cluster.mount(node).display()));
     }
     show.line("\nUse it:");
+    cluster
+        .registry()
+        .iter()
+        .for_each(|(name, dir)| show.line(&format!("  export {name}={}", dir.display())));
     show.line(&format!("  eval \"$({exe} env --mount {})\"", cluster.mount(0).display()));
     show.line(&format!("  {exe} status --data {}", cluster.data(0).path().display()));
     show.line("\nStop it and remove everything:");

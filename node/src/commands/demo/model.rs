@@ -1,7 +1,6 @@
 //! Generates a small but valid model in the layout of a Hugging Face cache: a Llama with four layers and random
 //! weights.
 
-use super::cache::Found;
 use anyhow::{Context, Result};
 use data_encoding::HEXLOWER;
 use hfcache_base::placement::mix;
@@ -11,7 +10,7 @@ use sha1::Sha1;
 use sha2::{Digest, Sha256};
 use std::fs;
 use std::os::unix::fs::symlink;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 pub(super) const REPO: &str = "demo/tiny";
 
@@ -24,7 +23,7 @@ const VOCABULARY: u64 = 8_192;
 const ONE: u16 = 0x3c00;
 
 /// Generates a cache with the model in `dir`.
-pub(super) fn generate(dir: &Path) -> Result<Found> {
+pub(super) fn generate(dir: &Path) -> Result<PathBuf> {
     let files = [
         ("model.safetensors", safetensors(7), true),
         ("config.json", pretty(&config())?, false),
@@ -36,7 +35,7 @@ pub(super) fn generate(dir: &Path) -> Result<Found> {
 }
 
 /// Generates a second, smaller repository.
-pub(super) fn generate_update(dir: &Path) -> Result<Found> {
+pub(super) fn generate_update(dir: &Path) -> Result<PathBuf> {
     let mut weights = safetensors(8);
     weights.truncate(8 << 20);
     let files =
@@ -45,7 +44,7 @@ pub(super) fn generate_update(dir: &Path) -> Result<Found> {
 }
 
 /// Writes blobs named by their hash, a snapshot with relative links, and a ref.
-fn repository(dir: &Path, name: &str, files: &[(&str, Vec<u8>, bool)]) -> Result<Found> {
+fn repository(dir: &Path, name: &str, files: &[(&str, Vec<u8>, bool)]) -> Result<PathBuf> {
     let root = dir.join(name);
     let mut digest = Sha1::new();
     let blobs: Vec<(String, &str, &[u8])> = files
@@ -69,7 +68,7 @@ fn repository(dir: &Path, name: &str, files: &[(&str, Vec<u8>, bool)]) -> Result
         fs::write(root.join("refs/main"), &commit)
     };
     write().with_context(|| format!("write {}", root.display()))?;
-    Ok(Found { root: dir.into(), entries: vec![name.into()] })
+    Ok(dir.into())
 }
 
 fn pretty(value: &Value) -> Result<Vec<u8>> {
@@ -204,8 +203,7 @@ mod tests {
     fn blobs_are_named_as_the_hub_names_them() {
         assert_eq!(git_oid(b"hello\n"), "ce013625030ba8dba906f756967f9e9ca394464a");
         let dir = crate::data::tests::TempDir::new();
-        let found = generate(dir.path()).unwrap();
-        let repo = dir.path().join(&found.entries[0]);
+        let repo = generate(dir.path()).unwrap().join("models--demo--tiny");
         let commit = fs::read_to_string(repo.join("refs/main")).unwrap();
         assert_eq!(commit.len(), 40);
         let snapshot = repo.join("snapshots").join(commit);

@@ -4,34 +4,56 @@ use crate::commands::init::quote;
 use std::fmt::Write;
 use std::path::Path;
 
-type Variables = [(&'static str, String)];
+/// How a file gets the variables.
+pub(super) enum Variables<'a> {
+    Fixed(&'a [(&'static str, String)]),
+    /// They depend on the user, so the file asks this program.
+    Asked(&'a Path),
+}
 
 /// The variable with the directories that Apptainer shows in containers.
 pub(super) const APPTAINER: &str = "APPTAINER_BIND";
 
 /// A modulefile in Tcl, which Environment Modules and Lmod understand.
-pub(super) fn module(mount: &Path, variables: &Variables) -> String {
-    let word = |text: &str| format!("\"{}\"", escape_tcl(text));
+pub(super) fn module(mount: &Path, variables: &Variables<'_>) -> String {
     let about = word(&format!("Shared Hugging Face cache in {}", mount.display()));
     let mut text = format!("#%Module1.0\n# From `hfcache env --module`.\nmodule-whatis {about}\n");
-    for (name, value) in variables {
-        let _ = writeln!(text, "setenv {name} {}", word(value));
+    match variables {
+        Variables::Fixed(all) => {
+            all.iter().for_each(|(name, value)| text += &format!("setenv {name} {}\n", word(value)))
+        }
+        Variables::Asked(program) => {
+            let [program, mount] = [program, mount].map(|path| word(&path.to_string_lossy()));
+            let _ = writeln!(text, "eval [exec {program} env --mount {mount} --shell tcl 2>@stderr]");
+        }
     }
     // Users may have directories of their own there.
     let _ = write!(text, "append-path --delim , {APPTAINER} {}", word(&mount.to_string_lossy()));
     text
 }
 
-fn escape_tcl(text: &str) -> String {
-    let special = |c: char| "\\\"$[]".contains(c);
-    text.chars().flat_map(|c| special(c).then_some('\\').into_iter().chain([c])).collect()
+/// Quotes text for Tcl.
+pub(super) fn word(text: &str) -> String {
+    let special = |c: char| "\\\"$[]{}".contains(c);
+    format!(
+        "\"{}\"",
+        text.chars().flat_map(|c| special(c).then_some('\\').into_iter().chain([c])).collect::<String>()
+    )
 }
 
 /// A script for Prolog, TaskProlog and Epilog in `slurm.conf`. Slurm runs them without `PATH`.
-pub(super) fn slurm(program: &Path, mount: &Path, variables: &Variables) -> String {
+pub(super) fn slurm(program: &Path, mount: &Path, variables: &Variables<'_>) -> String {
     let (program, hub) = (quote(program), quote(&mount.join("hub")));
     // Slurm takes the rest of the line as it is.
-    let exports: String = variables.iter().map(|(name, value)| format!("export {name}={value}\n")).collect();
+    let exports = match variables {
+        Variables::Fixed(all) => {
+            let lines: String = all.iter().map(|(name, value)| format!("export {name}={value}\n")).collect();
+            format!("cat <<'END'\n{lines}END")
+        }
+        Variables::Asked(_) => {
+            format!("timeout -s KILL 60 {program} env --mount {} --shell slurm", quote(mount))
+        }
+    };
     format!(
         "\
 #!/bin/sh
@@ -44,8 +66,7 @@ prolog_slurmd)
   ;;
 prolog_task)
   # Slurm adds these variables to the environment of the job.
-  cat <<'END'
-{exports}END
+  {exports}
   ;;
 epilog_slurmd)
   # Without a running node of the cache, later jobs here would fail. A failed epilog drains the machine and affects no job.
@@ -64,6 +85,7 @@ mod tests {
     #[test]
     fn values_are_quoted() {
         let variables = [("V", "/a \"$b\" [c]".to_owned())];
+        let variables = Variables::Fixed(&variables);
         let text = module("/hf".as_ref(), &variables);
         assert!(text.contains(r#"setenv V "/a \"\$b\" \[c\]""#), "{text}");
         let text = slurm("/opt/hf cache".as_ref(), "/hf".as_ref(), &variables);

@@ -2,7 +2,7 @@
 
 use crate::accounts::Database;
 use crate::commands::status::report::{NodeStatus, State, Status};
-use crate::overview::Overview;
+use crate::overview::{DownloadOverview, Overview};
 use crate::running::activity::{Busy, Flow};
 use crate::terminal::escape;
 use crate::units::{bytes, count, rough};
@@ -122,7 +122,9 @@ pub fn draw(overview: &Overview, names: &mut Names, (width, height): (usize, usi
             .map(|repo| (Style::Plain, [escape(&repo.name), repo.users.to_string()]))
             .collect(),
     };
-    let mut rows = [places.rows.len(), nodes.rows.len(), users.rows.len(), missing.rows.len()];
+    let downloads = downloads(overview);
+    let mut rows =
+        [downloads.rows.len(), places.rows.len(), nodes.rows.len(), users.rows.len(), missing.rows.len()];
     // Each table needs two more lines.
     let tables = rows.iter().filter(|rows| **rows > 0).count();
     let free = height.saturating_sub(lines.len() + 2 * tables);
@@ -130,9 +132,10 @@ pub fn draw(overview: &Overview, names: &mut Names, (width, height): (usize, usi
         let Some(longest) = rows.iter_mut().max().filter(|rows| **rows > 0) else { break };
         *longest -= 1;
     }
-    let [place_rows, node_rows, user_rows, missing_rows] = rows;
+    let [download_rows, place_rows, node_rows, user_rows, missing_rows] = rows;
     for (rows, table) in [
         (node_rows, nodes.lines(node_rows, width)),
+        (download_rows, downloads.lines(download_rows, width)),
         (place_rows, places.lines(place_rows, width)),
         (user_rows, users.lines(user_rows, width)),
         (missing_rows, missing.lines(missing_rows, width)),
@@ -144,6 +147,14 @@ pub fn draw(overview: &Overview, names: &mut Names, (width, height): (usize, usi
     lines.truncate(height);
     lines.iter_mut().for_each(|line| line.text = line.text.chars().take(width).collect());
     lines
+}
+
+fn downloads(overview: &Overview) -> Table<3> {
+    let row = |DownloadOverview { repo, path, done, size }: &DownloadOverview| {
+        let share = (*size > 0).then(|| *done as f64 / *size as f64);
+        (Style::Plain, [escape(&format!("{repo}/{path}")), percent(share), bytes(*size)])
+    };
+    Table { head: ["DOWNLOADING", "DONE", "SIZE"], rows: overview.downloads.iter().map(row).collect() }
 }
 
 fn health(status: &Status, width: usize) -> Vec<Line> {

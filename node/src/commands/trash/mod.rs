@@ -17,9 +17,10 @@ use hfcache_base::limits::TRASH_BATCH_MAX;
 use hfcache_base::meta::{FileKind, Op, Reply, TrashId, Trashed};
 use hfcache_base::seam::{Meta, View};
 use hfcache_base::{Error, Kind, Result};
+use hfcache_hub::{CachedRepo, HUB, RepoId};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,7 +99,7 @@ pub enum TrashCommand {
     },
     /// Show or set how long deleted files are kept
     #[command(
-        after_help = "Off by default: cached files can be downloaded again, and users delete them to free space. \
+        after_help = "Off by default in a shared directory, where users delete files to free space, and 7d with a managed cache. \
         Files in the trash still use disk space and count towards their owner's quota. If a disk runs low or the \
         trash holds more than a million entries, the oldest are deleted early.\n\n\
         A new retention time also applies to files that are already in the trash. Turning the trash off empties it \
@@ -247,6 +248,7 @@ impl AdminRequest for List {
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<TrashTotals> {
         let above = tree_path_or_root(&node.paths, self.path.as_deref())?;
         let mut pages = TrashPages::new(node.meta.as_ref());
+        let is_own = is_in_own_repo(node, self.user.as_ref(), &above).await;
         let mut totals =
             TrashTotals { retention: retention(node.meta.as_ref()).await?, ..Default::default() };
         loop {
@@ -254,8 +256,10 @@ impl AdminRequest for List {
             if page.is_empty() {
                 return Ok(totals);
             }
-            let shows =
-                |t: &Trashed| is_below(&t.path, &above) && is_shown(t, &node.paths, self.user.as_ref());
+            let shows = |t: &Trashed| {
+                is_below(&t.path, &above)
+                    && (is_own && is_sealed(t) || is_shown(t, &node.paths, self.user.as_ref()))
+            };
             let wanted: Vec<Trashed> = page.into_iter().filter(shows).collect();
             for some in wanted.chunks(LINE) {
                 let listed = |t: &Trashed| ListedFile {
@@ -311,6 +315,44 @@ impl AdminRequest for Empty {
         }
         Ok(deleted)
     }
+}
+
+/// Permanently deletes the content of commits that were just removed from a repository. What was deleted there earlier stays, unless
+/// nothing is left of a repository without uploads.
+pub async fn purge_repo(node: &RunningNode, before: &CachedRepo, commits: &BTreeSet<String>) -> Result<()> {
+    let above =
+        [node.paths.subdir.as_slice(), &[HUB.into(), before.id.directory().into()]].concat().join(&b'/');
+    let is_whole =
+        before.revisions.iter().all(|revision| commits.contains(&revision.commit) && !revision.is_upload);
+    let files = before.revisions.iter().flat_map(|revision| &revision.files);
+    let inodes: HashSet<u64> = files.map(|file| file.inode.1).collect();
+    let mut pages = TrashPages::new(node.meta.as_ref());
+    loop {
+        let page = pages.next().await?;
+        if page.is_empty() {
+            return Ok(());
+        }
+        let wanted =
+            page.iter().filter(|t| is_below(&t.path, &above) && (is_whole || inodes.contains(&t.id.ino.0)));
+        delete(node.meta.as_ref(), wanted.map(|t| t.id).collect()).await?;
+    }
+}
+
+/// Whether a path is in a repository of a managed cache that this user may change. Its files belong to root.
+async fn is_in_own_repo(node: &RunningNode, user: Option<&User>, path: &[u8]) -> bool {
+    let hub = [node.paths.subdir.as_slice(), &[HUB.into(), Vec::new()]].concat().join(&b'/');
+    let repo = path
+        .strip_prefix(hub.as_slice())
+        .and_then(|rest| RepoId::from_directory(rest.split(|b| *b == b'/').next()?));
+    match (user, repo, node.keeper_to_change()) {
+        (Some(user), Some(repo), Ok(keeper)) => keeper.authorize(user, &repo).await.is_ok(),
+        _ => false,
+    }
+}
+
+/// Whether a managed cache stays sealed with this entry. Older ones are from when it was a shared directory.
+fn is_sealed(entry: &Trashed) -> bool {
+    entry.attr.kind == FileKind::Symlink || entry.attr.uid == 0 && entry.attr.mode & 0o022 == 0
 }
 
 /// Permanently deletes entries.

@@ -1,6 +1,6 @@
 //! `hfcache trash restore`.
 
-use super::{TrashPages, describe, is_below, is_shown, tree_path};
+use super::{TrashPages, describe, is_below, is_in_own_repo, is_sealed, is_shown, tree_path};
 use crate::admin::client::{Client, parse};
 use crate::admin::{AdminRequest, Progress};
 use crate::commands::exposure::{Destination, PRIVATE, REPLACED, check_directories, levels};
@@ -104,7 +104,7 @@ impl AdminRequest for Restore {
     const OP: &str = "trash-restore";
     type Reply = Restored;
 
-    /// Their own files, to directories where they could create them.
+    /// Their own files, to directories where they could create them, and their repositories in a managed cache.
     fn for_user(self, user: &User) -> Result<Self> {
         Ok(Self { user: Some(user.clone()), ..self })
     }
@@ -116,8 +116,11 @@ impl AdminRequest for Restore {
         }
         let from = tree_path(paths, &self.path)?;
         let to = self.to.map(|to| tree_path(paths, &to)).transpose()?;
-        let shown = |entry: &Trashed| is_shown(entry, paths, user.as_ref());
         let most = if user.is_some() { USER_RESTORE_MAX } else { RESTORE_MAX };
+        let is_own = to.is_none() && is_in_own_repo(node, user.as_ref(), &from).await;
+        let user = user.filter(|_| !is_own);
+        let shown =
+            |entry: &Trashed| if is_own { is_sealed(entry) } else { is_shown(entry, paths, user.as_ref()) };
         let newest = choose(meta, &from, to.is_none(), most, shown).await?;
         if !newest.keys().any(|path| is_below(path, &from)) {
             let shown = describe(paths, &from);

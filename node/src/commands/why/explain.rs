@@ -95,6 +95,7 @@ mod tests {
             incomplete_chunks: 0,
             nodes: vec![node(1, true, 0), node(2, true, 5), node(3, true, 0)],
             locks: Vec::new(),
+            origins: Default::default(),
         };
         let told = |report: &Report, me, has_quorum| explain(report, NodeId(me), has_quorum);
         assert!(told(&report, 1, true).1.contains("The first read on this node"));

@@ -5,6 +5,7 @@ mod explain;
 use crate::accounts::Database;
 use crate::admin::client::{Client, parse};
 use crate::admin::{AdminRequest, Progress, QUORUM_DEADLINE};
+use crate::commands::cache::describe_origin;
 use crate::commands::trash::{TrashPages, describe};
 use crate::mount::paths::{MountPaths, require};
 use crate::running::RunningNode;
@@ -19,6 +20,7 @@ use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::meta::{Attr, ChunkRef, FileKind, Lock, LockKind, Timestamp};
 use hfcache_base::seam::View;
 use hfcache_base::{ChunkId, Error, InodeId, Kind, NodeId, Result};
+use hfcache_hub::{HUB, Origin, RepoId};
 use hfcache_storage::fsck::{Held, Located, locate};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -33,6 +35,8 @@ use std::time::Duration;
 const FILES_MAX: usize = 10_000;
 /// Most symbolic links to follow, as on Linux.
 const LINKS_MAX: usize = 40;
+/// Most commits whose origin is shown.
+const ORIGINS_MAX: usize = 20;
 const LOCK_PATIENCE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
@@ -80,6 +84,9 @@ pub struct Report {
     incomplete_chunks: u64,
     nodes: Vec<NodeReport>,
     locks: Vec<LockReport>,
+    /// In a repository: where its commits have come from.
+    #[serde(default)]
+    origins: BTreeMap<String, Origin>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -144,6 +151,14 @@ impl Report {
             );
             text += &format!("\n{row}");
         }
+        for (commit, origin) in &self.origins {
+            let _ = write!(
+                text,
+                "\ncommit {} was {}",
+                commit.get(..8).unwrap_or(commit),
+                describe_origin(origin)
+            );
+        }
         for lock in &self.locks {
             let (LockReport { kind, exclusive, pid, .. }, node) = (lock, lock.holder());
             let how = if *exclusive { "exclusively" } else { "for reading" };
@@ -195,8 +210,9 @@ impl AdminRequest for Why {
         let has_quorum = node.meta.catch_up(QUORUM_DEADLINE).await.is_ok();
         let names = node.paths.names(&self.path)?;
         let found = follow(node.meta.read_stale().as_ref(), &node.paths, names.clone(), self.user.as_ref());
+        let asked = names;
         let (names, attr) = match found {
-            Err(e) if e.kind() == Kind::NotFound => return Err(self.missing(node, &names).await?),
+            Err(e) if e.kind() == Kind::NotFound => return Err(self.missing(node, &asked).await?),
             Err(e) if e.kind() == Kind::AccessDenied => return Err(self.forbidden()),
             found => found?,
         };
@@ -242,6 +258,7 @@ impl AdminRequest for Why {
             incomplete_chunks,
             nodes: nodes.collect(),
             locks,
+            origins: if has_quorum { origins(node, &asked, &names).await } else { BTreeMap::new() },
         };
         (report.state, report.why) = explain::explain(&report, node.net.me(), has_quorum);
         Ok(report)
@@ -282,6 +299,22 @@ impl Why {
         };
         Ok(Error::new(Kind::NotFound, why))
     }
+}
+
+/// The origins of the repository that a path leads to; only that of one commit if the path names it.
+async fn origins(node: &RunningNode, asked: &[Vec<u8>], found: &[Vec<u8>]) -> BTreeMap<String, Origin> {
+    let Some([hub, directory, ..]) = found.strip_prefix(node.paths.subdir.as_slice()) else {
+        return BTreeMap::new();
+    };
+    let (Some(id), Ok(keeper)) =
+        (RepoId::from_directory(directory).filter(|_| hub == HUB.as_bytes()), node.keeper())
+    else {
+        return BTreeMap::new();
+    };
+    let all = keeper.origins(&id).await.unwrap_or_default();
+    let (named, others): (Vec<_>, Vec<_>) =
+        all.into_iter().partition(|(commit, _)| asked.iter().any(|name| name == commit.as_bytes()));
+    if named.is_empty() { others } else { named }.into_iter().take(ORIGINS_MAX).collect()
 }
 
 /// Looks up a path and follows symbolic links, also the last one. Returns where they lead. An ordinary user must be able to search

@@ -1,8 +1,8 @@
-//! Directories for compiled kernels. They contain programs, so each user has a directory that nobody else can write to; a
-//! group shares one only if an administrator has set it up.
+//! Directories for what must not come from other users, or reach them: compiled kernels, prepared datasets and assets. Each user
+//! has one that nobody else can write to; a group shares one only if an administrator has set it up.
 
+use super::{Variable, set};
 use crate::accounts::Database;
-use crate::commands::share::JIT;
 use anyhow::{Context, Result, bail};
 use std::fs::{self, DirBuilder};
 use std::io::ErrorKind;
@@ -20,13 +20,13 @@ const VARIABLES: [(&str, &str); 7] = [
     ("TILELANG_CACHE_DIR", "tilelang"),
 ];
 
-pub(super) fn variables(dir: &Path) -> impl Iterator<Item = (&'static str, String)> {
-    VARIABLES.into_iter().map(|(name, sub)| (name, dir.join(sub).to_string_lossy().into_owned()))
+pub(super) fn jit_variables(dir: &Path) -> impl Iterator<Item = Variable> {
+    VARIABLES.into_iter().map(|(name, sub)| set(name, dir.join(sub).to_string_lossy()))
 }
 
 /// The directory of this user, which is created if necessary, or that of a group.
-pub(super) fn directory(mount: &Path, group: Option<&str>) -> Result<PathBuf> {
-    let top = mount.join(JIT);
+pub(super) fn directory(mount: &Path, name: &str, group: Option<&str>) -> Result<PathBuf> {
+    let top = mount.join(name);
     if !top.is_dir() {
         bail!("{0} does not exist; create it as root: mkdir -m 1777 {0}", top.display());
     }
@@ -49,7 +49,7 @@ fn own(top: &Path) -> Result<PathBuf> {
     let about = fs::symlink_metadata(&dir).with_context(|| format!("check {}", dir.display()))?;
     if !about.is_dir() || about.uid() != uid || about.mode() & 0o022 != 0 {
         bail!(
-            "other users can write to {}; remove it, because programs in it would run as you",
+            "other users can write to {}; remove it, because your jobs would use what they put there",
             dir.display()
         );
     }
@@ -72,6 +72,7 @@ fn of_group(top: &Path, group: &str) -> Result<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commands::share::JIT;
     use std::fs::Permissions;
     use std::os::unix::fs::PermissionsExt;
 
@@ -79,17 +80,17 @@ mod tests {
     fn nobody_else_can_write_to_the_directory() {
         let mount = std::env::temp_dir().join(format!("hfcache-jit-{}", std::process::id()));
         fs::create_dir_all(&mount).unwrap();
-        assert!(directory(&mount, None).unwrap_err().to_string().contains("mkdir"));
+        assert!(directory(&mount, JIT, None).unwrap_err().to_string().contains("mkdir"));
         fs::create_dir(mount.join(JIT)).unwrap();
-        let dir = directory(&mount, None).unwrap();
+        let dir = directory(&mount, JIT, None).unwrap();
         assert_eq!(
-            (directory(&mount, None).unwrap(), dir.metadata().unwrap().mode() & 0o777),
+            (directory(&mount, JIT, None).unwrap(), dir.metadata().unwrap().mode() & 0o777),
             (dir.clone(), 0o700)
         );
-        assert!(variables(&dir).all(|(_, value)| value.starts_with(mount.to_str().unwrap())));
+        assert!(jit_variables(&dir).all(|(_, value)| value.unwrap().starts_with(mount.to_str().unwrap())));
         fs::set_permissions(&dir, Permissions::from_mode(0o777)).unwrap();
-        assert!(directory(&mount, None).is_err());
-        assert!(directory(&mount, Some("0")).unwrap_err().to_string().contains("share set"));
+        assert!(directory(&mount, JIT, None).is_err());
+        assert!(directory(&mount, JIT, Some("0")).unwrap_err().to_string().contains("share set"));
         fs::remove_dir_all(mount).unwrap();
     }
 }

@@ -16,6 +16,8 @@ pub struct EvictionRules {
     pub free: Option<u64>,
     /// Keep what was used in this time.
     pub unused_for: Duration,
+    /// Also remove uploads.
+    pub uploads: bool,
 }
 
 /// Why a revision is removed or kept.
@@ -23,6 +25,12 @@ pub struct EvictionRules {
 pub enum EvictionVerdict {
     Remove,
     Pinned,
+    /// It exists nowhere else.
+    Upload,
+    /// No gateway can download it again.
+    Irreplaceable,
+    /// A program has a file of the repository open.
+    Open,
     /// Somebody downloads files of this repository.
     Downloading,
     RecentlyUsed,
@@ -39,6 +47,7 @@ pub struct Decision {
     pub refs: Vec<String>,
     pub size: u64,
     pub accessed: Option<Timestamp>,
+    pub is_download: bool,
     pub verdict: EvictionVerdict,
 }
 
@@ -76,11 +85,15 @@ impl Users {
     }
 }
 
-/// Decides about each revision, the least recently used first.
-pub fn plan_eviction(repos: &[CachedRepo], rules: &EvictionRules) -> Vec<Decision> {
+/// Decides about each revision, the least recently used first. `keep` may have further reasons to keep one.
+pub fn plan_eviction(
+    repos: &[CachedRepo],
+    rules: &EvictionRules,
+    keep: impl Fn(&CachedRepo, &CachedRevision) -> Option<EvictionVerdict>,
+) -> Vec<Decision> {
     let mut all: Vec<(&CachedRepo, &CachedRevision)> =
         repos.iter().flat_map(|repo| repo.revisions.iter().map(move |revision| (repo, revision))).collect();
-    all.sort_by_key(|(repo, revision)| (revision.accessed(), &repo.repo.id, &revision.commit));
+    all.sort_by_key(|(repo, revision)| (revision.accessed(), &repo.id, &revision.commit));
     let mut users = Users(BTreeMap::new());
     for (repo, revision) in &all {
         for file in &revision.files {
@@ -98,6 +111,10 @@ pub fn plan_eviction(repos: &[CachedRepo], rules: &EvictionRules) -> Vec<Decisio
         };
         verdicts.push(if repo.pins.keep(&revision.commit) {
             EvictionVerdict::Pinned
+        } else if revision.is_upload && !rules.uploads {
+            EvictionVerdict::Upload
+        } else if let Some(verdict) = keep(repo, revision) {
+            verdict
         } else if downloading(repo) {
             EvictionVerdict::Downloading
         } else if revision.accessed().is_some_and(|at| within(rules.now, at, rules.unused_for)) {
@@ -118,11 +135,12 @@ pub fn plan_eviction(repos: &[CachedRepo], rules: &EvictionRules) -> Vec<Decisio
     }
     let decision =
         |((repo, revision), verdict): (&(&CachedRepo, &CachedRevision), EvictionVerdict)| Decision {
-            repo: repo.repo.id.clone(),
+            repo: repo.id.clone(),
             commit: revision.commit.clone(),
             refs: revision.refs.clone(),
             size: revision.size(),
             accessed: revision.accessed(),
+            is_download: revision.is_download(),
             verdict,
         };
     all.iter().zip(verdicts).map(decision).collect()
@@ -130,9 +148,9 @@ pub fn plan_eviction(repos: &[CachedRepo], rules: &EvictionRules) -> Vec<Decisio
 
 #[cfg(test)]
 mod tests {
-    use super::super::scan::Unfinished;
-    use super::super::{PlainCache, PlainFile};
+    use super::super::scan::{CachedFile, Unfinished};
     use super::*;
+    use crate::layout::pins::{Pin, Pinned as What};
     use crate::layout::repo_id::RepoKind;
 
     const DAY: i64 = 86_400_000_000_000;
@@ -140,7 +158,7 @@ mod tests {
 
     /// A revision that was used some days ago, with files by inode and size.
     fn revision(commit: &str, days: i64, files: &[(u64, u64)]) -> CachedRevision {
-        let file = |(inode, size): &(u64, u64)| PlainFile {
+        let file = |(inode, size): &(u64, u64)| CachedFile {
             path: inode.to_string(),
             size: *size,
             etag: None,
@@ -156,16 +174,22 @@ mod tests {
     }
 
     fn repo(name: &str, mut revisions: Vec<CachedRevision>) -> CachedRepo {
-        let repo = PlainCache::new("/cache").repo(RepoId::new(RepoKind::Model, name).unwrap());
+        let id = RepoId::new(RepoKind::Model, name).unwrap();
         for file in revisions.iter_mut().flat_map(|revision| &mut revision.files) {
-            file.content = repo.blob(&file.path);
+            file.content = id.blob_path(&file.path).into();
         }
-        CachedRepo { repo, revisions, pins: Default::default(), downloads: Vec::new() }
+        CachedRepo { id, revisions, pins: Default::default(), downloads: Vec::new() }
+    }
+
+    fn pin(repo: &mut CachedRepo, commit: Option<&str>) {
+        let commit = commit.map(str::to_owned);
+        repo.pins.0.push((Pin { what: commit.clone().map_or(What::All, What::Commit), owner: None }, commit));
     }
 
     fn plan(repos: &[CachedRepo], free: Option<u64>) -> Vec<(String, EvictionVerdict)> {
-        let rules = EvictionRules { now: NOW, free, unused_for: Duration::from_secs(2 * 86_400) };
-        plan_eviction(repos, &rules).into_iter().map(|d| (d.commit, d.verdict)).collect()
+        let rules =
+            EvictionRules { now: NOW, free, unused_for: Duration::from_secs(2 * 86_400), uploads: false };
+        plan_eviction(repos, &rules, |_, _| None).into_iter().map(|d| (d.commit, d.verdict)).collect()
     }
 
     fn expected(all: &[(&str, EvictionVerdict)]) -> Vec<(String, EvictionVerdict)> {
@@ -193,8 +217,8 @@ mod tests {
             repo("c", vec![revision("c1", 7, &[(4, 1)])]),
             repo("d", vec![revision("d1", 6, &[(5, 1)])]),
         ];
-        repos[0].pins.commits.insert("a1".into());
-        repos[1].pins.all = true;
+        pin(&mut repos[0], Some("a1"));
+        pin(&mut repos[1], None);
         let old = Timestamp(NOW.0 - DAY);
         repos[2].downloads = vec![Unfinished { size: 1, modified: old, locked: true }];
         repos[3].downloads = vec![Unfinished { size: 1, modified: old, locked: false }];
@@ -206,6 +230,14 @@ mod tests {
     }
 
     #[test]
+    fn uploads_are_kept_unless_they_are_asked_for() {
+        let repos = [repo("a", vec![CachedRevision { is_upload: true, ..revision("a1", 40, &[(1, 9)]) }])];
+        assert_eq!(plan(&repos, None)[0].1, EvictionVerdict::Upload);
+        let rules = EvictionRules { now: NOW, free: None, unused_for: Duration::ZERO, uploads: true };
+        assert_eq!(plan_eviction(&repos, &rules, |_, _| None)[0].verdict, EvictionVerdict::Remove);
+    }
+
+    #[test]
     fn shared_content_is_free_when_nobody_uses_it() {
         use EvictionVerdict::{FreesNothing, NotNeeded, Pinned, Remove};
         // 1 is the large file of both; each has one of its own, except a1.
@@ -214,7 +246,7 @@ mod tests {
             repo("b", vec![revision("b1", 10, &[(3, 7)])]),
         ];
         assert_eq!(plan(&repos, Some(100)), expected(&[("a1", Remove), ("a2", Remove), ("b1", NotNeeded)]));
-        repos[0].pins.commits.insert("a2".into());
+        pin(&mut repos[0], Some("a2"));
         assert_eq!(plan(&repos, Some(5)), expected(&[("a1", FreesNothing), ("a2", Pinned), ("b1", Remove)]));
 
         // In the store of clients that use Xet.

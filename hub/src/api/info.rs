@@ -1,0 +1,195 @@
+//! Answers questions about repositories, commits and their lists of files.
+
+use super::{DEFAULT_BRANCH, Hub};
+use crate::access::User;
+use crate::cache::cluster::HeldRepo;
+use crate::http::connection::{Asker, endpoint};
+use crate::http::describe::{date, has_tags, is_found, repository, wanted_tags};
+use crate::http::refusal::{GATED, Refusal};
+use crate::http::response::{Answered, HubBody, json_response, value, warn};
+use crate::http::route::Query;
+use crate::layout::repo_id::{RepoId, RepoKind};
+use crate::layout::tree::{RepoEntry, Tree, entries_at, tree};
+use hfcache_base::Result;
+use hyper::header::LINK;
+use hyper::http::request::Parts;
+use hyper::{Response, StatusCode};
+use serde_json::{Value, json};
+use std::sync::Arc;
+
+/// Entries per page of a tree. llama.cpp only reads the first page.
+const TREE_PAGE: usize = 10_000;
+/// Repositories per page.
+const REPOS_PAGE: usize = 1_000;
+/// Most commits to list, because each has a list of all its files.
+const COMMITS_MAX: usize = 100;
+
+impl Hub {
+    pub(super) async fn info(&self, asker: Asker<'_>, id: RepoId, revision: &str, query: &Query) -> Answered {
+        let siblings = |tree: &Tree| {
+            tree.files.iter().map(|file| file.sibling(query.is_set("blobs"))).collect::<Value>()
+        };
+        if query.is_set("dry_run")
+            && self.options.gateways.as_ref().is_some_and(|gateways| gateways.can_preview())
+        {
+            let (commit, tree) = self.preview(asker, &id, revision).await?;
+            return Ok(json_response(
+                StatusCode::OK,
+                &json!({ "id": id.name, "sha": commit, "siblings": siblings(&tree) }),
+            ));
+        }
+        let (repo, commit) = self.revision(asker, id, revision).await?;
+        let tree = self.complete_tree(&repo, &commit).await?;
+        let mut info = repository(&repo.id, &repo.snapshot_dir(&commit).await?);
+        if let (Some(info), Some(tree)) = (info.as_object_mut(), &tree) {
+            info.extend(tree.about["info"].as_object().cloned().unwrap_or_default());
+            info.insert("siblings".into(), siblings(tree));
+        }
+        info["sha"] = commit.into();
+        let mut response = json_response(StatusCode::OK, &info);
+        // Most clients only need the commit. The others ask for the tree if there are no siblings.
+        if tree.is_none() {
+            warn(
+                &mut response,
+                "unlisted",
+                &format!("this cluster does not know which files {} has", repo.id),
+            );
+        }
+        Ok(response)
+    }
+
+    /// The files that are here are never passed off as all: clients keep a list for ever.
+    async fn listed(
+        &self,
+        asker: Asker<'_>,
+        repo: &HeldRepo,
+        commit: &str,
+        is_whole: bool,
+    ) -> Result<Arc<Tree>, Refusal> {
+        self.complete_tree(repo, commit).await?.ok_or_else(|| {
+            self.note_wanted(asker.user, &repo.id, commit, None);
+            Refusal::unlisted(&repo.id, is_whole)
+        })
+    }
+
+    pub(super) async fn tree(
+        &self,
+        asker: Asker<'_>,
+        repo: &HeldRepo,
+        commit: &str,
+        path: &str,
+        query: &Query,
+    ) -> Answered {
+        let under = path.trim_matches('/');
+        let listed = self.listed(asker, repo, commit, under.is_empty()).await?;
+        let entries = tree(&listed.files, under, query.is_set("recursive"));
+        let entries = entries.ok_or_else(|| Refusal::no_entry(&repo.id, path).in_commit(commit))?;
+        let (page, next) = page(entries, query, TREE_PAGE);
+        Ok(json_page(describe(repo, commit, query, &page).await?, next, query, asker.head))
+    }
+
+    pub(super) async fn paths_info(
+        &self,
+        asker: Asker<'_>,
+        repo: &HeldRepo,
+        commit: &str,
+        query: &Query,
+    ) -> Result<Value, Refusal> {
+        let listed = self.listed(asker, repo, commit, false).await?;
+        let mut described =
+            describe(repo, commit, query, &entries_at(&listed.files, query.all("paths"))).await?;
+        if !query.is_set("expand") {
+            // Python clients only copy files to another repository if they have this hash.
+            for entry in &mut described {
+                if let Some(sha256) = entry["lfs"]["oid"].as_str() {
+                    entry["xetHash"] = sha256.into();
+                }
+            }
+        }
+        Ok(described.into())
+    }
+
+    pub(super) async fn search(&self, asker: Asker<'_>, kind: RepoKind, query: &Query) -> Answered {
+        let (tags, mut found) = (wanted_tags(query), Vec::new());
+        for (repo, dir) in self.store.as_user(asker.user).repos(Some(kind)).await? {
+            if is_found(&repo, query) && (tags.is_empty() || self.is_tagged(asker.user, &repo, &tags).await?)
+            {
+                found.push((repo, dir));
+            }
+        }
+        let (page, next) = page(found, query, REPOS_PAGE);
+        Ok(json_page(page.iter().map(|(repo, dir)| repository(repo, dir)).collect(), next, query, asker.head))
+    }
+
+    async fn is_tagged(&self, user: Option<&User>, id: &RepoId, tags: &[&str]) -> Result<bool, Refusal> {
+        match self.held(user, id, DEFAULT_BRANCH).await {
+            Ok(Some((repo, commit))) => {
+                Ok(repo.tree(&commit).await?.is_some_and(|tree| has_tags(&tree.about["info"], tags)))
+            }
+            Err(refusal) if refusal.code != Some(GATED) => Err(refusal),
+            _ => Ok(false),
+        }
+    }
+}
+
+/// A commit and those before it, as far as the cache knows them.
+pub(super) async fn history(repo: &HeldRepo, commit: String) -> Result<Vec<Value>, Refusal> {
+    let mut commits = Vec::new();
+    let mut next = Some(commit);
+    while let Some(id) = next.filter(|_| commits.len() < COMMITS_MAX) {
+        let known = repo.tree(&id).await?.unwrap_or_default().about["commit"].clone();
+        let date = if known.is_null() {
+            date(repo.snapshot_dir(&id).await?.mtime).into()
+        } else {
+            known["date"].clone()
+        };
+        let text = |name: &str| known[name].as_str().unwrap_or_default();
+        let author = known["author"].as_str().map(|name| json!({ "user": name }));
+        commits.push(json!({
+            "id": id,
+            "title": text("title"),
+            "message": text("message"),
+            "authors": Vec::from_iter(author),
+            "date": date,
+        }));
+        next = known["parent"].as_str().map(str::to_owned);
+    }
+    Ok(commits)
+}
+
+/// Describes entries, with their last commit if the client wants to know it.
+async fn describe(
+    repo: &HeldRepo,
+    commit: &str,
+    query: &Query,
+    entries: &[RepoEntry<'_>],
+) -> Result<Vec<Value>, Refusal> {
+    let mut described: Vec<Value> = entries.iter().map(RepoEntry::to_json).collect();
+    if query.is_set("expand") {
+        let last = json!({ "id": commit, "title": "", "date": date(repo.snapshot_dir(commit).await?.mtime) });
+        described.iter_mut().for_each(|entry| entry["lastCommit"] = last.clone());
+    }
+    Ok(described)
+}
+
+/// The part of a list that the query asks for, and where the next page starts.
+pub(crate) fn page<T>(mut all: Vec<T>, query: &Query, max: usize) -> (Vec<T>, Option<usize>) {
+    let number = |name| query.get(name).and_then(|text| text.parse::<usize>().ok());
+    let start = number("cursor").unwrap_or(0).min(all.len());
+    let end = (start + number("limit").unwrap_or(max).clamp(1, max)).min(all.len());
+    let next = (end < all.len()).then_some(end);
+    all.truncate(end);
+    (all.split_off(start), next)
+}
+
+/// The link to the next page leads to the host that the client asked, whatever its name for this node.
+fn json_page(page: Vec<Value>, next: Option<usize>, query: &Query, head: &Parts) -> Response<HubBody> {
+    let mut response = json_response(StatusCode::OK, &page.into());
+    if let (Some(next), Some(endpoint)) =
+        (next, Some(endpoint(head)).filter(|endpoint| !endpoint.contains(['<', '>'])))
+    {
+        let link = format!("<{endpoint}{}?{}>; rel=\"next\"", head.uri.path(), query.with_cursor(next));
+        response.headers_mut().insert(LINK, value(&link));
+    }
+    response
+}

@@ -1,0 +1,121 @@
+//! Clients whose cache is the mount. If the file that they ask about is in its snapshot when they get the answer, they use it, and
+//! neither lock nor download anything. In a managed cache they cannot write, so everything that they would write is there, too.
+
+use super::Hub;
+use super::files::Located;
+use crate::cache::cluster::HeldRepo;
+use crate::http::connection::Asker;
+use crate::http::describe::is_private;
+use crate::http::refusal::{NO_ENTRY, Refusal};
+use crate::http::response::{Answered, text};
+use crate::layout::paths::split_last;
+use crate::layout::repo_id::{RepoId, is_commit};
+use hfcache_base::Result;
+use hyper::header::ACCEPT_ENCODING;
+
+/// How often a branch may move while one request waits.
+const MOVES_MAX: usize = 3;
+/// Most marks of absent files in a directory. Everybody can cause them.
+const MARKS_MAX: u64 = 200;
+
+impl Hub {
+    /// Answers HEAD when the file is in the cache.
+    pub(super) async fn mounted_head(
+        &self,
+        asker: Asker<'_>,
+        id: RepoId,
+        revision: &str,
+        path: &str,
+    ) -> Answered {
+        // Downloads need the true size. Who accepts compression, like `has_file` of transformers, only asks if the file exists.
+        let only_looks = text(asker.head, ACCEPT_ENCODING).is_some_and(|codings| codings.contains("gzip"));
+        let mut moves = 0;
+        loop {
+            let (repo, commit) = self.revision(asker, id.clone(), revision).await?;
+            match self.locate(&repo, &commit, path, asker).await {
+                Ok(Located::Upstream(relay)) if !only_looks && moves <= MOVES_MAX => {
+                    if let Err(why) = relay.gateways.store(&relay.file, relay.token.as_ref()).await {
+                        if why.is_transient() {
+                            self.note_wanted(asker.user, &repo.id, &commit, Some(path));
+                        }
+                        // Other errors would make clients wait for half a minute, and then take the file for optional.
+                        let missing =
+                            Refusal::not_held(&repo.id, path, relay.file.sha256.is_some()).because(&why);
+                        return Err(if why.is_hidden() { why } else { missing }.shown());
+                    }
+                    moves += 1;
+                }
+                Ok(Located::Upstream(_)) if !only_looks => {
+                    return Err(Refusal::not_held(&repo.id, path, false).shown());
+                }
+                Ok(located) => return self.send(&repo, &commit, path, located, asker).await,
+                Err(refusal) if refusal.code == Some(NO_ENTRY) => {
+                    log(self.mark_absent(&repo, &commit, path).await);
+                    // With the commit, clients would try to write the mark themselves, and print an error.
+                    return Err(Refusal { commit: None, ..refusal });
+                }
+                Err(refusal) => return Err(refusal),
+            }
+        }
+    }
+
+    /// Spares later jobs the question, and tells those without a network.
+    async fn mark_absent(&self, repo: &HeldRepo, commit: &str, path: &str) -> Result<()> {
+        let Some(tree) = repo.tree(commit).await? else { return Ok(()) };
+        let mark = format!("{}/{path}", repo.id.absent_path(commit));
+        let is_dir =
+            |dir: &str| dir.is_empty() || tree.files.iter().any(|file| split_last(&file.path).0 == dir);
+        // The size of a directory is the number of its entries.
+        let marks = self.store.find(split_last(&mark).0).await?.map_or(0, |dir| dir.size);
+        if marks < MARKS_MAX && is_dir(split_last(path).0) && !is_dir(path) {
+            self.store.repo(&repo.id).io.mark(&mark).await?;
+        }
+        Ok(())
+    }
+
+    /// Clients write the commit to `refs/REVISION` unless it is there, however they have spelled the revision.
+    pub(super) async fn prepare_mount(&self, repo: &HeldRepo, name: &RepoId, revision: &str, commit: &str) {
+        let prepare = async {
+            repo.make_locks_dir(name).await?;
+            let (cluster, path) = (self.store.repo(&repo.id), repo.id.ref_path(revision));
+            if is_commit(revision) || cluster.io.stat(&path).await?.is_some() {
+                return Ok(());
+            }
+            match revision.strip_prefix("refs/").and_then(|rest| rest.split_once('/')) {
+                // As a link, it moves with the branch.
+                Some((_, short)) => {
+                    let target = format!("{}{short}", "../".repeat(revision.matches('/').count()));
+                    cluster.io.symlink(&path, &target).await.map(drop)
+                }
+                None => cluster.set_ref(revision, commit).await,
+            }
+        };
+        log(prepare.await);
+    }
+
+    /// Lets a gateway check a branch and fetch what its new commit lacks, and waits a little for that. Returns whether there was
+    /// anything to do.
+    pub(super) async fn update(
+        &self,
+        asker: Asker<'_>,
+        repo: &HeldRepo,
+        branch: &str,
+        is_old: bool,
+    ) -> Result<bool, Refusal> {
+        if !is_old && repo.pending(branch).await?.is_none() {
+            return Ok(false);
+        }
+        let Some(gateways) = self.gateways().await else { return Ok(false) };
+        // What everybody may use must not depend on the rights of one user.
+        let visitor = asker.visitor().filter(|_| is_private(repo.dir()));
+        self.updates.wait_for(gateways, self.store.repo(&repo.id), branch, is_old, visitor).await;
+        Ok(true)
+    }
+}
+
+/// Nodes that may not change the cache do without. Most clients do not mind.
+fn log(prepared: Result<()>) {
+    if let Err(error) = prepared {
+        tracing::debug!(%error, "prepare the cache for a client of the mount");
+    }
+}

@@ -1,0 +1,183 @@
+//! From the names in a request to a repository and a commit. A gateway finds out what is not in the cache, and checks branches
+//! again after some time.
+
+use super::{DEFAULT_BRANCH, Hub};
+use crate::access::User;
+use crate::cache::cluster::HeldRepo;
+use crate::gateway::Gateways;
+use crate::http::connection::Asker;
+use crate::http::mounted::Mounted;
+use crate::http::refusal::Refusal;
+use crate::layout::repo_id::RepoId;
+use crate::layout::tree::Tree;
+use hfcache_base::meta::Timestamp;
+use hyper::StatusCode;
+use std::sync::Arc;
+
+impl Hub {
+    /// A repository that this user may read.
+    pub(super) async fn repo(&self, asker: Asker<'_>, id: RepoId) -> Result<HeldRepo, Refusal> {
+        self.check_in(asker, &id, DEFAULT_BRANCH).await?;
+        if let Some(found) = self.held_repo(asker.user, &id).await? {
+            return Ok(found);
+        }
+        self.resolve(asker, &id, DEFAULT_BRANCH, false).await?;
+        self.held_repo(asker.user, &id).await?.ok_or_else(|| Refusal::no_repo(&id))
+    }
+
+    async fn held_repo(&self, user: Option<&User>, id: &RepoId) -> Result<Option<HeldRepo>, Refusal> {
+        Ok(self.store.as_user(user).held(id).await?)
+    }
+
+    pub(super) async fn held(
+        &self,
+        user: Option<&User>,
+        id: &RepoId,
+        revision: &str,
+    ) -> Result<Option<(HeldRepo, String)>, Refusal> {
+        let Some(repo) = self.held_repo(user, id).await? else { return Ok(None) };
+        Ok(repo.commit(revision).await?.map(|commit| (repo, commit)))
+    }
+
+    /// A repository, and the commit that a revision means.
+    pub(super) async fn revision(
+        &self,
+        asker: Asker<'_>,
+        id: RepoId,
+        revision: &str,
+    ) -> Result<(HeldRepo, String), Refusal> {
+        self.check_in(asker, &id, revision).await?;
+        let is_mounted = Mounted::of(asker.head).is_some();
+        let again = async || {
+            self.held(asker.user, &id, revision).await?.ok_or_else(|| Refusal::no_revision(&id, revision))
+        };
+        let (repo, commit) = match self.held(asker.user, &id, revision).await? {
+            None => self.resolve(asker, &id, revision, false).await.map(|()| again())?.await?,
+            Some(held) => {
+                let is_old = self.is_old(held.0.branch_time(revision).await?);
+                // Better an older commit than none.
+                let is_renewed = match is_mounted {
+                    true => self.update(asker, &held.0, revision, is_old).await?,
+                    false => is_old && self.resolve(asker, &id, revision, true).await.is_ok(),
+                };
+                if is_renewed { again().await? } else { held }
+            }
+        };
+        if is_mounted {
+            self.prepare_mount(&repo, &id, revision, &commit).await;
+            return Ok((repo, commit));
+        }
+        // These clients have caches of their own, and can get what the newer commit still lacks.
+        match repo.pending(revision).await? {
+            Some((_, newer))
+                if self.gateways().await.is_some_and(|gateways| gateways.trouble().is_none()) =>
+            {
+                Ok((repo, newer))
+            }
+            _ => Ok((repo, commit)),
+        }
+    }
+
+    /// Lets a gateway store the commit of a revision. Records it if that is not possible.
+    async fn resolve(
+        &self,
+        asker: Asker<'_>,
+        id: &RepoId,
+        revision: &str,
+        is_held: bool,
+    ) -> Result<(), Refusal> {
+        let missing = self.missing(asker.user, id, revision).await?;
+        let refusal = match self.gateways().await {
+            Some(gateways) => match gateways.resolve(id, revision, is_held).await {
+                Ok(_) => return Ok(()),
+                // Clients would try again for half a minute before they look into their own cache.
+                Err(refusal) if refusal.is_transient() => missing.because(&refusal),
+                // Their own token may show them more.
+                Err(refusal) if refusal.is_hidden() => match asker.visitor() {
+                    Some(visitor) => {
+                        let visited = self.visit(visitor, id, revision).await;
+                        // Many use any token, because this endpoint needs none.
+                        let is_unknown = |e: &Refusal| e.status == StatusCode::UNAUTHORIZED;
+                        return visited.map_err(|e| if is_unknown(&e) { refusal } else { e });
+                    }
+                    None => return Err(refusal),
+                },
+                Err(refusal) => return Err(refusal),
+            },
+            None => missing,
+        };
+        if !is_held {
+            self.note_wanted(asker.user, id, revision, None);
+        }
+        Err(refusal.recorded())
+    }
+
+    async fn missing(&self, user: Option<&User>, id: &RepoId, revision: &str) -> Result<Refusal, Refusal> {
+        Ok(match self.held_repo(user, id).await? {
+            Some(_) => Refusal::no_revision(id, revision),
+            None => Refusal::no_repo(id),
+        })
+    }
+
+    /// What a revision would mean, if a gateway has to find that out. Changes nothing.
+    pub(super) async fn preview(
+        &self,
+        asker: Asker<'_>,
+        id: &RepoId,
+        revision: &str,
+    ) -> Result<(String, Arc<Tree>), Refusal> {
+        let mut held = None;
+        // The upstream Hub may admit somebody who has no access here yet.
+        if let Ok(Some((repo, commit))) = self.held(asker.user, id, revision).await
+            && let Some(tree) = repo.tree(&commit).await?
+        {
+            if tree.is_local() || repo.pins().await?.hold(revision) {
+                return Ok((commit, tree));
+            }
+            held = Some((commit, tree));
+        }
+        let Some(gateways) = self.gateways().await else {
+            return held.ok_or(self.missing(asker.user, id, revision).await?);
+        };
+        let found = match (gateways.preview(id, revision, None).await, asker.token()) {
+            (Err(refusal), Some(token)) if refusal.is_hidden() => {
+                gateways.preview(id, revision, Some(token)).await
+            }
+            (found, _) => found,
+        };
+        found.map(|(commit, tree)| (commit, Arc::new(tree))).or_else(|refusal| held.ok_or(refusal))
+    }
+
+    /// The complete list of files. Older clients do not store it, but a gateway can.
+    pub(super) async fn complete_tree(
+        &self,
+        repo: &HeldRepo,
+        commit: &str,
+    ) -> Result<Option<Arc<Tree>>, Refusal> {
+        if let Some(tree) = repo.tree(commit).await? {
+            return Ok(Some(tree));
+        }
+        match self.gateways().await {
+            Some(gateways) if gateways.resolve(&repo.id, commit, false).await.is_ok() => {
+                Ok(repo.tree(commit).await?)
+            }
+            _ => Ok(None),
+        }
+    }
+
+    fn is_old(&self, branch: Option<Timestamp>) -> bool {
+        let now = self.options.clock.wall();
+        branch.is_some_and(|checked| now.0.saturating_sub(checked.0) > self.options.recheck.as_nanos() as i64)
+    }
+
+    /// `None` if no node can download anything at the moment.
+    pub(super) async fn gateways(&self) -> Option<&Arc<Gateways>> {
+        let gateways = self.options.gateways.as_ref()?;
+        gateways.any().await.then_some(gateways)
+    }
+
+    /// Records that something is missing.
+    pub(super) fn note_wanted(&self, user: Option<&User>, repo: &RepoId, revision: &str, path: Option<&str>) {
+        self.wanted.note(self.store.clone(), user, repo, revision, path);
+    }
+}

@@ -1,0 +1,132 @@
+//! Files that get their name when they are complete.
+
+use super::content::Content;
+use super::entries::if_found;
+use super::store::{FILE_MODE, Store};
+use crate::cache::io::random_suffix;
+use crate::layout::paths::{BLOBS, INCOMPLETE};
+use crate::layout::repo_id::RepoId;
+use hfcache_base::meta::{Attr, RenameMode, SetAttr};
+use hfcache_base::{InodeId, Result};
+use std::ops::Range;
+use std::sync::Arc;
+
+/// Bytes to read at once if data cannot be shared.
+const PIECE: u64 = 512 << 10;
+
+/// A file that is being written.
+pub(crate) struct Draft {
+    content: Arc<Content>,
+    store: Store,
+    dir: InodeId,
+    /// `None` once it has its final name.
+    temporary: Option<String>,
+    name: String,
+    len: u64,
+    /// Whether to keep the file when this is dropped before it is published.
+    is_kept: bool,
+}
+
+impl Store {
+    pub(crate) async fn draft(&self, dir: &Attr, name: &str) -> Result<Draft> {
+        // Clients of the Hub use the same names, and remove old ones.
+        self.open_draft(dir, name, format!("{name}.{}{INCOMPLETE}", random_suffix()?), false).await
+    }
+
+    /// Continues a blob where an earlier attempt, on any node, has ended. The caller holds the lock for its download.
+    pub(crate) async fn resume(&self, repo: &RepoId, etag: &str) -> Result<Draft> {
+        let dir = self.dir(&repo.path(BLOBS)).await?;
+        self.open_draft(&dir, etag, format!("{etag}.gateway{INCOMPLETE}"), true).await
+    }
+
+    /// Starts a blob as a copy of a file. Both refer to the same data, but later changes of that file do not reach the copy.
+    pub(crate) async fn copy(&self, from: &Content, size: u64, repo: &RepoId, etag: &str) -> Result<Draft> {
+        let mut draft = self.draft(&self.dir(&repo.path(BLOBS)).await?, etag).await?;
+        draft.share(from, 0..size).await?;
+        while draft.len() < size {
+            draft.append(&from.read_exact(draft.len(), PIECE.min(size - draft.len())).await?).await?;
+        }
+        Ok(draft)
+    }
+
+    /// Creates the temporary file. Only one that is kept may exist already.
+    async fn open_draft(&self, dir: &Attr, name: &str, temporary: String, is_kept: bool) -> Result<Draft> {
+        self.require_write(dir).await?;
+        let created = self.files.create(self.caller(), dir.ino, temporary.as_bytes(), FILE_MODE, !is_kept);
+        let (attr, file) = created.await?;
+        Ok(Draft {
+            content: Arc::new(Content::new(&self.files, file)),
+            store: self.clone(),
+            dir: dir.ino,
+            temporary: Some(temporary),
+            name: name.to_owned(),
+            len: attr.size,
+            is_kept,
+        })
+    }
+}
+
+impl Draft {
+    pub(crate) async fn append(&mut self, data: &[u8]) -> Result<()> {
+        self.content.write(self.len, data).await?;
+        self.len += data.len() as u64;
+        Ok(())
+    }
+
+    /// Appends a part of another file, so that both have the same place on the disks. Returns for how many bytes this was
+    /// possible.
+    pub(crate) async fn share(&mut self, from: &Content, range: Range<u64>) -> Result<u64> {
+        let copied = self.content.copy(self.len, from, range).await?;
+        self.len += copied;
+        Ok(copied)
+    }
+
+    pub(crate) const fn len(&self) -> u64 {
+        self.len
+    }
+
+    /// The file, to read it before it is complete.
+    pub(crate) fn content(&self) -> Arc<Content> {
+        Arc::clone(&self.content)
+    }
+
+    /// Removes the file.
+    pub(crate) fn remove(mut self) {
+        self.is_kept = false;
+    }
+
+    /// Makes the file durable and gives it its name, replacing an older file.
+    pub(crate) async fn publish(self) -> Result<()> {
+        self.content.save().await?;
+        let (dir, name) = (self.dir, self.name.clone());
+        self.rename(dir, &name).await
+    }
+
+    /// Gives a file that was saved its name.
+    pub(super) async fn rename(mut self, dir: InodeId, name: &str) -> Result<()> {
+        let Some(temporary) = &self.temporary else { return Ok(()) };
+        let (from, to) = ((self.dir, temporary.as_bytes()), (dir, name.as_bytes()));
+        self.store.files.rename(self.store.caller(), from, to, RenameMode::Replace).await?;
+        self.temporary = None;
+        Ok(())
+    }
+}
+
+impl Drop for Draft {
+    fn drop(&mut self) {
+        let Some(temporary) = self.temporary.take().filter(|_| !self.is_kept) else { return };
+        let (files, caller, dir) = (Arc::clone(&self.store.files), self.store.caller(), self.dir);
+        let ino = self.content.ino();
+        self.store.files.runtime().spawn(async move {
+            // A rename that was given up may still have happened, so the file is only emptied once it has no name.
+            let removed = async {
+                files.unlink(caller, dir, temporary.as_bytes()).await?;
+                // The trash would keep its data.
+                files.set_attr(ino, SetAttr { size: Some(0), ..SetAttr::default() }).await
+            };
+            if let Err(error) = if_found(removed.await) {
+                tracing::debug!(name = temporary, error = %error, "remove an unfinished file");
+            }
+        });
+    }
+}

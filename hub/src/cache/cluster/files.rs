@@ -1,0 +1,238 @@
+//! The files of the cache of a cluster.
+
+use super::content::Content;
+use super::entries::if_found;
+use super::store::{AT_ONCE, FILE_MODE, Store};
+use crate::access::{READ, WRITE};
+use crate::cache::io::{CacheIo, Locked, Stat};
+use crate::cache::repo::{Repo, managed_settings};
+use crate::layout::managed::ManagedSettings;
+use crate::layout::paths::{LINKS_MAX, SHARED_BLOBS, TREE_MAX, follow, split_last};
+use crate::layout::repo_id::RepoId;
+use crate::layout::tree::{Tree, parse_tree};
+use crate::threads::compute;
+use async_trait::async_trait;
+use futures::future::{BoxFuture, try_join_all};
+use hfcache_base::meta::{Attr, FileKind, NewNode, RenameMode, SetAttr, SetTime};
+use hfcache_base::{Kind, Result};
+use std::path::PathBuf;
+use std::sync::Arc;
+use tokio::sync::Semaphore;
+
+/// Whoever can open a file can lock it. In a shared directory, its policy lets everybody do so.
+const LOCK_MODE: u32 = 0o600;
+/// Only a few larger lists of files are read at a time, because each needs several times its size in memory.
+const TREE_LARGE: u64 = 1 << 20;
+static LARGE_TREES: Semaphore = Semaphore::const_new(8);
+
+fn stat(attr: &Attr) -> Stat {
+    let Attr { kind, size, uid, mode, atime, mtime, .. } = *attr;
+    Stat { kind, size, uid, mode, inode: (0, attr.ino.0), accessed: atime, modified: mtime }
+}
+
+impl Store {
+    /// A repository, whether it exists or not.
+    pub(crate) fn repo(&self, id: &RepoId) -> Repo {
+        Repo { id: id.clone(), io: Arc::new(self.clone()) }
+    }
+
+    /// `None` if the cache is not managed.
+    pub(crate) async fn managed(&self) -> Result<Option<ManagedSettings>> {
+        managed_settings(&self.as_root()).await
+    }
+
+    async fn regular(&self, path: &str) -> Result<Option<Attr>> {
+        Ok(self.find(path).await?.filter(|attr| attr.kind == FileKind::File))
+    }
+
+    /// Opens a file for writing. Creates it if it does not exist.
+    async fn create(&self, path: &str, mode: u32) -> Result<Content> {
+        let (dir, name) = split_last(path);
+        let dir = self.dir(dir).await?;
+        if self.find_in(&dir, name).await?.is_none() {
+            self.require_write(&dir).await?;
+        }
+        let (attr, file) = self.files.create(self.caller(), dir.ino, name.as_bytes(), mode, false).await?;
+        let content = Content::new(&self.files, file);
+        self.require(&attr, WRITE).await.map(|()| content)
+    }
+}
+
+#[async_trait]
+impl CacheIo for Store {
+    async fn stat(&self, path: &str) -> Result<Option<Stat>> {
+        Ok(self.find(path).await?.as_ref().map(stat))
+    }
+
+    /// Links must stay in their repository, or lead to the shared blobs.
+    async fn file_behind(&self, path: &str) -> Result<Option<(PathBuf, Stat)>> {
+        let top = |path: &str| path.split('/').next().unwrap_or_default().to_owned();
+        let (own, mut path) = (top(path), path.to_owned());
+        for _ in 0..=LINKS_MAX {
+            let Some(attr) = self.find(&path).await? else { break };
+            if attr.kind != FileKind::Symlink {
+                return Ok((attr.kind == FileKind::File).then(|| (path.into(), stat(&attr))));
+            }
+            match follow(&path, &String::from_utf8_lossy(&self.files.readlink(attr.ino).await?)) {
+                Some(next) if top(&next) == own || top(&next) == SHARED_BLOBS => path = next,
+                _ => break,
+            }
+        }
+        Ok(None)
+    }
+
+    async fn list(&self, dir: &str) -> Result<Vec<(String, FileKind)>> {
+        let Some(dir) = self.find(dir).await?.filter(|dir| dir.kind == FileKind::Directory) else {
+            return Ok(Vec::new());
+        };
+        let entries = self.entries(&dir).await?.into_iter();
+        let mut found: Vec<_> =
+            entries.filter_map(|(name, attr)| Some((String::from_utf8(name).ok()?, attr.kind))).collect();
+        found.sort_by(|a, b| a.0.cmp(&b.0));
+        Ok(found)
+    }
+
+    async fn read(&self, path: &str, max: u64) -> Result<Option<Vec<u8>>> {
+        // Branches are replaced while they are read, so the name may have another file by then.
+        for _ in 0..3 {
+            let Some(file) = self.regular(path).await? else { break };
+            if let Some(content) = if_found(self.open(&file).await)? {
+                return content.read_all(max).await.map(Some);
+            }
+        }
+        Ok(None)
+    }
+
+    async fn read_tree(&self, path: &str) -> Result<Option<Arc<Tree>>> {
+        let Some(file) = self.regular(path).await? else { return Ok(None) };
+        self.require(&file, READ).await?;
+        if let Some(tree) = self.files.trees.get(&file) {
+            return Ok(Some(tree));
+        }
+        if file.size > TREE_MAX {
+            return Err(Kind::TooLarge.into());
+        }
+        let _place = if file.size > TREE_LARGE { LARGE_TREES.acquire().await.ok() } else { None };
+        let Some(json) = self.read(path, TREE_MAX).await? else { return Ok(None) };
+        // Parsing a large one takes longer than other tasks should wait.
+        let tree = compute(move || parse_tree(&json)).await?.map(Arc::new);
+        tree.iter().for_each(|tree| self.files.trees.put(&file, tree));
+        Ok(tree)
+    }
+
+    async fn read_link(&self, path: &str) -> Result<Option<String>> {
+        let Some(link) = self.find(path).await?.filter(|attr| attr.kind == FileKind::Symlink) else {
+            return Ok(None);
+        };
+        let target = if_found(self.files.readlink(link.ino).await)?;
+        Ok(target.map(|target| String::from_utf8_lossy(&target).into_owned()))
+    }
+
+    async fn make_dir(&self, path: &str) -> Result<()> {
+        self.dir(path).await.map(drop)
+    }
+
+    async fn put(&self, path: &str, content: &[u8]) -> Result<()> {
+        let (dir, name) = split_last(path);
+        let mut draft = self.draft(&self.dir(dir).await?, name).await?;
+        draft.append(content).await?;
+        draft.publish().await
+    }
+
+    async fn mark(&self, path: &str) -> Result<()> {
+        if self.find(path).await?.is_some() { Ok(()) } else { self.create(path, FILE_MODE).await.map(drop) }
+    }
+
+    async fn touch(&self, path: &str) -> Result<()> {
+        let Some(file) = self.find(path).await? else { return Ok(()) };
+        self.require(&file, WRITE).await?;
+        let set = SetAttr { mtime: Some(SetTime::Now), ..SetAttr::default() };
+        if_found(self.files.set_attr(file.ino, set).await).map(drop)
+    }
+
+    async fn symlink(&self, path: &str, target: &str) -> Result<bool> {
+        let (dir, name) = split_last(path);
+        let dir = self.dir(dir).await?;
+        Ok(self.find_in(&dir, name).await?.is_none()
+            && self.make(&dir, name, NewNode::Symlink(target.into()), 0o777).await?.is_some())
+    }
+
+    async fn rename(&self, from: &str, to: &str) -> Result<()> {
+        let Some((old, _)) = self.find_to_change(from).await? else { return Ok(()) };
+        let new = self.dir(split_last(to).0).await?;
+        self.require_write(&new).await?;
+        let [from, to] =
+            [(old.ino, from), (new.ino, to)].map(|(dir, path)| (dir, split_last(path).1.as_bytes()));
+        self.files.rename(self.caller(), from, to, RenameMode::Replace).await
+    }
+
+    async fn remove(&self, path: &str) -> Result<bool> {
+        let Some((dir, _)) = self.find_to_change(path).await? else { return Ok(false) };
+        Ok(if_found(self.files.unlink(self.caller(), dir.ino, split_last(path).1.as_bytes()).await)?
+            .is_some())
+    }
+
+    async fn remove_dir(&self, path: &str) -> Result<bool> {
+        let Some((dir, _)) = self.find_to_change(path).await? else { return Ok(true) };
+        match if_found(self.files.rmdir(self.caller(), dir.ino, split_last(path).1.as_bytes()).await) {
+            Err(e) if e.kind() == Kind::NotEmpty => Ok(false),
+            removed => removed.map(|_| true),
+        }
+    }
+
+    async fn remove_all(&self, path: &str) -> Result<()> {
+        let Some((parent, top)) = self.find_to_change(path).await? else { return Ok(()) };
+        if top.kind != FileKind::Directory {
+            return self.remove(path).await.map(drop);
+        }
+        let mut dirs = vec![(parent.ino, split_last(path).1.as_bytes().to_vec(), top)];
+        let mut listed = 0;
+        while let Some((_, _, dir)) = dirs.get(listed).cloned() {
+            listed += 1;
+            self.require_write(&dir).await?;
+            let (below, files): (Vec<_>, Vec<_>) =
+                self.entries(&dir).await?.into_iter().partition(|(_, attr)| attr.kind == FileKind::Directory);
+            dirs.extend(below.into_iter().map(|(name, attr)| (dir.ino, name, attr)));
+            for some in files.chunks(AT_ONCE) {
+                let removals = some.iter().map(|(name, _)| self.files.unlink(self.caller(), dir.ino, name));
+                let removed = futures::future::join_all(removals).await;
+                removed.into_iter().try_for_each(|removed| if_found(removed).map(drop))?;
+            }
+        }
+        for (parent, name, _) in dirs.iter().rev() {
+            if_found(self.files.rmdir(self.caller(), *parent, name).await)?;
+        }
+        Ok(())
+    }
+
+    async fn sync(&self, dirs: &[String]) -> Result<()> {
+        // The directory of the cache has the names of other users, too, and a loss is reported only once.
+        for dir in dirs.iter().filter(|dir| !dir.is_empty()) {
+            if let Some(dir) = self.find(dir).await? {
+                self.files.fsync_names(dir.ino).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn lock(&self, path: &str, wait: bool) -> Result<Locked> {
+        let file = self.create(path, LOCK_MODE).await?;
+        file.lock(wait).await?;
+        Ok(Box::new(file))
+    }
+
+    async fn is_locked(&self, path: &str) -> bool {
+        match self.regular(path).await {
+            Ok(Some(file)) => self.files.is_locked(file.ino).await.unwrap_or(true),
+            found => found.is_err(),
+        }
+    }
+
+    async fn all<'a>(&self, changes: Vec<BoxFuture<'a, Result<()>>>) -> Result<()> {
+        let mut changes = changes.into_iter();
+        while changes.len() > 0 {
+            try_join_all(changes.by_ref().take(AT_ONCE).collect::<Vec<_>>()).await?;
+        }
+        Ok(())
+    }
+}

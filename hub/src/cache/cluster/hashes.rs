@@ -1,0 +1,97 @@
+//! Which hash a file really has. In a shared directory, anybody can change a blob without changing its name. So each version of a
+//! file is hashed once before it is sent.
+
+use super::content::Content;
+use super::node_files::NodeFiles;
+use crate::layout::etag::{Naming, TEXT_PROBE};
+use crate::threads::compute;
+use futures::FutureExt;
+use hfcache_base::meta::Attr;
+use hfcache_base::{Error, Kind, Result};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+
+/// Attribute with the inode, the version of its content, and the hash of that. Users cannot set it.
+const NOTE: &[u8] = b"trusted.hfcache.hash";
+/// Hashing a smaller file on each node is cheaper than a note for all.
+const NOTED_MIN: u64 = 1 << 20;
+const PIECE: u64 = 4 << 20;
+/// How long to believe that a file is wrong. The fault may be in this node's copy, which can be repaired.
+const WRONG_AGE_MAX: Duration = Duration::from_secs(10);
+/// Larger files that are hashed at a time.
+static HASHING: Semaphore = Semaphore::const_new(8);
+
+fn note_prefix(file: &Attr) -> String {
+    format!("{} {} ", file.ino.0, file.data_version)
+}
+
+impl NodeFiles {
+    /// Records that this version of a file has this hash. Nodes that may not change anything do without.
+    pub(crate) async fn note_hash(&self, file: &Attr, hash: &str) {
+        if file.size >= NOTED_MIN
+            && let Err(error) = self.set_xattr(file.ino, NOTE, (note_prefix(file) + hash).as_bytes()).await
+        {
+            tracing::debug!(ino = %file.ino, %error, "record the hash of a file");
+        }
+    }
+
+    pub(crate) async fn noted_hash(&self, file: &Attr) -> Result<Option<String>> {
+        let note = self.xattr(file.ino, NOTE).await?.and_then(|note| String::from_utf8(note).ok());
+        Ok(note.and_then(|note| note.strip_prefix(&note_prefix(file)).map(str::to_owned)))
+    }
+
+    pub(crate) async fn has_hash(self: &Arc<Self>, file: &Attr, etag: &str) -> Result<bool> {
+        let is_right = self.hash(file, Naming::of(etag), Some(etag)).await? == etag;
+        if !is_right {
+            self.hashes.forget(file, Naming::of(etag), WRONG_AGE_MAX);
+        }
+        Ok(is_right)
+    }
+
+    /// The name that a file outside of `blobs` most likely has on the Hub.
+    pub(crate) async fn etag_of(self: &Arc<Self>, file: &Attr) -> Result<String> {
+        let start = Content::open(self, file.ino).await?.read_exact(0, file.size.min(TEXT_PROBE)).await?;
+        self.hash(file, Naming::guess(file.size, &start), None).await
+    }
+
+    /// Goes on if the caller gives up, because clients try again.
+    async fn hash(self: &Arc<Self>, file: &Attr, naming: Naming, wanted: Option<&str>) -> Result<String> {
+        if let Some(hash) = self.noted_hash(file).await?.filter(|hash| Naming::of(hash) == naming) {
+            return Ok(hash);
+        }
+        let hashing = self.hashes.get_or_start(file, naming, || {
+            let (files, file, wanted) = (Arc::clone(self), file.clone(), wanted.map(str::to_owned));
+            let task = tokio::spawn(async move {
+                let _place = if file.size >= NOTED_MIN { HASHING.acquire().await.ok() } else { None };
+                let hash = Content::open(&files, file.ino).await?.hash(file.size, naming).await?;
+                files.require_unchanged(&file).await?;
+                if wanted.is_none_or(|wanted| wanted == hash) {
+                    files.note_hash(&file, &hash).await;
+                }
+                Ok::<_, Error>(hash)
+            });
+            task.map(|done| done.map_or(Err(Kind::Canceled), |hash| hash.map_err(|e| e.kind()))).boxed()
+        });
+        hashing.await.map_err(|kind| {
+            self.hashes.forget(file, naming, Duration::ZERO);
+            Error::from(kind).context("hash a file")
+        })
+    }
+}
+
+impl Content {
+    /// The name that the first `size` bytes deserve.
+    pub(crate) async fn hash(&self, size: u64, naming: Naming) -> Result<String> {
+        let mut hash = naming.hash(size);
+        for offset in (0..size).step_by(PIECE as usize) {
+            let piece = self.read_exact(offset, PIECE.min(size - offset)).await?;
+            hash = compute(move || {
+                hash.update(&piece);
+                hash
+            })
+            .await?;
+        }
+        Ok(hash.finish())
+    }
+}

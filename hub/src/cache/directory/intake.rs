@@ -1,0 +1,97 @@
+//! How imports and bundles get content into a cache. Nobody may write to a managed cache, so there the blobs go to a directory of
+//! the user, from which the node takes them.
+
+use super::{PlainCache, PlainRepo, wait};
+use crate::cache::add::{Addition, Stayed};
+use crate::cache::io::{Locked, random_suffix};
+use crate::layout::origin::{CommitSource, Origin};
+use crate::layout::paths::{ADDITION, BLOBS, IMPORTING, RepoLock};
+use crate::layout::repo_id::RepoId;
+use std::fs::{self, File};
+use std::io::{Error, ErrorKind, Result};
+use std::path::PathBuf;
+use std::time::SystemTime;
+
+/// Asks the node of a managed cache.
+pub trait Inbox: Send + Sync {
+    /// The cache into which this user puts content for a repository. Fails if they may not change that.
+    fn open(&self, repo: &RepoId) -> Result<PathBuf>;
+    /// Lets the node take it.
+    fn deliver(&self, repo: &RepoId) -> Result<Stayed>;
+}
+
+/// Lets only one import write to a repository.
+pub(crate) struct Intake {
+    target: PlainRepo,
+    /// Where the blobs go.
+    staging: PlainRepo,
+    _lock: Locked,
+}
+
+/// For what this user adds now.
+pub(crate) fn origin(source: CommitSource) -> Origin {
+    let time = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+    Origin { source, uid: Some(rustix::process::geteuid().as_raw()), time }
+}
+
+impl Intake {
+    pub(crate) fn begin(target: &PlainRepo) -> Result<Self> {
+        let staging = match &target.cache.inbox {
+            Some(inbox) => PlainCache::new(inbox.open(&target.id)?).repo(target.id.clone()),
+            None => target.clone(),
+        };
+        let (id, io) = (&staging.id, &staging.repo.io);
+        let lock = wait(io.lock(&id.lock_path(RepoLock::Import), false)).map_err(|e| match e.kind() {
+            ErrorKind::WouldBlock => {
+                let busy =
+                    "another import is writing to this repository; repeat the command when that has finished";
+                Error::new(ErrorKind::ResourceBusy, busy)
+            }
+            _ => e,
+        })?;
+        // Interrupted imports have left these.
+        for name in wait(io.names(&id.path(BLOBS)))?.iter().filter(|name| name.ends_with(IMPORTING)) {
+            wait(io.remove(&id.blob_path(name)))?;
+        }
+        Ok(Self { target: target.clone(), staging, _lock: lock })
+    }
+
+    /// Whether this or an earlier import has stored a blob.
+    pub(crate) fn has_blob(&self, etag: &str, size: u64) -> bool {
+        self.target.has_blob(etag, size) || self.staging.has_blob(etag, size)
+    }
+
+    /// Stores a blob. `write` fills an empty file, and fails if that does not deserve the name.
+    pub(crate) fn store<E: From<Error>>(
+        &self,
+        etag: &str,
+        write: impl FnOnce(&mut File) -> std::result::Result<(), E>,
+    ) -> std::result::Result<(), E> {
+        // Two files without a known hash can turn out to have the same content.
+        let temporary = format!("{etag}.{}{IMPORTING}", random_suffix().map_err(Error::other)?);
+        self.staging.cache.files.create(&self.staging.id.blob_path(etag), |blob| {
+            let temporary = blob.with_file_name(&temporary);
+            let mut file = File::options().read(true).write(true).create_new(true).open(&temporary)?;
+            // Closing a file does not tell whether its content was stored.
+            let stored = write(&mut file).and_then(|()| Ok(file.sync_all()?));
+            drop(file);
+            let stored = stored.and_then(|()| Ok(fs::rename(&temporary, blob)?));
+            Ok(stored.inspect_err(|_| drop(fs::remove_file(&temporary))))
+        })?
+    }
+
+    /// Adds the commits, whose blobs are stored.
+    pub(crate) fn finish(&self, addition: &Addition) -> Result<Stayed> {
+        let repo = &self.staging.repo;
+        if addition.commits.is_empty() {
+            // Removes nothing that has content.
+            wait(repo.io.remove_dir(&repo.id.path(BLOBS)))?;
+            return wait(repo.io.remove_dir(&repo.id.directory())).map(|_| Stayed::new());
+        }
+        let Some(inbox) = &self.target.cache.inbox else {
+            return wait(async { repo.add(&repo.lock(RepoLock::Commit).await?, addition).await });
+        };
+        wait(repo.io.put(&repo.id.path(ADDITION), &serde_json::to_vec(addition)?))?;
+        inbox.deliver(&repo.id)
+    }
+}

@@ -1,0 +1,180 @@
+//! Finds out which content of a repository has to be hashed, and what is wrong without that. Moves damaged content away.
+
+use super::io::{Stat, random_suffix};
+use super::repo::{Repo, SnapshotEntry};
+use crate::layout::paths::{BLOBS, DAMAGED, split_last};
+use crate::layout::repo_id::RepoId;
+use hfcache_base::Result;
+use std::collections::BTreeMap;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Defect {
+    /// The content is not what its name says.
+    Damaged,
+    /// Reading fails, or it is not certain that what was read is what is stored.
+    Unreadable(String),
+    /// The link leads to the content of another file, according to the list of files of the commit.
+    Mismatch,
+    /// The link leads nowhere.
+    Dangling,
+    /// The file belongs to the commit, but is not in the cache.
+    Missing,
+}
+
+impl Defect {
+    pub const fn name(&self) -> &'static str {
+        match self {
+            Self::Damaged => "damaged",
+            Self::Unreadable(_) => "unreadable",
+            Self::Mismatch => "mismatch",
+            Self::Dangling => "dangling",
+            Self::Missing => "missing",
+        }
+    }
+}
+
+/// A file with a defect.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DefectiveFile {
+    pub repo: RepoId,
+    /// `None` for content that no commit uses.
+    pub commit: Option<String>,
+    /// In the repository; for content that no commit uses, in its directory.
+    pub path: String,
+    pub defect: Defect,
+    /// The blob that was read, and its inode.
+    blob: Option<(String, (u64, u64))>,
+}
+
+/// Content to hash.
+pub(crate) struct Check {
+    repo: RepoId,
+    /// In the cache.
+    pub(crate) place: String,
+    pub(crate) stat: Stat,
+    pub(crate) etag: String,
+    /// The commit whose list of files has the hash, if that is not the name of the content.
+    pub(crate) listed_in: Option<String>,
+    /// The files with this content, by commit and path.
+    names: Vec<(String, String)>,
+}
+
+#[derive(Default)]
+pub(crate) struct Inspection {
+    pub(crate) checks: Vec<Check>,
+    pub(crate) defective: Vec<DefectiveFile>,
+    /// Files whose hash nobody knows.
+    pub(crate) unknown: u64,
+}
+
+impl Check {
+    /// All files with this content.
+    pub(crate) fn files(self, defect: &Defect) -> Vec<DefectiveFile> {
+        let Self { repo, place, stat, etag, names, .. } = self;
+        // Other content goes with its name in the snapshot.
+        let blob = (place == repo.blob_path(&etag)).then_some((place, stat.inode));
+        let file = |commit, path| DefectiveFile {
+            repo: repo.clone(),
+            commit,
+            path,
+            defect: defect.clone(),
+            blob: blob.clone(),
+        };
+        match names.is_empty() {
+            true => vec![file(None, format!("{BLOBS}/{etag}"))],
+            false => names.into_iter().map(|(commit, path)| file(Some(commit), path)).collect(),
+        }
+    }
+}
+
+impl Repo {
+    /// Looks at the whole repository, or only at one commit.
+    pub(crate) async fn inspect(&self, only: Option<&str>) -> Result<Inspection> {
+        let check = |place, stat, etag: &str| Check {
+            repo: self.id.clone(),
+            place,
+            stat,
+            etag: etag.to_owned(),
+            listed_in: None,
+            names: Vec::new(),
+        };
+        let (mut found, mut blobs) = (Inspection::default(), BTreeMap::new());
+        if only.is_none() {
+            for etag in self.blobs().await? {
+                if let Some(stat) = self.blob(&etag).await? {
+                    blobs.insert(etag.clone(), check(self.id.blob_path(&etag), stat, &etag));
+                }
+            }
+        }
+        for commit in self.commits().await? {
+            if only.is_some_and(|only| only != commit) {
+                continue;
+            }
+            let defective = |path: &str, defect| DefectiveFile {
+                repo: self.id.clone(),
+                commit: Some(commit.clone()),
+                path: path.to_owned(),
+                defect,
+                blob: None,
+            };
+            let tree = self.tree(&commit).await?.unwrap_or_default();
+            let mut expected: BTreeMap<&str, &str> =
+                tree.files.iter().map(|file| (file.path.as_str(), file.etag())).collect();
+            for SnapshotEntry { path, etag, content } in self.snapshot(&commit).await? {
+                let (wanted, name) = (expected.remove(path.as_str()), (commit.clone(), path.clone()));
+                match (content, etag, wanted) {
+                    (None, ..) => found.defective.push(defective(&path, Defect::Dangling)),
+                    (_, Some(etag), Some(wanted)) if etag != wanted => {
+                        found.defective.push(defective(&path, Defect::Mismatch));
+                    }
+                    (Some(content), Some(etag), _) => {
+                        let new = || check(content.place, content.stat, &etag);
+                        blobs.entry(etag.clone()).or_insert_with(new).names.push(name);
+                    }
+                    (Some(content), None, Some(wanted)) => found.checks.push(Check {
+                        names: vec![name],
+                        listed_in: Some(commit.clone()),
+                        ..check(content.place, content.stat, wanted)
+                    }),
+                    (Some(_), None, None) => found.unknown += 1,
+                }
+            }
+            found.defective.extend(expected.into_keys().map(|path| defective(path, Defect::Missing)));
+        }
+        found.checks.extend(blobs.into_values());
+        Ok(found)
+    }
+
+    /// Moves damaged content to the directory `.damaged` and removes the links to it, so that the file is downloaded again.
+    /// Returns whether it changed anything. Does nothing for files that are missing or cannot be read.
+    pub(crate) async fn take_away(&self, file: &DefectiveFile) -> Result<bool> {
+        if matches!(file.defect, Defect::Missing | Defect::Unreadable(_)) {
+            return Ok(false);
+        }
+        // First the content: a client that finds it without a link uses it again. If it is absent, it was moved away with
+        // another file that has the same content.
+        if let Some((blob, inode)) = &file.blob
+            && let Some((_, now)) = self.io.file_behind(blob).await?
+        {
+            if now.inode != *inode {
+                // Somebody has stored it again since.
+                return Ok(false);
+            }
+            self.move_away(blob).await?;
+        }
+        if let Some(commit) = &file.commit {
+            let name = self.id.file_path(commit, &file.path);
+            match self.io.read_link(&name).await? {
+                Some(_) => drop(self.io.remove(&name).await?),
+                // Without links, this is the content itself.
+                None => self.move_away(&name).await?,
+            }
+        }
+        Ok(true)
+    }
+
+    pub(crate) async fn move_away(&self, path: &str) -> Result<()> {
+        let away = format!("{DAMAGED}/{}.{}", split_last(path).1, random_suffix()?);
+        self.io.rename(path, &self.id.path(&away)).await
+    }
+}

@@ -1,0 +1,104 @@
+//! What the cache needs from a file system.
+
+use crate::layout::paths::FILES_MAX;
+use crate::layout::tree::Tree;
+use async_trait::async_trait;
+use futures::future::BoxFuture;
+use hfcache_base::meta::{FileKind, Timestamp};
+use hfcache_base::{Error, Kind, Result};
+use ring::rand::{SecureRandom, SystemRandom};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Stat {
+    pub(crate) kind: FileKind,
+    pub(crate) size: u64,
+    pub(crate) uid: u32,
+    pub(crate) mode: u32,
+    /// Device and inode number.
+    pub(crate) inode: (u64, u64),
+    pub(crate) accessed: Timestamp,
+    pub(crate) modified: Timestamp,
+}
+
+/// A lock, which lasts until this is dropped.
+pub(crate) type Locked = Box<dyn Send + Sync>;
+
+/// Paths start at the directory of the cache. Changes create the directories that they need and never follow links: all users
+/// may write to a shared cache, and could lead root elsewhere.
+#[async_trait]
+pub(crate) trait CacheIo: Send + Sync {
+    /// Does not follow a link at the end.
+    async fn stat(&self, path: &str) -> Result<Option<Stat>>;
+    /// The regular file to which a path leads, and where it is.
+    async fn file_behind(&self, path: &str) -> Result<Option<(PathBuf, Stat)>>;
+    /// Sorted; empty if there is no such directory. Leaves out names that are not UTF-8.
+    async fn list(&self, dir: &str) -> Result<Vec<(String, FileKind)>>;
+    /// Fails with [`Kind::TooLarge`] if the file has more than `max` bytes.
+    async fn read(&self, path: &str, max: u64) -> Result<Option<Vec<u8>>>;
+    /// Like [`CacheIo::read`], for a list of files. `None` also if it is damaged.
+    async fn read_tree(&self, path: &str) -> Result<Option<Arc<Tree>>>;
+    /// `None` if it is no link.
+    async fn read_link(&self, path: &str) -> Result<Option<String>>;
+
+    async fn make_dir(&self, path: &str) -> Result<()>;
+    /// Creates or replaces a file. Readers see either the old or the new content, which is durable.
+    async fn put(&self, path: &str, content: &[u8]) -> Result<()>;
+    /// Creates an empty file, unless the name exists.
+    async fn mark(&self, path: &str) -> Result<()>;
+    /// Sets the time of the last change to now.
+    async fn touch(&self, path: &str) -> Result<()>;
+    /// Returns `false` if the name exists.
+    async fn symlink(&self, path: &str, target: &str) -> Result<bool>;
+    /// Replaces what is at `to`. Does nothing if there is nothing at `from`.
+    async fn rename(&self, from: &str, to: &str) -> Result<()>;
+    /// Removes a file or link. Returns whether there was one.
+    async fn remove(&self, path: &str) -> Result<bool>;
+    /// Removes a directory if it is empty. Returns whether it is gone.
+    async fn remove_dir(&self, path: &str) -> Result<bool>;
+    /// Removes whatever is at a path, with everything in it.
+    async fn remove_all(&self, path: &str) -> Result<()>;
+    /// Makes the names in these directories durable.
+    async fn sync(&self, dirs: &[String]) -> Result<()>;
+
+    /// Takes the exclusive `flock` of a file. Without `wait`, fails with [`Kind::WouldBlock`] if somebody else has it.
+    async fn lock(&self, path: &str, wait: bool) -> Result<Locked>;
+    /// Whether somebody has the lock of a file. If this user may not open it, somebody else might.
+    async fn is_locked(&self, path: &str) -> bool;
+
+    /// Does several changes at a time.
+    async fn all<'a>(&self, changes: Vec<BoxFuture<'a, Result<()>>>) -> Result<()>;
+}
+
+impl dyn CacheIo + '_ {
+    pub(crate) async fn names(&self, dir: &str) -> Result<Vec<String>> {
+        Ok(self.list(dir).await?.into_iter().map(|(name, _)| name).collect())
+    }
+
+    /// All files and links below a directory, sorted, with their paths in it.
+    pub(crate) async fn names_below(&self, dir: &str) -> Result<Vec<String>> {
+        let (mut found, mut todo) = (Vec::new(), vec![String::new()]);
+        while let Some(prefix) = todo.pop() {
+            for (name, kind) in self.list(format!("{dir}/{prefix}").trim_end_matches('/')).await? {
+                match kind {
+                    FileKind::Directory => todo.push(format!("{prefix}{name}/")),
+                    _ => found.push(format!("{prefix}{name}")),
+                }
+            }
+            if found.len() + todo.len() > FILES_MAX {
+                let what = format!("there are more than {FILES_MAX} files in {dir}");
+                return Err(Error::new(Kind::TooLarge, what));
+            }
+        }
+        found.sort();
+        Ok(found)
+    }
+}
+
+/// Distinguishes temporary names, also those of other nodes.
+pub(crate) fn random_suffix() -> Result<String> {
+    let mut random = [0; 4];
+    SystemRandom::new().fill(&mut random).map_err(|_| Error::new(Kind::Internal, "get random bytes"))?;
+    Ok(format!("{:08x}", u32::from_le_bytes(random)))
+}

@@ -1,0 +1,54 @@
+//! Reads and changes the pins of a repository.
+
+use super::repo::Repo;
+use crate::layout::paths::{PINS, RepoLock};
+use crate::layout::pins::{Pin, Pinned, Pins};
+use hfcache_base::{Error, Kind, Result};
+
+impl Repo {
+    fn pin_path(&self, pin: &Pin) -> String {
+        self.id.path(&format!("{PINS}/{}", pin.file_name()))
+    }
+
+    pub(crate) async fn pins(&self) -> Result<Pins> {
+        let mut pins = Vec::new();
+        for pin in self.io.names(&self.id.path(PINS)).await?.iter().filter_map(|name| Pin::parse(name)) {
+            match pin.what.clone() {
+                Pinned::All => pins.push((pin, None)),
+                Pinned::Commit(commit) => pins.push((pin, Some(commit))),
+                Pinned::Branch(name) => pins.extend(self.read_ref(&name).await?.map(|at| (pin, Some(at)))),
+            }
+        }
+        Ok(Pins(pins))
+    }
+
+    /// Fails if there is no such thing to pin.
+    pub(crate) async fn pin(&self, pin: &Pin) -> Result<()> {
+        let _lock = self.lock(RepoLock::Commit).await?;
+        let (exists, what) = match &pin.what {
+            Pinned::All => {
+                (self.io.stat(&self.id.directory()).await?.is_some(), "is not in the cache".into())
+            }
+            Pinned::Commit(commit) => {
+                (self.commit(commit).await?.as_ref() == Some(commit), format!("has no commit {commit}"))
+            }
+            Pinned::Branch(name) => (self.read_ref(name).await?.is_some(), format!("has no branch {name}")),
+        };
+        if !exists {
+            return Err(Error::new(Kind::NotFound, format!("{} {what}", self.id)));
+        }
+        self.io.mark(&self.pin_path(pin)).await?;
+        self.sync([self.pin_path(pin)].into_iter()).await
+    }
+
+    /// Removes the pins of a commit, or with `None` all pins, as far as `chosen` agrees. Returns whether there was one.
+    pub(crate) async fn unpin(&self, commit: Option<&str>, chosen: impl Fn(&Pin) -> bool) -> Result<bool> {
+        let mut removed = false;
+        for (pin, of) in self.pins().await?.0 {
+            if (commit.is_none() || of.as_deref() == commit) && chosen(&pin) {
+                removed |= self.io.remove(&self.pin_path(&pin)).await?;
+            }
+        }
+        Ok(removed)
+    }
+}

@@ -1,0 +1,84 @@
+//! Removes revisions, and the content that no other revision needs.
+
+use super::io::{Locked, random_suffix};
+use super::repo::Repo;
+use crate::layout::etag::is_etag;
+use crate::layout::paths::{REMOVED, RepoLock, split_last};
+use futures::FutureExt;
+use hfcache_base::Result;
+use std::collections::BTreeSet;
+
+/// How a snapshot goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Departure {
+    /// Nobody finds half of it.
+    AtOnce,
+    /// File by file, so that the trash knows where each one was.
+    InPlace,
+}
+
+impl Repo {
+    /// The lock for commits. Removing is how people get space again, so it does without if there is no room for its file. Uploads
+    /// and imports then get no lock either.
+    pub(crate) async fn lock_to_remove(&self) -> Result<Locked> {
+        match self.lock(RepoLock::Commit).await {
+            Err(e) if e.kind().is_full() => Ok(Box::new(())),
+            lock => lock,
+        }
+    }
+
+    /// Removes commits with their branches and pins. With the last commit, the whole repository goes. The lock is that for
+    /// commits. If this is interrupted, it can be repeated.
+    pub(crate) async fn remove(&self, _: &Locked, commits: &BTreeSet<String>, how: Departure) -> Result<()> {
+        for commit in commits {
+            self.unpin(Some(commit), |_| true).await?;
+        }
+        for (name, _) in self.all_refs().await?.iter().filter(|(_, commit)| commits.contains(commit)) {
+            self.remove_ref(name).await?;
+        }
+        let mut removed = vec![self.id.path(REMOVED)];
+        for commit in commits {
+            let snapshot = self.id.snapshot_path(commit);
+            match how {
+                Departure::InPlace => removed.push(snapshot),
+                Departure::AtOnce => {
+                    let away = self.id.path(&format!("{REMOVED}/{commit}.{}", random_suffix()?));
+                    self.io.rename(&snapshot, &away).await?;
+                }
+            }
+        }
+        let left: Vec<String> = self.commits().await?.difference(commits).cloned().collect();
+        if left.is_empty() {
+            return self.io.remove_all(&self.id.directory()).await;
+        }
+        let mut unused = BTreeSet::new();
+        for dir in &removed {
+            unused.append(&mut self.linked_blobs(dir).await?);
+        }
+        for commit in &left {
+            unused = &unused - &self.linked_blobs(&self.id.snapshot_path(commit)).await?;
+        }
+        let blobs: Vec<String> = unused.iter().map(|etag| self.id.blob_path(etag)).collect();
+        self.io
+            .all(blobs.iter().map(|blob| self.io.remove(blob).map(|r| r.map(drop)).boxed()).collect())
+            .await?;
+        let records = commits.iter().flat_map(|commit| {
+            [self.id.absent_path(commit), self.id.origin_path(commit), self.id.tree_path(commit)]
+        });
+        removed.extend(records);
+        for path in removed {
+            self.io.remove_all(&path).await?;
+        }
+        Ok(())
+    }
+
+    /// The blobs to which the links below a directory lead.
+    async fn linked_blobs(&self, dir: &str) -> Result<BTreeSet<String>> {
+        let mut found = BTreeSet::new();
+        for name in self.io.names_below(dir).await? {
+            let target = self.io.read_link(&format!("{dir}/{name}")).await?.unwrap_or_default();
+            found.extend(Some(split_last(&target).1).filter(|etag| is_etag(etag)).map(str::to_owned));
+        }
+        Ok(found)
+    }
+}

@@ -1,0 +1,199 @@
+//! What is in a repository of the cache, for lists and decisions.
+
+use super::repo::{Repo, SnapshotEntry};
+use crate::layout::etag::is_etag;
+use crate::layout::origin::{CommitSource, Origin};
+use crate::layout::paths::{BLOBS, INCOMPLETE, RepoLock};
+use crate::layout::pins::Pins;
+use crate::layout::repo_id::RepoId;
+use hfcache_base::Result;
+use hfcache_base::meta::Timestamp;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+/// A repository with everything that is in the cache.
+#[derive(Clone, Debug)]
+pub struct CachedRepo {
+    pub id: RepoId,
+    /// Sorted by commit.
+    pub revisions: Vec<CachedRevision>,
+    pub pins: Pins,
+    pub downloads: Vec<Unfinished>,
+}
+
+/// A commit of which something is in the cache.
+#[derive(Clone, Debug, Default)]
+pub struct CachedRevision {
+    pub commit: String,
+    /// Branches and tags that mean this commit.
+    pub refs: Vec<String>,
+    pub files: Vec<CachedFile>,
+    /// Links that lead nowhere.
+    pub dangling: u64,
+    /// The number of files that are not in the cache; `None` if nobody knows all files of this commit.
+    pub missing: Option<u64>,
+    /// `None` if a client has written it.
+    pub origin: Option<Origin>,
+    /// Whether the commit was made in a cluster, so that no other Hub has it.
+    pub is_upload: bool,
+}
+
+/// A file of a commit that is in the cache.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CachedFile {
+    /// In the repository.
+    pub path: String,
+    pub size: u64,
+    /// The sha256 of an LFS file, else the git id; `None` if the cache does not tell.
+    pub etag: Option<String>,
+    /// Where the content is, with all links resolved.
+    pub content: PathBuf,
+    /// Device and inode number. Files with the same content have the same one.
+    pub inode: (u64, u64),
+    /// When the content was last read. File systems usually record this once a day.
+    pub accessed: Timestamp,
+}
+
+impl CachedFile {
+    /// `None` for a link that leads nowhere.
+    pub(crate) fn of(SnapshotEntry { path, etag, content }: SnapshotEntry) -> Option<Self> {
+        let (content, stat) = content.map(|content| (content.resolved, content.stat))?;
+        Some(Self { path, size: stat.size, etag, content, inode: stat.inode, accessed: stat.accessed })
+    }
+}
+
+/// A file that somebody downloads, or has started to download.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Unfinished {
+    pub size: u64,
+    pub modified: Timestamp,
+    /// Whether a client or gateway holds the lock for it.
+    pub locked: bool,
+}
+
+/// The sizes of all different contents, by inode.
+pub(crate) fn contents<'a>(files: impl IntoIterator<Item = &'a CachedFile>) -> BTreeMap<(u64, u64), u64> {
+    files.into_iter().map(|file| (file.inode, file.size)).collect()
+}
+
+impl CachedRevision {
+    /// The inodes of its files, each once.
+    pub(crate) fn inodes(&self) -> BTreeSet<(u64, u64)> {
+        self.files.iter().map(|file| file.inode).collect()
+    }
+
+    /// Bytes on disk, also those that other revisions use, too.
+    pub fn size(&self) -> u64 {
+        contents(&self.files).values().sum()
+    }
+
+    /// When one of its files was last read.
+    pub fn accessed(&self) -> Option<Timestamp> {
+        self.files.iter().map(|file| file.accessed).max()
+    }
+
+    /// Whether a gateway has downloaded it.
+    pub fn is_download(&self) -> bool {
+        matches!(self.origin, Some(Origin { source: CommitSource::Upstream { .. }, .. }))
+    }
+
+    /// Whether all files are in the cache; `None` if nobody knows.
+    pub fn complete(&self) -> Option<bool> {
+        if self.dangling > 0 { Some(false) } else { self.missing.map(|missing| missing == 0) }
+    }
+}
+
+impl CachedRepo {
+    /// Whether the content goes with the repository. Clients that use Xet keep it in a store for all repositories, which only
+    /// they clean up.
+    pub(crate) fn owns(&self, file: &CachedFile) -> bool {
+        let dir = self.id.directory();
+        file.content.components().any(|name| name.as_os_str() == dir.as_str())
+    }
+
+    fn contents(&self) -> BTreeMap<(u64, u64), u64> {
+        contents(self.revisions.iter().flat_map(|revision| &revision.files))
+    }
+
+    /// Bytes on disk. What several revisions use counts once.
+    pub fn size(&self) -> u64 {
+        self.contents().values().sum()
+    }
+
+    /// The number of different files.
+    pub fn files(&self) -> u64 {
+        self.contents().len() as u64
+    }
+
+    pub fn accessed(&self) -> Option<Timestamp> {
+        self.revisions.iter().filter_map(CachedRevision::accessed).max()
+    }
+
+    /// How much space it frees to remove these commits.
+    pub fn frees(&self, commits: &BTreeSet<String>) -> u64 {
+        let (removed, kept): (Vec<_>, Vec<_>) =
+            self.revisions.iter().partition(|revision| commits.contains(&revision.commit));
+        let kept = contents(kept.into_iter().flat_map(|revision| &revision.files));
+        let removed = removed.into_iter().flat_map(|revision| &revision.files);
+        let removed = contents(removed.filter(|file| self.owns(file)));
+        removed.iter().filter(|(inode, _)| !kept.contains_key(*inode)).map(|(_, size)| size).sum()
+    }
+}
+
+impl Repo {
+    pub(crate) async fn scan(&self) -> Result<CachedRepo> {
+        let refs = self.refs().await?;
+        let mut revisions = Vec::new();
+        for commit in self.commits().await? {
+            let entries = self.snapshot(&commit).await?;
+            let names = entries.len();
+            let files: Vec<CachedFile> = entries.into_iter().filter_map(CachedFile::of).collect();
+            let (tree, origin) = (self.tree(&commit).await?, self.origin(&commit).await?);
+            let held: BTreeSet<&str> = files.iter().map(|file| file.path.as_str()).collect();
+            let missing =
+                tree.iter().flat_map(|tree| &tree.files).filter(|file| !held.contains(file.path.as_str()));
+            let missing = missing.count() as u64;
+            revisions.push(CachedRevision {
+                refs: refs.iter().filter(|(_, of)| *of == commit).map(|(name, _)| name.clone()).collect(),
+                dangling: (names - files.len()) as u64,
+                missing: tree.is_some().then_some(missing),
+                is_upload: tree.is_some_and(|tree| tree.is_local()),
+                origin,
+                commit,
+                files,
+            });
+        }
+        let (pins, downloads) = (self.pins().await?, self.downloads().await?);
+        Ok(CachedRepo { id: self.id.clone(), revisions, pins, downloads })
+    }
+
+    /// The names in `blobs` of downloads that are not finished, each with the name that it will get.
+    pub(crate) async fn unfinished(&self) -> Result<Vec<(String, String)>> {
+        let with_etag = |name: String| {
+            // `ETAG.incomplete`, or `ETAG.RANDOM.incomplete`.
+            let etag = name.strip_suffix(INCOMPLETE)?.split('.').next()?.to_owned();
+            Some((name, etag))
+        };
+        Ok(self.io.names(&self.id.path(BLOBS)).await?.into_iter().filter_map(with_etag).collect())
+    }
+
+    /// Those of killed clients stay for ever, with nobody holding their lock.
+    async fn downloads(&self) -> Result<Vec<Unfinished>> {
+        let mut found = Vec::new();
+        for (name, etag) in self.unfinished().await? {
+            let Some(stat) = self.io.stat(&self.id.blob_path(&name)).await? else { continue };
+            let locks = [
+                self.id.lock_path(RepoLock::Download(&etag)),
+                self.id.lock_path(RepoLock::Client(&etag)),
+                // That of older clients in Rust.
+                self.id.blob_path(&format!("{etag}.lock")),
+            ];
+            let mut locked = false;
+            for lock in &locks {
+                locked = locked || is_etag(&etag) && self.io.is_locked(lock).await;
+            }
+            found.push(Unfinished { size: stat.size, modified: stat.modified, locked });
+        }
+        Ok(found)
+    }
+}

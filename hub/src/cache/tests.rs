@@ -1,0 +1,227 @@
+//! One suite for both ways to reach the files of a cache.
+
+use super::add::{Addition, NewCommit, Stayed};
+use super::branches::Stay;
+use super::cluster::store::Store;
+use super::directory::PlainCache;
+use super::inspect::Defect;
+use super::io::CacheIo;
+use super::remove::Departure;
+use super::repo::Repo;
+use crate::layout::etag::git_oid;
+use crate::layout::origin::{CommitSource, Origin};
+use crate::layout::paths::{HUB, RepoLock};
+use crate::layout::pins::{Pin, Pinned};
+use crate::layout::repo_id::{RepoId, RepoKind};
+use crate::layout::tree::{RepoFile, Tree};
+use hfcache_base::Kind;
+use hfcache_base::meta::FileKind;
+use hfcache_sim::mini::{ROOT, World};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+const OLD: &str = "1111111111111111111111111111111111111111";
+const NEW: &str = "2222222222222222222222222222222222222222";
+
+/// Paths with their content.
+type Files<'a> = &'a [(&'a str, &'a str)];
+
+const FIRST: Files<'_> = &[("README.md", "old"), ("a/same", "x"), ("b/same", "x"), ("empty", "")];
+const SECOND: Files<'_> = &[("README.md", "new"), ("a/same", "x"), ("b/same", "x"), ("empty", "")];
+
+macro_rules! on_both {
+    ($($case:ident),* $(,)?) => {
+        mod in_the_cluster {
+            use super::*;
+            $(#[tokio::test(flavor = "multi_thread")]
+            async fn $case() {
+                let node = World::empty().node();
+                node.mkdir(ROOT, HUB).await.unwrap();
+                super::$case(repo_in(Arc::new(Store::new(&node.files, ROOT)))).await;
+            })*
+        }
+
+        mod in_a_directory {
+            use super::*;
+            $(#[test]
+            fn $case() {
+                let name = format!("hfcache-layout-{}-{}", std::process::id(), stringify!($case));
+                let dir = std::env::temp_dir().join(name);
+                std::fs::create_dir(&dir).unwrap();
+                futures::executor::block_on(super::$case(repo_in(PlainCache::new(&dir).io())));
+                std::fs::remove_dir_all(dir).unwrap();
+            })*
+        }
+    };
+}
+
+on_both!(
+    a_commit_has_the_layout_of_the_clients,
+    nothing_is_added_without_its_blobs_or_against_the_list,
+    a_branch_waits_for_the_files_that_it_had,
+    a_held_branch_stays,
+    removing_keeps_what_other_commits_need,
+    locks_exclude_each_other,
+    changes_never_follow_links,
+    wrong_and_dangling_links_are_found,
+);
+
+fn repo_in(io: Arc<dyn CacheIo>) -> Repo {
+    Repo { id: RepoId::new(RepoKind::Model, "acme/tiny").unwrap(), io }
+}
+
+fn oid(content: &str) -> String {
+    git_oid(content.as_bytes())
+}
+
+fn tree(files: Files<'_>) -> Tree {
+    let file = |(path, content): &(&str, &str)| RepoFile {
+        path: (*path).into(),
+        size: content.len() as u64,
+        oid: oid(content),
+        sha256: None,
+    };
+    Tree { files: files.iter().map(file).collect(), ..Tree::default() }
+}
+
+fn addition(commit: NewCommit, source: CommitSource) -> Addition {
+    let refs = vec![("main".into(), commit.commit.clone())];
+    Addition { commits: vec![commit], refs, origin: Origin { source, uid: Some(7), time: 5 } }
+}
+
+async fn store(repo: &Repo, content: &str) {
+    repo.io.put(&repo.id.blob_path(&oid(content)), content.as_bytes()).await.unwrap();
+}
+
+/// Adds a complete commit as `main`.
+async fn add(repo: &Repo, commit: &str, files: Files<'_>) -> Stayed {
+    for (_, content) in files {
+        store(repo, content).await;
+    }
+    let lock = repo.lock(RepoLock::Commit).await.unwrap();
+    repo.add(&lock, &addition(NewCommit::complete(commit, tree(files)), CommitSource::Upload)).await.unwrap()
+}
+
+async fn main_of(repo: &Repo) -> String {
+    repo.commit("main").await.unwrap().unwrap()
+}
+
+async fn held(repo: &Repo, commit: &str) -> String {
+    Vec::from_iter(repo.held(commit).await.unwrap()).join(" ")
+}
+
+async fn a_commit_has_the_layout_of_the_clients(repo: Repo) {
+    add(&repo, OLD, FIRST).await;
+    let link = repo.io.read_link(&format!("models--acme--tiny/snapshots/{OLD}/b/same")).await.unwrap();
+    assert_eq!(link, Some(format!("../../../blobs/{}", oid("x"))));
+    assert_eq!(repo.io.read("models--acme--tiny/refs/main", 99).await.unwrap().unwrap(), OLD.as_bytes());
+    assert_eq!(held(&repo, OLD).await, "README.md a/same b/same empty");
+    assert_eq!(repo.commit(&OLD[..7]).await.unwrap().as_deref(), Some(OLD));
+    assert_eq!(repo.commit("../refs/main").await.unwrap(), None);
+
+    let lock = repo.lock(RepoLock::Commit).await.unwrap();
+    repo.add(&lock, &addition(NewCommit::complete(OLD, tree(FIRST)), CommitSource::Unmanaged)).await.unwrap();
+    let scan = repo.scan().await.unwrap();
+    assert_eq!((scan.size(), scan.revisions[0].missing), (4, Some(0)));
+    assert_eq!(
+        scan.revisions[0].origin.as_ref().unwrap().source,
+        CommitSource::Upload,
+        "the first one counts"
+    );
+}
+
+async fn nothing_is_added_without_its_blobs_or_against_the_list(repo: Repo) {
+    add(&repo, OLD, FIRST).await;
+    let lock = repo.lock(RepoLock::Commit).await.unwrap();
+    for (commit, path, content, kind) in [
+        (NEW, "README.md", "not stored", Kind::Changed),
+        (NEW, "../outside", "x", Kind::Invalid),
+        (OLD, "README.md", "x", Kind::Corrupt),
+    ] {
+        let files = vec![(path.into(), oid(content))];
+        let new = NewCommit { commit: commit.into(), files, ..NewCommit::default() };
+        assert_eq!(repo.add(&lock, &addition(new, CommitSource::Upload)).await.unwrap_err().kind(), kind);
+    }
+    assert_eq!(repo.commits().await.unwrap(), BTreeSet::from([OLD.into()]));
+    assert_eq!(repo.entry(OLD, "README.md".into()).await.unwrap().etag, Some(oid("old")));
+}
+
+async fn a_branch_waits_for_the_files_that_it_had(repo: Repo) {
+    add(&repo, OLD, FIRST).await;
+    repo.put_tree(NEW, &tree(SECOND)).await.unwrap();
+    let lock = repo.lock(RepoLock::Commit).await.unwrap();
+    repo.follow_upstream(&lock, "main", NEW).await.unwrap();
+    drop(lock);
+    repo.advance(NEW).await.unwrap();
+    assert_eq!(main_of(&repo).await, OLD);
+    assert_eq!(repo.pending("main").await.unwrap(), Some((OLD.into(), NEW.into())));
+    assert_eq!(held(&repo, NEW).await, "a/same b/same empty", "unchanged files are linked");
+
+    store(&repo, "new").await;
+    repo.link(NEW, "README.md", &oid("new")).await.unwrap();
+    repo.advance(NEW).await.unwrap();
+    assert_eq!((main_of(&repo).await.as_str(), repo.pending("main").await.unwrap()), (NEW, None));
+}
+
+async fn a_held_branch_stays(repo: Repo) {
+    add(&repo, OLD, FIRST).await;
+    let hold = |branch: &str| Pin { what: Pinned::Branch(branch.into()), owner: Some(7) };
+    assert_eq!(repo.pin(&hold("other")).await.unwrap_err().kind(), Kind::NotFound);
+    repo.pin(&hold("main")).await.unwrap();
+    assert_eq!(add(&repo, NEW, SECOND).await, Stayed::from([("main".into(), Stay::Held)]));
+    assert_eq!(main_of(&repo).await, OLD);
+    assert!(!repo.unpin(None, |pin| pin.owner == Some(8)).await.unwrap());
+    assert!(repo.unpin(Some(OLD), |pin| pin.owner == Some(7)).await.unwrap());
+    assert_eq!((add(&repo, NEW, SECOND).await, main_of(&repo).await.as_str()), (Stayed::new(), NEW));
+}
+
+async fn removing_keeps_what_other_commits_need(repo: Repo) {
+    for how in [Departure::AtOnce, Departure::InPlace] {
+        add(&repo, OLD, FIRST).await;
+        add(&repo, NEW, SECOND).await;
+        let lock = repo.lock_to_remove().await.unwrap();
+        repo.remove(&lock, &BTreeSet::from([NEW.into()]), how).await.unwrap();
+        assert_eq!(repo.blobs().await.unwrap(), BTreeSet::from(["old", "x", ""].map(oid)));
+        assert_eq!((repo.refs().await.unwrap(), repo.origin(NEW).await.unwrap()), (Vec::new(), None));
+        assert_eq!(held(&repo, OLD).await, "README.md a/same b/same empty");
+        repo.remove(&lock, &BTreeSet::from([OLD.into()]), how).await.unwrap();
+        assert_eq!(repo.io.stat(&repo.id.directory()).await.unwrap(), None);
+    }
+}
+
+async fn locks_exclude_each_other(repo: Repo) {
+    let path = repo.id.lock_path(RepoLock::Commit);
+    assert!(!repo.io.is_locked(&path).await);
+    let lock = repo.lock(RepoLock::Commit).await.unwrap();
+    assert!(repo.io.is_locked(&path).await);
+    assert_eq!(repo.io.lock(&path, false).await.err().map(|e| e.kind()), Some(Kind::WouldBlock));
+    // A client waits for the gateway while it has the lock of the blob.
+    let _client = repo.lock(RepoLock::Client(&oid("x"))).await.unwrap();
+    repo.io.lock(&repo.id.lock_path(RepoLock::Download(&oid("x"))), false).await.unwrap();
+    drop(lock);
+    repo.lock(RepoLock::Commit).await.unwrap();
+}
+
+async fn changes_never_follow_links(repo: Repo) {
+    repo.io.put("outside/main", b"kept").await.unwrap();
+    repo.io.symlink(&repo.id.path("refs"), "../outside").await.unwrap();
+    assert!(repo.set_ref("main", OLD).await.is_err());
+    assert!(!repo.io.remove(&repo.id.ref_path("main")).await.unwrap_or(false));
+    repo.io.remove_all(&repo.id.directory()).await.unwrap();
+    assert_eq!(repo.io.list("outside").await.unwrap(), [("main".to_owned(), FileKind::File)]);
+    assert_eq!(repo.io.read("outside/main", 4).await.unwrap().unwrap(), b"kept");
+    assert_eq!(repo.io.read("outside/main", 3).await.unwrap_err().kind(), Kind::TooLarge);
+}
+
+async fn wrong_and_dangling_links_are_found(repo: Repo) {
+    add(&repo, OLD, FIRST).await;
+    repo.link(OLD, "a/same", &oid("old")).await.unwrap();
+    repo.io.remove(&repo.id.blob_path(&oid(""))).await.unwrap();
+    let found = repo.inspect(None).await.unwrap().defective;
+    let defects: Vec<_> = found.iter().map(|file| (file.path.as_str(), file.defect.clone())).collect();
+    assert_eq!(defects, [("a/same", Defect::Mismatch), ("empty", Defect::Dangling)]);
+    for file in &found {
+        assert!(repo.take_away(file).await.unwrap());
+    }
+    assert_eq!(held(&repo, OLD).await, "README.md b/same");
+}

@@ -1,0 +1,71 @@
+//! The address for clients whose cache is the mount. It has the same routes, below a prefix that no repository can have.
+
+use crate::layout::etag::hex;
+use hyper::http::request::Parts;
+use hyper::{Request, Uri};
+use ring::hmac;
+
+const PREFIX: &str = "/-/mounted";
+
+/// Added to the extensions of a request to that address: the prefix that was removed from its path.
+#[derive(Clone, Debug)]
+pub(crate) struct Mounted(String);
+
+impl Mounted {
+    pub(crate) fn of(head: &Parts) -> Option<&Self> {
+        head.extensions.get()
+    }
+
+    /// Removes the prefix from a request, if it has one.
+    pub(crate) fn take<B>(request: &mut Request<B>) -> Option<Self> {
+        let whole = request.uri().path_and_query()?.as_str();
+        let after = whole.strip_prefix(PREFIX).filter(|after| after.starts_with(['/', '-']))?;
+        let (prefix, rest) = whole.split_at(PREFIX.len() + after.find('/')?);
+        let (mounted, rest) = (Self(prefix.to_owned()), rest.parse::<Uri>().ok()?);
+        *request.uri_mut() = rest;
+        request.extensions_mut().insert(mounted.clone());
+        Some(mounted)
+    }
+
+    pub(crate) fn prefix(&self) -> &str {
+        &self.0
+    }
+
+    /// Whether the address was made with this secret. Compares hashes, so that the time it takes says nothing.
+    pub(crate) fn proves(&self, secret: &str) -> bool {
+        key(&self.0) == key(&mounted_url("", Some(secret)))
+    }
+}
+
+fn key(secret: &str) -> String {
+    hex(&hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()), PREFIX.as_bytes()).as_ref()[..16])
+}
+
+/// `HF_ENDPOINT` for clients whose cache is the mount. With a secret, the address shows that it comes from somebody who knows
+/// that, without telling it.
+pub fn mounted_url(endpoint: &str, secret: Option<&str>) -> String {
+    let key = secret.map(|secret| format!("-{}", key(secret))).unwrap_or_default();
+    format!("{}{PREFIX}{key}", endpoint.trim_end_matches('/'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn take(uri: &str) -> (Option<Mounted>, String) {
+        let mut request = Request::get(uri).body(()).unwrap();
+        (Mounted::take(&mut request), request.uri().to_string())
+    }
+
+    #[test]
+    fn the_prefix_is_removed() {
+        assert_eq!(take("/-/mounted/api/models?search=a").1, "/api/models?search=a");
+        for other in ["/mounted/a/resolve/main/x", "/-/mountedx/a", "/-/mounted", "/-/mounted-abc"] {
+            assert!(matches!(take(other), (None, uri) if uri == other), "{other}");
+        }
+        let (mounted, rest) = take(&format!("{}/a/b", mounted_url("", Some("secret"))));
+        let mounted = mounted.unwrap();
+        assert!(rest == "/a/b" && mounted.proves("secret") && !mounted.prefix().contains("secret"));
+        assert!(!mounted.proves("other") && !take("/-/mounted/a").0.unwrap().proves(""));
+    }
+}

@@ -1,0 +1,79 @@
+//! The settings of a managed cache.
+
+use serde::{Deserialize, Serialize};
+
+/// What the cluster may remove by itself. Each includes those before it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Evictable {
+    Nothing,
+    /// What a gateway can download again.
+    #[default]
+    Downloads,
+    /// Also what has come by bundle or import, and downloads while there is no gateway.
+    Imports,
+    /// Also uploads.
+    All,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ManagedSettings {
+    /// The group whose members may change all repositories.
+    pub curators: Option<u32>,
+    pub evict: Evictable,
+    /// Eviction starts above this percentage of the space, and ends at `evict_to`.
+    pub evict_above: u8,
+    pub evict_to: u8,
+    /// What was used more recently is never evicted.
+    pub unused_for_seconds: u64,
+}
+
+impl Default for ManagedSettings {
+    fn default() -> Self {
+        // The trash is trimmed above 90 percent, and what is in it cannot be downloaded again.
+        Self {
+            curators: None,
+            evict: Evictable::default(),
+            evict_above: 85,
+            evict_to: 75,
+            unused_for_seconds: 3_600,
+        }
+    }
+}
+
+impl ManagedSettings {
+    /// How many bytes to evict; `None` below the upper level.
+    pub fn excess(&self, total: u64, used: u64) -> Option<u64> {
+        let level = |percent: u8| total / 100 * u64::from(percent.min(100));
+        (self.evict != Evictable::Nothing && total > 0 && used > level(self.evict_above))
+            .then(|| used.saturating_sub(level(self.evict_to)))
+    }
+}
+
+/// Whether a directory with this owner and mode is a managed cache, if it has settings with that owner. In a shared directory,
+/// anybody could have written them.
+pub(crate) const fn is_sealed(owner: u32, mode: u32, settings_owner: u32) -> bool {
+    mode & 0o022 == 0 && owner == settings_owner
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn eviction_runs_between_two_levels() {
+        let settings = ManagedSettings::default();
+        assert_eq!((settings.excess(1_000, 850), settings.excess(1_000, 851)), (None, Some(101)));
+        assert_eq!((settings.excess(1_000, 1_000), settings.excess(0, 0)), (Some(250), None));
+        assert_eq!(ManagedSettings { evict: Evictable::Nothing, ..settings }.excess(1_000, 1_000), None);
+    }
+
+    #[test]
+    fn stored_settings_stay_readable() {
+        let stored =
+            r#"{"curators":7,"evict":"imports","evict_above":90,"evict_to":80,"unused_for_seconds":60}"#;
+        let settings: ManagedSettings = serde_json::from_str(stored).unwrap();
+        assert_eq!(serde_json::to_string(&settings).unwrap(), stored);
+    }
+}

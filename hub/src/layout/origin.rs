@@ -1,0 +1,71 @@
+//! Where a commit has come from.
+
+use hfcache_base::meta::Timestamp;
+use serde::{Deserialize, Serialize};
+
+/// The first way in which a commit has entered the cache.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    #[serde(flatten)]
+    pub source: CommitSource,
+    /// Who has brought it; `None` for gateways.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uid: Option<u32>,
+    /// Seconds since 1970.
+    pub time: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "source", rename_all = "lowercase")]
+pub enum CommitSource {
+    /// A gateway has downloaded it.
+    Upstream {
+        url: String,
+    },
+    Bundle {
+        /// The sha256 of its manifest.
+        manifest: String,
+        /// The public key that has signed it, if that was checked.
+        key: Option<String>,
+    },
+    /// From another cache.
+    Import {
+        path: String,
+    },
+    Upload,
+    /// It was in the directory before that was managed.
+    Unmanaged,
+}
+
+impl Origin {
+    pub(crate) fn new(source: CommitSource, uid: Option<u32>, now: Timestamp) -> Self {
+        Self { source, uid, time: u64::try_from(now.0 / 1_000_000_000).unwrap_or(0) }
+    }
+
+    pub(crate) fn parse(json: &[u8]) -> Option<Self> {
+        serde_json::from_slice(json).ok()
+    }
+
+    pub(crate) fn to_json(&self) -> Vec<u8> {
+        // Text and numbers always have a JSON form.
+        serde_json::to_vec(self).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_origins_stay_readable() {
+        for stored in [
+            r#"{"source":"upstream","url":"https://huggingface.co/","time":5}"#,
+            r#"{"source":"bundle","manifest":"ab","key":"RW1","uid":0,"time":5}"#,
+            r#"{"source":"import","path":"/home/a/hub","uid":7,"time":5}"#,
+            r#"{"source":"upload","uid":7,"time":5}"#,
+            r#"{"source":"unmanaged","uid":7,"time":5}"#,
+        ] {
+            assert_eq!(Origin::parse(stored.as_bytes()).unwrap().to_json(), stored.as_bytes());
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! Where everything is in a cache, and how large it may be. All Hugging Face clients share the first part:
+//!
+//! ```text
+//! models--NAMESPACE--NAME/
+//!     refs/BRANCH                     a commit
+//!     snapshots/COMMIT/PATH           a link to a blob
+//!     blobs/ETAG                      a file, named by its sha256 (LFS) or git id
+//!     trees/COMMIT.json               all files of a commit, whether they are here or not
+//!     .no_exist/COMMIT/PATH           marks a file that does not exist
+//! .locks/models--NAMESPACE--NAME/ETAG.lock
+//! ```
+//!
+//! docs/formats/cache.md describes what hfcache adds.
+
+use super::repo_id::RepoId;
+
+/// The directory of the cache in the mount.
+pub const HUB: &str = "hub";
+
+// In the cache.
+pub(crate) const LOCKS: &str = ".locks";
+pub(crate) const GATEWAY_LOCKS: &str = ".locks/gateways";
+pub(crate) const EVICTION_LOCK: &str = ".locks/eviction.lock";
+/// Where clients share blobs between repositories.
+pub(crate) const SHARED_BLOBS: &str = "blobs";
+pub(crate) const WANTED: &str = ".wanted";
+/// The settings of a managed cache.
+pub(crate) const MANAGED: &str = ".managed";
+/// One cache for each user, through which imports reach a managed cache.
+pub(crate) const INBOXES: &str = ".incoming";
+/// Repositories get such a name before they are removed.
+pub(crate) const REMOVED_PREFIX: &str = ".removed-";
+
+// In a repository.
+pub(crate) const REFS: &str = "refs";
+pub(crate) const SNAPSHOTS: &str = "snapshots";
+pub(crate) const BLOBS: &str = "blobs";
+pub(crate) const TREES: &str = "trees";
+pub(crate) const ABSENT: &str = ".no_exist";
+pub(crate) const PINS: &str = ".pins";
+pub(crate) const ORIGINS: &str = ".origins";
+/// Commits to which branches move as soon as their files are here.
+pub(crate) const UPSTREAM: &str = ".upstream";
+/// Snapshots wait here until their content is removed. If that is interrupted, the next removal continues.
+pub(crate) const REMOVED: &str = ".removed";
+pub(crate) const DAMAGED: &str = ".damaged";
+/// What was uploaded but not completed, by day.
+pub(crate) const UNFINISHED: &str = ".uploads";
+/// In an inbox: the commits and branches that its blobs belong to.
+pub(crate) const ADDITION: &str = "addition.json";
+
+/// Ends the name of a file that is being written. Clients use it, too.
+pub(crate) const INCOMPLETE: &str = ".incomplete";
+/// Ends the name of a blob that is being imported.
+pub(crate) const IMPORTING: &str = ".import.incomplete";
+
+/// Largest list of files, with about 300,000 of them.
+pub(crate) const TREE_MAX: u64 = 64 << 20;
+/// Largest branch, origin or other record.
+pub(crate) const RECORD_MAX: u64 = 64 << 10;
+/// Most files of a commit, and most entries of a directory.
+pub(crate) const FILES_MAX: usize = 1_000_000;
+/// Most links to follow from a snapshot to a file.
+pub(crate) const LINKS_MAX: usize = 3;
+
+/// The locks of a repository. Whoever needs several takes them in this order.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum RepoLock<'a> {
+    /// An import writes blobs. It owns all files that end in [`IMPORTING`].
+    Import,
+    /// A gateway downloads this blob, for whichever repository.
+    Download(&'a str),
+    /// A client downloads this blob through the mount.
+    Client(&'a str),
+    /// Somebody adds or removes commits, or changes branches or pins.
+    Commit,
+}
+
+/// Paths from the directory of the cache.
+impl RepoId {
+    pub(crate) fn path(&self, below: &str) -> String {
+        format!("{}/{below}", self.directory())
+    }
+
+    pub(crate) fn blob_path(&self, etag: &str) -> String {
+        self.path(&format!("{BLOBS}/{etag}"))
+    }
+
+    pub(crate) fn ref_path(&self, name: &str) -> String {
+        self.path(&format!("{REFS}/{name}"))
+    }
+
+    pub(crate) fn upstream_path(&self, name: &str) -> String {
+        self.path(&format!("{UPSTREAM}/{name}"))
+    }
+
+    pub(crate) fn snapshot_path(&self, commit: &str) -> String {
+        self.path(&format!("{SNAPSHOTS}/{commit}"))
+    }
+
+    pub(crate) fn file_path(&self, commit: &str, path: &str) -> String {
+        format!("{}/{path}", self.snapshot_path(commit))
+    }
+
+    pub(crate) fn tree_path(&self, commit: &str) -> String {
+        self.path(&format!("{TREES}/{commit}.json"))
+    }
+
+    pub(crate) fn absent_path(&self, commit: &str) -> String {
+        self.path(&format!("{ABSENT}/{commit}"))
+    }
+
+    pub(crate) fn origin_path(&self, commit: &str) -> String {
+        self.path(&format!("{ORIGINS}/{commit}.json"))
+    }
+
+    pub(crate) fn locks_path(&self) -> String {
+        format!("{LOCKS}/{}", self.directory())
+    }
+
+    pub(crate) fn lock_path(&self, lock: RepoLock<'_>) -> String {
+        match lock {
+            RepoLock::Import => format!("{}/import.lock", self.locks_path()),
+            RepoLock::Download(etag) => format!("{GATEWAY_LOCKS}/{etag}.lock"),
+            RepoLock::Client(etag) => format!("{}/{etag}.lock", self.locks_path()),
+            RepoLock::Commit => format!("{}/commit.lock", self.locks_path()),
+        }
+    }
+}
+
+/// What the link at this path of a snapshot contains.
+pub(crate) fn link_target(path: &str, etag: &str) -> String {
+    format!("{}{BLOBS}/{etag}", "../".repeat(path.split('/').count() + 1))
+}
+
+/// The directory of a path, which is empty at the top, and its last name.
+pub(crate) fn split_last(path: &str) -> (&str, &str) {
+    path.rsplit_once('/').unwrap_or(("", path))
+}
+
+/// Where the link at this path leads. `None` if the target is absolute, because mount points differ, or outside of the cache.
+pub(crate) fn follow(link: &str, target: &str) -> Option<String> {
+    if target.is_empty() || target.starts_with('/') {
+        return None;
+    }
+    let mut path: Vec<&str> = link.split('/').collect();
+    path.pop();
+    for name in target.split('/') {
+        match name {
+            "" | "." => {}
+            ".." => drop(path.pop()?),
+            name => path.push(name),
+        }
+    }
+    Some(path.join("/"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn links_are_followed_within_the_cache() {
+        let link = "models--a/snapshots/c0/onnx/model";
+        assert_eq!(follow(link, &link_target("onnx/model", "e1")).as_deref(), Some("models--a/blobs/e1"));
+        assert_eq!(follow("models--a/blobs/e1", "../../blobs/e1/e1ff").as_deref(), Some("blobs/e1/e1ff"));
+        assert_eq!(follow(link, "./x//y").as_deref(), Some("models--a/snapshots/c0/onnx/x/y"));
+        for target in ["", "/etc/passwd", "../../../../../secret"] {
+            assert_eq!(follow(link, target), None, "{target}");
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Pins: what must stay. A pin is an empty file in the directory of a repository, so that all nodes, and people with a shell, see
+//! the same ones.
+
+use super::repo_id::{is_commit, split_path};
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
+use serde::{Deserialize, Serialize};
+
+const ALL: &str = "all";
+const BRANCH: &str = "branch-";
+const ENCODED: &AsciiSet = &CONTROLS.add(b'%').add(b'/').add(b'@');
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Pinned {
+    /// Every revision, also future ones.
+    All,
+    Commit(String),
+    /// This branch stays at its commit.
+    Branch(String),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Pin {
+    pub what: Pinned,
+    /// Only known in a managed cache, where all files belong to root.
+    pub owner: Option<u32>,
+}
+
+impl Pin {
+    /// `None` for files that are no pins.
+    pub(crate) fn parse(name: &str) -> Option<Self> {
+        let (name, owner) = match name.split_once('@') {
+            Some((name, uid)) => (name, Some(uid.parse().ok()?)),
+            None => (name, None),
+        };
+        let what = match name.strip_prefix(BRANCH) {
+            Some(branch) => {
+                let branch = percent_decode_str(branch).decode_utf8().ok()?;
+                split_path(&branch)?;
+                Pinned::Branch(branch.into_owned())
+            }
+            None if name == ALL => Pinned::All,
+            None if is_commit(name) => Pinned::Commit(name.to_owned()),
+            None => return None,
+        };
+        Some(Self { what, owner })
+    }
+
+    pub(crate) fn file_name(&self) -> String {
+        let name = match &self.what {
+            Pinned::All => ALL.to_owned(),
+            Pinned::Commit(commit) => commit.clone(),
+            Pinned::Branch(branch) => format!("{BRANCH}{}", utf8_percent_encode(branch, ENCODED)),
+        };
+        self.owner.map_or_else(|| name.clone(), |uid| format!("{name}@{uid}"))
+    }
+}
+
+/// The pins of a repository, each with its commit; `None` is every commit.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Pins(pub(crate) Vec<(Pin, Option<String>)>);
+
+impl Pins {
+    /// Whether all revisions are pinned.
+    pub fn all(&self) -> bool {
+        self.0.iter().any(|(pin, _)| pin.what == Pinned::All)
+    }
+
+    pub fn keep(&self, commit: &str) -> bool {
+        self.on(commit).next().is_some()
+    }
+
+    /// The pins that keep a commit.
+    pub fn on<'a>(&'a self, commit: &'a str) -> impl Iterator<Item = &'a Pin> {
+        self.0.iter().filter(move |(_, of)| of.as_ref().is_none_or(|of| of == commit)).map(|(pin, _)| pin)
+    }
+
+    pub fn hold(&self, branch: &str) -> bool {
+        self.iter().any(|pin| matches!(&pin.what, Pinned::Branch(held) if held == branch))
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &Pin> {
+        self.0.iter().map(|(pin, _)| pin)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_names_stay_readable() {
+        let commit = "1".repeat(40);
+        for (name, what, owner) in [
+            ("all", Pinned::All, None),
+            ("all@7", Pinned::All, Some(7)),
+            (&commit, Pinned::Commit(commit.clone()), None),
+            ("branch-refs%2Fpr%2F1%40x@0", Pinned::Branch("refs/pr/1@x".into()), Some(0)),
+        ] {
+            let pin = Pin { what, owner };
+            assert_eq!((pin.file_name().as_str(), Pin::parse(name)), (name, Some(pin.clone())));
+        }
+        for other in ["", "notes", "all@", "all@x", "branch-", "branch-..%2Fx"] {
+            assert_eq!(Pin::parse(other), None, "{other}");
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! The managed cache. Everything in it belongs to root, and nobody else may write there, so that the mount needs no rules of its
+//! own. Users ask the node for changes, and it decides by the name of the repository.
+
+mod adopt;
+pub(crate) mod convert;
+pub(crate) mod rights;
+
+use crate::access::User;
+use crate::accounts::AccountNames;
+use crate::cache::cluster::store::Store;
+use crate::cache::io::CacheIo;
+use crate::cache::remove::Departure;
+use crate::cache::scan::CachedRepo;
+use crate::layout::managed::ManagedSettings;
+use crate::layout::origin::Origin;
+use crate::layout::paths::{EVICTION_LOCK, MANAGED};
+use crate::layout::pins::{Pin, Pinned};
+use crate::layout::repo_id::RepoId;
+use hfcache_base::meta::Share;
+use hfcache_base::{Error, InodeId, Kind, Result};
+use hfcache_files::Files;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// Changes a managed cache for users.
+pub struct Keeper {
+    store: Store,
+    accounts: Arc<dyn AccountNames>,
+}
+
+impl Keeper {
+    /// For the cache in the directory `hub` of `root`.
+    pub fn new(files: &Files, root: InodeId, accounts: Arc<dyn AccountNames>) -> Self {
+        Self { store: Store::new(files, root), accounts }
+    }
+
+    /// `None` if the cache is not managed.
+    pub async fn settings(&self) -> Result<Option<ManagedSettings>> {
+        self.store.managed().await
+    }
+
+    /// Makes a sealed cache a managed one.
+    pub async fn put_settings(&self, settings: &ManagedSettings) -> Result<()> {
+        // Creates its file now, because a full cache has no room for that.
+        self.store
+            .lock(EVICTION_LOCK, false)
+            .await
+            .map(drop)
+            .or_else(|e| if e.kind() == Kind::WouldBlock { Ok(()) } else { Err(e) })?;
+        // Numbers and words always have a JSON form.
+        self.store.put(MANAGED, &serde_json::to_vec(settings).unwrap_or_default()).await?;
+        self.store.files.fsync_names(self.store.dir("").await?.ino).await
+    }
+
+    pub async fn require_managed(&self) -> Result<ManagedSettings> {
+        let not = || Error::new(Kind::Invalid, "the cache is not managed; `hfcache managed on` converts it");
+        self.settings().await?.ok_or_else(not)
+    }
+
+    /// Fails unless this user may add to a repository and remove from it.
+    pub async fn authorize(&self, user: &User, id: &RepoId) -> Result<()> {
+        rights::authorize(&self.require_managed().await?, &self.accounts, Some(user), id).await?;
+        self.require_visible(user, id).await
+    }
+
+    async fn require_visible(&self, user: &User, id: &RepoId) -> Result<()> {
+        match self.store.as_user(Some(user)).held(id).await {
+            Ok(Some(repo)) if repo.id != *id => {
+                Err(Error::new(Kind::Invalid, format!("{id} is called {} now", repo.id)))
+            }
+            Err(e) if e.kind() == Kind::AccessDenied => {
+                Err(Error::new(e.kind(), format!("you may not read {id}")))
+            }
+            found => found.map(drop),
+        }
+    }
+
+    /// Everything in the cache, with the directories of the repositories.
+    pub async fn scan(&self) -> Result<Vec<(CachedRepo, InodeId)>> {
+        let mut found = Vec::new();
+        for (id, dir) in self.store.repos(None).await? {
+            match self.store.repo(&id).scan().await {
+                Ok(repo) => found.push((repo, dir.ino)),
+                Err(e) if e.kind().is_transient() => return Err(e),
+                Err(error) => tracing::warn!(repo = %id, %error, "look at a repository"),
+            }
+        }
+        Ok(found)
+    }
+
+    /// The size of the cache and how much of it is free, also by its quota.
+    pub async fn space(&self) -> Result<(u64, u64)> {
+        let space = self.store.files.statfs(self.store.dir("").await?.ino).await?;
+        Ok((space.total, space.available))
+    }
+
+    /// Waits until no other node evicts. Lasts until the result is dropped.
+    pub async fn take_turn(&self) -> Result<impl Send + use<>> {
+        self.store.lock(EVICTION_LOCK, true).await
+    }
+
+    /// Where the commits of a repository have come from, as far as that is known.
+    pub async fn origins(&self, id: &RepoId) -> Result<Vec<(String, Origin)>> {
+        let (repo, mut found) = (self.store.repo(id), Vec::new());
+        for commit in repo.commits().await? {
+            found.extend(repo.origin(&commit).await?.map(|origin| (commit, origin)));
+        }
+        Ok(found)
+    }
+
+    /// Removes commits for a user, or with `None` for the cluster, which has no pins of its own. Returns what the repository
+    /// had before.
+    pub async fn remove(
+        &self,
+        user: Option<&User>,
+        id: &RepoId,
+        commits: &BTreeSet<String>,
+    ) -> Result<CachedRepo> {
+        if let Some(user) = user {
+            self.authorize(user, id).await?;
+        }
+        let repo = self.store.repo(id);
+        let lock = repo.lock_to_remove().await?;
+        let before = repo.scan().await?;
+        // Only these are safe as paths.
+        let commits: BTreeSet<String> = repo.commits().await?.intersection(commits).cloned().collect();
+        rights::require_unpinned(
+            &self.accounts,
+            user,
+            id,
+            commits.iter().flat_map(|commit| before.pins.on(commit)).collect(),
+        )
+        .await?;
+        repo.remove(&lock, &commits, Departure::InPlace).await?;
+        Ok(before)
+    }
+
+    /// Everybody may pin what they can read. Holding a branch changes what others load, so that needs the right to change it.
+    pub async fn pin(&self, user: &User, id: &RepoId, what: Pinned) -> Result<()> {
+        self.require_managed().await?;
+        match what {
+            Pinned::Branch(_) => self.authorize(user, id).await?,
+            _ => self.require_visible(user, id).await?,
+        }
+        self.store.repo(id).pin(&Pin { what, owner: Some(user.uid) }).await
+    }
+
+    /// Removes a user's pins of a commit, or all of theirs. Only root may remove those of all users. Returns whether there was one.
+    pub async fn unpin(
+        &self,
+        user: &User,
+        id: &RepoId,
+        commit: Option<&str>,
+        all_users: bool,
+    ) -> Result<bool> {
+        self.require_managed().await?;
+        if all_users && user.uid != 0 {
+            return Err(Error::new(Kind::NotPermitted, "only root may remove the pins of other users"));
+        }
+        let repo = self.store.repo(id);
+        if repo.unpin(commit, |pin| all_users || rights::is_own(pin, Some(user))).await? {
+            return Ok(true);
+        }
+        self.require_visible(user, id).await?;
+        let pins = repo.pins().await?;
+        let others = commit.map_or_else(|| pins.iter().collect(), |commit| pins.on(commit).collect());
+        rights::require_unpinned(&self.accounts, Some(user), id, others).await.map(|()| false)
+    }
+
+    /// Lets only this group read a repository, or all users.
+    pub async fn restrict(&self, id: &RepoId, group: Option<u32>) -> Result<()> {
+        let repo = self.store.held(id).await?.ok_or(Kind::NotFound)?;
+        self.store.share(repo.dir(), Share { group }).await
+    }
+}

@@ -1,0 +1,87 @@
+//! Takes what a user has imported from their inbox. They can still change the files there, so each one is copied first, which
+//! shares its data, and then the copy is hashed.
+
+use super::Keeper;
+use crate::access::User;
+use crate::cache::add::{Addition, Stayed};
+use crate::cache::cluster::store::Store;
+use crate::cache::io::CacheIo;
+use crate::layout::etag::Naming;
+use crate::layout::origin::{CommitSource, Origin};
+use crate::layout::paths::{ADDITION, INBOXES, RepoLock, TREE_MAX};
+use crate::layout::repo_id::RepoId;
+use crate::threads::compute;
+use futures::{StreamExt, TryStreamExt, stream};
+use hfcache_base::meta::{FileKind, NewNode, SetAttr, Timestamp};
+use hfcache_base::{Error, Kind, Result};
+
+/// Largest description of an import. It has each file twice.
+const ADDITION_MAX: u64 = 4 * TREE_MAX;
+const BLOBS_AT_ONCE: usize = 16;
+
+fn inbox(user: &User) -> String {
+    format!("{INBOXES}/{}", user.uid)
+}
+
+impl Keeper {
+    /// Prepares an import. Returns the path of the user's inbox in the cache. `owner` is who writes there.
+    pub async fn open_inbox(&self, user: &User, owner: u32, id: &RepoId) -> Result<String> {
+        self.authorize(user, id).await?;
+        let top = self.store.dir(INBOXES).await?;
+        self.store.make(&top, &user.uid.to_string(), NewNode::Directory, 0o700).await?;
+        let set = SetAttr { uid: Some(owner), ..SetAttr::default() };
+        self.store.files.set_attr(self.store.dir(&inbox(user)).await?.ino, set).await?;
+        Ok(inbox(user))
+    }
+
+    /// Completes it. If this is interrupted, it can be repeated.
+    pub async fn adopt(&self, user: &User, id: &RepoId, now: Timestamp) -> Result<Stayed> {
+        self.authorize(user, id).await?;
+        // With their permissions, because a name in the inbox may belong to a file of somebody else.
+        let theirs = self.store.as_user(Some(user));
+        let staged = |path: String| format!("{}/{path}", inbox(user));
+        let json = theirs.read(&staged(id.path(ADDITION)), ADDITION_MAX).await?.unwrap_or_default();
+        let addition = compute(move || serde_json::from_slice::<Addition>(&json)).await?;
+        let mut addition =
+            addition.map_err(|e| Error::new(Kind::Invalid, "parse the import").with_source(e))?;
+        addition.check()?;
+        let source = match addition.origin.source {
+            source @ (CommitSource::Import { .. } | CommitSource::Bundle { .. }) => source,
+            _ => return Err(Error::new(Kind::Invalid, "an import must come from a cache or a bundle")),
+        };
+        addition.origin = Origin::new(source, Some(user.uid), now);
+        let blobs: Vec<String> = addition.blobs().into_iter().map(str::to_owned).collect();
+        let taken = stream::iter(blobs).map(|etag| self.take(&theirs, staged(id.blob_path(&etag)), id, etag));
+        taken.buffer_unordered(BLOBS_AT_ONCE).try_collect::<()>().await?;
+        let repo = self.store.repo(id);
+        let stayed = repo.add(&repo.lock(RepoLock::Commit).await?, &addition).await?;
+        theirs.remove_all(&staged(id.directory())).await?;
+        tracing::info!(target: "hfcache_audit", uid = user.uid, repo = %id, "imported");
+        Ok(stayed)
+    }
+
+    async fn take(&self, theirs: &Store, path: String, id: &RepoId, etag: String) -> Result<()> {
+        let Some(file) = theirs.find(&path).await?.filter(|file| file.kind == FileKind::File) else {
+            // The repository has it, or adding the commit fails.
+            return Ok(());
+        };
+        let copy = self.store.copy(&theirs.open(&file).await?, file.size, id, &etag).await?;
+        // The command has hashed it, but only root can be believed.
+        let is_root = theirs.user.as_ref().is_some_and(|user| user.uid == 0);
+        if !is_root && copy.content().hash(copy.len(), Naming::of(&etag)).await? != etag {
+            theirs.remove(&path).await?;
+            return Err(Error::new(
+                Kind::Corrupt,
+                format!("blob {etag} has changed on its way; repeat the import"),
+            ));
+        }
+        self.store.keep_blob(copy, id, &etag).await?;
+        theirs.remove(&path).await?;
+        if file.nlink == 1 && (is_root || theirs.caller().uid == file.uid) {
+            // The trash would keep its data after the blob is evicted.
+            let _gone =
+                self.store.files.set_attr(file.ino, SetAttr { size: Some(0), ..SetAttr::default() }).await;
+        }
+        Ok(())
+    }
+}

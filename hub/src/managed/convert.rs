@@ -1,0 +1,252 @@
+//! Turns a shared directory into a managed cache, and back. All steps can be repeated.
+
+use super::Keeper;
+use crate::cache::cluster::entries::if_found;
+use crate::cache::cluster::store::{AT_ONCE, Store};
+use crate::cache::cluster::stored::hash_shards;
+use crate::cache::inspect::{Check, Defect, DefectiveFile};
+use crate::cache::io::CacheIo;
+use crate::cache::repo::Repo;
+use crate::http::describe::is_private;
+use crate::layout::etag::{Naming, is_etag};
+use crate::layout::origin::{CommitSource, Origin};
+use crate::layout::paths::{
+    INBOXES, LOCKS, MANAGED, PINS, SHARED_BLOBS, SNAPSHOTS, UPSTREAM, follow, split_last,
+};
+use crate::layout::pins::Pin;
+use crate::layout::repo_id::RepoId;
+use crate::layout::tree::tree_file;
+use futures::future::try_join_all;
+use futures::{StreamExt, stream};
+use hfcache_base::acl::ACCESS;
+use hfcache_base::limits::SHARES_MAX;
+use hfcache_base::meta::{Attr, FileKind, SetAttr, Share};
+use hfcache_base::{Error, InodeId, Kind, Result};
+use parking_lot::Mutex;
+use std::collections::{HashMap, HashSet};
+
+/// Set-id, sticky, and writing for all but the owner.
+const UNSEALED: u32 = 0o7022;
+const HASHES_AT_ONCE: usize = 4;
+
+/// What is in a cache that becomes managed.
+#[derive(Debug, Default)]
+pub struct Findings {
+    pub repos: u64,
+    pub files: u64,
+    pub bytes: u64,
+    pub defective: Vec<DefectiveFile>,
+    /// Commits of which nobody knows all files.
+    pub unlisted: Vec<(RepoId, String)>,
+    /// Files whose hash nobody knows.
+    pub unknown: u64,
+    /// Names in the cache that are no repositories.
+    pub foreign: Vec<String>,
+}
+
+/// One conversion. It hashes each version of a file once, however often it looks.
+pub struct Conversion<'a> {
+    store: &'a Store,
+    hashes: Mutex<HashMap<(InodeId, u64, Naming), String>>,
+    /// Gets the size of each file that was hashed.
+    progress: &'a (dyn Fn(u64) + Sync),
+}
+
+impl Keeper {
+    pub fn conversion<'a>(&'a self, progress: &'a (dyn Fn(u64) + Sync)) -> Conversion<'a> {
+        Conversion { store: &self.store, hashes: Mutex::default(), progress }
+    }
+
+    /// Ends the management. Repositories that only a group may read get a policy for that group. Returns the directory of the cache,
+    /// with the policy that the caller then applies to all of it. `shares` is how many policies the cluster has.
+    pub async fn release(&self, shares: usize) -> Result<(Attr, Share)> {
+        let policy = |dir: &Attr| Share { group: is_private(dir).then_some(dir.gid) };
+        let hub = self.store.dir("").await?;
+        let mut private = self.store.repos(None).await?;
+        private.retain(|(_, dir)| is_private(dir));
+        if shares + private.len() + 3 > SHARES_MAX {
+            let why = format!(
+                "a shared directory can have about {SHARES_MAX} private repositories, not {}",
+                private.len()
+            );
+            return Err(Error::new(Kind::NoSpace, why));
+        }
+        self.store.remove_all(INBOXES).await?;
+        for (_, dir) in private {
+            self.store.files.set_share(dir.ino, Some(policy(&dir))).await?;
+        }
+        self.store.remove(MANAGED).await?;
+        Ok((hub.clone(), policy(&hub)))
+    }
+}
+
+impl Conversion<'_> {
+    /// Compares all content with its hash. Changes nothing.
+    pub async fn verify(&self) -> Result<Findings> {
+        let mut found = Findings::default();
+        let is_foreign =
+            |name: &String| RepoId::from_directory(name.as_bytes()).is_none() && !name.starts_with('.');
+        let names = self.store.list("").await?.into_iter().map(|(name, _)| name).filter(is_foreign);
+        found.foreign = names
+            .filter(|name| name != SHARED_BLOBS && name != "CACHEDIR.TAG" && name != "version.txt")
+            .collect();
+        for (id, _) in self.store.repos(None).await? {
+            let repo = self.store.repo(&id);
+            let inspection = repo.inspect(None).await?;
+            found.repos += 1;
+            found.unknown += inspection.unknown;
+            found
+                .defective
+                .extend(inspection.defective.into_iter().filter(|file| file.defect != Defect::Missing));
+            let checks =
+                stream::iter(inspection.checks).map(|check| async { (self.hash(&check).await, check) });
+            let mut checks = checks.buffer_unordered(HASHES_AT_ONCE);
+            while let Some((hash, check)) = checks.next().await {
+                (found.files, found.bytes) = (found.files + 1, found.bytes + check.stat.size);
+                match if_found(hash) {
+                    Ok(hash) if hash.as_ref().is_none_or(|hash| *hash == check.etag) => {}
+                    Ok(_) => found.defective.extend(check.files(&Defect::Damaged)),
+                    Err(e) => found.defective.extend(check.files(&Defect::Unreadable(e.to_string()))),
+                }
+            }
+            for commit in repo.commits().await? {
+                found.unlisted.extend(repo.tree(&commit).await?.is_none().then(|| (id.clone(), commit)));
+            }
+        }
+        found.defective.sort_by(|a, b| (&a.repo, &a.commit, &a.path).cmp(&(&b.repo, &b.commit, &b.path)));
+        Ok(found)
+    }
+
+    /// From the shards, because the copy on this node may be damaged.
+    async fn hash(&self, check: &Check) -> Result<String> {
+        let (files, naming) = (&self.store.files, Naming::of(&check.etag));
+        let file = files.attr(InodeId(check.stat.inode.1)).await?.attr;
+        let key = (file.ino, file.data_version, naming);
+        if let Some(known) = self.hashes.lock().get(&key) {
+            return Ok(known.clone());
+        }
+        let hash = hash_shards(files, &file, naming).await?.hash;
+        (self.progress)(file.size);
+        self.hashes.lock().insert(key, hash.clone());
+        Ok(hash)
+    }
+
+    /// Gives everything to root and lets nobody else write, a directory before what is in it. Everybody can read what they could
+    /// read before. `shared` are the directories with a policy. Returns the links that were removed because they lead elsewhere.
+    pub async fn seal(&self, shared: &HashSet<InodeId>) -> Result<Vec<String>> {
+        // The files will not tell any more who has written them.
+        for (id, _) in self.store.repos(None).await? {
+            self.record_owners(&self.store.repo(&id)).await?;
+        }
+        let (mut todo, mut removed) = (vec![(String::new(), self.store.dir("").await?)], Vec::new());
+        while let Some((path, dir)) = todo.pop() {
+            if shared.contains(&dir.ino) {
+                self.store.files.set_share(dir.ino, None).await?;
+            }
+            self.seal_one(&path, &dir).await?;
+            let below = |name: &[u8]| {
+                format!("{path}/{}", String::from_utf8_lossy(name)).trim_start_matches('/').to_owned()
+            };
+            let entries = self.store.entries(&dir).await?;
+            let mut files = Vec::new();
+            for (name, attr) in entries {
+                match attr.kind {
+                    FileKind::Directory => todo.push((below(&name), attr)),
+                    FileKind::Symlink => removed.extend(self.confine(below(&name)).await?),
+                    _ => files.push((below(&name), attr)),
+                }
+            }
+            for some in files.chunks(AT_ONCE) {
+                try_join_all(some.iter().map(|(path, file)| self.seal_one(path, file))).await?;
+            }
+        }
+        self.store.remove_all(INBOXES).await?;
+        Ok(removed)
+    }
+
+    async fn record_owners(&self, repo: &Repo) -> Result<()> {
+        for commit in repo.commits().await? {
+            let paths = [repo.id.snapshot_path(&commit), repo.id.tree_path(&commit)];
+            let Some(first) = self.store.stat(&paths[0]).await?.or(self.store.stat(&paths[1]).await?) else {
+                continue;
+            };
+            repo.record_origin(
+                &commit,
+                &Origin::new(CommitSource::Unmanaged, Some(first.uid), first.modified),
+            )
+            .await?;
+        }
+        for pin in repo.pins().await?.iter().filter(|pin| pin.owner.is_none()) {
+            let path = |pin: &Pin| repo.id.path(&format!("{PINS}/{}", pin.file_name()));
+            let owner = self.store.stat(&path(pin)).await?.map(|file| file.uid);
+            self.store.rename(&path(pin), &path(&Pin { owner, ..pin.clone() })).await?;
+        }
+        Ok(())
+    }
+
+    async fn seal_one(&self, path: &str, inode: &Attr) -> Result<()> {
+        // Whoever can open a lock can hold up the cluster.
+        let is_lock = inode.kind != FileKind::Directory && path.starts_with(&format!("{LOCKS}/"));
+        let mode = if is_lock { 0o600 } else { inode.mode & 0o7777 & !UNSEALED };
+        let set = SetAttr { mode: Some(mode), uid: Some(0), ..SetAttr::default() };
+        let Some(sealed) = if_found(self.store.files.set_attr(inode.ino, set).await)? else { return Ok(()) };
+        if inode.uid != 0 && !is_lock && mode & 0o044 == 0 {
+            let readable = SetAttr { mode: Some(mode | mode >> 3 & 0o050), ..SetAttr::default() };
+            self.store.change_acl(&sealed.attr, ACCESS, inode.uid, Some(7), true).await?;
+            self.store.files.set_attr(inode.ino, readable).await?;
+        }
+        Ok(())
+    }
+
+    /// Outside of the cache, somebody could change what a link leads to. Returns its path if it was removed.
+    async fn confine(&self, path: String) -> Result<Option<String>> {
+        let Some(target) = self.store.read_link(&path).await? else { return Ok(None) };
+        if follow(&path, &target).is_some() {
+            return Ok(None);
+        }
+        self.store.remove(&path).await?;
+        // Old clients write absolute links.
+        if let [dir, SNAPSHOTS, commit, file] = path.splitn(4, '/').collect::<Vec<_>>()[..]
+            && let Some(id) = RepoId::from_directory(dir.as_bytes())
+            && let etag = split_last(&target).1
+            && is_etag(etag)
+        {
+            return self.store.repo(&id).link(commit, file, etag).await.map(|()| None);
+        }
+        Ok(Some(path))
+    }
+
+    /// In a sealed cache: moves what is wrong out of the way, and brings the records of clients into the form that all clients
+    /// accept without writing.
+    pub async fn clean(&self, found: &Findings) -> Result<()> {
+        for file in &found.defective {
+            self.store.repo(&file.repo).take_away(file).await?;
+        }
+        for (id, _) in self.store.repos(None).await? {
+            let repo = self.store.repo(&id);
+            self.store.make_dir(&id.locks_path()).await?;
+            self.store.remove_all(&id.path(UPSTREAM)).await?;
+            for (name, commit) in repo.all_refs().await? {
+                if repo.record(&id.ref_path(&name)).await?.is_some_and(|text| text != commit.as_bytes()) {
+                    repo.set_ref(&name, &commit).await?;
+                }
+            }
+            for commit in repo.commits().await? {
+                let Some(tree) = repo.tree(&commit).await? else { continue };
+                // With the Xet hashes in a client's list, clients would not ask for a file, but try to download it.
+                if self
+                    .store
+                    .stat(&id.tree_path(&commit))
+                    .await?
+                    .is_some_and(|file| file.size != tree_file(&tree).len() as u64)
+                {
+                    repo.put_tree(&commit, &tree).await?;
+                }
+                for path in repo.absent(&commit).await?.iter().filter(|path| tree.file(path).is_some()) {
+                    self.store.remove(&format!("{}/{path}", id.absent_path(&commit))).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+}

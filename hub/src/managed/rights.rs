@@ -1,0 +1,59 @@
+//! Who may change which repository of a managed cache.
+
+use crate::access::{NOBODY, User};
+use crate::accounts::{self, AccountNames};
+use crate::layout::managed::ManagedSettings;
+use crate::layout::pins::Pin;
+use crate::layout::repo_id::RepoId;
+use hfcache_base::{Error, Kind, Result};
+use std::sync::Arc;
+
+/// Users have their own namespace and those of their groups. Root and curators have all.
+pub(crate) async fn authorize(
+    settings: &ManagedSettings,
+    accounts: &Arc<dyn AccountNames>,
+    user: Option<&User>,
+    id: &RepoId,
+) -> Result<()> {
+    let refuse = |why: String| Err(Error::new(Kind::NotPermitted, why));
+    let Some(user) = user.filter(|user| user.uid != NOBODY) else {
+        return refuse(
+            "only users that a node can identify may change this cache; work on a node, after `hfcache env`"
+                .into(),
+        );
+    };
+    if user.uid == 0 || settings.curators.is_some_and(|curators| user.gids.contains(&curators)) {
+        return Ok(());
+    }
+    let own = accounts::namespace(accounts, user.uid).await;
+    match id.namespace() {
+        Some(namespace)
+            if namespace == own || accounts::own_group(accounts, user, namespace).await.is_some() =>
+        {
+            Ok(())
+        }
+        _ => refuse(format!(
+            "only root and curators may change {id}; you may use names that start with {own}/ or with the name of one of your groups"
+        )),
+    }
+}
+
+/// A pin without an owner was made by root, through the mount.
+pub(crate) fn is_own(pin: &Pin, user: Option<&User>) -> bool {
+    user.is_some_and(|user| user.uid == pin.owner.unwrap_or(0))
+}
+
+/// Fails if one of these pins belongs to somebody else.
+pub(crate) async fn require_unpinned(
+    accounts: &Arc<dyn AccountNames>,
+    user: Option<&User>,
+    id: &RepoId,
+    pins: Vec<&Pin>,
+) -> Result<()> {
+    let Some(pin) = pins.into_iter().find(|pin| !is_own(pin, user)) else { return Ok(()) };
+    let owner = accounts::namespace(accounts, pin.owner.unwrap_or(0)).await;
+    let why = format!(
+        "{owner} has pinned {id}; they can remove their pin with `hfcache unpin {id}`, or root with --all-users"
+    );
+    Err(Error::new(Kind::NotPermitted, why))
+}

@@ -1,0 +1,212 @@
+//! `hfcache managed`: a cache that only the cluster writes to.
+
+pub mod changes;
+pub mod convert;
+
+use crate::accounts::Database;
+use crate::admin::client::Client;
+use crate::admin::{AdminRequest, Progress};
+use crate::running::RunningNode;
+use crate::units::{parse_span, span};
+use clap::{Args, Subcommand, ValueEnum, value_parser};
+use hfcache_base::access::User;
+use hfcache_base::{Error, Kind, Result};
+use hfcache_hub::{Evictable, ManagedSettings};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::time::Duration;
+
+#[derive(Debug, Subcommand)]
+pub enum ManagedCommand {
+    /// Verify the cache, and let only the cluster change it from now on
+    #[command(
+        after_help = "Compares all content with its hash, and moves what is wrong to the directory `.damaged` of its \
+        repository. Then everything belongs to root. Jobs that read go on; jobs that download into the cache by themselves fail. \
+        Turns on the trash if it is off. You can repeat the command.\n\n\
+        EXAMPLES:\n  \
+        hfcache managed on --dry-run\n  \
+        hfcache managed on"
+    )]
+    On {
+        /// Only list what is not right
+        #[arg(long)]
+        dry_run: bool,
+        #[command(flatten)]
+        client: Client,
+    },
+    /// Make the cache a directory that all users can write to
+    #[command(after_help = "Private repositories stay private.\n\nEXAMPLE:\n  hfcache managed off")]
+    Off(Client),
+    /// Show whether the cache is managed, and how
+    #[command(after_help = "EXAMPLE:\n  hfcache managed status --json")]
+    Status(Client),
+    /// Choose the curators, and what is evicted when
+    #[command(after_help = "Settings apply to the whole cluster at once.\n\n\
+        EXAMPLES:\n  \
+        hfcache managed set --curators ml-admins\n  \
+        hfcache managed set --evict imports --evict-above 80 --evict-to 60")]
+    Set {
+        #[command(flatten)]
+        changes: Changes,
+        #[command(flatten)]
+        client: Client,
+    },
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Evict {
+    /// Never remove anything
+    Nothing,
+    /// What a gateway can download again
+    Downloads,
+    /// Everything except uploads, even if it cannot be downloaded again
+    Imports,
+    /// Also uploads
+    All,
+}
+
+#[derive(Debug, Args)]
+#[group(required = true, multiple = true)]
+pub struct Changes {
+    /// Group (name or ID) whose members may import, upload and remove under all names; or none
+    #[arg(long, value_name = "GROUP")]
+    curators: Option<String>,
+    /// What the cluster may remove when it is getting full
+    #[arg(long, value_name = "WHAT", value_enum)]
+    evict: Option<Evict>,
+    /// Start to evict above this fill level
+    #[arg(long, value_name = "PERCENT", value_parser = value_parser!(u8).range(1..100))]
+    evict_above: Option<u8>,
+    /// Stop at this fill level
+    #[arg(long, value_name = "PERCENT", value_parser = value_parser!(u8).range(0..100))]
+    evict_to: Option<u8>,
+    /// Never evict what was used in this time: 1h, 30d
+    #[arg(long, value_name = "DURATION", value_parser = parse_span)]
+    unused_for: Option<Duration>,
+}
+
+impl ManagedCommand {
+    pub fn run(self) -> anyhow::Result<u8> {
+        match self {
+            Self::On { dry_run, client } => convert::turn_on(dry_run, &client),
+            Self::Off(client) => convert::turn_off(&client),
+            Self::Status(client) => client.show(GetManaged {}, |status| status.describe()),
+            Self::Set { changes, client } => client.show(changes.request()?, |status| status.describe()),
+        }
+    }
+}
+
+impl Changes {
+    fn request(self) -> anyhow::Result<SetManaged> {
+        let curators = self.curators.as_deref().filter(|group| *group != "none");
+        let evict = self.evict.map(|evict| match evict {
+            Evict::Nothing => Evictable::Nothing,
+            Evict::Downloads => Evictable::Downloads,
+            Evict::Imports => Evictable::Imports,
+            Evict::All => Evictable::All,
+        });
+        Ok(SetManaged {
+            curators: curators.map(|group| Database::Group.id(group)).transpose()?,
+            sets_curators: self.curators.is_some(),
+            evict,
+            evict_above: self.evict_above,
+            evict_to: self.evict_to,
+            unused_for_seconds: self.unused_for.map(|span| span.as_secs()),
+        })
+    }
+}
+
+/// Output of `managed status --json`. Scripts depend on it: add fields, but never remove any.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ManagedStatus {
+    managed: bool,
+    /// Whether a node can download what is missing.
+    pub gateway: bool,
+    settings: Option<ManagedSettings>,
+}
+
+impl ManagedStatus {
+    async fn of(node: &RunningNode) -> Result<Self> {
+        let settings = node.keeper()?.settings().await?;
+        Ok(Self { managed: settings.is_some(), gateway: node.gateways().await.is_some(), settings })
+    }
+
+    fn describe(&self) -> String {
+        let Some(settings) = &self.settings else {
+            return "The cache is a shared directory. `hfcache managed on` lets the cluster manage it."
+                .into();
+        };
+        let ManagedSettings { curators, evict, evict_above, evict_to, unused_for_seconds } = settings;
+        let curators =
+            curators.map_or_else(|| "only root".into(), |gid| format!("group {}", Database::Group.name(gid)));
+        let gateway = if self.gateway { "yes" } else { "none; import what `hfcache wanted` lists" };
+        let when = format!(
+            "from {evict_above}% full down to {evict_to}%, if unused for {}",
+            span(*unused_for_seconds)
+        );
+        let eviction = match evict {
+            Evictable::Nothing => "off".into(),
+            Evictable::Downloads if !self.gateway => {
+                "nothing, because nothing could be downloaded again".into()
+            }
+            Evictable::Downloads => format!("what can be downloaded again, {when}"),
+            Evictable::Imports => format!("everything except uploads, {when}"),
+            Evictable::All => format!("everything, {when}"),
+        };
+        format!("The cache is managed.\ncurators  {curators}\ngateway   {gateway}\neviction  {eviction}")
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct GetManaged {}
+
+impl AdminRequest for GetManaged {
+    const OP: &str = "managed-status";
+    type Reply = ManagedStatus;
+
+    fn for_user(self, _: &User) -> Result<Self> {
+        Ok(self)
+    }
+
+    async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<ManagedStatus> {
+        ManagedStatus::of(node).await
+    }
+}
+
+/// `None` leaves a setting as it is.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SetManaged {
+    sets_curators: bool,
+    curators: Option<u32>,
+    evict: Option<Evictable>,
+    evict_above: Option<u8>,
+    evict_to: Option<u8>,
+    unused_for_seconds: Option<u64>,
+}
+
+impl AdminRequest for SetManaged {
+    const OP: &str = "managed-set";
+    type Reply = ManagedStatus;
+
+    async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<ManagedStatus> {
+        let keeper = node.keeper_to_change()?;
+        let old = keeper.require_managed().await?;
+        let new = ManagedSettings {
+            curators: if self.sets_curators { self.curators } else { old.curators },
+            evict: self.evict.unwrap_or(old.evict),
+            evict_above: self.evict_above.unwrap_or(old.evict_above),
+            evict_to: self.evict_to.unwrap_or(old.evict_to),
+            unused_for_seconds: self.unused_for_seconds.unwrap_or(old.unused_for_seconds),
+        };
+        if new.evict_to >= new.evict_above {
+            let why = format!(
+                "--evict-to ({}) must be less than --evict-above ({})",
+                new.evict_to, new.evict_above
+            );
+            return Err(Error::new(Kind::Invalid, why));
+        }
+        keeper.put_settings(&new).await?;
+        tracing::info!(target: "hfcache_audit", settings = ?new, "changed the settings of the managed cache");
+        ManagedStatus::of(node).await
+    }
+}
