@@ -15,6 +15,7 @@ FORMAT_2=6097a03
 
 PARTS="\
 clients      all clients of the Hub, on the mount and through the endpoint
+vllm         vLLM answers a prompt with a real model, starting from an empty cache
 programs     compilers and databases that share files between nodes
 faults       kills, frozen leaders, damage, full disks and many nodes
 hosts        packages, Ansible and the quick start, on hosts with their own Debian
@@ -62,6 +63,11 @@ run() {
     faults)
       build_tests
       marked faults
+      ;;
+    vllm)
+      build_tests g++ libnuma1
+      scripts/venv.sh tests/hf/vllm.txt >/dev/null
+      marked vllm
       ;;
     hosts)
       build_tests debootstrap openssh-client systemd-container

@@ -56,5 +56,5 @@ pub use layout::pins::{Pin, Pinned, Pins};
 pub use layout::repo_id::{RepoAt, RepoId, RepoKind};
 pub use layout::tree::RepoFile;
 pub use managed::Keeper;
-pub use managed::convert::{Conversion, Findings};
+pub use managed::convert::{Conversion, Examination};
 pub use threads::EndpointThreads;

@@ -165,7 +165,7 @@ fn tree(dir: &Path) -> BTreeMap<PathBuf, (u64, i64, Vec<u8>)> {
     found
 }
 
-/// What is in a cache, by relative path: targets of links, and hashes of files. Leaves out locks.
+/// What is in a cache, by relative path: targets of links, and hashes of files. Leaves out locks and origins.
 fn content(cache: &PlainCache) -> BTreeMap<PathBuf, String> {
     let describe = |(path, (_, _, content)): (PathBuf, (u64, i64, Vec<u8>))| {
         let path = path.strip_prefix(cache.path()).unwrap().to_owned();
@@ -178,7 +178,7 @@ fn content(cache: &PlainCache) -> BTreeMap<PathBuf, String> {
         (path, said)
     };
     let all = tree(cache.path()).into_iter().map(describe);
-    all.filter(|(path, _)| !path.starts_with(".locks")).collect()
+    all.filter(|(path, _)| !path.iter().any(|name| name == ".locks" || name == ".origins")).collect()
 }
 
 /// Whatever happens, clients see no wrong content, no incomplete commit, and no leftovers.
@@ -211,6 +211,8 @@ fn a_bundle_brings_everything_to_another_cache() {
 
     assert_eq!(import(&bundle, &cluster), Ok((7, 2)));
     assert_eq!(content(&cluster), content(&laptop));
+    let origin = cluster.repos().unwrap()[0].scan().unwrap().revisions.remove(0).origin.unwrap();
+    assert_eq!(origin.source, CommitSource::Bundle { manifest: "0".repeat(64), key: None });
     let before = tree(cluster.path());
     assert_eq!(import(&bundle, &cluster), Ok((0, 0)));
     assert!(tree(cluster.path()) == before, "a repeated import changes nothing");

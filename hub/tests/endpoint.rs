@@ -62,11 +62,12 @@ impl Shelf {
         self.node.symlink(self.dir(dir).await, name, target).await.expect("make a link");
     }
 
-    /// Stores the complete list of files of the model: with these large files, and these small ones and their content.
-    async fn list(&self, large: &[&str], small: &[(&str, &str)]) {
-        let lfs = json!({ "size": 3 << 20, "blob_id": GIT, "lfs_sha256": SHA256, "lfs_size": 3 << 20 });
+    /// Stores the complete list of files of the model: large ones with their hashes, and small ones with their content.
+    async fn list(&self, large: &[(&str, &str)], small: &[(&str, &str)]) {
+        let lfs =
+            |hash: &str| json!({ "size": 3 << 20, "blob_id": GIT, "lfs_sha256": hash, "lfs_size": 3 << 20 });
         let git = |content: &str| json!({ "size": content.len(), "blob_id": git_oid(content.as_bytes()) });
-        let large = large.iter().map(|path| (*path, lfs.clone()));
+        let large = large.iter().map(|(path, hash)| (*path, lfs(hash)));
         let files: Value = large.chain(small.iter().map(|(path, content)| (*path, git(content)))).collect();
         let tree = json!({ "format_version": 1, "files": files }).to_string();
         self.put(&format!("hub/models--acme--tiny/trees/{COMMIT}.json"), tree.as_bytes()).await;
@@ -254,7 +255,9 @@ async fn what_is_missing_is_refused_so_that_clients_draw_the_right_conclusion() 
     let sure = (404, Some("EntryNotFound".to_owned()), some);
     assert_eq!(shelf.refused(None, &file("README.md")).await, sure);
     // From now on, the list of all files is known.
-    shelf.list(&["big.bin", "model.safetensors"], &[("modules.json", "[]")]).await;
+    shelf
+        .list(&[("big.bin", &"7".repeat(64)), ("model.safetensors", SHA256)], &[("modules.json", "[]")])
+        .await;
     assert_eq!(shelf.refused(None, &file("big.bin")).await, (404, None, None), "it exists, but not here");
     // Libraries do without a small file after any other answer.
     assert_eq!(shelf.refused(None, &file("modules.json")).await, none("RepoNotFound"));
@@ -357,7 +360,7 @@ async fn everybody_reads_what_they_may_read_on_the_mount() {
     let shelf = Shelf::new().await;
     let member = User { uid: 5, gids: vec![5, 77] };
     let other = User { uid: 5, gids: vec![5] };
-    shelf.list(&["model.safetensors"], &[("onnx/config.json", "{}")]).await;
+    shelf.list(&[("model.safetensors", SHA256)], &[("onnx/config.json", "{}")]).await;
     // The repository of a group, then a single file.
     shelf.set_mode("hub/models--acme--tiny", 0o750).await;
     assert_eq!(shelf.refused(None, MODEL).await, (401, Some("GatedRepo".into()), None));
@@ -377,7 +380,7 @@ async fn trees_and_searches_have_pages_on_the_host_that_was_asked() {
     let shelf = Shelf::new().await;
     shelf.dir("hub/models--acme--large").await;
     shelf.dir("hub/datasets--acme--rows").await;
-    shelf.list(&["model.safetensors"], &[("onnx/config.json", "{}")]).await;
+    shelf.list(&[("model.safetensors", SHA256)], &[("onnx/config.json", "{}")]).await;
     let tree = shelf.json("/api/models/acme/tiny/tree/main?recursive=True&expand=True").await;
     let paths: Vec<&str> =
         tree.as_array().expect("a list").iter().map(|e| e["path"].as_str().expect("a path")).collect();

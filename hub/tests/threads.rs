@@ -12,6 +12,7 @@ use hyper::{Request, StatusCode};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -110,20 +111,22 @@ async fn clients_leave_cells_for_the_mount_and_their_files_are_closed() {
     for number in 0..=CLIENTS {
         files.push(writer.put(dir, &number.to_string(), &noise(1, 300_000)).await);
     }
-    let get = async |number: usize| {
-        let response =
-            hub.answer(None, request("GET", &format!("/acme/tiny/resolve/{COMMIT}/{number}"), "")).await;
-        assert_eq!(response.status(), StatusCode::OK);
-        response.into_body()
+    let read = |number: usize| {
+        let hub = Arc::clone(&hub);
+        async move {
+            let response =
+                hub.answer(None, request("GET", &format!("/acme/tiny/resolve/{COMMIT}/{number}"), "")).await;
+            assert_eq!(response.status(), StatusCode::OK);
+            response.into_body().collect().await.expect("read").to_bytes().len()
+        }
     };
-    let read = async |number| get(number).await.collect().await.expect("read").to_bytes().len();
     read(0).await;
 
     // The holders do not answer these.
     node.chunks.get_delay_ms.store(10_000_000, SeqCst);
-    let (gets, mut clients) = (node.chunks.gets.load(SeqCst), Vec::new());
+    let (gets, mut clients) = (node.chunks.gets.load(SeqCst), JoinSet::new());
     for number in 1..CLIENTS {
-        clients.push(get(number).await);
+        clients.spawn(read(number));
     }
     until("the reads begin", || node.chunks.gets.load(SeqCst) > gets).await;
     sleep(Duration::from_millis(100)).await;

@@ -21,6 +21,7 @@ pub mod private;
 pub mod registry;
 
 use anyhow::{Context, Result, anyhow, bail};
+use hfcache_base::seam::Rng;
 use hfcache_base::wire::{OLDEST, VERSION as NEWEST};
 use hfcache_raft::consensus::disk_space;
 use hfcache_raft::consensus::node::STATE_FILES;
@@ -148,6 +149,15 @@ impl DataDir {
     /// With this, root proves to the Hub endpoint that it is no proxy for others.
     pub fn root_secret(&self) -> PathBuf {
         self.0.join("root-secret")
+    }
+
+    /// Does nothing if it exists.
+    pub fn create_root_secret(&self, random: &dyn Rng) -> Result<()> {
+        if self.root_secret().exists() {
+            return Ok(());
+        }
+        let secret = format!("{:016x}{:016x}", random.next_u64(), random.next_u64());
+        self.write_atomic(&self.root_secret(), secret.as_bytes(), 0o600)
     }
 
     fn ran_file(&self) -> PathBuf {

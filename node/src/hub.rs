@@ -1,14 +1,12 @@
 //! Runs the Hub endpoint of a node; see `hfcache_hub`.
 
 use crate::accounts::{Accounts, Database};
-use crate::data::DataDir;
 use crate::socket::bind_for_all;
 use crate::units;
-use crate::world::RealRng;
 use anyhow::{Context, Result, anyhow, bail};
 use hfcache_base::InodeId;
 use hfcache_base::meta::Timestamp;
-use hfcache_base::seam::{Clock, Meta, Net, Rng, ServiceId};
+use hfcache_base::seam::{Clock, Meta, Net, ServiceId};
 use hfcache_files::Files;
 use hfcache_fuse::export::Ids;
 use hfcache_hub::bundle::BundleKey;
@@ -18,7 +16,7 @@ use hfcache_hub::{
 };
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpSocket};
@@ -236,12 +234,13 @@ pub struct Endpoint {
 pub async fn start(
     config: &HubConfig,
     ids: Ids,
-    data: &DataDir,
+    data: &Path,
+    root_secret: PathBuf,
     cluster: Cluster,
     tasks: &mut JoinSet<()>,
 ) -> Result<Endpoint> {
     let threads = EndpointThreads::start()?;
-    let endpoint = serve(config, ids, data, cluster, &threads)?;
+    let endpoint = serve(config, ids, data, root_secret, cluster, &threads)?;
     tasks.spawn(async move {
         let _threads = threads;
         std::future::pending().await
@@ -253,7 +252,8 @@ pub async fn start(
 fn serve(
     config: &HubConfig,
     ids: Ids,
-    data: &DataDir,
+    data: &Path,
+    root_secret: PathBuf,
     cluster: Cluster,
     threads: &EndpointThreads,
 ) -> Result<Endpoint> {
@@ -282,7 +282,7 @@ fn serve(
     };
     let tls = config.tls()?.map(Arc::new);
     let hub = Hub::new(&files, root, options);
-    let socket = data.path().join(&config.socket);
+    let socket = data.join(&config.socket);
     let upkeep = Arc::clone(&hub);
     tokio::spawn(async move {
         loop {
@@ -317,14 +317,7 @@ fn serve(
         tokio::spawn(async move { match tls.watch().await {} });
     }
     let token = Some(config.token.clone()).filter(|token| !token.is_empty());
-    if !data.root_secret().exists() {
-        let random = RealRng::default();
-        let secret = format!("{:016x}{:016x}", random.next_u64(), random.next_u64());
-        if let Err(e) = data.write_atomic(&data.root_secret(), secret.as_bytes(), 0o600) {
-            warn!(error = format!("{e:#}"), "the Hub endpoint cannot identify root");
-        }
-    }
-    let access = TcpAccess { token, url: url.clone(), tls: tls.clone(), root_secret: data.root_secret() };
+    let access = TcpAccess { token, url: url.clone(), tls: tls.clone(), root_secret };
     let accounts = Arc::<Accounts>::default();
     let identify = move |uid| in_cluster(&ids, &User { uid, gids: accounts.groups(uid) });
     tokio::spawn(async move { match hfcache_hub::serve_tcp(hub, listener, access, identify).await {} });

@@ -55,6 +55,14 @@ impl Cluster {
         cluster
     }
 
+    /// Like [`Cluster::start`], with a managed cache. The first node is a gateway to this Hub.
+    pub fn start_managed(name: &str, size: usize, upstream: &str) -> Self {
+        let mut cluster = Self::empty(&Arc::new(Lab::new(name)), "", None);
+        cluster.add_node(&["--managed", "--upstream", upstream]);
+        cluster.grow_to(size);
+        cluster
+    }
+
     /// Like [`Cluster::start`], with an older program if there is one.
     pub fn start_older(name: &str, size: usize, older: Option<PathBuf>) -> Self {
         let mut cluster = Self::empty(&Arc::new(Lab::new(name)), "", None);

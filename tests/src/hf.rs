@@ -7,7 +7,7 @@ mod hub_user;
 pub use hub::{Files, Hub};
 pub use hub_user::hub_user;
 
-use crate::{binary, eventually, node, sys, wait};
+use crate::{Node, binary, eventually, node, sys, wait};
 use serde_json::Value;
 use std::ffi::OsString;
 use std::fs::File;
@@ -20,7 +20,7 @@ const INSTALL: Duration = Duration::from_secs(420);
 /// Time limit for a client.
 const CLIENT: Duration = Duration::from_secs(180);
 
-fn sources() -> PathBuf {
+pub fn sources() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("hf")
 }
 
@@ -39,6 +39,11 @@ pub enum Pins {
     Data,
     /// `transformers` and `torch`.
     Torch,
+    /// Also `sentence-transformers`, `datasets`, `diffusers`, `peft` and `timm`, with `huggingface_hub` 2.x.
+    Libraries2,
+    Libraries1,
+    Libraries0,
+    Vllm,
     Lmdb,
     /// Not a client, but `ansible-core`.
     Ansible,
@@ -54,6 +59,10 @@ impl Pins {
             Self::Newest => "newest.txt",
             Self::Data => "data.txt",
             Self::Torch => "torch.txt",
+            Self::Libraries2 => "libraries2.txt",
+            Self::Libraries1 => "libraries1.txt",
+            Self::Libraries0 => "libraries0.txt",
+            Self::Vllm => "vllm.txt",
             Self::Lmdb => "lmdb.txt",
             Self::Ansible => "ansible.txt",
             Self::Triton => "triton.txt",
@@ -89,6 +98,25 @@ pub fn plain_script(name: &str) -> Command {
 pub fn script(pins: Pins, name: &str) -> Command {
     let mut command = Command::new(pins.program("python"));
     command.arg(sources().join(name)).env("HF_HUB_OFFLINE", "1").env("NO_COLOR", "1").env_remove("HF_TOKEN");
+    command
+}
+
+/// The Hugging Face Hub, or the mirror in `HF_ENDPOINT`.
+pub fn real_hub() -> String {
+    std::env::var("HF_ENDPOINT").unwrap_or_else(|_| "https://huggingface.co".into())
+}
+
+/// A script in `tests/hf`, run by an ordinary user with nothing but the variables of `hfcache env`. Needs root.
+pub fn job(node: &Node, home: &Path, pins: Pins, name: &str, args: &[&str]) -> Command {
+    std::os::unix::fs::chown(home, Some(1001), None).expect("give the home to its user");
+    let mut command = Command::new("setpriv");
+    command.args(["--reuid=1001", "--regid=1001", "--clear-groups", "sh", "-euc"]);
+    command
+        .arg(r#"eval "$("$0" env --mount "$1")"; shift; exec "$@""#)
+        .arg(binary::hfcache())
+        .arg(node.mount());
+    command.arg(pins.program("python")).arg(sources().join(name)).args(args).current_dir(home);
+    command.env_clear().env("HOME", home).env("USER", "alice").env("PATH", "/usr/bin:/bin");
     command
 }
 

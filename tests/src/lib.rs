@@ -34,6 +34,7 @@ pub mod procedure;
 pub mod prometheus;
 pub mod random;
 pub mod released;
+pub mod site;
 pub mod sys;
 pub mod two;
 pub mod wait;

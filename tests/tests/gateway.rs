@@ -346,7 +346,7 @@ fn rules(world: &mut World) {
             [("deny", "[\"evil/*\"]"), ("deny_files", "[\"*.pkl\"]"), ("contact", "\"hpc@example.org\"")];
         world.cluster.configure(node, &settings);
     }
-    world.hub.commit("acme/one", &[("x.pkl", SMALL), ("x.txt", SMALL)]);
+    world.hub.commit("acme/one", &[("x.pkl", Pattern::new(9, 700)), ("x.txt", Pattern::new(10, 700))]);
     let commit = world.hub.get("/api/models/acme/one/revision/main");
     let commit: serde_json::Value = serde_json::from_str(&commit).expect("JSON");
     let file = |name: &str| format!("/acme/one/resolve/{}/{name}", commit["sha"].as_str().expect("a commit"));

@@ -29,7 +29,7 @@ fn ask(cluster: &Cluster, node: usize, method: &str, path: &str, more: &str) -> 
 fn put_model(hub: &Path, name: &str) -> String {
     let model = hub.join(format!("models--acme--{name}"));
     let snapshot = model.join("snapshots").join(COMMIT);
-    for dir in [&model.join("refs"), &model.join("blobs"), &snapshot] {
+    for dir in [&model.join("refs"), &model.join("blobs"), &model.join("trees"), &snapshot] {
         fs::create_dir_all(dir).expect("create a directory of the cache");
     }
     let sha256 = LARGE.sha256();
@@ -37,6 +37,11 @@ fn put_model(hub: &Path, name: &str) -> String {
     fs::write(model.join("blobs").join(CONFIG), "{}").expect("write a blob");
     symlink(format!("../../blobs/{sha256}"), snapshot.join("model.safetensors")).expect("link a blob");
     symlink(format!("../../blobs/{CONFIG}"), snapshot.join("config.json")).expect("link a blob");
+    let weights =
+        json!({ "size": LARGE.len, "blob_id": COMMIT, "lfs_sha256": sha256, "lfs_size": LARGE.len });
+    let files = json!({ "config.json": { "size": 2, "blob_id": CONFIG }, "model.safetensors": weights });
+    let tree = json!({ "format_version": 1, "files": files }).to_string();
+    fs::write(model.join(format!("trees/{COMMIT}.json")), tree).expect("write the list of files");
     fs::write(model.join("refs/main"), COMMIT).expect("write the branch");
     sha256
 }

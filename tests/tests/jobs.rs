@@ -66,6 +66,27 @@ fn wait_until_slurm_says(one: &Machine, state: &str) {
     ));
 }
 
+/// The variables then depend on the user.
+fn in_a_managed_cache(one: &Machine) {
+    one.ok("hfcache managed on; hfcache env --slurm >/run/slurm/hfcache.sh");
+    let show = "echo $HF_ENDPOINT $HF_DATASETS_CACHE ${TRANSFORMERS_CACHE:-none} ${no_proxy%,*}";
+    let wanted = "http://127.0.0.1:8610/-/mounted /hf/datasets/uid-5 none example.org,127.0.0.1";
+    let before = "export TRANSFORMERS_CACHE=/old no_proxy=example.org";
+    let srun = format!("cd /; {before} SLURM_CONF={SLURM_CONF}; {USER} srun --quiet sh -c '{show}'");
+    assert_eq!(one.ok(&srun), wanted);
+    let apptainer = format!("{before}; eval \"$(hfcache env --apptainer)\"; {show} $APPTAINER_BIND");
+    assert_eq!(one.ok(&format!("{USER} sh -c '{apptainer}'")), format!("{wanted} /hf"));
+    if has(one, LMOD, "lmod") {
+        one.ok("mkdir -p /run/modules; hfcache env --module >/run/modules/hfcache");
+        let load = format!(
+            "{before}; . {LMOD}; module use /run/modules; module load hfcache; {show}; \
+             module unload hfcache; echo ${{HF_ENDPOINT:-none}} ${{no_proxy%%,*}}"
+        );
+        assert_eq!(one.ok(&format!("{USER} bash -c '{load}'")), format!("{wanted}\nnone example.org"));
+    }
+    wait_until_slurm_says(one, "idle");
+}
+
 /// A job never fails because of the cache. Without a node of the cache, the machine gets no more jobs.
 fn jobs_have_the_variables(one: &Machine) {
     if !has(one, "slurmctld", "slurmctld slurmd slurm-client") {
@@ -84,14 +105,15 @@ fn jobs_have_the_variables(one: &Machine) {
     wait_until_slurm_says(one, "idle");
     assert_eq!(job(one, "echo $HF_HUB_CACHE $HF_HUB_DISABLE_XET"), "/hf/hub 1");
     wait_until_slurm_says(one, "idle");
+    in_a_managed_cache(one);
     one.ok("systemctl stop hfcache; (sleep 1; systemctl start hfcache) >/dev/null 2>&1 &");
     assert_eq!(job(one, "ls -d $HF_HUB_CACHE"), "/hf/hub", "the prolog waits for the mount");
     wait_until_slurm_says(one, "idle");
     one.ok(
-        "mkdir -m 777 /run/job; (until [ -e /run/job/runs ]; do sleep 0.1; done; systemctl stop hfcache) \
-            >/dev/null 2>&1 &",
+        "mkdir -m 777 /run/job; (until [ -e /run/job/runs ]; do sleep 0.1; done; systemctl stop hfcache; \
+            touch /run/job/stopped) >/dev/null 2>&1 &",
     );
-    let script = "touch /run/job/runs; while [ -d $HF_HUB_CACHE ]; do sleep 0.1; done; echo done";
+    let script = "touch /run/job/runs; until [ -e /run/job/stopped ]; do sleep 0.1; done; echo done";
     assert_eq!(job(one, script), "done", "the job is not affected");
     wait_until_slurm_says(one, "drain");
 }

@@ -6,6 +6,7 @@ use hfcache_sim::mini::{FastClock, Node, ROOT, World, noise};
 use hfcache_tests::certificates::Authority;
 use hfcache_tests::hf::{self, Client, Pins};
 use hfcache_tests::pattern::hex;
+use serde_json::json;
 use sha2::{Digest, Sha256};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -33,7 +34,7 @@ impl Model {
         let content = noise(1, SIZE);
         let sha256 = hex(&Sha256::digest(&content));
         let mut dirs = vec![];
-        for path in [&["refs"][..], &["blobs"], &["snapshots", COMMIT]] {
+        for path in [&["refs"][..], &["blobs"], &["snapshots", COMMIT], &["trees"]] {
             let mut at = ROOT;
             for name in [&["hub", "models--acme--huge"], path].concat() {
                 at = match node.lookup(at, name).await {
@@ -46,6 +47,9 @@ impl Model {
         node.put(dirs[0], "main", COMMIT.as_bytes()).await;
         node.put(dirs[1], &sha256, &content).await;
         node.symlink(dirs[2], "model.bin", &format!("../../blobs/{sha256}")).await.expect("link the blob");
+        let file = json!({ "size": SIZE, "blob_id": COMMIT, "lfs_sha256": sha256, "lfs_size": SIZE });
+        let tree = json!({ "format_version": 1, "files": { "model.bin": file } }).to_string();
+        node.put(dirs[3], &format!("{COMMIT}.json"), tree.as_bytes()).await;
         Self { node, sha256 }
     }
 

@@ -137,9 +137,9 @@ fn users_and_administrators_can_do_what_their_pages_say() {
     one.ok(
         "hfcache node init --data /var/lib/hfcache --mount /hf --trash 1d --no-run; systemctl start hfcache",
     );
-    one.ok(&format!("mkdir /media/usb; hfcache import {}/.cache/huggingface/hub", home(false)));
+    one.ok(&format!("mkdir /media/usb; hfcache import --complete {}/.cache/huggingface/hub", home(false)));
     let mut checks = Checks::default();
-    for page in ["users.md", "security.md", "tuning.md", "slurm.md", "cache.md", "bundles.md"] {
+    for page in ["managed.md", "users.md", "security.md", "tuning.md", "slurm.md", "cache.md", "bundles.md"] {
         checks.run(page, || world.follow(&Procedure::page(page)));
     }
     checks.run("operations.md", || world.follow(&Procedure::read("Logs")));

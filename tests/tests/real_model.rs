@@ -2,8 +2,9 @@
 //! Hugging Face Hub, or from the mirror in `HF_ENDPOINT`.
 
 use hfcache_tests::hf::{self, Client, Pins};
-use hfcache_tests::{Checks, Cluster};
+use hfcache_tests::{Checks, Cluster, node};
 use serde_json::Value;
+use std::time::Duration;
 
 const MODEL: &str = "sentence-transformers/all-MiniLM-L6-v2";
 
@@ -16,7 +17,7 @@ fn a_real_model_computes_the_same_as_from_a_local_disk() {
     let mut cluster = Cluster::start("real-model", 3);
     let scratch = cluster.lab().dir("client");
     let (home, local) = (scratch.join("home"), scratch.join("local"));
-    let hub = std::env::var("HF_ENDPOINT").unwrap_or_else(|_| "https://huggingface.co".into());
+    let hub = hf::real_hub();
     let client = |endpoint: &str, cache| Client::at(Pins::Torch, endpoint, cache, &home);
 
     let wanted = load(&client(&hub, &local));
@@ -32,4 +33,18 @@ fn a_real_model_computes_the_same_as_from_a_local_disk() {
     let (endpoint, own) = (format!("http://{}", cluster.node(2).hub()), scratch.join("own"));
     checks.run("from the endpoint", || assert!(load(&client(&endpoint, &own)) == wanted));
     checks.finish();
+}
+
+#[test]
+#[ignore = "nightly vllm: installs 8 GB and downloads a model"]
+fn vllm_answers_with_an_empty_cache() {
+    let cluster = Cluster::start_managed("vllm", 2, &hf::real_hub());
+    let home = cluster.lab().dir("home");
+    let args = ["HuggingFaceTB/SmolLM2-135M-Instruct", "What is the capital of France?"];
+    let mut job = hf::job(cluster.node(1), &home, Pins::Vllm, "vllm_user.py", &args);
+    job.env("VLLM_CPU_KVCACHE_SPACE", "1").env("VLLM_NO_USAGE_STATS", "1");
+    let said = hf::must_say(&node::run(job, Duration::from_secs(900)).expect("vLLM ends"));
+    assert!(said.split_once("ANSWER").is_some_and(|(_, answer)| answer.contains("Paris")), "{said}");
+    assert!(cluster.path(0, "hub/models--HuggingFaceTB--SmolLM2-135M-Instruct/refs/main").exists());
+    assert!(!home.join(".cache/huggingface/hub").exists());
 }

@@ -126,18 +126,23 @@ impl Hub {
         id: &RepoId,
         revision: &str,
     ) -> Result<(String, Arc<Tree>), Refusal> {
-        let mut held = None;
+        let (mut held, mut is_unlisted) = (None, false);
         // The upstream Hub may admit somebody who has no access here yet.
-        if let Ok(Some((repo, commit))) = self.held(asker.user, id, revision).await
-            && let Some(tree) = repo.tree(&commit).await?
-        {
-            if tree.is_local() || repo.pins().await?.hold(revision) {
-                return Ok((commit, tree));
+        if let Ok(Some((repo, commit))) = self.held(asker.user, id, revision).await {
+            match repo.tree(&commit).await? {
+                Some(tree) if tree.is_local() || repo.pins().await?.hold(revision) => {
+                    return Ok((commit, tree));
+                }
+                Some(tree) => held = Some((commit, tree)),
+                None => is_unlisted = true,
             }
-            held = Some((commit, tree));
         }
         let Some(gateways) = self.gateways().await else {
-            return held.ok_or(self.missing(asker.user, id, revision).await?);
+            return match held {
+                Some(held) => Ok(held),
+                None if is_unlisted => Err(Refusal::unlisted(id, true)),
+                None => Err(self.missing(asker.user, id, revision).await?),
+            };
         };
         let found = match (gateways.preview(id, revision, None).await, asker.token()) {
             (Err(refusal), Some(token)) if refusal.is_hidden() => {

@@ -31,7 +31,7 @@ const HASHES_AT_ONCE: usize = 4;
 
 /// What is in a cache that becomes managed.
 #[derive(Debug, Default)]
-pub struct Findings {
+pub struct Examination {
     pub repos: u64,
     pub files: u64,
     pub bytes: u64,
@@ -82,8 +82,8 @@ impl Keeper {
 
 impl Conversion<'_> {
     /// Compares all content with its hash. Changes nothing.
-    pub async fn verify(&self) -> Result<Findings> {
-        let mut found = Findings::default();
+    pub async fn verify(&self) -> Result<Examination> {
+        let mut found = Examination::default();
         let is_foreign =
             |name: &String| RepoId::from_directory(name.as_bytes()).is_none() && !name.starts_with('.');
         let names = self.store.list("").await?.into_iter().map(|(name, _)| name).filter(is_foreign);
@@ -218,7 +218,7 @@ impl Conversion<'_> {
 
     /// In a sealed cache: moves what is wrong out of the way, and brings the records of clients into the form that all clients
     /// accept without writing.
-    pub async fn clean(&self, found: &Findings) -> Result<()> {
+    pub async fn clean(&self, found: &Examination) -> Result<()> {
         for file in &found.defective {
             self.store.repo(&file.repo).take_away(file).await?;
         }

@@ -253,7 +253,9 @@ fn create(
     }
     match is_managed {
         true => data.write_atomic(&data.first_managed(), b"sealed at the first start\n", 0o644)?,
-        false => data.remove(&data.first_managed())?,
+        // From an earlier attempt.
+        false if data.first_managed().exists() => data.remove(&data.first_managed())?,
+        false => {}
     }
     data.write_atomic(&data.first_directories(), b"made at the first start\n", 0o644)?;
     identity.save(&data.identity())?;

@@ -231,7 +231,11 @@ impl Parts {
             self.mount(data, &config, export.clone(), &meta, chunks, (notes, found), &clock, stop).await?;
         let ExportOptions { root, ids } = export;
         let cluster = hub::Cluster { files, root, net, meta, clock, pages: Web::new(node.clone()) };
-        let endpoint = hub::start(&config.hub, ids, data, cluster, &mut self.tasks).await?;
+        if let Err(e) = data.create_root_secret(&RealRng::default()) {
+            warn!(error = format!("{e:#}"), "the Hub endpoint cannot identify root");
+        }
+        let endpoint =
+            hub::start(&config.hub, ids, data.path(), data.root_secret(), cluster, &mut self.tasks).await?;
         node.hub.get_or_init(|| endpoint);
         info!(mount = %config.mount.point.display(), listen = %config.listen, "ready");
         systemd::notify(&format!("READY=1\nSTATUS=mounted at {}", config.mount.point.display()));

@@ -1,10 +1,8 @@
 //! A small Hub to download from, in its own process.
 
 use crate::pattern::Pattern;
-use crate::wait;
+use crate::{netns, wait};
 use serde_json::Value;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -18,13 +16,24 @@ pub struct Hub {
     child: Child,
     address: String,
     repos: PathBuf,
+    namespace: Option<String>,
+}
+
+/// A program in a network namespace, or else in that of the test.
+fn program(namespace: Option<&str>, name: &str) -> Command {
+    namespace.map_or_else(|| Command::new(name), |namespace| netns::command_in(namespace, Path::new(name)))
 }
 
 impl Hub {
     /// Serves a directory of repositories: `DIR/NAMESPACE/NAME/FILES`, and `DIR/datasets/NAMESPACE/NAME/FILES`.
     pub fn start(repos: &Path) -> Self {
+        Self::start_in(repos, None)
+    }
+
+    /// Like [`Hub::start`], where only programs in a network namespace can reach it.
+    pub fn start_in(repos: &Path, namespace: Option<&str>) -> Self {
         let ready = repos.with_extension("port");
-        let child = Command::new("python3")
+        let child = program(namespace, "python3")
             .arg(super::sources().join("hub.py"))
             .arg("--repos")
             .arg(repos)
@@ -33,7 +42,12 @@ impl Hub {
             .stdin(Stdio::null())
             .spawn()
             .expect("start the Hub (it needs python3)");
-        let mut hub = Self { child, address: String::new(), repos: repos.to_owned() };
+        let mut hub = Self {
+            child,
+            address: String::new(),
+            repos: repos.to_owned(),
+            namespace: namespace.map(str::to_owned),
+        };
         hub.address = wait::until("the Hub is ready", Duration::from_secs(60), || {
             let text = std::fs::read_to_string(&ready).map_err(|e| e.to_string())?;
             text.strip_suffix('\n').map(str::to_owned).ok_or_else(|| "half written".into())
@@ -76,14 +90,10 @@ impl Hub {
 
     /// The body of a plain GET request.
     pub fn get(&self, path: &str) -> String {
-        let mut stream = TcpStream::connect(&self.address).expect("connect to the Hub");
-        stream.set_read_timeout(Some(Duration::from_secs(30))).expect("set a timeout");
-        write!(stream, "GET {path} HTTP/1.0\r\n\r\n").expect("send a request to the Hub");
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("read the Hub's response");
-        let (head, body) = answer.split_once("\r\n\r\n").expect("an HTTP response");
-        assert!(head.contains(" 200 "), "{path}: {head}");
-        body.to_owned()
+        let mut curl = program(self.namespace.as_deref(), "curl");
+        curl.args(["-sS", "--fail", "--globoff", "--noproxy", "*", "--max-time", "30"])
+            .arg(self.endpoint() + path);
+        super::must_say(&curl.output().expect("run curl"))
     }
 }
 

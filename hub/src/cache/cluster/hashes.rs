@@ -8,6 +8,7 @@ use crate::threads::compute;
 use futures::FutureExt;
 use hfcache_base::meta::Attr;
 use hfcache_base::{Error, Kind, Result};
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -55,17 +56,21 @@ impl NodeFiles {
         self.hash(file, Naming::guess(file.size, &start), None).await
     }
 
-    /// Goes on if the caller gives up, because clients try again.
+    /// With a large file, this goes on if the caller gives up, because clients try again.
     async fn hash(self: &Arc<Self>, file: &Attr, naming: Naming, wanted: Option<&str>) -> Result<String> {
         if let Some(hash) = self.noted_hash(file).await?.filter(|hash| Naming::of(hash) == naming) {
+            return Ok(hash);
+        }
+        if file.size < NOTED_MIN && self.hashes.get(file, naming).is_none() {
+            let hash = self.read_hash(file, naming).await?;
+            drop(self.hashes.get_or_start(file, naming, || ready(Ok(hash.clone())).boxed()));
             return Ok(hash);
         }
         let hashing = self.hashes.get_or_start(file, naming, || {
             let (files, file, wanted) = (Arc::clone(self), file.clone(), wanted.map(str::to_owned));
             let task = tokio::spawn(async move {
-                let _place = if file.size >= NOTED_MIN { HASHING.acquire().await.ok() } else { None };
-                let hash = Content::open(&files, file.ino).await?.hash(file.size, naming).await?;
-                files.require_unchanged(&file).await?;
+                let _place = HASHING.acquire().await;
+                let hash = files.read_hash(&file, naming).await?;
                 if wanted.is_none_or(|wanted| wanted == hash) {
                     files.note_hash(&file, &hash).await;
                 }
@@ -77,6 +82,11 @@ impl NodeFiles {
             self.hashes.forget(file, naming, Duration::ZERO);
             Error::from(kind).context("hash a file")
         })
+    }
+
+    async fn read_hash(self: &Arc<Self>, file: &Attr, naming: Naming) -> Result<String> {
+        let hash = Content::open(self, file.ino).await?.hash(file.size, naming).await?;
+        self.require_unchanged(file).await.map(|()| hash)
     }
 }
 

@@ -61,6 +61,10 @@ impl Hashes {
         all.entry((version(file), naming)).or_insert_with(|| (Instant::now(), start().shared())).1.clone()
     }
 
+    pub(super) fn get(&self, file: &Attr, naming: Naming) -> Option<Shared<Hashing>> {
+        self.0.lock().get(&(version(file), naming)).map(|(_, hashing)| hashing.clone())
+    }
+
     /// Forgets a hash if it is at least this old.
     pub(super) fn forget(&self, file: &Attr, naming: Naming, age: Duration) {
         let (mut all, key) = (self.0.lock(), (version(file), naming));

@@ -36,7 +36,7 @@ pub enum Action {
 /// What an [`Action`] has found or done.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Outcome {
+pub struct CacheChanged {
     /// In the cache.
     inbox: PathBuf,
     stayed: BTreeMap<String, Stay>,
@@ -55,23 +55,23 @@ pub struct ChangeRepo {
 impl AdminRequest for ChangeRepo {
     const OP: &str = "managed-change";
     const TAKES_LONG: bool = true;
-    type Reply = Outcome;
+    type Reply = CacheChanged;
 
     /// The cache decides what they may do.
     fn for_user(self, user: &User) -> Result<Self> {
         Ok(Self { user: Some(user.clone()), ..self })
     }
 
-    async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<Outcome> {
+    async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<CacheChanged> {
         progress.during(self.change(node)).await
     }
 }
 
 impl ChangeRepo {
-    async fn change(self, node: &RunningNode) -> Result<Outcome> {
+    async fn change(self, node: &RunningNode) -> Result<CacheChanged> {
         let (keeper, repo) = (node.keeper_to_change()?, &self.repo);
         let user = &self.user.clone().unwrap_or(User::SUPERUSER);
-        let mut outcome = Outcome::default();
+        let mut outcome = CacheChanged::default();
         match self.action {
             Action::Check => keeper.authorize(user, repo).await?,
             Action::OpenInbox => {
@@ -115,11 +115,11 @@ pub struct ManagedCache {
 }
 
 impl ManagedCache {
-    pub fn ask(&self, repo: &RepoId, action: Action) -> anyhow::Result<Outcome> {
+    pub fn ask(&self, repo: &RepoId, action: Action) -> anyhow::Result<CacheChanged> {
         self.client.ask(ChangeRepo { repo: repo.clone(), action, user: None })
     }
 
-    fn ask_io(&self, repo: &RepoId, action: Action) -> io::Result<Outcome> {
+    fn ask_io(&self, repo: &RepoId, action: Action) -> io::Result<CacheChanged> {
         self.ask(repo, action).map_err(|e| match e.downcast_ref() {
             Some(RequestError::Unreachable(why)) => io::Error::new(io::ErrorKind::NotConnected, why.clone()),
             _ => io::Error::other(format!("{e:#}")),

@@ -11,7 +11,7 @@ use crate::units::{bytes, count, list, span};
 use hfcache_base::meta::{Attr, Op, SetAttr, Share, Subject};
 use hfcache_base::seam::View;
 use hfcache_base::{Error, InodeId, Kind, Result};
-use hfcache_hub::{Defect, Findings, HUB};
+use hfcache_hub::{Defect, Examination, HUB};
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -57,7 +57,7 @@ struct WrongFile {
 }
 
 impl Converted {
-    fn new(found: &Findings, dry_run: bool) -> Self {
+    fn new(found: &Examination, dry_run: bool) -> Self {
         let defective = found.defective.iter().take(NAMES_MAX).map(|file| WrongFile {
             repo: file.repo.to_string(),
             commit: file.commit.clone(),

@@ -47,7 +47,7 @@ pub enum ManagedCommand {
         hfcache managed set --evict imports --evict-above 80 --evict-to 60")]
     Set {
         #[command(flatten)]
-        changes: Changes,
+        changes: SettingsArgs,
         #[command(flatten)]
         client: Client,
     },
@@ -67,7 +67,7 @@ enum Evict {
 
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
-pub struct Changes {
+pub struct SettingsArgs {
     /// Group (name or ID) whose members may import, upload and remove under all names; or none
     #[arg(long, value_name = "GROUP")]
     curators: Option<String>,
@@ -96,7 +96,7 @@ impl ManagedCommand {
     }
 }
 
-impl Changes {
+impl SettingsArgs {
     fn request(self) -> anyhow::Result<SetManaged> {
         let curators = self.curators.as_deref().filter(|group| *group != "none");
         let evict = self.evict.map(|evict| match evict {

@@ -16,6 +16,7 @@ hfcache_hub_upstream: ""
 hfcache_hub_upstream_token: ""
 hfcache_settings: {}
 
+hfcache_managed: false
 hfcache_shares: []
 hfcache_quotas: []
 

@@ -54,6 +54,10 @@ argument_specs:
         description: Other keys of hfcache.toml with their values, as shown by `hfcache config show`.
         type: dict
         default: {}
+      hfcache_managed:
+        description: Let the cluster own the cache. Converts an existing cluster; false does not convert it back.
+        type: bool
+        default: false
       hfcache_shares:
         description: Directories of the cache that all users, or the members of a group, can read and change.
         type: list

@@ -1,4 +1,19 @@
 # Settings of the whole cluster, made on one node.
+- name: Check whether the cache is managed
+  ansible.builtin.command:
+    argv: ["{{ hfcache_program }}", managed, status, --json]
+  register: hfcache_management
+  when: hfcache_managed | bool
+  changed_when: false
+  check_mode: false
+
+- name: Let the cluster manage the cache
+  ansible.builtin.command:
+    argv: ["{{ hfcache_program }}", managed, "on"]
+    removes: "{{ hfcache_data }}/format"
+  when: hfcache_managed | bool and not (hfcache_management.stdout | from_json).managed
+  changed_when: true
+
 - name: List shared directories
   ansible.builtin.command:
     argv: ["{{ hfcache_program }}", share, ls, --json]

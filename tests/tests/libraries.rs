@@ -1,0 +1,60 @@
+//! The libraries that researchers use load by name after the one line, on a machine without a route to the Hub, and compute the
+//! same as from the directories that were published.
+
+use hfcache_tests::hf::{self, Pins};
+use hfcache_tests::site::Site;
+use serde_json::Value;
+
+const LOAD: &str = "python $TESTS/libraries_user.py load";
+const REPOS: &str = "acme/bert acme/sentences acme/adapter acme/diffusion acme/resnet datasets/acme/rows";
+
+fn libraries_load_by_name(pins: Pins) {
+    let mut wanted = Value::Null;
+    let Some(site) = Site::new("libraries", 2, |repos| {
+        let mut publish = hf::script(pins, "libraries_user.py");
+        publish.arg("publish").arg(repos).env("HF_HOME", repos.with_file_name("home"));
+        wanted = hf::json(publish);
+    }) else {
+        return;
+    };
+    site.start("--managed --upstream $HUB");
+    let alice = site.login("alice", 1).job(pins);
+    alice.refused("curl -sS $HUB", "connect");
+    assert_eq!(alice.json(LOAD), wanted, "with an empty cache and a gateway");
+    alice.sees("hf download acme/sentences", "/hf/hub/models--acme--sentences/snapshots/");
+    assert_eq!(alice.stored_at_home(), "");
+
+    let root = site.login("root", 0);
+    root.outside(pins).ok(&format!(
+        "for repo in {REPOS}; do \
+           case $repo in datasets/*) hf download --repo-type dataset ${{repo#*/}};; *) hf download $repo;; esac; done"
+    ));
+    root.ok(&format!(
+        "hfcache bundle keygen -o my.key; hfcache bundle create {REPOS} --cache .cache/huggingface/hub --sign my.key -o bundle
+         hfcache rm {REPOS} --yes; hfcache config set hub.upstream=; systemctl restart hfcache"
+    ));
+    site.wait_ready(false);
+    root.ok("hfcache bundle import bundle --key my.pub");
+    let bob = site.login("bob", 1).job(pins);
+    assert_eq!(bob.json(LOAD), wanted, "air-gapped, after a bundle");
+    bob.sees("hf download acme/sentences", "/hf/hub/models--acme--sentences/snapshots/");
+    bob.sees("hfcache ls acme/bert", "signed");
+    assert_eq!(bob.stored_at_home(), "");
+}
+
+#[test]
+fn with_the_newest_hub_library() {
+    libraries_load_by_name(Pins::Libraries2);
+}
+
+#[test]
+#[ignore = "nightly clients: another Python environment"]
+fn with_hub_library_1() {
+    libraries_load_by_name(Pins::Libraries1);
+}
+
+#[test]
+#[ignore = "nightly clients: another Python environment"]
+fn with_hub_library_0() {
+    libraries_load_by_name(Pins::Libraries0);
+}
