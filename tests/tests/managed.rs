@@ -318,7 +318,6 @@ fn the_crate_hf_hub_loads_from_the_mount() {
     site.start("--managed --upstream $HUB");
     let (bob, program) = (site.login("bob", 0).after("eval \"$(hfcache env)\""), hf::hub_user().display());
     for version in ["older", "newer"] {
-        bob.ok(&format!("hfcache pull acme/{version}"));
         let got = bob.json(&format!("{program} {version} acme/{version} config.json model.bin"));
         assert_eq!(got["files"]["model.bin"], WEIGHTS.sha256());
     }

@@ -66,6 +66,7 @@ fn a_shared_directory_is_converted_and_back() {
 
     root.ok("hfcache managed on");
     assert_eq!(root.ok("find /hf/hub ! -user root -o ! -type l -perm /022"), "");
+    root.ok(&format!("test ! -e {good}/planted.json"));
     alice.refused(&format!("rm {good}/model.bin"), "Permission denied");
     let job = bob.job(Pins::Hub2);
     job.fetches("acme/m0", &model(0));

@@ -4,6 +4,7 @@
 use hfcache_tests::binary::{self, workspace};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::{Checks, Cluster, help, http, released, xattr};
+use serde_json::json;
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
@@ -64,12 +65,15 @@ POST /api/uploads/models--org--model.1.1.00/v1/shards"#;
 fn put_repository(cache: &Path, kind: &str) {
     let repo = cache.join(format!("{kind}s--org--model"));
     let (snapshot, blob) = (repo.join("snapshots").join(COMMIT), WEIGHTS.sha256());
-    for dir in [repo.join("refs"), repo.join("blobs"), snapshot.join("dir")] {
+    for dir in [repo.join("refs"), repo.join("blobs"), repo.join("trees"), snapshot.join("dir")] {
         fs::create_dir_all(dir).expect("create a directory of the cache");
     }
     WEIGHTS.write(&repo.join("blobs").join(&blob)).expect("write a blob");
     symlink(format!("../../blobs/{blob}"), snapshot.join("model.gguf")).expect("link a blob");
     symlink(format!("../../../blobs/{blob}"), snapshot.join("dir/copy")).expect("link a blob");
+    let file = json!({ "size": WEIGHTS.len, "blob_id": COMMIT, "lfs_sha256": blob, "lfs_size": WEIGHTS.len });
+    let tree = json!({ "format_version": 1, "files": { "model.gguf": file, "dir/copy": file } });
+    fs::write(repo.join(format!("trees/{COMMIT}.json")), tree.to_string()).expect("write the list of files");
     fs::write(repo.join("refs/main"), COMMIT).expect("write the branch");
 }
 

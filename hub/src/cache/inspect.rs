@@ -19,6 +19,8 @@ pub enum Defect {
     Dangling,
     /// The file belongs to the commit, but is not in the cache.
     Missing,
+    /// The file is in a snapshot, but does not belong to its commit.
+    Extra,
 }
 
 impl Defect {
@@ -29,6 +31,7 @@ impl Defect {
             Self::Mismatch => "mismatch",
             Self::Dangling => "dangling",
             Self::Missing => "missing",
+            Self::Extra => "extra",
         }
     }
 }
@@ -63,6 +66,8 @@ pub(crate) struct Check {
 pub(crate) struct Inspection {
     pub(crate) checks: Vec<Check>,
     pub(crate) defective: Vec<DefectiveFile>,
+    /// Files that somebody has added to a snapshot. Users of a shared directory may.
+    pub(crate) extra: Vec<DefectiveFile>,
     /// Files whose hash nobody knows.
     pub(crate) unknown: u64,
 }
@@ -117,13 +122,20 @@ impl Repo {
                 defect,
                 blob: None,
             };
-            let tree = self.tree(&commit).await?.unwrap_or_default();
-            let mut expected: BTreeMap<&str, &str> =
-                tree.files.iter().map(|file| (file.path.as_str(), file.etag())).collect();
+            let tree = self.tree(&commit).await?;
+            let mut expected: BTreeMap<&str, &str> = tree
+                .iter()
+                .flat_map(|tree| &tree.files)
+                .map(|file| (file.path.as_str(), file.etag()))
+                .collect();
             for SnapshotEntry { path, etag, content } in self.snapshot(&commit).await? {
                 let (wanted, name) = (expected.remove(path.as_str()), (commit.clone(), path.clone()));
+                if content.is_some() && wanted.is_none() && tree.is_some() {
+                    found.extra.push(defective(&path, Defect::Extra));
+                }
                 match (content, etag, wanted) {
                     (None, ..) => found.defective.push(defective(&path, Defect::Dangling)),
+
                     (_, Some(etag), Some(wanted)) if etag != wanted => {
                         found.defective.push(defective(&path, Defect::Mismatch));
                     }

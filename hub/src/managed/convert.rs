@@ -98,6 +98,7 @@ impl Conversion<'_> {
             found
                 .defective
                 .extend(inspection.defective.into_iter().filter(|file| file.defect != Defect::Missing));
+            found.defective.extend(inspection.extra);
             let checks =
                 stream::iter(inspection.checks).map(|check| async { (self.hash(&check).await, check) });
             let mut checks = checks.buffer_unordered(HASHES_AT_ONCE);
@@ -152,7 +153,10 @@ impl Conversion<'_> {
             for (name, attr) in entries {
                 match attr.kind {
                     FileKind::Directory => todo.push((below(&name), attr)),
-                    FileKind::Symlink => removed.extend(self.confine(below(&name)).await?),
+                    FileKind::Symlink => {
+                        removed.extend(self.confine(below(&name)).await?);
+                        files.push((below(&name), attr));
+                    }
                     _ => files.push((below(&name), attr)),
                 }
             }
@@ -185,6 +189,10 @@ impl Conversion<'_> {
     }
 
     async fn seal_one(&self, path: &str, inode: &Attr) -> Result<()> {
+        if inode.kind == FileKind::Symlink {
+            let set = SetAttr { uid: Some(0), ..SetAttr::default() };
+            return if_found(self.store.files.set_attr(inode.ino, set).await).map(drop);
+        }
         // Whoever can open a lock can hold up the cluster.
         let is_lock = inode.kind != FileKind::Directory && path.starts_with(&format!("{LOCKS}/"));
         let mode = if is_lock { 0o600 } else { inode.mode & 0o7777 & !UNSEALED };
