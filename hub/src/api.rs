@@ -6,6 +6,7 @@ pub(crate) mod info;
 mod large;
 mod mounted;
 mod ollama;
+mod passed;
 mod resolve;
 mod visits;
 
@@ -17,7 +18,6 @@ use crate::gateway::damaged::Damaged;
 use crate::gateway::updates::Updates;
 use crate::gateway::wanted::WantedList;
 use crate::http::connection::Asker;
-use crate::http::describe::refs;
 use crate::http::mounted::Mounted;
 use crate::http::pages::{self, Pages};
 use crate::http::refusal::Refusal;
@@ -172,9 +172,8 @@ impl Hub {
                 let (repo, commit) = self.revision(asker, repo, &revision).await?;
                 self.paths_info(asker, &repo, &commit, &query).await?
             }
-            Route::Refs { repo } => {
-                refs(&self.repo(asker, repo).await?.refs().await?, query.is_set("include_prs"))
-            }
+            Route::Refs { repo } => self.refs(asker, repo, query.is_set("include_prs")).await?,
+            Route::Organization(name) => self.organization(name).await,
             Route::Commits { repo, revision } => {
                 let (repo, commit) = self.revision(asker, repo, &revision).await?;
                 info::history(&repo, commit).await?.into()

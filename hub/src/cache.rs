@@ -8,6 +8,7 @@ pub(crate) mod directory;
 pub(crate) mod evict;
 pub(crate) mod inspect;
 pub(crate) mod io;
+mod names;
 pub(crate) mod pins;
 pub(crate) mod remove;
 pub(crate) mod repo;

@@ -27,8 +27,9 @@ use hfcache_base::limits::{BULK_FROM, CALLS_PER_PEER_MAX};
 use hfcache_base::placement::mix;
 use hfcache_base::seam::{Call, Clock, Health, Meta, Moment, Net, ServiceId};
 use hfcache_base::{Backoff, Error, Kind, NodeId, Result, wire};
-use message::{PREVIEW_SINCE, Reply, Request, SINCE, WantedFile};
+use message::{PREVIEW_SINCE, Question, Reply, Request, SINCE, WantedFile};
 use parking_lot::Mutex;
+use serde_json::Value;
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -53,6 +54,7 @@ const ANSWER_AGE_MAX: Duration = Duration::from_secs(10);
 const TROUBLE_AGE_MAX: Duration = Duration::from_secs(60);
 /// Most remembered answers.
 const ANSWERS_MAX: usize = 10_000;
+const PASSED_MAX: usize = 1_000;
 /// Most calls to a gateway at a time. Consensus and shards need the others.
 const CALLS_MAX: usize = CALLS_PER_PEER_MAX / 4;
 /// The same for large replies, each of which occupies one of the few connections for shards.
@@ -86,6 +88,8 @@ pub struct Gateways {
     finding: tokio::sync::Mutex<()>,
     /// What was found out about revisions a moment ago.
     answers: Mutex<HashMap<String, Resolved>>,
+    /// The upstream Hub's answers to other questions.
+    passed: Mutex<HashMap<Vec<u8>, (Moment, Value)>>,
     /// Why the upstream Hub could not be asked last time.
     trouble: Mutex<Option<(Moment, String)>>,
     /// Requests for parts of files that clients wait for.
@@ -103,6 +107,15 @@ pub(crate) enum Arrival {
     Damaged,
 }
 
+impl Arrival {
+    fn without_bytes(self) -> Self {
+        match self {
+            Self::Some { done, damages, .. } => Self::Some { done, damages, next: Bytes::new() },
+            other => other,
+        }
+    }
+}
+
 impl Gateways {
     pub fn new(net: Arc<dyn Net>, meta: Arc<dyn Meta>, clock: Arc<dyn Clock>, runtime: Runtime) -> Self {
         Self {
@@ -114,6 +127,7 @@ impl Gateways {
             known: Mutex::default(),
             finding: tokio::sync::Mutex::default(),
             answers: Mutex::default(),
+            passed: Mutex::default(),
             trouble: Mutex::default(),
             fetching: Mutex::default(),
         }
@@ -151,7 +165,7 @@ impl Gateways {
     async fn call(&self, node: NodeId, request: &Request, deadline: Duration) -> Result<(Reply, Bytes)> {
         let bulk_answer = matches!(
             request,
-            Request::Fetch { max, .. } | Request::FetchWith { max, .. } if *max as usize >= BULK_FROM
+            Request::Fetch { max, .. } | Request::FetchWith { max, .. } | Request::Range { max, .. } if *max as usize >= BULK_FROM
         );
         let call = Call { bulk_answer, ..Call::new(ServiceId::Hub, wire::encode(request)) };
         // There is only one of these at a time, and it cannot wait.
@@ -224,6 +238,9 @@ impl Gateways {
         }
         let request = Request::Resolve { repo: repo.directory(), revision: revision.to_owned() };
         let answer = self.ask_commit(repo, &request).await;
+        if answer.as_ref().is_err_and(Refusal::is_busy) {
+            return answer;
+        }
         *self.trouble.lock() = answer
             .as_ref()
             .err()
@@ -256,7 +273,7 @@ impl Gateways {
         self.ask_commit(repo, &request).await
     }
 
-    /// Whether all gateways understand [`Gateways::preview`].
+    /// Whether all gateways understand [`Gateways::preview`] and the other newer calls.
     pub(crate) fn can_preview(&self) -> bool {
         self.meta.map().version() >= PREVIEW_SINCE
     }
@@ -276,6 +293,54 @@ impl Gateways {
             }
             (Reply::Refused(refusal), _) => Err(refusal.into()),
             _ => Err(unexpected().into()),
+        }
+    }
+
+    /// The upstream Hub's answer, which may be up to `age_max` old. `None` if there is none in time.
+    pub(crate) async fn pass_on(
+        &self,
+        question: Question,
+        token: Option<Token>,
+        age_max: Duration,
+    ) -> Option<Value> {
+        // Answers for a token are not kept, and neither is the token.
+        let key = Some(wire::encode(&Request::PassOn { question: question.clone(), token: None }))
+            .filter(|_| token.is_none());
+        let known = key.as_ref().and_then(|key| self.passed.lock().get(key).cloned());
+        if known.as_ref().is_some_and(|(asked, _)| self.clock.now().since(*asked) < age_max)
+            || !self.can_preview()
+        {
+            return known.map(|(_, answer)| answer);
+        }
+        let request = Request::PassOn { question, token };
+        let asked = tokio::time::timeout(RESOLVE_PATIENCE, self.ask("", &request, RESOLVE_PATIENCE)).await;
+        let Ok(Ok((Reply::Answered, json))) = asked else { return None };
+        let answer: Value = compute(move || serde_json::from_slice(&json).ok()).await.ok()??;
+        let mut passed = self.passed.lock();
+        if passed.len() >= PASSED_MAX {
+            passed.clear();
+        }
+        passed.extend(key.map(|key| (key, (self.clock.now(), answer.clone()))));
+        Some(answer)
+    }
+
+    /// Bytes of a file straight from the upstream Hub, at most `max`. `None` if they can only be had by downloading it.
+    pub(crate) async fn range(
+        &self,
+        file: &WantedFile,
+        token: Option<&Token>,
+        offset: u64,
+        max: u32,
+    ) -> Option<Bytes> {
+        let request = Request::Range { token: token.cloned(), file: file.clone(), offset, max };
+        match self.can_preview() {
+            true => match self.ask(file.etag(), &request, RESOLVE_PATIENCE).await {
+                Ok((Reply::Arrived { .. }, bytes)) if (1..=max as usize).contains(&bytes.len()) => {
+                    Some(bytes)
+                }
+                _ => None,
+            },
+            false => None,
         }
     }
 

@@ -19,8 +19,25 @@ without Xet. Tests control it with GET requests:
                                             once are valid, but get no access
   /_trouble?file=NAME/PATH&kind=K&times=N   spoils the next N downloads of that file: K is `corrupt` (one byte is wrong),
                                             `status503` and the like, or `whole` (ignores ranges)
-  /_cdn                                     from now on, LFS files are on another host. It counts "TOKENS" that it receives,
-                                            which no client should send there
+  /_cdn?seconds=N                           from now on, LFS files are on another host, at addresses that expire after N seconds. It
+                                            counts "TOKENS" that it receives, which no client should send there
+  /_hide?repo=NAME&tokens=T,U               like _gate, for a private repository
+  /_limit?requests=N&seconds=S              allows N requests for files, and N to the API, in each window. "RESOLVE NAME/PATH" counts
+                                            those that were allowed, and "LIMITED" the others
+  /_move?old=NAME&new=NAME                  redirects an old name
+  /_api?route=tree&kind=K&times=N&skip=M    after M requests, spoils N to that route: K is `status502` and the like, or `object`
+  /_page?entries=N                          entries on each page of a tree
+
+Where the behaviour of the real Hub is described (hub-docs is the repository of its manual):
+
+  gated repositories    /revision and /tree answer everybody, and only /resolve and /auth-check refuse (huggingface.js issue 945,
+                        `auth_check` in huggingface_hub). Hashes are masked by asterisks (huggingface_hub pull request 4595)
+  private repositories  401 RepoNotFound without a valid token, else 404 (`hf_raise_for_status` in huggingface_hub)
+  rate limits           429 with `RateLimit: "resolvers";r=0;t=SECONDS`, in fixed windows (hub-docs, rate-limits.md)
+  LFS files             302 to a signed address on another host (`get_hf_file_metadata` in huggingface_hub)
+  old names             a redirect (hub-docs, repositories-settings.md)
+  letter case           ignored (`test_create_commit_repo_id_case_insensitive` in huggingface_hub)
+  pages                 `Link: <URL>; rel="next"` (`paginate` in huggingface_hub)
 """
 import argparse
 import hashlib
@@ -96,6 +113,7 @@ class Repo:
 
     def __init__(self, root, objects, name):
         self.name, self.root, self.objects, self.commits, self.tokens = name, root, objects, [], None
+        self.private = False
         self.reload()
 
     def reload(self):
@@ -111,7 +129,7 @@ class Repo:
         return next((c for c in self.commits if c.id.startswith(revision)), None)
 
     def info(self, commit):
-        name = self.name.removeprefix("datasets/")
+        name = self.name.removeprefix("datasets/").removeprefix("kernels/")
         info = {
             "_id": commit.id[:24],
             "id": name,
@@ -119,8 +137,8 @@ class Repo:
             "sha": commit.id,
             "lastModified": "2026-01-01T00:00:00.000Z",
             "createdAt": "2026-01-01T00:00:00.000Z",
-            "private": False,
-            "gated": "manual" if self.tokens else False,
+            "private": self.private,
+            "gated": "manual" if self.tokens and not self.private else False,
             "disabled": False,
             "downloads": 0,
             "likes": 0,
@@ -134,6 +152,7 @@ class Hub(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     repos, counts, cuts, troubles, lock = {}, Counter(), {}, {}, threading.Lock()
     pace, cdn, people, stalls = 0, None, set(), False
+    limit, windows, moved, faults, page, signed_for = None, {}, {}, {}, PAGE, 3600
 
     def log_message(self, *_):
         pass
@@ -165,18 +184,48 @@ class Hub(BaseHTTPRequestHandler):
             return self.json(200, {"standardEnvVars": [], "harnesses": {}})
         if parts[:2] == ["api", "telemetry"]:
             return self.json(200, {})
-        if parts[0] == "api" and len(parts) >= 4 and parts[1] in ("models", "datasets"):
-            kind = "datasets/" if parts[1] == "datasets" else ""
-            return self.api(kind + "/".join(parts[2:4]), parts[4:], query, body)
+        if parts[:2] == ["api", "organizations"]:
+            return self.json(200, {"name": parts[2], "trustedKernelPublisher": True})
         if parts[0] == "cdn":
             if self.headers.get("Authorization"):
                 self.count("TOKENS")
+            if float(query["Expires"][0]) < time.time():
+                return self.answer(403, {})
             return self.resolve(parts[1], parts[2], parts[3], cdn=True)
-        kind = "datasets/" if parts[0] == "datasets" else ""
-        rest = parts[1:] if kind else parts
-        if len(rest) >= 5 and rest[2] == "resolve":
-            return self.resolve(kind + "/".join(rest[:2]), rest[3], "/".join(rest[4:]))
+        is_api = parts[0] == "api" and len(parts) >= 3
+        if self.is_limited("api" if is_api else "resolvers"):
+            return
+        first = 2 if is_api else int(parts[0] in ("datasets", "kernels"))
+        kind = parts[first - 1] + "/" if first and parts[first - 1] != "models" else ""
+        names = {**{name.lower(): name for name in self.repos}, **self.moved}
+        for last in (first + 2, first + 1):
+            asked = kind + "/".join(parts[first:last])
+            if names.get(asked.lower(), asked) != asked:
+                raw = url.path.split("/")[1:]
+                there = "/".join([""] + raw[:first] + [names[asked.lower()].removeprefix(kind)] + raw[last:])
+                return self.answer(307, {"Location": there + ("?" + url.query if url.query else "")})
+        name, rest = kind + "/".join(parts[first : first + 2]), parts[first + 2 :]
+        if is_api:
+            return self.api(name, rest, query, body)
+        if len(rest) >= 3 and rest[0] == "resolve":
+            self.count(f"RESOLVE {name}/" + "/".join(rest[2:]))
+            return self.resolve(name, rest[1], "/".join(rest[2:]))
         self.refuse(404, None, "no such page: " + url.path)
+
+    def is_limited(self, bucket):
+        if not self.limit:
+            return False
+        requests, seconds = self.limit
+        with self.lock:
+            end, used = self.windows.get(bucket, (0, 0))
+            if end <= time.monotonic():
+                end, used = time.monotonic() + seconds, 0
+            self.windows[bucket] = end, used + 1
+        if used < requests:
+            return False
+        self.count("LIMITED")
+        self.answer(429, {"RateLimit": '"%s";r=0;t=%d' % (bucket, end - time.monotonic() + 1)})
+        return True
 
     def control(self, what, query):
         with self.lock:
@@ -188,28 +237,42 @@ class Hub(BaseHTTPRequestHandler):
                 Hub.stalls = query["on"] == "1"
             elif what == "cut":
                 self.cuts[query["file"]] = [int(query["after"]), int(query["times"])]
-            elif what == "gate":
+            elif what == "limit":
+                Hub.limit, Hub.windows = (int(query["requests"]), int(query["seconds"])), {}
+            elif what == "move":
+                self.moved[query["old"].lower()] = query["new"]
+            elif what == "api":
+                self.faults[query["route"]] = [None] * int(query.get("skip", 0)) + [query["kind"]] * int(query["times"])
+            elif what == "page":
+                Hub.page = int(query["entries"])
+            elif what in ("gate", "hide"):
+                self.repos[query["repo"]].private = what == "hide"
                 tokens = set(query["tokens"].split(","))
                 self.repos[query["repo"]].tokens = tokens
                 self.people.update(tokens)
             elif what == "trouble":
                 self.troubles[query["file"]] = [query["kind"], int(query["times"])]
             elif what == "cdn":
+                Hub.signed_for = int(query.get("seconds", 3600))
                 Hub.cdn = ThreadingHTTPServer(("127.0.0.2", 0), Hub)
                 threading.Thread(target=Hub.cdn.serve_forever, daemon=True).start()
             elif what != "counts":
                 return self.refuse(404, None, "no such control: " + what)
             return self.json(200, dict(self.counts))
 
-    def repo(self, name, revision):
-        repo = self.repos.get(name)
-        token = self.headers.get("Authorization", "").removeprefix("Bearer ")
+    def token(self):
+        return self.headers.get("Authorization", "").removeprefix("Bearer ")
+
+    def repo(self, name, revision, is_content=True):
+        repo, token = self.repos.get(name), self.token()
         if token:
             self.count("TOKEN " + token)
         if repo is None:
             self.stall()
             self.refuse(401, "RepoNotFound", "Repository not found")
-        elif repo.tokens and token not in repo.tokens:
+        elif repo.private and token not in repo.tokens:
+            self.refuse(404 if token in self.people else 401, "RepoNotFound", "Repository not found")
+        elif repo.tokens and token not in repo.tokens and is_content:
             self.refuse(403 if token in self.people else 401, "GatedRepo", "Access to this repository is restricted")
         elif repo.at(revision) is None:
             self.refuse(404, "RevisionNotFound", "Revision not found")
@@ -220,9 +283,15 @@ class Hub(BaseHTTPRequestHandler):
     def api(self, name, rest, query, body):
         what = rest[0] if rest else "revision"
         self.count(f"API {what} {name}")
-        repo, commit = self.repo(name, rest[1] if len(rest) > 1 else "main")
+        with self.lock:
+            fault = self.faults[what].pop(0) if self.faults.get(what) else None
+        if fault:
+            return self.json(200 if fault == "object" else int(fault[6:]), {})
+        repo, commit = self.repo(name, rest[1] if len(rest) > 1 else "main", what == "auth-check")
         if repo is None:
             return
+        if what == "auth-check":
+            return self.json(200, {})
         if what == "revision":
             return self.json(200, repo.info(commit))
         if what == "tree":
@@ -231,13 +300,16 @@ class Hub(BaseHTTPRequestHandler):
             entries = commit.tree(under, recursive)
             if under and not entries:
                 return self.refuse(404, "EntryNotFound", "no such folder", commit.id)
+            for entry in entries:
+                if "lfs" in entry and repo.tokens and self.token() not in repo.tokens:
+                    entry["lfs"]["oid"] = "*" * 64
             first = int(query.get("cursor", ["0"])[0])
             headers = {}
-            if first + PAGE < len(entries):
-                more = urllib.parse.urlencode({**{k: v[0] for k, v in query.items()}, "cursor": first + PAGE})
+            if first + self.page < len(entries):
+                more = urllib.parse.urlencode({**{k: v[0] for k, v in query.items()}, "cursor": first + self.page})
                 page = self.path.split("?")[0]
                 headers["Link"] = f'<http://{self.headers["Host"]}{page}?{more}>; rel="next"'
-            return self.json(200, entries[first : first + PAGE], headers)
+            return self.json(200, entries[first : first + self.page], headers)
         if what == "paths-info":
             if self.headers.get("Content-Type", "").startswith("application/json"):
                 paths = json.loads(body or b"{}").get("paths", [])
@@ -273,7 +345,7 @@ class Hub(BaseHTTPRequestHandler):
             return self.answer(304, headers)
         if self.cdn and file["lfs"] and not cdn:
             there = "/".join(urllib.parse.quote(part, safe="") for part in (name, commit.id, path))
-            return self.answer(302, {**headers, "Location": "http://%s:%d/cdn/%s" % (*self.cdn.server_address, there)})
+            return self.answer(302, {**headers, "Location": "http://%s:%d/cdn/%s?Expires=%f" % (*self.cdn.server_address, there, time.time() + self.signed_for)})
         trouble = "" if self.command == "HEAD" else self.trouble(f"{name}/{path}")
         if trouble.startswith("status"):
             return self.answer(int(trouble[6:]), {"Retry-After": "1"})
@@ -371,10 +443,10 @@ def main():
     options = arguments.parse_args()
     objects = options.repos + ".objects"
     os.makedirs(objects, exist_ok=True)
-    for kind in ("", "datasets/"):
+    for kind in ("", "datasets/", "kernels/"):
         base = os.path.join(options.repos, kind)
         for namespace in sorted(os.listdir(base)) if os.path.isdir(base) else []:
-            if not kind and namespace == "datasets":
+            if not kind and namespace in ("datasets", "kernels"):
                 continue
             for name in sorted(os.listdir(os.path.join(base, namespace))):
                 full = f"{kind}{namespace}/{name}"

@@ -85,7 +85,11 @@ impl Hub {
         }
         if let Some(range) = range {
             let (start, damaged) = (range.start, self.damaged.clone());
-            *response.body_mut() = HubBody::Right(relay.send(range, move || damaged.add(&etag)).await?);
+            // To continue a download, clients leave the end open.
+            let is_picking = text(head, RANGE).is_some_and(|asked| !asked.ends_with('-'))
+                && range.end - start < relay.file.size;
+            *response.body_mut() =
+                HubBody::Right(relay.send(range, is_picking, move || damaged.add(&etag)).await?);
             downloaded(start);
         }
         Ok(response)

@@ -17,7 +17,10 @@ impl Hub {
         revision: &str,
     ) -> Result<(), Refusal> {
         let Some(visitor) = asker.visitor() else { return Ok(()) };
-        if self.visits.is_recent(id, visitor.uid, self.options.recheck) || !self.is_gated(id).await? {
+        if self.visits.is_recent(id, visitor.uid, self.options.recheck)
+            || !self.is_gated(id).await?
+            || self.gateways().await.is_none()
+        {
             return Ok(());
         }
         match self.visit(visitor, id, revision).await {

@@ -17,6 +17,8 @@ use hyper::header::ACCEPT_ENCODING;
 const MOVES_MAX: usize = 3;
 /// Most marks of absent files in a directory. Everybody can cause them.
 const MARKS_MAX: u64 = 200;
+/// The same for other spellings, together with the repositories.
+const NAMES_MAX: u64 = 200_000;
 
 impl Hub {
     /// Answers HEAD when the file is in the cache.
@@ -77,6 +79,10 @@ impl Hub {
     pub(super) async fn prepare_mount(&self, repo: &HeldRepo, name: &RepoId, revision: &str, commit: &str) {
         let prepare = async {
             repo.make_locks_dir(name).await?;
+            // Clients look for the name as they have spelled it.
+            if *name != repo.id && self.store.dir("").await?.size < NAMES_MAX {
+                self.store.repo(&repo.id).add_alias(name).await?;
+            }
             let (cluster, path) = (self.store.repo(&repo.id), repo.id.ref_path(revision));
             if is_commit(revision) || cluster.io.stat(&path).await?.is_some() {
                 return Ok(());

@@ -13,10 +13,17 @@ use crate::layout::tree::Tree;
 use hfcache_base::meta::Timestamp;
 use hyper::StatusCode;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a request waits for an upstream Hub that is busy. Most clients give up after 10 seconds, but jobs on the mount do not.
+const BUSY_PATIENCE: Duration = Duration::from_secs(6);
+const MOUNTED_PATIENCE: Duration = Duration::from_secs(900);
+const BUSY_PAUSE: Duration = Duration::from_secs(2);
 
 impl Hub {
     /// A repository that this user may read.
     pub(super) async fn repo(&self, asker: Asker<'_>, id: RepoId) -> Result<HeldRepo, Refusal> {
+        let id = self.store.stored_name(&id).await?;
         self.check_in(asker, &id, DEFAULT_BRANCH).await?;
         if let Some(found) = self.held_repo(asker.user, &id).await? {
             return Ok(found);
@@ -43,9 +50,10 @@ impl Hub {
     pub(super) async fn revision(
         &self,
         asker: Asker<'_>,
-        id: RepoId,
+        name: RepoId,
         revision: &str,
     ) -> Result<(HeldRepo, String), Refusal> {
+        let id = self.store.stored_name(&name).await?;
         self.check_in(asker, &id, revision).await?;
         let is_mounted = Mounted::of(asker.head).is_some();
         let again = async || {
@@ -64,7 +72,7 @@ impl Hub {
             }
         };
         if is_mounted {
-            self.prepare_mount(&repo, &id, revision, &commit).await;
+            self.prepare_mount(&repo, &name, revision, &commit).await;
             return Ok((repo, commit));
         }
         // These clients have caches of their own, and can get what the newer commit still lacks.
@@ -86,12 +94,31 @@ impl Hub {
         revision: &str,
         is_held: bool,
     ) -> Result<(), Refusal> {
+        let patience = if Mounted::of(asker.head).is_some() { MOUNTED_PATIENCE } else { BUSY_PATIENCE };
+        let began = self.options.clock.now();
+        loop {
+            match self.try_resolve(asker, id, revision, is_held).await {
+                Err(why) if why.is_busy() && !is_held && self.options.clock.now().since(began) < patience => {
+                    self.options.clock.sleep(BUSY_PAUSE).await;
+                }
+                resolved => return resolved,
+            }
+        }
+    }
+
+    async fn try_resolve(
+        &self,
+        asker: Asker<'_>,
+        id: &RepoId,
+        revision: &str,
+        is_held: bool,
+    ) -> Result<(), Refusal> {
         let missing = self.missing(asker.user, id, revision).await?;
         let refusal = match self.gateways().await {
             Some(gateways) => match gateways.resolve(id, revision, is_held).await {
                 Ok(_) => return Ok(()),
                 // Clients would try again for half a minute before they look into their own cache.
-                Err(refusal) if refusal.is_transient() => missing.because(&refusal),
+                Err(refusal) if refusal.is_transient() && !refusal.is_busy() => missing.because(&refusal),
                 // Their own token may show them more.
                 Err(refusal) if refusal.is_hidden() => match asker.visitor() {
                     Some(visitor) => {
@@ -126,6 +153,7 @@ impl Hub {
         id: &RepoId,
         revision: &str,
     ) -> Result<(String, Arc<Tree>), Refusal> {
+        let id = &self.store.stored_name(id).await?;
         let (mut held, mut is_unlisted) = (None, false);
         // The upstream Hub may admit somebody who has no access here yet.
         if let Ok(Some((repo, commit))) = self.held(asker.user, id, revision).await {

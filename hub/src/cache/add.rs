@@ -6,7 +6,7 @@ use super::io::{Locked, random_suffix};
 use super::repo::{Repo, require_path};
 use crate::layout::etag::{Naming, is_etag};
 use crate::layout::origin::Origin;
-use crate::layout::paths::{BLOBS, link_target};
+use crate::layout::paths::{BLOBS, TREE_MAX, link_target};
 use crate::layout::repo_id::is_commit;
 use crate::layout::tree::{RepoFile, Tree, directories_above, tree_file};
 use futures::FutureExt;
@@ -134,7 +134,12 @@ impl Repo {
 
     /// Stores the complete list of files of a commit.
     pub(crate) async fn put_tree(&self, commit: &str, tree: &Tree) -> Result<()> {
-        self.io.put(&self.id.tree_path(commit), &tree_file(tree)).await
+        let json = tree_file(tree);
+        if json.len() as u64 > TREE_MAX {
+            let what = format!("the list of files of {} is larger than {} MiB", self.id, TREE_MAX >> 20);
+            return Err(Error::new(Kind::TooLarge, what));
+        }
+        self.io.put(&self.id.tree_path(commit), &json).await
     }
 
     /// Makes a blob, which must be complete and checked, a file of a commit.

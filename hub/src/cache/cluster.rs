@@ -66,6 +66,10 @@ impl Store {
         Ok(repos)
     }
 
+    pub(crate) async fn stored_name(&self, id: &RepoId) -> Result<RepoId> {
+        <dyn CacheIo>::stored_name(self, id).await
+    }
+
     /// `None` if it is not in the cache.
     pub(crate) async fn held(&self, id: &RepoId) -> Result<Option<HeldRepo>> {
         let mut id = id.clone();

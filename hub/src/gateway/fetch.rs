@@ -18,7 +18,7 @@ use hfcache_base::{Error, Result};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
 /// Another gateway can continue from what was saved. This is the size of a chunk.
@@ -75,10 +75,11 @@ pub(crate) struct Fetch {
 }
 
 impl Fetch {
-    /// Starts a download. `over` is called at its end.
+    /// Starts a download as soon as one of the places is free. `over` is called at its end.
     pub(crate) fn start(
         store: Store,
         source: Source,
+        places: Arc<Semaphore>,
         over: impl FnOnce(&Result<(), Trouble>) + Send + 'static,
     ) -> Self {
         let (report, progress) = watch::channel(Progress::default());
@@ -87,7 +88,11 @@ impl Fetch {
         let fetch = Self { repo, path, size: source.file.size, progress, interest: interest.clone() };
         tokio::spawn(async move {
             let source = Arc::new(source);
-            let end = interest.run(download(&store, &source, &report)).await;
+            let in_turn = async {
+                let _place = places.acquire().await;
+                download(&store, &source, &report).await
+            };
+            let end = interest.run(in_turn).await;
             let WantedFile { repo, path, size, .. } = &source.file;
             match &end {
                 Ok(()) => tracing::info!(repo, path, bytes = size, "downloaded file"),

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// The first cluster version in which nodes understand these calls.
 pub(crate) const SINCE: u8 = 5;
-/// The same for [`Request::Preview`].
+/// The same for [`Request::Preview`] and those after it.
 pub(crate) const PREVIEW_SINCE: u8 = 9;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -28,6 +28,16 @@ pub(crate) enum Request {
     FetchWith { token: Token, file: WantedFile, damages: Option<u32>, offset: u64, max: u32 },
     /// Like `Resolve`, but store nothing. The body of the reply has the list of files.
     Preview { repo: String, revision: String, token: Option<Token> },
+    /// Get a part of a file from the upstream Hub, and store nothing. The reply is `Arrived`.
+    Range { token: Option<Token>, file: WantedFile, offset: u64, max: u32 },
+    /// The body of the reply has the upstream Hub's answer, as JSON.
+    PassOn { question: Question, token: Option<Token> },
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Question {
+    Refs { repo: String, with_prs: bool },
+    Organization(String),
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -49,6 +59,8 @@ pub(crate) enum Reply {
     Damaged,
     /// What the upstream Hub says.
     Refused(RefusalMessage),
+    /// To `PassOn`.
+    Answered,
 }
 
 /// A file of a commit, as its list of files describes it.
@@ -141,6 +153,12 @@ mod tests {
                 revision: "main".into(),
                 token: Some(token),
             },
+            Request::Range { token: None, file: file(), offset: 5, max: 100 },
+            Request::PassOn {
+                question: Question::Refs { repo: "models--a".into(), with_prs: true },
+                token: None,
+            },
+            Request::PassOn { question: Question::Organization("a".into()), token: None },
         ];
         assert!(!format!("{requests:?}").contains("hf_a"), "tokens are never logged");
         golden.variants("request", requests, |request| request);
@@ -152,6 +170,7 @@ mod tests {
             Reply::Stored,
             Reply::Damaged,
             Reply::Refused(refusal.into()),
+            Reply::Answered,
         ];
         golden.variants("reply", replies, |reply| reply);
         golden.finish();

@@ -107,6 +107,10 @@ impl Source {
             |refusal: &Refusal| is_new && refusal.is_offline && began.elapsed() > CONNECT_PATIENCE;
         loop {
             match self.upstream.open(&self.repo, &self.file.commit, &self.file.path, range).await {
+                // The download ends if nobody waits for it.
+                Err(refusal) if refusal.is_limited => {
+                    tokio::time::sleep(refusal.retry_after.unwrap_or(pause)).await
+                }
                 Err(refusal) if refusal.is_transient() && tries < TRIES && !is_hopeless(&refusal) => {
                     tokio::time::sleep(refusal.retry_after.unwrap_or(pause).min(PAUSE_MAX)).await;
                     (tries, pause) = (tries + 1, (pause * 2).min(PAUSE_MAX));
@@ -114,6 +118,18 @@ impl Source {
                 opened => return opened,
             }
         }
+    }
+
+    /// A few bytes, which no hash covers.
+    pub(crate) async fn read(&self, range: Range<u64>) -> Result<Bytes, Refusal> {
+        let opened = self.upstream.open(&self.repo, &self.file.commit, &self.file.path, &range).await?;
+        if !opened.1 {
+            return Err(Refusal::new(StatusCode::NOT_IMPLEMENTED, "the upstream Hub ignores ranges"));
+        }
+        let (send, mut receive) = unbounded_channel();
+        self.download(range, Some(opened), &send).await?;
+        let parts: Result<Vec<Bytes>, Refusal> = std::iter::from_fn(|| receive.try_recv().ok()).collect();
+        Ok(parts?.concat().into())
     }
 
     /// Downloads a range, and continues after interruptions.

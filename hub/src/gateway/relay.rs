@@ -6,6 +6,7 @@ use super::{Arrival, Gateways};
 use crate::cache::cluster::store::Store;
 use crate::http::body::{Pieces, Sender};
 use crate::http::refusal::Refusal;
+use bytes::Bytes;
 use hfcache_base::{Error, Kind, Result};
 use std::ops::Range;
 use std::sync::Arc;
@@ -17,6 +18,11 @@ const PIECE: u32 = 4 << 20;
 const PIECE_AWAITED: u32 = 4 << 10;
 /// Pause after an answer without bytes, so that no fault of a gateway makes this node spin.
 const PAUSE: Duration = Duration::from_millis(50);
+
+/// Largest range that is passed on without downloading its file: a header, a footer or an index.
+const PEEK_MAX: u64 = 1 << 20;
+/// How far ahead of the download a larger range must be to be passed on, too. These bytes are downloaded twice.
+const FAR: u64 = 256 << 20;
 
 /// A file that is on its way.
 pub(crate) struct Relay {
@@ -38,18 +44,36 @@ impl Relay {
     }
 
     /// Starts to send a range. Fails if the upstream Hub refuses the file. `damaged` is called if what was sent may be wrong;
-    /// then the connection breaks.
+    /// then the connection breaks. A client that `is_picking` wants only this range, and does not continue a download.
     pub(crate) async fn send(
         self,
         range: Range<u64>,
+        is_picking: bool,
         damaged: impl FnOnce() + Send + 'static,
     ) -> Result<Pieces, Refusal> {
+        let len = range.end - range.start;
+        if is_picking
+            && len <= PEEK_MAX
+            && self.file.size > PEEK_MAX
+            && let Some(bytes) = self.pass_on(&range).await.filter(|bytes| bytes.len() as u64 == len)
+        {
+            return Ok(Pieces::produce(async move |sender| {
+                // The client may have left.
+                let _ = sender.send(Ok(bytes)).await;
+                Ok(())
+            }));
+        }
         let first = self.next(&range, 0, None).await?;
         Ok(Pieces::produce(async move |sender| {
             let WantedFile { repo, path, .. } = &self.file;
-            let sent = self.send_to(&sender, first, range, damaged).await;
+            let sent = self.send_to(&sender, first, range, is_picking, damaged).await;
             sent.inspect_err(|error| tracing::warn!(repo, path, %error, "send file that is being downloaded"))
         }))
+    }
+
+    async fn pass_on(&self, range: &Range<u64>) -> Option<Bytes> {
+        let max = u64::from(PIECE).min(range.end - range.start) as u32;
+        self.gateways.range(&self.file, self.token.as_ref(), range.start, max).await
     }
 
     async fn send_to(
@@ -57,10 +81,11 @@ impl Relay {
         sender: &Sender,
         mut arrival: Arrival,
         mut range: Range<u64>,
+        is_picking: bool,
         damaged: impl FnOnce(),
     ) -> Result<()> {
         loop {
-            let (done, damages, next) = match arrival {
+            let (done, damages, mut next) = match arrival {
                 Arrival::Some { done, damages, next } => (done, damages, next),
                 Arrival::Stored => return self.send_stored(sender, range).await,
                 Arrival::Damaged => {
@@ -68,13 +93,21 @@ impl Relay {
                     return Err(Error::new(Kind::Corrupt, "the upstream Hub sent damaged content"));
                 }
             };
+            let is_far = |range: &Range<u64>| is_picking && range.start > done + FAR;
+            if next.is_empty() && is_far(&range) {
+                next = self.pass_on(&range).await.unwrap_or_default();
+            }
             range.start += next.len() as u64;
             if next.is_empty() {
                 tokio::time::sleep(PAUSE).await;
             } else if sender.send(Ok(next)).await.is_err() || range.is_empty() {
                 return Ok(());
             }
-            let next = self.next(&range, done, Some(damages)).await;
+            let next = match is_far(&range) {
+                // Asks for a byte that is there, only to keep the download going.
+                true => self.next(&(0..1), done, Some(damages)).await.map(Arrival::without_bytes),
+                false => self.next(&range, done, Some(damages)).await,
+            };
             arrival = next.map_err(|refusal| Error::new(Kind::Unavailable, refusal.message))?;
         }
     }

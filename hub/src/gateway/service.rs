@@ -7,9 +7,10 @@ use super::message::{Reply, Request, WantedFile};
 use super::pieces::Source;
 use super::rules::Rules;
 use super::upstream::{Upstream, UpstreamOptions};
-use super::visitor::Visitor;
+use super::visitor::{Token, Visitor};
 use crate::cache::cluster::store::Store;
 use crate::http::refusal::Refusal;
+use crate::layout::etag::git_oid;
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::RepoLock;
 use crate::layout::repo_id::{RepoId, is_commit};
@@ -29,12 +30,20 @@ use serde_json::Value;
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
+use tokio::time::timeout;
 
 /// Most downloads at a time.
 const FETCHES_MAX: usize = 64;
 /// Each needs about ten. So all together use at most an eighth.
 const DESCRIPTORS_PER_FETCH: u64 = 80;
+/// Most downloads including those that wait for their turn.
+const QUEUED_MAX: usize = 10_000;
+/// How long a call waits for a list of files. Longer than for a silent upstream Hub, and shorter than its deadline.
+const LIST_WAIT: Duration = Duration::from_secs(25);
+/// Largest range to pass on in one call.
+const RANGE_MAX: u32 = 4 << 20;
 /// How long to wait before a file that was damaged twice is downloaded again.
 const DAMAGE_PAUSE: Duration = Duration::from_secs(600);
 /// How long to remember damaged files. Longer than any download.
@@ -55,6 +64,7 @@ pub struct Gateway {
     store: Store,
     clock: Arc<dyn Clock>,
     fetches: Mutex<HashMap<String, Arc<Fetch>>>,
+    places: Arc<Semaphore>,
     resolving: Mutex<HashMap<String, (Resolving, Interest)>>,
     /// Downloads that have found no space, with the bytes that they lack, and when.
     stalled: Mutex<HashMap<String, (u64, Instant)>>,
@@ -79,6 +89,7 @@ impl Gateway {
             store: Store::new(files, root),
             clock,
             fetches: Mutex::default(),
+            places: Arc::new(Semaphore::new(within_descriptors(FETCHES_MAX, DESCRIPTORS_PER_FETCH))),
             resolving: Mutex::default(),
             stalled: Mutex::default(),
             damaged: Mutex::default(),
@@ -100,14 +111,18 @@ impl Gateway {
         needed.values().fold(0, |sum, (bytes, _)| sum.saturating_add(*bytes))
     }
 
-    /// Many may ask for the same revision at once. The upstream Hub is asked once.
+    /// Many may ask for the same revision at once. The upstream Hub is asked once, and for each visitor with their token.
     async fn resolve(
         &self,
         upstream: &Arc<Upstream>,
         repo: RepoId,
         revision: String,
+        visitor: Option<Visitor>,
     ) -> Result<String, Refusal> {
-        let name = format!("{}@{revision}", repo.directory());
+        let who = visitor.as_ref().map(|visitor| (visitor.uid, git_oid(visitor.token.secret().as_bytes())));
+        let name = format!("{}@{revision} {who:?}", repo.directory());
+        let listing =
+            Refusal::busy(format!("{} is still sending the list of files of {repo}", upstream.host()));
         let (resolving, interest) = {
             let mut all = self.resolving.lock();
             let start = || -> (Resolving, Interest) {
@@ -117,7 +132,7 @@ impl Gateway {
                 let task = tokio::spawn(async move {
                     let Some(me) = me.upgrade() else { return Err(Error::from(Kind::Canceled).into()) };
                     let resolved =
-                        interest.run(me.store_commit(&upstream, &repo, &revision, Some(&interest))).await;
+                        interest.run(me.store_commit(&upstream, &repo, &revision, visitor, &interest)).await;
                     me.resolving.lock().remove(&name);
                     resolved
                 });
@@ -127,24 +142,90 @@ impl Gateway {
             all.entry(name.clone()).or_insert_with(start).clone()
         };
         let _waiting = interest.show();
-        resolving.await
+        timeout(LIST_WAIT, resolving).await.unwrap_or(Err(listing))
     }
 
-    /// Stores the commit that a revision means, with its list of files.
-    async fn store_commit(
+    /// The commit of a revision and the description of its repository, if the rules and the token allow its download.
+    async fn describe(
         &self,
         upstream: &Upstream,
         id: &RepoId,
         revision: &str,
-        interest: Option<&Interest>,
-    ) -> Result<String, Refusal> {
-        if let Some(commit) = self.uploaded(id, revision).await? {
-            return Ok(commit);
-        }
+    ) -> Result<(String, Value), Refusal> {
         let (commit, about) = upstream.describe(id, revision).await?;
         self.rules.check(id, &about, None)?;
+        self.rules.check(&named_in(id, &about), &about, None)?;
+        // A mirror may not know this question. Its answers for the files will tell.
+        if is_gated(&about)
+            && let Err(refusal) = upstream.check_access(id).await
+            && !is_unknown_route(&refusal)
+        {
+            return Err(refusal);
+        }
+        Ok((commit, about))
+    }
+
+    /// The same for a user. They lose their access here if the upstream Hub knows them and says no.
+    async fn describe_for(
+        &self,
+        upstream: &Upstream,
+        id: &RepoId,
+        revision: &str,
+        uid: u32,
+    ) -> Result<(String, Value), Refusal> {
+        let described = match upstream.check_access(id).await {
+            Ok(()) => self.describe(upstream, id, revision).await,
+            // Only those with access get the description of a private repository.
+            Err(unknown) if is_unknown_route(&unknown) => match self.describe(upstream, id, revision).await {
+                Ok((_, about)) if is_gated(&about) => {
+                    let message = format!("{} does not tell who may use {id}", upstream.host());
+                    Err(Refusal::new(StatusCode::FORBIDDEN, message))
+                }
+                described => described,
+            },
+            Err(refusal) => Err(refusal),
+        };
+        // Other errors have other reasons, such as a token that has expired.
+        if described.as_ref().is_err_and(Refusal::is_final) {
+            self.store.expel(id, uid).await?;
+        }
+        described
+    }
+
+    /// Stores the commit that a revision means, with its list of files. From then on, a visitor may use the repository.
+    async fn store_commit(
+        &self,
+        upstream: &Upstream,
+        asked: &RepoId,
+        revision: &str,
+        visitor: Option<Visitor>,
+        interest: &Interest,
+    ) -> Result<String, Refusal> {
+        let mut id = self.store.stored_name(asked).await?;
+        if let Some(commit) = self.uploaded(&id, revision).await? {
+            return Ok(commit);
+        }
+        let upstream =
+            visitor.as_ref().map_or_else(|| upstream.clone(), |visitor| upstream.with_token(&visitor.token));
+        let (commit, about) = match &visitor {
+            Some(visitor) => self.describe_for(&upstream, &id, revision, visitor.uid).await?,
+            None => self.describe(&upstream, &id, revision).await?,
+        };
+        // What is here stays where it is.
+        if self.store.find(&id.directory()).await?.is_none() {
+            let named = self.store.stored_name(&named_in(&id, &about)).await?;
+            self.store.repo(&named).add_alias(&id).await?;
+            id = named;
+            if let Some(commit) = self.uploaded(&id, revision).await? {
+                return Ok(commit);
+            }
+        }
+        let id = &id;
+        if let Some(visitor) = &visitor {
+            self.store.admit(id, visitor.uid).await?;
+        }
         // A long list takes longer than any client waits, and cannot be continued. Their next attempt finds it.
-        let _to_the_end = interest.map(Interest::show);
+        let _to_the_end = interest.show();
         let repo = self.store.repo(id);
         if repo.tree(&commit).await?.is_none_or(|tree| tree.about.is_null()) {
             let tree = upstream.tree(id, &commit, about).await?;
@@ -165,8 +246,7 @@ impl Gateway {
 
     /// What the upstream Hub has, without storing anything.
     async fn preview(&self, upstream: &Upstream, id: &RepoId, revision: &str) -> Result<Answer, Refusal> {
-        let (commit, about) = upstream.describe(id, revision).await?;
-        self.rules.check(id, &about, None)?;
+        let (commit, about) = self.describe(upstream, id, revision).await?;
         let body = tree_file(&upstream.tree(id, &commit, about).await?);
         if body.len() > CALL_BODY_MAX {
             return Err(Refusal::new(
@@ -177,30 +257,22 @@ impl Gateway {
         Ok(Answer { body: body.into(), ..answer(&Reply::Commit(commit)) })
     }
 
-    /// Stores a commit for a user, if the upstream Hub shows it to them. From then on, they may use the repository.
-    async fn resolve_for(
+    async fn range(
         &self,
-        upstream: &Upstream,
-        id: &RepoId,
-        revision: &str,
-        visitor: &Visitor,
-    ) -> Result<String, Refusal> {
-        if let Some(commit) = self.uploaded(id, revision).await? {
-            return Ok(commit);
+        upstream: Upstream,
+        file: WantedFile,
+        offset: u64,
+        max: u32,
+    ) -> Result<Answer, Refusal> {
+        let repo = file.check()?;
+        let range = offset..offset.saturating_add(max.min(RANGE_MAX).into()).min(file.size);
+        if range.is_empty() {
+            return Err(Error::new(Kind::Protocol, "the range is outside of the file").into());
         }
-        let upstream = upstream.with_token(&visitor.token);
-        match upstream.describe(id, revision).await {
-            Ok((_, about)) => self.rules.check(id, &about, None)?,
-            Err(refusal) => {
-                // Other errors have other reasons, such as a token that has expired.
-                if refusal.is_final() {
-                    self.store.expel(id, visitor.uid).await?;
-                }
-                return Err(refusal);
-            }
-        }
-        self.store.admit(id, visitor.uid).await?;
-        self.store_commit(&upstream, id, revision, None).await
+        self.rules.check(&repo, &self.about(&upstream, &repo, &file.commit).await?, Some(&file.path))?;
+        let body = Source { upstream: Arc::new(upstream), repo, file }.read(range).await?;
+        metrics::counter!("hfcache_hub_downloaded_bytes_total").increment(body.len() as u64);
+        Ok(Answer { body, ..answer(&Reply::Arrived { done: 0, damages: 0 }) })
     }
 
     /// What the upstream Hub says about a repository, as far as the rules need it.
@@ -264,7 +336,8 @@ impl Gateway {
                     };
                     let source =
                         Source { upstream: Arc::clone(upstream), repo: repo.clone(), file: file.clone() };
-                    let fetch = Arc::new(Fetch::start(self.store.clone(), source, over));
+                    let fetch =
+                        Arc::new(Fetch::start(self.store.clone(), source, Arc::clone(&self.places), over));
                     fetches.insert(key, Arc::clone(&fetch));
                     fetch
                 }
@@ -281,8 +354,8 @@ impl Gateway {
 
     /// Why a download must not start.
     fn refuse(&self, key: &str, running: usize, file: &WantedFile) -> Option<Refusal> {
-        if running >= within_descriptors(FETCHES_MAX, DESCRIPTORS_PER_FETCH) {
-            return Some(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, BUSY));
+        if running >= QUEUED_MAX {
+            return Some(Refusal::busy(BUSY));
         }
         let mut damaged = self.damaged.lock();
         damaged.retain(|_, (_, last)| last.elapsed() < DAMAGE_AGE_MAX);
@@ -311,6 +384,23 @@ impl Gateway {
     }
 }
 
+fn is_gated(about: &Value) -> bool {
+    !matches!(about["gated"], Value::Null | Value::Bool(false))
+}
+
+fn is_unknown_route(refusal: &Refusal) -> bool {
+    refusal.code.is_none() && matches!(refusal.status, StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED)
+}
+
+/// What the upstream Hub calls a repository. It redirects other spellings and old names.
+fn named_in(asked: &RepoId, about: &Value) -> RepoId {
+    about["id"].as_str().and_then(|name| RepoId::new(asked.kind, name)).unwrap_or_else(|| asked.clone())
+}
+
+fn or_refused(answered: Result<Answer, Refusal>) -> Answer {
+    answered.unwrap_or_else(|refusal| answer(&Reply::Refused(refusal.into())))
+}
+
 fn repo_id(directory: &str) -> Result<RepoId> {
     let repo = RepoId::from_directory(directory.as_bytes());
     repo.ok_or_else(|| Error::new(Kind::Protocol, "invalid name of a repository"))
@@ -329,21 +419,26 @@ impl Service for Gateway {
     async fn serve(&self, _from: NodeId, head: Bytes, _body: Bytes) -> Result<Answer> {
         let request = wire::decode(&head)?;
         let Some(upstream) = &self.upstream else { return Ok(answer(&Reply::Hello { gateway: false })) };
+        let with = |token: Option<Token>| {
+            token.map_or_else(|| upstream.as_ref().clone(), |token| upstream.with_token(&token))
+        };
         let reply = match request {
             Request::Hello => Reply::Hello { gateway: true },
             Request::Resolve { repo, revision } => {
-                found(self.resolve(upstream, repo_id(&repo)?, revision).await)
+                found(self.resolve(upstream, repo_id(&repo)?, revision, None).await)
             }
             Request::ResolveFor { repo, revision, visitor } => {
-                found(self.resolve_for(upstream, &repo_id(&repo)?, &revision, &visitor).await)
+                found(self.resolve(upstream, repo_id(&repo)?, revision, Some(visitor)).await)
             }
             Request::Preview { repo, revision, token } => {
-                let upstream =
-                    token.map_or_else(|| upstream.as_ref().clone(), |token| upstream.with_token(&token));
-                match self.preview(&upstream, &repo_id(&repo)?, &revision).await {
-                    Ok(found) => return Ok(found),
-                    Err(refusal) => Reply::Refused(refusal.into()),
-                }
+                return Ok(or_refused(self.preview(&with(token), &repo_id(&repo)?, &revision).await));
+            }
+            Request::Range { token, file, offset, max } => {
+                return Ok(or_refused(self.range(with(token), file, offset, max).await));
+            }
+            Request::PassOn { question, token } => {
+                let body = with(token).answer(&question).await.map(|json| json.to_string().into());
+                return Ok(or_refused(body.map(|body| Answer { body, ..answer(&Reply::Answered) })));
             }
             Request::FetchWith { token, file, damages, offset, max } => {
                 let upstream = Arc::new(upstream.with_token(&token));

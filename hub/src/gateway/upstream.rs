@@ -1,15 +1,21 @@
 //! Another Hub from which a gateway downloads: huggingface.co, a mirror, or the endpoint of another cluster.
 
+mod memory;
+
+use super::message::Question;
 use super::visitor::Token;
 use crate::gateway::rules::DownloadRules;
 use crate::http::refusal::Refusal;
+use crate::layout::etag::git_oid;
+use crate::layout::paths::FILES_MAX;
 use crate::layout::repo_id::{RepoId, RepoKind, is_commit, is_hex, split_path};
 use crate::layout::tree::{RepoFile, Tree};
 use crate::threads::{compute, within_descriptors};
 use futures::StreamExt;
 use hfcache_base::{Error, Kind, Result};
 use hyper::StatusCode;
-use hyper::header::{ACCEPT_ENCODING, LINK, RANGE, RETRY_AFTER};
+use hyper::header::{ACCEPT_ENCODING, LINK, RANGE};
+use memory::{Budget, Memory, asked_pause};
 use reqwest::{Certificate, Client, ClientBuilder, Proxy, Response, Url};
 use serde_json::{Value, json};
 use std::ops::Range;
@@ -17,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// Most entries of a page of a tree, as on the Hub.
+/// Largest response of the API.
 const JSON_MAX: usize = 64 << 20;
 /// Most pages of a tree.
 const PAGES_MAX: usize = 10_000;
@@ -29,6 +35,13 @@ const CONNECT_MAX: Duration = Duration::from_secs(8);
 /// Most requests for descriptions at a time, and for lists of files. Each needs a connection, and memory for its response.
 const REQUESTS_MAX: usize = 32;
 const DESCRIPTORS_PER_REQUEST: u64 = 64;
+
+/// Pauses between requests to the API while the Hub has trouble. Clients wait meanwhile.
+const TROUBLE_PAUSES: [Duration; 2] = [Duration::from_millis(300), Duration::from_secs(1)];
+/// How long to try to get one page of a list. A long list is expensive to begin again.
+const PAGE_PATIENCE: Duration = Duration::from_secs(900);
+
+const DISABLED: &str = "Access to this resource is disabled.";
 
 /// Where to download from.
 #[derive(Clone, Default)]
@@ -65,6 +78,7 @@ pub(crate) struct Upstream {
     token: Option<String>,
     describing: Arc<Semaphore>,
     listing: Arc<Semaphore>,
+    memory: Arc<Memory>,
 }
 
 impl Upstream {
@@ -84,7 +98,14 @@ impl Upstream {
         }
         let client = client.build().map_err(|e| invalid("set up HTTP client", e))?;
         let places = || Arc::new(Semaphore::new(within_descriptors(REQUESTS_MAX, DESCRIPTORS_PER_REQUEST)));
-        Ok(Self { client, base, token: options.token, describing: places(), listing: places() })
+        Ok(Self {
+            client,
+            base,
+            token: options.token,
+            describing: places(),
+            listing: places(),
+            memory: Arc::default(),
+        })
     }
 
     /// The same Hub, as a user sees it.
@@ -116,16 +137,71 @@ impl Upstream {
         self.address(names.chain(rest.iter().copied()))
     }
 
+    fn budget(&self, is_for_files: bool) -> Budget {
+        Budget { is_for_files, token: git_oid(self.token.as_deref().unwrap_or_default().as_bytes()) }
+    }
+
+    /// One request, for a part of a file or to the API. Other hosts get no token, and have no rate limit.
     async fn get(&self, url: Url, range: Option<&Range<u64>>) -> Result<Response, Refusal> {
+        let budget = (url.origin() == self.base.origin()).then(|| self.budget(range.is_some()));
+        if let Some(pause) = budget.as_ref().and_then(|budget| self.memory.pause(budget)) {
+            return Err(self.limited(pause));
+        }
         let mut request = self.client.get(url).header(ACCEPT_ENCODING, "identity");
-        if let Some(token) = &self.token {
+        if let Some(token) = self.token.as_ref().filter(|_| budget.is_some()) {
             request = request.bearer_auth(token);
         }
         if let Some(range) = range {
             request = request.header(RANGE, format!("bytes={}-{}", range.start, range.end - 1));
         }
-        let response = request.send().await.map_err(|e| self.unreachable(&e))?;
-        if response.status().is_success() { Ok(response) } else { Err(self.refusal(&response)) }
+        let response = request.send().await.map_err(|e| self.unreachable(&e.without_url()))?;
+        match (response.status(), budget, asked_pause(response.headers())) {
+            (status, ..) if status.is_success() => Ok(response),
+            (StatusCode::TOO_MANY_REQUESTS, Some(budget), Some(pause)) => {
+                tracing::info!(
+                    host = self.host(),
+                    seconds = pause.as_secs(),
+                    "waiting for the end of a rate limit"
+                );
+                self.memory.start_pause(budget, pause);
+                Err(self.limited(pause))
+            }
+            _ => Err(self.refusal(&response)),
+        }
+    }
+
+    fn limited(&self, pause: Duration) -> Refusal {
+        let message = format!("{} limits requests for another {} s", self.host(), pause.as_secs() + 1);
+        Refusal { retry_after: Some(pause), is_limited: true, ..Refusal::busy(message) }
+    }
+
+    /// Asks the API, again if the Hub has trouble.
+    async fn ask(&self, url: &Url) -> Result<Response, Refusal> {
+        for pause in TROUBLE_PAUSES {
+            match self.get(url.clone(), None).await {
+                Err(refusal) if refusal.is_busy() && !refusal.is_limited => tokio::time::sleep(pause).await,
+                answered => return answered,
+            }
+        }
+        self.get(url.clone(), None).await
+    }
+
+    /// A page of a list, and the address of the next one.
+    async fn page(&self, url: &Url) -> Result<(Value, Option<Url>), Refusal> {
+        let began = tokio::time::Instant::now();
+        loop {
+            match self.ask(url).await {
+                Err(refusal) if refusal.is_busy() && began.elapsed() < PAGE_PATIENCE => {
+                    tokio::time::sleep(refusal.pause().unwrap_or_default()).await;
+                }
+                Err(refusal) => return Err(refusal),
+                Ok(response) => {
+                    let link = response.headers().get(LINK).and_then(|link| link.to_str().ok());
+                    let next = link.and_then(|link| next_page(link, url));
+                    return Ok((self.json(response).await?, next));
+                }
+            }
+        }
     }
 
     fn unreachable(&self, error: &reqwest::Error) -> Refusal {
@@ -141,13 +217,14 @@ impl Upstream {
         let code = header("x-error-code").and_then(Refusal::known_code);
         let status = response.status();
         if status == StatusCode::TOO_MANY_REQUESTS || status.is_server_error() {
-            let wait = header(RETRY_AFTER.as_str()).and_then(|seconds| seconds.parse().ok());
-            let message = format!("{} is overloaded ({status})", self.host());
-            let refusal = Refusal::new(StatusCode::SERVICE_UNAVAILABLE, message);
-            return Refusal { retry_after: wait.map(Duration::from_secs), ..refusal };
+            let refusal = Refusal::busy(format!("{} is overloaded ({status})", self.host()));
+            return Refusal { retry_after: asked_pause(response.headers()), ..refusal };
         }
         let said = header("x-error-message").unwrap_or_else(|| status.canonical_reason().unwrap_or_default());
-        Refusal { code, ..Refusal::new(status, format!("{} says: {said}", self.host())) }
+        // Clients recognize this by its text.
+        let message =
+            if said == DISABLED { said.to_owned() } else { format!("{} says: {said}", self.host()) };
+        Refusal { code, ..Refusal::new(status, message) }
     }
 
     async fn json(&self, response: Response) -> Result<Value, Refusal> {
@@ -168,7 +245,7 @@ impl Upstream {
     /// The commit that a revision means at the moment, and the description of the repository.
     pub(crate) async fn describe(&self, repo: &RepoId, revision: &str) -> Result<(String, Value), Refusal> {
         let _place = self.describing.acquire().await;
-        let response = self.get(self.api(repo, &["revision", revision]), None).await?;
+        let response = self.ask(&self.api(repo, &["revision", revision])).await?;
         let mut about = self.json(response).await?;
         let commit = about["sha"].as_str().filter(|commit| is_commit(commit)).map(str::to_owned);
         let commit = commit.ok_or_else(|| {
@@ -179,54 +256,74 @@ impl Upstream {
             ["siblings", "sha", "spaces", "_id"].iter().for_each(|key| drop(about.remove(*key)));
         }
         if about.to_string().len() > ABOUT_MAX {
-            about = json!({ "tags": about["tags"], "pipeline_tag": about["pipeline_tag"], "gated": about["gated"] });
+            about = json!({ "id": about["id"], "tags": about["tags"], "pipeline_tag": about["pipeline_tag"], "gated": about["gated"] });
         }
         Ok((commit, about))
     }
 
-    /// All files of a commit.
-    pub(crate) async fn files(&self, repo: &RepoId, commit: &str) -> Result<Vec<RepoFile>, Refusal> {
+    /// Fails unless this token may download from a repository. Everybody gets the description of a gated one.
+    pub(crate) async fn check_access(&self, repo: &RepoId) -> Result<(), Refusal> {
+        self.ask(&self.api(repo, &["auth-check"])).await.map(drop)
+    }
+
+    pub(crate) async fn answer(&self, question: &Question) -> Result<Value, Refusal> {
+        let url = match question {
+            Question::Refs { repo, with_prs } => {
+                let repo = RepoId::from_directory(repo.as_bytes()).ok_or_else(Refusal::no_page)?;
+                let mut url = self.api(&repo, &["refs"]);
+                url.set_query(with_prs.then_some("include_prs=1"));
+                url
+            }
+            Question::Organization(name) => {
+                RepoId::new(RepoKind::Model, name).ok_or_else(Refusal::no_page)?;
+                self.address(["api", "organizations", name, "overview"])
+            }
+        };
+        let _place = self.describing.acquire().await;
+        self.json(self.get(url, None).await?).await
+    }
+
+    fn invalid_list(&self) -> Refusal {
+        Refusal::new(StatusCode::BAD_GATEWAY, format!("{} sent an invalid list of files", self.host()))
+    }
+
+    /// All files of a commit. Fails if the list may be incomplete.
+    async fn files(&self, repo: &RepoId, commit: &str) -> Result<Vec<RepoFile>, Refusal> {
         let _place = self.listing.acquire().await;
         let mut url = self.api(repo, &["tree", commit]);
         url.query_pairs_mut().append_pair("recursive", "true");
         let mut files = Vec::new();
-        for _ in 0..PAGES_MAX {
-            let response = match self.get(url.clone(), None).await {
+        for number in 0..PAGES_MAX {
+            let (page, next) = match self.page(&url).await {
                 // Some mirrors do not know trees.
-                Err(refusal) if files.is_empty() && refusal.status.is_client_error() => {
+                Err(refusal) if number == 0 && refusal.status.is_client_error() && !refusal.is_busy() => {
                     return self.siblings(repo, commit).await.map_err(|_| refusal);
                 }
-                response => response?,
+                page => page?,
             };
-            let next = response.headers().get(LINK).and_then(|link| next_page(link.to_str().ok()?, &url));
-            let page = self.json(response).await?;
-            for entry in page.as_array().into_iter().flatten().filter(|entry| entry["type"] != "directory") {
-                files.push(file_of(entry, &entry["path"], &entry["oid"], &entry["lfs"]["oid"]).ok_or_else(
-                    || {
-                        let message = format!("{} sent an invalid list of files", self.host());
-                        Refusal::new(StatusCode::BAD_GATEWAY, message)
-                    },
-                )?);
+            let entries = page.as_array().ok_or_else(|| self.invalid_list())?;
+            for entry in entries.iter().filter(|entry| entry["type"] != "directory") {
+                let file = file_of(entry, &entry["path"], &entry["oid"], &entry["lfs"]["oid"]);
+                files.push(file.ok_or_else(|| self.invalid_list())?);
             }
             match next {
-                Some(next) => url = next,
-                None => break,
+                Some(next) if files.len() <= FILES_MAX => url = next,
+                Some(_) => break,
+                None => return Ok(files),
             }
         }
-        files.sort_by(|a, b| a.path.cmp(&b.path));
-        Ok(files)
+        Err(Refusal::new(StatusCode::BAD_GATEWAY, format!("{repo} has too many files to list them")))
     }
 
     /// The files as the description of the repository has them.
     async fn siblings(&self, repo: &RepoId, commit: &str) -> Result<Vec<RepoFile>, Refusal> {
         let mut url = self.api(repo, &["revision", commit]);
         url.query_pairs_mut().append_pair("blobs", "true");
-        let about = self.get(url, None).await?;
-        let about = self.json(about).await?;
-        let siblings = about["siblings"].as_array().into_iter().flatten();
+        let (about, _) = self.page(&url).await?;
+        let siblings = about["siblings"].as_array().ok_or_else(|| self.invalid_list())?.iter();
         let files =
             siblings.map(|file| file_of(file, &file["rfilename"], &file["blobId"], &file["lfs"]["sha256"]));
-        files.collect::<Option<_>>().ok_or_else(Refusal::no_page)
+        files.collect::<Option<_>>().ok_or_else(|| self.invalid_list())
     }
 
     /// Asks for a part of a file. Returns `false` with the whole file if the server ignores ranges.
@@ -239,14 +336,39 @@ impl Upstream {
     ) -> Result<(Response, bool), Refusal> {
         let kind = Some(repo.kind.plural()).filter(|_| repo.kind != RepoKind::Model);
         let names = kind.into_iter().chain(repo.name.split('/')).chain(["resolve", commit]);
-        let response = self.get(self.address(names.chain(path.split('/'))), Some(range)).await?;
+        let response = self.get_content(self.address(names.chain(path.split('/'))), range).await?;
         let is_part = response.status() == StatusCode::PARTIAL_CONTENT;
         Ok((response, is_part))
     }
 
+    /// The Hub redirects to a signed address. That serves all ranges until it expires, and they do not count for the rate limit.
+    async fn get_content(&self, url: Url, range: &Range<u64>) -> Result<Response, Refusal> {
+        let address = self.memory.address(self.budget(true), &url);
+        let mut expired = None;
+        loop {
+            let mut known = address.lock().await;
+            let Some(signed) = known.clone().filter(|signed| Some(signed) != expired.as_ref()) else {
+                *known = None;
+                let response = self.get(url, Some(range)).await?;
+                *known = Some(response.url().clone());
+                return Ok(response);
+            };
+            drop(known);
+            match self.get(signed.clone(), Some(range)).await {
+                // Or that server has failed. The Hub may name another one.
+                Err(refusal) if signed != url && expired.is_none() && !refusal.is_busy() => {
+                    expired = Some(signed)
+                }
+                answered => return answered,
+            }
+        }
+    }
+
     /// A commit with all its files.
     pub(crate) async fn tree(&self, repo: &RepoId, commit: &str, about: Value) -> Result<Tree, Refusal> {
-        Ok(Tree { files: self.files(repo, commit).await?, about: json!({ "info": about }) })
+        let mut files = self.files(repo, commit).await?;
+        files.sort_by(|a, b| a.path.cmp(&b.path));
+        Ok(Tree { files, about: json!({ "info": about }) })
     }
 }
 

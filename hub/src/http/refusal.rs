@@ -21,6 +21,8 @@ pub(crate) struct Refusal {
     pub(crate) retry_after: Option<Duration>,
     /// There was no connection to the upstream Hub.
     pub(crate) is_offline: bool,
+    /// The upstream Hub has named the time at which its rate limit ends.
+    pub(crate) is_limited: bool,
     /// Also send the message as a warning, because many programs hide errors or replace their text.
     pub(crate) is_shown: bool,
 }
@@ -28,7 +30,9 @@ pub(crate) struct Refusal {
 const README: &str = "README.md";
 
 /// What clients act on.
-const CODES: [&str; 4] = ["RepoNotFound", "RevisionNotFound", NO_ENTRY, GATED];
+const CODES: [&str; 5] = ["RepoNotFound", "RevisionNotFound", NO_ENTRY, GATED, "EgressLimitReached"];
+/// When clients should try again if nobody knows better.
+const BUSY_PAUSE: Duration = Duration::from_secs(5);
 
 impl Refusal {
     pub(crate) fn new(status: StatusCode, message: impl Into<String>) -> Self {
@@ -39,6 +43,7 @@ impl Refusal {
             commit: None,
             retry_after: None,
             is_offline: false,
+            is_limited: false,
             is_shown: false,
         }
     }
@@ -55,16 +60,33 @@ impl Refusal {
 
     /// Whether a later attempt may succeed.
     pub(crate) fn is_transient(&self) -> bool {
-        self.status == StatusCode::SERVICE_UNAVAILABLE
+        self.status == StatusCode::SERVICE_UNAVAILABLE || self.is_busy()
+    }
+
+    /// The upstream Hub is there, but cannot answer yet. This is the only status after which all clients try again.
+    pub(crate) fn busy(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::TOO_MANY_REQUESTS, message)
+    }
+
+    pub(crate) fn is_busy(&self) -> bool {
+        self.status == StatusCode::TOO_MANY_REQUESTS
+    }
+
+    /// What to tell a client about when to try again.
+    pub(crate) fn pause(&self) -> Option<Duration> {
+        self.retry_after.or(self.is_busy().then_some(BUSY_PAUSE))
     }
 
     pub(crate) fn is_full(&self) -> bool {
         self.status == StatusCode::INSUFFICIENT_STORAGE
     }
 
-    /// Whether the other Hub knows who asks and says no. Proxies send the same status, but no code.
+    /// Whether the other Hub knows who asks and says no. Proxies send the same statuses, but no code.
     pub(crate) fn is_final(&self) -> bool {
-        self.status == StatusCode::FORBIDDEN && self.code == Some(GATED)
+        matches!(
+            (self.status, self.code),
+            (StatusCode::FORBIDDEN, Some(GATED)) | (StatusCode::NOT_FOUND, Some("RepoNotFound"))
+        )
     }
 
     /// Whether a repository may exist for somebody else.
@@ -143,7 +165,7 @@ impl From<Error> for Refusal {
         match error.kind() {
             Kind::AccessDenied => {
                 let message = "only some users of this cluster may read this repository; if you have access to it on the Hub, \
-                               log in with `hf auth login`";
+                               set HF_TOKEN to your token";
                 Self { code: Some(GATED), ..Self::new(StatusCode::FORBIDDEN, message) }
             }
             kind if kind.is_transient() || kind == Kind::Fenced => {
@@ -152,6 +174,7 @@ impl From<Error> for Refusal {
             kind if kind.is_full() => {
                 Self::new(StatusCode::INSUFFICIENT_STORAGE, format!("the shared cache is full: {error}"))
             }
+            Kind::TooLarge => Self::new(StatusCode::PAYLOAD_TOO_LARGE, error.to_string()),
             Kind::NotPermitted => Self::new(StatusCode::FORBIDDEN, error.to_string()),
             Kind::Changed => Self::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
             Kind::ReadOnly => Self::new(StatusCode::FORBIDDEN, "this node may only read the shared cache"),

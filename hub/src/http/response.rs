@@ -30,7 +30,8 @@ pub(crate) fn json_response(status: StatusCode, answer: &Value) -> Response<HubB
 }
 
 pub(crate) fn refused(refusal: Refusal, is_known_user: bool) -> Response<HubBody> {
-    let Refusal { status, code, message, commit, retry_after, is_shown, .. } = refusal;
+    let retry_after = refusal.pause();
+    let Refusal { status, code, message, commit, is_shown, .. } = refusal;
     // Who is unknown may be somebody with more rights.
     let status =
         if status == StatusCode::FORBIDDEN && !is_known_user { StatusCode::UNAUTHORIZED } else { status };

@@ -62,6 +62,7 @@ pub(crate) enum Route {
         part: LargePart,
     },
     List(RepoKind),
+    Organization(String),
     WhoAmI,
     Harnesses,
     Telemetry,
@@ -98,6 +99,9 @@ impl Route {
                     _ => None,
                 }
             }
+            ["api", "organizations", name, "overview"] => {
+                RepoId::new(RepoKind::Model, name).map(|id| Self::Organization(id.name))
+            }
             ["api", "whoami-v2"] => Some(Self::WhoAmI),
             ["api", "agent-harnesses"] => Some(Self::Harnesses),
             ["api", "telemetry", ..] => Some(Self::Telemetry),
@@ -119,6 +123,7 @@ impl Route {
                 (!matches!(route, Self::PathsInfo { .. } | Self::Pull { .. })).then_some(route)
             }
             ["datasets", rest @ ..] => of_repo(RepoKind::Dataset, rest, Self::of_file),
+            ["kernels", rest @ ..] => of_repo(RepoKind::Kernel, rest, Self::of_file),
             ["spaces", rest @ ..] => of_repo(RepoKind::Space, rest, Self::of_file),
             rest => of_repo(RepoKind::Model, rest, Self::of_file),
         }

@@ -16,6 +16,7 @@ pub enum RepoKind {
     Model,
     Dataset,
     Space,
+    Kernel,
 }
 
 impl RepoKind {
@@ -25,11 +26,12 @@ impl RepoKind {
             Self::Model => "models",
             Self::Dataset => "datasets",
             Self::Space => "spaces",
+            Self::Kernel => "kernels",
         }
     }
 
     pub fn from_plural(text: &str) -> Option<Self> {
-        [Self::Model, Self::Dataset, Self::Space].into_iter().find(|kind| kind.plural() == text)
+        [Self::Model, Self::Dataset, Self::Space, Self::Kernel].into_iter().find(|kind| kind.plural() == text)
     }
 
     /// As clients send it, and as `hf cache ls` prints it.
@@ -114,16 +116,30 @@ impl fmt::Display for RepoAt {
 impl FromStr for RepoAt {
     type Err = String;
 
-    /// Also accepts `hf://` URLs, and `model/org/name` as `hf cache ls` prints it.
-    fn from_str(text: &str) -> Result<Self, String> {
+    /// Also accepts addresses from a browser, `hf://` URLs, names of directories in a cache, and `model/org/name` as
+    /// `hf cache ls` prints it.
+    fn from_str(typed: &str) -> Result<Self, String> {
         let wrong = || {
             format!(
-                "{text:?} is not a repository; use ORG/NAME, datasets/ORG/NAME or spaces/ORG/NAME, and add @REVISION for a \
-                 branch, tag or commit"
+                "{typed:?} is not a repository; use ORG/NAME, datasets/ORG/NAME or its address on the Hub, and add @REVISION for \
+                 a branch, tag or commit"
             )
         };
-        let (rest, is_url) = text.strip_prefix("hf://").map_or((text, false), |rest| (rest, true));
-        let (name, revision) = rest.split_once('@').map_or((rest, None), |(name, at)| (name, Some(at)));
+        let text = typed.trim_start_matches('\u{feff}').trim().trim_end_matches('/');
+        if let Some(id) = RepoId::from_directory(text.as_bytes()) {
+            return Ok(Self { id, revision: None });
+        }
+        let web = match text.split_once("://") {
+            Some(("http" | "https", address)) => Some(address.split_once('/').ok_or_else(wrong)?.1),
+            _ => ["huggingface.co/", "www.huggingface.co/", "hf.co/"]
+                .iter()
+                .find_map(|host| text.strip_prefix(host)),
+        };
+        let url = web.or_else(|| text.strip_prefix("hf://"));
+        let (name, revision) = match (web, url.unwrap_or(text)) {
+            (Some(path), _) => split_page(path.split(['?', '#']).next().unwrap_or_default()),
+            (None, rest) => rest.split_once('@').map_or((rest, None), |(name, at)| (name, Some(at))),
+        };
         let (kind, name) = match name.split_once('/') {
             Some((first, rest)) => match RepoKind::from_plural(first) {
                 Some(kind) => (kind, rest),
@@ -134,16 +150,25 @@ impl FromStr for RepoAt {
             None => (RepoKind::Model, name),
         };
         let id = RepoId::new(kind, name).ok_or_else(wrong)?;
-        let decode = |revision: &str| match is_url {
+        let decode = |revision: &str| match url {
             // Slashes are encoded there.
-            true => percent_decode_str(revision).decode_utf8().map(Into::into).map_err(|_| wrong()),
-            false => Ok(revision.to_owned()),
+            Some(_) => percent_decode_str(revision).decode_utf8().map(Into::into).map_err(|_| wrong()),
+            None => Ok(revision.to_owned()),
         };
         let revision = revision.map(decode).transpose()?;
         if revision.as_ref().is_some_and(|revision| split_path(revision).is_none()) {
             return Err(wrong());
         }
         Ok(Self { id, revision })
+    }
+}
+
+/// The repository and the revision in the path of a web page, or of a git remote.
+fn split_page(path: &str) -> (&str, Option<&str>) {
+    let pages = ["/tree/", "/blob/", "/resolve/", "/commit/"].iter().filter_map(|page| path.split_once(page));
+    match pages.min_by_key(|(name, _)| name.len()) {
+        Some((name, rest)) => (name, rest.split('/').next()),
+        None => (path.trim_end_matches('/').trim_end_matches(".git"), None),
     }
 }
 
@@ -199,7 +224,7 @@ mod tests {
             ".locks",
             "models--",
             "models--a--b--c",
-            "kernels--a--b",
+            "buckets--a--b",
             "models--a--..",
             "version.txt",
         ] {
@@ -216,6 +241,24 @@ mod tests {
             ("datasets/squad@v1.0", RepoKind::Dataset, "squad", Some("v1.0")),
             ("spaces/org/name", RepoKind::Space, "org/name", None),
             ("model/org/name", RepoKind::Model, "org/name", None),
+            ("kernels/org/name@v1", RepoKind::Kernel, "org/name", Some("v1")),
+            ("\u{feff} org/name/\r", RepoKind::Model, "org/name", None),
+            ("datasets--org--name/", RepoKind::Dataset, "org/name", None),
+            ("hf.co/org/name", RepoKind::Model, "org/name", None),
+            ("https://huggingface.co/org/name.git", RepoKind::Model, "org/name", None),
+            ("https://huggingface.co/org/name?library=vllm#usage", RepoKind::Model, "org/name", None),
+            (
+                "https://huggingface.co/datasets/org/name/tree/main/data",
+                RepoKind::Dataset,
+                "org/name",
+                Some("main"),
+            ),
+            (
+                "https://mirror/org/name/blob/refs%2Fpr%2F1/tree/x",
+                RepoKind::Model,
+                "org/name",
+                Some("refs/pr/1"),
+            ),
             ("model/name", RepoKind::Model, "model/name", None),
             ("hf://datasets/org/name@refs%2Fpr%2F1", RepoKind::Dataset, "org/name", Some("refs/pr/1")),
         ] {
@@ -233,8 +276,7 @@ mod tests {
             "datasets/",
             "hf://",
             "hf://org/name@%ff",
-            "models--org--name",
-            "https://huggingface.co/org/name",
+            "https://huggingface.co",
         ] {
             assert!(text.parse::<RepoAt>().unwrap_err().contains("datasets/ORG/NAME"), "{text}");
         }

@@ -95,6 +95,7 @@ impl Route {
             }
             _ if !post => None,
             ["datasets", rest @ ..] => of_repo(RepoKind::Dataset, rest, Self::of_git),
+            ["kernels", rest @ ..] => of_repo(RepoKind::Kernel, rest, Self::of_git),
             ["spaces", rest @ ..] => of_repo(RepoKind::Space, rest, Self::of_git),
             rest => of_repo(RepoKind::Model, rest, Self::of_git),
         }
