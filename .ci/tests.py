@@ -27,7 +27,7 @@ AT_ONCE = 3
 # Test programs that need the machine for themselves.
 ALONE = ["stall"]
 # Long ones first, so that they don't run on after all others.
-LONG = ["managed_crowd", "managed", "libraries", "managed_upkeep"]
+LONG = ["managed_crowd", "managed", "libraries", "managed_upkeep", "upstream", "bringing"]
 LONG += ["operations", "damage", "spine", "locks", "conformance", "fsx", "hf_client", "hub_endpoint", "clients", "register"]
 LONG += ["gateway", "consensus", "manual", "scripts", "large_dir", "names", "fence", "full_disk", "remove", "trash"]
 LONG += ["continues"]

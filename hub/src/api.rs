@@ -151,7 +151,7 @@ impl Hub {
             }
             Route::OllamaManifest { repo, tag } => {
                 let (repo, commit) = self.revision(asker, repo, DEFAULT_BRANCH).await?;
-                return self.ollama_manifest(&repo, &commit, &tag).await;
+                return self.ollama_manifest(&repo, &commit, &tag, asker).await;
             }
             Route::OllamaBlob { repo, name } => {
                 let (repo, commit) = self.revision(asker, repo, DEFAULT_BRANCH).await?;

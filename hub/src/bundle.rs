@@ -6,10 +6,11 @@
 //! manifest    what a bundle contains            verify   checks one without importing it
 //! part        tar files: layout and headers     import   adds one to a cache
 //! sums        hashes of blobs                   signature
-//! stream      input, output and checksums of parts
+//! stream      input and output of parts         download gets what to pack from a Hub
 //! ```
 
 mod create;
+mod download;
 mod import;
 mod manifest;
 mod part;
@@ -20,9 +21,11 @@ mod survey;
 mod verify;
 
 pub use create::{BundlePlan, blobs_of, parse_blobs};
+pub use download::{Downloader, Remote};
 pub use import::{BundleImport, RefChange};
 pub use manifest::{BundlePart, BundledFile, BundledRepo, Manifest};
 pub use signature::{BundleKey, BundleSigner, generate_key};
+pub use survey::Chosen;
 pub use verify::verify;
 
 use crate::layout::etag::hex;
@@ -51,9 +54,11 @@ pub struct Bundle {
 }
 
 fn read_file(path: &Path, max: u64) -> Result<Vec<u8>> {
-    let mut content = Vec::new();
-    File::open(path)?.take(max + 1).read_to_end(&mut content)?;
-    if content.len() as u64 > max { Err(Kind::TooLarge.into()) } else { Ok(content) }
+    let (file, mut content) = (File::open(path)?, Vec::new());
+    if file.metadata()?.len() > max || file.take(max + 1).read_to_end(&mut content)? as u64 > max {
+        return Err(Error::new(Kind::TooLarge, format!("it is larger than the limit of {} KiB", max >> 10)));
+    }
+    Ok(content)
 }
 
 impl Bundle {

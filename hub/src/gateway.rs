@@ -7,7 +7,7 @@ pub(crate) mod damaged;
 pub(crate) mod fetch;
 mod interest;
 pub(crate) mod message;
-mod pieces;
+pub(crate) mod pieces;
 pub(crate) mod relay;
 pub(crate) mod rules;
 pub(crate) mod service;

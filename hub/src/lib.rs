@@ -28,6 +28,7 @@ pub use cache::branches::Stay;
 pub use cache::cluster::stored::{
     MissingRepo, StoredRepo, hash_stored, is_pinned, missing_repos, stored_repos,
 };
+pub use cache::directory::found::FoundRepo;
 pub use cache::directory::import::{ImportOptions, Imported, PlainImport, Refused};
 pub use cache::directory::intake::Inbox;
 pub use cache::directory::verify::{StoredHash, Verification, Verified};

@@ -162,6 +162,7 @@ impl<'a> Push<'a> {
         tree: Tree,
     ) -> Result<(), Refusal> {
         let addition = Addition {
+            aliases: Vec::new(),
             commits: vec![NewCommit::complete(commit, tree)],
             refs: vec![(branch.to_owned(), commit.to_owned())],
             origin: Origin::new(CommitSource::Upload, self.user.map(|user| user.uid), now()),

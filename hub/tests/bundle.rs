@@ -2,7 +2,9 @@
 
 #![expect(clippy::unwrap_used, reason = "tests may panic")]
 
-use hfcache_hub::bundle::{Bundle, BundleImport, BundlePlan, BundleSigner, Manifest, generate_key, verify};
+use hfcache_hub::bundle::{
+    Bundle, BundleImport, BundlePlan, BundleSigner, Chosen, Manifest, generate_key, verify,
+};
 use hfcache_hub::{CommitSource, PlainCache, PlainRepo, RepoId, RepoKind};
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use serde_json::{Value, json};
@@ -110,7 +112,8 @@ fn fill(cache: &PlainCache) {
 }
 
 fn create(cache: &PlainCache, dir: &Path, part_max: Option<u64>) -> Manifest {
-    let plan = BundlePlan::new(cache, &[], &BTreeSet::new(), part_max, false).unwrap();
+    let plan =
+        BundlePlan::new(&Chosen::in_cache(cache, &[]).unwrap(), &BTreeSet::new(), part_max, false).unwrap();
     let done = AtomicU64::new(0);
     let bytes = plan.bytes();
     let manifest = plan
@@ -216,7 +219,8 @@ fn a_bundle_brings_everything_to_another_cache() {
     let before = tree(cluster.path());
     assert_eq!(import(&bundle, &cluster), Ok((0, 0)));
     assert!(tree(cluster.path()) == before, "a repeated import changes nothing");
-    let again = BundlePlan::new(&laptop, &[], &BTreeSet::new(), None, false).unwrap();
+    let again =
+        BundlePlan::new(&Chosen::in_cache(&laptop, &[]).unwrap(), &BTreeSet::new(), None, false).unwrap();
     assert!(
         again.write(&bundle, None, &|_| ()).unwrap_err().to_string().contains("choose an empty directory")
     );
@@ -379,7 +383,8 @@ fn damaged_and_incomplete_caches_are_noticed() {
     fill(&laptop);
     let tiny = repo(&laptop, "acme/tiny");
     fs::remove_file(tiny.dir().join("snapshots").join(OLD).join("pytorch_model.bin")).unwrap();
-    let plan = |partial| BundlePlan::new(&laptop, &[], &BTreeSet::new(), None, partial);
+    let plan =
+        |partial| BundlePlan::new(&Chosen::in_cache(&laptop, &[]).unwrap(), &BTreeSet::new(), None, partial);
     let refused = plan(false).err().unwrap().to_string();
     assert!(refused.contains("acme/tiny: 1 of 5 files") && refused.contains("--partial"), "{refused}");
     plan(true).unwrap().write(&bundle, None, &|_| ()).unwrap();
@@ -406,7 +411,8 @@ fn a_second_bundle_has_only_what_is_new() {
     let config = ("config.json", noise(7, 700));
     put(&repo(&laptop, "acme/tiny"), NEW, &[config, ("pytorch_model.bin", noise(3, 5 * MIB))]);
     put(&repo(&laptop, "acme/copy"), OLD, &[("model.bin", noise(3, 5 * MIB))]);
-    let second = BundlePlan::new(&laptop, &[], &first.blob_names(), None, false).unwrap();
+    let second =
+        BundlePlan::new(&Chosen::in_cache(&laptop, &[]).unwrap(), &first.blob_names(), None, false).unwrap();
     assert_eq!(second.bytes(), 700);
     second.write(&dir.at("second"), None, &|_| ()).unwrap();
     let refused = import(&dir.at("second"), &dir.cache("empty")).unwrap_err();
@@ -445,7 +451,8 @@ fn minisign_accepts_our_signatures_and_we_accept_its() {
     fill(&laptop);
     let (secret, key) = generate_key().unwrap();
     let signer = BundleSigner::new(&secret).unwrap();
-    let plan = BundlePlan::new(&laptop, &[], &BTreeSet::new(), None, false).unwrap();
+    let plan =
+        BundlePlan::new(&Chosen::in_cache(&laptop, &[]).unwrap(), &BTreeSet::new(), None, false).unwrap();
     plan.write(&bundle, Some(&signer), &|_| ()).unwrap();
     Bundle::open(&bundle).unwrap().check_signature(std::slice::from_ref(&key)).unwrap();
     let minisign = |args: &[&str]| Command::new("minisign").current_dir(&bundle).args(args).output();

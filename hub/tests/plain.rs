@@ -2,8 +2,8 @@
 //! the real clients.
 
 use hfcache_hub::{
-    Defect, ImportOptions, Imported, Pinned, PlainCache, PlainImport, PlainRepo, RepoAt, Verification,
-    Verified,
+    Defect, FoundRepo, ImportOptions, Imported, Pinned, PlainCache, PlainImport, PlainRepo, RepoAt,
+    Verification, Verified,
 };
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use std::collections::BTreeSet;
@@ -89,8 +89,10 @@ fn defects(verified: &Verified) -> Vec<(&str, Defect)> {
 }
 
 fn import(from: &PlainRepo, to: &PlainRepo, update_refs: bool) -> Imported {
-    let plan = PlainImport::plan(from, to).expect("read the source");
-    plan.run(ImportOptions { update_refs, complete: false }, &|_| ()).expect("import")
+    let plan = FoundRepo::in_folder(from.dir(), None)
+        .and_then(|from| PlainImport::plan(from, to))
+        .expect("read the source");
+    plan.run(ImportOptions { update_refs }, &|_| ()).expect("import")
 }
 
 fn read(repo: &PlainRepo, commit: &str, path: &str) -> String {

@@ -149,7 +149,8 @@ impl FromStr for JoinToken {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let text = text.trim();
+        // Editors add a byte order mark, and mail programs break long lines.
+        let text: String = text.chars().filter(|c| !c.is_whitespace() && *c != '\u{feff}').collect();
         let body = text.strip_prefix(PREFIX).ok_or_else(|| {
             bad(match text.starts_with("hfc") && text.contains('.') {
                 true => "it is for another version; use the same hfcache on both nodes",

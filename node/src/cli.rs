@@ -1,7 +1,7 @@
 //! The command line. Results go to stdout, messages and logs to stderr. docs/scripts.md lists the exit statuses.
 
 use crate::admin::client::RequestError;
-use crate::commands::cache::{evict, import, ls, pin, pull, rm, verify, wanted, warm};
+use crate::commands::cache::{alias, evict, import, ls, pin, pull, rm, verify, wanted, warm};
 use crate::commands::{
     allow, bundle, config, demo, disk, doctor, drain, env, fsck, init, join, leave, maintenance, managed,
     manual, meta, quota, rate, recover, remove, rotate_key, scrub, share, status, token, top, trash, why,
@@ -50,8 +50,10 @@ enum Command {
     Wanted(wanted::WantedCommand),
     /// Find damaged and missing files in the cache
     Verify(verify::VerifyCommand),
-    /// Copy an existing cache into this one
+    /// Copy an existing cache, or a folder with a model, into this cache
     Import(import::ImportCommand),
+    /// List or change other names of repositories
+    Alias(alias::AliasCommand),
     /// Remove repositories or revisions from the cache
     Rm(rm::RmCommand),
     /// Protect repositories or revisions from `hfcache evict`
@@ -168,6 +170,7 @@ impl Cli {
             Command::Warm(c) => c.run(),
             Command::Wanted(c) => c.run(),
             Command::Verify(c) => c.run(),
+            Command::Alias(c) => c.run(),
             Command::Import(c) => c.run(),
             Command::Rm(c) => c.run(),
             Command::Pin(c) => c.run(),

@@ -36,6 +36,7 @@ mod run;
 mod running;
 mod socket;
 mod terminal;
+mod typed;
 mod units;
 mod web;
 mod world;

@@ -9,6 +9,10 @@ use time::format_description::well_known::Rfc3339;
 /// Parses `4096`, `10GiB`, `1.5T` or `500 MB`. `MB` means a power of 1000; `M` and `MiB` mean a power of 1024.
 pub fn parse_size(text: &str) -> Result<u64, String> {
     let wrong = || format!("{text:?} is not a valid size; use 4096, 500MB, 10GiB or 1.5TiB");
+    if text.contains(',') {
+        return Err(format!("{text:?} has a comma, which could mean two things; write 1.5TiB or 1500GB"));
+    }
+    let text = text.trim();
     let split = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let (number, unit) = (text[..split].trim(), text[split..].trim().to_ascii_lowercase());
     let (base, power) = match unit.as_str() {
@@ -56,26 +60,27 @@ pub fn list(items: impl IntoIterator<Item: Display>) -> String {
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
 }
 
-/// Parses `90s`, `30m`, `24h`, `7d`.
-pub fn parse_span(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("{text:?} is not a valid duration; use 90s, 30m, 24h or 7d");
-    let unit = text.chars().last().ok_or_else(wrong)?;
-    let seconds = match unit {
-        's' => 1,
-        'm' => 60,
-        'h' => 3_600,
-        'd' => 86_400,
-        _ => return Err(wrong()),
-    };
-    let digits = &text[..text.len() - 1];
-    if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
-        return Err(wrong());
+/// Parses `90s`, `1h30m`, `1.5h`, `7 days`, `1w`, `1y`, and Slurm's `02:00:00` and `1-12:00:00`.
+pub fn parse_span(typed: &str) -> Result<Duration, String> {
+    let wrong = || format!("{typed:?} is not a valid duration; use 90s, 30m, 1h30m or 7d");
+    let text = typed.trim();
+    if text.strip_suffix('M').is_some_and(|number| number.trim().parse::<f64>().is_ok()) {
+        return Err(format!("{typed:?} could mean minutes or months; write min or mo"));
     }
-    let count: u64 = digits.parse().map_err(|_| wrong())?;
-    match count.checked_mul(seconds) {
-        Some(0) => Err("the minimum is 1s".into()),
-        Some(s) if s <= 3_650 * 86_400 => Ok(Duration::from_secs(s)),
-        _ => Err(format!("{text} is too long; the maximum is 3650d")),
+    if text.matches(':').count() == 1 {
+        return Err(format!("{typed:?} could mean hours or minutes; write 02:30:00 or 2h30m"));
+    }
+    let text = match text.split_once('-').filter(|(_, clock)| clock.contains(':')) {
+        Some((days, clock)) => format!("{days}d {clock}"),
+        None => text.to_lowercase(),
+    };
+    let span: jiff::Span = text.parse().map_err(|_| wrong())?;
+    // Months and years are as long as from the start of a year that is no leap year.
+    let duration = span.to_duration(jiff::civil::date(2001, 1, 1)).map_err(|_| wrong())?;
+    match u64::try_from(duration.as_secs()).map_err(|_| wrong())? {
+        0 => Err("the minimum is 1s".into()),
+        seconds if seconds <= 3_650 * 86_400 => Ok(Duration::from_secs(seconds)),
+        _ => Err(format!("{typed} is too long; the maximum is 3650d")),
     }
 }
 
@@ -154,8 +159,24 @@ mod tests {
     fn spans() {
         assert_eq!(parse_span("24h"), Ok(Duration::from_secs(86_400)));
         assert_eq!(parse_span("1s"), Ok(Duration::from_secs(1)));
-        for bad in ["", "h", "24", "-1h", "1.5h", "0s", "99999d", "24 h", "1w", "18446744073709551615d", "5µ"]
-        {
+        for (text, hours) in [
+            ("1h30m", 1.5),
+            ("1.5h", 1.5),
+            ("90min", 1.5),
+            ("7 days", 168.0),
+            ("7D", 168.0),
+            ("1w", 168.0),
+            ("1y", 8_760.0),
+            ("02:00:00", 2.0),
+            ("1-12:00:00", 36.0),
+        ] {
+            assert_eq!(parse_span(text), Ok(Duration::from_secs_f64(hours * 3_600.0)), "{text}");
+        }
+        assert!(
+            parse_span("1M").unwrap_err().contains("months")
+                && parse_size("1,5T").unwrap_err().contains("comma")
+        );
+        for bad in ["", "h", "24", "-1h", "1h ago", "2:30", "0s", "99999d", "18446744073709551615d", "5µ"] {
             assert!(parse_span(bad).is_err(), "{bad}");
         }
     }

@@ -63,8 +63,16 @@ impl Site {
         self.wait_ready(options.contains("--upstream"));
     }
 
+    /// Changes a setting of all nodes, and restarts them.
+    pub fn configure(&self, setting: &str, has_gateway: bool) {
+        for machine in &self.machines {
+            machine.ok(&format!("hfcache config set {setting}; systemctl restart hfcache; ls /hf/hub"));
+        }
+        self.wait_ready(has_gateway);
+    }
+
     /// Waits until the cluster is healthy, and all nodes know whether it has a gateway.
-    pub fn wait_ready(&self, has_gateway: bool) {
+    fn wait_ready(&self, has_gateway: bool) {
         for node in 0..self.machines.len() {
             wait::until("the cluster is ready", Duration::from_secs(120), || {
                 let root = self.login("root", node);

@@ -25,15 +25,11 @@ fn libraries_load_by_name(pins: Pins) {
     assert_eq!(alice.stored_at_home(), "");
 
     let root = site.login("root", 0);
-    root.outside(pins).ok(&format!(
-        "for repo in {REPOS}; do \
-           case $repo in datasets/*) hf download --repo-type dataset ${{repo#*/}};; *) hf download $repo;; esac; done"
-    ));
     root.ok(&format!(
-        "hfcache bundle keygen -o my.key; hfcache bundle create {REPOS} --cache .cache/huggingface/hub --sign my.key -o bundle
-         hfcache rm {REPOS} --yes; hfcache config set hub.upstream=; systemctl restart hfcache"
+        "hfcache bundle keygen -o my.key; HF_ENDPOINT=$HUB hfcache bundle create {REPOS} --download --sign my.key -o bundle
+         hfcache rm {REPOS} --yes"
     ));
-    site.wait_ready(false);
+    site.configure("hub.upstream=", false);
     root.ok("hfcache bundle import bundle --key my.pub");
     let bob = site.login("bob", 1).job(pins);
     assert_eq!(bob.json(LOAD), wanted, "air-gapped, after a bundle");

@@ -298,10 +298,7 @@ fn one_line_loads_any_model() {
         return;
     };
     site.start("--managed --upstream $HUB");
-    for node in 0..3 {
-        site.machine(node).ok("hfcache config set hub.recheck=1s; systemctl restart hfcache; ls /hf/hub");
-    }
-    site.wait_ready(true);
+    site.configure("hub.recheck=1s", true);
     let mut checks = Checks::default();
     checks.run_each(&site, CHECKS);
     checks.finish();
@@ -318,6 +315,8 @@ fn the_crate_hf_hub_loads_from_the_mount() {
     site.start("--managed --upstream $HUB");
     let (bob, program) = (site.login("bob", 0).after("eval \"$(hfcache env)\""), hf::hub_user().display());
     for version in ["older", "newer"] {
+        // It takes a lock before it asks for a missing file.
+        bob.ok(&format!("hfcache pull acme/{version}"));
         let got = bob.json(&format!("{program} {version} acme/{version} config.json model.bin"));
         assert_eq!(got["files"]["model.bin"], WEIGHTS.sha256());
     }

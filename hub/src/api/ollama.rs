@@ -2,11 +2,13 @@
 //! quantization, as on the Hub.
 
 use super::Hub;
+use super::files::Located;
 use crate::cache::cluster::HeldRepo;
 use crate::http::connection::Asker;
 use crate::http::refusal::Refusal;
 use crate::http::response::{Answered, HubBody, json_response, value};
 use crate::layout::etag::hex;
+use crate::layout::paths::split_last;
 use crate::layout::repo_id::is_hex;
 use crate::layout::tree::{RepoFile, Tree};
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
@@ -21,20 +23,36 @@ const DEFAULT_QUANTIZATION: &str = "Q4_K_M";
 const SETTINGS: [(&str, &str); 3] = [("template", "template"), ("system", "system"), ("params", "params")];
 const SETTING_MAX: u64 = 1 << 20;
 
-/// The GGUF file that a tag means. Ollama cannot load a model that is split into several.
+/// Whether the name of a GGUF file ends with this quantization, or is this name.
+fn is_named(file: &RepoFile, tag: &str) -> bool {
+    let (name, tag) = (split_last(&file.path).1.to_lowercase(), tag.to_lowercase());
+    let before = name.trim_end_matches(".gguf").strip_suffix(tag.trim_end_matches(".gguf"));
+    before.is_some_and(|before| before.is_empty() || before.ends_with(['-', '.', '_']))
+}
+
+/// Models, or the projectors of vision models. Ollama cannot load a file that is split into several.
+fn ggufs(tree: &Tree, projectors: bool) -> impl Iterator<Item = &RepoFile> {
+    tree.files.iter().filter(move |file| {
+        let path = file.path.to_lowercase();
+        file.sha256.is_some()
+            && path.ends_with(".gguf")
+            && !path.contains("-of-")
+            && path.contains("mmproj") == projectors
+    })
+}
+
+/// The model that a tag means.
 fn choose<'a>(tree: &'a Tree, tag: &str) -> Option<&'a RepoFile> {
-    let is_whole =
-        |file: &&RepoFile| file.path.to_lowercase().ends_with(".gguf") && !file.path.contains("-of-");
-    let models: Vec<&RepoFile> =
-        tree.files.iter().filter(is_whole).filter(|file| file.sha256.is_some()).collect();
-    let named = |tag: &str| {
-        let tag = tag.to_lowercase();
-        models.iter().find(|file| file.path.to_lowercase().contains(&tag)).copied()
-    };
+    let named = |tag| ggufs(tree, false).find(|file| is_named(file, tag));
     match tag {
-        "latest" => named(DEFAULT_QUANTIZATION).or_else(|| models.first().copied()),
+        "latest" => named(DEFAULT_QUANTIZATION).or_else(|| ggufs(tree, false).next()),
         tag => named(tag),
     }
+}
+
+fn projector<'a>(tree: &'a Tree, tag: &str) -> Option<&'a RepoFile> {
+    let named = |tag| ggufs(tree, true).find(|file| is_named(file, tag));
+    named(tag).or_else(|| named("F16")).or_else(|| ggufs(tree, true).next())
 }
 
 /// Describes the model to Ollama, which reads everything else from the GGUF file.
@@ -71,14 +89,32 @@ fn layer(kind: &str, sha256: &str, size: u64) -> Value {
 
 impl Hub {
     /// The list of layers.
-    pub(crate) async fn ollama_manifest(&self, repo: &HeldRepo, commit: &str, tag: &str) -> Answered {
+    pub(crate) async fn ollama_manifest(
+        &self,
+        repo: &HeldRepo,
+        commit: &str,
+        tag: &str,
+        asker: Asker<'_>,
+    ) -> Answered {
         let tree = choices(repo, commit).await?;
         let model =
             choose(&tree, tag).ok_or_else(|| Refusal::no_entry(&repo.id, &format!("GGUF file for {tag}")))?;
         let config = config(model);
         let mut layers =
             vec![layer("ollama.image.model", model.sha256.as_deref().unwrap_or_default(), model.size)];
+        if let Some(file) = projector(&tree, tag) {
+            layers.push(layer(
+                "ollama.image.projector",
+                file.sha256.as_deref().unwrap_or_default(),
+                file.size,
+            ));
+        }
         for (path, kind) in SETTINGS {
+            if tree.file(path).is_some_and(|file| file.size <= SETTING_MAX)
+                && let Located::Upstream(relay) = self.locate(repo, commit, path, asker).await?
+            {
+                relay.gateways.store(&relay.file, relay.token.as_ref()).await?;
+            }
             if let Some(content) = self.setting(repo, commit, path).await? {
                 layers.push(layer(&format!("ollama.image.{kind}"), &sha256(&content), content.len() as u64));
             }
@@ -151,6 +187,12 @@ mod tests {
         let chosen = |tag: &str| choose(&tree, tag).map(|file| file.path.as_str());
         assert_eq!((chosen("latest"), chosen("q4_k_m")), (Some(names[1]), Some(names[1])));
         assert_eq!((chosen("F16"), chosen("Q8_0"), chosen("Q2_K")), (Some(names[0]), None, None));
+        let others = ["M-BF16.gguf", "mmproj-vis-f16.gguf", "vis-f16.gguf", "vis.IQ4_K.gguf"];
+        let vision = Tree { files: others.map(file).to_vec(), ..Tree::default() };
+        let found = ["F16", "latest", "vis-f16.gguf", "Q4_K"]
+            .map(|tag| choose(&vision, tag).map(|file| file.path.as_str()));
+        assert_eq!(found, [Some(others[2]), Some(others[0]), Some(others[2]), None]);
+        assert_eq!((projector(&vision, "latest"), projector(&tree, "F16")), (Some(&vision.files[1]), None));
         let without = Tree { files: vec![file(names[0])], ..Tree::default() };
         assert_eq!(choose(&without, "latest").map(|file| file.path.as_str()), Some(names[0]));
     }

@@ -7,6 +7,7 @@ use super::part::{
 use super::signature::BundleSigner;
 use super::stream::write_part;
 use super::sums::BlobSums;
+use super::survey::Chosen;
 use super::survey::Survey;
 use super::verify::check_part;
 use super::{BundleProgress, MANIFEST, SIGNATURE, explain_full, require_space};
@@ -15,7 +16,7 @@ use crate::cache::directory::hashing::open;
 use crate::cache::directory::sync::{create_dirs, sync_dir};
 use crate::cache::directory::wait;
 use crate::http::describe::date;
-use crate::layout::repo_id::{RepoAt, is_hex};
+use crate::layout::repo_id::is_hex;
 use hfcache_base::error::Context;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::{Error, Kind, Result};
@@ -49,7 +50,7 @@ pub fn parse_blobs(text: &str) -> Result<BTreeSet<String>> {
             Err(Error::new(Kind::Invalid, what))
         }
     };
-    text.lines().enumerate().map(blob).collect()
+    text.lines().map(str::trim).enumerate().filter(|(_, line)| !line.is_empty()).map(blob).collect()
 }
 
 /// A bundle that can be written.
@@ -59,11 +60,10 @@ pub struct BundlePlan {
 }
 
 impl BundlePlan {
-    /// Packs these repositories, or all if there are none, without blobs that the other side has. `part_max` limits the
-    /// size of files. `partial` accepts commits of which files are missing.
+    /// Packs what was chosen, without blobs that the other side has. `part_max` limits the size of files. `partial` accepts commits of
+    /// which files are missing.
     pub fn new(
-        cache: &PlainCache,
-        wanted: &[RepoAt],
+        chosen: &Chosen,
         have: &BTreeSet<String>,
         part_max: Option<u64>,
         partial: bool,
@@ -71,7 +71,7 @@ impl BundlePlan {
         if part_max.is_some_and(|max| max < PART_MIN) {
             return Err(Error::new(Kind::Invalid, "parts must have at least 1 MiB"));
         }
-        let survey = Survey::new(cache, wanted, partial)?;
+        let survey = Survey::new(chosen, partial)?;
         let blobs = survey.order.iter().filter(|etag| !have.contains(*etag));
         let blobs = blobs.filter_map(|etag| Some((etag.as_str(), survey.sources.get(etag)?.size)));
         let parts = plan_parts(blobs, part_max);

@@ -100,7 +100,7 @@ impl<'a> BundleImport<'a> {
         let (mut repos, mut jobs, mut refs) = (Vec::new(), Vec::new(), Vec::new());
         let (mut seen, mut absent, mut elsewhere) = (HashSet::new(), Vec::new(), None);
         for bundled in &manifest.repositories {
-            let repo = cache.repo(bundled.id()?);
+            let repo = cache.find(&bundled.id()?)?;
             for file in bundled.present() {
                 let etag = file.etag();
                 let Some(facts) = blobs.get(etag) else { continue };
@@ -180,11 +180,17 @@ impl<'a> BundleImport<'a> {
                         .map(|file| (file.path.clone(), file.etag().to_owned()))
                         .collect(),
                     absent: bundled.absent.clone(),
+                    unchecked: bundled.unchecked.unwrap_or(0),
                 });
             let changes: Vec<&mut RefChange> =
                 self.refs.iter_mut().filter(|change| change.repository == name && !change.kept).collect();
             let refs = changes.iter().map(|change| (change.name.clone(), change.new.clone())).collect();
-            let addition = Addition { commits: commits.collect(), refs, origin: origin(source.clone()) };
+            let mut aliases = Vec::new();
+            for (_, bundled) in self.repos.iter().filter(|(repo, _)| repo.id == *id) {
+                aliases.extend(bundled.alias_ids()?.into_iter().chain([bundled.id()?]));
+            }
+            let addition =
+                Addition { commits: commits.collect(), refs, aliases, origin: origin(source.clone()) };
             let stayed = intake.finish(&addition).doing(|| name.clone())?;
             for change in changes {
                 change.reason = stayed.get(&change.name).copied();

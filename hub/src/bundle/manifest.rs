@@ -51,6 +51,12 @@ pub struct BundledRepo {
     /// Files that clients have asked for and that do not exist.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub absent: Vec<String>,
+    /// Other names of the repository.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub aliases: Vec<String>,
+    /// How many files had no hash from their publisher.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unchecked: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -135,6 +141,13 @@ impl BundledRepo {
             .ok_or_else(|| wrong(format!("{:?} is not the name of a repository", self.name)))
     }
 
+    pub(super) fn alias_ids(&self) -> Result<Vec<RepoId>> {
+        let id = |name: &String| {
+            RepoId::new(self.kind, name).ok_or_else(|| wrong(format!("{name:?} is not an alias")))
+        };
+        self.aliases.iter().map(id).collect()
+    }
+
     /// The complete list of files, for `trees/COMMIT.json`.
     pub(super) fn tree(&self) -> Option<Tree> {
         let file = |file: &BundledFile| RepoFile {
@@ -154,6 +167,7 @@ impl BundledRepo {
 
     fn check(&self) -> Result<()> {
         let name = self.id()?.name;
+        self.alias_ids()?;
         if !is_commit(&self.commit) {
             return Err(wrong(format!("{:?} is not a commit", self.commit)));
         }
@@ -185,6 +199,7 @@ impl Manifest {
         struct Version {
             format_version: u32,
         }
+        let json = json.strip_prefix("\u{feff}".as_bytes()).unwrap_or(json);
         let version: Version = serde_json::from_slice(json).map_err(wrong)?;
         if version.format_version != FORMAT_VERSION {
             let what = format!(

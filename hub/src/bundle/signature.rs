@@ -2,7 +2,7 @@
 
 use super::Bundle;
 use hfcache_base::{Error, Kind, Result};
-use minisign::{KeyPair, PublicKey, PublicKeyBox, SecretKey, SecretKeyBox, SignatureBox};
+use minisign::{KeyPair, PublicKey, SecretKey, SecretKeyBox, SignatureBox};
 use std::fmt;
 use std::io::Cursor;
 use std::str::FromStr;
@@ -18,6 +18,11 @@ fn invalid(what: impl Into<String>) -> Error {
     Error::new(Kind::Invalid, what.into())
 }
 
+/// Without the spaces and empty lines that editors and mail programs add.
+fn lines(text: &str) -> impl Iterator<Item = &str> {
+    text.lines().map(str::trim).filter(|line| !line.is_empty())
+}
+
 /// Creates a key without a password: the content of its secret file, and its public key.
 pub fn generate_key() -> Result<(String, BundleKey)> {
     let failed = |e| Error::new(Kind::Internal, "create a key").with_source(e);
@@ -31,10 +36,7 @@ impl FromStr for BundleKey {
 
     /// Parses a public key as text, or the content of its file.
     fn from_str(text: &str) -> Result<Self> {
-        let key = match text.trim().lines().count() {
-            1 => PublicKey::from_base64(text.trim()),
-            _ => PublicKeyBox::from_string(text).and_then(PublicKeyBox::into_public_key),
-        };
+        let key = PublicKey::from_base64(lines(text).last().unwrap_or_default());
         key.map(Self).map_err(|_| invalid("this is not a public key of minisign, which starts with RW"))
     }
 }
@@ -55,7 +57,8 @@ impl BundleKey {
 impl BundleSigner {
     /// Reads the content of a secret key's file. Asks for the password if it has one.
     pub fn new(text: &str) -> Result<Self> {
-        let secret = || SecretKeyBox::from_string(text);
+        let text = lines(text).collect::<Vec<_>>().join("\n");
+        let secret = || SecretKeyBox::from_string(&text);
         let key = match secret().and_then(SecretKeyBox::into_unencrypted_secret_key) {
             Ok(key) => Ok(key),
             Err(_) => secret().and_then(|secret| secret.into_secret_key(None)),

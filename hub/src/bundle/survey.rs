@@ -1,15 +1,16 @@
 //! What a new bundle should contain: looks up revisions in a cache and describes them.
 
 use super::manifest::{BundledFile, BundledRepo};
-use crate::cache::directory::hashing::open;
-use crate::cache::directory::{PlainCache, PlainRepo, wait};
-use crate::cache::scan::CachedFile;
+use crate::cache::directory::PlainCache;
+use crate::cache::directory::found::{Content, FoundCommit, FoundRepo};
+use crate::cache::directory::hashing::{guess, hash, open, require_inside};
 use crate::layout::repo_id::RepoAt;
+use crate::layout::revision::{find_commit, ref_names};
 use crate::layout::tree::RepoFile;
 use hfcache_base::error::Context;
 use hfcache_base::{Error, Kind, Result};
 use serde_json::Value;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::Read;
 use std::path::PathBuf;
 
@@ -38,46 +39,77 @@ fn not_found(what: String) -> Error {
     Error::new(Kind::NotFound, what)
 }
 
-/// The commit of a revision, or of the default branch.
-fn resolve(repo: &PlainRepo, at: &RepoAt) -> Result<String> {
-    let revision = at.revision.as_deref().unwrap_or("main");
-    if let Some(commit) = repo.commit(revision)? {
-        return Ok(commit);
-    }
-    let branches = repo.refs()?.into_iter().map(|(name, _)| name);
-    let known: Vec<String> = branches.chain(repo.commits()?).collect();
-    Err(not_found(match known.is_empty() {
-        true => format!("{} is not in the cache", at.id),
-        false => format!("{} has no revision {revision} here; choose one of {}", at.id, known.join(", ")),
-    }))
-}
+/// Repositories with the commits to pack.
+#[derive(Default)]
+pub struct Chosen(Vec<(FoundRepo, BTreeSet<String>)>);
 
-/// The commits to pack, each once.
-fn selected(cache: &PlainCache, wanted: &[RepoAt]) -> Result<Vec<(PlainRepo, String)>> {
-    let mut found: Vec<(PlainRepo, String)> = Vec::new();
-    for at in wanted {
-        let repo = cache.repo(at.id.clone());
-        let commit = resolve(&repo, at)?;
-        if !found.iter().any(|(other, old)| (&other.id, old) == (&repo.id, &commit)) {
-            found.push((repo, commit));
+impl Chosen {
+    /// These revisions, or with none everything.
+    pub fn in_cache(cache: &PlainCache, wanted: &[RepoAt]) -> Result<Self> {
+        let (mut chosen, aliases) = (Self::default(), cache.aliases()?);
+        for repo in if wanted.is_empty() { cache.repos()? } else { Vec::new() } {
+            chosen.add_all(FoundRepo::in_cache(cache, &repo.id, &aliases).doing(|| repo.id.to_string())?);
         }
+        for at in wanted {
+            let repo = cache.find(&at.id)?;
+            if !repo.dir().is_dir() {
+                return Err(not_found(format!("{} is not in the cache; --download gets it", at.id)));
+            }
+            if chosen.0.iter().all(|(other, _)| other.id != repo.id) {
+                chosen.0.push((
+                    FoundRepo::in_cache(cache, &repo.id, &aliases).doing(|| at.to_string())?,
+                    BTreeSet::new(),
+                ));
+            }
+            for (found, commits) in chosen.0.iter_mut().filter(|(found, _)| found.id == repo.id) {
+                commits.insert(resolve(found, at)?);
+            }
+        }
+        if chosen.0.iter().all(|(_, commits)| commits.is_empty()) {
+            return Err(not_found(format!("there are no repositories in {}", cache.path().display())));
+        }
+        Ok(chosen)
     }
-    Ok(found)
-}
 
-/// All branches and tags of all repositories, and all commits of repositories without any.
-fn everything(cache: &PlainCache) -> Result<Vec<(PlainRepo, String)>> {
-    let mut found = Vec::new();
-    for repo in cache.repos()? {
-        let mut commits: Vec<String> = repo.refs()?.into_iter().map(|(_, commit)| commit).collect();
+    /// Adds all branches and tags of a repository, or all commits if it has none.
+    pub fn add_all(&mut self, repo: FoundRepo) {
+        let mut commits: BTreeSet<String> = repo.refs.iter().map(|(_, commit)| commit.clone()).collect();
         if commits.is_empty() {
-            commits = repo.commits()?;
+            commits = repo.commits.iter().map(|found| found.commit.clone()).collect();
         }
-        commits.sort();
-        commits.dedup();
-        found.extend(commits.into_iter().map(|commit| (repo.clone(), commit)));
+        self.0.push((repo, commits));
     }
-    Ok(found)
+
+    /// See [`FoundRepo::assume_complete`].
+    pub fn assume_complete(&mut self) {
+        self.0.iter_mut().for_each(|(repo, _)| repo.assume_complete());
+    }
+
+    /// Files that do not belong to their repositories.
+    pub fn skipped(&self) -> Vec<String> {
+        self.0
+            .iter()
+            .flat_map(|(repo, _)| repo.skipped.iter().map(|path| format!("{path} of {}", repo.id)))
+            .collect()
+    }
+}
+
+/// The commit of a revision, or of the default branch.
+fn resolve(repo: &FoundRepo, at: &RepoAt) -> Result<String> {
+    let revision = at.revision.as_deref().unwrap_or("main");
+    let commits = || repo.commits.iter().map(|found| found.commit.as_str());
+    let of_ref = |name| repo.refs.iter().find(|(other, _)| other == name).map(|(_, commit)| commit.as_str());
+    let commit = ref_names(revision)
+        .into_iter()
+        .find_map(of_ref)
+        .or_else(|| commits().find(|commit| *commit == revision));
+    commit.or_else(|| find_commit(revision, commits())).map(str::to_owned).ok_or_else(|| {
+        let known: Vec<&str> = repo.refs.iter().map(|(name, _)| name.as_str()).chain(commits()).collect();
+        not_found(match known.is_empty() {
+            true => format!("{} is not in the cache", at.id),
+            false => format!("{} has no revision {revision} here; choose one of {}", at.id, known.join(", ")),
+        })
+    })
 }
 
 /// The license in the header of a model card.
@@ -87,44 +119,54 @@ fn license(card: &str) -> Option<String> {
     Some(license.trim().trim_matches(['"', '\'']).to_owned()).filter(|license| !license.is_empty())
 }
 
-/// A file of which only the cache knows.
-fn described(file: &CachedFile) -> Option<RepoFile> {
-    Some(RepoFile::of_blob(file.path.clone(), file.etag.clone()?, file.size))
+/// A file that is in no list.
+fn described(repo: &FoundRepo, path: &str, content: &Content) -> Result<RepoFile> {
+    let etag = match &content.etag {
+        Some(etag) => etag.clone(),
+        None => {
+            let file = open(&content.place)?;
+            require_inside(&file, &repo.dir)?;
+            hash(&file, guess(&file)?, &|_| ())?
+        }
+    };
+    Ok(RepoFile::of_blob(path.to_owned(), etag, content.size))
 }
 
 impl Survey {
-    /// Nothing wanted means everything.
-    pub(super) fn new(cache: &PlainCache, wanted: &[RepoAt], partial: bool) -> Result<Self> {
-        let commits = if wanted.is_empty() { everything(cache)? } else { selected(cache, wanted)? };
-        if commits.is_empty() {
-            return Err(not_found(format!("there are no repositories in {}", cache.path().display())));
-        }
+    pub(super) fn new(chosen: &Chosen, partial: bool) -> Result<Self> {
         let mut survey = Self::default();
-        for (repo, commit) in commits {
-            survey.add(&repo, commit, partial).doing(|| repo.id.to_string())?;
+        for (repo, commits) in &chosen.0 {
+            for commit in commits {
+                let nothing = FoundCommit { commit: commit.clone(), ..FoundCommit::default() };
+                let found = repo.commits.iter().find(|found| found.commit == *commit).unwrap_or(&nothing);
+                survey.add(repo, found, partial).doing(|| repo.id.to_string())?;
+            }
         }
         Ok(survey)
     }
 
-    fn add(&mut self, repo: &PlainRepo, commit: String, partial: bool) -> Result<()> {
-        let refs = repo.refs()?.into_iter().filter(|(_, at)| *at == commit).map(|(name, _)| name).collect();
-        let held = repo.files(&commit)?;
-        let tree = wait(repo.repo.tree(&commit))?;
-        let card = held.iter().find(|file| file.path == "README.md");
-        let card = card.map(read_start).transpose()?.unwrap_or_default();
-        let about = tree.as_ref().map(|tree| tree.about.clone()).unwrap_or_default();
-        let complete_list = tree.is_some();
-        let unknown = |file: &CachedFile| {
-            not_found(format!("the hash of {} is unknown; download the repository again", file.path))
-        };
-        let listed = match tree {
+    fn add(&mut self, repo: &FoundRepo, found: &FoundCommit, partial: bool) -> Result<()> {
+        let refs =
+            repo.refs.iter().filter(|(_, at)| *at == found.commit).map(|(name, _)| name.clone()).collect();
+        let mut held = BTreeMap::new();
+        for (path, content) in &found.files {
+            match content {
+                Ok(content) => drop(held.insert(path.clone(), content.clone())),
+                Err(why) if !partial => {
+                    return Err(Error::new(Kind::Corrupt, format!("{path}: {why}. --partial leaves it out")));
+                }
+                Err(_) => {}
+            }
+        }
+        let card = held.get("README.md").map(read_start).transpose()?.unwrap_or_default();
+        let about = found.tree.as_ref().map(|tree| tree.about.clone()).unwrap_or_default();
+        let complete_list = found.tree.is_some() || found.is_whole && held.len() == found.files.len();
+        let listed = match &found.tree {
             Some(tree) => tree.files.clone(),
             None => {
-                held.iter().map(|file| described(file).ok_or_else(|| unknown(file))).collect::<Result<_>>()?
+                held.iter().map(|(path, content)| described(repo, path, content)).collect::<Result<_>>()?
             }
         };
-        let mut held: BTreeMap<String, CachedFile> =
-            held.into_iter().map(|file| (file.path.clone(), file)).collect();
         let files: Vec<BundledFile> =
             listed.into_iter().map(|file| self.file(repo, file, &mut held)).collect();
         let missing: Vec<&str> =
@@ -133,33 +175,37 @@ impl Survey {
             let names = missing.iter().take(NAMES_MAX).copied().collect::<Vec<_>>().join(", ");
             let more = if missing.len() > NAMES_MAX { ", …" } else { "" };
             return Err(not_found(format!(
-                "{} of {} files are not in the cache: {names}{more}. Download them with `hf download`, or use --partial to \
+                "{} of {} files are not in the cache: {names}{more}. Get them with --download, or use --partial to \
                  leave them out",
                 missing.len(),
                 files.len(),
             )));
         }
-        let absent = wait(repo.repo.absent(&commit))?;
         self.repositories.push(BundledRepo {
             kind: repo.id.kind,
             name: repo.id.name.clone(),
-            commit,
+            commit: found.commit.clone(),
             refs,
             license: license(&card),
-            gated: about.get("gated").map(|gated| *gated != Value::Bool(false)),
+            gated: about["info"]
+                .get("gated")
+                .or(about.get("gated"))
+                .map(|gated| *gated != Value::Bool(false)),
             complete_list,
             about,
             files,
-            absent,
+            absent: found.absent.clone(),
+            aliases: repo.aliases.iter().map(|alias| alias.name.clone()).collect(),
+            unchecked: Some(found.unchecked).filter(|files| *files > 0),
         });
         Ok(())
     }
 
     fn file(
         &mut self,
-        repo: &PlainRepo,
+        repo: &FoundRepo,
         file: RepoFile,
-        held: &mut BTreeMap<String, CachedFile>,
+        held: &mut BTreeMap<String, Content>,
     ) -> BundledFile {
         let lfs = file.sha256.is_some();
         let content = held.remove(&file.path);
@@ -169,8 +215,7 @@ impl Survey {
         if let Some(content) = content
             && !self.sources.contains_key(file.etag())
         {
-            let source =
-                Source { size, path: content.content, file: format!("{} of {}", file.path, repo.id) };
+            let source = Source { size, path: content.place, file: format!("{} of {}", file.path, repo.id) };
             self.sources.insert(file.etag().to_owned(), source);
             self.order.push(file.etag().to_owned());
         }
@@ -178,9 +223,9 @@ impl Survey {
     }
 }
 
-fn read_start(file: &CachedFile) -> Result<String> {
+fn read_start(file: &Content) -> Result<String> {
     let mut text = Vec::new();
-    open(&file.content)?.take(CARD_MAX).read_to_end(&mut text)?;
+    open(&file.place)?.take(CARD_MAX).read_to_end(&mut text)?;
     Ok(String::from_utf8_lossy(&text).into_owned())
 }
 

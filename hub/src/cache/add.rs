@@ -7,7 +7,7 @@ use super::repo::{Repo, require_path};
 use crate::layout::etag::{Naming, is_etag};
 use crate::layout::origin::Origin;
 use crate::layout::paths::{BLOBS, TREE_MAX, link_target};
-use crate::layout::repo_id::is_commit;
+use crate::layout::repo_id::{RepoId, is_commit};
 use crate::layout::tree::{RepoFile, Tree, directories_above, tree_file};
 use futures::FutureExt;
 use hfcache_base::{Error, Kind, Result};
@@ -20,6 +20,9 @@ pub(crate) struct Addition {
     pub(crate) commits: Vec<NewCommit>,
     /// Branches and tags to create or move, with their commits.
     pub(crate) refs: Vec<(String, String)>,
+    /// Other names, which are added unless they are taken.
+    #[serde(default)]
+    pub(crate) aliases: Vec<RepoId>,
     pub(crate) origin: Origin,
 }
 
@@ -30,6 +33,9 @@ pub(crate) struct NewCommit {
     /// Paths with the names of their blobs.
     pub(crate) files: Vec<(String, String)>,
     pub(crate) absent: Vec<String>,
+    /// See [`Origin::unchecked`].
+    #[serde(default)]
+    pub(crate) unchecked: u64,
 }
 
 /// The branches that have not moved.
@@ -39,7 +45,7 @@ impl NewCommit {
     /// One with all of its files.
     pub(crate) fn complete(commit: &str, tree: Tree) -> Self {
         let files = tree.files.iter().map(|file| (file.path.clone(), file.etag().to_owned())).collect();
-        Self { commit: commit.to_owned(), tree: Some(tree), files, absent: Vec::new() }
+        Self { commit: commit.to_owned(), tree: Some(tree), files, ..Self::default() }
     }
 }
 
@@ -79,13 +85,16 @@ impl Repo {
         for (name, commit) in &addition.refs {
             stayed.extend(self.move_ref(lock, name, commit).await?.map(|why| (name.clone(), why)));
         }
+        for alias in &addition.aliases {
+            self.add_alias(alias).await?;
+        }
         // Also those that an interrupted command has moved.
         self.sync(self.all_refs().await?.iter().map(|(name, _)| self.id.ref_path(name))).await?;
         Ok(stayed)
     }
 
     async fn add_commit(&self, new: &NewCommit, origin: &Origin) -> Result<()> {
-        let NewCommit { commit, tree, files, absent } = new;
+        let NewCommit { commit, tree, files, absent, unchecked } = new;
         // The files of a commit never change, so an older list is as good.
         let known = self.tree(commit).await?;
         let list = known.as_deref().or(tree.as_ref());
@@ -97,7 +106,7 @@ impl Repo {
                 format!("{path} of {}@{commit} has other content in the cache's list of files", self.id);
             return Err(Error::new(Kind::Corrupt, what));
         }
-        self.record_origin(commit, origin).await?;
+        self.record_origin(commit, &Origin { unchecked: *unchecked, ..origin.clone() }).await?;
         // Before the files, so that nobody takes the first ones for all.
         if let Some(tree) = tree.as_ref().filter(|_| known.is_none()) {
             self.put_tree(commit, tree).await?;

@@ -1,6 +1,7 @@
 //! A cache in an ordinary directory: on a laptop, on another file system, or in the mount. All calls block.
 
 mod files;
+pub(crate) mod found;
 pub(crate) mod hashing;
 pub(crate) mod import;
 pub(crate) mod intake;
@@ -66,12 +67,30 @@ impl PlainCache {
 
     /// All repositories, sorted by directory.
     pub fn repos(&self) -> Result<Vec<PlainRepo>> {
-        let names = wait(self.io().names(""))?;
+        let (names, aliases) = (wait(self.io().names(""))?, self.aliases()?);
+        let aliases: BTreeSet<RepoId> = aliases.into_iter().map(|(alias, _)| alias).collect();
         Ok(names
             .iter()
             .filter_map(|name| RepoId::from_directory(name.as_bytes()))
+            .filter(|id| !aliases.contains(id))
             .map(|id| self.repo(id))
             .collect())
+    }
+
+    /// All aliases with their repositories.
+    pub fn aliases(&self) -> Result<Vec<(RepoId, RepoId)>> {
+        wait(self.io().aliases())
+    }
+
+    /// Returns whether there was one.
+    pub fn remove_alias(&self, alias: &RepoId) -> Result<bool> {
+        let (io, name) = (self.io(), alias.directory());
+        Ok(wait(io.read_link(&name))?.is_some() && wait(io.remove(&name))?)
+    }
+
+    /// Like [`PlainCache::repo`], also by an alias or in other letter case.
+    pub fn find(&self, name: &RepoId) -> Result<PlainRepo> {
+        Ok(self.repo(wait(self.io().stored_name(name))?))
     }
 
     /// A repository, whether it exists or not.
@@ -144,6 +163,11 @@ impl PlainRepo {
     /// Makes a branch or tag refer to a commit. Call this last: from then on, clients use the commit.
     pub fn set_ref(&self, name: &str, commit: &str) -> Result<()> {
         wait(self.repo.set_ref(name, commit))
+    }
+
+    /// Returns `false` if the name means something else already.
+    pub fn add_alias(&self, alias: &RepoId) -> Result<bool> {
+        wait(self.repo.add_alias(alias))
     }
 
     pub fn pins(&self) -> Result<Pins> {

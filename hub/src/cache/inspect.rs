@@ -122,6 +122,7 @@ impl Repo {
                 defect,
                 blob: None,
             };
+            found.unknown += self.origin(&commit).await?.map_or(0, |origin| origin.unchecked);
             let tree = self.tree(&commit).await?;
             let mut expected: BTreeMap<&str, &str> = tree
                 .iter()

@@ -80,7 +80,7 @@ impl dyn CacheIo + '_ {
     pub(crate) async fn names_below(&self, dir: &str) -> Result<Vec<String>> {
         let (mut found, mut todo) = (Vec::new(), vec![String::new()]);
         while let Some(prefix) = todo.pop() {
-            for (name, kind) in self.list(format!("{dir}/{prefix}").trim_end_matches('/')).await? {
+            for (name, kind) in self.list(format!("{dir}/{prefix}").trim_matches('/')).await? {
                 match kind {
                     FileKind::Directory => todo.push(format!("{prefix}{name}/")),
                     _ => found.push(format!("{prefix}{name}")),

@@ -86,7 +86,12 @@ fn tree(files: Files<'_>) -> Tree {
 
 fn addition(commit: NewCommit, source: CommitSource) -> Addition {
     let refs = vec![("main".into(), commit.commit.clone())];
-    Addition { commits: vec![commit], refs, origin: Origin { source, uid: Some(7), time: 5 } }
+    Addition {
+        commits: vec![commit],
+        refs,
+        aliases: Vec::new(),
+        origin: Origin { source, uid: Some(7), time: 5, unchecked: 0 },
+    }
 }
 
 async fn store(repo: &Repo, content: &str) {

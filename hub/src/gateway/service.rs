@@ -6,7 +6,7 @@ use super::interest::Interest;
 use super::message::{Reply, Request, WantedFile};
 use super::pieces::Source;
 use super::rules::Rules;
-use super::upstream::{Upstream, UpstreamOptions};
+use super::upstream::{Upstream, UpstreamOptions, is_gated, is_unknown_route, named_in};
 use super::visitor::{Token, Visitor};
 use crate::cache::cluster::store::Store;
 use crate::http::refusal::Refusal;
@@ -382,19 +382,6 @@ impl Gateway {
             (*times, *last) = (*times + 1, Instant::now());
         }
     }
-}
-
-fn is_gated(about: &Value) -> bool {
-    !matches!(about["gated"], Value::Null | Value::Bool(false))
-}
-
-fn is_unknown_route(refusal: &Refusal) -> bool {
-    refusal.code.is_none() && matches!(refusal.status, StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED)
-}
-
-/// What the upstream Hub calls a repository. It redirects other spellings and old names.
-fn named_in(asked: &RepoId, about: &Value) -> RepoId {
-    about["id"].as_str().and_then(|name| RepoId::new(asked.kind, name)).unwrap_or_else(|| asked.clone())
 }
 
 fn or_refused(answered: Result<Answer, Refusal>) -> Answer {

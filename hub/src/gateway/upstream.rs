@@ -372,6 +372,19 @@ impl Upstream {
     }
 }
 
+pub(crate) fn is_gated(about: &Value) -> bool {
+    !matches!(about["gated"], Value::Null | Value::Bool(false))
+}
+
+pub(crate) fn is_unknown_route(refusal: &Refusal) -> bool {
+    refusal.code.is_none() && matches!(refusal.status, StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED)
+}
+
+/// What the upstream Hub calls a repository. It redirects other spellings and old names.
+pub(crate) fn named_in(asked: &RepoId, about: &Value) -> RepoId {
+    about["id"].as_str().and_then(|name| RepoId::new(asked.kind, name)).unwrap_or_else(|| asked.clone())
+}
+
 pub(crate) fn file_of(entry: &Value, path: &Value, oid: &Value, sha256: &Value) -> Option<RepoFile> {
     let path = path.as_str().filter(|path| split_path(path).is_some())?.to_owned();
     let oid = oid.as_str().filter(|oid| is_hex(oid, 40) || is_hex(oid, 64))?.to_owned();

@@ -6,6 +6,7 @@ use crate::access::{NOBODY, User};
 use crate::cache::cluster::store::Store;
 use crate::cache::directory::{PlainCache, wait};
 use crate::cache::io::CacheIo;
+use crate::cache::repo::Repo;
 use crate::layout::paths::{RECORD_MAX, WANTED};
 use crate::layout::repo_id::{RepoId, split_path};
 use parking_lot::Mutex;
@@ -30,6 +31,26 @@ pub struct Wanted {
     pub path: Option<String>,
 }
 
+/// Exported lists end up in the commands of administrators, so nothing in them may mean anything to a shell.
+fn is_plain_revision(revision: &str) -> bool {
+    split_path(revision).is_some()
+        && revision.chars().all(|c| c.is_ascii_alphanumeric() || "._/+-=".contains(c))
+}
+
+impl Wanted {
+    /// Whether the cache could answer the request now.
+    async fn is_served(&self, repo: &Repo) -> hfcache_base::Result<bool> {
+        let Some(commit) = repo.commit(&self.revision).await? else { return Ok(false) };
+        let tree = repo.tree(&commit).await?;
+        Ok(match &self.path {
+            Some(path) => {
+                repo.has_file(&commit, path).await? || tree.is_some_and(|tree| tree.file(path).is_none())
+            }
+            None => tree.is_some(),
+        })
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct WantedList {
     noted: Mutex<HashMap<(String, u32), Instant>>,
@@ -46,7 +67,7 @@ impl WantedList {
         path: Option<&str>,
     ) {
         let (directory, uid) = (repo.directory(), user.map_or(NOBODY, |user| user.uid));
-        let valid = split_path(revision).is_some() && path.is_none_or(|path| split_path(path).is_some());
+        let valid = is_plain_revision(revision) && path.is_none_or(|path| split_path(path).is_some());
         let mut noted = self.noted.lock();
         noted.retain(|_, since| since.elapsed() < EVERY);
         if !valid || noted.len() >= NOTED_MAX || noted.contains_key(&(directory.clone(), uid)) {
@@ -73,7 +94,7 @@ pub struct WantedRepo {
     pub time: SystemTime,
 }
 
-/// Reads the list from a cache in an ordinary directory, the newest requests first.
+/// Reads the list from a cache in an ordinary directory, the newest requests first. Leaves out what is there by now.
 pub fn read_wanted(cache: &PlainCache) -> io::Result<Vec<WantedRepo>> {
     let (io, mut found) = (cache.io(), Vec::new());
     for directory in wait(io.names(WANTED))? {
@@ -86,7 +107,12 @@ pub fn read_wanted(cache: &PlainCache) -> io::Result<Vec<WantedRepo>> {
             else {
                 continue;
             };
-            let Ok(wanted) = serde_json::from_slice(&text) else { continue };
+            let Ok(wanted) = serde_json::from_slice::<Wanted>(&text) else { continue };
+            let is_valid = is_plain_revision(&wanted.revision)
+                && wanted.path.iter().all(|path| split_path(path).is_some());
+            if !is_valid || wait(wanted.is_served(&cache.find(&repo)?.repo)).unwrap_or(false) {
+                continue;
+            }
             let time = SystemTime::UNIX_EPOCH + Duration::from_nanos(stat.modified.0.max(0).unsigned_abs());
             found.push(WantedRepo { repo: repo.clone(), uid, wanted, time });
         }

@@ -13,6 +13,9 @@ pub struct Origin {
     pub uid: Option<u32>,
     /// Seconds since 1970.
     pub time: u64,
+    /// How many files came without a hash, so that damage from before the import cannot be found.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub unchecked: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,9 +40,13 @@ pub enum CommitSource {
     Unmanaged,
 }
 
+fn is_zero(number: &u64) -> bool {
+    *number == 0
+}
+
 impl Origin {
     pub(crate) fn new(source: CommitSource, uid: Option<u32>, now: Timestamp) -> Self {
-        Self { source, uid, time: u64::try_from(now.0 / 1_000_000_000).unwrap_or(0) }
+        Self { source, uid, time: u64::try_from(now.0 / 1_000_000_000).unwrap_or(0), unchecked: 0 }
     }
 
     pub(crate) fn parse(json: &[u8]) -> Option<Self> {

@@ -1,7 +1,7 @@
 //! The files of a repository at one commit, and how the Hub's API describes them. Pure.
 
 use crate::layout::etag::{Naming, git_oid, hex};
-use crate::layout::repo_id::split_path;
+use crate::layout::repo_id::{is_hex, split_path};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha1::{Digest, Sha1};
@@ -106,6 +106,13 @@ pub(crate) fn tree_file(tree: &Tree) -> Vec<u8> {
 /// What git stores instead of an LFS file.
 pub(crate) fn lfs_pointer(sha256: &str, size: u64) -> String {
     format!("version https://git-lfs.github.com/spec/v1\noid sha256:{sha256}\nsize {size}\n")
+}
+
+/// The hash and size in such a pointer.
+pub(crate) fn parse_lfs_pointer(text: &[u8]) -> Option<(String, u64)> {
+    let mut lines = std::str::from_utf8(text).ok()?.strip_prefix("version https://git-lfs.")?.lines().skip(1);
+    let sha256 = lines.next()?.strip_prefix("oid sha256:").filter(|sha256| is_hex(sha256, 64))?;
+    Some((sha256.to_owned(), lines.next()?.strip_prefix("size ")?.parse().ok()?))
 }
 
 impl RepoFile {

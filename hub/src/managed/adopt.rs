@@ -12,7 +12,7 @@ use crate::layout::paths::{ADDITION, INBOXES, RepoLock, TREE_MAX};
 use crate::layout::repo_id::RepoId;
 use crate::threads::compute;
 use futures::{StreamExt, TryStreamExt, stream};
-use hfcache_base::meta::{FileKind, NewNode, SetAttr, Timestamp};
+use hfcache_base::meta::{FileKind, NewNode, SetAttr, SetTime, Timestamp};
 use hfcache_base::{Error, Kind, Result};
 
 /// Largest description of an import. It has each file twice.
@@ -50,6 +50,12 @@ impl Keeper {
             _ => return Err(Error::new(Kind::Invalid, "an import must come from a cache or a bundle")),
         };
         addition.origin = Origin::new(source, Some(user.uid), now);
+        for alias in std::mem::take(&mut addition.aliases) {
+            // With a name, a user could plant their files under it.
+            if self.authorize(user, &alias).await.is_ok() {
+                addition.aliases.push(alias);
+            }
+        }
         let blobs: Vec<String> = addition.blobs().into_iter().map(str::to_owned).collect();
         let taken = stream::iter(blobs).map(|etag| self.take(&theirs, staged(id.blob_path(&etag)), id, etag));
         taken.buffer_unordered(BLOBS_AT_ONCE).try_collect::<()>().await?;
@@ -76,6 +82,11 @@ impl Keeper {
             ));
         }
         self.store.keep_blob(copy, id, &etag).await?;
+        if let Some(blob) = self.store.find(&id.blob_path(&etag)).await? {
+            // Eviction goes by the last use in the other cache.
+            let used = SetAttr { atime: Some(SetTime::To(file.atime.min(blob.atime))), ..SetAttr::default() };
+            self.store.files.set_attr(blob.ino, used).await?;
+        }
         theirs.remove(&path).await?;
         if file.nlink == 1 && (is_root || theirs.caller().uid == file.uid) {
             // The trash would keep its data after the blob is evicted.

@@ -1,11 +1,14 @@
 //! Client side of the admin socket.
 
 use super::{AdminRequest, ErrorReply, LINE_MAX, ReplyContent, ReplyLine, RequestLine, SOCKET, VERSION};
+use crate::data::registry::RegisteredNode;
 use crate::data::{DataDir, registry};
 use crate::socket::short_path;
 use crate::terminal::{print, print_json};
 use anyhow::{Context, Result};
 use clap::Args;
+use clap::builder::{PathBufValueParser, TypedValueParser};
+use hfcache_hub::HUB;
 use serde_json::Value;
 use std::fmt;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
@@ -19,12 +22,54 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// Options of all commands that ask a running node.
 #[derive(Clone, Debug, Args)]
 pub struct Client {
-    /// Data directory of the node [default: that of the running node]
-    #[arg(long, value_name = "DIR")]
+    /// Data directory or mount point of the node [default: that of the running node]
+    #[arg(long, visible_alias = "mount", value_name = "DIR", value_parser = data_directory())]
     pub data: Option<PathBuf>,
     /// Print JSON
     #[arg(long)]
     pub json: bool,
+}
+
+/// Takes the mount point of a running node for its data directory.
+fn data_directory() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().map(|dir| {
+        let absolute = std::path::absolute(&dir).ok();
+        let node = registry::running().into_iter().find(|node| Some(&node.mount) == absolute.as_ref());
+        node.map_or(dir, |node| node.data)
+    })
+}
+
+/// The same option, for commands that use the cache or the Hub endpoint of a node.
+#[derive(Clone, Debug, Args)]
+pub struct NodeChoice {
+    /// Data directory or mount point of the node [default: that of the running node]
+    #[arg(long, visible_alias = "mount", value_name = "DIR", value_parser = data_directory())]
+    pub data: Option<PathBuf>,
+}
+
+impl NodeChoice {
+    /// Users cannot read the configuration of a node, but what it has registered.
+    pub fn running(&self) -> Result<RegisteredNode> {
+        let Some(data) = &self.data else { return registry::only("--mount", |node| node.mount.clone()) };
+        let is_it = |node: &RegisteredNode| {
+            node.data == *data
+                || data
+                    .canonicalize()
+                    .is_ok_and(|data| node.data.canonicalize().is_ok_and(|other| other == data))
+        };
+        let found = registry::running().into_iter().find(is_it);
+        found.with_context(|| {
+            format!("{} is neither the data directory nor the mount point of a running node", data.display())
+        })
+    }
+
+    pub fn cache(&self) -> Result<PathBuf> {
+        match self.data {
+            Some(_) => self.running(),
+            None => registry::only("--cache", |node| node.mount.join(HUB)),
+        }
+        .map(|node| node.mount.join(HUB))
+    }
 }
 
 impl Client {

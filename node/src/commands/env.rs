@@ -5,7 +5,6 @@ mod managed;
 mod private;
 
 use super::share::{DERIVED, JIT};
-use crate::admin::client::Client;
 use crate::data::config::{Config, absolute};
 use crate::data::registry::{self, RegisteredNode};
 use crate::terminal::{print, print_json};
@@ -61,8 +60,12 @@ fn set(name: &'static str, value: impl Into<String>) -> Variable {
     hfcache env --slurm >/etc/slurm/hfcache.sh"
 )]
 pub struct Env {
-    #[command(flatten)]
-    client: Client,
+    /// Data directory of the node [default: that of the running node]
+    #[arg(long, value_name = "DIR")]
+    data: Option<PathBuf>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
     /// Mount point to use [default: that of the running node]
     #[arg(long, value_name = "DIR", conflicts_with = "data")]
     mount: Option<PathBuf>,
@@ -108,7 +111,7 @@ impl Env {
                 "nothing is mounted at {}; run `hfcache status` to find out why",
                 mount.display()
             )),
-            Err(_) if self.client.json => return found.map(|_| 1),
+            Err(_) if self.json => return found.map(|_| 1),
             Err(e) => Some(anyhow!("{e:#}")),
         };
         let mount = found.as_deref().unwrap_or(Path::new(NOWHERE));
@@ -116,7 +119,7 @@ impl Env {
             Some(trouble) => (fixed(mount), Some(trouble)),
             None => match self.variables(mount) {
                 Ok(all) => (all, None),
-                Err(e) if self.client.json => return Err(e),
+                Err(e) if self.json => return Err(e),
                 // The variables for the wrong kind of cache could expose what is private.
                 Err(e) => (fixed(Path::new(NOWHERE)), Some(e)),
             },
@@ -156,7 +159,7 @@ impl Env {
 
     /// Prints the variables and returns the error, if there is one.
     fn print(&self, variables: Vec<Variable>, trouble: Option<anyhow::Error>) -> Result<u8> {
-        if self.client.json {
+        if self.json {
             let map: serde_json::Map<String, serde_json::Value> =
                 variables.into_iter().map(|(k, v)| (k.to_owned(), v.into())).collect();
             print_json(&map)?;
@@ -187,14 +190,14 @@ impl Env {
         if let Some(url) = node.iter().flatten().find(is_cache).and_then(managed::endpoint) {
             return self.print(managed::endpoint_variables(url), None);
         }
-        let url = if self.client.data.is_some() {
-            Config::load(&self.client.data_dir()?)?.hub.url().ok_or_else(|| anyhow!(off))
+        let url = if self.data.is_some() {
+            Config::load(&registry::resolve(self.data.as_deref())?)?.hub.url().ok_or_else(|| anyhow!(off))
         } else {
             node.and_then(|node| node.and_then(|node| node.hub).ok_or_else(|| anyhow!(off)))
         };
         match url {
             Ok(url) => self.print(endpoint_variables(url), None),
-            Err(e) if self.client.json => Err(e),
+            Err(e) if self.json => Err(e),
             Err(e) => self.print(Vec::new(), Some(e)),
         }
     }
@@ -203,8 +206,8 @@ impl Env {
         if let Some(mount) = &self.mount {
             return absolute(mount);
         }
-        if self.client.data.is_some() {
-            return Ok(Config::load(&self.client.data_dir()?)?.mount.point);
+        if self.data.is_some() {
+            return Ok(Config::load(&registry::resolve(self.data.as_deref())?)?.mount.point);
         }
         Ok(registry::only("--mount", |node| node.mount.clone())?.mount)
     }

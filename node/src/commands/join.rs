@@ -8,6 +8,7 @@ use crate::data::members::FirstMembers;
 use crate::process::TOKEN_VARIABLE;
 use crate::running::RunningNode;
 use crate::terminal::{print, print_json};
+use crate::typed::read_text;
 use crate::units::utc;
 use crate::world::RealClock;
 use anyhow::{Context, Result, bail};
@@ -18,7 +19,6 @@ use hfcache_base::seam::Clock;
 use hfcache_base::{Error, Kind};
 use hfcache_net::bounds::TOKEN_TEXT_MAX;
 use hfcache_net::{Identity, JoinAdmit, JoinAsk, JoinHandler, JoinRequest, JoinToken, NodeKey, request_join};
-use std::fs::File;
 use std::io::{BufRead, BufReader, IsTerminal, Read};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -58,10 +58,10 @@ impl TokenArgs {
             if input.is_terminal() {
                 eprintln!("Paste the join token, then press Enter:");
             }
-            first_line(input).context("read the join token from standard input")?
+            let is_typed = input.is_terminal();
+            read_token(input, is_typed).context("read the join token from standard input")?
         } else if let Some(file) = file {
-            let doing = || format!("read the join token from {}", file.display());
-            File::open(file).and_then(first_line).with_context(doing)?
+            read_text(file, 2 * TOKEN_TEXT_MAX as u64).context("read the join token")?
         } else {
             // The same error as for any missing argument. With clap's own `env`, the help would show the token.
             self.token.or_else(|| std::env::var(TOKEN_VARIABLE).ok()).unwrap_or_else(|| {
@@ -74,10 +74,11 @@ impl TokenArgs {
     }
 }
 
-fn first_line(from: impl Read) -> std::io::Result<String> {
-    let mut line = String::new();
-    BufReader::new(from.take(TOKEN_TEXT_MAX as u64 + 2)).read_line(&mut line)?;
-    Ok(line)
+/// Reads lines until they are a token, because it may be wrapped. On a terminal, only one.
+fn read_token(from: impl Read, is_typed: bool) -> std::io::Result<String> {
+    let (mut text, mut from) = (String::new(), BufReader::new(from.take(2 * TOKEN_TEXT_MAX as u64)));
+    while from.read_line(&mut text)? > 0 && !is_typed && text.parse::<JoinToken>().is_err() {}
+    Ok(text)
 }
 
 impl Join {

@@ -1,6 +1,7 @@
 //! What `quota` and `rate` have in common: users and groups with limits, and changes to a limit.
 
 use crate::accounts::Database;
+use crate::units::parse_size;
 use anyhow::{Result, bail};
 use hfcache_base::meta::Subject;
 use serde::{Deserialize, Serialize};
@@ -26,13 +27,20 @@ impl LimitChange {
 
     /// Parses `none`, or a limit.
     pub fn parse(text: &str, limit: impl FnOnce(&str) -> Result<u64, String>) -> Result<Self, String> {
-        if text == "none" { Ok(Self::Remove) } else { limit(text).map(Self::Set) }
+        if ["none", "unlimited"].contains(&text.trim().to_lowercase().as_str()) {
+            Ok(Self::Remove)
+        } else {
+            limit(text).map(Self::Set)
+        }
     }
 }
 
-/// Parses a limit that is a number.
+/// Parses a limit that is a number: `5000`, `10k` or `1M`.
 pub fn parse_number(text: &str) -> Result<u64, String> {
-    text.parse().map_err(|_| format!("{text:?} is neither a number nor \"none\""))
+    let is_scaled = text.trim().ends_with(['k', 'K', 'M', 'G']);
+    let number =
+        if is_scaled { parse_size(&format!("{}B", text.trim())).ok() } else { text.trim().parse().ok() };
+    number.ok_or_else(|| format!("{text:?} is neither a number, such as 5000 or 1M, nor \"none\""))
 }
 
 /// The user or group of `--uid` or `--gid`.

@@ -3,7 +3,7 @@
 use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::{ChunkId, Scheme};
-use hfcache_hub::bundle::BundlePlan;
+use hfcache_hub::bundle::{BundlePlan, Chosen};
 use hfcache_hub::{PlainCache, RepoId, RepoKind};
 use hfcache_storage::shard::{Header, ShardKey};
 use lz4_flex::frame::FrameEncoder;
@@ -154,7 +154,11 @@ fn bundle() -> Vec<u8> {
         repo.link(&commit, "x/y", etag)?;
         repo.set_ref("main", &commit)?;
         let out = dir.join("bundle");
-        BundlePlan::new(&cache, &[], &BTreeSet::new(), None, true)?.write(&out, None, &|_| ())?;
+        BundlePlan::new(&Chosen::in_cache(&cache, &[])?, &BTreeSet::new(), None, true)?.write(
+            &out,
+            None,
+            &|_| (),
+        )?;
         let (manifest, part) =
             (std::fs::read(out.join("manifest.json"))?, std::fs::read(out.join("part-0001.tar"))?);
         Ok::<_, hfcache_base::Error>([manifest, vec![0], part].concat())

@@ -4,6 +4,7 @@ use super::invalid;
 use crate::layout::etag::{Naming, TEXT_PROBE};
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Read, Result, Seek, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
@@ -28,6 +29,22 @@ pub(crate) fn open(path: &Path) -> Result<File> {
         opened => opened,
     }?;
     if file.metadata()?.is_file() { Ok(file) } else { Err(invalid("this is not a regular file")) }
+}
+
+/// Fails if the file has more than `max` bytes.
+pub(crate) fn read_small(path: &Path, max: u64) -> Result<Vec<u8>> {
+    let (file, mut content) = (open(path)?, Vec::new());
+    if file.metadata()?.size() > max || file.take(max + 1).read_to_end(&mut content)? as u64 > max {
+        return Err(ErrorKind::FileTooLarge.into());
+    }
+    Ok(content)
+}
+
+/// For files without a hash that proves what they are. Otherwise, the owner of `dir` could replace a directory by a link, and get
+/// files that only the user of this command may read.
+pub(crate) fn require_inside(file: &File, dir: &Path) -> Result<()> {
+    let path = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
+    if path.starts_with(dir) { Ok(()) } else { Err(invalid("a link leads out of the repository")) }
 }
 
 /// Reads a file from its start to its end, and returns the name that its content deserves. `write` gets each piece.

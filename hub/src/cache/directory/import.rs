@@ -1,30 +1,26 @@
-//! Copies repositories from another cache, also one that jobs use at the moment. Each blob gets its name after its content was
+//! Copies repositories from another cache or a folder, also one that jobs use at the moment. Each blob gets its name after its content was
 //! checked, files of a commit appear when their blobs are there, and branches move last. So an interrupted import can be
 //! repeated, and copies only what is absent.
 
-use super::hashing::{copy, guess, hash, open};
+use super::found::{Content, FoundCommit, FoundRepo};
+use super::hashing::{copy, guess, hash, open, require_inside};
 use super::intake::{Intake, origin};
 use super::parallel::each;
 use super::{PlainRepo, invalid, wait};
 use crate::cache::add::{Addition, NewCommit};
 use crate::cache::branches::Stay;
-use crate::cache::repo::SnapshotEntry;
 use crate::layout::etag::Naming;
 use crate::layout::origin::CommitSource;
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::{RepoFile, Tree};
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::FileTimes;
 use std::io::{Error, ErrorKind, Result, Seek};
-use std::os::fd::AsRawFd;
-use std::path::PathBuf;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ImportOptions {
     /// Also move branches that exist already.
     pub update_refs: bool,
-    /// Take the files of a commit for all of them if there is no list.
-    pub complete: bool,
 }
 
 /// A file that was not imported.
@@ -53,6 +49,10 @@ pub struct Imported {
     pub stayed: Vec<(String, Stay)>,
     /// Commits of which nobody knows whether they have more files.
     pub unlisted: Vec<String>,
+    /// How many files had no hash to check.
+    pub unchecked: u64,
+    /// Files that do not belong to the repository.
+    pub skipped: Vec<String>,
     pub refused: Vec<Refused>,
 }
 
@@ -73,65 +73,59 @@ struct RefChanges {
 
 /// Content to copy.
 struct Source {
-    content: PathBuf,
-    size: u64,
-    /// The name of the blob, if the source tells.
-    etag: Option<String>,
+    content: Content,
     /// Whether the blob is already there.
     held: bool,
 }
 
 /// A repository to import.
 pub struct PlainImport {
-    from: PlainRepo,
-    /// Where that is, with all links resolved.
-    source: PathBuf,
+    from: FoundRepo,
     to: PlainRepo,
     sources: Vec<Source>,
-    commits: Vec<String>,
     files: Vec<PlannedFile>,
 }
 
 impl PlainImport {
-    /// Finds out what is in the source and not yet in the target.
-    pub fn plan(from: &PlainRepo, to: &PlainRepo) -> Result<Self> {
+    /// Finds out what is in the source and not yet in the target. Fails if the source has no files.
+    pub fn plan(mut from: FoundRepo, to: &PlainRepo) -> Result<Self> {
         let (mut sources, mut files) = (Vec::new(), Vec::new());
-        let commits = from.commits()?;
         // Several files can have the same content. It is known by its hash, or else by its inode.
         let mut known: BTreeMap<std::result::Result<String, (u64, u64)>, usize> = BTreeMap::new();
-        for commit in &commits {
-            let tree = Self::list(from, to, commit)?.unwrap_or_default();
-            let expected: BTreeMap<&str, &str> =
-                tree.files.iter().map(|file| (file.path.as_str(), file.etag())).collect();
-            for SnapshotEntry { path, etag, content } in wait(from.repo.snapshot(commit))? {
-                let wanted = expected.get(path.as_str()).map(|etag| (*etag).to_owned());
-                let source = match content {
-                    None => Err("the link leads nowhere".to_owned()),
-                    Some(_) if etag.is_some() && wanted.is_some() && etag != wanted => {
-                        Err("it is not the content that the list of files names".to_owned())
+        for found in &mut from.commits {
+            if let Some(tree) = wait(to.repo.tree(&found.commit))? {
+                found.tree = Some(Tree::clone(&tree));
+            }
+            for (path, content) in std::mem::take(&mut found.files) {
+                let listed =
+                    found.tree.as_ref().and_then(|tree| tree.file(&path)).map(|file| file.etag().to_owned());
+                let source = content.and_then(|content| {
+                    if listed.is_some() && content.etag.is_some() && content.etag != listed {
+                        return Err("it is not the content that the list of files names".to_owned());
                     }
-                    Some(content) => {
-                        let (etag, size) = (etag.or(wanted), content.stat.size);
-                        let key = etag.clone().ok_or(content.stat.inode);
-                        Ok(*known.entry(key).or_insert_with(|| {
-                            let held = etag.as_ref().is_some_and(|etag| to.has_blob(etag, size));
-                            sources.push(Source { content: content.resolved, size, etag, held });
-                            sources.len() - 1
-                        }))
-                    }
-                };
-                files.push(PlannedFile { commit: commit.clone(), path, source });
+                    let content = Content { etag: content.etag.or(listed), ..content };
+                    Ok(*known.entry(content.etag.clone().ok_or(content.inode)).or_insert_with(|| {
+                        let held = content.etag.as_ref().is_some_and(|etag| to.has_blob(etag, content.size));
+                        sources.push(Source { content, held });
+                        sources.len() - 1
+                    }))
+                });
+                files.push(PlannedFile { commit: found.commit.clone(), path, source });
             }
         }
-        let source = fs::canonicalize(from.dir())?;
-        Ok(Self { from: from.clone(), source, to: to.clone(), sources, commits, files })
+        if files.is_empty() {
+            return Err(invalid(format!(
+                "{} has no files to import; if its links were lost, copy it again with `rsync -a` or `tar`",
+                from.dir.display()
+            )));
+        }
+        Ok(Self { from, to: to.clone(), sources, files })
     }
 
-    /// All files of a commit, if one of the caches knows them.
-    fn list(from: &PlainRepo, to: &PlainRepo, commit: &str) -> Result<Option<Tree>> {
-        let known =
-            wait(to.repo.tree(commit))?.map_or_else(|| wait(from.repo.tree(commit)), |tree| Ok(Some(tree)));
-        Ok(known?.map(|tree| tree.as_ref().clone()))
+    /// What is known before anything is copied.
+    fn outcome(&self) -> Imported {
+        let unchecked = self.from.commits.iter().map(|found| found.unchecked).sum();
+        Imported { unchecked, skipped: self.from.skipped.clone(), ..Imported::default() }
     }
 
     /// How many files there are to copy.
@@ -140,7 +134,7 @@ impl PlainImport {
     }
 
     pub fn bytes(&self) -> u64 {
-        self.sources.iter().filter(|source| !source.held).map(|source| source.size).sum()
+        self.sources.iter().filter(|source| !source.held).map(|source| source.content.size).sum()
     }
 
     pub fn repo(&self) -> &RepoId {
@@ -150,7 +144,7 @@ impl PlainImport {
     fn refs(&self, options: ImportOptions) -> Result<RefChanges> {
         let old: BTreeMap<String, String> = self.to.refs()?.into_iter().collect();
         let mut changes = RefChanges::default();
-        for (name, commit) in self.from.refs()? {
+        for (name, commit) in self.from.refs.iter().cloned() {
             match old.get(&name) {
                 // Clients take a branch without files for damage.
                 _ if self.files.iter().all(|file| file.commit != commit) => {}
@@ -165,7 +159,7 @@ impl PlainImport {
     /// What [`PlainImport::run`] would do if all content is right.
     pub fn preview(&self, options: ImportOptions) -> Result<Imported> {
         let refs = self.refs(options)?;
-        let mut imported = Imported { copied: self.files(), bytes: self.bytes(), ..Imported::default() };
+        let mut imported = Imported { copied: self.files(), bytes: self.bytes(), ..self.outcome() };
         for file in &self.files {
             match &file.source {
                 Ok(_) => imported.linked += 1,
@@ -173,11 +167,8 @@ impl PlainImport {
             }
         }
         imported.sort_refs(refs);
-        for commit in self.commits.iter().filter(|_| !options.complete) {
-            imported
-                .unlisted
-                .extend(Self::list(&self.from, &self.to, commit)?.is_none().then(|| commit.clone()));
-        }
+        let unlisted = self.from.commits.iter().filter(|found| found.tree.is_none() && !found.is_whole);
+        imported.unlisted = unlisted.map(|found| found.commit.clone()).collect();
         Ok(imported)
     }
 
@@ -186,17 +177,20 @@ impl PlainImport {
     pub fn run(self, options: ImportOptions, progress: &(dyn Fn(u64) + Sync)) -> Result<Imported> {
         let intake = Intake::begin(&self.to)?;
         let stored = each(&self.sources, |source| self.store(&intake, source, progress));
-        let mut imported = Imported::default();
+        let mut imported = self.outcome();
         for (source, stored) in self.sources.iter().zip(&stored) {
             match stored {
                 Ok((_, false)) => {}
                 Ok((_, true)) => {
                     imported.copied += 1;
-                    imported.bytes += source.size;
+                    imported.bytes += source.content.size;
                 }
                 Err(e) if is_of_source(e) => {}
                 Err(e) => {
-                    return Err(Error::new(e.kind(), format!("copy {}: {e}", source.content.display())));
+                    return Err(Error::new(
+                        e.kind(),
+                        format!("copy {}: {e}", source.content.place.display()),
+                    ));
                 }
             }
         }
@@ -204,7 +198,7 @@ impl PlainImport {
         for file in &self.files {
             let blob = file.source.clone().and_then(|index| match &stored[index] {
                 Ok((etag, _)) => {
-                    Ok(RepoFile::of_blob(file.path.clone(), etag.clone(), self.sources[index].size))
+                    Ok(RepoFile::of_blob(file.path.clone(), etag.clone(), self.sources[index].content.size))
                 }
                 Err(e) => Err(e.to_string()),
             });
@@ -215,18 +209,19 @@ impl PlainImport {
         }
         imported.linked = (self.files.len() - imported.refused.len()) as u64;
         let mut commits = Vec::new();
-        for (commit, files) in files {
-            let is_whole = options.complete && imported.refused.iter().all(|file| file.commit != commit);
+        for FoundCommit { commit, tree, is_whole, absent, unchecked, .. } in self.from.commits.iter().cloned()
+        {
+            let Some(files) = files.remove(commit.as_str()) else { continue };
+            let is_whole = is_whole && imported.refused.iter().all(|file| file.commit != commit);
             let links = files.iter().map(|file| (file.path.clone(), file.etag().to_owned())).collect();
-            let tree = Self::list(&self.from, &self.to, commit)?
-                .or(is_whole.then(|| Tree { files, ..Tree::default() }));
-            imported.unlisted.extend(tree.is_none().then(|| commit.to_owned()));
-            let absent = wait(self.from.repo.absent(commit))?;
-            commits.push(NewCommit { commit: commit.to_owned(), tree, files: links, absent });
+            let tree = tree.or(is_whole.then(|| Tree { files, ..Tree::default() }));
+            imported.unlisted.extend(tree.is_none().then(|| commit.clone()));
+            commits.push(NewCommit { commit, tree, files: links, absent, unchecked });
         }
         let refs = imported.sort_refs(self.refs(options)?);
-        let origin = origin(CommitSource::Import { path: self.from.cache.path().display().to_string() });
-        let stayed = intake.finish(&Addition { commits, refs, origin })?;
+        let origin = origin(CommitSource::Import { path: self.from.dir.display().to_string() });
+        let stayed =
+            intake.finish(&Addition { commits, refs, aliases: self.from.aliases.clone(), origin })?;
         imported.refs.retain(|name| !stayed.contains_key(name));
         imported.stayed = stayed.into_iter().collect();
         Ok(imported)
@@ -239,40 +234,31 @@ impl PlainImport {
         source: &Source,
         progress: &(dyn Fn(u64) + Sync),
     ) -> Result<(String, bool)> {
-        if let Some(etag) = source.etag.as_ref().filter(|_| source.held) {
+        let Content { place, size, accessed, etag, .. } = &source.content;
+        if let Some(etag) = etag.as_ref().filter(|_| source.held) {
             return Ok((etag.clone(), false));
         }
         let of_source = |e: Error| Error::new(ErrorKind::InvalidData, e.to_string());
-        let from = open(&source.content).map_err(of_source)?;
-        let etag = match &source.etag {
+        let from = open(place).map_err(of_source)?;
+        let etag = match etag {
             Some(etag) => etag.clone(),
             None => {
-                self.require_inside(&from).map_err(of_source)?;
+                require_inside(&from, &self.from.dir).map_err(of_source)?;
                 let etag = hash(&from, guess(&from).map_err(of_source)?, &|_| ())?;
                 (&from).rewind()?;
                 etag
             }
         };
-        if intake.has_blob(&etag, source.size) {
-            progress(source.size);
+        if intake.has_blob(&etag, *size) {
+            progress(*size);
             return Ok((etag, false));
         }
         intake.store(&etag, |file| match copy(&from, file, Naming::of(&etag), progress)? == etag {
-            true => Ok(()),
+            // Eviction goes by the last use in the other cache.
+            true => file.set_times(FileTimes::new().set_accessed(*accessed)),
             false => Err(invalid("the content is damaged")),
         })?;
         Ok((etag, true))
-    }
-
-    /// Without a hash that proves what the content is, only takes files of the source. Otherwise, its owner could replace a
-    /// directory by a link and get files that only the user of this command may read.
-    fn require_inside(&self, file: &File) -> Result<()> {
-        let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
-        if path.starts_with(&self.source) {
-            Ok(())
-        } else {
-            Err(invalid("a link leads out of the repository"))
-        }
     }
 }
 

@@ -31,7 +31,7 @@ pub(crate) struct Intake {
 /// For what this user adds now.
 pub(crate) fn origin(source: CommitSource) -> Origin {
     let time = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
-    Origin { source, uid: Some(rustix::process::geteuid().as_raw()), time }
+    Origin { source, uid: Some(rustix::process::geteuid().as_raw()), time, unchecked: 0 }
 }
 
 impl Intake {

@@ -1,6 +1,7 @@
 //! `hfcache bundle import`.
 
-use super::{Output, node_cache};
+use super::Output;
+use crate::admin::client::NodeChoice;
 use crate::commands::cache::{describe_stay, managed};
 use crate::commands::managed::changes::Action;
 use crate::units::{bytes, count};
@@ -26,6 +27,8 @@ pub struct ImportBundle {
     /// Cache to import into [default: that of the running node]
     #[arg(long, value_name = "DIR")]
     cache: Option<PathBuf>,
+    #[command(flatten)]
+    node: NodeChoice,
     #[command(flatten)]
     trust: super::keys::Trust,
     /// Import without checking who created the bundle
@@ -86,7 +89,7 @@ impl ImportBundle {
         let bundle = Bundle::open(&self.bundle)?;
         let key = (!self.unsigned).then(|| self.trust.require(&bundle)).transpose()?;
         let manifest = bundle.manifest()?;
-        let cache = PlainCache::new(self.cache.map_or_else(node_cache, Ok)?);
+        let cache = PlainCache::new(self.cache.map_or_else(|| self.node.cache(), Ok)?);
         let node = managed(&cache)?;
         for (node, repo) in
             node.iter().flat_map(|node| manifest.repositories.iter().map(move |repo| (node, repo)))

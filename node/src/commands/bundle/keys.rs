@@ -2,6 +2,7 @@
 
 use super::Output;
 use crate::data::registry;
+use crate::typed::read_text;
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
 use hfcache_hub::bundle::{Bundle, BundleKey, generate_key};
@@ -11,6 +12,9 @@ use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+
+/// Largest file with a key.
+pub const KEY_MAX: u64 = 4 << 10;
 
 #[derive(Debug, Args)]
 #[command(
@@ -85,7 +89,7 @@ impl Signature {
 }
 
 fn parse(key: &str) -> Result<BundleKey> {
-    let text = if Path::new(key).is_file() { std::fs::read_to_string(key)? } else { key.to_owned() };
+    let text = if Path::new(key).is_file() { read_text(Path::new(key), KEY_MAX)? } else { key.to_owned() };
     text.parse().map_err(|e| anyhow!("{key}: {e}; use a file from `hfcache bundle keygen`"))
 }
 

@@ -2,17 +2,18 @@
 //! running node; the work is done by `hfcache_hub::bundle`.
 
 mod create;
+mod download;
 mod import;
 mod inspect;
 mod keys;
 
-use super::cache::progress_bar;
+use super::cache::{own_home, path_in, progress_bar};
+use crate::admin::client::NodeChoice;
 use crate::data::registry;
 use crate::terminal::{print, print_json};
 use crate::units;
 use anyhow::{Context, Result, anyhow};
 use clap::{Args, Subcommand};
-use hfcache_hub::HUB;
 use hfcache_hub::PlainCache;
 use hfcache_hub::bundle::{Bundle, Manifest, verify};
 use indicatif::ProgressBar;
@@ -21,8 +22,8 @@ use std::path::{Path, PathBuf};
 
 #[derive(Debug, Subcommand)]
 pub enum BundleCommand {
-    /// Pack repositories from a cache
-    Create(create::CreateBundle),
+    /// Pack repositories from a cache, a folder or the Hub
+    Create(Box<create::CreateBundle>),
     /// Show what is in a bundle
     Inspect(inspect::InspectBundle),
     /// Check a bundle for damage
@@ -76,30 +77,19 @@ impl Output {
     }
 }
 
-/// The cache of the running node.
-fn node_cache() -> Result<PathBuf> {
-    Ok(registry::only("--cache", |node| node.mount.join(HUB))?.mount.join(HUB))
-}
-
 /// The cache that Hugging Face clients of this user have without a cluster.
-fn own_cache() -> Option<PathBuf> {
-    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let home = || {
-        Some(
-            variable("XDG_CACHE_HOME")
-                .or_else(|| Some(variable("HOME")?.join(".cache")))?
-                .join("huggingface"),
-        )
-    };
-    variable("HF_HUB_CACHE").or_else(|| Some(variable("HF_HOME").or_else(home)?.join("hub")))
+fn own_cache() -> Result<PathBuf> {
+    path_in("HF_HUB_CACHE")
+        .or_else(|| Some(own_home()?.join("hub")))
+        .context("choose a cache with --cache DIR")
 }
 
 /// The cache to read from: the given one, that of a running node, or the user's own.
-fn source(cache: Option<&Path>) -> Result<PlainCache> {
+fn source(cache: Option<&Path>, node: &NodeChoice) -> Result<PlainCache> {
     let path = match cache {
         Some(path) => path.to_owned(),
-        None if registry::running().is_empty() => own_cache().context("choose a cache with --cache DIR")?,
-        None => node_cache()?,
+        None if node.data.is_none() && registry::running().is_empty() => own_cache()?,
+        None => node.cache()?,
     };
     // A wrong path would look like an empty cache.
     std::fs::read_dir(&path)

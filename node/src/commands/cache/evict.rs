@@ -26,7 +26,7 @@ const UNUSED_FOR: Duration = Duration::from_secs(2 * 86_400);
 )]
 pub struct EvictCommand {
     /// Space to free: 500GiB, 2TiB [default: as much as possible]
-    #[arg(long, value_name = "SIZE", value_parser = parse_size, required_unless_present = "unused_for")]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, required_unless_present_any = ["unused_for", "dry_run"])]
     free: Option<u64>,
     /// Keep what was used in this time: 12h, 30d [default: 2d]
     #[arg(long, value_name = "DURATION", value_parser = parse_span)]

@@ -6,28 +6,33 @@ use crate::terminal::{escape, print, print_json};
 use crate::units::{bytes, count, list};
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use hfcache_hub::{ImportOptions, Imported, PlainCache, PlainImport, RepoAt, RepoId, Stay};
+use hfcache_hub::{FoundRepo, ImportOptions, Imported, PlainCache, PlainImport, RepoAt, RepoId, Stay};
 use serde::Serialize;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "DIR has directories like `models--org--name`. It may be in use, and is not changed. Each file is checked \
-    against its hash; damaged ones are refused and reported, and the exit status is 1. What the cache has already is not \
-    copied again, so you can repeat an interrupted import.\n\n\
+    after_help = "DIR is a cache with directories like `models--org--name`, one of these, a folder from `hf download --local-dir`, \
+    a git clone, or any folder with the files of a repository. It may be in use, and is not changed. Each file is checked against \
+    its hash, if anything tells that; damaged ones are refused and reported, and the exit status is 1. What the cache has already \
+    is not copied again, so you can repeat an interrupted import.\n\n\
     EXAMPLES:\n  \
     hfcache import ~/.cache/huggingface/hub --dry-run\n  \
-    hfcache import /scratch/hub org/name datasets/org/name"
+    hfcache import /scratch/hub org/name datasets/org/name\n  \
+    hfcache import ./checkpoint --as alice/thesis"
 )]
 pub struct ImportCommand {
-    /// The other cache
+    /// The other cache, or a folder
     #[arg(value_name = "DIR")]
     from: PathBuf,
     /// Only these repositories: org/name, datasets/org/name
     #[arg(value_name = "REPO")]
     repos: Vec<RepoAt>,
+    /// The name of the repository in a folder
+    #[arg(long = "as", value_name = "REPO", conflicts_with = "repos")]
+    name: Option<RepoAt>,
     /// Move branches that exist in this cache, too
     #[arg(long)]
     update_refs: bool,
@@ -55,6 +60,10 @@ struct ImportedRepo {
     stayed_refs: BTreeMap<String, Stay>,
     /// Commits of which nobody knows all files.
     unlisted: Vec<String>,
+    /// How many files had no hash to check.
+    unchecked: u64,
+    /// Files that do not belong to the repository.
+    skipped: Vec<String>,
     refused: Vec<RefusedFile>,
     /// Why the import stopped.
     error: Option<String>,
@@ -86,6 +95,8 @@ impl ImportedRepo {
             partial_refs: done.partial_refs,
             stayed_refs: done.stayed.into_iter().collect(),
             unlisted: done.unlisted,
+            unchecked: done.unchecked,
+            skipped: done.skipped,
             refused: refused.collect(),
             error,
         }
@@ -101,23 +112,28 @@ impl ImportCommand {
         let to = self.options.open()?;
         let node = managed(&to)?;
         let to = node.iter().fold(to, |to, node| to.with_inbox(Arc::new(node.clone())));
-        let from = self.source(&to)?;
-        if let Some(at) = self.repos.iter().find(|at| at.revision.is_some()) {
+        let from = self.from.canonicalize().with_context(|| format!("open {}", self.from.display()))?;
+        if from == to.path() {
+            bail!("{} is the cache to import into", from.display());
+        }
+        if let Some(at) = self.repos.iter().chain(&self.name).find(|at| at.revision.is_some()) {
             bail!("{at}: only whole repositories can be imported; leave out @REVISION");
         }
-        let mut done = Vec::new();
-        let mut plans = Vec::new();
-        for repo in select(&from, &self.repos)? {
-            let allowed = node.iter().try_for_each(|node| node.ask(&repo.id, Action::Check).map(drop));
-            match allowed
-                .map_err(std::io::Error::other)
-                .and_then(|()| PlainImport::plan(&repo, &to.repo(repo.id.clone())))
-            {
-                Ok(plan) => plans.push(plan),
-                Err(e) => done.push(ImportedRepo::new(&repo.id, Err(e))),
-            }
+        let (mut done, mut plans) = (Vec::new(), Vec::new());
+        for (id, found) in self.find(&from, &to)? {
+            let plan = found.and_then(|mut found| {
+                let target = to.find(&id)?;
+                node.iter()
+                    .try_for_each(|node| node.ask(&target.id, Action::Check).map(drop))
+                    .map_err(std::io::Error::other)?;
+                if self.complete {
+                    found.assume_complete();
+                }
+                PlainImport::plan(found, &target)
+            });
+            plan.map_or_else(|e| done.push(ImportedRepo::new(&id, Err(e))), |plan| plans.push(plan));
         }
-        let options = ImportOptions { update_refs: self.update_refs, complete: self.complete };
+        let options = ImportOptions { update_refs: self.update_refs };
         let bar = progress_bar(plans.iter().map(PlainImport::bytes).sum(), "importing")?;
         for plan in plans {
             let repo = plan.repo().clone();
@@ -134,31 +150,40 @@ impl ImportCommand {
         } else {
             self.print_text(&done)?;
         }
-        if done.iter().any(|repo| !repo.refused.is_empty())
-            && stored::is_in_cluster(from.path()).unwrap_or(false)
-        {
+        if done.iter().any(|repo| !repo.refused.is_empty()) && stored::is_in_cluster(&from).unwrap_or(false) {
             note(&format!(
                 "only the copies on this node may be damaged; `hfcache verify --cache {}` repairs those",
-                from.path().display()
+                from.display()
             ));
         }
         Ok(u8::from(done.iter().any(ImportedRepo::failed)))
     }
 
-    fn source(&self, to: &PlainCache) -> Result<PlainCache> {
-        let from = self.from.canonicalize().with_context(|| format!("open {}", self.from.display()))?;
-        if from == to.path() {
-            bail!("{} is the cache to import into", from.display());
+    fn find(&self, from: &Path, to: &PlainCache) -> Result<Vec<(RepoId, std::io::Result<FoundRepo>)>> {
+        let doing = || format!("read {}", from.display());
+        let Some(cache) = PlainCache::found_in(from) else {
+            let name = match self.repos.as_slice() {
+                [only] => Some(only),
+                _ => self.name.as_ref(),
+            };
+            let found = FoundRepo::in_folder(from, name.map(|at| at.id.clone())).with_context(doing)?;
+            return Ok(vec![(found.id.clone(), Ok(found))]);
+        };
+        if cache.path() == to.path() {
+            bail!("{} is the cache to import into", cache.path().display());
         }
-        let cache = PlainCache::new(&from);
-        if cache.repos().with_context(|| format!("list {}", from.display()))?.is_empty() {
-            let below = from.join("hub");
-            match PlainCache::new(&below).repos() {
-                Ok(repos) if !repos.is_empty() => bail!("the cache is in {}", below.display()),
-                _ => bail!("there are no repositories in {}, such as `models--org--name`", from.display()),
-            }
+        if self.name.is_some() {
+            bail!(
+                "{} is a cache; with --as, name the directory of one repository in it",
+                cache.path().display()
+            );
         }
-        Ok(cache)
+        for name in if self.repos.is_empty() { cache.others().with_context(doing)? } else { Vec::new() } {
+            note(&format!("skipped {name}, which is no repository"));
+        }
+        let aliases = cache.aliases().with_context(doing)?;
+        let repos = select(&cache, &self.repos)?.into_iter();
+        Ok(repos.map(|repo| (repo.id.clone(), FoundRepo::in_cache(&cache, &repo.id, &aliases))).collect())
     }
 
     fn print_text(&self, done: &[ImportedRepo]) -> Result<()> {
@@ -191,6 +216,13 @@ impl ImportedRepo {
         for file in &self.refused {
             let commit = file.commit.get(..8).unwrap_or(&file.commit);
             note(&format!("refused {}@{commit}  {}: {}", self.repo, file.path, file.reason));
+        }
+        if !self.skipped.is_empty() {
+            note(&format!("{}: skipped what does not belong to it: {}", self.repo, list(&self.skipped)));
+        }
+        if self.unchecked > 0 {
+            let files = count(self.unchecked, "file has", "files have");
+            note(&format!("{}: {files} no known hash, so earlier damage was not checked for", self.repo));
         }
         if !self.kept_refs.is_empty() {
             let refs = list(&self.kept_refs);

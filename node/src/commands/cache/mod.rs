@@ -2,6 +2,7 @@
 //! files with the permissions of the user, so they need no running node for a cache elsewhere. Only a managed cache is changed by its
 //! node.
 
+pub mod alias;
 pub mod copies;
 pub mod evict;
 pub mod import;
@@ -16,15 +17,16 @@ pub mod warm;
 
 use super::managed::changes::ManagedCache;
 use crate::accounts::Database;
-use crate::admin::client::Client;
+use crate::admin::client::{Client, NodeChoice};
 use crate::data::registry::{self, RegisteredNode};
 use crate::terminal::escape;
-use crate::units::{rough, utc};
+use crate::typed::read_text;
+use crate::units::{count, rough, utc};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use globset::{Glob, GlobSet, GlobSetBuilder};
 use hfcache_base::meta::Timestamp;
-use hfcache_hub::{CachedRepo, CommitSource, HUB, Origin, PlainCache, PlainRepo, RepoAt, RepoId, Stay};
+use hfcache_hub::{CachedRepo, CommitSource, Origin, PlainCache, PlainRepo, RepoAt, RepoId, Stay};
 use indicatif::{ProgressBar, ProgressStyle};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -35,6 +37,8 @@ pub struct CacheOptions {
     /// Directory of the cache [default: that of the running node]
     #[arg(long, value_name = "DIR")]
     cache: Option<PathBuf>,
+    #[command(flatten)]
+    node: NodeChoice,
     /// Print JSON
     #[arg(long, conflicts_with = "quiet")]
     json: bool,
@@ -47,7 +51,7 @@ impl CacheOptions {
     fn open(&self) -> Result<PlainCache> {
         let path = match &self.cache {
             Some(path) => path.clone(),
-            None => registry::only("--cache", |node| node.mount.join(HUB))?.mount.join(HUB),
+            None => self.node.cache()?,
         };
         let path = path.canonicalize().with_context(|| format!("open the cache {}", path.display()))?;
         if !path.is_dir() {
@@ -74,6 +78,25 @@ pub fn managed(cache: &PlainCache) -> Result<Option<ManagedCache>> {
     Ok(Some(ManagedCache { client: Client { data: Some(node.data), json: false }, path: path.to_owned() }))
 }
 
+/// An environment variable with a path.
+pub fn path_in(variable: &str) -> Option<PathBuf> {
+    std::env::var_os(variable).filter(|value| !value.is_empty()).map(PathBuf::from)
+}
+
+/// Where the Hugging Face clients of this user keep their files.
+pub fn own_home() -> Option<PathBuf> {
+    let caches = || path_in("XDG_CACHE_HOME").or_else(|| Some(path_in("HOME")?.join(".cache")));
+    path_in("HF_HOME").or_else(|| Some(caches()?.join("huggingface")))
+}
+
+/// The token that they would use.
+pub fn own_token() -> Option<String> {
+    let saved =
+        || read_text(&path_in("HF_TOKEN_PATH").or_else(|| Some(own_home()?.join("token")))?, 4_096).ok();
+    let token = std::env::var("HF_TOKEN").ok().or_else(saved)?;
+    Some(token.trim().to_owned()).filter(|token| !token.is_empty())
+}
+
 /// `uploaded by alice`.
 pub fn describe_origin(origin: &Origin) -> String {
     let by = origin.uid.map(|uid| format!(" by {}", Database::Passwd.name(uid))).unwrap_or_default();
@@ -90,7 +113,9 @@ pub fn describe_origin(origin: &Origin) -> String {
         CommitSource::Unmanaged => format!("written{by} before the cache was managed,"),
     };
     let time = Timestamp(i64::try_from(origin.time).unwrap_or(0).saturating_mul(1_000_000_000));
-    escape(&format!("{how} at {}", utc(time)))
+    let unchecked = (origin.unchecked > 0)
+        .then(|| format!("; {} without a known hash", count(origin.unchecked, "file", "files")));
+    escape(&format!("{how} at {}{}", utc(time), unchecked.unwrap_or_default()))
 }
 
 /// Why a branch has not moved.
@@ -126,8 +151,12 @@ pub struct Patterns {
 }
 
 impl Patterns {
+    pub fn is_given(&self) -> bool {
+        !self.include.is_empty() || !self.exclude.is_empty()
+    }
+
     /// Whether a file is wanted.
-    fn matcher(&self) -> Result<impl Fn(&str) -> bool + use<>> {
+    pub fn matcher(&self) -> Result<impl Fn(&str) -> bool + use<>> {
         let [include, exclude] = [&self.include, &self.exclude].map(|patterns| set(patterns));
         let (include, exclude) = (include?, exclude?);
         Ok(move |path: &str| (include.is_empty() || include.is_match(path)) && !exclude.is_match(path))
@@ -149,7 +178,7 @@ fn select(cache: &PlainCache, wanted: &[RepoAt]) -> Result<Vec<PlainRepo>> {
     }
     let mut found: Vec<PlainRepo> = Vec::new();
     for at in wanted {
-        let repo = cache.repo(at.id.clone());
+        let repo = cache.find(&at.id).with_context(|| format!("look up {}", at.id))?;
         if !repo.dir().is_dir() {
             bail!("{} is not in the cache {}; `hfcache ls` lists what is", at.id, cache.path().display());
         }
@@ -193,7 +222,7 @@ fn short(repo: &RepoId, commit: &str) -> String {
 }
 
 /// Prints a message on stderr.
-fn note(text: &str) {
+pub fn note(text: &str) {
     eprintln!("hfcache: {}", escape(text));
 }
 

@@ -1,7 +1,7 @@
 //! `hfcache pull`.
 
-use super::{Patterns, note, progress_bar};
-use crate::data::registry;
+use super::{Patterns, note, own_token, progress_bar};
+use crate::admin::client::NodeChoice;
 use crate::terminal::{escape, print, print_json};
 use crate::units::{bytes, count};
 use anyhow::{Context, Result, bail};
@@ -9,19 +9,22 @@ use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
 use hfcache_hub::{RepoAt, RepoKind, http_client};
 use indicatif::ProgressBar;
-use reqwest::{Client, Method, Url};
+use reqwest::{Client, Method, StatusCode, Url};
 use serde::Serialize;
 use serde_json::Value;
-use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 /// Files downloaded at a time. A gateway downloads several ranges of each.
 const FILES_AT_ONCE: usize = 8;
+/// How long to ask again while the upstream Hub is busy.
+const BUSY_PATIENCE: Duration = Duration::from_secs(900);
+const BUSY_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 #[command(
     after_help = "A node with hub.upstream downloads the files, whichever node you are on. Everybody can use them then. Files \
     that the cluster has are not downloaded again, so you can repeat the command after an interruption.\n\n\
-    Your token in HF_TOKEN is sent to the endpoint.\n\n\
+    Your token from HF_TOKEN or `hf auth login` is sent to the endpoint.\n\n\
     In patterns, * also matches slashes, as in `hf download`.\n\n\
     EXAMPLES:\n  \
     hfcache pull org/model\n  \
@@ -38,8 +41,10 @@ pub struct PullCommand {
     #[arg(long)]
     dry_run: bool,
     /// URL of the Hub endpoint [default: that of the running node]
-    #[arg(long, value_name = "URL")]
+    #[arg(long, value_name = "URL", conflicts_with = "data")]
     endpoint: Option<Url>,
+    #[command(flatten)]
+    node: NodeChoice,
     /// Print JSON
     #[arg(long, conflicts_with = "quiet")]
     json: bool,
@@ -72,18 +77,28 @@ impl Endpoint {
             .pop_if_empty()
             .extend(path);
         url.set_query(Some(query).filter(|query| !query.is_empty()));
-        let mut request = self.client.request(method, url);
-        if let Ok(token) = std::env::var("HF_TOKEN") {
-            request = request.bearer_auth(token);
-        }
-        let response = request.send().await;
-        let response =
-            response.with_context(|| format!("ask the Hub endpoint {}; is the node running?", self.url))?;
-        if !response.status().is_success() {
+        let (began, mut has_waited) = (Instant::now(), false);
+        loop {
+            let mut request = self.client.request(method.clone(), url.clone());
+            if let Some(token) = own_token() {
+                request = request.bearer_auth(token);
+            }
+            let response = request.send().await;
+            let response = response
+                .with_context(|| format!("ask the Hub endpoint {}; is the node running?", self.url))?;
+            if response.status().is_success() {
+                return response.json().await.context("read the response of the Hub endpoint");
+            }
             let said = response.headers().get("x-error-message").and_then(|said| said.to_str().ok());
-            bail!("{}", said.map_or_else(|| response.status().to_string(), str::to_owned));
+            let said = said.map_or_else(|| response.status().to_string(), str::to_owned);
+            if response.status() != StatusCode::TOO_MANY_REQUESTS || began.elapsed() > BUSY_PATIENCE {
+                bail!("{said}");
+            }
+            if !std::mem::replace(&mut has_waited, true) {
+                note(&format!("waiting, because {said}"));
+            }
+            tokio::time::sleep(BUSY_PAUSE).await;
         }
-        response.json().await.context("read the response of the Hub endpoint")
     }
 }
 
@@ -130,8 +145,7 @@ impl PullCommand {
         let url = match &self.endpoint {
             Some(url) => url.clone(),
             None => {
-                let node =
-                    registry::only("--endpoint", |node| PathBuf::from(node.hub.clone().unwrap_or_default()))?;
+                let node = self.node.running()?;
                 let url = node.hub.context(
                     "the Hub endpoint of this node is off; see hub.listen in `hfcache config show`",
                 )?;

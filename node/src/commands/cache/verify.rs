@@ -8,7 +8,6 @@ use clap::Args;
 use hfcache_hub::{Defect, DefectiveFile, PlainCache, RepoAt, RepoId, Verification, Verified};
 use serde::Serialize;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 
 #[derive(Debug, Args)]
 #[command(
@@ -34,9 +33,6 @@ pub struct VerifyCommand {
     /// Move damaged files away, so that clients download them again
     #[arg(long)]
     remove: bool,
-    /// Data directory of the node that has mounted the cache [default: found by its mount]
-    #[arg(long, value_name = "DIR")]
-    data: Option<PathBuf>,
     #[command(flatten)]
     options: CacheOptions,
 }
@@ -95,7 +91,7 @@ impl VerifyCommand {
     }
 
     fn prepare(&self, cache: &PlainCache) -> Result<Verification> {
-        let data = self.data.clone();
+        let data = self.options.node.data.clone();
         let mut verification = Verification::with_node(move |path, is_sha256| {
             stored::ask(data.as_deref(), path, is_sha256).map_err(|e| std::io::Error::other(format!("{e:#}")))
         });

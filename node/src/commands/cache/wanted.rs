@@ -15,7 +15,8 @@ use std::time::SystemTime;
 #[derive(Debug, Args)]
 #[command(
     after_help = "Requests to the Hub endpoint are recorded here if no node can download the repository. On a machine with \
-    internet access, `hfcache bundle create` packs what the exported list names.\n\n\
+    internet access, `hfcache bundle create --from FILE` downloads and packs what the exported list names. Requests that the \
+    cluster can serve by now are left out.\n\n\
     EXAMPLES:\n  \
     hfcache wanted\n  \
     hfcache wanted --export wanted.txt\n  \

@@ -11,7 +11,8 @@ use crate::commands::trash::retention;
 use crate::mount::paths::resolve_parent;
 use crate::running::RunningNode;
 use crate::terminal::{print, print_json};
-use crate::units::{bytes, count, earlier, parse_span, parse_utc, utc};
+use crate::typed::parse_past;
+use crate::units::{bytes, count, utc};
 use crate::world::RealClock;
 use clap::Subcommand;
 use hfcache_base::Result;
@@ -82,12 +83,7 @@ pub enum MetaCommand {
 }
 
 fn parse_time(text: &str) -> Result<Timestamp, String> {
-    if let Some(time) = parse_utc(text) {
-        return Ok(time);
-    }
-    let ago = parse_span(text)
-        .map_err(|_| "use a time such as 2026-12-20T14:36:00Z, or how long ago: 90s, 10m, 2h, 1d")?;
-    Ok(earlier(RealClock.wall(), ago))
+    parse_past(text, RealClock.wall())
 }
 
 impl MetaCommand {

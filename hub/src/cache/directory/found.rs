@@ -1,0 +1,154 @@
+//! Finds repositories in whatever people bring, for imports and bundles: a cache, one of its repositories, a folder from
+//! `hf download --local-dir`, a git clone, or any other folder. Changes nothing there.
+
+mod cache;
+mod folder;
+mod git;
+
+use super::{PlainCache, invalid, wait};
+use crate::layout::paths::{BLOBS, REFS, SHARED_BLOBS, SNAPSHOTS, TREES};
+use crate::layout::repo_id::RepoId;
+use crate::layout::tree::Tree;
+use std::fs;
+use std::io::Result;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+/// A repository as it was found.
+#[derive(Clone, Debug)]
+pub struct FoundRepo {
+    pub id: RepoId,
+    /// With all links resolved.
+    pub(crate) dir: PathBuf,
+    pub(crate) commits: Vec<FoundCommit>,
+    pub(crate) refs: Vec<(String, String)>,
+    pub(crate) aliases: Vec<RepoId>,
+    /// Files that do not belong to it.
+    pub(crate) skipped: Vec<String>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FoundCommit {
+    pub(crate) commit: String,
+    pub(crate) tree: Option<Tree>,
+    /// Paths with their content, or with why there is none.
+    pub(crate) files: Vec<(String, std::result::Result<Content, String>)>,
+    /// Whether the user says that it has no other files.
+    pub(crate) is_whole: bool,
+    pub(crate) absent: Vec<String>,
+    /// How many files have no hash from their publisher.
+    pub(crate) unchecked: u64,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Content {
+    pub(crate) place: PathBuf,
+    pub(crate) size: u64,
+    pub(crate) accessed: SystemTime,
+    /// The hash that it must have, if anything tells.
+    pub(crate) etag: Option<String>,
+    pub(crate) inode: (u64, u64),
+}
+
+impl Content {
+    fn at(place: &Path, etag: Option<String>) -> std::result::Result<Self, String> {
+        let look = || {
+            let (place, about) = (place.canonicalize()?, fs::metadata(place)?);
+            if !about.is_file() {
+                return Err(invalid("this is not a regular file"));
+            }
+            let (size, inode) = (about.size(), (about.dev(), about.ino()));
+            Ok(Self { place, size, accessed: about.accessed()?, etag, inode })
+        };
+        look().map_err(|e| e.to_string())
+    }
+}
+
+/// What operating systems and tools leave behind.
+fn is_stray(path: &str) -> bool {
+    const NAMES: [&str; 7] = [
+        ".DS_Store",
+        "Thumbs.db",
+        "desktop.ini",
+        "__MACOSX",
+        "__pycache__",
+        ".ipynb_checkpoints",
+        "lost+found",
+    ];
+    path.split('/')
+        .any(|name| NAMES.contains(&name) || name.starts_with("._") || name.ends_with(":Zone.Identifier"))
+}
+
+impl PlainCache {
+    /// The cache that a directory is, or has in `hub`.
+    pub fn found_in(dir: &Path) -> Option<Self> {
+        let has_repos = |cache: &PlainCache| cache.repos().is_ok_and(|repos| !repos.is_empty());
+        [PlainCache::new(dir), PlainCache::new(dir.join("hub"))].into_iter().find(has_repos)
+    }
+
+    /// The names in a cache that are neither repositories nor what clients keep there.
+    pub fn others(&self) -> Result<Vec<String>> {
+        let is_known = |name: &str| {
+            RepoId::from_directory(name.as_bytes()).is_some()
+                || name.starts_with('.')
+                || is_stray(name)
+                || [SHARED_BLOBS, "CACHEDIR.TAG"].contains(&name)
+                || name.starts_with("version") && name.ends_with(".txt")
+        };
+        Ok(wait(self.io().names(""))?.into_iter().filter(|name| !is_known(name)).collect())
+    }
+}
+
+impl FoundRepo {
+    /// A repository of a cache that has these aliases.
+    pub fn in_cache(cache: &PlainCache, id: &RepoId, aliases: &[(RepoId, RepoId)]) -> Result<Self> {
+        let aliases = aliases.iter().filter(|(_, of)| of == id).map(|(alias, _)| alias.clone()).collect();
+        Ok(Self { aliases, ..Self::in_folder(cache.repo(id.clone()).dir(), Some(id.clone()))? })
+    }
+
+    /// Takes the files of each commit for all of them if there is no list.
+    pub fn assume_complete(&mut self) {
+        self.commits.iter_mut().for_each(|commit| commit.is_whole = true);
+    }
+
+    /// A directory with one repository. Without `name`, that of the directory or its git remote must tell.
+    pub fn in_folder(dir: &Path, name: Option<RepoId>) -> Result<Self> {
+        let dir = dir.canonicalize()?;
+        if dir.join("manifest.json").is_file() && dir.join("part-0001.tar").is_file() {
+            return Err(invalid("this is a bundle; use `hfcache bundle import`"));
+        }
+        if !dir.is_dir() {
+            return Err(invalid("this is not a directory; if it is an archive, unpack it first"));
+        }
+        let is_clone = dir.join(".git").exists();
+        let own = || RepoId::from_directory(dir.file_name()?.as_encoded_bytes());
+        let id = name.or_else(own).or_else(|| git::remote(&dir).filter(|_| is_clone));
+        let id = id.ok_or_else(|| {
+            invalid(
+                "there are no repositories here, such as `models--org--name`; if these are the files of one, name it with \
+                 --as ORG/NAME",
+            )
+        })?;
+        let (commits, refs, aliases, skipped) = Default::default();
+        let mut repo = Self { id, dir, commits, refs, aliases, skipped };
+        if has_layout_of_cache(&repo.dir) {
+            cache::read(&mut repo)?;
+        } else if is_clone {
+            git::read(&mut repo)?;
+        } else {
+            let dir = repo.dir.clone();
+            let commit = folder::read(&mut repo, &dir)?;
+            repo.refs.push(("main".into(), commit));
+        }
+        Ok(repo)
+    }
+}
+
+fn has_layout_of_cache(dir: &Path) -> bool {
+    let has = |names: &[&str]| names.iter().any(|name| dir.join(name).is_dir());
+    match dir.file_name().and_then(|name| RepoId::from_directory(name.as_encoded_bytes())) {
+        Some(_) => has(&[SNAPSHOTS, REFS, BLOBS, TREES]),
+        None => has(&[SNAPSHOTS]) && has(&[REFS, BLOBS]),
+    }
+}

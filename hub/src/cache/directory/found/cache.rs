@@ -1,0 +1,148 @@
+//! A repository in the layout of a cache. Copying may have replaced its links by their content or their text, or left them out.
+
+use super::{Content, FoundCommit, FoundRepo, folder, is_stray};
+use crate::cache::directory::hashing::{hash, open, read_small};
+use crate::cache::directory::{PlainCache, wait};
+use crate::cache::io::CacheIo;
+use crate::layout::etag::{Naming, is_etag};
+use crate::layout::origin::Origin;
+use crate::layout::paths::{ABSENT, BLOBS, ORIGINS, REFS, SNAPSHOTS, TREES};
+use crate::layout::revision::{commit_of_entry, is_ref, parse_ref};
+use crate::layout::tree::Tree;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::{ErrorKind, Result};
+use std::path::Path;
+use std::sync::Arc;
+
+/// Longest target of a link, and longest branch.
+const TEXT_MAX: u64 = 4_096;
+
+struct Reader<'a> {
+    dir: &'a Path,
+    io: Arc<dyn CacheIo>,
+    /// By size.
+    blobs: BTreeMap<u64, Vec<String>>,
+}
+
+pub(super) fn read(repo: &mut FoundRepo) -> Result<()> {
+    let dir = repo.dir.clone();
+    let mut reader = Reader { dir: &dir, io: PlainCache::new(&dir).io(), blobs: BTreeMap::new() };
+    for etag in wait(reader.io.names(BLOBS))?.into_iter().filter(|name| is_etag(name)) {
+        if let Ok(blob) = reader.blob(&etag) {
+            reader.blobs.entry(blob.size).or_default().push(etag);
+        }
+    }
+    let (snapshots, trees) = (wait(reader.io.names(SNAPSHOTS))?, wait(reader.io.names(TREES))?);
+    let commits: BTreeSet<&str> =
+        snapshots.iter().chain(&trees).filter_map(|name| commit_of_entry(name)).collect();
+    for commit in commits {
+        repo.commits.push(reader.commit(commit, &mut repo.skipped)?);
+    }
+    if repo.commits.iter().all(|commit| commit.files.is_empty()) {
+        repo.commits.iter_mut().for_each(|commit| reader.restore_links(commit));
+    }
+    // Clients load whatever snapshot a branch names.
+    let mut renamed = BTreeMap::new();
+    for name in snapshots.iter().filter(|name| commit_of_entry(name).is_none() && !is_stray(name)) {
+        let snapshot = dir.join(SNAPSHOTS).join(name);
+        match snapshot.is_dir() {
+            true => drop(renamed.insert(name.as_bytes(), folder::read(repo, &snapshot)?)),
+            false => repo.skipped.push(format!("{SNAPSHOTS}/{name}")),
+        }
+    }
+    for name in wait(reader.io.names_below(REFS))?.into_iter().filter(|name| !is_stray(name)) {
+        let path = dir.join(REFS).join(&name);
+        // A link is another spelling of a branch.
+        let text =
+            if path.is_symlink() { Vec::new() } else { read_small(&path, TEXT_MAX).unwrap_or_default() };
+        let commit = parse_ref(&text).or_else(|| renamed.get(text.trim_ascii()).cloned());
+        repo.refs.extend(commit.filter(|commit| is_ref(&name, commit)).map(|commit| (name, commit)));
+    }
+    Ok(())
+}
+
+/// The blob that the target of a link names.
+fn blob_in(target: &str) -> Option<&str> {
+    target.rsplit(['/', '\\']).next().filter(|etag| is_etag(etag))
+}
+
+impl Reader<'_> {
+    fn blob(&self, etag: &str) -> std::result::Result<Content, String> {
+        Content::at(&self.dir.join(BLOBS).join(etag), Some(etag.to_owned()))
+    }
+
+    fn commit(&self, commit: &str, skipped: &mut Vec<String>) -> Result<FoundCommit> {
+        let tree = match wait(self.io.read_tree(&format!("{TREES}/{commit}.json"))) {
+            // Clients create it for themselves only, and others do without.
+            Err(e) if matches!(e.kind(), ErrorKind::PermissionDenied | ErrorKind::FileTooLarge) => None,
+            tree => tree?.map(|tree| Tree::clone(&tree)),
+        };
+        let origin = read_small(&self.dir.join(ORIGINS).join(format!("{commit}.json")), TEXT_MAX);
+        let mut found = FoundCommit {
+            commit: commit.to_owned(),
+            absent: wait(self.io.names_below(&format!("{ABSENT}/{commit}")))?,
+            unchecked: origin.ok().and_then(|json| Origin::parse(&json)).map_or(0, |origin| origin.unchecked),
+            ..FoundCommit::default()
+        };
+        found.absent.retain(|path| !is_stray(path));
+        let snapshot = format!("{SNAPSHOTS}/{commit}");
+        for path in wait(self.io.names_below(&snapshot))? {
+            let listed = tree.as_ref().and_then(|tree| tree.file(&path)).map(|file| file.etag());
+            let place = self.dir.join(&snapshot).join(&path);
+            if listed.is_none() && (tree.is_some() || is_stray(&path) && !place.is_symlink()) {
+                skipped.push(path);
+                continue;
+            }
+            let content = self.content(&place, listed).and_then(|content| match listed {
+                Some(listed) if content.etag.as_deref() != Some(listed) => {
+                    Err("it is not the content that the list of files names".to_owned())
+                }
+                _ => Ok(content),
+            });
+            found.unchecked += u64::from(content.as_ref().is_ok_and(|content| content.etag.is_none()));
+            found.files.push((path, content));
+        }
+        Ok(FoundCommit { tree, ..found })
+    }
+
+    fn content(&self, place: &Path, listed: Option<&str>) -> std::result::Result<Content, String> {
+        let nowhere = |_| "the link leads nowhere".to_owned();
+        if let Ok(target) = fs::read_link(place) {
+            // Clients only write links to blobs. Others may lead to files that are not for everybody.
+            let etag = target.to_str().and_then(blob_in).ok_or_else(|| nowhere(String::new()))?;
+            // Old clients write absolute links, which lead nowhere after the cache was moved.
+            return self.blob(etag).or_else(|_| Content::at(place, Some(etag.to_owned()))).map_err(nowhere);
+        }
+        let text = read_small(place, TEXT_MAX).ok().and_then(|text| String::from_utf8(text).ok());
+        let is_link = |text: &&str| text.starts_with("..") && text.contains(BLOBS) && !text.contains('\n');
+        if let Some(etag) = text.as_deref().map(str::trim_end).filter(is_link).and_then(blob_in) {
+            return self.blob(etag).map_err(|_| "it is the text of a link, whose blob is missing".to_owned());
+        }
+        let content = Content::at(place, listed.map(str::to_owned))?;
+        // Without links, clients keep no blobs.
+        if listed.is_some() || self.blobs.is_empty() {
+            return Ok(content);
+        }
+        let etag = self.twin(&content).ok_or("it differs from all blobs; it may be cut off or changed")?;
+        Ok(Content { etag: Some(etag), ..content })
+    }
+
+    /// The blob of which a file should be a copy. Whoever reads the file checks that.
+    fn twin(&self, content: &Content) -> Option<String> {
+        match self.blobs.get(&content.size)?.as_slice() {
+            [only] => Some(only.clone()),
+            several => [Naming::Sha256, Naming::Git].into_iter().find_map(|naming| {
+                several.iter().find(|etag| Naming::of(etag) == naming)?;
+                hash(&open(&content.place).ok()?, naming, &|_| ()).ok().filter(|etag| several.contains(etag))
+            }),
+        }
+    }
+
+    /// The list of files says which blob was at which path.
+    fn restore_links(&self, commit: &mut FoundCommit) {
+        let listed = commit.tree.iter().flat_map(|tree| &tree.files);
+        commit.files =
+            listed.filter_map(|file| Some((file.path.clone(), Ok(self.blob(file.etag()).ok()?)))).collect();
+    }
+}

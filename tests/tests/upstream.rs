@@ -1,0 +1,187 @@
+//! A gateway to a Hub that behaves like the real one: gated repositories, rate limits, passing trouble, and other names.
+
+use hfcache_tests::hf::{self, Hub, Pins};
+use hfcache_tests::pattern::Pattern;
+use hfcache_tests::site::Site;
+use hfcache_tests::{Check, Checks, eventually};
+use std::time::Duration;
+
+const SOON: Duration = Duration::from_secs(60);
+const ENDPOINT: &str = "http://127.0.0.1:8610";
+const MODELS: [&str; 8] = ["gated", "private", "rough", "invalid", "Mixed-Case", "new", "ranges", "branches"];
+/// More than a gateway downloads at a time.
+const MANY: u64 = 80;
+const LARGE: u64 = 40 << 20;
+
+fn model(name: &str) -> [(&'static str, Pattern); 3] {
+    let seed = MODELS.iter().position(|other| *other == name).expect("a model") as u64;
+    [
+        ("a.json", Pattern::new(seed, 70)),
+        ("b.json", Pattern::new(seed, 80)),
+        ("model.bin", Pattern::new(seed, 3 << 20)),
+    ]
+}
+
+/// `control` is `gate` or `hide`.
+fn only_those_with_access_get_it(site: &Site, name: &str, control: &str) {
+    let allow = |tokens: &str| site.hub.get(&format!("/_{control}?repo=acme/{name}&tokens={tokens}"));
+    let job = |user| site.login(user, 1).job(Pins::Hub2).after(&format!("export HF_TOKEN=hf_{user}"));
+    let (alice, bob, repo) = (job("alice"), job("bob"), format!("acme/{name}"));
+    let fetch = format!("python $TESTS/fetch.py {repo}");
+    allow("hf_alice,hf_bob");
+    allow("hf_alice");
+    site.login("carol", 1).refused(&format!("hfcache pull {repo}"), &repo);
+    alice.ok(&format!("hfcache pull {repo}"));
+    let read = format!("cat {}/model.bin >/dev/null", alice.fetches(&repo, &model(name)));
+    bob.refused(&fetch, name);
+    bob.refused(&read, "Permission denied");
+    bob.refused(
+        &format!("curl -f -H 'Authorization: Bearer hf_bob' {ENDPOINT}/{repo}/resolve/main/model.bin"),
+        "40",
+    );
+
+    allow("hf_bob");
+    bob.fetches(&repo, &model(name));
+    eventually("alice loses her access", SOON, || !alice.run(&fetch).status.success());
+    alice.refused(&read, "Permission denied");
+    assert_eq!(site.hub.count(&format!("BYTES {repo}/model.bin")), 3 << 20);
+}
+
+fn passing_trouble_is_waited_out(site: &Site) {
+    let bob = site.login("bob", 1);
+    for control in [
+        "page?entries=1",
+        "api?route=revision&kind=status502&times=4",
+        "api?route=tree&kind=status429&times=4&skip=1",
+    ] {
+        site.hub.get(&format!("/_{control}"));
+    }
+    bob.job(Pins::Hub2).fetches("acme/rough", &model("rough"));
+
+    site.hub.get("/_api?route=tree&kind=object&times=1&skip=1");
+    bob.refused("hfcache pull acme/invalid", "invalid list of files");
+    bob.ok("test ! -e /hf/hub/models--acme--invalid/trees");
+    site.hub.get("/_page?entries=1000");
+    eventually("the list is asked for again", SOON, || bob.run("hfcache pull acme/invalid").status.success());
+    bob.job(Pins::Hub2).fetches("acme/invalid", &model("invalid"));
+}
+
+fn all_names_lead_to_one_copy(site: &Site) {
+    site.hub.get("/_move?old=old&new=acme/new");
+    let root = site.login("root", 1);
+    for pins in [Pins::Hub0, Pins::Hub2] {
+        let bob = site.login("bob", 1).job(pins);
+        for (name, of) in [
+            ("acme/mixed-case", "Mixed-Case"),
+            ("ACME/Mixed-Case", "Mixed-Case"),
+            ("old", "new"),
+            ("acme/new", "new"),
+        ] {
+            bob.fetches(name, &model(of));
+            bob.after("export HF_HUB_OFFLINE=1").fetches(name, &model(of));
+        }
+    }
+    site.login("bob", 1).refused("hfcache alias short acme/new", "Permission denied");
+    root.sees("hfcache alias short ACME/NEW", "short -> acme/new");
+    root.refused("hfcache alias acme/new acme/mixed-case", "exists already");
+    site.login("bob", 1).job(Pins::Hub1).fetches("short", &model("new"));
+    assert_eq!(
+        root.ok("hfcache ls --quiet | grep -i 'case\\|new\\|old\\|short' | xargs"),
+        "acme/Mixed-Case acme/new"
+    );
+    assert_eq!(
+        ["Mixed-Case", "new"].map(|name| site.hub.count(&format!("BYTES acme/{name}/model.bin"))),
+        [3 << 20; 2]
+    );
+    root.ok("hfcache alias short --remove; test ! -L /hf/hub/models--short; hfcache verify old");
+}
+
+fn a_small_range_downloads_nothing_else(site: &Site) {
+    let bytes = model("ranges")[2].1.bytes();
+    for (range, wanted) in [("-8", &bytes[bytes.len() - 8..]), ("0-7", &bytes[..8])] {
+        let got = site
+            .login("bob", 1)
+            .run(&format!("curl -sf -r {range} {ENDPOINT}/acme/ranges/resolve/main/model.bin"));
+        assert_eq!(got.stdout, wanted);
+    }
+    assert_eq!(site.hub.count("BYTES acme/ranges/model.bin"), 16);
+}
+
+fn branches_and_kernels_are_those_of_the_hub(site: &Site) {
+    let bob = site.login("bob", 1);
+    let main = || {
+        bob.json(&format!("curl -sf {ENDPOINT}/api/models/acme/branches/refs"))["branches"][0]["targetCommit"]
+            .clone()
+    };
+    let old = main();
+    site.hub.commit("acme/branches", &[("c.json", Pattern::new(1, 5))]);
+    eventually("the new commit is listed", SOON, || main() != old);
+
+    let kernel = bob.job(Pins::Hub2).fetches("acme/fast --type kernel", &model("new")[..1]);
+    assert!(kernel.starts_with("/hf/hub/kernels--acme--fast/"));
+    bob.sees(&format!("curl -sf {ENDPOINT}/api/organizations/acme/overview"), "trustedKernelPublisher");
+}
+
+fn downloads_wait_for_their_turn(site: &Site) {
+    site.hub.get("/_pace?bytes=400");
+    let all = format!(
+        "curl -sS --fail --parallel --parallel-immediate --parallel-max {MANY} '{ENDPOINT}/acme/many/resolve/main/[1-{MANY}]' | wc -c"
+    );
+    assert_eq!(site.login("bob", 1).ok(&all), (MANY * 1_000).to_string());
+    site.hub.get("/_pace?bytes=0");
+}
+
+fn a_file_costs_one_request_and_limits_mean_waiting(site: &Site) {
+    let bob = site.login("bob", 1);
+    site.hub.get("/_cdn");
+    site.hub.get("/_limit?requests=2&seconds=8");
+    bob.ok("hfcache pull acme/large; hfcache verify acme/large");
+    let resolved = ["1", "2", "3"].map(|name| site.hub.count(&format!("RESOLVE acme/large/{name}")));
+    assert_eq!((resolved, site.hub.count("TOKENS")), ([1; 3], 0));
+    assert!((1..=4).contains(&site.hub.count("LIMITED")), "{}", site.hub.counts());
+
+    // The address expires during this download.
+    for control in ["limit?requests=1000&seconds=1", "cdn?seconds=1", "pace?bytes=2000000"] {
+        site.hub.get(&format!("/_{control}"));
+    }
+    bob.ok("hfcache pull acme/slow; hfcache verify acme/slow");
+    assert!(site.hub.count("RESOLVE acme/slow/1") > 1);
+    assert_eq!(site.hub.count("BYTES acme/slow/1"), LARGE);
+}
+
+const CHECKS: &[Check<Site>] = &[
+    ("gated", |site| only_those_with_access_get_it(site, "gated", "gate")),
+    ("private", |site| only_those_with_access_get_it(site, "private", "hide")),
+    ("passing_trouble_is_waited_out", passing_trouble_is_waited_out),
+    ("all_names_lead_to_one_copy", all_names_lead_to_one_copy),
+    ("a_small_range_downloads_nothing_else", a_small_range_downloads_nothing_else),
+    ("branches_and_kernels_are_those_of_the_hub", branches_and_kernels_are_those_of_the_hub),
+    ("downloads_wait_for_their_turn", downloads_wait_for_their_turn),
+    ("a_file_costs_one_request_and_limits_mean_waiting", a_file_costs_one_request_and_limits_mean_waiting),
+];
+
+#[test]
+fn the_gateway_works_with_a_hub_like_the_real_one() {
+    let Some(site) = Site::new("upstream", 2, |repos| {
+        let numbered = |repo: &str, seed: u64, files: u64, size: u64| {
+            for number in 1..=files {
+                let file: &hf::Files<'_> = &[(&number.to_string(), Pattern::new(seed + number, size))];
+                Hub::put(repos, repo, file);
+            }
+        };
+        for name in MODELS {
+            Hub::put(repos, &format!("acme/{name}"), &model(name));
+        }
+        Hub::put(repos, "kernels/acme/fast", &model("new")[..1]);
+        numbered("acme/many", 100, MANY, 1_000);
+        numbered("acme/large", 200, 3, LARGE);
+        numbered("acme/slow", 300, 1, LARGE);
+    }) else {
+        return;
+    };
+    site.start("--managed --upstream $HUB");
+    site.configure("hub.recheck=1s", true);
+    let mut checks = Checks::default();
+    checks.run_each(&site, CHECKS);
+    checks.finish();
+}
