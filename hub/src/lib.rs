@@ -25,6 +25,7 @@ use hfcache_base::access;
 pub use accounts::AccountNames;
 pub use api::{Hub, HubOptions};
 pub use cache::branches::Stay;
+pub use cache::cluster::catalogue::{CatalogueEntry, catalogue_entry};
 pub use cache::cluster::stored::{
     MissingRepo, StoredRepo, hash_stored, is_pinned, missing_repos, stored_repos,
 };

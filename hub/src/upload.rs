@@ -1,6 +1,7 @@
 //! Uploads: everything with which clients of the Hub change repositories. Content is stored first, under a hash that was verified.
 //! A commit only refers to stored content.
 
+mod attributes;
 mod body;
 pub(crate) mod card;
 pub(crate) mod commit;
@@ -95,6 +96,7 @@ impl<'a> Push<'a> {
             Route::Preupload { repo, branch } => self.preupload(&repo, &branch, &sent.json().await?).await?,
             Route::Commit { repo, branch } => self.commit(&repo, &branch, sent).await?,
             Route::Duplicate { repo } => self.duplicate(&repo, &sent.json().await?).await?,
+            Route::Squash { repo, branch } => self.squash(&repo, &branch, &sent.json().await?).await?,
             Route::CreateBranch { repo, name } => {
                 self.create_branch(&repo, &name, &sent.json().await?).await?
             }
@@ -112,7 +114,8 @@ impl<'a> Push<'a> {
 
     /// A repository that this user may read.
     async fn existing(&self, id: &RepoId) -> Result<HeldRepo, Refusal> {
-        self.store.as_user(self.user).held(id).await?.ok_or_else(|| Refusal::no_repo(id))
+        let name = self.store.as_root().stored_name(id).await?;
+        self.store.as_user(self.user).held(&name).await?.ok_or_else(|| Refusal::no_repo(id))
     }
 
     /// Records a change, see [`audit::changed`].

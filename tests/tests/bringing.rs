@@ -129,7 +129,7 @@ fn commands_take_what_people_paste(site: &Site) {
     for option in ["--mount /hf", "--mount /hf/", "--data /var/lib/hfcache"] {
         bob.ok(&format!(
             "hfcache ls {option} https://huggingface.co/ACME/model/tree/main; hfcache pull {option} models--acme--model; \
-             hfcache status {option}; hfcache bundle have {option}"
+             hfcache managed status {option}; hfcache bundle have {option}"
         ));
     }
     bob.ok("hfcache bundle keygen -o a.key; hfcache bundle have >have; for f in a.key a.pub have; do \

@@ -46,6 +46,7 @@ fn operators_see_what_the_cluster_does() {
     checks.run("pages", || pages(&cluster));
     checks.run("metrics", || metrics(&cluster));
     checks.run("alerts and dashboard", || prometheus_understands(&cluster, prometheus.as_ref()));
+    checks.run("the catalogue", || catalogue(&cluster));
     checks.run("a browser", || browser(&mut cluster));
     checks.run("failures", || failures(&mut cluster));
     checks.finish();
@@ -293,6 +294,53 @@ fn prometheus_understands(cluster: &Cluster, prometheus: Option<&Prometheus>) {
         assert_eq!((&rule["health"], &rule["lastError"]), (&json!("ok"), &Value::Null), "{rule}");
         assert_ne!(rule["state"], "firing", "{rule}");
     }
+}
+
+/// A researcher finds a model in a real browser, and sees nothing of those that they may not read.
+fn catalogue(cluster: &Cluster) {
+    let Some(browser) = Browser::start(cluster.lab()) else {
+        eprintln!("SKIPPED: chromedriver is not installed");
+        return;
+    };
+    let (folder, node) = (cluster.lab().dir("folder"), cluster.node(0));
+    let card = "---\nlicense: mit\n---\n<img src=x onerror=\"window.isHacked = true\"> A good model.";
+    std::fs::write(folder.join("README.md"), card).expect("write a card");
+    std::fs::write(folder.join("config.json"), "{}").expect("write a configuration");
+    for name in ["shown/model", "hidden/model"] {
+        node.json(&["import", folder.to_str().expect("a path"), "--as", name]);
+    }
+    node.json(&["pin", "shown/model"]);
+    let hidden = cluster.path(0, "hub/models--hidden--model");
+    node.json(&["share", "set", hidden.to_str().expect("a path"), "--group", "3000"]);
+
+    let text = || browser.run("return document.body.innerText").as_str().expect("a text").to_owned();
+    let shows =
+        |words: &str| eventually(&format!("the page shows {words:?}"), SOON, || text().contains(words));
+    browser.open(&format!("http://{}/catalogue", node.hub()));
+    shows("acme/tiny");
+    browser.run("const box = document.getElementById('search'); box.value = 'MODEL'; box.dispatchEvent(new Event('input'))");
+    assert!(!text().contains("acme/tiny") && !text().contains("hidden"), "{}", text());
+    browser.run("document.querySelector('#repositories a').click()");
+    for words in [
+        "mit",
+        "pinned",
+        "imported by",
+        "config.json",
+        "from_pretrained(\"shown/model\")",
+        "<img src=x",
+        "Complete\nyes",
+    ] {
+        shows(words);
+    }
+    browser.become_phone(390);
+    assert_eq!(
+        browser.run("return [document.documentElement.scrollWidth, window.isHacked]"),
+        json!([390, null])
+    );
+    browser.open(&format!("http://{}/catalogue?name=hidden/model", node.hub()));
+    shows("no repository hidden/model");
+    assert_eq!(browser.console(), [""; 0]);
+    node.json(&["rm", "shown/model", "hidden/model", "--yes"]);
 }
 
 /// What people see in a real browser, also on a phone, and while nodes fail.

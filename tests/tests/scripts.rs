@@ -231,6 +231,7 @@ fn commands_print_the_documented_fields() {
             ("ls", "org/name --copies"),
             ("verify", ""),
             ("warm", "org/name"),
+            ("alias", "short org/name"),
             ("pin", "org/name"),
             ("unpin", "org/name"),
             ("evict", "--free 1GiB --dry-run"),

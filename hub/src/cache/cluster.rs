@@ -2,6 +2,7 @@
 //! a user.
 
 mod blobs;
+pub(crate) mod catalogue;
 pub(crate) mod content;
 pub(crate) mod draft;
 pub(crate) mod entries;

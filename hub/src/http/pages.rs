@@ -2,6 +2,7 @@
 
 use crate::access::User;
 use crate::http::response::HubBody;
+use crate::http::route::Query;
 use async_trait::async_trait;
 use bytes::Bytes;
 use hyper::header::{
@@ -17,6 +18,8 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 
 pub struct PageRequest<'a> {
     pub path: &'a str,
+    /// The value of `?name=`.
+    pub name: Option<&'a str>,
     /// Who asks; `None` is anybody.
     pub user: Option<&'a User>,
 }
@@ -47,7 +50,8 @@ pub(crate) async fn respond(
     if head.method != Method::GET && head.method != Method::HEAD {
         return None;
     }
-    let request = PageRequest { path: head.uri.path(), user };
+    let query = Query::parse(head.uri.query().unwrap_or_default().as_bytes());
+    let request = PageRequest { path: head.uri.path(), name: query.get("name"), user };
     let plain = "text/plain; charset=utf-8";
     let (status, page) = match pages.page(request).await {
         Ok(page) => (StatusCode::OK, page),

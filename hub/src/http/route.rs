@@ -264,7 +264,7 @@ mod tests {
             "",
             "/",
             "/api",
-            "/api/kernels/a/b",
+            "/api/buckets/a/b",
             "/api/models/",
             "/api/models/a/b/c",
             "/a/b",

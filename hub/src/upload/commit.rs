@@ -1,12 +1,15 @@
 //! New commits. A commit that refers to content that is not here is refused, and changes nothing.
 
+use super::attributes::{self, ATTRIBUTES};
 use super::body::{Sent, invalid};
 use super::card;
+use super::operations::NOT_THERE;
 use super::operations::{Header, Line, Lines, Operation, apply, commit_id, not_uploaded};
 use super::{Push, now};
 use crate::cache::cluster::HeldRepo;
 use crate::http::connection::repo_url;
 use crate::http::describe::{TAGS, date};
+use crate::http::refusal::NO_ENTRY;
 use crate::http::refusal::Refusal;
 use crate::http::response::BoxError;
 use crate::http::route::Query;
@@ -46,6 +49,11 @@ pub(crate) struct Preupload {
 }
 
 #[derive(Deserialize)]
+pub(crate) struct Squash {
+    message: String,
+}
+
+#[derive(Deserialize)]
 pub(crate) struct Candidate {
     pub(crate) path: String,
     size: u64,
@@ -77,9 +85,14 @@ impl Push<'_> {
         };
         let held: HashMap<&str, &str> =
             tree.files.iter().map(|file| (file.path.as_str(), file.etag())).collect();
-        let ignored = ignored(&asked.git_ignore)?;
+        let ignored = match asked.git_ignore.as_str() {
+            "" => ignored(&text_of(&repo, &tree, ".gitignore").await?)?,
+            sent => ignored(sent)?,
+        };
+        let large = attributes::large_files(&text_of(&repo, &tree, ATTRIBUTES).await?)?;
         let answer = |file: &Candidate| {
-            let mode = if file.is_regular() { "regular" } else { "lfs" };
+            let is_large = file.size > 0 && is_ignored(&large, &file.path);
+            let mode = if file.is_regular() && !is_large { "regular" } else { "lfs" };
             let should_ignore = is_ignored(&ignored, &file.path);
             let mut answer = json!({ "path": file.path, "uploadMode": mode, "shouldIgnore": should_ignore });
             if let Some(oid) = held.get(file.path.as_str()) {
@@ -107,7 +120,11 @@ impl Push<'_> {
         if pull_request.is_none() {
             self.require_free(&repo, branch).await?;
         }
-        if header.parent_commit.is_some() && header.parent_commit != parent {
+        // It may be abbreviated.
+        let is_parent = |named: &String| {
+            parent.as_ref().is_some_and(|parent| named.len() >= 5 && parent.starts_with(named))
+        };
+        if header.parent_commit.as_ref().is_some_and(|named| !is_parent(named)) {
             let message = format!("{branch} has changed since this commit was prepared; try again");
             return Err(Refusal::new(StatusCode::PRECONDITION_FAILED, message));
         }
@@ -119,7 +136,11 @@ impl Push<'_> {
         let size_of =
             |sha256: &str| blobs.get(sha256).filter(|attr| attr.kind == FileKind::File).map(|attr| attr.size);
         let unprocessable = |why| Refusal::new(StatusCode::UNPROCESSABLE_ENTITY, why);
-        let files = apply(before.clone(), &operations, size_of).map_err(unprocessable)?;
+        let files =
+            apply(before.clone(), &operations, size_of).map_err(|why| match why.ends_with(NOT_THERE) {
+                true => Refusal { code: Some(NO_ENTRY), ..Refusal::new(StatusCode::NOT_FOUND, why) },
+                false => unprocessable(why),
+            })?;
         if let Some(missing) = files.iter().find(|file| !blobs.contains_key(file.etag())) {
             return Err(unprocessable(match before.contains(missing) {
                 true => never_downloaded(&missing.path, &repo.id),
@@ -151,6 +172,27 @@ impl Push<'_> {
             answer["pullRequestUrl"] = format!("{url}/discussions/{number}").into();
         }
         Ok(answer)
+    }
+
+    /// The earlier commits stay until somebody removes them.
+    pub(super) async fn squash(&self, id: &RepoId, branch: &str, asked: &Squash) -> Result<Value, Refusal> {
+        if asked.message.len() > MESSAGE_MAX {
+            return Err(invalid(format!("the message has more than {MESSAGE_MAX} bytes")));
+        }
+        let repo = self.writable(id).await?;
+        let lock = self.lock(&repo).await?;
+        self.require_free(&repo, branch).await?;
+        let newest = head(&repo.id, branch, &repo.refs().await?)?;
+        let newest = newest.ok_or_else(|| Refusal::no_revision(&repo.id, branch))?;
+        let files = known(&repo, &newest).await?;
+        let about = json!({
+            "commit": self.about_commit(&asked.message, "", None).await,
+            "info": self.info(&files, &repo.blob_attrs().await?).await?,
+        });
+        let commit = commit_id(None, &files, &asked.message);
+        self.add(lock, &repo.id, branch, &commit, Tree { files, about }).await?;
+        self.note(&repo.id, "squashed", Some(&commit));
+        Ok(json!({}))
     }
 
     /// Receives the changes, and stores small files at once.
@@ -228,6 +270,16 @@ impl Push<'_> {
             "parent": parent,
         })
     }
+}
+
+/// The content of a small file with rules; empty if there is none.
+async fn text_of(repo: &HeldRepo, tree: &Tree, path: &str) -> Result<String, Refusal> {
+    let Some(file) = tree.file(path).filter(|file| file.size <= IGNORE_MAX as u64) else {
+        return Ok(String::new());
+    };
+    let Some(blob) = repo.blob_named(file.etag()).await? else { return Ok(String::new()) };
+    Ok(String::from_utf8_lossy(&repo.store.open(&blob).await?.read_all(IGNORE_MAX as u64).await?)
+        .into_owned())
 }
 
 /// The rules in a `.gitignore`, without those that are invalid, as for git.

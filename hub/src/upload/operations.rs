@@ -9,6 +9,9 @@ use std::collections::{BTreeMap, HashMap};
 /// Longest line: small files are sent in base64, and clients upload those above 10 MB otherwise.
 const LINE_MAX: usize = 32 << 20;
 
+/// Ends the error for deleting what does not exist.
+pub(crate) const NOT_THERE: &str = "cannot be deleted: it does not exist";
+
 /// A line of a commit.
 #[derive(Deserialize)]
 #[serde(tag = "key", content = "value", rename_all = "camelCase")]
@@ -128,14 +131,14 @@ pub(crate) fn apply(
                 files.insert(path.clone(), RepoFile::lfs_file(checked(path)?, sha256.clone(), held));
             }
             Operation::DeleteFile(path) => {
-                files.remove(path).ok_or_else(|| format!("{path} cannot be deleted: it does not exist"))?;
+                files.remove(path).ok_or_else(|| format!("{path} {NOT_THERE}"))?;
             }
             Operation::DeleteFolder(path) => {
                 let folder = format!("{}/", path.trim_end_matches('/'));
                 let before = files.len();
                 files.retain(|path, _| !path.starts_with(&folder));
                 if files.len() == before {
-                    return Err(format!("{path} cannot be deleted: it does not exist"));
+                    return Err(format!("{path} {NOT_THERE}"));
                 }
             }
         }
@@ -150,7 +153,12 @@ pub(crate) fn apply(
 }
 
 fn checked(path: &str) -> Result<String, String> {
-    split_path(path).map(|_| path.to_owned()).ok_or_else(|| format!("{path:?} is not a path in a repository"))
+    // On Windows, it would lead out of the repository.
+    let leads_up = path.split(['/', '\\']).any(|name| name == "..");
+    split_path(path)
+        .filter(|_| !leads_up)
+        .map(|_| path.to_owned())
+        .ok_or_else(|| format!("{path:?} is not a path in a repository"))
 }
 
 pub(crate) fn not_uploaded(path: &str) -> String {

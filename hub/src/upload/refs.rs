@@ -24,8 +24,10 @@ pub(crate) struct NewTag {
 
 /// Refuses names that no branch can have next to these.
 fn check_new(name: &str, refs: &[(String, String)]) -> Result<(), Refusal> {
-    if split_path(name).is_none() || is_commit(name) || name.starts_with("refs/") {
-        return Err(invalid(format!("{name:?} is not a valid name for a branch or tag")));
+    // Git has no such names.
+    let is_odd = name.contains(|c: char| c.is_control() || " ~^:?*[\\".contains(c)) || name.contains("..");
+    if is_odd || split_path(name).is_none() || is_commit(name) || name.starts_with("refs/") {
+        return Err(invalid(format!("Invalid reference for a branch or tag: {name:?}")));
     }
     let is_below = |a: &str, b: &str| a.strip_prefix(b).is_some_and(|rest| rest.starts_with('/'));
     let conflict = refs.iter().find(|(old, _)| old == name || is_below(old, name) || is_below(name, old));

@@ -1,6 +1,7 @@
 //! Creates, moves and removes repositories, and changes who may use them.
 
 use super::Push;
+use super::attributes::{self, ATTRIBUTES};
 use super::body::invalid;
 use super::operations::commit_id;
 use crate::accounts;
@@ -10,8 +11,10 @@ use crate::http::connection::repo_url;
 use crate::http::describe::is_private;
 use crate::http::refusal::Refusal;
 use crate::http::response::{Answered, json_response};
+use crate::layout::etag::git_oid;
 use crate::layout::paths::RepoLock;
 use crate::layout::repo_id::{RepoId, RepoKind};
+use crate::layout::tree::RepoFile;
 use crate::layout::tree::Tree;
 use crate::managed::rights;
 use hfcache_base::Kind;
@@ -64,7 +67,7 @@ impl Settings {
 
 pub(super) fn repo_id(kind: Option<&str>, name: &str) -> Result<RepoId, Refusal> {
     let kind = RepoKind::from_singular(kind.unwrap_or("model"));
-    let kind = kind.ok_or_else(|| invalid("type must be model, dataset or space"))?;
+    let kind = kind.ok_or_else(|| invalid("type must be model, dataset, space or kernel"))?;
     RepoId::new(kind, name).ok_or_else(|| invalid(format!("{name:?} is not a valid name for a repository")))
 }
 
@@ -78,7 +81,11 @@ impl Push<'_> {
     }
 
     pub(super) async fn create_repo(&self, wanted: &NamedRepo) -> Answered {
-        let repo = self.named(wanted).await?;
+        let mut repo = self.named(wanted).await?;
+        let stored = self.store.as_root().stored_name(&repo).await?;
+        if stored.name.eq_ignore_ascii_case(&repo.name) {
+            repo = stored;
+        }
         self.authorize(&repo).await?;
         let url = repo_url(self.head, &repo);
         let share = match wanted.settings.is_private()? {
@@ -101,7 +108,7 @@ impl Push<'_> {
         Ok(json_response(StatusCode::OK, &json!({ "url": url, "name": repo.name })))
     }
 
-    /// Gives a repository a first commit without files, so that it can be read and branched.
+    /// Gives a repository the first commit that it has on the Hub, so that it can be read and branched.
     async fn start(&self, id: &RepoId) -> Result<(), Refusal> {
         let repo = self.store.repo(id);
         let lock = repo.lock(RepoLock::Commit).await?;
@@ -110,9 +117,12 @@ impl Push<'_> {
             return Ok(());
         }
         let title = "initial commit";
-        let commit = commit_id(None, &[], title);
+        let attributes = attributes::initial(id.kind == RepoKind::Dataset).into_bytes();
+        let files = vec![RepoFile::of_blob(ATTRIBUTES.into(), git_oid(&attributes), attributes.len() as u64)];
+        self.store.put_blobs(id, &[(git_oid(&attributes), attributes)]).await?;
+        let commit = commit_id(None, &files, title);
         let about = json!({ "commit": self.about_commit(title, "", None).await });
-        self.add(lock, id, "main", &commit, Tree { files: Vec::new(), about }).await
+        self.add(lock, id, "main", &commit, Tree { files, about }).await
     }
 
     /// Who may use a private repository.

@@ -29,6 +29,11 @@ pub(crate) enum Route {
     Duplicate {
         repo: RepoId,
     },
+    /// Makes a branch begin with its newest files.
+    Squash {
+        repo: RepoId,
+        branch: String,
+    },
     CreateBranch {
         repo: RepoId,
         name: String,
@@ -109,6 +114,7 @@ impl Route {
             ("POST", ["preupload", branch]) => Self::Preupload { repo, branch: text(branch) },
             ("POST", ["commit", branch]) => Self::Commit { repo, branch: text(branch) },
             ("POST", ["lfs-files", "duplicate"]) => Self::Duplicate { repo },
+            ("POST", ["super-squash", branch]) => Self::Squash { repo, branch: text(branch) },
             ("POST", ["branch", name]) => Self::CreateBranch { repo, name: text(name) },
             ("DELETE", ["branch", name]) => Self::DeleteBranch { repo, name: text(name) },
             ("POST", ["tag", revision]) => Self::CreateTag { repo, revision: text(revision) },

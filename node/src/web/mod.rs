@@ -1,4 +1,6 @@
-//! The web page that shows the cluster, and the metrics, on the address of the Hub endpoint. Nothing here changes anything.
+//! The web pages that show the cluster and its repositories, and the metrics, on the address of the Hub endpoint. Nothing here changes anything.
+
+mod catalogue;
 
 use crate::overview::{Collected, Viewer};
 use crate::running::RunningNode;
@@ -57,6 +59,17 @@ impl Pages for Web {
                     NoPage::Failed(format!("collect facts: {e}"))
                 })?;
                 Page { content_type: "application/json", body: overview.into() }
+            }
+            "/common.js" => fixed("text/javascript; charset=utf-8", include_str!("common.js")),
+            "/catalogue" => fixed("text/html; charset=utf-8", include_str!("catalogue.html")),
+            "/catalogue.js" => fixed("text/javascript; charset=utf-8", include_str!("catalogue.js")),
+            "/catalogue.json" => {
+                let found = match request.name {
+                    Some(name) => catalogue::repository(&self.node, request.user, name).await,
+                    None => catalogue::list(&self.node, request.user).await,
+                };
+                let found = found.map_err(|e| NoPage::Failed(format!("read the cache: {e}")))?;
+                Page { content_type: "application/json", body: found.to_string().into() }
             }
             "/metrics" => Page {
                 content_type: "text/plain; version=0.0.4; charset=utf-8",

@@ -7,30 +7,10 @@ const ROWS = 25;
 /** Most nodes to list. Those with problems come first. */
 const NODES = 50;
 
-const byId = (id) => document.getElementById(id);
 const SVG = "http://www.w3.org/2000/svg";
-
-/** Creates an element. Text is never parsed as HTML. */
-function create(tag, className, ...children) {
-  const element = document.createElement(tag);
-  if (className) element.className = className;
-  element.append(...children);
-  return element;
-}
-
-function bytes(count) {
-  const units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-  let unit = 0;
-  while (count >= 1024 && unit < units.length - 1) {
-    count /= 1024;
-    unit += 1;
-  }
-  return `${unit === 0 || count >= 100 ? Math.round(count) : count.toFixed(1)} ${units[unit]}`;
-}
 
 const rate = (count) => `${bytes(count)}/s`;
 const percent = (share) => `${Math.round(share * 100)}%`;
-const plural = (count, one, many) => `${count.toLocaleString("en")} ${count === 1 ? one : many}`;
 
 function duration(seconds) {
   if (seconds < 120) return plural(seconds, "second", "seconds");
@@ -139,26 +119,6 @@ function showTraffic({ history, history_step_seconds: step }) {
   byId("chart-top").textContent = rate(top);
 }
 
-/** A name that wraps after slashes. */
-const name = ({ name: text }) => create("span", "", ...text.split(/(?<=\/)/).flatMap((part) => [part, create("wbr")]));
-
-/** Fills a table. A column is a title, a class, and what to show of a row. */
-function table(id, columns, rows) {
-  const head = columns.map(([title, className]) => {
-    const cell = create("th", className, title);
-    cell.scope = "col";
-    return cell;
-  });
-  const body = rows.map((row) => {
-    const cells = columns.map(([, className, show]) => {
-      const content = show(row);
-      return create("td", content === "–" ? `${className} zero` : className, content);
-    });
-    return create("tr", "", ...cells);
-  });
-  byId(id).replaceChildren(create("thead", "", create("tr", "", ...head)), create("tbody", "", ...body));
-}
-
 const orNone = (count, text) => (count > 0 ? text(count) : "–");
 
 function showPlaces({ places, repositories }) {
@@ -166,7 +126,7 @@ function showPlaces({ places, repositories }) {
   const found = places.filter((place) => place.name.toLowerCase().includes(wanted));
   const shown = found.slice(0, wanted ? found.length : ROWS);
   const columns = [
-    ["Name", "", name],
+    ["Name", "", (place) => (place.is_repository ? link(place) : name(place))],
     ["Read now", "", (place) => orNone(place.per_second.read, rate)],
     ["Written now", "wide", (place) => orNone(place.per_second.written, rate)],
     ["Hits", "wide", (place) => { const from = sources(place); return from ? percent(from.hot) : "–"; }],

@@ -26,6 +26,10 @@ impl Store {
     pub(crate) async fn move_repo(&self, from: &RepoId, to: &RepoId) -> Result<()> {
         let (old, new) = (from.directory(), to.directory());
         let (hub, _) = self.require_removal(&old).await?;
+        if self.read_link(&new).await?.as_ref() == Some(&old) {
+            // It gets an old name back.
+            self.remove(&new).await?;
+        }
         let names = ((hub.ino, old.as_bytes()), (hub.ino, new.as_bytes()));
         self.files.rename(self.caller(), names.0, names.1, RenameMode::NoReplace).await?;
         self.symlink(&old, &new).await?;

@@ -87,14 +87,18 @@ impl Reader<'_> {
         };
         found.absent.retain(|path| !is_stray(path));
         let snapshot = format!("{SNAPSHOTS}/{commit}");
-        for path in wait(self.io.names_below(&snapshot))? {
+        let paths = wait(self.io.names_below(&snapshot))?;
+        // Clients that cannot make links keep no blobs.
+        let has_copies = !self.blobs.is_empty()
+            && !paths.iter().any(|path| self.dir.join(&snapshot).join(path).is_symlink());
+        for path in paths {
             let listed = tree.as_ref().and_then(|tree| tree.file(&path)).map(|file| file.etag());
             let place = self.dir.join(&snapshot).join(&path);
             if listed.is_none() && (tree.is_some() || is_stray(&path) && !place.is_symlink()) {
                 skipped.push(path);
                 continue;
             }
-            let content = self.content(&place, listed).and_then(|content| match listed {
+            let content = self.content(&place, listed, has_copies).and_then(|content| match listed {
                 Some(listed) if content.etag.as_deref() != Some(listed) => {
                     Err("it is not the content that the list of files names".to_owned())
                 }
@@ -106,7 +110,13 @@ impl Reader<'_> {
         Ok(FoundCommit { tree, ..found })
     }
 
-    fn content(&self, place: &Path, listed: Option<&str>) -> std::result::Result<Content, String> {
+    /// `has_copies`: links were replaced by the content of their blobs.
+    fn content(
+        &self,
+        place: &Path,
+        listed: Option<&str>,
+        has_copies: bool,
+    ) -> std::result::Result<Content, String> {
         let nowhere = |_| "the link leads nowhere".to_owned();
         if let Ok(target) = fs::read_link(place) {
             // Clients only write links to blobs. Others may lead to files that are not for everybody.
@@ -120,8 +130,7 @@ impl Reader<'_> {
             return self.blob(etag).map_err(|_| "it is the text of a link, whose blob is missing".to_owned());
         }
         let content = Content::at(place, listed.map(str::to_owned))?;
-        // Without links, clients keep no blobs.
-        if listed.is_some() || self.blobs.is_empty() {
+        if listed.is_some() || !has_copies {
             return Ok(content);
         }
         let etag = self.twin(&content).ok_or("it differs from all blobs; it may be cut off or changed")?;
