@@ -1,7 +1,7 @@
 //! Uploads: everything with which clients of the Hub change repositories. Content is stored first, under a hash that was verified.
 //! A commit only refers to stored content.
 
-mod attributes;
+pub(crate) mod attributes;
 mod body;
 pub(crate) mod card;
 pub(crate) mod commit;

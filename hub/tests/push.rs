@@ -159,7 +159,10 @@ async fn files_of_all_sizes_are_committed_and_read() {
         .must_commit("second", &[deleted("deletedFolder", "a"), copy, deleted("deletedFile", "empty")])
         .await;
     let info = desk.must("GET", REPO, json!({})).await;
-    assert_eq!(info["siblings"], json!([{ "rfilename": "b/copy.bin" }, { "rfilename": "config.json" }]));
+    assert_eq!(
+        info["siblings"],
+        json!([".gitattributes", "b/copy.bin", "config.json"].map(|name| json!({ "rfilename": name })))
+    );
     assert!(desk.read(&format!("{first}/a/model.bin")).await.is_some(), "older commits stay");
     let commits = desk.must("GET", &format!("{REPO}/commits/main"), json!({})).await;
     let seen: Vec<_> =
@@ -228,8 +231,9 @@ async fn a_refused_commit_changes_nothing() {
         (vec![small("y", b"2"), large("z", &unknown, Some(5))], 422),
         (vec![large("z", &oid, Some(5))], 422),
         (vec![small("../y", b"2")], 422),
+        (vec![small("..\\y", b"2")], 422),
         (vec![small("x/y", b"2")], 422),
-        (vec![deleted("deletedFile", "y")], 422),
+        (vec![deleted("deletedFile", "y")], 404),
         (vec![json!({ "key": "file", "value": { "path": "y", "content": "***" } })], 400),
         (vec![json!({ "key": "rename", "value": {} })], 400),
     ] {
@@ -252,7 +256,8 @@ async fn concurrent_commits_are_all_kept() {
         names.iter().map(|name| async { desk.must_commit(name, &[small(name, name.as_bytes())]).await });
     futures::future::join_all(commits).await;
     let info = desk.must("GET", REPO, json!({})).await;
-    let files: Vec<Value> = names.iter().map(|name| json!({ "rfilename": name })).collect();
+    let files: Vec<Value> =
+        [".gitattributes".to_owned()].iter().chain(&names).map(|name| json!({ "rfilename": name })).collect();
     assert_eq!(info["siblings"], json!(files));
     let commits = desk.must("GET", &format!("{REPO}/commits/main"), json!({})).await;
     assert_eq!(commits.as_array().map(Vec::len), Some(13));

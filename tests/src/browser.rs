@@ -94,6 +94,10 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
+        if self.session != "/session" && !std::thread::panicking() {
+            // Otherwise, the browser would keep its profile locked.
+            http::ask(self.address, "DELETE", &self.session, "", b"");
+        }
         let _ = self.driver.kill();
         let _ = self.driver.wait();
     }

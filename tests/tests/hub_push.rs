@@ -53,7 +53,7 @@ fn commits(cluster: &Cluster) {
     });
     for node in 0..3 {
         let (_, info) = ask(cluster, node, "GET", "/api/models/acme/tiny", "");
-        assert_eq!(info["siblings"].as_array().map(Vec::len), Some(15), "node {node}: {info}");
+        assert_eq!(info["siblings"].as_array().map(Vec::len), Some(16), "node {node}: {info}");
         let head = info["sha"].as_str().expect("a commit");
         let snapshot = cluster.path(node, &format!("hub/models--acme--tiny/snapshots/{head}"));
         assert_eq!(fs::read_to_string(snapshot.join("from-2/4")).expect("read a file in the mount"), "hello");

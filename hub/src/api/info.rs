@@ -166,7 +166,11 @@ async fn describe(
 ) -> Result<Vec<Value>, Refusal> {
     let mut described: Vec<Value> = entries.iter().map(RepoEntry::to_json).collect();
     if query.is_set("expand") {
-        let last = json!({ "id": commit, "title": "", "date": date(repo.snapshot_dir(commit).await?.mtime) });
+        let title = repo
+            .tree(commit)
+            .await?
+            .and_then(|tree| tree.about["commit"]["title"].as_str().map(str::to_owned));
+        let last = json!({ "id": commit, "title": title.unwrap_or_default(), "date": date(repo.snapshot_dir(commit).await?.mtime) });
         described.iter_mut().for_each(|entry| entry["lastCommit"] = last.clone());
     }
     Ok(described)

@@ -1,6 +1,6 @@
 //! New commits. A commit that refers to content that is not here is refused, and changes nothing.
 
-use super::attributes::{self, ATTRIBUTES};
+use super::attributes::{self, ATTRIBUTES, IGNORE_MAX, ignored, is_ignored};
 use super::body::{Sent, invalid};
 use super::card;
 use super::operations::NOT_THERE;
@@ -14,13 +14,12 @@ use crate::http::refusal::Refusal;
 use crate::http::response::BoxError;
 use crate::http::route::Query;
 use crate::layout::etag::{Naming, git_oid};
-use crate::layout::repo_id::{RepoId, is_commit, split_path};
+use crate::layout::repo_id::{RepoId, is_commit};
 use crate::layout::tree::{RepoFile, Tree};
 use data_encoding::BASE64;
 use hfcache_base::meta::{Attr, FileKind};
 use hyper::StatusCode;
 use hyper::body::Body;
-use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::HashMap;
@@ -32,7 +31,6 @@ const README_MAX: u64 = 1 << 20;
 const BLOBS_AT_ONCE: usize = 64;
 const SMALL_MAX: u64 = 64 << 10;
 const PULL_REQUESTS: &str = "refs/pr/";
-const IGNORE_MAX: usize = 64 << 10;
 /// Most changes in a commit, and its longest message.
 const OPERATIONS_MAX: usize = 100_000;
 const MESSAGE_MAX: usize = 64 << 10;
@@ -282,23 +280,6 @@ async fn text_of(repo: &HeldRepo, tree: &Tree, path: &str) -> Result<String, Ref
         .into_owned())
 }
 
-/// The rules in a `.gitignore`, without those that are invalid, as for git.
-pub(crate) fn ignored(rules: &str) -> Result<Gitignore, Refusal> {
-    if rules.len() > IGNORE_MAX {
-        return Err(invalid(format!(".gitignore has more than {IGNORE_MAX} bytes")));
-    }
-    let mut ignored = GitignoreBuilder::new("");
-    for rule in rules.lines() {
-        let _ = ignored.add_line(None, rule);
-    }
-    ignored.build().map_err(|e| invalid(format!("read .gitignore: {e}")))
-}
-
-/// Whether these rules exclude a file. Other paths are refused later, and would make this panic.
-pub(crate) fn is_ignored(rules: &Gitignore, path: &str) -> bool {
-    split_path(path).is_some() && rules.matched_path_or_any_parents(path, false).is_ignore()
-}
-
 fn never_downloaded(path: &str, repo: &RepoId) -> String {
     let name = &repo.name;
     format!(
@@ -341,17 +322,6 @@ async fn known(repo: &HeldRepo, commit: &str) -> Result<Vec<RepoFile>, Refusal> 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn files_are_ignored_as_by_git() {
-        let rules = ignored("# comment\n*.log\n!keep.log\n/build/\n**/cache\n").unwrap();
-        let is_ignored = |path: &str| is_ignored(&rules, path);
-        assert!(["a.log", "x/a.log", "build/x/y", "x/cache/y"].into_iter().all(is_ignored));
-        assert!(
-            !["keep.log", "a.txt", "x/build/y", "comment", "/a.log", "//a.log"].into_iter().any(is_ignored)
-        );
-        assert!(ignored(&"x\n".repeat(IGNORE_MAX)).is_err());
-    }
 
     #[test]
     fn text_is_sent_in_the_commit() {

@@ -130,10 +130,9 @@ pub(crate) fn apply(
                 }
                 files.insert(path.clone(), RepoFile::lfs_file(checked(path)?, sha256.clone(), held));
             }
-            Operation::DeleteFile(path) => {
-                files.remove(path).ok_or_else(|| format!("{path} {NOT_THERE}"))?;
-            }
-            Operation::DeleteFolder(path) => {
+            Operation::DeleteFile(path) if files.remove(path).is_some() => {}
+            // Clients take a path without a slash at its end for a file.
+            Operation::DeleteFile(path) | Operation::DeleteFolder(path) => {
                 let folder = format!("{}/", path.trim_end_matches('/'));
                 let before = files.len();
                 files.retain(|path, _| !path.starts_with(&folder));
@@ -154,7 +153,7 @@ pub(crate) fn apply(
 
 fn checked(path: &str) -> Result<String, String> {
     // On Windows, it would lead out of the repository.
-    let leads_up = path.split(['/', '\\']).any(|name| name == "..");
+    let leads_up = path.starts_with("..\\");
     split_path(path)
         .filter(|_| !leads_up)
         .map(|_| path.to_owned())

@@ -32,7 +32,7 @@ fn check_new(name: &str, refs: &[(String, String)]) -> Result<(), Refusal> {
     let is_below = |a: &str, b: &str| a.strip_prefix(b).is_some_and(|rest| rest.starts_with('/'));
     let conflict = refs.iter().find(|(old, _)| old == name || is_below(old, name) || is_below(name, old));
     match conflict {
-        Some((old, _)) => Err(Refusal::new(StatusCode::CONFLICT, format!("{old} already exists"))),
+        Some((old, _)) => Err(Refusal::new(StatusCode::CONFLICT, format!("Reference {old} already exists"))),
         None => Ok(()),
     }
 }
@@ -79,7 +79,7 @@ impl Push<'_> {
 
     pub(super) async fn delete_branch(&self, id: &RepoId, name: &str) -> Result<Value, Refusal> {
         if name == "main" {
-            return Err(Refusal::new(StatusCode::FORBIDDEN, "the branch main cannot be deleted"));
+            return Err(Refusal::new(StatusCode::FORBIDDEN, "Cannot delete refs/heads/main"));
         }
         self.delete_ref(id, name, false).await
     }

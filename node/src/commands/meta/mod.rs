@@ -236,6 +236,6 @@ mod tests {
         assert_eq!(parse_time("1970-01-01T00:00:01Z"), Ok(Timestamp(1_000_000_000)));
         let ago = RealClock.wall().0 - parse_time("1h").unwrap().0;
         assert!((3_599..3_660).contains(&(ago / 1_000_000_000)), "{ago}");
-        assert!(parse_time("yesterday").unwrap_err().contains("how long ago"));
+        assert!(parse_time("last night").unwrap_err().contains("how long ago"));
     }
 }
