@@ -1,6 +1,6 @@
 """Uses the libraries of Hugging Face as their manuals do, with tiny models.
 
-libraries_user.py publish DIR   writes a repository for each library to DIR/acme or DIR/datasets/acme, and loads it from there
+libraries_user.py publish DIR   writes a repository for each library below DIR, and loads it from there
 libraries_user.py load          loads them by name
 
 Both print as JSON what the libraries compute.

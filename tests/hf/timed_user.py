@@ -1,4 +1,4 @@
-"""Prints as JSON how many seconds `from_pretrained` takes for a tokenizer and a model, until all weights have been read.
+"""Prints how many seconds `from_pretrained` takes for a tokenizer and a model, until all weights have been read.
 
 timed_user.py REPO
 """

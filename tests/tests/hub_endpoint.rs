@@ -310,6 +310,10 @@ fn clients_need_nothing_but_the_endpoint() {
     new.fetch(&[BY_NEW]);
     new.fetch(&["acme/words"]);
     drop(hub);
+    // The old client has left no lists of files.
+    for repo in ["models--acme--by-old", "datasets--acme--lines"] {
+        cluster.node(0).json(&["import", cache.join(repo).to_str().expect("a UTF-8 path"), "--complete"]);
+    }
     let endpoints = [0, 1, 2].map(|node| format!("http://{}", cluster.node(node).hub()));
     let mut results = Checks::default();
     results.run_each(&World { endpoints, scratch }, OF_CLIENTS);

@@ -150,7 +150,10 @@ impl World {
     fn client(&self, node: usize, pins: Pins, name: &str) -> Client {
         let home = self.scratch.join(name);
         let endpoint = format!("http://{}", self.cluster.node(node).hub());
-        Client::at(pins, &endpoint, &home.join("hub"), &home).with_env("HTTPS_PROXY", "http://127.0.0.1:1")
+        // This machine may have turned it off.
+        Client::at(pins, &endpoint, &home.join("hub"), &home)
+            .with_env("HF_HUB_DISABLE_XET", "0")
+            .with_env("HTTPS_PROXY", "http://127.0.0.1:1")
     }
 
     fn files(&self) -> &str {
@@ -159,7 +162,11 @@ impl World {
 
     /// Reads a repository with a client on another node, and in the mount of a third.
     fn check(&self, repo: &str, name: &str) {
-        let seen = self.client(1, Pins::Newest, &format!("read-{name}")).fetch(&[repo]);
+        let mut seen = self.client(1, Pins::Newest, &format!("read-{name}")).fetch(&[repo]);
+        seen["files"]
+            .as_object_mut()
+            .and_then(|files| files.remove(ATTRIBUTES))
+            .expect("it is there from the start");
         assert_eq!(seen["files"], json!(self.hashes), "{name}");
         let dir = self.cluster.path(2, &format!("hub/models--{}", repo.replace('/', "--")));
         let head = fs::read_to_string(dir.join("refs/main")).expect("read the branch in the mount");
@@ -169,6 +176,8 @@ impl World {
         }
     }
 }
+
+const ATTRIBUTES: &str = ".gitattributes";
 
 const CLIENTS: &[Check<World>] = &[
     ("everything_that_a_client_can_do", everything_that_a_client_can_do),
@@ -203,10 +212,11 @@ fn clients_upload() {
 fn everything_that_a_client_can_do(world: &World) {
     let client = world.client(0, Pins::Newest, "all");
     let seen = hf::json(client.script("push_user.py", &["all", "acme/all", world.files()]));
-    let mut all: Vec<&str> = world.hashes.keys().map(String::as_str).collect();
+    let mut all: Vec<&str> =
+        [ATTRIBUTES].into_iter().chain(world.hashes.keys().map(String::as_str)).collect();
     assert_eq!(
         (&seen["empty"], &seen["old"], &seen["again"]),
-        (&json!([]), &json!(all), &json!(true)),
+        (&json!([ATTRIBUTES]), &json!(all), &json!(true)),
         "{seen}"
     );
     let kept = all.iter().filter(|path| !path.starts_with("notes/")).chain(&[".gitignore"]);
@@ -310,7 +320,7 @@ fn an_interrupted_upload_is_repeated(world: &World) {
     first.kill().expect("kill the client");
     first.wait().expect("wait for the client");
     let refs = ask(&world.cluster, 1, "GET", "/api/models/acme/interrupted", "").1;
-    assert_eq!(refs["siblings"], json!([]), "nothing was committed");
+    assert_eq!(refs["siblings"], json!([{ "rfilename": ATTRIBUTES }]), "nothing was committed");
     hf::json(client.script("push_user.py", &args));
     world.check("acme/interrupted", "interrupted");
 }

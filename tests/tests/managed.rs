@@ -79,9 +79,7 @@ fn proxies_and_older_variables_do_not_matter(site: &Site) {
 
 fn no_mistake_changes_a_model(site: &Site) {
     let (alice, bob) = (site.login("alice", 1).job(Pins::Hub2), site.login("bob", 2).job(Pins::Hub2));
-    alice.ok(&format!(
-        "mkdir thesis; head -c 200000 /dev/urandom >thesis/model.bin; hf upload alice/thesis thesis"
-    ));
+    alice.ok("mkdir thesis; head -c 200000 /dev/urandom >thesis/model.bin; hf upload alice/thesis thesis");
     alice.ok("hfcache pin alice/thesis");
     let uploaded = alice.json("python $TESTS/fetch.py alice/thesis");
     alice.sees(
@@ -314,10 +312,10 @@ fn the_crate_hf_hub_loads_from_the_mount() {
     let Some(site) = Site::new("managed-rust", 1, publish) else { return };
     site.start("--managed --upstream $HUB");
     let (bob, program) = (site.login("bob", 0).after("eval \"$(hfcache env)\""), hf::hub_user().display());
-    for version in ["older", "newer"] {
-        // It takes a lock before it asks for a missing file.
+    for (version, option) in [("older", ""), ("newer", "--offline")] {
+        // Both would write before they ask for a missing file.
         bob.ok(&format!("hfcache pull acme/{version}"));
-        let got = bob.json(&format!("{program} {version} acme/{version} config.json model.bin"));
+        let got = bob.json(&format!("{program} {version} acme/{version} {option} config.json model.bin"));
         assert_eq!(got["files"]["model.bin"], WEIGHTS.sha256());
     }
     assert_eq!(bob.stored_at_home(), "");

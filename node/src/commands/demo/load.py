@@ -11,7 +11,9 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 def predict(repo: str, cache: str | None = None) -> torch.Tensor:
     tokenizer = AutoTokenizer.from_pretrained(repo, cache_dir=cache, local_files_only=bool(cache))
-    model = AutoModelForCausalLM.from_pretrained(repo, cache_dir=cache, local_files_only=bool(cache), dtype=torch.float32)
+    model = AutoModelForCausalLM.from_pretrained(
+        repo, cache_dir=cache, local_files_only=bool(cache), dtype=torch.float32
+    )
     with torch.no_grad():
         logits: torch.Tensor = model(tokenizer("word3 word4 word5", return_tensors="pt").input_ids).logits
     return logits
