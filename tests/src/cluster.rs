@@ -91,6 +91,11 @@ impl Cluster {
         }
     }
 
+    /// Chooses the program of the nodes that are added from now on; `None` is the one under test.
+    pub fn add_with(&mut self, older: Option<PathBuf>) {
+        self.older = older;
+    }
+
     /// Adds nodes until there are `size`, and waits until all are healthy.
     pub fn grow_to(&mut self, size: usize) {
         while self.nodes.len() < size {

@@ -52,12 +52,17 @@ fn what_cannot_be_right_is_refused(site: &Site) {
             "mkdir $B; printf 'version https://git-lfs.github.com/spec/v1\\noid sha256:%064d\\nsize 5\\n' 0 >$B/model.bin",
             "git lfs pull",
         ),
+        ("mkdir $B", "nothing to import"),
         ("touch bad/config.json", "--as ORG/NAME"),
     ] {
         root.refused(&format!("{prepare}; hfcache import bad"), words);
     }
     root.ok("test ! -e /hf/hub/models--acme--bad/refs/main");
     root.sees("cp -a $S $B; mkdir bad/buckets--a--b; hfcache import bad --dry-run", "skipped buckets--a--b");
+    root.sees(
+        "cp -a $S $B; mkdir bad/models--a--b; hfcache import bad --dry-run",
+        "skipped a/b, which has no files",
+    );
 }
 
 fn folders_and_clones_are_imported(site: &Site) {

@@ -387,6 +387,19 @@ fn without_the_other_hub(world: World) {
 }
 
 #[test]
+fn a_range_far_ahead_does_not_wait_for_the_download() {
+    let world = World::start("far-range", &["acme/slow"], &[("huge.bin", HUGE)]);
+    world.hub.get("/_pace?bytes=500000");
+    let mut wanted = vec![0; 2 << 20];
+    let start = HUGE.len - wanted.len() as u64;
+    HUGE.fill(start, &mut wanted);
+    let range = format!("Range: bytes={start}-{}\r\n", HUGE.len - 1);
+    let reply = world.ask(2, "/acme/slow/resolve/main/huge.bin", &range);
+    assert!(reply.status == 206 && reply.body == wanted);
+    assert!(world.sent("acme/slow/huge.bin") < start);
+}
+
+#[test]
 fn another_gateway_takes_over() {
     let mut world = World::start("takeover", &["acme/slow"], &[("huge.bin", HUGE)]);
     world.hub.get("/_pace?bytes=4000000");

@@ -92,8 +92,10 @@ fn a_restart_reads_no_more_with_more_files_and_still_notices_damage() {
 #[test]
 #[ignore = "nightly upgrades: writes 300 MB of log entries"]
 fn a_member_that_is_off_gets_no_snapshot_until_it_returns() {
-    let mut cluster = Cluster::start("member-off", 2);
-    cluster.node_mut(1).stop();
+    let mut cluster = Cluster::start_older("member-off", 2, binary::previous());
+    cluster.stop_all();
+    cluster.node_mut(0).install(None);
+    cluster.node_mut(0).start();
     let file = cluster.path(0, "file");
     fs::write(&file, "written meanwhile").expect("write");
     // More than the log keeps.
@@ -110,7 +112,6 @@ fn a_member_that_is_off_gets_no_snapshot_until_it_returns() {
     std::thread::sleep(Duration::from_secs(3));
     assert!(!cluster.node(0).log_text().contains("snapshot"), "{}", cluster.node(0).log_text());
 
-    cluster.node_mut(1).install(binary::previous());
     cluster.node_mut(1).start();
     assert_eq!(fs::read(cluster.path(1, "file")).expect("read"), b"written meanwhile");
     assert!(cluster.node(1).log_text().contains("installed snapshot"));

@@ -24,10 +24,11 @@ impl World {
         }
         let lab = Arc::new(Lab::new(&format!("mtu-{name}")));
         let mut cluster = Cluster::empty(&lab, "", Some(Network::new(name)));
-        cluster.add_node(&[]);
-        cluster.add_node(&[]);
+        for program in [older, None] {
+            cluster.add_with(program);
+            cluster.add_node(&[]);
+        }
         cluster.stop_all();
-        cluster.node_mut(0).install(older);
         for node in 0..2 {
             let address = cluster.node(node).addr().ip();
             cluster.network().send_single_packets(address);

@@ -6,7 +6,8 @@ mod folder;
 mod git;
 
 use super::{PlainCache, invalid, wait};
-use crate::layout::paths::{BLOBS, REFS, SHARED_BLOBS, SNAPSHOTS, TREES};
+use crate::layout::etag::is_etag;
+use crate::layout::paths::{ABSENT, BLOBS, PINS, REFS, SHARED_BLOBS, SNAPSHOTS, TREES, UNFINISHED};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::Tree;
 use std::fs;
@@ -107,6 +108,13 @@ impl FoundRepo {
         Ok(Self { aliases, ..Self::in_folder(cache.repo(id.clone()).dir(), Some(id.clone()))? })
     }
 
+    /// Whether it has no content at all, as after a download that was refused.
+    pub fn is_empty(&self) -> bool {
+        let mut blobs = fs::read_dir(self.dir.join(BLOBS)).into_iter().flatten().flatten();
+        self.commits.iter().all(|commit| commit.files.is_empty())
+            && !blobs.any(|blob| blob.file_name().to_str().is_some_and(is_etag))
+    }
+
     /// Takes the files of each commit for all of them if there is no list.
     pub fn assume_complete(&mut self) {
         self.commits.iter_mut().for_each(|commit| commit.is_whole = true);
@@ -140,6 +148,9 @@ impl FoundRepo {
             let dir = repo.dir.clone();
             let commit = folder::read(&mut repo, &dir)?;
             repo.refs.push(("main".into(), commit));
+            if repo.is_empty() {
+                (repo.commits, repo.refs) = Default::default();
+            }
         }
         Ok(repo)
     }
@@ -148,7 +159,7 @@ impl FoundRepo {
 fn has_layout_of_cache(dir: &Path) -> bool {
     let has = |names: &[&str]| names.iter().any(|name| dir.join(name).is_dir());
     match dir.file_name().and_then(|name| RepoId::from_directory(name.as_encoded_bytes())) {
-        Some(_) => has(&[SNAPSHOTS, REFS, BLOBS, TREES]),
+        Some(_) => has(&[SNAPSHOTS, REFS, BLOBS, TREES, ABSENT, PINS, UNFINISHED]),
         None => has(&[SNAPSHOTS]) && has(&[REFS, BLOBS]),
     }
 }

@@ -182,8 +182,19 @@ impl ImportCommand {
             note(&format!("skipped {name}, which is no repository"));
         }
         let aliases = cache.aliases().with_context(doing)?;
-        let repos = select(&cache, &self.repos)?.into_iter();
-        Ok(repos.map(|repo| (repo.id.clone(), FoundRepo::in_cache(&cache, &repo.id, &aliases))).collect())
+        let mut all = Vec::new();
+        for repo in select(&cache, &self.repos)? {
+            match FoundRepo::in_cache(&cache, &repo.id, &aliases) {
+                Ok(found) if found.is_empty() && self.repos.is_empty() => {
+                    note(&format!("skipped {}, which has no files", repo.id));
+                }
+                found => all.push((repo.id, found)),
+            }
+        }
+        if all.is_empty() {
+            bail!("there is nothing to import in {}", from.display());
+        }
+        Ok(all)
     }
 
     fn print_text(&self, done: &[ImportedRepo]) -> Result<()> {

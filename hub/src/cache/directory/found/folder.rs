@@ -5,13 +5,16 @@ use super::{Content, FoundCommit, FoundRepo, is_stray};
 use crate::cache::directory::hashing::{guess, hash, open, read_small, require_inside};
 use crate::cache::directory::parallel::each;
 use crate::cache::directory::{PlainCache, wait};
+use crate::http::describe::date;
 use crate::layout::etag::{git_oid, is_etag};
 use crate::layout::repo_id::is_commit;
 use crate::layout::tree::{RepoFile, Tree, parse_lfs_pointer};
+use hfcache_base::meta::Timestamp;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::io::Result;
 use std::path::Path;
+use std::time::SystemTime;
 
 const NOTES: &str = ".cache/huggingface";
 const NOTE_MAX: u64 = 1_024;
@@ -90,6 +93,8 @@ fn make_commit(found: &mut FoundCommit, root: &Path) {
     }
     let listed: String = files.iter().map(|file| format!("{} {}\0", file.etag(), file.path)).collect();
     found.commit = git_oid(listed.as_bytes());
-    let about = json!({ "commit": { "title": "Import a folder", "date": "1970-01-01T00:00:00Z" } });
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs() as i64
+        * 1_000_000_000;
+    let about = json!({ "commit": { "title": "Import a folder", "date": date(Timestamp(now)) } });
     found.tree = (files.len() == found.files.len()).then_some(Tree { files, about });
 }
