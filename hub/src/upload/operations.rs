@@ -225,7 +225,7 @@ mod tests {
         for refused in [
             vec![small("b/x", "5")],
             vec![small("../x", "5")],
-            vec![Operation::DeleteFile("a".into())],
+            vec![Operation::DeleteFile("absent".into())],
             vec![folder.clone(), folder],
             vec![large("f", "gone", None)],
             vec![large("f", "held", Some(8))],
