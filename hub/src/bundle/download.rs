@@ -6,7 +6,7 @@ use crate::cache::directory::intake::origin;
 use crate::cache::directory::{PlainCache, PlainRepo};
 use crate::gateway::message::WantedFile;
 use crate::gateway::pieces::{Pieces, Source};
-use crate::gateway::upstream::{Upstream, UpstreamOptions, is_gated, is_unknown_route, named_in};
+use crate::gateway::upstream::{Upstream, UpstreamOptions, named_in};
 use crate::http::refusal::Refusal;
 use crate::layout::etag::Naming;
 use crate::layout::origin::CommitSource;
@@ -101,12 +101,7 @@ impl Downloader {
             }
         };
         let id = named_in(&asked.id, &about);
-        if is_gated(&about)
-            && let Err(refusal) = self.upstream.check_access(&id).await
-            && !is_unknown_route(&refusal)
-        {
-            return Err(failure(refusal));
-        }
+        self.upstream.check_gate(&id, &about).await.map_err(failure)?;
         let tree = self.upstream.tree(&id, &commit, about).await.map_err(failure)?;
         let at = RepoAt { id, revision: Some(commit.clone()) };
         Ok(Remote { at, files: tree.files.clone(), asked: asked.clone(), commit, tree })

@@ -155,13 +155,7 @@ impl Gateway {
         let (commit, about) = upstream.describe(id, revision).await?;
         self.rules.check(id, &about, None)?;
         self.rules.check(&named_in(id, &about), &about, None)?;
-        // A mirror may not know this question. Its answers for the files will tell.
-        if is_gated(&about)
-            && let Err(refusal) = upstream.check_access(id).await
-            && !is_unknown_route(&refusal)
-        {
-            return Err(refusal);
-        }
+        upstream.check_gate(id, &about).await?;
         Ok((commit, about))
     }
 

@@ -266,6 +266,15 @@ impl Upstream {
         self.ask(&self.api(repo, &["auth-check"])).await.map(drop)
     }
 
+    /// The same if the description says that the repository is gated.
+    pub(crate) async fn check_gate(&self, repo: &RepoId, about: &Value) -> Result<(), Refusal> {
+        if !is_gated(about) {
+            return Ok(());
+        }
+        // A mirror may not know this question. Its answers for the files will tell.
+        self.check_access(repo).await.or_else(|why| if is_unknown_route(&why) { Ok(()) } else { Err(why) })
+    }
+
     pub(crate) async fn answer(&self, question: &Question) -> Result<Value, Refusal> {
         let url = match question {
             Question::Refs { repo, with_prs } => {

@@ -1,14 +1,11 @@
 //! What the catalogue shows: the repositories that a user may read, and all about one of them.
 
-use crate::accounts::Database;
-use crate::commands::cache::describe_origin;
+use crate::commands::cache::{describe_origin, describe_pin};
 use crate::running::RunningNode;
 use crate::units::utc;
 use hfcache_base::meta::Subject;
 use hfcache_base::{Kind, Result};
-use hfcache_hub::{
-    CachedRepo, CachedRevision, CatalogueEntry, Pinned, RepoAt, User, catalogue_entry, stored_repos,
-};
+use hfcache_hub::{CachedRepo, CachedRevision, CatalogueEntry, RepoAt, User, catalogue_entry, stored_repos};
 use serde_json::{Value, json};
 
 /// Most files to list of a revision.
@@ -61,13 +58,7 @@ fn describe(
 }
 
 fn revision(repo: &CachedRepo, revision: &CachedRevision) -> Value {
-    let pins = repo.pins.on(&revision.commit).map(|pin| {
-        let by = pin.owner.map(|uid| format!(" by {}", Database::Passwd.name(uid))).unwrap_or_default();
-        match &pin.what {
-            Pinned::Branch(name) => format!("{name} held{by}"),
-            _ => format!("pinned{by}"),
-        }
-    });
+    let pins = repo.pins.on(&revision.commit).map(describe_pin);
     let files =
         revision.files.iter().take(FILES_MAX).map(|file| json!({ "name": file.path, "bytes": file.size }));
     json!({

@@ -1,14 +1,13 @@
 //! `hfcache ls`.
 
 use super::copies::{self, LocalCopies, LocalCopy};
-use super::{CacheOptions, ago, describe_origin, now, require_commit, scan, select};
-use crate::accounts::Database;
+use super::{CacheOptions, ago, describe_origin, describe_pin, now, require_commit, scan, select};
 use crate::terminal::{escape, print, print_json};
 use crate::units::{bytes, count, list, utc};
 use anyhow::Result;
 use clap::{Args, ValueEnum};
 use hfcache_base::meta::Timestamp;
-use hfcache_hub::{CachedRepo, CachedRevision, CommitSource, Origin, Pinned, PlainCache, RepoAt};
+use hfcache_hub::{CachedRepo, CachedRevision, CommitSource, Origin, PlainCache, RepoAt};
 use serde::Serialize;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -271,13 +270,7 @@ fn print_repo(repo: &CachedRepo) -> Result<()> {
     print(format!("{}  {} in {}", repo.id, bytes(repo.size()), count(repo.files(), "file", "files")))?;
     for revision in &repo.revisions {
         let mut facts = vec![format!("last used {}", used(revision.accessed()))];
-        for pin in repo.pins.on(&revision.commit) {
-            let by = pin.owner.map(|uid| format!(" by {}", Database::Passwd.name(uid))).unwrap_or_default();
-            facts.push(match &pin.what {
-                Pinned::Branch(name) => format!("{} held{by}", escape(name)),
-                _ => format!("pinned{by}"),
-            });
-        }
+        facts.extend(repo.pins.on(&revision.commit).map(describe_pin));
         facts.dedup();
         match (revision.dangling, revision.missing) {
             (0, Some(0)) => facts.push("complete".into()),

@@ -26,7 +26,9 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use globset::{Glob, GlobSet, GlobSetBuilder};
 use hfcache_base::meta::Timestamp;
-use hfcache_hub::{CachedRepo, CommitSource, Origin, PlainCache, PlainRepo, RepoAt, RepoId, Stay};
+use hfcache_hub::{
+    CachedRepo, CommitSource, Origin, Pin, Pinned, PlainCache, PlainRepo, RepoAt, RepoId, Stay,
+};
 use indicatif::{ProgressBar, ProgressStyle};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -116,6 +118,15 @@ pub fn describe_origin(origin: &Origin) -> String {
     let unchecked = (origin.unchecked > 0)
         .then(|| format!("; {} without a known hash", count(origin.unchecked, "file", "files")));
     escape(&format!("{how} at {}{}", utc(time), unchecked.unwrap_or_default()))
+}
+
+/// `pinned by alice`, `main held`.
+pub fn describe_pin(pin: &Pin) -> String {
+    let by = pin.owner.map(|uid| format!(" by {}", Database::Passwd.name(uid))).unwrap_or_default();
+    match &pin.what {
+        Pinned::Branch(name) => format!("{} held{by}", escape(name)),
+        _ => format!("pinned{by}"),
+    }
 }
 
 /// Why a branch has not moved.
