@@ -1,4 +1,4 @@
-.PHONY: verify fix test conformance fuzz previous nightly bench large manual
+.PHONY: verify fix test conformance fuzz previous nightly large manual
 
 # What CI runs.
 verify:
@@ -29,11 +29,6 @@ nightly:
 
 nightly-%:
 	scripts/nightly.sh $*
-
-# Quiet machine, root (to drop the page cache); figures go to bench.json.
-bench:
-	cargo bench -p hfcache-tests --bench spine -- --out bench.json
-	cargo bench -p hfcache-tests --bench small_files
 
 # The sizes of the promises: 4 GiB past a node's memory.
 large:

@@ -16,6 +16,7 @@ FORMAT_2=6097a03
 PARTS="\
 clients      all clients of the Hub, on the mount and through the endpoint
 vllm         vLLM answers a prompt with a real model, starting from an empty cache
+llama        llama.cpp loads a model by name; needs micromamba
 programs     compilers and databases that share files between nodes
 faults       kills, frozen leaders, damage, full disks and many nodes
 hosts        packages, Ansible and the quick start, on hosts with their own Debian
@@ -68,6 +69,11 @@ run() {
       build_tests g++ libnuma1
       scripts/venv.sh tests/hf/vllm.txt >/dev/null
       marked vllm
+      ;;
+    llama)
+      build_tests
+      [[ -d $TARGET/tools/llama ]] || micromamba create -y -q -p "$TARGET/tools/llama" -c conda-forge 'llama.cpp=*=cpu*'
+      HFCACHE_LLAMA=$TARGET/tools/llama/bin marked llama
       ;;
     hosts)
       build_tests debootstrap openssh-client systemd-container

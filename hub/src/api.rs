@@ -137,6 +137,8 @@ impl Hub {
         };
         let query = match route {
             Route::PathsInfo { .. } => read_form(head, body).await?,
+            // A card that is too large to check is accepted.
+            Route::ValidateYaml => read_form(head, body).await.unwrap_or_else(|_| Query::parse(b"")),
             _ => Query::parse(head.uri.query().unwrap_or_default().as_bytes()),
         };
         let answer = match route {
@@ -197,7 +199,11 @@ impl Hub {
                 "auth": { "type": "access_token", "accessToken": { "displayName": "hfcache", "role": "write" } },
             }),
             Route::Harnesses => json!({ "standardEnvVars": [], "harnesses": {} }),
-            Route::ValidateYaml => json!({ "errors": [], "warnings": [] }),
+            // A mistake in the card must not keep anybody from storing a model.
+            Route::ValidateYaml => {
+                let mistake = upload::card::parse(query.get("content").unwrap_or_default()).err();
+                json!({ "errors": [], "warnings": Vec::from_iter(mistake.map(|why| json!({ "message": why }))) })
+            }
             Route::Telemetry => json!({}),
         };
         Ok(json_response(StatusCode::OK, &answer))

@@ -14,7 +14,7 @@ use crate::http::response::{refused, text};
 use crate::http::route::{LargePart, Query, Route};
 use crate::layout::repo_id::{RepoId, RepoKind, split_path};
 use crate::layout::revision::parse_ref;
-use crate::layout::tree::{RepoFile, directories_above, entries_at, parse_tree, tree, tree_file};
+use crate::layout::tree::{RepoFile, Tree, directories_above, entries_at, parse_tree, tree, tree_file};
 use crate::upload;
 use crate::upload::attributes::{ignored, is_ignored};
 use crate::upload::card;
@@ -63,7 +63,7 @@ pub fn request(bytes: &[u8]) {
         Some(Route::Tree { path, .. }) => {
             let files = [RepoFile::lfs_file("a/b/c".into(), "0".repeat(64), 5)];
             let _ = tree(&files, &path, query.is_set("recursive"));
-            let _ = entries_at(&files, query.all("paths"));
+            let _ = entries_at(&Tree::of(files.into()), query.all("paths"));
         }
         Some(Route::List(kind)) => {
             let _ = RepoId::new(kind, "org/name").is_some_and(|repo| is_found(&repo, &query));
@@ -113,7 +113,7 @@ pub fn commit(bytes: &[u8]) {
         let is_file = |path: &str| files.iter().any(|file| file.path == path);
         assert!(!directories_above(&file.path).any(is_file), "{file:?} is below a file");
     }
-    let stored = tree_file(&crate::layout::tree::Tree { files: files.clone(), about: Value::Null });
+    let stored = tree_file(&Tree::of(files.clone()));
     assert_eq!(parse_tree(&stored).map(|tree| tree.files), Some(files));
 }
 

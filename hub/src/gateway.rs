@@ -24,14 +24,12 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared, join_all};
 use hfcache_base::limits::{BULK_FROM, CALLS_PER_PEER_MAX};
-use hfcache_base::placement::mix;
 use hfcache_base::seam::{Call, Clock, Health, Meta, Moment, Net, ServiceId};
 use hfcache_base::{Backoff, Error, Kind, NodeId, Result, wire};
 use message::{PREVIEW_SINCE, Question, Reply, Request, SINCE, WantedFile};
 use parking_lot::Mutex;
 use serde_json::Value;
 use std::collections::HashMap;
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle as Runtime;
@@ -193,11 +191,7 @@ impl Gateways {
         let mut backoff = Backoff::new(self.clock.as_ref(), patience);
         loop {
             let mut gateways = self.find().await;
-            gateways.sort_by_key(|node| {
-                let mut hash = DefaultHasher::new();
-                key.hash(&mut hash);
-                mix(hash.finish() ^ node.0)
-            });
+            gateways.sort_by_key(|node| rank(key, *node));
             let Some(first) = gateways.first() else {
                 return Err(Error::new(Kind::Unavailable, "no node of this cluster can download files"));
             };
@@ -428,4 +422,9 @@ impl Gateways {
             _ => Err(Error::new(Kind::Protocol, "unexpected reply of a gateway").into()),
         }
     }
+}
+
+/// Orders the gateways for a key. All versions must agree, or a download waits for another gateway's lock during an upgrade.
+fn rank(key: &str, node: NodeId) -> [u8; 32] {
+    blake3::Hasher::new().update(&node.0.to_le_bytes()).update(key.as_bytes()).finalize().into()
 }

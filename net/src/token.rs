@@ -218,6 +218,8 @@ mod tests {
         let text = token.to_string();
         assert!(text.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b)), "{text}");
         assert_eq!(format!(" {text}\n").parse::<JoinToken>().unwrap(), token);
+        let mailed = format!("\u{feff}{}\r\n {}\r\n", &text[..40], &text[40..]);
+        assert_eq!(mailed.parse::<JoinToken>().unwrap(), token);
         assert_eq!(token.proof().secret_hash, token.record(1).secret_hash);
         assert!(!format!("{token:?}").contains(&text[20..]));
         assert!(token.is_expired(Timestamp(1_000)) && !token.is_expired(Timestamp(999)));

@@ -1,6 +1,7 @@
 //! Looks up users and groups. Runs `getent`, because a static binary can only read `/etc/passwd` and `/etc/group`, but
 //! not ask LDAP or SSSD.
 
+use crate::terminal::escape;
 use anyhow::{Context, Result, bail};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -59,9 +60,9 @@ impl Database {
         Ok(id)
     }
 
-    /// The name of an ID, or the ID if it has none.
+    /// The name of an ID, safe to print, or the ID if it has none.
     pub fn name(self, id: u32) -> String {
-        let named = self.ask(&id.to_string()).and_then(|line| line.split(':').next().map(str::to_owned));
+        let named = self.ask(&id.to_string()).and_then(|line| line.split(':').next().map(escape));
         named.filter(|name| !name.is_empty()).unwrap_or_else(|| id.to_string())
     }
 }

@@ -391,6 +391,7 @@ mod tests {
         assert!(!with_tls("10.0.0.1:443").is_exposed());
         let upstream = |url: &str| HubConfig { upstream: url.into(), ..HubConfig::default() };
         assert!(upstream("").upstream().unwrap().is_none() && upstream("huggingface.co").check().is_err());
+        assert!(upstream("127.0.0.1:9000").check().is_err());
         assert_eq!(
             upstream("https://huggingface.co").upstream().unwrap().unwrap().url,
             "https://huggingface.co"

@@ -48,6 +48,10 @@ pub enum Pins {
     /// Not a client, but `ansible-core`.
     Ansible,
     Triton,
+    /// A mirror of the Hub.
+    Olah,
+    /// Writes models for llama.cpp.
+    Gguf,
 }
 
 impl Pins {
@@ -66,6 +70,8 @@ impl Pins {
             Self::Lmdb => "lmdb.txt",
             Self::Ansible => "ansible.txt",
             Self::Triton => "triton.txt",
+            Self::Olah => "olah.txt",
+            Self::Gguf => "gguf.txt",
         }
     }
 

@@ -119,6 +119,10 @@ fn three_commands_cross_the_air_gap(site: &Site) {
         .map(|file| site.hub.count(&format!("BYTES acme/formats/{file}")));
     assert_eq!(sent, [300_000, 0]);
 
+    let odd = r"printf 'no/such@$(touch run)<b>\nno/such@\033[31m\nACME/Formats\n' >odd.txt";
+    outside.refused(&format!("{odd}; hfcache bundle create --from odd.txt -o odd"), r"\u{1b}[31m");
+    root.sees("test ! -e run; hfcache bundle inspect odd", "acme/formats");
+
     root.ok("hfcache bundle import second --unsigned");
     assert_eq!(wanted(), "acme/typo");
     for name in ["old", "acme/formats", "ACME/Formats"] {

@@ -32,6 +32,13 @@ fn a_real_model_computes_the_same_as_from_a_local_disk() {
     checks.run("from the mount", || assert!(load(&client(&hub, &second).offline()) == wanted));
     let (endpoint, own) = (format!("http://{}", cluster.node(2).hub()), scratch.join("own"));
     checks.run("from the endpoint", || assert!(load(&client(&endpoint, &own)) == wanted));
+    checks.run("through a gateway", || {
+        drop(cluster);
+        let managed = Cluster::start_managed("real-gateway", 1, &hub);
+        let job =
+            hf::job(managed.node(0), &managed.lab().dir("home"), Pins::Torch, "model_user.py", &[MODEL]);
+        assert!(hf::json(job) == wanted);
+    });
     checks.finish();
 }
 

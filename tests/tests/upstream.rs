@@ -2,8 +2,9 @@
 
 use hfcache_tests::hf::{self, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::site::Site;
+use hfcache_tests::site::{Login, Site};
 use hfcache_tests::{Check, Checks, eventually};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const SOON: Duration = Duration::from_secs(60);
@@ -11,6 +12,8 @@ const ENDPOINT: &str = "http://127.0.0.1:8610";
 const MODELS: [&str; 8] = ["gated", "private", "rough", "invalid", "Mixed-Case", "new", "ranges", "branches"];
 /// More than a gateway downloads at a time.
 const MANY: u64 = 80;
+/// More than `ls` looks at.
+const WIDE: u64 = 1_024;
 const LARGE: u64 = 40 << 20;
 
 fn model(name: &str) -> [(&'static str, Pattern); 3] {
@@ -149,6 +152,41 @@ fn a_file_costs_one_request_and_limits_mean_waiting(site: &Site) {
     assert_eq!(site.hub.count("BYTES acme/slow/1"), LARGE);
 }
 
+fn a_branch_moves_with_the_last_of_many_files(site: &Site) {
+    let bob = site.login("bob", 1);
+    let main = || bob.ok("cat /hf/hub/models--acme--shards/refs/main");
+    bob.ok("hfcache pull acme/shards");
+    let (old, names) = (main(), ["1", "2", "3", "4", "5"]);
+    site.hub
+        .commit("acme/shards", &names.map(|name| (name, Pattern::new(500 + name.as_bytes()[0] as u64, 9))));
+    let newest = || bob.json(&format!("curl -sf {ENDPOINT}/api/models/acme/shards"))["sha"].clone();
+    eventually("the new commit is known", SOON, || newest() != old);
+    for name in ["5", "3", "1", "2", "4"] {
+        assert_eq!(main(), old, "before file {name}");
+        bob.ok(&format!("hfcache pull acme/shards --include {name}"));
+    }
+    assert_eq!(newest(), main());
+}
+
+fn ls_takes_large_repositories_from_the_counters(site: &Site) {
+    let bob = site.login("bob", 1);
+    let row = || bob.ok("hfcache ls | grep acme/wide | xargs");
+    bob.ok("hfcache pull acme/wide --exclude 7");
+    assert!(row().starts_with("acme/wide 1.0 MiB 1023 ") && row().ends_with(" incomplete"), "{}", row());
+    bob.ok("hfcache pull acme/wide");
+    assert!(
+        row().starts_with("acme/wide 1.0 MiB 1024 ") && row().ends_with(" ago main download"),
+        "{}",
+        row()
+    );
+    let looks = |command: &str| -> u64 {
+        let count =
+            format!("strace -f -o calls {command} >/dev/null; grep -c 'wide/snapshots/.*/[0-9]' calls");
+        bob.ok(&count).parse().expect("a number")
+    };
+    assert!(looks("hfcache ls") <= 200 && looks("hfcache ls --json") >= WIDE);
+}
+
 const CHECKS: &[Check<Site>] = &[
     ("gated", |site| only_those_with_access_get_it(site, "gated", "gate")),
     ("private", |site| only_those_with_access_get_it(site, "private", "hide")),
@@ -156,6 +194,8 @@ const CHECKS: &[Check<Site>] = &[
     ("all_names_lead_to_one_copy", all_names_lead_to_one_copy),
     ("a_small_range_downloads_nothing_else", a_small_range_downloads_nothing_else),
     ("branches_and_kernels_are_those_of_the_hub", branches_and_kernels_are_those_of_the_hub),
+    ("a_branch_moves_with_the_last_of_many_files", a_branch_moves_with_the_last_of_many_files),
+    ("ls_takes_large_repositories_from_the_counters", ls_takes_large_repositories_from_the_counters),
     ("downloads_wait_for_their_turn", downloads_wait_for_their_turn),
     ("a_file_costs_one_request_and_limits_mean_waiting", a_file_costs_one_request_and_limits_mean_waiting),
 ];
@@ -174,6 +214,8 @@ fn the_gateway_works_with_a_hub_like_the_real_one() {
         }
         Hub::put(repos, "kernels/acme/fast", &model("new")[..1]);
         numbered("acme/many", 100, MANY, 1_000);
+        numbered("acme/shards", 400, 5, 9);
+        numbered("acme/wide", 1_000, WIDE, 1_025);
         numbered("acme/large", 200, 3, LARGE);
         numbered("acme/slow", 300, 1, LARGE);
     }) else {
@@ -184,4 +226,67 @@ fn the_gateway_works_with_a_hub_like_the_real_one() {
     let mut checks = Checks::default();
     checks.run_each(&site, CHECKS);
     checks.finish();
+}
+
+#[test]
+#[ignore = "nightly clients: downloads 3 GiB"]
+fn large_files_arrive_with_ten_requests_a_minute() {
+    let files = [("1", 1), ("2", 2), ("3", 3)].map(|(name, seed)| (name, Pattern::new(seed, 1 << 30)));
+    let Some(site) = Site::new("limited", 1, |repos| Hub::put(repos, "acme/huge", &files)) else { return };
+    site.start("--managed --upstream $HUB");
+    site.hub.get("/_cdn");
+    site.hub.get("/_limit?requests=10&seconds=60");
+    let pull = site.login("bob", 0).start("hfcache pull acme/huge; hfcache verify acme/huge");
+    hf::must_say(&pull.wait_with_output().expect("wait for the download"));
+    assert_eq!((site.hub.count("LIMITED"), site.hub.count("BYTES acme/huge/2")), (0, 1 << 30));
+}
+
+#[test]
+#[ignore = "nightly clients: installs olah"]
+fn a_mirror_can_be_the_upstream() {
+    let files = model("new");
+    let Some(site) = Site::new("olah", 2, |repos| Hub::put(repos, "acme/new", &files)) else { return };
+    let (root, mirror) = (site.login("root", 0).using(Pins::Olah), "127.0.0.1:8090");
+    let mut olah = root.start(&format!(
+        "exec >olah.log 2>&1 olah-cli --host 127.0.0.1 --port 8090 --mirror-netloc {mirror} --mirror-lfs-netloc {mirror} \
+         --hf-scheme http --hf-netloc ${{HUB#http://}} --hf-lfs-netloc ${{HUB#http://}}"
+    ));
+    eventually("olah answers", SOON, || {
+        root.run(&format!("curl -sf {mirror}/api/models/acme/new")).status.success()
+    });
+    site.start(&format!("--managed --upstream http://{mirror}"));
+    let bob = site.login("bob", 1).job(Pins::Hub2);
+    bob.fetches("acme/new", &files);
+    bob.sees("hfcache verify acme/new; hfcache ls acme/new", "complete");
+    bob.refused("hfcache pull acme/typo", "acme/typo");
+    olah.kill().and_then(|()| olah.wait()).expect("stop olah");
+}
+
+#[test]
+#[ignore = "nightly llama: installs llama.cpp"]
+fn llama_cpp_loads_a_model_by_name() {
+    let programs = std::env::var("HFCACHE_LLAMA").expect("HFCACHE_LLAMA names the programs of llama.cpp");
+    let mut file = PathBuf::new();
+    let publish = |repos: &Path| {
+        Hub::put(repos, "acme/tiny-GGUF", &[("tiny-Q8_0.gguf", Pattern::new(1, 100_000))]);
+        file = repos.join("acme/tiny-GGUF/tiny-F32.gguf");
+        hf::must_say(&hf::script(Pins::Gguf, "tiny_gguf.py").arg(&file).output().expect("write a model"));
+    };
+    let Some(site) = Site::new("llama", 2, publish) else { return };
+    site.start("--managed --upstream $HUB");
+    let complete = |login: &Login<'_>, model: &str| {
+        login.ok(&format!(
+            "{programs}/llama-completion {model} -p hello -n 24 --temp 0 --ignore-eos -no-cnv | od -x"
+        ))
+    };
+    let wanted = complete(&site.login("root", 0), &format!("-m {}", file.display()));
+    assert!(wanted.lines().count() > 2, "{wanted}");
+    let endpoint = site.login("alice", 1).after(&format!("export HF_ENDPOINT={ENDPOINT}"));
+    assert_eq!(complete(&endpoint, "-hf acme/tiny-GGUF:F32"), wanted);
+    let bob = site.login("bob", 1).after("eval \"$(hfcache env)\"");
+    assert_eq!(complete(&bob, "-hf acme/tiny-GGUF:F32"), wanted);
+    assert_eq!(
+        (bob.stored_at_home().as_str(), site.hub.count("BYTES acme/tiny-GGUF/tiny-Q8_0.gguf")),
+        ("", 0)
+    );
 }

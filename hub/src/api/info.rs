@@ -96,8 +96,7 @@ impl Hub {
         query: &Query,
     ) -> Result<Value, Refusal> {
         let listed = self.listed(asker, repo, commit, false).await?;
-        let mut described =
-            describe(repo, commit, query, &entries_at(&listed.files, query.all("paths"))).await?;
+        let mut described = describe(repo, commit, query, &entries_at(&listed, query.all("paths"))).await?;
         if !query.is_set("expand") {
             // Python clients only copy files to another repository if they have this hash.
             for entry in &mut described {

@@ -76,7 +76,7 @@ async fn choices(repo: &HeldRepo, commit: &str) -> Result<Arc<Tree>, Refusal> {
     let held = repo.snapshot(commit).await?.into_iter();
     let files =
         held.filter_map(|entry| Some(RepoFile::of_blob(entry.path, entry.etag?, entry.content?.stat.size)));
-    Ok(Arc::new(Tree { files: files.collect(), ..Tree::default() }))
+    Ok(Arc::new(Tree::of(files.collect())))
 }
 
 fn sha256(content: &[u8]) -> String {
@@ -145,7 +145,7 @@ impl Hub {
         let wanted =
             name.strip_prefix("sha256:").filter(|sha256| is_hex(sha256, 64)).ok_or_else(Refusal::no_page)?;
         let tree = choices(repo, commit).await?;
-        let mut response = match tree.files.iter().find(|file| file.sha256.as_deref() == Some(wanted)) {
+        let mut response = match tree.with_blob(wanted).next() {
             Some(model) => self.file(repo, commit, &model.path, asker).await?,
             None => {
                 let mut small: Vec<Vec<u8>> =
@@ -183,17 +183,17 @@ mod tests {
             sha256: Some(sha256(path.as_bytes())),
         };
         let names = ["model-F16.gguf", "model-Q4_K_M.gguf", "model-Q8_0-00001-of-00002.gguf", "README.md"];
-        let tree = Tree { files: names.map(file).to_vec(), ..Tree::default() };
+        let tree = Tree::of(names.map(file).to_vec());
         let chosen = |tag: &str| choose(&tree, tag).map(|file| file.path.as_str());
         assert_eq!((chosen("latest"), chosen("q4_k_m")), (Some(names[1]), Some(names[1])));
         assert_eq!((chosen("F16"), chosen("Q8_0"), chosen("Q2_K")), (Some(names[0]), None, None));
         let others = ["M-BF16.gguf", "mmproj-vis-f16.gguf", "vis-f16.gguf", "vis.IQ4_K.gguf"];
-        let vision = Tree { files: others.map(file).to_vec(), ..Tree::default() };
+        let vision = Tree::of(others.map(file).to_vec());
         let found = ["F16", "latest", "vis-f16.gguf", "Q4_K"]
             .map(|tag| choose(&vision, tag).map(|file| file.path.as_str()));
         assert_eq!(found, [Some(others[2]), Some(others[0]), Some(others[2]), None]);
         assert_eq!((projector(&vision, "latest"), projector(&tree, "F16")), (Some(&vision.files[1]), None));
-        let without = Tree { files: vec![file(names[0])], ..Tree::default() };
+        let without = Tree::of(vec![file(names[0])]);
         assert_eq!(choose(&without, "latest").map(|file| file.path.as_str()), Some(names[0]));
     }
 }

@@ -201,7 +201,7 @@ mod tests {
             let file = |path: &str| {
                 RepoFile::of_blob(path.into(), "0".repeat(if path.ends_with("json") { 40 } else { 64 }), 1)
             };
-            let tree = Tree { files: all.split(' ').map(file).collect(), ..Tree::default() };
+            let tree = Tree::of(all.split(' ').map(file).collect());
             let at: RepoAt = "acme/model".parse().unwrap();
             let mut remote =
                 Remote { asked: at.clone(), at, files: tree.files.clone(), commit: String::new(), tree };

@@ -156,7 +156,7 @@ impl BundledRepo {
             oid: file.oid.clone(),
             sha256: file.sha256.clone().filter(|_| file.lfs),
         };
-        let tree = || Tree { files: self.files.iter().map(file).collect(), about: self.about.clone() };
+        let tree = || Tree::new(self.files.iter().map(file).collect(), self.about.clone());
         self.complete_list.then(tree)
     }
 

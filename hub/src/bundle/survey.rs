@@ -7,6 +7,7 @@ use crate::cache::directory::hashing::{guess, hash, open, require_inside};
 use crate::layout::repo_id::RepoAt;
 use crate::layout::revision::{find_commit, ref_names};
 use crate::layout::tree::RepoFile;
+use crate::upload::card;
 use hfcache_base::error::Context;
 use hfcache_base::{Error, Kind, Result};
 use serde_json::Value;
@@ -15,7 +16,7 @@ use std::io::Read;
 use std::path::PathBuf;
 
 /// How much of a model card to search for its license.
-const CARD_MAX: u64 = 64 << 10;
+const CARD_MAX: u64 = 1 << 20;
 /// How many missing files to name in an error.
 const NAMES_MAX: usize = 5;
 
@@ -113,10 +114,8 @@ fn resolve(repo: &FoundRepo, at: &RepoAt) -> Result<String> {
 }
 
 /// The license in the header of a model card.
-fn license(card: &str) -> Option<String> {
-    let header = card.strip_prefix("---")?.split("\n---").next()?;
-    let license = header.lines().find_map(|line| line.strip_prefix("license:"))?;
-    Some(license.trim().trim_matches(['"', '\'']).to_owned()).filter(|license| !license.is_empty())
+fn license(text: &str) -> Option<String> {
+    card::license(&card::info(text)).map(str::to_owned)
 }
 
 /// A file that is in no list.

@@ -92,38 +92,51 @@ impl Repo {
 
     /// The commit of a branch, and the newer one whose files are not all here yet.
     pub(crate) async fn pending(&self, name: &str) -> Result<Option<(String, String)>> {
-        let Some(old) = self.read_ref(name).await? else { return Ok(None) };
-        let Some(record) = self.record(&self.id.upstream_path(name)).await? else { return Ok(None) };
-        let new =
-            std::str::from_utf8(&record).ok().and_then(|text| text.strip_prefix(&old)?.strip_prefix(' '));
-        let Some(new) = new.filter(|new| is_commit(new)) else { return Ok(None) };
-        let may_move = self.tree(new).await?.is_some() && !self.pins().await?.hold(name);
-        Ok(may_move.then(|| (old, new.to_owned())))
+        Ok(self.awaited(name).await?.map(|(commits, _)| commits))
     }
 
-    /// Moves the branches that have only waited for files of this commit.
+    /// The same, with a file that was missing at the last attempt.
+    async fn awaited(&self, name: &str) -> Result<Option<((String, String), Option<String>)>> {
+        let Some(old) = self.read_ref(name).await? else { return Ok(None) };
+        let Some(record) = self.record(&self.id.upstream_path(name)).await? else { return Ok(None) };
+        let record = String::from_utf8_lossy(&record);
+        let mut fields = record.splitn(3, ' ');
+        let (Some(from), Some(new)) = (fields.next(), fields.next()) else { return Ok(None) };
+        let may_move = from == old
+            && is_commit(new)
+            && self.tree(new).await?.is_some()
+            && !self.pins().await?.hold(name);
+        let path = fields.next().filter(|path| split_path(path).is_some());
+        Ok(may_move.then(|| ((old, new.to_owned()), path.map(str::to_owned))))
+    }
+
+    /// Moves the branches that have only waited for files of this commit. This follows each download, so a branch notes one of
+    /// its missing files, and only looks at the others when that has arrived.
     pub(crate) async fn advance(&self, commit: &str) -> Result<()> {
         for name in self.io.names_below(&self.id.path(UPSTREAM)).await? {
-            let Some(pending) = self.pending(&name).await?.filter(|(_, new)| new == commit) else { continue };
-            if self.is_far_behind(&pending.0, commit).await? {
+            if self.may_be_ready(&name, commit).await?.is_none() {
                 continue;
             }
             let lock = self.lock(RepoLock::Commit).await?;
-            if self.pending(&name).await? == Some(pending) {
-                self.move_ref(&lock, &name, commit).await?;
+            while let Some(old) = self.may_be_ready(&name, commit).await?
+                && self.move_ref(&lock, &name, commit).await? == Some(Stay::Incomplete)
+            {
+                let lacking = self.lacking(&old, commit).await?;
+                // With the middle one, half of them arrive before the next look, in either order.
+                let Some(file) = lacking.get(lacking.len() / 2) else { continue };
+                let record = format!("{old} {commit} {}", file.path);
+                self.io.put(&self.id.upstream_path(&name), record.as_bytes()).await?;
+                break;
             }
         }
         Ok(())
     }
 
-    /// A quick look, because this is asked after each download. Files arrive in order, so it starts at the end.
-    async fn is_far_behind(&self, old: &str, new: &str) -> Result<bool> {
-        let tree = self.tree(new).await?.unwrap_or_default();
-        for file in tree.files.iter().rev() {
-            if !self.has_file(new, &file.path).await? && self.has_file(old, &file.path).await? {
-                return Ok(true);
-            }
-        }
-        Ok(false)
+    /// The commit of a branch that waits for this one, unless it is known to lack a file.
+    async fn may_be_ready(&self, name: &str, commit: &str) -> Result<Option<String>> {
+        Ok(match self.awaited(name).await?.filter(|((_, new), _)| new == commit) {
+            Some((_, Some(path))) if !self.has_file(commit, &path).await? => None,
+            awaited => awaited.map(|((old, _), _)| old),
+        })
     }
 }

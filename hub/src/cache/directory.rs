@@ -155,6 +155,12 @@ impl PlainRepo {
         wait(self.repo.scan())
     }
 
+    /// Like [`PlainRepo::scan`], with a sample of the files and no downloads. `names_in` counts the files and directories below a
+    /// directory.
+    pub fn outline(&self, names_in: impl Fn(PathBuf) -> Option<u64>) -> Result<CachedRepo> {
+        wait(self.repo.outline(|dir| names_in(self.cache.path().join(dir))))
+    }
+
     /// Makes a blob, which must be complete and verified, a file of a commit.
     pub fn link(&self, commit: &str, path: &str, etag: &str) -> Result<()> {
         wait(self.repo.link(commit, path, etag))

@@ -6,10 +6,14 @@ use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::{BLOBS, INCOMPLETE, RepoLock};
 use crate::layout::pins::Pins;
 use crate::layout::repo_id::RepoId;
+use crate::layout::tree::Tree;
 use hfcache_base::Result;
 use hfcache_base::meta::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+
+/// How many files of a commit an outline looks at.
+const SAMPLE: usize = 100;
 
 /// A repository with everything that is in the cache.
 #[derive(Clone, Debug)]
@@ -142,29 +146,65 @@ impl CachedRepo {
 
 impl Repo {
     pub(crate) async fn scan(&self) -> Result<CachedRepo> {
-        let refs = self.refs().await?;
-        let mut revisions = Vec::new();
+        let (refs, mut revisions) = (self.refs().await?, Vec::new());
         for commit in self.commits().await? {
-            let entries = self.snapshot(&commit).await?;
-            let names = entries.len();
-            let files: Vec<CachedFile> = entries.into_iter().filter_map(CachedFile::of).collect();
-            let (tree, origin) = (self.tree(&commit).await?, self.origin(&commit).await?);
-            let held: BTreeSet<&str> = files.iter().map(|file| file.path.as_str()).collect();
-            let missing =
-                tree.iter().flat_map(|tree| &tree.files).filter(|file| !held.contains(file.path.as_str()));
-            let missing = missing.count() as u64;
-            revisions.push(CachedRevision {
-                refs: refs.iter().filter(|(_, of)| *of == commit).map(|(name, _)| name.clone()).collect(),
-                dangling: (names - files.len()) as u64,
-                missing: tree.is_some().then_some(missing),
-                is_upload: tree.is_some_and(|tree| tree.is_local()),
-                origin,
-                commit,
-                files,
-            });
+            revisions.push(self.scan_commit(commit, &refs).await?);
         }
         let (pins, downloads) = (self.pins().await?, self.downloads().await?);
         Ok(CachedRepo { id: self.id.clone(), revisions, pins, downloads })
+    }
+
+    /// Like [`Repo::scan`], with a sample of the files and no downloads. `names_in` counts the files and directories below a
+    /// snapshot.
+    pub(crate) async fn outline(&self, names_in: impl Fn(&str) -> Option<u64>) -> Result<CachedRepo> {
+        let (refs, mut revisions) = (self.refs().await?, Vec::new());
+        for commit in self.commits().await? {
+            let Some((tree, names)) =
+                self.tree(&commit).await?.zip(names_in(&self.id.snapshot_path(&commit)))
+            else {
+                revisions.push(self.scan_commit(commit, &refs).await?);
+                continue;
+            };
+            let mut files = Vec::new();
+            for file in tree.files.iter().step_by(tree.files.len() / SAMPLE + 1) {
+                files.extend(CachedFile::of(self.entry(&commit, file.path.clone()).await?));
+            }
+            let missing = Some(tree.names().saturating_sub(names));
+            revisions.push(CachedRevision {
+                files,
+                missing,
+                ..self.revision(commit, &refs, Some(&tree)).await?
+            });
+        }
+        Ok(CachedRepo { id: self.id.clone(), revisions, pins: self.pins().await?, downloads: Vec::new() })
+    }
+
+    async fn scan_commit(&self, commit: String, refs: &[(String, String)]) -> Result<CachedRevision> {
+        let (entries, tree) = (self.snapshot(&commit).await?, self.tree(&commit).await?);
+        let names = entries.len();
+        let files: Vec<CachedFile> = entries.into_iter().filter_map(CachedFile::of).collect();
+        let held: BTreeSet<&str> = files.iter().map(|file| file.path.as_str()).collect();
+        let missing =
+            |tree: &Tree| tree.files.iter().filter(|file| !held.contains(file.path.as_str())).count();
+        let missing = tree.as_deref().map(|tree| missing(tree) as u64);
+        let dangling = (names - files.len()) as u64;
+        Ok(CachedRevision { files, dangling, missing, ..self.revision(commit, refs, tree.as_deref()).await? })
+    }
+
+    /// Without its files.
+    async fn revision(
+        &self,
+        commit: String,
+        refs: &[(String, String)],
+        tree: Option<&Tree>,
+    ) -> Result<CachedRevision> {
+        Ok(CachedRevision {
+            refs: refs.iter().filter(|(_, of)| *of == commit).map(|(name, _)| name.clone()).collect(),
+            is_upload: tree.is_some_and(Tree::is_local),
+            origin: self.origin(&commit).await?,
+            commit,
+            ..CachedRevision::default()
+        })
     }
 
     /// The names in `blobs` of downloads that are not finished, each with the name that it will get.

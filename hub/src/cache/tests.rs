@@ -81,7 +81,7 @@ fn tree(files: Files<'_>) -> Tree {
         oid: oid(content),
         sha256: None,
     };
-    Tree { files: files.iter().map(file).collect(), ..Tree::default() }
+    Tree::of(files.iter().map(file).collect())
 }
 
 fn addition(commit: NewCommit, source: CommitSource) -> Addition {

@@ -176,10 +176,7 @@ pub(crate) async fn link(repo: &Repo, file: &WantedFile) -> Result<()> {
     let WantedFile { commit, path, .. } = file;
     repo.link(commit, path, file.etag()).await?;
     let tree = repo.tree(commit).await?.unwrap_or_default();
-    let same = tree
-        .files
-        .iter()
-        .filter(|other| other.size == file.size && other.etag() == file.etag() && other.path != *path);
+    let same = tree.with_blob(file.etag()).filter(|other| other.size == file.size && other.path != *path);
     repo.link_all_here(commit, same.collect()).await?;
     repo.advance(commit).await
 }

@@ -377,7 +377,7 @@ impl Upstream {
     pub(crate) async fn tree(&self, repo: &RepoId, commit: &str, about: Value) -> Result<Tree, Refusal> {
         let mut files = self.files(repo, commit).await?;
         files.sort_by(|a, b| a.path.cmp(&b.path));
-        Ok(Tree { files, about: json!({ "info": about }) })
+        Ok(Tree::new(files, json!({ "info": about })))
     }
 }
 

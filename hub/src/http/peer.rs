@@ -1,8 +1,10 @@
 //! Who is at the other end of a connection, and whether they are still there.
 
 use crate::access::User;
-use std::io::{Error, Result};
-use std::net::SocketAddr;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, netlink, socket_with};
+use std::fs::File;
+use std::io::{Error, ErrorKind, Read, Result, Write};
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsRawFd;
 use tokio::net::{TcpStream, UnixStream};
 
@@ -61,6 +63,54 @@ pub(crate) fn of_tcp(client: SocketAddr, server: SocketAddr) -> Option<u32> {
     if !client.ip().to_canonical().is_loopback() && client.ip() != server.ip() {
         return None;
     }
+    // The tables take milliseconds to read, but need no kernel module.
+    ask_owner(client, server).unwrap_or_else(|_| read_owner(client, server))
+}
+
+/// Looks up one connection with `sock_diag(7)`.
+fn ask_owner(local: SocketAddr, remote: SocketAddr) -> Result<Option<u32>> {
+    const SOCK_DIAG_BY_FAMILY: u16 = 20;
+    const ESTABLISHED: u8 = 1;
+    const HEADER: usize = 16;
+    const REQUEST: u32 = 72;
+    let octets = |address: SocketAddr| match address.ip().to_canonical() {
+        IpAddr::V4(ip) => [&ip.octets()[..], &[0; 12]].concat(),
+        IpAddr::V6(ip) => ip.octets().to_vec(),
+    };
+    let family = if local.ip().to_canonical().is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
+    let request = [
+        &REQUEST.to_ne_bytes()[..],
+        &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),
+        &(libc::NLM_F_REQUEST as u16).to_ne_bytes(),
+        &[0; 8],
+        &[family as u8, libc::IPPROTO_TCP as u8, 0, 0],
+        &(1u32 << ESTABLISHED).to_ne_bytes(),
+        &local.port().to_be_bytes(),
+        &remote.port().to_be_bytes(),
+        &octets(local),
+        &octets(remote),
+        // Any interface, and no cookie.
+        &[0; 4],
+        &[0xff; 8],
+    ];
+    let mut socket = File::from(socket_with(
+        AddressFamily::NETLINK,
+        SocketType::DGRAM,
+        SocketFlags::CLOEXEC | SocketFlags::NONBLOCK,
+        Some(netlink::SOCK_DIAG),
+    )?);
+    socket.write_all(&request.concat())?;
+    let mut reply = [0; 512];
+    let len = socket.read(&mut reply)?;
+    if len < HEADER + 72 || reply[4..6] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() {
+        return Err(ErrorKind::NotFound.into());
+    }
+    let number = |at: usize| u32::from_ne_bytes(std::array::from_fn(|byte| reply[HEADER + at + byte]));
+    let (state, uid, inode) = (reply[HEADER + 1], number(64), number(68));
+    Ok((state == ESTABLISHED && inode != 0).then_some(uid))
+}
+
+fn read_owner(client: SocketAddr, server: SocketAddr) -> Option<u32> {
     let tables = ["/proc/self/net/tcp", "/proc/self/net/tcp6"].map(std::fs::read_to_string);
     tables.iter().flatten().find_map(|table| owner(table, client, server))
 }
@@ -81,15 +131,15 @@ fn owner(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<u32> {
 }
 
 /// Parses `0100007F:21A2`: the words of the address are in the byte order of this machine.
-fn parse_address(text: &str) -> Option<(std::net::IpAddr, u16)> {
+fn parse_address(text: &str) -> Option<(IpAddr, u16)> {
     let (ip, port) = text.split_once(':')?;
     let word = |i: usize| u32::from_str_radix(ip.get(i * 8..(i + 1) * 8)?, 16).ok().map(u32::to_ne_bytes);
     let ip = match ip.len() {
-        8 => std::net::IpAddr::from(word(0)?),
+        8 => IpAddr::from(word(0)?),
         32 => {
             let words = [word(0)?, word(1)?, word(2)?, word(3)?];
             let bytes: [u8; 16] = words.as_flattened().try_into().ok()?;
-            std::net::IpAddr::from(bytes).to_canonical()
+            IpAddr::from(bytes).to_canonical()
         }
         _ => return None,
     };
@@ -122,12 +172,14 @@ mod tests {
 
     #[test]
     fn the_kernel_lists_this_connection() {
+        let me = Some(rustix::process::getuid().as_raw());
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let stream = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let table = std::fs::read_to_string("/proc/self/net/tcp").unwrap();
-        // SAFETY: this has no preconditions.
-        let me = unsafe { libc::getuid() };
-        let found = owner(&table, stream.local_addr().unwrap(), stream.peer_addr().unwrap());
-        assert_eq!(found, Some(me));
+        let server = listener.local_addr().unwrap();
+        let stream = std::net::TcpStream::connect(server).unwrap();
+        let client = stream.local_addr().unwrap();
+        assert_eq!((ask_owner(client, server).unwrap(), read_owner(client, server)), (me, me));
+        assert_eq!(of_tcp(server, "127.0.0.1:1".parse().unwrap()), None, "a listener is no connection");
+        drop(stream);
+        assert_eq!(of_tcp(client, server), None);
     }
 }

@@ -30,7 +30,7 @@ mod tests {
             oid: "0".repeat(40),
             sha256: path.ends_with(".bin").then(|| "0".repeat(64)),
         };
-        Tree { files: paths.split(' ').map(file).collect(), ..Tree::default() }
+        Tree::of(paths.split(' ').map(file).collect())
     }
 
     #[test]

@@ -1,11 +1,14 @@
 //! The files of a repository at one commit, and how the Hub's API describes them. Pure.
 
 use crate::layout::etag::{Naming, git_oid, hex};
+use crate::layout::paths::split_last;
 use crate::layout::repo_id::{is_hex, split_path};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha1::{Digest, Sha1};
-use std::collections::BTreeMap;
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::OnceLock;
 
 /// The version of [`KnownTree`] that clients write.
 const TREE_VERSION: u32 = 1;
@@ -22,16 +25,51 @@ pub struct RepoFile {
 }
 
 /// All files of a commit, sorted by path, and what else is known about it.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(try_from = "KnownTree", into = "KnownTree")]
 pub(crate) struct Tree {
     pub(crate) files: Vec<RepoFile>,
     /// `info`: the description of the repository by the Hub that the commit comes from. `commit`: title, date and parent of a
     /// commit that was made in this cluster. `null` if nothing is known.
     pub(crate) about: Value,
+    /// Indexes into `files`, sorted by their blobs.
+    by_blob: OnceLock<Vec<usize>>,
+}
+
+impl PartialEq for Tree {
+    fn eq(&self, other: &Self) -> bool {
+        self.files == other.files && self.about == other.about
+    }
 }
 
 impl Tree {
+    pub(crate) fn new(files: Vec<RepoFile>, about: Value) -> Self {
+        Self { files, about, by_blob: OnceLock::new() }
+    }
+
+    /// One of which only the files are known.
+    pub(crate) fn of(files: Vec<RepoFile>) -> Self {
+        Self::new(files, Value::Null)
+    }
+
+    /// The files with this content.
+    pub(crate) fn with_blob<'a>(&'a self, etag: &'a str) -> impl Iterator<Item = &'a RepoFile> {
+        let sorted = self.by_blob.get_or_init(|| {
+            let mut indexes = Vec::from_iter(0..self.files.len());
+            indexes.sort_by_key(|at| self.files[*at].etag());
+            indexes
+        });
+        let first = sorted.partition_point(|at| self.files[*at].etag() < etag);
+        sorted[first..].iter().map(|at| &self.files[*at]).take_while(move |file| file.etag() == etag)
+    }
+
+    /// The number of files and directories in a complete snapshot.
+    pub(crate) fn names(&self) -> u64 {
+        let directories: BTreeSet<&str> =
+            self.files.iter().flat_map(|file| directories_above(&file.path)).collect();
+        (self.files.len() + directories.len()) as u64
+    }
+
     /// Whether the commit was made in this cluster.
     pub(crate) fn is_local(&self) -> bool {
         !self.about["commit"].is_null()
@@ -74,7 +112,7 @@ impl TryFrom<KnownTree> for Tree {
             let size = file.lfs_size.unwrap_or(file.size);
             Ok::<_, Self::Error>(RepoFile { path, size, oid: file.blob_id, sha256: file.lfs_sha256 })
         };
-        Ok(Self { files: tree.files.into_iter().map(file).collect::<Result<_, _>>()?, about: tree.about })
+        Ok(Self::new(tree.files.into_iter().map(file).collect::<Result<_, _>>()?, tree.about))
     }
 }
 
@@ -195,32 +233,30 @@ impl RepoEntry<'_> {
     }
 }
 
-/// The entries of a directory (`""`: the whole repository), or everything below it. `None` if there is no such directory.
+/// The files below a directory (`""`: the whole repository).
+fn below<'a>(files: &'a [RepoFile], dir: &str) -> &'a [RepoFile] {
+    let prefix = if dir.is_empty() { String::new() } else { format!("{dir}/") };
+    let rest = &files[files.partition_point(|file| file.path < prefix)..];
+    &rest[..rest.partition_point(|file| file.path.starts_with(&prefix))]
+}
+
+/// The entries of a directory, or everything below it. `None` if there is no such directory.
 pub(crate) fn tree<'a>(files: &'a [RepoFile], under: &str, recursive: bool) -> Option<Vec<RepoEntry<'a>>> {
-    let is_below = |path: &str| match path.strip_prefix(under) {
-        _ if under.is_empty() => recursive || !path.contains('/'),
-        Some(rest) => rest.starts_with('/') && (recursive || !rest[1..].contains('/')),
-        None => false,
-    };
-    let all = directories(files);
-    if !under.is_empty() && !all.contains_key(under) {
-        return None;
-    }
-    let directories = all.into_iter().filter(|(path, _)| is_below(path));
+    let files = Some(below(files, under)).filter(|files| under.is_empty() || !files.is_empty())?;
+    let is_listed = |path: &str| path.len() > under.len() && (recursive || split_last(path).0 == under);
+    let directories = directories(files).into_iter().filter(|(path, _)| is_listed(path));
     let directories = directories.map(|(path, oid)| RepoEntry::Directory { path, oid });
-    Some(directories.chain(files.iter().filter(|file| is_below(&file.path)).map(RepoEntry::File)).collect())
+    Some(directories.chain(files.iter().filter(|file| is_listed(&file.path)).map(RepoEntry::File)).collect())
 }
 
 /// The files and directories at these paths; others are left out.
-pub(crate) fn entries_at<'a>(
-    files: &'a [RepoFile],
-    paths: impl Iterator<Item = &'a str>,
-) -> Vec<RepoEntry<'a>> {
-    let directories = directories(files);
-    let by_path: BTreeMap<&str, &RepoFile> = files.iter().map(|file| (file.path.as_str(), file)).collect();
-    let entry = |path: &'a str| match by_path.get(path) {
+pub(crate) fn entries_at<'a>(tree: &'a Tree, paths: impl Iterator<Item = &'a str>) -> Vec<RepoEntry<'a>> {
+    // Once for all paths, and only if one of them is a directory.
+    let all = LazyCell::new(|| directories(&tree.files));
+    let entry = |path: &'a str| match tree.file(path) {
         Some(file) => Some(RepoEntry::File(file)),
-        None => directories.get(path).map(|oid| RepoEntry::Directory { path, oid: oid.clone() }),
+        None if below(&tree.files, path).is_empty() => None,
+        None => all.get(path).map(|oid| RepoEntry::Directory { path, oid: oid.clone() }),
     };
     paths.filter_map(|path| entry(path.trim_matches('/'))).collect()
 }
@@ -285,9 +321,18 @@ mod tests {
     }
 
     #[test]
+    fn files_are_found_by_their_content() {
+        let big = "ab".repeat(32);
+        let tree = Tree::of([files(), vec![file("twin", Some(&big))]].concat());
+        let found = |etag| tree.with_blob(etag).map(|file| file.path.as_str()).collect::<Vec<_>>();
+        assert_eq!((found(&big), found("0")), (vec!["data/a/1.parquet", "twin"], vec![]));
+        assert_eq!(tree.names(), 7);
+    }
+
+    #[test]
     fn unknown_paths_are_left_out() {
-        let files = files();
-        let found = entries_at(&files, ["data", "gone", "/README.md", "data/a/"].into_iter());
+        let tree = Tree::of(files());
+        let found = entries_at(&tree, ["data", "gone", "/README.md", "data/a/"].into_iter());
         assert_eq!(paths(Some(found)), ["data", "README.md", "data/a"]);
     }
 
@@ -305,7 +350,7 @@ mod tests {
         assert_eq!(parse_tree(json.to_string().replace("_version\":1", "_version\":2").as_bytes()), None);
         assert_eq!(parse_tree(json.to_string().replace("b/c", "../c").as_bytes()), None);
         assert_eq!(parse_tree(b"{"), None);
-        let with_more = Tree { about: json!({ "tags": ["gguf"] }), ..tree };
+        let with_more = Tree::new(tree.files, json!({ "tags": ["gguf"] }));
         assert_eq!(parse_tree(&tree_file(&with_more)), Some(with_more));
     }
 }

@@ -1,16 +1,18 @@
 //! The description of a repository in its README.md, so that programs find out what a model is for. Pure.
-//!
-//! The file begins with YAML, of which this reads what cards have: texts and lists of texts at the top level.
 
 use serde_json::{Map, Value, json};
 
 /// Longest description, and most tags.
-const CARD_MAX: usize = 64 << 10;
+const CARD_MAX: usize = 1 << 20;
 const TAGS_MAX: usize = 1_000;
 
 /// What the Hub tells about a repository with this README.md; `null` if nothing.
 pub(crate) fn info(readme: &str) -> Value {
-    let card = card(readme);
+    let mut card = parse(readme).unwrap_or_default();
+    // Deeper levels describe results and data, which nobody searches for.
+    card.retain(|_, value| {
+        !value.is_object() && value.as_array().is_none_or(|all| all.iter().all(Value::is_string))
+    });
     if card.is_empty() {
         return Value::Null;
     }
@@ -37,52 +39,29 @@ pub(crate) fn info(readme: &str) -> Value {
     info
 }
 
-fn card(readme: &str) -> Map<String, Value> {
-    let mut card = Map::new();
-    let mut lines = readme.trim_start_matches('\u{feff}').lines();
-    if lines.next().map(str::trim_end) != Some("---") {
-        return card;
-    }
-    let mut list = None;
-    let mut len = 0;
-    for line in lines {
-        len += line.len();
-        if line.trim_end() == "---" || len > CARD_MAX {
-            break;
-        }
-        let item = line.trim_start().strip_prefix("- ");
-        if let (Some(item), Some(name)) = (item, &list) {
-            let items = card.entry(String::clone(name)).or_insert_with(|| json!([]));
-            if let (Value::Array(items), Some(item)) = (items, text(item)) {
-                items.push(item.into());
-            }
-            continue;
-        }
-        list = None;
-        // Deeper levels describe results and data, which nobody searches for.
-        let Some((name, value)) = line.split_once(':').filter(|_| !line.starts_with([' ', '#', '-'])) else {
-            continue;
-        };
-        let value = value.trim();
-        if value.is_empty() {
-            list = Some(name.to_owned());
-        } else if let Some(items) = value.strip_prefix('[').and_then(|value| value.strip_suffix(']')) {
-            card.insert(name.to_owned(), items.split(',').filter_map(text).collect());
-        } else if let Some(value) = text(value) {
-            card.insert(name.to_owned(), value.into());
-        }
-    }
-    card
+/// The licence in such a description.
+pub(crate) fn license(info: &Value) -> Option<&str> {
+    let tag = || info["tags"].as_array()?.iter().find_map(|tag| tag.as_str()?.strip_prefix("license:"));
+    info["cardData"]["license"].as_str().or_else(tag)
 }
 
-/// A text with or without quotes; `None` for anything else.
-fn text(value: &str) -> Option<String> {
-    let value = value.trim();
-    let quoted = ['"', '\''].iter().find_map(|quote| value.strip_prefix(*quote)?.strip_suffix(*quote));
-    let plain = value.split(" #").next().unwrap_or_default().trim_end();
-    let is_text =
-        !plain.is_empty() && !plain.starts_with(['{', '|', '>', '&', '*', '!']) && !plain.contains(": ");
-    quoted.or(Some(plain).filter(|_| is_text)).map(str::to_owned)
+/// The YAML with which a README.md begins; empty if there is none.
+pub(crate) fn parse(readme: &str) -> Result<Map<String, Value>, String> {
+    let mut lines = readme.trim_start_matches('\u{feff}').trim_start().split_inclusive('\n');
+    if lines.next().map(str::trim_end) != Some("---") {
+        return Ok(Map::new());
+    }
+    let yaml: String = lines.take_while(|line| line.trim_end() != "---").collect();
+    if yaml.len() > CARD_MAX {
+        return Err(format!("the metadata is larger than {} KiB", CARD_MAX >> 10));
+    }
+    // Otherwise Norwegian, `no`, would be false.
+    let options = serde_saphyr::options! { strict_booleans: true, with_snippet: false };
+    match serde_saphyr::from_str_with_options(&yaml, options).map_err(|e| e.to_string())? {
+        Value::Object(card) => Ok(card),
+        Value::Null => Ok(Map::new()),
+        _ => Err("the metadata is not a mapping".into()),
+    }
 }
 
 #[cfg(test)]
@@ -91,15 +70,27 @@ mod tests {
 
     #[test]
     fn a_card_describes_a_repository() {
-        let readme = "---\nlicense: mit # free\ntags:\n- tiny\n  - \"fast: yes\"\npipeline_tag: 'text-generation'\n\
-                      library_name: transformers\nlanguage: [en, de]\nmodel-index:\n- name: x\n  results: 5\n---\ntags: none\n";
+        let readme = "---\nlicense: mit # free\ntags:\n- tiny\n- \"fast: yes\"\npipeline_tag: 'text-generation'\n\
+                      library_name: transformers\nlanguage: [en, no]\nmodel-index:\n- name: x\n  results: 5\n---\ntags: none\n";
         let info = info(readme);
-        let tags = ["tiny", "fast: yes", "transformers", "text-generation", "en", "de", "license:mit"];
+        let tags = ["tiny", "fast: yes", "transformers", "text-generation", "en", "no", "license:mit"];
         assert_eq!((&info["tags"], &info["pipeline_tag"]), (&json!(tags), &json!("text-generation")));
         assert_eq!(
             (&info["library_name"], &info["cardData"]["license"]),
             (&json!("transformers"), &json!("mit"))
         );
+    }
+
+    #[test]
+    fn all_of_yaml_is_read_within_limits() {
+        let info =
+            info("---\r\nlicense: >-\r\n  mit\r\ntags: &all [\"a, b\",\r\n  c]\r\ndatasets: *all\r\n---\r\n");
+        assert_eq!(info["tags"], json!(["a, b", "c", "license:mit", "dataset:a, b", "dataset:c"]));
+        assert!(parse("---\ntags: [a\n---\n").is_err() && parse("---\n- a\n---\n").is_err());
+        let levels =
+            (1..12).map(|level| format!("a{level}: &a{level} [{}]\n", format!("*a{},", level - 1).repeat(9)));
+        assert!(parse(&format!("---\na0: &a0 x\n{}---\n", levels.collect::<String>())).is_err());
+        assert!(parse(&format!("---\na: {}\n---\n", "[".repeat(100_000))).is_err());
     }
 
     #[test]

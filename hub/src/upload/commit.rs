@@ -157,8 +157,14 @@ impl Push<'_> {
                     "info": self.info(&files, &blobs).await?,
                 });
                 let target = pull_request.map(|number| format!("{PULL_REQUESTS}{number}"));
-                self.add(lock, &repo.id, target.as_deref().unwrap_or(branch), &commit, Tree { files, about })
-                    .await?;
+                self.add(
+                    lock,
+                    &repo.id,
+                    target.as_deref().unwrap_or(branch),
+                    &commit,
+                    Tree::new(files, about),
+                )
+                .await?;
                 self.note(&repo.id, "committed", Some(&commit));
                 commit
             }
@@ -188,7 +194,7 @@ impl Push<'_> {
             "info": self.info(&files, &repo.blob_attrs().await?).await?,
         });
         let commit = commit_id(None, &files, &asked.message);
-        self.add(lock, &repo.id, branch, &commit, Tree { files, about }).await?;
+        self.add(lock, &repo.id, branch, &commit, Tree::new(files, about)).await?;
         self.note(&repo.id, "squashed", Some(&commit));
         Ok(json!({}))
     }

@@ -122,7 +122,7 @@ impl Push<'_> {
         self.store.put_blobs(id, &[(git_oid(&attributes), attributes)]).await?;
         let commit = commit_id(None, &files, title);
         let about = json!({ "commit": self.about_commit(title, "", None).await });
-        self.add(lock, id, "main", &commit, Tree { files, about }).await
+        self.add(lock, id, "main", &commit, Tree::new(files, about)).await
     }
 
     /// Who may use a private repository.

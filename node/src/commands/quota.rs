@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// Most paths in a request of an ordinary user, because all are looked up at once.
-const USER_PATHS_MAX: usize = 10_000;
+pub const USER_PATHS_MAX: usize = 10_000;
 
 #[derive(Debug, Subcommand)]
 pub enum QuotaCommand {
@@ -352,18 +352,18 @@ impl DuCommand {
 /// The usage of each path, all at the same point in time.
 #[derive(Serialize, Deserialize)]
 pub struct Du {
-    paths: Vec<PathBuf>,
+    pub paths: Vec<PathBuf>,
     #[serde(skip)]
-    user: Option<User>,
+    pub user: Option<User>,
 }
 
 #[derive(Serialize, Deserialize)]
 pub struct PathUsage {
-    path: PathBuf,
+    pub path: PathBuf,
     /// Allocated bytes.
-    bytes: u64,
+    pub bytes: u64,
     /// Number of inodes, including the path itself.
-    inodes: u64,
+    pub inodes: u64,
 }
 
 impl AdminRequest for Du {

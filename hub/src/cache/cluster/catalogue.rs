@@ -47,11 +47,7 @@ async fn describe(store: &Store, name: &RepoId) -> Result<Option<CatalogueEntry>
         }
         let described = held.tree(&commit).await?.map(|tree| tree.about["info"].clone());
         let infos = described.into_iter().chain(text.as_deref().map(card::info));
-        license = infos.into_iter().find_map(|info| {
-            let tag =
-                || info["tags"].as_array()?.iter().find_map(|tag| tag.as_str()?.strip_prefix("license:"));
-            info["cardData"]["license"].as_str().or_else(tag).map(str::to_owned)
-        });
+        license = infos.into_iter().find_map(|info| card::license(&info).map(str::to_owned));
     }
     let aliases = <dyn CacheIo>::aliases(store).await?.into_iter().filter(|(_, of)| *of == held.id);
     let aliases = aliases.map(|(alias, _)| alias).collect();

@@ -214,7 +214,7 @@ impl PlainImport {
             let Some(files) = files.remove(commit.as_str()) else { continue };
             let is_whole = is_whole && imported.refused.iter().all(|file| file.commit != commit);
             let links = files.iter().map(|file| (file.path.clone(), file.etag().to_owned())).collect();
-            let tree = tree.or(is_whole.then(|| Tree { files, ..Tree::default() }));
+            let tree = tree.or(is_whole.then(|| Tree::of(files)));
             imported.unlisted.extend(tree.is_none().then(|| commit.clone()));
             commits.push(NewCommit { commit, tree, files: links, absent, unchecked });
         }

@@ -1,6 +1,7 @@
 //! `hfcache ls`.
 
 use super::copies::{self, LocalCopies, LocalCopy};
+use super::summary::{Summary, is_readable, summarize};
 use super::{CacheOptions, ago, describe_origin, describe_pin, now, require_commit, scan, select};
 use crate::terminal::{escape, print, print_json};
 use crate::units::{bytes, count, list, utc};
@@ -27,6 +28,8 @@ enum Sort {
     after_help = "Content that several revisions share counts once. A revision is complete if all of its files are in the \
     cache; if no client has stored the list of files, nobody knows. Access times are accurate to a \
     day.\n\n\
+    For a repository with more than 1,000 files, the table takes the size from the cluster's counters and the last use from a \
+    sample, and does not show downloads. Name the repository or add --json to look at every file.\n\n\
     EXAMPLES:\n  \
     hfcache ls\n  \
     hfcache ls --sort size\n  \
@@ -92,29 +95,37 @@ struct ListedContent<'a> {
 impl LsCommand {
     pub fn run(self) -> Result<u8> {
         let cache = self.options.open()?;
-        let mut repos = scan(&select(&cache, &self.repos)?);
+        let (selected, detailed) = (select(&cache, &self.repos)?, !self.repos.is_empty());
+        if self.options.quiet && !detailed && self.sort == Sort::Name {
+            let names: BTreeSet<_> =
+                selected.iter().filter(|repo| is_readable(repo)).map(|repo| &repo.id).collect();
+            return names.into_iter().try_for_each(print).map(|()| 0);
+        }
+        let mut repos = match detailed || self.options.json {
+            true => scan(&selected).into_iter().map(Summary::from).collect(),
+            false => summarize(&cache, &selected),
+        };
         for at in self.repos.iter().filter(|at| at.revision.is_some()) {
             self.narrow(&cache, &mut repos, at)?;
         }
         match self.sort {
-            Sort::Name => repos.sort_by(|a, b| a.id.cmp(&b.id)),
-            Sort::Size => repos.sort_by_key(|repo| Reverse(repo.size())),
-            Sort::Used => repos.sort_by_key(CachedRepo::accessed),
+            Sort::Name => repos.sort_by(|a, b| a.repo.id.cmp(&b.repo.id)),
+            Sort::Size => repos.sort_by_key(|summary| Reverse(summary.size)),
+            Sort::Used => repos.sort_by_key(|summary| summary.repo.accessed()),
         }
-        let detailed = !self.repos.is_empty();
         let copies = self.copies.then(|| copies::ask(&cache)).transpose()?;
         if self.options.json {
-            let all: Vec<_> = repos.iter().map(|repo| listed(repo, detailed, copies.as_ref())).collect();
+            let all: Vec<_> = repos.iter().map(|of| listed(&of.repo, detailed, copies.as_ref())).collect();
             return print_json(&all).map(|()| 0);
         }
         if let Some(copies) = copies.filter(|_| !repos.is_empty()) {
             return repos
                 .iter()
-                .try_for_each(|repo| print_copies(repo, copies_of(repo, &copies)))
+                .try_for_each(|of| print_copies(of, copies_of(&of.repo, &copies)))
                 .map(|()| 0);
         }
         if self.options.quiet {
-            for repo in &repos {
+            for Summary { repo, .. } in &repos {
                 match detailed {
                     true => {
                         repo.revisions.iter().try_for_each(|of| print(format!("{}@{}", repo.id, of.commit)))
@@ -124,19 +135,21 @@ impl LsCommand {
             }
             return Ok(0);
         }
-        if detailed { repos.iter().try_for_each(print_repo) } else { print_table(&repos) }.map(|()| 0)
+        if detailed { repos.iter().try_for_each(|of| print_repo(&of.repo)) } else { print_table(&repos) }
+            .map(|()| 0)
     }
 
     /// Leaves out the other revisions, unless the repository is also named without one.
-    fn narrow(&self, cache: &PlainCache, repos: &mut [CachedRepo], at: &RepoAt) -> Result<()> {
+    fn narrow(&self, cache: &PlainCache, repos: &mut [Summary], at: &RepoAt) -> Result<()> {
         let all: Vec<&RepoAt> = self.repos.iter().filter(|other| other.id == at.id).collect();
-        let Some(repo) = repos.iter_mut().find(|repo| repo.id == at.id) else { return Ok(()) };
+        let Some(summary) = repos.iter_mut().find(|of| of.repo.id == at.id) else { return Ok(()) };
         let mut commits = Vec::new();
         for other in all {
             let Some(revision) = &other.revision else { return Ok(()) };
             commits.push(require_commit(&cache.repo(at.id.clone()), other, revision)?);
         }
-        repo.revisions.retain(|revision| commits.contains(&revision.commit));
+        summary.repo.revisions.retain(|revision| commits.contains(&revision.commit));
+        summary.size = summary.repo.size();
         Ok(())
     }
 }
@@ -229,17 +242,17 @@ fn state(repo: &CachedRepo) -> String {
     state.join(", ")
 }
 
-fn print_table(repos: &[CachedRepo]) -> Result<()> {
+fn print_table(repos: &[Summary]) -> Result<()> {
     if repos.is_empty() {
         return print("the cache is empty; `hfcache import DIR` copies an existing one");
     }
     let mut rows =
         vec![["REPOSITORY", "SIZE", "FILES", "LAST USED", "REVISIONS", "ORIGIN", "STATE"].map(str::to_owned)];
-    for repo in repos {
+    for Summary { repo, size, files } in repos {
         rows.push([
             repo.id.to_string(),
-            bytes(repo.size()),
-            repo.files().to_string(),
+            bytes(*size),
+            files.to_string(),
             used(repo.accessed()),
             revisions(repo),
             origins(repo),
@@ -253,13 +266,13 @@ fn print_table(repos: &[CachedRepo]) -> Result<()> {
             format!("{a:<name$}  {b:>size$}  {c:>files$}  {d:<when$}  {e:<revisions$}  {f:<origin$}  {g}");
         print(row.trim_end())?;
     }
-    let total = repos.iter().map(CachedRepo::size).sum();
+    let total = repos.iter().map(|summary| summary.size).sum();
     print(format!("{}, {}", count(repos.len() as u64, "repository", "repositories"), bytes(total)))
 }
 
-fn print_copies(repo: &CachedRepo, copies: &[LocalCopy]) -> Result<()> {
+fn print_copies(of: &Summary, copies: &[LocalCopy]) -> Result<()> {
     let nodes = count(copies.len() as u64, "node", "nodes");
-    print(format!("{}  {}, copies on {nodes}", repo.id, bytes(repo.size())))?;
+    print(format!("{}  {}, copies on {nodes}", of.repo.id, bytes(of.size)))?;
     for LocalCopy { node, name, bytes: size } in copies {
         print(format!("  {:>10}  {} ({node})", bytes(*size), escape(name)))?;
     }

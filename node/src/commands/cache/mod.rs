@@ -11,6 +11,7 @@ pub mod pin;
 pub mod pull;
 pub mod rm;
 pub mod stored;
+mod summary;
 pub mod verify;
 pub mod wanted;
 pub mod warm;

@@ -96,5 +96,5 @@ fn make_commit(found: &mut FoundCommit, root: &Path) {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs() as i64
         * 1_000_000_000;
     let about = json!({ "commit": { "title": "Import a folder", "date": date(Timestamp(now)) } });
-    found.tree = (files.len() == found.files.len()).then_some(Tree { files, about });
+    found.tree = (files.len() == found.files.len()).then_some(Tree::new(files, about));
 }

@@ -62,7 +62,7 @@ pub(super) fn read(repo: &mut FoundRepo) -> Result<()> {
         files.push(file);
     }
     files.sort_by(|a, b| a.path.cmp(&b.path));
-    found.tree = Some(Tree { files, ..Tree::default() });
+    found.tree = Some(Tree::of(files));
     repo.commits.push(found);
     let branch =
         line(&dir, &["symbolic-ref", "--short", "HEAD"]).ok().filter(|name| split_path(name).is_some());

@@ -1,11 +1,8 @@
 //! Measures `from_pretrained` of a cached model after `hfcache env` in a managed cache, and offline from the local disk, in turns.
 //!
-//! ```text
-//! cargo bench -p hfcache-tests --bench from_pretrained
-//! ```
-//!
 //! Needs root. Downloads 450 MB twice from the Hugging Face Hub, or from the mirror in `HF_ENDPOINT`.
 
+use crate::percentile;
 use hfcache_tests::Cluster;
 use hfcache_tests::hf::{self, Client, Pins};
 use std::process::Command;
@@ -17,7 +14,7 @@ fn seconds(command: Command) -> f64 {
     hf::json(command).as_f64().expect("a number")
 }
 
-fn main() {
+pub fn run() {
     let cluster = Cluster::start_managed("from-pretrained", 3, &hf::real_hub());
     let (home, scratch) = (cluster.lab().dir("home"), cluster.lab().dir("local"));
     let local = Client::at(Pins::Torch, &hf::real_hub(), &scratch.join("hub"), &scratch);
@@ -28,10 +25,7 @@ fn main() {
         let _ = (from(&local), managed(), managed());
         let (mut ours, mut disk): (Vec<f64>, Vec<f64>) =
             (0..ROUNDS).map(|_| (managed(), from(&local.offline()))).unzip();
-        let [ours, disk] = [&mut ours, &mut disk].map(|times| {
-            times.sort_by(f64::total_cmp);
-            times[ROUNDS / 2]
-        });
+        let [ours, disk] = [&mut ours, &mut disk].map(|times| percentile(times, 50));
         println!("{model}: {ours:.3} s, offline from the local disk {disk:.3} s, ratio {:.2}", ours / disk);
     }
 }

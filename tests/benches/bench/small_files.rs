@@ -1,11 +1,8 @@
 //! Measures programs that work with many small files, on a mount and on the local disk in turns, and what other nodes notice.
 //!
-//! ```text
-//! cargo bench -p hfcache-tests --bench small_files
-//! ```
-//!
 //! Three nodes store data, and two only mount. Needs `tar`, `git`, and `pip` with a package index.
 
+use crate::{percentile, report};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::{Cluster, Lab};
 use std::fs;
@@ -30,7 +27,7 @@ const PROGRAMS: [(&str, &str); 4] = [
 ];
 
 /// Runs a command in a directory, and syncs the result. Returns the seconds for both.
-fn run(command: &str, input: &Path, dir: &Path) -> f64 {
+fn shell(command: &str, input: &Path, dir: &Path) -> f64 {
     let began = Instant::now();
     // The kernel does not pass `syncfs` on to the mount, but there, `fsync` of a directory covers everything.
     let script = format!("{command} && sync . && sync -f .");
@@ -52,25 +49,11 @@ fn prepare(input: &Path) {
         fs::write(dir.join(file.to_string()), Pattern::new(file, 256 << (file % 9)).bytes())
             .expect("write a file");
     }
-    run("tar cf tree.tar tree && python3 -m pip download -q -d wheels huggingface_hub", input, input);
-    run(
+    shell("tar cf tree.tar tree && python3 -m pip download -q -d wheels huggingface_hub", input, input);
+    shell(
         "git init -q && git add . && git -c user.name=a -c user.email=a@b commit -qm a && git gc -q",
         input,
         &input.join("tree"),
-    );
-}
-
-fn percentile(values: &mut [f64], percent: usize) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values[(values.len() - 1) * percent / 100]
-}
-
-fn report(what: &str, millis: &mut [f64]) {
-    println!(
-        "{what}: median {:.2} ms, p99 {:.2} ms, {} calls",
-        percentile(millis, 50),
-        percentile(millis, 99),
-        millis.len()
     );
 }
 
@@ -87,9 +70,9 @@ fn compare(input: &Path, places: [&Path; 2]) {
         for (at, place) in places.iter().enumerate() {
             let dir = place.join(round.to_string());
             fs::create_dir(&dir).expect("create a directory");
-            run("sync", input, &dir);
+            shell("sync", input, &dir);
             for ((_, command), seconds) in PROGRAMS.iter().zip(&mut seconds) {
-                seconds[at].push(run(command, input, &dir));
+                seconds[at].push(shell(command, input, &dir));
             }
         }
     }
@@ -121,7 +104,7 @@ fn watch(input: &Path, here: &Path, there: &Path) {
     fs::create_dir(here.join("watched")).expect("create a directory");
     let (mut beside, mut top) = (Vec::new(), Vec::new());
     thread::scope(|scope| {
-        let tar = scope.spawn(|| run(EXTRACT, input, &here.join("watched")));
+        let tar = scope.spawn(|| shell(EXTRACT, input, &here.join("watched")));
         for file in (0..FILES).cycle().take_while(|_| !tar.is_finished()) {
             beside.push(stat(&there.join(format!("0/clone/{}/{}/{file}", file % 20, file % DIRECTORIES))));
             top.push(stat(&there.join("watched")));
@@ -132,7 +115,7 @@ fn watch(input: &Path, here: &Path, there: &Path) {
     report("stat of its target directory", &mut top);
 }
 
-fn main() {
+pub fn run() {
     let lab = Arc::new(Lab::with_patience("small-files", Duration::from_secs(1_800)));
     let input = lab.dir("input");
     prepare(&input);

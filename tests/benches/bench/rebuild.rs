@@ -1,15 +1,12 @@
 //! Measures how fast a cluster rebuilds the data of a lost node, and how much readers notice.
 //!
-//! ```text
-//! cargo bench -p hfcache-tests --bench rebuild -- --gib N --files N      (20 GiB in 50000 files)
-//! ```
-//!
 //! Eight nodes store data, so chunks have a data shard for each MiB, at most four, and two for parity.
 //! Two nodes are lost for good, one after the
 //! other, and the rest rebuild their shards: first undisturbed, then while another node, which only mounts, reads files that it
 //! has never read. All nodes share one disk, so the speed is compared with copying files of the size of a shard on that disk in
 //! the same run, each one synced.
 
+use crate::report;
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::{Cluster, Lab, eventually};
 use std::fs::{self, File};
@@ -31,22 +28,6 @@ const PAUSE: Duration = Duration::from_millis(20);
 const STATUS_EVERY: Duration = Duration::from_millis(500);
 const STORAGE: usize = 8;
 const VERY_LONG: Duration = Duration::from_secs(7_200);
-
-fn options() -> (u64, usize) {
-    let (mut gib, mut files) = (20, 50_000);
-    let mut words = std::env::args().skip(1).filter(|word| word != "--bench");
-    while let Some(word) = words.next() {
-        let value = words.next().and_then(|value| value.parse::<usize>().ok()).filter(|value| *value > 0);
-        let value = value.unwrap_or_else(|| panic!("{word} needs a number"));
-        match word.as_str() {
-            "--gib" => gib = value as u64,
-            "--files" => files = value,
-            other => panic!("unknown option {other}; use --gib N or --files N"),
-        }
-    }
-    assert!(files > 4 * READS, "too few files to read each one only once");
-    (gib, files)
-}
 
 /// Calls `body` for each number from several threads.
 fn in_parallel(count: usize, body: impl Fn(usize) + Sync) {
@@ -70,7 +51,7 @@ fn name(file: usize) -> String {
     format!("data/{}/{file}", file % 100)
 }
 
-/// Reads files one after the other until `ended`. Returns the milliseconds that each one took, sorted.
+/// Reads files one after the other until `ended`. Returns the milliseconds that each one took.
 fn read(mount: &Path, files: impl Iterator<Item = usize>, size: u64, ended: impl Fn() -> bool) -> Vec<f64> {
     let mut took = Vec::new();
     for file in files {
@@ -83,14 +64,7 @@ fn read(mount: &Path, files: impl Iterator<Item = usize>, size: u64, ended: impl
         assert!(bytes == Pattern::new(file as u64, size).bytes(), "wrong bytes in file {file}");
         thread::sleep(PAUSE);
     }
-    took.sort_by(f64::total_cmp);
     took
-}
-
-fn percentiles(sorted: &[f64]) -> String {
-    let at =
-        |part: f64| sorted.get(((sorted.len() as f64 - 1.0) * part) as usize).copied().unwrap_or(f64::NAN);
-    format!("median {:.1} ms, p99 {:.1} ms", at(0.5), at(0.99))
 }
 
 /// MB/s when files of this size are copied, each one synced.
@@ -132,8 +106,8 @@ fn rebuild(cluster: &Cluster, node: usize) -> f64 {
     began.elapsed().as_secs_f64()
 }
 
-fn main() {
-    let (gib, files) = options();
+pub fn run(gib: u64, files: usize) {
+    assert!(files > 4 * READS, "too few files to read each one only once");
     let size = (gib << 30) / files as u64;
     let lab = Arc::new(Lab::with_patience("rebuild", VERY_LONG));
     let disk = copy_speed(&lab.dir("copies"), size / size.div_ceil(1 << 20).min(4));
@@ -151,12 +125,12 @@ fn main() {
     println!("wrote {files} files in {:.0} s", began.elapsed().as_secs_f64());
     cluster.wait_healthy();
     cluster.make_cold(reader);
-    let before = read(&mount, 0..READS, size, || false);
+    let mut before = read(&mount, 0..READS, size, || false);
 
     let quiet = lose(&mut cluster, STORAGE - 1) / rebuild(&cluster, STORAGE - 1);
     let lost = lose(&mut cluster, STORAGE - 2);
     let ended = AtomicBool::new(false);
-    let (busy, during) = thread::scope(|scope| {
+    let (busy, mut during) = thread::scope(|scope| {
         let reading = scope.spawn(|| read(&mount, READS..files, size, || ended.load(Ordering::Relaxed)));
         let busy = lost / rebuild(&cluster, STORAGE - 2);
         ended.store(true, Ordering::Relaxed);
@@ -167,6 +141,6 @@ fn main() {
     println!("rebuilding: {quiet:.0} MB/s, or {:.0} minutes per TiB", 1.1e6 / 60.0 / quiet);
     println!("copying files of that size on this disk: {disk:.0} MB/s, {:.1} times as fast", disk / quiet);
     println!("rebuilding while somebody reads: {busy:.0} MB/s");
-    println!("reading a file before: {}", percentiles(&before));
-    println!("reading a file during: {}", percentiles(&during));
+    report("reading a file before", &mut before);
+    report("reading a file during", &mut during);
 }
