@@ -172,10 +172,10 @@ fn ls_takes_large_repositories_from_the_counters(site: &Site) {
     let bob = site.login("bob", 1);
     let row = || bob.ok("hfcache ls | grep acme/wide | xargs");
     bob.ok("hfcache pull acme/wide --exclude 7");
-    assert!(row().starts_with("acme/wide 1.0 MiB 1023 ") && row().ends_with(" incomplete"), "{}", row());
+    assert!(row().starts_with("acme/wide 2.0 MiB 1023 ") && row().ends_with(" incomplete"), "{}", row());
     bob.ok("hfcache pull acme/wide");
     assert!(
-        row().starts_with("acme/wide 1.0 MiB 1024 ") && row().ends_with(" ago main download"),
+        row().starts_with("acme/wide 2.0 MiB 1024 ") && row().ends_with(" ago main download"),
         "{}",
         row()
     );
@@ -215,7 +215,7 @@ fn the_gateway_works_with_a_hub_like_the_real_one() {
         Hub::put(repos, "kernels/acme/fast", &model("new")[..1]);
         numbered("acme/many", 100, MANY, 1_000);
         numbered("acme/shards", 400, 5, 9);
-        numbered("acme/wide", 1_000, WIDE, 1_025);
+        numbered("acme/wide", 1_000, WIDE, 2_048);
         numbered("acme/large", 200, 3, LARGE);
         numbered("acme/slow", 300, 1, LARGE);
     }) else {
