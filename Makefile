@@ -13,7 +13,7 @@ test:
 
 # What others' suites say: root, stress-ng, and crates.io for what is not in target/tools yet.
 conformance:
-	cargo test --workspace --locked --test conformance -- --ignored --nocapture --test-threads=1
+	cargo test --workspace --locked --test posix conformance:: -- --ignored --nocapture --test-threads=1
 
 # Each target of tests/fuzz for HFCACHE_FUZZ_SECONDS, by default an hour. Needs g++.
 fuzz:
@@ -32,7 +32,7 @@ nightly-%:
 
 # The sizes of the promises: 4 GiB past a node's memory.
 large:
-	HFCACHE_LARGE_MIB=4096 cargo test --release -p hfcache-tests --test damage memory -- --nocapture
+	HFCACHE_LARGE_MIB=4096 cargo test --release -p hfcache-tests --test faults memory -- --nocapture
 
 # The manual as a book, in target/manual/docs. Its pages refer to source files, so these are put next to it.
 MDBOOK := target/tools/mdbook/bin/mdbook

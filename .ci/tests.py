@@ -2,7 +2,7 @@
 """Runs the tests of the workspace, several test programs at a time.
 
 `cargo test` runs one program after the other, although cluster tests mostly wait: for leases, elections, disks. This
-takes about half the time. Tests that measure how long something takes run alone, at the end. The simulator also tries
+takes about half the time. Each module of an integration test runs in a process of its own. Tests that measure how long something takes run alone, at the end. The simulator also tries
 seeds that no one has tried before, for a minute.
 
 Each test runs once. Tests that lack root or a tool print SKIPPED; they are listed at the end, and fail if CI is set.
@@ -24,13 +24,13 @@ import threading
 import time
 
 AT_ONCE = 3
-# Test programs that need the machine for themselves.
+# Modules that need the machine for themselves.
 ALONE = ["stall"]
 # Long ones first, so that they don't run on after all others.
-LONG = ["managed_crowd", "managed", "libraries", "managed_upkeep", "upstream", "bringing"]
-LONG += ["operations", "damage", "spine", "locks", "conformance", "fsx", "hf_client", "hub_endpoint", "clients", "register"]
+LONG = ["managed_crowd", "managed", "libraries", "managed_upkeep", "upstream", "imports"]
+LONG += ["operations", "damage", "node_loss", "locks", "conformance", "fsx", "hf_client", "endpoint", "clients", "register"]
 LONG += ["gateway", "consensus", "manual", "scripts", "large_dir", "names", "fence", "full_disk", "remove", "trash"]
-LONG += ["continues"]
+LONG += ["open_files"]
 
 
 def build():
@@ -77,21 +77,31 @@ def jobs(programs, part):
     for name, kind, path, folder in programs:
         if kind == "bench":
             continue
+        label = f"{os.path.basename(folder)}/{name}"
         # Without this, what tests print is lost when they pass, also SKIPPED.
         command = [path, "--show-output"]
+        modules = {}
+        if kind == "test":
+            nightly = set(nightly_tests(f"{folder}/tests", part)) if part else None
+            listing = [path, "--list", "--ignored"] if part else [path, "--list"]
+            listed = subprocess.run(listing, stdout=subprocess.PIPE, text=True, check=True).stdout
+            for test in re.findall(r"^(\S+): test$", listed, re.MULTILINE):
+                if not part or test.split("::")[-1] in nightly:
+                    modules.setdefault("::" + test.split("::")[0] if "::" in test else "", []).append(test)
         if part:
-            listed = subprocess.run([path, "--list", "--ignored"], stdout=subprocess.PIPE, text=True, check=True).stdout
-            wanted = [test for test in nightly_tests(f"{folder}/tests", part) if f"{test}: test" in listed]
-            if not wanted:
-                continue
-            command += ["--ignored", "--exact", "--nocapture", "--test-threads=1", *wanted]
-        found.append((f"{os.path.basename(folder)}/{name}", command, folder))
+            command += ["--ignored", "--nocapture", "--test-threads=1"]
+        elif not modules:
+            found.append((label, command, folder))
+        found += [(label + module, [*command, "--exact", *tests], folder) for module, tests in modules.items()]
     return found
 
 
+def module_of(job):
+    return re.split("/|::", job[0])[-1]
+
+
 def order(job):
-    name = job[0].split("/")[1]
-    return LONG.index(name) if name in LONG else len(LONG)
+    return LONG.index(module_of(job)) if module_of(job) in LONG else len(LONG)
 
 
 def panics(output):
@@ -136,7 +146,7 @@ def main():
         sys.exit("there are no tests to run")
     if not nightly:
         all_jobs += [new_seeds(others["sim"], workload) for workload in ["shared", "trees"]]
-    alone = [job for job in all_jobs if job[0].split("/")[1] in ALONE]
+    alone = [job for job in all_jobs if module_of(job) in ALONE]
     shared = [job for job in all_jobs if job not in alone]
     results, lock = [], threading.Lock()
 

@@ -7,11 +7,11 @@ caller=$PWD
 
 need_basics
 step "build hfcache and install its clients; the first time takes some minutes"
-scripts/venv.sh tests/hf/torch.txt >/dev/null &
+scripts/venv.sh tests/hf/pins/torch.txt >/dev/null &
 installing=$!
 [[ -n ${HFCACHE_BIN:-} ]] || cargo build --release --locked
 wait "$installing"
-clients=$(scripts/venv.sh tests/hf/torch.txt)/bin
+clients=$(scripts/venv.sh tests/hf/pins/torch.txt)/bin
 hfcache=${HFCACHE_BIN:-$(program release)}
 
 step "demo"

@@ -67,7 +67,7 @@ run() {
       ;;
     vllm)
       build_tests g++ libnuma1
-      scripts/venv.sh tests/hf/vllm.txt >/dev/null
+      scripts/venv.sh tests/hf/pins/vllm.txt >/dev/null
       marked vllm
       ;;
     llama)
@@ -93,7 +93,7 @@ run() {
       ;;
     fsx)
       build_tests
-      HFCACHE_FSX_OPERATIONS=8000 limited cargo test --workspace --locked --test fsx -- --nocapture
+      HFCACHE_FSX_OPERATIONS=8000 limited cargo test --workspace --locked --test posix fsx:: -- --nocapture
       ;;
     jepsen)
       build_tests

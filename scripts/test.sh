@@ -9,7 +9,7 @@ need_test_packages shellcheck
 rustc --version
 uname -sr
 # The download takes minutes, so it runs during the build.
-scripts/venv.sh tests/hf/libraries2.txt >/dev/null &
+scripts/venv.sh tests/hf/pins/libraries2.txt >/dev/null &
 installing=$!
 
 scripts/lint.sh

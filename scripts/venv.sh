@@ -4,7 +4,7 @@
 #
 #     scripts/venv.sh PINS
 set -euo pipefail
-pins=$(realpath "${1:?name a file with pinned packages, such as tests/hf/torch.txt}")
+pins=$(realpath "${1:?name a file with pinned packages, such as tests/hf/pins/torch.txt}")
 . "$(dirname "$0")/setup.sh"
 
 below=$(sed -n '1s/^# On top of //p' "$pins")

@@ -120,26 +120,16 @@ impl IntervalSet {
 mod tests {
     use super::*;
 
-    /// Deterministic, so that failures can be reproduced.
-    struct Draw(u64);
-
-    impl Draw {
-        fn below(&mut self, n: u64) -> u64 {
-            self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            (self.0 >> 33) % n
-        }
-    }
-
     #[test]
     fn it_is_a_set_of_bytes() {
         for seed in 0..30 {
-            let mut draw = Draw(seed);
+            let draw = crate::dice::Dice::seeded(seed);
             let mut set = IntervalSet::default();
             let mut model = [false; 64];
             for step in 0..60 {
-                let (a, b) = (draw.below(65), draw.below(65));
+                let (a, b) = (draw.under(65), draw.under(65));
                 let range = a.min(b)..a.max(b);
-                let add = draw.below(2) == 0;
+                let add = draw.under(2) == 0;
                 if add {
                     set.insert(range.clone());
                 } else {

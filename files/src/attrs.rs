@@ -1,5 +1,8 @@
 //! Attributes, including the size of files being written, and free space.
 
+pub(crate) mod atime;
+pub(crate) mod xattrs;
+
 use crate::Files;
 use crate::cache::{Entry, FoundName};
 use crate::env::Lease;

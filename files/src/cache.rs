@@ -3,15 +3,17 @@
 //! still find the old state on this node.
 
 mod attrs;
+pub(crate) mod front;
 mod growth;
 mod names;
 mod notifier;
+pub(crate) mod pages;
 mod stale;
 
 use crate::env::{Env, Lease};
 use crate::file::OpenFile;
-use crate::front::{Front, FrontCache};
-use crate::table::Table;
+use crate::open::table::Table;
+use front::{Front, FrontCache};
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::planted::{Bug, planted};
 use hfcache_base::seam::View;

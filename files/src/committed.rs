@@ -2,6 +2,8 @@
 //! [`flight`] brings the missing cells.
 
 mod flight;
+pub(crate) mod prefetch;
+pub(crate) mod readahead;
 
 use crate::env::Env;
 use bytes::Bytes;

@@ -1,7 +1,7 @@
 //! What all files of this node share: the cluster, the clock, and limits.
 
-use crate::pages::PageVersions;
-use crate::prefetch::Prefetches;
+use crate::cache::pages::PageVersions;
+use crate::committed::prefetch::Prefetches;
 use crate::traffic::Counting;
 use hfcache_base::limits::FETCHES_IN_FLIGHT_MAX;
 use hfcache_base::meta::{Attr, Op, Reply, SetAttr};

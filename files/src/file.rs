@@ -25,7 +25,7 @@ pub(crate) use write::{WriteAt, Written};
 
 use crate::committed::Committed;
 use crate::env::Env;
-use crate::lock_owners::LockOwners;
+use crate::locks::owners::LockOwners;
 use crate::unsaved::{Left, Unsaved};
 use hfcache_base::limits::WRITER_CHUNKS_IN_FLIGHT;
 use hfcache_base::meta::{Attr, Content, Timestamp};

@@ -1,7 +1,7 @@
 //! One open of a file.
 
+use crate::committed::readahead::Readahead;
 use crate::file::{OpenFile, Use};
-use crate::readahead::Readahead;
 use crate::traffic::HandleTraffic;
 use hfcache_base::{Error, InodeId, Kind, Result, versioned};
 use parking_lot::Mutex;

@@ -6,21 +6,17 @@
 //! at any time; a change may then still take effect.
 //!
 //! ```text
-//! Files      names  attrs  xattrs  open  io  locks       what front ends call
-//!            changes  write_back  atime  unlinked        what happens by itself
+//! Files      names  attrs  open  io  locks       what front ends call
+//!            changes  write_back                 what happens by itself
 //! copies     compares local copies with the shards
-//! resume     what the last process of this node had open
 //! lost       how programs learn that changes were lost
 //! cache      what a front end has cached, and must be told
-//! front      what it does for us
-//! table      the files open on this node
-//! file       one of them: content, unsaved bytes, links
-//! unsaved    committed    readahead                      its parts
+//! file       a file that is open on this node: content, unsaved bytes, links
+//! unsaved    committed                           its parts
 //! env        the cluster, the clock, and limits
 //! traffic    counts bytes by directory and user
 //! ```
 
-mod atime;
 mod attrs;
 mod cache;
 mod changes;
@@ -28,47 +24,40 @@ mod committed;
 mod copies;
 mod env;
 mod file;
-mod front;
 #[doc(hidden)]
 pub mod fuzz;
 #[cfg(test)]
 mod golden;
 mod handle;
 mod io;
-mod lock_owners;
 mod locks;
 mod lost;
 mod names;
 mod open;
-mod pages;
-mod prefetch;
-mod readahead;
-mod resume;
-mod table;
 mod traffic;
-mod unlinked;
 mod unsaved;
 mod write_back;
-mod xattrs;
 
 pub use attrs::StatFs;
 pub use cache::Entry;
+pub use cache::front::FrontCache;
+#[doc(hidden)]
+pub use committed::prefetch::Prefetches;
+pub use committed::prefetch::turn_of;
+#[doc(hidden)]
+pub use committed::readahead::{Ahead, Readahead};
 pub use copies::StoredBytes;
 pub use file::{Allocate, Data};
-pub use front::FrontCache;
 pub use handle::{Handle, OpenMode};
 pub use io::{Position, WriteFlags};
 pub use names::Row;
 pub use open::Opened;
-#[doc(hidden)]
-pub use prefetch::Prefetches;
-pub use prefetch::turn_of;
-#[doc(hidden)]
-pub use readahead::{Ahead, Readahead};
 pub use traffic::{Traffic, TrafficReport};
 
+use attrs::atime;
 use hfcache_base::seam::{Chunks, Clock, Meta};
 use hfcache_base::{Error, InodeId, Notes, Result};
+use open::{table, unlinked};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::future::Future;

@@ -1,5 +1,7 @@
 //! `flock` and `fcntl` locks.
 
+pub(crate) mod owners;
+
 use crate::Files;
 use crate::env::{CHANGE_DEADLINE, CHUNK_DEADLINE};
 use crate::handle::Handle;

@@ -1,11 +1,15 @@
 //! Opening and closing files, with close-to-open consistency: an open sees everything closed before it, on any node.
 
+pub(crate) mod resume;
+pub(crate) mod table;
+pub(crate) mod unlinked;
+
 use crate::cache::Entry;
 use crate::committed::Committed;
 use crate::env::Lease;
 use crate::file::{OpenFile, Use};
 use crate::handle::{Handle, OpenMode};
-use crate::lock_owners::OF_LAST_PROCESS;
+use crate::locks::owners::OF_LAST_PROCESS;
 use crate::{Caller, Files};
 use hfcache_base::meta::{Attr, FileKind, Lock, LockKind, NewNode, Op, Reply, SetAttr, SetTime};
 use hfcache_base::seam::View;

@@ -139,7 +139,7 @@ fn stale(outer: &Zone, inner: &Zone) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::random::Random;
+    use hfcache_tests::Dice;
 
     fn op(ask: Ask, outcome: Outcome, called: u64, answered: u64) -> Operation {
         Operation { client: 0, key: 0, ask, outcome, called, answered }
@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn small_histories_are_judged_as_by_trying_all_orders() {
-        let mut random = Random::new(5);
+        let random = Dice::seeded(5);
         let (mut good, mut bad) = (0, 0);
         for _ in 0..20_000 {
             let mut history = vec![write(0, 0, 1)];

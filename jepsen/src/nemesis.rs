@@ -1,6 +1,6 @@
 //! Injects one fault at a time and repairs it.
 
-use crate::random::Random;
+use hfcache_tests::Dice;
 use hfcache_tests::netns::{self, Network};
 use hfcache_tests::{Cluster, Held, Lab};
 use std::collections::BTreeMap;
@@ -71,7 +71,7 @@ impl Fault {
     }
 
     /// Keeps the fault going for `outage`.
-    fn last(self, cluster: &Cluster, node: usize, outage: Duration, random: &mut Random) {
+    fn last(self, cluster: &Cluster, node: usize, outage: Duration, random: &Dice) {
         let start = Instant::now();
         while self == Self::Stutter && start.elapsed() < outage {
             thread::sleep(Duration::from_millis(5 + random.below(60) as u64));
@@ -96,7 +96,7 @@ impl Fault {
 }
 
 /// A random duration between two limits in milliseconds. Every order of magnitude is equally likely.
-fn between(from: f64, to: f64, random: &mut Random) -> Duration {
+fn between(from: f64, to: f64, random: &Dice) -> Duration {
     let part = random.below(1_000) as f64 / 1_000.0;
     Duration::from_millis((from * (to / from).powf(part)) as u64)
 }
@@ -131,7 +131,7 @@ pub fn amid<'a>(
     cluster: &mut Cluster,
     keeper: &str,
     restarts: &[AtomicU64],
-    random: &mut Random,
+    random: &Dice,
     stop: &AtomicBool,
     clients: Vec<Box<dyn FnOnce() + Send + 'a>>,
 ) -> Struck {
@@ -159,7 +159,7 @@ fn rampage(
     keeper: &str,
     restarts: &[AtomicU64],
     span: Duration,
-    random: &mut Random,
+    random: &Dice,
 ) -> Struck {
     let mut held = Held::start(keeper, cluster);
     let mut done = Struck::new();

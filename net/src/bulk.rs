@@ -21,6 +21,7 @@ mod dial;
 mod lane;
 mod path;
 mod server;
+pub(crate) mod stalls;
 
 pub(crate) use buffers::Buffers;
 pub(crate) use client::BulkPool;

@@ -7,7 +7,7 @@
 
 use crate::frame::Type;
 use crate::quic::code;
-use crate::rpc::exchange;
+use crate::quic::rpc::exchange;
 use bytes::Bytes;
 use hfcache_base::seam::Answer;
 use hfcache_base::{Error, Kind, NodeId, Result};

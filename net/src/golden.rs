@@ -2,9 +2,9 @@
 
 use crate::frame::{Failure, decode_error, encode_error};
 use crate::identity::{ClusterId, Identity};
+use crate::join::token::{JoinToken, Seed};
 use crate::join::{JoinGrant, JoinRequest, Message, MessageV3};
 use crate::members::{Members, WhoReply};
-use crate::token::{JoinToken, Seed};
 use hfcache_base::golden::Golden;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::{Epoch, Error, Kind, Member, NodeId};

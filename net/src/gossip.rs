@@ -4,7 +4,10 @@
 //! chitchat does the gossiping. This module encrypts its messages with the cluster's gossip key.
 
 mod datagram;
+pub(crate) mod keys;
 mod transport;
+
+pub(crate) use transport::read_message;
 
 use crate::bounds::{GOSSIP_CONTACT_EVERY, GOSSIP_EVERY};
 use crate::identity::Identity;
@@ -24,8 +27,6 @@ use tokio::net::UdpSocket;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use transport::SealedTransport;
-
-pub(crate) use transport::read_message;
 
 /// The key under which nodes publish their address.
 const ADDR: &str = "addr";

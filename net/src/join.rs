@@ -4,15 +4,16 @@
 //! same handshake, by which the cluster will identify it. Raft decides whether the token is valid ([`JoinHandler`]).
 //! Any member can admit nodes.
 
+pub mod token;
+
 use crate::bounds::JOIN_DEADLINE;
 use crate::crypto::sha256;
 use crate::frame::Type;
-use crate::gossip_keys::GossipKeys;
+use crate::gossip::keys::GossipKeys;
 use crate::identity::{ClusterId, Identity, NodeKey};
-use crate::limiter::Limiter;
+use crate::quic::limiter::Limiter;
+use crate::quic::{self, rpc};
 use crate::tls::{self, Purpose};
-use crate::token::{JoinToken, Seed};
-use crate::{quic, rpc};
 use async_trait::async_trait;
 use hfcache_base::meta::TokenUse;
 use hfcache_base::wire::{self, Versioned};
@@ -23,6 +24,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use token::{JoinToken, Seed};
 use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 

@@ -21,30 +21,21 @@ mod frame;
 #[doc(hidden)]
 pub mod fuzz;
 mod generation;
+#[cfg(test)]
+mod golden;
 mod gossip;
-mod gossip_keys;
 pub mod identity;
 pub mod join;
-mod limiter;
 mod members;
 mod network;
 mod peer;
 mod peers;
 mod quic;
-mod rpc;
-mod server;
 mod services;
-mod stalls;
 mod tls;
-pub mod token;
 
 pub use generation::Newer;
 pub use identity::{ClusterId, Identity, NodeKey};
+pub use join::token::{JoinToken, Seed};
 pub use join::{JoinAdmit, JoinAsk, JoinGrant, JoinHandler, JoinRequest, request_join};
 pub use network::{NetConfig, Network};
-pub use token::{JoinToken, Seed};
-
-#[cfg(test)]
-mod golden;
-#[cfg(test)]
-mod raw_tests;

@@ -1,14 +1,20 @@
 //! The QUIC endpoint: sockets, and settings for a cluster network.
 
+pub(crate) mod limiter;
+#[cfg(test)]
+mod raw_tests;
+pub(crate) mod rpc;
+pub(crate) mod server;
+
 use crate::bounds;
 use crate::crypto::sha256;
 use hfcache_base::{Error, Kind, Result};
 use quinn::congestion::CubicConfig;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{
-    ClientConfig, Endpoint, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, ServerConfig, TransportConfig,
+    ClientConfig, Endpoint, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, ServerConfig, TokioRuntime,
+    TransportConfig, VarInt,
 };
-use quinn::{TokioRuntime, VarInt};
 use std::io::ErrorKind;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;

@@ -2,8 +2,8 @@
 
 use crate::bounds::CONNECTIONS_FROM_NODE_MAX;
 use crate::budget::{Account, Budget};
+use crate::bulk::stalls::Stalls;
 use crate::quic::code;
-use crate::stalls::Stalls;
 use bytes::Bytes;
 use hfcache_base::seam::{Answer, Service, ServiceId};
 use hfcache_base::{Error, Kind, NodeId, Result};

@@ -1,7 +1,7 @@
 //! Looks up users and groups. Runs `getent`, because a static binary can only read `/etc/passwd` and `/etc/group`, but
 //! not ask LDAP or SSSD.
 
-use crate::terminal::escape;
+use crate::units::escape;
 use anyhow::{Context, Result, bail};
 use parking_lot::Mutex;
 use std::collections::HashMap;

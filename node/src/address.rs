@@ -191,7 +191,7 @@ fn judge(net: &Path, interface: &str, depth: u32) -> Likely {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::data::tests::TempDir;
+    use tempfile::TempDir;
 
     fn network(interface: &str, ip: &str) -> LocalNetwork {
         LocalNetwork { interface: interface.into(), ip: ip.parse().unwrap() }
@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn bridges_of_containers_and_dead_links_do_not_count_next_to_a_card() {
-        let sys = TempDir::new();
+        let sys = TempDir::new().unwrap();
         for made in ["eth0/device", "docker0/bridge", "docker0/lower_veth1", "veth1", "tun0"] {
             std::fs::create_dir_all(sys.path().join(made)).unwrap();
         }

@@ -5,10 +5,9 @@ use crate::units::{bytes, earlier, parse_utc, utc};
 use hfcache_base::error::Context as _;
 use hfcache_base::limits::MIB;
 use hfcache_base::meta::Timestamp;
-use hfcache_base::seam::{Clock, Disk};
+use hfcache_base::seam::Disk;
 use hfcache_base::{Error, Kind, Result, blocking};
-use hfcache_raft::consensus::backup::{self, CurrentState, LoadedBackup};
-use hfcache_raft::consensus::node::Consensus;
+use hfcache_raft::consensus::{Consensus, CurrentState, LoadedBackup, backup};
 use hfcache_storage::RealDisk;
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -21,8 +20,6 @@ const SUFFIX: &str = ".backup";
 const UNFINISHED: &str = "unfinished";
 /// A backup that is being read.
 const LOADED: &str = "loaded.redb";
-/// When a new node writes its first one.
-const FIRST: Duration = Duration::from_secs(60);
 /// All backups are kept for a day, and one a day for two weeks.
 const DAY: Duration = Duration::from_secs(86_400);
 const DAYS: u32 = 14;
@@ -87,21 +84,6 @@ impl Backups {
     /// Waits until nobody writes or uses a backup. Blocking work goes on if its caller gives up, and must keep this until it ends.
     async fn reserve(&self) -> OwnedMutexGuard<()> {
         self.busy.clone().lock_owned().await
-    }
-
-    /// Writes a backup regularly, forever.
-    pub async fn write_often(self: Arc<Self>, every: Duration, clock: Arc<dyn Clock>) {
-        let age = self.list().ok().and_then(|files| files.last()?.written.elapsed().ok());
-        clock.sleep(age.map_or(FIRST.min(every), |age| every.saturating_sub(age))).await;
-        loop {
-            match self.write().await {
-                Ok(file) => {
-                    tracing::debug!(path = %file.path.display(), bytes = file.bytes, "saved a backup")
-                }
-                Err(e) => tracing::warn!(error = %e, "cannot save a backup"),
-            }
-            clock.sleep(every).await;
-        }
     }
 
     /// Reads a whole backup, and fails if it is damaged.

@@ -1,9 +1,10 @@
 //! For the crate `hfcache-fuzz` only: gives made-up text to what this crate reads from its files, its users and the kernel.
 
+use crate::admin::server;
 use crate::data::config::Config;
 use crate::data::members::FirstMembers;
 use crate::data::registry::RegisteredNode;
-use crate::{address, admin, metrics, units};
+use crate::{address, metrics, units};
 
 /// `hfcache.toml`.
 pub fn config(text: &str) {
@@ -17,7 +18,7 @@ pub fn config(text: &str) {
 
 /// A request to the running node, and JSON files.
 pub fn json(bytes: &[u8]) {
-    if let Ok((op, request)) = admin::server::parse(bytes) {
+    if let Ok((op, request)) = server::parse(bytes) {
         assert_eq!(request["op"], op);
     }
     let _ = serde_json::from_slice::<FirstMembers>(bytes);

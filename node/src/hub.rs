@@ -1,21 +1,19 @@
-//! Runs the Hub endpoint of a node; see `hfcache_hub`.
+//! Starts the Hub endpoint and the gateway.
 
 use crate::accounts::{Accounts, Database};
+use crate::data::config::hub::{DEFAULT_LISTEN, HubConfig};
 use crate::socket::bind_for_all;
 use crate::units;
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result};
 use hfcache_base::InodeId;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::{Clock, Meta, Net, ServiceId};
 use hfcache_files::Files;
 use hfcache_fuse::export::Ids;
-use hfcache_hub::bundle::BundleKey;
 use hfcache_hub::{
-    AccountNames, DownloadRules, EndpointThreads, Gateway, Gateways, Hub, HubOptions, Pages, TcpAccess, Tls,
-    UpstreamOptions, User, mounted_url,
+    AccountNames, EndpointThreads, Gateway, Gateways, Hub, HubOptions, Pages, TcpAccess, Tls, User,
 };
-use serde::{Deserialize, Serialize};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,178 +21,12 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
-pub const DEFAULT_LISTEN: &str = "127.0.0.1:8610";
-
 /// How often each node looks for unfinished uploads.
 const CLEAN_UP_PAUSE: Duration = Duration::from_secs(6 * 60 * 60);
 /// Most connections that wait to be accepted.
 const BACKLOG: u32 = 1_024;
 /// When to warn about a certificate. The alert HfcacheCertificateExpires does so, too.
 const RENEW_BEFORE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
-
-/// `[hub]` in `hfcache.toml`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct HubConfig {
-    pub listen: String,
-    pub socket: PathBuf,
-    pub token: String,
-    /// PEM files for clients that connect with TLS.
-    pub certificate: PathBuf,
-    pub key: PathBuf,
-    pub url: String,
-    /// Makes this node a gateway.
-    pub upstream: String,
-    pub upstream_token: String,
-    pub proxy: String,
-    pub ca: PathBuf,
-    pub recheck: String,
-    /// What may be downloaded from there.
-    pub allow: Vec<String>,
-    pub deny: Vec<String>,
-    pub licenses: Vec<String>,
-    pub deny_files: Vec<String>,
-    pub contact: String,
-    /// Public keys whose bundles may be imported.
-    pub bundle_keys: Vec<String>,
-}
-
-impl Default for HubConfig {
-    fn default() -> Self {
-        Self {
-            listen: DEFAULT_LISTEN.into(),
-            socket: "hub.sock".into(),
-            token: String::new(),
-            certificate: PathBuf::new(),
-            key: PathBuf::new(),
-            url: String::new(),
-            upstream: String::new(),
-            upstream_token: String::new(),
-            proxy: String::new(),
-            ca: PathBuf::new(),
-            recheck: "10m".into(),
-            allow: Vec::new(),
-            deny: Vec::new(),
-            licenses: Vec::new(),
-            deny_files: Vec::new(),
-            contact: String::new(),
-            bundle_keys: Vec::new(),
-        }
-    }
-}
-
-impl HubConfig {
-    /// The address to listen on; `None` if the endpoint is off.
-    pub fn address(&self) -> Result<Option<SocketAddr>> {
-        if self.listen == "off" {
-            return Ok(None);
-        }
-        let address: SocketAddr = self
-            .listen
-            .parse()
-            .map_err(|_| anyhow!("hub.listen must be IP:PORT or \"off\", not {}", self.listen))?;
-        if address.port() == 0 {
-            bail!("hub.listen needs a port");
-        }
-        if !address.ip().is_loopback() && self.token.is_empty() {
-            bail!("other machines can reach hub.listen = {address}, so hub.token must be set");
-        }
-        if !self.token.chars().all(|c| c.is_ascii_graphic()) {
-            bail!("hub.token may only contain printable characters without spaces");
-        }
-        Ok(Some(address))
-    }
-
-    pub fn check(&self) -> Result<()> {
-        for key in &self.bundle_keys {
-            key.parse::<BundleKey>().with_context(|| format!("hub.bundle_keys: {key:?}"))?;
-        }
-        self.recheck()?;
-        self.rules().check().context("hub.allow, hub.deny or hub.deny_files")?;
-        if self.certificate.as_os_str().is_empty() != self.key.as_os_str().is_empty() {
-            bail!("hub.certificate and hub.key must be set together");
-        }
-        for (key, url) in [("hub.url", &self.url), ("hub.upstream", &self.upstream)] {
-            if !url.is_empty() && !is_url(url) {
-                bail!("{key} must start with http:// or https://, not {url}");
-            }
-        }
-        self.address().map(drop)
-    }
-
-    /// How long a branch is valid before it is checked again.
-    pub fn recheck(&self) -> Result<Duration> {
-        units::parse_span(&self.recheck).map_err(|why| anyhow!("hub.recheck: {why}"))
-    }
-
-    fn rules(&self) -> DownloadRules {
-        DownloadRules {
-            allow: self.allow.clone(),
-            deny: self.deny.clone(),
-            licenses: self.licenses.clone(),
-            deny_files: self.deny_files.clone(),
-            contact: self.contact.clone(),
-        }
-    }
-
-    /// Where this node downloads what is missing; `None` if it is no gateway.
-    pub fn upstream(&self) -> Result<Option<UpstreamOptions>> {
-        let given = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
-        let Some(url) = given(&self.upstream) else { return Ok(None) };
-        let ca = match self.ca.as_os_str().is_empty() {
-            true => Vec::new(),
-            false => {
-                std::fs::read(&self.ca).with_context(|| format!("read hub.ca = {}", self.ca.display()))?
-            }
-        };
-        Ok(Some(UpstreamOptions {
-            url,
-            token: given(&self.upstream_token),
-            proxy: given(&self.proxy),
-            ca,
-            rules: self.rules(),
-        }))
-    }
-
-    /// `None` without a certificate. Fails if it cannot be used.
-    pub fn tls(&self) -> Result<Option<Tls>> {
-        if self.certificate.as_os_str().is_empty() {
-            return Ok(None);
-        }
-        Tls::new(&self.certificate, &self.key).map(Some).context("set up hub.certificate and hub.key")
-    }
-
-    /// Whether files and tokens cross the network without encryption.
-    pub fn is_exposed(&self) -> bool {
-        let is_local = |address: SocketAddr| address.ip().is_loopback();
-        self.certificate.as_os_str().is_empty()
-            && self.address().is_ok_and(|a| a.is_some_and(|a| !is_local(a)))
-    }
-
-    /// What clients on this machine use as `HF_ENDPOINT`.
-    pub fn url(&self) -> Option<String> {
-        let mut address = self.address().ok()??;
-        if !self.url.is_empty() {
-            return Some(self.url.clone());
-        }
-        if address.ip().is_unspecified() {
-            let ip: IpAddr =
-                if address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
-            address.set_ip(ip);
-        }
-        let scheme = if self.certificate.as_os_str().is_empty() { "http" } else { "https" };
-        Some(format!("{scheme}://{address}"))
-    }
-
-    /// The same if their cache is the mount. They need no token then.
-    pub fn mounted_url(&self) -> Option<String> {
-        Some(mounted_url(&self.url()?, Some(self.token.as_str()).filter(|token| !token.is_empty())))
-    }
-}
-
-fn is_url(text: &str) -> bool {
-    ["http://", "https://"].iter().any(|scheme| text.starts_with(scheme))
-}
 
 /// The parts of the node that the endpoint needs.
 pub struct Cluster {
@@ -359,53 +191,6 @@ pub fn in_cluster(ids: &Ids, user: &User) -> Option<User> {
 mod tests {
     use super::*;
     use hfcache_fuse::export::{IdMap, Squash};
-
-    fn config(listen: &str, token: &str) -> HubConfig {
-        HubConfig { listen: listen.into(), token: token.into(), ..HubConfig::default() }
-    }
-
-    #[test]
-    fn only_this_machine_may_ask_without_a_token() {
-        for (listen, token, url) in [
-            (DEFAULT_LISTEN, "", Some("http://127.0.0.1:8610")),
-            ("[::1]:80", "", Some("http://[::1]:80")),
-            ("10.0.0.1:8610", "hf_secret", Some("http://10.0.0.1:8610")),
-            ("0.0.0.0:8610", "hf_secret", Some("http://127.0.0.1:8610")),
-            ("off", "", None),
-        ] {
-            let config = config(listen, token);
-            assert!(config.address().is_ok());
-            assert_eq!(config.url().as_deref(), url);
-        }
-        let with_tls = |listen| HubConfig {
-            certificate: "/etc/hub.crt".into(),
-            key: "/etc/hub.key".into(),
-            ..config(listen, "hf_secret")
-        };
-        assert_eq!(with_tls("10.0.0.1:443").url().as_deref(), Some("https://10.0.0.1:443"));
-        let named = HubConfig { url: "https://node1:443".into(), ..with_tls("10.0.0.1:443") };
-        assert!(named.check().is_ok() && named.url().as_deref() == Some("https://node1:443"));
-        assert!(HubConfig { key: PathBuf::new(), ..with_tls(DEFAULT_LISTEN) }.check().is_err());
-        assert!(HubConfig { url: "node1".into(), ..HubConfig::default() }.check().is_err());
-        assert!(config("10.0.0.1:443", "hf_secret").is_exposed() && !config(DEFAULT_LISTEN, "").is_exposed());
-        assert!(!with_tls("10.0.0.1:443").is_exposed());
-        let upstream = |url: &str| HubConfig { upstream: url.into(), ..HubConfig::default() };
-        assert!(upstream("").upstream().unwrap().is_none() && upstream("huggingface.co").check().is_err());
-        assert!(upstream("127.0.0.1:9000").check().is_err());
-        assert_eq!(
-            upstream("https://huggingface.co").upstream().unwrap().unwrap().url,
-            "https://huggingface.co"
-        );
-        for (listen, token) in [
-            ("10.0.0.1:8610", ""),
-            ("0.0.0.0:8610", ""),
-            ("on", ""),
-            ("127.0.0.1:0", ""),
-            (DEFAULT_LISTEN, "a b"),
-        ] {
-            assert!(config(listen, token).address().is_err(), "{listen} {token}");
-        }
-    }
 
     #[test]
     fn certificates_are_renewed_in_time() {

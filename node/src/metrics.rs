@@ -5,12 +5,9 @@ use anyhow::{Context, Result};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
-use std::time::Duration;
 
 /// Upper bounds of the buckets for durations.
 const SECONDS: [f64; 10] = [0.000_1, 0.000_3, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 10.0];
-/// How often to merge the samples of histograms, which need memory until then.
-const MERGE_EVERY: Duration = Duration::from_secs(10);
 
 /// Counters that are shown before anything has happened, so that Prometheus sees the first event as an increase.
 const FROM_THE_START: [&str; 6] = [
@@ -36,13 +33,8 @@ pub fn start() -> Result<()> {
 }
 
 /// Keeps the memory for histograms small.
-pub async fn merge_samples() {
-    loop {
-        tokio::time::sleep(MERGE_EVERY).await;
-        if let Some(recorder) = RECORDER.get() {
-            recorder.run_upkeep();
-        }
-    }
+pub fn merge_samples() {
+    RECORDER.get().into_iter().for_each(PrometheusHandle::run_upkeep);
 }
 
 /// All metrics in the Prometheus text format, sorted by name.

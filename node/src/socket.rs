@@ -32,13 +32,13 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_socket_is_replaced() {
-        let path = std::env::temp_dir().join(format!("hfcache-socket-{}", std::process::id()));
+        let temporary = tempfile::tempdir().unwrap();
+        let path = temporary.path().join("file");
         drop(bind_for_all(&path).unwrap());
         drop(bind_for_all(&path).unwrap());
         remove_file(&path).unwrap();
         std::fs::write(&path, "precious").unwrap();
         assert!(bind_for_all(&path).is_err());
         assert_eq!(std::fs::read(&path).unwrap(), b"precious");
-        remove_file(&path).unwrap();
     }
 }

@@ -68,8 +68,8 @@ fn local(text: &str, now: &ZonedDateTime) -> Option<ZonedDateTime> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::data::tests::TempDir;
     use crate::units::{parse_utc, utc};
+    use tempfile::TempDir;
 
     #[test]
     fn times_are_local_unless_they_name_a_zone() {
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn text_files_are_read_as_editors_save_them() {
-        let dir = TempDir::new();
+        let dir = TempDir::new().unwrap();
         let read = |content: &[u8]| {
             std::fs::write(dir.path().join("file"), content).unwrap();
             read_text(&dir.path().join("file"), 8).map_err(|e| e.to_string())

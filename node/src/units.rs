@@ -2,6 +2,7 @@
 
 use hfcache_base::meta::Timestamp;
 use std::fmt::Display;
+use std::path::Path;
 use std::time::Duration;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -123,6 +124,23 @@ pub fn parse_utc(text: &str) -> Option<Timestamp> {
     i64::try_from(nanos).ok().map(Timestamp)
 }
 
+/// Escapes control characters, so that file names cannot manipulate root's terminal.
+pub fn escape(path: &str) -> String {
+    let escaped = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.to_string() };
+    path.chars().map(escaped).collect()
+}
+
+/// Quotes a path for the shell if needed.
+pub fn quote(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+=:@%".contains(c);
+    if !text.is_empty() && text.chars().all(plain) {
+        text.into_owned()
+    } else {
+        format!("'{}'", text.replace('\'', "'\\''"))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -208,5 +226,17 @@ mod tests {
         assert!(
             ["", "2026-11-17", "03:59", "9999-12-31T23:59:59Z"].iter().all(|bad| parse_utc(bad).is_none())
         );
+    }
+
+    #[test]
+    fn names_do_nothing_to_a_terminal() {
+        assert_eq!(escape("/hf/ü b\u{1b}[2J\n"), "/hf/ü b\\u{1b}[2J\\n");
+    }
+
+    #[test]
+    fn paths_are_quoted_only_where_needed() {
+        assert_eq!(quote("/var/lib/hfcache".as_ref()), "/var/lib/hfcache");
+        assert_eq!(quote("/a b".as_ref()), "'/a b'");
+        assert_eq!(quote("it's".as_ref()), "'it'\\''s'");
     }
 }

@@ -2,7 +2,6 @@
 
 #![expect(clippy::unwrap_used, reason = "tests may panic")]
 
-use std::path::PathBuf;
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicU16, Ordering};
 
@@ -16,18 +15,16 @@ fn text(bytes: &[u8]) -> String {
 }
 
 /// A directory for one node, and two ports that no other test uses, because `node init` rejects ports in use.
-struct Dir(PathBuf, u16);
+struct Dir(tempfile::TempDir, u16);
 
 impl Dir {
-    fn new(name: &str) -> Self {
+    fn new() -> Self {
         static PORT: AtomicU16 = AtomicU16::new(17946);
-        let path = std::env::temp_dir().join(format!("hfcache-cli-{}-{name}", std::process::id()));
-        std::fs::create_dir_all(&path).unwrap();
-        Self(path, PORT.fetch_add(2, Ordering::Relaxed))
+        Self(tempfile::tempdir().unwrap(), PORT.fetch_add(2, Ordering::Relaxed))
     }
 
     fn at(&self, name: &str) -> String {
-        self.0.join(name).to_string_lossy().into_owned()
+        self.0.path().join(name).to_string_lossy().into_owned()
     }
 
     fn listen(&self) -> String {
@@ -49,12 +46,6 @@ impl Dir {
             "one",
             "--no-run",
         ])
-    }
-}
-
-impl Drop for Dir {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
@@ -115,12 +106,12 @@ fn every_help_has_an_example() {
 
 #[test]
 fn a_node_is_made_once_and_knows_itself() {
-    let dir = Dir::new("init");
+    let dir = Dir::new();
     let out = dir.init();
     assert_eq!(out.status.code(), Some(0), "{}", text(&out.stderr));
     let said = text(&out.stdout);
     assert!(said.contains("echo hfc2.") && said.contains("| hfcache node join - --data"), "{said}");
-    assert!(dir.0.join("mnt").is_dir());
+    assert!(dir.0.path().join("mnt").is_dir());
 
     let again = dir.init();
     assert_eq!(again.status.code(), Some(1));
@@ -139,7 +130,7 @@ fn a_node_is_made_once_and_knows_itself() {
 
 #[test]
 fn a_node_that_does_not_run_is_unreachable() {
-    let dir = Dir::new("unreachable");
+    let dir = Dir::new();
     assert!(dir.init().status.success());
     let out = hfcache(&["status", "--data", &dir.at("data"), "--json"]);
     assert_eq!(out.status.code(), Some(3));
@@ -153,32 +144,32 @@ fn a_node_that_does_not_run_is_unreachable() {
 
 #[test]
 fn damage_is_named_with_the_way_back() {
-    let dir = Dir::new("damage");
+    let dir = Dir::new();
     assert!(dir.init().status.success());
     let data = dir.at("data");
     let run = || hfcache(&["node", "run", "--data", &data]);
 
-    let config = std::fs::read_to_string(dir.0.join("data/hfcache.toml")).unwrap();
-    std::fs::write(dir.0.join("data/hfcache.toml"), format!("colour = \"red\"\n{config}")).unwrap();
+    let config = std::fs::read_to_string(dir.0.path().join("data/hfcache.toml")).unwrap();
+    std::fs::write(dir.0.path().join("data/hfcache.toml"), format!("colour = \"red\"\n{config}")).unwrap();
     let out = run();
     assert_eq!(out.status.code(), Some(1));
     let said = text(&out.stderr);
     assert!(said.contains("colour") && said.contains("line 1") && said.contains("hfcache.toml"), "{said}");
     // Cut inside a string: half a file can be a valid configuration, with which the node would run.
     let cut = config.find("listen = \"").unwrap() + "listen = \"".len();
-    std::fs::write(dir.0.join("data/hfcache.toml"), &config[..cut]).unwrap();
+    std::fs::write(dir.0.path().join("data/hfcache.toml"), &config[..cut]).unwrap();
     assert!(text(&run().stderr).contains("hfcache.toml"));
-    std::fs::write(dir.0.join("data/hfcache.toml"), &config).unwrap();
+    std::fs::write(dir.0.path().join("data/hfcache.toml"), &config).unwrap();
 
-    let format = std::fs::read_to_string(dir.0.join("data/format")).unwrap();
+    let format = std::fs::read_to_string(dir.0.path().join("data/format")).unwrap();
     for (number, age) in [("99", "newer"), ("1", "older")] {
-        std::fs::write(dir.0.join("data/format"), format!("hfcache data {number}\n")).unwrap();
+        std::fs::write(dir.0.path().join("data/format"), format!("hfcache data {number}\n")).unwrap();
         let said = text(&run().stderr);
         assert!(said.contains(&format!("format {number}")) && said.contains(age), "{said}");
     }
-    std::fs::write(dir.0.join("data/format"), format).unwrap();
+    std::fs::write(dir.0.path().join("data/format"), format).unwrap();
 
-    std::fs::write(dir.0.join("data/identity/cluster.toml"), "vers").unwrap();
+    std::fs::write(dir.0.path().join("data/identity/cluster.toml"), "vers").unwrap();
     let out = run();
     assert_eq!(out.status.code(), Some(1));
     assert!(text(&out.stderr).contains("cluster.toml"), "{}", text(&out.stderr));
@@ -186,9 +177,9 @@ fn damage_is_named_with_the_way_back() {
 
 #[test]
 fn a_second_process_on_a_data_directory_is_refused() {
-    let dir = Dir::new("second");
+    let dir = Dir::new();
     assert!(dir.init().status.success());
-    let lock = std::fs::File::options().write(true).open(dir.0.join("data/lock")).unwrap();
+    let lock = std::fs::File::options().write(true).open(dir.0.path().join("data/lock")).unwrap();
     lock.lock().unwrap();
     let out = hfcache(&["node", "run", "--data", &dir.at("data")]);
     assert_eq!(out.status.code(), Some(1));
@@ -197,17 +188,17 @@ fn a_second_process_on_a_data_directory_is_refused() {
 
 #[test]
 fn what_would_fail_at_the_start_is_said_before_it() {
-    let dir = Dir::new("start");
+    let dir = Dir::new();
     assert!(dir.init().status.success());
     let run = || {
         let out = hfcache(&["node", "run", "--data", &dir.at("data")]);
         assert_eq!(out.status.code(), Some(1));
         text(&out.stderr)
     };
-    std::fs::write(dir.0.join("mnt/file"), "").unwrap();
+    std::fs::write(dir.0.path().join("mnt/file"), "").unwrap();
     let said = run();
     assert!(said.contains("not empty") || said.contains("/dev/fuse"), "{said}");
-    std::fs::remove_file(dir.0.join("mnt/file")).unwrap();
+    std::fs::remove_file(dir.0.path().join("mnt/file")).unwrap();
     let gossip = format!("127.0.0.1:{}", dir.1 + 1);
     let _taken = std::net::UdpSocket::bind(&gossip).unwrap();
     let said = run();
@@ -216,7 +207,7 @@ fn what_would_fail_at_the_start_is_said_before_it() {
 
 #[test]
 fn a_bad_token_is_refused_with_words() {
-    let dir = Dir::new("token");
+    let dir = Dir::new();
     let join = |token: &str| {
         let (data, mnt) = (dir.at("data"), dir.at("mnt"));
         let out = hfcache(&[
@@ -236,7 +227,7 @@ fn a_bad_token_is_refused_with_words() {
     };
     assert!(join("rubbish").contains("token"));
     assert!(join("hfc2.AAAA").contains("damaged"));
-    assert!(!dir.0.join("data/format").exists());
+    assert!(!dir.0.path().join("data/format").exists());
 }
 
 #[test]

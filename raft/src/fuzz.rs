@@ -1,17 +1,17 @@
 //! For the crate `hfcache-fuzz` only: gives made-up bytes to what this crate reads from disks and other nodes.
 
-use crate::consensus::calls::{MetaCall, Proposed, Renewed};
-use crate::consensus::delegations::journal_file::JournalFile;
-use crate::consensus::delegations::recall::Recall;
 use crate::consensus::locks::UntilReleased;
-use crate::consensus::node::SessionNote;
-use crate::consensus::records::{
+use crate::consensus::log::records::{
     AppendReply, EntryRecord, LogIdRecord, Position, RaftCall, SnapshotRecord, SnapshotReply,
     StoredMembershipRecord, Testimony, TransferReply, VoteRecord, VoteReply, WitnessRecord,
 };
-use crate::consensus::sums::Comparison;
+use crate::consensus::machine::store;
+use crate::consensus::machine::sums::Comparison;
+use crate::consensus::node::SessionNote;
+use crate::consensus::rpc::calls::{MetaCall, Proposed, Renewed};
 use crate::consensus::types::{Entry, LogId, SnapshotMeta, StoredMembership, Types, Vote};
-use crate::consensus::{snapshot, store};
+use crate::delegations::journal_file::JournalFile;
+use crate::delegations::recall::Recall;
 use crate::kv::{Memory, Read, Table, Value, Write};
 use crate::locks::LockNote;
 use crate::state::record::{
@@ -208,7 +208,7 @@ fn look_around(view: &dyn View) -> Vec<Error> {
 /// A snapshot or an unpacked backup, and then the state in it.
 pub fn snapshot(bytes: &[u8]) {
     let mut pairs = Pairs::default();
-    let read = snapshot::read(bytes, &mut |key, value| {
+    let read = crate::consensus::machine::snapshot::read(bytes, &mut |key, value| {
         pairs.0.insert(key.to_vec(), value.to_vec());
         Ok(())
     });
@@ -223,7 +223,7 @@ pub fn snapshot(bytes: &[u8]) {
 
 /// A packed backup.
 pub fn backup(bytes: &[u8]) {
-    let _ = crate::consensus::backup::check(bytes, &|_| ());
+    let _ = crate::consensus::machine::backup::check(bytes, &|_| ());
 }
 
 /// A small cluster with some files: session 1 on node 1, and session 2 on node 2.

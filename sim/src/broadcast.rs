@@ -6,7 +6,7 @@ use hfcache_base::placement::mix;
 use hfcache_base::seam::Moment;
 use hfcache_base::{ChunkId, NodeId};
 use hfcache_files::{Prefetches, Readahead};
-use hfcache_storage::pass_on::{CellId, NodeInDomain, PATIENCE, Readers, SHARING};
+use hfcache_storage::{CellId, NodeInDomain, PATIENCE, Readers, SHARING};
 use std::collections::VecDeque;
 use std::fmt;
 use std::time::Duration;

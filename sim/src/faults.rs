@@ -6,7 +6,7 @@ use hfcache_base::ChunkId;
 use hfcache_base::limits::MIB;
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::Meta;
-use hfcache_storage::shard::ShardKey;
+use hfcache_storage::ShardKey;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;

@@ -16,7 +16,6 @@
 pub mod broadcast;
 pub mod clients;
 pub mod clock;
-pub mod dice;
 pub mod disk;
 pub mod faults;
 pub mod kernel;
@@ -29,3 +28,4 @@ pub mod trees;
 pub mod world;
 
 pub use disk::SimDisk;
+pub use hfcache_base::dice;

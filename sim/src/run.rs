@@ -10,7 +10,7 @@ use hfcache_base::seam::Meta;
 use hfcache_base::{InodeId, NodeId, Result};
 use hfcache_jepsen::history::{Ask, Operation, Outcome};
 use hfcache_jepsen::{check, counter};
-use hfcache_raft::consensus::sums::StateSum;
+use hfcache_raft::consensus::StateSum;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -11,11 +11,8 @@ use hfcache_base::meta::{Applied, Change, Op, Reply, Timestamp, Token, TokenUse}
 use hfcache_base::seam::{ChangeSink, Chunks, Clock, Disk, Meta};
 use hfcache_base::{Error, Kind, NodeId, Notes, Result, SessionId};
 use hfcache_files::{Files, FilesOptions, Handle};
-use hfcache_raft::consensus::log_sizes::Keep;
-use hfcache_raft::consensus::node::{Consensus, Failure, OpenOptions};
-use hfcache_storage::shard::ShardKey;
-use hfcache_storage::shard_files::ShardFiles;
-use hfcache_storage::{Pace, Store, StoreOptions};
+use hfcache_raft::consensus::{Consensus, Failure, Keep, OpenOptions};
+use hfcache_storage::{Pace, ShardFiles, ShardKey, Store, StoreOptions};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

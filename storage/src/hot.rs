@@ -3,7 +3,7 @@
 //! always take priority. Pinned copies never make room for other copies. The maps are gone after a restart, so the directory is emptied then, except for staging files with
 //! which the new process continues.
 
-use crate::pool::IoPool;
+use crate::local::pool::IoPool;
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::MIB;
 use hfcache_base::seam::{Clock, Disk, DiskFile, LocalFile, LocalKey};

@@ -1,23 +1,23 @@
 //! The chunk store of one node: connects the parts and implements [`Chunks`] for the mount.
 
-use crate::fetch::Fetcher;
-use crate::free_space::FreeSpace;
-use crate::holders::{Holders, Purpose};
 use crate::hot::{Floors, Hot};
 use crate::local::LocalShards;
+use crate::local::files::ShardFiles;
+use crate::local::pool::IoPool;
+use crate::local::probe::Prober;
+use crate::local::room::{Room, RoomMeter};
 use crate::namespace::Namespace;
-use crate::pace::Pace;
-use crate::pass_on::{PassOn, Received};
-use crate::pool::IoPool;
-use crate::probe::Prober;
-use crate::put::Putter;
-use crate::recode::Recoder;
-use crate::room::{Room, RoomMeter};
-use crate::scrub::{ScrubOrder, ScrubProgress, Scrubber};
-use crate::service::ShardService;
-use crate::shard_files::ShardFiles;
 use crate::status::{DiskStatus, Redundancy, RepairWork};
+use crate::survey::free_space::FreeSpace;
+use crate::transfer::fetch::Fetcher;
+use crate::transfer::holders::{Holders, Purpose};
+use crate::transfer::pass_on::{PassOn, Received};
+use crate::transfer::put::Putter;
+use crate::transfer::service::ShardService;
 use crate::upkeep::Upkeep;
+use crate::upkeep::pace::Pace;
+use crate::upkeep::recode::Recoder;
+use crate::upkeep::scrub::{ScrubOrder, ScrubProgress, Scrubber};
 use async_trait::async_trait;
 use bytes::Bytes;
 use hfcache_base::interval::IntervalSet;

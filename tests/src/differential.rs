@@ -15,7 +15,7 @@ mod tree;
 
 pub use op::{Op, Step};
 
-use crate::random::Random;
+use crate::Dice;
 use actor::Actor;
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -115,8 +115,8 @@ impl World {
 
 /// The steps for a seed.
 pub fn draw(seed: u64, count: usize) -> Vec<Step> {
-    let mut random = Random::new(seed);
-    (0..count).map(|_| Step::draw(&mut random, ROLES.len())).collect()
+    let random = Dice::seeded(seed);
+    (0..count).map(|_| Step::draw(&random, ROLES.len())).collect()
 }
 
 /// One line per step.

@@ -24,7 +24,7 @@ pub fn sources() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("hf")
 }
 
-/// A Python environment, pinned by a file in `tests/hf`.
+/// A Python environment, pinned by a file in `tests/hf/pins`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pins {
     /// `huggingface_hub` 2.x.
@@ -79,7 +79,7 @@ impl Pins {
     /// none for these pins yet.
     pub fn program(self, name: &str) -> PathBuf {
         let mut create = Command::new(binary::workspace().join("scripts/venv.sh"));
-        create.arg(sources().join(self.file())).env("CARGO_TARGET_DIR", binary::target_dirs().0);
+        create.arg(sources().join("pins").join(self.file())).env("CARGO_TARGET_DIR", binary::target_dirs().0);
         let output = node::run(create, INSTALL);
         let output =
             output.unwrap_or_else(|| panic!("install {}: not finished within {INSTALL:?}", self.file()));

@@ -39,12 +39,7 @@ pub fn ask_as(
     headers: &str,
     body: &[u8],
 ) -> Reply {
-    let mut stream = TcpStream::connect(address).expect("connect to the endpoint");
-    stream.set_read_timeout(Some(Duration::from_secs(120))).expect("set a timeout");
-    let length = if body.is_empty() { String::new() } else { format!("Content-Length: {}\r\n", body.len()) };
-    write!(stream, "{method} {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n{length}{headers}\r\n")
-        .and_then(|()| stream.write_all(body))
-        .expect("ask");
+    let mut stream = send(address, host, method, path, &format!("Connection: close\r\n{headers}"), body);
     let (mut reply, mut part) = (Vec::new(), [0; 64 << 10]);
     // Some servers keep the connection open. Others break it if they cannot send the whole body.
     while !is_complete(&reply)
@@ -59,4 +54,22 @@ pub fn ask_as(
     let headers = lines.filter_map(|line| line.split_once(": "));
     let headers = headers.map(|(name, value)| (name.to_lowercase(), value.to_owned())).collect();
     Reply { status, headers, body: reply.split_off(end + 4) }
+}
+
+/// Sends a request, and leaves the response to the caller.
+pub fn send(
+    address: SocketAddr,
+    host: &str,
+    method: &str,
+    path: &str,
+    headers: &str,
+    body: &[u8],
+) -> TcpStream {
+    let mut stream = TcpStream::connect(address).expect("connect to the endpoint");
+    stream.set_read_timeout(Some(Duration::from_secs(120))).expect("set a timeout");
+    let length = if body.is_empty() { String::new() } else { format!("Content-Length: {}\r\n", body.len()) };
+    write!(stream, "{method} {path} HTTP/1.1\r\nHost: {host}\r\n{length}{headers}\r\n")
+        .and_then(|()| stream.write_all(body))
+        .expect("ask");
+    stream
 }

@@ -158,8 +158,8 @@ mod tests {
 
     #[test]
     fn a_file_is_written_and_checked_and_a_wrong_byte_is_found() {
-        let path = std::env::temp_dir().join(format!("hfcache-pattern-{}", std::process::id()));
-        let _ = std::fs::remove_file(&path);
+        let temporary = tempfile::tempdir().unwrap();
+        let path = temporary.path().join("file");
         let pattern = Pattern::new(1, 3 * STEP as u64 + 17);
         pattern.write(&path).unwrap();
         pattern.check(&path).unwrap();
@@ -172,6 +172,5 @@ mod tests {
         );
         std::fs::write(&path, &pattern.bytes()[1..]).unwrap();
         assert!(pattern.check(&path).is_err());
-        std::fs::remove_file(&path).unwrap();
     }
 }

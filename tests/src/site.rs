@@ -1,9 +1,15 @@
 //! A site as its users see it: machines with accounts and homes, on which commands run as the manual prints them. Only the first
 //! machine can reach the Hub, and none has a route to anything else.
 
+pub mod ansible;
+pub mod certificates;
+pub mod debian;
+pub mod machine;
+pub mod netns;
+
 use crate::hf::{self, Hub, Pins};
-use crate::netns::{self, Network};
 use crate::{Lab, Machine, wait};
+use netns::Network;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Output};

@@ -1,5 +1,9 @@
 //! System calls that std does not offer, wrapped so that tests need no `unsafe`.
 
+pub mod listing;
+pub mod mounts;
+pub mod xattr;
+
 use std::ffi::CString;
 use std::fs::File;
 use std::io;
@@ -421,7 +425,8 @@ mod tests {
 
     #[test]
     fn shared_bytes_reach_the_file_and_private_ones_do_not() {
-        let path = std::env::temp_dir().join(format!("hfcache-map-{}", std::process::id()));
+        let temporary = tempfile::tempdir().unwrap();
+        let path = temporary.path().join("file");
         std::fs::write(&path, vec![b'a'; 8192]).unwrap();
         let file = File::options().read(true).write(true).open(&path).unwrap();
         let mut private = Map::new(&file, 8192, MapKind::PrivateWrite).unwrap();
@@ -431,7 +436,6 @@ mod tests {
         shared.sync().unwrap();
         assert_eq!(&std::fs::read(&path).unwrap()[..3], b"asa");
         assert_eq!(&Map::new(&file, 8192, MapKind::Read).unwrap()[..3], b"asa");
-        std::fs::remove_file(&path).unwrap();
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Notifications that must arrive before a change counts as applied on this node. They may block on a lock held by a
 //! request, so threads of their own send them, and nobody waits for long.
 
-use super::{Front, FrontCache};
+use super::front::{Front, FrontCache};
 use crate::file::Growing;
 use futures::future::join_all;
 use hfcache_base::seam::{Clock, Wait};

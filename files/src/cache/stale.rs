@@ -1,12 +1,13 @@
 //! Invalidates pages. That may block on pages being read, so a thread of its own does it, in order. Only who has just
 //! got a lock waits for it.
 
-use crate::front::Front;
-use crate::table::Table;
+use super::front::Front;
+use crate::open::table::Table;
 use hfcache_base::{InodeId, Result, blocking};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use tokio::sync::mpsc::{Receiver, Sender, channel, error::TrySendError};
+use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::sync::oneshot;
 
 /// Most queued notifications; if there are more, all open files are invalidated.

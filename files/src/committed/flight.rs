@@ -1,8 +1,8 @@
 //! Brings cells into the local file: each one only once, however many readers wait for it.
 
+use super::readahead::Ahead;
 use super::{Cell, Committed};
 use crate::env::{CHUNK_DEADLINE, Env, Wanted};
-use crate::readahead::Ahead;
 use bytes::Bytes;
 use hfcache_base::limits::COPY_MAX;
 use hfcache_base::seam::Fetched;

@@ -7,7 +7,7 @@
 //! write fails. If another node changes it nevertheless, who has it open keeps the old content, and nobody else can open it here.
 
 use super::OpenFile;
-use crate::front::Front;
+use crate::cache::front::Front;
 use hfcache_base::limits::MIB;
 use hfcache_base::meta::{Attr, Timestamp};
 use hfcache_base::notes::Topic;

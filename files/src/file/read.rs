@@ -1,9 +1,9 @@
 //! Reads: from the stage, from local copies, and from the shard holders.
 
 use super::OpenFile;
+use crate::committed::readahead::Readahead;
 use crate::committed::{Committed, Unstored, zeros};
 use crate::env::{CHUNK_DEADLINE, Env};
-use crate::readahead::Readahead;
 use crate::unsaved::{Stage, Unsaved};
 use bytes::Bytes;
 use hfcache_base::seam::LocalFile;

@@ -167,7 +167,8 @@ mod tests {
 
     #[test]
     fn a_mount_point_must_be_an_empty_directory() {
-        let dir = std::env::temp_dir().join(format!("hfcache-mount-point-{}", std::process::id()));
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path().to_owned();
         let point = dir.join("m");
         assert_eq!(check(&point).unwrap(), MountPoint::Missing);
         std::fs::create_dir_all(&point).unwrap();
@@ -176,6 +177,5 @@ mod tests {
         assert!(check(&point).unwrap_err().to_string().contains("not empty"));
         assert!(check(&point.join("x")).unwrap_err().to_string().contains("not a directory"));
         assert!(check(Path::new("/proc")).unwrap_err().to_string().contains("already"));
-        std::fs::remove_dir_all(dir).unwrap();
     }
 }

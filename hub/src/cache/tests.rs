@@ -45,11 +45,9 @@ macro_rules! on_both {
             use super::*;
             $(#[test]
             fn $case() {
-                let name = format!("hfcache-layout-{}-{}", std::process::id(), stringify!($case));
-                let dir = std::env::temp_dir().join(name);
-                std::fs::create_dir(&dir).unwrap();
+                let temporary = tempfile::tempdir().unwrap();
+let dir = temporary.path().to_owned();
                 futures::executor::block_on(super::$case(repo_in(PlainCache::new(&dir).io())));
-                std::fs::remove_dir_all(dir).unwrap();
             })*
         }
     };

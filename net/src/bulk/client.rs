@@ -6,7 +6,7 @@ use super::lane::Lane;
 use super::path::Path;
 use crate::bounds::{BULK_CONNECTIONS_MAX, BULK_KEEP, BULK_RETRY, PROBE_PATIENCE};
 use crate::frame::{Frame, Type, decode_error};
-use crate::rpc::lost;
+use crate::quic::rpc::lost;
 use hfcache_base::seam::{Answer, Call, MtuFault};
 use hfcache_base::{Error, Kind, NodeId, Result};
 use metrics::counter;

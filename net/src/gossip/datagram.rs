@@ -9,9 +9,9 @@
 //! receiver accepts each counter of a run once, within a window that tolerates reordering, and never an older run of a
 //! node after a newer one.
 
+use super::keys::GossipKeys;
 use crate::bounds::{DATAGRAM_MAX, GOSSIP_SENDERS_MAX};
 use crate::crypto::random;
-use crate::gossip_keys::GossipKeys;
 use crate::identity::ClusterId;
 use hfcache_base::{Error, Kind, NodeId, Result};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};

@@ -11,7 +11,6 @@
 //!
 //! [`registry::socket`]: crate::data::registry::socket
 
-pub mod client;
 pub mod server;
 pub mod users;
 
@@ -25,15 +24,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-const VERSION: u32 = 1;
-const LINE_MAX: usize = 4 << 20;
+pub const VERSION: u32 = 1;
+pub const LINE_MAX: usize = 4 << 20;
 /// How long requests wait for a quorum.
 pub const QUORUM_DEADLINE: Duration = Duration::from_secs(5);
 /// How often to tell a client that a request is still being handled.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(10);
-const SOCKET: &str = "admin.sock";
+pub const SOCKET: &str = "admin.sock";
 
-/// A request to the running node. Each command defines its own, together with what the node does for it.
+/// A request to the running node. They are all in `handlers`.
 pub trait AdminRequest: Serialize + DeserializeOwned + Send + 'static {
     /// Identifies the request in the protocol.
     const OP: &'static str;
@@ -93,23 +92,23 @@ impl Progress {
 }
 
 #[derive(Debug, Serialize)]
-struct RequestLine<T> {
-    v: u32,
-    op: &'static str,
+pub struct RequestLine<T> {
+    pub v: u32,
+    pub op: &'static str,
     #[serde(flatten)]
-    request: T,
+    pub request: T,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct ReplyLine {
-    v: u32,
+pub struct ReplyLine {
+    pub v: u32,
     #[serde(flatten)]
-    content: ReplyContent,
+    pub content: ReplyContent,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum ReplyContent {
+pub enum ReplyContent {
     Progress(Value),
     Ok(Value),
     Error(ErrorReply),

@@ -143,12 +143,13 @@ async fn send(write: &mut (impl AsyncWrite + Unpin), content: ReplyContent) -> s
 mod tests {
     use super::*;
     use crate::admin::AdminRequest;
-    use crate::admin::client::{RequestError, ask};
-    use crate::data::{DataDir, tests::TempDir};
+    use crate::cli::client::{RequestError, ask};
+    use crate::data::DataDir;
     use crate::running::RunningNode;
     use hfcache_base::Error;
     use serde::{Deserialize, Serialize};
     use std::io::{BufRead, Write};
+    use tempfile::TempDir;
 
     /// Never reaches a node here.
     #[derive(Serialize, Deserialize)]
@@ -182,7 +183,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_deep_directory_is_no_obstacle_and_the_socket_is_private() {
-        let dir = TempDir::new();
+        let dir = TempDir::new().unwrap();
         let deep = (0..12).fold(dir.path().to_path_buf(), |p, i| p.join(format!("directory-number-{i}")));
         std::fs::create_dir_all(&deep).unwrap();
         assert!(deep.as_os_str().len() > 200);
@@ -208,7 +209,7 @@ mod tests {
 
     #[tokio::test]
     async fn nonsense_is_answered_and_never_served() {
-        let dir = TempDir::new();
+        let dir = TempDir::new().unwrap();
         let server = tokio::spawn(serve(bind(dir.path()).unwrap(), Arc::new(Echo)));
         let path = dir.path().join("admin.sock");
         in_thread(move || {

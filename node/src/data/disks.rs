@@ -138,7 +138,7 @@ fn missing(before: &Mounts, dirs: &[PathBuf], now: &Mounts) -> Mounts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::data::tests::TempDir;
+    use tempfile::TempDir;
 
     fn mount(point: &Path) -> MountEntry {
         let point = point.canonicalize().unwrap();
@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     fn a_disk_with_data_of_another_cluster_is_refused() {
-        let dir = TempDir::new();
+        let dir = TempDir::new().unwrap();
         let (data, disk) = (DataDir::new(dir.path()), dir.path().join("disk"));
         let [one, other] = [1, 2].map(|_| Identity::new_cluster().unwrap());
         std::fs::create_dir_all(disk.join("shards")).unwrap();
@@ -162,7 +162,7 @@ mod tests {
 
     #[test]
     fn a_disk_that_is_not_mounted_is_missed() {
-        let dir = TempDir::new();
+        let dir = TempDir::new().unwrap();
         let disks = ["one", "two/deep"].map(|d| dir.path().join(d)).to_vec();
         disks.iter().for_each(|d| std::fs::create_dir_all(d).unwrap());
         let root = mount(Path::new("/"));

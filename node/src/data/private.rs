@@ -86,7 +86,7 @@ fn is_private(dir: &Metadata) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::data::tests::TempDir;
+    use tempfile::TempDir;
 
     fn mode(dir: &Path) -> u32 {
         metadata(dir).unwrap().mode() & 0o777
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn directories_are_closed_and_those_above_are_not() {
-        let dir = TempDir::new();
+        let dir = TempDir::new().unwrap();
         let (above, own) = (dir.path().join("above"), dir.path().join("above/own"));
         make(&own).unwrap();
         assert_eq!(mode(&own), PRIVATE);
@@ -109,7 +109,7 @@ mod tests {
 
     #[test]
     fn nobody_is_locked_out_of_his_files() {
-        let dir = TempDir::new();
+        let dir = TempDir::new().unwrap();
         let own = dir.path().join("disk");
         std::fs::create_dir_all(own.join(LOST_FOUND)).unwrap();
         make(&own).unwrap();

@@ -167,11 +167,11 @@ pub fn only(option: &str, choose: impl Fn(&RegisteredNode) -> PathBuf) -> Result
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::data::tests::TempDir;
+    use tempfile::TempDir;
 
     #[test]
     fn only_nodes_that_hold_their_directory_are_running() {
-        let (dir, registry) = (TempDir::new(), TempDir::new());
+        let (dir, registry) = (TempDir::new().unwrap(), TempDir::new().unwrap());
         let pid = std::process::id();
         let entry = RegisteredNode {
             pid,

@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn the_part_of_a_path_that_exists_is_resolved() {
-        let temporary = crate::data::tests::TempDir::new();
+        let temporary = tempfile::tempdir().unwrap();
         let dir = std::fs::canonicalize(temporary.path()).unwrap();
         std::fs::create_dir(dir.join("a")).unwrap();
         std::os::unix::fs::symlink("a", dir.join("link")).unwrap();

@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn only_a_new_node_creates_the_parent_of_its_mount_point() {
-        let dir = crate::data::tests::TempDir::new();
+        let dir = tempfile::tempdir().unwrap();
         let point = dir.path().join("a/m");
         assert!(check(&point).unwrap_err().to_string().contains("mkdir -p"));
         create(&point).unwrap();

@@ -1,16 +1,8 @@
 //! Compares the clocks of nodes.
 
-use super::RunningNode;
-use super::node_facts::ask_all;
-use ::metrics::gauge;
 use hfcache_base::NodeId;
 use hfcache_base::meta::Timestamp;
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Duration;
-
-const COMPARE_EVERY: Duration = Duration::from_secs(60);
-const DEADLINE: Duration = Duration::from_secs(1);
 
 /// How many seconds each clock is ahead of the median; negative if it is behind. To a millisecond, because it takes some time to
 /// ask for a clock.
@@ -21,23 +13,6 @@ pub fn ahead(clocks: &BTreeMap<NodeId, Timestamp>) -> BTreeMap<NodeId, f64> {
     let median = sorted.get(sorted.len().saturating_sub(1) / 2).copied().unwrap_or_default();
     let milliseconds = |wall: &Timestamp| wall.0.saturating_sub(median) / 1_000_000;
     clocks.iter().map(|(node, wall)| (*node, milliseconds(wall) as f64 / 1_000.0)).collect()
-}
-
-impl RunningNode {
-    /// Compares the clock of this node with those of the voters, for its metrics.
-    pub async fn watch_clock(self: Arc<Self>) {
-        let me = self.net.me();
-        loop {
-            let mut clocks = BTreeMap::from([(me, self.clock.wall())]);
-            let voters = self.meta.status().voters.into_iter().filter(|voter| *voter != me);
-            let replies = ask_all(self.net.as_ref(), voters, DEADLINE).await;
-            clocks.extend(replies.into_iter().filter_map(|(node, facts)| Some((node, facts.ok()?.wall))));
-            if let Some(ahead) = ahead(&clocks).get(&me) {
-                gauge!("hfcache_clock_offset_seconds").set(*ahead);
-            }
-            self.clock.sleep(COMPARE_EVERY).await;
-        }
-    }
 }
 
 #[cfg(test)]

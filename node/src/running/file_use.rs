@@ -138,13 +138,13 @@ mod tests {
         assert_eq!(mapped(line), Some((0, 0x2f, 1234)));
         assert_eq!(mapped("7ffd1000-7ffd2000 rw-p 00000000 00:00 0   [stack]"), Some((0, 0, 0)));
         assert_eq!(mapped(""), None);
-        let file = std::env::temp_dir().join(format!("hfcache-open-{}", std::process::id()));
+        let temporary = tempfile::tempdir().unwrap();
+        let file = temporary.path().join("file");
         let open = std::fs::File::create(&file).unwrap();
         let (_, _, ino) = identity(&file).unwrap();
         let users = || programs(&std::env::temp_dir(), InodeId(ino));
         assert!(users().iter().any(|program| program.pid == std::process::id()));
         drop(open);
         assert!(users().is_empty());
-        std::fs::remove_file(file).unwrap();
     }
 }

@@ -20,7 +20,7 @@ use crate::hub::{Endpoint, Names};
 use crate::metrics;
 use crate::mount::NodeMount;
 use crate::mount::paths::{MountPaths, look_up};
-use activity::{Activity, Flow, Places, TrafficFacts};
+use activity::{Activity, Places, TrafficFacts};
 use async_trait::async_trait;
 use bytes::Bytes;
 use call::StatusRequest;
@@ -29,9 +29,8 @@ use hfcache_base::{Allowed, Epoch, Error, InodeId, Kind, NodeId, Result};
 use hfcache_files::Files;
 use hfcache_hub::{Gateways, HUB, Keeper};
 use hfcache_net::Identity;
-use hfcache_storage::losses::{Losses, losses};
-use hfcache_storage::{Room, Store};
-use node_facts::{LeaveProgress, NodeFacts, ShardFacts, ask_traffic};
+use hfcache_storage::{Losses, Room, Store, losses};
+use node_facts::{LeaveProgress, NodeFacts, ShardFacts, WorkerStates, ask_traffic};
 use parking_lot::Mutex;
 use schemes::{SchemeCounter, SchemeCounts};
 use std::collections::{BTreeMap, HashMap};
@@ -45,11 +44,8 @@ use stop::Stop;
 const LOOK_DEADLINE: Duration = Duration::from_secs(1);
 /// Timeout for the traffic of other nodes.
 const TRAFFIC_DEADLINE: Duration = Duration::from_millis(1_500);
-/// How often to check free disk space.
-const CHECK_DISKS_EVERY: Duration = Duration::from_secs(5);
-/// How long a report waits for that. After this, the last result is used.
+/// How long a report waits for the free space. After this, the last result is used.
 const CHECK_DISKS_DEADLINE: Duration = Duration::from_millis(300);
-const SAVE_SCRUB_EVERY: Duration = Duration::from_secs(60);
 
 pub struct RunningNode {
     pub identity: Identity,
@@ -67,12 +63,13 @@ pub struct RunningNode {
     /// The value of `disks` in `hfcache.toml` that this node uses now.
     pub disks: tokio::sync::Mutex<Vec<PathBuf>>,
     pub leaving: Leaving,
-    /// Space on the disks of this node; see [`RunningNode::watch_disks`].
+    /// Space on the disks of this node.
     pub space: Mutex<Room>,
     pub schemes: SchemeCounter,
     pub activity: Activity,
     /// When this node was last seen to have a read lease.
     pub last_lease: Mutex<Moment>,
+    pub workers: WorkerStates,
     /// Unset until it has started.
     pub hub: OnceLock<Endpoint>,
 }
@@ -87,15 +84,8 @@ pub struct Leaving {
 }
 
 impl RunningNode {
-    /// Keeps [`RunningNode::space`] up to date.
-    pub async fn watch_disks(self: Arc<Self>) {
-        loop {
-            self.check_disks().await;
-            self.clock.sleep(CHECK_DISKS_EVERY).await;
-        }
-    }
-
-    async fn check_disks(&self) {
+    /// Updates [`RunningNode::space`].
+    pub async fn check_disks(&self) {
         match self.store.room().await {
             Ok(room) => {
                 let before = std::mem::replace(&mut *self.space.lock(), room);
@@ -115,36 +105,6 @@ impl RunningNode {
     pub async fn fresh_facts(&self) -> NodeFacts {
         let _slow = tokio::time::timeout(CHECK_DISKS_DEADLINE, self.check_disks()).await;
         self.facts()
-    }
-
-    /// Saves how far scrubbing has come, so that the next start continues there.
-    pub async fn save_scrub_progress(self: Arc<Self>) {
-        let mut saved = self.store.scrubbed();
-        loop {
-            self.clock.sleep(SAVE_SCRUB_EVERY).await;
-            let now = self.store.scrubbed();
-            let Some(progress) = now.filter(|_| now != saved) else { continue };
-            let (text, data) = (serde_json::to_vec(&progress).unwrap_or_default(), self.data.clone());
-            let write = move || data.write_atomic(&data.scrubbed(), &text, 0o644);
-            match tokio::task::spawn_blocking(write).await {
-                Ok(Ok(())) => saved = now,
-                Ok(Err(e)) => tracing::debug!(error = format!("{e:#}"), "save the progress of scrubbing"),
-                Err(_) => {}
-            }
-        }
-    }
-
-    /// Keeps [`RunningNode::activity`] up to date.
-    pub async fn watch_activity(self: Arc<Self>) {
-        loop {
-            let traffic = self.mount.files().map(|files| files.traffic()).unwrap_or_default();
-            let total = Flow::of_counters(&metrics::counters());
-            if self.meta.status().leased {
-                *self.last_lease.lock() = self.clock.now();
-            }
-            self.activity.note(self.clock.now(), total, traffic, self.store.repair_work());
-            self.clock.sleep(activity::STEP).await;
-        }
     }
 
     /// The directory that this node mounts.
@@ -253,6 +213,7 @@ impl RunningNode {
             scrub: self.store.scrubbed(),
             traffic: self.activity.now(),
             counters: metrics::counters(),
+            workers: self.workers.lock().values().cloned().collect(),
         }
     }
 

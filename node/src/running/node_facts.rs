@@ -9,9 +9,11 @@ use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::Net;
 use hfcache_base::{Epoch, NodeId, Result, SessionId};
 use hfcache_storage::ScrubProgress;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -56,7 +58,27 @@ pub struct NodeFacts {
     pub traffic: Flow,
     /// Counters since the start, by the names in docs/monitoring.md.
     pub counters: BTreeMap<String, u64>,
+    pub workers: Vec<WorkerFacts>,
 }
+
+/// Background work of a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkerFacts {
+    pub name: String,
+    pub state: WorkerState,
+    /// Why its last step has failed.
+    pub error: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum WorkerState {
+    Working,
+    Waiting,
+    Done,
+}
+
+pub type WorkerStates = Arc<Mutex<BTreeMap<&'static str, WorkerFacts>>>;
 
 impl NodeFacts {
     /// Traffic since the start.

@@ -1,11 +1,12 @@
 //! Quotas that are used up. Those on the cache stop the downloads of all users; any other one only concerns its owner.
 
-use super::{HUB, RunningNode};
+use super::RunningNode;
 use crate::mount::paths::look_up;
 use crate::units::bytes;
 use hfcache_base::limits::CHUNK_TARGET;
 use hfcache_base::meta::{Quota, Subject};
 use hfcache_base::{InodeId, Kind, Result};
+use hfcache_hub::HUB;
 
 /// The smallest download needs this many directories, files and links.
 const DOWNLOAD_INODES: u64 = 8;

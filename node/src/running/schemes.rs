@@ -3,7 +3,7 @@
 use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::seam::Meta;
 use hfcache_base::{ChunkId, ClusterMap, Epoch, Result};
-use hfcache_storage::condition::{Condition, Judge, wanted};
+use hfcache_storage::{Condition, Judge, wanted};
 use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 

@@ -1,16 +1,16 @@
 //! Every log entry and message of this crate, as it is on disk and on the wire.
 
-use super::calls::{MetaCall, Proposed, Renewal, Renewed};
-use super::delegations::journal_file::{JournalOf, Numbered};
-use super::delegations::recall::Recall;
 use super::locks::UntilReleased;
-use super::node::SessionNote;
-use super::records::{
+use super::log::records::{
     AppendReply, EntryRecord, LogIdRecord, Position, RaftCall, SnapshotRecord, SnapshotReply,
     StoredMembershipRecord, Testimony, TransferReply, VoteRecord, VoteReply, WitnessRecord,
 };
-use super::sums::{Comparison, StateSum};
+use super::machine::sums::{Comparison, StateSum};
+use super::node::SessionNote;
+use super::rpc::calls::{MetaCall, Proposed, Renewal, Renewed};
 use super::types::{Batch, Entry, LogId, Replies, SnapshotMeta, StoredMembership, Types, Vote};
+use crate::delegations::journal_file::{JournalOf, Numbered};
+use crate::delegations::recall::Recall;
 use crate::locks::LockNote;
 use hfcache_base::golden::Golden;
 use hfcache_base::meta::{

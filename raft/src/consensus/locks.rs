@@ -1,11 +1,11 @@
 //! Connects the lock table of this node ([`crate::locks`]) with proposals, the replicated state, and the lock tables of
 //! other nodes. Those are asked directly, bypassing the leader, to reply when a lock is released.
 
-use crate::consensus::calls::reply;
-use crate::consensus::delegations::Delegations;
-use crate::consensus::follower::Follower;
-use crate::consensus::propose::Proposer;
-use crate::consensus::store::Store;
+use super::machine::store::Store;
+use super::replica::follower::Follower;
+use super::replica::propose::Proposer;
+use super::rpc::calls::reply;
+use crate::delegations::Delegations;
 use crate::locks::{LocalLocks, Neighbours, Propose, Replica};
 use crate::state::{LockRecord, StateView};
 use async_trait::async_trait;

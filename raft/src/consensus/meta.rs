@@ -1,9 +1,9 @@
 //! Implements [`Meta`] for the mount and the chunk store.
 
-use crate::consensus::delegated::Delegated;
-use crate::consensus::node::Consensus;
-use crate::consensus::settle::Thing;
-use crate::consensus::store::Store;
+use super::lease::settle::Thing;
+use super::machine::store::Store;
+use super::node::Consensus;
+use crate::delegations::applied::Delegated;
 use crate::kv;
 use crate::state::StateView;
 use async_trait::async_trait;

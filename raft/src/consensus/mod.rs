@@ -1,42 +1,29 @@
 //! Consensus: openraft with its log and network, proposals, read leases and membership.
-
-pub mod backup;
-pub mod calls;
-pub mod chunk_ids;
-mod cluster_version;
-mod compare;
-mod database;
-mod delegated;
-pub(crate) mod delegations;
-pub mod disk_space;
-pub mod duties;
-mod failure;
-pub mod follower;
-pub mod leader;
-pub mod lease;
-mod limited;
-pub(crate) mod locks;
-pub mod log_sizes;
-pub mod log_store;
-pub mod membership;
-mod meta;
-pub mod network;
-pub mod node;
-pub mod propose;
-mod reaper;
-mod receiver;
-pub(crate) mod records;
-pub mod recover;
-mod request_notes;
-mod rollback;
-pub mod settle;
-pub mod snapshot;
-pub mod state_machine;
-pub mod store;
-pub mod sums;
-pub mod time;
-pub mod trim;
-pub mod types;
+//!
+//! `node` starts the parts, and `meta` offers them to other crates. A command goes from the `replica` of its node by `rpc` to the
+//! `leader`, into the `log`, and is applied by the `machine` of every node. A `lease` lets a node read without asking.
 
 #[cfg(test)]
 mod golden;
+pub(crate) mod leader;
+pub(crate) mod lease;
+pub(crate) mod locks;
+pub(crate) mod log;
+pub(crate) mod machine;
+pub(crate) mod meta;
+pub(crate) mod node;
+pub(crate) mod recover;
+pub(crate) mod replica;
+pub(crate) mod rpc;
+pub(crate) mod types;
+
+pub use log::LogStore;
+pub use log::sizes::Keep;
+pub use machine::backup::{CurrentState, LoadedBackup, check};
+pub use machine::store::Store;
+pub use machine::sums::StateSum;
+pub use machine::{StateMachine, backup, disk_space};
+pub use node::{Consensus, Failure, OpenOptions, OpenedSession, STATE_FILES};
+pub use recover::Survivor;
+pub use rpc::calls::{MetaCall, Proposed};
+pub use types::{Batch, Types};

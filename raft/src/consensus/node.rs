@@ -1,26 +1,26 @@
 //! A node of the Raft group: opens its files, starts its tasks and shuts it down.
 
-use crate::consensus::chunk_ids::ChunkIds;
-use crate::consensus::delegations::{DelegationChanges, Delegations};
-use crate::consensus::duties::Duties;
-pub use crate::consensus::failure::Failure;
-use crate::consensus::failure::{check_pages, flush_often, watch_raft, watch_session};
-use crate::consensus::follower::Follower;
-use crate::consensus::leader::Leader;
-use crate::consensus::lease::lengthened;
-use crate::consensus::locks::{LockCalls, LockChanges, LockPropose, LockReplica, LockService};
-use crate::consensus::log_sizes::Keep;
-use crate::consensus::log_store::LogStore;
-use crate::consensus::network::Network;
-use crate::consensus::propose::Proposer;
-use crate::consensus::reaper::Reaper;
-use crate::consensus::receiver::{Receiver, Snapshots};
-use crate::consensus::request_notes::RequestNotes;
-use crate::consensus::rollback::{CountFile, Witnesses};
-use crate::consensus::state_machine::{Raft, StateMachine};
-use crate::consensus::store::{self, STATE_FILE, Store};
-use crate::consensus::sums::StateSum;
-use crate::consensus::trim;
+pub use super::replica::failure::Failure;
+
+use super::leader::Leader;
+use super::leader::duties::Duties;
+use super::leader::reaper::Reaper;
+use super::lease::lengthened;
+use super::locks::{LockCalls, LockChanges, LockPropose, LockReplica, LockService};
+use super::log::sizes::Keep;
+use super::log::{LogStore, trim};
+use super::machine::store::{self, STATE_FILE, Store};
+use super::machine::sums::StateSum;
+use super::machine::{Raft, StateMachine};
+use super::replica::chunk_ids::ChunkIds;
+use super::replica::failure::{check_pages, flush_often, watch_raft, watch_session};
+use super::replica::follower::Follower;
+use super::replica::propose::Proposer;
+use super::replica::request_notes::RequestNotes;
+use super::replica::rollback::{CountFile, Witnesses};
+use super::rpc::network::Network;
+use super::rpc::receiver::{Receiver, Snapshots};
+use crate::delegations::{DelegationChanges, Delegations};
 use crate::locks::LocalLocks;
 use crate::state;
 use hfcache_base::limits::{DOWN_OUT, RAFT_ELECTION_MAX, RAFT_ELECTION_MIN, RAFT_HEARTBEAT};
@@ -286,7 +286,7 @@ impl Consensus {
 
     fn start_tasks(
         self: &Arc<Self>,
-        proposals: crate::consensus::propose::ProposalQueue,
+        proposals: crate::consensus::replica::propose::ProposalQueue,
         reads: tokio::sync::mpsc::Receiver<tokio::sync::oneshot::Sender<Result<()>>>,
     ) {
         let duties = Duties::new(

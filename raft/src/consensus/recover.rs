@@ -9,14 +9,14 @@
 //! this node's log. Members of different generations of a cluster do not talk to each other (`hfcache_net::Newer`).
 //! They come back with an empty log and get a snapshot.
 
-use crate::consensus::log_sizes::Keep;
-use crate::consensus::log_store::{LogStore, READ_BYTES};
-use crate::consensus::node::LOG_FILE;
-use crate::consensus::state_machine::apply_entry;
-use crate::consensus::store::{self, Store};
-use crate::consensus::types::{LogId, StoredMembership, Vote};
+use super::log::sizes::Keep;
+use super::log::{LogStore, READ_BYTES};
+use super::machine::apply_entry;
+use super::machine::store::{self, Store};
+use super::node::LOG_FILE;
+use super::types::{LogId, StoredMembership, Vote};
 use crate::kv::Write;
-use crate::kv_redb::Reader;
+use crate::kv::on_disk::Reader;
 use crate::state::{self, StateView};
 use hfcache_base::seam::Disk;
 use hfcache_base::{ClusterMap, Error, Kind, NodeId, Result};

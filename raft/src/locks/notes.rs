@@ -1,6 +1,6 @@
 //! Notes about the locks that only this node knows about, for the next process of this node.
 
-use crate::state::lock::HeldLocks;
+use crate::state::lock_rules::HeldLocks;
 use hfcache_base::meta::Lock;
 use hfcache_base::notes::Topic;
 use hfcache_base::{InodeId, Notes, Result, versioned};

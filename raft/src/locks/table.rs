@@ -2,7 +2,7 @@
 
 use super::notes::LockNotes;
 use super::transit::Transit;
-use crate::state::lock::{Queue, Verdict, normal, same_owner};
+use crate::state::lock_rules::{Queue, Verdict, normal, same_owner};
 use hfcache_base::meta::{Lock, LockHolder, LockKind};
 use hfcache_base::seam::Moment;
 use hfcache_base::{InodeId, Kind, SessionId};

@@ -1,6 +1,6 @@
 //! Every record of the state, as it is on disk.
 
-use super::lock::{HeldLocks, LockRecord, Queue};
+use super::lock_rules::{HeldLocks, LockRecord, Queue};
 use super::record::{
     Body, ChunkBatch, ChunkRecord, Counters, ExtentRecord, Inode, JournalRecord, Maintenance, MapRecord,
     NextKeys, Orphan, ReplyRecord, SessionRecord, Shares, TrashRecord, Xattrs,

@@ -20,9 +20,11 @@ mod cluster;
 mod delegation;
 mod executor;
 mod file;
+#[cfg(test)]
+mod golden;
 mod key;
-pub mod lock;
-mod locking;
+pub(crate) mod lock_rules;
+mod locks;
 mod nameless;
 mod namespace;
 pub(crate) mod record;
@@ -37,8 +39,7 @@ mod xattr;
 
 pub use delegation::{Decided, decide};
 pub(crate) use delegation::{delegations, directories_of, journaled};
-
-pub use lock::LockRecord;
+pub use lock_rules::{LockRecord, Queue, Verdict, conflict};
 pub(crate) use session::{locks_of, next_nonce, next_reap, reply_to};
 pub use view::StateView;
 
@@ -313,6 +314,3 @@ impl Executor<'_> {
         }
     }
 }
-
-#[cfg(test)]
-mod golden;

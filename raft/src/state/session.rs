@@ -2,7 +2,7 @@
 
 use super::executor::{Executor, Step};
 use super::key::{self, Item};
-use super::lock::LockRecord;
+use super::lock_rules::LockRecord;
 use super::record::{self, ChunkBatch, JournalRecord, Orphan, ReplyRecord, SessionRecord, decode, map};
 use crate::kv::{Read, Table};
 use hfcache_base::limits::ORPHAN_GRACE;

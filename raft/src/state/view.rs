@@ -1,7 +1,7 @@
 //! The state as seen by readers.
 
 use super::key::{self, Item};
-use super::lock::LockRecord;
+use super::lock_rules::LockRecord;
 use super::record::{
     self, Body, ChunkRecord, Counters, ExtentRecord, Inode, InodeHead, Maintenance, SessionRecord, Shares,
     TrashRecord, damaged, decode, get,

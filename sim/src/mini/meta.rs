@@ -12,7 +12,7 @@ use hfcache_base::meta::{
 use hfcache_base::seam::{ChangeSink, Clock, Meta, Moment, Unlocked, View};
 use hfcache_base::{ChunkId, Error, InodeId, Kind, NodeId, Notes, Result, Rights, SessionId};
 use hfcache_raft::kv::Memory;
-use hfcache_raft::kv_overlay::Overlay;
+use hfcache_raft::kv::Overlay;
 use hfcache_raft::locks::{LocalLocks, Neighbours, Propose, Replica};
 use hfcache_raft::state::{LockRecord, StateView, apply};
 use parking_lot::Mutex;

@@ -5,7 +5,7 @@ use hfcache_base::meta::ChunkRef;
 use hfcache_base::{ChunkId, Scheme};
 use hfcache_hub::bundle::{BundlePlan, Chosen};
 use hfcache_hub::{PlainCache, RepoId, RepoKind};
-use hfcache_storage::shard::{Header, ShardKey};
+use hfcache_storage::{Header, ShardKey};
 use lz4_flex::frame::FrameEncoder;
 use std::collections::BTreeSet;
 use std::io::Write;

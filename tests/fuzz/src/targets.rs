@@ -20,18 +20,14 @@ use hfcache_hub::{CommitSource, PlainCache};
 use hfcache_net::JoinToken;
 use hfcache_raft::kv::Memory;
 use hfcache_raft::state::StateView;
-use hfcache_storage::local::LocalShards;
-use hfcache_storage::pass_on::CellId;
-use hfcache_storage::pool::IoPool;
-use hfcache_storage::service::{Reply, Request as ShardRequest, ShardService};
-use hfcache_storage::shard::{HEADER_LARGE, HEADER_SMALL, Header, ShardKey};
-use hfcache_storage::shard_files::ShardFiles;
-use hfcache_storage::status::Redundancy;
+use hfcache_storage::{
+    CellId, HEADER_LARGE, HEADER_SMALL, Header, IoPool, LocalShards, Redundancy, Reply,
+    Request as ShardRequest, ShardFiles, ShardKey, ShardService,
+};
 use sha2::{Digest, Sha256};
 use std::fs;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -128,25 +124,15 @@ pub fn token(bytes: &[u8]) {
 }
 
 /// A directory that is removed at the end.
-struct Scratch(PathBuf);
+struct Scratch(tempfile::TempDir);
 
 impl Scratch {
     fn new() -> Self {
-        static NEXT: AtomicU64 = AtomicU64::new(0);
-        let name = format!("hfcache-fuzz-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
-        let path = std::env::temp_dir().join(name);
-        fs::create_dir(&path).expect("create a temporary directory");
-        Self(path)
+        Self(tempfile::tempdir().expect("create a directory"))
     }
 
     fn write(&self, name: &str, content: &[u8]) {
-        fs::write(self.0.join(name), content).expect("write a temporary file");
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
+        fs::write(self.0.path().join(name), content).expect("write a temporary file");
     }
 }
 
@@ -158,7 +144,7 @@ pub fn identity(bytes: &[u8]) {
     {
         dir.write(name, content);
     }
-    hfcache_net::fuzz::identity(&dir.0);
+    hfcache_net::fuzz::identity(dir.0.path());
 }
 
 /// The last four bytes become the checksum.
@@ -290,11 +276,11 @@ pub fn bundle(bytes: &[u8]) {
     let Ok(manifest) = Manifest::parse(json) else { return };
     let _ = manifest.blob_names();
     let outside = Scratch::new();
-    let (dir, cache) = (Scratch::new(), PlainCache::new(outside.0.join("cache")));
+    let (dir, cache) = (Scratch::new(), PlainCache::new(outside.0.path().join("cache")));
     dir.write("manifest.json", json);
     dir.write("part-0001.tar", part);
-    let damage = Bundle::open(&dir.0).and_then(|bundle| verify(&bundle, &manifest, &|_| ()));
-    let import = BundleImport::plan(&dir.0, &cache, &manifest, true);
+    let damage = Bundle::open(dir.0.path()).and_then(|bundle| verify(&bundle, &manifest, &|_| ()));
+    let import = BundleImport::plan(dir.0.path(), &cache, &manifest, true);
     if let Ok(mut import) = import {
         let imported = import.run(CommitSource::Bundle { manifest: "0".repeat(64), key: None }, &|_| ());
         if damage.is_ok_and(|damage| damage.is_empty()) {

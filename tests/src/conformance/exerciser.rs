@@ -4,7 +4,7 @@
 //! `lseek`, and nodes taking turns on one file.
 
 use super::calls::{self, Space};
-use crate::random::Random;
+use crate::Dice;
 use crate::sys::{Map, MapKind};
 use std::collections::VecDeque;
 use std::fs::File;
@@ -66,7 +66,7 @@ fn said<T>(what: &str, result: io::Result<T>) -> Result<T, Wrong> {
 
 struct Exerciser<'a> {
     plan: &'a Plan,
-    random: Random,
+    random: Dice,
     told: VecDeque<String>,
     /// The expected content.
     model: Vec<u8>,
@@ -81,7 +81,7 @@ struct Exerciser<'a> {
 
 /// Fails with the seed, the failed operation and those before it.
 pub fn exercise(plan: &Plan) -> Result<(), Wrong> {
-    let mut random = Random::new(plan.seed);
+    let random = Dice::seeded(plan.seed);
     let mut done = 0;
     let mut round = 0;
     while done < plan.operations {
@@ -113,7 +113,7 @@ fn life(
     let (file, buffered) = open(plan, 0, &name)?;
     let mut it = Exerciser {
         plan,
-        random: Random::new(seed),
+        random: Dice::seeded(seed),
         told: std::mem::take(told),
         model: Vec::new(),
         size_max: SIZES[(round % 3) as usize],
@@ -169,9 +169,9 @@ impl Exerciser<'_> {
 
     /// A range within the maximum size, maybe past the end of the file. Small and large ones are equally likely.
     fn range(&mut self) -> (u64, u64) {
-        let at = self.random.below(self.size_max);
-        let span = [16, 5_000, SPAN][self.random.below(3) as usize];
-        let len = (self.random.below(span) + 1).min(self.size_max - at);
+        let at = self.random.under(self.size_max);
+        let span = [16, 5_000, SPAN][self.random.under(3) as usize];
+        let len = (self.random.under(span) + 1).min(self.size_max - at);
         let (at, len) = (self.align(at), self.align(len + SECTOR - 1));
         (at, if self.plan.direct { len } else { len.min(self.size_max - at) })
     }
@@ -179,7 +179,7 @@ impl Exerciser<'_> {
     /// A range within the file.
     fn inside(&mut self) -> (u64, u64) {
         let size = self.size();
-        let at = self.random.below(size);
+        let at = self.random.under(size);
         let at = self.align(at);
         let (_, len) = self.range();
         (at, len.min(size - at))
@@ -208,7 +208,7 @@ impl Exerciser<'_> {
     }
 
     fn step(&mut self, step: u64) -> Result<(), Wrong> {
-        let choice = self.random.below(100);
+        let choice = self.random.under(100);
         match choice {
             0..25 => self.read(step)?,
             25..50 => self.write(step)?,
@@ -227,7 +227,7 @@ impl Exerciser<'_> {
         }
         self.turn -= 1;
         if self.turn == 0 {
-            self.turn = self.random.below(40) + 1;
+            self.turn = self.random.under(40) + 1;
             if self.plan.views.len() > 1 {
                 self.next_view()?;
                 let view = self.view;
@@ -274,7 +274,7 @@ impl Exerciser<'_> {
         if self.size() == 0 {
             return Ok(());
         }
-        let other = self.plan.direct && self.random.below(4) == 0;
+        let other = self.plan.direct && self.random.under(4) == 0;
         let (at, len) = self.inside();
         self.tell(step, &format!("read {len:#x} at {at:#x}{}", if other { ", buffered" } else { "" }));
         // O_DIRECT reads whole sectors and stops at the end of the file.
@@ -335,7 +335,7 @@ impl Exerciser<'_> {
     }
 
     fn truncate(&mut self, step: u64) -> Result<(), Wrong> {
-        let size = self.random.below(self.size_max + 1);
+        let size = self.random.under(self.size_max + 1);
         self.tell(step, &format!("truncate from {:#x} to {size:#x}", self.size()));
         said("truncate", self.file.set_len(size))?;
         self.model.resize(size as usize, 0);
@@ -351,8 +351,8 @@ impl Exerciser<'_> {
             _ => Space::ZeroKeep,
         };
         // Unaligned, even with O_DIRECT: partial sectors are where bugs show.
-        let at = self.random.below(self.size_max);
-        let len = (self.random.below(SPAN) + 1).min(self.size_max - at);
+        let at = self.random.under(self.size_max);
+        let len = (self.random.under(SPAN) + 1).min(self.size_max - at);
         self.tell(step, &format!("{what:?} {len:#x} at {at:#x}"));
         said(&format!("{what:?}"), calls::fallocate(&self.file, what, at, len))?;
         match what {
@@ -372,7 +372,7 @@ impl Exerciser<'_> {
             return Ok(());
         }
         let (from, mut len) = self.inside();
-        let to = self.random.below(self.size_max);
+        let to = self.random.under(self.size_max);
         len = len.min(self.size_max - to);
         // Ranges in the same file must not overlap.
         len = len.min(from.abs_diff(to));

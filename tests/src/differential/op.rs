@@ -1,6 +1,6 @@
 //! The operations, and how they are drawn at random. There are few names, so that operations affect each other.
 
-use crate::random::Random;
+use crate::Dice;
 use std::fmt;
 
 /// How many files an actor can have open.
@@ -57,10 +57,10 @@ impl fmt::Display for Step {
     }
 }
 
-fn path(random: &mut Random) -> String {
+fn path(random: &Dice) -> String {
     let depth = random.one(&[1, 1, 1, 2, 2, 3]);
     let mut path: Vec<&str> = (0..depth).map(|_| random.one(&["a", "b", "c"])).collect();
-    match random.below(40) {
+    match random.under(40) {
         0 => path.push("."),
         1 => path.push(".."),
         2 => path.push(""),
@@ -70,38 +70,38 @@ fn path(random: &mut Random) -> String {
 }
 
 /// Within a page, at its boundaries, and larger than an inline file.
-fn length(random: &mut Random) -> usize {
+fn length(random: &Dice) -> usize {
     random.one(&[0, 1, 7, 100, 4_095, 4_096, 5_000, 20_000, 100_000])
 }
 
-fn offset(random: &mut Random) -> u64 {
+fn offset(random: &Dice) -> u64 {
     random.one(&[0, 0, 1, 50, 4_096, 8_191, 70_000])
 }
 
-fn mode(random: &mut Random) -> u32 {
+fn mode(random: &Dice) -> u32 {
     random
         .one(&[0o777, 0o666, 0o644, 0o600, 0o000, 0o700, 0o755, 0o1777, 0o2775, 0o4755, 0o6711, 0o070, 0o007])
 }
 
-fn attribute(random: &mut Random) -> String {
+fn attribute(random: &Dice) -> String {
     random.one(&["user.a", "user.a", "user.b", "trusted.t", "nothing.n", "user."]).into()
 }
 
 /// ACLs with different permissions for users, groups and the mask.
-fn list(random: &mut Random) -> String {
+fn list(random: &Dice) -> String {
     let named = random.one(&["", "u:4711:rw ", "u:4712:- ", "u:4711:r u:4712:rwx "]);
     let groups = random.one(&["", "g:4000:rx ", "g:4711:rw "]);
-    let mut one = || random.one(&["-", "r", "rw", "rwx", "rx"]);
+    let one = || random.one(&["-", "r", "rw", "rwx", "rx"]);
     format!("u::{} {named}g::{} {groups}m::{} o::{}", one(), one(), one(), one())
 }
 
 impl Step {
-    pub fn draw(random: &mut Random, roles: usize) -> Self {
-        let role = random.below(roles as u64) as usize;
-        let slot = random.below(SLOTS);
-        let fill = b'a' + random.below(26) as u8;
-        let op = match random.below(110) {
-            0..8 => Op::Create { path: path(random), mode: mode(random), exclusive: random.below(2) == 0 },
+    pub fn draw(random: &Dice, roles: usize) -> Self {
+        let role = random.under(roles as u64) as usize;
+        let slot = random.under(SLOTS);
+        let fill = b'a' + random.under(26) as u8;
+        let op = match random.under(110) {
+            0..8 => Op::Create { path: path(random), mode: mode(random), exclusive: random.under(2) == 0 },
             8..16 => Op::Write { path: path(random), at: offset(random), len: length(random), fill },
             16..20 => Op::Append { path: path(random), len: length(random), fill },
             20..23 => Op::Truncate { path: path(random), len: length(random) as u64 },
@@ -136,16 +136,16 @@ impl Step {
             77..82 => Op::Chmod { path: path(random), mode: mode(random) },
             82..86 => {
                 // At least one ID: the kernel handles `chown(-1, -1)` itself, and ignores set-id bits on FUSE.
-                let one = |random: &mut Random| random.one(&[0, 4_711, 4_712, 4_000]);
+                let one = |random: &Dice| random.one(&[0, 4_711, 4_712, 4_000]);
                 let (user, group) = random.one(&[(true, false), (false, true), (true, true)]);
                 let (uid, gid) = (one(random), one(random));
                 Op::Chown { path: path(random), uid: user.then_some(uid), gid: group.then_some(gid) }
             }
             86..88 => {
-                let time = |random: &mut Random| random.one(&[-1, 0, 1, 1_700_000_000, 1 << 33]);
+                let time = |random: &Dice| random.one(&[-1, 0, 1, 1_700_000_000, 1 << 33]);
                 Op::Times { path: path(random), access: time(random), modification: time(random) }
             }
-            88..91 => Op::Open { slot, path: path(random), write: random.below(3) > 0 },
+            88..91 => Op::Open { slot, path: path(random), write: random.under(3) > 0 },
             91..92 => Op::Nameless { slot, path: path(random) },
             92..95 => Op::HeldWrite { slot, at: offset(random), len: length(random), fill },
             95..96 => Op::HeldTruncate { slot, len: length(random) as u64 },
@@ -159,7 +159,7 @@ impl Step {
             101..102 => Op::GetXattr { path: path(random), name: attribute(random) },
             102..103 => Op::ListXattr { path: path(random) },
             103..104 => Op::RemoveXattr { path: path(random), name: attribute(random) },
-            104..108 => Op::SetAcl { path: path(random), default: random.below(2) == 0, text: list(random) },
+            104..108 => Op::SetAcl { path: path(random), default: random.under(2) == 0, text: list(random) },
             _ => Op::Close { slot },
         };
         Self { role, op }

@@ -106,8 +106,8 @@ mod tests {
 
     #[test]
     fn content_gets_the_name_that_the_hub_gives_it() {
-        let dir = std::env::temp_dir().join(format!("hfcache-hashing-{}", std::process::id()));
-        fs::create_dir_all(&dir).unwrap();
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path().to_owned();
         let (from, to) = (dir.join("from"), dir.join("to"));
         fs::write(&from, "hello").unwrap();
         for (naming, etag) in [(Naming::Git, GIT), (Naming::Sha256, SHA)] {
@@ -122,6 +122,5 @@ mod tests {
         fs::write(&from, "hel\0o").unwrap();
         assert_eq!(guess(&open(&from).unwrap()).unwrap(), Naming::Sha256);
         assert!(open(&dir).is_err());
-        fs::remove_dir_all(dir).unwrap();
     }
 }

@@ -1,0 +1,186 @@
+//! Continues with the files that were open when the last process of this node ended. The kernel still has them open, and
+//! knows them by the number of their handle.
+
+use super::Opened;
+use crate::file::{CopyNote, KernelCopy, OpenFile};
+use crate::handle::{Failure, Handle, HandleNote};
+use crate::lost::{FailedNote, fail_handle};
+use crate::unsaved::of_last_process;
+use crate::{Caller, Files, FrontCache};
+use hfcache_base::notes::{Changes, OLD_FILES, Topic};
+use hfcache_base::{Error, InodeId, Kind, Result};
+use parking_lot::Mutex;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+/// Programs that have waited for this node go on within this time.
+const REFUSES_AFTER_LOSS: Duration = Duration::from_secs(1);
+
+fn key_of<const N: usize>(key: Vec<u8>) -> Result<[u8; N]> {
+    key.try_into().map_err(|_| Error::new(Kind::Corrupt, "malformed notes"))
+}
+
+impl Files {
+    pub(crate) fn note_handle(&self, handle: &Handle, no_atime: bool, request: u64) {
+        // Other front ends end with this process.
+        if request != 0 {
+            let Handle { uid, write, bypasses_cache, needs_flush, .. } = *handle;
+            let (ino, locked) = (handle.ino(), false);
+            let note = HandleNote { ino, uid, write, no_atime, bypasses_cache, needs_flush, locked, request };
+            self.env.notes.put(Topic::Handle, &handle.id.to_be_bytes(), &note);
+        }
+    }
+
+    /// A lock was taken through this handle.
+    pub(crate) fn note_lock(&self, handle: &Handle) {
+        if !handle.locked.swap(true, Ordering::Relaxed)
+            && let Ok(Some(note)) = self.env.notes.get::<HandleNote>(Topic::Handle, &handle.id.to_be_bytes())
+        {
+            let note = HandleNote { locked: true, ..note };
+            self.env.notes.put(Topic::Handle, &handle.id.to_be_bytes(), &note);
+        }
+    }
+
+    pub(crate) fn forget_handle(&self, handle: &Handle) {
+        let topic = if handle.failure.is_some() { Topic::FailedHandle } else { Topic::Handle };
+        self.env.notes.remove(topic, &handle.id.to_be_bytes());
+    }
+
+    /// Opens all files that the last process had open, with their unsaved bytes. Call this before anything else uses them.
+    /// It also returns the handles that have failed ([`Handle::check`]): the kernel keeps their pages or copy until it closes them.
+    ///
+    /// With `is_continued: false`, its session has ended, and others may have changed everything since. Then handles with locks
+    /// or unsaved bytes fail. Programs that waited for this node may have lost a lock or their last changes without noticing. So
+    /// all changes are refused until [`Files::accept_changes_soon`].
+    pub async fn resume(self: &Arc<Self>, is_continued: bool) -> Result<Vec<Arc<Handle>>> {
+        let notes = &self.env.notes;
+        // The last process may have ended before it came here.
+        let has_ended = !is_continued || notes.get(Topic::Session, OLD_FILES)?.unwrap_or(false);
+        let lost = self.lost_inodes(has_ended)?;
+        self.fail_handles(&lost, has_ended)?;
+        self.env.session.is_after_loss.store(has_ended || !lost.is_empty(), Ordering::Relaxed);
+        let left = of_last_process(notes, self.env.chunks.as_ref(), self.env.meta.read_stale().as_ref())?;
+        let mut unreadable = BTreeSet::new();
+        for (ino, left) in &left {
+            if let Err(e) = left {
+                tracing::error!(%ino, error = %e, "written bytes of the last process are lost");
+                unreadable.insert(*ino);
+            }
+        }
+        self.fail_handles(&unreadable, false)?;
+        let handles = self.reopen_all().await?;
+        let count = left.len();
+        for (ino, left) in left {
+            match (self.table.file(ino), left) {
+                (Some(file), Ok(left)) => file.continue_with(left),
+                _ => notes.remove(Topic::Unsaved, &ino.0.to_be_bytes()),
+            }
+        }
+        self.env.chunks.remove_left();
+        let failed = handles.iter().filter(|handle| handle.failure.is_some()).count();
+        tracing::info!(handles = handles.len(), failed, unsaved = count, "continuing with open files");
+        Ok(handles)
+    }
+
+    async fn reopen_all(self: &Arc<Self>) -> Result<Vec<Arc<Handle>>> {
+        let notes = &self.env.notes;
+        // Requests and locks of the last process may still refer to handles that it has closed. So their numbers are not used again.
+        self.table.handle_taken(self.env.clock.wall().0.unsigned_abs());
+        let copies: HashMap<InodeId, KernelCopy> = self.copies()?.into_iter().collect();
+        let mut handles = Vec::new();
+        for (key, note) in notes.all::<HandleNote>(Topic::Handle)? {
+            match self.reopen_file(Caller { uid: note.uid, ..Caller::default() }, note.ino).await {
+                Ok(file) => handles.push(self.handle_again(key, &note, file, None, &copies)?),
+                Err(e) => {
+                    tracing::warn!(ino = %note.ino, error = %e, "cannot continue with an open file");
+                    let mut changes = Changes::default();
+                    fail_handle(&mut changes, &key, note, Failure::NotContinued);
+                    notes.change(&changes);
+                }
+            }
+        }
+        for (key, FailedNote { handle, why }) in notes.all(Topic::FailedHandle)? {
+            let file = self.attach_unread(handle.ino)?;
+            handles.push(self.handle_again(key, &handle, file, Some(why), &copies)?);
+        }
+        Ok(handles)
+    }
+
+    /// What the last process has given the kernel to read by itself.
+    fn copies(&self) -> Result<Vec<(InodeId, KernelCopy)>> {
+        let copy = |(key, CopyNote { ino, version }): (Vec<u8>, _)| {
+            Ok((ino, KernelCopy { number: u32::from_be_bytes(key_of(key)?), version }))
+        };
+        self.env.notes.all(Topic::Copy)?.into_iter().map(copy).collect()
+    }
+
+    /// Takes back the copies of files that were closed when the last process ended.
+    pub(crate) fn take_back_copies(&self, front: &dyn FrontCache) {
+        for (ino, KernelCopy { number, .. }) in self.copies().unwrap_or_default() {
+            if !self.table.is_open(ino) {
+                front.unshare(number);
+                self.env.notes.remove(Topic::Copy, &number.to_be_bytes());
+            }
+        }
+    }
+
+    /// The handle for a note with this key.
+    fn handle_again(
+        &self,
+        key: Vec<u8>,
+        note: &HandleNote,
+        file: Arc<OpenFile>,
+        failure: Option<Failure>,
+        copies: &HashMap<InodeId, KernelCopy>,
+    ) -> Result<Arc<Handle>> {
+        let (id, copy) = (u64::from_be_bytes(key_of(key)?), copies.get(&note.ino).copied());
+        file.lock_owners.of_last_process(&self.env.meta.locks_held(note.ino));
+        self.table.handle_taken(id);
+        let handle = Arc::new(Handle {
+            id,
+            uid: note.uid,
+            write: note.write,
+            bypasses_cache: note.bypasses_cache,
+            needs_flush: note.needs_flush,
+            failure,
+            kernel: Some(file.used_before(&self.cache.front, copy)),
+            read_noted: AtomicBool::new(note.no_atime),
+            locked: AtomicBool::new(note.locked),
+            readahead: Mutex::default(),
+            traffic: OnceLock::new(),
+            file,
+        });
+        self.reopened.lock().insert(note.request, Arc::downgrade(&handle));
+        Ok(handle)
+    }
+
+    /// The file that the last process has opened for this request, if it ended before it could answer.
+    pub(crate) fn opened_before(&self, request: u64) -> Option<Opened> {
+        if request == 0 {
+            return None;
+        }
+        let handle = self.reopened.lock().get(&request)?.upgrade()?;
+        Some(Opened { handle, keep_cache: false })
+    }
+
+    /// Call this when requests are served. Who waited for this node gets an error until then, and a moment longer.
+    pub fn accept_changes_soon(self: &Arc<Self>) {
+        let files = Arc::clone(self);
+        self.env.runtime.spawn(async move {
+            files.env.clock.sleep(REFUSES_AFTER_LOSS).await;
+            files.env.session.is_after_loss.store(false, Ordering::Relaxed);
+        });
+    }
+
+    /// Drops the kernel's pages of all open files. Some may have changed while no process was there.
+    pub fn forget_pages(&self) {
+        self.cache.all_pages_changed();
+    }
+
+    /// This request was answered, so it will not be repeated.
+    pub fn answered(&self, request: u64) {
+        self.env.meta.answered(request);
+    }
+}

@@ -1,0 +1,10 @@
+//! Open files on an in-memory cluster.
+
+mod data_and_names;
+mod faults;
+mod huggingface;
+mod passthrough;
+mod random;
+mod read_ahead;
+mod write_back;
+mod xattr;

@@ -1,0 +1,7 @@
+//! The endpoint on an in-memory cluster, and caches in ordinary directories.
+
+mod bundle;
+mod directory;
+mod endpoint;
+mod threads;
+mod uploads;

@@ -1,0 +1,4 @@
+//! Histories of real clusters under faults.
+
+mod locks;
+mod register;

@@ -1,0 +1,191 @@
+//! `hfcache bundle create` and `hfcache bundle have`.
+
+use super::download::{DownloadArgs, Downloaded};
+use super::inspect::Summary;
+use super::keys::KEY_MAX;
+use super::{Output, own_cache, source};
+use crate::cli::cache::note;
+use crate::cli::client::NodeChoice;
+use crate::typed::read_text;
+use crate::units::{count, parse_size};
+use anyhow::{Context, Result, bail};
+use clap::Args;
+use hfcache_hub::bundle::{Bundle, BundlePlan, BundleSigner, Chosen, blobs_of, parse_blobs};
+use hfcache_hub::{FoundRepo, PlainCache, RepoAt};
+use serde::Serialize;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+/// Largest list of blobs, with four million of them.
+const HAVE_MAX: u64 = 256 << 20;
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Without @REVISION, packs the branch main. Each file is checked, and the same content is packed once. If the \
+    command is interrupted, repeat it to continue.\n\n\
+    Downloads go to your own cache, and use HF_ENDPOINT and your token. If one fails, the others are packed, and the exit status \
+    is 1.\n\n\
+    EXAMPLES:\n  \
+    hfcache bundle create --from wanted.txt --sign hfcache-bundle.key -o /media/usb/wanted\n  \
+    hfcache bundle create --folder ./checkpoint --as org/name -o /media/usb/mine\n  \
+    hfcache bundle create org/model datasets/org/data@v2 -o /media/usb/first\n  \
+    hfcache bundle create --all --since /media/usb/first --split 4GiB -o /media/usb/second"
+)]
+pub struct CreateBundle {
+    /// Repositories to pack: ORG/NAME, datasets/ORG/NAME, spaces/ORG/NAME, each with an optional @REVISION
+    #[arg(value_name = "REPO", required_unless_present_any = ["all", "from", "folder"])]
+    repos: Vec<RepoAt>,
+    /// Pack all branches and tags of all repositories
+    #[arg(long, conflicts_with = "repos")]
+    all: bool,
+    /// Pack a git clone or another folder with the files of one repository, as `hfcache import` takes it
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["repos", "all", "cache", "downloads"])]
+    folder: Option<PathBuf>,
+    /// The name of that repository
+    #[arg(long = "as", value_name = "REPO", requires = "folder")]
+    name: Option<RepoAt>,
+    /// The cache has all files of each revision, also where it has no list of them
+    #[arg(long)]
+    complete: bool,
+    /// Directory to create
+    #[arg(long = "output", short = 'o', value_name = "DIR")]
+    dir: PathBuf,
+    /// Cache to read [default: that of the running node, or else HF_HUB_CACHE]
+    #[arg(long, value_name = "DIR")]
+    cache: Option<PathBuf>,
+    #[command(flatten)]
+    node: NodeChoice,
+    /// Leave out files of an earlier bundle; its manifest.json is enough; can be repeated
+    #[arg(long, value_name = "BUNDLE")]
+    since: Vec<PathBuf>,
+    /// Leave out files in a list from `hfcache bundle have`
+    #[arg(long, value_name = "LIST")]
+    have: Option<PathBuf>,
+    /// Keep all files of the bundle smaller than this, such as 4GiB for FAT32
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    split: Option<u64>,
+    /// Accept repositories of which files are missing in the cache
+    #[arg(long)]
+    partial: bool,
+    /// Sign with this secret key, from `hfcache bundle keygen` or `minisign -G`
+    #[arg(long, value_name = "KEY")]
+    sign: Option<PathBuf>,
+    #[command(flatten)]
+    output: Output,
+    #[command(flatten)]
+    download: DownloadArgs,
+}
+
+#[derive(Serialize)]
+struct Created {
+    #[serde(flatten)]
+    summary: Summary,
+    /// What could not be downloaded, and why.
+    failed: Vec<String>,
+}
+
+impl CreateBundle {
+    pub fn run(self) -> Result<u8> {
+        let key = self.sign.as_deref().map(|path| read_text(path, KEY_MAX)).transpose()?;
+        let (signer, have) = (key.as_deref().map(BundleSigner::new).transpose()?, self.left_out()?);
+        let (mut chosen, failed) = self.choose()?;
+        if self.complete {
+            chosen.assume_complete();
+        }
+        chosen
+            .skipped()
+            .iter()
+            .for_each(|file| note(&format!("skipped {file}, which does not belong to it")));
+        let partial = self.partial || self.download.is_wanted();
+        let plan = BundlePlan::new(&chosen, &have, self.split.map(|size| size.saturating_sub(1)), partial)?;
+        let bar = self.output.bar(plan.bytes(), "packing")?;
+        let manifest = plan.write(&self.dir, signer.as_ref(), &|n| bar.inc(n));
+        bar.finish_and_clear();
+        let created = Created { summary: Summary::new(&manifest?, signer.is_some()), failed };
+        let Created { summary, failed } = &created;
+        self.output.show(&created, || {
+            let mut text = format!("Created {}: {}", self.dir.display(), summary.describe_size());
+            let unsure = summary.repositories.iter().filter(|repo| !repo.complete_list).count() as u64;
+            if unsure > 0 {
+                text += &format!(
+                    "\nOld clients have downloaded {}, so nobody knows whether files are missing there. Use --download, or --complete if none is.",
+                    count(unsure, "repository", "repositories")
+                );
+            }
+            if signer.is_none() {
+                text += "\nThe bundle is not signed, so it can only be imported with --unsigned.";
+            }
+            if !failed.is_empty() {
+                text += &format!("\n{} not in it.", count(failed.len() as u64, "request is", "requests are"));
+            }
+            text
+        })?;
+        Ok((!failed.is_empty()).into())
+    }
+
+    /// What to pack, and what could not be downloaded.
+    fn choose(&self) -> Result<(Chosen, Vec<String>)> {
+        if self.download.is_wanted() {
+            let cache = PlainCache::new(self.cache.clone().map_or_else(own_cache, Ok)?);
+            std::fs::create_dir_all(cache.path())
+                .with_context(|| format!("create {}", cache.path().display()))?;
+            let Downloaded { commits, failed } = self.download.run(&self.repos, &cache, &self.output)?;
+            if commits.is_empty() {
+                bail!("nothing was downloaded, so there is nothing to pack");
+            }
+            return Ok((Chosen::in_cache(&cache, &commits)?, failed));
+        }
+        if self.download.has_patterns() {
+            bail!("--include and --exclude choose what to download; add --download");
+        }
+        let Some(folder) = &self.folder else {
+            let cache = source(self.cache.as_deref(), &self.node)?;
+            for name in if self.all { cache.others()? } else { Vec::new() } {
+                note(&format!("skipped {name}, which is no repository"));
+            }
+            return Ok((Chosen::in_cache(&cache, &self.repos)?, Vec::new()));
+        };
+        let found = FoundRepo::in_folder(folder, self.name.clone().map(|at| at.id));
+        let mut chosen = Chosen::default();
+        chosen.add_all(found.with_context(|| format!("read {}", folder.display()))?);
+        Ok((chosen, Vec::new()))
+    }
+
+    /// The blobs that the other side has.
+    fn left_out(&self) -> Result<BTreeSet<String>> {
+        let mut have = BTreeSet::new();
+        for bundle in &self.since {
+            have.extend(Bundle::open(bundle)?.manifest()?.blob_names());
+        }
+        if let Some(path) = &self.have {
+            let text = read_text(path, HAVE_MAX)?;
+            have.extend(parse_blobs(&text).map_err(|e| e.context(path.display().to_string()))?);
+        }
+        Ok(have)
+    }
+}
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "The list has one hash per line. Carry it to the machine that creates the next bundle.\n\n\
+    EXAMPLE:\n  hfcache bundle have > /media/usb/have.txt"
+)]
+pub struct ListBlobs {
+    /// Cache to list [default: that of the running node, or else HF_HUB_CACHE]
+    #[arg(long, value_name = "DIR")]
+    cache: Option<PathBuf>,
+    #[command(flatten)]
+    node: NodeChoice,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+impl ListBlobs {
+    pub fn run(self) -> Result<u8> {
+        let blobs = blobs_of(&source(self.cache.as_deref(), &self.node)?)?;
+        let list = || Vec::from_iter(blobs.iter().map(String::as_str)).join("\n");
+        Output { json: self.json, quiet: false }.show(&blobs, list)?;
+        Ok(0)
+    }
+}

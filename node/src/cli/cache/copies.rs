@@ -1,0 +1,15 @@
+//! Asks which nodes have local copies, for `hfcache ls --copies`.
+
+use super::node_of;
+use crate::cli::client::Client;
+use crate::handlers::cache::copies::{GetCopies, LocalCopies};
+use anyhow::Context;
+use hfcache_hub::PlainCache;
+
+/// Asks the node that has mounted this cache.
+pub fn ask(cache: &PlainCache) -> anyhow::Result<LocalCopies> {
+    let node = node_of(cache.path()).with_context(|| {
+        format!("{} is not in the mount of a running node; leave out --copies", cache.path().display())
+    })?;
+    Client { data: Some(node.data), json: false }.ask(GetCopies::default())
+}

@@ -1,0 +1,143 @@
+//! `hfcache evict`.
+
+use super::rm::{Removal, remove};
+use super::{CacheOptions, ago, node_of, note, now, scan, select, short};
+use crate::cli::client::Client;
+use crate::cli::terminal::{print, print_json};
+use crate::handlers::cache::managed::GetManaged;
+use crate::units::{bytes, escape, parse_size, parse_span, utc};
+use anyhow::Result;
+use clap::Args;
+use hfcache_hub::{Decision, EvictionRules, EvictionVerdict, plan_eviction};
+use serde::Serialize;
+use std::time::Duration;
+
+/// File systems record a read once a day, so a file may have been in use a day after its access time.
+const UNUSED_FOR: Duration = Duration::from_secs(2 * 86_400);
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Removes whole revisions, the least recently used first. Keeps what is pinned, uploads, and repositories that somebody \
+    downloads from. With --free, stops as soon as enough space is free; the exit status is 1 if that was not possible.\n\n\
+    Access times are accurate to a day. On a file system without them (`noatime`), the time of the download counts.\n\n\
+    EXAMPLES:\n  \
+    hfcache evict --free 500GiB --dry-run\n  \
+    hfcache evict --unused-for 30d --yes"
+)]
+pub struct EvictCommand {
+    /// Space to free: 500GiB, 2TiB [default: as much as possible]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, required_unless_present_any = ["unused_for", "dry_run"])]
+    free: Option<u64>,
+    /// Keep what was used in this time: 12h, 30d [default: 2d]
+    #[arg(long, value_name = "DURATION", value_parser = parse_span)]
+    unused_for: Option<Duration>,
+    /// Also remove uploads, which may exist nowhere else
+    #[arg(long)]
+    uploads: bool,
+    /// Only show what would be removed, and why the rest is kept
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(long, short, conflicts_with = "dry_run")]
+    yes: bool,
+    #[command(flatten)]
+    options: CacheOptions,
+}
+
+/// What `evict --dry-run --json` prints for each revision.
+#[derive(Serialize)]
+struct Decided<'a> {
+    repo: String,
+    commit: &'a str,
+    refs: &'a [String],
+    size: u64,
+    accessed: Option<String>,
+    remove: bool,
+    reason: &'static str,
+}
+
+const fn reason(verdict: EvictionVerdict) -> &'static str {
+    match verdict {
+        EvictionVerdict::Remove => "not used recently",
+        EvictionVerdict::Pinned => "pinned",
+        EvictionVerdict::Upload => "uploaded; --uploads removes it",
+        EvictionVerdict::Irreplaceable => "cannot be downloaded again",
+        EvictionVerdict::Open => "in use",
+        EvictionVerdict::Downloading => "a download is running",
+        EvictionVerdict::RecentlyUsed => "used recently",
+        EvictionVerdict::FreesNothing => "other revisions need its content",
+        EvictionVerdict::NotNeeded => "enough space is free without it",
+    }
+}
+
+impl EvictCommand {
+    pub fn run(self) -> Result<u8> {
+        let cache = self.options.open()?;
+        let repos = scan(&select(&cache, &[])?);
+        let unused_for = self.unused_for.unwrap_or(UNUSED_FOR);
+        let decisions = plan_eviction(
+            &repos,
+            &EvictionRules { now: now(), free: self.free, unused_for, uploads: self.uploads },
+            |_, _| None,
+        );
+        let mut removals = Vec::new();
+        for repo in repos {
+            let of_repo =
+                decisions.iter().filter(|d| d.repo == repo.id && d.verdict == EvictionVerdict::Remove);
+            let commits = of_repo.map(|decision| decision.commit.clone()).collect();
+            removals.push(Removal { repo, commits });
+        }
+        removals.retain(|removal| !removal.commits.is_empty());
+        let freed: u64 = removals.iter().map(Removal::bytes).sum();
+        let too_little = self.free.filter(|wanted| freed < *wanted);
+        if let Some(wanted) = too_little {
+            note(&format!("only {} of {} can be freed; --dry-run shows why", bytes(freed), bytes(wanted)));
+        }
+        let status = node_of(cache.path())
+            .map(|node| Client { data: Some(node.data), json: false }.ask(GetManaged {}));
+        if !removals.is_empty() && status.is_some_and(|status| status.is_ok_and(|status| !status.gateway)) {
+            note("this cluster has no gateway, so it cannot download again what you remove");
+        }
+        let status = if self.dry_run && !self.options.quiet {
+            self.explain(&decisions, freed)?
+        } else if removals.is_empty() && !self.options.json {
+            note("there is nothing to remove");
+            0
+        } else {
+            remove(&cache, &removals, self.dry_run, self.yes || removals.is_empty(), true, &self.options)?
+        };
+        Ok(status.max(u8::from(too_little.is_some())))
+    }
+
+    fn explain(&self, decisions: &[Decision], freed: u64) -> Result<u8> {
+        if self.options.json {
+            return print_json(&decisions.iter().map(decided).collect::<Vec<_>>()).map(|()| 0);
+        }
+        let now = now();
+        for decision in decisions {
+            let verb = if decision.verdict == EvictionVerdict::Remove { "remove" } else { "keep" };
+            let refs = if decision.refs.is_empty() {
+                String::new()
+            } else {
+                format!(" ({})", decision.refs.join(", "))
+            };
+            let used = decision.accessed.map_or_else(|| "never".into(), |at| ago(now, at));
+            let name = escape(&format!("{}{refs}", short(&decision.repo, &decision.commit)));
+            let size = bytes(decision.size);
+            print(format!("{verb:<6}  {size:>10}  {used:<14}  {name}: {}", reason(decision.verdict)))?;
+        }
+        print(format!("Would free {}.", bytes(freed))).map(|()| 0)
+    }
+}
+
+fn decided(decision: &Decision) -> Decided<'_> {
+    Decided {
+        repo: decision.repo.to_string(),
+        commit: &decision.commit,
+        refs: &decision.refs,
+        size: decision.size,
+        accessed: decision.accessed.map(utc),
+        remove: decision.verdict == EvictionVerdict::Remove,
+        reason: reason(decision.verdict),
+    }
+}

@@ -1,0 +1,38 @@
+//! Asks the node to change a managed cache, to which commands may not write.
+
+use crate::cli::client::{Client, RequestError};
+use crate::handlers::cache::changes::{Action, CacheChanged, ChangeRepo};
+use hfcache_hub::{Inbox, RepoId, Stay};
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+
+/// The node that has mounted a managed cache.
+#[derive(Clone)]
+pub struct ManagedCache {
+    pub client: Client,
+    pub path: PathBuf,
+}
+
+impl ManagedCache {
+    pub fn ask(&self, repo: &RepoId, action: Action) -> anyhow::Result<CacheChanged> {
+        self.client.ask(ChangeRepo { repo: repo.clone(), action, user: None })
+    }
+
+    fn ask_io(&self, repo: &RepoId, action: Action) -> io::Result<CacheChanged> {
+        self.ask(repo, action).map_err(|e| match e.downcast_ref() {
+            Some(RequestError::Unreachable(why)) => io::Error::new(io::ErrorKind::NotConnected, why.clone()),
+            _ => io::Error::other(format!("{e:#}")),
+        })
+    }
+}
+
+impl Inbox for ManagedCache {
+    fn open(&self, repo: &RepoId) -> io::Result<PathBuf> {
+        Ok(self.path.join(self.ask_io(repo, Action::OpenInbox)?.inbox))
+    }
+
+    fn deliver(&self, repo: &RepoId) -> io::Result<BTreeMap<String, Stay>> {
+        Ok(self.ask_io(repo, Action::Adopt)?.stayed)
+    }
+}

@@ -1,0 +1,170 @@
+//! `hfcache rm`, and the removal of revisions for `hfcache evict`.
+
+use super::{CacheOptions, managed, note, require_commit, select};
+use crate::cli::terminal::{confirm, print, print_json};
+use crate::handlers::cache::changes::Action;
+use crate::units::{bytes, count, quote};
+use anyhow::{Context, Result};
+use clap::Args;
+use hfcache_hub::{CachedRepo, PlainCache, RepoAt};
+use indicatif::ProgressBar;
+use serde::Serialize;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Removes revisions with their branches, and the content that no other revision needs. Without @REVISION, \
+    removes all revisions. Programs that have a file open can still read it. Removes pinned revisions, too.\n\n\
+    In a managed cache, you can remove your own repositories and those of your groups, unless somebody else has pinned them. \
+    What cannot be downloaded again goes to the trash.\n\n\
+    EXAMPLES:\n  \
+    hfcache rm org/name --dry-run\n  \
+    hfcache rm org/name@refs/pr/1 datasets/org/name --yes"
+)]
+pub struct RmCommand {
+    /// Repositories or revisions: org/name, datasets/org/name, org/name@REVISION
+    #[arg(value_name = "REPO", required = true)]
+    repos: Vec<RepoAt>,
+    /// Only show what would be removed
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(long, short, conflicts_with = "dry_run")]
+    yes: bool,
+    #[command(flatten)]
+    options: CacheOptions,
+}
+
+/// Revisions to remove from a repository.
+pub struct Removal {
+    pub repo: CachedRepo,
+    pub commits: BTreeSet<String>,
+}
+
+#[derive(Serialize)]
+struct RemovedRepo {
+    repo: String,
+    commits: BTreeSet<String>,
+    /// Whether nothing of the repository is left.
+    all: bool,
+    bytes: u64,
+    removed: bool,
+}
+
+impl Removal {
+    fn all(&self) -> bool {
+        self.repo.revisions.iter().all(|revision| self.commits.contains(&revision.commit))
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.repo.frees(&self.commits)
+    }
+
+    fn describe(&self) -> String {
+        let id = &self.repo.id;
+        let what = match self.all() {
+            true => id.to_string(),
+            false => {
+                let names: Vec<String> = self.commits.iter().map(|commit| super::short(id, commit)).collect();
+                names.join("  ")
+            }
+        };
+        let pinned = self.commits.iter().any(|commit| self.repo.pins.keep(commit));
+        format!("{:>10}  {what}{}", bytes(self.bytes()), if pinned { "  (pinned)" } else { "" })
+    }
+}
+
+/// Shows what is to be removed, asks, and removes it. Returns the exit status. `evict` spares the trash of a managed cache.
+pub fn remove(
+    cache: &PlainCache,
+    removals: &[Removal],
+    dry_run: bool,
+    yes: bool,
+    evict: bool,
+    options: &CacheOptions,
+) -> Result<u8> {
+    let node = managed(cache)?;
+    for (node, removal) in node.iter().flat_map(|node| removals.iter().map(move |removal| (node, removal))) {
+        node.ask(&removal.repo.id, Action::Check)?;
+    }
+    let size = bytes(removals.iter().map(Removal::bytes).sum());
+    let revisions: usize = removals.iter().map(|removal| removal.commits.len()).sum();
+    let what = count(revisions as u64, "revision", "revisions");
+    let talk = !options.json && !options.quiet;
+    if talk {
+        removals.iter().try_for_each(|removal| print(removal.describe()))?;
+    }
+    if !dry_run && !yes && !confirm(&format!("Remove {what} and free {size}?"))? {
+        note("nothing was removed");
+        return Ok(1);
+    }
+    let bar = ProgressBar::new_spinner();
+    bar.enable_steady_tick(Duration::from_millis(100));
+    let (mut done, mut in_trash) = (Vec::new(), Vec::new());
+    for removal in removals {
+        bar.set_message(format!("removing {}", removal.repo.id));
+        let Removal { repo: CachedRepo { id, .. }, commits } = removal;
+        let removed = match &node {
+            _ if dry_run => Ok(false),
+            Some(node) => {
+                node.ask(id, Action::Remove { commits: commits.clone(), evict }).map(|done| done.is_in_trash)
+            }
+            None => cache.repo(id.clone()).remove(commits).map(|()| false).map_err(Into::into),
+        };
+        if matches!(removed, Ok(true)) {
+            in_trash.push(cache.repo(id.clone()));
+        }
+        if let Err(e) = &removed {
+            note(&format!("cannot remove {}: {e}", removal.repo.id));
+        }
+        done.push(RemovedRepo {
+            repo: removal.repo.id.to_string(),
+            commits: removal.commits.clone(),
+            all: removal.all(),
+            bytes: removal.bytes(),
+            removed: removed.is_ok() && !dry_run,
+        });
+    }
+    bar.finish_and_clear();
+    let failed = !dry_run && done.iter().any(|repo| !repo.removed);
+    if options.json {
+        print_json(&done)?;
+    } else if options.quiet {
+        for repo in done.iter().filter(|repo| repo.removed || dry_run) {
+            repo.commits.iter().try_for_each(|commit| print(format!("{}@{commit}", repo.repo)))?;
+        }
+    } else if dry_run {
+        print(format!("Would remove {what} and free {size}."))?;
+    } else if !failed {
+        let freed = if in_trash.is_empty() { format!(" and freed {size}") } else { String::new() };
+        print(format!("Removed {what}{freed}."))?;
+        for repo in in_trash {
+            print(format!(
+                "{} is in the trash. To undo this: hfcache trash restore {}",
+                repo.id,
+                quote(repo.dir())
+            ))?;
+        }
+    }
+    Ok(u8::from(failed))
+}
+
+impl RmCommand {
+    pub fn run(self) -> Result<u8> {
+        let cache = self.options.open()?;
+        let mut removals = Vec::new();
+        for plain in select(&cache, &self.repos)? {
+            let repo = plain.scan().with_context(|| format!("read {}", plain.id))?;
+            let mut commits = BTreeSet::new();
+            for at in self.repos.iter().filter(|at| at.id == repo.id) {
+                match &at.revision {
+                    Some(revision) => drop(commits.insert(require_commit(&plain, at, revision)?)),
+                    None => commits.extend(repo.revisions.iter().map(|revision| revision.commit.clone())),
+                }
+            }
+            removals.push(Removal { repo, commits });
+        }
+        remove(&cache, &removals, self.dry_run, self.yes, false, &self.options)
+    }
+}

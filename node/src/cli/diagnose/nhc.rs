@@ -1,0 +1,72 @@
+//! `hfcache status --nhc`: whether jobs on this machine can use the mount, for health checks of batch systems. Asks no other
+//! node, so it responds at once even without a quorum.
+
+use crate::cli::client::{Client, ask, parse};
+use crate::handlers::diagnose::status::GetFacts;
+use crate::running::node_facts::NodeFacts;
+use crate::units::rough;
+use hfcache_base::Result;
+use hfcache_base::limits::SESSION_LEASE;
+use rustix::fs::statfs;
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::time::Duration;
+
+/// Timeout for the node, and for its mount.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// `f_type` of file systems in user space.
+const FUSE: u64 = 0x6573_5546;
+
+/// Returns the line to print, and whether all is well.
+pub fn check(client: &Client) -> (String, bool) {
+    match mount(client) {
+        Ok(mount) => (format!("OK: hfcache is mounted at {mount}"), true),
+        Err(why) => (format!("ERROR: hfcache: {}", why.replace('\n', " ")), false),
+    }
+}
+
+fn mount(client: &Client) -> Result<String, String> {
+    let data = client.data_dir().map_err(|e| format!("{e:#}"))?;
+    let reply = ask(&data, GetFacts {}, PATIENCE, |_| ()).map_err(|e| e.to_string())?;
+    let facts: NodeFacts = parse(reply).map_err(|e| format!("{e:#}"))?;
+    judge(&facts)?;
+    // A mount that hangs must not block this command.
+    let (send, result) = channel();
+    let (path, shown) = (facts.mount.clone(), facts.mount.display().to_string());
+    std::thread::spawn(move || send.send(statfs(&path).map(|found| found.f_type as u64)));
+    match result.recv_timeout(PATIENCE) {
+        Ok(Ok(FUSE)) => Ok(shown),
+        Ok(Ok(_)) => Err(format!("nothing is mounted at {shown}; restart the node")),
+        Ok(Err(e)) => Err(format!("access {shown}: {e}")),
+        Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => {
+            Err(format!("{shown} does not respond"))
+        }
+    }
+}
+
+fn judge(facts: &NodeFacts) -> Result<(), String> {
+    // Files can still be used for that long.
+    let lost = facts.seconds_without_lease.filter(|seconds| *seconds >= SESSION_LEASE.as_secs());
+    if let Some(seconds) = lost {
+        return Err(format!("no quorum for {}; `hfcache status` shows what to do", rough(seconds)));
+    }
+    match facts.mounted && facts.session.is_some() {
+        true => Ok(()),
+        false => Err("the node is starting".into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hfcache_base::SessionId;
+
+    #[test]
+    fn an_election_is_no_reason_to_drain_a_machine() {
+        let mut facts = NodeFacts { mounted: true, session: Some(SessionId(1)), ..NodeFacts::default() };
+        for (seconds, usable) in [(None, true), (Some(3), true), (Some(10), false)] {
+            facts.seconds_without_lease = seconds;
+            assert_eq!(judge(&facts).is_ok(), usable, "{seconds:?}");
+        }
+        assert!(judge(&NodeFacts::default()).unwrap_err().contains("is starting"));
+    }
+}

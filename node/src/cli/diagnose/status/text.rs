@@ -1,0 +1,96 @@
+//! The text of `hfcache status`.
+
+use crate::cli::table::table;
+use crate::health::report::Status;
+use crate::units::{bytes, count};
+use std::fmt;
+
+impl fmt::Display for Status {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{}", if self.healthy { "HEALTHY" } else { "DEGRADED" })?;
+        for problem in &self.problems {
+            writeln!(f, "  ! {problem}")?;
+        }
+        let mut rows = Vec::new();
+        for n in &self.nodes {
+            let storage = if n.storage {
+                format!("{} of {}", bytes(n.used), bytes(n.capacity))
+            } else {
+                "mount only".into()
+            };
+            let name: String = n.name.chars().take(24).collect();
+            rows.push([
+                n.id.to_string(),
+                name,
+                n.addr.to_string(),
+                n.state.word().into(),
+                n.limits().map_or_else(|| n.role.word().into(), |limits| format!("may {limits}")),
+                storage,
+            ]);
+        }
+        writeln!(f, "{}", table(["ID", "NAME", "ADDRESS", "STATE", "ROLE", "STORAGE"], rows))?;
+        let r = &self.redundancy;
+        let protection = match r {
+            r if r.full => "full".to_owned(),
+            r if r.missing_shards > 0 => format!("{} missing", count(r.missing_shards, "shard", "shards")),
+            r if r.older_scheme > 0 => {
+                format!("{} being encoded again", count(r.older_scheme, "chunk is", "chunks are"))
+            }
+            r if r.fragile > 0 => {
+                format!("{} may not survive the loss of a node", count(r.fragile, "chunk", "chunks"))
+            }
+            r if r.down_nodes > 0 => {
+                format!("reduced: about {} are on unreachable nodes", bytes(r.at_risk_bytes))
+            }
+            r if r.too_few_nodes > 0 => {
+                format!("reduced: too few nodes are left for {}", count(r.too_few_nodes, "chunk", "chunks"))
+            }
+            r if r.below_parity > 0 => format!("being added to {}", count(r.below_parity, "chunk", "chunks")),
+            _ => "being checked".to_owned(),
+        };
+        writeln!(
+            f,
+            "redundancy  {protection}\nnew data    {} ({})",
+            r.scheme,
+            match r.tolerates {
+                _ if self.writes_fail => "but writes fail, see above".to_owned(),
+                0 => "no redundancy".to_owned(),
+                1 => "survives the loss of any storage node".to_owned(),
+                n => format!("survives the loss of any {n} storage nodes"),
+            }
+        )?;
+        if r.damaged > 0 {
+            let shards = count(r.damaged, "damaged shard", "damaged shards");
+            writeln!(
+                f,
+                "damage      {shards} found since the nodes started; damaged data is rebuilt automatically"
+            )?;
+        }
+        let t = &self.totals;
+        writeln!(
+            f,
+            "stored      {} in {} files and directories; {} of {} free",
+            bytes(t.bytes),
+            t.inodes,
+            bytes(t.free),
+            bytes(t.capacity)
+        )?;
+        if t.trash > 0 {
+            let entries = count(t.trash, "entry", "entries");
+            writeln!(f, "trash       {entries}, included above; see `hfcache trash ls`")?;
+        }
+        for note in &self.notes {
+            writeln!(f, "note        {note}")?;
+        }
+        let own = self.nodes.iter().find(|node| node.id == self.node).and_then(|node| node.facts.as_ref());
+        if let Some(hub) = own.map(|facts| &facts.hub).filter(|hub| !hub.is_empty()) {
+            writeln!(f, "endpoint    {hub}")?;
+        }
+        write!(
+            f,
+            "mount       {} ({})",
+            self.mount.path.display(),
+            if self.mount.ready { "ready" } else { "not ready" }
+        )
+    }
+}

@@ -1,0 +1,76 @@
+//! `hfcache why`: explains why a file or directory is slow or unavailable right now.
+
+use crate::cli::client::{Client, parse};
+use crate::cli::table::table;
+use crate::cli::terminal::{print, print_json};
+use crate::describe::describe_origin;
+use crate::handlers::diagnose::why::explain::State;
+use crate::handlers::diagnose::why::{LockReport, Report, Why};
+use crate::units::{bytes, count, escape};
+use clap::Args;
+use std::fmt::Write;
+use std::path::PathBuf;
+
+impl Report {
+    pub fn describe(&self) -> String {
+        let mut text = format!(
+            "{}\n{}: {}, {} in {}",
+            self.why,
+            escape(&self.path),
+            count(self.files, "file", "files"),
+            bytes(self.bytes),
+            count(self.chunks, "chunk", "chunks")
+        );
+        let rows = self.nodes.iter().map(|node| {
+            let hot = if node.hot_bytes == 0 { "-".into() } else { bytes(node.hot_bytes) };
+            let checked = node.scrubbed.clone().unwrap_or_else(|| "-".into());
+            [node.name.clone(), node.shards.to_string(), node.missing.to_string(), hot, checked, node.users()]
+        });
+        let _ = write!(
+            text,
+            "\n{}",
+            table(["NODE", ">SHARDS", ">MISSING", ">LOCAL COPY", "LAST CHECKED", "OPEN"], rows)
+        );
+        for (commit, origin) in &self.origins {
+            let _ = write!(
+                text,
+                "\ncommit {} was {}",
+                commit.get(..8).unwrap_or(commit),
+                describe_origin(origin)
+            );
+        }
+        for lock in &self.locks {
+            let (LockReport { kind, exclusive, pid, .. }, node) = (lock, lock.holder());
+            let how = if *exclusive { "exclusively" } else { "for reading" };
+            let _ = write!(text, "\nlocked {how} ({kind}) by process {pid} on {node}");
+        }
+        text
+    }
+}
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Shows which nodes have the data of PATH, what is missing, and for a file also who has it open or locked. The exit \
+    status is 1 if it cannot be read. In large directories, only the first 10,000 files are considered.\n\n\
+    EXAMPLES:\n  \
+    hfcache why /hf/hub/models--gpt2\n  \
+    hfcache why /hf/datasets/train.arrow --json"
+)]
+pub struct WhyCommand {
+    /// File or directory in the mount
+    #[arg(value_name = "PATH")]
+    path: PathBuf,
+    #[command(flatten)]
+    client: Client,
+}
+
+impl WhyCommand {
+    pub fn run(self) -> anyhow::Result<u8> {
+        // Without looking at the mount, which may not respond.
+        let path = std::path::absolute(&self.path)?;
+        let reply = self.client.ask_json(Why { path, user: None }, |_| ())?;
+        let report: Report = parse(reply.clone())?;
+        if self.client.json { print_json(&reply) } else { print(report.describe()) }?;
+        Ok(u8::from(report.state == State::Unavailable))
+    }
+}

@@ -1,0 +1,74 @@
+//! The environment for a managed cache: clients read the mount, and ask the node for what is missing.
+
+use super::{Variable, private, set};
+use crate::data::DataDir;
+use crate::data::registry::RegisteredNode;
+use crate::handlers::space::share::DERIVED;
+use crate::units::escape;
+use anyhow::Result;
+use hfcache_hub::{HUB, mounted_url};
+use rustix::fs::{StatVfsMountFlags, statvfs};
+use std::path::Path;
+
+/// Older or more specific variables, which would lead clients to another cache.
+const OTHER_CACHES: [&str; 7] = [
+    "HUGGINGFACE_HUB_CACHE",
+    "HUGGINGFACE_ASSETS_CACHE",
+    "TRANSFORMERS_CACHE",
+    "PYTORCH_TRANSFORMERS_CACHE",
+    "PYTORCH_PRETRAINED_BERT_CACHE",
+    "SENTENCE_TRANSFORMERS_HOME",
+    "DIFFUSERS_CACHE",
+];
+/// Seconds for which clients wait for a file: a week.
+const PATIENCE: &str = "604800";
+
+/// `node` is `None` if this user cannot see it. `group` shares prepared datasets and assets.
+pub(super) fn variables(
+    mount: &Path,
+    node: Option<&RegisteredNode>,
+    group: Option<&str>,
+) -> Result<Vec<Variable>> {
+    let text = |path: &Path| path.to_string_lossy().into_owned();
+    let mut all = vec![set("HF_HUB_CACHE", text(&mount.join(HUB)))];
+    let is_read_only = statvfs(mount).is_ok_and(|about| about.f_flag.contains(StatVfsMountFlags::RDONLY));
+    for (variable, name) in ["HF_DATASETS_CACHE", "HF_ASSETS_CACHE"].into_iter().zip(DERIVED) {
+        all.push((
+            variable,
+            if is_read_only { None } else { Some(text(&private::directory(mount, name, group)?)) },
+        ));
+    }
+    match node.and_then(endpoint) {
+        Some(url) => all.extend(endpoint_variables(url)),
+        None => {
+            eprintln!(
+                "hfcache: no Hub endpoint was found for {}, so only what is in the cache loads",
+                escape(&text(mount))
+            );
+            all.push(set("HF_HUB_OFFLINE", "1"));
+        }
+    }
+    all.extend(
+        ["HF_HUB_DISABLE_XET", "HF_HUB_DISABLE_TELEMETRY", "HF_HUB_DISABLE_UPDATE_CHECK"]
+            .map(|name| set(name, "1")),
+    );
+    all.extend(OTHER_CACHES.map(|name| (name, None)));
+    Ok(all)
+}
+
+pub(super) fn endpoint_variables(url: String) -> Vec<Variable> {
+    let mut all = super::without_proxy(&url, |name| std::env::var(name).ok());
+    all.extend([set("HF_ENDPOINT", url), set("HF_HUB_ETAG_TIMEOUT", PATIENCE)]);
+    all
+}
+
+/// `None` if it is off.
+pub(super) fn endpoint(node: &RegisteredNode) -> Option<String> {
+    let secret = rustix::process::geteuid()
+        .is_root()
+        .then(|| std::fs::read_to_string(DataDir::new(&node.data).root_secret()));
+    match (secret, &node.hub) {
+        (Some(Ok(secret)), Some(url)) => Some(mounted_url(url, Some(&secret))),
+        _ => node.mounted.clone(),
+    }
+}

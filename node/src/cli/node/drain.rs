@@ -1,0 +1,68 @@
+//! `hfcache node drain` and `undrain`.
+
+use crate::cli::client::{Client, parse};
+use crate::cli::terminal::{print, print_json};
+use crate::handlers::members::drain::{Drain, Undrain};
+use crate::handlers::members::leave::LeavePlan;
+use clap::Args;
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "The other storage nodes take over the data of NODE, which then gets no new data and has no vote. Its mount keeps working. \
+    `hfcache status --wait 1d` returns when this is done.\n\n\
+    Use this before replacing disks. If the machine only restarts, use `hfcache node maintenance`, which moves nothing. To remove a \
+    node, use `hfcache node leave`.\n\n\
+    Draining is refused if too few nodes would be left for the same redundancy.\n\n\
+    EXAMPLES:\n  hfcache node drain node3 --dry-run\n  hfcache node drain node3"
+)]
+pub struct DrainCommand {
+    /// Node ID (n3) or name, as shown by `hfcache status`
+    #[arg(value_name = "NODE")]
+    node: String,
+    /// Only show what would happen
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    client: Client,
+}
+
+impl DrainCommand {
+    pub fn run(self) -> anyhow::Result<u8> {
+        let Self { node, dry_run, client } = self;
+        let reply = client.ask_json(Drain { node: node.clone(), dry_run }, |_| ())?;
+        if client.json {
+            return print_json(&reply).map(|()| 0);
+        }
+        print(match dry_run {
+            true => parse::<LeavePlan>(reply)?.describe("Draining"),
+            false => format!("{node} is being drained. `hfcache status` shows the progress."),
+        })?;
+        Ok(0)
+    }
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "EXAMPLE:\n  hfcache node undrain node3")]
+pub struct UndrainCommand {
+    /// Node ID (n3) or name, as shown by `hfcache status`
+    #[arg(value_name = "NODE")]
+    node: String,
+    /// Only show what would happen
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    client: Client,
+}
+
+impl UndrainCommand {
+    pub fn run(self) -> anyhow::Result<u8> {
+        let Self { node, dry_run, client } = self;
+        client.show(Undrain { node: node.clone(), dry_run }, |done| match (done.changed, dry_run) {
+            (false, _) => format!("{node} is not drained, so nothing changes."),
+            (true, true) => format!("{node} would get its share of the data from the other nodes."),
+            (true, false) => {
+                format!("{node} gets its share of the data. `hfcache status` shows the progress.")
+            }
+        })
+    }
+}

@@ -1,0 +1,250 @@
+//! `hfcache node init`: creates a cluster with one node. The first start of that node completes it.
+
+use super::token;
+use crate::cli::space::trash;
+use crate::cli::terminal::{print, print_json};
+use crate::data::config::hub::{self, HubConfig};
+use crate::data::config::{self, Config};
+use crate::data::{DataDir, Lock, private};
+use crate::handlers::cache::convert;
+use crate::log::LogOptions;
+use crate::mount::point;
+use crate::units::{later, quote};
+use crate::world::RealClock;
+use crate::{address, process};
+use anyhow::{Context, Result, bail};
+use clap::Args;
+use hfcache_base::NodeId;
+use hfcache_base::seam::Clock;
+use hfcache_fuse::kernel::fusermount::user_allow_other;
+use hfcache_net::{Identity, JoinToken, Seed};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Lifetime of the token that is printed.
+const TOKEN_TTL: Duration = Duration::from_secs(24 * 3_600);
+
+#[derive(Debug, Args)]
+#[command(after_help = "Prints the join command for other nodes, then runs in the foreground.\n\n\
+    EXAMPLES:\n  \
+    hfcache node init --managed --data /var/lib/hfcache --mount /hf --upstream https://huggingface.co\n  \
+    hfcache node init --data /var/lib/hfcache --mount /hf\n  \
+    hfcache node init --data /var/lib/hfcache --mount /hf --listen 10.0.0.1:7946 --no-run\n  \
+    hfcache node init --data /var/lib/hfcache --mount /hf --trash 1d")]
+pub struct Init {
+    #[command(flatten)]
+    node: NewNodeArgs,
+    /// Let the cluster own the cache: it downloads for users, and nobody can change a model by accident
+    #[arg(long, conflicts_with_all = ["read_only", "subdir"])]
+    managed: bool,
+    /// How long to keep deleted files: 12h, 7d; or off [default: off; with --managed, 7d]
+    #[arg(long, value_name = "DURATION", value_parser = trash::parse_retention)]
+    trash: Option<u64>,
+    /// How many nodes can join with the printed token
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = token::uses())]
+    uses: u32,
+}
+
+/// Options of new nodes.
+#[derive(Clone, Debug, Args)]
+pub struct NewNodeArgs {
+    /// Data directory; created if missing
+    #[arg(long, value_name = "DIR")]
+    data: PathBuf,
+    /// Mount point; created if missing, must be empty
+    #[arg(long, value_name = "DIR")]
+    mount: PathBuf,
+    /// Address where other nodes reach this one; gossip uses the next port [default: detected IP, port 7946]
+    #[arg(long, value_name = "IP:PORT")]
+    listen: Option<SocketAddr>,
+    /// Address of the Hub endpoint, or "off"
+    #[arg(long, value_name = "IP:PORT", default_value = hub::DEFAULT_LISTEN)]
+    http: String,
+    /// Display name [default: host name]
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
+    /// Failure domain, such as a rack or room
+    #[arg(long, value_name = "NAME", default_value = "")]
+    domain: String,
+    /// Directory for stored data, one per disk; can be repeated [default: DATA/shards]
+    #[arg(long, value_name = "DIR")]
+    disk: Vec<PathBuf>,
+    /// Mount read-only
+    #[arg(long)]
+    read_only: bool,
+    /// Mount only this directory of the tree; it must exist
+    #[arg(long, value_name = "PATH")]
+    subdir: Option<PathBuf>,
+    /// Download missing files from this Hub for the whole cluster (see hub.upstream in `hfcache config show`)
+    #[arg(long, value_name = "URL")]
+    upstream: Option<String>,
+    /// Users to map to anonymous (mount.anon_uid)
+    #[arg(long, value_name = "USERS", value_enum, default_value_t)]
+    squash: config::SquashMode,
+    /// Create without starting
+    #[arg(long)]
+    no_run: bool,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+    #[command(flatten)]
+    log: LogOptions,
+}
+
+impl NewNodeArgs {
+    /// Builds the configuration; `listen` supplies the address if none was given.
+    pub fn config(&self, storage: bool, listen: impl FnOnce() -> Result<SocketAddr>) -> Result<Config> {
+        let disks = self.disk.iter().map(|d| config::absolute(d)).collect::<Result<_>>()?;
+        let others = rustix::process::geteuid().is_root() || user_allow_other();
+        let mut mount = config::MountConfig::plain(config::absolute(&self.mount)?, others);
+        mount.read_only = self.read_only;
+        mount.subdir = self.subdir.clone().unwrap_or_default();
+        mount.squash = self.squash;
+        let config = Config {
+            name: self.name.clone().unwrap_or_else(config::host_name),
+            domain: self.domain.clone(),
+            listen: self.listen.map_or_else(listen, Ok)?,
+            http: None,
+            storage,
+            disks,
+            down_out: config::default_down_out(),
+            scrub: config::default_scrub(),
+            backup: config::default_backup(),
+            mount,
+            hub: HubConfig {
+                listen: self.http.clone(),
+                upstream: self.upstream.clone().unwrap_or_default(),
+                ..HubConfig::default()
+            },
+            log: config::LogConfig::default(),
+        };
+        // Runs the checks of `node run` before anything is created.
+        Config::parse(&toml::to_string(&config)?)
+    }
+
+    pub fn data_dir(&self) -> Result<DataDir> {
+        Ok(DataDir::new(config::absolute(&self.data)?))
+    }
+
+    /// Creates and locks the directories of a new node, so that problems show up before anything else is created.
+    pub fn create_directories(data: &DataDir, config: &Config) -> Result<Lock> {
+        address::check_ports(config.listen)?;
+        data.create()?;
+        let lock = data.lock()?;
+        data.refuse_node()?;
+        point::create(&config.mount.point)?;
+        if config.mount.point.starts_with(data.path()) || data.path().starts_with(&config.mount.point) {
+            bail!(
+                "the mount point {} and the data directory {} must not contain each other",
+                config.mount.point.display(),
+                data.path().display()
+            );
+        }
+        for dir in config.shard_dirs(data) {
+            private::make(&dir).context("create shard directory")?;
+        }
+        private::start();
+        Ok(lock)
+    }
+
+    /// Marks the node as complete. Until then, the command can be repeated.
+    pub fn finish(data: &DataDir, config: &Config) -> Result<()> {
+        config.save(data)?;
+        data.finish()?;
+        point::protect(&config.mount.point);
+        Ok(())
+    }
+
+    /// Replaces this process with `hfcache node run`, unless the node should only be created.
+    pub fn run(&self, data: &DataDir) -> Result<u8> {
+        if self.no_run {
+            return Ok(0);
+        }
+        let mut arguments = vec!["node".into(), "run".into(), "--data".into(), data.path().into()];
+        arguments.extend(self.log.arguments());
+        Err(process::replace(arguments))
+    }
+
+    /// The command that starts the node, unless this process does.
+    pub fn start_command(&self, data: &DataDir) -> Option<String> {
+        let dir = quote(data.path());
+        self.no_run.then(|| format!("Start it:\n\n  hfcache node run --data {dir}"))
+    }
+}
+
+impl Init {
+    pub fn run(self) -> Result<u8> {
+        let (data, config) = (self.node.data_dir()?, self.node.config(true, address::for_first)?);
+        let trash = self.trash.unwrap_or(if self.managed { convert::TRASH } else { 0 });
+        let (cluster, node, token) = create(&data, &config, trash, self.uses, self.managed)?;
+        // `echo` is a shell builtin, so the token does not show up in the process list.
+        let (dir, mount) = (quote(&self.node.data), quote(&self.node.mount));
+        let join = format!("echo {token} | hfcache node join - --data {dir} --mount {mount}");
+        if self.node.json {
+            print_json(
+                &serde_json::json!({ "cluster": cluster, "node": node, "token": token, "join": join }),
+            )?;
+            return self.node.run(&data);
+        }
+        let nodes = if self.uses == 1 { "one more node".into() } else { format!("{} more nodes", self.uses) };
+        print(format!(
+            "Created cluster {cluster} with this node ({}, {}).\n\
+             To add {nodes}, run this there within 24 hours (the token is secret):\n\n  {join}\n",
+            config.name, config.listen
+        ))?;
+        if self.uses == 1 {
+            print(format!(
+                "For a token that admits several nodes, run this here once the node is up:\n\n  \
+                 hfcache token create --uses 3 --data {dir}\n"
+            ))?;
+        }
+        if config.listen.ip().is_loopback() {
+            print(
+                "Other machines cannot reach 127.0.0.1. For a cluster of several machines, use --listen IP:PORT.\n",
+            )?;
+        }
+        if let Some(start) = self.node.start_command(&data) {
+            print(start)?;
+        }
+        self.node.run(&data)
+    }
+}
+
+/// Creates a cluster with one node, a trash retention of `trash` seconds and a join token for `uses` nodes.
+fn create(
+    data: &DataDir,
+    config: &Config,
+    trash: u64,
+    uses: u32,
+    is_managed: bool,
+) -> Result<(String, NodeId, String)> {
+    data.refuse_node()?;
+    if Identity::exists(&data.identity()) && !data.first_token().exists() {
+        bail!(
+            "{} has the keys of a node that did not finish joining.\n\
+             Repeat `hfcache node join`, or delete the directory to create a new cluster.",
+            data.path().display()
+        );
+    }
+    let _lock = NewNodeArgs::create_directories(data, config)?;
+    let identity = Identity::new_cluster()?;
+    let expires = later(RealClock.wall(), TOKEN_TTL);
+    let seed = Seed { addr: config.listen, key: identity.key().hash() };
+    let token = JoinToken::new(identity.cluster(), vec![seed], expires)?;
+    // The cluster is not running yet. These files are for its first start.
+    data.write_atomic(&data.first_token(), &serde_json::to_vec(&token.record(uses))?, 0o600)?;
+    if trash > 0 {
+        data.write_atomic(&data.first_trash(), format!("{trash}\n").as_bytes(), 0o644)?;
+    }
+    match is_managed {
+        true => data.write_atomic(&data.first_managed(), b"sealed at the first start\n", 0o644)?,
+        // From an earlier attempt.
+        false if data.first_managed().exists() => data.remove(&data.first_managed())?,
+        false => {}
+    }
+    data.write_atomic(&data.first_directories(), b"made at the first start\n", 0o644)?;
+    identity.save(&data.identity())?;
+    NewNodeArgs::finish(data, config)?;
+    Ok((identity.cluster().to_string(), identity.node(), token.to_string()))
+}

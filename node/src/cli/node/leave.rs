@@ -1,0 +1,101 @@
+//! `hfcache node leave`.
+
+use crate::cli::client::{Client, parse};
+use crate::cli::terminal::{print, print_json};
+use crate::handlers::members::leave::{Cancel, Leave, LeavePlan};
+use crate::running::node_facts::LeaveProgress;
+use crate::units::{bytes, count, list, quote};
+use clap::Args;
+use indicatif::{ProgressBar, ProgressStyle};
+use std::time::Duration;
+
+impl LeavePlan {
+    fn moved(&self) -> String {
+        format!("{} ({})", count(self.shards, "shard", "shards"), bytes(self.bytes))
+    }
+
+    fn skipped(&self) -> String {
+        if self.down.is_empty() {
+            return String::new();
+        }
+        format!("Skipped, because unreachable: {}.\n", list(&self.down))
+    }
+
+    /// `what` is `Leaving` or `Draining`.
+    pub fn describe(&self, what: &str) -> String {
+        let remaining = count(self.remaining, "storage node", "storage nodes");
+        let mut text = format!("{}{what} would move {} to {remaining}.", self.skipped(), self.moved());
+        if self.storage {
+            let (now, after) = (&self.scheme_now, &self.scheme_after);
+            text += &format!("\nNew data would be stored as {after} instead of {now}.");
+        }
+        match (&self.refusal, &self.objection) {
+            (Some(refusal), _) => text + &format!("\nThis would be refused: {refusal}."),
+            (None, Some(objection)) => text + &format!("\nThis would need --force: {objection}."),
+            _ => text,
+        }
+    }
+
+    pub fn describe_done(&self, dir: &str) -> String {
+        format!(
+            "{}Left the cluster and moved {} to other nodes. This node is stopping.\n\
+             You can now delete its directory: rm -r {dir}",
+            self.skipped(),
+            self.moved()
+        )
+    }
+}
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "First, the other storage nodes take over this node's data; `hfcache status` on any node shows the \
+    progress. Nodes that are down are skipped. To stop leaving, use `--cancel`, even after a restart; interrupting \
+    this command is not enough. Leaving is refused, even with --force, if files would become unreadable or the \
+    cluster would lose its quorum.\n\n\
+    To remove another node that is gone for good, use `hfcache node remove`.\n\n\
+    EXAMPLES:\n  hfcache node leave --dry-run\n  hfcache node leave --data /var/lib/hfcache\n  \
+    hfcache node leave --cancel"
+)]
+pub struct LeaveCommand {
+    /// Leave even if redundancy drops
+    #[arg(long)]
+    force: bool,
+    /// Only show what would happen
+    #[arg(long)]
+    dry_run: bool,
+    /// Stop leaving and take the data back
+    #[arg(long, conflicts_with_all = ["force", "dry_run"])]
+    cancel: bool,
+    #[command(flatten)]
+    client: Client,
+}
+
+impl LeaveCommand {
+    pub fn run(self) -> anyhow::Result<u8> {
+        let Self { force, dry_run, cancel, client } = self;
+        if cancel {
+            return client.show(Cancel {}, |_| "This node stays in the cluster.".into());
+        }
+        let data = client.data_dir()?;
+        let bar = ProgressBar::new_spinner();
+        bar.set_style(ProgressStyle::with_template("{spinner} {msg} {elapsed}")?);
+        bar.set_message("leaving the cluster");
+        bar.enable_steady_tick(Duration::from_millis(100));
+        if bar.is_hidden() && !dry_run {
+            eprintln!("hfcache: moving data to other nodes; `hfcache status` shows the progress");
+        }
+        let reply = client.ask_json(Leave { force, dry_run }, |progress| {
+            if let Ok(now) = parse::<LeaveProgress>(progress) {
+                bar.set_message(now.describe());
+            }
+        });
+        bar.finish_and_clear();
+        let reply = reply?;
+        if client.json {
+            return print_json(&reply).map(|()| 0);
+        }
+        let plan: LeavePlan = parse(reply)?;
+        print(if dry_run { plan.describe("Leaving") } else { plan.describe_done(&quote(data.path())) })?;
+        Ok(0)
+    }
+}

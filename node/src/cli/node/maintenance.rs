@@ -1,0 +1,78 @@
+//! `hfcache node maintenance`.
+
+use crate::cli::client::{Client, parse};
+use crate::cli::terminal::{print, print_json};
+use crate::handlers::members::maintenance::{Plan, PlannedAbsence};
+use crate::units::{bytes, count, parse_span};
+use clap::Args;
+use std::time::Duration;
+
+impl PlannedAbsence {
+    pub fn describe(&self) -> String {
+        let name = &self.name;
+        let Some(until) = &self.until else { return format!("The maintenance of {name} has ended.") };
+        let mut lines = vec![format!(
+            "Until {until}, the data of {name} is not rebuilt on other nodes, and its absence is not reported as a problem."
+        )];
+        lines.push(match self.unavailable_files {
+            0 => "While it is away, all files can be read.".into(),
+            files => format!(
+                "While it is away, {} ({}) cannot be read.",
+                count(files, "file", "files"),
+                bytes(self.unavailable_bytes)
+            ),
+        });
+        let (left, all) = (self.voters_left, self.voters);
+        if left * 2 <= all {
+            let why = match all {
+                1 => "it is the only voter. With three nodes, any of them can be away".to_owned(),
+                _ => format!("only {left} of {all} voters would be up. Start the others first"),
+            };
+            lines.push(format!("NO FILE can be opened on any node while it is away, because {why}."));
+        } else if (left - 1) * 2 <= all {
+            lines.push("If another node that votes fails in the meantime, no file can be opened.".into());
+        }
+        lines.push(format!(
+            "Programs on {name} lose the files that they have open there. Let its jobs finish first."
+        ));
+        lines.join("\n")
+    }
+}
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Run this before you restart or switch off the machine of NODE. Usually, the other nodes rebuild its data elsewhere after 10 \
+    minutes (`down_out`), and `hfcache status` and the alerts report it. Both wait until the given time. If it has not returned by \
+    then, its data is rebuilt.\n\n\
+    Files stay readable as long as the redundancy is sufficient; --dry-run checks that.\n\n\
+    EXAMPLES:\n  \
+    hfcache node maintenance node3 --for 2h --dry-run\n  \
+    hfcache node maintenance node3 --for 2h\n  \
+    hfcache node maintenance node3 --end"
+)]
+pub struct MaintenanceCommand {
+    /// Node ID (n3) or name, as shown by `hfcache status`
+    #[arg(value_name = "NODE")]
+    node: String,
+    /// How long it will be away: 30m, 2h, 3d
+    #[arg(long = "for", value_name = "DURATION", value_parser = parse_span, required_unless_present = "end")]
+    span: Option<Duration>,
+    /// End the maintenance now
+    #[arg(long, conflicts_with = "span")]
+    end: bool,
+    /// Only show what would happen
+    #[arg(long, conflicts_with = "end")]
+    dry_run: bool,
+    #[command(flatten)]
+    client: Client,
+}
+
+impl MaintenanceCommand {
+    pub fn run(self) -> anyhow::Result<u8> {
+        let Self { node, span, end: _, dry_run, client } = self;
+        let seconds = span.map_or(0, |span| span.as_secs());
+        let reply = client.ask_json(Plan { node, seconds, dry_run }, |_| ())?;
+        if client.json { print_json(&reply) } else { print(parse::<PlannedAbsence>(reply)?.describe()) }?;
+        Ok(0)
+    }
+}

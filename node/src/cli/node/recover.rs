@@ -1,0 +1,349 @@
+//! Recovery from the permanent loss of a majority. `hfcache recover` makes one stopped survivor the only voter of a
+//! new generation of the cluster. Members of the old generation stop when they meet it. `hfcache node rejoin` brings
+//! them back: with their shards, but without their metadata, which may contain changes that the survivor never
+//! received. See docs/adr/0009-recovery-from-a-lost-majority.md.
+
+use crate::cli::terminal::{confirm, print, print_json};
+use crate::data::config::Config;
+use crate::data::members::FirstMembers;
+use crate::data::superseded::{Superseded, note_superseded, refuse_superseded};
+use crate::data::{DataDir, Lock, disks, private, registry};
+use crate::running::node_facts;
+use crate::units::{bytes, count, list, rough, utc};
+use crate::world::RealClock;
+use anyhow::{Context, Result, bail};
+use clap::Args;
+use hfcache_base::NodeId;
+use hfcache_base::seam::{Clock, Net};
+use hfcache_net::identity::next_run;
+use hfcache_net::{Identity, NetConfig, Network};
+use hfcache_raft::consensus::Survivor;
+use hfcache_storage::{Losses, RealDisk, losses, serve_stopped};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How long to try to reach another member.
+const ANSWER: Duration = Duration::from_secs(5);
+/// Timeout of one attempt.
+const ATTEMPT: Duration = Duration::from_secs(1);
+const PAUSE: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Use this only if most voters are lost for good, for example the first node of two, or two nodes of \
+    three. If they may come back, wait for them: nothing is lost.\n\n\
+    Stop one surviving node and run the command there. It refuses if a majority is reachable or if another \
+    survivor has newer changes. It reports how recent this node's metadata is and which files are lost, and asks \
+    for confirmation. Then it makes this node the only voter, in a new generation of the cluster.\n\n\
+    Afterwards, start the node, then:\n  \
+    - on each other survivor, run `hfcache node rejoin`; its stored data is kept\n  \
+    - for each lost node, run `hfcache node remove NODE`\n  \
+    - to add nodes, run `hfcache token create`\n\n\
+    EXAMPLES:\n  hfcache recover --dry-run\n  hfcache recover"
+)]
+pub struct Recover {
+    /// Data directory of the surviving node, which must be stopped [default: /var/lib/hfcache]
+    #[arg(long, value_name = "DIR")]
+    data: Option<PathBuf>,
+    /// Only report what would be lost
+    #[arg(long)]
+    dry_run: bool,
+    /// Skip the confirmation
+    #[arg(long)]
+    yes: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+impl Recover {
+    pub fn run(self) -> Result<u8> {
+        let data = registry::resolve(self.data.as_deref())?;
+        let recovery = Recovery::open(&data)?;
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(2)
+            .enable_all()
+            .build()
+            .context("start runtime")?;
+        let plan = runtime.block_on(recovery.plan())?;
+        if !self.json {
+            print(report(&plan))?;
+        }
+        if !self.dry_run {
+            if !self.yes && !confirm("Continue with this node alone?")? {
+                eprintln!("hfcache: nothing was changed");
+                return Ok(1);
+            }
+            runtime.block_on(recovery.carry_out())?;
+        }
+        if self.json {
+            let mut answer = serde_json::to_value(&plan)?;
+            answer["recovered"] = (!self.dry_run).into();
+            print_json(&answer)?;
+        } else if !self.dry_run {
+            print(next_steps(&plan, &data))?;
+        }
+        Ok(0)
+    }
+}
+
+fn names(nodes: &BTreeMap<NodeId, String>) -> String {
+    list(nodes.iter().map(|(id, name)| format!("{name} ({id})")))
+}
+
+fn report(plan: &RecoveryPlan) -> String {
+    let mut text = format!(
+        "{} ({}) has all changes up to {} ({} ago). Later changes are lost.\n",
+        plan.name,
+        plan.node,
+        plan.known_until,
+        rough(plan.known_seconds_ago)
+    );
+    let _ = writeln!(text, "Unreachable voters: {}.", names(&plan.lost_voters));
+    let losses = &plan.losses;
+    text += &match losses.lost_files {
+        0 => "All files can still be read.".to_owned(),
+        files => format!(
+            "LOST: {} ({} in {}) cannot be read from the reachable nodes.",
+            count(files, "file", "files"),
+            bytes(losses.lost_bytes),
+            count(losses.lost_chunks, "chunk", "chunks")
+        ),
+    };
+    if !plan.survivors.is_empty() {
+        let _ = write!(text, "\nOther survivors, which must rejoin: {}.", names(&plan.survivors));
+    }
+    text
+}
+
+fn next_steps(plan: &RecoveryPlan, data: &DataDir) -> String {
+    let mut text = format!(
+        "This node is now the only voter, in generation {} of the cluster. Start it:\n  hfcache node run --data {}\n",
+        plan.generation,
+        data.path().display()
+    );
+    for name in plan.survivors.values() {
+        let _ =
+            writeln!(text, "When {name} has stopped by itself, run there:\n  hfcache node rejoin --data DIR");
+    }
+    for id in plan.lost_voters.keys() {
+        let _ = writeln!(text, "If {id} is gone for good, run:\n  hfcache node remove {id}");
+    }
+    text.trim_end().to_owned()
+}
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "For a node that stopped because its cluster was recovered without it (`hfcache recover` on \
+    another node). Deletes the node's metadata, which may conflict with the recovered cluster; the node gets a new \
+    copy when it starts. Its stored data is kept.\n\n\
+    EXAMPLE:\n  hfcache node rejoin"
+)]
+pub struct Rejoin {
+    /// Data directory of the node, which must be stopped [default: /var/lib/hfcache]
+    #[arg(long, value_name = "DIR")]
+    data: Option<PathBuf>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+impl Rejoin {
+    pub fn run(self) -> Result<u8> {
+        let data = registry::resolve(self.data.as_deref())?;
+        let generation = rejoin(&data)?;
+        if self.json {
+            print_json(&serde_json::json!({ "generation": generation }))?;
+        } else {
+            print(format!(
+                "This node now belongs to generation {generation} of the cluster. Start it:\n  hfcache node run --data {}",
+                data.path().display()
+            ))?;
+        }
+        Ok(0)
+    }
+}
+
+/// The consequences of a recovery.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoveryPlan {
+    /// The surviving node.
+    pub node: NodeId,
+    pub name: String,
+    /// The new generation of the cluster.
+    pub generation: u64,
+    /// Time of the newest change that this node has.
+    pub known_until: String,
+    pub known_seconds_ago: u64,
+    /// Unreachable voters and their names.
+    pub lost_voters: BTreeMap<NodeId, String>,
+    /// Other reachable members, which have to rejoin.
+    pub survivors: BTreeMap<NodeId, String>,
+    /// Files that cannot be read from the reachable nodes.
+    pub losses: Losses,
+}
+
+/// A stopped node that can become the only voter.
+struct Recovery {
+    data: DataDir,
+    config: Config,
+    identity: Identity,
+    survivor: Survivor,
+    _lock: Lock,
+}
+
+impl Recovery {
+    fn open(data: &DataDir) -> Result<Self> {
+        data.check()?;
+        refuse_superseded(data)?;
+        data.check_state()?;
+        let lock = data.lock()?;
+        private::start();
+        let survivor = Survivor::open(Arc::new(RealDisk), &data.raft()).context("open the metadata")?;
+        let identity = Identity::load(&data.identity())?;
+        if !survivor.map().nodes.contains_key(&identity.node()) {
+            bail!("this node never received the metadata: run this command on another survivor");
+        }
+        Ok(Self { data: data.clone(), config: Config::load(data)?, identity, survivor, _lock: lock })
+    }
+
+    /// Contacts the other members and determines what would be lost. Fails if the majority is not lost, or if another
+    /// node has newer changes.
+    async fn plan(&self) -> Result<RecoveryPlan> {
+        let network = Network::start(
+            self.identity.clone(),
+            NetConfig {
+                listen: self.config.listen,
+                advertise: None,
+                run: next_run(&self.data.identity())?,
+                bulk: true,
+            },
+        )
+        .await?;
+        let plan = self.look(&network).await;
+        let newer = *network.newer().borrow();
+        network.shutdown().await;
+        if let Some(newer) = newer {
+            bail!(note_superseded(&self.data, newer));
+        }
+        plan
+    }
+
+    async fn look(&self, network: &Network) -> Result<RecoveryPlan> {
+        let (map, me) = (self.survivor.map(), self.identity.node());
+        network.set_members(map.epoch, map.members());
+        let clock: Arc<dyn Clock> = Arc::new(RealClock);
+        if self.config.storage {
+            let roots = match self.config.disks.is_empty() {
+                true => vec![self.data.path().into()],
+                false => {
+                    let dirs = self.config.shard_dirs(&self.data);
+                    disks::examine(&self.data, &self.identity, dirs)?.usable
+                }
+            };
+            serve_stopped(network, Arc::new(RealDisk), clock.clone(), roots).context("read the shards")?;
+        }
+        let others = map.nodes.keys().filter(|id| **id != me);
+        let asked = others.map(|id| async { (*id, applied_by(network, *id).await) });
+        let heard: BTreeMap<NodeId, u64> = futures::future::join_all(asked)
+            .await
+            .into_iter()
+            .filter_map(|(id, at)| Some((id, at?)))
+            .collect();
+        let name =
+            |id: &NodeId| map.nodes.get(id).map_or_else(|| id.to_string(), |n| format!("{} ({id})", n.name));
+
+        let voters = self.survivor.voters()?;
+        let alive: BTreeSet<NodeId> = voters
+            .iter()
+            .copied()
+            .filter(|id| *id == me && !self.survivor.has_forgotten() || heard.contains_key(id))
+            .collect();
+        if alive.len() > voters.len() / 2 {
+            bail!(
+                "the majority is not lost, because {} of {} voters are available: {}. Start this node instead:\n  \
+                hfcache node run --data {}",
+                alive.len(),
+                voters.len(),
+                list(alive.iter().map(name)),
+                self.data.path().display()
+            );
+        }
+        let last = self.survivor.last().await?;
+        if let Some((id, at)) = heard.iter().max_by_key(|(_, at)| **at).filter(|(_, at)| **at > last) {
+            bail!(
+                "{} has {}, which would be lost. Start this node again and run `hfcache recover` there. If that \
+                 node is unusable, stop it and repeat this command.",
+                name(id),
+                count(at - last, "newer change", "newer changes")
+            );
+        }
+        let view = || -> Box<dyn hfcache_base::seam::View> { Box::new(self.survivor.view()) };
+        let time = self.survivor.view().time()?;
+        let named = |ids: &mut dyn Iterator<Item = NodeId>| {
+            ids.map(|id| (id, map.nodes.get(&id).map_or_else(String::new, |n| n.name.clone()))).collect()
+        };
+        Ok(RecoveryPlan {
+            node: me,
+            name: self.config.name.clone(),
+            generation: self.identity.generation() + 1,
+            known_until: utc(time),
+            known_seconds_ago: u64::try_from((clock.wall().0 - time.0) / 1_000_000_000).unwrap_or(0),
+            lost_voters: named(&mut voters.difference(&alive).copied()),
+            survivors: named(&mut heard.keys().copied()),
+            losses: losses(network, &map, &view, NodeId(0), false, &|_| ()).await?,
+        })
+    }
+
+    /// Makes this node the only voter of a new generation. Can be repeated after an error.
+    async fn carry_out(self) -> Result<()> {
+        let (node, generation) = (self.identity.node(), self.identity.generation() + 1);
+        // This first: if the next step fails, this node is a voter without a majority, which is harmless.
+        self.identity.in_generation(generation).save(&self.data.identity())?;
+        self.survivor.recover(node).await.context("make this node the only voter")
+    }
+}
+
+/// The log index that a member has applied; `None` if it is unreachable.
+async fn applied_by(network: &Network, node: NodeId) -> Option<u64> {
+    let start = Instant::now();
+    loop {
+        match node_facts::ask(network, node, ATTEMPT).await {
+            Ok(facts) => return Some(facts.applied),
+            Err(_) if start.elapsed() < ANSWER => tokio::time::sleep(PAUSE).await,
+            Err(_) => return None,
+        }
+    }
+}
+
+/// Brings a stopped node back into its recovered cluster and returns the generation. Can be repeated.
+fn rejoin(data: &DataDir) -> Result<u64> {
+    data.check()?;
+    let _lock = data.lock()?;
+    private::start();
+    let Some(superseded) = Superseded::load(data)? else {
+        bail!(
+            "this node does not need to rejoin: it has not met a newer generation of its cluster. Start it: hfcache node run \
+             --data {}",
+            data.path().display()
+        );
+    };
+    let identity = Identity::load(&data.identity())?;
+    match Survivor::open(Arc::new(RealDisk), &data.raft()) {
+        Ok(old) => {
+            let map = old.map();
+            let members = map.members();
+            FirstMembers { epoch: map.epoch, members }.save(data)?;
+        }
+        // Fall back to the members that were saved when this node joined.
+        Err(e) => tracing::warn!(error = %e, "read the addresses of the members from the old metadata"),
+    }
+    identity.in_generation(superseded.generation).save(&data.identity())?;
+    data.forget_state()?;
+    data.remove(&data.superseded())?;
+    Ok(superseded.generation)
+}

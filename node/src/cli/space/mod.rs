@@ -1,0 +1,8 @@
+//! Commands for what is stored: limits, sharing, the trash and backups.
+
+pub mod limits;
+pub mod meta;
+pub mod quota;
+pub mod rate;
+pub mod share;
+pub mod trash;

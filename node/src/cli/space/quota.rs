@@ -1,0 +1,172 @@
+//! `hfcache quota` and `hfcache du`.
+
+use super::limits::{owner, owner_name, parse_number};
+use crate::cli::client::{Client, parse};
+use crate::cli::table::table;
+use crate::cli::terminal::{print, print_json};
+use crate::handlers::space::limits::LimitChange;
+use crate::handlers::space::quota::{Du, Get, LimitedUsage, List, ListedQuota, PathUsage, Set, Target};
+use crate::mount::paths::resolve;
+use crate::units::{bytes as human, parse_size};
+use clap::{Args, Subcommand};
+use hfcache_base::Result;
+use std::path::PathBuf;
+
+impl LimitedUsage {
+    pub fn describe(self, number: impl Fn(u64) -> String) -> String {
+        let limit = self.limit.map_or_else(|| "no limit".into(), &number);
+        format!("{} of {limit}", number(self.used))
+    }
+}
+
+#[derive(Debug, Subcommand)]
+pub enum QuotaCommand {
+    /// Limit disk usage of a directory, user or group
+    #[command(
+        after_help = "Writes beyond a limit fail with EDQUOT (\"Disk quota exceeded\"). Deleting always works. \
+        Limits that you do not specify stay unchanged.\n\n\
+        EXAMPLES:\n  \
+        hfcache quota set /hf/hub --bytes 10TiB\n  \
+        hfcache quota set --uid alice --bytes 500GiB --inodes 1000000\n  \
+        hfcache quota set --gid students --inodes none"
+    )]
+    Set {
+        #[command(flatten)]
+        target: TargetArgs,
+        /// Maximum size: 4096, 500MB, 10GiB, 1.5TiB; or none
+        #[arg(long, value_name = "SIZE", value_parser = bytes_change, required_unless_present = "inodes")]
+        bytes: Option<LimitChange>,
+        /// Maximum number of files, directories and links; or none
+        #[arg(long, value_name = "N", value_parser = inodes_change)]
+        inodes: Option<LimitChange>,
+        /// Only show what would change
+        #[arg(long)]
+        dry_run: bool,
+        #[command(flatten)]
+        client: Client,
+    },
+    /// Show usage and limits of a directory, user or group
+    #[command(after_help = "EXAMPLES:\n  hfcache quota get /hf/hub\n  hfcache quota get --uid alice --json")]
+    Get {
+        #[command(flatten)]
+        target: TargetArgs,
+        #[command(flatten)]
+        client: Client,
+    },
+    /// List quotas
+    #[command(after_help = "EXAMPLE:\n  hfcache quota ls --json")]
+    Ls(Client),
+    /// Remove both limits of a directory, user or group
+    #[command(after_help = "EXAMPLES:\n  hfcache quota clear /hf/hub\n  hfcache quota clear --gid students")]
+    Clear {
+        #[command(flatten)]
+        target: TargetArgs,
+        #[command(flatten)]
+        client: Client,
+    },
+}
+
+#[derive(Debug, Args)]
+#[group(required = true, multiple = false)]
+pub struct TargetArgs {
+    /// Directory in the mount, including everything below it
+    #[arg(value_name = "PATH")]
+    path: Option<PathBuf>,
+    /// User name or ID; covers all files the user owns
+    #[arg(long, value_name = "USER")]
+    uid: Option<String>,
+    /// Group name or ID; covers all files of the group
+    #[arg(long, value_name = "GROUP")]
+    gid: Option<String>,
+}
+
+impl TargetArgs {
+    fn target(&self) -> anyhow::Result<Target> {
+        Ok(match &self.path {
+            Some(path) => Target::Path(resolve(path)?),
+            None => Target::Owner(owner(self.uid.as_deref(), self.gid.as_deref())?),
+        })
+    }
+}
+
+fn bytes_change(text: &str) -> Result<LimitChange, String> {
+    LimitChange::parse(text, parse_size)
+}
+
+fn inodes_change(text: &str) -> Result<LimitChange, String> {
+    LimitChange::parse(text, parse_number)
+}
+
+impl QuotaCommand {
+    pub fn run(self) -> anyhow::Result<u8> {
+        match self {
+            Self::Set { target, bytes, inodes, dry_run, client } => {
+                let (bytes, inodes) = (bytes.unwrap_or_default(), inodes.unwrap_or_default());
+                client.show(Set { target: target.target()?, bytes, inodes, dry_run }, |set| {
+                    match (dry_run, set.changed) {
+                        (false, _) => listing(vec![set.quota]),
+                        (true, true) => format!("would be changed to:\n{}", listing(vec![set.quota])),
+                        (true, false) => "nothing would change".into(),
+                    }
+                })
+            }
+            Self::Clear { target, client } => {
+                let (target, none) = (target.target()?, LimitChange::Remove);
+                let set = Set { target, bytes: none, inodes: none, dry_run: false };
+                client.show(set, |set| listing(vec![set.quota]))
+            }
+            Self::Get { target, client } => {
+                client.show(Get { target: target.target()?, user: None }, |quota| listing(vec![quota]))
+            }
+            Self::Ls(client) => client.show(List {}, listing),
+        }
+    }
+}
+
+fn listing(quotas: Vec<ListedQuota>) -> String {
+    if quotas.is_empty() {
+        return "no quotas; set one with `hfcache quota set PATH --bytes SIZE`".into();
+    }
+    let row = |ListedQuota { path, uid, gid, bytes, inodes }| {
+        [
+            bytes.describe(human),
+            inodes.describe(|n| n.to_string()),
+            path.unwrap_or_else(|| owner_name(uid, gid)),
+        ]
+    };
+    table([">BYTES", ">INODES", "APPLIES TO"], quotas.into_iter().map(row))
+}
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Reads counters instead of walking directories. Shows allocated space, without holes and without data \
+    that was not closed or synced yet.\n\n\
+    EXAMPLES:\n  \
+    hfcache du /hf/hub\n  \
+    hfcache du /hf/hub/* --bytes | sort -n"
+)]
+pub struct DuCommand {
+    /// Files and directories in the mount
+    #[arg(value_name = "PATH", required = true)]
+    paths: Vec<PathBuf>,
+    /// Show sizes in bytes
+    #[arg(long, short)]
+    bytes: bool,
+    #[command(flatten)]
+    client: Client,
+}
+
+impl DuCommand {
+    pub fn run(self) -> anyhow::Result<u8> {
+        let paths = self.paths.iter().map(|path| resolve(path)).collect::<anyhow::Result<_>>()?;
+        let reply = self.client.ask_json(Du { paths, user: None }, |_| ())?;
+        if self.client.json {
+            return print_json(&reply).map(|()| 0);
+        }
+        let rows = self.paths.iter().zip(parse::<Vec<PathUsage>>(reply)?).map(|(typed, used)| {
+            let bytes = if self.bytes { used.bytes.to_string() } else { human(used.bytes) };
+            [bytes, used.inodes.to_string(), typed.display().to_string()]
+        });
+        print(table([if self.bytes { ">BYTES" } else { ">SIZE" }, ">INODES", "PATH"], rows)).map(|()| 0)
+    }
+}

@@ -1,0 +1,190 @@
+//! Runs a node: starts and stops its parts in order.
+//!
+//! ```text
+//! start   lock → ports → network → metadata → chunk store → admin socket → session → mount → ready
+//! stop    mount → dirty files → chunk store → metadata → network → admin socket → lock
+//! ```
+//!
+//! If a guard has kept the mount of the last process, this one continues with it.
+//!
+//! Stopping begins with the mount, so that nothing new is written while dirty files are saved. A write(2) that has
+//! returned is in the file; one that was interrupted has failed for its caller.
+
+pub mod first_start;
+pub mod notify;
+pub mod parts;
+pub mod systemd;
+pub mod watchdog;
+pub mod web;
+
+use crate::data::config::Config;
+use crate::data::{DataDir, private, registry, superseded};
+use crate::mount::guard::{self, FoundMount};
+use crate::mount::point;
+use crate::process;
+use crate::running::stop::{End, Stop};
+use crate::startup::{self, Occupied};
+use anyhow::{Context, Result, anyhow};
+use hfcache_fuse::kernel::mount_method;
+use hfcache_net::Identity;
+use parts::Parts;
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::signal::unix::{SignalKind, signal};
+use tracing::{info, warn};
+
+/// How long a node may take to stop.
+const STOP_DEADLINE: Duration = Duration::from_secs(45);
+/// The same after a failure, when waiting longer is unlikely to help.
+const BROKEN_DEADLINE: Duration = Duration::from_secs(15);
+/// How long to wait for remaining tasks after everything was stopped.
+const RUNTIME_DEADLINE: Duration = Duration::from_secs(2);
+const WORKERS_MAX: usize = 16;
+
+/// Runs a node until it is stopped. Returns the exit status.
+pub fn run(data: &DataDir, config: Config) -> Result<u8> {
+    // After `process::replace`, the process would be named `exe`, and `pgrep hfcache` would miss it.
+    let _ = rustix::thread::set_name(c"hfcache");
+    superseded::refuse_superseded(data)?;
+    data.check_state()?;
+    let lock = data.lock()?;
+    private::start();
+    private::close(data.path())?;
+    let found = guard::find(data).and_then(|found| found.if_same(&config.mount));
+    data.clear_leftovers(config.disks.is_empty(), found.is_some());
+    let identity = Identity::load(&data.identity())?;
+    mount_method()?;
+    let mount = found.is_some().then_some(config.mount.point.as_path());
+    startup::check_machine(data, &config, Occupied { running: None, mount })?;
+    if found.is_none() {
+        point::check(&config.mount.point)?;
+    }
+    process::raise_open_files();
+    // Before waiting for anything, because people run `hfcache status` when a node does not start.
+    let registered = registry::register(&registry::RegisteredNode {
+        pid: std::process::id(),
+        data: data.path().into(),
+        mount: config.mount.point.clone(),
+        name: config.name.clone(),
+        hub: config.hub.url(),
+        mounted: config.hub.mounted_url(),
+        bundle_keys: config.hub.bundle_keys.clone(),
+    });
+    let workers =
+        std::thread::available_parallelism().map_or(2, std::num::NonZero::get).clamp(2, WORKERS_MAX);
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(workers)
+        .thread_name("hfcache")
+        .enable_all()
+        .build()
+        .context("start runtime")?;
+    let result = runtime.block_on(live(data, config, identity, found));
+    // A task that hangs on a disk must not keep the process alive.
+    runtime.shutdown_timeout(RUNTIME_DEADLINE);
+    drop(registered);
+    drop(lock);
+    match result? {
+        After::Exit => Ok(0),
+        // With the same arguments.
+        After::Restart => Err(process::replace(std::env::args_os().skip(1))),
+    }
+}
+
+/// What to do after the node has stopped.
+enum After {
+    Exit,
+    Restart,
+}
+
+async fn live(
+    data: &DataDir,
+    config: Config,
+    identity: Identity,
+    found: Option<FoundMount>,
+) -> Result<After> {
+    let stop = Stop::default();
+    listen_for_signals(&stop)?;
+    let mut parts = Parts::default();
+    watchdog::start(Handle::current(), parts.tree.clone(), config.mount.point.clone());
+    let started = tokio::select! {
+        started = parts.start(data, config, identity, found, &stop) => started,
+        _ = stop.wait() => Ok(()),
+    };
+    let end = match started {
+        Ok(()) => stop.wait().await,
+        Err(e) => End::Broken(format!("{e:#}")),
+    };
+    systemd::notify(if matches!(end, End::Restart(_)) { "RELOADING=1" } else { "STOPPING=1" });
+    let deadline = match &end {
+        End::Wished(why) => {
+            info!(why, "stopping");
+            STOP_DEADLINE
+        }
+        End::Replaced => {
+            info!("stopping; the next process continues with the mount");
+            STOP_DEADLINE
+        }
+        End::Restart(why) => {
+            warn!(why, "restarting");
+            BROKEN_DEADLINE
+        }
+        End::Broken(_) => BROKEN_DEADLINE,
+    };
+    let continues = matches!(end, End::Replaced | End::Restart(_));
+    let stopped = tokio::time::timeout(deadline, parts.stop(continues)).await;
+    let clean = match stopped {
+        Ok(stopped) => stopped.context("stop"),
+        Err(_) => Err(anyhow!(
+            "the node did not stop within {} s and was killed; all acknowledged data is safe",
+            deadline.as_secs()
+        )),
+    };
+    match end {
+        // The command prints `why`.
+        End::Broken(why) => {
+            if let Err(e) = clean {
+                warn!(error = format!("{e:#}"), "stop after a failure");
+            }
+            Err(anyhow!(parts.damage(data).unwrap_or(why)))
+        }
+        End::Restart(_) => {
+            if let Err(e) = clean {
+                warn!(error = format!("{e:#}"), "stop before restarting");
+            }
+            Ok(After::Restart)
+        }
+        End::Wished(_) | End::Replaced => {
+            clean?;
+            info!("stopped");
+            Ok(After::Exit)
+        }
+    }
+}
+
+/// The first signal stops the node cleanly, the second one immediately.
+fn listen_for_signals(stop: &Stop) -> Result<()> {
+    let mut terminate = signal(SignalKind::terminate()).context("listen for SIGTERM")?;
+    let mut interrupt = signal(SignalKind::interrupt()).context("listen for SIGINT")?;
+    let mut replaced = signal(SignalKind::user_defined1()).context("listen for SIGUSR1")?;
+    let stop = stop.clone();
+    tokio::spawn(async move {
+        let mut first = true;
+        loop {
+            let name = tokio::select! {
+                Some(()) = terminate.recv() => "SIGTERM",
+                Some(()) = interrupt.recv() => "SIGINT",
+                Some(()) = replaced.recv() => {
+                    stop.replaced();
+                    continue;
+                }
+                else => return,
+            };
+            if !std::mem::replace(&mut first, false) {
+                warn!(signal = name, "second signal: exiting immediately");
+                std::process::exit(130);
+            }
+            stop.request(name);
+        }
+    });
+    Ok(())
+}

@@ -1,0 +1,74 @@
+//! Tells systemd how the node is, for `systemctl status`. Only uses what this node knows: asking all others, as
+//! `hfcache status` does, would be too much for a line that is updated all the time.
+
+use super::systemd;
+use crate::health::quorum;
+use crate::running::RunningNode;
+use crate::units::{count, list};
+use async_trait::async_trait;
+use bytes::Bytes;
+use hfcache_base::seam::{Answer, Health, Meta, Net, Service};
+use hfcache_base::{Error, Kind, NodeId, NodeState, Result};
+use hfcache_raft::consensus::Consensus;
+use std::sync::Arc;
+use std::time::Duration;
+
+const LOOK_EVERY: Duration = Duration::from_secs(5);
+
+/// Whether this node can reach a majority of the voters.
+pub fn reaches_majority(meta: &dyn Meta, net: &dyn Net, me: NodeId) -> bool {
+    let voters = meta.status().voters;
+    let heard = voters.iter().filter(|v| **v == me || net.health(**v) == Health::Up).count();
+    heard > voters.len() / 2
+}
+
+/// Tells other nodes the status of this one, except while it runs from an old copy of its metadata. Then neither `status` nor
+/// `recover` may count it as a voter that is up.
+pub struct UnlessOldCopy(pub Arc<Consensus>, pub Arc<RunningNode>);
+
+#[async_trait]
+impl Service for UnlessOldCopy {
+    async fn serve(&self, from: NodeId, head: Bytes, body: Bytes) -> Result<Answer> {
+        match self.0.old_copy() {
+            Some(waiting) => Err(Error::new(Kind::Unavailable, waiting)),
+            None => self.1.serve(from, head, body).await,
+        }
+    }
+}
+
+/// Reports changes for as long as the node runs.
+pub async fn report(node: Arc<RunningNode>) {
+    let mut told = String::new();
+    loop {
+        let now = describe(&node);
+        if now != told {
+            systemd::notify(&format!("STATUS={now}"));
+            told = now;
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+fn describe(node: &RunningNode) -> String {
+    let (me, map, raft) = (node.net.me(), node.meta.map(), node.meta.status());
+    let health = |id| if id == me { Health::Up } else { node.net.health(id) };
+    if raft.leader.is_none() || !reaches_majority(node.meta.as_ref(), node.net.as_ref(), me) {
+        return format!("no quorum, so files cannot be opened: {}", quorum::missing(&raft, &map, health));
+    }
+    let members = map.nodes.values();
+    let silent = members.filter(|n| n.state != NodeState::Joined && health(n.id) != Health::Up);
+    let silent: Vec<&str> = silent.map(|n| n.name.as_str()).collect();
+    let missing = node.store.redundancy().missing;
+    if !silent.is_empty() {
+        format!("degraded: no response from {}", list(silent))
+    } else if !node.store.unusable_disks().is_empty() {
+        "degraded: this node cannot use all of its disks".into()
+    } else if node.space.lock().shards_full {
+        "degraded: the disks of this node are full".into()
+    } else if missing > 0 {
+        format!("degraded: rebuilding {}", count(missing, "shard", "shards"))
+    } else {
+        let nodes = count(map.nodes.len() as u64, "node", "nodes");
+        format!("healthy: {nodes}, mounted at {}", node.config.mount.point.display())
+    }
+}

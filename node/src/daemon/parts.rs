@@ -1,0 +1,561 @@
+//! The parts of a node, in the order in which they start.
+
+use super::notify::{self, UnlessOldCopy, reaches_majority};
+use super::web::Web;
+use super::{first_start, systemd};
+use crate::admin::{Requester, server, users};
+use crate::backups::Backups;
+use crate::data::config::{Atime, Config, SmallFiles};
+use crate::data::members::FirstMembers;
+use crate::data::{DataDir, disks, json_file, registry, superseded};
+use crate::handlers::Requests;
+use crate::health::quorum;
+use crate::mount::NodeMount;
+use crate::mount::guard::{self, FoundMount, Guard};
+use crate::mount::paths::MountPaths;
+use crate::running::activity::Activity;
+use crate::running::schemes::SchemeCounter;
+use crate::running::stop::Stop;
+use crate::running::{Leaving, RunningNode};
+use crate::socket::bind_for_all;
+use crate::workers::announce::{AnnounceDomain, RetireKey};
+use crate::workers::backups::WriteBackups;
+use crate::workers::drain::DrainDisks;
+use crate::workers::eviction::Evict;
+use crate::workers::old_members::RemoveOldMembers;
+use crate::workers::trim::TrimTrash;
+use crate::workers::watch::{SaveScrub, WatchActivity, WatchClock, WatchDisks};
+use crate::workers::{self, Worker};
+use crate::world::{RealClock, RealRng};
+use crate::{hub, startup};
+use anyhow::{Context, Result, bail};
+use hfcache_base::access::User;
+use hfcache_base::meta::{Applied, Change, Op};
+use hfcache_base::seam::{ChangeSink, Chunks, Clock, Disk, Meta, Net, Rng, ServiceId};
+use hfcache_base::{Allowed, Epoch, Kind, Member, NodeId, Notes, Secret};
+use hfcache_files::{Files, FilesOptions};
+use hfcache_fuse::Server;
+use hfcache_fuse::export::{Export, ExportOptions, Pace};
+use hfcache_fuse::kernel::{Mount, MountOptions};
+use hfcache_fuse::request::FileSystem;
+use hfcache_net::identity::next_run;
+use hfcache_net::{Identity, NetConfig, Network};
+use hfcache_raft::consensus::{Consensus, Failure, OpenOptions, OpenedSession, disk_space};
+use hfcache_storage::{RealDisk, Store, StoreOptions};
+use parking_lot::Mutex;
+use std::convert::Infallible;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tracing::{info, warn};
+
+/// Timeout of one attempt to reach a quorum.
+const QUORUM_PATIENCE: Duration = Duration::from_secs(5);
+/// How often a node that lost its session checks whether it can reach the cluster again.
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// How often to check whether there is news to report while waiting for the cluster.
+const TELL_EVERY: Duration = Duration::from_secs(2);
+/// Longer than the kernel uses names and attributes without asking.
+const CACHED_FOR: Duration = Duration::from_millis(750);
+/// How long a removed node stays connected, so that a leaving node receives the reply and stops cleanly.
+const REMOVAL_GRACE: Duration = Duration::from_secs(2);
+
+/// Parts that have not started are `None`.
+#[derive(Default)]
+pub(super) struct Parts {
+    net: Option<Arc<Network>>,
+    consensus: Option<Arc<Consensus>>,
+    store: Option<Arc<Store>>,
+    pub(super) tree: NodeMount,
+    /// The last process has left a mount.
+    continues: bool,
+    tasks: JoinSet<()>,
+}
+
+impl Parts {
+    /// Starts all parts. Returns when the mount is ready.
+    pub(super) async fn start(
+        &mut self,
+        data: &DataDir,
+        config: Config,
+        identity: Identity,
+        mut found: Option<FoundMount>,
+        stop: &Stop,
+    ) -> Result<()> {
+        let clock: Arc<dyn Clock> = Arc::new(RealClock);
+        let rng: Arc<dyn Rng> = Arc::new(RealRng::default());
+        let me = identity.node();
+        info!(node = %me, name = config.name, cluster = %identity.cluster(), version = env!("CARGO_PKG_VERSION"), "starting");
+
+        let network = Network::start(
+            identity.clone(),
+            NetConfig {
+                listen: config.listen,
+                advertise: None,
+                run: next_run(&data.identity())?,
+                bulk: true,
+            },
+        )
+        .await?;
+        self.net = Some(network.clone());
+        self.continues = found.is_some();
+        self.watch_generation(&network, data, stop);
+        let net: Arc<dyn Net> = network.clone();
+
+        let disk = Arc::new(RealDisk);
+        if let Some(found) = &found {
+            // Until then, the kernel may use what the last process told it, and this one does not know that.
+            tokio::time::sleep(CACHED_FOR.saturating_sub(found.ended)).await;
+        }
+        let notes = notes(data, disk.clone(), found.is_some())?;
+        let mut options =
+            OpenOptions::new(data.raft(), me, disk.clone(), net.clone(), clock.clone(), rng.clone());
+        options.down_out = config.down_out()?;
+        options.notes = notes.clone();
+        options.count_file = Some(data.path().join("raft-count"));
+        let consensus = Consensus::open(options).await.map_err(|e| {
+            let damaged =
+                !matches!(e.kind(), Kind::Busy | Kind::Version | Kind::NoSpace | Kind::NotPermitted);
+            let help =
+                if damaged { format!(".\nIf it is damaged: {}", data.way_back()) } else { String::new() };
+            anyhow::anyhow!("{e:#}{help}").context("open the metadata")
+        })?;
+        data.note_ran()?;
+        self.consensus = Some(consensus.clone());
+        let meta: Arc<dyn Meta> = consensus.clone();
+        data.note_version(meta.map().version())?;
+        let joined = match FirstMembers::load(data) {
+            Err(e) if !meta.map().nodes.is_empty() => {
+                warn!(error = format!("{e:#}"), "ignoring the list of members");
+                FirstMembers::default()
+            }
+            joined => joined?,
+        };
+        let map_from = joined.epoch;
+        if meta.map().epoch < map_from {
+            net.set_members(map_from, joined.members);
+        }
+        self.follow_map(map_from, &meta, &network, data, stop);
+        self.watch_consensus(&consensus, &meta, &net, stop);
+
+        let mut options =
+            StoreOptions::new(data.path().into(), disk, net.clone(), clock.clone(), rng.clone());
+        options.storage = config.storage;
+        // On a shared disk, Raft has priority.
+        options.reserve = options.reserve.max(disk_space::reserved(RealDisk.space(data.path())?.total));
+        if !config.disks.is_empty() {
+            let disks::Examined { usable, unusable } =
+                disks::examine(data, &identity, config.shard_dirs(data))?;
+            (options.disks, options.unusable) = (usable, unusable);
+        }
+        options.scrub = config.scrub()?;
+        options.scrubbed = json_file::read(&data.scrubbed(), "starting from the beginning")
+            .unwrap_or_else(|e| {
+                warn!(error = format!("{e:#}"), "read how far scrubbing had come");
+                None
+            })
+            .unwrap_or_default();
+        options.continues = found.is_some();
+        options.is_pinned = hfcache_hub::is_pinned;
+        let store = Store::open(options).await.context("open chunk store")?;
+        self.store = Some(store.clone());
+
+        let node = Arc::new(RunningNode {
+            identity: identity.clone(),
+            config: config.clone(),
+            data: data.clone(),
+            paths: MountPaths::new(&config.mount.point, &config.mount.subdir),
+            clock: clock.clone(),
+            meta: meta.clone(),
+            net: net.clone(),
+            store: store.clone(),
+            backups: Arc::new(Backups::new(data.backups(), consensus.clone())),
+            mount: self.tree.clone(),
+            stop: stop.clone(),
+            started: clock.now(),
+            disks: tokio::sync::Mutex::new(config.disks.clone()),
+            leaving: Leaving::default(),
+            space: Mutex::default(),
+            schemes: SchemeCounter::default(),
+            activity: Activity::default(),
+            last_lease: Mutex::new(clock.now()),
+            workers: Arc::default(),
+            hub: OnceLock::new(),
+        });
+        self.work(&node, WatchDisks(node.clone()));
+        self.work(&node, SaveScrub { node: node.clone(), saved: store.scrubbed() });
+        self.work(&node, WatchActivity(node.clone()));
+        net.serve(ServiceId::Status, Arc::new(UnlessOldCopy(consensus.clone(), node.clone())));
+        self.serve_users(&node)?;
+        let requests = Requests { node: node.clone(), caller: Requester::Owner };
+        let (socket, requests) = (server::bind(data.path())?, Arc::new(requests));
+        self.tasks.spawn(async move {
+            if let Err(e) = server::serve(socket, requests).await {
+                warn!(error = format!("{e:#}"), "serve admin socket");
+            }
+        });
+
+        first_start::start_cluster(&consensus, data, &config, &identity).await?;
+        let session = tokio::select! {
+            reached = wait_for_cluster(&consensus, &meta) => reached?,
+            never = tell_what_is_missing(data, &consensus, &net) => match never {},
+        };
+        if let Some(found) = found.as_mut().filter(|_| !session.is_continued) {
+            found.has_session = false;
+            warn!("the session of the last process has ended: open files with locks or unsaved bytes fail");
+        }
+        store.attach(&meta);
+        self.work(&node, DrainDisks(node.clone()));
+        consensus.decide_with(store.clone(), config.mount.small_files == SmallFiles::Fast).await?;
+        // Before other nodes can join and delete the default directories.
+        first_start::set_up_cluster(meta.as_ref(), data).await?;
+        network.serve_joins(node.clone());
+        announce(&meta, &store, me, &config).await;
+        if let Err(e) = startup::check_name(meta.as_ref(), me, &config) {
+            warn!("{e}");
+        }
+        self.work(&node, AnnounceDomain(node.clone()));
+        self.work(&node, RetireKey(node.clone()));
+        self.work(&node, RemoveOldMembers { meta: meta.clone(), net: net.clone() });
+        if config.storage {
+            self.work(&node, TrimTrash::new(meta.clone(), store.clone(), clock.clone()));
+            if let Some(every) = config.backup()? {
+                self.work(&node, WriteBackups { backups: node.backups.clone(), every });
+            }
+        }
+
+        // So that `statfs` is right from the start.
+        store.ask_space().await;
+        let chunks: Arc<dyn Chunks> = store.clone();
+        let ids = config.mount.ids()?.limited_to(meta.map().rights_of(me).users);
+        let export = ExportOptions { root: startup::shown_root(meta.as_ref(), &config).await?, ids };
+        let files =
+            self.mount(data, &config, export.clone(), &meta, chunks, (notes, found), &clock, stop).await?;
+        let ExportOptions { root, ids } = export;
+        let cluster = hub::Cluster { files, root, net, meta, clock, pages: Web::new(node.clone()) };
+        if let Err(e) = data.create_root_secret(&RealRng::default()) {
+            warn!(error = format!("{e:#}"), "the Hub endpoint cannot identify root");
+        }
+        let endpoint =
+            hub::start(&config.hub, ids, data.path(), data.root_secret(), cluster, &mut self.tasks).await?;
+        node.hub.get_or_init(|| endpoint);
+        info!(mount = %config.mount.point.display(), listen = %config.listen, "ready");
+        systemd::notify(&format!("READY=1\nSTATUS=mounted at {}", config.mount.point.display()));
+        self.work(&node, WatchClock(node.clone()));
+        self.work(&node, Evict { node: node.clone(), is_stuck: false });
+        self.tasks.spawn(notify::report(node));
+        Ok(())
+    }
+
+    fn work(&mut self, node: &RunningNode, worker: impl Worker) {
+        self.tasks.spawn(workers::run(worker, node.clock.clone(), node.workers.clone()));
+    }
+
+    /// What to tell if the node ends because its metadata is damaged, whichever part failed over that first.
+    pub(super) fn damage(&self, data: &DataDir) -> Option<String> {
+        Some(format!("{};\n{}", self.consensus.as_ref()?.damage()?, data.way_back()))
+    }
+
+    /// Answers other users of this machine, if the node is registered where they can see it.
+    fn serve_users(&mut self, node: &Arc<RunningNode>) -> Result<()> {
+        let Some(path) = registry::socket(node.data.path()) else { return Ok(()) };
+        let (node, ids) = (node.clone(), node.config.mount.ids()?);
+        let handler = move |user| {
+            let anonymous = || User { uid: ids.anon.uid, gids: vec![ids.anon.gid] };
+            let user = hub::in_cluster(&ids, &user).unwrap_or_else(anonymous);
+            Requests { node: node.clone(), caller: Requester::User(user) }
+        };
+        match bind_for_all(&path) {
+            Ok(listener) => drop(self.tasks.spawn(async move {
+                if let Err(e) = users::serve(listener, handler).await {
+                    warn!(error = format!("{e:#}"), "serve users");
+                }
+            })),
+            Err(e) => {
+                warn!(
+                    error = format!("bind {}: {e}", path.display()),
+                    "only root can ask this node for its status"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Stops this node when it meets a newer generation of its cluster.
+    fn watch_generation(&mut self, network: &Network, data: &DataDir, stop: &Stop) {
+        let (mut newer, data, stop) = (network.newer(), data.clone(), stop.clone());
+        self.tasks.spawn(async move {
+            let Ok(Some(newer)) = newer.wait_for(Option::is_some).await.map(|newer| *newer) else { return };
+            stop.broken(superseded::note_superseded(&data, newer));
+        });
+    }
+
+    /// Passes changes of the cluster map to the network, starting with epoch `from`. Stops this node when it was removed.
+    fn follow_map(
+        &mut self,
+        from: Epoch,
+        meta: &Arc<dyn Meta>,
+        net: &Arc<Network>,
+        data: &DataDir,
+        stop: &Stop,
+    ) {
+        let changed = Arc::new(Notify::new());
+        meta.subscribe(Arc::new(MapSink(changed.clone())));
+        let (meta, net, dir, stop) = (meta.clone(), net.clone(), data.identity(), stop.clone());
+        self.tasks.spawn(async move {
+            let mut known: Vec<Member> = Vec::new();
+            loop {
+                let map = meta.map();
+                let now = map.members();
+                // A new node has no map until it hears from the leader, and then old ones first.
+                if now.is_empty() || map.epoch < from {
+                    changed.notified().await;
+                    continue;
+                }
+                net.set_limited(map.rights.keys().copied().filter(|node| !map.trusts(*node)).collect());
+                if let Some(Secret(key)) = map.gossip_key.key
+                    && let Err(e) = net.identity().replace_gossip_secret(&dir, key)
+                {
+                    warn!(error = %e, "save the gossip key");
+                }
+                let mut gone = std::mem::replace(&mut known, now.clone());
+                gone.retain(|member| !map.nodes.contains_key(&member.id));
+                if gone.is_empty() {
+                    net.set_members(map.epoch, now);
+                    changed.notified().await;
+                    continue;
+                }
+                // Stay connected, because a leaving node still has to receive the reply.
+                net.set_members(map.epoch, [&now[..], &gone].concat());
+                tokio::time::sleep(REMOVAL_GRACE).await;
+                if gone.iter().any(|member| member.id == net.me()) {
+                    stop.broken("this node was removed from its cluster");
+                }
+            }
+        });
+    }
+
+    /// Handles failures of the consensus. After losing its session, the node restarts as soon as it can reach the
+    /// cluster. Until then, the mount stays and returns errors, because otherwise programs would write to the empty
+    /// directory below.
+    fn watch_consensus(
+        &mut self,
+        consensus: &Arc<Consensus>,
+        meta: &Arc<dyn Meta>,
+        net: &Arc<dyn Net>,
+        stop: &Stop,
+    ) {
+        let mut failure = consensus.failure();
+        let (meta, net, stop, tree) = (meta.clone(), net.clone(), stop.clone(), self.tree.clone());
+        self.tasks.spawn(async move {
+            let Ok(failure) = failure.wait_for(Option::is_some).await.map(|f| f.clone()) else { return };
+            match failure {
+                None => {}
+                // This node is stopping, and has closed the session itself.
+                Some(Failure::SessionLost) if tree.ending() => {}
+                Some(Failure::Raft(why)) => stop.broken(format!("Raft failed: {why}")),
+                Some(Failure::SessionLost) => {
+                    warn!("session lost: file operations fail until the cluster is reachable again");
+                    let me = net.me();
+                    while !reaches_majority(meta.as_ref(), net.as_ref(), me) {
+                        tokio::time::sleep(LOOK_EVERY).await;
+                    }
+                    stop.restart("the session was lost, and the cluster is reachable again");
+                }
+            }
+        });
+    }
+
+    async fn mount(
+        &mut self,
+        data: &DataDir,
+        config: &Config,
+        export: ExportOptions,
+        meta: &Arc<dyn Meta>,
+        chunks: Arc<dyn Chunks>,
+        (notes, found): (Arc<Notes>, Option<FoundMount>),
+        clock: &Arc<dyn Clock>,
+        stop: &Stop,
+    ) -> Result<Arc<Files>> {
+        let runtime = tokio::runtime::Handle::current();
+        let may_change = |net: &Arc<Network>| meta.map().rights_of(net.me()).allowed > Allowed::Read;
+        let read_only = config.mount.read_only || !self.net.as_ref().is_none_or(may_change);
+        let atime = config.mount.atime == Atime::Relatime;
+        let write_back = config.mount.write_back()?;
+        let options = FilesOptions {
+            read_only,
+            atime,
+            write_back,
+            notes,
+            clock: clock.clone(),
+            runtime: runtime.clone(),
+        };
+        let files = Files::new(options, meta.clone(), chunks)?;
+        first_start::set_up_managed(&files, data).await?;
+        let mut options = MountOptions::new(&config.mount.point, runtime.clone());
+        options.allow_other = config.mount.allow_other;
+        options.read_only = read_only;
+        options.kernel_checks = Export::kernel_checks(&export);
+        options.gate = Some(Pace::new(meta.clone(), clock.clone(), export.ids.clone()));
+        let open = match &found {
+            Some(found) => files.resume(found.has_session).await.context("continue with open files")?,
+            None => Vec::new(),
+        };
+        let server = Server::new(files.clone(), runtime, open);
+        let serving: Arc<dyn FileSystem> = match export.is_plain() {
+            true => server,
+            false => Export::new(export, server, meta.clone()),
+        };
+        let (data, mount_config) = (data.clone(), config.mount.clone());
+        let mount = move || -> Result<_> {
+            let _one = guard::lock(&data)?;
+            if let Some(FoundMount { orphan, guard, .. }) = found {
+                match Mount::take_over(&options, serving.clone(), orphan) {
+                    Ok(mount) => return Ok((Arc::new(mount), Some(guard))),
+                    Err(e) => {
+                        warn!(error = %e, "cannot continue with the mount; open files fail");
+                        guard.let_go();
+                    }
+                }
+            }
+            let guard = Guard::start(&data, &mount_config);
+            let mount = Mount::start(options, serving)?;
+            let keep = |guard: Guard| guard.keep(&mount, &mount_config).map(|()| guard);
+            let guard = guard.and_then(keep).inspect_err(|e| {
+                warn!(
+                    error = format!("{e:#}"),
+                    "no mount guard: if this node is killed, a dead mount will remain"
+                );
+            });
+            Ok((Arc::new(mount), guard.ok()))
+        };
+        let (tree, mounting, mounted) = (self.tree.clone(), self.tree.mounting().await, files.clone());
+        let start = move || -> Result<_> {
+            let (mount, guard) = mount()?;
+            mounted.forget_pages();
+            mounted.accept_changes_soon();
+            let ended = mount.watch();
+            tree.put(mounted, mount, guard);
+            drop(mounting);
+            Ok(ended)
+        };
+        let mut ended = tokio::task::spawn_blocking(start).await.context("mount")??;
+        let (tree, stop, point) = (self.tree.clone(), stop.clone(), config.mount.point.clone());
+        self.tasks.spawn(async move {
+            // An error means that the sender is gone. Either way, the mount is not served any more.
+            let _ = ended.wait_for(|over| *over).await;
+            if !tree.ending() {
+                stop.broken(format!("{} was unmounted externally", point.display()));
+            }
+        });
+        Ok(files)
+    }
+
+    /// Stops everything that has started, in reverse order. With `replaced`, the next process continues with the mount.
+    pub(super) async fn stop(&mut self, replaced: bool) -> Result<()> {
+        // If this process has not come to the mount of the last one, that stays for the next one, too.
+        let left = replaced && (self.tree.leave().await? || self.continues && !self.tree.is_mounted());
+        let saved = if left { Ok(()) } else { self.tree.take_down().await };
+        if let Some(store) = &self.store {
+            if left {
+                store.leave_local_files();
+            }
+            store.shutdown().await;
+        }
+        let mut closed = Ok(());
+        if let Some(consensus) = &self.consensus {
+            closed = consensus.shutdown(left).await;
+        }
+        if let Some(net) = &self.net {
+            net.shutdown().await;
+        }
+        self.tasks.shutdown().await;
+        saved?;
+        closed.context("close the metadata")
+    }
+}
+
+/// The notes for the next process, which begin with those of the last one if this one continues with its mount.
+fn notes(data: &DataDir, disk: Arc<dyn Disk>, continues: bool) -> Result<Arc<Notes>> {
+    if continues {
+        match Notes::of_last_process(&disk, &data.notes()) {
+            Ok(notes) => return Ok(notes),
+            Err(e) => warn!(error = %e, "cannot read the notes of the last process"),
+        }
+    }
+    Ok(Notes::new(&disk, &data.notes())?)
+}
+
+/// Signals changes of the cluster map.
+struct MapSink(Arc<Notify>);
+
+impl ChangeSink for MapSink {
+    fn applied(&self, batch: &[Applied]) {
+        if batch.iter().flat_map(|a| &a.changes).any(|c| matches!(c, Change::Map)) {
+            self.0.notify_one();
+        }
+    }
+
+    fn replaced(&self) {
+        self.0.notify_one();
+    }
+}
+
+/// Waits without a time limit until this node has a session and a quorum.
+async fn wait_for_cluster(consensus: &Arc<Consensus>, meta: &Arc<dyn Meta>) -> Result<OpenedSession> {
+    let session = match consensus.open_session().await {
+        Ok(session) => session,
+        Err(e) if e.kind() == Kind::NotFound => bail!(quorum::REMOVED),
+        // The session of the last process has just ended. `watch_consensus` restarts the node.
+        Err(e) if e.kind() == Kind::Fenced => std::future::pending().await,
+        Err(e) => return Err(e.into()),
+    };
+    loop {
+        match meta.read_point(QUORUM_PATIENCE).await {
+            Ok(()) => return Ok(session),
+            Err(e) if e.kind().is_transient() => warn!(error = %e, "waiting for a quorum"),
+            Err(e) => return Err(e).context("read the metadata"),
+        }
+    }
+}
+
+/// Reports to the log and systemd what the node is waiting for.
+async fn tell_what_is_missing(data: &DataDir, meta: &Consensus, net: &Arc<dyn Net>) -> Infallible {
+    let mut told = String::new();
+    loop {
+        tokio::time::sleep(TELL_EVERY).await;
+        let raft = meta.status();
+        let missing = match meta.old_copy() {
+            Some(waiting) => waiting,
+            None if raft.voters.is_empty() => quorum::unheard(&FirstMembers::addresses(data)),
+            None => quorum::missing(&raft, &meta.map(), |node| net.health(node)),
+        };
+        if missing != told {
+            warn!("waiting for the cluster: {missing}");
+            systemd::notify(&format!("STATUS=waiting for the cluster: {missing}"));
+            told = missing;
+        }
+    }
+}
+
+/// Updates this node's address and disk capacity in the cluster map.
+async fn announce(meta: &Arc<dyn Meta>, store: &Store, me: NodeId, config: &Config) {
+    let capacity = match store.capacity().await {
+        Ok(space) => space.total,
+        Err(e) => {
+            warn!(error = %e, "check disk capacity");
+            return;
+        }
+    };
+    let Some(known) = meta.map().nodes.get(&me).cloned() else { return };
+    let addr = (known.addr != config.listen).then_some(config.listen);
+    // Ignore small changes, which come from other programs on the same disks.
+    let capacity = (known.capacity.abs_diff(capacity) > known.capacity / 50).then_some(capacity);
+    if addr.is_none() && capacity.is_none() {
+        return;
+    }
+    if let Err(e) = meta.commit(Op::UpdateNode { id: me, addr, capacity, state: None }).await {
+        warn!(error = %e, "update the address and disk capacity of this node");
+    }
+}

@@ -1,0 +1,82 @@
+//! The web pages that show the cluster and its repositories, and the metrics, on the address of the Hub endpoint. Nothing here changes anything.
+
+pub mod catalogue;
+
+use crate::health::overview::{Collected, Viewer};
+use crate::running::RunningNode;
+use async_trait::async_trait;
+use hfcache_base::seam::Moment;
+use hfcache_base::{Error, Kind, Result};
+use hfcache_hub::{NoPage, Page, PageRequest, Pages};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Mutex;
+
+/// How long all viewers get the same facts, so that many of them are no load for the cluster.
+const FRESH: Duration = Duration::from_secs(1);
+
+pub struct Web {
+    node: Arc<RunningNode>,
+    collected: Mutex<Option<(Moment, Arc<Collected>)>>,
+}
+
+impl Web {
+    pub fn new(node: Arc<RunningNode>) -> Arc<Self> {
+        Arc::new(Self { node, collected: Mutex::default() })
+    }
+
+    async fn collected(&self) -> Result<Arc<Collected>> {
+        // Held while asking: others wait for the same answer.
+        let mut collected = self.collected.lock().await;
+        if let Some((at, known)) = collected.as_ref()
+            && self.node.clock.now().since(*at) < FRESH
+        {
+            return Ok(Arc::clone(known));
+        }
+        let new = Arc::new(Collected::new(&self.node).await?);
+        *collected = Some((self.node.clock.now(), Arc::clone(&new)));
+        Ok(new)
+    }
+
+    async fn overview(&self, request: &PageRequest<'_>) -> Result<Vec<u8>> {
+        let overview = self.collected().await?.show(&self.node, Viewer::User(request.user)).await?;
+        serde_json::to_vec(&overview)
+            .map_err(|e| Error::new(Kind::Internal, "encode overview").with_source(e))
+    }
+}
+
+#[async_trait]
+impl Pages for Web {
+    async fn page(&self, request: PageRequest<'_>) -> Result<Page, NoPage> {
+        let fixed = |content_type, text: &'static str| Page { content_type, body: text.into() };
+        let page = match request.path {
+            "/" => fixed("text/html; charset=utf-8", include_str!("page.html")),
+            "/status.css" => fixed("text/css; charset=utf-8", include_str!("status.css")),
+            "/status.js" => fixed("text/javascript; charset=utf-8", include_str!("status.js")),
+            "/status.json" => {
+                let overview = self.overview(&request).await.map_err(|e| {
+                    tracing::warn!(error = %e, "collect facts for the web page");
+                    NoPage::Failed(format!("collect facts: {e}"))
+                })?;
+                Page { content_type: "application/json", body: overview.into() }
+            }
+            "/common.js" => fixed("text/javascript; charset=utf-8", include_str!("common.js")),
+            "/catalogue" => fixed("text/html; charset=utf-8", include_str!("catalogue.html")),
+            "/catalogue.js" => fixed("text/javascript; charset=utf-8", include_str!("catalogue.js")),
+            "/catalogue.json" => {
+                let found = match request.name {
+                    Some(name) => catalogue::repository(&self.node, request.user, name).await,
+                    None => catalogue::list(&self.node, request.user).await,
+                };
+                let found = found.map_err(|e| NoPage::Failed(format!("read the cache: {e}")))?;
+                Page { content_type: "application/json", body: found.to_string().into() }
+            }
+            "/metrics" => Page {
+                content_type: "text/plain; version=0.0.4; charset=utf-8",
+                body: self.node.metrics().await.into(),
+            },
+            _ => return Err(NoPage::NotFound),
+        };
+        Ok(page)
+    }
+}

@@ -1,0 +1,50 @@
+//! Keeps a node from starting after its cluster was recovered without it.
+
+use super::{DataDir, json_file};
+use anyhow::{Context, Result, bail};
+use hfcache_base::NodeId;
+use hfcache_net::Newer;
+use serde::{Deserialize, Serialize};
+
+/// The newer generation that this node has met.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Superseded {
+    pub generation: u64,
+    by: NodeId,
+}
+
+impl Superseded {
+    pub fn load(data: &DataDir) -> Result<Option<Self>> {
+        json_file::read(&data.superseded(), "delete it and start this node again")
+    }
+
+    fn explain(self, data: &DataDir) -> String {
+        let (Self { generation, by }, dir) = (self, data.path().display());
+        format!(
+            "the cluster lost its majority and was recovered without this node: {by} belongs to generation \
+             {generation}, this node to an older one.\n\
+             To bring this node back, run:\n  hfcache node rejoin --data {dir}\n\
+             It keeps the stored data of this node but replaces its metadata: changes that only this node has are lost.\n\
+             If the recovery was a mistake, first stop {by} and delete its data, then delete {} and start this node again.",
+            data.superseded().display()
+        )
+    }
+}
+
+/// Records for later starts that this node has met a newer generation, and returns the error message.
+pub fn note_superseded(data: &DataDir, newer: Newer) -> String {
+    let superseded = Superseded { generation: newer.generation, by: newer.node };
+    let noted = serde_json::to_vec(&superseded).context("encode");
+    if let Err(e) = noted.and_then(|text| data.write_atomic(&data.superseded(), &text, 0o644)) {
+        tracing::warn!(error = format!("{e:#}"), "record that the cluster was recovered without this node");
+    }
+    superseded.explain(data)
+}
+
+/// Fails if this node has met a newer generation. Otherwise, the old voters could form the old cluster again.
+pub fn refuse_superseded(data: &DataDir) -> Result<()> {
+    match Superseded::load(data)? {
+        Some(superseded) => bail!(superseded.explain(data)),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,106 @@
+//! Changes repositories in a managed cache for users.
+
+use crate::admin::{AdminRequest, Progress};
+use crate::handlers::trash::purge_repo;
+use crate::hub::in_cluster;
+use crate::running::RunningNode;
+use hfcache_base::Result;
+use hfcache_base::access::User;
+use hfcache_hub::{Pinned, RepoId, Stay};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Action {
+    /// Only ask whether the user may change the repository.
+    Check,
+    OpenInbox,
+    Adopt,
+    Remove {
+        commits: BTreeSet<String>,
+        /// The space is needed, so nothing goes to the trash.
+        evict: bool,
+    },
+    Pin(Pinned),
+    Unpin {
+        commit: Option<String>,
+        all_users: bool,
+    },
+}
+
+/// What an [`Action`] has found or done.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CacheChanged {
+    /// In the cache.
+    pub inbox: PathBuf,
+    pub stayed: BTreeMap<String, Stay>,
+    pub is_in_trash: bool,
+    pub was_pinned: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct ChangeRepo {
+    pub repo: RepoId,
+    pub action: Action,
+    #[serde(skip)]
+    pub user: Option<User>,
+}
+
+impl AdminRequest for ChangeRepo {
+    const OP: &str = "managed-change";
+    const TAKES_LONG: bool = true;
+    type Reply = CacheChanged;
+
+    /// The cache decides what they may do.
+    fn for_user(self, user: &User) -> Result<Self> {
+        Ok(Self { user: Some(user.clone()), ..self })
+    }
+
+    async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<CacheChanged> {
+        progress.during(self.change(node)).await
+    }
+}
+
+impl ChangeRepo {
+    async fn change(self, node: &RunningNode) -> Result<CacheChanged> {
+        let (keeper, repo) = (node.keeper_to_change()?, &self.repo);
+        let user = &self.user.clone().unwrap_or(User::SUPERUSER);
+        let mut outcome = CacheChanged::default();
+        match self.action {
+            Action::Check => keeper.authorize(user, repo).await?,
+            Action::OpenInbox => {
+                // Who runs the node counts as root, but has their own permissions in the mount.
+                let runner = User { uid: rustix::process::geteuid().as_raw(), gids: Vec::new() };
+                let owner = self.user.clone().or_else(|| in_cluster(&node.config.mount.ids().ok()?, &runner));
+                outcome.inbox =
+                    keeper.open_inbox(user, owner.map_or(0, |owner| owner.uid), repo).await?.into();
+            }
+            Action::Adopt => outcome.stayed = keeper.adopt(user, repo, node.clock.wall()).await?,
+            Action::Remove { commits, evict } => {
+                let before = keeper.remove(Some(user), repo, &commits).await?;
+                tracing::info!(target: "hfcache_audit", uid = user.uid, %repo, ?commits, "removed");
+                let mut removed =
+                    before.revisions.iter().filter(|revision| commits.contains(&revision.commit));
+                let is_replaceable =
+                    removed.all(|revision| revision.is_download()) && node.gateways().await.is_some();
+                match evict || is_replaceable {
+                    true => purge_repo(node, &before, &commits).await?,
+                    false => outcome.is_in_trash = node.meta.read_stale().trash_retention()? > 0,
+                }
+            }
+            Action::Pin(what) => {
+                keeper.pin(user, repo, what.clone()).await?;
+                tracing::info!(target: "hfcache_audit", uid = user.uid, %repo, ?what, "pinned");
+            }
+            Action::Unpin { commit, all_users } => {
+                outcome.was_pinned = keeper.unpin(user, repo, commit.as_deref(), all_users).await?;
+                tracing::info!(target: "hfcache_audit", uid = user.uid, %repo, commit, all_users, "unpinned");
+            }
+        }
+        Ok(outcome)
+    }
+}

@@ -1,0 +1,53 @@
+//! Which nodes have local copies of which repositories.
+
+use crate::admin::{AdminRequest, Progress};
+use crate::running::RunningNode;
+use hfcache_base::access::User;
+use hfcache_base::{InodeId, NodeId, Result};
+use hfcache_hub::stored_repos;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+/// What one node has of a repository.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct LocalCopy {
+    pub node: NodeId,
+    pub name: String,
+    pub bytes: u64,
+}
+
+/// By the name of the repository.
+pub type LocalCopies = BTreeMap<String, Vec<LocalCopy>>;
+
+#[derive(Default, Serialize, Deserialize)]
+pub struct GetCopies {
+    #[serde(skip)]
+    user: Option<User>,
+}
+
+impl AdminRequest for GetCopies {
+    const OP: &str = "copies";
+    type Reply = LocalCopies;
+
+    /// Only about repositories that the user may read.
+    fn for_user(self, user: &User) -> Result<Self> {
+        Ok(Self { user: Some(user.clone()) })
+    }
+
+    async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<LocalCopies> {
+        let user = self.user.unwrap_or(User::SUPERUSER);
+        let repos = node.look(async |files, root| stored_repos(&files, root, Some(&user)).await).await?;
+        let repos: HashMap<InodeId, _> = repos.into_iter().map(|repo| (repo.directory, repo.id)).collect();
+        let (map, mut found) = (node.meta.map(), LocalCopies::new());
+        for (id, traffic) in node.traffic_of_all().await {
+            let Some(member) = map.nodes.get(&id) else { continue };
+            for place in traffic.places.into_iter().filter(|place| place.hot > 0) {
+                let Some(repo) = repos.get(&place.directory) else { continue };
+                let copy = LocalCopy { node: id, name: member.name.clone(), bytes: place.hot };
+                found.entry(repo.to_string()).or_default().push(copy);
+            }
+        }
+        Ok(found)
+    }
+}

@@ -1,0 +1,106 @@
+//! Shows and changes the settings of a managed cache.
+
+use crate::accounts::Database;
+use crate::admin::{AdminRequest, Progress};
+use crate::running::RunningNode;
+use crate::units::span;
+use hfcache_base::access::User;
+use hfcache_base::{Error, Kind, Result};
+use hfcache_hub::{Evictable, ManagedSettings};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// Output of `managed status --json`. Scripts depend on it: add fields, but never remove any.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ManagedStatus {
+    managed: bool,
+    /// Whether a node can download what is missing.
+    pub gateway: bool,
+    settings: Option<ManagedSettings>,
+}
+
+impl ManagedStatus {
+    async fn of(node: &RunningNode) -> Result<Self> {
+        let settings = node.keeper()?.settings().await?;
+        Ok(Self { managed: settings.is_some(), gateway: node.gateways().await.is_some(), settings })
+    }
+
+    pub fn describe(&self) -> String {
+        let Some(settings) = &self.settings else {
+            return "The cache is a shared directory. `hfcache managed on` lets the cluster manage it."
+                .into();
+        };
+        let ManagedSettings { curators, evict, evict_above, evict_to, unused_for_seconds } = settings;
+        let curators =
+            curators.map_or_else(|| "only root".into(), |gid| format!("group {}", Database::Group.name(gid)));
+        let gateway = if self.gateway { "yes" } else { "none; import what `hfcache wanted` lists" };
+        let when = format!(
+            "from {evict_above}% full down to {evict_to}%, if unused for {}",
+            span(*unused_for_seconds)
+        );
+        let eviction = match evict {
+            Evictable::Nothing => "off".into(),
+            Evictable::Downloads if !self.gateway => {
+                "nothing, because nothing could be downloaded again".into()
+            }
+            Evictable::Downloads => format!("what can be downloaded again, {when}"),
+            Evictable::Imports => format!("everything except uploads, {when}"),
+            Evictable::All => format!("everything, {when}"),
+        };
+        format!("The cache is managed.\ncurators  {curators}\ngateway   {gateway}\neviction  {eviction}")
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct GetManaged {}
+
+impl AdminRequest for GetManaged {
+    const OP: &str = "managed-status";
+    type Reply = ManagedStatus;
+
+    fn for_user(self, _: &User) -> Result<Self> {
+        Ok(self)
+    }
+
+    async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<ManagedStatus> {
+        ManagedStatus::of(node).await
+    }
+}
+
+/// `None` leaves a setting as it is.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SetManaged {
+    pub sets_curators: bool,
+    pub curators: Option<u32>,
+    pub evict: Option<Evictable>,
+    pub evict_above: Option<u8>,
+    pub evict_to: Option<u8>,
+    pub unused_for_seconds: Option<u64>,
+}
+
+impl AdminRequest for SetManaged {
+    const OP: &str = "managed-set";
+    type Reply = ManagedStatus;
+
+    async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<ManagedStatus> {
+        let keeper = node.keeper_to_change()?;
+        let old = keeper.require_managed().await?;
+        let new = ManagedSettings {
+            curators: if self.sets_curators { self.curators } else { old.curators },
+            evict: self.evict.unwrap_or(old.evict),
+            evict_above: self.evict_above.unwrap_or(old.evict_above),
+            evict_to: self.evict_to.unwrap_or(old.evict_to),
+            unused_for_seconds: self.unused_for_seconds.unwrap_or(old.unused_for_seconds),
+        };
+        if new.evict_to >= new.evict_above {
+            let why = format!(
+                "--evict-to ({}) must be less than --evict-above ({})",
+                new.evict_to, new.evict_above
+            );
+            return Err(Error::new(Kind::Invalid, why));
+        }
+        keeper.put_settings(&new).await?;
+        tracing::info!(target: "hfcache_audit", settings = ?new, "changed the settings of the managed cache");
+        ManagedStatus::of(node).await
+    }
+}

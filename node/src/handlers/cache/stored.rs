@@ -1,0 +1,45 @@
+//! Hashes what the cluster has stored of a file, whatever the local copy contains.
+
+use crate::admin::{AdminRequest, Progress};
+use crate::mount::paths::require;
+use crate::running::RunningNode;
+use hfcache_base::access::{READ, User};
+use hfcache_base::{Error, Kind, Result};
+use hfcache_hub::{StoredHash, hash_stored};
+use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+#[derive(Serialize, Deserialize)]
+pub struct HashStored {
+    pub path: PathBuf,
+    pub is_sha256: bool,
+    #[serde(skip)]
+    pub user: Option<User>,
+}
+
+impl AdminRequest for HashStored {
+    const OP: &str = "hash-stored";
+    type Reply = StoredHash;
+
+    /// Only files that the user may read.
+    fn for_user(self, user: &User) -> Result<Self> {
+        Ok(Self { user: Some(user.clone()), ..self })
+    }
+
+    async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<StoredHash> {
+        let files =
+            node.mount.files().ok_or_else(|| Error::new(Kind::Unavailable, "the node has not mounted"))?;
+        let file = node.meta.read(crate::admin::QUORUM_DEADLINE, |view| {
+            let file = node.paths.find_for(view, &self.path, self.user.as_ref())?;
+            self.user.iter().try_for_each(|user| require(view, user, &file, READ))?;
+            Ok(file)
+        });
+        let file = file.await?;
+        let stored = progress.during(hash_stored(&files, &file, self.is_sha256)).await?;
+        if stored.repaired {
+            tracing::warn!(path = %self.path.display(), "repaired a damaged local copy; check the disk of the data directory");
+        }
+        Ok(stored)
+    }
+}

@@ -1,0 +1,7 @@
+//! Requests that examine the cluster.
+
+pub mod fsck;
+pub mod mtu;
+pub mod scrub;
+pub mod status;
+pub mod why;

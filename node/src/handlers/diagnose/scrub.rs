@@ -1,0 +1,68 @@
+//! Starts and stops scrubbing on all nodes, and collects its progress.
+
+use crate::admin::{AdminRequest, Progress};
+use crate::running::RunningNode;
+use crate::running::call::{StatusRequest, ask_for};
+use crate::running::node_facts::NodeFacts;
+use futures::future::join_all;
+use hfcache_base::access::User;
+use hfcache_base::meta::Timestamp;
+use hfcache_base::{Error, Kind, NodeId, Result};
+use hfcache_storage::{ScrubOrder, ScrubProgress};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Time for each node to reply.
+const DEADLINE: Duration = Duration::from_secs(2);
+
+/// Gives all storage nodes an order, if there is one, and shows how far they are.
+#[derive(Serialize, Deserialize)]
+pub struct Scrub {
+    pub order: Option<ScrubOrder>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ScrubbedNode {
+    pub node: NodeId,
+    pub name: String,
+    /// When it replied.
+    pub now: Timestamp,
+    /// Size of its stored data.
+    pub stored_bytes: u64,
+    /// `None` if it did not reply, or its version does not scrub.
+    pub scrub: Option<ScrubProgress>,
+}
+
+impl AdminRequest for Scrub {
+    const OP: &str = "scrub";
+    type Reply = Vec<ScrubbedNode>;
+
+    /// Everybody may see how far it is.
+    fn for_user(self, _user: &User) -> Result<Self> {
+        match self.order {
+            None => Ok(self),
+            Some(_) => Err(Error::new(Kind::NotPermitted, "only root may do this; use sudo")),
+        }
+    }
+
+    async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<Vec<ScrubbedNode>> {
+        if let Some(order) = self.order {
+            tracing::info!(?order, "scrub");
+        }
+        let (map, net) = (node.meta.map(), node.net.as_ref());
+        // Nodes reply with their facts after they have followed the order.
+        let request = StatusRequest { scrub: self.order, ..StatusRequest::default() };
+        let asked = map.storage_nodes().map(|member| async move {
+            let facts: NodeFacts = ask_for(net, member.id, request, DEADLINE).await.unwrap_or_default();
+            ScrubbedNode {
+                node: member.id,
+                name: member.name.clone(),
+                now: facts.wall,
+                stored_bytes: facts.shards.map_or(0, |shards| shards.bytes),
+                scrub: facts.scrub,
+            }
+        });
+        Ok(join_all(asked).await)
+    }
+}

@@ -1,0 +1,73 @@
+//! The health of the cluster, and the facts and metrics of this node.
+
+use crate::admin::{AdminRequest, Progress};
+use crate::health::collect;
+use crate::health::overview::{Collected, Overview, Viewer};
+use crate::health::report::Status;
+use crate::running::RunningNode;
+use crate::running::node_facts::NodeFacts;
+use hfcache_base::Result;
+use hfcache_base::access::User;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+#[derive(Default, Serialize, Deserialize)]
+pub struct GetOverview {
+    #[serde(skip)]
+    user: Option<User>,
+}
+
+impl AdminRequest for GetOverview {
+    const OP: &str = "overview";
+    type Reply = Overview;
+
+    fn for_user(self, user: &User) -> hfcache_base::Result<Self> {
+        Ok(Self { user: Some(user.clone()) })
+    }
+
+    async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> hfcache_base::Result<Overview> {
+        let viewer = self.user.as_ref().map_or(Viewer::Operator, |user| Viewer::User(Some(user)));
+        Collected::new(node).await?.show(node, viewer).await
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct GetMetrics {}
+
+impl AdminRequest for GetMetrics {
+    const OP: &str = "metrics";
+    type Reply = String;
+
+    async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<String> {
+        Ok(node.metrics().await)
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct GetStatus {}
+
+impl AdminRequest for GetStatus {
+    const OP: &str = "status";
+    type Reply = Status;
+
+    fn for_user(self, _: &User) -> Result<Self> {
+        Ok(self)
+    }
+
+    async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<Status> {
+        collect(node).await
+    }
+}
+
+/// What the node itself knows.
+#[derive(Serialize, Deserialize)]
+pub struct GetFacts {}
+
+impl AdminRequest for GetFacts {
+    const OP: &str = "facts";
+    type Reply = NodeFacts;
+
+    async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<NodeFacts> {
+        Ok(node.facts())
+    }
+}

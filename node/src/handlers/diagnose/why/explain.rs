@@ -1,0 +1,121 @@
+//! The one sentence that explains the state of a file; pure.
+
+use super::Report;
+use crate::units::{count, list};
+use hfcache_base::NodeId;
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum State {
+    Fine,
+    /// Reads need more time than usual.
+    Slow,
+    /// Programs that lock it have to wait.
+    Locked,
+    Unavailable,
+}
+
+/// Picks the most important reason. `me` is the node that was asked.
+pub fn explain(report: &Report, me: NodeId, has_quorum: bool) -> (State, String) {
+    if !has_quorum {
+        let why = "This node cannot reach a majority of the cluster, so no file can be opened here: see `hfcache status`.";
+        return (State::Unavailable, why.into());
+    }
+    let away = list(report.nodes.iter().filter(|node| !node.answers).map(|node| &node.name));
+    if report.unreadable_chunks > 0 {
+        let chunks = format!("{} of {}", report.unreadable_chunks, count(report.chunks, "chunk", "chunks"));
+        let why = match away.is_empty() {
+            true => format!(
+                "Data is lost: {chunks} cannot be read from any node. Unless `hfcache status` names a disk that can be mounted \
+                 again, delete it and download it again."
+            ),
+            false => format!(
+                "Data is unavailable: {chunks} cannot be read while {away} cannot be reached. Start these nodes."
+            ),
+        };
+        return (State::Unavailable, why);
+    }
+    if let Some(lock) = report.locks.iter().find(|lock| lock.exclusive) {
+        let (pid, node) = (lock.pid, lock.holder());
+        let why = format!("Process {pid} on {node} has locked it, so other programs that lock it wait.");
+        return (State::Locked, why);
+    }
+    if report.incomplete_chunks > 0 {
+        let chunks = count(report.incomplete_chunks, "chunk", "chunks");
+        if report.nodes.iter().all(|node| node.missing == 0) {
+            let why =
+                format!("It can be read, but redundancy is reduced for {chunks}. `hfcache status` says why.");
+            return (State::Fine, why);
+        }
+        let why = match away.is_empty() {
+            true => {
+                format!("It can be read, but slower than usual: missing data of {chunks} has to be rebuilt.")
+            }
+            false => format!(
+                "It can be read, but slower than usual: {away} cannot be reached, which has data of {chunks}."
+            ),
+        };
+        return (State::Slow, why);
+    }
+    let here = report.nodes.iter().find(|node| node.node == me);
+    let is_hot = here.is_some_and(|node| node.hot_bytes > 0);
+    let why = match (report.chunks, is_hot) {
+        (0, _) => "Nothing is wrong. It is so small that every node has it.",
+        (_, true) => "Nothing is wrong, and this node has a local copy.",
+        (_, false) => {
+            "Nothing is wrong. The first read on this node gets the data from the disks of the cluster; later ones are faster."
+        }
+    };
+    (State::Fine, why.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::handlers::diagnose::why::{LockReport, NodeReport};
+
+    #[test]
+    fn the_most_important_reason_is_named() {
+        let node = |id, answers, hot_bytes| NodeReport {
+            node: NodeId(id),
+            name: format!("node{id}"),
+            answers,
+            hot_bytes,
+            ..NodeReport::default()
+        };
+        let mut report = Report {
+            path: "/hf/x".into(),
+            state: State::Fine,
+            why: String::new(),
+            files: 1,
+            bytes: 10,
+            chunks: 3,
+            unreadable_chunks: 0,
+            incomplete_chunks: 0,
+            nodes: vec![node(1, true, 0), node(2, true, 5), node(3, true, 0)],
+            locks: Vec::new(),
+            origins: Default::default(),
+        };
+        let told = |report: &Report, me, has_quorum| explain(report, NodeId(me), has_quorum);
+        assert!(told(&report, 1, true).1.contains("The first read on this node"));
+        assert!(told(&report, 2, true).1.contains("local copy"));
+        report.incomplete_chunks = 2;
+        assert!(told(&report, 1, true).1.contains("redundancy is reduced for 2 chunks"));
+        report.nodes[0].missing = 2;
+        assert!(told(&report, 1, true).1.contains("of 2 chunks has to be rebuilt"));
+        report.locks.push(LockReport {
+            node: Some(NodeId(2)),
+            kind: "flock".into(),
+            exclusive: true,
+            pid: 7,
+        });
+        assert_eq!(told(&report, 1, true).0, State::Locked);
+        report.unreadable_chunks = 1;
+        assert!(told(&report, 1, true).1.contains("Data is lost: 1 of 3 chunks"));
+        report.nodes[2].answers = false;
+        let (state, why) = told(&report, 1, true);
+        assert!(state == State::Unavailable && why.contains("while node3 cannot be reached"), "{why}");
+        assert!(told(&report, 1, false).1.contains("majority"));
+    }
+}

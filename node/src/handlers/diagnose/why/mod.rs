@@ -1,0 +1,360 @@
+//! Finds out why a file or directory is slow or unavailable.
+
+pub mod explain;
+
+use crate::accounts::Database;
+use crate::admin::{AdminRequest, Progress, QUORUM_DEADLINE};
+use crate::handlers::trash::{TrashPages, describe};
+use crate::mount::paths::{MountPaths, require};
+use crate::running::RunningNode;
+use crate::running::file_use::{FileUse, Program, ask};
+use crate::units::{count, escape, utc};
+use explain::State;
+use futures::future::join_all;
+use hfcache_base::access::{READ, SEARCH, User};
+use hfcache_base::limits::READDIR_PAGE;
+use hfcache_base::meta::{Attr, ChunkRef, FileKind, Lock, LockKind, Timestamp};
+use hfcache_base::seam::View;
+use hfcache_base::{ChunkId, Error, InodeId, Kind, NodeId, Result};
+use hfcache_hub::{HUB, Origin, RepoId};
+use hfcache_storage::{Held, Located, locate};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Most files of a directory to look at.
+const FILES_MAX: usize = 10_000;
+/// Most symbolic links to follow, as on Linux.
+const LINKS_MAX: usize = 40;
+/// Most commits whose origin is shown.
+const ORIGINS_MAX: usize = 20;
+const LOCK_PATIENCE: Duration = Duration::from_secs(2);
+
+/// Output of `why --json`. Scripts depend on it: add fields, but never remove any.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Report {
+    /// Where symbolic links lead.
+    pub path: String,
+    pub state: State,
+    /// One sentence.
+    pub why: String,
+    /// How many files were considered.
+    pub files: u64,
+    pub bytes: u64,
+    pub chunks: u64,
+    /// Chunks of which too few shards were found.
+    unreadable_chunks: u64,
+    /// Chunks with less redundancy than intended.
+    incomplete_chunks: u64,
+    pub nodes: Vec<NodeReport>,
+    pub locks: Vec<LockReport>,
+    /// In a repository: where its commits have come from.
+    #[serde(default)]
+    pub origins: BTreeMap<String, Origin>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct NodeReport {
+    node: NodeId,
+    pub name: String,
+    /// Whether it responds.
+    answers: bool,
+    /// Shards of this file or directory on it.
+    pub shards: u64,
+    /// Shards that should be on it, but are not.
+    pub missing: u64,
+    /// When it last finished to check its data.
+    pub scrubbed: Option<String>,
+    /// The following is only known of files.
+    pub hot_bytes: u64,
+    opens: u64,
+    unsaved: bool,
+    programs: Vec<Program>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LockReport {
+    node: Option<NodeId>,
+    /// `flock` or `fcntl`.
+    pub kind: String,
+    pub exclusive: bool,
+    pub pid: u32,
+}
+
+impl LockReport {
+    /// The node that has it.
+    pub fn holder(&self) -> String {
+        self.node.map_or_else(|| "a node that is gone".into(), |node| node.to_string())
+    }
+}
+
+impl NodeReport {
+    pub fn users(&self) -> String {
+        if !self.answers {
+            return "(unreachable)".into();
+        }
+        let mut users: Vec<String> = self
+            .programs
+            .iter()
+            .map(|Program { pid, uid, name }| {
+                format!("{} ({pid}, {})", escape(name), Database::Passwd.name(*uid))
+            })
+            .collect();
+        if users.is_empty() && self.opens > 0 {
+            users.push(count(self.opens, "time", "times"));
+        }
+        if self.unsaved {
+            users.push("unsaved changes".into());
+        }
+        if users.is_empty() { "-".into() } else { users.join(", ") }
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Why {
+    pub path: PathBuf,
+    #[serde(skip)]
+    pub user: Option<User>,
+}
+
+impl AdminRequest for Why {
+    const OP: &str = "why";
+    type Reply = Report;
+
+    /// For what they can read. The programs of others are none of their business.
+    fn for_user(self, user: &User) -> Result<Self> {
+        Ok(Self { user: Some(user.clone()), ..self })
+    }
+
+    async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<Report> {
+        let has_quorum = node.meta.catch_up(QUORUM_DEADLINE).await.is_ok();
+        let names = node.paths.names(&self.path)?;
+        let found = follow(node.meta.read_stale().as_ref(), &node.paths, names.clone(), self.user.as_ref());
+        let asked = names;
+        let (names, attr) = match found {
+            Err(e) if e.kind() == Kind::NotFound => return Err(self.missing(node, &asked).await?),
+            Err(e) if e.kind() == Kind::AccessDenied => return Err(self.forbidden()),
+            found => found?,
+        };
+        if let Some(user) = &self.user {
+            let view = node.meta.read_stale();
+            let seen = node.paths.look_up_for(view.as_ref(), &names, user);
+            seen.and_then(|attr| require(view.as_ref(), user, &attr, READ)).map_err(|_| self.forbidden())?;
+        }
+        let parts = parts(node, &attr)?;
+        let map = node.meta.map();
+        let located = progress.during(locate(node.net.as_ref(), &map, &parts.chunks)).await?;
+        let is_file = attr.kind == FileKind::File;
+        let members = map.nodes.values().map(|member| member.id);
+        let uses = join_all(members.map(|id| async move { (id, file_use(node, id, attr.ino).await) })).await;
+        let locks = if is_file && has_quorum { locks(node, attr.ino).await } else { Vec::new() };
+        let nodes = uses.into_iter().filter_map(|(id, found)| {
+            let Held { shards, missing } = located.holders.get(&id).copied().unwrap_or_default();
+            let answers = found.is_ok();
+            let found = found.unwrap_or_default();
+            let is_shown = shards + missing + found.hot_bytes + found.opens > 0 || id == node.net.me();
+            is_shown.then(|| NodeReport {
+                node: id,
+                name: map.nodes.get(&id).map(|member| member.name.clone()).unwrap_or_default(),
+                answers,
+                shards,
+                missing,
+                scrubbed: (found.scrubbed > 0).then(|| utc(Timestamp(found.scrubbed))),
+                hot_bytes: found.hot_bytes,
+                opens: found.opens,
+                unsaved: found.unsaved,
+                programs: if self.user.is_some() { Vec::new() } else { found.programs },
+            })
+        });
+        let Located { unreadable_chunks, incomplete_chunks, .. } = located;
+        let mut report = Report {
+            path: node.paths.describe(&names.join(&b'/')),
+            state: State::Fine,
+            why: String::new(),
+            files: parts.files,
+            bytes: parts.bytes,
+            chunks: parts.chunks.len() as u64,
+            unreadable_chunks,
+            incomplete_chunks,
+            nodes: nodes.collect(),
+            locks,
+            origins: if has_quorum { origins(node, &asked, &names).await } else { BTreeMap::new() },
+        };
+        (report.state, report.why) = explain::explain(&report, node.net.me(), has_quorum);
+        Ok(report)
+    }
+}
+
+impl Why {
+    fn forbidden(&self) -> Error {
+        let why = format!("you do not have permission to read {}", self.path.display());
+        Error::new(Kind::AccessDenied, why)
+    }
+
+    /// Why there is nothing at this path.
+    async fn missing(&self, node: &RunningNode, names: &[Vec<u8>]) -> Result<Error> {
+        let path = names.join(&b'/');
+        let mut deleted = None;
+        if self.user.is_none() {
+            let mut pages = TrashPages::new(node.meta.as_ref());
+            loop {
+                let page = pages.next().await?;
+                if page.is_empty() {
+                    break;
+                }
+                deleted = page
+                    .iter()
+                    .filter(|entry| entry.path == path)
+                    .map(|entry| entry.id.at)
+                    .next_back()
+                    .or(deleted);
+            }
+        }
+        let shown = describe(&node.paths, &path);
+        let why = match deleted {
+            Some(at) => {
+                format!("{shown} was deleted at {}. To restore it: hfcache trash restore {shown}", utc(at))
+            }
+            None => format!("{shown} does not exist, or is a link to something that does not exist"),
+        };
+        Ok(Error::new(Kind::NotFound, why))
+    }
+}
+
+/// The origins of the repository that a path leads to; only that of one commit if the path names it.
+async fn origins(node: &RunningNode, asked: &[Vec<u8>], found: &[Vec<u8>]) -> BTreeMap<String, Origin> {
+    let Some([hub, directory, ..]) = found.strip_prefix(node.paths.subdir.as_slice()) else {
+        return BTreeMap::new();
+    };
+    let (Some(id), Ok(keeper)) =
+        (RepoId::from_directory(directory).filter(|_| hub == HUB.as_bytes()), node.keeper())
+    else {
+        return BTreeMap::new();
+    };
+    let all = keeper.origins(&id).await.unwrap_or_default();
+    let (named, others): (Vec<_>, Vec<_>) =
+        all.into_iter().partition(|(commit, _)| asked.iter().any(|name| name == commit.as_bytes()));
+    if named.is_empty() { others } else { named }.into_iter().take(ORIGINS_MAX).collect()
+}
+
+/// Looks up a path and follows symbolic links, also the last one. Returns where they lead. An ordinary user must be able to search
+/// all directories on the way.
+fn follow(
+    view: &dyn View,
+    paths: &MountPaths,
+    names: Vec<Vec<u8>>,
+    user: Option<&User>,
+) -> Result<(Vec<Vec<u8>>, Attr)> {
+    let root = view.attr(InodeId::ROOT)?;
+    let (mut todo, mut done, mut links) = (names, Vec::<(Vec<u8>, Attr)>::new(), 0);
+    todo.reverse();
+    while let Some(name) = todo.pop() {
+        match name.as_slice() {
+            b"." => continue,
+            b".." => {
+                done.pop();
+                continue;
+            }
+            _ => {}
+        }
+        let directory = done.last().map_or(&root, |(_, attr)| attr);
+        // The directories above the mount are not visible.
+        if let Some(user) = user.filter(|_| done.len() >= paths.subdir.len()) {
+            require(view, user, directory, SEARCH)?;
+        }
+        let attr = view.lookup(directory.ino, &name)?;
+        if attr.kind != FileKind::Symlink {
+            done.push((name, attr));
+            continue;
+        }
+        links += 1;
+        if links > LINKS_MAX {
+            return Err(Error::new(Kind::Loop, "too many symbolic links"));
+        }
+        let target = view.readlink(attr.ino)?;
+        if target.starts_with(b"/") {
+            todo.extend(paths.names(Path::new(OsStr::from_bytes(&target)))?.into_iter().rev());
+            done.clear();
+        } else {
+            todo.extend(
+                target.split(|b| *b == b'/').filter(|name| !name.is_empty()).map(<[u8]>::to_vec).rev(),
+            );
+        }
+    }
+    let attr = done.last().map_or(root, |(_, attr)| attr.clone());
+    Ok((done.into_iter().map(|(name, _)| name).collect(), attr))
+}
+
+/// What a file or directory consists of.
+#[derive(Default)]
+struct Parts {
+    files: u64,
+    bytes: u64,
+    chunks: BTreeMap<ChunkId, ChunkRef>,
+}
+
+impl Parts {
+    fn add(&mut self, view: &dyn View, file: &Attr) -> Result<()> {
+        self.files += 1;
+        self.bytes += file.size;
+        let (_, content) = view.content(file.ino)?;
+        self.chunks.extend(content.extents.into_iter().map(|extent| (extent.chunk.id, extent.chunk)));
+        Ok(())
+    }
+}
+
+fn parts(node: &RunningNode, attr: &Attr) -> Result<Parts> {
+    let mut parts = Parts::default();
+    if attr.kind == FileKind::File {
+        parts.add(node.meta.read_stale().as_ref(), attr)?;
+    }
+    let mut todo = if attr.kind == FileKind::Directory { vec![(attr.ino, 0)] } else { Vec::new() };
+    while let Some((directory, after)) = todo.pop() {
+        let view = node.meta.read_stale();
+        let rows = match view.readdir(directory, after, READDIR_PAGE) {
+            // Just deleted.
+            Err(e) if e.kind() == Kind::NotFound => continue,
+            rows => rows?,
+        };
+        if let Some(last) = rows.last() {
+            todo.push((directory, last.cookie));
+        }
+        for row in rows {
+            match row.attr.kind {
+                FileKind::Directory => todo.push((row.attr.ino, 0)),
+                FileKind::File => parts.add(view.as_ref(), &row.attr)?,
+                _ => {}
+            }
+            if parts.files >= FILES_MAX as u64 {
+                return Ok(parts);
+            }
+        }
+    }
+    Ok(parts)
+}
+
+async fn file_use(node: &RunningNode, of: NodeId, ino: InodeId) -> Result<FileUse> {
+    if of == node.net.me() { node.file_use(ino).await } else { ask(node.net.as_ref(), of, ino).await }
+}
+
+/// One lock of each kind, if there is any: the one that others wait for.
+async fn locks(node: &RunningNode, ino: InodeId) -> Vec<LockReport> {
+    let mut found = Vec::new();
+    for (kind, word) in [(LockKind::Flock, "flock"), (LockKind::Posix, "fcntl")] {
+        let any = Lock { kind, owner: u64::MAX, exclusive: true, start: 0, end: u64::MAX, pid: 0 };
+        let tested = tokio::time::timeout(LOCK_PATIENCE, node.meta.lock_test(ino, any)).await;
+        let Ok(Ok(Some(holder))) = tested else { continue };
+        let sessions = node.meta.read_stale().sessions().unwrap_or_default();
+        found.push(LockReport {
+            node: sessions.iter().find(|session| session.id == holder.session).map(|session| session.node),
+            kind: word.into(),
+            exclusive: holder.lock.exclusive,
+            pid: holder.lock.pid,
+        });
+    }
+    found
+}

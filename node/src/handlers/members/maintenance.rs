@@ -1,0 +1,113 @@
+//! Records that a node will be away for a while. Until then, its data is not moved, and nobody is alerted.
+
+use crate::admin::{AdminRequest, Progress, QUORUM_DEADLINE};
+use crate::running::RunningNode;
+use crate::running::member_names::find;
+use crate::units::{later, utc};
+use hfcache_base::meta::Op;
+use hfcache_base::seam::Health;
+use hfcache_base::{Error, Kind, NodeId, Result};
+use hfcache_storage::Losses;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A node that is away for longer should be drained or removed.
+const MOST: Duration = Duration::from_secs(30 * 86_400);
+
+/// A planned absence and its consequences.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlannedAbsence {
+    node: NodeId,
+    pub name: String,
+    /// `None` if it has ended.
+    pub until: Option<String>,
+    /// Files that cannot be read while the node is away.
+    pub unavailable_files: u64,
+    pub unavailable_bytes: u64,
+    /// How many voters are up without it.
+    pub voters_left: u64,
+    pub voters: u64,
+}
+
+/// Announces that a node will be away. 0 seconds end that.
+#[derive(Serialize, Deserialize)]
+pub struct Plan {
+    pub node: String,
+    pub seconds: u64,
+    pub dry_run: bool,
+}
+
+impl AdminRequest for Plan {
+    const OP: &str = "maintenance";
+    type Reply = PlannedAbsence;
+
+    async fn handle(self, this: &Arc<RunningNode>, progress: &Progress) -> Result<PlannedAbsence> {
+        this.meta
+            .read_point(QUORUM_DEADLINE)
+            .await
+            .map_err(|e| e.context("plan the maintenance of a node"))?;
+        let node = find(&this.meta.map(), &self.node)?.clone();
+        let span = Duration::from_secs(self.seconds);
+        if span > MOST {
+            let why = "a node can be in maintenance for at most 30 days. Use `hfcache node drain` or `hfcache node leave`";
+            return Err(Error::new(Kind::Invalid, why));
+        }
+        let until = (!span.is_zero()).then(|| later(this.clock.wall(), span));
+        let mut plan = PlannedAbsence {
+            node: node.id,
+            name: node.name.clone(),
+            until: until.map(utc),
+            ..PlannedAbsence::default()
+        };
+        if until.is_some() {
+            // Keeps the client from timing out.
+            let tell = |_| progress.try_send(());
+            let losses =
+                if node.storage { this.losses(node.id, false, &tell).await? } else { Losses::default() };
+            (plan.unavailable_files, plan.unavailable_bytes) = (losses.lost_files, losses.lost_bytes);
+            let voters = this.meta.status().voters;
+            let is_up = |id: &&NodeId| {
+                **id != node.id && (**id == this.net.me() || this.net.health(**id) == Health::Up)
+            };
+            plan.voters = voters.len() as u64;
+            plan.voters_left = voters.iter().filter(is_up).count() as u64;
+        }
+        if !self.dry_run {
+            this.meta.commit(Op::SetMaintenance { node: node.id, until }).await?;
+            tracing::info!(node = %node.id, name = node.name, until = plan.until, "changed the maintenance of a node");
+        }
+        Ok(plan)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_consequences_are_named() {
+        let mut plan = PlannedAbsence {
+            name: "node3".into(),
+            until: Some("2026-12-20T16:00:00Z".into()),
+            voters_left: 2,
+            voters: 3,
+            ..PlannedAbsence::default()
+        };
+        let text = plan.describe();
+        assert!(
+            text.contains("all files can be read") && text.contains("If another node that votes fails"),
+            "{text}"
+        );
+        (plan.voters_left, plan.voters) = (4, 5);
+        assert!(!plan.describe().contains("votes"));
+        (plan.voters_left, plan.voters, plan.unavailable_files) = (0, 1, 3);
+        let text = plan.describe();
+        assert!(
+            text.contains("NO FILE can be opened") && text.contains("3 files (0 B) cannot be read"),
+            "{text}"
+        );
+        plan.until = None;
+        assert_eq!(plan.describe(), "The maintenance of node3 has ended.");
+    }
+}

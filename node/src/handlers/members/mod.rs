@@ -1,0 +1,9 @@
+//! Requests that change who is a member, and what they may do.
+
+pub mod allow;
+pub mod drain;
+pub mod leave;
+pub mod maintenance;
+pub mod remove;
+pub mod rotate_key;
+pub mod token;

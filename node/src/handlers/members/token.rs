@@ -1,0 +1,147 @@
+//! Creates, lists and revokes join tokens.
+
+use crate::admin::{AdminRequest, Progress, QUORUM_DEADLINE};
+use crate::running::RunningNode;
+use crate::units::{later, utc};
+use hfcache_base::meta::{Op, Timestamp, Token};
+use hfcache_base::seam::View;
+use hfcache_base::{Allowed, Error, Kind, Result, Rights};
+use hfcache_net::{JoinToken, Seed};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Number of addresses in a token.
+const SEEDS: usize = 3;
+
+#[derive(Serialize, Deserialize)]
+pub struct Create {
+    pub ttl_seconds: u64,
+    pub uses: u32,
+    #[serde(default)]
+    pub rights: Rights,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct CreatedToken {
+    pub token: String,
+    id: String,
+    expires: String,
+}
+
+impl AdminRequest for Create {
+    const OP: &str = "token-create";
+    type Reply = CreatedToken;
+
+    async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<CreatedToken> {
+        let expires = later(node.clock.wall(), Duration::from_secs(self.ttl_seconds));
+        let token = JoinToken::new(node.identity.cluster(), seeds(node), expires)?;
+        let (record, rights) = (token.record(self.uses), self.rights);
+        let create = match rights == Rights::default() {
+            true => Op::CreateToken(record),
+            false => Op::CreateLimitedToken { token: record, rights },
+        };
+        node.meta.commit(create).await.map_err(|e| e.context("create token"))?;
+        tracing::info!(token = %token.id, uses = self.uses, "created join token");
+        Ok(CreatedToken { token: token.to_string(), id: token.id, expires: utc(expires) })
+    }
+}
+
+/// Any member can admit nodes, but the new ones have to trust it. Prefers this one, then the leader, then storage nodes, which
+/// are usually up.
+fn seeds(node: &RunningNode) -> Vec<Seed> {
+    let (me, leader, map) = (node.net.me(), node.meta.status().leader, node.meta.map());
+    let mut nodes: Vec<_> = map.nodes.values().filter(|n| map.trusts(n.id)).collect();
+    nodes.sort_by_key(|n| (n.id != me, Some(n.id) != leader, !n.takes_shards(), n.id));
+    nodes.into_iter().take(SEEDS).map(|n| Seed { addr: n.addr, key: n.key }).collect()
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct List {}
+
+/// A token without its secret.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedToken {
+    pub id: String,
+    pub state: String,
+    pub uses: u32,
+    pub expires: String,
+    pub allowed: Allowed,
+    pub users: Option<String>,
+}
+
+impl AdminRequest for List {
+    const OP: &str = "token-list";
+    type Reply = Vec<ListedToken>;
+
+    async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<Vec<ListedToken>> {
+        let now = node.clock.wall();
+        let list = |view: &dyn View| {
+            let tokens = view.tokens()?.into_iter();
+            tokens.map(|token| Ok(describe(view.token_rights(&token.id)?, token, now))).collect()
+        };
+        node.meta.read(QUORUM_DEADLINE, list).await
+    }
+}
+
+fn describe(rights: Rights, token: Token, now: Timestamp) -> ListedToken {
+    let state = match (token.revoked, token.uses, token.expires <= now) {
+        (true, ..) => "revoked",
+        (_, 0, _) => "used",
+        (.., true) => "expired",
+        _ => "valid",
+    };
+    let users = rights.users.map(|users| users.to_string());
+    let (uses, expires, allowed) = (token.uses, utc(token.expires), rights.allowed);
+    ListedToken { id: token.id, state: state.into(), uses, expires, allowed, users }
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Revoke {
+    pub id: String,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct RevokedToken {
+    pub revoked: String,
+}
+
+impl AdminRequest for Revoke {
+    const OP: &str = "token-revoke";
+    type Reply = RevokedToken;
+
+    async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<RevokedToken> {
+        let id = self.id.parse::<JoinToken>().map_or(self.id, |token| token.id);
+        node.meta.commit(Op::RevokeToken(id.clone())).await.map_err(|e| match e.kind() {
+            kind @ Kind::NotFound => {
+                Error::new(kind, "no such token; `hfcache token list` shows all token IDs")
+            }
+            _ => e.context("revoke token"),
+        })?;
+        tracing::info!(token = %id, "revoked join token");
+        Ok(RevokedToken { revoked: id })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_state_of_a_token_is_told_and_its_secret_never() {
+        let (id, secret_hash, expires) = ("ab".into(), [7; 32], Timestamp(10));
+        let mut token = Token { id, secret_hash, expires, uses: 2, revoked: false };
+        let told = |token: &Token, now| {
+            serde_json::to_value(describe(Rights::default(), token.clone(), Timestamp(now))).unwrap()
+        };
+        assert_eq!(told(&token, 9)["state"], "valid");
+        assert_eq!(told(&token, 9)["uses"], 2);
+        assert_eq!(told(&token, 10)["state"], "expired");
+        token.uses = 0;
+        assert_eq!(told(&token, 9)["state"], "used");
+        token.revoked = true;
+        let shown = told(&token, 9);
+        assert_eq!(shown["state"], "revoked");
+        assert_eq!(shown.as_object().map(serde_json::Map::len), Some(6));
+    }
+}

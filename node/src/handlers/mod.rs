@@ -1,0 +1,149 @@
+//! What the node does for the requests of commands.
+
+pub mod cache;
+pub mod chunks_done;
+pub mod config;
+pub mod diagnose;
+pub mod disk;
+pub mod exposure;
+pub mod members;
+pub mod meta;
+pub mod space;
+pub mod trash;
+
+use crate::admin::server::Handler;
+use crate::admin::{AdminRequest, Progress, Requester};
+use crate::running::RunningNode;
+use async_trait::async_trait;
+use cache::{changes, convert, copies, managed, stored, warm};
+use diagnose::{fsck, mtu, scrub, status, why};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use hfcache_base::{Error, Kind, Result};
+use members::{allow, drain, leave, maintenance, remove, rotate_key, token};
+use meta::restore;
+use serde_json::Value;
+use space::{quota, rate, share};
+use std::sync::Arc;
+use std::time::Duration;
+
+type Run = for<'a> fn(Value, &'a Requests, &'a Progress) -> BoxFuture<'a, Result<Value>>;
+
+/// Most time for a request of an ordinary user.
+const USER_DEADLINE: Duration = Duration::from_secs(5 * 60);
+
+/// The name of a request, and the function that handles it.
+fn entry<R: AdminRequest>() -> (&'static str, Run) {
+    (R::OP, |request, from, progress| run::<R>(request, from, progress).boxed())
+}
+
+/// The only place that decides who may make which request.
+async fn run<R: AdminRequest>(request: Value, from: &Requests, progress: &Progress) -> Result<Value> {
+    let request: R = serde_json::from_value(request)
+        .map_err(|e| Error::new(Kind::Protocol, format!("parse request: {e}")))?;
+    let reply = match &from.caller {
+        Requester::Owner => request.handle(&from.node, progress).await.map_err(|e| explain(&from.node, e))?,
+        Requester::User(user) if R::TAKES_LONG => {
+            request.for_user(user)?.handle(&from.node, progress).await?
+        }
+        Requester::User(user) => {
+            let handled = request.for_user(user)?.handle(&from.node, progress);
+            tokio::time::timeout(USER_DEADLINE, handled).await.unwrap_or_else(|_| Err(too_slow()))?
+        }
+    };
+    serde_json::to_value(reply).map_err(|e| Error::new(Kind::Internal, "encode reply").with_source(e))
+}
+
+/// Says where a command works that this node may not execute.
+fn explain(node: &RunningNode, e: Error) -> Error {
+    let (map, me) = (node.meta.map(), node.net.me());
+    if e.kind() != Kind::NotPermitted || map.trusts(me) {
+        return e;
+    }
+    let able =
+        map.nodes.values().find(|other| map.trusts(other.id)).map_or("another node", |able| &able.name);
+    let message =
+        format!("the cluster only allows this node to: {}. Run the command on {able}", map.rights_of(me));
+    Error::new(Kind::NotPermitted, message)
+}
+
+fn too_slow() -> Error {
+    let minutes = USER_DEADLINE.as_secs() / 60;
+    Error::new(
+        Kind::TimedOut,
+        format!(
+            "stopped after {minutes} minutes. Run the command again to continue, or ask for less at a time"
+        ),
+    )
+}
+
+/// Passes the requests of a caller to their handlers.
+pub struct Requests {
+    pub node: Arc<RunningNode>,
+    pub caller: Requester,
+}
+
+#[async_trait]
+impl Handler for Requests {
+    async fn handle(&self, op: &str, request: Value, progress: Progress) -> Result<Value> {
+        let all = [
+            entry::<allow::Allow>(),
+            entry::<config::CheckStart>(),
+            entry::<config::GetOutdated>(),
+            entry::<config::SetLogLevel>(),
+            entry::<disk::List>(),
+            entry::<disk::Add>(),
+            entry::<disk::Drain>(),
+            entry::<disk::Remove>(),
+            entry::<mtu::CheckMtu>(),
+            entry::<drain::Drain>(),
+            entry::<drain::Undrain>(),
+            entry::<fsck::Fsck>(),
+            entry::<leave::Leave>(),
+            entry::<leave::Cancel>(),
+            entry::<maintenance::Plan>(),
+            entry::<managed::GetManaged>(),
+            entry::<managed::SetManaged>(),
+            entry::<changes::ChangeRepo>(),
+            entry::<convert::TurnOn>(),
+            entry::<convert::TurnOff>(),
+            entry::<meta::Backup>(),
+            entry::<meta::Check>(),
+            entry::<meta::List>(),
+            entry::<restore::Restore>(),
+            entry::<quota::Du>(),
+            entry::<quota::Set>(),
+            entry::<quota::Get>(),
+            entry::<quota::List>(),
+            entry::<rate::Set>(),
+            entry::<rate::Get>(),
+            entry::<rate::List>(),
+            entry::<remove::Check>(),
+            entry::<remove::Remove>(),
+            entry::<rotate_key::RotateKey>(),
+            entry::<scrub::Scrub>(),
+            entry::<share::Set>(),
+            entry::<share::List>(),
+            entry::<share::Clear>(),
+            entry::<status::GetStatus>(),
+            entry::<status::GetMetrics>(),
+            entry::<status::GetFacts>(),
+            entry::<token::Create>(),
+            entry::<token::List>(),
+            entry::<token::Revoke>(),
+            entry::<status::GetOverview>(),
+            entry::<trash::List>(),
+            entry::<trash::Empty>(),
+            entry::<trash::Retention>(),
+            entry::<trash::restore::Restore>(),
+            entry::<copies::GetCopies>(),
+            entry::<stored::HashStored>(),
+            entry::<warm::Warm>(),
+            entry::<why::Why>(),
+        ];
+        match all.into_iter().find(|(name, _)| *name == op) {
+            Some((_, run)) => run(request, self, &progress).await,
+            None => Err(Error::new(Kind::Protocol, format!("this node does not know the request {op:?}"))),
+        }
+    }
+}

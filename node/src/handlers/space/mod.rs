@@ -1,0 +1,6 @@
+//! Requests about limits and sharing.
+
+pub mod limits;
+pub mod quota;
+pub mod rate;
+pub mod share;

@@ -1,0 +1,325 @@
+//! Lists and empties the trash, and sets how long it keeps files.
+
+pub mod restore;
+
+use crate::admin::{AdminRequest, Progress, QUORUM_DEADLINE};
+use crate::mount::paths::{MountPaths, names};
+use crate::running::RunningNode;
+use crate::units::{earlier, utc};
+use hfcache_base::access::User;
+use hfcache_base::limits::TRASH_BATCH_MAX;
+use hfcache_base::meta::{FileKind, Op, Reply, TrashId, Trashed};
+use hfcache_base::seam::{Meta, View};
+use hfcache_base::{Error, Kind, Result};
+use hfcache_hub::{CachedRepo, HUB, RepoId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeSet, HashSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Entries read per view.
+const PAGE: usize = 1_024;
+/// Entries per line sent to the command. Each has a path of up to 4 KiB, which may be six times as long in JSON.
+const LINE: usize = 128;
+
+/// A deleted file, as printed by `trash ls`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedFile {
+    pub deleted: String,
+    pub kind: String,
+    /// Size in bytes; 0 for directories, whose contents are listed separately.
+    pub size: u64,
+    pub uid: u32,
+    /// Original path.
+    pub path: String,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrashTotals {
+    pub entries: u64,
+    /// Allocated bytes, without holes.
+    pub bytes: u64,
+    /// Retention time in seconds; 0 if the trash is off.
+    pub retention: u64,
+}
+
+/// Sends the entries at or below a path as progress, oldest first.
+#[derive(Serialize, Deserialize)]
+pub struct List {
+    pub path: Option<PathBuf>,
+    #[serde(skip)]
+    pub user: Option<User>,
+}
+
+impl AdminRequest for List {
+    const OP: &str = "trash-list";
+    type Reply = TrashTotals;
+
+    fn for_user(self, user: &User) -> Result<Self> {
+        Ok(Self { user: Some(user.clone()), ..self })
+    }
+
+    async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<TrashTotals> {
+        let above = tree_path_or_root(&node.paths, self.path.as_deref())?;
+        let mut pages = TrashPages::new(node.meta.as_ref());
+        let is_own = is_in_own_repo(node, self.user.as_ref(), &above).await;
+        let mut totals =
+            TrashTotals { retention: retention(node.meta.as_ref()).await?, ..Default::default() };
+        loop {
+            let page = pages.next().await?;
+            if page.is_empty() {
+                return Ok(totals);
+            }
+            let shows = |t: &Trashed| {
+                is_below(&t.path, &above)
+                    && (is_own && is_sealed(t) || is_shown(t, &node.paths, self.user.as_ref()))
+            };
+            let wanted: Vec<Trashed> = page.into_iter().filter(shows).collect();
+            for some in wanted.chunks(LINE) {
+                let listed = |t: &Trashed| ListedFile {
+                    deleted: utc(t.id.at),
+                    kind: word(t.attr.kind).to_owned(),
+                    size: if t.attr.kind == FileKind::Directory { 0 } else { t.attr.size },
+                    uid: t.attr.uid,
+                    path: describe(&node.paths, &t.path),
+                };
+                totals.entries += some.len() as u64;
+                totals.bytes += some.iter().map(|t| t.attr.allocated).sum::<u64>();
+                progress.send(some.iter().map(listed).collect::<Vec<_>>()).await;
+            }
+        }
+    }
+}
+
+/// Permanently deletes the entries at or below a path, and returns their totals.
+#[derive(Serialize, Deserialize)]
+pub struct Empty {
+    pub path: Option<PathBuf>,
+    /// Only entries deleted at least this long ago.
+    pub older_seconds: u64,
+    pub dry_run: bool,
+}
+
+impl AdminRequest for Empty {
+    const OP: &str = "trash-empty";
+    type Reply = TrashTotals;
+
+    async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<TrashTotals> {
+        let meta = node.meta.as_ref();
+        let above = tree_path_or_root(&node.paths, self.path.as_deref())?;
+        let before = earlier(node.clock.wall(), Duration::from_secs(self.older_seconds));
+        let mut pages = TrashPages::new(meta);
+        let mut deleted = TrashTotals { retention: retention(meta).await?, ..Default::default() };
+        loop {
+            let page = pages.next().await?;
+            let wanted = page.iter().filter(|t| t.id.at <= before && is_below(&t.path, &above));
+            let (ids, bytes): (Vec<TrashId>, Vec<u64>) = wanted.map(|t| (t.id, t.attr.allocated)).unzip();
+            deleted.entries += ids.len() as u64;
+            deleted.bytes += bytes.iter().sum::<u64>();
+            if !self.dry_run {
+                delete(meta, ids).await?;
+            }
+            progress.send(deleted).await;
+            if page.last().is_none_or(|last| last.id.at > before) {
+                break;
+            }
+        }
+        if !self.dry_run {
+            tracing::info!(entries = deleted.entries, bytes = deleted.bytes, "emptied trash");
+        }
+        Ok(deleted)
+    }
+}
+
+/// Permanently deletes the content of commits that were just removed from a repository. What was deleted there earlier stays, unless
+/// nothing is left of a repository without uploads.
+pub async fn purge_repo(node: &RunningNode, before: &CachedRepo, commits: &BTreeSet<String>) -> Result<()> {
+    let above =
+        [node.paths.subdir.as_slice(), &[HUB.into(), before.id.directory().into()]].concat().join(&b'/');
+    let is_whole =
+        before.revisions.iter().all(|revision| commits.contains(&revision.commit) && !revision.is_upload);
+    let files = before.revisions.iter().flat_map(|revision| &revision.files);
+    let inodes: HashSet<u64> = files.map(|file| file.inode.1).collect();
+    let mut pages = TrashPages::new(node.meta.as_ref());
+    loop {
+        let page = pages.next().await?;
+        if page.is_empty() {
+            return Ok(());
+        }
+        let wanted =
+            page.iter().filter(|t| is_below(&t.path, &above) && (is_whole || inodes.contains(&t.id.ino.0)));
+        delete(node.meta.as_ref(), wanted.map(|t| t.id).collect()).await?;
+    }
+}
+
+/// Whether a path is in a repository of a managed cache that this user may change. Its files belong to root.
+async fn is_in_own_repo(node: &RunningNode, user: Option<&User>, path: &[u8]) -> bool {
+    let hub = [node.paths.subdir.as_slice(), &[HUB.into(), Vec::new()]].concat().join(&b'/');
+    let repo = path
+        .strip_prefix(hub.as_slice())
+        .and_then(|rest| RepoId::from_directory(rest.split(|b| *b == b'/').next()?));
+    match (user, repo, node.keeper_to_change()) {
+        (Some(user), Some(repo), Ok(keeper)) => keeper.authorize(user, &repo).await.is_ok(),
+        _ => false,
+    }
+}
+
+/// Whether a managed cache stays sealed with this entry. Older ones are from when it was a shared directory.
+fn is_sealed(entry: &Trashed) -> bool {
+    entry.attr.kind == FileKind::Symlink || entry.attr.uid == 0 && entry.attr.mode & 0o022 == 0
+}
+
+/// Permanently deletes entries.
+pub async fn delete(meta: &dyn Meta, mut ids: Vec<TrashId>) -> Result<()> {
+    while !ids.is_empty() {
+        let some = ids[..ids.len().min(TRASH_BATCH_MAX)].to_vec();
+        let done = match meta.commit(Op::EmptyTrash(some)).await.map_err(|e| e.context("empty trash"))? {
+            Reply::Count(done) if done > 0 => done,
+            other => {
+                return Err(Error::new(Kind::Internal, format!("empty trash: unexpected reply {other:?}")));
+            }
+        };
+        ids.drain(..ids.len().min(usize::try_from(done).unwrap_or(usize::MAX)));
+    }
+    Ok(())
+}
+
+/// Returns the retention time, after changing it if `set` is given.
+#[derive(Serialize, Deserialize)]
+pub struct Retention {
+    /// In seconds; 0 turns the trash off.
+    pub set: Option<u64>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct RetentionTime {
+    pub retention: u64,
+}
+
+impl AdminRequest for Retention {
+    const OP: &str = "trash-retention";
+    type Reply = RetentionTime;
+
+    /// Everybody may ask, but not change it.
+    fn for_user(self, _: &User) -> Result<Self> {
+        match self.set {
+            None => Ok(self),
+            Some(_) => {
+                Err(Error::new(Kind::NotPermitted, "only root may change how long deleted files are kept"))
+            }
+        }
+    }
+
+    async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<RetentionTime> {
+        let meta = node.meta.as_ref();
+        if let Some(retention) = self.set {
+            let set = Op::SetTrash { retention };
+            meta.commit(set).await.map_err(|e| e.context("set the trash retention"))?;
+            tracing::info!(seconds = retention, "set the trash retention");
+        }
+        Ok(RetentionTime { retention: retention(meta).await? })
+    }
+}
+
+pub async fn retention(meta: &dyn Meta) -> Result<u64> {
+    meta.read(QUORUM_DEADLINE, |view| view.trash_retention()).await
+}
+
+/// Reads the trash page by page, oldest first.
+pub struct TrashPages<'a> {
+    meta: &'a dyn Meta,
+    after: Option<TrashId>,
+}
+
+impl<'a> TrashPages<'a> {
+    pub const fn new(meta: &'a dyn Meta) -> Self {
+        Self { meta, after: None }
+    }
+
+    pub async fn next(&mut self) -> Result<Vec<Trashed>> {
+        // Give other tasks a chance to run.
+        tokio::task::yield_now().await;
+        let read = |view: &dyn View| view.trash(self.after, PAGE);
+        let page = match self.after {
+            None => self.meta.read_recorded(QUORUM_DEADLINE, read).await?,
+            Some(_) => self.meta.read(QUORUM_DEADLINE, read).await?,
+        };
+        self.after = page.last().map(|t| t.id).or(self.after);
+        Ok(page)
+    }
+}
+
+/// Translates a path in the mount, or from the root of the tree, to a path as stored in the trash.
+pub fn tree_path(paths: &MountPaths, path: &Path) -> Result<Vec<u8>> {
+    let names = match paths.names(path) {
+        Ok(names) => names,
+        Err(outside) => names(path).ok_or(outside)?,
+    };
+    Ok(names.join(&b'/'))
+}
+
+fn tree_path_or_root(paths: &MountPaths, path: Option<&Path>) -> Result<Vec<u8>> {
+    path.map_or_else(|| Ok(Vec::new()), |path| tree_path(paths, path))
+}
+
+/// Formats a path from the root of the tree so that [`tree_path`] understands it.
+pub fn describe(paths: &MountPaths, path: &[u8]) -> String {
+    let text = paths.describe(path);
+    text.strip_prefix("(tree)").map(str::to_owned).unwrap_or(text)
+}
+
+/// Whether a user may see an entry. Ordinary users see their own files from this node's mount.
+fn is_shown(entry: &Trashed, paths: &MountPaths, user: Option<&User>) -> bool {
+    user.is_none_or(|user| entry.attr.uid == user.uid && is_below(&entry.path, &paths.subdir.join(&b'/')))
+}
+
+/// Whether `path` is equal to `above` or below it.
+pub fn is_below(path: &[u8], above: &[u8]) -> bool {
+    match path.strip_prefix(above) {
+        Some(rest) => above.is_empty() || rest.is_empty() || rest.first() == Some(&b'/'),
+        None => false,
+    }
+}
+
+const fn word(kind: FileKind) -> &'static str {
+    match kind {
+        FileKind::File => "file",
+        FileKind::Directory => "directory",
+        FileKind::Symlink => "symlink",
+        FileKind::Fifo => "fifo",
+        FileKind::Socket => "socket",
+        FileKind::CharDevice | FileKind::BlockDevice => "device",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_is_above_whole_names_only() {
+        for (path, above, is) in [
+            ("a/b", "a", true),
+            ("a", "a", true),
+            ("a", "", true),
+            ("ab", "a", false),
+            ("a", "a/b", false),
+            ("a.b/c", "a", false),
+        ] {
+            assert_eq!(is_below(path.as_bytes(), above.as_bytes()), is, "{path} {above}");
+        }
+    }
+
+    #[test]
+    fn what_is_shown_is_understood() {
+        for (subdir, path) in [("", "hub/x"), ("team", "team/x"), ("team", "hub/x"), ("team", "team")] {
+            let paths = MountPaths::new("/no/such/mount".as_ref(), subdir.as_ref());
+            let text = describe(&paths, path.as_bytes());
+            assert_eq!(tree_path(&paths, text.as_ref()).unwrap(), path.as_bytes(), "{subdir} {text}");
+        }
+        let paths = MountPaths::new("/no/such/mount".as_ref(), "".as_ref());
+        assert_eq!(tree_path(&paths, "/hub/x".as_ref()).unwrap(), b"hub/x");
+        assert!(tree_path(&paths, "/hub/../x".as_ref()).is_err());
+    }
+}

@@ -1,0 +1,370 @@
+//! Restores files from the trash.
+
+use super::{TrashPages, describe, is_below, is_in_own_repo, is_sealed, is_shown, tree_path};
+use crate::admin::{AdminRequest, Progress};
+use crate::handlers::exposure::{Destination, PRIVATE, REPLACED, check_directories, levels};
+use crate::mount::paths::{MountPaths, look_up, require};
+use crate::running::RunningNode;
+use hfcache_base::access::{SEARCH, User, WRITE};
+use hfcache_base::meta::{FileKind, Op, Reply, Trashed};
+use hfcache_base::seam::Meta;
+use hfcache_base::{Error, InodeId, Kind, Result};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// Maximum number of concurrent changes.
+const CHANGES_MAX: usize = 64;
+/// Maximum number of entries to restore with one command, which loads all of them first.
+const RESTORE_MAX: usize = 1_000_000;
+/// The same for ordinary users, who may run several commands.
+const USER_RESTORE_MAX: usize = 100_000;
+
+/// What `trash restore` has done, or would do.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restored {
+    /// Restored files, including links and special files.
+    pub files: u64,
+    pub directories: u64,
+    pub bytes: u64,
+    /// Entries that could not be restored.
+    pub failed: u64,
+}
+
+/// An entry that could not be restored.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failed {
+    pub path: String,
+    pub why: String,
+}
+
+/// Splits a path into parent directory and name.
+pub fn split(path: &[u8]) -> (&[u8], &[u8]) {
+    match path.iter().rposition(|b| *b == b'/') {
+        Some(at) => (&path[..at], &path[at + 1..]),
+        None => (&[], path),
+    }
+}
+
+pub fn names(path: &[u8]) -> Vec<Vec<u8>> {
+    path.split(|b| *b == b'/').filter(|name| !name.is_empty()).map(<[u8]>::to_vec).collect()
+}
+
+/// The newest entry of each path to restore.
+type Newest = BTreeMap<Vec<u8>, Trashed>;
+
+/// Restores the newest version of a path with everything below it. Entries that cannot be restored are reported as
+/// progress and counted; they are not an error.
+#[derive(Serialize, Deserialize)]
+pub struct Restore {
+    pub path: PathBuf,
+    /// `None` restores to the original path.
+    pub to: Option<PathBuf>,
+    pub dry_run: bool,
+    #[serde(skip)]
+    pub user: Option<User>,
+}
+
+impl AdminRequest for Restore {
+    const OP: &str = "trash-restore";
+    type Reply = Restored;
+
+    /// Their own files, to directories where they could create them, and their repositories in a managed cache.
+    fn for_user(self, user: &User) -> Result<Self> {
+        Ok(Self { user: Some(user.clone()), ..self })
+    }
+
+    async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<Restored> {
+        let (meta, paths, dry_run, user) = (node.meta.as_ref(), &node.paths, self.dry_run, self.user);
+        if user.is_some() && node.config.mount.read_only {
+            return Err(Error::new(Kind::ReadOnly, "the mount of this node is read-only; use another node"));
+        }
+        let from = tree_path(paths, &self.path)?;
+        let to = self.to.map(|to| tree_path(paths, &to)).transpose()?;
+        let most = if user.is_some() { USER_RESTORE_MAX } else { RESTORE_MAX };
+        let is_own = to.is_none() && is_in_own_repo(node, user.as_ref(), &from).await;
+        let user = user.filter(|_| !is_own);
+        let shown =
+            |entry: &Trashed| if is_own { is_sealed(entry) } else { is_shown(entry, paths, user.as_ref()) };
+        let newest = choose(meta, &from, to.is_none(), most, shown).await?;
+        if !newest.keys().any(|path| is_below(path, &from)) {
+            let shown = describe(paths, &from);
+            return Err(Error::new(
+                Kind::NotFound,
+                format!("{shown} is not in the trash; `hfcache trash ls` lists its contents"),
+            ));
+        }
+        let (dirs, rest): (Vec<_>, Vec<_>) =
+            newest.into_values().partition(|t| t.attr.kind == FileKind::Directory);
+        let (known, made, done) = (HashMap::new(), HashSet::new(), Restored::default());
+        let mut work = Restoring { meta, paths, user, from, to, dry_run, progress, known, made, done };
+        // Sorted by path, so each directory comes before its contents.
+        for some in dirs.chunks(CHANGES_MAX) {
+            for dir in some {
+                work.directory(dir).await?;
+            }
+            progress.send(work.done).await;
+        }
+        for some in rest.chunks(CHANGES_MAX) {
+            work.files(some).await?;
+            progress.send(work.done).await;
+        }
+        let Restored { files, failed, .. } = work.done;
+        if !dry_run {
+            tracing::info!(path = %self.path.display(), files, failed, "restored from trash");
+        }
+        Ok(work.done)
+    }
+}
+
+/// The newest entry of each path at or below `from`. With `above`, also the deleted parent directories.
+async fn choose(
+    meta: &dyn Meta,
+    from: &[u8],
+    above: bool,
+    most: usize,
+    is_shown: impl Fn(&Trashed) -> bool,
+) -> Result<Newest> {
+    let mut pages = TrashPages::new(meta);
+    let mut newest = Newest::new();
+    loop {
+        let page = pages.next().await?;
+        if page.is_empty() {
+            break;
+        }
+        for entry in page.into_iter().filter(&is_shown) {
+            let on_the_way = above && entry.attr.kind == FileKind::Directory && is_below(from, &entry.path);
+            if is_below(&entry.path, from) || on_the_way {
+                newest.insert(entry.path.clone(), entry);
+            }
+        }
+        if newest.len() > most {
+            return Err(Error::new(
+                Kind::TooLarge,
+                format!("more than {most} entries were deleted there; restore one subdirectory at a time"),
+            ));
+        }
+    }
+    // If the newest entry of a path is not a directory, skip the contents of an older directory with the same name.
+    let hidden: Vec<Vec<u8>> = newest
+        .keys()
+        .filter(|path| {
+            let mut at = split(path).0;
+            while !at.is_empty() && is_below(at, from) {
+                if newest.get(at).is_some_and(|t| t.attr.kind != FileKind::Directory) {
+                    return true;
+                }
+                at = split(at).0;
+            }
+            false
+        })
+        .cloned()
+        .collect();
+    for path in hidden {
+        newest.remove(&path);
+    }
+    Ok(newest)
+}
+
+struct Restoring<'a> {
+    meta: &'a dyn Meta,
+    paths: &'a MountPaths,
+    /// `None` may do everything.
+    user: Option<User>,
+    from: Vec<u8>,
+    to: Option<Vec<u8>>,
+    dry_run: bool,
+    progress: &'a Progress,
+    /// Existing directories by path; `None` for one that a dry run would create.
+    known: HashMap<Vec<u8>, Option<InodeId>>,
+    /// The directories that were restored.
+    made: HashSet<InodeId>,
+    done: Restored,
+}
+
+impl Restoring<'_> {
+    /// The path to restore an entry to.
+    fn target(&self, path: &[u8]) -> Vec<u8> {
+        let Some(to) = &self.to else { return path.to_vec() };
+        let below = path.get(self.from.len()..).unwrap_or_default();
+        let below = below.strip_prefix(b"/").unwrap_or(below);
+        match (to.is_empty(), below.is_empty()) {
+            (true, _) => below.to_vec(),
+            (_, true) => to.clone(),
+            _ => [to, below].join(&b'/'),
+        }
+    }
+
+    /// Looks up a directory; `Ok(None)` if a dry run would create it.
+    fn parent(&mut self, dir: &[u8]) -> Result<Option<InodeId>, Kind> {
+        if let Some(known) = self.known.get(dir) {
+            return Ok(*known);
+        }
+        let view = self.meta.read_stale();
+        let found = match &self.user {
+            None => look_up(view.as_ref(), &names(dir)),
+            Some(user) => self.paths.look_up_for(view.as_ref(), &names(dir), user),
+        };
+        let found = found.map_err(|e| e.kind())?;
+        if found.kind != FileKind::Directory {
+            return Err(Kind::NotDirectory);
+        }
+        self.permit(found.ino, SEARCH)?;
+        self.known.insert(dir.to_vec(), Some(found.ino));
+        Ok(Some(found.ino))
+    }
+
+    /// Fails if the user may not do all of `want` with a directory.
+    fn permit(&self, dir: InodeId, want: u32) -> Result<(), Kind> {
+        let Some(user) = &self.user else { return Ok(()) };
+        let view = self.meta.read_stale();
+        view.attr(dir).and_then(|attr| require(view.as_ref(), user, &attr, want)).map_err(|e| e.kind())
+    }
+
+    /// Looks up a directory in which to create names.
+    fn place(&mut self, dir: &[u8]) -> Result<Option<InodeId>, Kind> {
+        let found = self.parent(dir)?;
+        found.map_or(Ok(()), |dir| self.permit(dir, WRITE))?;
+        Ok(found)
+    }
+
+    /// Like [`Self::place`], for an entry at this path. Fails if that would open it to other users.
+    fn place_for(&mut self, entry: &Trashed, path: &[u8]) -> Result<Option<InodeId>, Kind> {
+        let Some(directory) = self.place(split(path).0)? else { return Ok(None) };
+        let (view, levels) = (self.meta.read_stale(), levels(path, self.to.as_deref()));
+        let to = Destination { directory, levels, is_restored: self.made.contains(&directory) };
+        let check = |was_in| check_directories(view.as_ref(), was_in, &entry.attr, view.as_ref(), to);
+        view.directory_of(entry.id.ino).and_then(check).map_err(|e| e.kind())?;
+        Ok(Some(directory))
+    }
+
+    async fn directory(&mut self, entry: &Trashed) -> Result<()> {
+        let path = self.target(&entry.path);
+        let (above, name) = split(&path);
+        // The root always exists.
+        if name.is_empty() {
+            return Ok(());
+        }
+        let parent = match self.parent(above) {
+            Ok(parent) => parent,
+            Err(kind) => return self.failed(&path, kind).await,
+        };
+        let there = parent.map(|parent| self.meta.read_stale().lookup(parent, name));
+        match there {
+            Some(Ok(there)) if there.kind == FileKind::Directory => return Ok(()),
+            Some(Ok(_)) => return self.failed(&path, Kind::Exists).await,
+            Some(Err(e)) if e.kind() != Kind::NotFound => return Err(e),
+            _ => {}
+        }
+        if let Err(kind) = self.place_for(entry, &path) {
+            return self.failed(&path, kind).await;
+        }
+        let made = match parent {
+            Some(parent) if !self.dry_run => {
+                let op = Op::Restore { id: entry.id, parent, name: name.to_vec() };
+                match self.meta.commit(op).await {
+                    Ok(Reply::Entry { attr, .. }) => Some(attr.ino),
+                    Ok(other) => return Err(Error::new(Kind::Internal, format!("restore: {other:?}"))),
+                    Err(e) if affects_one_entry(e.kind()) => return self.failed(&path, e.kind()).await,
+                    Err(e) => return Err(e.context("restore")),
+                }
+            }
+            _ => None,
+        };
+        self.known.insert(path, made);
+        self.made.extend(made);
+        self.done.directories += 1;
+        Ok(())
+    }
+
+    async fn files(&mut self, entries: &[Trashed]) -> Result<()> {
+        let mut tries = Vec::new();
+        for entry in entries {
+            let path = self.target(&entry.path);
+            let (parent, name) = (self.place_for(entry, &path), split(&path).1.to_vec());
+            let (meta, id, dry_run) = (self.meta, entry.id, self.dry_run);
+            tries.push(async move {
+                let tried = match parent {
+                    Err(kind) => Err(kind.into()),
+                    Ok(None) => Ok(()),
+                    Ok(Some(parent)) if dry_run => match meta.read_stale().lookup(parent, &name) {
+                        Ok(_) => Err(Kind::Exists.into()),
+                        Err(e) if e.kind() == Kind::NotFound => Ok(()),
+                        Err(e) => Err(e),
+                    },
+                    Ok(Some(parent)) => meta.commit(Op::Restore { id, parent, name }).await.map(|_| ()),
+                };
+                (path, tried)
+            });
+        }
+        let tried = futures::future::join_all(tries).await;
+        for ((path, tried), entry) in tried.into_iter().zip(entries) {
+            match tried {
+                Ok(()) => {
+                    self.done.files += 1;
+                    self.done.bytes += entry.attr.size;
+                }
+                Err(e) if affects_one_entry(e.kind()) => self.failed(&path, e.kind()).await?,
+                Err(e) => return Err(e.context("restore")),
+            }
+        }
+        Ok(())
+    }
+
+    async fn failed(&mut self, path: &[u8], kind: Kind) -> Result<()> {
+        self.done.failed += 1;
+        self.progress.send(Failed { path: describe(self.paths, path), why: explain(kind).to_owned() }).await;
+        Ok(())
+    }
+}
+
+/// Why an entry cannot be restored.
+pub const fn explain(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Exists => "already exists",
+        Kind::NotFound => {
+            "its directory does not exist and is not in the trash, or the trash was just emptied"
+        }
+        Kind::NotDirectory => "its parent is not a directory any more",
+        Kind::AccessDenied => "you may not create files in its directory",
+        Kind::Quota => "it would exceed a directory's quota",
+        Kind::Invalid => "the name is invalid",
+        Kind::NameTooLong => "the name is too long",
+        REPLACED => {
+            "a directory above it was replaced by one that other users can access; give that its old owner and \
+             permissions, or choose a place with --to"
+        }
+        PRIVATE => "a shared directory would let other users read it; choose another place with --to",
+        _ => "too many links",
+    }
+}
+
+/// Whether an error affects only one entry, so that the others can be restored.
+pub const fn affects_one_entry(kind: Kind) -> bool {
+    matches!(
+        kind,
+        Kind::Exists
+            | Kind::NotFound
+            | Kind::NotDirectory
+            | Kind::AccessDenied
+            | Kind::Quota
+            | Kind::Invalid
+            | Kind::NameTooLong
+            | Kind::TooManyLinks
+            | REPLACED
+            | PRIVATE
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_are_split() {
+        assert_eq!(split(b"a/b/c"), (b"a/b".as_slice(), b"c".as_slice()));
+        assert_eq!(split(b"a"), (b"".as_slice(), b"a".as_slice()));
+        assert_eq!(names(b""), Vec::<Vec<u8>>::new());
+    }
+}

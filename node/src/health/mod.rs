@@ -1,0 +1,96 @@
+//! How the cluster is: collects the facts of all nodes, and names the problems.
+
+pub mod assess;
+pub mod copies;
+pub mod dates;
+pub mod disks;
+pub mod domains;
+pub mod overview;
+pub mod planned;
+pub mod quorum;
+pub mod report;
+pub mod writes;
+
+use crate::data::members::FirstMembers;
+use crate::running::RunningNode;
+use crate::running::node_facts::{NodeFacts, ask_all};
+use assess::{Seen, assess};
+use hfcache_base::seam::Chunks;
+use hfcache_base::{NodeId, Result};
+use report::Status;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+const FACTS_DEADLINE: Duration = Duration::from_millis(1_500);
+/// Timeout for confirming that there is a leader with a quorum.
+const QUORUM_DEADLINE: Duration = Duration::from_millis(1_500);
+/// How often to ask again while nodes are still checking their shards, and the delay in between.
+const TRIES: u32 = 6;
+const RETRY_DELAY: Duration = Duration::from_millis(60);
+
+/// The status of the cluster. Each new chunk makes nodes check their shards for a moment; if that is the only problem, this
+/// asks again before reporting it.
+pub async fn collect(node: &Arc<RunningNode>) -> Result<Status> {
+    let mut tries = 0;
+    loop {
+        let mut status = gather(node).await?;
+        tries += 1;
+        if status.redundancy.is_only_unchecked() && tries < TRIES {
+            tokio::time::sleep(RETRY_DELAY).await;
+            continue;
+        }
+        if status.nodes.is_empty() {
+            status.problems = vec![quorum::unheard(&FirstMembers::addresses(&node.data))];
+        }
+        return Ok(status);
+    }
+}
+
+/// Collects facts from all members and assesses them. Fails only if this node's own state is damaged.
+async fn gather(node: &Arc<RunningNode>) -> Result<Status> {
+    let (me, map, net) = (node.net.me(), node.meta.map(), node.net.as_ref());
+    // Before waiting for nodes that do not respond, so that it is comparable with the clocks of the others.
+    let wall = node.clock.wall();
+    let others = map.nodes.keys().copied().filter(|n| *n != me);
+    let mut facts: BTreeMap<NodeId, NodeFacts> = BTreeMap::new();
+    // Both at once, so that a node that fails is seen within seconds.
+    let (quorum, replies, own, ()) = tokio::join!(
+        node.meta.read_point(QUORUM_DEADLINE),
+        ask_all(net, others, FACTS_DEADLINE),
+        node.fresh_facts(),
+        node.store.refresh_space()
+    );
+    for (node, reply) in replies {
+        match reply {
+            Ok(reply) => drop(facts.insert(node, reply)),
+            Err(e) => tracing::debug!(%node, error = %e, "ask for facts"),
+        }
+    }
+    facts.insert(me, NodeFacts { wall, ..own });
+    let schemes = match node.schemes.recent(&map) {
+        Some(recent) => recent,
+        None => node.schemes().await?,
+    };
+    let (totals, trash, mut maintenance) = {
+        let view = node.meta.read_stale();
+        (view.totals()?, view.trash_entries()?, view.maintenance()?)
+    };
+    maintenance.retain(|_, until| *until > wall);
+    Ok(assess(Seen {
+        cluster: node.identity.cluster().to_string(),
+        me,
+        raft: node.meta.status(),
+        quorum: quorum.is_ok(),
+        facts,
+        health: map.nodes.keys().map(|n| (*n, net.health(*n))).collect(),
+        silence: map.nodes.keys().filter_map(|n| Some((*n, net.silence(*n)?))).collect(),
+        totals,
+        trash,
+        space: node.store.space(),
+        schemes,
+        quotas: node.cache_quotas()?,
+        maintenance,
+        map,
+    }))
+}

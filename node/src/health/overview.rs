@@ -1,0 +1,224 @@
+//! What operators want to see: health, traffic, and what is stored. `hfcache top` and the web page show it.
+
+use super::report::Status;
+use crate::health;
+use crate::running::RunningNode;
+use crate::running::activity::{Busy, PlaceFacts, STEP, TrafficFacts, UserFacts, busiest};
+use crate::units::utc;
+use hfcache_base::meta::{Subject, Usage};
+use hfcache_base::seam::View;
+use hfcache_base::{InodeId, Result};
+use hfcache_files::Files;
+use hfcache_hub::{Download, User, missing_repos, stored_repos};
+use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::sync::Arc;
+
+/// Most missing repositories to list.
+const MISSING_MAX: usize = 100;
+
+/// Output of `top --json`. Scripts depend on it: add fields, but never remove any.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Overview {
+    /// As in `status --json`, without the counters of the nodes.
+    pub status: Status,
+    /// Of all nodes.
+    pub traffic: Busy,
+    /// Bytes read and written per second by all nodes, every `history_step_seconds`, the newest last.
+    pub history: VecDeque<(u64, u64)>,
+    pub history_step_seconds: u64,
+    /// Number of repositories in the cache; `None` if they cannot be listed, because there is no quorum.
+    pub repositories: Option<u64>,
+    /// Repositories, and other directories that are in use, the busiest first.
+    pub places: Vec<PlaceOverview>,
+    pub users: Vec<UserFacts>,
+    /// Repositories that users have asked for and the cache does not have.
+    pub missing: Vec<MissingOverview>,
+    /// Files that gateways are downloading, the largest first.
+    #[serde(default)]
+    pub downloads: Vec<DownloadOverview>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DownloadOverview {
+    pub repo: String,
+    pub path: String,
+    /// Bytes that have arrived.
+    pub done: u64,
+    pub size: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlaceOverview {
+    /// As other commands accept it; a path on this machine if it is not a repository.
+    pub name: String,
+    pub is_repository: bool,
+    /// Stored bytes, without redundancy.
+    pub bytes: u64,
+    #[serde(flatten)]
+    pub busy: Busy,
+    /// Bytes in hot copies on all nodes.
+    pub hot: u64,
+    /// Nodes with hot copies.
+    pub hot_nodes: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MissingOverview {
+    pub name: String,
+    /// How many users have asked for it.
+    pub users: u64,
+    pub last_asked: String,
+}
+
+/// Who looks at the overview.
+#[derive(Clone, Copy, Debug)]
+pub enum Viewer<'a> {
+    /// Sees everything.
+    Operator,
+    /// Sees repositories that they may read, and their own traffic. `None` is anybody.
+    User(Option<&'a User>),
+}
+
+/// The part of an overview that is the same for everybody.
+pub struct Collected {
+    status: Status,
+    traffic: Busy,
+    history: VecDeque<(u64, u64)>,
+    /// By directory, with the number of nodes that have hot copies.
+    places: HashMap<InodeId, (PlaceFacts, u64)>,
+    users: BTreeMap<u32, Busy>,
+    downloads: Vec<Download>,
+}
+
+impl Collected {
+    /// Asks all nodes.
+    pub async fn new(node: &Arc<RunningNode>) -> Result<Self> {
+        let (status, traffic) = tokio::join!(health::collect(node), node.traffic_of_all());
+        Ok(Self::add_up(status?, traffic.into_values().collect()))
+    }
+
+    fn add_up(status: Status, traffic: Vec<TrafficFacts>) -> Self {
+        let mut all = Self {
+            traffic: Busy::default(),
+            history: VecDeque::new(),
+            places: HashMap::new(),
+            users: BTreeMap::new(),
+            downloads: Vec::new(),
+            status,
+        };
+        for facts in all.status.nodes.iter_mut().filter_map(|node| node.facts.as_mut()) {
+            all.traffic += Busy { per_second: facts.traffic, total: facts.totals() };
+            // Nobody needs the others, and there may be many nodes.
+            facts.counters.clear();
+            facts.workers.clear();
+        }
+        for facts in traffic {
+            for place in facts.places {
+                let (sum, nodes) = all.places.entry(place.directory).or_default();
+                sum.directory = place.directory;
+                sum.busy += place.busy;
+                sum.hot = sum.hot.saturating_add(place.hot);
+                *nodes += u64::from(place.hot > 0);
+            }
+            for user in facts.users {
+                *all.users.entry(user.uid).or_default() += user.busy;
+            }
+            add_history(&mut all.history, facts.history);
+            all.downloads.extend(facts.downloads);
+        }
+        all.downloads.sort_by_key(|download| (Reverse(download.size), download.path.clone()));
+        all
+    }
+
+    /// What this viewer may see.
+    pub async fn show(&self, node: &RunningNode, viewer: Viewer<'_>) -> Result<Overview> {
+        let user = match viewer {
+            Viewer::Operator => Some(&User::SUPERUSER),
+            Viewer::User(user) => user,
+        };
+        let sees_all = user.is_some_and(|user| user.uid == 0);
+        let list = async |files: Arc<Files>, root| {
+            Ok((stored_repos(&files, root, user).await?, missing_repos(&files, root, user).await?))
+        };
+        let listed = node.look(list).await;
+        let is_listed = listed.is_ok();
+        let (repos, missing) = listed.unwrap_or_else(|e| {
+            tracing::debug!(error = %e, "list repositories");
+            Default::default()
+        });
+        let view = node.meta.read_stale();
+        let mut places = Vec::new();
+        for repo in &repos {
+            places.push(self.place(view.as_ref(), repo.directory, repo.id.to_string(), true));
+        }
+        if sees_all {
+            let known: HashSet<InodeId> = repos.iter().map(|repo| repo.directory).collect();
+            let others = self.places.values().map(|(place, _)| *place);
+            let others = others.filter(|place| !known.contains(&place.directory)).collect();
+            // Looking up a path is slow.
+            for place in busiest(others, |place: &PlaceFacts| (place.busy, place.hot)) {
+                // It may have been deleted.
+                let Ok(path) = view.path(place.directory) else { continue };
+                let name = node.paths.describe(&path);
+                places.push(self.place(view.as_ref(), place.directory, name, false));
+            }
+        }
+        let users = self.users.iter().map(|(uid, busy)| UserFacts { uid: *uid, busy: *busy });
+        let users = users.filter(|row| sees_all || user.is_some_and(|user| user.uid == row.uid)).collect();
+        let missing = missing.into_iter().take(MISSING_MAX).map(|repo| MissingOverview {
+            name: repo.id.to_string(),
+            users: repo.users,
+            last_asked: utc(repo.time),
+        });
+        let downloads =
+            self.downloads.iter().filter(|download| repos.iter().any(|repo| repo.id == download.repo));
+        let downloads = downloads.map(|Download { repo, path, done, size }| DownloadOverview {
+            repo: repo.to_string(),
+            path: path.clone(),
+            done: *done,
+            size: *size,
+        });
+        Ok(Overview {
+            downloads: downloads.collect(),
+            status: self.status.clone(),
+            traffic: self.traffic,
+            history: self.history.clone(),
+            history_step_seconds: STEP.as_secs(),
+            repositories: is_listed.then_some(repos.len() as u64),
+            places: busiest(places, |place: &PlaceOverview| (place.busy, place.bytes)),
+            users: busiest(users, |user: &UserFacts| (user.busy, 0)),
+            missing: missing.collect(),
+        })
+    }
+
+    fn place(&self, view: &dyn View, directory: InodeId, name: String, is_repository: bool) -> PlaceOverview {
+        let (place, hot_nodes) = self.places.get(&directory).copied().unwrap_or_default();
+        let Usage { bytes, .. } = view.usage(Subject::Tree(directory)).unwrap_or_default();
+        PlaceOverview { name, is_repository, bytes, busy: place.busy, hot: place.hot, hot_nodes }
+    }
+}
+
+/// Adds up two histories that end now.
+fn add_history(sum: &mut VecDeque<(u64, u64)>, other: VecDeque<(u64, u64)>) {
+    while sum.len() < other.len() {
+        sum.push_front((0, 0));
+    }
+    for (sum, (read, written)) in sum.iter_mut().rev().zip(other.into_iter().rev()) {
+        *sum = (sum.0.saturating_add(read), sum.1.saturating_add(written));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn histories_are_added_from_their_ends() {
+        let mut sum = VecDeque::from([(1, 1), (2, 2)]);
+        add_history(&mut sum, VecDeque::from([(5, 0), (6, 0), (7, 0)]));
+        add_history(&mut sum, VecDeque::from([(0, 100)]));
+        assert_eq!(sum, [(5, 0), (7, 1), (9, 102)]);
+    }
+}

@@ -1,0 +1,91 @@
+//! Keeps up to date what a node reports about itself.
+
+use super::{Next, Worker};
+use crate::metrics;
+use crate::running::RunningNode;
+use crate::running::activity::{Flow, STEP};
+use crate::running::clocks::ahead;
+use crate::running::node_facts::ask_all;
+use hfcache_base::{Error, Kind, Result, blocking};
+use hfcache_storage::ScrubProgress;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+const CHECK_DISKS_EVERY: Duration = Duration::from_secs(5);
+const SAVE_SCRUB_EVERY: Duration = Duration::from_secs(60);
+const COMPARE_CLOCKS_EVERY: Duration = Duration::from_secs(60);
+const CLOCK_DEADLINE: Duration = Duration::from_secs(1);
+
+pub struct WatchDisks(pub Arc<RunningNode>);
+
+impl Worker for WatchDisks {
+    const NAME: &str = "disk-space";
+
+    async fn step(&mut self) -> Result<Next> {
+        self.0.check_disks().await;
+        Ok(Next::After(CHECK_DISKS_EVERY))
+    }
+}
+
+pub struct WatchActivity(pub Arc<RunningNode>);
+
+impl Worker for WatchActivity {
+    const NAME: &str = "activity";
+
+    async fn step(&mut self) -> Result<Next> {
+        let node = &self.0;
+        metrics::merge_samples();
+        let traffic = node.mount.files().map(|files| files.traffic()).unwrap_or_default();
+        let total = Flow::of_counters(&metrics::counters());
+        if node.meta.status().leased {
+            *node.last_lease.lock() = node.clock.now();
+        }
+        node.activity.note(node.clock.now(), total, traffic, node.store.repair_work());
+        Ok(Next::After(STEP))
+    }
+}
+
+/// Compares the clock of this node with those of the voters, for its metrics.
+pub struct WatchClock(pub Arc<RunningNode>);
+
+impl Worker for WatchClock {
+    const NAME: &str = "clock";
+
+    async fn step(&mut self) -> Result<Next> {
+        let RunningNode { meta, net, clock, .. } = self.0.as_ref();
+        let mut clocks = BTreeMap::from([(net.me(), clock.wall())]);
+        let voters = meta.status().voters.into_iter().filter(|voter| *voter != net.me());
+        let replies = ask_all(net.as_ref(), voters, CLOCK_DEADLINE).await;
+        clocks.extend(replies.into_iter().filter_map(|(node, facts)| Some((node, facts.ok()?.wall))));
+        if let Some(ahead) = ahead(&clocks).get(&net.me()) {
+            ::metrics::gauge!("hfcache_clock_offset_seconds").set(*ahead);
+        }
+        Ok(Next::After(COMPARE_CLOCKS_EVERY))
+    }
+}
+
+/// Saves how far scrubbing has come, so that the next start continues there.
+pub struct SaveScrub {
+    pub node: Arc<RunningNode>,
+    pub saved: Option<ScrubProgress>,
+}
+
+impl Worker for SaveScrub {
+    const NAME: &str = "scrub-progress";
+
+    fn retry_after(&self) -> Duration {
+        SAVE_SCRUB_EVERY
+    }
+
+    async fn step(&mut self) -> Result<Next> {
+        let now = self.node.store.scrubbed();
+        if let Some(progress) = now.filter(|_| now != self.saved) {
+            let (text, data) = (serde_json::to_vec(&progress).unwrap_or_default(), self.node.data.clone());
+            let failed = |e| Error::new(Kind::Io, format!("{e:#}"));
+            blocking::run(move || data.write_atomic(&data.scrubbed(), &text, 0o644).map_err(failed)).await?;
+            self.saved = now;
+        }
+        Ok(Next::After(SAVE_SCRUB_EVERY))
+    }
+}

@@ -1,0 +1,308 @@
+//! Background work of the leader: membership, unreachable nodes, and more copies for chunks that
+//! were written when the cluster was smaller.
+
+use super::membership::{Group, MembershipChange, new_states, plan};
+use super::{Leader, cluster_version};
+use crate::consensus::machine::Raft;
+use crate::consensus::machine::store::Store;
+use crate::kv::on_disk::Reader;
+use crate::state::StateView;
+use hfcache_base::limits::CALL_DEADLINE;
+use hfcache_base::meta::{Applied, Change, ChunkRef, Op};
+use hfcache_base::seam::{ChangeSink, Clock, Rng, View};
+use hfcache_base::{ChunkId, Error, Kind, NodeId, NodeState, Result, Scheme, Secret};
+use openraft::ChangeMembers;
+use openraft::async_runtime::WatchReceiver;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+const EVERY: Duration = Duration::from_millis(500);
+/// A voter that has been silent for this long is replaced if a spare is available.
+const VOTER_SILENCE: Duration = Duration::from_secs(180);
+/// A node at most this many entries behind counts as caught up.
+const CAUGHT_UP: u64 = 1_000;
+/// Chunks checked for missing parity per round.
+const RAISE_PAGE: usize = 1_024;
+/// Most new chunks with missing parity to remember. Beyond that, all chunks are checked again.
+const NEWS_MAX: usize = 65_536;
+
+pub struct Duties {
+    raft: Raft,
+    store: Arc<Store>,
+    clock: Arc<dyn Clock>,
+    me: NodeId,
+    leader: Arc<Leader>,
+    /// Storage nodes that are silent for this long are removed from the placement; `None` disables this.
+    down_out: Option<Duration>,
+    rng: Arc<dyn Rng>,
+    news: Arc<NewChunks>,
+}
+
+/// Chunks that were committed with less parity than the cluster can afford. Writers pick the scheme by the nodes they
+/// see up, so this also happens after the scan of all chunks, while a node is joining or away.
+struct NewChunks {
+    store: Arc<Store>,
+    few: Mutex<BTreeSet<ChunkId>>,
+    /// Some did not fit into `few`.
+    more: AtomicBool,
+}
+
+impl ChangeSink for NewChunks {
+    fn applied(&self, batch: &[Applied]) {
+        let mut nodes = None;
+        for change in batch.iter().flat_map(|a| &a.changes) {
+            let Change::ChunkAdded(chunk) = change else { continue };
+            let nodes = *nodes.get_or_insert_with(|| self.store.map().storage_nodes().count());
+            if chunk.scheme.is_low(nodes) {
+                let mut few = self.few.lock();
+                if few.len() < NEWS_MAX {
+                    few.insert(chunk.id);
+                } else {
+                    self.more.store(true, Ordering::Relaxed);
+                }
+            }
+        }
+    }
+
+    fn replaced(&self) {
+        self.more.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Progress of the scan for chunks with too little parity.
+#[derive(Default)]
+struct Raising {
+    /// All chunks before `after` have what is right for this many storage nodes and this cluster version.
+    nodes: usize,
+    version: u8,
+    after: ChunkId,
+    done: bool,
+}
+
+impl Duties {
+    pub fn new(
+        raft: Raft,
+        store: Arc<Store>,
+        clock: Arc<dyn Clock>,
+        me: NodeId,
+        leader: Arc<Leader>,
+        down_out: Option<Duration>,
+        rng: Arc<dyn Rng>,
+    ) -> Self {
+        let news =
+            Arc::new(NewChunks { store: store.clone(), few: Mutex::default(), more: AtomicBool::new(false) });
+        store.subscribe(news.clone());
+        Self { raft, store, clock, me, leader, down_out, rng, news }
+    }
+
+    /// Runs forever.
+    pub async fn run(self) {
+        let mut raising = Raising::default();
+        loop {
+            self.clock.sleep(EVERY).await;
+            if !self.leader.on_duty() {
+                self.leader.elected().await;
+                // A new leader starts from scratch.
+                raising = Raising::default();
+                self.news.few.lock().clear();
+                continue;
+            }
+            let listened = self.leader.listen().await;
+            let is_heard = listened.is_ok();
+            log_failure("check which nodes respond", listened);
+            if !is_heard {
+                continue;
+            }
+            log_failure("close silent sessions", self.close_sessions().await);
+            log_failure("update node states", self.update_states().await);
+            log_failure("change membership", self.change_membership().await);
+            log_failure("update the cluster version", self.update_versions().await);
+            log_failure("replace the gossip key", self.replace_gossip_key().await);
+            log_failure("add parity", self.raise_parity(&mut raising).await);
+        }
+    }
+
+    fn view(&self) -> StateView<Reader> {
+        StateView::new(self.store.reader())
+    }
+
+    async fn close_sessions(&self) -> Result<()> {
+        let silent = self.leader.expired_sessions();
+        if silent.is_empty() {
+            return Ok(());
+        }
+        tracing::warn!(sessions = ?silent, "closing sessions of silent nodes");
+        self.leader.decide(Op::CloseSessions(silent)).await?;
+        Ok(())
+    }
+
+    async fn update_states(&self) -> Result<()> {
+        let running = self.view().sessions()?.into_iter().map(|s| s.node).collect();
+        let (expected_away, now) = (self.view().maintenance()?, self.leader.time());
+        let mut silent = self.down_out.map(|after| self.leader.silent(after)).unwrap_or_default();
+        silent.retain(|id| expected_away.get(id).is_none_or(|until| *until <= now));
+        for (id, state) in new_states(&self.store.map(), &running, &silent) {
+            if state == NodeState::Out {
+                tracing::warn!(node = %id, "node has been silent for too long; moving its shards to other nodes");
+            }
+            self.leader.decide(Op::UpdateNode { id, addr: None, capacity: None, state: Some(state) }).await?;
+        }
+        Ok(())
+    }
+
+    fn group(&self) -> Option<Group> {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let membership = metrics.membership_config.membership();
+        let replication = metrics.replication.as_ref()?;
+        let last = metrics.last_log_index.unwrap_or(0);
+        let seen = self.leader.seen();
+        let ready = replication
+            .iter()
+            .filter(|(id, _)| **id != self.me.0)
+            .filter(|(_, at)| at.as_ref().is_some_and(|at| at.index + CAUGHT_UP >= last))
+            .map(|(id, _)| NodeId(*id))
+            .filter(|id| seen.contains(id))
+            .chain([self.me])
+            .collect();
+        Some(Group {
+            voters: membership.voter_ids().map(NodeId).collect(),
+            learners: membership.learner_ids().map(NodeId).collect(),
+            ready,
+            silent: self.leader.silent(VOTER_SILENCE),
+        })
+    }
+
+    async fn change_membership(&self) -> Result<()> {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        if metrics.membership_config.membership().get_joint_config().len() > 1 {
+            // A leader failed or timed out between the two steps of a change: finish it.
+            return self.change(ChangeMembers::AddVoterIds(BTreeSet::new())).await;
+        }
+        let Some(group) = self.group() else { return Ok(()) };
+        let Some(step) = plan(&self.store.map(), &group) else { return Ok(()) };
+        if matches!(&step, MembershipChange::SetVoters(voters) if !voters.contains(&self.me))
+            && group.voters.len() > 1
+        {
+            // The next leader will remove this node.
+            tracing::info!("transferring leadership because this node is leaving");
+            self.leader.hand_over().await?;
+            return Ok(());
+        }
+        tracing::info!(?step, "changing membership");
+        let raw = |ids: BTreeSet<NodeId>| ids.into_iter().map(|id| id.0).collect::<BTreeSet<u64>>();
+        let change = match step {
+            MembershipChange::AddLearners(ids) => {
+                let nodes: BTreeMap<u64, openraft::EmptyNode> =
+                    ids.into_iter().map(|id| (id.0, openraft::EmptyNode::default())).collect();
+                ChangeMembers::AddNodes(nodes)
+            }
+            MembershipChange::SetVoters(ids) => ChangeMembers::ReplaceAllVoters(raw(ids)),
+            MembershipChange::Remove(ids) => ChangeMembers::RemoveNodes(raw(ids)),
+        };
+        self.change(change).await
+    }
+
+    async fn change(&self, change: ChangeMembers<u64, openraft::EmptyNode>) -> Result<()> {
+        tokio::select! {
+            // A removed voter stays a learner until the next step removes it.
+            changed = self.raft.change_membership(change, true) => {
+                changed.map_err(|e| Error::new(Kind::Unavailable, e.to_string()))?;
+                Ok(())
+            }
+            () = self.clock.sleep(CALL_DEADLINE) => Err(Error::new(Kind::TimedOut, "no quorum")),
+        }
+    }
+
+    /// Records which cluster versions the members support.
+    async fn update_versions(&self) -> Result<()> {
+        let (map, mut supported) = (self.store.map(), self.leader.supported());
+        supported.retain(|id, version| map.nodes.contains_key(id) && map.versions.get(id) != Some(version));
+        let op = Op::UpdateVersions(supported.clone());
+        // Impossible until the last member with a program that cannot read this was upgraded.
+        if !supported.is_empty() && cluster_version::check(&map, &op).is_ok() {
+            self.leader.decide(op).await?;
+            tracing::info!(?supported, cluster_version = self.store.map().version(), "members were upgraded");
+        }
+        Ok(())
+    }
+
+    async fn replace_gossip_key(&self) -> Result<()> {
+        if self.store.map().gossip_key.is_outdated {
+            let mut key = [0; 32];
+            for part in key.chunks_exact_mut(8) {
+                part.copy_from_slice(&self.rng.next_u64().to_le_bytes());
+            }
+            self.leader.decide(Op::SetGossipKey(Secret(key))).await?;
+            tracing::info!("replaced the gossip key");
+        }
+        Ok(())
+    }
+
+    /// Raises the parity of new chunks and of one page of the scan.
+    async fn raise_parity(&self, raising: &mut Raising) -> Result<()> {
+        let (nodes, version) = {
+            let map = self.store.map();
+            (map.storage_nodes().count(), map.version())
+        };
+        let has_grown = nodes > raising.nodes || version > raising.version;
+        if self.news.more.swap(false, Ordering::Relaxed) || has_grown {
+            *raising = Raising { nodes, version, ..Raising::default() };
+        }
+        let raised = self.raise_new(nodes).await;
+        if raised.is_err() {
+            self.news.more.store(true, Ordering::Relaxed);
+        }
+        raised?;
+        if raising.done {
+            return Ok(());
+        }
+        let page = self.view().chunks(raising.after, RAISE_PAGE)?;
+        self.add_parity(page.iter().copied(), nodes).await?;
+        match page.last() {
+            Some(last) => raising.after = last.id,
+            None => raising.done = true,
+        }
+        Ok(())
+    }
+
+    async fn raise_new(&self, nodes: usize) -> Result<()> {
+        let ids: Vec<ChunkId> = {
+            let mut few = self.news.few.lock();
+            let rest = few.iter().nth(RAISE_PAGE).copied().map(|first| few.split_off(&first));
+            std::mem::replace(&mut *few, rest.unwrap_or_default()).into_iter().collect()
+        };
+        if ids.is_empty() {
+            return Ok(());
+        }
+        let view = self.view();
+        let mut chunks = Vec::with_capacity(ids.len());
+        for id in ids {
+            chunks.extend(view.chunk(id)?);
+        }
+        drop(view);
+        self.add_parity(chunks.into_iter(), nodes).await
+    }
+
+    async fn add_parity(&self, chunks: impl Iterator<Item = ChunkRef>, nodes: usize) -> Result<()> {
+        let parity = Scheme::parity_for(nodes);
+        let chunks: Vec<ChunkId> = chunks.filter(|c| c.scheme.is_low(nodes)).map(|c| c.id).collect();
+        if !chunks.is_empty() {
+            tracing::info!(chunks = chunks.len(), parity, "adding parity");
+            self.leader.decide(Op::RaiseParity { chunks, parity }).await?;
+        }
+        Ok(())
+    }
+}
+
+fn log_failure(doing: &str, outcome: Result<()>) {
+    if let Err(e) = outcome {
+        if e.kind().is_transient() {
+            tracing::debug!(error = %e, "cannot {doing}");
+        } else {
+            tracing::warn!(error = %e, "cannot {doing}");
+        }
+    }
+}

@@ -1,0 +1,429 @@
+//! The state file of this node: provides snapshots for readers, serializes writes, and notifies subscribers of applied
+//! batches.
+
+use super::database::{DatabaseFile, commit_for_restart, open_database};
+use super::disk_space::DiskSpace;
+use super::sums::{Comparison, StateSum, Sums};
+use crate::consensus::lease::settle::Settling;
+use crate::consensus::log::records::{Position, StoredMembershipRecord};
+use crate::consensus::types::{LogId, StoredMembership};
+use crate::delegations::applied::Delegated;
+use crate::kv::on_disk::{Reader, Writer, failed};
+use crate::kv::overlay::{Overlay, Rows};
+use crate::kv::{Read, Table, Write};
+use crate::state::{self, StateView};
+use hfcache_base::meta::{Applied, Change, SharedMap};
+use hfcache_base::seam::{ChangeSink, Disk, Wait};
+use hfcache_base::{Error, Kind, Result, SessionId, blocking, wire};
+use parking_lot::RwLock;
+use redb::{Database, Durability};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tokio::sync::{Mutex, watch};
+
+/// Enough for the inner pages of a large state. The kernel caches the others, and gives that memory back when jobs need it.
+const CACHE_BYTES: usize = 16 << 20;
+pub(crate) const STATE_FILE: &str = "state.redb";
+/// A new state being built from a snapshot.
+const NEXT: &str = "state.next.redb";
+/// Keys in [`Table::Single`]. The state machine uses no keys with this prefix.
+const APPLIED: &[u8] = b"raft.applied";
+const MEMBERSHIP: &[u8] = b"raft.membership";
+const FORMAT_KEY: &[u8] = b"raft.format";
+/// Layout version of the state file.
+const FORMAT: u8 = 3;
+
+/// The replicated state, with the decisions of this node that are not applied yet.
+pub type Decided = Overlay<Overlay<Reader, Arc<Rows>>, Arc<Rows>>;
+
+/// What readers see. Replaced as a whole, so that each decision is always in one of the parts.
+#[derive(Clone)]
+struct Latest {
+    /// The newest committed state. Cached, because most readers only look up very little.
+    reader: Reader,
+    /// What the decisions of this node changed that are being recorded, and newer ones.
+    recording: Arc<Rows>,
+    decided: Arc<Rows>,
+    /// The session whose decisions are being recorded, and the number after the last one.
+    upto: Option<(SessionId, u64)>,
+    delegated: Arc<Delegated>,
+}
+
+impl Latest {
+    fn new(reader: Reader) -> Result<Self> {
+        let delegated = Arc::new(Delegated::read(&reader)?);
+        let (recording, decided) = Default::default();
+        Ok(Self { reader, recording, decided, upto: None, delegated })
+    }
+
+    /// The decisions of a session before `next` are part of the state.
+    fn recorded(&mut self, session: SessionId, next: u64) {
+        if self.upto.is_some_and(|(own, upto)| own == session && upto <= next) {
+            self.recording = Arc::default();
+        }
+    }
+
+    fn advance(&mut self, reader: Reader, applied: &[Applied]) {
+        self.reader = reader;
+        if Delegated::is_changed_by(applied) {
+            Arc::make_mut(&mut self.delegated).apply(applied);
+        }
+        for change in applied.iter().flat_map(|one| &one.changes) {
+            if let Change::Journaled { session, next, .. } = change {
+                self.recorded(*session, *next);
+            }
+        }
+    }
+
+    /// Leaves out what the sinks were told when this node decided it.
+    fn untold(&self, mut applied: Vec<Applied>) -> Vec<Applied> {
+        let Some((own, _)) = self.upto else { return applied };
+        let is_own = |change: &Change| matches!(change, Change::Journaled { session, refused: 0, .. } if *session == own);
+        for one in applied.iter_mut().filter(|one| one.changes.iter().any(is_own)) {
+            one.changes.retain(|change| !change.is_of_namespace());
+        }
+        applied
+    }
+}
+
+/// The state, shared by the state machine, which writes it, and all readers.
+pub struct Store {
+    files: Arc<dyn Disk>,
+    dir: PathBuf,
+    db: RwLock<(Arc<Database>, Arc<DatabaseFile>)>,
+    latest: RwLock<Latest>,
+    /// Held while a transaction is written or the file is replaced.
+    gate: Mutex<()>,
+    /// Something was committed without a sync.
+    dirty: watch::Sender<bool>,
+    applied: watch::Sender<u64>,
+    settling: Settling,
+    sums: parking_lot::Mutex<Sums>,
+    disk: Arc<DiskSpace>,
+    sinks: RwLock<Vec<Arc<dyn ChangeSink>>>,
+    map: RwLock<SharedMap>,
+}
+
+impl Store {
+    pub fn open(files: Arc<dyn Disk>, dir: &Path) -> Result<Self> {
+        files.remove(&dir.join(NEXT))?;
+        let disk = DiskSpace::open(files.clone(), dir)?;
+        let (db, file) = open_database(&files, &dir.join(STATE_FILE), CACHE_BYTES)?;
+        check_format(&db).map_err(|e| e.context(format!("open {}", dir.join(STATE_FILE).display())))?;
+        let (applied, _) = watch::channel(0);
+        let latest = RwLock::new(Latest::new(Reader::new(&db)?)?);
+        let store = Self {
+            files,
+            dir: dir.to_owned(),
+            latest,
+            db: RwLock::new((Arc::new(db), file)),
+            gate: Mutex::new(()),
+            dirty: watch::Sender::new(false),
+            applied,
+            settling: Settling::default(),
+            sums: Default::default(),
+            disk,
+            sinks: RwLock::new(Vec::new()),
+            map: RwLock::default(),
+        };
+        if let Some(at) = store.refresh()? {
+            // It is unknown how much of it other nodes have applied.
+            store.settling.all_changed(at.index);
+        }
+        Ok(store)
+    }
+
+    /// A consistent snapshot of the newest committed state, the same on all nodes at the same index.
+    pub fn reader(&self) -> Reader {
+        self.latest.read().reader.clone()
+    }
+
+    /// The newest state as users of this node see it, and which directories are delegated.
+    pub fn decided(&self) -> (Decided, Arc<Delegated>) {
+        let Latest { reader, recording, decided, delegated, .. } = self.latest.read().clone();
+        (Overlay { under: Overlay { under: reader, rows: recording }, rows: decided }, delegated)
+    }
+
+    /// Whether what was read may be wrong, because the state is damaged or could not be written. This node has to start again.
+    pub fn is_broken(&self) -> bool {
+        self.db.read().1.is_broken()
+    }
+
+    pub(crate) fn file(&self) -> Arc<DatabaseFile> {
+        self.db.read().1.clone()
+    }
+
+    pub fn delegated(&self) -> Arc<Delegated> {
+        self.latest.read().delegated.clone()
+    }
+
+    /// Shows what this node has decided.
+    pub fn show_decided(&self, rows: Rows) {
+        Arc::make_mut(&mut self.latest.write().decided).extend(rows);
+    }
+
+    /// Notifies the sinks of changes that this node has decided.
+    pub fn tell_decided(&self, applied: &Applied) {
+        self.sinks.read().iter().for_each(|sink| sink.applied(std::slice::from_ref(applied)));
+    }
+
+    /// All decisions of this session so far, which are numbered up to `next`, are about to be recorded. Those before them
+    /// are applied.
+    pub fn record_decided(&self, session: SessionId, next: u64) {
+        let mut latest = self.latest.write();
+        latest.recording = std::mem::take(&mut latest.decided);
+        latest.upto = Some((session, next));
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// The newest applied log index, to read or wait for changes.
+    pub fn applied(&self) -> watch::Receiver<u64> {
+        self.applied.subscribe()
+    }
+
+    pub fn applied_index(&self) -> u64 {
+        *self.applied.borrow()
+    }
+
+    /// Which changes may not be applied on all nodes yet.
+    pub fn settling(&self) -> &Settling {
+        &self.settling
+    }
+
+    pub fn disk_space(&self) -> &Arc<DiskSpace> {
+        &self.disk
+    }
+
+    pub async fn wait_applied(&self, index: u64) {
+        let mut applied = self.applied.subscribe();
+        // The sender lives as long as `self`.
+        let _never = applied.wait_for(|at| *at >= index).await;
+    }
+
+    pub fn map(&self) -> SharedMap {
+        self.map.read().clone()
+    }
+
+    /// Notifies a sink of all changes from now on.
+    pub fn subscribe(&self, sink: Arc<dyn ChangeSink>) {
+        self.sinks.write().push(sink);
+    }
+
+    /// Drops all sinks, which may hold references to this state.
+    pub fn unsubscribe_all(&self) {
+        self.sinks.write().clear();
+    }
+
+    /// Runs `change` in one transaction. Readers see it at once; it is durable after the next [`Store::flush`]. Then
+    /// notifies the sinks and advances the applied index. If it fails, nothing has changed.
+    pub async fn write<T>(
+        &self,
+        change: impl FnOnce(&mut dyn Write) -> Result<(T, Vec<Applied>, Option<LogId>)>,
+    ) -> Result<T> {
+        let _gate = self.gate.lock().await;
+        let db = self.db.read().0.clone();
+        // The commands of a batch change the same rows again and again, such as the directory that files are created in.
+        let mut state = Overlay::new(self.reader());
+        let (value, applied, at) = change(&mut state)?;
+        let mut txn = db.begin_write().map_err(failed)?;
+        txn.set_durability(Durability::None).map_err(failed)?;
+        let sum = {
+            let mut writer = Writer::new(&txn)?;
+            state.rows.write_to(&mut writer)?;
+            writer.change_of_checksum()
+        };
+        drop(state);
+        let applied = self.latest.read().untold(applied);
+        if !applied.is_empty() {
+            let sinks = self.sinks.read().clone();
+            for wait in sinks.iter().filter_map(|sink| sink.announced(&applied)) {
+                wait.await;
+            }
+        }
+        if let Some(at) = at {
+            // Before the change is visible, but after the wait: until then, reads return the old values immediately,
+            // and the wait may depend on one of them.
+            self.settling.changed(at.index, &applied);
+        }
+        txn.commit().map_err(failed)?;
+        let reader = Reader::new(&db)?;
+        self.latest.write().advance(reader, &applied);
+        self.sums.lock().changed(sum, at.map(|at| at.index));
+        self.dirty.send_replace(true);
+        if applied.iter().any(|one| one.changes.contains(&Change::Map)) {
+            self.refresh_map(self.reader())?;
+        }
+        if !applied.is_empty() {
+            self.tell(|sink| sink.applied(&applied)).await;
+        }
+        if let Some(at) = at {
+            self.applied.send_replace(at.index);
+        }
+        Ok(value)
+    }
+
+    /// Makes the sinks drop everything they remember.
+    pub async fn forget_caches(&self) {
+        self.tell(|sink| sink.replaced()).await;
+    }
+
+    /// Notifies all sinks and waits for what they must finish first.
+    async fn tell(&self, what: impl Fn(&dyn ChangeSink)) {
+        let waits: Vec<Wait> = {
+            let sinks = self.sinks.read();
+            sinks.iter().for_each(|sink| what(sink.as_ref()));
+            sinks.iter().filter_map(|sink| sink.unfinished()).collect()
+        };
+        for wait in waits {
+            wait.await;
+        }
+    }
+
+    /// Waits until there is something to flush.
+    pub async fn is_dirty(&self) {
+        let mut dirty = self.dirty.subscribe();
+        // The sender lives as long as `self`.
+        let _never = dirty.wait_for(|dirty| *dirty).await;
+    }
+
+    /// Makes everything written so far durable.
+    pub async fn flush(self: &Arc<Self>) -> Result<()> {
+        if !*self.dirty.borrow() {
+            return Ok(());
+        }
+        let _gate = self.gate.lock().await;
+        self.dirty.send_replace(false);
+        let db = self.db.read().0.clone();
+        let synced = blocking::run(move || commit_for_restart(db.begin_write().map_err(failed)?)).await;
+        if synced.is_err() {
+            self.dirty.send_replace(true);
+        }
+        synced
+    }
+
+    /// Checksums of the state at its newest positions, newest first. The first call reads the whole state.
+    pub async fn newest_sums(&self) -> Result<Vec<StateSum>> {
+        let unknown = {
+            let _gate = self.gate.lock().await;
+            self.sums.lock().unknown().map(|unknown| (unknown, self.reader()))
+        };
+        if let Some(((change, first), reader)) = unknown {
+            let sum = blocking::run(move || reader.checksum()).await?;
+            first.get_or_init(|| sum.wrapping_sub(change));
+        }
+        Ok(self.sums.lock().newest())
+    }
+
+    /// Compares the state with that of another node.
+    pub fn compare(&self, theirs: &[StateSum]) -> Comparison {
+        self.sums.lock().compare(theirs)
+    }
+
+    /// Atomically replaces the whole state with what `fill` writes. Existing readers keep the old state. If it fails,
+    /// the old state remains.
+    pub async fn replace(
+        self: &Arc<Self>,
+        fill: impl FnOnce(&Database) -> Result<()> + Send + 'static,
+    ) -> Result<()> {
+        let _gate = self.gate.lock().await;
+        if self.is_broken() {
+            // Otherwise what was read from the old state would count as good.
+            return Err(Error::new(Kind::Io, "the state could not be written"));
+        }
+        let (next, path, dir) = (self.dir.join(NEXT), self.dir.join(STATE_FILE), self.dir.clone());
+        let files = self.files.clone();
+        let (db, file) = blocking::run(move || {
+            files.remove(&next)?;
+            let (db, file) = open_database(&files, &next, CACHE_BYTES)?;
+            fill(&db)?;
+            check_format(&db)?;
+            files.rename(&next, &path)?;
+            files.sync_dir(&dir)?;
+            Ok((db, file))
+        })
+        .await
+        .map_err(|e| e.context("replace state"))?;
+        let reader = Reader::new(&db)?;
+        if let (Some(at), _) = position(&reader)? {
+            // Before the new state is visible.
+            self.settling.all_changed(at.index);
+        }
+        *self.db.write() = (Arc::new(db), file);
+        *self.sums.lock() = Sums::default();
+        let delegated = Arc::new(Delegated::read(&reader)?);
+        {
+            let mut latest = self.latest.write();
+            if let Some((session, _)) = latest.upto
+                && let Some(next) = state::journaled(&reader, session)?
+            {
+                latest.recorded(session, next);
+            }
+            latest.reader = reader;
+            latest.delegated = delegated;
+        }
+        self.dirty.send_replace(false);
+        let at = self.refresh()?;
+        self.tell(|sink| sink.replaced()).await;
+        if let Some(at) = at {
+            self.applied.send_replace(at.index);
+        }
+        Ok(())
+    }
+
+    /// Reloads map and position after the state was opened or replaced.
+    fn refresh(&self) -> Result<Option<LogId>> {
+        let reader = self.reader();
+        let (at, _) = position(&reader)?;
+        self.refresh_map(reader)?;
+        self.applied.send_if_modified(|index| {
+            // The caller wakes waiters, after notifying the sinks.
+            *index = at.map_or(0, |at| at.index).max(*index);
+            false
+        });
+        Ok(at)
+    }
+
+    fn refresh_map(&self, reader: Reader) -> Result<()> {
+        let map = StateView::new(reader).map()?;
+        *self.map.write() = Arc::new(map);
+        Ok(())
+    }
+}
+
+/// Rejects a state file with another layout and marks a new one.
+fn check_format(db: &Database) -> Result<()> {
+    let txn = db.begin_write().map_err(failed)?;
+    {
+        let mut writer = Writer::new(&txn)?;
+        match writer.get(Table::Single, FORMAT_KEY)?.as_deref() {
+            None => writer.put(Table::Single, FORMAT_KEY, &[FORMAT])?,
+            Some([FORMAT]) => {}
+            Some(other) => {
+                return Err(Error::new(
+                    Kind::Version,
+                    format!("state layout {other:?}; this program supports {FORMAT}"),
+                ));
+            }
+        }
+    }
+    commit_for_restart(txn)
+}
+
+/// The last log entry applied to a state, and the membership at that point.
+pub fn position(state: &dyn Read) -> Result<(Option<LogId>, StoredMembership)> {
+    let at = state.get(Table::Single, APPLIED)?.map(|v| wire::decode::<Position>(&v)).transpose()?;
+    let membership = state.get(Table::Single, MEMBERSHIP)?;
+    let membership = membership.map(|v| wire::decode::<StoredMembershipRecord>(&v)).transpose()?;
+    Ok((at.and_then(|at| at.0).map(Into::into), membership.map(Into::into).unwrap_or_default()))
+}
+
+pub fn set_position(state: &mut dyn Write, at: Option<LogId>) -> Result<()> {
+    state.put(Table::Single, APPLIED, &wire::encode(&Position(at.map(Into::into))))
+}
+
+pub fn set_membership(state: &mut dyn Write, membership: &StoredMembership) -> Result<()> {
+    state.put(Table::Single, MEMBERSHIP, &wire::encode(&StoredMembershipRecord::from(membership)))
+}

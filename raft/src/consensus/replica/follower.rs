@@ -1,0 +1,578 @@
+//! This node's connection to the leader, whoever that is: sends requests, renews leases, reports the applied index, and
+//! finds out when a read is linearizable.
+
+use crate::consensus::leader::Leader;
+use crate::consensus::lease::{HeldLeases, session_holds};
+use crate::consensus::machine::Raft;
+use crate::consensus::machine::store::Store;
+use crate::consensus::rpc::calls::{MetaCall, Proposed, Renewal, Renewed};
+use crate::consensus::types::Batch;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use hfcache_base::limits::{
+    CALL_DEADLINE, IDLE_AFTER, IDLE_RENEW, LEASE_RENEW, OPERATION_DEADLINE, READ_LEASE,
+};
+use hfcache_base::planted::{Bug, planted};
+use hfcache_base::seam::{Call, Clock, Moment, Net, Rng, ServiceId};
+use hfcache_base::wire::{self, Versioned};
+use hfcache_base::{Error, Kind, NodeId, Result, SessionId};
+use openraft::async_runtime::WatchReceiver;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+
+const BACKOFF_MIN: Duration = Duration::from_millis(2);
+const BACKOFF_MAX: Duration = Duration::from_millis(100);
+/// How often to check whether the cluster map has the version that this program supports.
+const SUPPORTS_EVERY: Duration = Duration::from_secs(1);
+/// The same after it had it.
+const KNOWN_EVERY: Duration = Duration::from_secs(10);
+/// Most reads waiting for a read index; more wait outside the queue.
+const READS_WAITING_MAX: usize = 4_096;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SessionState {
+    pub id: Option<SessionId>,
+    /// When the last successful renewal was sent. `None`: the leader has not confirmed yet that it can be continued.
+    pub asked: Option<Moment>,
+    /// It has ended. This process cannot get another one.
+    pub lost: bool,
+    /// The node is shutting down, so losing the session is expected.
+    pub closing: bool,
+}
+
+type ReadWaiter = oneshot::Sender<Result<()>>;
+
+pub struct Follower {
+    pub(crate) me: NodeId,
+    pub(crate) net: Arc<dyn Net>,
+    pub(crate) clock: Arc<dyn Clock>,
+    rng: Arc<dyn Rng>,
+    pub(crate) store: Arc<Store>,
+    raft: Raft,
+    leader: Arc<Leader>,
+    held: Mutex<HeldLeases>,
+    /// When this node last wanted to read its state.
+    read: Mutex<Moment>,
+    /// It wants to again, after a while.
+    awake: Notify,
+    session: watch::Sender<SessionState>,
+    /// The leader according to Raft.
+    current: watch::Sender<Option<NodeId>>,
+    reads: mpsc::Sender<ReadWaiter>,
+    /// Triggers a report that no newly applied entry would cause.
+    report: Notify,
+    /// The state differs from the leader's.
+    pub(crate) differs: AtomicBool,
+}
+
+pub(crate) fn session_ended() -> Error {
+    Error::new(Kind::Fenced, "this node's session has ended")
+}
+
+impl Follower {
+    /// Also returns the queue for [`Follower::run_reads`].
+    pub fn new(
+        me: NodeId,
+        net: Arc<dyn Net>,
+        clock: Arc<dyn Clock>,
+        rng: Arc<dyn Rng>,
+        store: Arc<Store>,
+        raft: Raft,
+        leader: Arc<Leader>,
+    ) -> (Self, mpsc::Receiver<ReadWaiter>) {
+        let (reads, queue) = mpsc::channel(READS_WAITING_MAX);
+        let (session, _) = watch::channel(SessionState::default());
+        let (current, _) = watch::channel(None);
+        let held = Mutex::new(HeldLeases::default());
+        let (report, differs) = (Notify::new(), AtomicBool::new(false));
+        let (read, awake) = (Mutex::new(clock.now()), Notify::new());
+        let this = Self {
+            me,
+            net,
+            clock,
+            rng,
+            store,
+            raft,
+            leader,
+            held,
+            read,
+            awake,
+            session,
+            current,
+            reads,
+            report,
+            differs,
+        };
+        (this, queue)
+    }
+
+    /// Whether this node's state was found to differ from the leader's.
+    pub fn state_differs(&self) -> bool {
+        self.differs.load(Ordering::Relaxed)
+    }
+
+    pub fn current_leader(&self) -> watch::Receiver<Option<NodeId>> {
+        self.current.subscribe()
+    }
+
+    pub fn session(&self) -> watch::Receiver<SessionState> {
+        self.session.subscribe()
+    }
+
+    /// This node's session. [`Kind::Fenced`] if it has ended or may have; [`Kind::Unavailable`] if there is none yet.
+    pub fn live_session(&self) -> Result<SessionId> {
+        let state = *self.session.borrow();
+        if state.lost {
+            return Err(session_ended());
+        }
+        let id = state.id.ok_or_else(|| Error::new(Kind::Unavailable, "this node has no session yet"))?;
+        if !state.asked.is_some_and(|asked| session_holds(asked, self.clock.now())) {
+            return Err(Error::new(Kind::Fenced, "this node is cut off from the cluster"));
+        }
+        Ok(id)
+    }
+
+    /// The session was opened by a command that was proposed at `asked`.
+    pub fn session_opened(&self, id: SessionId, asked: Moment) {
+        self.session.send_modify(|s| {
+            s.id = Some(id);
+            s.asked = Some(asked);
+        });
+    }
+
+    /// The session of the last process still exists, but may end at any moment: the leader has not heard of it since that
+    /// process ended. So it has to be renewed before this node may rely on it.
+    pub fn session_found(&self, id: SessionId) {
+        self.session.send_modify(|s| s.id = Some(id));
+        self.awake.notify_one();
+    }
+
+    /// Waits until the last renewal of the session is younger than a read lease. [`Kind::Fenced`].
+    pub async fn session_renewed(&self) -> Result<()> {
+        let mut tries = 0;
+        loop {
+            let SessionState { asked, lost, .. } = *self.session.borrow();
+            if lost {
+                return Err(session_ended());
+            }
+            if asked.is_some_and(|asked| self.clock.now().since(asked) < READ_LEASE) {
+                return Ok(());
+            }
+            // An idle node renews its session rarely.
+            self.awake.notify_one();
+            self.pause(tries).await;
+            tries += 1;
+        }
+    }
+
+    /// The session has ended: stop serving.
+    pub fn session_lost(&self) {
+        let first = self.session.send_if_modified(|s| !std::mem::replace(&mut s.lost, true));
+        if first {
+            self.held.lock().give_up();
+        }
+        if first && !self.session.borrow().closing {
+            tracing::error!("this node's session has ended; it stops serving until it is restarted");
+        }
+    }
+
+    /// The node is shutting down: losing the session is expected from now on.
+    pub fn closing(&self) {
+        self.session.send_modify(|s| s.closing = true);
+    }
+
+    /// The node has shut down: stops all retries.
+    pub fn closed(&self) {
+        self.closing();
+        self.session_lost();
+    }
+
+    /// How long reads of the current state stay linearizable without asking the leader; `None` without a lease.
+    pub fn leased_until(&self) -> Option<Moment> {
+        let now = self.clock.now();
+        let last = std::mem::replace(&mut *self.read.lock(), now);
+        if now.since(last) >= IDLE_AFTER {
+            self.awake.notify_one();
+        }
+        self.lease()
+    }
+
+    fn lease(&self) -> Option<Moment> {
+        self.live_session().ok()?;
+        let now = self.clock.now();
+        if planted(Bug::StaleRead) {
+            return Some(now.after(READ_LEASE));
+        }
+        self.held.lock().until(self.store.applied_index(), now)
+    }
+
+    /// Whether this node may read its state, or may as soon as it wants to.
+    pub fn may_read(&self) -> bool {
+        let renewed = |asked| self.clock.now().since(asked) < IDLE_RENEW + READ_LEASE;
+        let was_renewed = || self.session.borrow().asked.is_some_and(renewed);
+        self.lease().is_some() || (self.only_mounts() && was_renewed() && self.live_session().is_ok())
+    }
+
+    fn only_mounts(&self) -> bool {
+        !self.leader.is_voter(self.me)
+            && self.store.map().nodes.get(&self.me).is_some_and(|node| !node.storage)
+    }
+
+    fn is_idle(&self) -> bool {
+        self.clock.now().since(*self.read.lock()) >= IDLE_AFTER && self.only_mounts()
+    }
+
+    /// Tracks the leader until Raft stops.
+    pub async fn follow(self: Arc<Self>) {
+        let mut metrics = self.raft.server_metrics();
+        loop {
+            let leader = metrics.borrow_and_update().current_leader.map(NodeId);
+            self.current.send_if_modified(|known| std::mem::replace(known, leader) != leader);
+            if metrics.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    pub(crate) async fn ask<T: Versioned>(
+        &self,
+        to: NodeId,
+        call: &MetaCall,
+        deadline: Duration,
+    ) -> Result<T> {
+        let answer =
+            self.net.call(to, Call::new(ServiceId::Meta, wire::encode_large(call)), deadline).await?;
+        wire::decode(&answer.head)
+    }
+
+    /// Runs `work` against one leader. Aborts if the leader changes.
+    async fn try_with<T>(&self, to: NodeId, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let mut current = self.current.subscribe();
+        tokio::select! {
+            done = work => done,
+            _ = current.wait_for(|leader| *leader != Some(to)) => Err(Kind::NotLeader.into()),
+        }
+    }
+
+    /// Backs off before a retry; a new leader ends the pause early.
+    pub async fn pause(&self, tries: u32) {
+        let mut current = self.current.subscribe();
+        current.mark_unchanged();
+        let most = BACKOFF_MIN.saturating_mul(1 << tries.min(8)).min(BACKOFF_MAX);
+        let part = self.rng.next_u64() % (most.as_micros() as u64 / 2 + 1);
+        tokio::select! {
+            () = self.clock.sleep(most / 2 + Duration::from_micros(part)) => {}
+            _ = current.changed() => {}
+        }
+    }
+
+    /// Proposes commands once. After a transient error they may or may not be committed.
+    pub async fn propose_once(&self, batch: &Batch) -> Result<Proposed> {
+        let leader = self.known_leader()?;
+        if leader == self.me {
+            return self.leader.propose(batch.clone()).await;
+        }
+        let call = MetaCall::Propose(batch.clone());
+        self.try_with(leader, self.ask(leader, &call, CALL_DEADLINE)).await
+    }
+
+    pub(crate) fn known_leader(&self) -> Result<NodeId> {
+        let leader = *self.current.borrow();
+        leader.ok_or_else(|| Error::new(Kind::Unavailable, "no leader"))
+    }
+
+    async fn read_index_once(&self) -> Result<u64> {
+        let leader = self.known_leader()?;
+        if leader == self.me {
+            return self.leader.read_index().await;
+        }
+        self.try_with(leader, self.ask(leader, &MetaCall::ReadIndex, READ_LEASE)).await
+    }
+
+    /// Waits until local reads are linearizable. [`Kind::Unavailable`] after the deadline; [`Kind::Fenced`].
+    pub async fn read_point(&self, deadline: Duration) -> Result<()> {
+        if self.leased_until().is_some() {
+            return Ok(());
+        }
+        if self.session.borrow().lost {
+            return Err(session_ended());
+        }
+        let wait = async {
+            let (done, answer) = oneshot::channel();
+            self.reads.send(done).await.map_err(|_| Error::from(Kind::Canceled))?;
+            answer.await.map_err(|_| Error::from(Kind::Canceled))?
+        };
+        tokio::select! {
+            point = wait => point,
+            () = self.clock.sleep(deadline) => {
+                self.live_session()?;
+                Err(Error::new(Kind::Unavailable, "no quorum"))
+            }
+        }
+    }
+
+    /// Serves waiting reads. One read-index request covers all that are waiting; later ones share the next.
+    pub async fn run_reads(self: Arc<Self>, mut queue: mpsc::Receiver<ReadWaiter>) {
+        let mut waiting = Vec::new();
+        let mut tries = 0;
+        loop {
+            if waiting.is_empty() {
+                let Some(first) = queue.recv().await else { return };
+                waiting.push(first);
+            }
+            while let Ok(more) = queue.try_recv() {
+                waiting.push(more);
+            }
+            waiting.retain(|waiter: &ReadWaiter| !waiter.is_closed());
+            if waiting.is_empty() {
+                continue;
+            }
+            match self.read_index_once().await {
+                Ok(index) => {
+                    tries = 0;
+                    let (store, waiting) = (self.store.clone(), std::mem::take(&mut waiting));
+                    if store.applied_index() >= index {
+                        answer(waiting);
+                        continue;
+                    }
+                    let clock = self.clock.clone();
+                    tokio::spawn(async move {
+                        // A removed node may never get there. Its readers have timed out long before.
+                        tokio::select! {
+                            () = store.wait_applied(index) => answer(waiting),
+                            () = clock.sleep(OPERATION_DEADLINE) => {}
+                        }
+                    });
+                }
+                Err(e) => {
+                    tracing::debug!(error = %e, "cannot get read index");
+                    self.pause(tries).await;
+                    tries += 1;
+                }
+            }
+        }
+    }
+
+    /// Renews session and lease forever.
+    pub async fn run_renewals(self: Arc<Self>) {
+        let mut current = self.current.subscribe();
+        loop {
+            let asked = self.clock.now();
+            let leader = *current.borrow_and_update();
+            let mut every = LEASE_RENEW;
+            if let Some(leader) = leader {
+                match self.try_with(leader, self.renew_once(leader)).await {
+                    Ok(renewed) => {
+                        self.renewed(asked, renewed);
+                        if self.is_idle() {
+                            every = IDLE_RENEW;
+                        }
+                    }
+                    Err(e) if e.kind() == Kind::Unauthorized => {
+                        tracing::warn!(error = %e, %leader, "cannot renew lease");
+                        if self.session.borrow().id.is_some() {
+                            self.session_lost();
+                        }
+                    }
+                    Err(e) => tracing::debug!(error = %e, %leader, "cannot renew lease"),
+                }
+            }
+            let rest = every.saturating_sub(self.clock.now().since(asked));
+            tokio::select! {
+                () = self.clock.sleep(rest.max(Duration::from_millis(5))) => {}
+                () = self.awake.notified() => {}
+                changed = current.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+
+    /// Tells the leader which cluster version this program supports, until the cluster map says so. Only returns if it is
+    /// too old for the cluster.
+    pub async fn run_supports(self: Arc<Self>, version: u8) -> Error {
+        loop {
+            let is_known = self.store.map().versions.get(&self.me) == Some(&version);
+            if !is_known {
+                match self.supports_once(version).await {
+                    Ok(()) => {}
+                    Err(e) if e.kind() == Kind::Version => return e,
+                    // Expected as long as the leader has an older program.
+                    Err(e) => tracing::debug!(error = %e, "cannot report the supported cluster version"),
+                }
+            }
+            self.clock.sleep(if is_known { KNOWN_EVERY } else { SUPPORTS_EVERY }).await;
+        }
+    }
+
+    async fn supports_once(&self, version: u8) -> Result<()> {
+        let leader = self.known_leader()?;
+        if leader == self.me {
+            return self.leader.supports(self.me, version);
+        }
+        self.ask(leader, &MetaCall::Supports(version), CALL_DEADLINE).await
+    }
+
+    async fn renew_once(&self, leader: NodeId) -> Result<(Option<SessionId>, u64, Renewed)> {
+        let session = self.session.borrow().id;
+        let applied = self.store.applied_index();
+        let renewal =
+            Renewal { session, applied, wall: self.clock.wall(), short: self.store.disk_space().is_short() };
+        let renewed = if leader == self.me {
+            self.leader.renew(self.me, renewal).await?
+        } else {
+            self.ask(leader, &MetaCall::Renew(renewal), READ_LEASE).await?
+        };
+        Ok((session, applied, renewed))
+    }
+
+    fn renewed(&self, asked: Moment, (session, applied, renewed): (Option<SessionId>, u64, Renewed)) {
+        self.store.disk_space().told(renewed.full);
+        if session.is_some() {
+            if !renewed.session {
+                return self.session_lost();
+            }
+            self.session.send_if_modified(|s| {
+                s.asked = s.asked.max(Some(asked));
+                false
+            });
+        }
+        if let Some(index) = renewed.lease
+            && !self.session.borrow().lost
+        {
+            self.held.lock().granted(asked, index);
+            if self.store.applied_index() > applied || self.store.settling().newest().is_some() {
+                // Entries applied while the grant was in flight were not reported, because there was no lease yet.
+                self.report.notify_one();
+            }
+        }
+    }
+
+    /// Reports newly applied entries to the leader, which may be waiting for them, and asks which of them are settled.
+    /// That request also reports the applied index, so a single call is enough while there is only one change at a
+    /// time.
+    pub async fn run_reports(self: Arc<Self>) {
+        let mut applied = self.store.applied();
+        let mut telling: Option<BoxFuture<'static, Result<()>>> = None;
+        let mut asking: Option<BoxFuture<'static, Result<Option<u64>>>> = None;
+        let (mut tells, mut asks) = (0, 0);
+        let mut due = true;
+        loop {
+            let index = *applied.borrow_and_update();
+            let leader = *self.current.borrow();
+            if let Some(leader) = leader {
+                if leader == self.me {
+                    self.leader.report(self.me, index);
+                    due = false;
+                }
+                let is_heard = leader == self.me || self.held.lock().any(self.clock.now());
+                let settling = self.store.settling();
+                if asking.is_none()
+                    && let Some(newest) = settling.newest()
+                    && (is_heard || settling.is_awaited())
+                {
+                    let this = self.clone();
+                    asking =
+                        Some(async move { this.settled_once(leader, newest, index).await.map(Some) }.boxed());
+                    due = false;
+                }
+                if due && is_heard && telling.is_none() {
+                    let this = self.clone();
+                    let call = MetaCall::Applied(index);
+                    telling = Some(
+                        async move { this.try_with(leader, this.ask(leader, &call, READ_LEASE)).await }
+                            .boxed(),
+                    );
+                    due = false;
+                }
+            }
+            tokio::select! {
+                changed = applied.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                    due = true;
+                }
+                () = self.report.notified() => due = true,
+                () = self.store.settling().wanted() => {}
+                told = whenever(&mut telling) => {
+                    telling = None;
+                    tells = if told.is_ok() { 0 } else { tells + 1 };
+                    if let Err(e) = told {
+                        tracing::debug!(error = %e, "cannot report applied index");
+                        due = true;
+                        let this = self.clone();
+                        telling = Some(async move { this.pause(tells).await; Ok(()) }.boxed());
+                    }
+                }
+                answer = whenever(&mut asking) => {
+                    asking = None;
+                    match answer {
+                        Ok(settled) => {
+                            if let Some(settled) = settled {
+                                asks = 0;
+                                self.store.settling().settle(settled);
+                            }
+                        }
+                        Err(e) => {
+                            tracing::debug!(error = %e, "cannot get settled index");
+                            // The leader may have missed the applied index too.
+                            due = true;
+                            let (this, tries) = (self.clone(), asks);
+                            asks += 1;
+                            asking = Some(async move { this.pause(tries).await; Ok(None) }.boxed());
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    async fn settled_once(&self, leader: NodeId, index: u64, applied: u64) -> Result<u64> {
+        if leader == self.me {
+            return self.leader.settled(index).await;
+        }
+        self.try_with(leader, self.ask(leader, &MetaCall::Settled { index, applied }, READ_LEASE)).await
+    }
+
+    /// Waits until all lease holders have applied an index, so that results from it may be returned.
+    /// [`Kind::Unavailable`] after the deadline; [`Kind::Fenced`].
+    pub async fn settled(&self, index: u64, deadline: Duration) -> Result<()> {
+        let mut session = self.session.subscribe();
+        tokio::select! {
+            biased;
+            () = self.store.settling().wait(index) => Ok(()),
+            _ = session.wait_for(|s| s.lost) => Err(session_ended()),
+            () = self.clock.sleep(deadline) => {
+                self.live_session()?;
+                Err(Error::new(Kind::Unavailable, "no quorum"))
+            }
+        }
+    }
+
+    /// Returns the lease, so that writes no longer wait for this node.
+    pub async fn give_back(&self) {
+        self.held.lock().give_up();
+        let Some(leader) = *self.current.borrow() else { return };
+        if leader == self.me {
+            self.leader.give_back(self.me);
+        } else if let Err(e) = self.ask::<()>(leader, &MetaCall::GiveBack, READ_LEASE).await {
+            tracing::debug!(error = %e, "cannot return lease");
+        }
+    }
+}
+
+/// Resolves with the future's output; never, if there is none.
+async fn whenever<T>(future: &mut Option<BoxFuture<'static, T>>) -> T {
+    match future {
+        Some(future) => future.await,
+        None => std::future::pending().await,
+    }
+}
+
+fn answer(waiting: Vec<ReadWaiter>) {
+    for waiter in waiting {
+        let _gone = waiter.send(Ok(()));
+    }
+}

@@ -1,0 +1,110 @@
+//! Requests of programs that change names take effect once, even if this process ends before it has answered them. The
+//! kernel repeats them to the next process, which finds out here what became of them.
+//!
+//! Before an operation is proposed or decided, it is noted how to tell later whether it took effect: by the reply that the
+//! state remembers for its sequence number, or by the number of decisions in the log. What failed has changed nothing, and
+//! is simply tried again.
+
+use crate::consensus::machine::store::Store;
+use crate::state;
+use hfcache_base::notes::{RequestNote, Topic};
+use hfcache_base::{Notes, Result, SessionId};
+use parking_lot::Mutex;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+pub struct RequestNotes {
+    notes: Arc<Notes>,
+    /// What became of those that the last process did not answer.
+    earlier: Mutex<HashMap<u64, RequestNote>>,
+    /// Its session has ended, so nobody knows about those that are not done.
+    session_ended: AtomicBool,
+}
+
+impl RequestNotes {
+    pub fn new(notes: Arc<Notes>) -> Self {
+        Self { notes, earlier: Mutex::default(), session_ended: AtomicBool::new(false) }
+    }
+
+    /// Reads what the last process left. Returns the sequence numbers of commands whose outcome is unknown.
+    pub fn load(&self) -> Result<BTreeSet<u64>> {
+        let mut earlier = self.earlier.lock();
+        for (key, note) in self.notes.all::<RequestNote>(Topic::Request)? {
+            if let Ok(request) = key.try_into().map(u64::from_be_bytes) {
+                earlier.insert(request, note);
+            }
+        }
+        let proposed = |note: &RequestNote| if let RequestNote::Proposed(s) = note { Some(*s) } else { None };
+        Ok(earlier.values().filter_map(proposed).collect())
+    }
+
+    /// The session of the last process has ended.
+    pub fn session_ended(&self) {
+        self.session_ended.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the last process may have executed a request, and nobody knows.
+    pub fn is_unknown(&self, request: u64) -> bool {
+        let is_open = |note: &RequestNote| *note != RequestNote::Done;
+        self.session_ended.load(Ordering::Relaxed) && self.earlier.lock().get(&request).is_some_and(is_open)
+    }
+
+    /// The outcomes of all commands of the last process are in the state.
+    pub fn commands_settled(&self, store: &Store, session: SessionId) -> Result<()> {
+        let state = store.reader();
+        let mut earlier = self.earlier.lock();
+        for note in earlier.values_mut() {
+            if let RequestNote::Proposed(sequence) = *note
+                && let Some(Ok(_)) = state::reply_to(&state, session, sequence)?
+            {
+                *note = RequestNote::Done;
+            }
+        }
+        Ok(())
+    }
+
+    /// So many decisions of the session are in the log, and no more of the last process will be.
+    pub fn decisions_settled(&self, count: u64) {
+        if self.session_ended.load(Ordering::Relaxed) {
+            return;
+        }
+        for note in self.earlier.lock().values_mut() {
+            if matches!(note, RequestNote::Decided(number) if *number < count) {
+                *note = RequestNote::Done;
+            }
+        }
+    }
+
+    /// Whether the last process has executed a request.
+    pub fn is_done(&self, request: u64) -> bool {
+        request != 0 && self.earlier.lock().get(&request) == Some(&RequestNote::Done)
+    }
+
+    fn note(&self, request: u64, note: RequestNote) {
+        if request != 0 {
+            self.notes.put(Topic::Request, &request.to_be_bytes(), &note);
+        }
+    }
+
+    pub fn proposing(&self, request: u64, sequence: u64) {
+        self.note(request, RequestNote::Proposed(sequence));
+    }
+
+    /// Call this before the decision can be recovered.
+    pub fn deciding(&self, request: u64, number: u64) {
+        self.note(request, RequestNote::Decided(number));
+    }
+
+    /// Call this before the state may forget the reply.
+    pub fn done(&self, request: u64) {
+        self.note(request, RequestNote::Done);
+    }
+
+    pub fn answered(&self, request: u64) {
+        if request != 0 {
+            self.notes.remove(Topic::Request, &request.to_be_bytes());
+            self.earlier.lock().remove(&request);
+        }
+    }
+}

@@ -1,0 +1,5 @@
+//! Messages between nodes: those of Raft, and requests to the leader.
+
+pub(crate) mod calls;
+pub(crate) mod network;
+pub(crate) mod receiver;

@@ -1,0 +1,347 @@
+//! Directories delegated to this node (docs/adr/0012-directory-delegations.md). It decides about them without asking
+//! anybody, and records its decisions in the log a moment later, many with one command.
+//!
+//! ```text
+//! (here)         executes an operation on the state and earlier decisions, keeps it in the journal, and returns
+//! own            what this node may decide about, and the open journal
+//! record         records the journal: one command at a time, while the next journal fills up
+//! small_files    stores the bytes of small files on other nodes before that
+//! journal_file   a copy of the journal on this node's disk
+//! at_risk        which inodes are concerned if it is lost
+//! recover        records the journal of the last process
+//! in_log         what only the log can decide
+//! recall         gets directories back from other nodes
+//! existing       asks for existing directories
+//! changes        notices which directories are delegated and recalled
+//! ```
+//!
+//! What this node cannot decide, it proposes like any other operation. Meanwhile it decides nothing about the directories
+//! that this needs.
+
+pub(crate) mod applied;
+pub(crate) mod at_risk;
+pub(crate) mod changes;
+pub(crate) mod existing;
+pub(crate) mod in_log;
+pub(crate) mod journal_file;
+pub(crate) mod own;
+pub(crate) mod recall;
+pub(crate) mod record;
+pub(crate) mod recover;
+pub(crate) mod small_files;
+
+pub(crate) use changes::DelegationChanges;
+
+use crate::consensus::machine::store::Store;
+use crate::consensus::replica::chunk_ids::ChunkIds;
+use crate::consensus::replica::follower::Follower;
+use crate::consensus::replica::propose::Proposer;
+use crate::consensus::replica::request_notes::RequestNotes;
+use crate::kv::Table;
+use crate::kv::overlay::Overlay;
+use crate::state::{self, StateView};
+use at_risk::AtRisk;
+use hfcache_base::limits::{INLINE_MAX, LATE_BYTES_MAX, OPERATION_DEADLINE};
+use hfcache_base::meta::{Applied, Change, JournalEntry, NewNode, Op, Piece, Reply};
+use hfcache_base::notes::Topic;
+use hfcache_base::planted::{Bug, planted};
+use hfcache_base::seam::{Chunks, Clock, Disk};
+use hfcache_base::{Error, InodeId, Kind, Notes, Result, SessionId, wire};
+use journal_file::JournalFile;
+use own::{Held, Own};
+use parking_lot::Mutex;
+use serde_bytes::ByteBuf;
+use small_files::SmallFiles;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use tokio::sync::{Notify, watch};
+
+/// The note about how many numbers of inodes are taken.
+const NUMBERED: &[u8] = b"numbered";
+/// How many numbers to take at a time.
+const NUMBERS: u32 = 1 << 16;
+
+/// The first cluster version with delegated directories.
+const SINCE: u8 = 5;
+/// The first one in which a directory can be delegated again: journals take effect exactly once, and other nodes drop what they
+/// have cached of it.
+const EXISTING_SINCE: u8 = 8;
+
+/// What a decision changes on this node. Usage, totals and the trash are left to the log.
+const fn is_shown(table: Table, is_deletion: bool) -> bool {
+    // The shards of a chunk that seems to be gone would be deleted, although the decision can still be lost.
+    if matches!(table, Table::Chunk) {
+        return !is_deletion;
+    }
+    matches!(
+        table,
+        Table::Inode
+            | Table::Dentry
+            | Table::Extent
+            | Table::Orphan
+            | Table::Xattr
+            | Table::Names
+            | Table::DirName
+            | Table::Delegation
+            | Table::Delegated
+    )
+}
+
+/// What came of an attempt to decide.
+enum Attempt {
+    Done(Result<Reply>),
+    /// The log has to catch up first.
+    Full,
+    /// Only the log can decide this.
+    Log,
+}
+
+pub struct Delegations {
+    store: Arc<Store>,
+    follower: Arc<Follower>,
+    proposer: Arc<Proposer>,
+    requests: Arc<RequestNotes>,
+    clock: Arc<dyn Clock>,
+    disk: Arc<dyn Disk>,
+    dir: PathBuf,
+    notes: Arc<Notes>,
+    at_risk: AtRisk,
+    small_files: SmallFiles,
+    /// Whether new directories are delegated to this node.
+    enabled: AtomicBool,
+    own: Mutex<Own>,
+    /// The open journal may be due.
+    changed: Notify,
+    /// How many journals are in the log.
+    recorded: watch::Sender<u64>,
+}
+
+impl Delegations {
+    pub fn new(
+        store: Arc<Store>,
+        follower: Arc<Follower>,
+        proposer: Arc<Proposer>,
+        (requests, notes): (Arc<RequestNotes>, Arc<Notes>),
+        chunk_ids: Arc<ChunkIds>,
+        clock: Arc<dyn Clock>,
+        (disk, dir): (Arc<dyn Disk>, PathBuf),
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            store,
+            follower,
+            proposer,
+            requests,
+            at_risk: AtRisk(notes.clone()),
+            notes,
+            clock,
+            disk,
+            dir,
+            small_files: SmallFiles::new(chunk_ids),
+            enabled: AtomicBool::new(false),
+            own: Mutex::default(),
+            changed: Notify::new(),
+            recorded: watch::channel(0).0,
+        })
+    }
+
+    /// Records what the last run of this node decided and could not record any more. From then on, new directories are
+    /// delegated to this node if `enabled`.
+    pub async fn start(&self, session: SessionId, chunks: Arc<dyn Chunks>, enabled: bool) -> Result<()> {
+        self.small_files.attach(chunks);
+        if !planted(Bug::ForgottenJournal) {
+            self.recover().await?;
+        }
+        let recorded = state::journaled(&self.store.reader(), session)?.unwrap_or_default();
+        self.requests.decisions_settled(recorded);
+        let file = JournalFile::create(&self.disk, &self.dir, session)?;
+        let mut own = self.own.lock();
+        own.session = Some(session);
+        // Both are 0 unless the last process had the same session.
+        own.next = recorded;
+        own.created = self.notes.get(Topic::Session, NUMBERED)?.unwrap_or_default();
+        own.numbered = own.created;
+        own.file = Some(file);
+        self.enabled.store(enabled, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Returns everything: the session is about to end.
+    pub async fn end(&self) -> Result<()> {
+        self.enabled.store(false, Ordering::Relaxed);
+        let held: Vec<InodeId> = self.own.lock().held.keys().copied().collect();
+        self.give_back(&held).await?;
+        let mut own = self.own.lock();
+        if own.held.is_empty() && own.open.is_empty() && own.file.take().is_some() {
+            own.session = None;
+            // Otherwise the next run could not tell that nothing was lost.
+            JournalFile::remove(&self.disk, &self.dir)?;
+        }
+        Ok(())
+    }
+
+    /// Executes an operation of this node: at once if everything it needs is delegated to this node, else in the log.
+    /// For `request` see [`hfcache_base::seam::Meta::commit_for`].
+    pub async fn commit(self: &Arc<Self>, request: u64, op: Op) -> Result<Reply> {
+        let end = self.clock.now().after(OPERATION_DEADLINE);
+        loop {
+            let mut recorded = self.recorded.subscribe();
+            recorded.mark_unchanged();
+            match self.decide(request, &op)? {
+                Attempt::Done(reply) => {
+                    if reply.is_ok() && is_large(&op) {
+                        self.recorded().await?;
+                    }
+                    return reply;
+                }
+                Attempt::Log => return self.commit_in_log(request, self.with_delegation(op)).await,
+                Attempt::Full => {
+                    self.want();
+                    tokio::select! {
+                        _ = recorded.changed() => {}
+                        () = self.clock.sleep(end.since(self.clock.now())) => {
+                            return Err(Error::new(Kind::TimedOut, "no quorum"));
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    /// Asks for the delegation of a new directory.
+    fn with_delegation(&self, op: Op) -> Op {
+        let is_possible = || self.enabled.load(Ordering::Relaxed) && self.store.map().version() >= SINCE;
+        match op {
+            Op::Create { parent, name, node: NewNode::Directory, mode, umask, uid, gid, .. }
+                if is_possible() =>
+            {
+                Op::CreateDelegated { parent, name, mode, umask, uid, gid }
+            }
+            op => op,
+        }
+    }
+
+    fn decide(&self, request: u64, op: &Op) -> Result<Attempt> {
+        let mut own = self.own.lock();
+        if own.held.is_empty() {
+            return Ok(Attempt::Log);
+        }
+        let session = self.follower.live_session()?;
+        let now = self.clock.now();
+        let (state, _) = self.store.decided();
+        let needed = state::directories_of(&state, op)?;
+        let settling = self.store.settling();
+        let is_held = |dir| {
+            !own.in_log.contains_key(dir)
+                && own.held.get(dir).is_some_and(|held| held.is_ready && settling.is_settled(held.since))
+        };
+        let has_numbers = own.created < u32::MAX;
+        if own.session != Some(session) || !has_numbers || needed.is_empty() || !needed.iter().all(is_held) {
+            return Ok(Attempt::Log);
+        }
+        self.store.disk_space().admit(op)?;
+        if content_of(op).is_some_and(|ino| !own.may_change_content(ino, now)) {
+            return Ok(Attempt::Log);
+        }
+        if own.is_full(now) {
+            return Ok(Attempt::Full);
+        }
+        let late = small_files::bytes_of(op);
+        if late > 0 && !self.small_files.has_room() {
+            return Ok(Attempt::Log);
+        }
+        if own.created == own.numbered {
+            // The next process must not use them again.
+            own.numbered = own.numbered.saturating_add(NUMBERS);
+            self.notes.put(Topic::Session, NUMBERED, &own.numbered);
+        }
+        let ino = InodeId::of_session(session, own.created);
+        let decision = JournalEntry { time: own.now(now, self.clock.wall()), ino, op: op.clone() };
+        let mut after = Overlay::new(state);
+        let decided = state::decide(&mut after, session, &decision)?;
+        let Some(decided) = decided.filter(|_| !self.store.is_broken()) else { return Ok(Attempt::Log) };
+        let (reply, changes) = (decided.reply.map_err(Error::from), decided.changes);
+        if reply.is_err() || after.rows.is_empty() {
+            return Ok(Attempt::Done(reply));
+        }
+        let bytes = ByteBuf::from(wire::encode(&decision));
+        let next = own.next;
+        self.requests.deciding(request, next);
+        let append = |()| own.file.as_mut().map_or(Ok(()), |file| file.append(next, &bytes));
+        if let Err(e) = self.notes.check().and_then(append) {
+            tracing::warn!(error = %e, "cannot write the journal; using the log");
+            return Ok(Attempt::Log);
+        }
+        let changed = at_risk::changed_by(&StateView::new(self.store.decided().0), &decision);
+        self.at_risk.add(session, next, changed.into_iter().chain(needed.iter().copied()));
+        own.next += 1;
+        own.created += u32::from(matches!(reply, Ok(Reply::Entry { created: true, .. })));
+        let journal = own.closed + 1;
+        if late > 0
+            && let Some(ino) = content_of(op)
+        {
+            own.late.insert(ino, journal);
+        }
+        let has_work = own.open.push(bytes, late, now);
+        for dir in needed {
+            own.held.entry(dir).and_modify(|held| held.changed = now);
+        }
+        for change in &changes {
+            match change {
+                Change::DirectoryDelegated { dir, .. } => {
+                    own.held.insert(*dir, Held::new(0, now, true));
+                }
+                // The new row of the inode contains the bytes, too.
+                Change::Inode { ino, .. } => {
+                    own.late.entry(*ino).and_modify(|last| *last = journal);
+                }
+                Change::DirectoryReturned(dir) => {
+                    own.held.remove(dir);
+                }
+                _ => {}
+            }
+        }
+        let Overlay { under, mut rows } = after;
+        // Else the rows shown so far would have to be copied.
+        drop(under);
+        rows.retain(is_shown);
+        self.store.show_decided(rows);
+        drop(own);
+        if has_work {
+            self.changed.notify_one();
+        }
+        let changes = changes.into_iter().filter(Change::is_of_namespace).collect();
+        self.store.tell_decided(&Applied { session, changes });
+        Ok(Attempt::Done(reply))
+    }
+
+    /// See [`hfcache_base::seam::Meta::inline_max`].
+    pub fn inline_max(&self, ino: InodeId) -> usize {
+        let own = self.own.lock();
+        if own.held.is_empty() || !self.small_files.has_room() {
+            return INLINE_MAX;
+        }
+        let (state, _) = self.store.decided();
+        let home = StateView::new(state).home(ino).unwrap_or_default();
+        if home.is_some_and(|dir| own.held.contains_key(&dir)) { LATE_BYTES_MAX } else { INLINE_MAX }
+    }
+}
+
+/// The file whose bytes an operation changes.
+fn content_of(op: &Op) -> Option<InodeId> {
+    match op {
+        Op::Commit { ino, .. } | Op::CommitWithAttr { ino, .. } | Op::Append { ino, .. } => Some(*ino),
+        Op::SetAttr { ino, set } => set.size.map(|_| *ino),
+        _ => None,
+    }
+}
+
+/// Whether a program may expect that these bytes are safe when `close` returns, whatever happens to this machine.
+fn is_large(op: &Op) -> bool {
+    let (Op::Commit { pieces, .. } | Op::CommitWithAttr { pieces, .. } | Op::Append { pieces, .. }) = op
+    else {
+        return false;
+    };
+    let bytes = |piece: &Piece| if let Piece::Chunk(extent) = piece { u64::from(extent.len) } else { 0 };
+    pieces.iter().map(bytes).sum::<u64>() > LATE_BYTES_MAX as u64
+}

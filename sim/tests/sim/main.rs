@@ -1,0 +1,5 @@
+//! The simulator itself.
+
+mod disk;
+mod notes;
+mod seeds;

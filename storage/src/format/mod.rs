@@ -1,0 +1,5 @@
+//! What a chunk consists of, and where its shards belong. Pure.
+
+pub mod codec;
+pub(crate) mod condition;
+pub(crate) mod shard;

@@ -1,0 +1,482 @@
+//! Reads chunks: fetches the needed cells from their holders in parallel, and other shards if a holder is down, slow,
+//! damaged or has no shard.
+//!
+//! Each shard is a *source* of cells. The sources of needed data cells start at once. A source with a problem opens
+//! others, so that each needed row gets `k` cells from whichever shards arrive first. Each source tries one node after
+//! another: this node, the shard's home, then all others, with those that are probably down last.
+
+use super::arrivals::{Arrivals, Departure};
+use super::holders::{Holders, Purpose};
+use super::pass_on::CellId;
+use crate::format::codec::{self, Maker};
+use crate::format::condition::wanted;
+use crate::format::shard::ShardKey;
+use crate::local::pool::IoPool;
+use bytes::{Bytes, BytesMut};
+use futures::stream::{FuturesUnordered, StreamExt};
+use hfcache_base::limits::{CELL, CHUNK_MAX, FETCHES_IN_FLIGHT_MAX, HEDGE_AFTER};
+use hfcache_base::meta::ChunkRef;
+use hfcache_base::seam::{Fetched, Moment};
+use hfcache_base::{ClusterMap, Error, Kind, NodeId, Result, Scheme};
+use metrics::{counter, histogram};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tracing::instrument;
+
+/// How often to check for slow holders.
+const TICK: Duration = Duration::from_millis(40);
+
+/// The first cluster version in which holders send parts of cells.
+const PARTS_SINCE: u8 = 8;
+
+pub struct Fetcher {
+    holders: Arc<Holders>,
+    pool: Arc<IoPool>,
+    permits: Semaphore,
+    arrivals: Mutex<Arrivals>,
+    turn: AtomicUsize,
+    /// Reads for which cells had to be reconstructed from other shards.
+    pub reconstructed: AtomicU64,
+    /// Reads that asked additional holders because one was slow.
+    pub hedged: AtomicU64,
+}
+
+/// One shard of the chunk being read.
+struct Source {
+    purpose: Purpose,
+    key: ShardKey,
+    /// Rows requested by the caller.
+    need: Range<u32>,
+    /// Rows to fetch: the requested ones, and those needed to reconstruct others.
+    target: Range<u32>,
+    /// Nodes not tried yet.
+    nodes: VecDeque<NodeId>,
+    /// The node that has it.
+    good: Option<NodeId>,
+    flying: Vec<(NodeId, Departure)>,
+    got: BTreeMap<u32, Bytes>,
+    /// Failed or slow, so not to be relied on.
+    troubled: bool,
+    hedges: u32,
+}
+
+impl Source {
+    fn lacks(&self) -> Option<Range<u32>> {
+        let first = self.target.clone().find(|row| !self.got.contains_key(row))?;
+        let last = self.target.clone().rev().find(|row| !self.got.contains_key(row))?;
+        Some(first..last + 1)
+    }
+
+    fn whole(&self) -> bool {
+        self.need.clone().all(|row| self.got.contains_key(&row))
+    }
+}
+
+/// The state of a read.
+struct Read {
+    chunk: ChunkRef,
+    sources: Vec<Source>,
+    /// Types of errors seen so far.
+    corrupt: bool,
+    unreachable: bool,
+    last: Option<Error>,
+}
+
+impl Read {
+    fn k(&self) -> usize {
+        usize::from(self.chunk.scheme.data)
+    }
+
+    /// Whether source `at` has the cell of `row`, or it is empty.
+    fn has(&self, at: usize, row: u32) -> bool {
+        let source = &self.sources[at];
+        source.got.contains_key(&row)
+            || codec::cell_len(self.chunk.scheme, self.chunk.len, source.key.index.0, row) == 0
+    }
+
+    fn solvable(&self, row: u32) -> bool {
+        (0..self.sources.len()).filter(|at| self.has(*at, row)).count() >= self.k()
+    }
+
+    fn done(&self) -> bool {
+        self.sources.iter().all(|source| {
+            source
+                .need
+                .clone()
+                .all(|row| source.got.contains_key(&row) || (self.k() > 1 && self.solvable(row)))
+        })
+    }
+
+    /// Opens sources until every row of a troubled source can be reconstructed without it.
+    fn open_others(&mut self, holders: &Holders) {
+        let missing: Vec<Range<u32>> =
+            self.sources.iter().filter(|l| l.troubled && !l.whole()).map(|l| l.need.clone()).collect();
+        for rows in missing {
+            loop {
+                let counts = |at: usize, read: &Self| {
+                    let source = &read.sources[at];
+                    rows.clone()
+                        .all(|row| read.has(at, row) || (!source.troubled && source.target.contains(&row)))
+                };
+                let sure = (0..self.sources.len()).filter(|at| counts(*at, self)).count();
+                if sure >= self.k() {
+                    break;
+                }
+                let next = (0..self.sources.len())
+                    .filter(|at| !self.sources[*at].troubled && !counts(*at, self))
+                    .min_by_key(|at| {
+                        (self.sources[*at].nodes.front().is_none_or(|n| !holders.alive(*n)), *at)
+                    });
+                let Some(at) = next else { break };
+                let cells =
+                    self.chunk.scheme.shard_len(self.chunk.len, self.sources[at].key.index.0).div_ceil(CELL);
+                let source = &mut self.sources[at];
+                let (from, to) = (rows.start, rows.end.min(cells));
+                source.target = if source.target.is_empty() {
+                    from..to
+                } else {
+                    source.target.start.min(from)..source.target.end.max(to)
+                };
+            }
+        }
+    }
+}
+
+impl Fetcher {
+    pub fn new(holders: Arc<Holders>, pool: Arc<IoPool>) -> Self {
+        Self {
+            holders,
+            pool,
+            permits: Semaphore::new(FETCHES_IN_FLIGHT_MAX),
+            arrivals: Mutex::default(),
+            turn: AtomicUsize::new(0),
+            reconstructed: AtomicU64::new(0),
+            hedged: AtomicU64::new(0),
+        }
+    }
+
+    /// Reads verified bytes of a chunk. [`Kind::Corrupt`] if all nodes replied and too few shards are intact;
+    /// [`Kind::Unavailable`] if too few responded.
+    #[instrument(name = "fetch", level = "debug", skip_all, fields(chunk = %chunk.id, ?range))]
+    pub async fn get(&self, chunk: ChunkRef, range: Range<u32>, purpose: Purpose) -> Result<Fetched> {
+        let began = self.holders.clock.now();
+        let scheme = chunk.scheme;
+        let possible = scheme.data > 0 && scheme.data.checked_add(scheme.parity).is_some();
+        if range.start > range.end || range.end > chunk.len || chunk.len > CHUNK_MAX || !possible {
+            return Err(Error::new(Kind::Invalid, format!("bytes {range:?} of {chunk:?}")));
+        }
+        if range.is_empty() {
+            return Ok(Fetched { data: Bytes::new(), from_disk: 0 });
+        }
+        let cells = range.start / CELL..range.end.div_ceil(CELL);
+        let permits = cells.len().min(FETCHES_IN_FLIGHT_MAX / 2) as u32;
+        let _permit = self.permits.acquire_many(permits).await.map_err(|_| Error::from(Kind::Canceled))?;
+        let map = self.holders.map()?;
+        let read = self.prepare(&map, chunk, cells.clone(), purpose);
+        let fetched = match self.get_part(&map, &read, &range).await {
+            Some(data) => Fetched { data, from_disk: 0 },
+            None => self.get_cells(read, cells, &range).await?,
+        };
+        histogram!("hfcache_fetch_seconds").record(self.holders.clock.now().since(began));
+        counter!("hfcache_fetch_bytes_total").increment(range.len() as u64);
+        Ok(fetched)
+    }
+
+    /// Asks one holder for a small file that shares its chunk with others. `None` if whole cells have to be fetched.
+    async fn get_part(&self, map: &ClusterMap, read: &Read, range: &Range<u32>) -> Option<Bytes> {
+        let chunk = read.chunk;
+        let is_part = chunk.scheme.data == 1 && chunk.len <= CELL && range.len() < chunk.len as usize;
+        if !is_part || map.version() < PARTS_SINCE {
+            return None;
+        }
+        let Source { key, nodes, .. } = read.sources.first()?;
+        let node = *nodes.front().filter(|node| **node != self.holders.me())?;
+        let part = self.holders.get_part(node, *key, range, HEDGE_AFTER).await;
+        part.inspect_err(|e| tracing::debug!(shard = %key, %node, "cannot read a part: {e}")).ok()
+    }
+
+    async fn get_cells(&self, mut read: Read, cells: Range<u32>, range: &Range<u32>) -> Result<Fetched> {
+        self.run(&mut read).await?;
+        let k = u32::from(read.chunk.scheme.data);
+        if read.sources.iter().any(|source| !source.whole()) {
+            read = self.pool.run(move || reconstruct(read)).await?;
+            self.reconstructed.fetch_add(1, Ordering::Relaxed);
+            counter!("hfcache_fetches_reconstructed_total").increment(1);
+        }
+        let mut pieces = Vec::with_capacity(cells.len());
+        let mut from_disk = 0;
+        for cell in cells {
+            let source = &mut read.sources[(cell % k) as usize];
+            let is_here = source.good == Some(self.holders.me());
+            let piece = source.got.remove(&(cell / k));
+            let mut piece = piece.ok_or_else(|| Error::new(Kind::Internal, "missing cell"))?;
+            let start = cell * CELL;
+            piece.truncate((range.end - start).min(CELL) as usize);
+            let piece = piece.split_off((range.start.max(start) - start) as usize);
+            from_disk += if is_here { piece.len() as u64 } else { 0 };
+            pieces.push(piece);
+        }
+        Ok(Fetched { data: join(pieces, range.len()), from_disk })
+    }
+
+    /// Prepares the sources of a read.
+    fn prepare(&self, map: &ClusterMap, chunk: ChunkRef, cells: Range<u32>, purpose: Purpose) -> Read {
+        let k = u32::from(chunk.scheme.data);
+        let copies = k == 1;
+        let sources = if copies { 1 } else { chunk.scheme.total() };
+        let sources = (0..sources)
+            .map(|place| {
+                let key = ShardKey::at(chunk.id, chunk.scheme, place);
+                // Cells c of the range with c % k == place.
+                let at = u32::from(place);
+                let row = |cell: u32| (cell + k - 1).saturating_sub(at) / k;
+                let need = if at < k { row(cells.start)..row(cells.end) } else { 0..0 };
+                Source {
+                    purpose,
+                    key,
+                    target: need.clone(),
+                    need,
+                    nodes: self.candidates(map, chunk, key),
+                    good: None,
+                    flying: Vec::new(),
+                    got: BTreeMap::new(),
+                    troubled: false,
+                    hedges: 0,
+                }
+            })
+            .collect();
+        Read { chunk, sources, corrupt: false, unreachable: false, last: None }
+    }
+
+    /// Nodes that may have a shard, best first.
+    fn candidates(&self, map: &ClusterMap, chunk: ChunkRef, key: ShardKey) -> VecDeque<NodeId> {
+        let me = self.holders.me();
+        let mut order: Vec<NodeId> = Vec::new();
+        if chunk.scheme.data == 1 {
+            let copies = usize::from(wanted(map, chunk).total());
+            let mut homes: Vec<NodeId> = map.homes(chunk.id).iter().take(copies).copied().collect();
+            if !homes.is_empty() {
+                let turn = self.turn.fetch_add(1, Ordering::Relaxed) % homes.len();
+                homes.rotate_left(turn);
+            }
+            order.extend(homes);
+        } else {
+            order.extend(map.holder(chunk.id, key.index));
+        }
+        order.extend(map.homes(chunk.id));
+        order.extend(map.nodes.values().filter(|n| n.storage).map(|n| n.id));
+        let here = self.holders.local.as_ref().and_then(|local| local.index.get(key));
+        let mut seen = std::collections::BTreeSet::from([me]);
+        order.retain(|n| seen.insert(*n));
+        order.sort_by_key(|n| !self.holders.alive(*n));
+        match here {
+            // A damaged copy may still have intact cells.
+            Some(entry) if entry.damaged => order.push(me),
+            Some(_) => order.insert(0, me),
+            None => {}
+        }
+        order.into()
+    }
+
+    async fn run(&self, read: &mut Read) -> Result<()> {
+        let chunk = read.chunk;
+        let mut flying = FuturesUnordered::new();
+        loop {
+            if read.done() {
+                return Ok(());
+            }
+            let now = self.holders.clock.now();
+            let mut start = Vec::new();
+            let mut exhausted = false;
+            for (at, source) in read.sources.iter_mut().enumerate() {
+                if source.flying.is_empty() && source.lacks().is_some() {
+                    match source.good.take().or_else(|| source.nodes.pop_front()) {
+                        Some(node) => start.push((at, node)),
+                        None => exhausted |= !std::mem::replace(&mut source.troubled, true),
+                    }
+                }
+            }
+            for (at, node) in start {
+                self.launch(&mut read.sources[at], at, node, now, &mut flying, chunk);
+            }
+            if exhausted {
+                read.open_others(&self.holders);
+                continue;
+            }
+            if flying.is_empty() {
+                return Err(give_up(read));
+            }
+            tokio::select! {
+                Some((at, node, rows, result)) = flying.next() => {
+                    self.landed(read, at, node, rows, result);
+                }
+                () = self.holders.clock.sleep(TICK) => {
+                    for (at, node) in self.hedge(read) {
+                        let now = self.holders.clock.now();
+                        self.launch(&mut read.sources[at], at, node, now, &mut flying, chunk);
+                    }
+                }
+            }
+        }
+    }
+
+    fn launch<'a>(
+        &'a self,
+        source: &mut Source,
+        at: usize,
+        node: NodeId,
+        now: Moment,
+        flying: &mut FuturesUnordered<futures::future::BoxFuture<'a, Landed>>,
+        chunk: ChunkRef,
+    ) {
+        let Some(rows) = source.lacks() else { return };
+        let ahead = FETCHES_IN_FLIGHT_MAX - self.permits.available_permits();
+        source.flying.push((node, self.arrivals.lock().depart(now, ahead)));
+        let (key, purpose) = (source.key, source.purpose);
+        flying.push(Box::pin(async move {
+            let result = self.holders.get(node, chunk, key, rows.clone(), purpose).await;
+            (at, node, rows, result.map(|cells| cells.data))
+        }));
+    }
+
+    fn landed(&self, read: &mut Read, at: usize, node: NodeId, rows: Range<u32>, result: Result<Bytes>) {
+        let source = &mut read.sources[at];
+        if let Some(flight) = source.flying.iter().position(|(n, _)| *n == node) {
+            source.flying.swap_remove(flight);
+        }
+        match result {
+            Ok(mut body) => {
+                for row in rows {
+                    let len = body.len().min(CELL as usize);
+                    source.got.entry(row).or_insert(body.split_to(len));
+                }
+                source.good = Some(node);
+            }
+            Err(e) => {
+                match e.kind() {
+                    Kind::NotFound => {}
+                    Kind::Corrupt | Kind::Io => {
+                        read.corrupt = true;
+                        tracing::warn!(shard = %source.key, %node, "cannot read cells: {e}");
+                    }
+                    _ => {
+                        read.unreachable = true;
+                        tracing::debug!(shard = %source.key, %node, "cannot read cells: {e}");
+                    }
+                }
+                read.last = Some(e);
+                source.troubled = true;
+                read.open_others(&self.holders);
+            }
+        }
+    }
+
+    /// Finds slow holders and returns additional nodes to ask.
+    fn hedge(&self, read: &mut Read) -> Vec<(usize, NodeId)> {
+        let now = self.holders.clock.now();
+        let mut arrivals = self.arrivals.lock();
+        arrivals.note(self.holders.net.received(), now);
+        let copies = read.k() == 1;
+        let mut more = Vec::new();
+        let mut trouble = false;
+        for (at, source) in read.sources.iter_mut().enumerate() {
+            let flights = source.flying.iter().map(|(_, departure)| *departure);
+            let Some(newest) = flights.max_by_key(|departure| departure.since) else { continue };
+            let waited = now.since(newest.since);
+            let dead = source.flying.iter().all(|(node, _)| !self.holders.alive(*node));
+            // Each further hedge waits longer, so that a slow network is not flooded.
+            let due = if copies { HEDGE_AFTER } else { HEDGE_AFTER * (source.hedges + 1) };
+            // Another reader may still be waiting for the cell itself. If that takes too long, the holder sends it.
+            let cell = CellId::of_shard(source.key, source.target.start);
+            let is_passed_on = || cell.is_some_and(|cell| self.holders.received.comes_from_reader(cell));
+            let is_late = || waited >= due && arrivals.is_late(newest, now) && !is_passed_on();
+            if source.lacks().is_none() || !(dead && waited >= TICK || is_late()) {
+                continue;
+            }
+            source.hedges += 1;
+            if source.hedges == 1 {
+                self.hedged.fetch_add(1, Ordering::Relaxed);
+                counter!("hfcache_fetches_hedged_total").increment(1);
+            }
+            trouble |= !std::mem::replace(&mut source.troubled, true);
+            if (copies || source.hedges > 1)
+                && let Some(node) = source.nodes.pop_front()
+            {
+                more.push((at, node));
+            }
+        }
+        if trouble {
+            read.open_others(&self.holders);
+        }
+        more
+    }
+}
+
+type Landed = (usize, NodeId, Range<u32>, Result<Bytes>);
+
+fn give_up(read: &mut Read) -> Error {
+    let chunk = read.chunk.id;
+    // An unreachable node may have what is missing. If all responded, the data is lost.
+    let (kind, what) = if read.unreachable {
+        (Kind::Unavailable, "too few holders respond")
+    } else if read.corrupt {
+        (Kind::Corrupt, "too few intact shards left")
+    } else {
+        (Kind::Corrupt, "too few shards left")
+    };
+    let error = Error::new(kind, format!("read chunk {chunk} ({}): {what}", read.chunk.scheme));
+    tracing::error!(%chunk, scheme = %read.chunk.scheme, "{what}");
+    match read.last.take() {
+        Some(last) => error.with_source(last),
+        None => error,
+    }
+}
+
+/// Reconstructs requested cells that could not be fetched.
+fn reconstruct(mut read: Read) -> Result<Read> {
+    let scheme: Scheme = read.chunk.scheme;
+    let mut makers: BTreeMap<(u8, Vec<u8>), Maker> = BTreeMap::new();
+    for at in 0..read.sources.len() {
+        for row in read.sources[at].need.clone() {
+            if read.sources[at].got.contains_key(&row) {
+                continue;
+            }
+            let given: Vec<u8> = (0..read.sources.len())
+                .filter(|g| read.has(*g, row))
+                .take(read.k())
+                .map(|g| g as u8)
+                .collect();
+            let wanted = at as u8;
+            let maker = match makers.entry((wanted, given.clone())) {
+                std::collections::btree_map::Entry::Occupied(e) => e.into_mut(),
+                std::collections::btree_map::Entry::Vacant(e) => {
+                    e.insert(Maker::new(scheme, wanted, &given)?)
+                }
+            };
+            let from: Vec<&[u8]> = given
+                .iter()
+                .map(|g| read.sources[usize::from(*g)].got.get(&row).map_or(&[][..], |cell| &cell[..]))
+                .collect();
+            let cell = maker.cell(&from, codec::cell_len(scheme, read.chunk.len, wanted, row) as usize);
+            read.sources[at].got.insert(row, cell.into());
+        }
+    }
+    Ok(read)
+}
+
+/// Joins all pieces into one buffer.
+fn join(mut pieces: Vec<Bytes>, len: usize) -> Bytes {
+    if pieces.len() == 1 {
+        return pieces.pop().unwrap_or_default();
+    }
+    let mut all = BytesMut::with_capacity(len);
+    for piece in pieces {
+        all.extend_from_slice(&piece);
+    }
+    all.freeze()
+}

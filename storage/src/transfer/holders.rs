@@ -1,0 +1,256 @@
+//! The nodes that hold shards, including this one: reads, writes and questions, and which nodes to avoid.
+
+use super::pass_on::{self, CellId, Received};
+use super::service::{LIST_MAX, Reply, Request, verify};
+use crate::format::codec;
+use crate::format::shard::{Header, ShardKey};
+use crate::local::{Cells, LocalShards};
+use crate::namespace::Namespace;
+use bytes::Bytes;
+use hfcache_base::limits::{BULK_FROM, CALL_DEADLINE};
+use hfcache_base::meta::{ChunkRef, SharedMap};
+use hfcache_base::seam::{Call, Clock, Health, Moment, Net, ServiceId};
+use hfcache_base::{ChunkId, Epoch, Error, Kind, NodeId, Result, wire};
+use metrics::{counter, histogram};
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+use tracing::instrument;
+
+/// How long to avoid a node after a failed call, if it has been up since this node started.
+const AVOID: Duration = Duration::from_secs(2);
+/// The same for a node that has never been seen.
+const AVOID_UNKNOWN: Duration = Duration::from_secs(30);
+
+/// Why cells are read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// For a file. Holders slow down their repairs for such readers, and send other readers to them.
+    User,
+    Repair,
+}
+
+pub struct Holders {
+    pub net: Arc<dyn Net>,
+    pub namespace: Arc<Namespace>,
+    pub clock: Arc<dyn Clock>,
+    /// This node's shards, if it stores any.
+    pub local: Option<Arc<LocalShards>>,
+    pub received: Arc<Received>,
+    pub avoided: Mutex<HashMap<NodeId, Moment>>,
+}
+
+impl Holders {
+    pub fn me(&self) -> NodeId {
+        self.net.me()
+    }
+
+    pub fn map(&self) -> Result<SharedMap> {
+        Ok(self.namespace.get()?.map())
+    }
+
+    /// This node's shards, if they are what a call to `node` is about.
+    fn here(&self, node: NodeId) -> Option<&LocalShards> {
+        self.local.as_deref().filter(|_| node == self.me())
+    }
+
+    /// Whether a node is likely to respond.
+    pub fn alive(&self, node: NodeId) -> bool {
+        if node == self.me() {
+            return true;
+        }
+        let health = self.net.health(node);
+        !matches!(health, Health::Suspect | Health::Refuses) && !self.avoided(node, health)
+    }
+
+    /// Like [`Holders::alive`], but it must have been seen since this node started.
+    pub fn seen_up(&self, node: NodeId) -> bool {
+        self.alive(node) && (node == self.me() || self.net.health(node) == Health::Up)
+    }
+
+    fn avoided(&self, node: NodeId, health: Health) -> bool {
+        let mut avoided = self.avoided.lock();
+        let Some(&at) = avoided.get(&node) else { return false };
+        let span = if health == Health::Unknown { AVOID_UNKNOWN } else { AVOID };
+        let still = self.clock.now().since(at) < span;
+        if !still {
+            avoided.remove(&node);
+        }
+        still
+    }
+
+    async fn call(
+        &self,
+        to: NodeId,
+        request: &Request,
+        body: Vec<Bytes>,
+        bulk: bool,
+        wait: Duration,
+    ) -> Result<(Reply, Bytes)> {
+        let mut call = Call::new(ServiceId::Shards, wire::encode(request));
+        call.body = body;
+        call.bulk_answer = bulk;
+        match self.net.call(to, call, wait).await {
+            Ok(answer) => Ok((wire::decode(&answer.head)?, answer.body)),
+            Err(e) => {
+                // Failures of these say little about a node: it may reject them, and they may have short timeouts.
+                let refused = matches!(
+                    request,
+                    Request::Confirm { .. } | Request::Drop(_) | Request::Free | Request::Part { .. }
+                );
+                if !refused && matches!(e.kind(), Kind::TimedOut | Kind::Unavailable) {
+                    self.avoided.lock().insert(to, self.clock.now());
+                }
+                Err(e)
+            }
+        }
+    }
+
+    /// Stores a shard on a node. Returns once it is synced there.
+    #[instrument(name = "write_shard", level = "debug", skip_all, fields(shard = %header.key, node = %to))]
+    pub async fn put(&self, to: NodeId, header: Header, parts: Vec<Bytes>, wait: Duration) -> Result<()> {
+        let began = self.clock.now();
+        match self.here(to) {
+            Some(local) => local.put(header, parts).await?,
+            None => match self.call(to, &Request::Put(header), parts, false, wait).await?.0 {
+                Reply::Stored => {}
+                other => return Err(unexpected(&other)),
+            },
+        }
+        histogram!("hfcache_shard_write_seconds").record(self.clock.now().since(began));
+        Ok(())
+    }
+
+    /// Reads and verifies consecutive cells of a shard. They arrive in one piece. [`Kind::Corrupt`] if they are
+    /// damaged.
+    pub async fn get(
+        &self,
+        from: NodeId,
+        chunk: ChunkRef,
+        key: ShardKey,
+        rows: Range<u32>,
+        purpose: Purpose,
+    ) -> Result<Cells> {
+        let (first, count) = (rows.start, rows.end - rows.start);
+        let len = rows.map(|row| codec::cell_len(chunk.scheme, chunk.len, key.index.0, row) as usize).sum();
+        let cells = match self.here(from) {
+            Some(local) => Some(local.get(key, first, count).await?),
+            None => self.get_remote(from, key, (first, count), len >= BULK_FROM, purpose).await?,
+        };
+        cells
+            .filter(|cells| cells.chunk_len == chunk.len && cells.data.len() == len)
+            .ok_or_else(|| Error::new(Kind::Corrupt, format!("{from} sent bad cells of shard {key}")))
+    }
+
+    /// `None` if they are damaged.
+    async fn get_remote(
+        &self,
+        from: NodeId,
+        key: ShardKey,
+        (first, count): (u32, u32),
+        bulk: bool,
+        purpose: Purpose,
+    ) -> Result<Option<Cells>> {
+        let get = Request::Get { key, first, count };
+        let can_share =
+            || purpose == Purpose::User && self.map().is_ok_and(|map| map.version() >= pass_on::SINCE);
+        let cell = CellId::of_shard(key, first).filter(|_| count == 1 && bulk && can_share());
+        let request = if cell.is_some() { Request::Share { key, row: first } } else { get.clone() };
+        let mut reply = self.call(from, &request, Vec::new(), bulk, CALL_DEADLINE).await?;
+        if let (Some(cell), (Reply::Elsewhere { node, chunk_len, crc }, _)) = (cell, &reply) {
+            self.received.expect_from_reader(cell, self.clock.now());
+            match self.get_from_reader(*node, cell).await {
+                Ok(data) if verify(&data, &[*crc]) => {
+                    counter!("hfcache_passed_on_bytes_total").increment(data.len() as u64);
+                    return Ok(Some(Cells { chunk_len: *chunk_len, crcs: vec![*crc], data }));
+                }
+                Ok(_) => tracing::warn!(shard = %key, %node, "another reader sent a damaged cell"),
+                Err(e) => tracing::debug!(shard = %key, %node, "another reader did not send a cell: {e}"),
+            }
+            reply = self.call(from, &get, Vec::new(), bulk, CALL_DEADLINE).await?;
+        }
+        match reply {
+            (Reply::Cells { chunk_len, crcs }, data) => {
+                Ok(verify(&data, &crcs).then_some(Cells { chunk_len, crcs, data }))
+            }
+            (other, _) => Err(unexpected(&other)),
+        }
+    }
+
+    /// Reads and verifies some bytes of the first cell of a shard on another node.
+    pub async fn get_part(
+        &self,
+        from: NodeId,
+        key: ShardKey,
+        range: &Range<u32>,
+        wait: Duration,
+    ) -> Result<Bytes> {
+        let request = Request::Part { key, start: range.start, end: range.end };
+        match self.call(from, &request, Vec::new(), true, wait).await? {
+            (Reply::Cells { crcs, .. }, data) if data.len() == range.len() && verify(&data, &crcs) => {
+                Ok(data)
+            }
+            (other, _) => Err(unexpected(&other)),
+        }
+    }
+
+    /// Gets a cell from a node that has read it, too.
+    async fn get_from_reader(&self, node: NodeId, cell: CellId) -> Result<Bytes> {
+        if !self.alive(node) {
+            return Err(Kind::Unavailable.into());
+        }
+        let call = Call { bulk_answer: true, ..Call::new(ServiceId::Cells, wire::encode(&cell)) };
+        Ok(self.net.call(node, call, CALL_DEADLINE).await?.body)
+    }
+
+    /// Which of these shards a node has. Pass an epoch if shards will be deleted based on the reply: then only a node
+    /// with the same map replies.
+    pub async fn has(
+        &self,
+        node: NodeId,
+        keys: &[ShardKey],
+        by: Option<Epoch>,
+        wait: Duration,
+    ) -> Result<Vec<bool>> {
+        let mut all = Vec::with_capacity(keys.len());
+        for part in keys.chunks(LIST_MAX) {
+            let keys = part.to_vec();
+            let request = match by {
+                Some(epoch) => Request::Confirm { epoch, keys },
+                None => Request::Has(keys),
+            };
+            match self.call(node, &request, Vec::new(), false, wait).await?.0 {
+                Reply::Has(has) if has.len() == part.len() => all.extend(has),
+                other => return Err(unexpected(&other)),
+            }
+        }
+        Ok(all)
+    }
+
+    /// How many bytes of shards a node can still store.
+    pub async fn free(&self, node: NodeId, wait: Duration) -> Result<u64> {
+        if let Some(local) = self.here(node) {
+            return local.free().await;
+        }
+        match self.call(node, &Request::Free, Vec::new(), false, wait).await?.0 {
+            Reply::Free(bytes) => Ok(bytes),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Tells a node that these chunks are garbage.
+    pub async fn drop_chunks(&self, node: NodeId, chunks: &[ChunkId], wait: Duration) -> Result<()> {
+        for part in chunks.chunks(LIST_MAX) {
+            self.call(node, &Request::Drop(part.to_vec()), Vec::new(), false, wait).await?;
+        }
+        Ok(())
+    }
+}
+
+fn unexpected(reply: &Reply) -> Error {
+    let mut text = format!("{reply:?}");
+    text.truncate(40);
+    Error::new(Kind::Protocol, format!("unexpected reply {text}"))
+}

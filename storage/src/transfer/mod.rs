@@ -1,0 +1,8 @@
+//! Sends shards to their holders and fetches them.
+
+pub(crate) mod arrivals;
+pub(crate) mod fetch;
+pub(crate) mod holders;
+pub(crate) mod pass_on;
+pub(crate) mod put;
+pub(crate) mod service;

@@ -1,0 +1,200 @@
+//! Nodes that read the same file at once pass its cells on to each other (docs/adr/0014-readers-pass-cells-on.md).
+//!
+//! ```text
+//! reader   asks the holder of a shard for a cell
+//! holder   sends it to the first readers, and names one of them to each further one
+//! reader   asks that node, which waits until it has received the cell itself
+//! ```
+//!
+//! So the readers of a cell form a tree, which [`Readers`] builds. Each cell has another one. It enters each failure domain, such as a rack,
+//! only once.
+
+pub(crate) mod readers;
+
+pub use readers::{NodeInDomain, Readers};
+
+use crate::format::shard::ShardKey;
+use crate::local::pool::IoPool;
+use async_trait::async_trait;
+use bytes::Bytes;
+use hfcache_base::limits::{BULK_FROM, CELL};
+use hfcache_base::meta::ChunkRef;
+use hfcache_base::seam::{Answer, Clock, LocalFile, Moment, Service};
+use hfcache_base::{ChunkId, Error, Kind, NodeId, Result, versioned, wire};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::sync::Notify;
+
+/// The first cluster version in which nodes ask each other for cells.
+pub const SINCE: u8 = 6;
+/// Most cells to remember.
+const CELLS_MAX: usize = 16_384;
+/// How long to wait for a cell that is on its way here. Less than the timeout of a call.
+pub const PATIENCE: Duration = Duration::from_secs(4);
+/// How long after a cell was passed on, in either direction, others count as reading along.
+pub const SHARING: Duration = Duration::from_secs(5);
+
+versioned!(6: CellId);
+
+/// A cell of a chunk, counted from its start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct CellId {
+    pub chunk: ChunkId,
+    pub number: u32,
+}
+
+impl CellId {
+    /// The cell in this row of a shard; `None` for parity.
+    pub fn of_shard(key: ShardKey, row: u32) -> Option<Self> {
+        let at = u32::from(key.index.0);
+        let number = row.checked_mul(u32::from(key.data))?.checked_add(at)?;
+        (key.index.0 < key.data).then_some(Self { chunk: key.chunk, number })
+    }
+
+    /// The cell that this range covers, if it is worth passing on.
+    fn of_range(chunk: ChunkRef, range: &Range<u32>) -> Option<Self> {
+        let is_whole =
+            range.start.is_multiple_of(CELL) && (range.len() == CELL as usize || range.end == chunk.len);
+        let cell = Self { chunk: chunk.id, number: range.start / CELL };
+        (is_whole && (BULK_FROM..=CELL as usize).contains(&range.len())).then_some(cell)
+    }
+}
+
+/// On a reader: the cells in its local files.
+#[derive(Default)]
+pub struct Received {
+    cells: Mutex<Cells>,
+    changed: Notify,
+    /// When a cell was last passed on to this node, or by it.
+    shared: Mutex<Option<Moment>>,
+}
+
+#[derive(Default)]
+struct Cells {
+    known: BTreeMap<CellId, State>,
+    /// The oldest first.
+    order: VecDeque<CellId>,
+}
+
+enum State {
+    /// On its way from the holder, as far as is known.
+    Requested,
+    /// The holder has named another reader.
+    PassedOn,
+    Here(InFile),
+}
+
+#[derive(Clone)]
+struct InFile {
+    file: Weak<dyn LocalFile>,
+    range: Range<u64>,
+}
+
+impl Received {
+    /// Another reader is going to send this cell.
+    pub fn expect_from_reader(&self, cell: CellId, now: Moment) {
+        *self.shared.lock() = Some(now);
+        if let Some(state @ State::Requested) = self.cells.lock().known.get_mut(&cell) {
+            *state = State::PassedOn;
+        }
+    }
+
+    pub fn comes_from_reader(&self, cell: CellId) -> bool {
+        matches!(self.cells.lock().known.get(&cell), Some(State::PassedOn))
+    }
+
+    /// See [`hfcache_base::seam::Chunks::is_sharing`].
+    pub fn is_sharing(&self, now: Moment) -> bool {
+        self.shared.lock().is_some_and(|last| now.since(last) < SHARING)
+    }
+
+    /// A range of a chunk is about to be fetched.
+    pub fn expect(&self, chunk: ChunkRef, range: &Range<u32>) {
+        let Some(cell) = CellId::of_range(chunk, range) else { return };
+        let mut cells = self.cells.lock();
+        if cells.known.insert(cell, State::Requested).is_none() {
+            cells.order.push_back(cell);
+        }
+        if cells.order.len() > CELLS_MAX
+            && let Some(oldest) = cells.order.pop_front()
+        {
+            cells.known.remove(&oldest);
+        }
+    }
+
+    /// It is not coming.
+    pub fn failed(&self, chunk: ChunkRef, range: &Range<u32>) {
+        if let Some(cell) = CellId::of_range(chunk, range) {
+            self.cells.lock().known.remove(&cell);
+            self.changed.notify_waiters();
+        }
+    }
+
+    /// It is in a local file now, at this offset.
+    pub fn arrived(&self, chunk: ChunkRef, range: &Range<u32>, file: &Arc<dyn LocalFile>, at: u64) {
+        if let Some(cell) = CellId::of_range(chunk, range)
+            && let Some(known) = self.cells.lock().known.get_mut(&cell)
+        {
+            *known = State::Here(InFile { file: Arc::downgrade(file), range: at..at + range.len() as u64 });
+        }
+        self.changed.notify_waiters();
+    }
+
+    /// Waits for a cell that is on its way.
+    async fn find(&self, cell: CellId) -> Option<InFile> {
+        loop {
+            let changed = self.changed.notified();
+            tokio::pin!(changed);
+            changed.as_mut().enable();
+            if let State::Here(found) = self.cells.lock().known.get(&cell)? {
+                return Some(found.clone());
+            }
+            changed.await;
+        }
+    }
+}
+
+/// Sends cells from local files to other readers.
+pub struct PassOn {
+    pub received: Arc<Received>,
+    pub pool: Arc<IoPool>,
+    pub clock: Arc<dyn Clock>,
+}
+
+#[async_trait]
+impl Service for PassOn {
+    async fn serve(&self, from: NodeId, head: Bytes, _: Bytes) -> Result<Answer> {
+        let cell: CellId = wire::decode(&head).map_err(|e| e.context(format!("read request from {from}")))?;
+        *self.received.shared.lock() = Some(self.clock.now());
+        let gone = || Error::new(Kind::NotFound, "this cell is not here");
+        let found = tokio::select! {
+            found = self.received.find(cell) => found.ok_or_else(gone)?,
+            () = self.clock.sleep(PATIENCE) => return Err(gone()),
+        };
+        // Its checksum is compared by who asked, with the one from the holder.
+        let read = move || {
+            let file = found.file.upgrade().filter(|file| file.missing(found.range.clone()).is_empty());
+            file.ok_or_else(gone)?.read_range(&found.range)
+        };
+        Ok(Answer { head: Bytes::new(), body: self.pool.run(read).await?.into() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CELL_ID: CellId = CellId { chunk: ChunkId(7), number: 3 };
+
+    #[test]
+    fn cells_are_counted_over_all_data_shards() {
+        let key = |index| ShardKey { chunk: ChunkId(7), data: 4, index: hfcache_base::ShardIndex(index) };
+        assert_eq!(CellId::of_shard(key(3), 0), Some(CELL_ID));
+        assert_eq!(CellId::of_shard(key(1), 2).map(|cell| cell.number), Some(9));
+        assert_eq!(CellId::of_shard(key(4), 0), None, "parity");
+    }
+}

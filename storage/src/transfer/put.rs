@@ -1,0 +1,300 @@
+//! Writes chunks: stores as many shards as the scheme requires, each synced on a different node, even if holders fail
+//! in the meantime.
+//!
+//! Every shard is first sent to its home. If a holder fails, stops responding or is full, the shard goes to the next
+//! live node that has none (handoff; [`crate::upkeep`] moves it home later). If there is no such node, the write starts
+//! over with a scheme for the remaining nodes.
+
+use super::holders::Holders;
+use crate::format::codec::{self, Shard};
+use crate::format::shard::{Header, ShardKey};
+use crate::local::pool::IoPool;
+use bytes::Bytes;
+use futures::stream::{FuturesUnordered, StreamExt};
+use hfcache_base::limits::{CHUNK_MAX, COPY_MAX};
+use hfcache_base::meta::ChunkRef;
+use hfcache_base::placement::mix;
+use hfcache_base::seam::Moment;
+use hfcache_base::{ChunkId, ClusterMap, Error, Kind, NodeId, Result, Scheme};
+use metrics::{counter, histogram};
+use std::collections::{BTreeSet, HashSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+use tracing::instrument;
+
+/// If a live holder takes longer than this plus the time of a slow disk, another node is asked too.
+const PATIENCE: Duration = Duration::from_millis(1_200);
+/// Bytes per second.
+const SLOW_DISK: u64 = 20 << 20;
+/// Timeout for storing a shard.
+const DEADLINE: Duration = Duration::from_secs(10);
+/// How often to check on holders.
+const TICK: Duration = Duration::from_millis(50);
+/// Most attempts per chunk. Each failure excludes a node, so more would mean that something else is wrong.
+const ATTEMPTS_MAX: usize = 8;
+
+pub struct Putter {
+    pub holders: Arc<Holders>,
+    /// For encoding.
+    pub pool: Arc<IoPool>,
+}
+
+/// What was learned while writing a chunk.
+#[derive(Default)]
+struct Learned {
+    /// Nodes that failed.
+    out: BTreeSet<NodeId>,
+    /// Nodes without free space.
+    full: BTreeSet<NodeId>,
+    /// Shards already synced, which a later attempt can use.
+    stored: HashSet<(ShardKey, NodeId)>,
+    last: Option<Error>,
+}
+
+/// A shard being sent to a node.
+struct Sending {
+    place: usize,
+    node: NodeId,
+    since: Moment,
+    /// Another node has been asked too.
+    overtaken: bool,
+}
+
+impl Putter {
+    /// Stores a chunk. [`Kind::NoSpace`] if too few nodes have space for the redundancy expected from the live nodes;
+    /// [`Kind::Unavailable`] if no node is reachable; [`Kind::Invalid`] for an invalid length.
+    #[instrument(level = "debug", skip_all, fields(chunk = %id))]
+    pub async fn put(&self, id: ChunkId, data: Vec<Bytes>) -> Result<ChunkRef> {
+        let began = self.holders.clock.now();
+        let len: usize = data.iter().map(Bytes::len).sum();
+        if len == 0 || len > CHUNK_MAX as usize {
+            return Err(Error::new(Kind::Invalid, format!("chunk of {len} bytes")));
+        }
+        let len = len as u32;
+        let data = Arc::new(data);
+        let mut learned = Learned::default();
+        let mut encoded: Option<(Scheme, Vec<Shard>)> = None;
+        for _ in 0..ATTEMPTS_MAX {
+            let map = self.holders.map()?;
+            let live: Vec<NodeId> = map
+                .storage_nodes()
+                .map(|n| n.id)
+                .filter(|n| self.holders.alive(*n) && !learned.out.contains(n))
+                .collect();
+            let usable: Vec<NodeId> = live.iter().copied().filter(|n| !learned.full.contains(n)).collect();
+            let Some(scheme) = scheme_for(live.len(), usable.len(), len) else {
+                let (full, live) = (learned.full.len(), live.len());
+                let why = format!("no space for chunk {id}: {full} of {live} live nodes are full");
+                return Err(Error::new(Kind::NoSpace, why));
+            };
+            if usable.is_empty() {
+                let why = learned.last.unwrap_or_else(|| Error::from(Kind::Unavailable));
+                return Err(Error::new(Kind::Unavailable, "no storage node is reachable").with_source(why));
+            }
+            let shards = match encoded.take() {
+                Some((with, shards)) if with == scheme => shards,
+                // Copies only need a checksum, which is cheaper than switching threads.
+                _ if scheme.data == 1 && len <= COPY_MAX => codec::encode(scheme, &data)?,
+                _ => {
+                    let data = data.clone();
+                    self.pool.run(move || codec::encode(scheme, &data)).await?
+                }
+            };
+            let chunk = ChunkRef { id, len, scheme };
+            if self.place(chunk, &shards, places(&map, id, scheme, &usable), &mut learned).await? {
+                histogram!("hfcache_put_seconds").record(self.holders.clock.now().since(began));
+                counter!("hfcache_put_bytes_total").increment(len.into());
+                return Ok(chunk);
+            }
+            counter!("hfcache_put_restarts_total").increment(1);
+            encoded = Some((scheme, shards));
+        }
+        let why = learned.last.unwrap_or_else(|| Error::from(Kind::Unavailable));
+        Err(Error::new(Kind::Unavailable, format!("cannot place chunk {id}")).with_source(why))
+    }
+
+    /// Stores every shard on a different node. Returns `false` if there are not enough nodes.
+    async fn place(
+        &self,
+        chunk: ChunkRef,
+        shards: &[Shard],
+        (first, mut spare): (Vec<NodeId>, VecDeque<NodeId>),
+        learned: &mut Learned,
+    ) -> Result<bool> {
+        let mut done = vec![false; shards.len()];
+        let mut sending: Vec<Sending> = Vec::new();
+        let mut flying = FuturesUnordered::new();
+        let mut wanted: VecDeque<(usize, NodeId)> = first.into_iter().enumerate().collect();
+        loop {
+            while let Some((place, node)) = wanted.pop_front() {
+                let key = ShardKey::at(chunk.id, chunk.scheme, place as u8);
+                if learned.stored.contains(&(key, node)) {
+                    done[place] = true;
+                    continue;
+                }
+                let header = Header::new(key, chunk, shards[place].crcs())?;
+                let parts = shards[place].parts();
+                sending.push(Sending { place, node, since: self.holders.clock.now(), overtaken: false });
+                let sent = self.holders.put(node, header, parts, DEADLINE);
+                flying.push(async move { (place, node, key, sent.await) });
+            }
+            if done.iter().all(|d| *d) {
+                return Ok(true);
+            }
+            tokio::select! {
+                Some((place, node, key, result)) = flying.next(), if !flying.is_empty() => {
+                    let overtaken = sending.iter().any(|s| s.place == place && s.node == node && s.overtaken);
+                    sending.retain(|s| !(s.place == place && s.node == node));
+                    match result {
+                        Ok(()) => {
+                            learned.stored.insert((key, node));
+                            done[place] = true;
+                        }
+                        Err(e) => {
+                            let bad = if e.kind() == Kind::NoSpace {
+                                // The full node logs this itself, once.
+                                tracing::debug!(shard = %key, %node, "cannot store shard: {e}");
+                                &mut learned.full
+                            } else {
+                                tracing::warn!(shard = %key, %node, "cannot store shard: {e}");
+                                &mut learned.out
+                            };
+                            bad.insert(node);
+                            learned.last = Some(e);
+                            if !done[place] && !overtaken {
+                                match self.next(&mut spare) {
+                                    Some(next) => wanted.push_back((place, next)),
+                                    None if sending.iter().any(|s| s.place == place) => {}
+                                    None => return Ok(false),
+                                }
+                            } else if !done[place] && !sending.iter().any(|s| s.place == place) {
+                                return Ok(false);
+                            }
+                        }
+                    }
+                }
+                () = self.holders.clock.sleep(TICK) => {
+                    let now = self.holders.clock.now();
+                    for s in sending.iter_mut().filter(|s| !s.overtaken && !done[s.place]) {
+                        let dead = !self.holders.alive(s.node);
+                        let patience = PATIENCE
+                            + Duration::from_millis(1_000 * shards[s.place].len() as u64 / SLOW_DISK);
+                        if !dead && now.since(s.since) < patience {
+                            continue;
+                        }
+                        if dead {
+                            learned.out.insert(s.node);
+                        }
+                        match self.next(&mut spare) {
+                            Some(next) => {
+                                s.overtaken = true;
+                                wanted.push_back((s.place, next));
+                            }
+                            // No other node left: wait for a slow one, but start over without a dead one.
+                            None if dead => return Ok(false),
+                            None => {}
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    /// The next spare node that is up.
+    fn next(&self, spare: &mut VecDeque<NodeId>) -> Option<NodeId> {
+        while let Some(node) = spare.pop_front() {
+            if self.holders.alive(node) {
+                counter!("hfcache_put_handoffs_total").increment(1);
+                return Some(node);
+            }
+        }
+        None
+    }
+}
+
+/// The scheme if only `usable` of `live` nodes have space. Survives as many losses as expected from all live nodes, if
+/// necessary with fewer data shards. `None` if that is impossible even with copies.
+pub fn scheme_for(live: usize, usable: usize, len: u32) -> Option<Scheme> {
+    let scheme = Scheme::choose(usable, len);
+    let promised = Scheme::parity_for(live);
+    if usable == live || scheme.parity >= promised && usable > 0 {
+        return Some(scheme);
+    }
+    let data = usable.checked_sub(usize::from(promised)).filter(|data| *data > 0)?;
+    Some(Scheme { data: (data as u8).min(scheme.data), parity: promised })
+}
+
+/// The first node to try for each shard, and spare nodes in order.
+fn places(
+    map: &ClusterMap,
+    id: ChunkId,
+    scheme: Scheme,
+    usable: &[NodeId],
+) -> (Vec<NodeId>, VecDeque<NodeId>) {
+    let total = usize::from(scheme.total());
+    let row = map.homes(id);
+    let mut rest: Vec<NodeId> = usable.iter().copied().filter(|n| !row.contains(n)).collect();
+    rest.sort_by_key(|n| mix(id.0 ^ mix(n.0)));
+    let later = row.iter().skip(total).copied().filter(|n| usable.contains(n));
+    let mut spare: VecDeque<NodeId> = later.chain(rest).collect();
+    let mut first = Vec::with_capacity(total);
+    for place in 0..total {
+        let home = row.get(place).copied().filter(|n| usable.contains(n));
+        // There are at least as many usable nodes as shards, so a spare one exists.
+        first.extend(home.or_else(|| spare.pop_front()));
+    }
+    (first, spare)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn map(nodes: u64) -> ClusterMap {
+        let ids: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
+        ClusterMap { table: hfcache_base::placement::assign(&[], &ids), ..ClusterMap::default() }
+    }
+
+    #[test]
+    fn full_nodes_never_lower_the_promise() {
+        for live in 1..=14usize {
+            for usable in 0..=live {
+                for len in [1, 1 << 24] {
+                    let promised = Scheme::parity_for(live);
+                    match scheme_for(live, usable, len) {
+                        Some(s) => {
+                            assert!(s.parity >= promised && s.data > 0, "{usable} of {live}: {s}");
+                            assert!(usize::from(s.total()) <= usable, "{usable} of {live}: {s}");
+                        }
+                        None => assert!(usable <= usize::from(promised), "{usable} of {live}"),
+                    }
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn every_shard_gets_a_node_of_its_own_and_homes_come_first() {
+        for nodes in 1..=9u64 {
+            let map = map(nodes);
+            for id in (0..50).map(ChunkId) {
+                for lost in 0..=nodes {
+                    let usable: Vec<NodeId> = (1..=nodes).map(NodeId).filter(|n| n.0 != lost).collect();
+                    if usable.is_empty() {
+                        continue;
+                    }
+                    let scheme = Scheme::choose(usable.len(), 1 << 24);
+                    let (first, spare) = places(&map, id, scheme, &usable);
+                    assert_eq!(first.len(), usize::from(scheme.total()));
+                    let all: BTreeSet<NodeId> = first.iter().chain(&spare).copied().collect();
+                    assert_eq!(all.len(), first.len() + spare.len(), "a node twice");
+                    assert_eq!(all.len(), usable.len());
+                    for (at, node) in first.iter().enumerate() {
+                        let home = map.homes(id)[at];
+                        assert!(*node == home || home.0 == lost, "{home} passed over");
+                    }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,214 @@
+//! The protocol for shards between nodes, and its server side.
+
+use super::pass_on::{CellId, NodeInDomain, Readers};
+use crate::format::shard::{CELLS_MAX, Header, ShardKey};
+use crate::local::{Cells, LocalShards};
+use crate::namespace::Namespace;
+use crate::status::Redundancy;
+use async_trait::async_trait;
+use bytes::Bytes;
+use hfcache_base::limits::{CALL_DEADLINE, CELL};
+use hfcache_base::planted::{Bug, planted};
+use hfcache_base::seam::{Answer, Service};
+use hfcache_base::{ChunkId, Epoch, Error, Kind, NodeId, Result, versioned, wire};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Most keys or chunks per request.
+pub const LIST_MAX: usize = 4_096;
+/// How long a shard waits for a node that is starting. Nodes that start together should not write around each other.
+const START_PATIENCE: Duration = Duration::from_secs(2);
+
+versioned!(3: Request, Reply);
+
+/// Only append variants, and only send new ones if [`hfcache_base::ClusterMap::version`] allows it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Request {
+    /// Store this shard. The body contains its cells. The reply is sent once it is synced.
+    Put(Header),
+    /// Read cells, which are returned in the body.
+    Get { key: ShardKey, first: u32, count: u32 },
+    /// Which of these shards are here and intact.
+    Has(Vec<ShardKey>),
+    /// These chunks will never be part of a file.
+    Drop(Vec<ChunkId>),
+    /// List intact shards, in order.
+    List {
+        /// Start after this key.
+        after: Option<ShardKey>,
+        /// Only chunks up to and including this one.
+        upto: ChunkId,
+        /// At most [`LIST_MAX`].
+        limit: u32,
+    },
+    /// How well this node's data is protected.
+    Status,
+    /// Like `Has`, but the caller will delete shards based on the reply.
+    Confirm {
+        /// The caller's map. Rejected if this node has another one.
+        epoch: Epoch,
+        keys: Vec<ShardKey>,
+    },
+    /// How much this node can still store.
+    Free,
+    /// Like `Get` for one cell, but the reply may name another reader that has it.
+    Share { key: ShardKey, row: u32 },
+    /// Read some bytes of the first cell. The checksum in the reply is that of these bytes.
+    Part { key: ShardKey, start: u32, end: u32 },
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Reply {
+    Stored,
+    /// To `Get` and `Part`.
+    Cells {
+        /// Length of the whole chunk.
+        chunk_len: u32,
+        /// Checksums of the cells in the body.
+        crcs: Vec<u32>,
+    },
+    /// To `Has` and `Confirm`, in the order of the request.
+    Has(Vec<bool>),
+    /// To `Drop`: the number of deleted shards.
+    Dropped(u64),
+    /// To `List`: shards and their lengths, 0 if unknown.
+    List(Vec<(ShardKey, u32)>),
+    Status(Box<Redundancy>),
+    /// In bytes.
+    Free(u64),
+    /// To `Share`: this node has the cell, too, or will get it soon.
+    Elsewhere {
+        node: NodeId,
+        chunk_len: u32,
+        crc: u32,
+    },
+}
+
+/// Whether the cells match their checksums.
+pub fn verify(cells: &[u8], crcs: &[u32]) -> bool {
+    let fits = |(cell, crc): (&[u8], &u32)| crc32c::crc32c(cell) == *crc || planted(Bug::DamagedShard);
+    cells.len().div_ceil(CELL as usize) == crcs.len() && cells.chunks(CELL as usize).zip(crcs).all(fits)
+}
+
+pub struct ShardService {
+    pub me: NodeId,
+    pub local: Arc<LocalShards>,
+    pub namespace: Arc<Namespace>,
+    pub readers: Mutex<Readers>,
+    pub status: Box<dyn Fn() -> Redundancy + Send + Sync>,
+}
+
+impl ShardService {
+    /// Fails unless this node is the one that stores this chunk. Otherwise, it could replace data that is missing here by something
+    /// else, and nobody would notice.
+    async fn check_writer(&self, from: NodeId, chunk: ChunkId) -> Result<()> {
+        // A node that is starting or stopping cannot tell, so the writer has to go on without it.
+        let meta = self.namespace.wait(self.local.clock.as_ref(), START_PATIENCE).await?;
+        let is_writer = || meta.read_stale().is_writer(from, chunk);
+        let mut found = is_writer()?;
+        if found.is_none() {
+            meta.read_point(CALL_DEADLINE).await?;
+            found = is_writer()?;
+        }
+        match found {
+            Some(true) => Ok(()),
+            _ => Err(Error::new(Kind::Unauthorized, format!("chunk {chunk} is not from {from}"))),
+        }
+    }
+
+    /// Filters for chunks of a node that no file references, as far as this node knows.
+    fn unused(&self, from: NodeId, chunks: Vec<ChunkId>) -> Result<Vec<ChunkId>> {
+        let meta = self.namespace.get()?;
+        let view = meta.read_stale();
+        let mut unused = Vec::new();
+        for chunk in chunks {
+            if view.chunk(chunk)?.is_none() && view.is_writer(from, chunk)? == Some(true) {
+                unused.push(chunk);
+            }
+        }
+        Ok(unused)
+    }
+
+    async fn cells(&self, key: ShardKey, first: u32, count: u32) -> Result<(Reply, Bytes)> {
+        let Cells { chunk_len, crcs, data } = self.local.get(key, first, count).await?;
+        Ok((Reply::Cells { chunk_len, crcs }, data))
+    }
+
+    async fn answer(&self, from: NodeId, request: Request, body: Bytes) -> Result<(Reply, Bytes)> {
+        let too_long = |n: usize| Error::new(Kind::Protocol, format!("{n} entries in one request"));
+        let reply = match request {
+            Request::Put(header) => {
+                header.check().map_err(|why| Error::new(Kind::Protocol, why))?;
+                if body.len() != header.shard_len() as usize || !verify(&body, &header.crcs) {
+                    return Err(Error::new(Kind::Protocol, "shard checksum mismatch"));
+                }
+                self.check_writer(from, header.key.chunk).await?;
+                if self.local.has_other(&header).await {
+                    let why = format!("{} is stored here with other content", header.key);
+                    return Err(Error::new(Kind::Exists, why));
+                }
+                self.local.put(header, vec![body]).await?;
+                Reply::Stored
+            }
+            Request::Get { key, first, count } => {
+                if count as usize > CELLS_MAX {
+                    return Err(too_long(count as usize));
+                }
+                return self.cells(key, first, count).await;
+            }
+            Request::Share { key, row } => {
+                self.local.note_read();
+                let map = self.namespace.get().map(|meta| meta.map()).unwrap_or_default();
+                let domain_of = |node| map.nodes.get(&node).map_or("", |node| node.domain.as_str());
+                let [holder, reader] =
+                    [self.me, from].map(|node| NodeInDomain { node, domain: domain_of(node) });
+                let (shares, now) = (usize::from(key.data), self.local.clock.now());
+                let source = CellId::of_shard(key, row)
+                    .and_then(|cell| self.readers.lock().source((cell, shares), holder, reader, now));
+                let Some(node) = source else { return self.cells(key, row, 1).await };
+                let (chunk_len, crc) = self.local.checksum(key, row).await?;
+                Reply::Elsewhere { node, chunk_len, crc }
+            }
+            Request::Part { key, start, end } => {
+                self.local.note_read();
+                let Cells { chunk_len, data, .. } = self.local.get(key, 0, 1).await?;
+                let outside =
+                    || Error::new(Kind::Protocol, format!("no bytes {start}..{end} in shard {key}"));
+                let part = data.get(start as usize..end as usize).ok_or_else(outside)?;
+                let crcs = vec![crc32c::crc32c(part)];
+                return Ok((Reply::Cells { chunk_len, crcs }, data.slice_ref(part)));
+            }
+            Request::Has(keys) if keys.len() <= LIST_MAX => {
+                Reply::Has(keys.into_iter().map(|key| self.local.index.has(key)).collect())
+            }
+            Request::Drop(chunks) if chunks.len() <= LIST_MAX => {
+                Reply::Dropped(self.local.remove_chunks(&self.unused(from, chunks)?).await?)
+            }
+            Request::Confirm { epoch, keys } if keys.len() <= LIST_MAX => {
+                let meta = self.namespace.get()?;
+                Reply::Has(self.local.confirm(&keys, || meta.map().epoch == epoch)?)
+            }
+            Request::Confirm { keys, .. } => return Err(too_long(keys.len())),
+            Request::Has(keys) => return Err(too_long(keys.len())),
+            Request::Drop(chunks) => return Err(too_long(chunks.len())),
+            Request::List { after, upto, limit } => {
+                let page = self.local.index.page(after, upto, (limit as usize).min(LIST_MAX));
+                Reply::List(page.into_iter().map(|(key, held)| (key, held.len)).collect())
+            }
+            Request::Status => Reply::Status(Box::new((self.status)())),
+            Request::Free => Reply::Free(self.local.free().await?),
+        };
+        Ok((reply, Bytes::new()))
+    }
+}
+
+#[async_trait]
+impl Service for ShardService {
+    async fn serve(&self, from: NodeId, head: Bytes, body: Bytes) -> Result<Answer> {
+        let request = wire::decode(&head).map_err(|e| e.context(format!("read request from {from}")))?;
+        let (reply, body) = self.answer(from, request, body).await?;
+        Ok(Answer { head: wire::encode(&reply).into(), body })
+    }
+}

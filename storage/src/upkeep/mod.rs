@@ -1,0 +1,542 @@
+//! Repair and cleanup: a background task that compares the shards on this node with what it should have. There is no
+//! coordinator. Each node uses the namespace and the cluster map to take care of its own shards.
+//!
+//! Chunks with missing or surplus shards are left to [`crate::repair`]. Shards of unknown chunks are deleted if the chunk
+//! was freed, or if no live session could still commit it and it has been here for a while. That is only decided on a
+//! state known to be current.
+
+pub(crate) mod compare;
+pub(crate) mod pace;
+pub(crate) mod recode;
+pub(crate) mod repair;
+pub(crate) mod scrub;
+
+use crate::format::shard::ShardKey;
+use crate::local::pool::IoPool;
+use crate::status::{Redundancy, RepairWork};
+use crate::transfer::fetch::Fetcher;
+use crate::transfer::holders::Holders;
+use futures::stream::{self, StreamExt};
+use hfcache_base::limits::CALL_DEADLINE;
+use hfcache_base::meta::{Applied, Change, ChunkRef};
+use hfcache_base::seam::{ChangeSink, Meta, Moment, Rng};
+use hfcache_base::{ChunkId, Epoch, Result};
+use metrics::histogram;
+use pace::Pace;
+use parking_lot::Mutex;
+use repair::Repairer;
+use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tracing::instrument;
+
+/// Most events and unfinished chunks to remember. Beyond that, a full pass finds the rest.
+const REMEMBER_MAX: usize = 65_536;
+/// Most freed chunks to remember: those of two minutes in which files are deleted as fast as possible. A full pass only finds
+/// the rest after the grace period.
+const FREED_MAX: usize = 1 << 20;
+/// Chunks per step of a full pass, and of deleting.
+const PAGE: usize = 1_000;
+/// Chunks per batch of work. New events are handled between batches.
+const BATCH: usize = 64;
+
+#[derive(Default)]
+struct Inbox {
+    added: VecDeque<ChunkRef>,
+    freed: VecDeque<(ChunkId, Moment)>,
+    forgotten: BTreeSet<ChunkId>,
+    full_pass: bool,
+}
+
+/// Missing shards, and how many had been rebuilt when they were counted.
+#[derive(Clone, Copy, Default)]
+struct Missing {
+    shards: u64,
+    bytes: u64,
+    rebuilt: (u64, u64),
+}
+
+impl Missing {
+    fn new(rebuilt: (u64, u64)) -> Self {
+        Self { rebuilt, ..Self::default() }
+    }
+
+    fn add(&mut self, chunk: ChunkRef, missing: Option<ShardKey>) {
+        if let Some(key) = missing {
+            self.shards += 1;
+            self.bytes += u64::from(chunk.scheme.shard_len(chunk.len, key.index.0));
+        }
+    }
+
+    /// What is left after more were rebuilt.
+    fn left(&self, rebuilt: (u64, u64)) -> (u64, u64) {
+        let left = |missing: u64, before: u64, now: u64| missing.saturating_sub(now.saturating_sub(before));
+        (left(self.shards, self.rebuilt.0, rebuilt.0), left(self.bytes, self.rebuilt.1, rebuilt.1))
+    }
+}
+
+/// Results for `status`.
+#[derive(Default)]
+struct Seen {
+    missing: Missing,
+    /// Missing shards that could not be rebuilt, because too few others are left.
+    lost: u64,
+    surplus: u64,
+    busy: bool,
+    passes: u64,
+    epoch: Epoch,
+    last_pass: i64,
+}
+
+pub struct Upkeep {
+    holders: Arc<Holders>,
+    fetcher: Arc<Fetcher>,
+    /// `None` if this node stores no shards.
+    repairer: Option<Repairer>,
+    rng: Arc<dyn Rng>,
+    pace: Pace,
+    inbox: Mutex<Inbox>,
+    wake: Notify,
+    stopping: AtomicBool,
+    seen: Mutex<Seen>,
+}
+
+/// State kept between rounds.
+struct Round {
+    /// Chunks with missing or surplus shards on this node.
+    todo: BTreeMap<ChunkId, ChunkRef>,
+    next_pass: Moment,
+    retry: Duration,
+    next_try: Moment,
+}
+
+impl Upkeep {
+    pub fn new(
+        holders: Arc<Holders>,
+        fetcher: Arc<Fetcher>,
+        pool: Arc<IoPool>,
+        rng: Arc<dyn Rng>,
+        pace: Pace,
+    ) -> Self {
+        let repairer = holders.local.clone().map(|local| Repairer {
+            holders: holders.clone(),
+            local,
+            fetcher: fetcher.clone(),
+            pool,
+            rebuilt: AtomicU64::new(0),
+            rebuilt_bytes: AtomicU64::new(0),
+        });
+        Self {
+            holders,
+            fetcher,
+            repairer,
+            rng,
+            pace,
+            inbox: Mutex::new(Inbox { full_pass: true, ..Inbox::default() }),
+            wake: Notify::new(),
+            stopping: AtomicBool::new(false),
+            seen: Mutex::new(Seen { busy: true, ..Seen::default() }),
+        }
+    }
+
+    /// This stored chunk is garbage.
+    pub fn forget(&self, id: ChunkId) {
+        let mut inbox = self.inbox.lock();
+        if inbox.forgotten.len() < REMEMBER_MAX {
+            inbox.forgotten.insert(id);
+        }
+        drop(inbox);
+        self.wake.notify_one();
+    }
+
+    /// Requests a full pass.
+    pub fn check_now(&self) {
+        self.inbox.lock().full_pass = true;
+        self.seen.lock().busy = true;
+        self.wake.notify_one();
+    }
+
+    /// Ends [`Upkeep::run`] after its current step.
+    pub fn stop(&self) {
+        self.stopping.store(true, Ordering::Relaxed);
+        self.wake.notify_one();
+    }
+
+    fn stopped(&self) -> bool {
+        self.stopping.load(Ordering::Relaxed)
+    }
+
+    pub fn redundancy(&self) -> Redundancy {
+        let local = self.holders.local.as_deref();
+        let stored = local.map(|local| local.index.counts()).unwrap_or_default();
+        let quiet = {
+            let inbox = self.inbox.lock();
+            inbox.added.is_empty() && inbox.freed.is_empty() && !inbox.full_pass
+        };
+        let epoch = self.holders.map().map(|map| map.epoch).ok();
+        let rebuilt = self.rebuilt();
+        let seen = self.seen.lock();
+        Redundancy {
+            missing: seen.missing.left(rebuilt).0.max(stored.damaged),
+            surplus: seen.surplus,
+            corrupt_found: local.map_or(0, |local| local.corrupt_found.load(Ordering::Relaxed)),
+            rebuilt: rebuilt.0,
+            bytes: stored.bytes,
+            shards: stored.shards,
+            strangers: local.map_or(0, |local| local.strangers),
+            idle: quiet
+                && !seen.busy
+                && stored.damaged == 0
+                && (local.is_none() || epoch == Some(seen.epoch)),
+            passes: seen.passes,
+            epoch: seen.epoch.0,
+            last_pass: seen.last_pass,
+            reconstructed: self.fetcher.reconstructed.load(Ordering::Relaxed),
+            hedged: self.fetcher.hedged.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Shards and bytes rebuilt since the start.
+    fn rebuilt(&self) -> (u64, u64) {
+        let Some(repairer) = &self.repairer else { return (0, 0) };
+        (repairer.rebuilt.load(Ordering::Relaxed), repairer.rebuilt_bytes.load(Ordering::Relaxed))
+    }
+
+    /// How many of the missing shards cannot be rebuilt, because too few others are left.
+    pub fn lost(&self) -> u64 {
+        self.seen.lock().lost
+    }
+
+    pub fn repair_work(&self) -> RepairWork {
+        let rebuilt = self.rebuilt();
+        let (missing_shards, missing_bytes) = self.seen.lock().missing.left(rebuilt);
+        RepairWork { missing_shards, missing_bytes, rebuilt_shards: rebuilt.0, rebuilt_bytes: rebuilt.1 }
+    }
+
+    /// Runs until [`Upkeep::stop`].
+    pub async fn run(&self) {
+        let now = self.holders.clock.now();
+        let mut round =
+            Round { todo: BTreeMap::new(), next_pass: now, retry: self.pace.retry_min, next_try: now };
+        while !self.stopped() {
+            self.forgotten().await;
+            if let Some(repairer) = &self.repairer
+                && let Err(e) = self.step(repairer, &mut round).await
+            {
+                // The namespace may be temporarily unavailable. Failing disks have already been reported.
+                tracing::warn!("cannot check shards: {e}");
+                // Replaces the usual pause, which would be zero because the same work is still due.
+                self.holders.clock.sleep(self.pace.retry_min + self.jitter()).await;
+                continue;
+            }
+            self.rest(&round).await;
+        }
+    }
+
+    /// Up to half of the shortest delay, so that nodes do not act in lockstep.
+    fn jitter(&self) -> Duration {
+        self.pace.retry_min.mul_f64((self.rng.next_u64() % 1_000) as f64 / 2_000.0)
+    }
+
+    async fn rest(&self, round: &Round) {
+        let now = self.holders.clock.now();
+        let mut until = round.next_pass;
+        if !round.todo.is_empty() {
+            until = until.min(round.next_try);
+        }
+        {
+            let inbox = self.inbox.lock();
+            if inbox.full_pass || !inbox.added.is_empty() {
+                until = until.min(round.next_try.max(now));
+            }
+            if let Some((_, due)) = inbox.freed.front() {
+                until = until.min(*due);
+            }
+        }
+        let damage = async {
+            match &self.holders.local {
+                Some(local) => local.damage.notified().await,
+                None => std::future::pending().await,
+            }
+        };
+        let span = if self.holders.local.is_some() { until.since(now) } else { self.pace.full_pass };
+        if !span.is_zero() && !self.stopped() {
+            tokio::select! {
+                () = self.wake.notified() => {}
+                () = damage => {}
+                () = self.holders.clock.sleep(span) => {}
+            }
+        }
+    }
+
+    async fn forgotten(&self) {
+        let chunks: Vec<ChunkId> = std::mem::take(&mut self.inbox.lock().forgotten).into_iter().collect();
+        if chunks.is_empty() {
+            return;
+        }
+        let Ok(map) = self.holders.map() else { return };
+        let nodes = map.nodes.values().filter(|n| n.storage).map(|n| n.id);
+        // Nodes that are down keep them until the grace period is over.
+        stream::iter(nodes.filter(|n| self.holders.seen_up(*n)))
+            .for_each_concurrent(8, |node| {
+                let chunks = &chunks;
+                async move {
+                    if let Err(e) = self.holders.drop_chunks(node, chunks, CALL_DEADLINE).await {
+                        tracing::debug!(%node, "cannot drop unused chunks: {e}");
+                    }
+                }
+            })
+            .await;
+    }
+
+    async fn step(&self, repairer: &Repairer, round: &mut Round) -> Result<()> {
+        let meta = self.holders.namespace.get()?;
+        // Before anything leaves the inbox, so that there is no moment in which work seems to be done.
+        self.seen.lock().busy = true;
+        self.news(repairer, &*meta, round)?;
+        self.free(repairer, &*meta).await?;
+        let now = self.holders.clock.now();
+        let asked = std::mem::take(&mut self.inbox.lock().full_pass);
+        if asked || now >= round.next_pass {
+            if let Err(e) = self.full_pass(repairer, &*meta, round).await {
+                self.inbox.lock().full_pass |= asked;
+                return Err(e);
+            }
+            round.next_pass = self.holders.clock.now().after(self.pace.full_pass);
+            round.next_try = self.holders.clock.now();
+        }
+        if !round.todo.is_empty() && self.holders.clock.now() >= round.next_try {
+            let progress = self.work(repairer, &*meta, round).await?;
+            // Surplus shards only wait until other nodes have theirs, which costs little to ask.
+            let is_missing = self.seen.lock().missing.shards > 0;
+            let longest = if is_missing { self.pace.retry_max } else { self.pace.retry_max / 10 };
+            round.retry = if progress { self.pace.retry_min } else { (round.retry * 2).min(longest) };
+            round.next_try = self.holders.clock.now().after(round.retry + self.jitter());
+        }
+        if round.todo.is_empty() {
+            let mut seen = self.seen.lock();
+            (seen.missing, seen.lost, seen.surplus, seen.busy) = (Missing::default(), 0, 0, false);
+        }
+        Ok(())
+    }
+
+    fn remember(&self, round: &mut Round, chunk: ChunkRef) {
+        if round.todo.len() < REMEMBER_MAX {
+            round.todo.insert(chunk.id, chunk);
+        } else {
+            self.inbox.lock().full_pass = true;
+        }
+    }
+
+    /// Handles chunks that were added or damaged since the last round.
+    fn news(&self, repairer: &Repairer, meta: &dyn Meta, round: &mut Round) -> Result<()> {
+        let map = meta.map();
+        let (before, now) = (round.todo.len(), self.holders.clock.now());
+        let added = std::mem::take(&mut self.inbox.lock().added);
+        for chunk in added {
+            if !repairer.compare(&map, chunk).is_fine() {
+                self.remember(round, chunk);
+            }
+        }
+        for key in repairer.local.take_damaged() {
+            if let Some(chunk) = meta.read_stale().chunk(key.chunk)? {
+                self.remember(round, chunk);
+            }
+        }
+        if round.todo.len() > before {
+            (round.retry, round.next_try) = (self.pace.retry_min, now);
+        }
+        Ok(())
+    }
+
+    /// Deletes the freed chunks whose delay is over. Leaves those that become due meanwhile, so that repairs get their turn.
+    async fn free(&self, repairer: &Repairer, meta: &dyn Meta) -> Result<()> {
+        let now = self.holders.clock.now();
+        while !self.stopped() {
+            let due: Vec<ChunkId> = {
+                let freed = &mut self.inbox.lock().freed;
+                let count = freed.iter().take(PAGE).take_while(|(_, due)| *due <= now).count();
+                freed.drain(..count).map(|(id, _)| id).collect()
+            };
+            if due.is_empty() {
+                break;
+            }
+            let mut unused = Vec::with_capacity(due.len());
+            {
+                let view = meta.read_stale();
+                for id in due {
+                    unused.extend(view.chunk(id)?.is_none().then_some(id));
+                }
+            }
+            if let Err(e) = repairer.local.remove_chunks(&unused).await {
+                // The next full pass tries again.
+                tracing::warn!("cannot delete freed chunks: {e}");
+            }
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// Compares all shards on this node with what it should have.
+    #[instrument(level = "debug", skip_all)]
+    async fn full_pass(&self, repairer: &Repairer, meta: &dyn Meta, round: &mut Round) -> Result<()> {
+        let local = &repairer.local;
+        // An unknown chunk is only garbage if the state is at least as new as this moment.
+        let (current, began) = (meta.read_point(CALL_DEADLINE).await.is_ok(), self.holders.clock.now());
+        let map = meta.map();
+        let (mut after, mut missing, mut undeleted) = (ChunkId(0), Missing::new(self.rebuilt()), None);
+        loop {
+            if self.stopped() {
+                return Ok(());
+            }
+            let (chunks, garbage, upto) = {
+                let view = meta.read_stale();
+                let chunks = view.chunks(after, PAGE)?;
+                let upto = match chunks.last() {
+                    Some(last) if chunks.len() == PAGE => last.id,
+                    _ => ChunkId(u64::MAX),
+                };
+                let known: HashSet<ChunkId> = chunks.iter().map(|c| c.id).collect();
+                let now = self.holders.clock.now();
+                let mut garbage = Vec::new();
+                for (key, entry) in local.index.between(after, upto) {
+                    if !known.contains(&key.chunk)
+                        && current
+                        // A damaged shard is of no use to anybody, and counts as missing while it is here.
+                        && (entry.damaged || now.since(entry.since) >= self.pace.grace)
+                        && view.chunk_session(key.chunk)?.is_none()
+                    {
+                        garbage.push(key);
+                    }
+                }
+                (chunks, garbage, upto)
+            };
+            for chunk in chunks {
+                for (key, entry) in local.index.of_chunk(chunk.id) {
+                    let len = chunk.scheme.shard_len(chunk.len, key.index.0);
+                    if key.data == chunk.scheme.data && entry.len != len {
+                        local.index.update(key, |entry| entry.len = len);
+                    }
+                }
+                let difference = repairer.compare(&map, chunk);
+                missing.add(chunk, difference.missing);
+                if difference.is_fine() {
+                    round.todo.remove(&chunk.id);
+                } else {
+                    self.remember(round, chunk);
+                }
+            }
+            if !garbage.is_empty() {
+                tracing::info!(shards = garbage.len(), "deleting shards of unused chunks");
+            }
+            // A disk that cannot delete must not stop the repair of other shards. The next pass tries again.
+            if let Err(e) = local.remove(&garbage).await {
+                undeleted.get_or_insert(e);
+            }
+            after = upto;
+            if upto.0 == u64::MAX {
+                break;
+            }
+            tokio::task::yield_now().await;
+        }
+        if let Some(e) = undeleted {
+            tracing::warn!("cannot delete shards of unused chunks: {e}");
+        }
+        histogram!("hfcache_full_pass_seconds").record(self.holders.clock.now().since(began));
+        let mut seen = self.seen.lock();
+        seen.passes += 1;
+        // Updated together with its epoch.
+        seen.missing = missing;
+        seen.epoch = map.epoch;
+        seen.last_pass = self.holders.clock.wall().0;
+        Ok(())
+    }
+
+    /// Processes the to-do list, most endangered chunks first. Returns whether anything improved.
+    async fn work(&self, repairer: &Repairer, meta: &dyn Meta, round: &mut Round) -> Result<bool> {
+        let order = repairer.by_urgency(&meta.map(), round.todo.values().copied().collect()).await;
+        let mut progress = false;
+        let (mut missing, mut lost, mut surplus) = (Missing::default(), 0, 0);
+        for batch in order.chunks(BATCH) {
+            if self.stopped() {
+                return Ok(progress);
+            }
+            // A long repair must not keep the space of deleted files, which it may need.
+            self.free(repairer, meta).await?;
+            let (began, is_read) = (self.holders.clock.now(), repairer.local.is_read());
+            // They may have been freed or given more copies in the meantime.
+            let mut chunks = Vec::with_capacity(batch.len());
+            {
+                let view = meta.read_stale();
+                for (_, chunk) in batch {
+                    match view.chunk(chunk.id)? {
+                        Some(now) => chunks.push(now),
+                        None => {
+                            round.todo.remove(&chunk.id);
+                        }
+                    }
+                }
+            }
+            let is_urgent = batch.iter().any(|(margin, _)| *margin <= 0);
+            let at_once = match (is_read, is_urgent) {
+                (false, _) => self.pace.concurrency,
+                (true, true) => self.pace.concurrency / 4,
+                (true, false) => 1,
+            };
+            lost += repairer.repair(&meta.map(), &chunks, at_once, || self.stopped()).await;
+            repairer.prune(meta, &chunks).await;
+            let map = meta.map();
+            for chunk in chunks {
+                let difference = repairer.compare(&map, chunk);
+                if difference.is_fine() {
+                    round.todo.remove(&chunk.id);
+                    progress = true;
+                }
+                missing.add(chunk, difference.missing);
+                surplus += difference.surplus.len() as u64;
+            }
+            let took = self.holders.clock.now().since(began);
+            if is_read && self.pace.tranquility > 0 && batch.len() == BATCH {
+                self.holders.clock.sleep(took * self.pace.tranquility / 100).await;
+            }
+        }
+        missing.rebuilt = self.rebuilt();
+        let mut seen = self.seen.lock();
+        (seen.missing, seen.lost, seen.surplus) = (missing, lost, surplus);
+        Ok(progress)
+    }
+}
+
+impl ChangeSink for Upkeep {
+    fn applied(&self, batch: &[Applied]) {
+        if self.holders.local.is_none() {
+            return;
+        }
+        let mut inbox = self.inbox.lock();
+        let mut news = false;
+        for change in batch.iter().flat_map(|a| &a.changes) {
+            match change {
+                Change::ChunkAdded(chunk) if inbox.added.len() < REMEMBER_MAX => {
+                    inbox.added.push_back(*chunk)
+                }
+                Change::ChunkFreed(id) if inbox.freed.len() < FREED_MAX => {
+                    let due = self.holders.clock.now().after(self.pace.freed_delay);
+                    inbox.freed.push_back((*id, due));
+                }
+                Change::ChunkAdded(_) | Change::ChunkFreed(_) | Change::Map => inbox.full_pass = true,
+                _ => continue,
+            }
+            news = true;
+        }
+        drop(inbox);
+        if news {
+            self.wake.notify_one();
+        }
+    }
+
+    fn replaced(&self) {
+        self.check_now();
+    }
+}

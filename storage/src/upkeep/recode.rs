@@ -1,0 +1,168 @@
+//! Encodes chunks again whose scheme does not fit the cluster any more. After nodes were lost for good, there can be more
+//! shards than nodes: then some have no home, or one node holds so many that its loss would destroy the chunk.
+//!
+//! The bytes become a new chunk, stored like that of any writer. Only then does the namespace replace the old one everywhere.
+//! So a crash leaves either one or the other, and readers never notice.
+
+use super::Upkeep;
+use super::pace::CHUNKS_KIB;
+use crate::format::condition::{Condition, Judge};
+use crate::transfer::fetch::Fetcher;
+use crate::transfer::holders::{Holders, Purpose};
+use crate::transfer::put::Putter;
+use futures::stream::{self, StreamExt};
+use hfcache_base::limits::{READDIR_PAGE, RECODE_EXTENTS_MAX};
+use hfcache_base::meta::{ChunkRef, Op};
+use hfcache_base::seam::Meta;
+use hfcache_base::{ChunkId, ClusterMap, Epoch, Error, InodeId, Kind, NodeId, Result};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+use tokio::sync::Semaphore;
+
+/// How often to check whether the cluster has changed.
+const EVERY: Duration = Duration::from_secs(5);
+/// Longest pause after some chunks could not be encoded.
+const RETRY_MAX: Duration = Duration::from_secs(600);
+/// Chunks per search for the files that use them.
+const BATCH: usize = 4_096;
+const CONCURRENCY: usize = 8;
+
+/// Where a chunk is used: inodes and the ends of their extents, in order.
+type Uses = BTreeMap<ChunkId, (ChunkRef, Vec<(InodeId, u64)>)>;
+
+pub struct Recoder {
+    pub holders: Arc<Holders>,
+    pub fetcher: Arc<Fetcher>,
+    pub putter: Arc<Putter>,
+    pub upkeep: Arc<Upkeep>,
+}
+
+impl Recoder {
+    /// Runs forever.
+    pub async fn run(&self) {
+        let (mut checked, mut pause) = (None, EVERY);
+        loop {
+            self.holders.clock.sleep(pause).await;
+            pause = match self.check(&mut checked).await {
+                Ok(true) => EVERY,
+                Ok(false) => (pause * 2).min(RETRY_MAX),
+                Err(e) => {
+                    tracing::debug!(error = %e, "cannot encode chunks again");
+                    EVERY
+                }
+            };
+        }
+    }
+
+    /// Checks all chunks once after each change of the cluster map. Returns whether nothing is left to do.
+    async fn check(&self, checked: &mut Option<Epoch>) -> Result<bool> {
+        let meta = self.holders.namespace.get()?;
+        let map = meta.map();
+        if *checked == Some(map.epoch) {
+            return Ok(true);
+        }
+        let mut after = ChunkId(0);
+        let (mut found, mut done) = (0, 0);
+        while let Some((last, outdated)) = self.outdated(meta.as_ref(), &map, after).await? {
+            if !outdated.is_empty() {
+                found += outdated.len();
+                done += self.recode_all(&meta, outdated).await?;
+            }
+            after = last;
+        }
+        if found > 0 {
+            tracing::info!(
+                "encoded {done} of {found} chunks again, because the number of storage nodes has changed"
+            );
+        }
+        if found == done {
+            *checked = Some(map.epoch);
+        }
+        Ok(found == done)
+    }
+
+    /// The next chunks that this node should encode again, and the last one that was checked. `None` at the end.
+    async fn outdated(
+        &self,
+        meta: &dyn Meta,
+        map: &ClusterMap,
+        mut after: ChunkId,
+    ) -> Result<Option<(ChunkId, Uses)>> {
+        let judge = Judge::new(map);
+        let is_outdated = |chunk: &ChunkRef| {
+            matches!(judge.condition(*chunk, None), Condition::Fragile | Condition::Outdated)
+        };
+        let mut found = Uses::new();
+        let from = after;
+        while found.len() < BATCH {
+            let page = meta.read_stale().chunks(after, READDIR_PAGE)?;
+            let Some(last) = page.last() else { break };
+            after = last.id;
+            let mine = page.into_iter().filter(|chunk| is_outdated(chunk) && self.is_mine(map, chunk.id));
+            found.extend(mine.map(|chunk| (chunk.id, (chunk, Vec::new()))));
+            tokio::task::yield_now().await;
+        }
+        Ok((after != from).then_some((after, found)))
+    }
+
+    /// The first home of a chunk takes care of it, if the cluster lets that node replace chunks.
+    fn is_mine(&self, map: &ClusterMap, chunk: ChunkId) -> bool {
+        let able = |node: &&NodeId| map.trusts(**node) && self.holders.alive(**node);
+        map.homes(chunk).iter().find(able) == Some(&self.holders.me())
+    }
+
+    /// Returns how many could be replaced.
+    async fn recode_all(&self, meta: &Arc<dyn Meta>, mut chunks: Uses) -> Result<usize> {
+        let mut after = (InodeId(0), 0);
+        loop {
+            let page = meta.read_stale().extents(after, READDIR_PAGE)?;
+            let Some((ino, end, _)) = page.last() else { break };
+            after = (*ino, *end);
+            for (ino, end, chunk) in page {
+                if let Some((_, uses)) = chunks.get_mut(&chunk) {
+                    uses.push((ino, end));
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+        let (memory, done) = (Semaphore::new(CHUNKS_KIB), AtomicUsize::new(0));
+        stream::iter(chunks.into_values())
+            .for_each_concurrent(CONCURRENCY, |(chunk, uses)| {
+                let (memory, done) = (&memory, &done);
+                async move {
+                    let _room = memory.acquire_many((chunk.len >> 10).max(1)).await;
+                    let began = self.holders.clock.now();
+                    match self.recode(meta.as_ref(), chunk, uses).await {
+                        Ok(()) => drop(done.fetch_add(1, Ordering::Relaxed)),
+                        // Its files were changed or deleted.
+                        Err(e) if matches!(e.kind(), Kind::Changed | Kind::Stale) => {}
+                        Err(e) => {
+                            tracing::warn!(chunk = %chunk.id, error = %e, "cannot encode a chunk again")
+                        }
+                    }
+                    // While users read, this takes twice as long.
+                    if self.holders.local.as_ref().is_some_and(|local| local.is_read()) {
+                        self.holders.clock.sleep(self.holders.clock.now().since(began)).await;
+                    }
+                }
+            })
+            .await;
+        Ok(done.into_inner())
+    }
+
+    async fn recode(&self, meta: &dyn Meta, old: ChunkRef, uses: Vec<(InodeId, u64)>) -> Result<()> {
+        if uses.is_empty() || uses.len() > RECODE_EXTENTS_MAX {
+            return Err(Error::from(Kind::Changed));
+        }
+        let data = self.fetcher.get(old, 0..old.len, Purpose::Repair).await?.data;
+        let id = meta.chunk_id().await?;
+        let new = self.putter.put(id, vec![data]).await?;
+        let replaced = meta.commit(Op::Recode { from: old.id, to: new, extents: uses }).await;
+        if replaced.as_ref().is_err_and(|e| !e.kind().leaves_outcome_unknown()) {
+            self.upkeep.forget(id);
+        }
+        replaced.map(drop)
+    }
+}

@@ -1,0 +1,11 @@
+//! Chunk stores of several nodes in one process.
+
+mod deleting;
+mod disks;
+mod golden;
+mod harness;
+mod hot;
+mod pass_on;
+mod put_get;
+mod upkeep;
+mod wire;

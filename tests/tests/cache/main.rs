@@ -1,0 +1,16 @@
+//! The Hugging Face cache: its commands, and the real clients that use it.
+
+mod broadcast;
+mod bundle;
+mod clients;
+mod commands;
+mod compile_caches;
+mod hf_client;
+mod imports;
+mod jobs;
+mod libraries;
+mod managed;
+mod managed_crowd;
+mod managed_upkeep;
+mod real_model;
+mod safeguards;

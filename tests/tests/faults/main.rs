@@ -1,0 +1,15 @@
+//! Nodes, disks and networks fail, and nothing that was promised is lost.
+
+mod damage;
+mod fence;
+mod frozen_leader;
+mod full_disk;
+mod growth;
+mod leader_kill;
+mod lost_changes;
+mod mtu;
+mod node_loss;
+mod open_files;
+mod recover;
+mod restart_all;
+mod stall;

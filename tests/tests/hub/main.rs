@@ -1,0 +1,8 @@
+//! The Hub endpoint and gateways.
+
+mod endpoint;
+mod gateway;
+mod large_files;
+mod overload;
+mod uploads;
+mod upstream;

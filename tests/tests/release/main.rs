@@ -1,0 +1,11 @@
+//! What is shipped: the manual, the packages, what earlier releases promised, and the rules of this repository.
+
+mod ansible;
+mod ci;
+mod manual;
+mod migration;
+mod packages;
+mod released;
+mod scripts;
+mod setup;
+mod tidy;

@@ -1,0 +1,489 @@
+//! Rules of this repository: dependencies between crates and files, names, short files, reasons for dependencies, tests
+//! for promises, documented metrics.
+
+use hfcache_tests::binary::workspace;
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// Files should have less than 600 lines. The test tolerates a few more.
+const LINES_MAX: usize = 650;
+/// Folders should have about 20 files at most.
+const FOLDER_MAX: usize = 22;
+const TEST_PROGRAMS_MAX: usize = 30;
+/// Lines with this mark may contain a banned word.
+const EXCEPTION: &str = "tidy-allow:";
+/// The names of our own crates start with this; the binary's is just `hfcache`.
+const OURS: &str = "hfcache";
+/// Crates without import cycles between their files. Only add to this list.
+const ACYCLIC: [&str; 8] = ["base", "files", "fuse", "hub", "net", "node", "raft", "storage"];
+/// Names that public types of several crates share, and why.
+const SHARED_NAMES: [(&str, &str); 6] = [
+    (
+        "Answer Call Header Reply Request",
+        "the kernel's protocol, the one between nodes and the one for shards",
+    ),
+    ("Entry Network Store", "raft: terms of openraft"),
+    ("Lock", "base: a lock on a file in the tree; node: the lock of the data directory"),
+    ("Opened", "what opening a file returns, in files and to the kernel"),
+    ("Pace", "fuse: limits for users; storage: limits for background work"),
+    ("Reader", "fuse: reads a request; raft: reads the state"),
+];
+
+/// All files in the repository with one of these extensions, except build output and hidden files.
+fn files(extensions: &[&str]) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    let mut todo = vec![workspace().to_owned()];
+    while let Some(dir) = todo.pop() {
+        for entry in fs::read_dir(&dir).expect("list a directory").map(|e| e.expect("list a directory")) {
+            let (path, name) = (entry.path(), entry.file_name());
+            let name = name.to_string_lossy();
+            if entry.file_type().expect("get the type of an entry").is_dir() {
+                if name != "target" && name != "__pycache__" && (!name.starts_with('.') || name == ".ci") {
+                    todo.push(path);
+                }
+            } else if path.extension().and_then(|e| e.to_str()).is_some_and(|e| extensions.contains(&e)) {
+                found.push(path);
+            }
+        }
+    }
+    found.sort();
+    assert!(!found.is_empty());
+    found
+}
+
+fn short(path: &Path) -> String {
+    path.strip_prefix(workspace()).unwrap_or(path).display().to_string()
+}
+
+fn text(path: &Path) -> String {
+    fs::read_to_string(path).unwrap_or_else(|why| panic!("read {}: {why}", short(path)))
+}
+
+fn metadata() -> Value {
+    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
+    let output = Command::new(cargo)
+        .current_dir(workspace())
+        .args(["metadata", "--format-version", "1", "--no-deps", "--offline"])
+        .output()
+        .expect("run cargo metadata");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    serde_json::from_slice(&output.stdout).expect("cargo metadata is JSON")
+}
+
+fn list(array: &Value) -> Vec<Value> {
+    array.as_array().cloned().unwrap_or_default()
+}
+
+/// Our packages, each with the names of all its dependencies, including those for builds and tests. Any tests may use the simulator.
+fn packages() -> BTreeMap<String, BTreeSet<String>> {
+    let name = |v: &Value| v["name"].as_str().expect("packages have names").to_owned();
+    list(&metadata()["packages"])
+        .iter()
+        .map(|p| {
+            let mut dependencies = list(&p["dependencies"]);
+            dependencies.retain(|d| d["kind"] != "dev" || name(d) != "hfcache-sim");
+            (name(p), dependencies.iter().map(name).collect())
+        })
+        .collect()
+}
+
+fn fail_with(wrong: Vec<String>) {
+    assert!(wrong.is_empty(), "\n{}\n", wrong.join("\n"));
+}
+
+/// The intended architecture: `files` says what an open file means, `fuse` and `hub` offer it to programs, and `node`
+/// connects all crates. Siblings never import each other.
+fn may_depend(from: &str, on: &str) -> bool {
+    match from {
+        _ if on == "hfcache-fuzz" => false,
+        "hfcache-jepsen" => true,
+        "hfcache-sim" => on != "hfcache",
+        "hfcache-tests" => on != "hfcache-jepsen",
+        "hfcache" | "hfcache-fuzz" => !["hfcache-tests", "hfcache-jepsen", "hfcache-sim"].contains(&on),
+        "hfcache-net" | "hfcache-raft" | "hfcache-storage" | "hfcache-files" => on == "hfcache-base",
+        "hfcache-fuse" | "hfcache-hub" => ["hfcache-base", "hfcache-files"].contains(&on),
+        _ => false,
+    }
+}
+
+#[test]
+fn crates_depend_only_as_the_design_draws_it() {
+    let packages = packages();
+    assert!(packages.contains_key("hfcache-base"), "{:?}", packages.keys());
+    let mut wrong = Vec::new();
+    for (from, dependencies) in &packages {
+        for on in dependencies.iter().filter(|d| d.starts_with(OURS)) {
+            if !may_depend(from, on) {
+                wrong.push(format!("{from} may not depend on {on}: crates meet only in base::seam"));
+            }
+        }
+    }
+    fail_with(wrong);
+}
+
+#[test]
+fn the_edges_that_are_forbidden_would_be_found() {
+    assert!(may_depend("hfcache", "hfcache-fuse") && may_depend("hfcache-raft", "hfcache-base"));
+    assert!(!may_depend("hfcache-base", "hfcache-net") && !may_depend("hfcache-fuse", "hfcache-raft"));
+    assert!(may_depend("hfcache-fuzz", "hfcache") && !may_depend("hfcache", "hfcache-fuzz"));
+    assert!(!may_depend("hfcache", "hfcache-tests") && !may_depend("hfcache-new", "hfcache-base"));
+    assert!(may_depend("hfcache-fuse", "hfcache-files") && !may_depend("hfcache-files", "hfcache-storage"));
+    assert!(!may_depend("hfcache-hub", "hfcache-fuse") && !may_depend("hfcache-files", "hfcache-fuse"));
+}
+
+/// The directories of the crates that the program consists of.
+fn crates() -> Vec<String> {
+    let ours = packages().into_keys().filter(|name| name.starts_with(OURS) && may_depend("hfcache", name));
+    ours.map(|name| name.strip_prefix("hfcache-").unwrap_or("node").to_owned()).collect()
+}
+
+/// The source files of a crate by module, without unit tests: `status/mod.rs` and `status.rs` are `status`, and `lib.rs`
+/// is empty.
+fn modules(name: &str) -> BTreeMap<String, String> {
+    let root = workspace().join(name).join("src");
+    let module = |path: &PathBuf| {
+        let file = path.strip_prefix(&root).ok()?.with_extension("").display().to_string();
+        let file = file.strip_suffix("/mod").unwrap_or(&file).replace('/', "::");
+        let source = text(path).split("#[cfg(test)]\nmod ").next()?.to_owned();
+        (file != "main").then(|| (if file == "lib" { String::new() } else { file }, source))
+    };
+    files(&["rs"]).iter().filter_map(module).collect()
+}
+
+fn parent(module: &str) -> &str {
+    module.rsplit_once("::").map_or("", |(parent, _)| parent)
+}
+
+/// The paths in a source file: `use a::{b, c::d}` is `a::b` and `a::c::d`. Ignores comments.
+fn paths(source: &str) -> Vec<String> {
+    let code: Vec<&str> = source.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
+    let code = code.join("\n");
+    let mut found: Vec<String> =
+        code.split(|c: char| !c.is_alphanumeric() && !"_:".contains(c)).map(str::to_owned).collect();
+    for tree in code.split("use ").skip(1).filter_map(|rest| rest.split(';').next()) {
+        let (mut prefixes, mut path) = (vec![String::new()], String::new());
+        for c in tree.chars().filter(|c| !c.is_whitespace()) {
+            match c {
+                '{' => prefixes.push(path.clone()),
+                ',' | '}' => {
+                    found.push(path);
+                    if c == '}' {
+                        prefixes.pop();
+                    }
+                    path = prefixes.last().cloned().unwrap_or_default();
+                }
+                _ => path.push(c),
+            }
+        }
+        found.push(path);
+    }
+    found.retain(|path| path.contains("::") && !path.ends_with(':'));
+    found
+}
+
+type Imports<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
+
+/// The module of an item that `module` names with `crate::…`, `super::…` or a path through its own children.
+fn target<'m>(modules: &'m BTreeMap<String, String>, module: &'m str, path: &str) -> Option<&'m str> {
+    let (mut found, mut rest) = match path.strip_prefix("crate::") {
+        Some(rest) => ("", rest),
+        None => (module, path),
+    };
+    while let Some(above) = rest.strip_prefix("super::") {
+        (found, rest) = (parent(found), above);
+    }
+    // The path leads through modules to the item.
+    for name in rest.split("::") {
+        let next = if found.is_empty() { name.to_owned() } else { format!("{found}::{name}") };
+        let Some((next, _)) = modules.get_key_value(&next) else { break };
+        found = next;
+    }
+    (found != module).then_some(found)
+}
+
+/// The modules that each module imports.
+fn imports(modules: &BTreeMap<String, String>) -> Imports<'_> {
+    let mut imports = Imports::new();
+    for (module, source) in modules {
+        let found = paths(source).iter().filter_map(|path| target(modules, module, path)).collect();
+        imports.insert(module, found);
+    }
+    imports
+}
+
+/// Sets of modules that import each other, directly or through others.
+fn cycles<'a>(imports: &Imports<'a>) -> BTreeSet<BTreeSet<&'a str>> {
+    let reach = |from: &&'a str| {
+        let (mut seen, mut todo) = (BTreeSet::new(), vec![*from]);
+        while let Some(module) = todo.pop() {
+            todo.extend(imports.get(module).into_iter().flatten().filter(|next| seen.insert(**next)));
+        }
+        (*from, seen)
+    };
+    let reached: Imports<'a> = imports.keys().map(reach).collect();
+    let back = |from: &&str, to: &&str| reached.get(to).is_some_and(|modules| modules.contains(from));
+    let mut found = BTreeSet::new();
+    for (from, to) in &reached {
+        found.insert(to.iter().copied().filter(|to| back(from, to)).collect::<BTreeSet<_>>());
+    }
+    found.retain(|cycle| cycle.len() > 1);
+    found
+}
+
+fn is_below(module: &str, parent: &str) -> bool {
+    parent.is_empty() || module.starts_with(&format!("{parent}::"))
+}
+
+/// A module and those below it may import each other. Other cycles are forbidden.
+fn forbidden_cycles<'a>(imports: &Imports<'a>) -> BTreeSet<BTreeSet<&'a str>> {
+    let mut forbidden = BTreeSet::new();
+    for cycle in cycles(imports) {
+        let top = cycle.iter().copied().min_by_key(|module| module.len()).unwrap_or_default();
+        if !cycle.iter().all(|module| *module == top || is_below(module, top)) {
+            forbidden.insert(cycle);
+            continue;
+        }
+        let without_parents = |module: &&'a str| {
+            let others = imports[module].intersection(&cycle).copied();
+            (*module, others.filter(|other| !is_below(module, other)).collect())
+        };
+        forbidden.extend(cycles(&cycle.iter().map(without_parents).collect()));
+    }
+    forbidden
+}
+
+#[test]
+fn there_are_no_import_cycles() {
+    let mut wrong = Vec::new();
+    for name in ACYCLIC {
+        let modules = modules(name);
+        let imports = imports(&modules);
+        for cycle in forbidden_cycles(&imports) {
+            wrong.push(format!("{name}: these modules import each other:"));
+            for from in &cycle {
+                let to: Vec<&str> = imports[from].intersection(&cycle).copied().collect();
+                wrong.push(format!("  {from} -> {}", to.join(", ")));
+            }
+        }
+    }
+    fail_with(wrong);
+}
+
+#[test]
+fn only_the_command_line_imports_the_command_line() {
+    let (modules, is_cli) = (modules("node"), |module: &str| module == "cli" || is_below(module, "cli"));
+    let imports = imports(&modules);
+    assert!(imports["cli::diagnose::status"].contains("cli::client"));
+    let outside = imports.iter().filter(|(from, _)| !is_cli(from));
+    let edges = outside.flat_map(|(from, to)| to.iter().map(move |to| (from, to)));
+    fail_with(
+        edges.filter(|(_, to)| is_cli(to)).map(|(from, to)| format!("node: {from} imports {to}")).collect(),
+    );
+}
+
+#[test]
+fn folders_are_small_and_test_programs_few() {
+    let mut folders: BTreeMap<String, usize> = BTreeMap::new();
+    for path in files(&["rs", "py", "sh"]) {
+        *folders.entry(short(path.parent().expect("a file has a directory"))).or_default() += 1;
+    }
+    folders.retain(|_, files| *files > FOLDER_MAX);
+    assert!(folders.is_empty(), "group the files of these folders: {folders:?}");
+    let targets = list(&metadata()["packages"]).into_iter().flat_map(|package| list(&package["targets"]));
+    let programs = targets.filter(|target| target["test"] == true).count();
+    assert!(
+        (10..=TEST_PROGRAMS_MAX).contains(&programs),
+        "{programs} test programs; add modules to the existing ones"
+    );
+}
+
+#[test]
+fn import_cycles_would_be_found() {
+    let found = |files: &[(&str, &str)]| {
+        let modules = files.iter().map(|(module, source)| ((*module).into(), (*source).into())).collect();
+        forbidden_cycles(&imports(&modules)).len()
+    };
+    let (a, b) = (("a", "use crate::{b::{self, X}, c};"), ("b", "fn f() { super::a::g() }"));
+    assert_eq!(found(&[a, b, ("c", "")]), 1);
+    assert_eq!(found(&[a, ("b", "// super::a\nuse crate::c::a;")]), 0);
+    // A module and its children may import each other, but not through other modules.
+    let child = ("a::x", "use super::{A, y::Y};");
+    assert_eq!(found(&[("a", "use x::X;"), child, ("a::y", "")]), 0);
+    assert_eq!(found(&[("a", "use x::X;"), child, ("a::y", "use super::x::X;")]), 1);
+    assert_eq!(found(&[("a", "use x::X;"), ("a::x", "use crate::b;"), ("b", "use crate::a::A;")]), 1);
+}
+
+#[test]
+fn public_types_have_unique_names() {
+    let crates = crates();
+    let mut owners: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
+    for name in &crates {
+        for line in modules(name).values().flat_map(|source| source.lines()) {
+            let mut words = line.split_whitespace().skip_while(|word| *word != "pub").skip(1);
+            if let (Some("struct" | "enum" | "trait" | "type"), Some(rest)) = (words.next(), words.next()) {
+                let end = rest.find(|c: char| !c.is_alphanumeric()).unwrap_or(rest.len());
+                owners.entry(rest[..end].to_owned()).or_default().insert(name);
+            }
+        }
+    }
+    let mut wrong = Vec::new();
+    for (name, owners) in owners.iter().filter(|(_, owners)| owners.len() > 1) {
+        if !SHARED_NAMES.iter().any(|(names, _)| names.split(' ').any(|shared| shared == name)) {
+            wrong.push(format!("{name} is the name of different types in {owners:?}"));
+        }
+    }
+    fail_with(wrong);
+}
+
+#[test]
+fn metrics_are_documented() {
+    let sources: Vec<String> = crates().iter().flat_map(|name| modules(name).into_values()).collect();
+    let mut emitted = BTreeSet::new();
+    for (kind, suffix) in [("counter", "_total"), ("gauge", ""), ("histogram", "")] {
+        let call = format!("{kind}!(");
+        for after in sources.iter().flat_map(|source| source.split(&call).skip(1)) {
+            let Some(name) = after.trim_start().strip_prefix('"').and_then(|rest| rest.split('"').next())
+            else {
+                continue;
+            };
+            assert!(name.starts_with("hfcache_") && name.ends_with(suffix), "{kind} {name}");
+            emitted.insert(name);
+        }
+    }
+    let page = text(&workspace().join("docs/monitoring.md"));
+    let documented: BTreeSet<&str> =
+        page.lines().filter_map(|line| line.strip_prefix("| `hfcache_")?.split('`').next()).collect();
+    let emitted: BTreeSet<&str> = emitted.iter().filter_map(|name| name.strip_prefix("hfcache_")).collect();
+    assert_eq!(documented, emitted, "docs/monitoring.md and the metrics in the code");
+}
+
+#[test]
+fn every_dependency_has_its_reason() {
+    let reasons: BTreeMap<String, String> = text(&workspace().join("deny.toml"))
+        .lines()
+        .filter_map(|line| line.strip_prefix("# ")?.split_once(": "))
+        .filter(|(name, _)| {
+            name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-' || c == '_')
+        })
+        .map(|(name, reason)| (name.to_owned(), reason.to_owned()))
+        .collect();
+    let used: BTreeSet<String> =
+        packages().into_values().flatten().filter(|name| !name.starts_with(OURS)).collect();
+    let mut wrong = Vec::new();
+    for name in used.iter().filter(|name| !reasons.contains_key(*name)) {
+        wrong.push(format!("deny.toml has no line `# {name}: what it is for`"));
+    }
+    for name in reasons.keys().filter(|name| !used.contains(*name)) {
+        wrong.push(format!("deny.toml gives a reason for {name}, which no crate depends on"));
+    }
+    fail_with(wrong);
+}
+
+#[test]
+fn source_files_are_short() {
+    let mut wrong = Vec::new();
+    for path in files(&["rs", "py", "sh"]) {
+        let lines = text(&path).lines().count();
+        if lines > LINES_MAX {
+            wrong.push(format!("{}: {lines} lines; split files of more than about 600", short(&path)));
+        }
+    }
+    fail_with(wrong);
+}
+
+#[test]
+fn nothing_is_left_for_later_and_words_are_ours() {
+    // Split, so that this file does not match.
+    let calls = [concat!("to", "do!("), concat!("unimple", "mented!("), concat!("db", "g!(")];
+    let words = [concat!("mas", "ter"), concat!("sla", "ve")];
+    let mut wrong = Vec::new();
+    for path in files(&["rs"]) {
+        for (i, line) in text(&path).lines().enumerate().filter(|(_, l)| !l.contains(EXCEPTION)) {
+            let mut lower = line.to_lowercase();
+            // The kernel's list of mounts has a field with that name and a number.
+            for digit in 0..10 {
+                lower = lower.replace(&format!("{}:{digit}", words[0]), "");
+            }
+            let mut split = lower.split(|c: char| !c.is_alphanumeric());
+            if let Some(word) = split.find(|w| words.contains(w)) {
+                wrong.push(format!("{}:{}: the word {word} is banned", short(&path), i + 1));
+            }
+            if let Some(call) = calls.iter().find(|c| line.contains(*c)) {
+                wrong.push(format!("{}:{}: {call}…) is not allowed", short(&path), i + 1));
+            }
+        }
+    }
+    fail_with(wrong);
+}
+
+#[test]
+fn every_promise_names_tests_that_exist() {
+    let page = workspace().join("docs/semantics.md");
+    let mut wrong = Vec::new();
+    let mut rows = 0;
+    for (i, line) in text(&page).lines().enumerate() {
+        let cells: Vec<&str> = line.split('|').map(str::trim).collect();
+        if cells.len() < 4 || cells[1].starts_with("---") || cells[1] == "promise" {
+            continue;
+        }
+        rows += 1;
+        let named: Vec<&str> = cells[3].split('`').skip(1).step_by(2).collect();
+        if named.is_empty() {
+            wrong.push(format!("docs/semantics.md:{}: a promise without a test", i + 1));
+        }
+        for test in named {
+            let found = test.split_once("::").is_some_and(|(file, name)| {
+                let source = fs::read_to_string(workspace().join(file)).unwrap_or_default();
+                source.contains(&format!("fn {name}(")) || source.contains(&format!("run(\"{name}\""))
+            });
+            if !found {
+                wrong.push(format!("docs/semantics.md:{}: there is no test {test}", i + 1));
+            }
+        }
+    }
+    assert!(rows > 5, "found too few promises in docs/semantics.md");
+    fail_with(wrong);
+}
+
+#[test]
+fn ignored_tests_run_at_night_or_are_measurements() {
+    let mut wrong = Vec::new();
+    // Split, so that this file does not match.
+    let mark = concat!("#[ignore", " = \"");
+    let parts = text(&workspace().join("scripts/nightly.sh"));
+    let is_run = |reason: &str| {
+        let part = reason.strip_prefix("nightly ").and_then(|rest| rest.split_once(": "));
+        part.is_some_and(|(part, _)| parts.contains(&format!(" marked {part}\n")))
+    };
+    for path in files(&["rs"]) {
+        for reason in text(&path).split(mark).skip(1).map(|rest| rest.split('"').next().unwrap_or_default()) {
+            if !is_run(reason) && (reason.starts_with("nightly") || !reason.contains("measure")) {
+                wrong.push(format!(
+                    "{}: ignored, but neither in a part of scripts/nightly.sh nor a measurement: {reason}",
+                    short(&path)
+                ));
+            }
+        }
+    }
+    fail_with(wrong);
+}
+
+#[test]
+fn links_between_documents_lead_somewhere() {
+    let mut wrong = Vec::new();
+    for path in files(&["md"]) {
+        for link in text(&path).split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
+            let file = link.split('#').next().unwrap_or_default();
+            if file.is_empty() || file.contains("://") || file.contains(' ') {
+                continue;
+            }
+            if !path.parent().expect("a file has a directory").join(file).exists() {
+                wrong.push(format!("{}: {file} does not exist", short(&path)));
+            }
+        }
+    }
+    fail_with(wrong);
+}
