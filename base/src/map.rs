@@ -97,13 +97,6 @@ impl ClusterMap {
         self.homes(chunk).get(usize::from(shard.0)).copied()
     }
 
-    /// The shard that `node` should hold of a chunk with `total` shards.
-    pub fn shard_of(&self, chunk: ChunkId, total: u8, node: NodeId) -> Option<ShardIndex> {
-        let homes = self.homes(chunk);
-        let at = homes.iter().take(usize::from(total)).position(|n| *n == node)?;
-        Some(ShardIndex(at as u8))
-    }
-
     pub fn storage_nodes(&self) -> impl Iterator<Item = &Node> {
         self.nodes.values().filter(|n| n.takes_shards())
     }

@@ -4,8 +4,6 @@ use hfcache_base::meta::Timestamp;
 use std::fmt::Display;
 use std::path::Path;
 use std::time::Duration;
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 /// Parses `4096`, `10GiB`, `1.5T` or `500 MB`. `MB` means a power of 1000; `M` and `MiB` mean a power of 1024.
 pub fn parse_size(text: &str) -> Result<u64, String> {
@@ -114,14 +112,13 @@ pub fn earlier(t: Timestamp, d: Duration) -> Timestamp {
 
 /// Formats `2026-11-21T03:59:13Z`.
 pub fn utc(t: Timestamp) -> String {
-    let time = OffsetDateTime::from_unix_timestamp(t.0.div_euclid(1_000_000_000)).ok();
-    time.and_then(|time| time.format(&Rfc3339).ok()).unwrap_or_else(|| "unknown".into())
+    jiff::Timestamp::from_second(t.0.div_euclid(1_000_000_000))
+        .map_or_else(|_| "unknown".into(), |t| t.to_string())
 }
 
 /// Parses a time as [`utc`] formats it.
 pub fn parse_utc(text: &str) -> Option<Timestamp> {
-    let nanos = OffsetDateTime::parse(text, &Rfc3339).ok()?.unix_timestamp_nanos();
-    i64::try_from(nanos).ok().map(Timestamp)
+    i64::try_from(text.parse::<jiff::Timestamp>().ok()?.as_nanosecond()).ok().map(Timestamp)
 }
 
 /// Escapes control characters, so that file names cannot manipulate root's terminal.

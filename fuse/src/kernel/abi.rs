@@ -109,7 +109,6 @@ pub mod fattr {
 
 /// Other flags of requests and replies.
 pub mod flag {
-    pub const GETATTR_FH: u32 = 1 << 0;
     pub const FOPEN_DIRECT_IO: u32 = 1 << 0;
     pub const FOPEN_KEEP_CACHE: u32 = 1 << 1;
     pub const FOPEN_NOFLUSH: u32 = 1 << 5;

@@ -4,15 +4,12 @@ use crate::http::route::Query;
 use crate::layout::repo_id::{RepoId, RepoKind};
 use hfcache_base::meta::{Attr, Timestamp};
 use serde_json::{Value, json};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 /// Where the cache has tags, in addition to the name that clients look for.
 pub(crate) const TAGS: &str = "refs/tags/";
 
 pub(crate) fn date(time: Timestamp) -> String {
-    let time = OffsetDateTime::from_unix_timestamp_nanos(time.0.into()).unwrap_or(OffsetDateTime::UNIX_EPOCH);
-    time.format(&Rfc3339).unwrap_or_default()
+    jiff::Timestamp::from_nanosecond(time.0.into()).unwrap_or_default().to_string()
 }
 
 /// Whether only some users may read this directory.

@@ -11,6 +11,8 @@ use anyhow::{Context, Result};
 use clap::Args;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use hfcache_hub::HUB;
+use indicatif::ProgressBar;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::fmt;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
@@ -95,13 +97,29 @@ impl Client {
 
     /// Sends a request and prints the reply, formatted by `text` unless JSON is wanted.
     pub fn show<R: AdminRequest>(&self, request: R, text: impl FnOnce(R::Reply) -> String) -> Result<u8> {
-        let reply = self.ask_json(request, |_| ())?;
-        if self.json { print_json(&reply) } else { print(text(parse(reply)?)) }.map(|()| 0)
+        self.print(self.ask_json(request, |_| ())?, text).map(|()| 0)
+    }
+
+    /// Like [`Client::ask_json`]. `update` moves the bar for each report of the right kind.
+    pub fn ask_with<R: AdminRequest, P: DeserializeOwned>(
+        &self,
+        request: R,
+        bar: &ProgressBar,
+        update: impl Fn(P),
+    ) -> Result<Value> {
+        let reply = self.ask_json(request, |progress| parse(progress).into_iter().for_each(&update));
+        bar.finish_and_clear();
+        Ok(reply?)
+    }
+
+    /// Prints a reply, formatted by `text` unless JSON is wanted.
+    pub fn print<T: DeserializeOwned>(&self, reply: Value, text: impl FnOnce(T) -> String) -> Result<()> {
+        if self.json { print_json(&reply) } else { print(text(parse(reply)?)) }
     }
 }
 
 /// Parses the reply to a request.
-pub fn parse<T: serde::de::DeserializeOwned>(reply: Value) -> Result<T> {
+pub fn parse<T: DeserializeOwned>(reply: Value) -> Result<T> {
     serde_json::from_value(reply).context("parse the node's reply")
 }
 

@@ -1,11 +1,9 @@
 //! `hfcache completions` and `hfcache man`: shell completions and manual pages, generated from the help. Packages
 //! include both.
 
-use super::terminal::print;
-use anyhow::{Context, Result};
-use clap::{Args, Command};
+use super::prelude::*;
+use clap::Command;
 use clap_complete::Shell;
-use std::path::PathBuf;
 
 #[derive(Debug, Args)]
 #[command(after_help = "EXAMPLES:\n  \

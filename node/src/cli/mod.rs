@@ -8,6 +8,7 @@ pub mod diagnose;
 pub mod env;
 pub mod manual;
 pub mod node;
+mod prelude;
 pub mod space;
 mod table;
 pub mod terminal;

@@ -1,13 +1,11 @@
 //! Compares the configuration with the running node, and changes its log level.
 
-use crate::admin::{AdminRequest, Progress};
-use crate::data::config::{Config, KEYS};
+use super::prelude::*;
+use crate::data::config::Config;
+use crate::data::config::keys::KEYS;
 use crate::log;
-use crate::running::RunningNode;
 use crate::startup::{self, Occupied};
-use hfcache_base::{Error, Kind, Result, blocking};
-use serde::{Deserialize, Serialize};
-use std::sync::Arc;
+use hfcache_base::blocking;
 use toml::Table;
 
 #[derive(Serialize, Deserialize)]
@@ -36,7 +34,7 @@ pub fn difference(old: &Table, new: &Table) -> Vec<String> {
         Some((section, key)) => table.get(section).and_then(|section| section.get(key)).cloned(),
         None => table.get(name).cloned(),
     };
-    let names = KEYS.iter().map(|key| key.name);
+    let names = KEYS.iter().map(|(name, ..)| *name);
     names.filter(|name| value(old, name) != value(new, name)).map(str::to_owned).collect()
 }
 

@@ -1,17 +1,13 @@
 //! Lists, adds, drains and removes the disks of this node.
 
 use super::chunks_done::ChunksDone;
-use crate::admin::{AdminRequest, Progress};
+use super::prelude::*;
 use crate::data::config::Config;
 use crate::data::{disks, private};
-use crate::running::RunningNode;
 use crate::units::bytes;
-use hfcache_base::{Error, Kind, Result};
 use hfcache_storage::{DiskStatus, DiskUse};
-use serde::{Deserialize, Serialize};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 fn refuse<T>(why: String) -> Result<T> {
     Err(Error::new(Kind::Invalid, why))

@@ -8,6 +8,7 @@ pub mod disk;
 pub mod exposure;
 pub mod members;
 pub mod meta;
+mod prelude;
 pub mod space;
 pub mod trash;
 

@@ -75,6 +75,20 @@ impl<R: kv::Read + Send> Watched<'_, R> {
     }
 }
 
+/// Passes calls on to the state. Their results depend on the inode in the first argument, on everything, or on nothing that
+/// programs see.
+macro_rules! forward {
+    ($on:ident: $(fn $name:ident(&self $(, $arg:ident: $type:ty)*) -> $result:ty;)*) => {
+        $(fn $name(&self $(, $arg: $type)*) -> $result {
+            forward!(@$on self $($arg)*);
+            self.view.$name($($arg),*)
+        })*
+    };
+    (@inode $this:ident $ino:ident $($rest:ident)*) => { $this.look(Thing::Inode($ino)) };
+    (@everything $this:ident $($rest:ident)*) => { $this.look_at_all() };
+    (@nothing $($rest:ident)*) => {};
+}
+
 impl<R: kv::Read + Send> View for Watched<'_, R> {
     fn settles_at(&self) -> Option<u64> {
         // A broken state must not be shown to anybody.
@@ -102,26 +116,6 @@ impl<R: kv::Read + Send> View for Watched<'_, R> {
         found
     }
 
-    fn attr(&self, ino: InodeId) -> Result<Attr> {
-        self.look(Thing::Inode(ino));
-        self.view.attr(ino)
-    }
-
-    fn has_attr(&self, ino: InodeId, set: &SetAttr) -> Result<bool> {
-        self.look(Thing::Inode(ino));
-        self.view.has_attr(ino, set)
-    }
-
-    fn parent(&self, dir: InodeId) -> Result<InodeId> {
-        self.look(Thing::Inode(dir));
-        self.view.parent(dir)
-    }
-
-    fn directory_of(&self, ino: InodeId) -> Result<InodeId> {
-        self.look(Thing::Inode(ino));
-        self.view.directory_of(ino)
-    }
-
     fn readdir(&self, dir: InodeId, after: u64, limit: usize) -> Result<Vec<DirEntry>> {
         // Any change of its names also changes its times.
         self.look(Thing::Inode(dir));
@@ -133,122 +127,45 @@ impl<R: kv::Read + Send> View for Watched<'_, R> {
         rows
     }
 
-    fn readlink(&self, ino: InodeId) -> Result<Vec<u8>> {
-        self.look(Thing::Inode(ino));
-        self.view.readlink(ino)
+    forward! {
+        inode:
+        fn attr(&self, ino: InodeId) -> Result<Attr>;
+        fn has_attr(&self, ino: InodeId, set: &SetAttr) -> Result<bool>;
+        fn parent(&self, dir: InodeId) -> Result<InodeId>;
+        fn directory_of(&self, ino: InodeId) -> Result<InodeId>;
+        fn readlink(&self, ino: InodeId) -> Result<Vec<u8>>;
+        fn content(&self, ino: InodeId) -> Result<(Attr, Content)>;
+        fn xattr(&self, ino: InodeId, name: &[u8]) -> Result<Option<Vec<u8>>>;
+        fn xattrs(&self, ino: InodeId) -> Result<Vec<Vec<u8>>>;
     }
 
-    fn content(&self, ino: InodeId) -> Result<(Attr, Content)> {
-        self.look(Thing::Inode(ino));
-        self.view.content(ino)
+    forward! {
+        everything:
+        fn totals(&self) -> Result<Totals>;
+        fn sessions(&self) -> Result<Vec<Session>>;
+        fn maintenance(&self) -> Result<BTreeMap<NodeId, Timestamp>>;
+        fn token_rights(&self, id: &str) -> Result<Rights>;
+        fn tokens(&self) -> Result<Vec<Token>>;
+        fn usage(&self, of: Subject) -> Result<Usage>;
+        fn quotas(&self) -> Result<Vec<Quota>>;
+        fn quotas_on(&self, ino: InodeId) -> Result<Vec<Quota>>;
+        fn rates(&self) -> Result<Vec<(Subject, Rate)>>;
+        fn path(&self, dir: InodeId) -> Result<Vec<u8>>;
+        fn shares(&self) -> Result<Vec<(InodeId, Share)>>;
+        fn trash(&self, after: Option<TrashId>, limit: usize) -> Result<Vec<Trashed>>;
+        fn trash_entries(&self) -> Result<u64>;
+        fn trash_retention(&self) -> Result<u64>;
     }
 
-    fn chunks(&self, after: ChunkId, limit: usize) -> Result<Vec<ChunkRef>> {
-        self.view.chunks(after, limit)
-    }
-
-    fn chunk(&self, id: ChunkId) -> Result<Option<ChunkRef>> {
-        self.view.chunk(id)
-    }
-
-    fn extents(&self, after: (InodeId, u64), limit: usize) -> Result<Vec<(InodeId, u64, ChunkId)>> {
-        self.view.extents(after, limit)
-    }
-
-    fn chunk_session(&self, id: ChunkId) -> Result<Option<SessionId>> {
-        self.view.chunk_session(id)
-    }
-
-    fn is_writer(&self, node: NodeId, id: ChunkId) -> Result<Option<bool>> {
-        self.view.is_writer(node, id)
-    }
-
-    fn is_spent(&self, id: ChunkId) -> Result<bool> {
-        self.view.is_spent(id)
-    }
-
-    fn kept_for(&self, session: SessionId) -> Result<BTreeSet<InodeId>> {
-        self.view.kept_for(session)
-    }
-
-    fn totals(&self) -> Result<Totals> {
-        self.look_at_all();
-        self.view.totals()
-    }
-
-    fn sessions(&self) -> Result<Vec<Session>> {
-        self.look_at_all();
-        self.view.sessions()
-    }
-
-    fn maintenance(&self) -> Result<BTreeMap<NodeId, Timestamp>> {
-        self.look_at_all();
-        self.view.maintenance()
-    }
-
-    fn token_rights(&self, id: &str) -> Result<Rights> {
-        self.look_at_all();
-        self.view.token_rights(id)
-    }
-
-    fn tokens(&self) -> Result<Vec<Token>> {
-        self.look_at_all();
-        self.view.tokens()
-    }
-
-    fn usage(&self, of: Subject) -> Result<Usage> {
-        self.look_at_all();
-        self.view.usage(of)
-    }
-
-    fn quotas(&self) -> Result<Vec<Quota>> {
-        self.look_at_all();
-        self.view.quotas()
-    }
-
-    fn quotas_on(&self, ino: InodeId) -> Result<Vec<Quota>> {
-        self.look_at_all();
-        self.view.quotas_on(ino)
-    }
-
-    fn rates(&self) -> Result<Vec<(Subject, Rate)>> {
-        self.look_at_all();
-        self.view.rates()
-    }
-
-    fn path(&self, dir: InodeId) -> Result<Vec<u8>> {
-        self.look_at_all();
-        self.view.path(dir)
-    }
-
-    fn xattr(&self, ino: InodeId, name: &[u8]) -> Result<Option<Vec<u8>>> {
-        self.look(Thing::Inode(ino));
-        self.view.xattr(ino, name)
-    }
-
-    fn xattrs(&self, ino: InodeId) -> Result<Vec<Vec<u8>>> {
-        self.look(Thing::Inode(ino));
-        self.view.xattrs(ino)
-    }
-
-    fn shares(&self) -> Result<Vec<(InodeId, Share)>> {
-        self.look_at_all();
-        self.view.shares()
-    }
-
-    fn trash(&self, after: Option<TrashId>, limit: usize) -> Result<Vec<Trashed>> {
-        self.look_at_all();
-        self.view.trash(after, limit)
-    }
-
-    fn trash_entries(&self) -> Result<u64> {
-        self.look_at_all();
-        self.view.trash_entries()
-    }
-
-    fn trash_retention(&self) -> Result<u64> {
-        self.look_at_all();
-        self.view.trash_retention()
+    forward! {
+        nothing:
+        fn chunks(&self, after: ChunkId, limit: usize) -> Result<Vec<ChunkRef>>;
+        fn chunk(&self, id: ChunkId) -> Result<Option<ChunkRef>>;
+        fn extents(&self, after: (InodeId, u64), limit: usize) -> Result<Vec<(InodeId, u64, ChunkId)>>;
+        fn chunk_session(&self, id: ChunkId) -> Result<Option<SessionId>>;
+        fn is_writer(&self, node: NodeId, id: ChunkId) -> Result<Option<bool>>;
+        fn is_spent(&self, id: ChunkId) -> Result<bool>;
+        fn kept_for(&self, session: SessionId) -> Result<BTreeSet<InodeId>>;
     }
 }
 

@@ -474,11 +474,6 @@ impl Consensus {
         self.had_state
     }
 
-    /// Nodes with a read lease; empty unless this node is the leader.
-    pub fn lease_holders(&self) -> Vec<NodeId> {
-        self.leader.holders()
-    }
-
     /// A checksum of the whole state, and its log index. Nodes at the same index must have the same one. Reads everything.
     pub fn digest(&self) -> Result<StateSum> {
         let reader = self.store.reader();

@@ -147,8 +147,9 @@ fn modules(name: &str) -> BTreeMap<String, String> {
     let module = |path: &PathBuf| {
         let file = path.strip_prefix(&root).ok()?.with_extension("").display().to_string();
         let file = file.strip_suffix("/mod").unwrap_or(&file).replace('/', "::");
-        let source = text(path).split("#[cfg(test)]\nmod ").next()?.to_owned();
-        (file != "main").then(|| (if file == "lib" { String::new() } else { file }, source))
+        let source = text(path).split("#[cfg(test)]\nmod tests {").next()?.to_owned();
+        (file != "main" && !file.ends_with("tests") && !file.ends_with("golden"))
+            .then(|| (if file == "lib" { String::new() } else { file }, source))
     };
     files(&["rs"]).iter().filter_map(module).collect()
 }

@@ -4,17 +4,13 @@ use super::download::{DownloadArgs, Downloaded};
 use super::inspect::Summary;
 use super::keys::KEY_MAX;
 use super::{Output, own_cache, source};
-use crate::cli::cache::note;
 use crate::cli::client::NodeChoice;
+use crate::cli::prelude::*;
 use crate::typed::read_text;
-use crate::units::{count, parse_size};
-use anyhow::{Context, Result, bail};
-use clap::Args;
+use crate::units::parse_size;
 use hfcache_hub::bundle::{Bundle, BundlePlan, BundleSigner, Chosen, blobs_of, parse_blobs};
 use hfcache_hub::{FoundRepo, PlainCache, RepoAt};
-use serde::Serialize;
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 
 /// Largest list of blobs, with four million of them.
 const HAVE_MAX: u64 = 256 << 20;

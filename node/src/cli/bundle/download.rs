@@ -1,15 +1,12 @@
 //! What `hfcache bundle create` does first with `--download` or `--from`.
 
 use super::Output;
-use crate::cli::cache::{Patterns, note, own_token};
+use crate::cli::cache::{Patterns, own_token};
+use crate::cli::prelude::*;
 use crate::typed::read_text;
-use crate::units::{bytes, count};
-use anyhow::Result;
-use clap::Args;
 use hfcache_hub::bundle::Downloader;
 use hfcache_hub::{PlainCache, RepoAt, UpstreamOptions};
 use std::collections::VecDeque;
-use std::path::PathBuf;
 
 const LIST_MAX: u64 = 1 << 20;
 

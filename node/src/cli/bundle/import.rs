@@ -3,14 +3,10 @@
 use super::Output;
 use crate::cli::cache::{describe_stay, managed};
 use crate::cli::client::NodeChoice;
+use crate::cli::prelude::*;
 use crate::handlers::cache::changes::Action;
-use crate::units::{bytes, count};
-use anyhow::Result;
-use clap::Args;
 use hfcache_hub::PlainCache;
 use hfcache_hub::bundle::{Bundle, BundleImport, RefChange};
-use serde::Serialize;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 #[derive(Debug, Args)]

@@ -1,12 +1,9 @@
 //! `hfcache bundle inspect`.
 
 use super::{Output, packed};
-use crate::units::{bytes, count, escape, list};
-use anyhow::Result;
-use clap::Args;
+use crate::cli::prelude::*;
+use crate::units::list;
 use hfcache_hub::bundle::{Bundle, BundlePart, BundledFile, BundledRepo, Manifest};
-use serde::Serialize;
-use std::path::PathBuf;
 
 /// How many files to name per repository.
 const NAMES_MAX: usize = 5;

@@ -1,17 +1,15 @@
 //! Keys that sign bundles, and those that are trusted.
 
 use super::Output;
+use crate::cli::prelude::*;
 use crate::data::registry;
 use crate::typed::read_text;
-use anyhow::{Context, Result, anyhow, bail};
-use clap::Args;
+use anyhow::anyhow;
 use hfcache_hub::bundle::{Bundle, BundleKey, generate_key};
-use serde::Serialize;
 use serde_json::json;
 use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
 
 /// Largest file with a key.
 pub const KEY_MAX: u64 = 4 << 10;

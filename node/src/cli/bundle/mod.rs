@@ -7,18 +7,16 @@ pub mod import;
 pub mod inspect;
 pub mod keys;
 
-use super::cache::{own_home, path_in, progress_bar};
+use super::cache::{own_home, path_in};
 use super::client::NodeChoice;
-use super::terminal::{print, print_json};
+use super::prelude::*;
+use super::terminal::progress_bar;
 use crate::data::registry;
 use crate::units;
-use anyhow::{Context, Result, anyhow};
-use clap::{Args, Subcommand};
+use anyhow::anyhow;
 use hfcache_hub::PlainCache;
 use hfcache_hub::bundle::{Bundle, Manifest, verify};
 use indicatif::ProgressBar;
-use serde::Serialize;
-use std::path::{Path, PathBuf};
 
 #[derive(Debug, Subcommand)]
 pub enum BundleCommand {

@@ -1,9 +1,7 @@
 //! `hfcache alias`.
 
 use super::{CacheOptions, select};
-use crate::cli::terminal::{print, print_json};
-use anyhow::{Context, Result, bail};
-use clap::Args;
+use crate::cli::prelude::*;
 use hfcache_hub::RepoAt;
 use serde_json::json;
 

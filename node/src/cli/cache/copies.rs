@@ -1,9 +1,8 @@
 //! Asks which nodes have local copies, for `hfcache ls --copies`.
 
 use super::node_of;
-use crate::cli::client::Client;
+use crate::cli::prelude::*;
 use crate::handlers::cache::copies::{GetCopies, LocalCopies};
-use anyhow::Context;
 use hfcache_hub::PlainCache;
 
 /// Asks the node that has mounted this cache.

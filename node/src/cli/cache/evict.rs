@@ -1,15 +1,11 @@
 //! `hfcache evict`.
 
 use super::rm::{Removal, remove};
-use super::{CacheOptions, ago, node_of, note, now, scan, select, short};
-use crate::cli::client::Client;
-use crate::cli::terminal::{print, print_json};
+use super::{CacheOptions, ago, node_of, now, scan, select, short};
+use crate::cli::prelude::*;
 use crate::handlers::cache::managed::GetManaged;
-use crate::units::{bytes, escape, parse_size, parse_span, utc};
-use anyhow::Result;
-use clap::Args;
+use crate::units::{parse_size, parse_span, utc};
 use hfcache_hub::{Decision, EvictionRules, EvictionVerdict, plan_eviction};
-use serde::Serialize;
 use std::time::Duration;
 
 /// File systems record a read once a day, so a file may have been in use a day after its access time.

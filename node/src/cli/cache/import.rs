@@ -1,15 +1,13 @@
 //! `hfcache import`.
 
-use super::{CacheOptions, describe_stay, managed, note, progress_bar, select, stored};
-use crate::cli::terminal::{print, print_json};
+use super::managed;
+use super::{CacheOptions, describe_stay, select, stored};
+use crate::cli::prelude::*;
+use crate::cli::terminal::progress_bar;
 use crate::handlers::cache::changes::Action;
-use crate::units::{bytes, count, escape, list};
-use anyhow::{Context, Result, bail};
-use clap::Args;
+use crate::units::list;
 use hfcache_hub::{FoundRepo, ImportOptions, Imported, PlainCache, PlainImport, RepoAt, RepoId, Stay};
-use serde::Serialize;
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 #[derive(Debug, Args)]

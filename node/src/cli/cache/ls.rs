@@ -2,16 +2,13 @@
 
 use super::summary::{Summary, is_readable, summarize};
 use super::{CacheOptions, ago, copies, now, require_commit, scan, select};
-use crate::cli::table::table;
-use crate::cli::terminal::{print, print_json};
+use crate::cli::prelude::*;
 use crate::describe::{describe_origin, describe_pin};
 use crate::handlers::cache::copies::{LocalCopies, LocalCopy};
-use crate::units::{bytes, count, escape, list, utc};
-use anyhow::Result;
-use clap::{Args, ValueEnum};
+use crate::units::{list, utc};
+use clap::ValueEnum;
 use hfcache_base::meta::Timestamp;
 use hfcache_hub::{CachedRepo, CachedRevision, CommitSource, Origin, PlainCache, RepoAt};
-use serde::Serialize;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 

@@ -17,18 +17,15 @@ pub mod verify;
 pub mod wanted;
 pub mod warm;
 
-use super::client::{Client, NodeChoice};
+use super::client::NodeChoice;
+use super::prelude::*;
 use crate::data::registry::{self, RegisteredNode};
 use crate::typed::read_text;
-use crate::units::{escape, rough};
-use anyhow::{Context, Result, bail};
-use clap::Args;
+use crate::units::rough;
 use globset::{Glob, GlobSet, GlobSetBuilder};
 use hfcache_base::meta::Timestamp;
 use hfcache_hub::{CachedRepo, PlainCache, PlainRepo, RepoAt, RepoId, Stay};
-use indicatif::{ProgressBar, ProgressStyle};
 use managed::changes::ManagedCache;
-use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 /// Options of all commands for the cache.
@@ -186,23 +183,9 @@ fn scan(repos: &[PlainRepo]) -> Vec<CachedRepo> {
     scanned
 }
 
-/// Shows how many bytes are done, if stderr is a terminal.
-pub fn progress_bar(total: u64, what: &'static str) -> Result<ProgressBar> {
-    let bar = ProgressBar::new(total);
-    let template = "{msg} {bar:30} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left";
-    bar.set_style(ProgressStyle::with_template(template)?);
-    bar.set_message(what);
-    Ok(bar)
-}
-
 /// `org/name@0123abcd`, short enough for people.
 fn short(repo: &RepoId, commit: &str) -> String {
     format!("{repo}@{}", commit.get(..8).unwrap_or(commit))
-}
-
-/// Prints a message on stderr.
-pub fn note(text: &str) {
-    eprintln!("hfcache: {}", escape(text));
 }
 
 fn now() -> Timestamp {

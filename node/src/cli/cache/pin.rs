@@ -2,10 +2,8 @@
 
 use super::managed::changes::ManagedCache;
 use super::{CacheOptions, managed, require_commit, select};
-use crate::cli::terminal::{print, print_json};
+use crate::cli::prelude::*;
 use crate::handlers::cache::changes::Action;
-use anyhow::{Context, Result, bail};
-use clap::Args;
 use hfcache_hub::{Pinned, PlainRepo, RepoAt};
 
 #[derive(Debug, Args)]

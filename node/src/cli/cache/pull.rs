@@ -1,16 +1,13 @@
 //! `hfcache pull`.
 
-use super::{Patterns, note, own_token, progress_bar};
+use super::{Patterns, own_token};
 use crate::cli::client::NodeChoice;
-use crate::cli::terminal::{print, print_json};
-use crate::units::{bytes, count, escape};
-use anyhow::{Context, Result, bail};
-use clap::Args;
+use crate::cli::prelude::*;
+use crate::cli::terminal::progress_bar;
 use futures::{StreamExt, TryStreamExt, stream};
 use hfcache_hub::{RepoAt, RepoKind, http_client};
 use indicatif::ProgressBar;
 use reqwest::{Client, Method, StatusCode, Url};
-use serde::Serialize;
 use serde_json::Value;
 use std::time::{Duration, Instant};
 

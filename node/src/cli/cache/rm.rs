@@ -1,14 +1,13 @@
 //! `hfcache rm`, and the removal of revisions for `hfcache evict`.
 
-use super::{CacheOptions, managed, note, require_commit, select};
-use crate::cli::terminal::{confirm, print, print_json};
+use super::managed;
+use super::{CacheOptions, require_commit, select};
+use crate::cli::prelude::*;
+use crate::cli::terminal::confirm;
 use crate::handlers::cache::changes::Action;
-use crate::units::{bytes, count, quote};
-use anyhow::{Context, Result};
-use clap::Args;
+use crate::units::quote;
 use hfcache_hub::{CachedRepo, PlainCache, RepoAt};
 use indicatif::ProgressBar;
-use serde::Serialize;
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -1,14 +1,12 @@
 //! Asks the node what the cluster has stored of a file. Reading it in the mount may show a damaged local copy instead.
 
 use super::node_of;
-use crate::cli::client::Client;
+use crate::cli::prelude::*;
 use crate::handlers::cache::stored::HashStored;
-use anyhow::Context;
 use hfcache_fuse::kernel::{mount_point, mountinfo};
 use hfcache_hub::StoredHash;
 use rustix::fs::{major, minor};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 
 /// Whether a file is in the mount of any node.
 pub fn is_in_cluster(path: &Path) -> anyhow::Result<bool> {

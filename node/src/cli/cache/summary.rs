@@ -1,12 +1,11 @@
 //! What the table of `hfcache ls` says about a repository. Large ones are not looked at file by file.
 
 use super::{node_of, scan};
-use crate::cli::client::Client;
+use crate::cli::prelude::*;
 use crate::handlers::space::quota::{Du, PathUsage, USER_PATHS_MAX};
 use hfcache_hub::{CachedRepo, PlainCache, PlainRepo};
 use rustix::fs::{Access, access};
 use std::collections::HashSet;
-use std::path::PathBuf;
 
 /// Each file has a blob and at least one link.
 const SCANNED_INODES_MAX: u64 = 2_000;

@@ -1,12 +1,9 @@
 //! `hfcache verify`.
 
-use super::{CacheOptions, note, progress_bar, require_commit, select, short, stored};
-use crate::cli::terminal::{print, print_json};
-use crate::units::{bytes, count, escape};
-use anyhow::Result;
-use clap::Args;
+use super::{CacheOptions, require_commit, select, short, stored};
+use crate::cli::prelude::*;
+use crate::cli::terminal::progress_bar;
 use hfcache_hub::{Defect, DefectiveFile, PlainCache, RepoAt, RepoId, Verification, Verified};
-use serde::Serialize;
 use std::collections::BTreeMap;
 
 #[derive(Debug, Args)]

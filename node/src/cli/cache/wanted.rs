@@ -2,15 +2,11 @@
 
 use super::{CacheOptions, ago, now};
 use crate::accounts::Database;
-use crate::cli::terminal::{confirm, print, print_json};
-use crate::units::escape;
-use anyhow::{Context, Result};
-use clap::Args;
+use crate::cli::prelude::*;
+use crate::cli::terminal::confirm;
 use hfcache_base::meta::Timestamp;
 use hfcache_hub::{RepoAt, WantedRepo, clear_wanted, read_wanted};
-use serde::Serialize;
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::time::SystemTime;
 
 #[derive(Debug, Args)]

@@ -1,14 +1,11 @@
 //! `hfcache warm`.
 
-use super::{Patterns, note, progress_bar, require_commit, select};
-use crate::cli::client::{Client, parse};
-use crate::cli::terminal::{print, print_json};
+use super::{Patterns, require_commit, select};
+use crate::cli::prelude::*;
+use crate::cli::terminal::progress_bar;
 use crate::data::config::Config;
 use crate::data::registry;
 use crate::handlers::cache::warm::{Warm, WarmProgress, WarmedNode};
-use crate::units::{bytes, count};
-use anyhow::{Context, bail};
-use clap::Args;
 use hfcache_base::InodeId;
 use hfcache_hub::{HUB, PlainCache, RepoAt};
 use indicatif::ProgressBar;
@@ -50,14 +47,10 @@ impl WarmCommand {
             progress_bar(size, "copying")?
         };
         let request = Warm { files: files.into_iter().collect(), nodes: self.nodes.clone() };
-        let reply = self.client.ask_json(request, |progress| {
-            if let Ok(now) = parse::<WarmProgress>(progress) {
-                bar.set_length(now.of);
-                bar.set_position(now.done);
-            }
-        });
-        bar.finish_and_clear();
-        let reply = reply?;
+        let reply = self.client.ask_with(request, &bar, |now: WarmProgress| {
+            bar.set_length(now.of);
+            bar.set_position(now.done);
+        })?;
         let warmed: Vec<WarmedNode> = parse(reply.clone())?;
         if self.client.json {
             print_json(&reply)?;

@@ -10,18 +10,16 @@ pub mod load;
 pub mod model;
 pub mod show;
 
+use super::prelude::*;
 use crate::data::config::absolute;
-use crate::units::bytes;
 use crate::world::RealRng;
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::ensure;
 use cache::Manifest;
-use clap::Args;
 use cluster::{Cluster, NODES};
 use hfcache_base::seam::Rng;
 use hfcache_fuse::kernel::mount_method;
 use show::Show;
 use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -155,21 +153,14 @@ fn story(cluster: &Cluster, source: Option<PathBuf>, show: &Show) -> Result<()> 
 
     // Somebody's own cache may be too large to store it twice more.
     let is_generated = source.is_none();
-    let (source, manifest) = match source {
-        Some(found) => {
-            let step = show.step("hash your cache");
-            let manifest = Manifest::of(&found, &step)?;
-            step.done(&format!("{} in {} files", bytes(manifest.bytes()), manifest.files()));
-            (found, manifest)
-        }
-        None => {
-            let step = show.step("generate a small model: safetensors, tokenizer, config");
-            let found = model::generate(&cluster.dir().join("source"))?;
-            let manifest = Manifest::of(&found, &step)?;
-            step.done(&format!("{} in {} files", bytes(manifest.bytes()), manifest.files()));
-            (found, manifest)
-        }
-    };
+    let step = show.step(if is_generated {
+        "generate a small model: safetensors, tokenizer, config"
+    } else {
+        "hash your cache"
+    });
+    let source = source.map_or_else(|| model::generate(&cluster.dir().join("source")), Ok)?;
+    let manifest = Manifest::of(&source, &step)?;
+    step.done(&format!("{} in {} files", bytes(manifest.bytes()), manifest.files()));
     enough_space(cluster.dir(), manifest.bytes())?;
 
     let step = show.step("import it into the managed cache on node 1");

@@ -1,16 +1,13 @@
 //! Generates a small but valid model in the layout of a Hugging Face cache: a Llama with four layers and random
 //! weights.
 
-use anyhow::{Context, Result};
+use crate::cli::prelude::*;
 use data_encoding::HEXLOWER;
 use hfcache_base::placement::mix;
-use hfcache_hub::git_oid;
+use hfcache_hub::{PlainCache, RepoAt, git_oid};
 use serde_json::{Map, Value, json};
-use sha1::Sha1;
 use sha2::{Digest, Sha256};
 use std::fs;
-use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
 
 pub(super) const REPO: &str = "demo/tiny";
 
@@ -31,7 +28,7 @@ pub(super) fn generate(dir: &Path) -> Result<PathBuf> {
         ("tokenizer.json", pretty(&tokenizer())?, false),
         ("tokenizer_config.json", pretty(&tokenizer_config())?, false),
     ];
-    repository(dir, &format!("models--{}", REPO.replace('/', "--")), &files)
+    repository(dir, REPO, &files)
 }
 
 /// Generates a second, smaller repository.
@@ -40,34 +37,19 @@ pub(super) fn generate_update(dir: &Path) -> Result<PathBuf> {
     weights.truncate(8 << 20);
     let files =
         [("train.bin", weights, true), ("README.md", b"# Written while node 2 was dead\n".to_vec(), false)];
-    repository(dir, "datasets--demo--late", &files)
+    repository(dir, "datasets/demo/late", &files)
 }
 
-/// Writes blobs named by their hash, a snapshot with relative links, and a ref.
-fn repository(dir: &Path, name: &str, files: &[(&str, Vec<u8>, bool)]) -> Result<PathBuf> {
-    let root = dir.join(name);
-    let mut digest = Sha1::new();
-    let blobs: Vec<(String, &str, &[u8])> = files
-        .iter()
-        .map(|(name, bytes, large)| {
-            let blob = if *large { HEXLOWER.encode(&Sha256::digest(bytes)) } else { git_oid(bytes) };
-            digest.update(&blob);
-            (blob, *name, bytes.as_slice())
-        })
-        .collect();
-    let commit = HEXLOWER.encode(&digest.finalize());
-    let write = || -> std::io::Result<()> {
-        let snapshot = root.join("snapshots").join(&commit);
-        for part in [root.join("blobs"), root.join("refs"), snapshot.clone()] {
-            fs::create_dir_all(part)?;
-        }
-        for (blob, name, bytes) in &blobs {
-            fs::write(root.join("blobs").join(blob), bytes)?;
-            symlink(Path::new("../../blobs").join(blob), snapshot.join(name))?;
-        }
-        fs::write(root.join("refs/main"), &commit)
-    };
-    write().with_context(|| format!("write {}", root.display()))?;
+fn repository(dir: &Path, id: &str, files: &[(&str, Vec<u8>, bool)]) -> Result<PathBuf> {
+    let repo = PlainCache::new(dir).repo(id.parse::<RepoAt>().map_err(anyhow::Error::msg)?.id);
+    let commit = git_oid(id.as_bytes());
+    fs::create_dir_all(repo.blob(""))?;
+    for (path, bytes, is_large) in files {
+        let etag = if *is_large { HEXLOWER.encode(&Sha256::digest(bytes)) } else { git_oid(bytes) };
+        fs::write(repo.blob(&etag), bytes).with_context(|| format!("write to {}", dir.display()))?;
+        repo.link(&commit, path, &etag)?;
+    }
+    repo.set_ref("main", &commit)?;
     Ok(dir.into())
 }
 

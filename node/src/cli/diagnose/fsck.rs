@@ -1,11 +1,9 @@
 //! `hfcache fsck`: compares the namespace with the stored data, and names the files that cannot be read.
 
-use crate::cli::client::{Client, parse};
-use crate::cli::terminal::{print, print_json};
+use crate::cli::prelude::*;
 use crate::handlers::chunks_done::ChunksDone;
 use crate::handlers::diagnose::fsck::{Fsck, UnreadableFile};
-use crate::units::{bytes, count, escape, list};
-use clap::Args;
+use crate::units::list;
 use hfcache_storage::Findings;
 use serde_json::Value;
 use std::collections::BTreeSet;

@@ -1,10 +1,8 @@
 //! `hfcache scrub`: checks all stored data for damage.
 
-use crate::cli::client::Client;
-use crate::cli::table::table;
+use crate::cli::prelude::*;
 use crate::handlers::diagnose::scrub::{Scrub, ScrubbedNode};
-use crate::units::{count, rough};
-use clap::Subcommand;
+use crate::units::rough;
 use hfcache_storage::ScrubOrder;
 
 #[derive(Debug, Subcommand)]

@@ -1,15 +1,10 @@
 //! `hfcache why`: explains why a file or directory is slow or unavailable right now.
 
-use crate::cli::client::{Client, parse};
-use crate::cli::table::table;
-use crate::cli::terminal::{print, print_json};
+use crate::cli::prelude::*;
 use crate::describe::describe_origin;
 use crate::handlers::diagnose::why::explain::State;
 use crate::handlers::diagnose::why::{LockReport, Report, Why};
-use crate::units::{bytes, count, escape};
-use clap::Args;
 use std::fmt::Write;
-use std::path::PathBuf;
 
 impl Report {
     pub fn describe(&self) -> String {

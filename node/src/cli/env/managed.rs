@@ -1,14 +1,12 @@
 //! The environment for a managed cache: clients read the mount, and ask the node for what is missing.
 
 use super::{Variable, private, set};
+use crate::cli::prelude::*;
 use crate::data::DataDir;
 use crate::data::registry::RegisteredNode;
 use crate::handlers::space::share::DERIVED;
-use crate::units::escape;
-use anyhow::Result;
 use hfcache_hub::{HUB, mounted_url};
 use rustix::fs::{StatVfsMountFlags, statvfs};
-use std::path::Path;
 
 /// Older or more specific variables, which would lead clients to another cache.
 const OTHER_CACHES: [&str; 7] = [

@@ -4,17 +4,16 @@ pub mod files;
 pub mod managed;
 pub mod private;
 
-use super::terminal::{print, print_json};
+use super::prelude::*;
 use crate::data::config::{Config, absolute};
 use crate::data::registry::{self, RegisteredNode};
 use crate::handlers::space::share::{DERIVED, JIT};
-use anyhow::{Context, Result, anyhow, bail};
-use clap::{Args, ValueEnum};
+use anyhow::anyhow;
+use clap::ValueEnum;
 use files::Variables;
 use hfcache_fuse::kernel::mountinfo;
 use hfcache_hub::{HUB, PlainCache};
 use reqwest::Url;
-use std::path::{Path, PathBuf};
 
 /// The syntax for setting variables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

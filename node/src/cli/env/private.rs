@@ -3,11 +3,10 @@
 
 use super::{Variable, set};
 use crate::accounts::Database;
-use anyhow::{Context, Result, bail};
+use crate::cli::prelude::*;
 use std::fs::{self, DirBuilder};
 use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
-use std::path::{Path, PathBuf};
 
 /// Variables of Triton, PyTorch, vLLM, DeepGEMM, FlashInfer and TileLang.
 const VARIABLES: [(&str, &str); 7] = [

@@ -1,8 +1,7 @@
 //! `hfcache node allow`: changes what a node may do.
 
-use crate::cli::client::Client;
+use crate::cli::prelude::*;
 use crate::handlers::members::allow::{Allow, AllowedNode};
-use clap::Args;
 use clap::builder::PossibleValuesParser;
 use hfcache_base::{Allowed, Rights, UserRange};
 

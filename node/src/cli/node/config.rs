@@ -1,15 +1,14 @@
 //! `hfcache config`: shows, changes and checks the configuration, and changes the log level of a running node.
 
 use crate::admin::ErrorReply;
-use crate::cli::client::{Client, RequestError, parse};
-use crate::cli::terminal::{print, print_json};
+use crate::cli::client::RequestError;
+use crate::cli::prelude::*;
 use crate::data::DataDir;
-use crate::data::config::{Config, KEYS};
+use crate::data::config::Config;
+use crate::data::config::keys::KEYS;
 use crate::handlers::config::{CheckStart, GetOutdated, Outdated, SetLogLevel, difference, table};
 use crate::startup::{self, Occupied};
 use crate::units::list;
-use anyhow::{Context, bail};
-use clap::{Args, Subcommand};
 use hfcache_base::Kind;
 use hfcache_fuse::kernel::{mount_point, mountinfo};
 use std::io::Read;
@@ -82,15 +81,15 @@ fn show(client: &Client) -> anyhow::Result<()> {
     }
     print(format!("# {}", data.config().display()))?;
     let table = table(&config)?;
-    for key in KEYS {
-        let (section, name) = key.name.split_once('.').unwrap_or(("", key.name));
+    for &(key, default, about) in KEYS {
+        let (section, name) = key.split_once('.').unwrap_or(("", key));
         let section = table.get(section).and_then(Value::as_table).unwrap_or(&table);
         let value = section.get(name).map_or_else(String::new, ToString::to_string);
-        let default = match key.default {
+        let default = match default {
             "" => "required".to_owned(),
             default => format!("default {default}"),
         };
-        print(format!("\n{} = {value}    ({default})\n    {}", key.name, key.about))?;
+        print(format!("\n{key} = {value}    ({default})\n    {about}"))?;
     }
     Ok(())
 }

@@ -1,15 +1,10 @@
 //! `hfcache disk`: adds, replaces and removes disks of a running node.
 
-use crate::cli::client::{Client, parse};
-use crate::cli::table::table;
-use crate::cli::terminal::{print, print_json};
+use crate::cli::prelude::*;
 use crate::data::config::absolute;
 use crate::handlers::chunks_done::ChunksDone;
 use crate::handlers::disk::{Add, Drain, List, Remove};
-use crate::units::{bytes, count};
-use clap::{Args, Subcommand};
 use hfcache_storage::{DiskStatus, DiskUse};
-use std::path::{Path, PathBuf};
 
 #[derive(Debug, Subcommand)]
 pub enum DiskCommand {
@@ -84,20 +79,9 @@ fn tidy(dir: &Path) -> anyhow::Result<PathBuf> {
 
 fn drain(dir: PathBuf, client: &Client) -> anyhow::Result<u8> {
     let bar = ChunksDone::bar("moving")?;
-    let reply = client.ask_json(Drain { dir }, |progress| {
-        if let Ok(now) = parse::<ChunksDone>(progress) {
-            now.show(&bar);
-        }
-    });
-    bar.finish_and_clear();
-    let reply = reply?;
-    if client.json {
-        return print_json(&reply).map(|()| 0);
-    }
-    let dir = parse::<DiskStatus>(reply)?.dir;
-    let dir = dir.display();
-    print(format!("{dir} has no data any more. To stop using it, run: hfcache disk remove {dir}"))?;
-    Ok(0)
+    let reply = client.ask_with(Drain { dir }, &bar, |now: ChunksDone| now.show(&bar))?;
+    let next = |dir| format!("{dir} has no data any more. To stop using it, run: hfcache disk remove {dir}");
+    client.print(reply, |disk: DiskStatus| next(disk.dir.display().to_string())).map(|()| 0)
 }
 
 fn removed(disk: &DiskStatus, dry_run: bool) -> String {

@@ -1,10 +1,7 @@
 //! `hfcache node drain` and `undrain`.
 
-use crate::cli::client::{Client, parse};
-use crate::cli::terminal::{print, print_json};
+use crate::cli::prelude::*;
 use crate::handlers::members::drain::{Drain, Undrain};
-use crate::handlers::members::leave::LeavePlan;
-use clap::Args;
 
 #[derive(Debug, Args)]
 #[command(
@@ -29,15 +26,10 @@ pub struct DrainCommand {
 impl DrainCommand {
     pub fn run(self) -> anyhow::Result<u8> {
         let Self { node, dry_run, client } = self;
-        let reply = client.ask_json(Drain { node: node.clone(), dry_run }, |_| ())?;
-        if client.json {
-            return print_json(&reply).map(|()| 0);
-        }
-        print(match dry_run {
-            true => parse::<LeavePlan>(reply)?.describe("Draining"),
+        client.show(Drain { node: node.clone(), dry_run }, |plan| match dry_run {
+            true => plan.describe("Draining"),
             false => format!("{node} is being drained. `hfcache status` shows the progress."),
-        })?;
-        Ok(0)
+        })
     }
 }
 

@@ -1,8 +1,8 @@
 //! `hfcache node init`: creates a cluster with one node. The first start of that node completes it.
 
 use super::token;
+use crate::cli::prelude::*;
 use crate::cli::space::trash;
-use crate::cli::terminal::{print, print_json};
 use crate::data::config::hub::{self, HubConfig};
 use crate::data::config::{self, Config};
 use crate::data::{DataDir, Lock, private};
@@ -12,14 +12,11 @@ use crate::mount::point;
 use crate::units::{later, quote};
 use crate::world::RealClock;
 use crate::{address, process};
-use anyhow::{Context, Result, bail};
-use clap::Args;
 use hfcache_base::NodeId;
 use hfcache_base::seam::Clock;
 use hfcache_fuse::kernel::fusermount::user_allow_other;
 use hfcache_net::{Identity, JoinToken, Seed};
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::time::Duration;
 
 /// Lifetime of the token that is printed.

@@ -2,7 +2,7 @@
 
 use super::init::NewNodeArgs;
 use crate::address;
-use crate::cli::terminal::{print, print_json};
+use crate::cli::prelude::*;
 use crate::data::DataDir;
 use crate::data::config::Config;
 use crate::data::members::FirstMembers;
@@ -11,9 +11,7 @@ use crate::running::RunningNode;
 use crate::typed::read_text;
 use crate::units::utc;
 use crate::world::RealClock;
-use anyhow::{Context, Result, bail};
 use async_trait::async_trait;
-use clap::Args;
 use hfcache_base::meta::{Op, Reply, Timestamp, Token, TokenUse};
 use hfcache_base::seam::Clock;
 use hfcache_base::{Error, Kind};
@@ -21,7 +19,6 @@ use hfcache_net::bounds::TOKEN_TEXT_MAX;
 use hfcache_net::{Identity, JoinAdmit, JoinAsk, JoinHandler, JoinRequest, JoinToken, NodeKey, request_join};
 use std::io::{BufRead, BufReader, IsTerminal, Read};
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
 
 #[derive(Debug, Args)]
 #[command(after_help = "A failed join can safely be repeated.\n\n\

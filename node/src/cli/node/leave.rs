@@ -1,13 +1,10 @@
 //! `hfcache node leave`.
 
-use crate::cli::client::{Client, parse};
-use crate::cli::terminal::{print, print_json};
+use crate::cli::prelude::*;
+use crate::cli::terminal::spinner;
 use crate::handlers::members::leave::{Cancel, Leave, LeavePlan};
 use crate::running::node_facts::LeaveProgress;
-use crate::units::{bytes, count, list, quote};
-use clap::Args;
-use indicatif::{ProgressBar, ProgressStyle};
-use std::time::Duration;
+use crate::units::{list, quote};
 
 impl LeavePlan {
     fn moved(&self) -> String {
@@ -77,25 +74,15 @@ impl LeaveCommand {
             return client.show(Cancel {}, |_| "This node stays in the cluster.".into());
         }
         let data = client.data_dir()?;
-        let bar = ProgressBar::new_spinner();
-        bar.set_style(ProgressStyle::with_template("{spinner} {msg} {elapsed}")?);
-        bar.set_message("leaving the cluster");
-        bar.enable_steady_tick(Duration::from_millis(100));
+        let bar = spinner("leaving the cluster")?;
         if bar.is_hidden() && !dry_run {
             eprintln!("hfcache: moving data to other nodes; `hfcache status` shows the progress");
         }
-        let reply = client.ask_json(Leave { force, dry_run }, |progress| {
-            if let Ok(now) = parse::<LeaveProgress>(progress) {
-                bar.set_message(now.describe());
-            }
-        });
-        bar.finish_and_clear();
-        let reply = reply?;
-        if client.json {
-            return print_json(&reply).map(|()| 0);
-        }
-        let plan: LeavePlan = parse(reply)?;
-        print(if dry_run { plan.describe("Leaving") } else { plan.describe_done(&quote(data.path())) })?;
-        Ok(0)
+        let reply = client
+            .ask_with(Leave { force, dry_run }, &bar, |now: LeaveProgress| bar.set_message(now.describe()))?;
+        let done = |plan: LeavePlan| plan.describe_done(&quote(data.path()));
+        client
+            .print(reply, |plan: LeavePlan| if dry_run { plan.describe("Leaving") } else { done(plan) })
+            .map(|()| 0)
     }
 }

@@ -1,10 +1,8 @@
 //! `hfcache node maintenance`.
 
-use crate::cli::client::{Client, parse};
-use crate::cli::terminal::{print, print_json};
+use crate::cli::prelude::*;
 use crate::handlers::members::maintenance::{Plan, PlannedAbsence};
-use crate::units::{bytes, count, parse_span};
-use clap::Args;
+use crate::units::parse_span;
 use std::time::Duration;
 
 impl PlannedAbsence {
@@ -71,8 +69,6 @@ impl MaintenanceCommand {
     pub fn run(self) -> anyhow::Result<u8> {
         let Self { node, span, end: _, dry_run, client } = self;
         let seconds = span.map_or(0, |span| span.as_secs());
-        let reply = client.ask_json(Plan { node, seconds, dry_run }, |_| ())?;
-        if client.json { print_json(&reply) } else { print(parse::<PlannedAbsence>(reply)?.describe()) }?;
-        Ok(0)
+        client.show(Plan { node, seconds, dry_run }, |absence| absence.describe())
     }
 }

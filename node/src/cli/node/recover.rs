@@ -3,26 +3,24 @@
 //! them back: with their shards, but without their metadata, which may contain changes that the survivor never
 //! received. See docs/adr/0009-recovery-from-a-lost-majority.md.
 
-use crate::cli::terminal::{confirm, print, print_json};
+use crate::cli::prelude::*;
+use crate::cli::terminal::confirm;
 use crate::data::config::Config;
 use crate::data::members::FirstMembers;
 use crate::data::superseded::{Superseded, note_superseded, refuse_superseded};
 use crate::data::{DataDir, Lock, disks, private, registry};
 use crate::running::node_facts;
-use crate::units::{bytes, count, list, rough, utc};
+use crate::units::{list, rough, utc};
 use crate::world::RealClock;
-use anyhow::{Context, Result, bail};
-use clap::Args;
 use hfcache_base::NodeId;
 use hfcache_base::seam::{Clock, Net};
 use hfcache_net::identity::next_run;
 use hfcache_net::{Identity, NetConfig, Network};
 use hfcache_raft::consensus::Survivor;
 use hfcache_storage::{Losses, RealDisk, losses, serve_stopped};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

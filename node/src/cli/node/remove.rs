@@ -1,11 +1,10 @@
 //! `hfcache node remove`.
 
-use crate::cli::client::{Client, parse};
-use crate::cli::terminal::{confirm, print, print_json};
+use crate::cli::prelude::*;
+use crate::cli::terminal::confirm;
 use crate::handlers::chunks_done::ChunksDone;
 use crate::handlers::members::remove::{Check, RemovalPlan, Remove};
-use crate::units::{bytes, count, list, rough};
-use clap::Args;
+use crate::units::{list, rough};
 use hfcache_storage::Losses;
 
 #[derive(Debug, Args)]
@@ -35,13 +34,8 @@ pub struct RemoveCommand {
 impl RemoveCommand {
     pub fn run(self) -> anyhow::Result<u8> {
         let bar = ChunksDone::bar("checking the data on the other nodes")?;
-        let reply = self.client.ask_json(Check { node: self.node }, |progress| {
-            if let Ok(now) = parse::<ChunksDone>(progress) {
-                now.show(&bar);
-            }
-        });
-        bar.finish_and_clear();
-        let mut reply = reply?;
+        let mut reply =
+            self.client.ask_with(Check { node: self.node }, &bar, |now: ChunksDone| now.show(&bar))?;
         let plan: RemovalPlan = parse(reply.clone())?;
         let name = format!("{} ({})", plan.name, plan.node);
         if !self.client.json {

@@ -1,8 +1,7 @@
 //! `hfcache node rotate-key`: replaces the keys that somebody with access to this machine may have copied.
 
-use crate::cli::client::Client;
+use crate::cli::prelude::*;
 use crate::handlers::members::rotate_key::{RotateKey, RotatedKey};
-use clap::Args;
 
 #[derive(Debug, Args)]
 #[command(

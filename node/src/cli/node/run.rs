@@ -1,13 +1,11 @@
 //! `hfcache node run`.
 
+use crate::cli::prelude::*;
 use crate::daemon::run;
 use crate::data::DataDir;
 use crate::data::config::{Config, absolute};
 use crate::log::LogOptions;
 use crate::{metrics, process};
-use anyhow::Result;
-use clap::Args;
-use std::path::PathBuf;
 
 #[derive(Debug, Args)]
 #[command(

@@ -1,11 +1,9 @@
 //! `hfcache token`: join tokens.
 
 use super::allow::{RightsArgs, words};
-use crate::cli::client::Client;
-use crate::cli::table::table;
+use crate::cli::prelude::*;
 use crate::handlers::members::token::{Create, List, ListedToken, Revoke};
 use crate::units::parse_span;
-use clap::Subcommand;
 use std::time::Duration;
 
 /// Maximum number of nodes per token.

@@ -1,16 +1,12 @@
 //! `hfcache quota` and `hfcache du`.
 
 use super::limits::{owner, owner_name, parse_number};
-use crate::cli::client::{Client, parse};
-use crate::cli::table::table;
-use crate::cli::terminal::{print, print_json};
+use crate::cli::prelude::*;
 use crate::handlers::space::limits::LimitChange;
-use crate::handlers::space::quota::{Du, Get, LimitedUsage, List, ListedQuota, PathUsage, Set, Target};
+use crate::handlers::space::quota::{Du, Get, LimitedUsage, List, ListedQuota, Set, Target};
 use crate::mount::paths::resolve;
 use crate::units::{bytes as human, parse_size};
-use clap::{Args, Subcommand};
 use hfcache_base::Result;
-use std::path::PathBuf;
 
 impl LimitedUsage {
     pub fn describe(self, number: impl Fn(u64) -> String) -> String {
@@ -159,14 +155,12 @@ pub struct DuCommand {
 impl DuCommand {
     pub fn run(self) -> anyhow::Result<u8> {
         let paths = self.paths.iter().map(|path| resolve(path)).collect::<anyhow::Result<_>>()?;
-        let reply = self.client.ask_json(Du { paths, user: None }, |_| ())?;
-        if self.client.json {
-            return print_json(&reply).map(|()| 0);
-        }
-        let rows = self.paths.iter().zip(parse::<Vec<PathUsage>>(reply)?).map(|(typed, used)| {
-            let bytes = if self.bytes { used.bytes.to_string() } else { human(used.bytes) };
-            [bytes, used.inodes.to_string(), typed.display().to_string()]
-        });
-        print(table([if self.bytes { ">BYTES" } else { ">SIZE" }, ">INODES", "PATH"], rows)).map(|()| 0)
+        self.client.show(Du { paths, user: None }, |all| {
+            let rows = self.paths.iter().zip(all).map(|(typed, used)| {
+                let bytes = if self.bytes { used.bytes.to_string() } else { human(used.bytes) };
+                [bytes, used.inodes.to_string(), typed.display().to_string()]
+            });
+            table([if self.bytes { ">BYTES" } else { ">SIZE" }, ">INODES", "PATH"], rows)
+        })
     }
 }

@@ -1,12 +1,11 @@
 //! `hfcache rate`: rate limits of users and groups.
 
 use super::limits::{owner, owner_name, parse_number};
-use crate::cli::client::Client;
-use crate::cli::table::table;
+use crate::cli::prelude::*;
 use crate::handlers::space::limits::LimitChange;
 use crate::handlers::space::rate::{Get, List, ListedRate, Set};
-use crate::units::{bytes, parse_size};
-use clap::{ArgGroup, Args, Subcommand};
+use crate::units::parse_size;
+use clap::ArgGroup;
 use hfcache_base::Result;
 use hfcache_base::meta::Subject;
 

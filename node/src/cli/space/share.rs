@@ -1,12 +1,9 @@
 //! `hfcache share`: shares directories and changes the permissions of existing files in them.
 
 use crate::accounts::Database;
-use crate::cli::client::Client;
-use crate::cli::table::table;
+use crate::cli::prelude::*;
 use crate::handlers::space::share::{Changed, Clear, List, Set};
 use crate::mount::paths::resolve;
-use clap::Subcommand;
-use std::path::PathBuf;
 
 #[derive(Debug, Subcommand)]
 pub enum ShareCommand {

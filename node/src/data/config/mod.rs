@@ -1,7 +1,8 @@
-//! `DATA/hfcache.toml`: written by `node init` and `node join`, read at every start. Unknown keys are errors. [`KEYS`]
+//! `DATA/hfcache.toml`: written by `node init` and `node join`, read at every start. Unknown keys are errors. [`keys`]
 //! describes all keys.
 
 pub mod hub;
+pub mod keys;
 
 use super::DataDir;
 use crate::{address, units};
@@ -224,189 +225,6 @@ pub enum LogFormat {
     Json,
 }
 
-/// Description of a key for `config show`.
-#[derive(Clone, Copy, Debug)]
-pub struct Key {
-    /// Including the table, such as `mount.point`.
-    pub name: &'static str,
-    /// Empty if the key is required.
-    pub default: &'static str,
-    pub about: &'static str,
-}
-
-/// All keys; a test compares them with [`Config`].
-pub const KEYS: &[Key] = &[
-    Key { name: "name", default: "", about: "display name of this node; cannot be changed" },
-    Key {
-        name: "domain",
-        default: "\"\"",
-        about: "failure domain, such as a rack or room, whose nodes may fail together",
-    },
-    Key {
-        name: "listen",
-        default: "",
-        about: "IP:PORT where other nodes reach this one: QUIC on UDP, bulk data on TCP, gossip on UDP PORT+1",
-    },
-    Key { name: "storage", default: "true", about: "whether this node stores data; false: mount only" },
-    Key {
-        name: "disks",
-        default: "[] (DATA/shards)",
-        about: "directories for stored data, one per disk; absolute or relative to DATA",
-    },
-    Key {
-        name: "down_out",
-        default: "10m",
-        about: "when a storage node has been unreachable for this long, its data is rebuilt on other nodes (30s, \
-                10m, 2h or never); the leader's value applies, so use the same on all nodes",
-    },
-    Key {
-        name: "scrub",
-        default: "30d",
-        about: "how often this node checks all its stored data for damage (12h, 30d or off); damaged data is rebuilt",
-    },
-    Key {
-        name: "backup",
-        default: "1h",
-        about: "how often this node saves a backup of the metadata, if it stores data (10m, 1h, 1d or off)",
-    },
-    Key { name: "mount.point", default: "", about: "mount point on this node" },
-    Key {
-        name: "mount.allow_other",
-        default: "true",
-        about: "whether other users can access the mount; unless hfcache runs as root, this needs user_allow_other in \
-                /etc/fuse.conf",
-    },
-    Key { name: "mount.read_only", default: "false", about: "whether to mount read-only on this node" },
-    Key {
-        name: "mount.atime",
-        default: "relatime",
-        about: "relatime: reading updates a file's atime once after each change and once a day; noatime: never",
-    },
-    Key {
-        name: "mount.write_back",
-        default: "5s",
-        about: "changes to open files are saved and visible on other nodes within this time; off: only when the \
-                file is closed or synced",
-    },
-    Key {
-        name: "mount.small_files",
-        default: "fast",
-        about: "fast: in a directory that only this node uses, names and files up to 256 KiB are on other nodes shortly \
-                after the call has returned (at most a second), unless a program calls fsync; safe: before it returns",
-    },
-    Key {
-        name: "mount.subdir",
-        default: "\"\" (the whole tree)",
-        about: "directory of the tree to mount instead of its root; it must exist",
-    },
-    Key {
-        name: "mount.squash",
-        default: "none",
-        about: "users to map to anon_uid and anon_gid: none, root or all",
-    },
-    Key {
-        name: "mount.anon_uid",
-        default: "65534",
-        about: "user ID in the cluster for squashed users, and for IDs without a counterpart",
-    },
-    Key { name: "mount.anon_gid", default: "65534", about: "the same for groups" },
-    Key {
-        name: "mount.users",
-        default: "[]",
-        about: "users with different IDs here and in the cluster, as \"LOCAL:CLUSTER\" or \"LOCAL:CLUSTER:COUNT\"",
-    },
-    Key { name: "mount.groups", default: "[]", about: "the same for groups" },
-    Key {
-        name: "hub.listen",
-        default: "127.0.0.1:8610",
-        about: "IP:PORT of the Hub endpoint, or off; an address that other machines can reach needs hub.token",
-    },
-    Key {
-        name: "hub.socket",
-        default: "hub.sock (in the data directory)",
-        about: "Unix socket of the Hub endpoint, where users have their own permissions; only root can access the data \
-                directory, so for other users choose a path such as /run/hfcache/hub.sock",
-    },
-    Key {
-        name: "hub.token",
-        default: "\"\" (none)",
-        about: "token that clients must send to hub.listen (HF_TOKEN)",
-    },
-    Key {
-        name: "hub.certificate",
-        default: "\"\" (no encryption)",
-        about: "PEM file with the certificate of hub.listen and those that confirm it; read again when it changes",
-    },
-    Key {
-        name: "hub.key",
-        default: "\"\" (none)",
-        about: "PEM file with the private key of hub.certificate",
-    },
-    Key {
-        name: "hub.url",
-        default: "\"\" (the address of hub.listen)",
-        about: "URL of the endpoint that `hfcache env --endpoint` prints, such as https://NAME:8610 if the certificate \
-                has a name instead of an address, or if a proxy passes on a name",
-    },
-    Key {
-        name: "hub.upstream",
-        default: "\"\" (none)",
-        about: "another Hub, such as https://huggingface.co, from which this node downloads for the whole cluster what is missing",
-    },
-    Key {
-        name: "hub.upstream_token",
-        default: "\"\" (none)",
-        about: "token for hub.upstream; everybody in the cluster can then read what it gives access to",
-    },
-    Key {
-        name: "hub.proxy",
-        default: "\"\" (HTTPS_PROXY and similar variables)",
-        about: "proxy for hub.upstream, such as http://proxy:3128 or socks5://proxy:1080",
-    },
-    Key {
-        name: "hub.ca",
-        default: "\"\" (those of the system)",
-        about: "PEM file with certificates to trust for hub.upstream",
-    },
-    Key {
-        name: "hub.recheck",
-        default: "10m",
-        about: "how long a branch is valid before it is checked in hub.upstream again",
-    },
-    Key {
-        name: "hub.allow",
-        default: "[] (all)",
-        about: "repositories that this node may download from hub.upstream, such as \"org/*\" or \"datasets/org/*\"",
-    },
-    Key { name: "hub.deny", default: "[]", about: "repositories that it may not download" },
-    Key {
-        name: "hub.licenses",
-        default: "[] (all)",
-        about: "licenses of repositories that it may download, as in their model cards, such as \"apache-2.0\"",
-    },
-    Key {
-        name: "hub.deny_files",
-        default: "[]",
-        about: "files that it may not download, such as \"*.pkl\", which can contain programs",
-    },
-    Key {
-        name: "hub.contact",
-        default: "\"\" (the administrators of this cluster)",
-        about: "whom users should ask about a download that is not allowed",
-    },
-    Key {
-        name: "hub.bundle_keys",
-        default: "[]",
-        about: "public keys from `hfcache bundle keygen`; `hfcache bundle import` accepts bundles that are signed by one of them",
-    },
-    Key {
-        name: "log.level",
-        default: "info",
-        about: "error, warn, info, debug, trace, or a filter such as info,hfcache_raft=debug",
-    },
-    Key { name: "log.format", default: "text", about: "text or json, on stderr" },
-];
-
 fn yes() -> bool {
     true
 }
@@ -627,7 +445,7 @@ mod tests {
         let mut there = Vec::new();
         names("", &table, &mut there);
         there.sort();
-        let mut told: Vec<_> = KEYS.iter().map(|k| k.name.to_owned()).collect();
+        let mut told: Vec<_> = keys::KEYS.iter().map(|(name, ..)| name.to_string()).collect();
         told.sort();
         assert_eq!(there, told);
     }

@@ -1,16 +1,11 @@
 //! Changes repositories in a managed cache for users.
 
-use crate::admin::{AdminRequest, Progress};
+use crate::handlers::prelude::*;
 use crate::handlers::trash::purge_repo;
 use crate::hub::in_cluster;
-use crate::running::RunningNode;
-use hfcache_base::Result;
-use hfcache_base::access::User;
 use hfcache_hub::{Pinned, RepoId, Stay};
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::Arc;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

@@ -1,17 +1,14 @@
 //! Turns a shared cache into a managed one, and back.
 
-use crate::admin::{AdminRequest, Progress, QUORUM_DEADLINE};
+use crate::handlers::prelude::*;
 use crate::handlers::space::share::{DERIVED, open_below};
 use crate::mount::paths::look_up;
-use crate::running::RunningNode;
 use crate::units::{bytes, count, list, span};
+use hfcache_base::InodeId;
 use hfcache_base::meta::{Attr, Op, SetAttr, Share, Subject};
 use hfcache_base::seam::View;
-use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_hub::{Examination, HUB};
-use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The first cluster version in which all nodes keep a managed cache sealed.

@@ -1,13 +1,9 @@
 //! Which nodes have local copies of which repositories.
 
-use crate::admin::{AdminRequest, Progress};
-use crate::running::RunningNode;
-use hfcache_base::access::User;
-use hfcache_base::{InodeId, NodeId, Result};
+use crate::handlers::prelude::*;
+use hfcache_base::{InodeId, NodeId};
 use hfcache_hub::stored_repos;
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
 
 /// What one node has of a repository.
 #[derive(Clone, Debug, Serialize, Deserialize)]

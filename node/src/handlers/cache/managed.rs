@@ -1,14 +1,9 @@
 //! Shows and changes the settings of a managed cache.
 
 use crate::accounts::Database;
-use crate::admin::{AdminRequest, Progress};
-use crate::running::RunningNode;
+use crate::handlers::prelude::*;
 use crate::units::span;
-use hfcache_base::access::User;
-use hfcache_base::{Error, Kind, Result};
 use hfcache_hub::{Evictable, ManagedSettings};
-use serde::{Deserialize, Serialize};
-use std::sync::Arc;
 
 /// Output of `managed status --json`. Scripts depend on it: add fields, but never remove any.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -1,14 +1,10 @@
 //! Hashes what the cluster has stored of a file, whatever the local copy contains.
 
-use crate::admin::{AdminRequest, Progress};
+use crate::handlers::prelude::*;
 use crate::mount::paths::require;
-use crate::running::RunningNode;
-use hfcache_base::access::{READ, User};
-use hfcache_base::{Error, Kind, Result};
+use hfcache_base::access::READ;
 use hfcache_hub::{StoredHash, hash_stored};
-use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
-use std::sync::Arc;
 
 #[derive(Serialize, Deserialize)]
 pub struct HashStored {

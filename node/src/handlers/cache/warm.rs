@@ -1,16 +1,13 @@
 //! Copies repositories to the disks of nodes.
 
-use crate::admin::{AdminRequest, Progress};
+use crate::handlers::prelude::*;
 use crate::running::call::FilePart;
 use crate::running::member_names::find;
-use crate::running::{RunningNode, read_ahead};
+use crate::running::read_ahead;
 use futures::{StreamExt, stream};
-use hfcache_base::access::User;
-use hfcache_base::{Error, InodeId, Kind, NodeId, Result};
+use hfcache_base::{InodeId, NodeId};
 use hfcache_files::turn_of;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Parts that a node reads at a time.

@@ -1,16 +1,13 @@
 //! Compares the namespace with the stored data, and names the files that cannot be read.
 
-use crate::admin::{AdminRequest, Progress, QUORUM_DEADLINE};
 use crate::handlers::chunks_done::ChunksDone;
-use crate::running::RunningNode;
+use crate::handlers::prelude::*;
+use hfcache_base::InodeId;
 use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::seam::Meta;
-use hfcache_base::{InodeId, Kind, Result};
 use hfcache_hub::RepoId;
 use hfcache_storage::{Findings, fsck};
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 /// Files per line sent to the command.
 const LINE: usize = 128;

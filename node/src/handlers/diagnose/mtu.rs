@@ -1,12 +1,8 @@
 //! Checks that large packets get from this node to the others, and back.
 
-use crate::admin::{AdminRequest, Progress};
-use crate::running::RunningNode;
+use crate::handlers::prelude::*;
 use futures::StreamExt;
-use hfcache_base::Result;
 use hfcache_base::seam::MtuFault;
-use serde::{Deserialize, Serialize};
-use std::sync::Arc;
 
 /// Most paths that are probed at once.
 const PROBES_MAX: usize = 64;

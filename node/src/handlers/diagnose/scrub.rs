@@ -1,17 +1,12 @@
 //! Starts and stops scrubbing on all nodes, and collects its progress.
 
-use crate::admin::{AdminRequest, Progress};
-use crate::running::RunningNode;
+use crate::handlers::prelude::*;
 use crate::running::call::{StatusRequest, ask_for};
 use crate::running::node_facts::NodeFacts;
 use futures::future::join_all;
-use hfcache_base::access::User;
+use hfcache_base::NodeId;
 use hfcache_base::meta::Timestamp;
-use hfcache_base::{Error, Kind, NodeId, Result};
 use hfcache_storage::{ScrubOrder, ScrubProgress};
-use serde::{Deserialize, Serialize};
-use std::sync::Arc;
-use std::time::Duration;
 
 /// Time for each node to reply.
 const DEADLINE: Duration = Duration::from_secs(2);

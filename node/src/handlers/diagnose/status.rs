@@ -1,15 +1,10 @@
 //! The health of the cluster, and the facts and metrics of this node.
 
-use crate::admin::{AdminRequest, Progress};
+use crate::handlers::prelude::*;
 use crate::health::collect;
 use crate::health::overview::{Collected, Overview, Viewer};
 use crate::health::report::Status;
-use crate::running::RunningNode;
 use crate::running::node_facts::NodeFacts;
-use hfcache_base::Result;
-use hfcache_base::access::User;
-use serde::{Deserialize, Serialize};
-use std::sync::Arc;
 
 #[derive(Default, Serialize, Deserialize)]
 pub struct GetOverview {

@@ -1,12 +1,9 @@
 //! Changes what a node may do.
 
-use crate::admin::{AdminRequest, Progress, QUORUM_DEADLINE};
-use crate::running::RunningNode;
+use crate::handlers::prelude::*;
 use crate::running::member_names::find;
 use hfcache_base::meta::Op;
-use hfcache_base::{Allowed, ClusterMap, Error, Kind, Node, NodeId, Result, Rights};
-use serde::{Deserialize, Serialize};
-use std::sync::Arc;
+use hfcache_base::{Allowed, ClusterMap, Node, NodeId, Rights};
 
 #[derive(Serialize, Deserialize)]
 pub struct Allow {

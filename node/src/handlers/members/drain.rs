@@ -1,14 +1,10 @@
 //! Moves the data of a node to the others. A drained node is in the same state as one that leaves, but stays a member.
 
 use super::leave::{LeavePlan, consider, set_state};
-use crate::admin::{AdminRequest, Progress, QUORUM_DEADLINE};
-use crate::running::RunningNode;
+use crate::handlers::prelude::*;
 use crate::running::member_names::find;
 use crate::running::node_facts::{NodeFacts, ask};
-use hfcache_base::{Error, Kind, NodeId, NodeState, Result};
-use serde::{Deserialize, Serialize};
-use std::sync::Arc;
-use std::time::Duration;
+use hfcache_base::{NodeId, NodeState};
 
 const FACTS_DEADLINE: Duration = Duration::from_secs(2);
 

@@ -1,18 +1,15 @@
 //! Announces that this node leaves, waits until others have taken over its data, then removes it.
 
-use crate::admin::{AdminRequest, Progress, QUORUM_DEADLINE};
+use crate::handlers::prelude::*;
 use crate::mount::point;
-use crate::running::RunningNode;
 use crate::running::node_facts::{LeaveProgress, ask_all, repair_seconds_left};
 use crate::units::{bytes, count, list};
 use hfcache_base::limits::CHUNK_TARGET;
 use hfcache_base::meta::Op;
-use hfcache_base::{ClusterMap, Error, Kind, NodeId, NodeState, Result, Scheme};
+use hfcache_base::{ClusterMap, NodeId, NodeState, Scheme};
 use hfcache_storage::Losses;
-use serde::{Deserialize, Serialize};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// How often to ask the other nodes for their progress.
 const ASK_EVERY: Duration = Duration::from_millis(500);

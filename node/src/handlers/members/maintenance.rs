@@ -1,16 +1,12 @@
 //! Records that a node will be away for a while. Until then, its data is not moved, and nobody is alerted.
 
-use crate::admin::{AdminRequest, Progress, QUORUM_DEADLINE};
-use crate::running::RunningNode;
+use crate::handlers::prelude::*;
 use crate::running::member_names::find;
 use crate::units::{later, utc};
+use hfcache_base::NodeId;
 use hfcache_base::meta::Op;
 use hfcache_base::seam::Health;
-use hfcache_base::{Error, Kind, NodeId, Result};
 use hfcache_storage::Losses;
-use serde::{Deserialize, Serialize};
-use std::sync::Arc;
-use std::time::Duration;
 
 /// A node that is away for longer should be drained or removed.
 const MOST: Duration = Duration::from_secs(30 * 86_400);

@@ -1,18 +1,14 @@
 //! Removes a node that is gone for good, after checking that it is really gone and what would be lost with it.
 
-use crate::admin::{AdminRequest, Progress, QUORUM_DEADLINE};
 use crate::handlers::chunks_done::ChunksDone;
-use crate::running::RunningNode;
+use crate::handlers::prelude::*;
 use crate::running::member_names::find;
 use crate::running::node_facts::ask;
 use hfcache_base::meta::Op;
 use hfcache_base::seam::{Meta, Net};
-use hfcache_base::{Error, Kind, Node, NodeId, Result};
+use hfcache_base::{Node, NodeId};
 use hfcache_storage::Losses;
-use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::time::Duration;
 
 /// How long to wait for a reply before the node counts as gone.
 const PATIENCE: Duration = Duration::from_secs(2);

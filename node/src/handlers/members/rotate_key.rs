@@ -1,14 +1,11 @@
 //! Replaces the keys of this node.
 
-use crate::admin::{AdminRequest, Progress};
-use crate::running::RunningNode;
+use crate::handlers::prelude::*;
 use crate::units::list;
+use hfcache_base::NodeId;
 use hfcache_base::meta::Op;
-use hfcache_base::{Error, Kind, NodeId, Result};
 use hfcache_net::Identity;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 #[derive(Serialize, Deserialize)]
 pub struct RotateKey {

@@ -1,15 +1,11 @@
 //! Creates, lists and revokes join tokens.
 
-use crate::admin::{AdminRequest, Progress, QUORUM_DEADLINE};
-use crate::running::RunningNode;
+use crate::handlers::prelude::*;
 use crate::units::{later, utc};
 use hfcache_base::meta::{Op, Timestamp, Token};
 use hfcache_base::seam::View;
-use hfcache_base::{Allowed, Error, Kind, Result, Rights};
+use hfcache_base::{Allowed, Rights};
 use hfcache_net::{JoinToken, Seed};
-use serde::{Deserialize, Serialize};
-use std::sync::Arc;
-use std::time::Duration;
 
 /// Number of addresses in a token.
 const SEEDS: usize = 3;

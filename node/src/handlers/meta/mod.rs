@@ -4,15 +4,11 @@ pub mod deleted;
 pub mod recreate;
 pub mod restore;
 
+use super::prelude::*;
 use super::trash::retention;
-use crate::admin::{AdminRequest, Progress, QUORUM_DEADLINE};
 use crate::backups::BackupFile;
-use crate::running::RunningNode;
 use crate::units::utc;
-use hfcache_base::Result;
-use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
-use std::sync::Arc;
 
 /// Says what a restore does not bring back.
 pub const WITHOUT_TRASH: &str = "The trash is off, so the data of deleted files is lost, except that of files up to 4 KiB. To keep it: \

@@ -6,23 +6,20 @@
 
 use super::deleted::Deleted;
 use super::recreate::{content, has_permissions, recreate, set_permissions};
-use crate::admin::{AdminRequest, Progress, QUORUM_DEADLINE};
 use crate::backups::OpenBackup;
 use crate::handlers::exposure::{Destination, check_directories, check_sharing, levels};
+use crate::handlers::prelude::*;
 use crate::handlers::trash::restore::{Failed, affects_one_entry, explain, names, split};
 use crate::handlers::trash::{describe, is_below, retention, tree_path};
 use crate::mount::paths::{MountPaths, look_up};
-use crate::running::RunningNode;
 use crate::units::utc;
 use futures::future::join_all;
+use hfcache_base::InodeId;
 use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::meta::{Attr, FileKind, Op, Reply, Share, Timestamp, TrashId, Trashed};
 use hfcache_base::seam::{Meta, View};
-use hfcache_base::{Error, InodeId, Kind, Result};
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::path::PathBuf;
-use std::sync::Arc;
 
 /// Maximum number of concurrent changes.
 const CHANGES_MAX: usize = 64;

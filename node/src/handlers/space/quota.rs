@@ -1,16 +1,11 @@
 //! Quotas and usage.
 
 use super::limits::{LimitChange, ids, owner_id};
-use crate::admin::{AdminRequest, Progress, QUORUM_DEADLINE};
+use crate::handlers::prelude::*;
 use crate::mount::paths::MountPaths;
-use crate::running::RunningNode;
-use hfcache_base::access::User;
 use hfcache_base::meta::{Limit, Op, Quota, Subject, Usage};
 use hfcache_base::seam::View;
-use hfcache_base::{Error, Kind, Result};
-use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 /// Most paths in a request of an ordinary user, because all are looked up at once.
 pub const USER_PATHS_MAX: usize = 10_000;

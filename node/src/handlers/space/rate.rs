@@ -1,12 +1,8 @@
 //! Rate limits of users and groups.
 
 use super::limits::{LimitChange, ids, owner_id};
-use crate::admin::{AdminRequest, Progress, QUORUM_DEADLINE};
-use crate::running::RunningNode;
+use crate::handlers::prelude::*;
 use hfcache_base::meta::{Op, Rate, Subject};
-use hfcache_base::{Error, Kind, Result};
-use serde::{Deserialize, Serialize};
-use std::sync::Arc;
 
 /// Limits, as printed by `rate ls` and `rate get`. Either `uid` or `gid` is set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

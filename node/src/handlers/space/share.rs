@@ -1,18 +1,14 @@
 //! Shares directories, and changes the permissions of the files that are in them.
 
-use crate::admin::{AdminRequest, Progress, QUORUM_DEADLINE};
+use crate::handlers::prelude::*;
 use crate::mount::paths::MountPaths;
-use crate::running::RunningNode;
-use hfcache_base::access::User;
+use hfcache_base::InodeId;
 use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::meta::{Attr, DirEntry, FileKind, NewNode, Op, Reply, SetAttr, Share};
 use hfcache_base::seam::{Meta, View};
-use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_hub::{HUB, RepoId};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 /// The directories for what clients make of repositories. Exist in every new cluster, next to the cache.
 pub const DERIVED: [&str; 2] = ["datasets", "assets"];

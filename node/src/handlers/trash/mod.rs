@@ -2,21 +2,15 @@
 
 pub mod restore;
 
-use crate::admin::{AdminRequest, Progress, QUORUM_DEADLINE};
+use super::prelude::*;
 use crate::mount::paths::{MountPaths, names};
-use crate::running::RunningNode;
 use crate::units::{earlier, utc};
-use hfcache_base::access::User;
 use hfcache_base::limits::TRASH_BATCH_MAX;
 use hfcache_base::meta::{FileKind, Op, Reply, TrashId, Trashed};
 use hfcache_base::seam::{Meta, View};
-use hfcache_base::{Error, Kind, Result};
 use hfcache_hub::{CachedRepo, HUB, RepoId};
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, HashSet};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
 
 /// Entries read per view.
 const PAGE: usize = 1_024;

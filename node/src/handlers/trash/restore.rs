@@ -1,18 +1,15 @@
 //! Restores files from the trash.
 
 use super::{TrashPages, describe, is_below, is_in_own_repo, is_sealed, is_shown, tree_path};
-use crate::admin::{AdminRequest, Progress};
 use crate::handlers::exposure::{Destination, PRIVATE, REPLACED, check_directories, levels};
+use crate::handlers::prelude::*;
 use crate::mount::paths::{MountPaths, look_up, require};
-use crate::running::RunningNode;
-use hfcache_base::access::{SEARCH, User, WRITE};
+use hfcache_base::InodeId;
+use hfcache_base::access::{SEARCH, WRITE};
 use hfcache_base::meta::{FileKind, Op, Reply, Trashed};
 use hfcache_base::seam::Meta;
-use hfcache_base::{Error, InodeId, Kind, Result};
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::PathBuf;
-use std::sync::Arc;
 
 /// Maximum number of concurrent changes.
 const CHANGES_MAX: usize = 64;

@@ -464,12 +464,6 @@ impl Leader {
         let seen = slot.iter().flat_map(|t| t.seen.iter());
         seen.filter(|(_, at)| now.since(**at) < SUSPECT_AFTER).map(|(node, _)| *node).collect()
     }
-
-    /// Nodes with a read lease.
-    pub fn holders(&self) -> Vec<NodeId> {
-        let now = self.clock.now();
-        self.term.lock().as_ref().map(|t| t.grants.holders(now).collect()).unwrap_or_default()
-    }
 }
 
 #[async_trait]

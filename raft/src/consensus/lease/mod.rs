@@ -167,10 +167,6 @@ impl Grants {
         }
         self.settled
     }
-
-    pub fn holders(&self, now: Moment) -> impl Iterator<Item = NodeId> {
-        self.holders.iter().filter(move |(_, grant)| grant.until > now).map(|(node, _)| *node)
-    }
 }
 
 /// A leader without a quorum for longer than this could not hear from anyone in that time.

@@ -1,23 +1,17 @@
 //! `hfcache managed on` and `off`.
 
-use crate::cli::cache::progress_bar;
-use crate::cli::client::{Client, parse};
-use crate::cli::terminal::{print, print_json};
+use crate::cli::prelude::*;
+use crate::cli::terminal::progress_bar;
 use crate::handlers::cache::convert::{Converted, Hashed, NEW_ENVIRONMENT, TurnOff, TurnOn};
-use crate::units::escape;
 use hfcache_hub::Defect;
 
 /// The exit status is 1 if some content could not be read, and so was not verified.
 pub fn turn_on(dry_run: bool, client: &Client) -> anyhow::Result<u8> {
     let bar = progress_bar(0, "verifying")?;
-    let reply = client.ask_json(TurnOn { dry_run }, |progress| {
-        if let Ok(Hashed { done, total }) = parse(progress) {
-            bar.set_length(total.max(done));
-            bar.set_position(done);
-        }
-    });
-    bar.finish_and_clear();
-    let reply = reply?;
+    let reply = client.ask_with(TurnOn { dry_run }, &bar, |Hashed { done, total }| {
+        bar.set_length(total.max(done));
+        bar.set_position(done);
+    })?;
     let converted: Converted = parse(reply.clone())?;
     match client.json {
         true => print_json(&reply)?,

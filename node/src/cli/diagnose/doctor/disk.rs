@@ -1,12 +1,11 @@
 //! Checks free space, file system and sync latency.
 
 use super::Finding;
-use crate::units::bytes;
+use crate::cli::prelude::*;
 use crate::world::RealRng;
 use hfcache_base::seam::Rng;
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 const FREE_WANTED: u64 = 10 << 30;

@@ -5,12 +5,9 @@ pub mod machine;
 pub mod mtu;
 pub mod node;
 
-use crate::cli::client::Client;
-use crate::cli::terminal::{print, print_json};
+use crate::cli::prelude::*;
 use crate::data::config::Config;
 use crate::data::{DataDir, USUAL};
-use clap::Args;
-use serde::Serialize;
 
 #[derive(Debug, Args)]
 #[command(after_help = "Exit status: 1 if any check fails; warnings do not count.\n\n\

@@ -3,16 +3,13 @@
 mod text;
 
 use super::nhc;
-use crate::cli::client::{Client, RequestError, parse};
-use crate::cli::terminal::{print, print_json};
+use crate::cli::client::RequestError;
+use crate::cli::prelude::*;
 use crate::handlers::diagnose::status::{GetMetrics, GetStatus};
 use crate::health::report::Status;
 use crate::units::parse_span;
-use anyhow::Context;
-use clap::Args;
 use hfcache_base::Result;
 use serde_json::Value;
-use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// How often `--wait` looks.

@@ -1,8 +1,7 @@
 //! The text of `hfcache status`.
 
-use crate::cli::table::table;
+use crate::cli::prelude::*;
 use crate::health::report::Status;
-use crate::units::{bytes, count};
 use std::fmt;
 
 impl fmt::Display for Status {

@@ -3,13 +3,11 @@
 pub mod draw;
 pub mod screen;
 
-use crate::cli::client::{Client, RequestError, ask, parse};
-use crate::cli::terminal::{print, print_json};
+use crate::cli::client::{RequestError, ask};
+use crate::cli::prelude::*;
 use crate::data::DataDir;
 use crate::handlers::diagnose::status::GetOverview;
 use crate::health::overview::Overview;
-use anyhow::{Result, bail};
-use clap::Args;
 use draw::{Line, Names, Style, draw};
 use screen::Screen;
 use std::io::IsTerminal;

@@ -2,24 +2,17 @@
 
 pub mod restore;
 
-use crate::cli::client::{Client, parse};
-use crate::cli::table::table;
-use crate::cli::terminal::{print, print_json};
+use crate::cli::prelude::*;
+use crate::cli::terminal::spinner;
 use crate::handlers::meta::{
     self, Backup, BackupList, Check, CheckedBackup, List, ListedBackup, WITHOUT_TRASH,
 };
 use crate::mount::paths::resolve_parent;
 use crate::typed::parse_past;
-use crate::units::{bytes, count};
 use crate::world::RealClock;
-use clap::Subcommand;
 use hfcache_base::Result;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::Clock;
-use indicatif::{ProgressBar, ProgressStyle};
-use serde_json::Value;
-use std::path::PathBuf;
-use std::time::Duration;
 
 impl BackupList {
     pub fn describe(&self) -> String {
@@ -109,20 +102,8 @@ impl MetaCommand {
     }
 }
 
-/// A spinner on a terminal, for work of unknown length.
-fn spinner(what: &'static str) -> anyhow::Result<ProgressBar> {
-    let bar = ProgressBar::new_spinner();
-    bar.set_style(ProgressStyle::with_template("{spinner} {msg} {elapsed}")?);
-    bar.set_message(what);
-    bar.enable_steady_tick(Duration::from_millis(100));
-    Ok(bar)
-}
-
 fn check(client: &Client) -> anyhow::Result<u8> {
-    let bar = spinner("reading the backups")?;
-    let reply = client.ask_json(Check {}, |_: Value| ());
-    bar.finish_and_clear();
-    let reply = reply?;
+    let reply = client.ask_with(Check {}, &spinner("reading the backups")?, |()| ())?;
     let checked: Vec<CheckedBackup> = parse(reply.clone())?;
     let damaged = checked.iter().filter(|backup| backup.error.is_some()).count();
     if client.json {

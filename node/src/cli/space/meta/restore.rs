@@ -1,12 +1,10 @@
 //! `hfcache meta restore`.
 
-use super::spinner;
-use crate::cli::client::{Client, parse};
-use crate::cli::terminal::{print, print_json};
+use crate::cli::prelude::*;
+use crate::cli::terminal::spinner;
 use crate::handlers::meta::WITHOUT_TRASH;
 use crate::handlers::meta::restore::{Restore, Restored};
 use crate::handlers::trash::restore::Failed;
-use crate::units::{bytes, count, escape};
 use serde_json::Value;
 
 impl Restored {

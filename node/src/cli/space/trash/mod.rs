@@ -3,17 +3,14 @@
 pub mod restore;
 
 use crate::accounts::Database;
-use crate::cli::client::{Client, parse};
-use crate::cli::terminal::{confirm, print, print_json};
+use crate::cli::prelude::*;
+use crate::cli::terminal::confirm;
 use crate::handlers::trash::{self, Empty, List, ListedFile, Retention, RetentionTime, TrashTotals};
 use crate::mount::paths::resolve_parent;
-use crate::units::{bytes, count, escape, parse_span, span};
-use anyhow::bail;
-use clap::Subcommand;
+use crate::units::{parse_span, span};
 use hfcache_base::Result;
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::time::Duration;
 
 impl TrashTotals {

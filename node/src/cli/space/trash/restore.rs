@@ -1,9 +1,7 @@
 //! `hfcache trash restore`.
 
-use crate::cli::client::{Client, parse};
-use crate::cli::terminal::{print, print_json};
+use crate::cli::prelude::*;
 use crate::handlers::trash::restore::{Failed, Restore, Restored};
-use crate::units::{bytes, count, escape};
 use serde_json::Value;
 
 /// Sends the request and prints the result; the exit status is 1 if something could not be restored.

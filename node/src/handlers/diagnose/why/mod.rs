@@ -3,28 +3,24 @@
 pub mod explain;
 
 use crate::accounts::Database;
-use crate::admin::{AdminRequest, Progress, QUORUM_DEADLINE};
+use crate::handlers::prelude::*;
 use crate::handlers::trash::{TrashPages, describe};
 use crate::mount::paths::{MountPaths, require};
-use crate::running::RunningNode;
 use crate::running::file_use::{FileUse, Program, ask};
 use crate::units::{count, escape, utc};
 use explain::State;
 use futures::future::join_all;
-use hfcache_base::access::{READ, SEARCH, User};
+use hfcache_base::access::{READ, SEARCH};
 use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::meta::{Attr, ChunkRef, FileKind, Lock, LockKind, Timestamp};
 use hfcache_base::seam::View;
-use hfcache_base::{ChunkId, Error, InodeId, Kind, NodeId, Result};
+use hfcache_base::{ChunkId, InodeId, NodeId};
 use hfcache_hub::{HUB, Origin, RepoId};
 use hfcache_storage::{Held, Located, locate};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
 
 /// Most files of a directory to look at.
 const FILES_MAX: usize = 10_000;
