@@ -12,7 +12,7 @@ use crate::consensus::rpc::calls::{MetaCall, Proposed, Renewed};
 use crate::consensus::types::{Entry, LogId, SnapshotMeta, StoredMembership, Types, Vote};
 use crate::delegations::journal_file::JournalFile;
 use crate::delegations::recall::Recall;
-use crate::kv::{Memory, Read, Scan, Table, Value, Write};
+use crate::kv::{Memory, PairVisitor, Read, Table, Value, Write};
 use crate::locks::LockNote;
 use crate::state::record::{
     ChunkBatch, ChunkRecord, Counters, ExtentRecord, Inode, JournalRecord, Maintenance, MapRecord, NextKeys,
@@ -137,7 +137,7 @@ impl Read for Pairs {
         Ok(self.0.get(&[&[table as u8], key].concat()).map(|value| value.as_slice().into()))
     }
 
-    fn scan(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>, visit: Scan<'_>) -> Result<()> {
+    fn scan(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>, visit: PairVisitor<'_>) -> Result<()> {
         let all = self.0.iter().filter_map(|(key, value)| Some((key.strip_prefix(&[table as u8])?, value)));
         let mut within = all.filter(|(key, _)| RangeBounds::<[u8]>::contains(&(from, to), *key));
         within.any(|(key, value)| !visit(key, value));
@@ -302,7 +302,7 @@ impl Read for Watched<'_> {
         self.state.get(table, key)
     }
 
-    fn scan(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>, visit: Scan<'_>) -> Result<()> {
+    fn scan(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>, visit: PairVisitor<'_>) -> Result<()> {
         self.state.scan(table, from, to, visit)
     }
 }

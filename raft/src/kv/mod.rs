@@ -71,12 +71,12 @@ pub(crate) type Key = smallvec::SmallVec<[u8; 24]>;
 pub type Value = Arc<[u8]>;
 
 /// Gets a key and its value, and returns whether to go on.
-pub type Scan<'v> = &'v mut dyn FnMut(&[u8], &[u8]) -> bool;
+pub type PairVisitor<'v> = &'v mut dyn FnMut(&[u8], &[u8]) -> bool;
 
 pub trait Read {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Value>>;
     /// Passes the pairs of a range in order to `visit` until it returns `false`.
-    fn scan(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>, visit: Scan<'_>) -> Result<()>;
+    fn scan(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>, visit: PairVisitor<'_>) -> Result<()>;
 }
 
 impl<P: std::ops::Deref<Target: Read>> Read for P {
@@ -84,7 +84,7 @@ impl<P: std::ops::Deref<Target: Read>> Read for P {
         (**self).get(table, key)
     }
 
-    fn scan(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>, visit: Scan<'_>) -> Result<()> {
+    fn scan(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>, visit: PairVisitor<'_>) -> Result<()> {
         (**self).scan(table, from, to, visit)
     }
 }
@@ -118,7 +118,7 @@ impl Read for Memory {
         Ok(self.pairs.get(&(table, key.to_vec())).cloned())
     }
 
-    fn scan(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>, visit: Scan<'_>) -> Result<()> {
+    fn scan(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>, visit: PairVisitor<'_>) -> Result<()> {
         let from = match from {
             Bound::Unbounded => Bound::Included((table, Vec::new())),
             Bound::Included(key) => Bound::Included((table, key.to_vec())),

@@ -4,7 +4,7 @@
 //! redb table "state":   [table: u8][key …]  →  value
 //! ```
 
-use super::{Key, Scan, Table, Value};
+use super::{Key, PairVisitor, Table, Value};
 use crate::kv;
 use hfcache_base::placement::mix;
 use hfcache_base::{Error, Kind, Result};
@@ -65,7 +65,7 @@ fn scan<T: ReadableTable<&'static [u8], &'static [u8]>>(
     table: Table,
     from: Bound<&[u8]>,
     to: Bound<&[u8]>,
-    visit: Scan<'_>,
+    visit: PairVisitor<'_>,
 ) -> Result<()> {
     let from = match from {
         Bound::Included(key) => Bound::Included(full_key(table, key)),
@@ -167,7 +167,7 @@ impl kv::Read for Reader {
         Ok(value)
     }
 
-    fn scan(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>, visit: Scan<'_>) -> Result<()> {
+    fn scan(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>, visit: PairVisitor<'_>) -> Result<()> {
         scan(&*self.rows, table, from, to, visit)
     }
 }
@@ -203,7 +203,7 @@ impl kv::Read for Writer<'_> {
         get(&self.rows, &full_key(table, key))
     }
 
-    fn scan(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>, visit: Scan<'_>) -> Result<()> {
+    fn scan(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>, visit: PairVisitor<'_>) -> Result<()> {
         scan(&self.rows, table, from, to, visit)
     }
 }

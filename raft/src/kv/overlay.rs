@@ -1,6 +1,6 @@
 //! Changes on top of a store that stays as it is: readers see both as one.
 
-use super::{Key, Read, Scan, Table, Value, Write};
+use super::{Key, PairVisitor, Read, Table, Value, Write};
 use hfcache_base::Result;
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -79,7 +79,7 @@ impl<R: Read, M: Borrow<Rows>> Read for Overlay<R, M> {
         }
     }
 
-    fn scan(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>, visit: Scan<'_>) -> Result<()> {
+    fn scan(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>, visit: PairVisitor<'_>) -> Result<()> {
         let Some(rows) = self.rows.borrow().0.get(&table) else {
             return self.under.scan(table, from, to, visit);
         };

@@ -1,7 +1,7 @@
 //! What one command changes, as far as it matters at its end: overwritten values, to roll back, and differences of usage.
 
 use super::record::{Inode, damaged};
-use crate::kv::{Read, Scan, Table, Value, Write};
+use crate::kv::{PairVisitor, Read, Table, Value, Write};
 use hfcache_base::meta::{Limit, Subject, Usage};
 use hfcache_base::{InodeId, Result};
 use std::collections::BTreeMap;
@@ -50,7 +50,7 @@ impl Read for Transaction<'_> {
         self.txn.get(table, key)
     }
 
-    fn scan(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>, visit: Scan<'_>) -> Result<()> {
+    fn scan(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>, visit: PairVisitor<'_>) -> Result<()> {
         self.txn.scan(table, from, to, visit)
     }
 }
