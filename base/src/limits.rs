@@ -1,5 +1,9 @@
 //! All limits and timeouts, checked against each other at compile time.
 
+mod tuning;
+
+pub use tuning::Tuning;
+
 use std::time::Duration;
 
 pub const KIB: u64 = 1 << 10;
@@ -152,8 +156,8 @@ pub const FUSE_IO_MAX: u32 = MIB as u32;
 pub const READAHEAD: u64 = 64 * MIB;
 /// Most chunks one writer has in flight to shard holders.
 pub const WRITER_CHUNKS_IN_FLIGHT: usize = 3;
-/// Most cells one node fetches at once.
-pub const FETCHES_IN_FLIGHT_MAX: usize = 64;
+/// Largest file whose local copy is packed with others. The kernel can read larger copies by itself.
+pub const SMALL_COPY_MAX: u64 = MIB - 1;
 /// Entries per page of a directory listing.
 pub const READDIR_PAGE: usize = 1_024;
 

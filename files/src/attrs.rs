@@ -23,7 +23,7 @@ pub struct StatFs {
 
 impl Files {
     pub async fn attr(&self, ino: InodeId) -> Result<Entry> {
-        self.env.view(|view, lease| Ok(self.entry(view.attr(ino)?, &lease, None))).await
+        self.env.view_of(ino, None, |view, lease| Ok(self.entry(view.attr(ino)?, &lease, None))).await
     }
 
     pub async fn set_attr(&self, ino: InodeId, set: SetAttr) -> Result<Entry> {
@@ -74,7 +74,7 @@ impl Files {
     }
 
     pub async fn readlink(&self, ino: InodeId) -> Result<Vec<u8>> {
-        let target = self.env.view(|view, _| {
+        let target = self.env.view_of(ino, None, |view, _| {
             let target = view.readlink(ino)?;
             self.was_read(view, ino);
             Ok(target)

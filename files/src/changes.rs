@@ -143,15 +143,18 @@ impl Files {
     }
 
     /// Notes which changes are this node's own, and whether its session was lost.
-    fn check_session(&self) {
-        let session = &self.env.session;
-        let id = self.env.meta.status().session.map_or(0, |s| s.0);
+    pub(crate) fn check_session(&self) {
+        let (session, status) = (&self.env.session, self.env.meta.status());
+        self.env.outage.check(status.leased);
+        let id = status.session.map_or(0, |s| s.0);
         let before = session.id.swap(id, Ordering::Relaxed);
         if id == before {
             return;
         }
         if id == 0 {
-            tracing::warn!("lost contact with the cluster; files are inaccessible until it is back");
+            tracing::warn!(
+                "lost contact with the cluster; only a managed cache can be read until it is back"
+            );
             session.lost.store(true, Ordering::Relaxed);
         } else if session.lost.swap(false, Ordering::Relaxed) || before != 0 {
             tracing::info!("reconnected to the cluster");

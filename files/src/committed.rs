@@ -2,20 +2,28 @@
 //! [`flight`] brings the missing cells.
 
 mod flight;
+pub(crate) mod neighbours;
 pub(crate) mod prefetch;
 pub(crate) mod readahead;
 
 use crate::env::Env;
 use bytes::Bytes;
+pub(crate) use flight::Unwritten;
 use flight::{Flight, Landed};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use hfcache_base::limits::CELL;
 use hfcache_base::meta::{Attr, ChunkRef, Content, Extent, FileKind, Timestamp};
 use hfcache_base::seam::{LocalFile, LocalKey};
-use hfcache_base::{InodeId, Kind, Result};
+use hfcache_base::{Error, InodeId, Kind, Result, blocking};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
+use tokio::sync::watch;
+
+/// Cells that [`Committed::keep`] fetches or checks at a time.
+const KEPT_AT_ONCE: usize = 16;
 
 /// Shared by all holes.
 static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
@@ -38,7 +46,7 @@ struct Cell {
     range: Range<u32>,
 }
 
-/// Fetched bytes that the local file could not store, by file offset.
+/// Fetched bytes that the local file may not have, by file offset.
 pub(crate) type Unstored = Vec<(u64, Bytes)>;
 
 /// One version of a file's content. Immutable: new content means a new `Committed`.
@@ -47,11 +55,19 @@ pub(crate) struct Committed {
     pub(crate) content: Content,
     local: OnceLock<Option<Arc<dyn LocalFile>>>,
     flights: Mutex<HashMap<u64, Flight>>,
+    /// Cells that readers have, and the local file does not have yet.
+    writing: watch::Sender<usize>,
 }
 
 impl Committed {
     pub(crate) fn new(attr: Attr, content: Content) -> Self {
-        Self { attr, content, local: OnceLock::new(), flights: Mutex::default() }
+        Self {
+            attr,
+            content,
+            local: OnceLock::new(),
+            flights: Mutex::default(),
+            writing: watch::Sender::new(0),
+        }
     }
 
     /// Stands for content that was not read. Every real version is newer.
@@ -93,19 +109,20 @@ impl Committed {
         self.attr.size
     }
 
+    pub(crate) fn key(&self) -> LocalKey {
+        LocalKey::of(&self.attr, &self.content)
+    }
+
     /// The local file, if the content needs one and there is space for it.
     pub(crate) fn local(&self, env: &Env) -> Option<&Arc<dyn LocalFile>> {
         if self.content.extents.is_empty() {
             return None;
         }
-        let open = || {
-            let key = LocalKey { ino: self.attr.ino, version: self.attr.data_version };
-            match env.chunks.local(key, self.attr.size) {
-                Ok(file) => Some(file),
-                Err(e) => {
-                    tracing::debug!(ino = %self.attr.ino, error = %e, "reading without a hot copy");
-                    None
-                }
+        let open = || match env.chunks.local(self.key(), self.attr.size) {
+            Ok(file) => Some(file),
+            Err(e) => {
+                tracing::debug!(ino = %self.attr.ino, error = %e, "reading without a hot copy");
+                None
             }
         };
         self.local.get_or_init(open).as_ref()
@@ -152,7 +169,7 @@ impl Committed {
         range: &Range<u64>,
         unstored: &Unstored,
         out: &mut Vec<Bytes>,
-    ) -> Option<Result<()>> {
+    ) -> Option<()> {
         let known = range.start..range.end.min(self.attr.size).max(range.start);
         let extents = self.extents(&known);
         if extents.is_empty() {
@@ -162,25 +179,21 @@ impl Committed {
             if let Some(local) = local
                 && local.missing(known.clone()).is_empty()
             {
-                match local.read_range(&known) {
-                    Ok(bytes) => out.push(bytes.into()),
-                    Err(e) => return Some(Err(e)),
-                }
+                // After a failure, the range is missing, and is fetched again.
+                out.push(local.read_range(&known).ok()?.into());
             } else {
                 let mut at = known.start;
                 for e in extents {
                     let part = e.offset.max(known.start)..e.end().min(known.end);
                     self.plain(&(at..part.start), out);
-                    match extent_now(&part, local, unstored, out)? {
-                        Ok(()) => at = part.end,
-                        Err(e) => return Some(Err(e)),
-                    }
+                    extent_now(&part, local, unstored, out)?;
+                    at = part.end;
                 }
                 self.plain(&(at..known.end), out);
             }
         }
         zeros(range.end - known.end, out);
-        Some(Ok(()))
+        Some(())
     }
 
     /// The cells to fetch for the missing parts of a range.
@@ -236,7 +249,7 @@ impl Committed {
         }
     }
 
-    /// Waits until a range is on this node. Returns the bytes that the local file could not store.
+    /// Waits until a range is on this node. Returns the bytes that the local file may not have.
     pub(crate) async fn ensure(
         self: &Arc<Self>,
         env: &Arc<Env>,
@@ -260,6 +273,34 @@ impl Committed {
         }
         Ok(unstored)
     }
+
+    /// Waits until a range is in the local file, however slow its disk is.
+    pub(crate) async fn keep(self: &Arc<Self>, env: &Arc<Env>, range: Range<u64>) -> Result<()> {
+        let range = range.start..range.end.min(self.size());
+        if range.is_empty() || !self.has_extents(&range) {
+            return Ok(());
+        }
+        let local =
+            self.local(env).ok_or_else(|| Error::new(Kind::NoSpace, "there is no room for a local copy"))?;
+        let cell = async |at: u64| {
+            let unstored = self.ensure(env, &(at..range.end.min(at + u64::from(CELL)))).await?;
+            let local = Arc::clone(local);
+            let fill = move || unstored.iter().try_for_each(|(at, bytes)| local.fill_at(bytes, *at));
+            blocking::run_in(&env.runtime, fill).await
+        };
+        let (mut cells, mut running) = (range.clone().step_by(CELL as usize), FuturesUnordered::new());
+        loop {
+            running.extend(cells.by_ref().take(KEPT_AT_ONCE - running.len()).map(&cell));
+            let Some(done) = running.next().await else { return Ok(()) };
+            done?;
+        }
+    }
+
+    /// Waits until the cells that readers have are in the local file, as far as they ever will be.
+    pub(crate) async fn written(&self) {
+        let mut writing = self.writing.subscribe();
+        let _sender_lives = writing.wait_for(|cells| *cells == 0).await;
+    }
 }
 
 /// Appends part of an extent from the local file and from `unstored`.
@@ -268,7 +309,7 @@ fn extent_now(
     local: Option<&Arc<dyn LocalFile>>,
     unstored: &Unstored,
     out: &mut Vec<Bytes>,
-) -> Option<Result<()>> {
+) -> Option<()> {
     let mut at = part.start;
     while at < part.end {
         if let Some((from, bytes)) =
@@ -285,11 +326,8 @@ fn extent_now(
         if !local.missing(run.clone()).is_empty() {
             return None;
         }
-        match local.read_range(&run) {
-            Ok(bytes) => out.push(bytes.into()),
-            Err(e) => return Some(Err(e)),
-        }
+        out.push(local.read_range(&run).ok()?.into());
         at = run.end;
     }
-    Some(Ok(()))
+    Some(())
 }

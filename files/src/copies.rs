@@ -1,11 +1,11 @@
-//! The copies that this node has of a file: what they contain, and whether that is what the cluster has stored. They have no
-//! checksums of their own.
+//! The copies that this node has of a file: what they contain, and whether that is what the cluster has stored.
 
 use crate::Files;
 use crate::committed::Committed;
+use crate::committed::neighbours::keep_small;
 use crate::handle::Handle;
 use hfcache_base::seam::LocalFile;
-use hfcache_base::{Error, Kind, Result, blocking};
+use hfcache_base::{Error, InodeId, Kind, Result, blocking};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -27,6 +27,17 @@ impl Files {
             || committed.local(&self.env).is_some_and(|local| local.missing(range).is_empty())
     }
 
+    /// Waits until a range is in the local copy. [`Kind::NoSpace`] if there is no room for it.
+    pub async fn keep(&self, handle: &Handle, range: Range<u64>) -> Result<()> {
+        self.was_read(self.env.meta.read_stale().as_ref(), handle.ino());
+        handle.file.committed().keep(&self.env, range).await
+    }
+
+    /// The same for whole files, of which it leaves out the large ones.
+    pub async fn keep_small(&self, files: &[InodeId]) -> Result<()> {
+        keep_small(&self.env, files).await
+    }
+
     /// Reads up to `size` committed bytes from the shards, and corrects the local copy where it differs. That happens in place,
     /// because the kernel may be reading it for programs, and takes no other copy meanwhile.
     pub async fn read_stored(&self, handle: &Handle, offset: u64, size: u32) -> Result<StoredBytes> {
@@ -38,7 +49,7 @@ impl Files {
         let env = Arc::clone(&self.env);
         let compare = move || {
             let mut parts = Vec::new();
-            stored.read_now(&env, &range, &fetched, &mut parts).ok_or(Kind::Internal)??;
+            stored.read_now(&env, &range, &fetched, &mut parts).ok_or(Kind::Internal)?;
             let (bytes, mut repaired) = (parts.concat(), false);
             // The next open may get another copy than this one has.
             let next = Committed::new(open.attr.clone(), open.content.clone());

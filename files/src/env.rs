@@ -1,9 +1,12 @@
 //! What all files of this node share: the cluster, the clock, and limits.
 
 use crate::cache::pages::PageVersions;
+use crate::committed::Unwritten;
+use crate::committed::neighbours::Neighbours;
 use crate::committed::prefetch::Prefetches;
+use crate::outage::Outage;
 use crate::traffic::Counting;
-use hfcache_base::limits::FETCHES_IN_FLIGHT_MAX;
+use hfcache_base::limits::Tuning;
 use hfcache_base::meta::{Attr, Op, Reply, SetAttr};
 use hfcache_base::seam::{Chunks, Clock, Meta, Moment, View};
 use hfcache_base::{ChunkId, Error, InodeId, Kind, Notes, Result};
@@ -48,6 +51,11 @@ pub(crate) struct Env {
     applied: AtomicU64,
     pub(crate) fetches: Semaphore,
     pub(crate) prefetches: Mutex<Prefetches<Wanted>>,
+    /// Cells that are being written to local files.
+    pub(crate) writes: Semaphore,
+    pub(crate) unwritten: Unwritten,
+    pub(crate) neighbours: Neighbours,
+    pub(crate) outage: Outage,
     pub(crate) puts: Semaphore,
 }
 
@@ -102,7 +110,11 @@ impl Env {
             attr_changes: AtomicUsize::new(0),
             uncached_changes: AtomicUsize::new(0),
             applied: AtomicU64::new(0),
-            fetches: Semaphore::new(FETCHES_IN_FLIGHT_MAX),
+            fetches: Semaphore::new(Tuning::get().in_flight),
+            writes: Semaphore::new(Tuning::get().in_flight),
+            unwritten: Unwritten::default(),
+            neighbours: Neighbours::default(),
+            outage: Outage::default(),
             prefetches: Mutex::default(),
             puts: Semaphore::new(PUTS_MAX),
         }
@@ -133,7 +145,7 @@ impl Env {
 
     /// Reads the namespace if the lease allows it without asking the cluster, and the result may be returned at once.
     pub(crate) fn view_now<T>(&self, read: impl FnOnce(&dyn View, Lease) -> Result<T>) -> Option<Result<T>> {
-        let seen = self.seen();
+        let seen = Some(self.seen()).filter(|_| !self.outage.is_starting())?;
         self.meta.read_now(|view, until| read(view, Lease { until: Some(until), seen }))
     }
 
@@ -146,6 +158,7 @@ impl Env {
         if let Some(result) = self.view_now(&read) {
             return result;
         }
+        self.require_started()?;
         let seen = self.seen();
         // Not cacheable: a lease may have expired by the time the caller gets the result.
         let read = self.meta.read(READ_DEADLINE, |view| read(view, Lease { until: None, seen }));
@@ -231,7 +244,14 @@ impl Env {
             let why = "this node was away for too long: locks and the last changes of programs may be lost";
             return Err(Error::new(Kind::Fenced, why));
         }
+        self.require_started()?;
         self.notes.check()
+    }
+
+    fn require_started(&self) -> Result<()> {
+        let waiting =
+            || Err(Error::new(Kind::Fenced, "this node has not reached a majority since its start"));
+        if self.outage.is_starting() { waiting() } else { Ok(()) }
     }
 
     pub(crate) fn is_fenced(&self) -> bool {

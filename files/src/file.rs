@@ -220,7 +220,8 @@ impl OpenFile {
     /// Brings the content up to date with everything committed before this call, if that needs no waiting.
     fn refresh_now(&self) -> bool {
         if self.env.is_fenced() {
-            return false;
+            let newer = self.env.view_in_outage(self.ino, None, |view, _| self.newer(view));
+            return newer.is_some_and(|newer| newer.and_then(|newer| self.take(newer)).is_ok());
         }
         let Some(due) = self.stale.due() else { return true };
         let newer = self.env.view_now(|view, _| self.newer(view));
@@ -253,7 +254,7 @@ impl OpenFile {
             None if !self.env.is_fenced() => return Ok(()),
             due => due,
         };
-        let newer = self.env.view(|view, _| self.newer(view)).await?;
+        let newer = self.env.view_of(self.ino, None, |view, _| self.newer(view)).await?;
         self.take(newer)?;
         if let Some(due) = due {
             self.stale.refreshed(due);

@@ -8,7 +8,8 @@
 //! ```text
 //! Files      names  attrs  open  io  locks       what front ends call
 //!            changes  write_back                 what happens by itself
-//! copies     compares local copies with the shards
+//! copies     makes local copies, and compares them with the shards
+//! outage     what can be read without a majority
 //! lost       how programs learn that changes were lost
 //! cache      what a front end has cached, and must be told
 //! file       a file that is open on this node: content, unsaved bytes, links
@@ -34,6 +35,7 @@ mod locks;
 mod lost;
 mod names;
 mod open;
+mod outage;
 mod traffic;
 mod unsaved;
 mod write_back;
@@ -52,6 +54,7 @@ pub use handle::{Handle, OpenMode};
 pub use io::{Position, WriteFlags};
 pub use names::Row;
 pub use open::Opened;
+pub use outage::{IsSealed, only_read_by_last_process};
 pub use traffic::{Traffic, TrafficReport};
 
 use attrs::atime;

@@ -30,7 +30,7 @@ impl Files {
         if name.len() > NAME_MAX {
             return Err(Kind::NameTooLong.into());
         }
-        let found = self.env.view(|view, lease| {
+        let found = self.env.view_of(parent, Some(name), |view, lease| {
             let (attr, name) = match name {
                 b"." => (view.attr(parent)?, None),
                 b".." => (view.attr(view.parent(parent)?)?, None),
@@ -149,7 +149,7 @@ impl Files {
         plus: bool,
         no_atime: bool,
     ) -> Result<Vec<Row>> {
-        let listed = self.env.view(|view, lease| {
+        let listed = self.env.view_of(dir, None, |view, lease| {
             let rows = self.list(view, dir, cookie, limit.clamp(1, READDIR_PAGE), plus, &lease);
             match rows {
                 // Removed while open: an empty listing, as on every file system.

@@ -10,7 +10,7 @@ use crate::env::Lease;
 use crate::file::{OpenFile, Use};
 use crate::handle::{Handle, OpenMode};
 use crate::locks::owners::OF_LAST_PROCESS;
-use crate::{Caller, Files};
+use crate::{Caller, Files, FrontCache};
 use hfcache_base::meta::{Attr, FileKind, Lock, LockKind, NewNode, Op, Reply, SetAttr, SetTime};
 use hfcache_base::seam::View;
 use hfcache_base::{Error, InodeId, Kind, Result};
@@ -57,7 +57,7 @@ impl Files {
         ino: InodeId,
         mode: OpenMode,
     ) -> Result<(Arc<OpenFile>, Option<Use>)> {
-        let mut opening = self.begin_open(ino).await?;
+        let mut opening = self.begin_open(ino, mode.write || mode.truncate).await?;
         if self.for_cache {
             opening.kernel = Some(opening.used(mode).await?);
         }
@@ -67,7 +67,7 @@ impl Files {
 
     /// Opens a file that the kernel has open already.
     pub(crate) async fn reopen_file(self: &Arc<Self>, caller: Caller, ino: InodeId) -> Result<Arc<OpenFile>> {
-        let opening = self.begin_open(ino).await?;
+        let opening = self.begin_open(ino, false).await?;
         opening.prepare(caller, OpenMode::default()).await?;
         opening.finish().map(|(file, _)| file)
     }
@@ -80,8 +80,10 @@ impl Files {
         Ok(file)
     }
 
-    async fn begin_open(self: &Arc<Self>, ino: InodeId) -> Result<Opening<'_>> {
-        let found = self.env.view(|view, lease| self.find(view, ino, lease)).await?;
+    async fn begin_open(self: &Arc<Self>, ino: InodeId, writes: bool) -> Result<Opening<'_>> {
+        let find = |view: &dyn View, lease| self.find(view, ino, lease);
+        let found =
+            if writes { self.env.view(find).await? } else { self.env.view_of(ino, None, find).await? };
         Ok(Opening { files: self, file: Some(self.attach(found)?), kernel: None })
     }
 
@@ -295,8 +297,14 @@ impl Files {
             // Other handles are still open and will report it.
             file.report_later(e.kind());
         }
+        // Meanwhile, a new open finds the cells that are on their way to the disk.
+        file.committed().written().await;
         if self.table.opens(ino) == 1 {
             file.make_hot();
+        }
+        let used_pages = handle.kernel.as_ref().is_some_and(|kernel| kernel.copy.is_none()) && !handle.write;
+        if used_pages && self.cache.front().is_some_and(FrontCache::can_share) && file.has_outgrown_pages() {
+            self.pages_are_old(ino);
         }
         self.forget_handle(handle);
         drop(closing);
@@ -349,7 +357,11 @@ impl Opening<'_> {
     async fn used(&self, mode: OpenMode) -> Result<Use> {
         let Some(file) = &self.file else { return Err(Kind::Internal.into()) };
         let (clock, front) = (&self.files.env.clock, &self.files.cache.front);
-        let (began, can_share) = (clock.now(), front.get().is_some_and(|front| front.can_share()));
+        let can_share = front.get().is_some_and(|front| front.can_share());
+        if can_share && !mode.write {
+            file.prepare_copy().await;
+        }
+        let began = clock.now();
         loop {
             let waited = clock.now().since(began);
             let waits = can_share && waited < CLOSING_READER;

@@ -118,7 +118,7 @@ impl Export {
             };
             let checked = match self.meta.read_now(|view, _| check(view)) {
                 Some(checked) => checked?,
-                None => self.meta.read(OPERATION_DEADLINE, check).await?,
+                None => self.read_for(&request, check).await?,
             };
             may_cache_names = checked.1;
             if let Some(call) = checked.0 {
@@ -133,6 +133,20 @@ impl Export {
             self.check_opened(who, caller, entry, opened, flags).await?;
         }
         self.shown(reply, dir, may_cache_names, acl)
+    }
+
+    /// Reads the state from which a request will be answered. An outage may begin while it waits.
+    async fn read_for<T>(&self, request: &Request, read: impl Fn(&dyn View) -> Result<T>) -> Result<T> {
+        for _ in 0..OPERATION_DEADLINE.as_secs() {
+            if self.inner.is_served_in_outage(request) {
+                return read(self.meta.read_stale().as_ref());
+            }
+            match self.meta.read(Duration::from_secs(1), &read).await {
+                Err(e) if matches!(e.kind(), Kind::Unavailable | Kind::TimedOut) => {}
+                other => return other,
+            }
+        }
+        Err(Kind::Unavailable.into())
     }
 
     /// Replaces what is local to this mount by what it means in the cluster.

@@ -302,6 +302,10 @@ pub trait FileSystem: Send + Sync + 'static {
     fn answered(&self, request: u64);
     /// A request that uses this directory is being delayed by a [`Gate`]. The kernel may keep it locked meanwhile.
     fn delayed(&self, dir: InodeId);
+    /// Whether the answer would come from the last known state, because there is no majority.
+    fn is_served_in_outage(&self, _request: &Request) -> bool {
+        false
+    }
     /// The mount is gone: no more requests will follow.
     fn unmounted(&self);
 }

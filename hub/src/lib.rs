@@ -27,7 +27,8 @@ pub use api::{Hub, HubOptions};
 pub use cache::branches::Stay;
 pub use cache::cluster::catalogue::{CatalogueEntry, catalogue_entry};
 pub use cache::cluster::stored::{
-    MissingRepo, StoredRepo, hash_stored, is_pinned, missing_repos, stored_repos,
+    MissingRepo, StoredRepo, hash_stored, is_in_managed_cache, is_pinned, missing_repos, repo_above,
+    stored_repos,
 };
 pub use cache::directory::found::FoundRepo;
 pub use cache::directory::import::{ImportOptions, Imported, PlainImport, Refused};

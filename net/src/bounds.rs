@@ -59,8 +59,6 @@ pub const ARRIVAL_RATE_MIN: usize = 256 << 10;
 pub const FULL_PAUSE_MIN: Duration = Duration::from_millis(20);
 pub const FULL_PAUSE_MAX: Duration = Duration::from_millis(320);
 
-/// Most bulk connections to one peer; further calls wait.
-pub const BULK_CONNECTIONS_MAX: usize = 8;
 /// The dialer closes bulk connections that have been idle for this long.
 pub const BULK_KEEP: Duration = Duration::from_secs(30);
 /// After a bulk connection failed, all bodies use QUIC for this long before the next attempt.

@@ -1,6 +1,6 @@
 //! The chunk store of one node: connects the parts and implements [`Chunks`] for the mount.
 
-use crate::hot::{Floors, Hot};
+use crate::hot::{CopyDir, Hot, HotOptions, Standing, Worth};
 use crate::local::LocalShards;
 use crate::local::files::ShardFiles;
 use crate::local::pool::IoPool;
@@ -21,7 +21,7 @@ use crate::upkeep::scrub::{ScrubOrder, ScrubProgress, Scrubber};
 use async_trait::async_trait;
 use bytes::Bytes;
 use hfcache_base::interval::IntervalSet;
-use hfcache_base::limits::MIB;
+use hfcache_base::limits::{MIB, Tuning};
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::{
     Chunks, Clock, Disk, Fetched, LocalFile, LocalKey, Meta, Net, Rng, ServiceId, Space, View,
@@ -35,6 +35,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinHandle, JoinSet};
+
+/// How long to remember the worth of a directory.
+const WORTH_AGE_MAX: Duration = Duration::from_secs(1);
+
+pub type WorthOf = Box<dyn Fn(&dyn View, InodeId) -> Worth + Send + Sync>;
 
 pub struct StoreOptions {
     /// DATA. Hot files go to its subdirectory `hot`, and shards too unless `disks` is set.
@@ -54,10 +59,15 @@ pub struct StoreOptions {
     pub threads: usize,
     /// Bytes of each disk that are never filled.
     pub reserve: u64,
-    /// Evict hot copies if less than this is free.
+    /// Most bytes of copies in `hot`, and how much of its disk they leave free.
+    pub hot_size: u64,
     pub hot_floor: u64,
-    /// Whether the hot copy of a file must not make room for other copies.
-    pub is_pinned: fn(&dyn View, InodeId) -> bool,
+    /// Further directories for copies.
+    pub copy_dirs: Vec<CopyDir>,
+    /// See [`HotOptions::salt`].
+    pub salt: u64,
+    /// How much the copies of the files in a directory matter.
+    pub worth: WorthOf,
     pub pace: Pace,
     /// How often to scrub; `None` for only when ordered.
     pub scrub: Option<Duration>,
@@ -85,10 +95,13 @@ impl StoreOptions {
             net,
             clock,
             rng,
-            threads: 8,
+            threads: Tuning::get().disk_threads,
             reserve: 64 * MIB,
+            hot_size: u64::MAX,
             hot_floor: 1_024 * MIB,
-            is_pinned: |_, _| false,
+            copy_dirs: Vec::new(),
+            salt: 0,
+            worth: Box::new(|_, _| Worth::Ordinary),
             pace: Pace::default(),
             scrub: None,
             scrubbed: ScrubProgress::default(),
@@ -113,20 +126,43 @@ pub struct Store {
     tasks: Mutex<JoinSet<()>>,
 }
 
+/// Looks up where a file is. The files of a directory share one call of `worth`.
+fn standing(
+    namespace: Arc<Namespace>,
+    worth: WorthOf,
+    clock: Arc<dyn Clock>,
+) -> impl Fn(InodeId) -> Option<Standing> {
+    let known = Mutex::new((clock.now(), BTreeMap::new()));
+    move |ino| {
+        let meta = namespace.get().ok()?;
+        let view = meta.read_stale();
+        let Ok(dir) = view.directory_of(ino) else {
+            return Some(Standing { dir: InodeId::ROOT, worth: Worth::Deleted });
+        };
+        let (now, mut known) = (clock.now(), known.lock());
+        if now.since(known.0) >= WORTH_AGE_MAX {
+            *known = (now, BTreeMap::new());
+        }
+        Some(Standing { dir, worth: *known.1.entry(dir).or_insert_with(|| worth(view.as_ref(), dir)) })
+    }
+}
+
 impl Store {
     /// Opens the directories, lists the shards and starts serving them. Chunks can be read and written after
     /// [`Store::attach`].
     pub async fn open(options: StoreOptions) -> Result<Arc<Self>> {
-        let StoreOptions { dir, disks, storage, disk, net, clock, rng, is_pinned, .. } = options;
+        let StoreOptions { dir, disks, storage, disk, net, clock, rng, worth, .. } = options;
+        let StoreOptions { hot_size, copy_dirs, salt, .. } = options;
         let StoreOptions { threads, reserve, hot_floor, pace, scrub, scrubbed, continues, unusable, .. } =
             options;
         let pool = Arc::new(IoPool::new("read", threads, threads * 32)?);
         let writers = Arc::new(IoPool::new("write", threads, threads * 32)?);
         let (readers, shards_clock) = (pool.clone(), clock.clone());
-        let floors = Floors { evict: hot_floor.max(2 * reserve), refuse: 2 * reserve };
-        let (staging_disk, staging) = (disk.clone(), (dir.clone(), floors.refuse));
+        let home = CopyDir { path: dir.join("hot"), size: hot_size, keep_free: hot_floor };
+        let hot = HotOptions { home, others: copy_dirs, reserve: 2 * reserve, salt, scrub, continues };
+        let (staging_disk, staging) = (disk.clone(), (dir.clone(), hot.reserve));
         let open = move || {
-            let hot = Hot::open(disk.clone(), dir.join("hot"), floors, continues)?;
+            let hot = Hot::open(&disk, shards_clock.clone(), hot)?;
             if !storage {
                 return Ok((hot, None));
             }
@@ -136,10 +172,9 @@ impl Store {
             Ok((hot, Some(Arc::new(local))))
         };
         let (hot, local) = pool.run(open).await?;
-        tokio::spawn(Hot::watch(Arc::downgrade(&hot), clock.clone(), pool.clone()));
+        tokio::spawn(Hot::watch(Arc::downgrade(&hot), pool.clone()));
         let namespace: Arc<Namespace> = Arc::default();
-        let names = namespace.clone();
-        hot.use_pins(move |ino| names.get().is_ok_and(|meta| is_pinned(meta.read_stale().as_ref(), ino)));
+        hot.rank_with(standing(namespace.clone(), worth, clock.clone()));
         let received = Arc::<Received>::default();
         let holders = Arc::new(Holders {
             net: net.clone(),
@@ -195,9 +230,14 @@ impl Store {
         }))
     }
 
-    /// Connects the namespace and starts background tasks. Requires a runtime.
-    pub fn attach(&self, meta: &Arc<dyn Meta>) {
+    /// Connects the namespace, so that chunks can be read.
+    pub fn attach_to_read(&self, meta: &Arc<dyn Meta>) {
         self.holders.namespace.set(Some(meta.clone()));
+    }
+
+    /// Also starts background tasks. Requires a runtime.
+    pub fn attach(&self, meta: &Arc<dyn Meta>) {
+        self.attach_to_read(meta);
         meta.subscribe(self.upkeep.clone());
         let upkeep = self.upkeep.clone();
         *self.upkeep_task.lock() = Some(tokio::spawn(async move { upkeep.run().await }));
@@ -231,6 +271,13 @@ impl Store {
             let _ = task.await;
         }
         self.holders.namespace.set(None);
+        let hot = self.hot.clone();
+        let save = move || {
+            hot.save_sums();
+            Ok(())
+        };
+        // Copies without checksums are only fetched again.
+        let _failed = self.room.pool.run(save).await;
     }
 
     pub fn redundancy(&self) -> Redundancy {
@@ -242,21 +289,16 @@ impl Store {
         self.scrubber.as_ref().map(|scrubber| scrubber.progress())
     }
 
-    /// Does nothing if this node stores no shards.
+    /// For shards and local copies.
     pub fn scrub(&self, order: ScrubOrder) {
+        self.hot.order_scrub(order);
         if let Some(scrubber) = &self.scrubber {
             scrubber.order(order);
         }
     }
 
-    /// Number of hot copies and their bytes.
-    pub fn hot_usage(&self) -> (u64, u64) {
-        self.hot.usage()
-    }
-
-    /// The hot copies, with the number of bytes of each.
-    pub fn hot_copies(&self) -> Vec<(LocalKey, u64)> {
-        self.hot.copies()
+    pub fn hot(&self) -> &Hot {
+        &self.hot
     }
 
     /// What this node still has to rebuild.
@@ -370,7 +412,15 @@ impl Chunks for Store {
     }
 
     fn local(&self, key: LocalKey, len: u64) -> Result<Arc<dyn LocalFile>> {
-        Ok(self.hot.local(key, len)?)
+        self.hot.local(key, len)
+    }
+
+    fn has_copy(&self, key: LocalKey) -> bool {
+        self.hot.has(key)
+    }
+
+    fn not_kept(&self, chunk: ChunkRef, range: &Range<u32>) {
+        self.holders.received.failed(chunk, range);
     }
 
     fn stage(&self) -> Result<Arc<dyn LocalFile>> {
@@ -382,9 +432,7 @@ impl Chunks for Store {
     }
 
     fn remove_left(&self) {
-        if let Err(e) = self.hot.remove_left() {
-            tracing::warn!(error = %e, "cannot remove local files of the last process");
-        }
+        self.hot.remove_left();
     }
 
     fn publish(&self, staged: Arc<dyn LocalFile>, key: LocalKey) {

@@ -14,6 +14,7 @@ import statistics
 import sys
 import tempfile
 
+from jobs import JOBS
 from measurements import GROUPS
 from systems import SYSTEMS
 
@@ -21,7 +22,7 @@ from systems import SYSTEMS
 def parse_arguments():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("systems", nargs="+", choices=SYSTEMS)
-    parser.add_argument("--groups", nargs="+", choices=[*GROUPS, "loaders"], default=list(GROUPS))
+    parser.add_argument("--groups", nargs="+", choices=[*GROUPS, *JOBS, "loaders"], default=list(GROUPS))
     parser.add_argument("--rounds", type=int, default=3, help="the table shows their median (default: 3)")
     parser.add_argument("--dir", default="/var/tmp", help="where all nodes keep their data (default: /var/tmp)")
     arguments = parser.parse_args()
@@ -35,7 +36,7 @@ def parse_arguments():
 
 def find_group(name):
     if name != "loaders":
-        return GROUPS[name]
+        return (GROUPS | JOBS)[name]
     try:
         from loaders import loaders
     except ImportError as error:

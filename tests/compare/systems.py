@@ -51,6 +51,11 @@ class Local:
     def make_cold(self):
         drop_page_cache()
 
+    restart = make_cold
+
+    def received_bytes(self):
+        return 0
+
     def cpu_seconds(self):
         return 0
 
@@ -61,6 +66,8 @@ class Local:
 
 class Cluster:
     """What all network file systems have in common. Subclasses add `start_servers` and `mount`."""
+
+    cache = "cache"
 
     def __init__(self, root):
         self.root = root
@@ -95,8 +102,19 @@ class Cluster:
     def make_cold(self):
         """Restarts the reader without its caches. All nodes share a kernel, so the servers lose their page cache, too."""
         self.stop_node("reader")
+        shutil.rmtree(self.root / "reader" / self.cache, ignore_errors=True)
         self.mount("reader")
         drop_page_cache()
+
+    def restart(self):
+        """Like `make_cold`, but the reader keeps its disk."""
+        self.stop_node("reader")
+        self.mount("reader")
+        drop_page_cache()
+
+    def received_bytes(self):
+        table = run(*self.on("reader", "cat", "/proc/self/net/dev"))
+        return next(int(line.split()[1]) for line in table.splitlines() if "eth0" in line)
 
     def cpu_seconds(self):
         """CPU time of the processes of all nodes."""
@@ -145,6 +163,7 @@ class Hfcache(Cluster):
 
     binary = os.environ.get("HFCACHE_BIN", "hfcache")
     programs = [binary]
+    cache = "data/hot"
 
     def hfcache(self, node, *args):
         return run(*self.on(node, self.binary, *args, "--data", self.root / node / "data"))
@@ -166,7 +185,6 @@ class Hfcache(Cluster):
 
     def mount(self, node):
         data = self.root / node / "data"
-        shutil.rmtree(data / "hot", ignore_errors=True)
         self.spawn(node, self.binary, "node", "run", "--data", data)
         self.wait_for_mount(node)
 
@@ -210,4 +228,39 @@ class MooseFS(Cluster):
         self.wait_for_mount(node)
 
 
-SYSTEMS = {"hfcache": Hfcache, "moosefs": MooseFS, "local": Local}
+class JuiceFS(Cluster):
+    """A single Redis, and MinIO with four data shards and two parity shards on six drives."""
+
+    programs = ["juicefs", "minio", "redis-server", "curl"]
+    meta = f"redis://{FIRST}:6379/1"
+    options = []
+
+    def start_servers(self):
+        saving = ["--dir", self.root / "server1", "--appendonly", "yes", "--save", ""]
+        self.spawn("server1", "redis-server", "--bind", FIRST, "--protected-mode", "no", *saving)
+        settings = "ROOT_USER=bench ROOT_PASSWORD=benchbench CI_CD=1 UPDATE=off STORAGE_CLASS_STANDARD=EC:2"
+        minio = ["env", *(f"MINIO_{setting}" for setting in settings.split()), "minio", "server", "--quiet"]
+        drives = [f"http://{at}:9000{self.root}/{node}/{drive}" for node, at in SERVERS.items() for drive in "ab"]
+        for node, address in SERVERS.items():
+            self.spawn(node, *minio, "--address", f"{address}:9000", *drives)
+        store = f"http://{SERVERS['server2']}:9000"
+        health = self.on("writer", "curl", "-fs", "--noproxy", "*", f"{store}/minio/health/cluster")
+        wait_for("MinIO", lambda: subprocess.run(health).returncode == 0)
+        bucket = f"--storage minio --bucket {store}/bench --access-key bench --secret-key benchbench --trash-days 0"
+        create = self.on("writer", "juicefs", "format", "--no-agent", *bucket.split(), self.meta, "bench")
+        wait_for("the volume", lambda: subprocess.run(create, capture_output=True).returncode == 0)
+
+    def mount(self, node):
+        quiet = ["--no-usage-report", "--no-agent", "--no-syslog", "--backup-meta", "0"]
+        options = ["--cache-dir", self.root / node / self.cache, *quiet, *self.options * (node == "reader")]
+        self.spawn(node, "juicefs", "mount", *options, self.meta, self.root / "mounts" / node)
+        self.wait_for_mount(node)
+
+
+class TunedJuiceFS(JuiceFS):
+    """With the options for data that does not change. The reader then misses changes for an hour."""
+
+    options = [f"--{what}-cache=3600" for what in ["open", "attr", "entry", "dir-entry"]] + ["--buffer-size=1024"]
+
+
+SYSTEMS = {"hfcache": Hfcache, "moosefs": MooseFS, "juicefs": JuiceFS, "juicefs-tuned": TunedJuiceFS, "local": Local}

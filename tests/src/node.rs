@@ -310,6 +310,32 @@ impl Node {
         wait::eventually("the mount is gone", DOWN, || mounts::at(&self.mount()).is_none());
     }
 
+    /// The value of a metric. 0 if it has none yet.
+    pub fn metric(&self, name: &str) -> f64 {
+        let (_, all, _) = self.tell(&["status", "--metrics"]);
+        assert!(all.contains("hfcache_"), "no metrics: {all}");
+        all.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap_or_default()
+    }
+
+    /// Reads a file in the mount. Returns the local file with the copy that this leaves, and where the copy begins in it.
+    pub fn copy_of(&self, path: &Path) -> (File, u64) {
+        let content = std::fs::read(path).expect("read a file");
+        wait::until("the copy is written", Duration::from_secs(10), || {
+            let copies = std::fs::read_dir(self.data.join("hot")).expect("list the local copies");
+            let found = copies.flatten().find_map(|copy| {
+                let all = std::fs::read(copy.path()).ok()?;
+                let start = match copy.path().extension() {
+                    Some(kind) if kind == "pack" => {
+                        all.windows(content.len()).rposition(|part| part == content)?
+                    }
+                    _ => (all == content).then_some(0)?,
+                };
+                Some((File::options().write(true).open(copy.path()).ok()?, start as u64))
+            });
+            found.ok_or_else(|| format!("no copy of {}", path.display()))
+        })
+    }
+
     /// The process that keeps the mount for the next one.
     pub fn guard(&self) -> u32 {
         let guard = format!("guard --point {}", self.mount().display());

@@ -1,7 +1,8 @@
 //! The chunk store as seen by the mount: durable chunks, and local files for cached and staged bytes.
 
 use crate::interval::IntervalSet;
-use crate::meta::ChunkRef;
+use crate::meta::{Attr, ChunkRef, Content};
+use crate::placement::mix;
 use crate::seam::Space;
 use crate::{ChunkId, Error, InodeId, Kind, Result};
 use async_trait::async_trait;
@@ -16,6 +17,20 @@ pub struct LocalKey {
     pub ino: InodeId,
     /// [`crate::meta::Attr::data_version`].
     pub version: u64,
+    /// A hash of where the bytes are stored. Unlike a version, it cannot come back with other bytes after changes were lost.
+    pub print: u64,
+}
+
+impl LocalKey {
+    pub fn of(attr: &Attr, content: &Content) -> Self {
+        let extents = content
+            .extents
+            .iter()
+            .flat_map(|e| [e.offset, u64::from(e.len) << 32 | u64::from(e.chunk_offset), e.chunk.id.0]);
+        let inline = content.inline.iter().map(|byte| u64::from(*byte));
+        let print = extents.chain(inline).fold(mix(attr.size), |print, word| mix(print ^ word));
+        Self { ino: attr.ino, version: attr.data_version, print }
+    }
 }
 
 /// A sparse local file that tracks which bytes are present. Calls are local and fast enough for threads that serve the
@@ -23,9 +38,19 @@ pub struct LocalKey {
 pub trait LocalFile: Any + Send + Sync {
     /// The parts of the range that are not present, in order.
     fn missing(&self, range: Range<u64>) -> Vec<Range<u64>>;
+    /// Whether missing bytes of this range may be on the disk, from an earlier process.
+    fn is_unchecked(&self, _range: &Range<u64>) -> bool {
+        false
+    }
+    /// Reads such bytes, and makes those present that are intact. Blocks for long.
+    fn check(&self, _range: &Range<u64>) {}
+    /// Whether all bytes were on the disk once, so that any missing ones are unchecked or were damaged.
+    fn was_whole(&self) -> bool {
+        false
+    }
     /// Only present bytes may be read.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize>;
-    /// Reads a range that is completely present.
+    /// Reads a range that is completely present. If that fails in a copy, the range is missing afterwards.
     fn read_range(&self, range: &Range<u64>) -> Result<Vec<u8>> {
         let mut buf = vec![0; (range.end - range.start) as usize];
         let mut done = 0;
@@ -77,6 +102,8 @@ pub trait Chunks: Send + Sync + 'static {
     async fn get(&self, chunk: ChunkRef, range: Range<u32>) -> Result<Fetched>;
     /// Bytes of a chunk are in this local file now, where other nodes may read them.
     fn arrived(&self, _chunk: ChunkRef, _range: &Range<u32>, _file: &Arc<dyn LocalFile>, _offset: u64) {}
+    /// They will not be in a local file.
+    fn not_kept(&self, _chunk: ChunkRef, _range: &Range<u32>) {}
     /// Whether other nodes are reading the same chunks as this one, so that they get cells from each other.
     fn is_sharing(&self) -> bool {
         false
@@ -86,6 +113,10 @@ pub trait Chunks: Send + Sync + 'static {
     /// Opens or creates the local file for this content. Once nobody holds it any more, it is a hot copy that can be
     /// evicted.
     fn local(&self, key: LocalKey, len: u64) -> Result<Arc<dyn LocalFile>>;
+    /// Whether there is a complete copy, without opening or checking it.
+    fn has_copy(&self, _key: LocalKey) -> bool {
+        false
+    }
     /// A private local file: a writer's staging file.
     fn stage(&self) -> Result<Arc<dyn LocalFile>>;
     /// A staging file that the last process of this node has left, with the bytes that count.

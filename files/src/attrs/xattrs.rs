@@ -12,12 +12,12 @@ impl Files {
     /// Fails with [`Kind::NoData`] if there is no such attribute.
     pub async fn xattr(&self, ino: InodeId, name: &[u8]) -> Result<Vec<u8>> {
         XattrSpace::of(name)?;
-        self.env.view(|view, _| view.xattr(ino, name)?.ok_or(Kind::NoData.into())).await
+        self.env.view_of(ino, None, |view, _| view.xattr(ino, name)?.ok_or(Kind::NoData.into())).await
     }
 
     /// The names of all attributes that the caller may see.
     pub async fn xattrs(&self, caller: Caller, ino: InodeId) -> Result<Vec<Vec<u8>>> {
-        let mut names = self.env.view(|view, _| view.xattrs(ino)).await?;
+        let mut names = self.env.view_of(ino, None, |view, _| view.xattrs(ino)).await?;
         names.retain(|name| caller.uid == 0 || XattrSpace::of(name) != Ok(XattrSpace::Trusted));
         Ok(names)
     }

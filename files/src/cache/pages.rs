@@ -5,7 +5,7 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 
 /// Most inodes to remember; beyond that, cached pages are dropped when a file is opened.
-const INODES_MAX: usize = 1 << 17;
+const INODES_MAX: usize = 1 << 20;
 
 #[derive(Default)]
 pub(crate) struct PageVersions(Mutex<HashMap<InodeId, u64>>);

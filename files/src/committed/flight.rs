@@ -1,23 +1,52 @@
-//! Brings cells into the local file: each one only once, however many readers wait for it.
+//! Brings cells into the local file: each one only once, however many readers wait for it. They get the bytes from memory,
+//! and do not wait for the disk. If that cannot keep up, the copy has gaps, which later readers fill.
 
 use super::readahead::Ahead;
 use super::{Cell, Committed};
 use crate::env::{CHUNK_DEADLINE, Env, Wanted};
 use bytes::Bytes;
-use hfcache_base::limits::COPY_MAX;
+use hfcache_base::limits::{CELL, COPY_MAX, Tuning};
 use hfcache_base::seam::Fetched;
 use hfcache_base::{Backoff, Error, Kind, Result, blocking};
+use parking_lot::Mutex;
+use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::watch;
+
+/// How long a cell waits for its turn to be written.
+const WRITE_PATIENCE: Duration = Duration::from_millis(50);
+/// So many readers can read ahead at full speed without a local file.
+const READERS_WITHOUT_COPY: usize = 8;
+
+/// Cells that are only in memory, the oldest first. Their flights stay until newer ones need the room.
+#[derive(Default)]
+pub(crate) struct Unwritten(Mutex<VecDeque<Departed>>);
+
+impl Unwritten {
+    fn most() -> usize {
+        2 * Tuning::get().in_flight
+    }
+
+    fn add(&self, cell: Departed) {
+        let mut cells = self.0.lock();
+        cells.push_back(cell);
+        let oldest = (cells.len() > Self::most()).then(|| cells.pop_front());
+        drop((cells, oldest));
+    }
+
+    fn has_cells_of(&self, content: &Committed) -> bool {
+        self.0.lock().iter().any(|cell| std::ptr::eq(cell.content.as_ptr(), content))
+    }
+}
 
 /// Result of a fetch.
 #[derive(Clone)]
 pub(super) enum Landed {
     /// The bytes are in the local file.
     Filled,
-    /// The local file could not store them.
+    /// The local file may not have them.
     Bytes(Bytes),
     Failed(Kind),
 }
@@ -51,7 +80,7 @@ fn wanted(content: Weak<Committed>, cell: Cell, run: Weak<()>) -> Wanted {
     Box::new(move |env| {
         let prefetch = Prefetch { env: Arc::clone(env), took: None };
         if let Some(content) = content.upgrade().filter(|_| run.strong_count() > 0)
-            && content.local(env).is_some_and(|local| !local.missing(cell.file.clone()).is_empty())
+            && !content.has(env, &cell)
         {
             content.flight(env, cell, Some(prefetch));
         }
@@ -67,10 +96,18 @@ fn start_prefetches(env: &Arc<Env>) {
 }
 
 impl Committed {
-    /// Fetches what is missing of a range as soon as there is room. Returns up to where that will happen.
-    pub(crate) fn prefetch(self: &Arc<Self>, env: &Arc<Env>, ahead: &Ahead) -> u64 {
-        let range = ahead.range.start..ahead.range.end.min(self.size()).max(ahead.range.start);
-        if range.is_empty() || self.local(env).is_none() {
+    fn has(&self, env: &Env, cell: &Cell) -> bool {
+        self.local(env).is_some_and(|local| local.missing(cell.file.clone()).is_empty())
+    }
+
+    /// Fetches what is missing of a range as soon as there is room, for a reader at `offset`. Returns up to where that will happen.
+    pub(crate) fn prefetch(self: &Arc<Self>, env: &Arc<Env>, ahead: &Ahead, offset: u64) -> u64 {
+        let mut end = ahead.range.end.min(self.size());
+        if self.local(env).is_none() || env.unwritten.has_cells_of(self) {
+            end = end.min(offset + (Unwritten::most() / READERS_WITHOUT_COPY) as u64 * u64::from(CELL));
+        }
+        let range = ahead.range.start..end.max(ahead.range.start);
+        if range.is_empty() {
             return range.end;
         }
         let seed = env.session.id.load(Ordering::Relaxed);
@@ -100,61 +137,97 @@ impl Committed {
         let runtime = env.runtime.clone();
         runtime.spawn(async move {
             let began = env.clock.now();
-            let landed = {
-                // Also runs if this task is dropped or panics, so that the next reader retries. Before the result is sent:
-                // who reads again after a failure must not find it here.
-                let _gone = Departed { content: &content, at: cell.file.start };
-                content.land(&env, &cell).await
+            // Also removes the flight if this task is dropped or panics, so that the next reader retries.
+            let flight = Departed { content: Arc::downgrade(&content), at: cell.file.start };
+            let landed = content.land(&env, &cell).await;
+            let took = env.clock.now().since(began);
+            let make_way = || {
+                if let Some(mut early) = early {
+                    early.took = Some(took);
+                    drop(early);
+                    start_prefetches(&env);
+                }
             };
+            let Landed::Bytes(bytes) = landed.clone() else {
+                // Who reads again after a failure must not find it here.
+                drop(flight);
+                send.send_replace(Some(landed));
+                return make_way();
+            };
+            content.writing.send_modify(|cells| *cells += 1);
             send.send_replace(Some(landed));
-            if let Some(mut early) = early {
-                early.took = Some(env.clock.now().since(began));
-                drop(early);
-                start_prefetches(&env);
+            let place = tokio::select! {
+                biased;
+                place = env.writes.acquire() => place.ok(),
+                () = env.clock.sleep(WRITE_PATIENCE) => None,
+            };
+            make_way();
+            if place.is_none() || !content.write(&env, &cell, bytes).await {
+                env.chunks.not_kept(cell.chunk, &cell.range);
+                env.unwritten.add(flight);
             }
+            content.writing.send_modify(|cells| *cells -= 1);
         });
         Flight(receive)
     }
 
     async fn land(&self, env: &Env, cell: &Cell) -> Landed {
         let _permit = env.fetches.acquire().await;
-        let bytes = match fetch(env, cell).await {
+        if let Some(local) = self.local(env).filter(|local| local.is_unchecked(&cell.file)).cloned() {
+            let range = cell.file.clone();
+            let check = move || {
+                local.check(&range);
+                Ok(())
+            };
+            let _panicked = blocking::run(check).await;
+        }
+        if self.has(env, cell) {
+            return Landed::Filled;
+        }
+        match fetch(env, cell).await {
             Ok(Fetched { data, from_disk }) => {
                 env.counting.fetched(self.attr.ino, from_disk, (data.len() as u64).saturating_sub(from_disk));
-                data
+                let is_kept = data.len() <= COPY_MAX as usize && self.write(env, cell, data.clone()).await;
+                if is_kept { Landed::Filled } else { Landed::Bytes(data) }
             }
             Err(e) => {
                 tracing::warn!(ino = %self.attr.ino, chunk = %cell.chunk.id, error = %e, "read chunk");
-                return Landed::Failed(e.kind());
+                Landed::Failed(e.kind())
             }
-        };
-        let Some(local) = self.local(env) else { return Landed::Bytes(bytes) };
-        let (file, data, at) = (Arc::clone(local), bytes.clone(), cell.file.start);
-        let fill = move || file.fill_at(&data, at);
-        // If the disk is slower than the network, the kernel makes large writes wait. That must not stop the runtime.
-        let filled = if bytes.len() > COPY_MAX as usize { blocking::run(fill).await } else { fill() };
-        if filled.is_err() {
-            return Landed::Bytes(bytes);
         }
-        env.chunks.arrived(cell.chunk, &cell.range, local, at);
-        Landed::Filled
+    }
+
+    /// Returns whether the local file has the cell.
+    async fn write(&self, env: &Env, cell: &Cell, bytes: Bytes) -> bool {
+        let Some(local) = self.local(env) else { return false };
+        let (file, at, is_large) = (Arc::clone(local), cell.file.start, bytes.len() > COPY_MAX as usize);
+        let fill = move || file.fill_at(&bytes, at);
+        // If the disk is slower than the network, the kernel makes large writes wait. That must not stop the runtime.
+        let _no_room = if is_large { blocking::run(fill).await } else { fill() };
+        let has_it = self.has(env, cell);
+        if has_it {
+            env.chunks.arrived(cell.chunk, &cell.range, local, at);
+        }
+        has_it
     }
 }
 
-/// Removes a flight when its task ends.
-struct Departed<'a> {
-    content: &'a Committed,
+/// Removes a flight when it is dropped.
+struct Departed {
+    content: Weak<Committed>,
     at: u64,
 }
 
-impl Drop for Departed<'_> {
+impl Drop for Departed {
     fn drop(&mut self) {
-        self.content.flights.lock().remove(&self.at);
+        if let Some(content) = self.content.upgrade() {
+            content.flights.lock().remove(&self.at);
+        }
     }
 }
 
 /// Fetches a cell, retrying transient errors: a holder may die meanwhile.
-async fn fetch(env: &Env, cell: &Cell) -> Result<Fetched> {
+pub(super) async fn fetch(env: &Env, cell: &Cell) -> Result<Fetched> {
     let mut backoff = Backoff::new(env.clock.as_ref(), CHUNK_DEADLINE);
     loop {
         let got = env.within(backoff.left(), env.chunks.get(cell.chunk, cell.range.clone())).await;

@@ -1,18 +1,21 @@
 //! Decides in which order cells are fetched before a reader asks for them, and how many at a time. Pure.
 
-use hfcache_base::limits::FETCHES_IN_FLIGHT_MAX;
+use hfcache_base::limits::Tuning;
 use hfcache_base::placement::mix;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Most cells at a time. The rest of [`FETCHES_IN_FLIGHT_MAX`] is reserved for readers that wait.
-const MOST: usize = FETCHES_IN_FLIGHT_MAX * 3 / 4;
-/// Also the number to begin with.
+/// Fewest cells at a time, and the number to begin with.
 const FEWEST: usize = 8;
 /// If a cell takes longer, the network is slow. More of them would only delay what readers wait for, and run into timeouts.
 const SLOW: Duration = Duration::from_millis(1_500);
 /// Most cells that wait for their turn.
 const QUEUE_MAX: usize = 2_048;
+
+/// Most cells at a time. The rest is reserved for readers that wait.
+fn most() -> usize {
+    (Tuning::get().in_flight * 3 / 4).max(FEWEST)
+}
 
 /// When to fetch the item with this number, so that up to `spread` later ones may overtake it. Each `seed` gives another order.
 pub fn turn_of(number: u64, spread: u64, seed: u64) -> u64 {
@@ -60,7 +63,7 @@ impl<T> Prefetches<T> {
         self.flying -= 1;
         if let Some(took) = took {
             let limit = if took > SLOW { self.limit * 7 / 8 } else { self.limit + 1 };
-            self.limit = limit.clamp(FEWEST, MOST);
+            self.limit = limit.clamp(FEWEST, most());
         }
     }
 }
@@ -85,7 +88,7 @@ mod tests {
         };
         let (fast, slow) = (SLOW / 2, SLOW * 2);
         let counts = [fast, fast, fast, slow, fast, fast].map(&mut round);
-        assert_eq!(counts, [FEWEST, FEWEST * 2, FEWEST * 4, MOST, FEWEST, FEWEST * 2]);
+        assert_eq!(counts, [FEWEST, FEWEST * 2, FEWEST * 4, most(), FEWEST, FEWEST * 2]);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use crate::unsaved::Stage;
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::MIB;
 use hfcache_base::meta::{Content, Extent};
-use hfcache_base::seam::{LocalFile, LocalKey};
+use hfcache_base::seam::LocalFile;
 use hfcache_base::{ChunkId, blocking};
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -75,7 +75,7 @@ impl OpenFile {
         let committed = Arc::clone(&state.committed);
         drop(state);
         if whole {
-            self.env.chunks.publish(stage, LocalKey { ino: self.ino, version: committed.version() });
+            self.env.chunks.publish(stage, committed.key());
         } else if unsaved.kept.bytes() <= CARRY_MAX {
             self.carry(stage, committed, unsaved.kept);
         }

@@ -8,16 +8,20 @@
 
 use super::OpenFile;
 use crate::cache::front::Front;
-use hfcache_base::limits::MIB;
+use futures::FutureExt;
+use hfcache_base::limits::SMALL_COPY_MAX;
 use hfcache_base::meta::{Attr, Timestamp};
 use hfcache_base::notes::Topic;
 use hfcache_base::seam::LocalFile;
 use hfcache_base::{InodeId, Kind, Result, versioned};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use std::time::Duration;
 
-/// Below this size, the page cache is as fast.
-const SIZE_MIN: u64 = MIB;
+/// How long an open waits for the check of a copy. If that takes longer, the node serves this handle.
+const CHECK_PATIENCE: Duration = Duration::from_secs(5);
+/// The same for cells that an earlier reader has left to be written.
+const WRITE_PATIENCE: Duration = Duration::from_millis(200);
 /// The directory of a repository that has the content of its files.
 const BLOBS: &[u8] = b"blobs";
 const WRITABLE: u32 = 0o222;
@@ -103,6 +107,27 @@ impl OpenFile {
         Ok(self.begin_use(&mut usage, front))
     }
 
+    /// Call this before [`OpenFile::used`]. The kernel checks nothing, so a copy of an earlier process is checked as a whole, and
+    /// damaged parts are fetched again.
+    pub(crate) async fn prepare_copy(&self) {
+        if !self.is_constant() {
+            return;
+        }
+        let (committed, env) = (self.committed(), Arc::clone(&self.env));
+        let _slow = env.within(WRITE_PATIENCE, committed.written().map(Ok)).await;
+        let all = 0..committed.size();
+        if committed.local(&env).is_some_and(|copy| copy.was_whole() && !copy.missing(all.clone()).is_empty())
+        {
+            let check = self.env.runtime.spawn(async move { committed.keep(&env, all).await });
+            let _slow = self.env.within(CHECK_PATIENCE, check.map(Ok)).await;
+        }
+    }
+
+    /// Whether the next open will use the copy, so that the pages of the mount would only take memory, and time to discard then.
+    pub(crate) fn has_outgrown_pages(&self) -> bool {
+        self.usage.lock().handles == 0 && self.is_constant() && self.complete_copy().is_some()
+    }
+
     /// Call this after each change of the inode, so that a later one can be told apart from it.
     pub(crate) fn follow_copy(&self) {
         self.copy_is_current(&mut self.usage.lock());
@@ -143,7 +168,7 @@ impl OpenFile {
 
     /// Whether nobody is expected to change it.
     fn is_constant(&self) -> bool {
-        if self.committed().size() < SIZE_MIN {
+        if self.committed().size() <= SMALL_COPY_MAX {
             return false;
         }
         let view = self.env.meta.read_stale();

@@ -2,10 +2,11 @@
 
 use super::OpenFile;
 use crate::committed::readahead::Readahead;
-use crate::committed::{Committed, Unstored, zeros};
+use crate::committed::{Committed, Unstored, neighbours, zeros};
 use crate::env::{CHUNK_DEADLINE, Env};
 use crate::unsaved::{Stage, Unsaved};
 use bytes::Bytes;
+use hfcache_base::limits::SMALL_COPY_MAX;
 use hfcache_base::seam::LocalFile;
 use hfcache_base::{Backoff, Error, Kind, Result};
 use parking_lot::Mutex;
@@ -17,7 +18,7 @@ use tracing::instrument;
 pub enum Data {
     /// In memory, in order.
     Bytes(Vec<Bytes>),
-    /// In a local file, to be read by the caller. The range is present.
+    /// In a staging file, to be read by the caller. The range is present.
     Local { file: Arc<dyn LocalFile>, offset: u64, len: usize },
 }
 
@@ -95,18 +96,8 @@ impl Plan {
 
     /// The bytes, if all of them are on this node.
     fn read(&self, env: &Env, unstored: &[Unstored]) -> Option<Result<Data>> {
-        match self.parts.as_slice() {
-            [Part::Stage(Stage::File(file), range)] => return Some(Ok(Data::local(file, range))),
-            [Part::Committed(range)]
-                if self.committed.has_extents(range) && range.end <= self.committed.size() =>
-            {
-                if let Some(file) = self.committed.local(env)
-                    && file.missing(range.clone()).is_empty()
-                {
-                    return Some(Ok(Data::local(file, range)));
-                }
-            }
-            _ => {}
+        if let [Part::Stage(Stage::File(file), range)] = self.parts.as_slice() {
+            return Some(Ok(Data::local(file, range)));
         }
         let none = Unstored::new();
         let mut out: Vec<Bytes> = Vec::new();
@@ -118,7 +109,7 @@ impl Plan {
                     Ok(())
                 }
                 Part::Committed(range) => {
-                    self.committed.read_now(env, range, unstored.get(i).unwrap_or(&none), &mut out)?
+                    Ok(self.committed.read_now(env, range, unstored.get(i).unwrap_or(&none), &mut out)?)
                 }
             };
             if let Err(e) = read {
@@ -218,9 +209,9 @@ impl OpenFile {
             }
             match now {
                 Some(Ok(data)) => return Ok(data),
-                Some(Err(e)) => {
-                    // The local copy may be gone or damaged; the shard holders have the bytes, too.
-                    tracing::warn!(ino = %self.ino, error = %e, "read local file");
+                Some(Err(e)) => tracing::warn!(ino = %self.ino, error = %e, "read staging file"),
+                None if offset == 0 && plan.committed.size() <= SMALL_COPY_MAX => {
+                    neighbours::missed(&self.env, self.ino)
                 }
                 None => {}
             }
@@ -238,7 +229,7 @@ impl OpenFile {
             return;
         }
         if let Some(ahead) = readahead.note(offset, end, self.env.chunks.is_sharing()) {
-            readahead.reached(committed.prefetch(&self.env, &ahead));
+            readahead.reached(committed.prefetch(&self.env, &ahead, offset));
         }
     }
 

@@ -389,7 +389,7 @@ async fn one_fetch_per_cell_and_reading_ahead() {
     // Now in the hot copy: served on the calling thread.
     let handle = b.handle(h);
     let now = b.files.read(&handle, 5 << 20, 1 << 20).now_or_never().expect("nothing to wait for");
-    assert!(matches!(now.expect("read"), Data::Local { .. }));
+    assert!(matches!(now.expect("read"), Data::Bytes(parts) if parts.concat() == data[5 << 20..6 << 20]));
     assert_eq!(b.chunks.gets.load(Ordering::SeqCst) as u64, data.len() as u64 / MIB);
 }
 

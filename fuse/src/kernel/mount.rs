@@ -10,6 +10,7 @@ use super::take_over::{Orphan, Terms, repeat_requests};
 use super::{fusermount, init, mountinfo};
 use crate::request::{FileSystem, Gate};
 use hfcache_base::limits::FUSE_IO_MAX;
+use hfcache_base::limits::Tuning;
 use hfcache_base::{Error, Kind, Result};
 use hfcache_files::FrontCache as _;
 use parking_lot::Mutex;
@@ -70,9 +71,11 @@ impl MountOptions {
     }
 
     fn threads(&self) -> usize {
-        // Handlers do not wait for the network, so more threads would only compete for the same locks.
-        let cores = || std::thread::available_parallelism().map_or(4, std::num::NonZero::get);
-        if self.threads == 0 { cores().clamp(4, 6) } else { self.threads.min(64) }
+        if self.threads == 0 {
+            Tuning::get().mount_threads
+        } else {
+            self.threads.min(Tuning::MOST.mount_threads)
+        }
     }
 }
 

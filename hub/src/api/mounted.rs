@@ -63,7 +63,9 @@ impl Hub {
 
     /// Spares later jobs the question, and tells those without a network.
     async fn mark_absent(&self, repo: &HeldRepo, commit: &str, path: &str) -> Result<()> {
-        let Some(tree) = repo.tree(commit).await? else { return Ok(()) };
+        let Some(tree) = repo.tree(commit).await?.filter(|_| !self.store.files.is_in_outage()) else {
+            return Ok(());
+        };
         let mark = format!("{}/{path}", repo.id.absent_path(commit));
         let is_dir =
             |dir: &str| dir.is_empty() || tree.files.iter().any(|file| split_last(&file.path).0 == dir);

@@ -72,7 +72,9 @@ impl Hub {
             }
         };
         if is_mounted {
-            self.prepare_mount(&repo, &name, revision, &commit).await;
+            if !self.store.files.is_in_outage() {
+                self.prepare_mount(&repo, &name, revision, &commit).await;
+            }
             return Ok((repo, commit));
         }
         // These clients have caches of their own, and can get what the newer commit still lacks.
@@ -205,7 +207,7 @@ impl Hub {
 
     /// `None` if no node can download anything at the moment.
     pub(super) async fn gateways(&self) -> Option<&Arc<Gateways>> {
-        let gateways = self.options.gateways.as_ref()?;
+        let gateways = self.options.gateways.as_ref().filter(|_| !self.store.files.is_in_outage())?;
         gateways.any().await.then_some(gateways)
     }
 

@@ -4,9 +4,10 @@ use super::buffers::Buffers;
 use super::dial::dial;
 use super::lane::Lane;
 use super::path::Path;
-use crate::bounds::{BULK_CONNECTIONS_MAX, BULK_KEEP, BULK_RETRY, PROBE_PATIENCE};
+use crate::bounds::{BULK_KEEP, BULK_RETRY, PROBE_PATIENCE};
 use crate::frame::{Frame, Type, decode_error};
 use crate::quic::rpc::lost;
+use hfcache_base::limits::Tuning;
 use hfcache_base::seam::{Answer, Call, MtuFault};
 use hfcache_base::{Error, Kind, NodeId, Result};
 use metrics::counter;
@@ -53,7 +54,7 @@ impl BulkPool {
             connection,
             buffers,
             idle: Mutex::default(),
-            slots: Semaphore::new(BULK_CONNECTIONS_MAX),
+            slots: Semaphore::new(Tuning::get().connections),
             blocked: AtomicBool::new(false),
             path,
             _watcher: watcher,

@@ -58,7 +58,7 @@ enum Command {
     Ls(ls::LsCommand),
     /// Download repositories from the upstream Hub into the cache
     Pull(pull::PullCommand),
-    /// Copy repositories to the disks of nodes before a job starts there
+    /// Copy repositories or directories to the disks of nodes before a job starts there
     Warm(warm::WarmCommand),
     /// List what users asked for and the cluster does not have
     Wanted(wanted::WantedCommand),

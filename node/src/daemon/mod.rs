@@ -12,6 +12,7 @@
 
 pub mod first_start;
 pub mod notify;
+pub mod outage;
 pub mod parts;
 pub mod systemd;
 pub mod watchdog;
@@ -25,6 +26,7 @@ use crate::process;
 use crate::running::stop::{End, Stop};
 use crate::startup::{self, Occupied};
 use anyhow::{Context, Result, anyhow};
+use hfcache_base::limits::Tuning;
 use hfcache_fuse::kernel::mount_method;
 use hfcache_net::Identity;
 use parts::Parts;
@@ -39,7 +41,6 @@ const STOP_DEADLINE: Duration = Duration::from_secs(45);
 const BROKEN_DEADLINE: Duration = Duration::from_secs(15);
 /// How long to wait for remaining tasks after everything was stopped.
 const RUNTIME_DEADLINE: Duration = Duration::from_secs(2);
-const WORKERS_MAX: usize = 16;
 
 /// Runs a node until it is stopped. Returns the exit status.
 pub fn run(data: &DataDir, config: Config) -> Result<u8> {
@@ -70,10 +71,9 @@ pub fn run(data: &DataDir, config: Config) -> Result<u8> {
         mounted: config.hub.mounted_url(),
         bundle_keys: config.hub.bundle_keys.clone(),
     });
-    let workers =
-        std::thread::available_parallelism().map_or(2, std::num::NonZero::get).clamp(2, WORKERS_MAX);
+    config.tuning.tuning()?.choose();
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(workers)
+        .worker_threads(Tuning::get().threads)
         .thread_name("hfcache")
         .enable_all()
         .build()

@@ -2,7 +2,7 @@
 
 use super::notify::{self, UnlessOldCopy, reaches_majority};
 use super::web::Web;
-use super::{first_start, systemd};
+use super::{first_start, outage, systemd};
 use crate::admin::{Requester, server, users};
 use crate::backups::Backups;
 use crate::data::config::{Atime, Config, SmallFiles};
@@ -14,6 +14,7 @@ use crate::mount::NodeMount;
 use crate::mount::guard::{self, FoundMount, Guard};
 use crate::mount::paths::MountPaths;
 use crate::running::activity::Activity;
+use crate::running::orders;
 use crate::running::schemes::SchemeCounter;
 use crate::running::stop::Stop;
 use crate::running::{Leaving, RunningNode};
@@ -24,14 +25,17 @@ use crate::workers::drain::DrainDisks;
 use crate::workers::eviction::Evict;
 use crate::workers::old_members::RemoveOldMembers;
 use crate::workers::trim::TrimTrash;
-use crate::workers::watch::{SaveScrub, WatchActivity, WatchClock, WatchDisks};
+use crate::workers::warm::KeepWarm;
+use crate::workers::watch::{NoteMajority, SaveScrub, WatchActivity, WatchClock, WatchDisks};
 use crate::workers::{self, Worker};
 use crate::world::{RealClock, RealRng};
 use crate::{hub, startup};
 use anyhow::{Context, Result, bail};
+use hfcache_base::InodeId;
 use hfcache_base::access::User;
 use hfcache_base::meta::{Applied, Change, Op};
-use hfcache_base::seam::{ChangeSink, Chunks, Clock, Disk, Meta, Net, Rng, ServiceId};
+use hfcache_base::placement::mix;
+use hfcache_base::seam::{ChangeSink, Clock, Disk, Meta, Net, Rng, ServiceId};
 use hfcache_base::{Allowed, Epoch, Kind, Member, NodeId, Notes, Secret};
 use hfcache_files::{Files, FilesOptions};
 use hfcache_fuse::Server;
@@ -44,6 +48,7 @@ use hfcache_raft::consensus::{Consensus, Failure, OpenOptions, OpenedSession, di
 use hfcache_storage::{RealDisk, Store, StoreOptions};
 use parking_lot::Mutex;
 use std::convert::Infallible;
+use std::sync::atomic::AtomicI64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -157,7 +162,14 @@ impl Parts {
             })
             .unwrap_or_default();
         options.continues = found.is_some();
-        options.is_pinned = hfcache_hub::is_pinned;
+        let (home, copy_dirs) = config.copies.places(data.path())?;
+        (options.hot_size, options.hot_floor, options.copy_dirs) = (home.size, home.keep_free, copy_dirs);
+        options.salt = identity
+            .cluster()
+            .0
+            .iter()
+            .fold(identity.generation(), |salt, byte| mix(salt ^ u64::from(*byte)));
+        options.worth = orders::worth(config.name.clone());
         let store = Store::open(options).await.context("open chunk store")?;
         self.store = Some(store.clone());
 
@@ -180,12 +192,17 @@ impl Parts {
             schemes: SchemeCounter::default(),
             activity: Activity::default(),
             last_lease: Mutex::new(clock.now()),
+            last_majority: Arc::new(AtomicI64::new(
+                json_file::read(&data.last_majority(), "").ok().flatten().unwrap_or(0),
+            )),
+            kept: Mutex::default(),
             workers: Arc::default(),
             hub: OnceLock::new(),
         });
         self.work(&node, WatchDisks(node.clone()));
         self.work(&node, SaveScrub { node: node.clone(), saved: store.scrubbed() });
         self.work(&node, WatchActivity(node.clone()));
+        self.work(&node, NoteMajority { node: node.clone(), saved: None });
         net.serve(ServiceId::Status, Arc::new(UnlessOldCopy(consensus.clone(), node.clone())));
         self.serve_users(&node)?;
         let requests = Requests { node: node.clone(), caller: Requester::Owner };
@@ -197,9 +214,21 @@ impl Parts {
         });
 
         first_start::start_cluster(&consensus, data, &config, &identity).await?;
+        // On its own, so that it goes on while the node mounts.
+        let mut waiting = JoinSet::new();
+        waiting.spawn(wait_and_tell(data.clone(), consensus.clone(), net.clone()));
+        let mut reached =
+            std::pin::pin!(async { waiting.join_next().await.context("wait for the cluster")?? });
+        let mut early = None;
         let session = tokio::select! {
-            reached = wait_for_cluster(&consensus, &meta) => reached?,
-            never = tell_what_is_missing(data, &consensus, &net) => match never {},
+            session = &mut reached => session?,
+            root = outage::is_time_to_mount(&node, &consensus, &notes, found.is_some()) => {
+                warn!("there is no majority; serving only the managed cache until there is one");
+                store.attach_to_read(&meta);
+                let found = found.take().map(|found| FoundMount { has_session: false, ..found });
+                early = Some(self.serve(&node, root, (notes.clone(), found), true).await?);
+                reached.await?
+            }
         };
         if let Some(found) = found.as_mut().filter(|_| !session.is_continued) {
             found.has_session = false;
@@ -227,13 +256,33 @@ impl Parts {
 
         // So that `statfs` is right from the start.
         store.ask_space().await;
-        let chunks: Arc<dyn Chunks> = store.clone();
-        let ids = config.mount.ids()?.limited_to(meta.map().rights_of(me).users);
-        let export = ExportOptions { root: startup::shown_root(meta.as_ref(), &config).await?, ids };
-        let files =
-            self.mount(data, &config, export.clone(), &meta, chunks, (notes, found), &clock, stop).await?;
-        let ExportOptions { root, ids } = export;
-        let cluster = hub::Cluster { files, root, net, meta, clock, pages: Web::new(node.clone()) };
+        match early {
+            Some(files) => files.session_opened()?,
+            None => drop(
+                self.serve(&node, startup::shown_root(meta.as_ref(), &config).await?, (notes, found), false)
+                    .await?,
+            ),
+        }
+        self.work(&node, KeepWarm::new(node.clone()));
+        self.work(&node, WatchClock(node.clone()));
+        self.work(&node, Evict { node: node.clone(), is_stuck: false });
+        self.tasks.spawn(notify::report(node));
+        Ok(())
+    }
+
+    /// Mounts, and starts the Hub endpoint. For `is_starting` see [`Files::serve_in_outages`].
+    async fn serve(
+        &mut self,
+        node: &Arc<RunningNode>,
+        root: InodeId,
+        left: (Arc<Notes>, Option<FoundMount>),
+        is_starting: bool,
+    ) -> Result<Arc<Files>> {
+        let RunningNode { config, data, meta, net, clock, .. } = node.as_ref();
+        let ids = config.mount.ids()?.limited_to(meta.map().rights_of(net.me()).users);
+        let files = self.mount(node, ExportOptions { root, ids: ids.clone() }, left, is_starting).await?;
+        let (net, meta, clock, pages) = (net.clone(), meta.clone(), clock.clone(), Web::new(node.clone()));
+        let cluster = hub::Cluster { files: files.clone(), root, net, meta, clock, pages };
         if let Err(e) = data.create_root_secret(&RealRng::default()) {
             warn!(error = format!("{e:#}"), "the Hub endpoint cannot identify root");
         }
@@ -242,10 +291,7 @@ impl Parts {
         node.hub.get_or_init(|| endpoint);
         info!(mount = %config.mount.point.display(), listen = %config.listen, "ready");
         systemd::notify(&format!("READY=1\nSTATUS=mounted at {}", config.mount.point.display()));
-        self.work(&node, WatchClock(node.clone()));
-        self.work(&node, Evict { node: node.clone(), is_stuck: false });
-        self.tasks.spawn(notify::report(node));
-        Ok(())
+        Ok(files)
     }
 
     fn work(&mut self, node: &RunningNode, worker: impl Worker) {
@@ -369,15 +415,12 @@ impl Parts {
 
     async fn mount(
         &mut self,
-        data: &DataDir,
-        config: &Config,
+        node: &RunningNode,
         export: ExportOptions,
-        meta: &Arc<dyn Meta>,
-        chunks: Arc<dyn Chunks>,
         (notes, found): (Arc<Notes>, Option<FoundMount>),
-        clock: &Arc<dyn Clock>,
-        stop: &Stop,
+        is_starting: bool,
     ) -> Result<Arc<Files>> {
+        let RunningNode { config, data, meta, clock, stop, store, .. } = node;
         let runtime = tokio::runtime::Handle::current();
         let may_change = |net: &Arc<Network>| meta.map().rights_of(net.me()).allowed > Allowed::Read;
         let read_only = config.mount.read_only || !self.net.as_ref().is_none_or(may_change);
@@ -391,7 +434,8 @@ impl Parts {
             clock: clock.clone(),
             runtime: runtime.clone(),
         };
-        let files = Files::new(options, meta.clone(), chunks)?;
+        let files = Files::new(options, meta.clone(), store.clone())?;
+        files.serve_in_outages(outage::is_sealed(node, export.root), is_starting);
         first_start::set_up_managed(&files, data).await?;
         let mut options = MountOptions::new(&config.mount.point, runtime.clone());
         options.allow_other = config.mount.allow_other;
@@ -499,6 +543,14 @@ impl ChangeSink for MapSink {
 
     fn replaced(&self) {
         self.0.notify_one();
+    }
+}
+
+async fn wait_and_tell(data: DataDir, consensus: Arc<Consensus>, net: Arc<dyn Net>) -> Result<OpenedSession> {
+    let meta: Arc<dyn Meta> = consensus.clone();
+    tokio::select! {
+        reached = wait_for_cluster(&consensus, &meta) => reached,
+        never = tell_what_is_missing(&data, &consensus, &net) => match never {},
     }
 }
 

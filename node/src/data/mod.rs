@@ -22,6 +22,7 @@ pub mod registry;
 pub mod superseded;
 
 use anyhow::{Context, Result, anyhow, bail};
+use hfcache_base::seam::Disk;
 use hfcache_base::seam::Rng;
 use hfcache_base::wire::{OLDEST, VERSION as NEWEST};
 use hfcache_raft::consensus::STATE_FILES;
@@ -40,6 +41,9 @@ const FORMAT_WORDS: &str = "hfcache data ";
 /// How often to try the lock before the directory counts as in use.
 const LOCK_TRIES: u32 = 10;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
+
+/// Free bytes that a node wants before it has opened its chunk store.
+const START_NEEDS: u64 = 64 << 20;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DataDir(PathBuf);
@@ -70,6 +74,11 @@ impl DataDir {
     /// Backups of the metadata.
     pub fn backups(&self) -> PathBuf {
         self.0.join("backups")
+    }
+
+    /// When this node last had a majority.
+    pub fn last_majority(&self) -> PathBuf {
+        self.0.join("last-majority")
     }
 
     /// Cached files, and files that are being written.
@@ -374,11 +383,11 @@ impl DataDir {
         Ok(Lock { _file: file })
     }
 
-    /// Deletes leftovers of the last run: hot copies, unless this process continues with its open files, and, with
-    /// `with_shards`, unfinished shards. The chunk store does so, too, but on a full disk the node needs the space earlier.
-    /// Requires the lock.
+    /// Deletes leftovers of the last run: with `with_shards`, unfinished shards, and on a full disk all local files, unless this
+    /// process continues with its open files. The chunk store makes room, too, but the node needs it earlier. Requires the lock.
     pub fn clear_leftovers(&self, with_shards: bool, continues: bool) {
-        let hot = (!continues).then(|| self.hot());
+        let is_full = RealDisk.space(&self.0).is_ok_and(|space| space.free < START_NEEDS);
+        let hot = (is_full && !continues).then(|| self.hot());
         let unfinished = with_shards.then(|| self.0.join("tmp"));
         for dir in hot.into_iter().chain(unfinished) {
             for left in std::fs::read_dir(&dir).into_iter().flatten().flatten() {

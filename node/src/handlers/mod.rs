@@ -140,7 +140,9 @@ impl Handler for Requests {
             entry::<copies::GetCopies>(),
             entry::<stored::HashStored>(),
             entry::<warm::Warm>(),
+            entry::<warm::Orders>(),
             entry::<why::Why>(),
+            entry::<status::HasMajority>(),
         ];
         match all.into_iter().find(|(name, _)| *name == op) {
             Some((_, run)) => run(request, self, &progress).await,

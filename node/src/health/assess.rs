@@ -170,6 +170,7 @@ pub fn assess(seen: Seen) -> Status {
             .into_iter()
             .chain(domains::notes(&seen.map))
             .chain(nodes.iter().filter_map(disks::note))
+            .chain(nodes.iter().flat_map(disks::without_copies))
             .chain(nodes.iter().flat_map(dates::notes))
             .chain(nodes.iter().filter_map(|node| planned::note(&seen.map, node)))
             .collect(),

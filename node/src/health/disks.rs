@@ -60,3 +60,11 @@ pub fn note(node: &NodeStatus) -> Option<String> {
     };
     Some(format!("{}: disk is full, so {what}. Free space on the disk of its data directory", node.name))
 }
+
+/// Such a disk only costs speed.
+pub fn without_copies(node: &NodeStatus) -> impl Iterator<Item = String> {
+    let dirs = node.facts.iter().flat_map(|facts| &facts.unusable_copy_dirs);
+    dirs.map(|(dir, why)| {
+        format!("{}: no local copies in {}, so reads are slower: {why}", node.name, dir.display())
+    })
+}

@@ -149,7 +149,7 @@ impl Guard {
 pub struct FoundMount {
     pub orphan: Orphan,
     pub guard: Guard,
-    options: String,
+    pub options: String,
     pub ended: Duration,
     /// This process continues the session of the last one, too.
     pub has_session: bool,

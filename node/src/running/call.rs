@@ -12,13 +12,15 @@ use std::time::Duration;
 const REPLY_MAX: usize = 256 << 10;
 
 /// What a node is asked for; by default, its [`NodeFacts`](super::node_facts::NodeFacts).
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StatusRequest {
     /// Send [`TrafficFacts`](super::activity::TrafficFacts).
     pub traffic: bool,
     /// Read this, and send [`HasRead`](super::read_ahead::HasRead).
     pub read: Option<FilePart>,
+    /// The same for whole small files.
+    pub read_small: Option<Vec<InodeId>>,
     pub scrub: Option<ScrubOrder>,
     /// Send [`FileUse`](super::file_use::FileUse) of this file.
     pub file_use: Option<InodeId>,
@@ -36,10 +38,10 @@ pub struct FilePart {
 pub async fn ask_for<T: DeserializeOwned>(
     net: &dyn Net,
     node: NodeId,
-    request: StatusRequest,
+    request: &StatusRequest,
     deadline: Duration,
 ) -> Result<T> {
-    let head = serde_json::to_vec(&request)
+    let head = serde_json::to_vec(request)
         .map_err(|e| Error::new(Kind::Internal, "encode request").with_source(e))?;
     let reply = net.call(node, Call::new(ServiceId::Status, head), deadline).await?;
     if reply.head.len() > REPLY_MAX {

@@ -3,6 +3,7 @@
 use super::RunningNode;
 use super::call::{StatusRequest, ask_for};
 use futures::future::try_join_all;
+use hfcache_base::seam::LocalKey;
 use hfcache_base::seam::Net;
 use hfcache_base::{InodeId, NodeId, Result, blocking};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
@@ -43,7 +44,7 @@ pub struct Program {
 /// Asks another node.
 pub async fn ask(net: &dyn Net, node: NodeId, ino: InodeId) -> Result<FileUse> {
     let request = StatusRequest { file_use: Some(ino), ..StatusRequest::default() };
-    ask_for(net, node, request, PATIENCE).await
+    ask_for(net, node, &request, PATIENCE).await
 }
 
 /// The directories of the repositories in which a program on any node has a file open. Fails if a node that can still use files
@@ -54,7 +55,7 @@ pub async fn open_repos(node: &RunningNode) -> Result<HashSet<InodeId>> {
         sessions.iter().map(|session| session.node).filter(|id| *id != node.net.me()).collect();
     let request = StatusRequest { open_repos: true, ..StatusRequest::default() };
     let asked =
-        others.into_iter().map(|id| ask_for::<HashSet<InodeId>>(node.net.as_ref(), id, request, PATIENCE));
+        others.into_iter().map(|id| ask_for::<HashSet<InodeId>>(node.net.as_ref(), id, &request, PATIENCE));
     Ok(try_join_all(asked).await?.into_iter().flatten().chain(node.open_places()).collect())
 }
 
@@ -69,9 +70,9 @@ impl RunningNode {
 
     pub async fn file_use(&self, ino: InodeId) -> Result<FileUse> {
         let (opens, unsaved) = self.mount.files().map(|files| files.in_use(ino)).unwrap_or_default();
-        let version = self.meta.read_stale().attr(ino).map_or(0, |attr| attr.data_version);
-        let copies = self.store.hot_copies().into_iter();
-        let copies = copies.filter(|(key, _)| key.ino == ino && key.version == version);
+        let content = self.meta.read_stale().content(ino);
+        let hot_bytes = content
+            .map_or(0, |(attr, content)| self.store.hot().bytes_of(LocalKey::of(&attr, &content), attr.size));
         let mount = self.paths.mount.clone();
         let programs = match opens {
             0 => Vec::new(),
@@ -80,7 +81,7 @@ impl RunningNode {
         Ok(FileUse {
             opens: opens as u64,
             unsaved,
-            hot_bytes: copies.map(|(_, bytes)| bytes).sum(),
+            hot_bytes,
             scrubbed: self.store.scrubbed().map_or(0, |scrub| scrub.ended),
             programs,
         })

@@ -59,7 +59,7 @@ impl RunningNode {
         gauge!("hfcache_nodes_in_maintenance")
             .set(map.nodes.keys().filter(|id| is_planned(**id)).count() as f64);
         gauge!("hfcache_unreachable_nodes").set(silent.count() as f64);
-        gauge!("hfcache_hot_bytes").set(self.store.hot_usage().1 as f64);
+        gauge!("hfcache_hot_bytes").set(self.store.hot().usage().1 as f64);
         let missing =
             async |files: Arc<Files>, root| missing_repos(&files, root, Some(&User::SUPERUSER)).await;
         match self.look(missing).await {

@@ -7,6 +7,7 @@ pub mod file_use;
 mod gauges;
 pub mod member_names;
 pub mod node_facts;
+pub mod orders;
 pub mod quotas;
 pub mod read_ahead;
 pub mod repair_speed;
@@ -24,6 +25,7 @@ use activity::{Activity, Places, TrafficFacts};
 use async_trait::async_trait;
 use bytes::Bytes;
 use call::StatusRequest;
+use hfcache_base::meta::Subject;
 use hfcache_base::seam::{Answer, Clock, Meta, Moment, Net, Service, View};
 use hfcache_base::{Allowed, Epoch, Error, InodeId, Kind, NodeId, Result};
 use hfcache_files::Files;
@@ -31,11 +33,12 @@ use hfcache_hub::{Gateways, HUB, Keeper};
 use hfcache_net::Identity;
 use hfcache_storage::{Losses, Room, Store, losses};
 use node_facts::{LeaveProgress, NodeFacts, ShardFacts, WorkerStates, ask_traffic};
+use orders::KeptFacts;
 use parking_lot::Mutex;
 use schemes::{SchemeCounter, SchemeCounts};
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicI64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use stop::Stop;
@@ -69,6 +72,10 @@ pub struct RunningNode {
     pub activity: Activity,
     /// When this node was last seen to have a read lease.
     pub last_lease: Mutex<Moment>,
+    /// The same by the wall clock, and also of earlier processes.
+    pub last_majority: Arc<AtomicI64>,
+    /// How far the standing orders for this node are fulfilled.
+    pub kept: Mutex<Vec<KeptFacts>>,
     pub workers: WorkerStates,
     /// Unset until it has started.
     pub hub: OnceLock<Endpoint>,
@@ -115,16 +122,23 @@ impl RunningNode {
     /// Who reads and writes what through this node.
     pub fn traffic(&self) -> TrafficFacts {
         let view = self.meta.read_stale();
-        let mut hot: HashMap<InodeId, u64> = HashMap::new();
-        for (key, bytes) in self.store.hot_copies() {
-            if let Ok(directory) = view.directory_of(key.ino) {
-                *hot.entry(directory).or_default() += bytes;
-            }
-        }
+        let hot: HashMap<InodeId, u64> = self.store.hot().by_directory().into_iter().collect();
         let mut facts = self.activity.report(&hot, &mut self.places(view.as_ref()));
         facts.downloads =
             self.hub.get().and_then(|hub| Some(hub.gateway.as_ref()?.downloads())).unwrap_or_default();
         facts
+    }
+
+    /// How many percent of a repository are in copies of this size. Only blobs count, and the smallest need no copy.
+    pub fn share_of(&self, repo: InodeId, bytes: u64) -> u64 {
+        let view = self.meta.read_stale();
+        let all = view
+            .lookup(repo, b"blobs")
+            .and_then(|blobs| view.usage(Subject::Tree(blobs.ino)))
+            .unwrap_or_default();
+        (bytes.saturating_mul(100) + all.bytes / 2)
+            .checked_div(all.bytes)
+            .map_or(100, |percent| percent.min(100))
     }
 
     fn places<'a>(&self, view: &'a dyn View) -> Places<'a> {
@@ -209,6 +223,8 @@ impl RunningNode {
             unusable_disks: self.store.unusable_disks(),
             hub: hub.map(|hub| hub.url.clone()).unwrap_or_default(),
             certificate_expires: hub.and_then(|hub| hub.tls.as_ref()).and_then(|tls| tls.expires()),
+            unusable_copy_dirs: self.store.hot().broken(),
+            kept: self.kept.lock().clone(),
             shards,
             scrub: self.store.scrubbed(),
             traffic: self.activity.now(),
@@ -262,6 +278,9 @@ impl Service for RunningNode {
         }
         let reply = match request {
             StatusRequest { read: Some(part), .. } => serde_json::to_vec(&self.read_part(part).await?),
+            StatusRequest { read_small: Some(files), .. } => {
+                serde_json::to_vec(&self.read_small(&files).await?)
+            }
             StatusRequest { file_use: Some(ino), .. } => serde_json::to_vec(&self.file_use(ino).await?),
             StatusRequest { open_repos: true, .. } => serde_json::to_vec(&self.open_places()),
             StatusRequest { traffic: true, .. } => serde_json::to_vec(&self.traffic()),

@@ -3,6 +3,7 @@
 
 use super::activity::{Flow, TrafficFacts};
 use super::call::{StatusRequest, ask_for};
+use super::orders::KeptFacts;
 use super::repair_speed::RepairFacts;
 use crate::units::{count, list, rough};
 use hfcache_base::meta::Timestamp;
@@ -46,6 +47,10 @@ pub struct NodeFacts {
     pub metadata_differs: bool,
     /// Disks for stored data that cannot be used, and why.
     pub unusable_disks: BTreeMap<PathBuf, String>,
+    /// The same for the directories of local copies.
+    pub unusable_copy_dirs: BTreeMap<PathBuf, String>,
+    /// Its standing orders.
+    pub kept: Vec<KeptFacts>,
     /// The URL of its Hub endpoint, or why there is none.
     pub hub: String,
     /// When the certificate of the Hub endpoint expires; `None` if it has none.
@@ -177,7 +182,7 @@ impl LeaveProgress {
 }
 
 pub async fn ask(net: &dyn Net, node: NodeId, deadline: Duration) -> Result<NodeFacts> {
-    ask_for(net, node, StatusRequest::default(), deadline).await
+    ask_for(net, node, &StatusRequest::default(), deadline).await
 }
 
 /// Asks several nodes at the same time. Leaves out those that do not respond.
@@ -187,7 +192,7 @@ pub async fn ask_traffic(
     deadline: Duration,
 ) -> BTreeMap<NodeId, TrafficFacts> {
     let request = StatusRequest { traffic: true, ..StatusRequest::default() };
-    let ask = async |node| Some((node, ask_for(net, node, request, deadline).await.ok()?));
+    let ask = async |node| Some((node, ask_for(net, node, &request, deadline).await.ok()?));
     let asked = nodes.into_iter().map(ask);
     futures::future::join_all(asked).await.into_iter().flatten().collect()
 }

@@ -1,25 +1,46 @@
-//! Makes other nodes read parts of files, so that they have local copies before a job starts there.
+//! Makes nodes read files, so that they have local copies before a job starts there.
 
 use super::RunningNode;
 use super::call::{FilePart, StatusRequest, ask_for};
-use hfcache_base::limits::MIB;
-use hfcache_base::seam::Net;
+use futures::{StreamExt, stream};
+use hfcache_base::limits::{MIB, READDIR_PAGE, SMALL_COPY_MAX};
+use hfcache_base::meta::FileKind;
+use hfcache_base::seam::{Meta, Net};
 use hfcache_base::{Error, InodeId, Kind, NodeId, Result};
-use hfcache_files::{Caller, OpenMode};
+use hfcache_files::{Caller, Files, OpenMode, turn_of};
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Largest part. A node that dies or is stopped loses no more than a few of them.
 pub const PART_MAX: u64 = 64 * MIB;
+/// Most small files in one part.
+const FILES_MAX: usize = 256;
 /// Time to read a part over a slow and busy link.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Bytes per read.
-const PIECE: u64 = MIB;
+/// Parts that a node reads at a time.
+const PARTS_AT_ONCE: usize = 4;
+/// Each node reads the parts in its own order, so that each is among the first for some and passes them on. So many may overtake one.
+const PARTS_SPREAD: u64 = 7;
 
 #[derive(Serialize, Deserialize)]
 pub struct HasRead {
-    /// Less than the part if the file has become shorter.
     read: u64,
+}
+
+/// What one request makes a node read.
+pub enum Part {
+    Large(FilePart),
+    /// With the sum of their sizes.
+    Small(Vec<InodeId>, u64),
+}
+
+impl Part {
+    pub const fn bytes(&self) -> u64 {
+        match self {
+            Self::Large(FilePart { len, .. }) | Self::Small(_, len) => *len,
+        }
+    }
 }
 
 /// Splits a file of this size into parts.
@@ -31,32 +52,85 @@ pub fn parts(ino: InodeId, size: u64) -> impl Iterator<Item = FilePart> {
     (0..size.div_ceil(PART_MAX)).map(part)
 }
 
-/// Waits until a node has a copy of this part.
-pub async fn ask(net: &dyn Net, node: NodeId, part: FilePart) -> Result<()> {
-    let request = StatusRequest { read: Some(part), ..StatusRequest::default() };
-    let read = ask_for::<HasRead>(net, node, request, PATIENCE).await;
-    let old = "its version of hfcache cannot do this yet; upgrade it";
-    read.map_err(|e| if e.kind() == Kind::Protocol { Error::new(Kind::Version, old) } else { e })?;
+/// Adds a file to a list of parts.
+pub fn add(all: &mut Vec<Part>, ino: InodeId, size: u64) {
+    match all.last_mut() {
+        _ if size > SMALL_COPY_MAX => all.extend(parts(ino, size).map(Part::Large)),
+        Some(Part::Small(files, bytes)) if files.len() < FILES_MAX && *bytes + size <= PART_MAX => {
+            files.push(ino);
+            *bytes += size;
+        }
+        _ => all.push(Part::Small(vec![ino], size)),
+    }
+}
+
+/// Calls `visit` with each file at or below an inode, and its size. Does not follow links.
+pub async fn walk(meta: &dyn Meta, top: InodeId, mut visit: impl FnMut(InodeId, u64)) -> Result<()> {
+    let attr = meta.read_stale().attr(top)?;
+    if attr.kind != FileKind::Directory {
+        (attr.kind == FileKind::File).then(|| visit(top, attr.size));
+        return Ok(());
+    }
+    let mut todo = vec![(top, 0)];
+    while let Some((dir, cookie)) = todo.pop() {
+        // It may have been removed meanwhile.
+        let rows = meta.read_stale().readdir(dir, cookie, READDIR_PAGE).unwrap_or_default();
+        for row in &rows {
+            match row.attr.kind {
+                FileKind::Directory => todo.push((row.attr.ino, 0)),
+                FileKind::File => visit(row.attr.ino, row.attr.size),
+                _ => {}
+            }
+        }
+        todo.extend(rows.last().map(|last| (dir, last.cookie)));
+        tokio::task::yield_now().await;
+    }
     Ok(())
 }
 
-impl RunningNode {
-    /// Reads a part of a file, which leaves a local copy.
-    pub(super) async fn read_part(&self, part: FilePart) -> Result<HasRead> {
-        let files = self.mount.files().ok_or_else(|| Error::new(Kind::Unavailable, "it has not mounted"))?;
-        let opened = files.open(Caller::default(), part.ino, OpenMode::default()).await?;
-        let end = part.offset.saturating_add(part.len.min(PART_MAX));
-        let mut at = part.offset;
-        let mut result = Ok(());
-        while at < end && result.is_ok() {
-            match files.read(&opened.handle, at, PIECE.min(end - at) as u32).await.map(|data| data.size()) {
-                Ok(0) => break,
-                Ok(read) => at += read,
-                Err(e) => result = Err(e),
-            }
+/// Waits until a node has copies of all parts. `done` gets the bytes of each.
+pub async fn warm(net: &dyn Net, node: NodeId, parts: &[Part], done: &(dyn Fn(u64) + Sync)) -> Result<()> {
+    let mut order = Vec::from_iter(0..parts.len());
+    order.sort_by_key(|at| turn_of(*at as u64, PARTS_SPREAD, node.0));
+    let mut reads = stream::iter(order).map(|at| ask(net, node, &parts[at])).buffer_unordered(PARTS_AT_ONCE);
+    while let Some(bytes) = reads.next().await {
+        done(bytes?);
+    }
+    Ok(())
+}
+
+async fn ask(net: &dyn Net, node: NodeId, part: &Part) -> Result<u64> {
+    let request = match part {
+        Part::Large(part) => StatusRequest { read: Some(*part), ..StatusRequest::default() },
+        Part::Small(files, _) => {
+            StatusRequest { read_small: Some(files.clone()), ..StatusRequest::default() }
         }
+    };
+    let read = ask_for::<HasRead>(net, node, &request, PATIENCE).await;
+    let old = "its version of hfcache cannot do this yet; upgrade it";
+    read.map_err(|e| if e.kind() == Kind::Protocol { Error::new(Kind::Version, old) } else { e })?;
+    Ok(part.bytes())
+}
+
+impl RunningNode {
+    fn mounted(&self) -> Result<Arc<Files>> {
+        self.mount.files().ok_or_else(|| Error::new(Kind::Unavailable, "it has not mounted"))
+    }
+
+    pub(super) async fn read_part(&self, part: FilePart) -> Result<HasRead> {
+        let (files, read) = (self.mounted()?, part.len.min(PART_MAX));
+        let opened = match files.open(Caller::default(), part.ino, OpenMode::default()).await {
+            Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => return Ok(HasRead { read: 0 }),
+            opened => opened?,
+        };
+        let kept = files.keep(&opened.handle, part.offset..part.offset.saturating_add(read)).await;
         files.close(&opened.handle, false).await?;
-        result.map(|()| HasRead { read: at - part.offset })
+        kept.map(|()| HasRead { read })
+    }
+
+    pub(super) async fn read_small(&self, files: &[InodeId]) -> Result<HasRead> {
+        self.meta.read_point(PATIENCE).await?;
+        self.mounted()?.keep_small(&files[..files.len().min(FILES_MAX)]).await.map(|()| HasRead { read: 0 })
     }
 }
 

@@ -7,6 +7,7 @@ pub mod drain;
 pub mod eviction;
 pub mod old_members;
 pub mod trim;
+pub mod warm;
 pub mod watch;
 
 use crate::running::node_facts::{WorkerFacts, WorkerState, WorkerStates};

@@ -1,19 +1,24 @@
 //! Keeps up to date what a node reports about itself.
 
 use super::{Next, Worker};
+use crate::data::DataDir;
 use crate::metrics;
 use crate::running::RunningNode;
 use crate::running::activity::{Flow, STEP};
 use crate::running::clocks::ahead;
 use crate::running::node_facts::ask_all;
+use hfcache_base::seam::Moment;
 use hfcache_base::{Error, Kind, Result, blocking};
 use hfcache_storage::ScrubProgress;
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 const CHECK_DISKS_EVERY: Duration = Duration::from_secs(5);
 const SAVE_SCRUB_EVERY: Duration = Duration::from_secs(60);
+const SAVE_MAJORITY_EVERY: Duration = Duration::from_secs(60);
 const COMPARE_CLOCKS_EVERY: Duration = Duration::from_secs(60);
 const CLOCK_DEADLINE: Duration = Duration::from_secs(1);
 
@@ -65,6 +70,37 @@ impl Worker for WatchClock {
     }
 }
 
+/// Records when this node last had a majority, also for the next process.
+pub struct NoteMajority {
+    pub node: Arc<RunningNode>,
+    pub saved: Option<Moment>,
+}
+
+impl Worker for NoteMajority {
+    const NAME: &str = "majority";
+
+    async fn step(&mut self) -> Result<Next> {
+        let RunningNode { meta, clock, data, last_majority, .. } = self.node.as_ref();
+        if meta.status().leased {
+            let (now, wall, data) = (clock.now(), clock.wall().0, data.clone());
+            last_majority.store(wall, Relaxed);
+            if self.saved.is_none_or(|saved| now.since(saved) >= SAVE_MAJORITY_EVERY) {
+                self.saved = Some(now);
+                save(data.last_majority(), data, wall.to_string().into()).await?;
+            }
+        }
+        Ok(Next::After(STEP))
+    }
+}
+
+async fn save(file: PathBuf, data: DataDir, text: Vec<u8>) -> Result<()> {
+    // A full disk is reported elsewhere.
+    blocking::run(move || {
+        data.write_atomic(&file, &text, 0o644).map_err(|e| Error::new(Kind::Busy, format!("{e:#}")))
+    })
+    .await
+}
+
 /// Saves how far scrubbing has come, so that the next start continues there.
 pub struct SaveScrub {
     pub node: Arc<RunningNode>,
@@ -82,8 +118,7 @@ impl Worker for SaveScrub {
         let now = self.node.store.scrubbed();
         if let Some(progress) = now.filter(|_| now != self.saved) {
             let (text, data) = (serde_json::to_vec(&progress).unwrap_or_default(), self.node.data.clone());
-            let failed = |e| Error::new(Kind::Io, format!("{e:#}"));
-            blocking::run(move || data.write_atomic(&data.scrubbed(), &text, 0o644).map_err(failed)).await?;
+            save(data.scrubbed(), data, text).await?;
             self.saved = now;
         }
         Ok(Next::After(SAVE_SCRUB_EVERY))

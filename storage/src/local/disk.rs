@@ -36,6 +36,21 @@ impl DiskFile for RealFile {
         Ok(done)
     }
 
+    /// Without clearing the buffer first.
+    fn read_bytes(&self, offset: u64, len: usize) -> Result<Bytes> {
+        let mut bytes = Vec::with_capacity(len);
+        while bytes.len() < len {
+            let at = offset + bytes.len() as u64;
+            match rustix::io::pread(&self.0, rustix::buffer::spare_capacity(&mut bytes), at) {
+                Ok(0) => break,
+                Ok(_) | Err(Errno::INTR) => {}
+                Err(e) => return Err(Error::io(e.into())),
+            }
+        }
+        bytes.truncate(len);
+        Ok(bytes.into())
+    }
+
     fn read_once(&self, offset: u64, len: usize) -> Result<Bytes> {
         let direct = (len > DIRECT_FROM).then(|| direct_io::read(&self.0, offset, len)).flatten();
         direct.map_or_else(|| self.read_bytes(offset, len), Ok)

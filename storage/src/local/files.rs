@@ -263,7 +263,7 @@ impl ShardFiles {
             let root = &disk.root;
             let free = self.disk.space(root).unwrap_or_default().free.saturating_sub(self.reserve);
             match self.hot.upgrade().filter(|hot| hot.is_below(root)) {
-                Some(hot) => free.saturating_add(hot.evictable()).saturating_sub(self.reserve),
+                Some(hot) => free.saturating_add(hot.evictable(root)).saturating_sub(self.reserve),
                 None => free,
             }
         };
@@ -338,9 +338,7 @@ impl ShardFiles {
         let free = || self.disk.space(root).map_or(0, |s| s.free);
         let want = need.saturating_add(self.reserve);
         let now = free();
-        now >= want
-            || self.hot.upgrade().is_some_and(|hot| hot.is_below(root) && hot.evict(want - now))
-                && free() >= want
+        now >= want || self.hot.upgrade().is_some_and(|hot| hot.evict(root, want - now)) && free() >= want
     }
 
     fn write_to(&self, at: usize, header: &Header, parts: &[Bytes]) -> Result<()> {

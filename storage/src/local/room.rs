@@ -68,7 +68,7 @@ impl RoomMeter {
         let (disk, hot, (dir, floor)) = (self.disk.clone(), self.hot.clone(), self.staging.clone());
         let staging = self.pool.run(move || {
             let Space { total, free } = disk.space(&dir)?;
-            Ok(Space { total, free: free.saturating_add(hot.evictable()).saturating_sub(floor) })
+            Ok(Space { total, free: free.saturating_add(hot.evictable(&dir)).saturating_sub(floor) })
         });
         let staging = staging.await?;
         let mut room = Room::default();

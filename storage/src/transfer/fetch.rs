@@ -14,7 +14,7 @@ use crate::format::shard::ShardKey;
 use crate::local::pool::IoPool;
 use bytes::{Bytes, BytesMut};
 use futures::stream::{FuturesUnordered, StreamExt};
-use hfcache_base::limits::{CELL, CHUNK_MAX, FETCHES_IN_FLIGHT_MAX, HEDGE_AFTER};
+use hfcache_base::limits::{CELL, CHUNK_MAX, HEDGE_AFTER, Tuning};
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::{Fetched, Moment};
 use hfcache_base::{ClusterMap, Error, Kind, NodeId, Result, Scheme};
@@ -152,7 +152,7 @@ impl Fetcher {
         Self {
             holders,
             pool,
-            permits: Semaphore::new(FETCHES_IN_FLIGHT_MAX),
+            permits: Semaphore::new(Tuning::get().in_flight),
             arrivals: Mutex::default(),
             turn: AtomicUsize::new(0),
             reconstructed: AtomicU64::new(0),
@@ -174,7 +174,7 @@ impl Fetcher {
             return Ok(Fetched { data: Bytes::new(), from_disk: 0 });
         }
         let cells = range.start / CELL..range.end.div_ceil(CELL);
-        let permits = cells.len().min(FETCHES_IN_FLIGHT_MAX / 2) as u32;
+        let permits = cells.len().min(Tuning::get().in_flight / 2) as u32;
         let _permit = self.permits.acquire_many(permits).await.map_err(|_| Error::from(Kind::Canceled))?;
         let map = self.holders.map()?;
         let read = self.prepare(&map, chunk, cells.clone(), purpose);
@@ -335,7 +335,7 @@ impl Fetcher {
         chunk: ChunkRef,
     ) {
         let Some(rows) = source.lacks() else { return };
-        let ahead = FETCHES_IN_FLIGHT_MAX - self.permits.available_permits();
+        let ahead = Tuning::get().in_flight - self.permits.available_permits();
         source.flying.push((node, self.arrivals.lock().depart(now, ahead)));
         let (key, purpose) = (source.key, source.purpose);
         flying.push(Box::pin(async move {

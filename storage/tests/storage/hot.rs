@@ -1,38 +1,83 @@
-//! Local files: presence map, fills that never overwrite, publishing, eviction.
+//! Local files: what is present, publishing, eviction, and what is left after a restart or a power cut.
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests")]
 
 use crate::harness::{Cluster, FullableDisk, SharedDisk, bytes, temp_dir};
+use hfcache_base::dice::Dice;
 use hfcache_base::limits::MIB;
-use hfcache_base::seam::{Chunks, LocalFile, LocalKey};
+use hfcache_base::seam::{Chunks, Disk, LocalFile, LocalKey};
 use hfcache_base::{InodeId, Kind};
 use hfcache_sim::SimDisk;
-use hfcache_storage::{Floors, Hot};
+use hfcache_sim::clock::SimClock;
+use hfcache_storage::{CopyDir, Hot, HotOptions, ScrubOrder, Standing, Worth};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 use tempfile::TempDir;
 
-const NONE: Floors = Floors { evict: 0, refuse: 0 };
+/// Sizes of a copy with a file of its own, and of one in a pack.
+const LARGE: u64 = 2 * MIB + 7;
+const SMALL: u64 = 10_000;
 
 fn key(ino: u64, version: u64) -> LocalKey {
-    LocalKey { ino: InodeId(ino), version }
+    LocalKey { ino: InodeId(ino), version, print: version }
 }
 
 fn files(dir: &TempDir) -> usize {
     std::fs::read_dir(dir.path().join("hot")).unwrap().count()
 }
 
-fn open(dir: &TempDir, floors: Floors) -> (Arc<Hot>, Arc<FullableDisk>) {
+fn options(path: impl AsRef<Path>, size: u64) -> HotOptions {
+    let home = CopyDir { path: path.as_ref().into(), size, keep_free: 0 };
+    HotOptions { home, others: Vec::new(), reserve: 0, salt: 1, scrub: None, continues: false }
+}
+
+fn open(dir: &TempDir, reserve: u64) -> (Arc<Hot>, Arc<FullableDisk>) {
     let disk = Arc::new(FullableDisk::default());
-    (Hot::open(Arc::new(SharedDisk(disk.clone())), dir.path().join("hot"), floors, false).unwrap(), disk)
+    let shared: Arc<dyn Disk> = Arc::new(SharedDisk(disk.clone()));
+    let options = HotOptions { reserve, ..options(dir.path().join("hot"), u64::MAX) };
+    (Hot::open(&shared, SimClock::exact(), options).unwrap(), disk)
+}
+
+fn on(disk: &SimDisk, options: HotOptions) -> (Arc<Hot>, Arc<SimClock>) {
+    let (disk, clock): (Arc<dyn Disk>, _) = (Arc::new(disk.clone()), SimClock::exact());
+    (Hot::open(&disk, clock.clone(), options).unwrap(), clock)
+}
+
+/// Gives files with numbers below `below` this worth.
+fn rank(hot: &Hot, below: u64, worth: Worth) {
+    hot.rank_with(move |ino| (ino.0 < below).then_some(Standing { dir: InodeId::ROOT, worth }));
+}
+
+/// Does what a first reader does. Returns whether all of it was kept.
+fn fill(hot: &Hot, ino: u64, len: u64) -> bool {
+    let Ok(copy) = hot.local(key(ino, 1), len) else { return false };
+    let content = bytes(ino, len as usize);
+    content.chunks(MIB as usize).zip(0..).all(|(part, at)| copy.fill_at(part, at * MIB).is_ok())
+}
+
+/// Does what a later reader does. What the copy has must be right. Returns how much it lacks.
+fn lacks(hot: &Hot, ino: u64, len: u64) -> u64 {
+    let (copy, content) = (hot.local(key(ino, 1), len).unwrap(), bytes(ino, len as usize));
+    copy.check(&(0..len));
+    let blocks = (0..len).step_by(MIB as usize).map(|at| at..len.min(at + MIB));
+    let (there, lacking): (Vec<_>, Vec<_>) = blocks.partition(|block| copy.missing(block.clone()).is_empty());
+    for block in there {
+        assert!(
+            copy.read_range(&block).unwrap() == content[block.start as usize..block.end as usize],
+            "{ino}"
+        );
+    }
+    lacking.iter().map(|block| block.end - block.start).sum()
 }
 
 #[test]
 fn a_file_behaves_like_bytes_with_a_presence() {
     let dir = temp_dir();
-    let (hot, _) = open(&dir, NONE);
+    let (hot, _) = open(&dir, 0);
     for seed in 0..40u64 {
-        let file = hot.local(key(seed, 1), 0).unwrap();
+        let file = hot.stage().unwrap();
         let mut model: Vec<Option<u8>> = Vec::new();
         let mut x = seed;
         for step in 0..80u64 {
@@ -84,52 +129,44 @@ fn a_file_behaves_like_bytes_with_a_presence() {
 #[test]
 fn staged_files_become_hot_copies() {
     let dir = temp_dir();
-    let (hot, _) = open(&dir, NONE);
-    let old = hot.local(key(1, 1), 10).unwrap();
-    old.fill_at(b"0123456789", 0).unwrap();
-    drop(old);
-    let staged: Arc<dyn LocalFile> = hot.stage().unwrap();
-    staged.write_at(b"new bytes", 0).unwrap();
+    let (hot, _) = open(&dir, 0);
+    assert!(fill(&hot, 1, LARGE));
+    let (staged, new): (Arc<dyn LocalFile>, _) = (hot.stage().unwrap(), bytes(9, LARGE as usize));
+    staged.write_at(&new, 0).unwrap();
     hot.publish(staged.clone(), key(1, 2));
     // The earlier version was deleted, because nobody held it.
     assert_eq!(files(&dir), 1);
-    let found = hot.local(key(1, 2), 9).unwrap();
-    assert!(found.missing(0..9).is_empty());
-    let mut buf = [0; 9];
-    assert_eq!(found.read_at(&mut buf, 0).unwrap(), 9);
-    assert_eq!(&buf, b"new bytes");
+    let found = hot.local(key(1, 2), LARGE).unwrap();
+    assert!(found.missing(0..LARGE).is_empty() && found.read_range(&(0..LARGE)).unwrap() == new);
     // A discarded one leaves nothing behind.
     let discarded = hot.stage().unwrap();
     assert_eq!(files(&dir), 2);
     drop(discarded);
     assert_eq!(files(&dir), 1);
     drop((staged, found));
-    assert_eq!(hot.usage(), (1, 9));
-    assert!(hot.evict(1));
+    assert_eq!(hot.usage(), (1, LARGE));
+    assert!(hot.evict(dir.path(), 1));
     assert_eq!((files(&dir), hot.usage()), (0, (0, 0)));
-    assert!(!hot.evict(1));
+    assert!(!hot.evict(dir.path(), 1));
 }
 
 #[test]
 fn the_oldest_unused_copy_goes_first_and_held_ones_stay() {
-    let dir = temp_dir();
-    let (hot, _) = open(&dir, NONE);
-    for ino in 1..=3 {
-        hot.local(key(ino, 1), 4).unwrap().fill_at(b"abcd", 0).unwrap();
-    }
-    let held = hot.local(key(1, 1), 4).unwrap();
-    hot.local(key(2, 1), 4).unwrap();
-    assert!(hot.evict(4));
-    assert!(hot.local(key(2, 1), 4).unwrap().missing(0..4).is_empty());
-    assert!(!hot.local(key(3, 1), 4).unwrap().missing(0..4).is_empty(), "the oldest was 3");
-    assert!(hot.evict(1 << 40));
-    assert!(held.missing(0..4).is_empty());
+    let (hot, clock) = on(&SimDisk::default(), options("/hot", u64::MAX));
+    assert!((1..=3).all(|ino| fill(&hot, ino, LARGE)));
+    let _held = hot.local(key(1, 1), LARGE).unwrap();
+    clock.skip(Duration::from_secs(1));
+    hot.local(key(2, 1), LARGE).unwrap();
+    assert!(hot.evict(Path::new("/"), 4));
+    assert_eq!([1, 2, 3].map(|ino| hot.has(key(ino, 1))), [true, true, false]);
+    assert!(hot.evict(Path::new("/"), 1 << 40));
+    assert_eq!([1, 2].map(|ino| hot.has(key(ino, 1))), [true, false]);
 }
 
 #[test]
 fn a_full_disk_is_no_space() {
     let dir = temp_dir();
-    let (hot, disk) = open(&dir, NONE);
+    let (hot, disk) = open(&dir, 0);
     let staged = hot.stage().unwrap();
     staged.write_at(b"fits", 0).unwrap();
     disk.full.store(true, Ordering::Relaxed);
@@ -140,11 +177,9 @@ fn a_full_disk_is_no_space() {
     staged.write_at(b"x", 4).unwrap();
     // Below the limit nothing can be staged: the rest is reserved for shards.
     let dir = temp_dir();
-    let (hot, _) = open(&dir, Floors { evict: 1 << 60, refuse: 1 << 60 });
+    let (hot, _) = open(&dir, 1 << 60);
     assert_eq!(hot.stage().err().unwrap().kind(), Kind::NoSpace);
-    let file = hot.local(key(1, 1), 64 * MIB).unwrap();
-    let big = vec![1; 17 * MIB as usize];
-    assert_eq!(file.fill_at(&big, 0).unwrap_err().kind(), Kind::NoSpace);
+    assert!(!fill(&hot, 1, 64 * MIB));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -158,39 +193,125 @@ async fn through_the_store_and_over_a_restart() {
     drop((store, staged));
     cluster.kill(1).await;
     cluster.start(1, true).await;
-    assert_eq!(cluster.stores[&1].local(key(7, 1), 5).unwrap().missing(0..5), vec![0..5u64]);
-    assert_eq!(std::fs::read_dir(cluster.dir(1).join("hot")).unwrap().count(), 1);
+    let copy = cluster.stores[&1].local(key(7, 1), 5).unwrap();
+    copy.check(&(0..5));
+    assert_eq!((copy.missing(0..5), copy.read_range(&(0..5)).unwrap()), (vec![], b"hello".into()));
+}
+
+const MIXED: [(u64, u64); 5] = [(1, LARGE), (2, SMALL), (3, SMALL), (4, 3 * MIB), (5, 1)];
+
+fn filled(disk: &SimDisk) -> Arc<Hot> {
+    let (hot, _) = on(disk, options("/hot", u64::MAX));
+    assert!(MIXED.iter().all(|(ino, len)| fill(&hot, *ino, *len)));
+    hot.tend();
+    hot
+}
+
+fn all_lacking(hot: &Hot) -> u64 {
+    MIXED.iter().map(|(ino, len)| lacks(hot, *ino, *len)).sum()
 }
 
 #[test]
-fn many_small_files_evict_each_other_and_no_large_one() {
-    let hot = Hot::open(Arc::new(SimDisk::default()), "/hot".into(), NONE, false).unwrap();
-    hot.local(key(0, 1), MIB).unwrap().fill_at(&vec![1; MIB as usize], 0).unwrap();
-    for ino in 1..5_000 {
-        hot.local(key(ino, 1), 1).unwrap();
+fn copies_outlast_the_process_but_serve_no_other_content_or_cluster() {
+    let disk = SimDisk::default();
+    let usage = filled(&disk).usage();
+    let (hot, _) = on(&disk, options("/hot", u64::MAX));
+    assert_eq!((all_lacking(&hot), hot.usage()), (0, usage));
+    // After a restore, a number and a version can come again.
+    assert!(MIXED.iter().all(|(ino, _)| !hot.has(LocalKey { print: 2, ..key(*ino, 1) })));
+    drop(hot);
+    let (other, _) = on(&disk, HotOptions { salt: 2, ..options("/hot", u64::MAX) });
+    assert_eq!(all_lacking(&other), usage.1);
+}
+
+#[test]
+fn after_a_power_cut_a_copy_is_right_or_gone() {
+    let mut lacking = Vec::new();
+    for seed in 0..30 {
+        let disk = SimDisk::default();
+        disk.create_dir(Path::new("/hot")).unwrap();
+        let before = filled(&disk);
+        // The kernel writes names and some of the bytes by itself.
+        disk.sync_dir(Path::new("/")).and_then(|()| disk.sync_dir(Path::new("/hot"))).unwrap();
+        let disk = disk.restarted(Default::default(), Some(&Dice::new(seed, "disk")));
+        drop(before);
+        let (hot, _) = on(&disk, options("/hot", u64::MAX));
+        lacking.push(all_lacking(&hot));
+        assert!(MIXED.iter().all(|(ino, len)| fill(&hot, *ino, *len)));
+        assert_eq!(all_lacking(&hot), 0);
     }
-    for ino in 5_000..6_000 {
-        hot.publish(hot.stage().unwrap(), key(ino, 1));
+    assert!(lacking.iter().any(|bytes| *bytes > 0), "nothing was ever lost");
+}
+
+#[test]
+fn damage_is_found_at_the_first_use_and_by_the_scrub() {
+    let dir = temp_dir();
+    let damage = || {
+        for entry in std::fs::read_dir(dir.path().join("hot")).unwrap() {
+            let path = entry.unwrap().path();
+            if path.extension().is_none_or(|kind| kind == "pack") {
+                let file = std::fs::File::options().write(true).open(path).unwrap();
+                std::os::unix::fs::FileExt::write_all_at(&file, b"oops", 100).unwrap();
+            }
+        }
+    };
+    let refill = |hot: &Hot| {
+        assert!(MIXED.iter().all(|(ino, len)| fill(hot, *ino, *len)));
+        hot.tend();
+    };
+    refill(&open(&dir, 0).0);
+    damage();
+    let (hot, _) = open(&dir, 0);
+    assert_eq!(all_lacking(&hot), 2 * MIB + SMALL);
+    refill(&hot);
+    damage();
+    hot.order_scrub(ScrubOrder::Start);
+    hot.tend();
+    assert_eq!(MIXED.map(|(ino, _)| hot.has(key(ino, 1))), [false, false, true, false, true]);
+    assert_eq!(all_lacking(&hot), 2 * MIB + SMALL);
+}
+
+#[test]
+fn a_dataset_that_is_too_large_gets_hits_in_proportion_and_leaves_models_alone() {
+    let (hot, clock) = on(&SimDisk::default(), options("/hot", 12 * MIB));
+    rank(&hot, 1, Worth::Model);
+    assert!(fill(&hot, 0, LARGE));
+    clock.skip(Duration::from_hours(30));
+    let (dice, mut order) = (Dice::new(1, "order"), Vec::from_iter(1..=2_000));
+    for epoch in 0..4 {
+        order.sort_by_cached_key(|_| dice.number());
+        let mut hits = 0;
+        for ino in &order {
+            match lacks(&hot, *ino, SMALL) {
+                0 => hits += 1,
+                _ => _ = fill(&hot, *ino, SMALL),
+            }
+        }
+        // Half of it fits.
+        assert!(epoch == 0 || hits > 950, "{hits} hits in epoch {epoch}");
+        assert!(hot.usage().1 <= 12 * MIB);
+        clock.skip(Duration::from_secs(60));
+        hot.tend();
     }
-    assert!(hot.usage().0 <= 4_096, "each copy needs a file descriptor");
-    assert!(hot.local(key(0, 1), MIB).unwrap().missing(0..MIB).is_empty());
+    assert_eq!(lacks(&hot, 0, LARGE), 0);
 }
 
 #[test]
 fn pinned_copies_make_room_for_data_but_not_for_other_copies() {
     let (disk, part) = (SimDisk::default(), vec![1; MIB as usize]);
-    let floors = Floors { evict: 40 * MIB, refuse: 20 * MIB };
-    let hot = Hot::open(Arc::new(disk.clone()), "/hot".into(), floors, false).unwrap();
-    hot.use_pins(|ino| ino == InodeId(1));
+    let mut options = HotOptions { reserve: 20 * MIB, ..options("/hot", u64::MAX) };
+    options.home.keep_free = 40 * MIB;
+    let (hot, clock) = on(&disk, options);
+    rank(&hot, 2, Worth::Pinned);
     disk.leave_free(100 * MIB);
     let read = |ino, parts: u64| {
-        let copy = hot.local(key(ino, 1), parts * MIB).unwrap();
-        (0..parts).filter(|at| copy.fill_at(&part, at * MIB).is_ok()).count()
+        clock.skip(Duration::from_hours(1));
+        fill(&hot, ino, parts * MIB)
     };
-    let has = |ino| hot.copies().iter().any(|(key, _)| key.ino == InodeId(ino));
-    assert_eq!([read(1, 30), read(2, 20), read(3, 20)], [30, 20, 20]);
+    let has = |ino| hot.has(key(ino, 1));
+    assert!(read(1, 30) && read(2, 20) && read(3, 20));
     assert_eq!([has(1), has(2), has(3)], [true, false, true]);
-    assert!(read(4, 200) < 70, "a model that is too large must not fill the disk");
+    assert!(!read(4, 200) && hot.usage().1 < 80 * MIB, "a model that is too large must not fill the disk");
     assert!(has(1));
     let staged = hot.stage().unwrap();
     (0..75).for_each(|at| staged.write_at(&part, at * MIB).unwrap());
@@ -198,12 +319,15 @@ fn pinned_copies_make_room_for_data_but_not_for_other_copies() {
 }
 
 #[test]
-fn a_pinned_copy_stays_while_many_large_files_are_read() {
-    let hot = Hot::open(Arc::new(SimDisk::default()), "/hot".into(), NONE, false).unwrap();
-    hot.use_pins(|ino| ino == InodeId(1));
-    for ino in 0..5_000 {
-        hot.local(key(ino, 1), MIB).unwrap().zero(0..MIB).unwrap();
+fn copies_need_no_descriptors() {
+    let dir = temp_dir();
+    let (hot, _) = open(&dir, 0);
+    for ino in 0..3_000 {
+        hot.local(key(ino, 1), LARGE).unwrap().zero(0..1).unwrap();
+        assert!(fill(&hot, 10_000 + ino, 10));
     }
-    assert_eq!(hot.copies()[0], (key(1, 1), MIB));
-    assert!(hot.usage().0 <= 4_096);
+    let open =
+        std::fs::read_dir("/proc/self/fd").unwrap().filter_map(|fd| std::fs::read_link(fd.ok()?.path()).ok());
+    assert!(open.filter(|path| path.starts_with(dir.path())).count() < 1_100);
+    assert_eq!(hot.usage().0, 6_000);
 }

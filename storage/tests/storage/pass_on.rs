@@ -11,7 +11,7 @@ use std::sync::Arc;
 /// Reads a chunk into a local file, as the mount does.
 async fn read(cluster: &Cluster, node: u64, chunk: ChunkRef) -> Arc<dyn LocalFile> {
     let store = &cluster.stores[&node];
-    let file = store.local(LocalKey { ino: InodeId(chunk.id.0), version: 1 }, chunk.len.into());
+    let file = store.local(LocalKey { ino: InodeId(chunk.id.0), version: 1, print: 0 }, chunk.len.into());
     let file = file.expect("create a local file");
     for start in (0..chunk.len).step_by(CELL as usize) {
         let range = start..chunk.len.min(start + CELL);
@@ -51,7 +51,7 @@ async fn a_third_reader_gets_the_cells_from_the_others_if_they_can_send_them() {
     for node in 4..=8 {
         cluster.wires.script.repair(node);
         // A newer version replaces unused local files.
-        let (store, key) = (&cluster.stores[&node], LocalKey { ino: InodeId(1), version: 2 });
+        let (store, key) = (&cluster.stores[&node], LocalKey { ino: InodeId(1), version: 2, print: 0 });
         store.publish(store.stage().unwrap(), key);
     }
     read(&cluster, 9, chunk).await;

@@ -1,8 +1,9 @@
 //! A published model, loaded by name with `transformers` and `torch` on nodes that did not store it. Downloads 90 MB from the
 //! Hugging Face Hub, or from the mirror in `HF_ENDPOINT`.
 
+use crate::outage::restart_in_outage;
 use hfcache_tests::hf::{self, Client, Pins};
-use hfcache_tests::{Checks, Cluster, node};
+use hfcache_tests::{Checks, Cluster, Node, node};
 use serde_json::Value;
 use std::time::Duration;
 
@@ -34,10 +35,15 @@ fn a_real_model_computes_the_same_as_from_a_local_disk() {
     checks.run("from the endpoint", || assert!(load(&client(&endpoint, &own)) == wanted));
     checks.run("through a gateway", || {
         drop(cluster);
-        let managed = Cluster::start_managed("real-gateway", 1, &hub);
-        let job =
-            hf::job(managed.node(0), &managed.lab().dir("home"), Pins::Torch, "model_user.py", &[MODEL]);
-        assert!(hf::json(job) == wanted);
+        let mut managed = Cluster::start_managed("real-gateway", 3, &hub);
+        let home = managed.lab().dir("home");
+        let job = |node: &Node| hf::json(hf::job(node, &home, Pins::Torch, "model_user.py", &[MODEL]));
+        assert!(job(managed.node(2)) == wanted);
+
+        managed.node(2).json(&["warm", MODEL]);
+        [0, 1].into_iter().for_each(|voter| managed.node_mut(voter).kill());
+        restart_in_outage(managed.node_mut(2));
+        assert!(job(managed.node(2)) == wanted, "without a majority");
     });
     checks.finish();
 }

@@ -10,12 +10,12 @@ use std::os::unix::fs::{FileExt, symlink};
 use std::path::{Path, PathBuf};
 
 const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
-/// The kernel reads the large ones from their local copies, if it can, and the small one through its page cache.
+/// The kernel reads the large ones from their local copies, if it can. The node checks the small one whenever it reads its copy.
 const FILES: [(&str, Pattern); 4] = [
     ("closed.bin", Pattern::new(1, 2 << 20)),
     ("open.bin", Pattern::new(2, (9 << 20) + 5)),
     ("small.bin", Pattern::new(3, 300_000)),
-    ("short.bin", Pattern::new(4, 400_000)),
+    ("short.bin", Pattern::new(4, 1_400_000)),
 ];
 
 /// Writes a repository as a client does. Returns its directory.
@@ -33,8 +33,8 @@ fn write_repo(cache: &Path, name: &str, files: &[(&str, Pattern)]) -> PathBuf {
             "size": content.len, "blob_id": "1".repeat(40), "lfs_sha256": content.sha256(), "lfs_size": content.len,
         });
     }
-    // Too long to be stored in the metadata, so that it has a local copy.
-    let tree = format!("{}{}", json!({ "format_version": 1, "files": listed }), " ".repeat(8_000));
+    // So long that it has a local copy of its own.
+    let tree = format!("{}{}", json!({ "format_version": 1, "files": listed }), " ".repeat(1 << 20));
     fs::write(repo.join(format!("trees/{COMMIT}.json")), tree).expect("write the list of files");
     fs::write(repo.join("refs/main"), COMMIT).expect("write the branch");
     repo
@@ -48,18 +48,10 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("a UTF-8 path")
 }
 
-/// Reads a file in the mount, and opens the local copy that this leaves.
-fn local_copy(node: &Node, path: &Path) -> File {
-    let content = fs::read(path).expect("read a file");
-    let copies = fs::read_dir(node.data().join("hot")).expect("list the local copies");
-    let mut copies = copies.map(|entry| entry.expect("list the local copies").path());
-    let copy = copies.find(|copy| fs::read(copy).is_ok_and(|found| found == content));
-    File::options().write(true).open(copy.expect("a local copy")).expect("open a local copy")
-}
-
 /// Changes a local copy, and sees that programs get the wrong bytes.
 fn damage(node: &Node, path: &Path, at: usize, bytes: &[u8]) {
-    local_copy(node, path).write_all_at(bytes, at as u64).expect("change a local copy");
+    let (copy, start) = node.copy_of(path);
+    copy.write_all_at(bytes, start + at as u64).expect("change a local copy");
     sys::drop_cached(&File::open(path).expect("open a file")).expect("drop cached pages");
     assert_eq!(&fs::read(path).expect("read a file")[at..at + bytes.len()], bytes);
 }
@@ -78,12 +70,14 @@ fn a_damaged_local_copy_is_repaired_and_nothing_is_removed() {
     File::open(&written).and_then(|dir| dir.sync_all()).expect("sync");
     let (node, repo) = (cluster.node(1), cluster.path(1, "hub/models--acme--tiny"));
     let [closed, open, small, short] = FILES.map(|(path, _)| in_snapshot(&repo, path));
-    for path in [&closed, &small] {
-        damage(node, path, 100_000, b"oops");
-    }
+    damage(node, &closed, 100_000, b"oops");
+    let (pack, start) = node.copy_of(&small);
+    pack.write_all_at(b"oops", start + 100_000).expect("change a local copy");
+    sys::drop_cached(&File::open(&small).expect("open a file")).expect("drop cached pages");
+    FILES[2].1.check(&small).expect("damage to a small copy never shows");
     damage(node, &open, 9 << 20, b"oops");
     let held = File::open(&open).expect("open a file");
-    local_copy(node, &short).set_len(1_000).expect("shorten a local copy");
+    node.copy_of(&short).0.set_len(1_000).expect("shorten a local copy");
     sys::drop_cached(&File::open(&short).expect("open a file")).expect("drop cached pages");
     // Now the list names other content for a file.
     let tree = repo.join(format!("trees/{COMMIT}.json"));
@@ -92,7 +86,7 @@ fn a_damaged_local_copy_is_repaired_and_nothing_is_removed() {
 
     let (status, found, said) = verify(node, &[]);
     assert_eq!((status, &found["defective"]), (Some(0), &json!([])), "{found} {said}");
-    assert_eq!(found["repaired"].as_array().map(Vec::len), Some(5), "{found}");
+    assert_eq!(found["repaired"].as_array().map(Vec::len), Some(4), "{found}");
     assert!(said.contains("repaired the damaged copy"), "{said}");
     let mut bytes = vec![0; FILES[1].1.len as usize];
     held.read_exact_at(&mut bytes, 0).expect("read the open file");

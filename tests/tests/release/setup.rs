@@ -113,7 +113,7 @@ fn a_second_user_can_use_what_the_first_one_has_downloaded(world: &mut World) {
         let bob =
             format!("{BOB} sh -euc 'cat /hf/{cache}/repo/blobs/b; echo more >/hf/{cache}/repo/blobs/c'");
         assert_eq!(two.ok(&bob), "bytes");
-        assert!(one.ok("hfcache share ls").contains(&format!("all users             /hf/{cache}")));
+        assert!(one.ok("hfcache share ls").contains(&format!("all users    /hf/{cache}")));
     }
 }
 

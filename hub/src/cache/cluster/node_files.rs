@@ -5,7 +5,7 @@ use super::memory::{Hashes, Trees};
 use crate::threads::{run_on, task_failed};
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use hfcache_base::limits::{FETCHES_IN_FLIGHT_MAX, PROPOSALS_IN_FLIGHT_MAX};
+use hfcache_base::limits::PROPOSALS_IN_FLIGHT_MAX;
 use hfcache_base::meta::{Attr, Lock, LockKind, NewNode, RenameMode, SetAttr, Share, XattrMode};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_files::{
@@ -20,7 +20,7 @@ use tokio::task::coop::consume_budget;
 /// Most changes at a time.
 const CHANGES_MAX: usize = PROPOSALS_IN_FLIGHT_MAX / 16;
 /// Most reads that wait for shard holders. Reading ahead keeps the network busy, so few are enough.
-const FETCHES_MAX: usize = FETCHES_IN_FLIGHT_MAX / 8;
+const FETCHES_MAX: usize = 8;
 
 /// For the calls see [`Files`].
 pub(crate) struct NodeFiles {
@@ -132,6 +132,11 @@ impl NodeFiles {
             Err(e) if e.kind() == Kind::NoData => Ok(None),
             value => value.map(Some),
         }
+    }
+
+    /// Whether this node has no majority, so that it can only serve what is there.
+    pub(crate) fn is_in_outage(&self) -> bool {
+        self.files.is_in_outage()
     }
 
     /// Whether programs on this node have changed a file, and other nodes cannot see that yet.

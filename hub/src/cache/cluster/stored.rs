@@ -6,6 +6,8 @@ use super::store::Store;
 use crate::access::User;
 use crate::cache::directory::verify::StoredHash;
 use crate::layout::etag::Naming;
+use crate::layout::managed::is_sealed;
+use crate::layout::paths::{HUB, MANAGED};
 use crate::layout::paths::{PINS, WANTED};
 use crate::layout::repo_id::RepoId;
 use crate::threads::compute;
@@ -32,12 +34,38 @@ pub async fn stored_repos(files: &Files, root: InodeId, user: Option<&User>) -> 
     }
 }
 
-/// Whether this file is a blob of a repository that has a pin.
-pub fn is_pinned(view: &dyn View, file: InodeId) -> bool {
-    let repo = view.directory_of(file).and_then(|blobs| view.parent(blobs));
-    let pins = repo.and_then(|repo| view.lookup(repo, PINS.as_bytes()));
+/// The repository in which a directory is, with its directory.
+pub fn repo_above(view: &dyn View, dir: InodeId) -> Option<(RepoId, InodeId)> {
+    let path = view.path(dir).ok()?;
+    let names: Vec<&[u8]> = path.split(|byte| *byte == b'/').collect();
+    let (up, id) =
+        names.iter().rev().enumerate().find_map(|(up, name)| Some((up, RepoId::from_directory(name)?)))?;
+    Some((id, (0..up).try_fold(dir, |dir, _| view.parent(dir)).ok()?))
+}
+
+/// Whether the repository with this directory has a pin.
+pub fn is_pinned(view: &dyn View, repo: InodeId) -> bool {
     // The size of a directory is the number of its entries.
-    pins.is_ok_and(|pins| pins.kind == FileKind::Directory && pins.size > 0)
+    view.lookup(repo, PINS.as_bytes()).is_ok_and(|pins| pins.kind == FileKind::Directory && pins.size > 0)
+}
+
+/// Whether an inode, or a name in it, belongs to the managed cache in `root`, or is on the way there.
+pub fn is_in_managed_cache(view: &dyn View, root: InodeId, ino: InodeId, name: Option<&[u8]>) -> bool {
+    let find = || -> Result<bool> {
+        let hub = view.lookup(root, HUB.as_bytes())?;
+        if !is_sealed(hub.uid, hub.mode, view.lookup(hub.ino, MANAGED.as_bytes())?.uid) {
+            return Ok(false);
+        }
+        if ino == root {
+            return Ok(name.is_none_or(|name| name == HUB.as_bytes()));
+        }
+        let mut dir = if view.attr(ino)?.kind == FileKind::Directory { ino } else { view.directory_of(ino)? };
+        while dir != hub.ino && dir != InodeId::ROOT {
+            dir = view.parent(dir)?;
+        }
+        Ok(dir == hub.ino)
+    };
+    find().unwrap_or(false)
 }
 
 /// Hashes a file as its shards have it. Afterwards, this node returns the same bytes, whatever its local copy and the page cache

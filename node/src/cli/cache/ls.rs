@@ -8,7 +8,7 @@ use crate::handlers::cache::copies::{LocalCopies, LocalCopy};
 use crate::units::{list, utc};
 use clap::ValueEnum;
 use hfcache_base::meta::Timestamp;
-use hfcache_hub::{CachedRepo, CachedRevision, CommitSource, Origin, PlainCache, RepoAt};
+use hfcache_hub::{CachedRepo, CachedRevision, CommitSource, Origin, PlainCache, PlainRepo, RepoAt};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
@@ -96,8 +96,9 @@ impl LsCommand {
         let cache = self.options.open()?;
         let (selected, detailed) = (select(&cache, &self.repos)?, !self.repos.is_empty());
         if self.options.quiet && !detailed && self.sort == Sort::Name {
-            let names: BTreeSet<_> =
-                selected.iter().filter(|repo| is_readable(repo)).map(|repo| &repo.id).collect();
+            let is_listed =
+                |repo: &&PlainRepo| is_readable(repo) || !scan(std::slice::from_ref(repo)).is_empty();
+            let names: BTreeSet<_> = selected.iter().filter(is_listed).map(|repo| &repo.id).collect();
             return names.into_iter().try_for_each(print).map(|()| 0);
         }
         let mut repos = match detailed || self.options.json {
@@ -267,8 +268,8 @@ fn print_table(repos: &[Summary]) -> Result<()> {
 fn print_copies(of: &Summary, copies: &[LocalCopy]) -> Result<()> {
     let nodes = count(copies.len() as u64, "node", "nodes");
     print(format!("{}  {}, copies on {nodes}", of.repo.id, bytes(of.size)))?;
-    for LocalCopy { node, name, bytes: size } in copies {
-        print(format!("  {:>10}  {} ({node})", bytes(*size), escape(name)))?;
+    for LocalCopy { node, name, bytes: size, percent } in copies {
+        print(format!("  {:>10}  {:>3}%  {} ({node})", bytes(*size), percent, escape(name)))?;
     }
     Ok(())
 }

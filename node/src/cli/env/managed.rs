@@ -26,10 +26,12 @@ pub(super) fn variables(
     mount: &Path,
     node: Option<&RegisteredNode>,
     group: Option<&str>,
+    has_majority: bool,
 ) -> Result<Vec<Variable>> {
     let text = |path: &Path| path.to_string_lossy().into_owned();
     let mut all = vec![set("HF_HUB_CACHE", text(&mount.join(HUB)))];
-    let is_read_only = statvfs(mount).is_ok_and(|about| about.f_flag.contains(StatVfsMountFlags::RDONLY));
+    let is_read_only =
+        !has_majority || statvfs(mount).is_ok_and(|about| about.f_flag.contains(StatVfsMountFlags::RDONLY));
     for (variable, name) in ["HF_DATASETS_CACHE", "HF_ASSETS_CACHE"].into_iter().zip(DERIVED) {
         all.push((
             variable,

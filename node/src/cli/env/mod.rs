@@ -7,6 +7,7 @@ pub mod private;
 use super::prelude::*;
 use crate::data::config::{Config, absolute};
 use crate::data::registry::{self, RegisteredNode};
+use crate::handlers::diagnose::status::HasMajority;
 use crate::handlers::space::share::{DERIVED, JIT};
 use anyhow::anyhow;
 use clap::ValueEnum;
@@ -131,13 +132,29 @@ impl Env {
 
     /// For a mount that works.
     fn variables(&self, mount: &Path) -> Result<Vec<Variable>> {
-        let mut all = match (is_managed(mount)?, self.group.as_deref()) {
-            (true, group) => managed::variables(mount, node_at(mount).as_ref(), group)?,
-            (false, None) => fixed(mount),
-            (false, Some(_)) => {
-                bail!("--group needs a managed cache; in this one, all users share prepared datasets")
+        if !is_managed(mount)? {
+            if self.group.is_some() {
+                bail!("--group needs a managed cache; in this one, all users share prepared datasets");
             }
-        };
+            return self.with_jit(mount, fixed(mount));
+        }
+        let node = node_at(mount);
+        let ask = |data| Client { data: Some(data), json: false }.ask(HasMajority {});
+        let is_cut_off = || node.as_ref().is_some_and(|node| matches!(ask(node.data.clone()), Ok(false)));
+        if !is_cut_off() {
+            let all = managed::variables(mount, node.as_ref(), self.group.as_deref(), true);
+            let all = all.and_then(|all| self.with_jit(mount, all));
+            if all.is_ok() || !is_cut_off() {
+                return all;
+            }
+        }
+        note(
+            "the cluster has no majority: cached models load, but datasets and kernels are prepared in your home",
+        );
+        managed::variables(mount, node.as_ref(), None, false)
+    }
+
+    fn with_jit(&self, mount: &Path, mut all: Vec<Variable>) -> Result<Vec<Variable>> {
         if let Some(group) = &self.jit {
             all.extend(private::jit_variables(&private::directory(mount, JIT, group.as_deref())?));
         }

@@ -114,6 +114,8 @@ impl NewNodeArgs {
                 upstream: self.upstream.clone().unwrap_or_default(),
                 ..HubConfig::default()
             },
+            copies: Default::default(),
+            tuning: Default::default(),
             log: config::LogConfig::default(),
         };
         // Runs the checks of `node run` before anything is created.

@@ -58,7 +58,7 @@ function showRepository(repo) {
     ["Size", bytes(repo.bytes)],
     ["Licence", repo.license ?? "unknown"],
     ["Also called", repo.aliases.join(", ")],
-    ["Local copies", repo.copies.map((copy) => `${copy.name} (${bytes(copy.bytes)})`).join(", ") || "on no node"],
+    ["Local copies", repo.copies.map((copy) => `${copy.name} (${bytes(copy.bytes)}, ${copy.percent}%)`).join(", ") || "on no node"],
   ]);
   const rank = ({ refs }) => (refs.includes("main") ? 2 : Math.min(refs.length, 1));
   const revisions = [...repo.revisions].sort((a, b) => rank(b) - rank(a));

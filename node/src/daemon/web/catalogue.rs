@@ -32,7 +32,7 @@ pub(super) async fn repository(node: &RunningNode, user: Option<&User>, name: &s
         copies.extend(
             place
                 .zip(map.nodes.get(&member))
-                .map(|(place, node)| json!({ "name": node.name, "bytes": place.hot })),
+                .map(|(place, member)| json!({ "name": member.name, "bytes": place.hot, "percent": node.share_of(place.directory, place.hot) })),
         );
     }
     // Looking up the names of users may take long.

@@ -28,6 +28,7 @@ pub struct HubConfig {
     pub proxy: String,
     pub ca: PathBuf,
     pub recheck: String,
+    pub outage: String,
     /// What may be downloaded from there.
     pub allow: Vec<String>,
     pub deny: Vec<String>,
@@ -52,6 +53,7 @@ impl Default for HubConfig {
             proxy: String::new(),
             ca: PathBuf::new(),
             recheck: "10m".into(),
+            outage: "3d".into(),
             allow: Vec::new(),
             deny: Vec::new(),
             licenses: Vec::new(),

@@ -1,12 +1,14 @@
 //! `DATA/hfcache.toml`: written by `node init` and `node join`, read at every start. Unknown keys are errors. [`keys`]
 //! describes all keys.
 
+pub mod copies;
 pub mod hub;
 pub mod keys;
 
 use super::DataDir;
 use crate::{address, units};
 use anyhow::{Context, Result, anyhow, bail};
+use copies::{CopiesConfig, TuningConfig};
 use hfcache_base::limits::DOWN_OUT;
 use hfcache_fuse::export::{self, IdMap, Ids, Who};
 use hub::HubConfig;
@@ -43,6 +45,10 @@ pub struct Config {
     pub mount: MountConfig,
     #[serde(default)]
     pub hub: HubConfig,
+    #[serde(default)]
+    pub copies: CopiesConfig,
+    #[serde(default)]
+    pub tuning: TuningConfig,
     #[serde(default)]
     pub log: LogConfig,
 }
@@ -288,6 +294,9 @@ impl Config {
         address::check(config.listen)?;
         config.mount.check()?;
         config.hub.check()?;
+        config.copies.places(Path::new("/"))?;
+        config.tuning.tuning()?;
+        config.outage()?;
         config.down_out()?;
         config.scrub()?;
         config.backup()?;
@@ -297,6 +306,11 @@ impl Config {
     /// How often to check all stored data.
     pub fn scrub(&self) -> Result<Option<Duration>> {
         span_or("scrub", &self.scrub, "off")
+    }
+
+    /// How long a managed cache is served without a majority.
+    pub fn outage(&self) -> Result<Option<Duration>> {
+        span_or("hub.outage", &self.hub.outage, "off")
     }
 
     /// How often to back up the metadata.

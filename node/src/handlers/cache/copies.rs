@@ -11,6 +11,9 @@ pub struct LocalCopy {
     pub node: NodeId,
     pub name: String,
     pub bytes: u64,
+    /// Of the repository.
+    #[serde(default)]
+    pub percent: u64,
 }
 
 /// By the name of the repository.
@@ -40,7 +43,12 @@ impl AdminRequest for GetCopies {
             let Some(member) = map.nodes.get(&id) else { continue };
             for place in traffic.places.into_iter().filter(|place| place.hot > 0) {
                 let Some(repo) = repos.get(&place.directory) else { continue };
-                let copy = LocalCopy { node: id, name: member.name.clone(), bytes: place.hot };
+                let copy = LocalCopy {
+                    node: id,
+                    name: member.name.clone(),
+                    bytes: place.hot,
+                    percent: node.share_of(place.directory, place.hot),
+                };
                 found.entry(repo.to_string()).or_default().push(copy);
             }
         }

@@ -1,30 +1,49 @@
-//! Copies repositories to the disks of nodes.
+//! Copies files to the disks of nodes: once, or as a standing order.
 
 use crate::handlers::prelude::*;
-use crate::running::call::FilePart;
 use crate::running::member_names::find;
-use crate::running::read_ahead;
+use crate::running::node_facts::ask_all;
+use crate::running::orders::{ALL, Order, is_meant};
+use crate::running::read_ahead::{Part, add, walk, warm};
 use futures::{StreamExt, stream};
-use hfcache_base::{InodeId, NodeId};
-use hfcache_files::turn_of;
+use hfcache_base::meta::FileKind;
+use hfcache_base::seam::View;
+use hfcache_base::{ClusterMap, InodeId, NodeId};
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Parts that a node reads at a time.
-const PARTS_AT_ONCE: usize = 4;
-/// Each node reads the parts in its own order, so that each is among the first for some and passes them on. So many may overtake one.
-const PARTS_SPREAD: u64 = 7;
 /// Most nodes that read at a time. They pass the data on to each other, so many hardly take longer than a few.
 const NODES_AT_ONCE: usize = 1_024;
-/// Names that mean every node.
-const ALL: &str = "all";
+const FACTS_DEADLINE: Duration = Duration::from_secs(2);
+
+fn is_pattern(typed: &str) -> bool {
+    typed == ALL || typed.contains(['*', '?', '[', '{'])
+}
+
+/// The members that these names, IDs and patterns mean, with their names.
+fn members(map: &ClusterMap, typed: &[String]) -> Result<BTreeMap<NodeId, String>> {
+    let mut found = BTreeMap::new();
+    for typed in typed {
+        let matching: Vec<_> =
+            map.nodes.values().filter(|node| is_pattern(typed) && is_meant(typed, &node.name)).collect();
+        let meant = if matching.is_empty() { vec![find(map, typed)?] } else { matching };
+        found.extend(meant.into_iter().map(|node| (node.id, node.name.clone())));
+    }
+    Ok(found)
+}
 
 /// Makes nodes read these files.
 #[derive(Serialize, Deserialize)]
 pub struct Warm {
     pub files: Vec<(InodeId, u64)>,
+    /// With everything below them.
+    #[serde(default)]
+    pub paths: Vec<PathBuf>,
     /// As typed; empty for this node.
     pub nodes: Vec<String>,
+    #[serde(skip)]
+    pub user: Option<User>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -37,61 +56,145 @@ pub struct WarmProgress {
 pub struct WarmedNode {
     pub node: NodeId,
     pub name: String,
-    /// Why it does not have all files.
+    /// How much of the files it has.
+    #[serde(default)]
+    pub bytes: u64,
+    /// Why it does not have all.
     pub error: Option<String>,
 }
 
 impl AdminRequest for Warm {
     const OP: &str = "warm";
+    const TAKES_LONG: bool = true;
     type Reply = Vec<WarmedNode>;
 
     /// Makes this node do what the user could also do by reading the files.
-    fn for_user(self, _user: &User) -> Result<Self> {
+    fn for_user(self, user: &User) -> Result<Self> {
         let why = "only root may copy files to other nodes; leave out --nodes, or use sudo";
-        if self.nodes.is_empty() { Ok(self) } else { Err(Error::new(Kind::NotPermitted, why)) }
+        let own = Some(Self { user: Some(user.clone()), ..self }).filter(|warm| warm.nodes.is_empty());
+        own.ok_or_else(|| Error::new(Kind::NotPermitted, why))
     }
 
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<Vec<WarmedNode>> {
-        let map = node.meta.map();
-        let mut members = BTreeMap::new();
-        for name in &self.nodes {
-            match name.as_str() {
-                ALL => members.extend(map.nodes.values().map(|member| (member.id, member.name.clone()))),
-                name => {
-                    let member = find(&map, name)?;
-                    members.insert(member.id, member.name.clone());
-                }
-            }
-        }
+        let mut members = members(&node.meta.map(), &self.nodes)?;
         if members.is_empty() {
             members.insert(node.net.me(), node.config.name.clone());
         }
-        let parts: Vec<FilePart> =
-            self.files.iter().flat_map(|(ino, size)| read_ahead::parts(*ino, *size)).collect();
-        let size: u64 = parts.iter().map(|part| part.len).sum();
-        let (done, of) = (AtomicU64::new(0), size.saturating_mul(members.len() as u64));
-        let read = async |id: NodeId, part: FilePart| {
-            read_ahead::ask(node.net.as_ref(), id, part).await?;
-            let before = done.fetch_add(part.len, Ordering::Relaxed);
-            progress.try_send(WarmProgress { done: before + part.len, of });
-            Ok(())
+        let mut parts = Vec::new();
+        // With the size that they really have.
+        let tops = |view: &dyn View| -> Result<Vec<InodeId>> {
+            let named =
+                self.paths.iter().map(|path| Ok(node.paths.find_for(view, path, self.user.as_ref())?.ino));
+            let is_file = |ino: &InodeId| view.attr(*ino).is_ok_and(|attr| attr.kind == FileKind::File);
+            self.files.iter().map(|(ino, _)| *ino).filter(is_file).map(Ok).chain(named).collect()
         };
-        let warm = async |(id, name): (NodeId, String)| {
-            let mut order = Vec::from_iter((0..).zip(parts.iter().copied()));
-            order.sort_by_key(|(at, _)| turn_of(*at, PARTS_SPREAD, id.0));
-            let mut reads =
-                stream::iter(order).map(|(_, part)| read(id, part)).buffer_unordered(PARTS_AT_ONCE);
-            while let Some(result) = reads.next().await {
-                if let Err(e) = result {
-                    let e: Error = e;
-                    return WarmedNode { node: id, name, error: Some(e.to_string()) };
-                }
-            }
-            WarmedNode { node: id, name, error: None }
+        for top in node.meta.read_recorded(QUORUM_DEADLINE, tops).await? {
+            progress.during(walk(node.meta.as_ref(), top, |ino, size| add(&mut parts, ino, size))).await?;
+        }
+        let (all, parts) = (AtomicU64::new(0), parts.as_slice());
+        let of = parts.iter().map(Part::bytes).sum::<u64>().saturating_mul(members.len() as u64);
+        let one = async |(id, name): (NodeId, String)| {
+            let own = AtomicU64::new(0);
+            let done = |bytes| {
+                own.fetch_add(bytes, Ordering::Relaxed);
+                progress.try_send(WarmProgress { done: all.fetch_add(bytes, Ordering::Relaxed) + bytes, of });
+            };
+            let error = warm(node.net.as_ref(), id, parts, &done).await.err().map(|e| e.to_string());
+            WarmedNode { node: id, name, bytes: own.into_inner(), error }
         };
         let mut warmed: Vec<_> =
-            stream::iter(members).map(warm).buffer_unordered(NODES_AT_ONCE).collect().await;
+            stream::iter(members).map(one).buffer_unordered(NODES_AT_ONCE).collect().await;
         warmed.sort_by_key(|warmed| warmed.node);
         Ok(warmed)
     }
+}
+
+/// Changes the standing orders for these directories, and returns all orders.
+#[derive(Default, Serialize, Deserialize)]
+pub struct Orders {
+    pub paths: Vec<PathBuf>,
+    /// As typed; empty for this node. `None` removes the orders.
+    pub nodes: Option<Vec<String>>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct ListedOrder {
+    pub path: String,
+    pub patterns: Vec<String>,
+    pub nodes: Vec<KeepingNode>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct KeepingNode {
+    pub node: NodeId,
+    pub name: String,
+    /// `None` if it does not answer, or has not looked yet.
+    pub percent: Option<u64>,
+    pub error: Option<String>,
+}
+
+impl AdminRequest for Orders {
+    const OP: &str = "warm-orders";
+    type Reply = Vec<ListedOrder>;
+
+    async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<Vec<ListedOrder>> {
+        let map = node.meta.map();
+        let name = |typed: &String| {
+            Ok(if is_pattern(typed) { typed.clone() } else { find(&map, typed)?.name.clone() })
+        };
+        let nodes = match &self.nodes {
+            Some(typed) if typed.is_empty() => vec![node.config.name.clone()],
+            typed => typed.iter().flatten().map(name).collect::<Result<_>>()?,
+        };
+        let changes = |view: &dyn View| -> Result<Vec<Order>> {
+            let gone = Order::all(view)?
+                .into_iter()
+                .filter(|order| !self.paths.is_empty() && view.attr(order.dir).is_err());
+            let gone = gone.map(|order| Ok(Order { nodes: Vec::new(), ..order }));
+            gone.chain(self.paths.iter().map(|path| order(node, view, path, &nodes))).collect()
+        };
+        for order in node.meta.read(QUORUM_DEADLINE, changes).await? {
+            node.meta.commit(order.op()).await.map_err(|e| e.context("store the order"))?;
+        }
+        let facts =
+            BTreeMap::from_iter(ask_all(node.net.as_ref(), map.nodes.keys().copied(), FACTS_DEADLINE).await);
+        let listed = |view: &dyn View, order: Order| {
+            let keeping = map.nodes.values().filter(|member| order.is_for(&member.name)).map(|member| {
+                let facts = facts.get(&member.id).and_then(|facts| facts.as_ref().ok());
+                let kept =
+                    facts.and_then(|facts| facts.kept.iter().find(|kept| kept.directory == order.dir.0));
+                let percent =
+                    kept.map(|kept| kept.bytes.saturating_mul(100).checked_div(kept.of).unwrap_or(100));
+                KeepingNode {
+                    node: member.id,
+                    name: member.name.clone(),
+                    percent,
+                    error: kept.and_then(|kept| kept.error.clone()),
+                }
+            });
+            let (path, nodes) = (node.paths.describe(&view.path(order.dir).ok()?), keeping.collect());
+            Some(ListedOrder { path, patterns: order.nodes, nodes })
+        };
+        let all = |view: &dyn View| {
+            Ok(Order::all(view)?.into_iter().filter_map(|order| listed(view, order)).collect())
+        };
+        node.meta.read(QUORUM_DEADLINE, all).await
+    }
+}
+
+fn order(node: &RunningNode, view: &dyn View, path: &Path, nodes: &[String]) -> Result<Order> {
+    let (dir, shown) = (node.paths.find_for(view, path, None)?, path.display());
+    if dir.kind != FileKind::Directory {
+        return Err(Error::new(
+            Kind::NotDirectory,
+            format!("{shown} is a file; an order needs a directory or repository"),
+        ));
+    }
+    if nodes.is_empty() && Order::of(view, dir.ino).is_none() {
+        return Err(Error::new(
+            Kind::NotFound,
+            format!("there is no order for {shown}; `hfcache warm --list` shows all"),
+        ));
+    }
+    Ok(Order { dir: dir.ino, nodes: nodes.to_vec() })
 }

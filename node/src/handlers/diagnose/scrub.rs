@@ -47,7 +47,7 @@ impl AdminRequest for Scrub {
         }
         let (map, net) = (node.meta.map(), node.net.as_ref());
         // Nodes reply with their facts after they have followed the order.
-        let request = StatusRequest { scrub: self.order, ..StatusRequest::default() };
+        let request = &StatusRequest { scrub: self.order, ..StatusRequest::default() };
         let asked = map.storage_nodes().map(|member| async move {
             let facts: NodeFacts = ask_for(net, member.id, request, DEADLINE).await.unwrap_or_default();
             ScrubbedNode {
@@ -58,6 +58,9 @@ impl AdminRequest for Scrub {
                 scrub: facts.scrub,
             }
         });
-        Ok(join_all(asked).await)
+        // The others only have local copies to check.
+        let others = map.nodes.values().filter(|member| !member.storage && self.order.is_some());
+        let told = others.map(|member| ask_for::<NodeFacts>(net, member.id, request, DEADLINE));
+        Ok(tokio::join!(join_all(asked), join_all(told)).0)
     }
 }

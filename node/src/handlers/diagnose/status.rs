@@ -66,3 +66,21 @@ impl AdminRequest for GetFacts {
         Ok(node.facts())
     }
 }
+
+/// Whether the node reaches a majority within the time of an election.
+#[derive(Serialize, Deserialize)]
+pub struct HasMajority {}
+
+impl AdminRequest for HasMajority {
+    const OP: &str = "has-majority";
+    type Reply = bool;
+
+    fn for_user(self, _: &User) -> Result<Self> {
+        Ok(self)
+    }
+
+    async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<bool> {
+        let asked = node.meta.read(std::time::Duration::from_secs(4), |_| Ok(()));
+        Ok(node.meta.read_local().is_some() || asked.await.is_ok())
+    }
+}

@@ -1,0 +1,186 @@
+//! Small files come in groups. Once a program has missed a few in a directory, the others there are fetched before it asks for
+//! them, with one request for all that share a chunk.
+
+use super::flight::fetch;
+use super::{Cell, Committed};
+use crate::env::Env;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use hfcache_base::limits::{CELL, SMALL_COPY_MAX};
+use hfcache_base::meta::FileKind;
+use hfcache_base::seam::Moment;
+use hfcache_base::{Error, InodeId, Kind, Result, blocking};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+
+/// A single miss says nothing about the others.
+const MISSES_FREE: usize = 1;
+/// Each further one allows this many files, so that a few reads do not fetch a huge directory.
+const FILES_PER_MISS: usize = 128;
+/// Files that are looked at together. Each may be in memory meanwhile.
+const BATCH: usize = 32;
+const WALKS_AT_ONCE: usize = 4;
+const REQUESTS_AT_ONCE: usize = 4;
+const DIRECTORIES_MAX: usize = 65_536;
+/// How long a directory is left alone after its end, and all are after a failure, which may mean that the cache is full.
+const PAUSE: Duration = Duration::from_secs(30);
+
+#[derive(Default)]
+struct Walk {
+    misses: usize,
+    /// Entries so far, and where the listing continues.
+    listed: usize,
+    cookie: u64,
+    is_running: bool,
+    ended: Option<Moment>,
+}
+
+impl Walk {
+    const fn may_go_on(&self) -> bool {
+        self.ended.is_none() && self.listed < self.misses.saturating_sub(MISSES_FREE) * FILES_PER_MISS
+    }
+}
+
+pub(crate) struct Neighbours {
+    walks: Mutex<BTreeMap<InodeId, Walk>>,
+    failed: Mutex<Option<Moment>>,
+    places: Semaphore,
+}
+
+impl Default for Neighbours {
+    fn default() -> Self {
+        Self { walks: Mutex::default(), failed: Mutex::default(), places: Semaphore::new(WALKS_AT_ONCE) }
+    }
+}
+
+impl Neighbours {
+    fn is_paused(&self, now: Moment) -> bool {
+        self.failed.lock().is_some_and(|failed| now.since(failed) < PAUSE)
+    }
+}
+
+/// A program reads a small file that is not on this node.
+pub(crate) fn missed(env: &Arc<Env>, ino: InodeId) {
+    let now = env.clock.now();
+    if env.neighbours.is_paused(now) {
+        return;
+    }
+    let Ok(dir) = env.meta.read_stale().directory_of(ino) else { return };
+    let mut walks = env.neighbours.walks.lock();
+    if walks.len() >= DIRECTORIES_MAX {
+        walks.retain(|_, walk| walk.is_running);
+    }
+    let is_full = walks.len() >= DIRECTORIES_MAX / 2;
+    let walk = walks.entry(dir).or_default();
+    if walk.ended.is_some_and(|ended| now.since(ended) >= PAUSE) {
+        *walk = Walk::default();
+    }
+    walk.misses += 1;
+    if !walk.is_running && walk.may_go_on() && (!is_full || env.neighbours.places.available_permits() > 0) {
+        walk.is_running = true;
+        env.runtime.spawn(run(Arc::clone(env), dir));
+    }
+}
+
+async fn run(env: Arc<Env>, dir: InodeId) {
+    let _place = env.neighbours.places.acquire().await;
+    loop {
+        let cookie = {
+            let mut walks = env.neighbours.walks.lock();
+            let walk = walks.entry(dir).or_default();
+            walk.is_running = walk.may_go_on() && !env.neighbours.is_paused(env.clock.now());
+            if !walk.is_running {
+                return;
+            }
+            walk.cookie
+        };
+        let rows = env.meta.read_stale().readdir(dir, cookie, BATCH).unwrap_or_default();
+        let files: Vec<InodeId> = rows
+            .iter()
+            .map(|row| &row.attr)
+            .filter(|attr| attr.kind == FileKind::File)
+            .map(|attr| attr.ino)
+            .collect();
+        if let Err(error) = keep_small(&env, &files).await {
+            tracing::debug!(%dir, %error, "fetch small files ahead");
+            *env.neighbours.failed.lock() = Some(env.clock.now());
+        }
+        env.neighbours.walks.lock().entry(dir).and_modify(|walk| match rows.last() {
+            Some(last) => (walk.cookie, walk.listed) = (last.cookie, walk.listed + rows.len()),
+            None => walk.ended = Some(env.clock.now()),
+        });
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Makes local copies of those of these files that are small and have none.
+pub(crate) async fn keep_small(env: &Arc<Env>, files: &[InodeId]) -> Result<()> {
+    for files in files.chunks(BATCH) {
+        let mut by_cell: BTreeMap<_, Vec<(Arc<Committed>, Cell)>> = BTreeMap::new();
+        for file in wanted(env, files) {
+            let (all, no_room) =
+                (0..file.size(), || Error::new(Kind::NoSpace, "there is no room for a local copy"));
+            if file.local(env).ok_or_else(no_room)?.is_unchecked(&all) {
+                file.keep(env, all).await?;
+                continue;
+            }
+            file.lay_plain(env, &all);
+            for cell in file.cells(env, &all) {
+                by_cell
+                    .entry((cell.chunk.id, cell.range.start / CELL))
+                    .or_default()
+                    .push((Arc::clone(&file), cell));
+            }
+        }
+        let (mut groups, mut running) = (by_cell.into_values(), FuturesUnordered::new());
+        loop {
+            running.extend(
+                groups.by_ref().take(REQUESTS_AT_ONCE - running.len()).map(|parts| keep_together(env, parts)),
+            );
+            let Some(done) = running.next().await else { break };
+            done?;
+        }
+    }
+    Ok(())
+}
+
+/// Leaves out files that were deleted meanwhile.
+fn wanted(env: &Env, files: &[InodeId]) -> Vec<Arc<Committed>> {
+    let view = env.meta.read_stale();
+    let small = files.iter().filter(|ino| view.attr(**ino).is_ok_and(|attr| attr.size <= SMALL_COPY_MAX));
+    let contents =
+        small.filter_map(|ino| view.content(*ino).ok()).map(|(attr, content)| Committed::new(attr, content));
+    contents
+        .filter(|file| !file.content.extents.is_empty() && !env.chunks.has_copy(file.key()))
+        .map(Arc::new)
+        .collect()
+}
+
+/// Fetches parts of one cell of a chunk with one request.
+async fn keep_together(env: &Arc<Env>, parts: Vec<(Arc<Committed>, Cell)>) -> Result<()> {
+    let ranges = parts.iter().map(|(_, cell)| cell.range.clone());
+    let (Some((first, cell)), Some(range)) =
+        (parts.first(), ranges.reduce(|a, b| a.start.min(b.start)..a.end.max(b.end)))
+    else {
+        return Ok(());
+    };
+    let (start, all) = (range.start, Cell { file: 0..0, chunk: cell.chunk, range });
+    let fetched = fetch(env, &all).await?;
+    env.counting.fetched(
+        first.attr.ino,
+        fetched.from_disk,
+        (fetched.data.len() as u64).saturating_sub(fetched.from_disk),
+    );
+    env.chunks.not_kept(all.chunk, &all.range);
+    let for_fill = Arc::clone(env);
+    let fill = move || {
+        parts.iter().try_for_each(|(file, Cell { file: place, range, .. })| {
+            let bytes = &fetched.data[(range.start - start) as usize..(range.end - start) as usize];
+            file.local(&for_fill).map_or(Ok(()), |local| local.fill_at(bytes, place.start))
+        })
+    };
+    blocking::run_in(&env.runtime, fill).await
+}

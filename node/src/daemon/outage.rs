@@ -1,0 +1,45 @@
+//! Decides what a node serves without a majority, and for how long.
+
+use crate::running::RunningNode;
+use crate::units::later;
+use hfcache_base::meta::Timestamp;
+use hfcache_base::{InodeId, Notes};
+use hfcache_files::{IsSealed, only_read_by_last_process};
+use hfcache_hub::is_in_managed_cache;
+use hfcache_raft::consensus::Consensus;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+/// How long a starting node waits for a majority before it mounts without one.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// The same if programs wait for it. Their session lasts for ten seconds.
+const PATIENCE_WITH_MOUNT: Duration = Duration::from_secs(12);
+
+pub fn is_sealed(node: &RunningNode, root: InodeId) -> IsSealed {
+    let (clock, last, most) =
+        (node.clock.clone(), node.last_majority.clone(), node.config.outage().ok().flatten());
+    Box::new(move |view, ino, name| {
+        most.is_some_and(|most| clock.wall() < later(Timestamp(last.load(Relaxed)), most))
+            && is_in_managed_cache(view, root, ino, name)
+    })
+}
+
+/// Returns the directory to mount when it is time to do so without a majority, and never if there is nothing to serve then.
+pub async fn is_time_to_mount(
+    node: &RunningNode,
+    consensus: &Consensus,
+    notes: &Notes,
+    has_mount: bool,
+) -> InodeId {
+    node.clock.sleep(if has_mount { PATIENCE_WITH_MOUNT } else { PATIENCE }).await;
+    let may_serve = |root: &InodeId| {
+        let (is_sealed, view) = (is_sealed(node, *root), node.meta.read_stale());
+        // Other open files would be lost, while they may survive the wait.
+        let open = only_read_by_last_process(notes);
+        open.is_ok_and(|open| open.iter().chain([root]).all(|ino| is_sealed(view.as_ref(), *ino, None)))
+    };
+    match node.shown_root().ok().filter(|root| consensus.old_copy().is_none() && may_serve(root)) {
+        Some(root) => root,
+        None => std::future::pending().await,
+    }
+}

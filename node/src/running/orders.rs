@@ -1,0 +1,87 @@
+//! Standing orders: "keep this directory on these nodes". Each is an extended attribute of the root, so every node knows it.
+
+use globset::Glob;
+use hfcache_base::meta::{Op, XattrMode};
+use hfcache_base::seam::View;
+use hfcache_base::{InodeId, Result};
+use hfcache_hub::{RepoKind, is_pinned, repo_above};
+use hfcache_storage::{Worth, WorthOf};
+use serde::{Deserialize, Serialize};
+
+const PREFIX: &str = "trusted.hfcache.keep.";
+/// Means every node.
+pub const ALL: &str = "all";
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Order {
+    pub dir: InodeId,
+    /// Names or patterns, so that the order also holds for new and replaced nodes. Without any, there is no order.
+    pub nodes: Vec<String>,
+}
+
+/// What a node has of an order.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptFacts {
+    pub directory: u64,
+    pub bytes: u64,
+    pub of: u64,
+    pub error: Option<String>,
+}
+
+/// Whether a name or pattern of `--nodes` means the node with this name.
+pub fn is_meant(pattern: &str, name: &str) -> bool {
+    pattern == ALL
+        || pattern == name
+        || Glob::new(pattern).is_ok_and(|glob| glob.compile_matcher().is_match(name))
+}
+
+fn attribute(dir: InodeId) -> Vec<u8> {
+    format!("{PREFIX}{}", dir.0).into()
+}
+
+impl Order {
+    pub fn of(view: &dyn View, dir: InodeId) -> Option<Self> {
+        Some(Self {
+            dir,
+            nodes: serde_json::from_slice(&view.xattr(InodeId::ROOT, &attribute(dir)).ok()??).ok()?,
+        })
+    }
+
+    /// Includes those whose directory is gone.
+    pub fn all(view: &dyn View) -> Result<Vec<Self>> {
+        let dir = |name: Vec<u8>| String::from_utf8(name).ok()?.strip_prefix(PREFIX)?.parse().ok();
+        Ok(view
+            .xattrs(InodeId::ROOT)?
+            .into_iter()
+            .filter_map(|name| Self::of(view, InodeId(dir(name)?)))
+            .collect())
+    }
+
+    pub fn is_for(&self, name: &str) -> bool {
+        self.nodes.iter().any(|pattern| is_meant(pattern, name))
+    }
+
+    /// Stores or removes it.
+    pub fn op(&self) -> Op {
+        let (ino, name, value) =
+            (InodeId::ROOT, attribute(self.dir), serde_json::to_vec(&self.nodes).unwrap_or_default());
+        match self.nodes.is_empty() {
+            true => Op::RemoveXattr { ino, name },
+            false => Op::SetXattr { ino, name, value, mode: XattrMode::Any, kill_sgid: false },
+        }
+    }
+}
+
+/// How much the copies of files matter on the node with this name.
+pub fn worth(name: String) -> WorthOf {
+    Box::new(move |view, dir| {
+        let above = |dir: &InodeId| view.parent(*dir).ok().filter(|parent| parent != dir);
+        let is_ordered = |dir| Order::of(view, dir).is_some_and(|order| order.is_for(&name));
+        match repo_above(view, dir) {
+            _ if std::iter::successors(Some(dir), above).any(is_ordered) => Worth::Pinned,
+            Some((_, repo)) if is_pinned(view, repo) => Worth::Pinned,
+            Some((id, _)) if id.kind != RepoKind::Dataset => Worth::Model,
+            _ => Worth::Ordinary,
+        }
+    })
+}

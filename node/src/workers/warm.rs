@@ -1,0 +1,100 @@
+//! Fulfils the standing orders for this node.
+
+use super::{Next, Worker};
+use crate::running::RunningNode;
+use crate::running::orders::{KeptFacts, Order};
+use crate::running::read_ahead::{add, walk, warm};
+use hfcache_base::meta::{Subject, Usage};
+use hfcache_base::seam::{Chunks, LocalKey, Moment};
+use hfcache_base::{InodeId, Result};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// Files can change, and copies can get lost, without any effect on the usage of their directory.
+const WALK_EVERY: Duration = Duration::from_secs(600);
+/// After a change or a failure, it waits so many times as long as the last walk took.
+const RESTS: u32 = 10;
+
+/// How a directory was at its last walk.
+struct Walked {
+    usage: Usage,
+    ended: Moment,
+    took: Duration,
+    is_complete: bool,
+}
+
+pub struct KeepWarm {
+    node: Arc<RunningNode>,
+    walked: BTreeMap<InodeId, Walked>,
+}
+
+impl Worker for KeepWarm {
+    const NAME: &str = "keep-warm";
+
+    async fn step(&mut self) -> Result<Next> {
+        let dirs: Vec<(InodeId, Usage)> = {
+            let view = self.node.meta.read_stale();
+            let own =
+                Order::all(view.as_ref())?.into_iter().filter(|order| order.is_for(&self.node.config.name));
+            own.filter_map(|order| Some((order.dir, view.usage(Subject::Tree(order.dir)).ok()?))).collect()
+        };
+        self.walked.retain(|dir, _| dirs.iter().any(|(other, _)| other == dir));
+        self.node.kept.lock().retain(|kept| self.walked.contains_key(&InodeId(kept.directory)));
+        for (dir, usage) in dirs {
+            let is_due = self.walked.get(&dir).is_none_or(|last| {
+                let rest = last.took * RESTS;
+                let has_work = last.usage != usage || !last.is_complete;
+                self.node.clock.now().since(last.ended) >= if has_work { rest } else { rest.max(WALK_EVERY) }
+            });
+            if is_due {
+                let (took, kept) = self.keep(dir).await;
+                self.report(dir, |facts| facts.error = kept.as_ref().err().map(ToString::to_string));
+                // A cache that is too small is not tried again and again.
+                let took = if kept.is_ok() { took } else { took.max(LOOK_EVERY) };
+                self.walked.insert(
+                    dir,
+                    Walked { usage, ended: self.node.clock.now(), took, is_complete: kept.is_ok() },
+                );
+            }
+        }
+        Ok(Next::After(LOOK_EVERY))
+    }
+}
+
+impl KeepWarm {
+    pub const fn new(node: Arc<RunningNode>) -> Self {
+        Self { node, walked: BTreeMap::new() }
+    }
+
+    /// Also returns how long it took to find out what is missing.
+    async fn keep(&self, dir: InodeId) -> (Duration, Result<()>) {
+        let RunningNode { meta, net, store, clock, .. } = self.node.as_ref();
+        let (began, mut missing, mut bytes, mut of) = (clock.now(), Vec::new(), 0, 0);
+        let look = |ino, size| {
+            let content = meta.read_stale().content(ino);
+            of += size;
+            match content.is_ok_and(|(attr, content)| {
+                !content.extents.is_empty() && !store.has_copy(LocalKey::of(&attr, &content))
+            }) {
+                true => add(&mut missing, ino, size),
+                false => bytes += size,
+            }
+        };
+        let walked = walk(meta.as_ref(), dir, look).await;
+        let took = clock.now().since(began);
+        self.report(dir, |facts| (facts.bytes, facts.of) = (bytes, of));
+        let done = |bytes| self.report(dir, |facts| facts.bytes += bytes);
+        (took, walked.and(warm(net.as_ref(), net.me(), &missing, &done).await))
+    }
+
+    fn report(&self, dir: InodeId, change: impl FnOnce(&mut KeptFacts)) {
+        let mut all = self.node.kept.lock();
+        let at = all.iter().position(|kept| kept.directory == dir.0).unwrap_or(all.len());
+        if at == all.len() {
+            all.push(KeptFacts { directory: dir.0, ..KeptFacts::default() });
+        }
+        change(&mut all[at]);
+    }
+}

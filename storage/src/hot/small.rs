@@ -1,0 +1,106 @@
+//! A small file while it is open: in memory, from where it goes into a pack once it is complete.
+
+use super::Hot;
+use hfcache_base::interval::IntervalSet;
+use hfcache_base::seam::{LocalFile, LocalKey};
+use hfcache_base::{Kind, Result};
+use parking_lot::Mutex;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+pub(super) struct SmallCopy {
+    hot: Arc<Hot>,
+    key: LocalKey,
+    len: u64,
+    content: Mutex<Content>,
+}
+
+#[derive(Default)]
+struct Content {
+    bytes: Vec<u8>,
+    present: IntervalSet,
+    /// The packs of the last process were not known yet when it was opened.
+    is_unchecked: bool,
+}
+
+impl SmallCopy {
+    pub fn open(hot: Arc<Hot>, key: LocalKey, len: u64) -> Self {
+        hot.in_memory.fetch_add(len, Relaxed);
+        let is_unchecked = !hot.packs_loaded.is_completed();
+        let copy =
+            Self { hot, key, len, content: Mutex::new(Content { is_unchecked, ..Content::default() }) };
+        copy.load();
+        copy
+    }
+
+    fn load(&self) {
+        if let Some(bytes) = self.hot.packs.read(self.key, self.len as usize, self.hot.clock.now()) {
+            let mut content = self.content.lock();
+            (content.bytes, content.is_unchecked) = (bytes, false);
+            content.present.insert(0..self.len);
+        }
+    }
+
+    /// With `replace`, also over bytes that are present.
+    fn put(&self, data: &[u8], offset: u64, replace: bool) -> Result<()> {
+        let end =
+            offset.checked_add(data.len() as u64).filter(|end| *end <= self.len).ok_or(Kind::TooLarge)?;
+        let mut content = self.content.lock();
+        content.bytes.resize(self.len as usize, 0);
+        let parts = if replace { Vec::from([offset..end]) } else { content.present.gaps(&(offset..end)) };
+        for part in parts {
+            let new = &data[(part.start - offset) as usize..(part.end - offset) as usize];
+            content.bytes[part.start as usize..part.end as usize].copy_from_slice(new);
+            content.present.insert(part);
+        }
+        let is_due = content.present.contains(&(0..self.len)) && (replace || !self.hot.packs.has(self.key));
+        if is_due { self.hot.pack(self.key, &content.bytes) } else { Ok(()) }
+    }
+}
+
+impl Drop for SmallCopy {
+    fn drop(&mut self) {
+        self.hot.in_memory.fetch_sub(self.len, Relaxed);
+    }
+}
+
+impl LocalFile for SmallCopy {
+    fn missing(&self, range: Range<u64>) -> Vec<Range<u64>> {
+        self.content.lock().present.gaps(&range)
+    }
+
+    fn is_unchecked(&self, _: &Range<u64>) -> bool {
+        self.content.lock().is_unchecked
+    }
+
+    fn check(&self, _: &Range<u64>) {
+        self.hot.load_packs();
+        self.load();
+        self.content.lock().is_unchecked = false;
+    }
+
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize> {
+        let content = self.content.lock();
+        let rest = content.bytes.get(offset as usize..).unwrap_or_default();
+        let len = rest.len().min(buf.len());
+        buf[..len].copy_from_slice(&rest[..len]);
+        Ok(len)
+    }
+
+    fn write_at(&self, data: &[u8], offset: u64) -> Result<()> {
+        self.put(data, offset, true)
+    }
+
+    fn fill_at(&self, data: &[u8], offset: u64) -> Result<()> {
+        self.put(data, offset, false)
+    }
+
+    fn zero(&self, range: Range<u64>) -> Result<()> {
+        self.put(&vec![0; range.end.min(self.len).saturating_sub(range.start) as usize], range.start, false)
+    }
+
+    fn set_len(&self, _: u64) -> Result<()> {
+        Err(Kind::NotSupported.into())
+    }
+}

@@ -1,0 +1,415 @@
+//! A sparse local file: a staging file, or the copy of a large file. See docs/formats/copies.md.
+//!
+//! Nothing is synced. Instead, each block of a copy has a checksum, and counts as missing after a start until it was checked.
+
+use super::shelf::{Shelf, number_of};
+use super::victims::{Need, Worth};
+use super::{Hot, checksum};
+use hfcache_base::interval::IntervalSet;
+use hfcache_base::limits::{FILE_SIZE_MAX, MIB};
+use hfcache_base::seam::{DiskFile, LocalFile, LocalKey};
+use hfcache_base::{Error, InodeId, Kind, Result};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::os::fd::BorrowedFd;
+use std::sync::{Arc, Weak};
+
+pub(super) const BLOCK: u64 = MIB;
+/// The offset of a block and its checksum.
+const SUM_LEN: usize = 12;
+
+/// What is known about a file, whether it is open or not.
+pub(super) struct Sparse {
+    pub shelf: Arc<Shelf>,
+    pub number: u64,
+    blocks: Mutex<Blocks>,
+    /// Held during writes, so that `fill_at` sees consistent gaps. Readers never take it.
+    writing: Mutex<()>,
+}
+
+#[derive(Default)]
+struct Blocks {
+    /// `None` for a file that is removed with its last owner.
+    key: Option<LocalKey>,
+    /// Stays set when it is evicted while in use.
+    is_copy: bool,
+    len: u64,
+    /// What this process has written or checked.
+    present: IntervalSet,
+    /// By the offset of their block.
+    sums: BTreeMap<u64, u32>,
+    /// The name of the file with the checksums.
+    saved: Option<String>,
+    /// That file was not read yet.
+    is_unread: bool,
+    is_dirty: bool,
+    was_whole: bool,
+    /// What it counts with on its shelf.
+    bytes: u64,
+}
+
+impl Blocks {
+    fn block(&self, start: u64) -> Range<u64> {
+        start..self.len.min(start.saturating_add(BLOCK))
+    }
+
+    /// Those that overlap a range and have a checksum.
+    fn summed(&self, range: &Range<u64>) -> impl Iterator<Item = (Range<u64>, u32)> {
+        let sums = self.sums.range(range.start - range.start % BLOCK..range.end);
+        sums.map(|(start, sum)| (self.block(*start), *sum))
+    }
+
+    /// Those that lie completely within a range.
+    fn within(&self, range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+        let starts = (range.start.next_multiple_of(BLOCK)..range.end).step_by(BLOCK as usize);
+        starts.map(|start| self.block(start)).filter(move |block| block.end <= range.end && !block.is_empty())
+    }
+}
+
+impl Sparse {
+    pub fn staging(shelf: &Arc<Shelf>, number: u64, present: IntervalSet, len: u64) -> Arc<Self> {
+        Self::new(shelf, number, Blocks { present, len, ..Blocks::default() })
+    }
+
+    fn new(shelf: &Arc<Shelf>, number: u64, blocks: Blocks) -> Arc<Self> {
+        shelf.count(0, blocks.bytes);
+        Arc::new(Self { shelf: shelf.clone(), number, blocks: Mutex::new(blocks), writing: Mutex::new(()) })
+    }
+
+    /// The copy of an earlier process, if this is the name of its checksums.
+    pub fn of_sums(shelf: &Arc<Shelf>, name: &str) -> Option<(LocalKey, Arc<Self>)> {
+        let fields = name.strip_suffix(".sums")?.split_once('.')?.1.split('-');
+        let fields: Vec<u64> =
+            fields.map(|field| u64::from_str_radix(field, 16).ok()).collect::<Option<_>>()?;
+        let [ino, version, print, len, bytes] = fields[..] else { return None };
+        let (key, saved) = (LocalKey { ino: InodeId(ino), version, print }, Some(name.to_owned()));
+        let number = number_of(name).filter(|_| bytes <= len && len <= FILE_SIZE_MAX)?;
+        let blocks =
+            Blocks { key: Some(key), is_copy: true, len, saved, is_unread: true, bytes, ..Blocks::default() };
+        Some((key, Self::new(shelf, number, blocks)))
+    }
+
+    pub fn name(&self) -> String {
+        format!("{:08x}", self.number)
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.blocks.lock().bytes
+    }
+
+    pub fn len(&self) -> u64 {
+        self.blocks.lock().len
+    }
+
+    pub fn is_dirty(&self) -> bool {
+        self.blocks.lock().is_dirty
+    }
+
+    pub fn is_whole(&self) -> bool {
+        let blocks = self.blocks.lock();
+        blocks.bytes == blocks.len
+    }
+
+    /// The first block from this offset on that has a checksum.
+    pub fn next_block(&self, from: u64) -> Option<Range<u64>> {
+        let blocks = self.blocks.lock();
+        blocks.sums.range(from..).next().map(|(start, _)| blocks.block(*start))
+    }
+
+    /// Turns a staging file into a copy.
+    pub fn keep_as(&self, key: LocalKey) {
+        let mut blocks = self.blocks.lock();
+        (blocks.key, blocks.is_copy, blocks.is_dirty) = (Some(key), true, true);
+        self.recount(&mut blocks);
+    }
+
+    /// From now on it is no copy, and goes with its last owner.
+    pub fn discard(&self) {
+        let mut blocks = self.blocks.lock();
+        blocks.key = None;
+        self.shelf.count(std::mem::take(&mut blocks.bytes), 0);
+    }
+
+    fn recount(&self, blocks: &mut Blocks) {
+        let mut held = blocks.present.clone();
+        blocks.summed(&(0..blocks.len)).for_each(|(block, _)| held.insert(block));
+        let bytes = if blocks.key.is_some() { held.bytes() } else { 0 };
+        self.shelf.count(std::mem::replace(&mut blocks.bytes, bytes), bytes);
+        blocks.was_whole |= bytes > 0 && bytes == blocks.len;
+    }
+
+    /// Opens the file. The first time, it reads the checksums of the last process.
+    pub fn open(self: &Arc<Self>, hot: &Weak<Hot>, create: bool) -> Result<Arc<HotFile>> {
+        let file = self.shelf.disk.open(&self.shelf.path(&self.name()), create)?;
+        let mut blocks = self.blocks.lock();
+        if create && blocks.len > 0 {
+            file.set_len(blocks.len)?;
+        }
+        if let Some(name) = blocks.saved.clone().filter(|_| blocks.is_unread) {
+            // The kernel takes the size from this file.
+            if file.len()? != blocks.len {
+                file.set_len(blocks.len)?;
+            }
+            let sums = self.shelf.disk.open_to_read(&self.shelf.path(&name))?;
+            let len = sums.len()?.min(blocks.len.div_ceil(BLOCK) * SUM_LEN as u64);
+            for entry in sums.read_bytes(0, len as usize)?.as_chunks::<SUM_LEN>().0 {
+                let start = u64::from_le_bytes(std::array::from_fn(|at| entry[at]));
+                if start.is_multiple_of(BLOCK) && start < blocks.len {
+                    blocks.sums.insert(start, u32::from_le_bytes(std::array::from_fn(|at| entry[8 + at])));
+                }
+            }
+            blocks.is_unread = false;
+            self.recount(&mut blocks);
+        }
+        Ok(Arc::new(HotFile {
+            sparse: self.clone(),
+            file,
+            worth: Mutex::new(Worth::Ordinary),
+            hot: hot.clone(),
+        }))
+    }
+}
+
+impl Drop for Sparse {
+    fn drop(&mut self) {
+        let (name, blocks) = (self.name(), self.blocks.get_mut());
+        if blocks.key.is_none() && !self.shelf.leaves_files.load(std::sync::atomic::Ordering::Relaxed) {
+            blocks.saved.iter().chain([&name]).for_each(|name| self.shelf.remove(name));
+        }
+    }
+}
+
+/// An open sparse file.
+pub struct HotFile {
+    pub(super) sparse: Arc<Sparse>,
+    file: Box<dyn DiskFile>,
+    /// Decides which other copies make room for this one.
+    pub(super) worth: Mutex<Worth>,
+    hot: Weak<Hot>,
+}
+
+impl HotFile {
+    /// Writes. If the disk is full, evicts copies and tries again.
+    fn write(&self, data: &[u8], offset: u64, need: Need) -> Result<()> {
+        let (hot, shelf, len) = (self.hot.upgrade(), &self.sparse.shelf, data.len() as u64);
+        hot.iter().try_for_each(|hot| hot.charge(shelf, len, need))?;
+        let written = match self.file.write_at(data, offset) {
+            Err(e) if e.kind() == Kind::NoSpace && hot.is_some_and(|hot| hot.evict_for(shelf, need, len)) => {
+                self.file.write_at(data, offset)
+            }
+            other => other,
+        };
+        written.inspect_err(|e| shelf.note(e))
+    }
+
+    /// What bytes from the cluster need: in a staging file, they surround those of a writer.
+    fn need(&self) -> Need {
+        if self.sparse.blocks.lock().is_copy { Need::Copy(*self.worth.lock()) } else { Need::Data }
+    }
+
+    fn mark(&self, range: Range<u64>) {
+        let mut blocks = self.sparse.blocks.lock();
+        blocks.len = blocks.len.max(range.end);
+        if blocks.key.is_some() {
+            let mut new = IntervalSet::default();
+            blocks.present.gaps(&range).into_iter().for_each(|gap| new.insert(gap));
+            blocks.summed(&range).for_each(|(block, _)| new.remove(block));
+            self.sparse.shelf.count(0, new.bytes());
+            (blocks.bytes, blocks.is_dirty) = (blocks.bytes + new.bytes(), true);
+            blocks.was_whole |= blocks.bytes == blocks.len;
+        }
+        blocks.present.insert(range);
+    }
+
+    /// The blocks of this range have to be fetched again.
+    fn lose(&self, range: &Range<u64>) {
+        let mut blocks = self.sparse.blocks.lock();
+        // The bytes of a staging file exist nowhere else.
+        if blocks.is_copy {
+            let all = range.start - range.start % BLOCK..range.end.next_multiple_of(BLOCK);
+            blocks.sums.retain(|start, _| !all.contains(start));
+            blocks.present.remove(all);
+            blocks.is_dirty = true;
+            self.sparse.recount(&mut blocks);
+        }
+    }
+
+    fn sum_on_disk(&self, key: LocalKey, block: &Range<u64>) -> Result<u32> {
+        let read = self.file.read_bytes(block.start, (block.end - block.start) as usize);
+        Ok(checksum(key, block.start, &read.inspect_err(|e| self.sparse.shelf.note(e))?))
+    }
+
+    /// Compares the blocks of a range with their checksums; with `again` also those that are present.
+    pub(super) fn verify(&self, range: &Range<u64>, again: bool) {
+        let (key, due): (_, Vec<_>) = {
+            let blocks = self.sparse.blocks.lock();
+            (
+                blocks.key,
+                blocks.summed(range).filter(|(block, _)| again || !blocks.present.contains(block)).collect(),
+            )
+        };
+        let Some(key) = key else { return };
+        for (block, sum) in due {
+            if self.sum_on_disk(key, &block).is_ok_and(|found| found == sum) {
+                self.sparse.blocks.lock().present.insert(block);
+            } else {
+                super::count_damage(key);
+                self.lose(&block);
+            }
+        }
+    }
+
+    /// Saves the checksums. Those of blocks that came in parts need reading, of which it does no more than `budget` bytes.
+    pub(super) fn save_sums(&self, budget: &mut u64) -> Result<()> {
+        let (key, due): (_, Vec<_>) = {
+            let mut blocks = self.sparse.blocks.lock();
+            let whole = blocks.present.iter().flat_map(|run| blocks.within(run));
+            let due = whole.filter(|block| !blocks.sums.contains_key(&block.start));
+            let due: Vec<_> = due.take((*budget / BLOCK) as usize + 1).collect();
+            blocks.is_dirty = due.len() as u64 > *budget / BLOCK;
+            (blocks.key, due)
+        };
+        let Some(key) = key else { return Ok(()) };
+        for block in due {
+            let _writing = self.sparse.writing.lock();
+            let sum = self.sum_on_disk(key, &block)?;
+            let mut blocks = self.sparse.blocks.lock();
+            if blocks.present.contains(&block) {
+                blocks.sums.insert(block.start, sum);
+            }
+            *budget = budget.saturating_sub(BLOCK);
+        }
+        let (name, content) = {
+            let (blocks, LocalKey { ino, version, print }) = (self.sparse.blocks.lock(), key);
+            let mut content = Vec::with_capacity(blocks.sums.len() * SUM_LEN);
+            for (start, sum) in &blocks.sums {
+                content.extend(start.to_le_bytes().into_iter().chain(sum.to_le_bytes()));
+            }
+            let fields = [ino.0, version, print, blocks.len, blocks.bytes].map(|field| format!("{field:x}"));
+            (format!("{}.{}.sums", self.sparse.name(), fields.join("-")), content)
+        };
+        let shelf = &self.sparse.shelf;
+        let file = shelf.disk.open(&shelf.path(&name), true)?;
+        let old = self.sparse.blocks.lock().saved.replace(name.clone());
+        let written = file.write_at(&content, 0);
+        old.iter().filter(|old| **old != name).for_each(|old| shelf.remove(old));
+        written
+    }
+}
+
+fn range_of(data: &[u8], offset: u64) -> Result<Range<u64>> {
+    let end = offset.checked_add(data.len() as u64).filter(|end| *end <= FILE_SIZE_MAX);
+    Ok(offset..end.ok_or_else(|| Error::from(Kind::TooLarge))?)
+}
+
+impl LocalFile for HotFile {
+    fn as_fd(&self) -> Option<BorrowedFd<'_>> {
+        self.file.as_fd()
+    }
+
+    fn name(&self) -> Option<String> {
+        Some(self.sparse.name())
+    }
+
+    fn missing(&self, range: Range<u64>) -> Vec<Range<u64>> {
+        self.sparse.blocks.lock().present.gaps(&range)
+    }
+
+    fn is_unchecked(&self, range: &Range<u64>) -> bool {
+        let blocks = self.sparse.blocks.lock();
+        blocks.summed(range).any(|(block, _)| !blocks.present.contains(&block))
+    }
+
+    fn check(&self, range: &Range<u64>) {
+        self.verify(range, false);
+    }
+
+    fn was_whole(&self) -> bool {
+        self.sparse.blocks.lock().was_whole
+    }
+
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize> {
+        self.file.read_at(buf, offset)
+    }
+
+    fn read_range(&self, range: &Range<u64>) -> Result<Vec<u8>> {
+        let len = (range.end - range.start) as usize;
+        let read = self.file.read_bytes(range.start, len).and_then(|bytes| match bytes.len() == len {
+            true => Ok(bytes.into()),
+            false => Err(Error::new(Kind::Io, "the local file is too short")),
+        });
+        read.inspect_err(|e| {
+            self.sparse.shelf.note(e);
+            self.lose(range);
+        })
+    }
+
+    fn write_at(&self, data: &[u8], offset: u64) -> Result<()> {
+        let range = range_of(data, offset)?;
+        let _writing = self.sparse.writing.lock();
+        self.write(data, offset, Need::Data)?;
+        let mut blocks = self.sparse.blocks.lock();
+        if blocks.summed(&range).next().is_some() {
+            blocks.sums.retain(|start, _| *start >= range.end || start + BLOCK <= range.start);
+            self.sparse.recount(&mut blocks);
+        }
+        drop(blocks);
+        self.mark(range);
+        Ok(())
+    }
+
+    fn fill_at(&self, data: &[u8], offset: u64) -> Result<()> {
+        let range = range_of(data, offset)?;
+        let part = |part: &Range<u64>| &data[(part.start - offset) as usize..(part.end - offset) as usize];
+        let (key, whole): (_, Vec<_>) = {
+            let blocks = self.sparse.blocks.lock();
+            (blocks.key, blocks.present.gaps(&range).into_iter().flat_map(|gap| blocks.within(gap)).collect())
+        };
+        let sum = |block: Range<u64>| Some((block.start, checksum(key?, block.start, part(&block))));
+        let sums: Vec<_> = whole.into_iter().filter_map(sum).collect();
+        let _writing = self.sparse.writing.lock();
+        for gap in self.missing(range) {
+            self.write(part(&gap), gap.start, self.need())?;
+            self.mark(gap);
+        }
+        self.sparse.blocks.lock().sums.extend(sums);
+        Ok(())
+    }
+
+    fn zero(&self, range: Range<u64>) -> Result<()> {
+        if range.is_empty() {
+            return Ok(());
+        }
+        let _writing = self.sparse.writing.lock();
+        let end = self.file.len()?;
+        if range.end > end {
+            self.file.set_len(range.end)?;
+        }
+        if range.start < end {
+            let inside = range.start..range.end.min(end);
+            match self.file.punch(inside.start, inside.end - inside.start) {
+                Err(e) if e.kind() == Kind::NotSupported => {
+                    let zeros = vec![0u8; MIB as usize];
+                    for at in inside.clone().step_by(zeros.len()) {
+                        self.write(&zeros[..(inside.end - at).min(MIB) as usize], at, self.need())?;
+                    }
+                }
+                other => other?,
+            }
+        }
+        self.mark(range);
+        Ok(())
+    }
+
+    fn set_len(&self, len: u64) -> Result<()> {
+        let _writing = self.sparse.writing.lock();
+        let mut blocks = self.sparse.blocks.lock();
+        // Keep the lock, so that nobody reads between the two steps.
+        self.file.set_len(len)?;
+        let old = std::mem::replace(&mut blocks.len, len);
+        blocks.present.remove(len..u64::MAX);
+        blocks.present.insert(old..len.max(old));
+        Ok(())
+    }
+}

@@ -1,0 +1,161 @@
+//! What copies need from time to time: saved checksums, limits, tests of their disks, and scrubbing.
+
+use super::sparse::{BLOCK, HotFile};
+use super::victims::Need;
+use super::{Hot, Place};
+use crate::local::pool::IoPool;
+use crate::upkeep::scrub::ScrubOrder;
+use hfcache_base::Result;
+use hfcache_base::limits::{GIB, MIB};
+use hfcache_base::seam::{LocalFile, LocalKey, Moment};
+use std::collections::VecDeque;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+const EVERY: Duration = Duration::from_secs(1);
+/// Bytes to read in each round for checksums, for scrubbing, and to move to another disk.
+const SUMS_BUDGET: u64 = GIB / 2;
+const SCRUB_BUDGET: u64 = 64 * MIB;
+const MOVE_BUDGET: u64 = GIB / 2;
+/// A broken disk is tested again after this many rounds.
+const RETRY_ROUNDS: u64 = 30;
+/// Until then, other readers can get cells from a copy that was closed.
+const OPEN_FOR: Duration = Duration::from_secs(60);
+
+pub(super) struct Chores {
+    round: u64,
+    scrub_every: Option<Duration>,
+    scrubbed: Moment,
+    /// What this pass has not checked yet, and from which offset.
+    unscrubbed: VecDeque<(Place, u64)>,
+    is_paused: bool,
+}
+
+impl Chores {
+    pub fn new(scrub_every: Option<Duration>, now: Moment) -> Self {
+        Self { round: 0, scrub_every, scrubbed: now, unscrubbed: VecDeque::new(), is_paused: false }
+    }
+}
+
+impl Hot {
+    /// Ends when the last owner drops `hot`.
+    pub async fn watch(hot: Weak<Self>, pool: Arc<IoPool>) {
+        while let Some(hot) = hot.upgrade() {
+            let clock = hot.clock.clone();
+            let tend = move || {
+                hot.tend();
+                Ok(())
+            };
+            if pool.run(tend).await.is_err() {
+                tracing::debug!("cannot look after the local copies");
+            }
+            clock.sleep(EVERY).await;
+        }
+    }
+
+    pub fn tend(&self) {
+        let mut chores = self.chores.lock();
+        chores.round += 1;
+        self.load_packs();
+        for (at, shelf) in self.shelves.iter().enumerate() {
+            let is_broken = shelf.broken().is_some();
+            let is_due =
+                if is_broken { chores.round.is_multiple_of(RETRY_ROUNDS) } else { shelf.take_failure() };
+            if is_due {
+                let claimed = if is_broken && at > 0 { shelf.claim() } else { Ok(()) };
+                if !shelf.tested(claimed.and_then(|()| shelf.probe())) {
+                    self.places(shelf).into_iter().for_each(|(place, ..)| _ = self.remove(place, true));
+                }
+            }
+            // Something else may fill the disk. Writers will get the error themselves.
+            let _full = shelf.require_working().and_then(|()| self.make_room(shelf, 0, Need::LIMITS));
+        }
+        self.move_staged();
+        self.save_sums();
+        self.close_unused(OPEN_FOR);
+        self.scrub(&mut chores);
+    }
+
+    /// Lets the next process use the copies.
+    pub fn save_sums(&self) {
+        let (_one, mut budget) = (self.saving.lock(), SUMS_BUDGET);
+        let dirty: Vec<Arc<HotFile>> =
+            self.large.lock().open.values().filter(|file| file.sparse.is_dirty()).cloned().collect();
+        for file in dirty {
+            if let Err(e) = file.save_sums(&mut budget) {
+                file.sparse.shelf.note(&e);
+            }
+        }
+    }
+
+    /// Closes the descriptors of copies that nobody has used for some time, and removes those that have stayed empty.
+    pub(super) fn close_unused(&self, idle: Duration) {
+        let (now, mut large) = (self.clock.now(), self.large.lock());
+        let (mut closed, mut empty) = (Vec::new(), Vec::new());
+        for key in Vec::from_iter(large.open.keys().copied()) {
+            let is_used = large.is_used(&key);
+            let Some(copy) = large.copies.get_mut(&key) else { continue };
+            if is_used {
+                copy.used = now;
+            } else if copy.sparse.bytes() == 0 {
+                empty.extend(large.take(&key));
+            } else if now.since(copy.used) >= idle && !copy.sparse.is_dirty() {
+                closed.extend(large.open.remove(&key));
+            }
+        }
+        // Before the files.
+        drop(large);
+    }
+
+    /// Copies what was written on this node to where copies belong.
+    fn move_staged(&self) {
+        let mut budget = MOVE_BUDGET;
+        let mut step = |staged: &HotFile, key: LocalKey| -> Result<bool> {
+            let (len, copy) = (staged.sparse.len(), self.large(key, staged.sparse.len())?);
+            for at in copy.missing(0..len).into_iter().flat_map(|gap| gap.step_by(BLOCK as usize)) {
+                let Some(left) = budget.checked_sub(BLOCK) else { return Ok(false) };
+                copy.fill_at(&staged.read_range(&(at..len.min(at + BLOCK)))?, at)?;
+                budget = left;
+            }
+            Ok(true)
+        };
+        loop {
+            let Some((key, staged)) = self.moving.lock().front().cloned() else { return };
+            // What is missing is fetched when it is needed.
+            if !step(&staged, key).unwrap_or(true) {
+                return;
+            }
+            self.moving.lock().pop_front();
+        }
+    }
+
+    pub fn order_scrub(&self, order: ScrubOrder) {
+        *self.order.lock() = Some(order);
+    }
+
+    fn scrub(&self, chores: &mut Chores) {
+        let (now, order) = (self.clock.now(), self.order.lock().take());
+        chores.is_paused = order.map_or(chores.is_paused, |order| order == ScrubOrder::Pause);
+        let is_due = chores.scrub_every.is_some_and(|every| now.since(chores.scrubbed) >= every);
+        if order == Some(ScrubOrder::Start) || is_due && chores.unscrubbed.is_empty() {
+            let all = self.shelves.iter().flat_map(|shelf| self.places(shelf));
+            (chores.unscrubbed, chores.scrubbed) = (all.map(|(place, ..)| (place, 0)).collect(), now);
+        }
+        let mut done = 0;
+        while done < SCRUB_BUDGET
+            && !chores.is_paused
+            && let Some((place, from)) = chores.unscrubbed.pop_front()
+        {
+            match place {
+                Place::Pack(number) => done += self.packs.scrub(number),
+                Place::Large(key) => {
+                    let Some(file) = self.open_large(key) else { continue };
+                    let Some(block) = file.sparse.next_block(from) else { continue };
+                    file.verify(&block, true);
+                    done += BLOCK;
+                    chores.unscrubbed.push_front((place, block.end));
+                }
+            }
+        }
+    }
+}
