@@ -6,6 +6,7 @@
 //! DATA/lock           flock, with the holder's pid  DATA/hot/      cached files; can be deleted while stopped
 //! DATA/identity/      keys of the node (0700)       DATA/admin.sock
 //! DATA/backups/       backups of the metadata       DATA/raft-count   to notice an old copy of DATA/raft
+//! DATA/last-majority     when the node last had one
 //! DATA/superseded.json   the cluster was recovered without this node
 //! ```
 //!
