@@ -22,7 +22,7 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
 
-/// Cells that [`Committed::keep`] fetches or checks at a time.
+/// Cells that [`Committed::keep`] fetches at a time.
 const KEPT_AT_ONCE: usize = 16;
 
 /// Shared by all holes.
@@ -282,6 +282,10 @@ impl Committed {
         }
         let local =
             self.local(env).ok_or_else(|| Error::new(Kind::NoSpace, "there is no room for a local copy"))?;
+        if local.is_unchecked(&range) {
+            // In order, so that the kernel reads ahead.
+            check(local, range.clone()).await;
+        }
         let cell = async |at: u64| {
             let unstored = self.ensure(env, &(at..range.end.min(at + u64::from(CELL)))).await?;
             let local = Arc::clone(local);
@@ -301,6 +305,15 @@ impl Committed {
         let mut writing = self.writing.subscribe();
         let _sender_lives = writing.wait_for(|cells| *cells == 0).await;
     }
+}
+
+async fn check(local: &Arc<dyn LocalFile>, range: Range<u64>) {
+    let local = Arc::clone(local);
+    let check = move || {
+        local.check(&range);
+        Ok(())
+    };
+    let _panicked = blocking::run(check).await;
 }
 
 /// Appends part of an extent from the local file and from `unstored`.

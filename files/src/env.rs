@@ -53,6 +53,8 @@ pub(crate) struct Env {
     pub(crate) prefetches: Mutex<Prefetches<Wanted>>,
     /// Cells that are being written to local files.
     pub(crate) writes: Semaphore,
+    /// When a cell last waited in vain for that.
+    pub(crate) slow_write: Mutex<Option<Moment>>,
     pub(crate) unwritten: Unwritten,
     pub(crate) neighbours: Neighbours,
     pub(crate) outage: Outage,
@@ -112,6 +114,7 @@ impl Env {
             applied: AtomicU64::new(0),
             fetches: Semaphore::new(Tuning::get().in_flight),
             writes: Semaphore::new(Tuning::get().in_flight),
+            slow_write: Mutex::default(),
             unwritten: Unwritten::default(),
             neighbours: Neighbours::default(),
             outage: Outage::default(),

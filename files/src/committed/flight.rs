@@ -13,10 +13,12 @@ use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{SemaphorePermit, watch};
 
-/// How long a cell waits for its turn to be written.
-const WRITE_PATIENCE: Duration = Duration::from_millis(50);
+/// How long a cell waits for its turn to be written. A busy CPU delays it by less.
+const WRITE_PATIENCE: Duration = Duration::from_millis(250);
+/// If that was in vain, the disk is slow, and no cell waits for this long.
+const IMPATIENT_FOR: Duration = Duration::from_secs(3);
 /// So many readers can read ahead at full speed without a local file.
 const READERS_WITHOUT_COPY: usize = 8;
 
@@ -156,11 +158,7 @@ impl Committed {
             };
             content.writing.send_modify(|cells| *cells += 1);
             send.send_replace(Some(landed));
-            let place = tokio::select! {
-                biased;
-                place = env.writes.acquire() => place.ok(),
-                () = env.clock.sleep(WRITE_PATIENCE) => None,
-            };
+            let place = turn_to_write(&env).await;
             make_way();
             if place.is_none() || !content.write(&env, &cell, bytes).await {
                 env.chunks.not_kept(cell.chunk, &cell.range);
@@ -173,13 +171,8 @@ impl Committed {
 
     async fn land(&self, env: &Env, cell: &Cell) -> Landed {
         let _permit = env.fetches.acquire().await;
-        if let Some(local) = self.local(env).filter(|local| local.is_unchecked(&cell.file)).cloned() {
-            let range = cell.file.clone();
-            let check = move || {
-                local.check(&range);
-                Ok(())
-            };
-            let _panicked = blocking::run(check).await;
+        if let Some(local) = self.local(env).filter(|local| local.is_unchecked(&cell.file)) {
+            super::check(local, cell.file.clone()).await;
         }
         if self.has(env, cell) {
             return Landed::Filled;
@@ -209,6 +202,21 @@ impl Committed {
             env.chunks.arrived(cell.chunk, &cell.range, local, at);
         }
         has_it
+    }
+}
+
+/// `None` if the disk cannot keep up.
+async fn turn_to_write(env: &Env) -> Option<SemaphorePermit<'_>> {
+    if env.slow_write.lock().is_some_and(|at| env.clock.now().since(at) < IMPATIENT_FOR) {
+        return env.writes.try_acquire().ok();
+    }
+    tokio::select! {
+        biased;
+        place = env.writes.acquire() => place.ok(),
+        () = env.clock.sleep(WRITE_PATIENCE) => {
+            *env.slow_write.lock() = Some(env.clock.now());
+            None
+        }
     }
 }
 

@@ -24,7 +24,7 @@ pub(super) struct Sparse {
     pub shelf: Arc<Shelf>,
     pub number: u64,
     blocks: Mutex<Blocks>,
-    /// Held during writes, so that `fill_at` sees consistent gaps. Readers never take it.
+    /// Held during writes and checks, so that `fill_at` sees consistent gaps. Readers never take it.
     writing: Mutex<()>,
 }
 
@@ -251,6 +251,11 @@ impl HotFile {
         };
         let Some(key) = key else { return };
         for (block, sum) in due {
+            // Many programs may open it at once.
+            let _one = self.sparse.writing.lock();
+            if !again && self.sparse.blocks.lock().present.contains(&block) {
+                continue;
+            }
             if self.sum_on_disk(key, &block).is_ok_and(|found| found == sum) {
                 self.sparse.blocks.lock().present.insert(block);
             } else {
