@@ -11,6 +11,8 @@ from measurements import MIB, seconds, stamp
 from systems import drop_page_cache
 
 SAMPLES = int(os.environ.get("SAMPLES", "10000"))
+# Many more files are smaller, so that they fit on the disk.
+SIZES = range(20_000, 100_000) if SAMPLES <= 10_000 else range(5_000, 10_000)
 
 
 def in_each_state(system, what, read):
@@ -25,6 +27,8 @@ def in_each_state(system, what, read):
         before = system.received_bytes()
         yield f"{what}, {state}", "s", seconds(read)
         yield f"{what}, {state}, received", "MiB", round((system.received_bytes() - before) / MIB)
+        if state in ("page cache dropped", "after a restart"):
+            yield f"{what}, {state}, peak memory", "MiB", round(system.peak_bytes() / MIB)
         # Caches are written in the background.
         time.sleep(2)
 
@@ -54,7 +58,7 @@ def sample(root, number):
 
 def write_sample(root, number):
     sample(root, number).parent.mkdir(exist_ok=True)
-    sample(root, number).write_bytes(stamp(number) + os.urandom(random.Random(number).randrange(20_000, 100_000)))
+    sample(root, number).write_bytes(stamp(number) + os.urandom(random.Random(number).choice(SIZES)))
 
 
 def read_sample(root, number):
@@ -67,7 +71,7 @@ def for_samples(work, root, numbers):
 
 
 def dataset(system, writer, reader):
-    """Four processes read files of 20 to 100 kB in random order, as one epoch of a data loader does."""
+    """Four processes read small files in random order, as one epoch of a data loader does."""
     for_samples(write_sample, writer, range(SAMPLES))
 
     def read():

@@ -56,6 +56,9 @@ class Local:
     def received_bytes(self):
         return 0
 
+    def peak_bytes(self):
+        return 0
+
     def cpu_seconds(self):
         return 0
 
@@ -115,6 +118,11 @@ class Cluster:
     def received_bytes(self):
         table = run(*self.on("reader", "cat", "/proc/self/net/dev"))
         return next(int(line.split()[1]) for line in table.splitlines() if "eth0" in line)
+
+    def peak_bytes(self):
+        """The most memory that a process of the reader has had."""
+        lines = run("cat", *(f"/proc/{pid}/status" for pid in self.processes("reader"))).splitlines()
+        return max(int(line.split()[1]) * 1024 for line in lines if line.startswith("VmHWM"))
 
     def cpu_seconds(self):
         """CPU time of the processes of all nodes."""
@@ -187,6 +195,38 @@ class Hfcache(Cluster):
         data = self.root / node / "data"
         self.spawn(node, self.binary, "node", "run", "--data", data)
         self.wait_for_mount(node)
+
+
+class SlowDiskHfcache(Hfcache):
+    """The reader's copies are on a disk that writes 50 MB/s, with 64 MiB of page cache in front. Needs cgroup v1."""
+
+    cache = "disk/hfcache-copies"
+    device = None
+
+    def limit(self, speed, strict):
+        for path, value in [
+            ("/sys/fs/cgroup/blkio/blkio.throttle.write_bps_device", f"{self.device} {speed}"),
+            (f"/sys/class/bdi/{self.device}/strict_limit", strict),
+            (f"/sys/class/bdi/{self.device}/{'max_bytes' if strict else 'max_ratio'}", 64 << 20 if strict else 100),
+        ]:
+            with open(path, "w", encoding="ascii") as file:
+                file.write(str(value))
+
+    def start(self):
+        super().start()
+        image, disk = self.root / "reader/image", self.root / "reader/disk"
+        run("mkfs.ext4", "-q", image, "4G")
+        run("mount", "--mkdir", "-o", "loop", image, disk)
+        self.device = run("mountpoint", "--fs-devno", disk).strip()
+        self.limit(50_000_000, 1)
+        self.hfcache("reader", "config", "set", f'copies.dirs=["{disk}"]')
+
+    def stop(self):
+        if self.device:
+            self.limit(0, 0)
+            self.stop_node("reader")
+            run("umount", self.root / "reader/disk")
+        super().stop()
 
 
 class MooseFS(Cluster):
@@ -263,4 +303,11 @@ class TunedJuiceFS(JuiceFS):
     options = [f"--{what}-cache=3600" for what in ["open", "attr", "entry", "dir-entry"]] + ["--buffer-size=1024"]
 
 
-SYSTEMS = {"hfcache": Hfcache, "moosefs": MooseFS, "juicefs": JuiceFS, "juicefs-tuned": TunedJuiceFS, "local": Local}
+SYSTEMS = {
+    "hfcache": Hfcache,
+    "hfcache-slow-disk": SlowDiskHfcache,
+    "moosefs": MooseFS,
+    "juicefs": JuiceFS,
+    "juicefs-tuned": TunedJuiceFS,
+    "local": Local,
+}

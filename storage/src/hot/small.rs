@@ -48,7 +48,8 @@ impl SmallCopy {
             offset.checked_add(data.len() as u64).filter(|end| *end <= self.len).ok_or(Kind::TooLarge)?;
         let mut content = self.content.lock();
         content.bytes.resize(self.len as usize, 0);
-        let parts = if replace { Vec::from([offset..end]) } else { content.present.gaps(&(offset..end)) };
+        let parts =
+            if replace { Vec::from_iter(Some(offset..end)) } else { content.present.gaps(&(offset..end)) };
         for part in parts {
             let new = &data[(part.start - offset) as usize..(part.end - offset) as usize];
             content.bytes[part.start as usize..part.end as usize].copy_from_slice(new);

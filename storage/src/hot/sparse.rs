@@ -24,8 +24,9 @@ pub(super) struct Sparse {
     pub shelf: Arc<Shelf>,
     pub number: u64,
     blocks: Mutex<Blocks>,
-    /// Held during writes and checks, so that `fill_at` sees consistent gaps. Readers never take it.
+    /// Held during writes, so that `fill_at` sees consistent gaps. Readers never take it.
     writing: Mutex<()>,
+    checking: Mutex<()>,
 }
 
 #[derive(Default)]
@@ -74,7 +75,13 @@ impl Sparse {
 
     fn new(shelf: &Arc<Shelf>, number: u64, blocks: Blocks) -> Arc<Self> {
         shelf.count(0, blocks.bytes);
-        Arc::new(Self { shelf: shelf.clone(), number, blocks: Mutex::new(blocks), writing: Mutex::new(()) })
+        Arc::new(Self {
+            shelf: shelf.clone(),
+            number,
+            blocks: Mutex::new(blocks),
+            writing: Mutex::new(()),
+            checking: Mutex::new(()),
+        })
     }
 
     /// The copy of an earlier process, if this is the name of its checksums.
@@ -252,7 +259,7 @@ impl HotFile {
         let Some(key) = key else { return };
         for (block, sum) in due {
             // Many programs may open it at once.
-            let _one = self.sparse.writing.lock();
+            let _one = self.sparse.checking.lock();
             if !again && self.sparse.blocks.lock().present.contains(&block) {
                 continue;
             }
