@@ -27,7 +27,7 @@ AT_ONCE = 3
 # Modules that need the machine for themselves.
 ALONE = ["stall"]
 # Long ones first, so that they don't run on after all others.
-LONG = ["managed_crowd", "managed", "libraries", "managed_upkeep", "upstream", "imports"]
+LONG = ["managed_crowd", "managed", "libraries", "managed_upkeep", "upstream", "imports", "outage"]
 LONG += ["operations", "damage", "node_loss", "locks", "conformance", "fsx", "hf_client", "endpoint", "clients", "register"]
 LONG += ["gateway", "consensus", "manual", "scripts", "large_dir", "names", "fence", "full_disk", "remove", "trash"]
 LONG += ["open_files"]

@@ -5,10 +5,11 @@ mod flight;
 pub(crate) mod neighbours;
 pub(crate) mod prefetch;
 pub(crate) mod readahead;
+pub(crate) mod unwritten;
+pub(crate) mod walks;
 
 use crate::env::Env;
 use bytes::Bytes;
-pub(crate) use flight::Unwritten;
 use flight::{Flight, Landed};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;

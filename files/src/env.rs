@@ -1,15 +1,17 @@
 //! What all files of this node share: the cluster, the clock, and limits.
 
+pub(crate) mod outage;
+
 use crate::cache::pages::PageVersions;
-use crate::committed::Unwritten;
-use crate::committed::neighbours::Neighbours;
 use crate::committed::prefetch::Prefetches;
-use crate::outage::Outage;
+use crate::committed::unwritten::Unwritten;
+use crate::committed::walks::Walks;
 use crate::traffic::Counting;
 use hfcache_base::limits::Tuning;
 use hfcache_base::meta::{Attr, Op, Reply, SetAttr};
 use hfcache_base::seam::{Chunks, Clock, Meta, Moment, View};
 use hfcache_base::{ChunkId, Error, InodeId, Kind, Notes, Result};
+use outage::Outage;
 use parking_lot::Mutex;
 use std::future::Future;
 use std::sync::Arc;
@@ -56,7 +58,7 @@ pub(crate) struct Env {
     /// When a cell last waited in vain for that.
     pub(crate) slow_write: Mutex<Option<Moment>>,
     pub(crate) unwritten: Unwritten,
-    pub(crate) neighbours: Neighbours,
+    pub(crate) walks: Walks,
     pub(crate) outage: Outage,
     pub(crate) puts: Semaphore,
 }
@@ -116,7 +118,7 @@ impl Env {
             writes: Semaphore::new(Tuning::get().in_flight),
             slow_write: Mutex::default(),
             unwritten: Unwritten::default(),
-            neighbours: Neighbours::default(),
+            walks: Walks::default(),
             outage: Outage::default(),
             prefetches: Mutex::default(),
             puts: Semaphore::new(PUTS_MAX),

@@ -36,7 +36,8 @@ impl Files {
         if !handle.read_noted.swap(true, Ordering::Relaxed) {
             self.was_read(self.env.meta.read_stale().as_ref(), handle.file.ino);
         }
-        let data = handle.file.read(offset, size, &handle.readahead).await?;
+        // Clients of the endpoint say what they want, and keep it themselves.
+        let data = handle.file.read(offset, size, &handle.readahead, self.for_cache).await?;
         self.traffic_of(handle).read(data.size());
         Ok(data)
     }

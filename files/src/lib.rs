@@ -49,12 +49,13 @@ pub use committed::prefetch::turn_of;
 #[doc(hidden)]
 pub use committed::readahead::{Ahead, Readahead};
 pub use copies::StoredBytes;
+pub use env::outage::IsSealed;
 pub use file::{Allocate, Data};
 pub use handle::{Handle, OpenMode};
 pub use io::{Position, WriteFlags};
 pub use names::Row;
 pub use open::Opened;
-pub use outage::{IsSealed, only_read_by_last_process};
+pub use outage::only_read_by_last_process;
 pub use traffic::{Traffic, TrafficReport};
 
 use attrs::atime;

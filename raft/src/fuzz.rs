@@ -217,7 +217,7 @@ pub fn snapshot(bytes: &[u8]) {
 
 /// A packed backup.
 pub fn backup(bytes: &[u8]) {
-    let _ = crate::consensus::machine::backup::check(bytes, &|_| ());
+    let _ = crate::consensus::backup::check(bytes, &|_| ());
 }
 
 /// A small cluster with some files: session 1 on node 1, and session 2 on node 2.

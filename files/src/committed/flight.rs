@@ -2,14 +2,13 @@
 //! and do not wait for the disk. If that cannot keep up, the copy has gaps, which later readers fill.
 
 use super::readahead::Ahead;
+use super::unwritten::Unwritten;
 use super::{Cell, Committed};
 use crate::env::{CHUNK_DEADLINE, Env, Wanted};
 use bytes::Bytes;
-use hfcache_base::limits::{CELL, COPY_MAX, Tuning};
+use hfcache_base::limits::{CELL, COPY_MAX, };
 use hfcache_base::seam::Fetched;
 use hfcache_base::{Backoff, Error, Kind, Result, blocking};
-use parking_lot::Mutex;
-use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -21,27 +20,6 @@ const WRITE_PATIENCE: Duration = Duration::from_millis(250);
 const IMPATIENT_FOR: Duration = Duration::from_secs(3);
 /// So many readers can read ahead at full speed without a local file.
 const READERS_WITHOUT_COPY: usize = 8;
-
-/// Cells that are only in memory, the oldest first. Their flights stay until newer ones need the room.
-#[derive(Default)]
-pub(crate) struct Unwritten(Mutex<VecDeque<Departed>>);
-
-impl Unwritten {
-    fn most() -> usize {
-        2 * Tuning::get().in_flight
-    }
-
-    fn add(&self, cell: Departed) {
-        let mut cells = self.0.lock();
-        cells.push_back(cell);
-        let oldest = (cells.len() > Self::most()).then(|| cells.pop_front());
-        drop((cells, oldest));
-    }
-
-    fn has_cells_of(&self, content: &Committed) -> bool {
-        self.0.lock().iter().any(|cell| std::ptr::eq(cell.content.as_ptr(), content))
-    }
-}
 
 /// Result of a fetch.
 #[derive(Clone)]
@@ -105,7 +83,7 @@ impl Committed {
     /// Fetches what is missing of a range as soon as there is room, for a reader at `offset`. Returns up to where that will happen.
     pub(crate) fn prefetch(self: &Arc<Self>, env: &Arc<Env>, ahead: &Ahead, offset: u64) -> u64 {
         let mut end = ahead.range.end.min(self.size());
-        if self.local(env).is_none() || env.unwritten.has_cells_of(self) {
+        if self.local(env).is_none() || env.unwritten.has_cells_of(self.attr.ino) {
             end = end.min(offset + (Unwritten::most() / READERS_WITHOUT_COPY) as u64 * u64::from(CELL));
         }
         let range = ahead.range.start..end.max(ahead.range.start);
@@ -162,7 +140,7 @@ impl Committed {
             make_way();
             if place.is_none() || !content.write(&env, &cell, bytes).await {
                 env.chunks.not_kept(cell.chunk, &cell.range);
-                env.unwritten.add(flight);
+                env.unwritten.add(content.attr.ino, flight);
             }
             content.writing.send_modify(|cells| *cells -= 1);
         });

@@ -8,110 +8,33 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use hfcache_base::limits::{CELL, SMALL_COPY_MAX};
 use hfcache_base::meta::FileKind;
-use hfcache_base::seam::Moment;
 use hfcache_base::{Error, InodeId, Kind, Result, blocking};
-use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::Semaphore;
 
-/// A single miss says nothing about the others.
-const MISSES_FREE: usize = 1;
-/// Each further one allows this many files, so that a few reads do not fetch a huge directory.
-const FILES_PER_MISS: usize = 128;
 /// Files that are looked at together. Each may be in memory meanwhile.
 const BATCH: usize = 32;
-const WALKS_AT_ONCE: usize = 4;
 const REQUESTS_AT_ONCE: usize = 4;
-const DIRECTORIES_MAX: usize = 65_536;
-/// How long a directory is left alone after its end, and all are after a failure, which may mean that the cache is full.
-const PAUSE: Duration = Duration::from_secs(30);
-
-#[derive(Default)]
-struct Walk {
-    misses: usize,
-    /// Entries so far, and where the listing continues.
-    listed: usize,
-    cookie: u64,
-    is_running: bool,
-    ended: Option<Moment>,
-}
-
-impl Walk {
-    const fn may_go_on(&self) -> bool {
-        self.ended.is_none() && self.listed < self.misses.saturating_sub(MISSES_FREE) * FILES_PER_MISS
-    }
-}
-
-pub(crate) struct Neighbours {
-    walks: Mutex<BTreeMap<InodeId, Walk>>,
-    failed: Mutex<Option<Moment>>,
-    places: Semaphore,
-}
-
-impl Default for Neighbours {
-    fn default() -> Self {
-        Self { walks: Mutex::default(), failed: Mutex::default(), places: Semaphore::new(WALKS_AT_ONCE) }
-    }
-}
-
-impl Neighbours {
-    fn is_paused(&self, now: Moment) -> bool {
-        self.failed.lock().is_some_and(|failed| now.since(failed) < PAUSE)
-    }
-}
 
 /// A program reads a small file that is not on this node.
 pub(crate) fn missed(env: &Arc<Env>, ino: InodeId) {
-    let now = env.clock.now();
-    if env.neighbours.is_paused(now) {
-        return;
-    }
     let Ok(dir) = env.meta.read_stale().directory_of(ino) else { return };
-    let mut walks = env.neighbours.walks.lock();
-    if walks.len() >= DIRECTORIES_MAX {
-        walks.retain(|_, walk| walk.is_running);
-    }
-    let is_full = walks.len() >= DIRECTORIES_MAX / 2;
-    let walk = walks.entry(dir).or_default();
-    if walk.ended.is_some_and(|ended| now.since(ended) >= PAUSE) {
-        *walk = Walk::default();
-    }
-    walk.misses += 1;
-    if !walk.is_running && walk.may_go_on() && (!is_full || env.neighbours.places.available_permits() > 0) {
-        walk.is_running = true;
-        env.runtime.spawn(run(Arc::clone(env), dir));
+    if env.walks.missed(dir, ino, env.clock.now()) {
+        env.runtime.spawn(walk(Arc::clone(env), dir));
     }
 }
 
-async fn run(env: Arc<Env>, dir: InodeId) {
-    let _place = env.neighbours.places.acquire().await;
-    loop {
-        let cookie = {
-            let mut walks = env.neighbours.walks.lock();
-            let walk = walks.entry(dir).or_default();
-            walk.is_running = walk.may_go_on() && !env.neighbours.is_paused(env.clock.now());
-            if !walk.is_running {
-                return;
-            }
-            walk.cookie
-        };
+async fn walk(env: Arc<Env>, dir: InodeId) {
+    let _place = env.walks.places.acquire().await;
+    while let Some((cookie, asked)) = env.walks.next(dir, env.clock.now()) {
         let rows = env.meta.read_stale().readdir(dir, cookie, BATCH).unwrap_or_default();
-        let files: Vec<InodeId> = rows
-            .iter()
-            .map(|row| &row.attr)
-            .filter(|attr| attr.kind == FileKind::File)
-            .map(|attr| attr.ino)
-            .collect();
+        let files = rows.iter().filter(|row| row.attr.kind == FileKind::File).map(|row| row.attr.ino);
+        let files = Vec::from_iter(files.filter(|ino| !asked.contains(&Some(*ino))));
         if let Err(error) = keep_small(&env, &files).await {
             tracing::debug!(%dir, %error, "fetch small files ahead");
-            *env.neighbours.failed.lock() = Some(env.clock.now());
+            env.walks.pause(env.clock.now());
         }
-        env.neighbours.walks.lock().entry(dir).and_modify(|walk| match rows.last() {
-            Some(last) => (walk.cookie, walk.listed) = (last.cookie, walk.listed + rows.len()),
-            None => walk.ended = Some(env.clock.now()),
-        });
+        env.walks.listed(dir, rows.len(), rows.last().map(|row| row.cookie), env.clock.now());
         tokio::task::yield_now().await;
     }
 }

@@ -200,6 +200,7 @@ impl OpenFile {
         offset: u64,
         size: u32,
         readahead: &Mutex<Readahead>,
+        with_neighbours: bool,
     ) -> Result<Data> {
         if self.refresh_growth(offset.saturating_add(u64::from(size))) || self.refresh_now() {
             let plan = Plan::new(self, offset, size);
@@ -210,7 +211,7 @@ impl OpenFile {
             match now {
                 Some(Ok(data)) => return Ok(data),
                 Some(Err(e)) => tracing::warn!(ino = %self.ino, error = %e, "read staging file"),
-                None if offset == 0 && plan.committed.size() <= SMALL_COPY_MAX => {
+                None if with_neighbours && offset == 0 && plan.committed.size() <= SMALL_COPY_MAX => {
                     neighbours::missed(&self.env, self.ino)
                 }
                 None => {}

@@ -3,6 +3,7 @@
 //! `node` starts the parts, and `meta` offers them to other crates. A command goes from the `replica` of its node by `rpc` to the
 //! `leader`, into the `log`, and is applied by the `machine` of every node. A `lease` lets a node read without asking.
 
+pub mod backup;
 #[cfg(test)]
 mod golden;
 pub(crate) mod leader;
@@ -17,12 +18,12 @@ pub(crate) mod replica;
 pub(crate) mod rpc;
 pub(crate) mod types;
 
+pub use backup::{CurrentState, LoadedBackup, check};
 pub use log::LogStore;
 pub use log::sizes::Keep;
-pub use machine::backup::{CurrentState, LoadedBackup, check};
 pub use machine::store::Store;
 pub use machine::sums::StateSum;
-pub use machine::{StateMachine, backup, disk_space};
+pub use machine::{StateMachine, disk_space};
 pub use node::{Consensus, Failure, OpenOptions, OpenedSession, STATE_FILES};
 pub use recover::Survivor;
 pub use rpc::calls::{MetaCall, Proposed};

@@ -47,8 +47,9 @@ impl fmt::Display for Batch {
 
 /// Serializes the shared list like a plain one.
 mod shared {
-    use super::{Arc, Command};
+    use hfcache_base::meta::Command;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
+    use std::sync::Arc;
 
     pub fn serialize<S: Serializer>(commands: &Arc<Vec<Command>>, to: S) -> Result<S::Ok, S::Error> {
         commands.as_slice().serialize(to)

@@ -12,7 +12,7 @@ mod victims;
 pub use shelf::CopyDir;
 pub use victims::Worth;
 
-use crate::upkeep::scrub::ScrubOrder;
+use crate::status::ScrubOrder;
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::{MIB, SMALL_COPY_MAX};
 use hfcache_base::placement::mix;

@@ -4,7 +4,7 @@ use super::sparse::{BLOCK, HotFile};
 use super::victims::Need;
 use super::{Hot, Place};
 use crate::local::pool::IoPool;
-use crate::upkeep::scrub::ScrubOrder;
+use crate::status::ScrubOrder;
 use hfcache_base::Result;
 use hfcache_base::limits::{GIB, MIB};
 use hfcache_base::seam::{LocalFile, LocalKey, Moment};

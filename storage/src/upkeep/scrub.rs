@@ -3,6 +3,7 @@
 
 use crate::local::LocalShards;
 use crate::local::index::first_of;
+use crate::status::ScrubOrder;
 use hfcache_base::ChunkId;
 use hfcache_base::seam::Clock;
 use parking_lot::Mutex;
@@ -46,16 +47,6 @@ impl ScrubProgress {
         // Later than the last one, even if the clock was set back.
         *self = Self { begun: now.max(ended + 1), ended, hurry, paused, ..Self::default() };
     }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum ScrubOrder {
-    /// Check everything now, from the beginning.
-    Start,
-    /// Read nothing until the next order.
-    Pause,
-    Resume,
 }
 
 pub struct Scrubber {

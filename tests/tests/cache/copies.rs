@@ -128,7 +128,7 @@ fn the_neighbours_of_small_files_arrive_ahead() {
 #[test]
 fn administrators_choose_the_disks_and_a_dead_one_only_costs_speed() {
     if !sys::is_root() {
-        return println!("skipped: needs root to mount disks");
+        return println!("SKIPPED: needs root to mount disks");
     }
     let mut cluster = start("copy-disks");
     let disks = ["a", "b"].map(|name| cluster.lab().dir(name));

@@ -31,7 +31,7 @@ pub fn restart_in_outage(node: &mut Node) {
 #[test]
 fn models_load_without_a_majority() {
     if !sys::is_root() {
-        return println!("skipped: needs root to run jobs as a user");
+        return println!("SKIPPED: needs root to run jobs as a user");
     }
     let repos = tempfile::tempdir().expect("create a directory");
     let published = repos.path().join("repos");

@@ -329,9 +329,15 @@ impl Config {
         Ok(format!("# hfcache node; `hfcache config show` explains every key.\n{text}"))
     }
 
-    /// Writes the file atomically.
+    /// Writes the file atomically. It leaves out the defaults of keys that 0.1.0 refuses, so that a node can go back to that.
     pub fn save(&self, data: &DataDir) -> Result<()> {
-        data.write_atomic(&data.config(), self.to_text()?.as_bytes(), 0o644)
+        let defaults = [
+            format!("outage = {:?}\n", HubConfig::default().outage),
+            format!("[copies]\n{}\n", toml::to_string(&CopiesConfig::default())?),
+            format!("[tuning]\n{}\n", toml::to_string(&TuningConfig::default())?),
+        ];
+        let text = defaults.iter().fold(self.to_text()?, |text, default| text.replace(default, ""));
+        data.write_atomic(&data.config(), text.as_bytes(), 0o644)
     }
 
     pub fn shard_dirs(&self, data: &DataDir) -> Vec<PathBuf> {

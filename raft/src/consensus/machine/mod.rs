@@ -4,7 +4,6 @@
 //! a restart replays what was lost. Everything a snapshot claims to contain is synced first, because the log may be
 //! purged up to that point.
 
-pub mod backup;
 pub(crate) mod compare;
 pub(crate) mod database;
 pub mod disk_space;

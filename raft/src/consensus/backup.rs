@@ -5,9 +5,9 @@
 //! file:   an LZ4 frame with a snapshot, see `snapshot`
 //! ```
 
-use super::database::open_database;
-use super::snapshot::{self, Filler, TempFile};
-use super::store;
+use super::machine::database::open_database;
+use super::machine::snapshot::{self, Filler, TempFile};
+use super::machine::store;
 use crate::consensus::node::Consensus;
 use crate::consensus::types::SnapshotMeta;
 use crate::kv::on_disk::{Reader, Visit};
