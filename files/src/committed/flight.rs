@@ -6,7 +6,7 @@ use super::unwritten::Unwritten;
 use super::{Cell, Committed};
 use crate::env::{CHUNK_DEADLINE, Env, Wanted};
 use bytes::Bytes;
-use hfcache_base::limits::{CELL, COPY_MAX, };
+use hfcache_base::limits::{CELL, COPY_MAX};
 use hfcache_base::seam::Fetched;
 use hfcache_base::{Backoff, Error, Kind, Result, blocking};
 use std::sync::atomic::Ordering;

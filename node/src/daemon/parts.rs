@@ -565,7 +565,9 @@ async fn wait_for_cluster(consensus: &Arc<Consensus>, meta: &Arc<dyn Meta>) -> R
     };
     loop {
         match meta.read_point(QUORUM_PATIENCE).await {
-            Ok(()) => return Ok(session),
+            Ok(()) if meta.status().session.is_some() => return Ok(session),
+            // A session that was asked for long ago only holds once it was renewed.
+            Ok(()) => tokio::time::sleep(Duration::from_millis(50)).await,
             Err(e) if e.kind().is_transient() => warn!(error = %e, "waiting for a quorum"),
             Err(e) => return Err(e).context("read the metadata"),
         }
