@@ -292,7 +292,9 @@ class JuiceFS(Cluster):
 
     def mount(self, node):
         quiet = ["--no-usage-report", "--no-agent", "--no-syslog", "--backup-meta", "0"]
-        options = ["--cache-dir", self.root / node / self.cache, *quiet, *self.options * (node == "reader")]
+        # Otherwise, it keeps no cache on a disk that is nearly full.
+        cache = ["--cache-dir", self.root / node / self.cache, "--free-space-ratio", "0.01"]
+        options = [*cache, *quiet, *self.options * (node == "reader")]
         self.spawn(node, "juicefs", "mount", *options, self.meta, self.root / "mounts" / node)
         self.wait_for_mount(node)
 
