@@ -16,6 +16,8 @@ const UP: Duration = Duration::from_secs(60);
 const COMMAND: Duration = Duration::from_secs(60);
 /// Time from SIGTERM to exit.
 const DOWN: Duration = Duration::from_secs(60);
+/// For `config set`.
+pub const COPIES_ON_ANY_DISK: &str = "copies.keep_free=0";
 
 #[derive(Debug)]
 pub struct Node {
@@ -180,6 +182,14 @@ impl Node {
         args.extend(["--http", &hub]);
         args.extend(extra);
         self.call_ok(&args);
+        self.allow_copies();
+    }
+
+    /// Copies leave a tenth of a disk free, and the disk of the tests may have less than that.
+    fn allow_copies(&self) {
+        if self.older.is_none() && self.data.starts_with(&self.dir) {
+            self.call_ok(&["config", "set", COPIES_ON_ANY_DISK, "--data", &self.data_arg()]);
+        }
     }
 
     /// Joins a cluster without starting the node.
@@ -191,7 +201,11 @@ impl Node {
             vec!["node", "join", token, "--data", &data, "--mount", mount, "--listen", &listen, "--no-run"];
         args.extend(["--http", &hub]);
         args.extend(extra);
-        self.call(&args)
+        let joined = self.call(&args);
+        if joined.status.success() {
+            self.allow_copies();
+        }
+        joined
     }
 
     /// Joins a cluster, continues as the node in the same process, and waits until its mount responds. `with` can pass

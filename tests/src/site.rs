@@ -7,6 +7,7 @@ pub mod debian;
 pub mod machine;
 pub mod netns;
 
+use crate::node::COPIES_ON_ANY_DISK;
 use crate::hf::{self, Hub, Pins};
 use crate::{Lab, Machine, wait};
 use netns::Network;
@@ -61,10 +62,11 @@ impl Site {
     pub fn start(&self, options: &str) {
         let (first, others) = self.machines.split_first().expect("a site has machines");
         let hub = self.hub.endpoint();
-        first.ok(&format!("HUB={hub}; hfcache node init {PLACES} {options}; systemctl start hfcache"));
+        let start = format!("hfcache config set {COPIES_ON_ANY_DISK}; systemctl start hfcache");
+first.ok(&format!("HUB={hub}; hfcache node init {PLACES} {options}; {start}"));
         for machine in others {
             let token = first.ok("hfcache token create");
-            machine.ok(&format!("hfcache node join {token} {PLACES}; systemctl start hfcache"));
+            machine.ok(&format!("hfcache node join {token} {PLACES}; {start}"));
         }
         self.wait_ready(options.contains("--upstream"));
     }

@@ -23,6 +23,7 @@ const PARTS_AT_ONCE: usize = 4;
 /// Each node reads the parts in its own order, so that each is among the first for some and passes them on. So many may overtake one.
 const PARTS_SPREAD: u64 = 7;
 
+/// Its field tells it from the facts that a node sends if it does not know the request.
 #[derive(Serialize, Deserialize)]
 pub struct HasRead {
     read: u64,
@@ -100,15 +101,22 @@ pub async fn warm(net: &dyn Net, node: NodeId, parts: &[Part], done: &(dyn Fn(u6
 }
 
 async fn ask(net: &dyn Net, node: NodeId, part: &Part) -> Result<u64> {
-    let request = match part {
-        Part::Large(part) => StatusRequest { read: Some(*part), ..StatusRequest::default() },
+    let send = async |request: StatusRequest| ask_for::<HasRead>(net, node, &request, PATIENCE).await;
+    let read = |part| send(StatusRequest { read: Some(part), ..StatusRequest::default() });
+    match part {
+        Part::Large(part) => drop(read(*part).await?),
         Part::Small(files, _) => {
-            StatusRequest { read_small: Some(files.clone()), ..StatusRequest::default() }
+            match send(StatusRequest { read_small: Some(files.clone()), ..StatusRequest::default() }).await {
+                // 0.1.0 only reads one file at a time.
+                Err(e) if e.kind() == Kind::Protocol => {
+                    for &ino in files {
+                        read(FilePart { ino, offset: 0, len: SMALL_COPY_MAX }).await?;
+                    }
+                }
+                read => drop(read?),
+            }
         }
-    };
-    let read = ask_for::<HasRead>(net, node, &request, PATIENCE).await;
-    let old = "its version of hfcache cannot do this yet; upgrade it";
-    read.map_err(|e| if e.kind() == Kind::Protocol { Error::new(Kind::Version, old) } else { e })?;
+    }
     Ok(part.bytes())
 }
 
