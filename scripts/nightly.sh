@@ -6,6 +6,7 @@
 #     scripts/nightly.sh all
 set -euo pipefail
 . "$(dirname "$0")/setup.sh"
+. scripts/emulators.sh
 
 LIMIT=30m
 SIM_SECONDS=${HFCACHE_SIM_SECONDS:-1500}
@@ -20,6 +21,9 @@ llama        llama.cpp loads a model by name; needs micromamba
 programs     compilers and databases that share files between nodes
 faults       kills, frozen leaders, damage, full disks and many nodes
 hosts        packages, Ansible and the quick start, on hosts with their own Debian
+kernels      the demo and the tests that depend on the kernel, on Linux 5.10 and 6.1 without AVX2
+arm64        unit tests and the demo under emulation; needs micromamba
+cargo        the demo of a program from cargo install
 conformance  pjdfstest and stress-ng, compared with ext4
 upgrades     upgrades and migrations from earlier versions
 fsx          random operations on one file
@@ -44,6 +48,25 @@ build_tests() {
 
 # Runs the tests that are marked for a part.
 marked() { limited .ci/tests.py --nightly "$HFCACHE_BIN" --part "$1"; }
+
+# Prints the path of a test program of hfcache-tests.
+test_program() {
+  cargo test --workspace --locked --no-run --test "$1" 2>&1 | sed -n 's/^ *Executable.*(\(.*\))$/\1/p' | xargs realpath
+}
+
+on_kernel() {
+  local posix faults agent
+  posix=$(test_program posix)
+  faults=$(test_program faults)
+  agent=$(dirname "$(program debug)")/hfcache-test-agent
+  limited tests/machine/boot-kernel.sh "$1" "
+    export HFCACHE_BIN=$HFCACHE_BIN
+    hfcache doctor || true
+    hfcache demo
+    $faults --test-threads 1 restarts_need_nothing
+    $posix --test-threads 1 --skip local_file_system appends_and_holes:: file_data:: locks:: names::" \
+    "$HFCACHE_BIN" "$posix" "$faults" "$agent"
+}
 
 simulate() {
   need_basics
@@ -78,6 +101,21 @@ run() {
     hosts)
       build_tests debootstrap openssh-client systemd-container
       marked hosts
+      ;;
+    kernels)
+      build_tests
+      on_kernel 5.10
+      on_kernel 6.1
+      ;;
+    cargo)
+      need_basics
+      installed=$(mktemp -d)
+      repository=file://$PWD
+      cd "$installed"
+      RUSTFLAGS="-C target-feature=+crt-static" cargo install --locked --target host-tuple --git "$repository" hfcache \
+        --root "$installed" --target-dir "$TARGET"
+      limited bin/hfcache demo </dev/null
+      rm -r "$installed"
       ;;
     conformance)
       build_tests stress-ng

@@ -140,8 +140,10 @@ impl ClusterMap {
         }
         let is_old = |node: &&Node| self.versions.get(&node.id).is_none_or(|supported| *supported < version);
         let old: Vec<&str> = self.nodes.values().filter(is_old).map(|node| node.name.as_str()).collect();
-        let message =
-            format!("this needs a newer version of hfcache on {}; upgrade it there first", old.join(", "));
+        let message = format!(
+            "this needs a newer version of hfcache on {}; upgrade it there first, or release its hold",
+            old.join(", ")
+        );
         Err(Error::new(Kind::Version, message))
     }
 

@@ -4,6 +4,7 @@
 #   hfcache_VERSION_ARCH.deb      needs dpkg-deb
 #   hfcache-VERSION-1.ARCH.rpm    needs rpmbuild
 #   SHA256SUMS
+# A format whose tool is missing is skipped.
 set -eu
 umask 022
 [ $# = 2 ] || { echo "usage: $0 BINARY DIR" >&2; exit 2; }
@@ -41,18 +42,27 @@ binary=$work/hfcache
 # Debug information is of no use to users.
 strip -o "$binary" "$1"
 
-files /usr vendor-completions
-mkdir "$work/root/DEBIAN"
-sed -e "s/@VERSION@/$version/" -e "s/@ARCH@/$deb_arch/" "$here/control" >"$work/root/DEBIAN/control"
-install -m 755 "$here/postinst" "$here/prerm" "$here/postrm" "$work/root/DEBIAN"
-dpkg-deb --root-owner-group --build "$work/root" "$out/hfcache_${version}_$deb_arch.deb"
-rm -r "$work/root"
+has() { command -v "$1" >/dev/null || { echo "skipping the $2, because $1 is missing" >&2; false; }; }
+built=
 
-files /usr site-functions
-rpmbuild -bb --quiet --target "$arch" --buildroot "$work/buildroot" --define "_topdir $work/rpm" \
-  --define "_rpmdir $out" --define "_rpmfilename %{name}-%{version}-%{release}.%{arch}.rpm" \
-  --define "version $version" --define "tree $work/root" --define "here $here" "$here/hfcache.spec"
-rm -r "$work/root"
+if has dpkg-deb .deb; then
+  files /usr vendor-completions
+  mkdir "$work/root/DEBIAN"
+  sed -e "s/@VERSION@/$version/" -e "s/@ARCH@/$deb_arch/" "$here/control" >"$work/root/DEBIAN/control"
+  install -m 755 "$here/postinst" "$here/prerm" "$here/postrm" "$work/root/DEBIAN"
+  dpkg-deb --root-owner-group --build "$work/root" "$out/hfcache_${version}_$deb_arch.deb"
+  rm -r "$work/root"
+  built="$built hfcache_${version}_$deb_arch.deb"
+fi
+
+if has rpmbuild .rpm; then
+  files /usr site-functions
+  rpmbuild -bb --quiet --target "$arch" --buildroot "$work/buildroot" --define "_topdir $work/rpm" \
+    --define "_rpmdir $out" --define "_rpmfilename %{name}-%{version}-%{release}.%{arch}.rpm" \
+    --define "version $version" --define "tree $work/root" --define "here $here" "$here/hfcache.spec"
+  rm -r "$work/root"
+  built="$built hfcache-$version-1.$arch.rpm"
+fi
 
 files /usr/local site-functions
 name=hfcache-$version-$arch
@@ -65,5 +75,5 @@ tar --create --gzip --file "$out/$name.tar.gz" --directory "$work" --sort=name -
   --mtime="@$SOURCE_DATE_EPOCH" "$name"
 
 cd "$out"
-sha256sum "hfcache_${version}_$deb_arch.deb" "hfcache-$version-1.$arch.rpm" "$name.tar.gz" >SHA256SUMS
+sha256sum $built "$name.tar.gz" >SHA256SUMS
 cat SHA256SUMS

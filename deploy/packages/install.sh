@@ -1,25 +1,47 @@
 #!/bin/sh
-# Installs hfcache into /usr/local, or removes it again: ./install.sh [--uninstall]
+# Installs hfcache into /usr/local or another directory, or removes it again: ./install.sh [--prefix DIR] [--uninstall]
 # Data in /var/lib/hfcache always stays. A running node keeps its old program until it is restarted.
 set -eu
 umask 022
-cd "$(dirname "$0")"
+usage() { echo "usage: $0 [--prefix DIR] [--uninstall]" >&2; exit 2; }
 prefix=/usr/local
-list() { find bin lib share -type f; }
-case ${1:-} in
-  "")
-    list | while read -r file; do
-      mkdir -p "$prefix/${file%/*}"
-      # A running program cannot be written to, but replaced.
-      cp "$file" "$prefix/$file.new"
-      mv -f "$prefix/$file.new" "$prefix/$file"
-    done
-    ;;
-  --uninstall)
-    if [ -d /run/systemd/system ]; then systemctl disable --now hfcache hfcache-join; fi
-    list | while read -r file; do rm -f "$prefix/$file"; done
-    rm -rf "$prefix/share/doc/hfcache"
-    ;;
-  *) echo "usage: $0 [--uninstall]" >&2; exit 2 ;;
+uninstall=
+while [ $# -gt 0 ]; do
+  case $1 in
+    --prefix) [ $# -gt 1 ] || usage; prefix=$2; shift ;;
+    --prefix=*) prefix=${1#*=} ;;
+    --uninstall) uninstall=yes ;;
+    *) usage ;;
+  esac
+  shift
+done
+[ -n "$prefix" ] || usage
+prefix=$(realpath -ms "$prefix")
+case $prefix in
+  *[!A-Za-z0-9_./+@-]*) echo "The prefix becomes part of a systemd unit, so it may only have letters, digits and _./+@-" >&2; exit 2 ;;
 esac
-if [ -d /run/systemd/system ]; then systemctl daemon-reload; fi
+cd "$(dirname "$0")"
+list() { find bin lib share -type f; }
+has_systemd() { [ -d /run/systemd/system ] && [ "$(id -u)" = 0 ]; }
+if [ -z "$uninstall" ]; then
+  list | while read -r file; do
+    mkdir -p "$prefix/${file%/*}"
+    # A running program cannot be written to, but replaced.
+    cp "$file" "$prefix/$file.new"
+    case $file in *.service) sed -i "s|/usr/local/bin/|$prefix/bin/|" "$prefix/$file.new" ;; esac
+    mv -f "$prefix/$file.new" "$prefix/$file"
+  done
+  case $prefix in
+    /usr | /usr/local) ;;
+    *) echo "Add $prefix/bin to your PATH. For the services, run as root: systemctl link $prefix/lib/systemd/system/hfcache*.service" ;;
+  esac
+else
+  # The service may belong to another installation.
+  if has_systemd && systemctl cat hfcache 2>/dev/null | grep -qF "=$prefix/bin/hfcache "; then
+    systemctl stop hfcache hfcache-join
+    systemctl disable hfcache hfcache-join
+  fi
+  list | while read -r file; do rm -f "$prefix/$file"; done
+  rm -rf "$prefix/share/doc/hfcache"
+fi
+if has_systemd; then systemctl daemon-reload; fi

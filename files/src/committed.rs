@@ -12,8 +12,10 @@ use crate::env::Env;
 use bytes::Bytes;
 use flight::{Flight, Landed};
 use futures::StreamExt;
+use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use hfcache_base::limits::CELL;
+use hfcache_base::limits::Tuning;
 use hfcache_base::meta::{Attr, ChunkRef, Content, Extent, FileKind, Timestamp};
 use hfcache_base::seam::{LocalFile, LocalKey};
 use hfcache_base::{Error, InodeId, Kind, Result, blocking};
@@ -25,6 +27,8 @@ use tokio::sync::watch;
 
 /// Cells that [`Committed::keep`] fetches at a time.
 const KEPT_AT_ONCE: usize = 16;
+/// Most threads that check one copy.
+const CHECKED_AT_ONCE: usize = 8;
 
 /// Shared by all holes.
 static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
@@ -281,11 +285,13 @@ impl Committed {
         if range.is_empty() || !self.has_extents(&range) {
             return Ok(());
         }
-        let local =
-            self.local(env).ok_or_else(|| Error::new(Kind::NoSpace, "there is no room for a local copy"))?;
+        let local = self.local(env).ok_or_else(no_room)?;
         if local.is_unchecked(&range) {
-            // In order, so that the kernel reads ahead.
-            check(local, range.clone()).await;
+            // Each part in order, so that the kernel reads ahead.
+            let parts = Tuning::get().threads.min(CHECKED_AT_ONCE) as u64;
+            let part = (range.end - range.start).div_ceil(parts).next_multiple_of(u64::from(CELL));
+            let starts = range.clone().step_by(part as usize);
+            join_all(starts.map(|at| check(local, at..range.end.min(at + part)))).await;
         }
         let cell = async |at: u64| {
             let unstored = self.ensure(env, &(at..range.end.min(at + u64::from(CELL)))).await?;
@@ -306,6 +312,11 @@ impl Committed {
         let mut writing = self.writing.subscribe();
         let _sender_lives = writing.wait_for(|cells| *cells == 0).await;
     }
+}
+
+fn no_room() -> Error {
+    let why = "there is no room for a local copy; free some space, or change copies.dirs, copies.size or copies.keep_free";
+    Error::new(Kind::NoSpace, why)
 }
 
 async fn check(local: &Arc<dyn LocalFile>, range: Range<u64>) {

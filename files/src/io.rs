@@ -61,12 +61,22 @@ impl Files {
             return Ok(());
         }
         let at = if flags.append { WriteAt::End(offset) } else { WriteAt::Offset(offset) };
+        let may_be_split = flags.append && self.for_cache && !handle.bypasses_cache;
+        let hold =
+            if may_be_split { file.hold_saves_for_rest(offset, data.len() as u64).await } else { None };
         let written = file.write(at, data, flags.request).await?;
+        if may_be_split {
+            file.replace_hold(hold);
+        }
+        let keeps_old_pages = || {
+            handle.bypasses_cache
+                && self.cache.front().is_some_and(|front| !front.is_coherent_with_direct_writes())
+        };
         // The note about this write may be the first that has failed.
         self.env.notes.check()?;
         if !self.for_cache {
             self.pages_are_old(file.ino);
-        } else if let Written::BehindCache = written {
+        } else if matches!(written, Written::BehindCache) || keeps_old_pages() {
             self.cache.pages_changed(file.ino);
             if handle.bypasses_cache {
                 // Else the writer may hold locks of these pages until this returns.

@@ -143,12 +143,13 @@ impl Files {
         mode: OpenMode,
         kernel: Option<Use>,
     ) -> Arc<Handle> {
-        let coherent = || self.cache.front().is_some_and(|front| front.is_coherent_with_direct_writes());
+        // Other kernels cannot map a file that bypasses their cache.
+        let may_bypass = |front: &dyn FrontCache| mode.write_only || front.is_coherent_with_direct_writes();
         let handle = Arc::new(Handle {
             id: self.table.next_handle(),
             uid: caller.uid,
             write: mode.write,
-            bypasses_cache: mode.append && coherent(),
+            bypasses_cache: mode.append && self.cache.front().is_some_and(may_bypass),
             needs_flush: mode.write || file.lock_owners.any_lock_taken(),
             failure: None,
             read_noted: AtomicBool::new(mode.no_atime),

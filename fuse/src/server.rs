@@ -203,6 +203,7 @@ fn open_mode(flags: u32) -> OpenMode {
     let flags = flags as i32;
     OpenMode {
         write: matches!(flags & libc::O_ACCMODE, libc::O_WRONLY | libc::O_RDWR),
+        write_only: flags & libc::O_ACCMODE == libc::O_WRONLY,
         append: flags & libc::O_APPEND != 0,
         truncate: flags & libc::O_TRUNC != 0,
         no_atime: flags & libc::O_NOATIME != 0,

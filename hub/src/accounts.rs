@@ -6,6 +6,8 @@ use std::sync::Arc;
 
 /// Who has no name that can be part of a repository's.
 const UNNAMED: &str = "hfcache";
+/// Stands for the `@` in names such as `alice@example.org`, which the Hub does not allow.
+const AT: &str = "-at-";
 
 /// What this machine knows about the users and groups of the cluster. All calls may block.
 pub trait AccountNames: Send + Sync {
@@ -30,13 +32,19 @@ impl AccountNames for Unknown {
 /// `None` if it cannot be part of a repository's.
 async fn valid_name(accounts: &Arc<dyn AccountNames>, uid: u32) -> Option<String> {
     let accounts = Arc::clone(accounts);
-    let name = tokio::task::spawn_blocking(move || accounts.user_name(uid)).await.ok().flatten();
+    let name = move || accounts.user_name(uid).map(|name| name.replace('@', AT));
+    let name = tokio::task::spawn_blocking(name).await.ok().flatten();
     name.filter(|name| !name.contains('/') && RepoId::new(RepoKind::Model, name).is_some())
 }
 
 /// The name of a user in a managed cache, where it belongs to nobody else.
 pub(crate) async fn namespace(accounts: &Arc<dyn AccountNames>, uid: u32) -> String {
-    valid_name(accounts, uid).await.unwrap_or_else(|| format!("uid-{uid}"))
+    valid_name(accounts, uid).await.unwrap_or_else(|| numbered(uid))
+}
+
+/// The name that a user always has, also while the directory service does not answer.
+pub(crate) fn numbered(uid: u32) -> String {
+    format!("uid-{uid}")
 }
 
 /// The name of a user, below which clients create repositories.
@@ -51,6 +59,39 @@ pub(crate) async fn name(accounts: &Arc<dyn AccountNames>, user: Option<&User>, 
 /// The group of a namespace if this user is a member.
 pub(crate) async fn own_group(accounts: &Arc<dyn AccountNames>, user: &User, namespace: &str) -> Option<u32> {
     let (accounts, name) = (Arc::clone(accounts), namespace.to_owned());
-    let group = tokio::task::spawn_blocking(move || accounts.group(&name)).await.ok().flatten();
+    let with_domain = name.rsplit_once(AT).map(|(name, domain)| format!("{name}@{domain}"));
+    let group = move || accounts.group(&name).or_else(|| accounts.group(&with_domain?));
+    let group = tokio::task::spawn_blocking(group).await.ok().flatten();
     group.filter(|group| user.gids.contains(group))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct Directory;
+
+    impl AccountNames for Directory {
+        fn user_name(&self, uid: u32) -> Option<String> {
+            ["alice@example.org", "alice@example.com", "no name"]
+                .get(uid as usize)
+                .map(|name| (*name).to_owned())
+        }
+
+        fn group(&self, name: &str) -> Option<u32> {
+            (name == "lab@example.org").then_some(70)
+        }
+    }
+
+    #[tokio::test]
+    async fn names_with_a_domain_are_namespaces_of_their_own() {
+        let accounts: Arc<dyn AccountNames> = Arc::new(Directory);
+        for (uid, wanted) in [(0, "alice-at-example.org"), (1, "alice-at-example.com"), (2, "uid-2")] {
+            assert_eq!(namespace(&accounts, uid).await, wanted);
+        }
+        let user = User { uid: 0, gids: vec![70] };
+        assert_eq!(name(&accounts, Some(&user), false).await, "alice-at-example.org");
+        assert_eq!(own_group(&accounts, &user, "lab-at-example.org").await, Some(70));
+        assert_eq!(own_group(&accounts, &user, "lab-at-example.com").await, None);
+    }
 }

@@ -9,6 +9,7 @@ mod interest;
 pub(crate) mod message;
 pub(crate) mod pieces;
 pub(crate) mod relay;
+mod resolver;
 pub(crate) mod rules;
 pub(crate) mod service;
 pub(crate) mod updates;

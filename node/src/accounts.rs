@@ -5,8 +5,11 @@ use crate::units::escape;
 use anyhow::{Context, Result, bail};
 use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::io::Read;
 use std::os::unix::fs::MetadataExt;
-use std::process::Command;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,11 +33,8 @@ impl Database {
         }
     }
 
-    fn ask(self, key: &str) -> Option<String> {
-        // `--`, because a name may look like an option.
-        let asked = Command::new("getent").args(["--", self.file(), key]).output().ok()?;
-        let text = String::from_utf8(asked.stdout).ok()?;
-        text.lines().next().map(str::to_owned)
+    fn ask(self, key: &str) -> Result<Option<String>> {
+        Getent::default().ask(self.file(), key)
     }
 
     /// Parses a name or a numeric ID.
@@ -45,7 +45,7 @@ impl Database {
                 bail!("{said:?} is not a valid {}", self.word())
             }
             Err(_) => {
-                let line = self.ask(said).with_context(|| {
+                let line = self.ask(said)?.with_context(|| {
                     format!("{} {said:?} does not exist on this machine; use the numeric ID", self.word())
                 })?;
                 let number = line.split(':').nth(2).and_then(|n| n.parse().ok());
@@ -62,42 +62,102 @@ impl Database {
 
     /// The name of an ID, safe to print, or the ID if it has none.
     pub fn name(self, id: u32) -> String {
-        let named = self.ask(&id.to_string()).and_then(|line| line.split(':').next().map(escape));
+        let named =
+            self.ask(&id.to_string()).ok().flatten().and_then(|line| line.split(':').next().map(escape));
         named.filter(|name| !name.is_empty()).unwrap_or_else(|| id.to_string())
+    }
+}
+
+struct Getent {
+    program: PathBuf,
+    patience: Duration,
+}
+
+impl Default for Getent {
+    fn default() -> Self {
+        Self { program: "getent".into(), patience: Duration::from_secs(5) }
+    }
+}
+
+impl Getent {
+    /// The entry for a key, or `None` if there is none. Fails if the directory service gives no answer.
+    fn ask(&self, database: &str, key: &str) -> Result<Option<String>> {
+        const NOT_FOUND: i32 = 2;
+        let mut command = Command::new(&self.program);
+        // `--`, because a name may look like an option.
+        command.args(["--", database, key]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+        let mut child = command.spawn().context("run getent; use the numeric ID instead")?;
+        let (mut output, (send, said)) = (child.stdout.take().context("read from getent")?, mpsc::channel());
+        let reading = std::thread::Builder::new().spawn(move || {
+            let mut text = Vec::new();
+            let _too_late = send.send(output.read_to_end(&mut text).map(|_| text));
+        });
+        let text = reading.ok().and_then(|_| said.recv_timeout(self.patience).ok()?.ok());
+        if text.is_none() {
+            let _ended = child.kill();
+        }
+        match (child.wait()?.code(), text) {
+            (Some(0), Some(text)) => Ok(String::from_utf8_lossy(&text).lines().next().map(str::to_owned)),
+            (Some(NOT_FOUND), _) => Ok(None),
+            _ => bail!("the directory service does not answer; check `getent {database} {}`", escape(key)),
+        }
+    }
+
+    /// The primary one first. `None` for a user that this machine does not know.
+    fn groups(&self, uid: u32) -> Result<Option<Vec<u32>>> {
+        let Some(user) = self.ask("passwd", &uid.to_string())? else { return Ok(None) };
+        let mut fields = user.split(':');
+        let (name, primary) =
+            (fields.next().unwrap_or_default(), fields.nth(2).and_then(|gid| gid.parse().ok()));
+        let primary: u32 = primary.context("getent returned an invalid entry")?;
+        let line = self.ask("initgroups", name)?.context("getent returned no groups")?;
+        // The name may have spaces.
+        let others =
+            line.strip_prefix(name).unwrap_or_default().split_whitespace().filter_map(|gid| gid.parse().ok());
+        Ok(Some(std::iter::once(primary).chain(others.filter(|gid| *gid != primary)).collect()))
     }
 }
 
 /// How long the groups of a user are remembered.
 const GROUPS_AGE_MAX: Duration = Duration::from_secs(60);
+/// After a failure, the directory service is not asked about that user for this long, so that not every connection waits.
+const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// The groups of users, so that not every connection has to run `getent`.
 #[derive(Default)]
-pub struct Accounts(Mutex<HashMap<u32, (Instant, Vec<u32>)>>);
+pub struct Accounts {
+    getent: Getent,
+    known: Mutex<HashMap<u32, Known>>,
+}
+
+#[derive(Clone)]
+struct Known {
+    until: Instant,
+    /// `None` after a failure.
+    groups: Option<Vec<u32>>,
+}
 
 impl Accounts {
     /// The groups of a user, the primary one first. If this machine does not know the user, as is common with
-    /// containers, those of their processes.
+    /// containers, or cannot find out now, those of their processes.
     pub fn groups(&self, uid: u32) -> Vec<u32> {
-        let known = self.0.lock().get(&uid).cloned();
-        if let Some((_, groups)) = known.filter(|(asked, _)| asked.elapsed() < GROUPS_AGE_MAX) {
-            return groups;
-        }
-        let groups = groups(uid);
-        if let Some(groups) = &groups {
-            self.0.lock().insert(uid, (Instant::now(), groups.clone()));
-        }
-        groups.unwrap_or_else(|| groups_of_processes(uid))
+        let known = self.known.lock().get(&uid).filter(|known| Instant::now() < known.until).cloned();
+        known
+            .map_or_else(|| self.look_up(uid), |known| known.groups)
+            .unwrap_or_else(|| groups_of_processes(uid))
     }
-}
 
-fn groups(uid: u32) -> Option<Vec<u32>> {
-    let user = Database::Passwd.ask(&uid.to_string())?;
-    let mut fields = user.split(':');
-    let (name, primary) = (fields.next()?, fields.nth(2)?.parse().ok()?);
-    let asked = Command::new("getent").args(["--", "initgroups", name]).output().ok()?;
-    let others = String::from_utf8(asked.stdout).ok()?;
-    let others = others.split_whitespace().skip(1).filter_map(|gid| gid.parse().ok());
-    Some(std::iter::once(primary).chain(others.filter(|gid| *gid != primary)).collect())
+    fn look_up(&self, uid: u32) -> Option<Vec<u32>> {
+        let (groups, age) = match self.getent.groups(uid) {
+            Ok(groups) => (Some(groups?), GROUPS_AGE_MAX),
+            Err(e) => {
+                tracing::warn!(uid, error = format!("{e:#}"), "using the groups of the user's processes");
+                (None, RETRY_AFTER)
+            }
+        };
+        self.known.lock().insert(uid, Known { until: Instant::now() + age, groups: groups.clone() });
+        groups
+    }
 }
 
 fn groups_of_processes(uid: u32) -> Vec<u32> {
@@ -122,6 +182,30 @@ fn groups_of_processes(uid: u32) -> Vec<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The groups of this user, if `getent initgroups` runs these commands.
+    fn groups_with(initgroups: &str) -> Vec<u32> {
+        let dir = tempfile::tempdir().unwrap();
+        let (program, user) = (dir.path().join("getent"), "alice 2@example.org:*:7:4711::/:/bin/sh");
+        let script = format!("#!/bin/sh\nif [ $2 = passwd ]; then echo '{user}'; else {initgroups}; fi");
+        // Written by another process: a child of another test could inherit the descriptor, which would make the file busy.
+        let write = ["-c", "printf %s \"$1\" >$0; chmod +x $0", program.to_str().unwrap(), &script];
+        assert!(Command::new("sh").args(write).status().unwrap().success());
+        let getent = Getent { program, patience: Duration::from_secs(2) };
+        Accounts { getent, ..Accounts::default() }.groups(rustix::process::getuid().as_raw())
+    }
+
+    #[test]
+    fn a_failure_of_the_directory_service_does_not_count_as_no_groups() {
+        assert_eq!(groups_with("echo \"$3   8 4711 9\""), [4711, 8, 9]);
+        for failure in ["exit 1", "exit 2", "exec sleep 600"] {
+            let groups = groups_with(failure);
+            assert!(
+                groups.contains(&rustix::process::getgid().as_raw()) && !groups.contains(&4711),
+                "{failure}"
+            );
+        }
+    }
 
     #[test]
     fn names_and_numbers() {

@@ -26,6 +26,7 @@ pub use format::codec;
 pub use format::codec::encode;
 pub use format::condition::{Condition, Judge, wanted};
 pub use format::shard::{HEADER_LARGE, HEADER_SMALL, Header, ShardKey};
+pub use hfcache_galois::Instructions;
 pub use hot::{CopyDir, Hot, HotOptions, Standing, Worth};
 pub use local::LocalShards;
 pub use local::disk::RealDisk;

@@ -30,6 +30,7 @@ pub struct Node {
     child: Option<Child>,
     /// Not the program under test, but an older one.
     older: Option<PathBuf>,
+    is_as_on_5_10: bool,
     /// Processes that will start the daemon.
     prepared: Vec<Child>,
 }
@@ -55,6 +56,7 @@ impl Node {
             user: None,
             child: None,
             older: None,
+            is_as_on_5_10: false,
             prepared: Vec::new(),
         }
     }
@@ -105,7 +107,7 @@ impl Node {
 
     /// A program that runs in the same namespace, or as the same user, as this node.
     pub fn program(&self, program: &Path) -> Command {
-        match (&self.namespace, self.user) {
+        let mut command = match (&self.namespace, self.user) {
             (Some(name), _) => netns::command_in(name, program),
             (None, Some(user)) => {
                 let mut command = Command::new("setpriv");
@@ -114,7 +116,16 @@ impl Node {
                 command
             }
             (None, None) => Command::new(program),
-        }
+        };
+        command.envs(self.is_as_on_5_10.then_some(("HFCACHE_AS_ON_LINUX_5_10", "1")));
+        command
+    }
+
+    /// Mounts again, without the features that Linux 5.10 lacks.
+    pub fn run_as_on_linux_5_10(&mut self) {
+        self.stop();
+        self.is_as_on_5_10 = true;
+        self.start();
     }
 
     fn hfcache(&self) -> &Path {

@@ -7,8 +7,8 @@ pub mod debian;
 pub mod machine;
 pub mod netns;
 
-use crate::node::COPIES_ON_ANY_DISK;
 use crate::hf::{self, Hub, Pins};
+use crate::node::COPIES_ON_ANY_DISK;
 use crate::{Lab, Machine, wait};
 use netns::Network;
 use serde_json::Value;
@@ -63,7 +63,7 @@ impl Site {
         let (first, others) = self.machines.split_first().expect("a site has machines");
         let hub = self.hub.endpoint();
         let start = format!("hfcache config set {COPIES_ON_ANY_DISK}; systemctl start hfcache");
-first.ok(&format!("HUB={hub}; hfcache node init {PLACES} {options}; {start}"));
+        first.ok(&format!("HUB={hub}; hfcache node init {PLACES} {options}; {start}"));
         for machine in others {
             let token = first.ok("hfcache token create");
             machine.ok(&format!("hfcache node join {token} {PLACES}; {start}"));

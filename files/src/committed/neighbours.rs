@@ -8,7 +8,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use hfcache_base::limits::{CELL, SMALL_COPY_MAX};
 use hfcache_base::meta::FileKind;
-use hfcache_base::{Error, InodeId, Kind, Result, blocking};
+use hfcache_base::{InodeId, Result, blocking};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -44,9 +44,8 @@ pub(crate) async fn keep_small(env: &Arc<Env>, files: &[InodeId]) -> Result<()> 
     for files in files.chunks(BATCH) {
         let mut by_cell: BTreeMap<_, Vec<(Arc<Committed>, Cell)>> = BTreeMap::new();
         for file in wanted(env, files) {
-            let (all, no_room) =
-                (0..file.size(), || Error::new(Kind::NoSpace, "there is no room for a local copy"));
-            if file.local(env).ok_or_else(no_room)?.is_unchecked(&all) {
+            let all = 0..file.size();
+            if file.local(env).ok_or_else(super::no_room)?.is_unchecked(&all) {
                 file.keep(env, all).await?;
                 continue;
             }

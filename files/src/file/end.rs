@@ -5,9 +5,15 @@
 
 use super::OpenFile;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
 
-/// Mappings end at page boundaries.
-const PAGE: u64 = 4096;
+/// Mappings end at page boundaries. Those of larger pages are among these.
+const PAGE: u64 = PAGES[0];
+/// The sizes that pages have on x86-64 and arm64.
+const PAGES: [u64; 3] = [4 << 10, 16 << 10, 64 << 10];
+/// How long the kernel may take to send the rest of an append. There may be none.
+const REST_WITHIN: Duration = Duration::from_millis(250);
 
 #[derive(Default)]
 pub(super) struct End {
@@ -17,6 +23,8 @@ pub(super) struct End {
     growing: Vec<u64>,
     /// A read has reached the end since the last append.
     pub(super) was_read: bool,
+    /// No save begins until this is dropped.
+    hold: Option<oneshot::Sender<()>>,
 }
 
 impl End {
@@ -50,6 +58,36 @@ impl Drop for Growing {
 }
 
 impl OpenFile {
+    /// The kernel splits an append that goes through its cache after the first page, unless it has that page. A save between the
+    /// parts would let another node's bytes in. So if this may be a first part, saves wait until the result is dropped.
+    pub(crate) async fn hold_saves_for_rest(
+        self: &Arc<Self>,
+        offset: u64,
+        len: u64,
+    ) -> Option<oneshot::Sender<()>> {
+        let fills_first = |page: u64| len < page && offset % page + len == page;
+        if !PAGES.into_iter().any(fills_first) {
+            return None;
+        }
+        let ((hold, released), (holding, is_held), file) =
+            (oneshot::channel(), oneshot::channel(), Arc::clone(self));
+        self.env.runtime.spawn(async move {
+            let _no_save = file.commit.lock().await;
+            let _canceled = holding.send(());
+            tokio::select! {
+                biased;
+                _ = released => {}
+                () = file.env.clock.sleep(REST_WITHIN) => {}
+            }
+        });
+        is_held.await.ok().map(|()| hold)
+    }
+
+    /// Call this after each append that may be a part of one.
+    pub(crate) fn replace_hold(&self, hold: Option<oneshot::Sender<()>>) {
+        self.state.lock().end.hold = hold;
+    }
+
     /// A change of the bytes is about to become visible. Until then, the committed content has this size.
     pub(crate) fn is_about_to_change(&self, size: u64) {
         let mut state = self.state.lock();

@@ -1,7 +1,8 @@
 //! Requests in flight: which ones an INTERRUPT may refer to, and what a shutdown waits for.
 
+use super::take_over::Unanswered;
 use parking_lot::{Condvar, Mutex};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -9,28 +10,48 @@ use tokio::sync::Notify;
 
 const SHARDS: usize = 16;
 
+struct Running {
+    interrupted: Arc<Notify>,
+    /// Only if the kernel would not repeat it.
+    unanswered: Option<Unanswered>,
+}
+
 /// Sharded, because every request goes through it.
 #[derive(Default)]
 pub(super) struct InFlight {
-    shards: [Mutex<HashMap<u64, Arc<Notify>>>; SHARDS],
+    shards: [Mutex<HashMap<u64, Running>>; SHARDS],
     count: AtomicUsize,
     idle_lock: Mutex<()>,
     idle: Condvar,
 }
 
 impl InFlight {
-    fn shard(&self, unique: u64) -> &Mutex<HashMap<u64, Arc<Notify>>> {
+    fn shard(&self, unique: u64) -> &Mutex<HashMap<u64, Running>> {
         // The lowest bit of the number marks interrupts.
         &self.shards[(unique >> 1) as usize % SHARDS]
     }
 
     /// Returns what an interrupt will notify, even if nobody waits for it yet.
-    pub(super) fn begin(&self, unique: u64) -> Arc<Notify> {
+    pub(super) fn begin(&self, unique: u64, unanswered: Option<Unanswered>) -> Arc<Notify> {
         let interrupted = Arc::new(Notify::new());
-        if self.shard(unique).lock().insert(unique, Arc::clone(&interrupted)).is_none() {
+        let running = Running { interrupted: Arc::clone(&interrupted), unanswered };
+        if self.shard(unique).lock().insert(unique, running).is_none() {
             self.count.fetch_add(1, Ordering::AcqRel);
         }
         interrupted
+    }
+
+    pub(super) fn answered(&self, unique: u64) {
+        self.shard(unique).lock().entry(unique).and_modify(|running| running.unanswered = None);
+    }
+
+    /// The oldest first.
+    pub(super) fn unanswered(&self) -> Vec<Unanswered> {
+        let mut all = BTreeMap::new();
+        for shard in &self.shards {
+            all.extend(shard.lock().iter().map(|(unique, running)| (*unique, running.unanswered.clone())));
+        }
+        all.into_values().flatten().collect()
     }
 
     pub(super) fn end(&self, unique: u64) {
@@ -44,13 +65,13 @@ impl InFlight {
     /// `false` if the request is unknown: already answered, or not registered yet by the thread that read it. Ask the
     /// kernel to repeat the INTERRUPT, which it only does in the second case.
     pub(super) fn interrupt(&self, unique: u64) -> bool {
-        let known = self.shard(unique).lock().get(&unique).map(|interrupted| interrupted.notify_one());
+        let known = self.shard(unique).lock().get(&unique).map(|running| running.interrupted.notify_one());
         known.is_some()
     }
 
     pub(super) fn interrupt_all(&self) {
         for shard in &self.shards {
-            shard.lock().values().for_each(|interrupted| interrupted.notify_one());
+            shard.lock().values().for_each(|running| running.interrupted.notify_one());
         }
     }
 
@@ -71,7 +92,7 @@ mod tests {
     fn an_interrupt_is_never_lost() {
         let table = InFlight::default();
         assert!(!table.interrupt(8));
-        let interrupted = table.begin(8);
+        let interrupted = table.begin(8, None);
         assert!(interrupted.notified().now_or_never().is_none());
         assert!(table.interrupt(8));
         assert!(interrupted.notified().now_or_never().is_some(), "also before anybody waits");

@@ -39,12 +39,16 @@ const WANTED: u64 = cap::ASYNC_READ
     | cap::HANDLE_KILLPRIV_V2
     | cap::SETXATTR_EXT
     | cap::INIT_EXT
+    | cap::HAS_EXPIRE_ONLY
     | cap::DIRECT_IO_ALLOW_MMAP
     | cap::PASSTHROUGH
     | cap::HAS_RESEND;
 
 /// Also enabled if the kernel checks permissions: it then asks for ACLs and caches them as long as attributes.
 const WANTED_TO_CHECK: u64 = cap::POSIX_ACL;
+
+/// The protocol version and the capabilities of Linux 5.10.
+const OF_5_10: (u32, u64) = (32, cap::HANDLE_KILLPRIV_V2 - 1);
 
 /// Most background requests (read-ahead, async direct I/O) in the kernel.
 const MAX_BACKGROUND: u16 = 64;
@@ -66,8 +70,8 @@ pub(super) const fn buffer_len() -> usize {
     FUSE_IO_MAX as usize + REQUEST_EXTRA
 }
 
-/// Reads the kernel's INIT and replies. `checks`: the kernel checks permissions.
-pub(super) fn negotiate(device: &Device, checks: bool) -> Result<Agreed> {
+/// Reads the kernel's INIT and replies. `checks`: the kernel checks permissions. `as_on_5_10`: ignores what is newer.
+pub(super) fn negotiate(device: &Device, checks: bool, as_on_5_10: bool) -> Result<Agreed> {
     let mut buf = vec![0; buffer_len()];
     loop {
         match device.wait_ready(&INIT_DEADLINE) {
@@ -83,7 +87,7 @@ pub(super) fn negotiate(device: &Device, checks: bool) -> Result<Agreed> {
         let broken = |_| Error::new(Kind::Protocol, "the kernel's first request is not INIT");
         let whole = Bytes::copy_from_slice(&buf[..len]);
         let (header, body) = decode::header(&whole).map_err(broken)?;
-        let Message::Init(offer) = decode::decode(&header, body, &whole, 0).map_err(broken)? else {
+        let Message::Init(mut offer) = decode::decode(&header, body, &whole, 0).map_err(broken)? else {
             return Err(broken(super::abi::Malformed));
         };
         if offer.major > MAJOR {
@@ -93,6 +97,9 @@ pub(super) fn negotiate(device: &Device, checks: bool) -> Result<Agreed> {
             out.u32(MINOR);
             send(device, header.unique, 0, &out)?;
             continue;
+        }
+        if as_on_5_10 {
+            (offer.minor, offer.flags) = (offer.minor.min(OF_5_10.0), offer.flags & OF_5_10.1);
         }
         return match agree(&offer, checks) {
             Ok((agreed, out)) => {

@@ -4,11 +4,12 @@
 //! ```text
 //! Mount        mounting and unmounting                 mount_point  checks, dead mounts    fusermount, mountinfo
 //!   Session    threads that read and serve requests    inflight     interrupts, shutdown
-//!     standby  one thread for one caller
+//!     standby  one thread for one caller               wake         ends the wait for a request
 //!     Device   one descriptor of /dev/fuse             init         the INIT handshake
 //!     decode   bytes → Request                         encode       Reply → bytes
 //!     notify   invalidates the kernel's caches         relay        lets another process send that
 //!     abi      numbers and layouts                     take_over    continues after another process
+//!     features what this kernel can do
 //! ```
 //!
 //! Every byte from the kernel goes through [`abi::Reader`], which checks bounds. Requests that can't be decoded are
@@ -18,6 +19,7 @@ pub mod abi;
 pub mod decode;
 mod device;
 mod encode;
+mod features;
 pub mod fusermount;
 mod inflight;
 mod init;
@@ -29,6 +31,8 @@ pub mod relay;
 mod session;
 mod standby;
 mod take_over;
+mod wake;
 
-pub use mount::{Mount, MountMethod, MountOptions, mount_method};
+pub use features::Features;
+pub use mount::{Mount, MountMethod, MountOptions, mount_method, probe};
 pub use take_over::{Orphan, Terms};

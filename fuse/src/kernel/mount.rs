@@ -2,11 +2,12 @@
 
 use super::abi::cap;
 use super::device::Device;
+use super::features::Features;
 use super::init::Agreed;
 use super::mount_point::{TYPE, abort, detach, is_mounted, prepare};
 use super::notify::Notifier;
 use super::session::Session;
-use super::take_over::{Orphan, Terms, repeat_requests};
+use super::take_over::{Orphan, Terms, Unanswered, pack, repeat_requests, unpack};
 use super::{fusermount, init, mountinfo};
 use crate::request::{FileSystem, Gate};
 use hfcache_base::limits::FUSE_IO_MAX;
@@ -52,6 +53,8 @@ pub struct MountOptions {
     /// Rate limits.
     pub gate: Option<Arc<dyn Gate>>,
     pub device: PathBuf,
+    /// Uses no feature that Linux 5.10 lacks.
+    pub as_on_5_10: bool,
 }
 
 impl MountOptions {
@@ -67,6 +70,7 @@ impl MountOptions {
             runtime,
             gate: None,
             device: PathBuf::from("/dev/fuse"),
+            as_on_5_10: false,
         }
     }
 
@@ -83,6 +87,8 @@ impl MountOptions {
 pub struct Mount {
     session: Arc<Session>,
     notifier: Arc<Notifier>,
+    /// See [`super::take_over`].
+    anchor: Option<Arc<Device>>,
     point: PathBuf,
     terms: Terms,
     done: Mutex<bool>,
@@ -113,14 +119,22 @@ impl Mount {
 
     /// Continues to serve a mount whose process has ended. Its open files must be known to `fs`. Dropping the orphan after an
     /// error ends the mount: open files then fail with ENOTCONN.
-    pub fn take_over(options: &MountOptions, fs: Arc<dyn FileSystem>, orphan: Orphan) -> Result<Self> {
+    pub fn take_over(options: &MountOptions, fs: Arc<dyn FileSystem>, mut orphan: Orphan) -> Result<Self> {
         let point = orphan.check(&options.point)?;
-        let agreed = orphan.agreed();
-        let queues: Vec<_> = orphan.queues.into_iter().map(|fd| Arc::new(Device::from_fd(fd))).collect();
+        let devices = |fds: Vec<OwnedFd>| Vec::from_iter(fds.into_iter().map(Device::from_fd).map(Arc::new));
+        let requests = unpack(&mut orphan.unfinished)?;
+        let mut queues = devices(orphan.queues);
         let first = queues.first().map(Arc::clone).ok_or_else(|| Error::from(Kind::NoDevice))?;
-        // Before this process reads any, or it would serve some of them twice.
-        repeat_requests(&first)?;
-        let mount = Self::serve(&point, orphan.terms, agreed, queues, options, fs)?;
+        if !orphan.terms.has_anchor {
+            // Before this process reads any, or it would serve some of them twice.
+            repeat_requests(&first)?;
+        } else if orphan.unfinished.is_empty() {
+            queues = more_queues(&first, options.threads(), options);
+        } else {
+            queues = devices(orphan.unfinished);
+        }
+        let anchor = orphan.terms.has_anchor.then_some(first);
+        let mount = Self::serve(&point, orphan.terms, (anchor, queues), requests, options, fs)?;
         mount.relay_through(orphan.relay);
         Ok(mount)
     }
@@ -133,38 +147,34 @@ impl Mount {
         fs: Arc<dyn FileSystem>,
     ) -> Result<Self> {
         let device = Arc::new(device);
-        let agreed = init::negotiate(&device, options.kernel_checks)?;
+        let agreed = init::negotiate(&device, options.kernel_checks, options.as_on_5_10)?;
         let mounted = mountinfo::top(point)?.filter(|mounted| mounted.kind == TYPE);
         let number = mounted
             .map(|mounted| mounted.device)
             .ok_or_else(|| Error::new(Kind::Internal, "the new mount is not in /proc/self/mountinfo"))?;
-        let threads = options.threads();
-        let mut queues = vec![Arc::clone(&device)];
-        while queues.len() < threads {
-            match device.another(&options.device) {
-                Ok(queue) => queues.push(Arc::new(queue)),
-                Err(error) => {
-                    // Users may not be able to open the device. Then the threads share one queue.
-                    info!(%error, queues = queues.len(), "threads share request queues");
-                    break;
-                }
-            }
+        let repeats = Features::from(agreed).repeats_requests;
+        let mut queues = more_queues(&device, options.threads() - usize::from(repeats), options);
+        let anchor = (!repeats && !queues.is_empty()).then(|| Arc::clone(&device));
+        if anchor.is_none() {
+            queues.insert(0, device);
         }
         if let Err(error) = raise_readahead(&number, options.readahead_kib) {
             info!(%error, "using the kernel's default readahead");
         }
-        let terms = Terms { minor: agreed.kernel_minor, flags: agreed.flags, device: number, by_helper };
-        Self::serve(point, terms, agreed, queues, options, fs)
+        let (minor, flags, has_anchor) = (agreed.kernel_minor, agreed.flags, anchor.is_some());
+        let terms = Terms { minor, flags, device: number, by_helper, has_anchor };
+        Self::serve(point, terms, (anchor, queues), Vec::new(), options, fs)
     }
 
     fn serve(
         point: &Path,
         terms: Terms,
-        agreed: Agreed,
-        queues: Vec<Arc<Device>>,
+        (anchor, queues): (Option<Arc<Device>>, Vec<Arc<Device>>),
+        unanswered: Vec<Unanswered>,
         options: &MountOptions,
         fs: Arc<dyn FileSystem>,
     ) -> Result<Self> {
+        let agreed = Agreed { kernel_minor: terms.minor, flags: terms.flags };
         let first = queues.first().map(Arc::clone).ok_or_else(|| Error::from(Kind::NoDevice))?;
         let (threads, notifier) = (options.threads(), Arc::new(Notifier::new(first, agreed)));
         info!(
@@ -183,8 +193,9 @@ impl Mount {
         }
         fs.mounted(Arc::<Notifier>::clone(&notifier));
         let session = Session::new(fs, options.gate.clone(), options.runtime.clone(), queues, agreed);
+        session.finish_for_another(unanswered);
         session.spawn(threads)?;
-        Ok(Self { session, notifier, point: point.to_owned(), terms, done: Mutex::new(false) })
+        Ok(Self { session, notifier, anchor, point: point.to_owned(), terms, done: Mutex::new(false) })
     }
 
     /// What another process needs to take over, with [`Mount::queues`].
@@ -193,7 +204,8 @@ impl Mount {
     }
 
     pub fn queues(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
-        self.session.queues.iter().map(|queue| queue.as_fd())
+        let kept = if self.anchor.is_some() { self.anchor.as_slice() } else { &self.session.queues };
+        kept.iter().map(|queue| queue.as_fd())
     }
 
     /// From now on, the process at the other end of these sockets sends the notifications that may wait. See [`super::relay`].
@@ -202,12 +214,15 @@ impl Mount {
     }
 
     /// Stops serving without unmounting: another process takes over. Blocks for up to some seconds until requests in flight
-    /// are answered; the kernel repeats the others.
-    pub fn leave(&self) {
+    /// are answered. If the kernel will not repeat the others, it returns them for [`Orphan::unfinished`].
+    pub fn leave(&self) -> Result<Vec<OwnedFd>> {
         let mut done = self.done.lock();
-        if !std::mem::replace(&mut *done, true) {
-            self.session.leave(DRAIN);
+        let requests =
+            if std::mem::replace(&mut *done, true) { Vec::new() } else { self.session.leave(DRAIN) };
+        if requests.is_empty() {
+            return Ok(Vec::new());
         }
+        pack(&self.session.queues, &requests).map_err(|e| Error::io(e).context("pass on unanswered requests"))
     }
 
     /// The mount point without symbolic links.
@@ -308,6 +323,28 @@ pub fn mount_method() -> Result<MountMethod> {
         return Ok(MountMethod::Direct);
     }
     fusermount::check().map(|()| MountMethod::Fusermount)
+}
+
+/// Asks the kernel what it can do, by mounting at an empty directory for a moment.
+pub fn probe(options: &MountOptions) -> Result<Features> {
+    let point = &options.point;
+    let device = if rustix::process::geteuid().is_root() {
+        mount(point, options)?
+    } else {
+        mount_by_helper(point, options)?
+    };
+    let agreed = init::negotiate(&device, false, options.as_on_5_10);
+    drop(device);
+    detach(point)?;
+    agreed.map(Features::from)
+}
+
+/// Fewer than `count` if this user cannot open the device. Then threads share a queue.
+fn more_queues(device: &Device, count: usize, options: &MountOptions) -> Vec<Arc<Device>> {
+    let another = |_| {
+        device.another(&options.device).inspect_err(|error| info!(%error, "threads share request queues"))
+    };
+    (0..count).map(another).map_while(Result::ok).map(Arc::new).collect()
 }
 
 fn mount(point: &Path, options: &MountOptions) -> Result<Device> {

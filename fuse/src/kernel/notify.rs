@@ -15,8 +15,9 @@
 //! used: it removes whatever is mounted below the mount, breaks an overlayfs above it, makes `getcwd` fail for a
 //! moment, and shows open files as deleted (docs/adr/0008-names-one-by-one.md).
 
-use super::abi::{Small, cap, flag, notice};
+use super::abi::{Small, flag, notice};
 use super::device::Device;
+use super::features::Features;
 use super::init::Agreed;
 use super::relay::Relay;
 use hfcache_base::InodeId;
@@ -30,11 +31,8 @@ use tracing::{debug, info, warn};
 
 /// Instead of an offset: only invalidates attributes, and never waits.
 const ATTRIBUTES: i64 = -1;
-/// The start of a file, where databases keep their roots (LMDB: two pages).
-const HEAD: i64 = 8192;
-
-/// Protocol version that can expire a name (Linux 6.2).
-const EXPIRES_SINCE: u32 = 38;
+/// Pages at the start of a file, where databases keep their roots (LMDB has two).
+const HEAD_PAGES: usize = 2;
 
 pub(super) struct Notifier {
     device: Arc<Device>,
@@ -49,11 +47,8 @@ pub(super) struct Notifier {
 impl Notifier {
     /// The device must have completed the INIT handshake.
     pub(super) fn new(device: Arc<Device>, agreed: Agreed) -> Self {
-        // Older kernels would remove a name that only has to be looked up again.
-        let names = agreed.kernel_minor >= EXPIRES_SINCE;
-        // Kernels that can map such files (Linux 6.6) also drop pages after direct writes.
-        let direct = agreed.flags & cap::DIRECT_IO_ALLOW_MMAP != 0;
-        let passthrough = AtomicBool::new(agreed.flags & cap::PASSTHROUGH != 0);
+        let Features { expires_names: names, direct_writes: direct, passthrough, .. } = agreed.into();
+        let passthrough = AtomicBool::new(passthrough);
         Self { device, relay: Relay::default(), names, direct, passthrough }
     }
 
@@ -107,7 +102,7 @@ impl FrontCache for Notifier {
     fn data_changed(&self, ino: InodeId) {
         // Drop the head last: it points to later pages, and a reader of a mapping must not find a new head with old
         // pages.
-        self.inval_inode(ino, HEAD);
+        self.inval_inode(ino, (HEAD_PAGES * rustix::param::page_size()) as i64);
         self.inval_inode(ino, 0);
     }
 

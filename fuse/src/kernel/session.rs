@@ -4,20 +4,24 @@ use super::abi::Malformed;
 use super::decode::{self, Message};
 use super::device::Device;
 use super::encode::{Encoded, Layout, encode};
+use super::features::Features;
 use super::inflight::InFlight;
 use super::init::{Agreed, buffer_len};
 use super::standby::Standby;
+use super::take_over::Unanswered;
+use super::wake::wake;
 use crate::request::{Call, FileSystem, Gate, Reply, Request};
 use bytes::Bytes;
 use hfcache_base::{Error, Kind, Result};
 use hfcache_files::Data;
 use metrics::histogram;
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, RwLock};
 use rustix::io::Errno;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::watch;
@@ -25,6 +29,8 @@ use tracing::{Instrument, debug, debug_span, error, warn};
 
 /// Most buffers kept for reading local files.
 const SCRATCH_KEPT: usize = 8;
+/// A message that is kept is copied up to this size, so that it does not keep a whole buffer.
+const COPIED_MAX: usize = 8 << 10;
 /// How often a failed request is logged. Some programs repeat theirs as fast as they can.
 const LOG_FAILURE_EVERY: Duration = Duration::from_secs(1);
 
@@ -38,12 +44,15 @@ pub(super) struct Session {
     runtime: Runtime,
     pub(super) queues: Vec<Arc<Device>>,
     scratch: Mutex<Vec<Vec<u8>>>,
+    /// The kernel would not repeat requests to another process.
+    keeps_requests: bool,
     threads: AtomicUsize,
+    workers: Mutex<Vec<JoinHandle<()>>>,
     standby: Standby,
     /// Another process takes over: new requests are left to it …
     leaving: AtomicBool,
-    /// … and so are those that are not answered by now.
-    left: AtomicBool,
+    /// … and so are those that are not answered by now. Locked while an answer is sent.
+    left: RwLock<bool>,
     over: Mutex<bool>,
     over_changed: Condvar,
     over_watch: watch::Sender<bool>,
@@ -55,6 +64,7 @@ pub(super) struct Session {
 struct Channel {
     session: Arc<Session>,
     device: Arc<Device>,
+    number: usize,
 }
 
 impl Session {
@@ -74,10 +84,12 @@ impl Session {
             runtime,
             queues,
             scratch: Mutex::default(),
+            keeps_requests: !Features::from(agreed).repeats_requests,
             threads: AtomicUsize::new(0),
+            workers: Mutex::default(),
             standby: Standby::default(),
             leaving: AtomicBool::new(false),
-            left: AtomicBool::new(false),
+            left: RwLock::new(false),
             over: Mutex::new(false),
             over_changed: Condvar::new(),
             over_watch: watch::Sender::new(false),
@@ -85,35 +97,56 @@ impl Session {
         })
     }
 
+    fn channel(self: &Arc<Self>, number: usize) -> Arc<Channel> {
+        Arc::new(Channel { session: Arc::clone(self), device: Arc::clone(&self.queues[number]), number })
+    }
+
+    /// Serves the requests that the last process has read from these queues.
+    pub(super) fn finish_for_another(self: &Arc<Self>, requests: Vec<Unanswered>) {
+        let _context = self.runtime.enter();
+        requests.into_iter().for_each(|request| self.channel(request.queue).handle(&request.message));
+    }
+
     /// Starts the threads, spread over the queues.
     pub(super) fn spawn(self: &Arc<Self>, threads: usize) -> Result<()> {
         // Set in advance: the first thread may see the end before the last one has started.
         self.threads.store(threads, Ordering::Release);
-        for (number, device) in self.queues.iter().cycle().take(threads).enumerate() {
-            let channel = Arc::new(Channel { session: Arc::clone(self), device: Arc::clone(device) });
+        for number in 0..threads {
+            let channel = self.channel(number % self.queues.len());
             let work = move || {
                 let _context = channel.session.runtime.enter();
                 channel.work(number == 0);
             };
-            if let Err(e) = std::thread::Builder::new().name(format!("fuse-{number}")).spawn(work) {
-                if self.threads.fetch_sub(threads - number, Ordering::AcqRel) == threads - number {
-                    self.finish();
+            match std::thread::Builder::new().name(format!("fuse-{number}")).spawn(work) {
+                Ok(worker) => self.workers.lock().push(worker),
+                Err(e) => {
+                    if self.threads.fetch_sub(threads - number, Ordering::AcqRel) == threads - number {
+                        self.finish();
+                    }
+                    if number == 0 {
+                        return Err(Error::io(e).context("start a thread for the mount"));
+                    }
+                    warn!(error = %e, started = number, "start a thread for the mount");
+                    break;
                 }
-                if number == 0 {
-                    return Err(Error::io(e).context("start a thread for the mount"));
-                }
-                warn!(error = %e, started = number, "start a thread for the mount");
-                return Ok(());
             }
         }
         Ok(())
     }
 
-    /// Answers what can be answered soon, and leaves the rest to another process.
-    pub(super) fn leave(&self, limit: Duration) {
+    /// Answers what can be answered soon, and leaves the rest to another process. Returns what the kernel will not repeat.
+    pub(super) fn leave(&self, limit: Duration) -> Vec<Unanswered> {
         self.leaving.store(true, Ordering::SeqCst);
-        self.inflight.wait_idle(limit);
-        self.left.store(true, Ordering::SeqCst);
+        let (began, mut workers) = (Instant::now(), self.workers.lock());
+        // A thread that went on waiting could read a request just before this process ends.
+        while !workers.is_empty() && began.elapsed() < limit {
+            workers.iter().for_each(wake);
+            std::thread::sleep(Duration::from_millis(1));
+            workers.retain(|worker| !worker.is_finished());
+        }
+        self.inflight.wait_idle(limit.saturating_sub(began.elapsed()));
+        *self.left.write() = true;
+        self.inflight.unanswered()
     }
 
     /// Logs an error of which the program sees no more than EIO.
@@ -179,8 +212,10 @@ impl Channel {
             if !is_first {
                 self.session.standby.wait();
             }
+            if self.session.leaving.load(Ordering::SeqCst) {
+                return;
+            }
             match self.device.read(buffer.space()) {
-                Ok(_) if self.session.leaving.load(Ordering::SeqCst) => return,
                 Ok(len) => self.handle(&Bytes::from_owner(buffer.clone()).slice(..len)),
                 // NOENT: the request was canceled while it was being read.
                 Err(Errno::INTR | Errno::AGAIN | Errno::NOENT) => {}
@@ -210,7 +245,7 @@ impl Channel {
                 let size =
                     if let Call::Read { size, .. } = request.call { size as usize } else { bytes.len() };
                 self.session.standby.note(header.pid, size);
-                self.serve(header.unique, request);
+                self.serve(header.unique, request, bytes);
             }
             Ok(Message::Interrupt { unique }) => self.session.interrupt(unique),
             Ok(Message::Nothing) => self.answer(header.unique, &[]),
@@ -225,9 +260,12 @@ impl Channel {
     }
 
     /// Serves a request on this thread as far as possible without waiting, and the rest as a task.
-    fn serve(self: &Arc<Self>, unique: u64, request: Request) {
+    fn serve(self: &Arc<Self>, unique: u64, request: Request, message: &Bytes) {
         let session = &self.session;
-        let interrupted = session.inflight.begin(unique);
+        let copy =
+            || if message.len() <= COPIED_MAX { Bytes::copy_from_slice(message) } else { message.clone() };
+        let unanswered = session.keeps_requests.then(|| Unanswered { queue: self.number, message: copy() });
+        let interrupted = session.inflight.begin(unique, unanswered);
         let name = request.call.name();
         let span = debug_span!("request", call = name, ino = %request.ino, unique);
         let _inside = span.enter();
@@ -274,20 +312,22 @@ impl Channel {
     }
 
     fn answer(&self, unique: u64, parts: &[&[u8]]) {
-        if !self.session.left.load(Ordering::SeqCst) {
-            self.sent(unique, self.device.answer(unique, 0, parts));
-        }
+        self.reply(unique, 0, parts);
     }
 
     fn error(&self, unique: u64, errno: i32) {
-        let errno = if errno == 0 { libc::EIO } else { errno };
-        if !self.session.left.load(Ordering::SeqCst) {
-            self.sent(unique, self.device.answer(unique, errno, &[]));
-        }
+        self.reply(unique, if errno == 0 { libc::EIO } else { errno }, &[]);
     }
 
-    fn sent(&self, unique: u64, done: Result<(), Errno>) {
-        match done {
+    fn reply(&self, unique: u64, errno: i32, parts: &[&[u8]]) {
+        let left = self.session.left.read();
+        if *left {
+            return;
+        }
+        if self.session.keeps_requests {
+            self.session.inflight.answered(unique);
+        }
+        match self.device.answer(unique, errno, parts) {
             // NOENT: nobody waits for this request any more. NODEV, PERM: the mount is gone.
             Ok(()) | Err(Errno::NOENT | Errno::NODEV | Errno::PERM) => {}
             Err(error) => warn!(unique, %error, "reply to a request"),
@@ -364,7 +404,7 @@ impl Answer {
 impl Drop for Answer {
     fn drop(&mut self) {
         let session = &self.channel.session;
-        let left = session.left.load(Ordering::SeqCst);
+        let left = *session.left.read();
         if !self.sent && !left {
             error!(unique = self.unique, "a request was not answered, probably because of a panic");
             self.channel.error(self.unique, libc::EIO);

@@ -3,6 +3,7 @@
 mod memory;
 
 use super::message::Question;
+use super::resolver::LikeThisMachine;
 use super::visitor::Token;
 use crate::gateway::rules::DownloadRules;
 use crate::http::refusal::Refusal;
@@ -68,7 +69,7 @@ impl UpstreamOptions {
 pub fn http_client() -> ClientBuilder {
     // Fails if it is installed already.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    Client::builder().user_agent(concat!("hfcache/", env!("CARGO_PKG_VERSION")))
+    Client::builder().dns_resolver(LikeThisMachine).user_agent(concat!("hfcache/", env!("CARGO_PKG_VERSION")))
 }
 
 #[derive(Clone)]

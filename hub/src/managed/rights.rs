@@ -28,7 +28,9 @@ pub(crate) async fn authorize(
     let own = accounts::namespace(accounts, user.uid).await;
     match id.namespace() {
         Some(namespace)
-            if namespace == own || accounts::own_group(accounts, user, namespace).await.is_some() =>
+            if namespace == own
+                || namespace == accounts::numbered(user.uid)
+                || accounts::own_group(accounts, user, namespace).await.is_some() =>
         {
             Ok(())
         }

@@ -20,7 +20,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 use client::RequestError;
 use diagnose::{doctor, fsck, scrub, status, top, why};
 use node::{
-    allow, config, disk, drain, init, join, leave, maintenance, recover, remove, rotate_key, run, token,
+    allow, config, disk, drain, hold, init, join, leave, maintenance, recover, remove, rotate_key, run, token,
 };
 use space::{meta, quota, rate, share, trash};
 use std::process::ExitCode;
@@ -143,6 +143,8 @@ enum NodeCommand {
     Status(status::StatusCommand),
     /// Announce that a node will be away for a while
     Maintenance(maintenance::MaintenanceCommand),
+    /// Keep the cluster version from rising, so that an upgrade can be taken back
+    Hold(hold::Hold),
     /// Move a node's data to the others, and keep it as a member
     Drain(drain::DrainCommand),
     /// Store data on a drained node again
@@ -170,6 +172,7 @@ impl Cli {
             Command::Node(NodeCommand::Join(c)) => c.run(),
             Command::Node(NodeCommand::Run(c)) => c.run(),
             Command::Node(NodeCommand::Maintenance(c)) => c.run(),
+            Command::Node(NodeCommand::Hold(c)) => c.run(),
             Command::Node(NodeCommand::Drain(c)) => c.run(),
             Command::Node(NodeCommand::Undrain(c)) => c.run(),
             Command::Node(NodeCommand::Leave(c)) => c.run(),

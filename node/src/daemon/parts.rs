@@ -40,7 +40,7 @@ use hfcache_base::{Allowed, Epoch, Kind, Member, NodeId, Notes, Secret};
 use hfcache_files::{Files, FilesOptions};
 use hfcache_fuse::Server;
 use hfcache_fuse::export::{Export, ExportOptions, Pace};
-use hfcache_fuse::kernel::{Mount, MountOptions};
+use hfcache_fuse::kernel::Mount;
 use hfcache_fuse::request::FileSystem;
 use hfcache_net::identity::next_run;
 use hfcache_net::{Identity, NetConfig, Network};
@@ -118,6 +118,8 @@ impl Parts {
             OpenOptions::new(data.raft(), me, disk.clone(), net.clone(), clock.clone(), rng.clone());
         options.down_out = config.down_out()?;
         options.notes = notes.clone();
+        let held_in = data.clone();
+        options.holds_version = Arc::new(move || held_in.holds_version());
         options.count_file = Some(data.path().join("raft-count"));
         let consensus = Consensus::open(options).await.map_err(|e| {
             let damaged =
@@ -437,7 +439,7 @@ impl Parts {
         let files = Files::new(options, meta.clone(), store.clone())?;
         files.serve_in_outages(outage::is_sealed(node, export.root), is_starting);
         first_start::set_up_managed(&files, data).await?;
-        let mut options = MountOptions::new(&config.mount.point, runtime.clone());
+        let mut options = crate::mount::default_options(&config.mount.point, runtime.clone());
         options.allow_other = config.mount.allow_other;
         options.read_only = read_only;
         options.kernel_checks = Export::kernel_checks(&export);
@@ -455,6 +457,10 @@ impl Parts {
         let mount = move || -> Result<_> {
             let _one = guard::lock(&data)?;
             if let Some(FoundMount { orphan, guard, .. }) = found {
+                if !orphan.unfinished.is_empty() {
+                    // They are this process's now, and must fail if it crashes.
+                    guard.keep_unfinished(&[])?;
+                }
                 match Mount::take_over(&options, serving.clone(), orphan) {
                     Ok(mount) => return Ok((Arc::new(mount), Some(guard))),
                     Err(e) => {

@@ -6,7 +6,7 @@
 //! DATA/lock           flock, with the holder's pid  DATA/hot/      cached files; can be deleted while stopped
 //! DATA/identity/      keys of the node (0700)       DATA/admin.sock
 //! DATA/backups/       backups of the metadata       DATA/raft-count   to notice an old copy of DATA/raft
-//! DATA/last-majority     when the node last had one
+//! DATA/last-majority     when the node last had one      DATA/hold      see `hfcache node hold`
 //! DATA/superseded.json   the cluster was recovered without this node
 //! ```
 //!
@@ -38,6 +38,7 @@ use std::time::Duration;
 /// The data directory of the systemd unit.
 pub const USUAL: &str = "/var/lib/hfcache";
 
+const HOLD: &str = "hold";
 const FORMAT_WORDS: &str = "hfcache data ";
 /// How often to try the lock before the directory counts as in use.
 const LOCK_TRIES: u32 = 10;
@@ -287,6 +288,22 @@ impl DataDir {
     /// Checks that there is a node, in a format that this program supports.
     pub fn check(&self) -> Result<()> {
         self.read_format().map(drop)
+    }
+
+    /// Whether this node keeps the cluster version from rising. Not a key of the configuration, which older programs would refuse.
+    pub fn holds_version(&self) -> bool {
+        self.0.join(HOLD).exists()
+    }
+
+    pub fn hold_version(&self, holds: bool) -> Result<()> {
+        let path = self.0.join(HOLD);
+        match (holds, self.holds_version()) {
+            (true, _) => self.write_atomic(&path, b"", 0o644),
+            (false, true) => {
+                std::fs::remove_file(&path).with_context(|| format!("remove {}", path.display()))
+            }
+            (false, false) => Ok(()),
+        }
     }
 
     fn read_format(&self) -> Result<u8> {

@@ -11,9 +11,10 @@
 //!
 //! The guard also sends notifications for the node, because they may wait for long ([`relay`]).
 //!
-//! On kernels that cannot repeat unanswered requests, the guard gets no descriptors, and only removes the dead mount. A node
-//! that starts at that moment cleans up, too. So both take a lock, and the guard only removes the mount that it was started
-//! for.
+//! On kernels that cannot repeat unanswered requests, a node that leaves also gives those to the guard.
+//!
+//! A node that starts while the guard removes a dead mount cleans up, too. So both take a lock, and the guard only removes the
+//! mount that it was started for.
 
 use crate::data::DataDir;
 use crate::data::config::MountConfig;
@@ -55,6 +56,8 @@ const DESCRIPTORS_MAX: usize = 128;
 const SOCKET: &str = "mount.sock";
 /// Tells the guard to let the mount go.
 const LET_GO: u8 = b'x';
+/// Comes with the descriptors for [`Orphan::unfinished`], which replace those that the guard has.
+const UNFINISHED: u8 = b'u';
 
 /// What a guard keeps, besides the descriptors.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -68,6 +71,9 @@ struct Kept {
     /// How many descriptors are sockets for notifications; they follow those of `/dev/fuse`.
     #[serde(default)]
     relay: usize,
+    /// How many descriptors before those are for [`Orphan::unfinished`].
+    #[serde(default)]
+    unfinished: usize,
 }
 
 /// The node's connection to its guard. Dropped after unmounting.
@@ -103,7 +109,7 @@ impl Guard {
     pub fn keep(&self, mount: &Mount, config: &MountConfig) -> Result<()> {
         let socket = self.socket.as_ref().context("the guard has ended")?;
         let terms = mount.terms().clone();
-        let mut kept = Kept { terms, options: options(config), ended_ms: 0, relay: 0 };
+        let mut kept = Kept { terms, options: options(config), ended_ms: 0, relay: 0, unfinished: 0 };
         if kept.terms.can_be_taken_over() {
             let (to_guard, of_guard) = relay::sockets()?;
             pass(socket, &mut kept, mount.queues(), &of_guard)?;
@@ -112,6 +118,12 @@ impl Guard {
             pass(socket, &mut kept, std::iter::empty(), &[])?;
         }
         Ok(())
+    }
+
+    /// Makes the guard keep these for the next process, instead of earlier ones.
+    pub fn keep_unfinished(&self, unfinished: &[OwnedFd]) -> Result<()> {
+        let socket = self.socket.as_ref().context("the guard has ended")?;
+        send(socket, &[UNFINISHED], &Vec::from_iter(unfinished.iter().map(AsFd::as_fd)))
     }
 
     /// Makes the guard of an earlier process remove its mount.
@@ -185,10 +197,10 @@ pub fn find(data: &DataDir) -> Option<FoundMount> {
     let (_dir, path) = short_path(data.path(), SOCKET).ok()?;
     let socket = UnixStream::connect(path).ok()?;
     match receive(&socket) {
-        Ok(Some(Received { kept: Kept { terms, options, ended_ms, .. }, queues, relay })) => {
+        Ok(Some(Received { kept: Kept { terms, options, ended_ms, .. }, queues, unfinished, relay })) => {
             let guard = Guard { socket: Some(socket), child: None };
             let ended = Duration::from_millis(ended_ms);
-            let orphan = Orphan { terms, queues, relay };
+            let orphan = Orphan { terms, queues, relay, unfinished };
             Some(FoundMount { orphan, guard, options, ended, has_session: true })
         }
         Ok(None) => None,
@@ -205,6 +217,7 @@ struct Received {
     kept: Kept,
     /// Descriptors of `/dev/fuse`.
     queues: Vec<OwnedFd>,
+    unfinished: Vec<OwnedFd>,
     /// Sockets for notifications.
     relay: Vec<OwnedFd>,
 }
@@ -218,35 +231,45 @@ fn pass<'a>(
 ) -> Result<()> {
     kept.relay = relay.len();
     let descriptors: Vec<_> = queues.chain(relay.iter().map(AsFd::as_fd)).collect();
-    let text = serde_json::to_vec(&kept)?;
+    send(socket, &serde_json::to_vec(&kept)?, &descriptors)
+}
+
+fn send(socket: &UnixStream, text: &[u8], descriptors: &[BorrowedFd<'_>]) -> Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
     let mut control = SendAncillaryBuffer::new(&mut space);
-    if text.len() > MESSAGE_MAX || !control.push(SendAncillaryMessage::ScmRights(&descriptors)) {
+    if text.len() > MESSAGE_MAX || !control.push(SendAncillaryMessage::ScmRights(descriptors)) {
         bail!("too much for one message");
     }
-    sendmsg(socket, &[IoSlice::new(&text)], &mut control, SendFlags::NOSIGNAL)
-        .context("pass on the mount")?;
+    sendmsg(socket, &[IoSlice::new(text)], &mut control, SendFlags::NOSIGNAL).context("pass on the mount")?;
     Ok(())
 }
 
 /// Receives what [`pass`] has sent. `None` if the other side has closed the socket.
 fn receive(socket: &UnixStream) -> Result<Option<Received>> {
     let mut text = [0; MESSAGE_MAX];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
-    let mut control = RecvAncillaryBuffer::new(&mut space);
-    let received = recvmsg(socket, &mut [IoSliceMut::new(&mut text)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
-    let mut queues = Vec::new();
-    for message in control.drain() {
-        if let RecvAncillaryMessage::ScmRights(descriptors) = message {
-            queues.extend(descriptors);
-        }
-    }
-    if received.bytes == 0 {
+    let (len, mut queues) = read(socket, &mut text)?;
+    if len == 0 {
         return Ok(None);
     }
-    let kept: Kept = serde_json::from_slice(&text[..received.bytes])?;
-    let relay = queues.split_off(queues.len().checked_sub(kept.relay).context("descriptors are missing")?);
-    Ok(Some(Received { kept, queues, relay }))
+    let kept: Kept = serde_json::from_slice(&text[..len])?;
+    let mut last = |count| queues.len().checked_sub(count).map(|at| queues.split_off(at));
+    let (relay, unfinished) =
+        last(kept.relay).zip(last(kept.unfinished)).context("descriptors are missing")?;
+    Ok(Some(Received { kept, queues, unfinished, relay }))
+}
+
+/// Returns the length of the text, and the descriptors that came with it.
+fn read(socket: &UnixStream, text: &mut [u8]) -> std::io::Result<(usize, Vec<OwnedFd>)> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let received = recvmsg(socket, &mut [IoSliceMut::new(text)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+    let mut all = Vec::new();
+    for message in control.drain() {
+        if let RecvAncillaryMessage::ScmRights(descriptors) = message {
+            all.extend(descriptors);
+        }
+    }
+    Ok((received.bytes, all))
 }
 
 fn lock_file(data: &DataDir) -> PathBuf {
@@ -280,7 +303,9 @@ impl Watch {
         let _ = rustix::thread::set_name(c"hf-mount-guard");
         let data = DataDir::new(self.data);
         let mut node = UnixStream::from(std::io::stdin().as_fd().try_clone_to_owned()?);
-        let Some(Received { mut kept, queues, relay }) = receive(&node).context("receive the mount")? else {
+        let Some(Received { mut kept, queues, mut unfinished, relay }) =
+            receive(&node).context("receive the mount")?
+        else {
             return remove_new(&data, &self.point);
         };
         let mut relaying = relay_through(relay, &queues)?;
@@ -289,7 +314,7 @@ impl Watch {
         let next = UnixListener::bind(&path).context("listen for the next process")?;
         next.set_nonblocking(true)?;
         let device = kept.terms.device().to_owned();
-        while !is_let_go(&mut node, || mount_point::end(&self.point, &device))
+        while !is_let_go(&node, &mut unfinished, || mount_point::end(&self.point, &device))
             && !queues.is_empty()
             && is_mounted(&self.point, &device)?
         {
@@ -299,13 +324,14 @@ impl Watch {
             kept.ended_ms = ended.elapsed().as_millis() as u64;
             let (to_guard, of_guard) = relay::sockets()?;
             relaying.extend(relay_through(of_guard, &queues)?);
+            kept.unfinished = unfinished.len();
             // If it is gone already, another one may follow.
-            let _ = pass(&successor, &mut kept, queues.iter().map(AsFd::as_fd), &to_guard);
+            let _ = pass(&successor, &mut kept, queues.iter().chain(&unfinished).map(AsFd::as_fd), &to_guard);
             node = successor;
         }
         // Who connects now is refused.
         let _gone = std::fs::remove_file(&path);
-        drop((next, queues));
+        drop((next, queues, unfinished));
         remove_dead(&data, &self.point, &device, &relaying)
     }
 }
@@ -324,13 +350,18 @@ fn relay_through(sockets: Vec<OwnedFd>, queues: &[OwnedFd]) -> Result<Vec<JoinHa
 ///
 /// A process that is killed may never end: if one of its threads uses the mount itself, as the watchdog does, or sends a notification
 /// without a relay, it waits for an answer that this process no longer gives. Then `end` has to end the mount.
-fn is_let_go(node: &mut UnixStream, end: impl Fn() -> hfcache_base::Result<()>) -> bool {
-    let process = socket_peercred(&*node).map(|peer| peer.pid.as_raw_nonzero().get());
+fn is_let_go(
+    node: &UnixStream,
+    unfinished: &mut Vec<OwnedFd>,
+    end: impl Fn() -> hfcache_base::Result<()>,
+) -> bool {
+    let process = socket_peercred(node).map(|peer| peer.pid.as_raw_nonzero().get());
     let _ = node.set_read_timeout(Some(LOOK_AT_PROCESS));
     let (mut said, mut was_stuck) = ([0], false);
     loop {
-        match node.read(&mut said) {
-            Ok(0) => return false,
+        match read(node, &mut said) {
+            Ok((0, _)) => return false,
+            Ok((_, descriptors)) if said[0] == UNFINISHED => *unfinished = descriptors,
             Ok(_) => return said[0] == LET_GO,
             Err(e) if e.kind() == ErrorKind::Interrupted => {}
             Err(e) if e.kind() == ErrorKind::WouldBlock => {

@@ -8,12 +8,22 @@ use crate::units::count;
 use anyhow::{Context, Result, bail};
 use guard::Guard;
 use hfcache_files::Files;
-use hfcache_fuse::kernel::Mount;
+use hfcache_fuse::kernel::{Mount, MountOptions};
 use parking_lot::Mutex;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use tokio::runtime::Handle;
 use tokio::sync::OwnedMutexGuard;
 use tracing::error;
+
+/// Set to 1, the mount uses no feature that Linux 5.10 lacks: to see how it works there, or to avoid a faulty backport.
+const AS_ON_5_10: &str = "HFCACHE_AS_ON_LINUX_5_10";
+
+pub fn default_options(point: &Path, runtime: Handle) -> MountOptions {
+    let as_on_5_10 = std::env::var_os(AS_ON_5_10).is_some_and(|value| value == "1");
+    MountOptions { as_on_5_10, ..MountOptions::new(point, runtime) }
+}
 
 /// Shared by all parts that may have to unmount. Empty until the node has mounted.
 #[derive(Clone, Default)]
@@ -65,7 +75,15 @@ impl NodeMount {
         }
         self.0.ending.store(true, Ordering::SeqCst);
         let Some((files, mount, guard)) = self.0.mounted.lock().take() else { return Ok(false) };
-        tokio::task::spawn_blocking(move || mount.leave()).await.context("leave the mount")?;
+        let unfinished =
+            tokio::task::spawn_blocking(move || mount.leave()).await.context("leave the mount")?;
+        let pass_on = |unfinished: Vec<_>| match &guard {
+            Some(guard) if !unfinished.is_empty() => guard.keep_unfinished(&unfinished),
+            _ => Ok(()),
+        };
+        if let Err(e) = unfinished.map_err(Into::into).and_then(pass_on) {
+            error!(error = format!("{e:#}"), "the requests that are under way will fail");
+        }
         for file in files.shutdown().await {
             error!(ino = %file.ino, error = %file.error, "the next process has to save this file");
         }

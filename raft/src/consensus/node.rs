@@ -94,6 +94,8 @@ pub struct OpenOptions {
     pub down_out: Option<Duration>,
     /// The newest cluster version that this node supports. Tests lower it to imitate an older program.
     pub version: u8,
+    /// Whether the cluster version must not rise for now.
+    pub holds_version: Arc<dyn Fn() -> bool + Send + Sync>,
     /// For the next process. With the notes of the last one, this one continues its session.
     pub notes: Arc<Notes>,
     /// A file outside of `dir` that shows how far the log has come, so that an old copy of `dir` is noticed.
@@ -111,8 +113,21 @@ impl OpenOptions {
         rng: Arc<dyn Rng>,
     ) -> Self {
         let (log_keep, down_out) = (Keep::default(), Some(DOWN_OUT));
-        let (version, notes) = (wire::VERSION, Notes::unread());
-        Self { dir, me, disk, net, clock, rng, log_keep, down_out, version, notes, count_file: None }
+        let (version, holds_version, notes) = (wire::VERSION, Arc::new(|| false), Notes::unread());
+        Self {
+            dir,
+            me,
+            disk,
+            net,
+            clock,
+            rng,
+            log_keep,
+            down_out,
+            version,
+            holds_version,
+            notes,
+            count_file: None,
+        }
     }
 }
 
@@ -274,7 +289,10 @@ impl Consensus {
         let keep_log_below = move |bytes| short_log.keep_at_most(bytes);
         let watch = this.store.disk_space().clone().watch(keep_log_below, clock.clone());
         let trim = trim::run(this.raft.clone(), log, clock.clone());
-        let (supports, failure) = (this.follower.clone().run_supports(options.version), this.failure.clone());
+        let (supports, failure) = (
+            this.follower.clone().run_supports(options.version, options.holds_version.clone()),
+            this.failure.clone(),
+        );
         let supports = async move {
             let why = supports.await;
             tracing::error!(error = %why, "this node cannot be a member");

@@ -191,6 +191,7 @@ pub const SUPERUSER: Caller = Caller { uid: 0, gid: 1000, umask: 0, request: 0 }
 fn open_mode(flags: i32) -> OpenMode {
     OpenMode {
         write: flags & libc::O_ACCMODE != libc::O_RDONLY,
+        write_only: flags & libc::O_ACCMODE == libc::O_WRONLY,
         append: flags & libc::O_APPEND != 0,
         truncate: flags & libc::O_TRUNC != 0,
         no_atime: flags & libc::O_NOATIME != 0,

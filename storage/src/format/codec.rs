@@ -10,15 +10,16 @@
 //! ```
 //!
 //! This is the systematic Vandermonde code of reed-solomon-erasure. A shard depends only on `k` and its own index, not
-//! on `m`. We get the coefficients from the crate (by running it on unit vectors) and apply its SIMD kernel to the
+//! on `m`. We get the coefficients from the crate (by running it on unit vectors) and apply them to the
 //! cells in place, so nothing is padded and no data cell is copied.
 
 use bytes::Bytes;
 use hfcache_base::limits::{CELL, CHUNK_MAX};
 use hfcache_base::{Error, Kind, Result, Scheme};
+use hfcache_galois::Instructions;
 use parking_lot::Mutex;
-use reed_solomon_erasure::galois_8::{ReedSolomon, mul_slice_xor};
-use std::collections::BTreeMap;
+use reed_solomon_erasure::galois_8::ReedSolomon;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 /// A cell: its bytes in pieces, and their checksum.
@@ -120,23 +121,20 @@ pub fn encode(scheme: Scheme, data: &[Bytes]) -> Result<Vec<Shard>> {
         return Ok(shards);
     }
     let given: Vec<u8> = (0..scheme.data).collect();
-    for parity in scheme.data..scheme.total() {
-        let maker = Maker::new(scheme, parity, &given)?;
-        let mut cells = Vec::with_capacity(rows(scheme, len) as usize);
-        for row in 0..rows(scheme, len) {
-            let mut out = vec![0u8; cell_len(scheme, len, parity, row) as usize];
-            for (shard, &factor) in shards[..k].iter().zip(&maker.factors) {
-                let mut at = 0;
-                for part in shard.cells.get(row as usize).iter().flat_map(|c| &c.parts) {
-                    add_scaled(factor, part, &mut out[at..at + part.len()]);
-                    at += part.len();
-                }
-            }
-            let crc = crc32c::crc32c(&out);
-            cells.push(Cell { parts: vec![out.into()], crc });
+    let makers = (scheme.data..scheme.total()).map(|parity| Maker::new(scheme, parity, &given));
+    let makers = makers.collect::<Result<Vec<_>>>()?;
+    let mut parity = vec![Shard::default(); makers.len()];
+    for row in 0..rows(scheme, len) {
+        let parts =
+            shards.iter().map(|shard| shard.cells.get(row as usize).map_or(&[][..], |cell| &cell.parts));
+        let cells = parts.map(|parts| parts.iter().map(AsRef::as_ref).collect()).collect();
+        for (shard, out) in
+            parity.iter_mut().zip(make(&makers, cells, cell_len(scheme, len, 0, row) as usize))
+        {
+            shard.cells.push(Cell { crc: crc32c::crc32c(&out), parts: vec![out.into()] });
         }
-        shards.push(Shard { cells });
     }
+    shards.append(&mut parity);
     Ok(shards)
 }
 
@@ -183,20 +181,33 @@ impl Maker {
     /// Computes a cell of `len` bytes from the cells of the same row, in the order of `given`. Shorter cells are
     /// treated as zero-padded.
     pub fn cell(&self, cells: &[&[u8]], len: usize) -> Vec<u8> {
-        let mut out = vec![0u8; len];
-        for (cell, &factor) in cells.iter().zip(&self.factors) {
-            let used = cell.len().min(len);
-            add_scaled(factor, &cell[..used], &mut out[..used]);
-        }
-        out
+        let cells = cells.iter().take(self.factors.len()).map(|cell| VecDeque::from([*cell])).collect();
+        make(std::slice::from_ref(self), cells, len).swap_remove(0)
     }
 }
 
-/// `out += factor * cell`. The crate's kernel does not accept empty slices.
-fn add_scaled(factor: u8, cell: &[u8], out: &mut [u8]) {
-    if !cell.is_empty() && factor != 0 {
-        mul_slice_xor(factor, cell, out);
+/// Computes a cell of `len` bytes for each maker, in one pass over the given cells. Those come in pieces, and may end early.
+fn make(makers: &[Maker], mut cells: Vec<VecDeque<&[u8]>>, len: usize) -> Vec<Vec<u8>> {
+    let factors = (0..cells.len()).map(|cell| makers.iter().map(|maker| maker.factors[cell]).collect());
+    let factors: Vec<Vec<u8>> = factors.collect();
+    let mut made: Vec<_> = makers.iter().map(|_| vec![0; len]).collect();
+    let mut at = 0;
+    while at < len
+        && let Some(step) = cells.iter().filter_map(|pieces| Some(pieces.front()?.len().min(len - at))).min()
+    {
+        let mut inputs = Vec::with_capacity(cells.len());
+        for (pieces, factors) in cells.iter_mut().zip(&factors) {
+            let Some((now, later)) = pieces.pop_front().map(|piece| piece.split_at(step)) else { continue };
+            inputs.push((factors.as_slice(), now));
+            if !later.is_empty() {
+                pieces.push_front(later);
+            }
+        }
+        let mut outputs: Vec<_> = made.iter_mut().map(|cell| &mut cell[at..at + step]).collect();
+        Instructions::best().combine(&inputs, &mut outputs);
+        at += step;
     }
+    made
 }
 
 /// The code of a scheme. Cached, because creating it inverts a matrix.
@@ -290,6 +301,20 @@ mod tests {
         }
         check(Scheme { data: 4, parity: 2 }, 8 * CELL);
         check(Scheme { data: 8, parity: 3 }, 2 * CELL + 1);
+    }
+
+    /// Stored shards were computed by it.
+    #[test]
+    fn parity_is_that_of_the_crate() {
+        for (k, m) in [(2, 1), (4, 2), (5, 4), (8, 3)] {
+            let (scheme, cell) = (Scheme { data: k, parity: m }, CELL as usize);
+            let data = bytes(usize::from(k) * cell - 77, 9);
+            let shards = encode(scheme, &pieces(&data, 4)).unwrap();
+            // Each column of bytes is a code word of its own. The crate is slow, so only the last ones are compared.
+            let tail = |shard| [flat(shard, 0), vec![0; 77]].concat()[cell - 1_000..cell].to_vec();
+            let tails: Vec<_> = shards.iter().map(tail).collect();
+            assert!(code(scheme).unwrap().verify(&tails).unwrap(), "{scheme}");
+        }
     }
 
     #[test]

@@ -16,6 +16,8 @@ use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Weak};
 
 pub(super) const BLOCK: u64 = MIB;
+/// A block is checked in pieces that stay in the cache of the processor.
+const PIECE: u64 = BLOCK / 8;
 /// The offset of a block and its checksum.
 const SUM_LEN: usize = 12;
 
@@ -26,7 +28,8 @@ pub(super) struct Sparse {
     blocks: Mutex<Blocks>,
     /// Held during writes, so that `fill_at` sees consistent gaps. Readers never take it.
     writing: Mutex<()>,
-    checking: Mutex<()>,
+    /// By the number of a block, so that threads can check different ones.
+    checking: [Mutex<()>; 31],
 }
 
 #[derive(Default)]
@@ -80,7 +83,7 @@ impl Sparse {
             number,
             blocks: Mutex::new(blocks),
             writing: Mutex::new(()),
-            checking: Mutex::new(()),
+            checking: Default::default(),
         })
     }
 
@@ -243,8 +246,14 @@ impl HotFile {
     }
 
     fn sum_on_disk(&self, key: LocalKey, block: &Range<u64>) -> Result<u32> {
-        let read = self.file.read_bytes(block.start, (block.end - block.start) as usize);
-        Ok(checksum(key, block.start, &read.inspect_err(|e| self.sparse.shelf.note(e))?))
+        let (mut sum, mut piece) =
+            (checksum(key, block.start, &[]), vec![0; (block.end - block.start).min(PIECE) as usize]);
+        for at in block.clone().step_by(PIECE as usize) {
+            let piece = &mut piece[..(block.end - at).min(PIECE) as usize];
+            let got = self.file.read_at(piece, at).inspect_err(|e| self.sparse.shelf.note(e))?;
+            sum = crc32c::crc32c_append(sum, &piece[..got]);
+        }
+        Ok(sum)
     }
 
     /// Compares the blocks of a range with their checksums; with `again` also those that are present.
@@ -259,7 +268,8 @@ impl HotFile {
         let Some(key) = key else { return };
         for (block, sum) in due {
             // Many programs may open it at once.
-            let _one = self.sparse.checking.lock();
+            let _one =
+                self.sparse.checking[(block.start / BLOCK) as usize % self.sparse.checking.len()].lock();
             if !again && self.sparse.blocks.lock().present.contains(&block) {
                 continue;
             }

@@ -2,6 +2,7 @@
 
 mod deleting;
 mod disks;
+mod galois;
 mod golden;
 mod harness;
 mod hot;

@@ -317,6 +317,61 @@ fn read_again(file: File, pattern: Pattern, stop: Arc<AtomicBool>) -> thread::Jo
     })
 }
 
+/// Returns once a program's `flock` is a request that the node has read and cannot answer.
+fn wait_for_lock(path: &Path) -> thread::JoinHandle<std::io::Result<()>> {
+    let file = File::open(path).expect("open");
+    let waiting = thread::spawn(move || file.lock());
+    thread::sleep(RUNS);
+    assert!(!waiting.is_finished(), "the lock is free");
+    waiting
+}
+
+#[test]
+fn restarts_need_nothing_that_linux_5_10_lacks() {
+    let mut cluster = Cluster::start("old-kernel", 3);
+    cluster.node_mut(1).run_as_on_linux_5_10();
+    let (_, doctor, _) = cluster.node(1).tell(&["doctor"]);
+    assert!(doctor.contains("this kernel cannot repeat requests"), "{doctor}");
+    cluster.node_mut(1).prepare_starts(7);
+    let (stop, pattern) = (Arc::new(AtomicBool::new(false)), Pattern::new(5, 2 << 20));
+    pattern.write(&cluster.path(0, "model")).expect("write");
+    let held = File::create(cluster.path(0, "held")).expect("create");
+    held.lock().expect("flock");
+    fs::create_dir(cluster.path(1, "names")).expect("mkdir");
+    let mut open = Open::new(cluster.path(1, "programs"));
+    let programs = [
+        read_again(File::open(cluster.path(1, "model")).expect("open"), pattern, Arc::clone(&stop)),
+        change_names(cluster.path(1, "names"), Arc::clone(&stop)),
+        append_lines(cluster.path(1, "log"), Arc::clone(&stop)),
+    ];
+    let waiting = wait_for_lock(&cluster.path(1, "held"));
+    for _ in 0..5 {
+        renew(&mut cluster, 1, End::Replaced);
+        open.go_on(&cluster, 0);
+    }
+    stop.store(true, Ordering::Relaxed);
+    let [rounds, names, lines] = programs.map(|program| program.join().expect("no call fails"));
+    let log = fs::read_to_string(cluster.path(0, "log")).expect("read the log");
+    assert!(rounds > 0 && names > 0 && lines > 0 && log.lines().eq((0..lines).map(|n| n.to_string())));
+    assert!(!waiting.is_finished(), "the lock is still taken");
+    held.unlock().expect("unlock");
+    waiting.join().expect("wait").expect("a wait for a lock goes on in the next process");
+
+    // After a crash, only what was under way fails, even if an earlier process has begun it.
+    held.lock().expect("flock");
+    let waiting = wait_for_lock(&cluster.path(1, "held"));
+    renew(&mut cluster, 1, End::Replaced);
+    renew(&mut cluster, 1, End::Killed);
+    assert_eq!(
+        waiting.join().expect("wait").expect_err("it was under way").raw_os_error(),
+        Some(libc::ECONNABORTED)
+    );
+    open.go_on(&cluster, 0);
+    open.close(cluster.path(0, "programs"));
+    drop(held);
+    cluster.stop_all();
+}
+
 #[test]
 fn nothing_fails_during_a_rolling_upgrade() {
     rolling_upgrade(binary::previous(), false);

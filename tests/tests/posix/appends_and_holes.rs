@@ -1,9 +1,9 @@
 //! File data in more depth: appending from several nodes, holes, clones, unnamed files, direct I/O.
 
-use hfcache_tests::Agent;
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::sys::{self, Map, MapKind};
 use hfcache_tests::two::{self, Check, Two, errno, names, read, stat, write};
+use hfcache_tests::{Agent, Cluster};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -42,6 +42,44 @@ fn data_is_posix_on_every_node() {
 #[test]
 fn the_checks_hold_on_the_local_file_system() {
     two::on_local("posix_data", CHECKS);
+}
+
+/// Such a kernel splits a write that goes through its cache, and keeps old pages after one that does not.
+#[test]
+fn appends_are_whole_as_on_linux_5_10() {
+    const RECORDS: u64 = 300;
+    let mut cluster = Cluster::start("old-appends", 2);
+    (0..2).for_each(|node| cluster.node_mut(node).run_as_on_linux_5_10());
+    for can_read in [false, true] {
+        let paths = [0, 1].map(|node| cluster.path(node, &format!("log-{can_read}")));
+        let open = |path| File::options().read(can_read).append(true).create(true).open(path).expect("open");
+        thread::scope(|scope| {
+            let writers = [0, 1].map(|writer| {
+                let mut log = open(&paths[writer]);
+                scope.spawn(move || {
+                    for number in 0..RECORDS {
+                        // The next write finds no page.
+                        sys::drop_cached(&log).expect("drop cached pages");
+                        log.write_all(&record(writer, number, 3_000)).expect("append");
+                    }
+                })
+            });
+            // Each close saves what was appended so far.
+            while !writers.iter().all(|writer| writer.is_finished()) {
+                paths.iter().for_each(|path| drop(open(path)));
+            }
+        });
+        let all = Vec::from_iter(0..RECORDS);
+        assert_eq!(records(&read(&paths[0])), [(0, all.clone()), (1, all)].into());
+    }
+    let path = cluster.path(0, "followed");
+    let mut log = File::options().append(true).create(true).open(&path).expect("open");
+    let (mut follower, mut seen) = (File::open(&path).expect("open"), Vec::new());
+    for number in 0..50 {
+        log.write_all(&record(0, number, 300)).expect("append");
+        follower.read_to_end(&mut seen).expect("read on");
+    }
+    assert_eq!(records(&seen), [(0, Vec::from_iter(0..50))].into());
 }
 
 fn appender(path: &Path) -> File {

@@ -2,6 +2,7 @@
 
 mod ansible;
 mod ci;
+mod going_back;
 mod manual;
 mod migration;
 mod packages;

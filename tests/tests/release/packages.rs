@@ -1,6 +1,7 @@
 //! Installs, upgrades and removes each package with the commands of docs/packages.md.
 
 use hfcache_tests::ansible::{find, release};
+use hfcache_tests::binary::workspace;
 use hfcache_tests::netns::Network;
 use hfcache_tests::{Lab, Machine, Page, debian, node, wait};
 use serde_json::Value;
@@ -64,6 +65,15 @@ fn whole_life(world: &World, host: &Machine, kind: &Kind) {
     world.run(host, "hfcache config check ||");
     assert_ne!(host.ok("systemctl show hfcache -P MainPID"), pid);
     assert_eq!(host.ok("cat /hf/hub/file"), "data");
+    // Like systemd before 244.
+    host.ok("mkdir /run/systemd/system/hfcache.service.d; cd /run/systemd/system/hfcache.service.d; \
+             printf '[Service]\\nRestartKillSignal=SIGTERM\\n' >old.conf; systemctl daemon-reload");
+    assert_eq!(
+        host.ok("{ systemctl restart hfcache </dev/null; cat; } </hf/hub/file"),
+        "data",
+        "a file stays open"
+    );
+    host.ok("cd /; hfcache demo </dev/null");
     world.run(host, kind.uninstall);
     let data = "/var/lib/hfcache\n/var/lib/hfcache/hfcache.toml";
     assert_eq!(host.ok(FILES), [before.as_str(), data].join("\n").trim(), "only data is left");
@@ -214,5 +224,19 @@ fn all_packages_can_be_built() {
     assert_eq!(rpm, files("dpkg-deb --fsys-tarfile hfcache_*.deb | tar -t | sed 's/^.//'"));
     assert!(rpm.lines().count() > 50 && rpm.contains("hfcache-node-join.1.gz"), "{rpm}");
     run("rpm --root $ROOT --nodeps --noscripts --erase hfcache; test -z \"$(find $ROOT/usr -type f)\"");
+    run(&format!("cd $ROOT; {}/install.sh --prefix own; own/bin/hfcache --version", release.display()));
+    run("grep -F \"=$ROOT/own/bin/hfcache \" $ROOT/own/lib/systemd/system/hfcache.service");
+    run(&format!(
+        "{}/install.sh --uninstall --prefix=$ROOT/own; test -z \"$(find $ROOT/own -type f)\"",
+        release.display()
+    ));
+    // On a machine without the tools for packages.
+    run(&format!(
+        "mkdir $ROOT/tools; ln -s /usr/bin/* $ROOT/tools; rm $ROOT/tools/rpmbuild $ROOT/tools/dpkg-deb; \
+         PATH=$ROOT/tools {}/deploy/packages/build.sh {}/bin/hfcache $ROOT/fewer; \
+         cd $ROOT/fewer; sha256sum --check SHA256SUMS; test $(wc -l <SHA256SUMS) = 1",
+        workspace().display(),
+        release.display()
+    ));
     assert!(release.join("ansible/playbooks/site.yml").is_file());
 }

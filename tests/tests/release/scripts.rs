@@ -262,7 +262,7 @@ fn commands_print_the_documented_fields() {
         &two,
         &[("node leave", "--dry-run"), ("node drain", "node2 --dry-run"), ("node undrain", "node2")],
     );
-    world.run(&one, &[("node maintenance", "node2 --for 1h --dry-run")]);
+    world.run(&one, &[("node maintenance", "node2 --for 1h --dry-run"), ("node hold", "--release")]);
     two.ok("mkdir /disk; mount -t tmpfs -o mode=700 disk /disk");
     world.run(&two, &[("disk add", "/disk"), ("disk drain", "/disk")]);
     two.ok("systemctl stop hfcache; umount /disk");

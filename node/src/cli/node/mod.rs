@@ -4,6 +4,7 @@ pub mod allow;
 pub mod config;
 pub mod disk;
 pub mod drain;
+pub mod hold;
 pub mod init;
 pub mod join;
 pub mod leave;

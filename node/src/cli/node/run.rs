@@ -12,7 +12,7 @@ use crate::{metrics, process};
     after_help = "SIGTERM or SIGINT stops the node cleanly: it unmounts, saves all written data and exits with status 0. \
     A second signal stops it immediately.\n\n\
     SIGUSR1 stops the node for a restart: programs that use the mount wait for the next process, and continue with their open \
-    files and locks (Linux 6.9 or newer).\n\n\
+    files and locks.\n\n\
     EXAMPLE:\n  hfcache node run --data /var/lib/hfcache"
 )]
 pub struct Run {

@@ -390,14 +390,20 @@ impl Follower {
     }
 
     /// Tells the leader which cluster version this program supports, until the cluster map says so. Only returns if it is
-    /// too old for the cluster.
-    pub async fn run_supports(self: Arc<Self>, version: u8) -> Error {
+    /// too old for the cluster. While it `holds` the cluster version, it reports no newer one.
+    pub async fn run_supports(
+        self: Arc<Self>,
+        newest: u8,
+        holds: Arc<dyn Fn() -> bool + Send + Sync>,
+    ) -> Error {
         loop {
+            let version = if holds() { self.store.map().version().min(newest) } else { newest };
             let is_known = self.store.map().versions.get(&self.me) == Some(&version);
             if !is_known {
                 match self.supports_once(version).await {
                     Ok(()) => {}
-                    Err(e) if e.kind() == Kind::Version => return e,
+                    // A hold may have come too late.
+                    Err(e) if e.kind() == Kind::Version && version == newest => return e,
                     // Expected as long as the leader has an older program.
                     Err(e) => tracing::debug!(error = %e, "cannot report the supported cluster version"),
                 }

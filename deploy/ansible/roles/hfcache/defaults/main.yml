@@ -3,6 +3,7 @@ hfcache_state: present
 hfcache_discard: false
 hfcache_binary: ""
 hfcache_group: hfcache
+hfcache_cluster_version: unchanged
 
 hfcache_mount: /hf
 hfcache_listen: ""

@@ -54,6 +54,10 @@ argument_specs:
         description: Other keys of hfcache.toml with their values, as shown by `hfcache config show`.
         type: dict
         default: {}
+      hfcache_cluster_version:
+        description: With hold, an upgrade can be taken back until a run with release. See `hfcache node hold`.
+        choices: [hold, release, unchanged]
+        default: unchanged
       hfcache_managed:
         description: Let the cluster own the cache. Converts an existing cluster; false does not convert it back.
         type: bool

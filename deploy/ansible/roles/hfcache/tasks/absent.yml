@@ -6,7 +6,7 @@
   when: not hfcache_discard | bool
 
 - name: Stop the node
-  ansible.builtin.systemd_service:
+  ansible.builtin.systemd:
     name: hfcache
     state: stopped
     enabled: false

@@ -30,6 +30,6 @@
   register: hfcache_slurmd_unit
 
 - name: Load the changed units
-  ansible.builtin.systemd_service:
+  ansible.builtin.systemd:
     daemon_reload: true
   when: hfcache_unit is changed or hfcache_slurmd_unit is changed

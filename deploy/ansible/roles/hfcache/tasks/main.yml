@@ -9,6 +9,20 @@
   when: hfcache_state == 'present'
   tags: hfcache_install
 
+- name: Hold the cluster version
+  ansible.builtin.command:
+    argv: ["{{ hfcache_program }}", node, hold, --data, "{{ hfcache_data }}"]
+    creates: "{{ hfcache_data }}/hold"
+  when: hfcache_cluster_version == 'hold' and hfcache_state == 'present' and hfcache_found.stat.exists
+  tags: hfcache_install
+
+- name: Release the cluster version
+  ansible.builtin.command:
+    argv: ["{{ hfcache_program }}", node, hold, --release, --data, "{{ hfcache_data }}"]
+    removes: "{{ hfcache_data }}/hold"
+  when: hfcache_cluster_version == 'release' and hfcache_state == 'present'
+  tags: hfcache_install
+
 - name: Create or join the cluster
   ansible.builtin.import_tasks: join.yml
   when: hfcache_state == 'present'

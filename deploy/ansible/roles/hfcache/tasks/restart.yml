@@ -8,7 +8,7 @@
       changed_when: false
 
     - name: Restart the node
-      ansible.builtin.systemd_service:
+      ansible.builtin.systemd:
         name: hfcache
         state: restarted
 

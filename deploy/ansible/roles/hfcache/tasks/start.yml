@@ -23,7 +23,7 @@
   tags: hfcache_configure
 
 - name: Start the node
-  ansible.builtin.systemd_service:
+  ansible.builtin.systemd:
     name: hfcache
     state: started
     enabled: true

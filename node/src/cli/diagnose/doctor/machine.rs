@@ -1,9 +1,9 @@
-//! Checks kernel, FUSE, limits and memory.
+//! Checks kernel, FUSE, processor, limits and memory.
 
-use super::Finding;
+use super::{Finding, Level};
 use crate::units::bytes;
 use hfcache_fuse::kernel::fusermount::user_allow_other;
-use hfcache_fuse::kernel::{MountMethod, mount_method};
+use hfcache_fuse::kernel::{Features, MountMethod, MountOptions, mount_method, probe};
 use rustix::process::{Resource, getrlimit};
 
 /// Enough for the open files, hot copies, shards and connections of a busy node.
@@ -12,41 +12,90 @@ const FILES_NEEDED: u64 = 1_024;
 const MEMORY_WANTED: u64 = 1 << 30;
 
 pub(super) fn examine() -> Vec<Finding> {
-    let mut found = Vec::new();
-    let release = rustix::system::uname().release().to_string_lossy().into_owned();
-    let version = kernel_version(&release);
-    found.push(match version {
-        Some(v) if v >= (5, 10) => Finding::ok("kernel", release.clone()),
-        _ => Finding::fail("kernel", release.clone(), "hfcache needs Linux 5.10 or newer"),
-    });
-    found.push(fuse());
-    let version = version.unwrap_or_default();
-    let root = rustix::process::geteuid().is_root();
-    found.push(match (version >= (6, 9), root) {
-        (true, true) => Finding::ok("passthrough", "this kernel (6.9+) can read hot files at native speed"),
-        (true, false) => Finding::warn(
-            "passthrough",
-            "this kernel could read hot files at native speed, but only for root",
-            "optional: run hfcache as root; otherwise, hot files are read through the page cache",
-        ),
-        (false, _) => Finding::warn(
-            "passthrough",
-            "this kernel is older than 6.9",
-            "no action needed: hot files are read through the page cache, which is slightly slower",
-        ),
-    });
-    found.push(if version >= (6, 2) {
-        Finding::ok("name cache", "this kernel (6.2+) can cache file names")
-    } else {
-        Finding::warn(
-            "name cache",
-            "this kernel is older than 6.2",
-            "no action needed: path lookups take a few microseconds longer",
-        )
-    });
-    found.push(open_files());
-    found.push(memory());
+    let mut found = kernel();
+    let instructions = hfcache_storage::Instructions::best().name();
+    found.extend([
+        Finding::ok("processor", format!("erasure coding uses {instructions} instructions")),
+        open_files(),
+        memory(),
+    ]);
     found
+}
+
+fn offered() -> anyhow::Result<Features> {
+    let (point, runtime) = (tempfile::tempdir()?, tokio::runtime::Builder::new_current_thread().build()?);
+    let options = crate::mount::default_options(point.path(), runtime.handle().clone());
+    Ok(probe(&MountOptions { allow_other: false, ..options })?)
+}
+
+fn kernel() -> Vec<Finding> {
+    let release = rustix::system::uname().release().to_string_lossy().into_owned();
+    let fuse = fuse();
+    if fuse.level == Level::Fail {
+        return vec![
+            Finding::warn("kernel", release, "its features can be checked once FUSE is usable"),
+            fuse,
+        ];
+    }
+    match offered() {
+        Ok(offered) => {
+            let kernel = Finding::ok("kernel", format!("{release}, with FUSE 7.{}", offered.protocol));
+            [kernel, fuse]
+                .into_iter()
+                .chain(features(offered, rustix::process::geteuid().is_root()))
+                .collect()
+        }
+        Err(e) => vec![Finding::fail("kernel", release, format!("{e:#}")), fuse],
+    }
+}
+
+/// Says what each missing feature costs.
+fn features(offered: Features, is_root: bool) -> [Finding; 5] {
+    let feature = |check, is_there, can: &str, since: &str, cost: &str| match is_there {
+        true => Finding::ok(check, format!("this kernel can {can}")),
+        false => Finding::warn(check, format!("this kernel cannot {can} (Linux {since} can)"), cost),
+    };
+    let slower = "models are read through the node and take twice the page cache";
+    [
+        match offered.passthrough && !is_root {
+            true => Finding::warn(
+                "passthrough",
+                "this kernel can read local copies by itself, but only for root",
+                format!("run hfcache as root; otherwise, {slower}"),
+            ),
+            false => {
+                feature("passthrough", offered.passthrough, "read local copies by itself", "6.9", slower)
+            }
+        },
+        feature(
+            "name cache",
+            offered.expires_names,
+            "cache file names",
+            "6.2",
+            "each part of a path costs a request to the node",
+        ),
+        feature(
+            "crashes",
+            offered.repeats_requests,
+            "repeat requests",
+            "6.9",
+            "restarts are not noticed, but the calls that are under way when a node crashes fail",
+        ),
+        feature(
+            "appends",
+            offered.direct_writes,
+            "append past its cache",
+            "6.6",
+            "each append to a file drops its cached pages on this machine",
+        ),
+        feature(
+            "O_TMPFILE",
+            offered.nameless_files,
+            "create files without a name",
+            "6.1",
+            "most programs then use a temporary name",
+        ),
+    ]
 }
 
 fn fuse() -> Finding {
@@ -63,12 +112,6 @@ fn fuse() -> Finding {
         // These errors name the problem, then the fix.
         Err(e) => Finding::from_error("fuse", anyhow::anyhow!(e.to_string().replacen(": ", "\n", 1))),
     }
-}
-
-/// `6.18.0-1-amd64` is (6, 18).
-fn kernel_version(release: &str) -> Option<(u32, u32)> {
-    let mut parts = release.split(|c: char| !c.is_ascii_digit());
-    Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
 }
 
 fn open_files() -> Finding {
@@ -95,7 +138,11 @@ fn memory() -> Finding {
     };
     let found = format!("{} of {} available", bytes(available), bytes(total));
     if available < MEMORY_WANTED {
-        Finding::warn("memory", found, "a node uses up to 512 MiB; free some memory")
+        Finding::warn(
+            "memory",
+            found,
+            "plan 512 MiB for a node, and more on a large machine; free some memory",
+        )
     } else {
         Finding::ok("memory", found)
     }
@@ -106,10 +153,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kernel_versions_are_read() {
-        assert_eq!(kernel_version("6.18.0-1-amd64"), Some((6, 18)));
-        assert_eq!(kernel_version("5.10"), Some((5, 10)));
-        assert_eq!(kernel_version("4.18.0-553.el8_10.x86_64"), Some((4, 18)));
-        assert_eq!(kernel_version("strange"), None);
+    fn a_missing_feature_is_a_warning_with_its_cost() {
+        let offered = Features {
+            protocol: 34,
+            expires_names: true,
+            direct_writes: false,
+            passthrough: false,
+            repeats_requests: false,
+            nameless_files: false,
+        };
+        let found = features(offered, true);
+        let warned: Vec<_> = found
+            .iter()
+            .filter(|one| one.level == Level::Warn && one.fix.is_some())
+            .map(|one| one.check.as_str())
+            .collect();
+        assert_eq!(warned, ["passthrough", "crashes", "appends", "O_TMPFILE"]);
     }
 }

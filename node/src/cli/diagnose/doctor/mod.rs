@@ -117,6 +117,10 @@ fn examine(data: Option<&DataDir>) -> Vec<Finding> {
         }
     };
     found.push(Finding::ok("config", data.config().display().to_string()));
+    if data.holds_version() {
+        let fix = "when you are content with the upgrade, run `hfcache node hold --release`";
+        found.push(Finding::warn("version", "this node holds the cluster version", fix));
+    }
     let mut disks = vec![("data".to_owned(), data.path().to_path_buf())];
     disks.extend(config.shard_dirs(data).into_iter().map(|d| ("shards".to_owned(), d)));
     found.extend(disk::examine(&disks));

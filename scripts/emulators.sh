@@ -1,0 +1,40 @@
+# Functions that unpack kernels and QEMU below target/tools. They are not installed, because they would replace what the machine has.
+# Source setup.sh first.
+# shellcheck shell=bash
+
+# unpack RELEASE DIR PATTERN...: unpacks packages of a Debian release into DIR, unless it exists. Of the packages that match a
+# pattern, it takes the newest.
+unpack() (
+  release=$1 dir=$2
+  shift 2
+  [[ ! -d $dir ]] || return 0
+  work=$(mktemp -d)
+  trap 'rm -rf "$work"' EXIT
+  cd "$work" && mkdir -p lists/partial cache || exit
+  mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Origin: Debian' 'Label: Debian' | head -1)
+  echo "deb $mirror $release main" >sources.list
+  own=(-o "Dir::Etc::sourcelist=$work/sources.list" -o Dir::Etc::sourceparts=- -o "Dir::State::lists=$work/lists"
+    -o "Dir::Cache=$work/cache" -o Dir::State::status=/dev/null -o APT::Sandbox::User=root)
+  apt-get "${own[@]}" -qq update || exit
+  for pattern; do
+    package=$(apt-cache "${own[@]}" pkgnames | grep -xE "$pattern" | sort -V | tail -1)
+    apt-get "${own[@]}" -qq download "${package:?Debian $release has no $pattern}" || exit
+  done
+  for package in *.deb; do dpkg -x "$package" root || exit; done
+  mkdir -p "${dir%/*}" && mv root "$dir"
+)
+
+# Unpacks a kernel, 5.10 or 6.1, and prints its directory.
+kernel() {
+  local -A releases=([5.10]=bullseye [6.1]=bookworm)
+  local dir=$TARGET/tools/linux-$1
+  unpack "${releases[$1]}" "$dir" "linux-image-$1\.0-[0-9]+-cloud-amd64-unsigned" busybox-static >&2 && echo "$dir"
+}
+
+# Unpacks QEMU, and prints its directory.
+qemu() {
+  local dir=$TARGET/tools/qemu
+  need_packages cpio kmod libaio1 libbpf1 libcapstone4 libfdt1 libfuse3-3 libglib2.0-0 libibverbs1 libjpeg62-turbo libnuma1 \
+    libpixman-1-0 libpmem1 libpng16-16 librdmacm1 libsasl2-2 libslirp0 liburing2 libvdeplug2 >&2
+  unpack bookworm "$dir" qemu-system-x86 qemu-system-common qemu-system-data seabios qemu-user-static >&2 && echo "$dir"
+}
