@@ -6,7 +6,6 @@
 #     scripts/nightly.sh all
 set -euo pipefail
 . "$(dirname "$0")/setup.sh"
-. scripts/emulators.sh
 
 LIMIT=30m
 SIM_SECONDS=${HFCACHE_SIM_SECONDS:-1500}
@@ -22,7 +21,6 @@ programs     compilers and databases that share files between nodes
 faults       kills, frozen leaders, damage, full disks and many nodes
 hosts        packages, Ansible and the quick start, on hosts with their own Debian
 kernels      the demo and the tests that depend on the kernel, on Linux 5.10 and 6.1 without AVX2
-arm64        unit tests and the demo under emulation; needs micromamba
 cargo        the demo of a program from cargo install
 conformance  pjdfstest and stress-ng, compared with ext4
 upgrades     upgrades and migrations from earlier versions

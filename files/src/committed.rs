@@ -7,6 +7,7 @@ pub(crate) mod prefetch;
 pub(crate) mod readahead;
 pub(crate) mod unwritten;
 pub(crate) mod walks;
+pub(crate) mod write_pace;
 
 use crate::env::Env;
 use bytes::Bytes;

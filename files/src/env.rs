@@ -6,6 +6,7 @@ use crate::cache::pages::PageVersions;
 use crate::committed::prefetch::Prefetches;
 use crate::committed::unwritten::Unwritten;
 use crate::committed::walks::Walks;
+use crate::committed::write_pace::WritePace;
 use crate::traffic::Counting;
 use hfcache_base::limits::Tuning;
 use hfcache_base::meta::{Attr, Op, Reply, SetAttr};
@@ -55,8 +56,7 @@ pub(crate) struct Env {
     pub(crate) prefetches: Mutex<Prefetches<Wanted>>,
     /// Cells that are being written to local files.
     pub(crate) writes: Semaphore,
-    /// When a cell last waited in vain for that.
-    pub(crate) slow_write: Mutex<Option<Moment>>,
+    pub(crate) write_pace: Mutex<WritePace>,
     pub(crate) unwritten: Unwritten,
     pub(crate) walks: Walks,
     pub(crate) outage: Outage,
@@ -116,7 +116,7 @@ impl Env {
             applied: AtomicU64::new(0),
             fetches: Semaphore::new(Tuning::get().in_flight),
             writes: Semaphore::new(Tuning::get().in_flight),
-            slow_write: Mutex::default(),
+            write_pace: Mutex::default(),
             unwritten: Unwritten::default(),
             walks: Walks::default(),
             outage: Outage::default(),

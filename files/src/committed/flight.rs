@@ -14,10 +14,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{SemaphorePermit, watch};
 
-/// How long a cell waits for its turn to be written. A busy CPU delays it by less.
-const WRITE_PATIENCE: Duration = Duration::from_millis(250);
-/// If that was in vain, the disk is slow, and no cell waits for this long.
-const IMPATIENT_FOR: Duration = Duration::from_secs(3);
+/// How often a cell that waits for its turn to be written checks whether the disk is slow.
+const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// So many readers can read ahead at full speed without a local file.
 const READERS_WITHOUT_COPY: usize = 8;
 
@@ -138,7 +136,13 @@ impl Committed {
             send.send_replace(Some(landed));
             let place = turn_to_write(&env).await;
             make_way();
-            if place.is_none() || !content.write(&env, &cell, bytes).await {
+            let mut is_kept = false;
+            if place.is_some() {
+                env.write_pace.lock().begin(env.clock.now());
+                is_kept = content.write(&env, &cell, bytes).await;
+                env.write_pace.lock().end(env.clock.now());
+            }
+            if !is_kept {
                 env.chunks.not_kept(cell.chunk, &cell.range);
                 env.unwritten.add(content.attr.ino, flight);
             }
@@ -185,16 +189,15 @@ impl Committed {
 
 /// `None` if the disk cannot keep up.
 async fn turn_to_write(env: &Env) -> Option<SemaphorePermit<'_>> {
-    if env.slow_write.lock().is_some_and(|at| env.clock.now().since(at) < IMPATIENT_FOR) {
-        return env.writes.try_acquire().ok();
-    }
+    let is_slow = async {
+        while !env.write_pace.lock().is_slow(env.clock.now()) {
+            env.clock.sleep(LOOK_EVERY).await;
+        }
+    };
     tokio::select! {
         biased;
         place = env.writes.acquire() => place.ok(),
-        () = env.clock.sleep(WRITE_PATIENCE) => {
-            *env.slow_write.lock() = Some(env.clock.now());
-            None
-        }
+        () = is_slow => None,
     }
 }
 
