@@ -20,7 +20,7 @@ llama        llama.cpp loads a model by name; needs micromamba
 programs     compilers and databases that share files between nodes
 faults       kills, frozen leaders, damage, full disks and many nodes
 hosts        packages, Ansible and the quick start, on hosts with their own Debian
-kernels      the demo and the tests that depend on the kernel, on Linux 5.10 and 6.1 without AVX2
+kernels      the demo, restarts, appends and mappings on Linux 5.10 and 6.1 without AVX2
 cargo        the demo of a program from cargo install
 conformance  pjdfstest and stress-ng, compared with ext4
 upgrades     upgrades and migrations from earlier versions
@@ -52,17 +52,18 @@ test_program() {
   cargo test --workspace --locked --no-run --test "$1" 2>&1 | sed -n 's/^ *Executable.*(\(.*\))$/\1/p' | xargs realpath
 }
 
+# on_kernel VERSION CHECKS: runs tests on a kernel, without the checks that cannot work there.
 on_kernel() {
   local posix faults agent
   posix=$(test_program posix)
   faults=$(test_program faults)
   agent=$(dirname "$(program debug)")/hfcache-test-agent
   limited tests/machine/boot-kernel.sh "$1" "
-    export HFCACHE_BIN=$HFCACHE_BIN
-    hfcache doctor || true
+    export HFCACHE_BIN=$HFCACHE_BIN HFCACHE_CHECKS_WITHOUT='$2'
+    hfcache doctor
     hfcache demo
     $faults --test-threads 1 restarts_need_nothing
-    $posix --test-threads 1 --skip local_file_system appends_and_holes:: file_data:: locks:: names::" \
+    $posix --test-threads 1 --skip local_file_system appends_and_holes::" \
     "$HFCACHE_BIN" "$posix" "$faults" "$agent"
 }
 
@@ -102,8 +103,9 @@ run() {
       ;;
     kernels)
       build_tests
-      on_kernel 5.10
-      on_kernel 6.1
+      # The first needs GNU cp. FUSE on 5.10 lacks ZERO_RANGE and O_TMPFILE.
+      on_kernel 5.10 "holes_are_found room_and_holes nameless"
+      on_kernel 6.1 holes_are_found
       ;;
     cargo)
       need_basics

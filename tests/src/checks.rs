@@ -21,10 +21,14 @@ fn message(panic: &(dyn Any + Send)) -> String {
 }
 
 impl Checks {
-    /// `HFCACHE_CHECK=PART` runs only checks with `PART` in their name.
+    /// `HFCACHE_CHECK=PART` runs only checks with `PART` in their name. `HFCACHE_CHECKS_WITHOUT` has names of checks to leave out.
     pub fn run(&mut self, name: &str, check: impl FnOnce()) {
         if std::env::var("HFCACHE_CHECK").is_ok_and(|part| !name.contains(&part)) {
             return;
+        }
+        if std::env::var("HFCACHE_CHECKS_WITHOUT").is_ok_and(|names| names.split(' ').any(|one| one == name))
+        {
+            return println!("SKIPPED: {name}");
         }
         let start = Instant::now();
         self.done += 1;

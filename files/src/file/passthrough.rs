@@ -20,6 +20,8 @@ use std::time::Duration;
 
 /// How long an open waits for the check of a copy. If that takes longer, the node serves this handle.
 const CHECK_PATIENCE: Duration = Duration::from_secs(5);
+/// Most bytes that an open fetches to complete a copy.
+const GAPS_MAX: u64 = 64 << 20;
 /// The same for cells that an earlier reader has left to be written.
 const WRITE_PATIENCE: Duration = Duration::from_millis(200);
 /// The directory of a repository that has the content of its files.
@@ -108,7 +110,7 @@ impl OpenFile {
     }
 
     /// Call this before [`OpenFile::used`]. The kernel checks nothing, so a copy of an earlier process is checked as a whole, and
-    /// damaged parts are fetched again.
+    /// damaged parts are fetched again. So are small gaps, which would keep the kernel from reading the rest.
     pub(crate) async fn prepare_copy(&self) {
         if !self.is_constant() {
             return;
@@ -116,8 +118,11 @@ impl OpenFile {
         let (committed, env) = (self.committed(), Arc::clone(&self.env));
         let _slow = env.within(WRITE_PATIENCE, committed.written().map(Ok)).await;
         let all = 0..committed.size();
-        if committed.local(&env).is_some_and(|copy| copy.was_whole() && !copy.missing(all.clone()).is_empty())
-        {
+        let is_worth_it = |copy: &Arc<dyn LocalFile>| {
+            let missing: u64 = copy.missing(all.clone()).iter().map(|gap| gap.end - gap.start).sum();
+            missing > 0 && (copy.was_whole() || missing <= GAPS_MAX.min(all.end / 100))
+        };
+        if committed.local(&env).is_some_and(is_worth_it) {
             let check = self.env.runtime.spawn(async move { committed.keep(&env, all).await });
             let _slow = self.env.within(CHECK_PATIENCE, check.map(Ok)).await;
         }
