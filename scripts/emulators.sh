@@ -11,7 +11,7 @@ unpack() (
   work=$(mktemp -d)
   trap 'rm -rf "$work"' EXIT
   cd "$work" && mkdir -p lists/partial cache || exit
-  mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Origin: Debian' 'Label: Debian' | head -1)
+  mirror=$(apt-get indextargets --format "\$(REPO_URI)" 'Origin: Debian' 'Label: Debian' | head -1)
   echo "deb $mirror $release main" >sources.list
   own=(-o "Dir::Etc::sourcelist=$work/sources.list" -o Dir::Etc::sourceparts=- -o "Dir::State::lists=$work/lists"
     -o "Dir::Cache=$work/cache" -o Dir::State::status=/dev/null -o APT::Sandbox::User=root)

@@ -104,7 +104,7 @@ async fn ask(net: &dyn Net, node: NodeId, part: &Part) -> Result<u64> {
     let send = async |request: StatusRequest| ask_for::<HasRead>(net, node, &request, PATIENCE).await;
     let read = |part| send(StatusRequest { read: Some(part), ..StatusRequest::default() });
     match part {
-        Part::Large(part) => drop(read(*part).await?),
+        Part::Large(part) => _ = read(*part).await?,
         Part::Small(files, _) => {
             match send(StatusRequest { read_small: Some(files.clone()), ..StatusRequest::default() }).await {
                 // 0.1.0 only reads one file at a time.
@@ -113,7 +113,7 @@ async fn ask(net: &dyn Net, node: NodeId, part: &Part) -> Result<u64> {
                         read(FilePart { ino, offset: 0, len: SMALL_COPY_MAX }).await?;
                     }
                 }
-                read => drop(read?),
+                read => _ = read?,
             }
         }
     }
