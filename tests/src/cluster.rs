@@ -187,8 +187,13 @@ impl Cluster {
             set.map_or_else(|| format!("{line}\n"), |(key, value)| format!("{key} = {value}\n"))
         });
         std::fs::write(&config, changed.collect::<String>()).expect("write the configuration");
-        self.node_mut(node).stop();
-        self.node_mut(node).start();
+        let node = self.node_mut(node);
+        let times_ready = |node: &Node| node.log_text().matches(": ready mount=").count();
+        node.stop();
+        let before = times_ready(node);
+        node.start();
+        // The endpoint starts after the mount.
+        wait::eventually("the node is ready", HEALTHY, || times_ready(node) > before);
     }
 
     pub fn node_mut(&mut self, index: usize) -> &mut Node {
