@@ -134,6 +134,11 @@ impl Node {
 
     /// Installs an older program on this node, or with `None` the one under test. A running daemon continues.
     pub fn install(&mut self, older: Option<PathBuf>) {
+        let config = std::fs::read_to_string(self.data.join("hfcache.toml")).unwrap_or_default();
+        if older.is_some() && config.contains("[copies]") {
+            // The older program would refuse the key; defaults are not written.
+            self.call_ok(&["config", "set", "copies.keep_free=10%", "--data", &self.data_arg()]);
+        }
         self.older = older;
     }
 

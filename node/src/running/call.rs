@@ -2,7 +2,7 @@
 //! other: older ones ignore what they do not know and send their facts.
 
 use hfcache_base::seam::{Call, Net, ServiceId};
-use hfcache_base::{Error, InodeId, Kind, NodeId, Result};
+use hfcache_base::{Epoch, Error, InodeId, Kind, NodeId, Result};
 use hfcache_storage::ScrubOrder;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -26,6 +26,8 @@ pub struct StatusRequest {
     pub file_use: Option<InodeId>,
     /// Send the directories of the repositories with open files.
     pub open_repos: bool,
+    /// Send whether the caller, which was a member at this epoch of the map, has been removed.
+    pub removed_since: Option<Epoch>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -283,6 +283,10 @@ impl Service for RunningNode {
             }
             StatusRequest { file_use: Some(ino), .. } => serde_json::to_vec(&self.file_use(ino).await?),
             StatusRequest { open_repos: true, .. } => serde_json::to_vec(&self.open_places()),
+            StatusRequest { removed_since: Some(epoch), .. } => {
+                let map = self.meta.map();
+                serde_json::to_vec(&(map.epoch >= epoch && !map.nodes.contains_key(&from)))
+            }
             StatusRequest { traffic: true, .. } => serde_json::to_vec(&self.traffic()),
             _ => serde_json::to_vec(&self.fresh_facts().await),
         };

@@ -34,8 +34,8 @@ fn a_held_upgrade_is_taken_back() {
     cluster.node_mut(1).install(None);
     assert_eq!(cluster.node(1).json(&["node", "hold"])["held"], true);
     restart_with(&mut cluster, 0, None);
-    // Two nodes still run the release.
-    cluster.node(0).json(&["warm", cluster.path(0, "0-100000").to_str().expect("UTF-8"), "--nodes", "all"]);
+    // These nodes still run the release.
+    cluster.node(0).json(&["warm", cluster.path(0, "0-100000").to_str().expect("UTF-8"), "--nodes", "n2,n3"]);
     (1..3).for_each(|node| restart_with(&mut cluster, node, None));
     let is_recorded = |node| cluster.node(node).log_text().contains("members were upgraded");
     eventually("the leader knows of upgraded members", SOON, || (0..3).any(is_recorded));

@@ -2,6 +2,7 @@
 
 use crate::handlers::prelude::*;
 use crate::mount::point;
+use crate::running::call::{StatusRequest, ask_for};
 use crate::running::node_facts::{LeaveProgress, ask_all, repair_seconds_left};
 use crate::units::{bytes, count, list};
 use hfcache_base::limits::CHUNK_TARGET;
@@ -287,15 +288,26 @@ impl AdminRequest for Cancel {
     }
 }
 
-/// Whether the cluster has removed this node, as far as it hears of it. The other nodes may refuse its calls slightly
-/// before it has applied the removal itself.
+/// Whether the cluster has removed this node. The leader may stop sending the log before this node has applied the removal, so it
+/// also asks the others.
 async fn was_removed(node: &RunningNode) -> bool {
-    let until = Instant::now() + REMOVAL_PATIENCE;
-    let is_member = || node.meta.map().nodes.contains_key(&node.net.me());
-    while is_member() && Instant::now() < until {
-        tokio::time::sleep(Duration::from_millis(50)).await;
+    let (until, me) = (Instant::now() + REMOVAL_PATIENCE, node.net.me());
+    loop {
+        let map = node.meta.map();
+        if !map.nodes.contains_key(&me) {
+            return true;
+        }
+        if Instant::now() >= until {
+            return false;
+        }
+        let request = StatusRequest { removed_since: Some(map.epoch), ..StatusRequest::default() };
+        let others = map.nodes.keys().filter(|other| **other != me);
+        let asked = others.map(|other| ask_for::<bool>(node.net.as_ref(), *other, &request, FACTS_DEADLINE));
+        if futures::future::join_all(asked).await.iter().any(|removed| matches!(removed, Ok(true))) {
+            return true;
+        }
+        tokio::time::sleep(ASK_EVERY).await;
     }
-    !is_member()
 }
 
 #[cfg(test)]
