@@ -58,6 +58,7 @@ def new_seeds(simulator, workload):
     # Without a repository, any new seeds will do.
     first = int(found.stdout[:8], 16) if found.returncode == 0 else int(time.time())
     command = [simulator, "--workload", workload, "--from", str(first), "--seconds", "30", "--trouble", "20", "--jobs", "1"]
+    command += ["--light"] * (first % 2)
     return f"sim/new_seeds_{workload}", command, "."
 
 

@@ -80,6 +80,8 @@ pub enum Kind {
     Delegated,
     /// Programs have it open as a file that nobody changes.
     InUse,
+    /// A light member has not fetched this part of the state. It says nothing about whether something exists.
+    Uncached,
 }
 
 impl Kind {
@@ -123,6 +125,7 @@ impl Kind {
             | Self::Canceled
             | Self::Changed
             | Self::Delegated
+            | Self::Uncached
             | Self::Internal
             | Self::Version => libc::EIO,
         }

@@ -53,6 +53,15 @@ id!(
     Partition(u16), "p"
 );
 
+impl NodeId {
+    /// Light members have ids from here on.
+    pub const FIRST_LIGHT: Self = Self(1_000_000_000);
+
+    pub const fn is_light(self) -> bool {
+        self.0 >= Self::FIRST_LIGHT.0
+    }
+}
+
 impl InodeId {
     /// Fixed to 1 by FUSE.
     pub const ROOT: Self = Self(1);

@@ -30,7 +30,7 @@ pub mod wire;
 
 pub use error::{Error, Kind, Result};
 pub use id::{ChunkId, Epoch, InodeId, NodeId, Partition, SessionId, ShardIndex};
-pub use map::{ClusterMap, Member, Node, NodeState};
+pub use map::{ClusterMap, LightMember, Member, Node, NodeState};
 pub use notes::Notes;
 pub use retry::Backoff;
 pub use rights::{Allowed, GossipKey, Rights, Secret, UserRange};

@@ -56,6 +56,18 @@ impl Node {
     }
 }
 
+/// A member without log and state. It has a record of its own, and is not in the cluster map.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LightMember {
+    pub member: Member,
+    pub name: String,
+    pub domain: String,
+    /// At most [`Allowed::Mount`].
+    pub rights: Rights,
+}
+
+crate::versioned!(9: LightMember);
+
 /// The part of a [`Node`] that the network needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
@@ -108,8 +120,10 @@ impl ClusterMap {
         self.nodes.values().map(Node::member).chain(next).collect()
     }
 
+    /// The map of a light member has its own rights. Other light members count as readers.
     pub fn rights_of(&self, node: NodeId) -> Rights {
-        self.rights.get(&node).copied().unwrap_or_default()
+        let allowed = if node.is_light() { Allowed::Read } else { Allowed::All };
+        self.rights.get(&node).copied().unwrap_or(Rights { allowed, users: None })
     }
 
     /// Whether a member may do everything.

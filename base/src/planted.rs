@@ -46,6 +46,16 @@ pub enum Bug {
     ForgottenJournal,
     /// Open files and directories keep working although their last changes were lost
     SilentLoss,
+    /// The lease of a light member outlasts that of its home
+    LongLease,
+    /// A light member loses the changes that arrive together with what it has fetched
+    OvertakenChange,
+    /// A light member keeps a name as missing after it was created
+    KeptGap,
+    /// A light member takes a name that it has not fetched for one that does not exist
+    MissAsAbsent,
+    /// A change of two directories reaches light members for only one of them
+    SkippedDirectory,
 }
 
 static PLANTED: OnceLock<Bug> = OnceLock::new();

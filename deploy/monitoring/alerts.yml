@@ -1,5 +1,5 @@
 # Alerts for Prometheus. What each one means and what to do: docs/runbook.md. Copy this file next to prometheus.yml and name it
-# under `rule_files`. The job must be called hfcache.
+# under `rule_files`. The job must be called hfcache, and that of light members something else.
 groups:
   - name: hfcache
     rules:

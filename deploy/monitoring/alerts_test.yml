@@ -6,6 +6,7 @@ tests:
     interval: 1m
     input_series:
       - { series: 'up{job="hfcache", instance="node1"}', values: "1x600" }
+      - { series: 'up{job="hfcache-light", instance="gpu1"}', values: "1x10 0x590" }
       - { series: 'hfcache_quorum{job="hfcache", instance="node1"}', values: "1x600" }
       - { series: 'hfcache_mounted{job="hfcache", instance="node1"}', values: "1x600" }
       - { series: 'hfcache_unreachable_nodes{job="hfcache", instance="node1"}', values: "0x600" }

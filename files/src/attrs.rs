@@ -10,6 +10,9 @@ use hfcache_base::limits::FILE_SIZE_MAX;
 use hfcache_base::meta::{Attr, Op, Quota, SetAttr, Share, Subject};
 use hfcache_base::{InodeId, Kind, Result};
 
+/// How long a light member waits for the quotas. Health checks use `statfs`, so it must not hang.
+const QUOTAS_PATIENCE: std::time::Duration = std::time::Duration::from_secs(1);
+
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StatFs {
     pub total: u64,
@@ -86,10 +89,10 @@ impl Files {
     pub async fn statfs(&self, ino: InodeId) -> Result<StatFs> {
         self.env.chunks.refresh_space().await;
         let space = self.env.chunks.space();
-        let view = self.env.meta.read_stale();
-        let totals = view.totals()?;
+        let totals = self.env.meta.read_stale().totals()?;
         // A deleted inode has no quota.
-        let quotas = view.quotas_on(ino).unwrap_or_default();
+        let quotas = self.env.meta.read_known(|view| view.quotas_on(ino));
+        let quotas = self.env.within(QUOTAS_PATIENCE, quotas).await.unwrap_or_default();
         let mut stat =
             StatFs { total: space.total, available: space.free, inodes: totals.inodes, inodes_free: None };
         // An owner's quota does not limit what others can create here.

@@ -43,7 +43,17 @@ impl ChangeSink for Sink {
             files.cache.state_replaced();
             files.env.count_change();
             files.everything_is_stale();
+            let nameless = files
+                .table
+                .files()
+                .into_iter()
+                .filter(|file| !file.is_unlinked() && !files.has_name(file.ino));
+            nameless.for_each(|file| files.last_name_removed(file.ino));
         }
+    }
+
+    fn in_use(&self) -> Vec<InodeId> {
+        self.0.upgrade().map(|files| files.open_files()).unwrap_or_default()
     }
 }
 
@@ -66,8 +76,8 @@ impl Files {
         let own = self.env.session.id.load(Ordering::Relaxed);
         // A front end learns of its own attribute changes from the reply, but other nodes may show them earlier. Between
         // processes of a single node, its own ordering is enough.
-        let own_attrs = self.env.has_uncached_changes()
-            || self.env.is_setting_attrs() && self.env.meta.map().nodes.len() != 1;
+        let own_attrs =
+            self.env.has_uncached_changes() || self.env.is_setting_attrs() && !self.env.meta.is_alone();
         let mut taken = BTreeSet::new();
         for applied in batch {
             // Session ids are never reused: an outdated one only causes a needless notification.

@@ -13,5 +13,5 @@ pub fn left(notes: &Arc<Notes>, chunks: &dyn Chunks, view: &dyn View) {
     let _ = notes.all::<HandleNote>(Topic::Handle);
     let _ = notes.all::<FailedNote>(Topic::FailedHandle);
     let _ = notes.all::<Loss>(Topic::Lost);
-    let _ = of_last_process(notes, chunks, view);
+    let _ = of_last_process(notes, chunks, &crate::unsaved::spent_tokens(notes, view).unwrap_or_default());
 }

@@ -222,6 +222,7 @@ impl Files {
             Ok(now) if now.nlink == 0 && attr.nlink > 0 => self.last_name_removed(attr.ino),
             Ok(now) if now.data_version != attr.data_version => file.mark_stale(),
             Ok(_) => {}
+            Err(e) if e.kind() == Kind::Uncached => file.mark_stale(),
             Err(_) => self.last_name_removed(attr.ino),
         }
         let kernel = if self.for_cache { Some(file.used(&self.cache.front, true, false)?) } else { None };

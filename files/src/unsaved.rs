@@ -2,7 +2,7 @@
 
 mod notes;
 
-pub(crate) use notes::{Left, UnsavedNote, Writing, of_last_process};
+pub(crate) use notes::{Left, UnsavedNote, Writing, of_last_process, spent_tokens};
 
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::{CHUNK_TARGET, COMMIT_PIECES_MAX};

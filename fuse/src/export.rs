@@ -139,7 +139,7 @@ impl Export {
     async fn read_for<T>(&self, request: &Request, read: impl Fn(&dyn View) -> Result<T>) -> Result<T> {
         for _ in 0..OPERATION_DEADLINE.as_secs() {
             if self.inner.is_served_in_outage(request) {
-                return read(self.meta.read_stale().as_ref());
+                return self.meta.read_known(&read).await;
             }
             match self.meta.read(Duration::from_secs(1), &read).await {
                 Err(e) if matches!(e.kind(), Kind::Unavailable | Kind::TimedOut) => {}

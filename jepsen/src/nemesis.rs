@@ -110,7 +110,7 @@ fn span() -> Duration {
     Duration::from_secs(seconds.unwrap_or(0)).min(SPAN_MAX)
 }
 
-/// A cluster whose nodes can be disconnected, if possible.
+/// A cluster whose nodes can be disconnected, if possible. With `HFCACHE_LIGHT`, it also has two light members.
 pub fn cluster(name: &str, nodes: usize) -> Cluster {
     let lab = Arc::new(Lab::with_patience(name, span() + PATIENCE));
     let network = match netns::missing() {
@@ -122,6 +122,9 @@ pub fn cluster(name: &str, nodes: usize) -> Cluster {
     };
     let mut cluster = Cluster::empty(&lab, "", network);
     cluster.grow_to(nodes);
+    for _ in (0..2).filter(|_| hfcache_tests::cluster::is_light_run()) {
+        cluster.add_node(&["--light"]);
+    }
     cluster
 }
 

@@ -37,6 +37,8 @@ pub const JOIN_MAX: usize = 1 << 20;
 pub const JOIN_REQUEST_MAX: usize = 16 << 10;
 /// Timeout of an attempt to join through one seed.
 pub const JOIN_DEADLINE: Duration = Duration::from_secs(15);
+/// How long a light member tries while no seed can admit it.
+pub const LIGHT_JOIN_PATIENCE: Duration = Duration::from_secs(30);
 /// How many members to ask about an unknown key.
 pub const INTRODUCERS_MAX: usize = 3;
 /// How long to wait for their replies, while the unknown node waits too.

@@ -124,7 +124,9 @@ impl Account {
         match frame.kind {
             _ if frame.body > 0 => &self.data,
             Type::Call(ServiceId::Raft) => &self.raft,
-            Type::Call(ServiceId::Meta | ServiceId::Locks | ServiceId::Recall) => &self.meta,
+            Type::Call(ServiceId::Meta | ServiceId::Locks | ServiceId::Recall | ServiceId::Home) => {
+                &self.meta
+            }
             _ => &self.data,
         }
     }

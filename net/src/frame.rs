@@ -116,6 +116,7 @@ fn service_code(service: ServiceId) -> u8 {
         ServiceId::Hub => 6,
         ServiceId::Cells => 7,
         ServiceId::Recall => 8,
+        ServiceId::Home => 9,
     }
 }
 
@@ -129,6 +130,7 @@ fn service_of(code: u8) -> Result<ServiceId> {
         6 => ServiceId::Hub,
         7 => ServiceId::Cells,
         8 => ServiceId::Recall,
+        9 => ServiceId::Home,
         other => return Err(Error::new(Kind::NotSupported, format!("service {other}"))),
     })
 }

@@ -85,7 +85,7 @@ impl Generation {
 
     /// Compares a member's generation with this node's. Fails if they differ.
     fn check(&self, node: NodeId, theirs: u64) -> Result<()> {
-        if theirs > self.own && !self.limited.read().contains(&node) {
+        if theirs > self.own && !node.is_light() && !self.limited.read().contains(&node) {
             self.newer.send_if_modified(|newer| {
                 let first = newer.is_none();
                 newer.get_or_insert(Newer { node, generation: theirs });

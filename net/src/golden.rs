@@ -3,7 +3,7 @@
 use crate::frame::{Failure, decode_error, encode_error};
 use crate::identity::{ClusterId, Identity};
 use crate::join::token::{JoinToken, Seed};
-use crate::join::{JoinGrant, JoinRequest, Message, MessageV3};
+use crate::join::{JoinGrant, JoinRequest, Message, MessageV3, MessageV9};
 use crate::members::{Members, WhoReply};
 use hfcache_base::golden::Golden;
 use hfcache_base::meta::Timestamp;
@@ -25,6 +25,10 @@ fn messages_are_written_as_ever() {
     golden.reads("join", &message);
     message.version = 4;
     golden.writes("join-4", &message);
+    let mut message = MessageV9 { v4: message, is_light: false };
+    golden.reads("join-4", &message);
+    (message.v4.version, message.is_light) = (9, true);
+    golden.writes("join-9", &message);
     let members = vec![member(1, "10.0.0.1:7000"), member(2, "[fd00::2]:7000")];
     let mut known = Members::default();
     known.replace(Epoch(300), &members);

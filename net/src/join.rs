@@ -6,7 +6,7 @@
 
 pub mod token;
 
-use crate::bounds::JOIN_DEADLINE;
+use crate::bounds::{JOIN_DEADLINE, LIGHT_JOIN_PATIENCE};
 use crate::crypto::sha256;
 use crate::frame::Type;
 use crate::gossip::keys::GossipKeys;
@@ -24,8 +24,9 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 use token::{JoinToken, Seed};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 const NAME_MAX: usize = 255;
@@ -79,6 +80,7 @@ pub struct JoinAsk {
     pub from: IpAddr,
     /// The newest cluster version that its program supports.
     pub version: u8,
+    pub is_light: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -115,6 +117,21 @@ impl Versioned for Message {
     }
 }
 
+/// Only light members send this layout, so that others can join through older programs.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct MessageV9 {
+    pub(crate) v4: Message,
+    pub(crate) is_light: bool,
+}
+
+impl Versioned for MessageV9 {
+    const VERSION: u8 = 9;
+
+    fn upgrade(old: &[u8]) -> Result<Self> {
+        Ok(Self { v4: wire::decode(old)?, is_light: false })
+    }
+}
+
 #[derive(Serialize, Deserialize)]
 pub(crate) struct MessageV3 {
     pub(crate) cluster: ClusterId,
@@ -126,13 +143,37 @@ pub(crate) struct MessageV3 {
 /// Tries each seed of the token in turn. Save the key before the first attempt ([`NodeKey::load_or_create`]): a retry
 /// with the same key gets the same id.
 pub async fn request_join(token: &JoinToken, request: &JoinRequest, key: &NodeKey) -> Result<JoinGrant> {
+    ask_seeds(token, &wire::encode(&message(token, request)), key, 0).await
+}
+
+/// The same for a light member. Hundreds of them may boot at once, so each starts with another seed, and tries for a while.
+pub async fn request_light_join(
+    token: &JoinToken,
+    request: &JoinRequest,
+    key: &NodeKey,
+) -> Result<JoinGrant> {
+    let message = wire::encode(&MessageV9 { v4: message(token, request), is_light: true });
+    let ([first, jitter, ..], end) = (key.hash(), Instant::now() + LIGHT_JOIN_PATIENCE);
+    loop {
+        match ask_seeds(token, &message, key, first.into()).await {
+            Err(e) if e.kind() == Kind::Unavailable && Instant::now() < end => {
+                sleep(Duration::from_millis(100 + 2 * u64::from(jitter))).await;
+            }
+            done => return done,
+        }
+    }
+}
+
+fn message(token: &JoinToken, request: &JoinRequest) -> Message {
     let (cluster, token_id, request) = (token.cluster, token.id.clone(), request.clone());
-    let v3 = MessageV3 { cluster, token_id, secret: token.secret, request };
-    let message = wire::encode(&Message { v3, version: wire::VERSION });
+    Message { v3: MessageV3 { cluster, token_id, secret: token.secret, request }, version: wire::VERSION }
+}
+
+async fn ask_seeds(token: &JoinToken, message: &[u8], key: &NodeKey, first: usize) -> Result<JoinGrant> {
     let mut failures = Vec::new();
-    for seed in &token.seeds {
+    for seed in token.seeds.iter().cycle().skip(first).take(token.seeds.len()) {
         let at = seed.addr;
-        match timeout(JOIN_DEADLINE, ask(*seed, &message, key)).await {
+        match timeout(JOIN_DEADLINE, ask(*seed, message, key)).await {
             Ok(Ok(grant)) => {
                 token.require_cluster(grant.cluster)?;
                 return Ok(grant);
@@ -195,7 +236,8 @@ impl Joins {
                 "too many attempts to join from this address; try again later",
             ));
         }
-        let Message { v3: MessageV3 { cluster, token_id, secret, request }, version } = wire::decode(head)?;
+        let MessageV9 { v4: Message { v3, version }, is_light } = wire::decode(head)?;
+        let MessageV3 { cluster, token_id, secret, request } = v3;
         if cluster != identity.cluster() {
             return Err(Error::new(Kind::Unauthorized, "the token is for another cluster"));
         }
@@ -204,14 +246,18 @@ impl Joins {
         let handler = handler.ok_or_else(|| Error::new(Kind::Unavailable, "this node is still starting"))?;
         let name = request.name.clone();
         let token = TokenUse { id: token_id, secret_hash: sha256(&secret) };
-        let admit = handler.join(JoinAsk { request, key, token, from, version }).await.inspect_err(|e| {
-            warn!(op = "join", %from, name, error = %e, "rejected node");
-        })?;
+        let admit = handler
+            .join(JoinAsk { request, key, token, from, version, is_light })
+            .await
+            .inspect_err(|e| {
+                warn!(op = "join", %from, name, error = %e, "rejected node");
+            })?;
+        self.attempts.forgive(from);
         let grant = JoinGrant {
             cluster,
             generation: identity.generation(),
             node: admit.node,
-            gossip_key: identity.gossip_secret(),
+            gossip_key: if is_light { [0; 32] } else { identity.gossip_secret() },
             epoch: admit.epoch,
             members: admit.members,
         };

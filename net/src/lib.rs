@@ -17,6 +17,7 @@ pub mod bounds;
 mod budget;
 mod bulk;
 mod crypto;
+mod directory;
 mod frame;
 #[doc(hidden)]
 pub mod fuzz;
@@ -34,8 +35,9 @@ mod quic;
 mod services;
 mod tls;
 
+pub use directory::{Directory, Whom};
 pub use generation::Newer;
 pub use identity::{ClusterId, Identity, NodeKey};
 pub use join::token::{JoinToken, Seed};
-pub use join::{JoinAdmit, JoinAsk, JoinGrant, JoinHandler, JoinRequest, request_join};
+pub use join::{JoinAdmit, JoinAsk, JoinGrant, JoinHandler, JoinRequest, request_join, request_light_join};
 pub use network::{NetConfig, Network};

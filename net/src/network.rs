@@ -1,6 +1,7 @@
 //! The [`Net`] implementation: starts and stops everything, and routes calls.
 
 use crate::bulk::{self, Buffers};
+use crate::directory::Directory;
 use crate::generation::{Generation, Newer};
 use crate::gossip::{Gossip, gossip_addr};
 use crate::identity::Identity;
@@ -52,7 +53,8 @@ pub struct Network {
     peers: Arc<Peers>,
     services: Arc<Services>,
     server: Arc<Server>,
-    gossip: Arc<Gossip>,
+    /// `None` on a light member.
+    gossip: Option<Arc<Gossip>>,
     /// `None` without a bulk lane.
     buffers: Option<Arc<Buffers>>,
     tasks: Mutex<JoinSet<()>>,
@@ -61,7 +63,7 @@ pub struct Network {
 impl Drop for Network {
     fn drop(&mut self) {
         self.stop();
-        self.gossip.abort();
+        self.gossip.iter().for_each(|gossip| gossip.abort());
     }
 }
 
@@ -105,8 +107,12 @@ impl Network {
             buffers: buffers.clone(),
         };
         let peers = Arc::new(Peers::new(identity.node(), dialer));
-        let gossip = Gossip::start(&identity, peers.clone(), listen, advertise, config.run).await?;
-        let gossip = Arc::new(gossip);
+        let gossip = match identity.node().is_light() {
+            true => None,
+            false => {
+                Some(Arc::new(Gossip::start(&identity, peers.clone(), listen, advertise, config.run).await?))
+            }
+        };
         let services = Arc::new(Services::default());
         let server = Arc::new(Server::new(identity, generation, peers.clone(), services.clone()));
         let mut tasks = JoinSet::new();
@@ -115,8 +121,9 @@ impl Network {
             tasks.spawn(bulk::accept(services.clone(), buffers.clone(), listener));
             tasks.spawn(async move { buffers.shrink().await });
         }
-        let follower = gossip.clone();
-        tasks.spawn(async move { follower.follow().await });
+        if let Some(gossip) = gossip.clone() {
+            tasks.spawn(async move { gossip.follow().await });
+        }
         info!(op = "listen", addr = %listen, node = %server.identity.node(), "network started");
         let tasks = Mutex::new(tasks);
         Ok(Arc::new(Self { listen, endpoint, peers, services, server, gossip, buffers, tasks }))
@@ -136,9 +143,14 @@ impl Network {
         *self.server.joins.handler.write() = Some(by);
     }
 
+    /// Until this is set, light members can neither call this node nor be called.
+    pub fn set_directory(&self, directory: Arc<dyn Directory>) {
+        self.peers.set_directory(directory);
+    }
+
     /// The addresses of all live nodes according to gossip.
     pub fn gossip(&self) -> BTreeMap<NodeId, SocketAddr> {
-        self.gossip.addresses()
+        self.gossip.as_ref().map(|gossip| gossip.addresses()).unwrap_or_default()
     }
 
     /// The nodes that this one is connected to, because it has called them lately.
@@ -167,7 +179,9 @@ impl Network {
     /// Notifies all peers and releases all ports.
     pub async fn shutdown(&self) {
         self.stop();
-        self.gossip.shutdown().await;
+        if let Some(gossip) = &self.gossip {
+            gossip.shutdown().await;
+        }
         let mut tasks = std::mem::take(&mut *self.tasks.lock());
         while tasks.join_next().await.is_some() {}
         // Do not wait for peers that no longer respond.
@@ -187,9 +201,9 @@ impl Network {
             };
             return self.services.dispatch(to, call.service, deadline, call.head, body).await;
         }
-        let peer = self.peers.get(to);
-        let peer = peer.ok_or_else(|| Error::new(Kind::Unavailable, format!("unknown node {to}")))?;
-        match timeout(deadline, peer.call(call, deadline)).await {
+        let unknown = || Error::new(Kind::Unavailable, format!("unknown node {to}"));
+        let call = async { self.peers.find(to).await.ok_or_else(unknown)?.call(call, deadline).await };
+        match timeout(deadline, call).await {
             Ok(answer) => answer,
             Err(_) => Err(Error::new(Kind::TimedOut, format!("no reply from {to} within {deadline:?}"))),
         }

@@ -25,7 +25,7 @@ use crate::quic::{code, rpc};
 use crate::tls::{self, Purpose};
 use bytes::Bytes;
 use hfcache_base::limits::{BULK_FROM, CALLS_PER_PEER_MAX, CONNECT_DEADLINE, PING_EVERY, SUSPECT_AFTER};
-use hfcache_base::seam::{Answer, Call, Health, MtuFault};
+use hfcache_base::seam::{Answer, Call, Health, MtuFault, ServiceId};
 use hfcache_base::{Error, Kind, Member, NodeId, Result, wire};
 use metrics::counter;
 use parking_lot::Mutex;
@@ -87,6 +87,7 @@ pub(crate) struct Peer {
     dialer: Arc<Dialer>,
     /// The address in the cluster map.
     addr: Mutex<SocketAddr>,
+    is_light: bool,
     /// `None` if gossip has never heard of it.
     gossip: Mutex<Option<Hint>>,
     state: watch::Sender<State>,
@@ -105,17 +106,19 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    /// Starts a task that maintains the connection until [`Peer::close`].
-    pub(crate) fn start(member: Member, dialer: Arc<Dialer>) -> Arc<Self> {
+    /// Starts a task that maintains the connection until [`Peer::close`]. `is_light`: one of the two nodes is a light member. Then
+    /// there is no gossip between them, and no connection before the first call.
+    pub(crate) fn start(member: Member, dialer: Arc<Dialer>, is_light: bool) -> Arc<Self> {
         let peer = Arc::new(Self {
             id: member.id,
             keys: Mutex::new(vec![member.key]),
             dialer,
             addr: Mutex::new(member.addr),
+            is_light,
             gossip: Mutex::default(),
-            state: watch::Sender::new(State::Connecting),
+            state: watch::Sender::new(if is_light { State::Resting } else { State::Connecting }),
             added: Instant::now(),
-            heard: Mutex::default(),
+            heard: Mutex::new(is_light.then(Instant::now)),
             refuses: AtomicBool::new(false),
             used: Mutex::new(Instant::now()),
             wanted: Notify::new(),
@@ -191,6 +194,10 @@ impl Peer {
         self.used.lock().elapsed() >= UNUSED
     }
 
+    pub(crate) fn is_dispensable(&self) -> bool {
+        self.is_unused() && !self.is_connected()
+    }
+
     /// Whether somebody waits for it, or did a moment ago.
     fn is_busy(&self) -> bool {
         self.calls.available_permits() < CALLS_PER_PEER_MAX || self.used.lock().elapsed() < PING_EVERY
@@ -214,7 +221,7 @@ impl Peer {
     /// For how long it should have replied, but did not.
     pub(crate) fn silent_for(&self) -> Duration {
         let is_fine = match &*self.state.borrow() {
-            State::Resting => self.is_live() == Some(true),
+            State::Resting => self.is_light || self.is_live() == Some(true),
             // QUIC would have noticed.
             State::Up(_) => !self.is_busy(),
             State::Connecting | State::Suspect(_) | State::Down => false,
@@ -284,7 +291,9 @@ impl Peer {
     }
 
     pub(crate) async fn call(&self, call: Call, deadline: Duration) -> Result<Answer> {
-        let _permit = self.calls.acquire().await.map_err(|_| Error::from(Kind::Unavailable))?;
+        let permit = self.calls.acquire().await.map_err(|_| Error::from(Kind::Unavailable))?;
+        // A light member always waits for news from its home. That is no reason to ping it.
+        let _permit = (call.service != ServiceId::Home).then_some(permit);
         let mut link = self.link().await?;
         if link.connection.close_reason().is_some() {
             // The connection just broke and its task has not noticed yet. Nothing was sent, so wait for the next one.
@@ -382,6 +391,11 @@ impl Peer {
                             info!(op = "connect", node = %self.id, %addr, error = %e, "cannot reach node; retrying");
                         }
                         self.state.send_replace(State::Down);
+                    }
+                    if self.id.is_light() && self.is_unused() {
+                        // It is probably switched off.
+                        self.state.send_replace(State::Resting);
+                        continue;
                     }
                     // An attempt that timed out has waited long enough.
                     let has_tried_all = turn.is_multiple_of(addrs.len());

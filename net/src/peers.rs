@@ -1,15 +1,17 @@
 //! All other members: who they are, and a connection to each.
 
 use crate::bounds::{INTRODUCERS_MAX, INTRODUCTION_DEADLINE};
+use crate::directory::{Directory, Whom};
 use crate::members::{Introduction, Members};
 use crate::peer::{Dialer, Peer};
 use futures::StreamExt;
+use futures::future::OptionFuture;
 use futures::stream::FuturesUnordered;
 use hfcache_base::{Epoch, Member, NodeId};
 use parking_lot::RwLock;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -18,6 +20,7 @@ pub(crate) struct Peers {
     dialer: Arc<Dialer>,
     peers: RwLock<BTreeMap<NodeId, Arc<Peer>>>,
     members: RwLock<Members>,
+    directory: OnceLock<Arc<dyn Directory>>,
     members_changed: watch::Sender<()>,
     /// Which member to ask first about an unknown key.
     turn: AtomicUsize,
@@ -30,6 +33,7 @@ impl Peers {
             dialer: Arc::new(dialer),
             peers: RwLock::default(),
             members: RwLock::default(),
+            directory: OnceLock::new(),
             members_changed: watch::Sender::new(()),
             turn: AtomicUsize::new(0),
         }
@@ -39,8 +43,32 @@ impl Peers {
         self.peers.read().get(&node).cloned()
     }
 
+    /// Like [`Peers::get`], but also finds light members.
+    pub(crate) async fn find(&self, node: NodeId) -> Option<Arc<Peer>> {
+        let peer = self.get(node);
+        if !node.is_light() || peer.as_ref().is_some_and(|peer| peer.is_connected()) {
+            return peer;
+        }
+        let directory = self.directory.get()?;
+        if directory.known(Whom::Id(node)).is_none() {
+            directory.ask(Whom::Id(node)).await;
+        }
+        let (member, mut peers) = (directory.known(Whom::Id(node))?, self.peers.write());
+        for (_, unused) in peers.extract_if(NodeId::FIRST_LIGHT.., |_, peer| peer.is_dispensable()) {
+            unused.close(b"not needed");
+        }
+        let peer = peers.entry(node).or_insert_with(|| Peer::start(member, self.dialer.clone(), true));
+        peer.set_addr(member.addr);
+        Some(peer.clone())
+    }
+
+    /// Without light members.
     pub(crate) fn all(&self) -> Vec<Arc<Peer>> {
-        self.peers.read().values().cloned().collect()
+        self.peers.read().range(..NodeId::FIRST_LIGHT).map(|(_, peer)| peer.clone()).collect()
+    }
+
+    pub(crate) fn set_directory(&self, directory: Arc<dyn Directory>) {
+        self.directory.get_or_init(|| directory);
     }
 
     /// Closes all connections.
@@ -59,14 +87,15 @@ impl Peers {
         members.iter().for_each(|member| keys.entry(member.id).or_default().push(member.key));
         let mut peers = self.peers.write();
         peers.retain(|node, peer| {
-            let stays = keys.contains_key(node);
+            let stays = node.is_light() || keys.contains_key(node);
             if !stays {
                 peer.close(b"not a member any more");
             }
             stays
         });
         for member in members.iter().filter(|member| member.id != self.me) {
-            let peer = peers.entry(member.id).or_insert_with(|| Peer::start(*member, self.dialer.clone()));
+            let start = || Peer::start(*member, self.dialer.clone(), self.me.is_light());
+            let peer = peers.entry(member.id).or_insert_with(start);
             peer.set_keys(keys.get(&member.id).cloned().unwrap_or_default());
             peer.set_addr(member.addr);
         }
@@ -90,7 +119,8 @@ impl Peers {
 
     /// The node with this key, if it may connect.
     pub(crate) fn node_of(&self, key: &[u8; 32]) -> Option<NodeId> {
-        self.members.read().node_of(key)
+        let in_map = self.members.read().node_of(key);
+        in_map.or_else(|| Some(self.directory.get()?.known(Whom::Key(*key))?.id))
     }
 
     /// The reply to other nodes that ask about a key.
@@ -103,11 +133,14 @@ impl Peers {
         let mut changed = self.members_changed.subscribe();
         let able = |peer: &Arc<Peer>| peer.may_answer() && self.members.read().introduces(peer.id());
         let able: Vec<_> = self.all().into_iter().filter(able).collect();
+        // A light member is only called by replicas that are in its map, and by other light members.
+        let able = if self.me.is_light() { Vec::new() } else { able };
         // Start with a different member each time, because some may have an old map too.
         let first = self.turn.fetch_add(1, Ordering::Relaxed) % able.len().max(1);
         let asked = able.iter().cycle().skip(first).take(able.len().min(INTRODUCERS_MAX));
         let mut answers: FuturesUnordered<_> =
             asked.map(|peer| async { (peer.id(), peer.introduction(key).await) }).collect();
+        let mut light = self.directory.get().map(|directory| directory.ask(Whom::Key(key)));
         let learn = async {
             loop {
                 if let Some(node) = self.node_of(&key) {
@@ -119,6 +152,7 @@ impl Peers {
                             self.members.write().welcome(key, introduction, by);
                         }
                     }
+                    Some(()) = OptionFuture::from(light.as_mut()) => light = None,
                     _ = changed.changed() => {}
                 }
             }

@@ -19,6 +19,8 @@ use std::time::Duration;
 /// How long to wait for a quorum.
 const PATIENCE: Duration = Duration::from_secs(5);
 
+pub const STAYS_LIGHT: &str = "a light member stays one: keep light = true in hfcache.toml, or let the node leave and join again without --light";
+
 /// What the node itself occupies, so that it is free at the next start.
 #[derive(Clone, Copy, Default)]
 pub struct Occupied<'a> {
@@ -97,7 +99,9 @@ fn check_disks(data: &DataDir, config: &Config) -> Result<()> {
 
 /// The cluster keeps the name with which a node has joined.
 pub fn check_name(meta: &dyn Meta, me: NodeId, config: &Config) -> Result<()> {
-    meta.map().nodes.get(&me).map_or(Ok(()), |known| keeps_name(&known.name, config))
+    let light = || Some(meta.read_stale().light_member(me).ok()??.name);
+    let known = meta.map().nodes.get(&me).map(|node| node.name.clone()).or_else(light);
+    known.map_or(Ok(()), |name| keeps_name(&name, config))
 }
 
 pub fn keeps_name(name: &str, config: &Config) -> Result<()> {
@@ -115,12 +119,12 @@ pub async fn shown_root(meta: &dyn Meta, config: &Config) -> Result<InodeId> {
     let subdir = &config.mount.subdir;
     let names = paths::names(subdir).unwrap_or_default();
     let shown = subdir.display();
-    let look_up = || paths::look_up(meta.read_stale().as_ref(), &names);
-    if look_up().is_err() {
+    let look_up = || meta.read_known(|view| paths::look_up(view, &names));
+    if look_up().await.is_err() {
         // Another node may have created it a moment ago.
         meta.catch_up(PATIENCE).await.context("look up mount.subdir")?;
     }
-    match look_up() {
+    match look_up().await {
         Ok(attr) if attr.kind == FileKind::Directory => Ok(attr.ino),
         Ok(_) => bail!("mount.subdir = {shown} is not a directory"),
         Err(e) if matches!(e.kind(), Kind::NotFound | Kind::NotDirectory) => bail!(

@@ -7,13 +7,14 @@ use crate::consensus::log::records::{
 };
 use crate::consensus::machine::store;
 use crate::consensus::machine::sums::Comparison;
-use crate::consensus::node::SessionNote;
 use crate::consensus::rpc::calls::{MetaCall, Proposed, Renewed};
 use crate::consensus::types::{Entry, LogId, SnapshotMeta, StoredMembership, Types, Vote};
 use crate::delegations::journal_file::JournalFile;
 use crate::delegations::recall::Recall;
+use crate::home::calls::{Answered, HomeCall, Synced};
 use crate::kv::{Memory, PairVisitor, Read, Table, Value, Write};
 use crate::locks::LockNote;
+use crate::member::SessionNote;
 use crate::state::record::{
     ChunkBatch, ChunkRecord, Counters, ExtentRecord, Inode, JournalRecord, Maintenance, MapRecord, NextKeys,
     Orphan, ReplyRecord, SessionRecord, Shares, TrashRecord,
@@ -76,7 +77,7 @@ fn raft_call(bytes: &[u8]) {
 
 /// What nodes send each other for consensus and locks.
 pub fn messages(bytes: &[u8]) {
-    let types: [fn(&[u8]); 12] = [
+    let types: [fn(&[u8]); 15] = [
         raft_call,
         |bytes| through::<AppendReply, AppendEntriesResponse<Types>>(bytes, Into::into, Into::into),
         |bytes| through::<VoteReply, VoteResponse<Types>>(bytes, Into::into, Into::into),
@@ -89,13 +90,16 @@ pub fn messages(bytes: &[u8]) {
         check::<UntilReleased>,
         check::<Recall>,
         check::<Testimony>,
+        check::<HomeCall>,
+        check::<Synced>,
+        check::<Answered>,
     ];
     one_of(&types, bytes);
 }
 
 /// The records of the state.
 pub fn records(bytes: &[u8]) {
-    let types: [fn(&[u8]); 21] = [
+    let types: [fn(&[u8]); 22] = [
         check::<Counters>,
         check::<Inode>,
         check::<ExtentRecord>,
@@ -116,6 +120,7 @@ pub fn records(bytes: &[u8]) {
         check::<Rate>,
         check::<Rights>,
         check::<NextKeys>,
+        check::<hfcache_base::LightMember>,
         check::<GossipKey>,
     ];
     one_of(&types, bytes);

@@ -1,7 +1,10 @@
-//! The namespace: one Raft group that replicates the whole file tree to every node.
+//! The namespace: one Raft group that replicates the whole file tree to every replica.
 //!
 //! ```text
-//! consensus    openraft with its log and network, proposals, read leases, membership      (does I/O)
+//! consensus    openraft with its log and network, read leases, membership                 (does I/O)
+//! light        a member without log and state, which caches what it reads                 (does I/O)
+//! home         what a replica does for light members
+//! member       what both kinds of member do: session, proposals
 //! delegations  directories that this node may change alone
 //! locks        this node's lock table, for locks it may decide alone
 //! state        apply: (state, command) -> (reply, changes); views for readers             (pure)
@@ -12,6 +15,9 @@ pub mod consensus;
 mod delegations;
 #[doc(hidden)]
 pub mod fuzz;
+mod home;
 pub mod kv;
+pub mod light;
 pub mod locks;
+pub mod member;
 pub mod state;

@@ -11,7 +11,6 @@
 use crate::dice::Dice;
 use crate::world::{Machine, Running, World};
 use hfcache_base::meta::{Lock, LockKind, NewNode, RenameMode, XattrMode};
-use hfcache_base::seam::Meta;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Data, Handle, OpenMode, Opened, WriteFlags};
 use hfcache_jepsen::counter::Increment;
@@ -146,7 +145,7 @@ async fn read_value(node: &Running, key: usize) -> Result<Vec<u8>> {
     read_file(node, dir, VALUE).await
 }
 
-async fn read_file(node: &Running, dir: InodeId, name: &str) -> Result<Vec<u8>> {
+pub async fn read_file(node: &Running, dir: InodeId, name: &str) -> Result<Vec<u8>> {
     let handle = open(node, dir, name, OpenMode::default()).await?;
     let bytes = read_all(node, &handle).await;
     close(node, &handle).await?;
@@ -237,8 +236,8 @@ impl Client {
     /// Whether chunks of an open file may be gone: because nothing keeps them for a node that has lost its session, or
     /// because the only disk fails.
     fn may_miss_data(&self, node: &Running) -> bool {
-        let alone = self.world.machines.len() == 1;
-        node.consensus.status().session.is_none() || alone && self.machine.disk().is_faulty()
+        node.meta.status().session.is_none()
+            || matches!(self.world.replicas(), [only] if only.disk().is_faulty())
     }
 
     pub async fn read_register(&self, node: &Running, key: usize) -> bool {

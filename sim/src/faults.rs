@@ -18,8 +18,8 @@ pub async fn strike(world: &Arc<World>, dice: &Dice, time: Duration, pause: u64)
     let end = world.elapsed() + time;
     let mut count = 0;
     // Only the disk of this one damages data or fails, so that enough shards of each chunk remain.
-    let unlucky = dice.pick(&world.machines).clone();
-    let alone = world.machines.len() == 1;
+    let unlucky = dice.pick(world.replicas()).clone();
+    let alone = world.replicas().len() == 1;
     while world.elapsed() < end {
         tokio::time::sleep(dice.millis(100..pause)).await;
         count += 1;
@@ -104,7 +104,7 @@ fn note(machine: &Machine, what: &str) {
 
 fn isolate(world: &World, dice: &Dice, machine: &Machine) {
     // The leader is the most interesting one.
-    let status = world.running().values().next().map(|node| node.consensus.status()).unwrap_or_default();
+    let status = world.states().values().next().map(|state| state.status()).unwrap_or_default();
     let lonely = status.leader.filter(|_| dice.happens(500)).unwrap_or(machine.id);
     tracing::info!(node = %lonely, "it is cut off");
     // Others cannot replace the only voter.
@@ -148,6 +148,10 @@ fn crash(world: &Arc<World>, machine: &Arc<Machine>, dice: &Dice, power: bool) {
     tokio::spawn(async move {
         tokio::time::sleep(back).await;
         if !world.repaired.load(Ordering::Relaxed) || !machine.is_on() {
+            if power && machine.id.is_light() && machine.id.0.is_multiple_of(2) {
+                machine.kill();
+                machine.forget_disk();
+            }
             world.restart(&machine, power);
         }
     });
@@ -160,9 +164,9 @@ fn lose_journal(machine: &Machine) {
 
 /// Whether all data can be read without this machine.
 fn others_have_all(world: &World, machine: &Machine) -> bool {
-    let others = world.machines.iter().filter(|other| other.id != machine.id);
+    let others = world.replicas().iter().filter(|other| other.id != machine.id);
     let Some(node) = machine.running() else { return false };
-    let Ok(chunks) = node.consensus.read_stale().chunks(ChunkId(0), usize::MAX) else { return false };
+    let Ok(chunks) = node.meta.read_stale().chunks(ChunkId(0), usize::MAX) else { return false };
     let mut found: BTreeMap<(ChunkId, u8), u8> = BTreeMap::new();
     for key in others.flat_map(|other| other.shards().unwrap_or_default()) {
         *found.entry((key.chunk, key.data)).or_default() += 1;
@@ -171,7 +175,7 @@ fn others_have_all(world: &World, machine: &Machine) -> bool {
     let is_there = |chunk: &ChunkRef| has_enough(chunk.id, chunk.scheme.data);
     // A node that is cut off may have the only copy of a chunk that is not in the log yet.
     let is_safe = |key: &ShardKey| {
-        has_enough(key.chunk, key.data) || node.consensus.read_stale().is_spent(key.chunk).unwrap_or(false)
+        has_enough(key.chunk, key.data) || node.meta.read_stale().is_spent(key.chunk).unwrap_or(false)
     };
     chunks.iter().all(is_there) && machine.shards().is_ok_and(|own| own.iter().all(is_safe))
 }

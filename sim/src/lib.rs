@@ -12,10 +12,12 @@
 //! ```
 //!
 //! [`mini`] is a smaller cluster, for the tests of single crates. [`broadcast`] is a much larger one that only loads a model.
+//! [`crowd`] measures what many light members cost.
 
 pub mod broadcast;
 pub mod clients;
 pub mod clock;
+pub mod crowd;
 pub mod disk;
 pub mod faults;
 pub mod kernel;

@@ -3,11 +3,12 @@
 mod entropy;
 mod series;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use hfcache_base::planted::{Bug, plant};
 use hfcache_sim::broadcast::Load;
+use hfcache_sim::crowd;
 use hfcache_sim::run::{Plan, Report, Workload, simulate};
 use series::Series;
 use std::process::ExitCode;
@@ -39,6 +40,9 @@ struct Options {
     /// What the clients do
     #[arg(long, default_value_t = Workload::Shared, conflicts_with = "planted")]
     workload: Workload,
+    /// Add one to three light members with tiny caches
+    #[arg(long, conflicts_with = "planted")]
+    light: bool,
     /// Simulated seconds during which things break [default: 40, or 15 for trees]
     #[arg(long)]
     trouble: Option<u64>,
@@ -51,6 +55,9 @@ struct Options {
     /// Show how long 1,000 nodes take to load the same model of 140 GB
     #[arg(long, exclusive = true)]
     broadcast: bool,
+    /// Show what writes and boots cost with this many light members
+    #[arg(long, value_name = "MEMBERS", exclusive = true)]
+    crowd: Option<u64>,
     /// Print what happens, at this level (error, warn, info, debug), or with a filter like `hfcache=info`
     #[arg(long, requires = "seed")]
     log: Option<String>,
@@ -67,10 +74,16 @@ fn bugs() -> impl TypedValueParser<Value = Bug> {
 
 fn main() -> Result<ExitCode> {
     let options = Options::parse();
-    let good = match options.seed {
-        Some(seed) => one(seed, &options)?,
-        None if options.broadcast => broadcast(),
-        None => many(&options)?,
+    let good = match (options.seed, options.crowd) {
+        (Some(seed), _) => one(seed, &options)?,
+        (None, Some(members)) => {
+            let costs =
+                in_simulation(1, async move || crowd::measure(members).await)?.context("a panic")??;
+            println!("{}", serde_json::to_string_pretty(&costs)?);
+            true
+        }
+        (None, None) if options.broadcast => broadcast(),
+        (None, None) => many(&options)?,
     };
     Ok(if good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -82,7 +95,7 @@ fn broadcast() -> bool {
 }
 
 fn many(options: &Options) -> Result<bool> {
-    let series = Series::new(options.trouble, options.jobs)?;
+    let series = Series::new(options.trouble, options.light, options.jobs)?;
     if options.planted {
         return series.find_planted(options.from.unwrap_or(1), options.count.unwrap_or(200)).map(|()| true);
     }
@@ -109,6 +122,27 @@ impl tracing_subscriber::fmt::time::FormatTime for SimTime {
     }
 }
 
+/// Runs work in simulated time. `None` if it panics.
+fn in_simulation<T: Send + 'static>(
+    seed: u64,
+    work: impl AsyncFnOnce() -> T + Send + 'static,
+) -> Result<Option<T>> {
+    // A new thread has used no random numbers yet, whatever the options are.
+    let simulation = std::thread::spawn(move || {
+        entropy::set_seed(seed);
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_time().start_paused(true).build()?;
+        let result = runtime.block_on(async {
+            START.get_or_init(tokio::time::Instant::now);
+            work().await
+        });
+        // Machines that were switched off never end, so don't wait for them.
+        runtime.shutdown_background();
+        anyhow::Ok(result)
+    });
+    simulation.join().ok().transpose()
+}
+
 /// Runs one simulation and prints its result. Returns whether nothing went wrong.
 fn one(seed: u64, options: &Options) -> Result<bool> {
     if let Some(filter) = &options.log {
@@ -123,21 +157,9 @@ fn one(seed: u64, options: &Options) -> Result<bool> {
         PANIC.get_or_init(|| panic.to_string());
     }));
     let trouble = options.trouble.map_or(options.workload.trouble(), Duration::from_secs);
-    let plan = Plan { seed, workload: options.workload, trouble };
-    // A new thread has used no random numbers yet, whatever the options are.
-    let simulation = std::thread::spawn(move || {
-        entropy::set_seed(seed);
-        let mut builder = tokio::runtime::Builder::new_current_thread();
-        let runtime = builder.enable_time().start_paused(true).build()?;
-        let report = runtime.block_on(async {
-            START.get_or_init(tokio::time::Instant::now);
-            simulate(plan).await
-        });
-        // Machines that were switched off never end, so don't wait for them.
-        runtime.shutdown_background();
-        anyhow::Ok(report)
-    });
-    let mut report = simulation.join().unwrap_or_else(|_| Ok(Report { seed, ..Report::default() }))?;
+    let plan = Plan { seed, workload: options.workload, has_light: options.light, trouble };
+    let report = in_simulation(seed, async move || simulate(plan).await)?;
+    let mut report = report.unwrap_or_else(|| Report { seed, ..Report::default() });
     report.wrong = PANIC.get().cloned().or(report.wrong);
     if options.json {
         println!("{}", serde_json::to_string(&report)?);

@@ -52,6 +52,8 @@ pub struct Wires {
     /// Depends on every message so far, to tell whether two simulations took the same course.
     trace: AtomicU64,
     messages: AtomicU64,
+    /// What each node has sent in its own calls, and got in reply.
+    bytes: Mutex<HashMap<NodeId, usize>>,
 }
 
 impl Wires {
@@ -75,6 +77,7 @@ impl Wires {
             slowness: AtomicU64::new(3),
             trace: AtomicU64::new(0),
             messages: AtomicU64::new(0),
+            bytes: Mutex::default(),
         })
     }
 
@@ -122,6 +125,10 @@ impl Wires {
 
     pub fn messages(&self) -> u64 {
         self.messages.load(Ordering::Relaxed)
+    }
+
+    pub fn bytes_of(&self, node: NodeId) -> usize {
+        self.bytes.lock().get(&node).copied().unwrap_or_default()
     }
 
     fn is_cut(&self, from: NodeId, to: NodeId) -> bool {
@@ -266,7 +273,10 @@ impl Net for SimNet {
 
     async fn call(&self, to: NodeId, call: Call, deadline: Duration) -> Result<Answer> {
         self.power.needed().await;
+        let sent = call.head.len() + call.body_len();
         let answer = tokio::time::timeout(deadline, self.exchange(to, call)).await;
+        let got = answer.iter().flatten().map(|answer| answer.head.len() + answer.body.len()).sum::<usize>();
+        *self.wires.bytes.lock().entry(self.me).or_default() += sent + got;
         self.power.needed().await;
         answer.map_err(|_| Error::from(Kind::TimedOut))?
     }

@@ -6,7 +6,6 @@ use crate::faults::freeze;
 use crate::world::{Machine, Running, World};
 use hfcache_base::limits::OPERATION_DEADLINE;
 use hfcache_base::meta::Op;
-use hfcache_base::seam::Meta;
 use hfcache_base::{InodeId, Kind, NodeState, Result};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +17,7 @@ const DAY: i64 = 86_400;
 
 pub async fn strike(world: &Arc<World>, dice: &Dice) {
     wrong_clock(world).await;
-    match world.machines.as_slice() {
+    match world.replicas() {
         [] | [_] => {}
         // The first one is the only voter. Without it, operations fail, but sessions go on.
         [voter, _] => {
@@ -40,7 +39,7 @@ pub async fn strike(world: &Arc<World>, dice: &Dice) {
 
 /// The clock of the leader is a day ahead, until somebody sets it right.
 async fn wrong_clock(world: &World) {
-    let leader = world.running().values().find_map(|node| node.consensus.status().leader);
+    let leader = world.running().values().find_map(|node| node.meta.status().leader);
     let Some(machine) = world.machines.iter().find(|machine| Some(machine.id) == leader) else { return };
     tracing::info!(node = %machine.id, "its wall clock is a day ahead");
     machine.clock.set_ahead(DAY);
@@ -66,5 +65,5 @@ async fn leave(world: &Arc<World>, leaving: &Machine, others: &[&Arc<Machine>]) 
 
 async fn set_state(node: &Running, of: &Machine, state: NodeState) -> Result<()> {
     let op = Op::UpdateNode { id: of.id, addr: None, capacity: None, state: Some(state) };
-    node.consensus.commit(op).await.map(drop)
+    node.meta.commit(op).await.map(drop)
 }

@@ -3,14 +3,14 @@
 use crate::clients::{self, Client, Notes, REGISTERS};
 use crate::dice::Dice;
 use crate::trees::Trees;
-use crate::world::{Running, World};
+use crate::world::World;
 use crate::{faults, ordeals};
 use hfcache_base::meta::FileKind;
 use hfcache_base::seam::Meta;
 use hfcache_base::{InodeId, NodeId, Result};
 use hfcache_jepsen::history::{Ask, Operation, Outcome};
 use hfcache_jepsen::{check, counter};
-use hfcache_raft::consensus::StateSum;
+use hfcache_raft::consensus::{Consensus, StateSum};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -47,6 +47,8 @@ impl Workload {
 pub struct Plan {
     pub seed: u64,
     pub workload: Workload,
+    /// Whether some machines are light members.
+    pub has_light: bool,
     /// How long things break.
     pub trouble: Duration,
 }
@@ -83,16 +85,20 @@ pub async fn simulate(plan: Plan) -> Report {
         Workload::Shared => *dice.pick(&[1, 2, 2, 3, 3, 3, 4, 5]),
         Workload::Trees => *dice.pick(&[2, 2, 3, 3, 3, 4]),
     };
+    let light = if plan.has_light { Dice::new(plan.seed, "light").within(1..4) } else { 0 };
     // Old kernels cannot do that. The clients of `shared` end with their process, and would never release their locks.
     let keeps_mounts =
         matches!(plan.workload, Workload::Trees) && Dice::new(plan.seed, "mounts").happens(700);
-    let world = match World::found(plan.seed, nodes, keeps_mounts).await {
+    let world = match World::found(plan.seed, (nodes, light), keeps_mounts).await {
         Ok(world) => world,
         Err(e) => {
             let wrong = Some(format!("cannot found a cluster: {e}"));
             return Report { wrong, seed: plan.seed, nodes, ..Report::default() };
         }
     };
+    if light > 0 {
+        tokio::spawn(audit(world.clone()));
+    }
     let (faults, operations) = match plan.workload {
         Workload::Trees => work_in_trees(&world, &dice, plan).await,
         Workload::Shared => work(&world, &dice, plan).await.unwrap_or_else(|e| {
@@ -103,12 +109,30 @@ pub async fn simulate(plan: Plan) -> Report {
     Report {
         wrong: world.first_wrong(),
         seed: plan.seed,
-        nodes,
+        nodes: nodes + light,
         simulated: world.elapsed(),
         faults,
         operations,
         messages: world.wires.messages(),
         trace: world.wires.trace(),
+    }
+}
+
+/// Compares the caches of light members with the replicas, forever.
+async fn audit(world: Arc<World>) {
+    loop {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        let Some(state) = world.states().into_values().max_by_key(|state| state.applied_index()) else {
+            continue;
+        };
+        for (id, light) in world.running().into_iter().filter_map(|(id, node)| Some((id, node.light?))) {
+            // A replica whose disk fails shows nothing to anybody.
+            if let Ok(Some(part)) = light.difference_from(&state)
+                && state.read_stale().settles_at() != Some(u64::MAX)
+            {
+                world.wrong(|| format!("the cache of {id} differs from the state: {part}"));
+            }
+        }
     }
 }
 
@@ -128,7 +152,7 @@ async fn work_in_trees(world: &Arc<World>, dice: &Dice, plan: Plan) -> (usize, u
     recover(world, "the data", not_whole).await;
     if world.first_wrong().is_none()
         && let Some(why) =
-            trees.judge(!only_kills || loses_journals).await.or(different_states(&world.running()).await)
+            trees.judge(!only_kills || loses_journals).await.or(different_states(&world.states()).await)
     {
         world.wrong(|| why);
     }
@@ -157,7 +181,7 @@ async fn work(world: &Arc<World>, dice: &Dice, plan: Plan) -> Result<(usize, usi
         endure(world, notes, |id| client("later client", id), ordeals::strike(world, dice)).await;
     }
     if world.first_wrong().is_none() {
-        if let [_, .., last] = world.machines.as_slice() {
+        if let [_, .., last] = world.replicas() {
             faults::damage(last, dice);
         }
         judge(world, notes, &client("judge", 0)).await;
@@ -205,7 +229,7 @@ async fn recover(world: &World, what: &str, missing: fn(&World) -> Option<String
 fn not_ready(world: &World) -> Option<String> {
     world.machines.iter().find_map(|machine| {
         let Some(node) = machine.running() else { return Some(format!("{} is not ready", machine.id)) };
-        let status = node.consensus.status();
+        let status = node.meta.status();
         (node.power.frozen_since().is_some() || !status.leased || status.session.is_none())
             .then(|| format!("{} may not answer: {status:?}", machine.id))
     })
@@ -213,7 +237,7 @@ fn not_ready(world: &World) -> Option<String> {
 
 /// A node that lacks shards, or holds shards of others.
 fn not_whole(world: &World) -> Option<String> {
-    world.running().into_iter().find_map(|(id, node)| {
+    world.running().into_iter().filter(|(id, _)| !id.is_light()).find_map(|(id, node)| {
         let redundancy = node.store.redundancy();
         let whole = redundancy.idle && redundancy.missing == 0 && redundancy.surplus == 0;
         (!whole).then(|| format!("{id} has work to do: {redundancy:?}"))
@@ -225,8 +249,8 @@ const FILES: usize = 1 << 20;
 
 /// A deleted file that still has data.
 fn not_freed(world: &World) -> Option<String> {
-    let running = world.running();
-    let view = running.values().next()?.consensus.read_stale();
+    let states = world.states();
+    let view = states.values().next()?.read_stale();
     let listed = view.readdir(InodeId::ROOT, 0, FILES).and_then(|names| {
         let mut named: BTreeSet<InodeId> = names.iter().map(|name| name.attr.ino).collect();
         for dir in names.iter().filter(|name| name.attr.kind == FileKind::Directory) {
@@ -277,7 +301,7 @@ async fn judge(world: &World, notes: &Notes, client: &Client) {
             return world.wrong(|| why);
         }
     }
-    if let Some(why) = different_states(&running).await {
+    if let Some(why) = different_states(&world.states()).await {
         world.wrong(|| why);
     }
 }
@@ -326,11 +350,11 @@ fn wrong_log(log: &[u8], notes: &Notes) -> Option<String> {
 }
 
 /// Replicas must agree at the same position of the log.
-async fn different_states(running: &BTreeMap<NodeId, Running>) -> Option<String> {
+async fn different_states(running: &BTreeMap<NodeId, Arc<Consensus>>) -> Option<String> {
     for _ in 0..100 {
         let mut states = BTreeMap::new();
         for (id, node) in running {
-            match node.consensus.digest() {
+            match node.digest() {
                 Ok(StateSum { index, sum }) => states.entry(index).or_insert_with(Vec::new).push((*id, sum)),
                 Err(e) => return Some(format!("{id} cannot read its state: {e}")),
             }
@@ -349,9 +373,9 @@ async fn different_states(running: &BTreeMap<NodeId, Running>) -> Option<String>
 }
 
 /// The checksum that each node keeps up to date must be that of its state.
-async fn wrong_checksum(running: &BTreeMap<NodeId, Running>, index: u64, sum: u64) -> Option<String> {
+async fn wrong_checksum(running: &BTreeMap<NodeId, Arc<Consensus>>, index: u64, sum: u64) -> Option<String> {
     for (id, node) in running {
-        match node.consensus.newest_sum().await {
+        match node.newest_sum().await {
             Ok(Some(kept)) if kept.index == index && kept.sum != sum => {
                 return Some(format!(
                     "{id} keeps the checksum {:x} at index {index}, but it is {sum:x}",
@@ -367,7 +391,7 @@ async fn wrong_checksum(running: &BTreeMap<NodeId, Running>, index: u64, sum: u6
 
 /// A node that holds two shards of a chunk, which would both be lost with it.
 fn crowded(world: &World) -> Option<String> {
-    for machine in &world.machines {
+    for machine in world.replicas() {
         let Some(node) = machine.running() else { return Some(format!("{} is not ready", machine.id)) };
         let shards = match machine.shards() {
             Ok(shards) => shards,
@@ -376,7 +400,7 @@ fn crowded(world: &World) -> Option<String> {
         let mut seen = BTreeMap::new();
         for key in shards {
             // What belongs to no file is kept for a while.
-            let in_use = || matches!(node.consensus.read_stale().chunk(key.chunk), Ok(Some(_)));
+            let in_use = || matches!(node.meta.read_stale().chunk(key.chunk), Ok(Some(_)));
             if let Some(other) = seen.insert(key.chunk, key)
                 && in_use()
             {

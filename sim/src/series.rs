@@ -23,19 +23,31 @@ pub struct Series {
     program: PathBuf,
     /// Simulated seconds during which things break.
     trouble: Option<u64>,
+    has_light: bool,
     /// Simulations at a time.
     jobs: usize,
 }
 
 impl Series {
-    pub fn new(trouble: Option<u64>, jobs: usize) -> Result<Self> {
+    pub fn new(trouble: Option<u64>, has_light: bool, jobs: usize) -> Result<Self> {
         let program = std::env::current_exe().context("find this program")?;
-        Ok(Self { program, trouble, jobs: jobs.max(1) })
+        Ok(Self { program, trouble, has_light, jobs: jobs.max(1) })
     }
 
     fn arguments(&self, workload: Workload, seed: u64, plant: Option<Bug>) -> Vec<String> {
         let mut arguments = vec![format!("--workload={workload}"), format!("--seed={seed}")];
         arguments.extend(self.trouble.map(|seconds| format!("--trouble={seconds}")));
+        let needs_light = matches!(
+            plant,
+            Some(
+                Bug::LongLease
+                    | Bug::OvertakenChange
+                    | Bug::KeptGap
+                    | Bug::MissAsAbsent
+                    | Bug::SkippedDirectory
+            )
+        );
+        arguments.extend((self.has_light || needs_light).then(|| "--light".into()));
         arguments.extend(plant.map(|bug| format!("--plant={}", <&str>::from(bug))));
         arguments
     }
@@ -101,9 +113,11 @@ impl Series {
         self.in_parallel(|| {
             while let Some(bug) = Bug::iter().nth(next.fetch_add(1, Ordering::Relaxed) as usize) {
                 let workload = match bug {
-                    Bug::EarlyRewrite | Bug::KeptCache | Bug::ForgottenJournal | Bug::SilentLoss => {
-                        Workload::Trees
-                    }
+                    Bug::EarlyRewrite
+                    | Bug::KeptCache
+                    | Bug::ForgottenJournal
+                    | Bug::SilentLoss
+                    | Bug::SkippedDirectory => Workload::Trees,
                     _ => Workload::Shared,
                 };
                 let (mut seeds, mut simulated, mut wrong) = (0, 0, None);

@@ -6,12 +6,15 @@ use crate::disk::SimDisk;
 use crate::kernel::Kernel;
 use crate::net::Wires;
 use crate::power::Power;
+use futures::future::try_join_all;
 use hfcache_base::limits::{GIB, MIB};
 use hfcache_base::meta::{Applied, Change, Op, Reply, Timestamp, Token, TokenUse};
 use hfcache_base::seam::{ChangeSink, Chunks, Clock, Disk, Meta};
 use hfcache_base::{Error, Kind, NodeId, Notes, Result, SessionId};
 use hfcache_files::{Files, FilesOptions, Handle};
-use hfcache_raft::consensus::{Consensus, Failure, Keep, OpenOptions};
+use hfcache_raft::consensus::{Consensus, Keep, OpenOptions};
+use hfcache_raft::light::{Light, LightOptions};
+use hfcache_raft::member::{Failure, Participant};
 use hfcache_storage::{Pace, ShardFiles, ShardKey, Store, StoreOptions};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +35,10 @@ const LATE: Duration = Duration::from_secs(20);
 #[derive(Clone)]
 pub struct Running {
     pub power: Power,
-    pub consensus: Arc<Consensus>,
+    pub meta: Arc<dyn Meta>,
+    /// One of these two is set.
+    pub consensus: Option<Arc<Consensus>>,
+    pub light: Option<Arc<Light>>,
     pub store: Arc<Store>,
     pub files: Arc<Files>,
     pub kernel: Arc<Kernel>,
@@ -71,6 +77,24 @@ pub struct Machine {
 }
 
 impl Machine {
+    fn new(id: NodeId, seed: u64, start: Instant, drift: i64) -> Arc<Self> {
+        Arc::new(Self {
+            id,
+            clock: MachineClock::new(start, drift),
+            dice: Dice::new(seed, &format!("machine {}", id.0)),
+            disk: Mutex::default(),
+            power: Mutex::default(),
+            running: Mutex::default(),
+            starts: AtomicU64::new(0),
+            start,
+            excuse: Mutex::default(),
+            session: Mutex::default(),
+            lost_power: Mutex::default(),
+            has_mount: AtomicBool::new(false),
+            loses_journal: AtomicBool::new(false),
+        })
+    }
+
     /// The program, if it is ready.
     pub fn running(&self) -> Option<Running> {
         self.running.lock().clone().filter(|running| running.power.is_on())
@@ -78,6 +102,11 @@ impl Machine {
 
     pub fn disk(&self) -> SimDisk {
         self.disk.lock().clone()
+    }
+
+    /// It has none, so a loss of power takes everything.
+    pub fn forget_disk(&self) {
+        *self.disk.lock() = SimDisk::default();
     }
 
     /// What is on its disk.
@@ -121,10 +150,15 @@ impl Machine {
         if let Some(power) = self.power.lock().take() {
             power.cut();
         }
-        if let Some(Running { consensus, store, .. }) = self.running.lock().take() {
+        if let Some(Running { consensus, light, store, .. }) = self.running.lock().take() {
             // Nothing that it does matters any more. This only frees memory.
             tokio::spawn(async move {
-                consensus.stop().await;
+                if let Some(consensus) = consensus {
+                    consensus.stop().await;
+                }
+                if let Some(light) = light {
+                    light.stop().await;
+                }
                 store.shutdown().await;
             });
         }
@@ -135,6 +169,7 @@ pub struct World {
     seed: u64,
     start: Instant,
     pub wires: Arc<Wires>,
+    /// The replicas first.
     pub machines: Vec<Arc<Machine>>,
     /// A new process continues with the session and the open files of the last one, unless the machine has lost power.
     pub keeps_mounts: bool,
@@ -188,31 +223,17 @@ pub(crate) fn add_node(id: NodeId, storage: bool) -> Op {
 }
 
 impl World {
-    /// Founds a cluster and waits until all nodes are ready.
-    pub async fn found(seed: u64, nodes: u64, keeps_mounts: bool) -> Result<Arc<Self>> {
+    /// Founds a cluster of so many replicas and light members, and waits until all are ready.
+    pub async fn found(seed: u64, (nodes, light): (u64, u64), keeps_mounts: bool) -> Result<Arc<Self>> {
         let (start, dice) = (Instant::now(), Dice::new(seed, "world"));
-        let machine = |n| {
-            Arc::new(Machine {
-                id: NodeId(n),
-                clock: MachineClock::new(start, dice.within(0..2_001) as i64 - 1_000),
-                dice: Dice::new(seed, &format!("machine {n}")),
-                disk: Mutex::default(),
-                power: Mutex::default(),
-                running: Mutex::default(),
-                starts: AtomicU64::new(0),
-                start,
-                excuse: Mutex::default(),
-                session: Mutex::default(),
-                lost_power: Mutex::default(),
-                has_mount: AtomicBool::new(false),
-                loses_journal: AtomicBool::new(false),
-            })
-        };
+        let machine = |id| Machine::new(id, seed, start, dice.within(0..2_001) as i64 - 1_000);
+        // Light members get the next numbers.
+        let light = (nodes + 1..=nodes + light).map(|n| NodeId::FIRST_LIGHT.0 + n);
         let world = Arc::new(Self {
             seed,
             start,
             wires: Wires::new(seed),
-            machines: (1..=nodes).map(machine).collect(),
+            machines: (1..=nodes).chain(light).map(NodeId).map(machine).collect(),
             keeps_mounts,
             // With a short log, nodes that were away need a snapshot.
             log_keep: if dice.happens(500) { Keep { entries: 200, bytes: MIB } } else { Keep::default() },
@@ -223,16 +244,49 @@ impl World {
         });
         let first = &world.machines[0];
         world.start_program(first, None).await?;
-        let consensus = first.running().ok_or(Kind::Unavailable)?.consensus;
+        let consensus = first.running().and_then(|first| first.consensus).ok_or(Kind::Unavailable)?;
         consensus.commit_for_cluster(Op::CreateToken(token())).await?;
-        for machine in &world.machines[1..] {
+        for machine in &world.replicas()[1..] {
             match consensus.commit_for_cluster(add_node(machine.id, true)).await? {
                 Reply::Node(node) if node.id == machine.id => {}
                 other => return Err(Error::new(Kind::Internal, format!("joined as {other:?}"))),
             }
             world.start_program(machine, None).await?;
         }
+        for machine in world.light_members() {
+            world.admit(machine.id.0).await?;
+        }
+        try_join_all(world.light_members().iter().map(|machine| world.start_program(machine, None))).await?;
         Ok(world)
+    }
+
+    pub fn replicas(&self) -> &[Arc<Machine>] {
+        &self.machines[..self.machines.partition_point(|machine| !machine.id.is_light())]
+    }
+
+    pub fn light_members(&self) -> &[Arc<Machine>] {
+        &self.machines[self.replicas().len()..]
+    }
+
+    /// Admits the light member with this number through one of the replicas.
+    async fn admit(&self, number: u64) -> Result<NodeId> {
+        let mut key = [0xff; 32];
+        key[..8].copy_from_slice(&number.to_le_bytes());
+        let (name, addr) = (format!("light{number}"), (std::net::Ipv4Addr::from(number as u32), 7946).into());
+        let token = TokenUse { id: token().id, secret_hash: token().secret_hash };
+        let through =
+            self.replicas()[number as usize % self.replicas().len()].running().ok_or(Kind::Unavailable)?;
+        match through.meta.commit(Op::AddLight { name, addr, domain: String::new(), key, token }).await? {
+            Reply::Count(id) => Ok(NodeId(id)),
+            other => Err(Error::new(Kind::Internal, format!("joined as {other:?}"))),
+        }
+    }
+
+    /// Boots another light member from an image. It does not become one of the machines.
+    pub async fn boot(self: &Arc<Self>, number: u64) -> Result<(NodeId, Running)> {
+        let machine = Machine::new(self.admit(number).await?, self.seed, self.start, 0);
+        self.start_program(&machine, None).await?;
+        Ok((machine.id, machine.running().ok_or(Kind::Unavailable)?))
     }
 
     pub fn elapsed(&self) -> Duration {
@@ -317,27 +371,42 @@ impl World {
         }
         let takes_over = machine.has_mount.load(Ordering::Relaxed);
         let notes = self.notes(disk.clone(), takes_over)?;
-        let mut options =
-            OpenOptions::new(raft, machine.id, disk.clone(), net.clone(), clock.clone(), rng.clone());
-        (options.log_keep, options.down_out) = (self.log_keep, Some(self.down_out));
-        options.notes = notes.clone();
-        let consensus = Consensus::open(options).await?;
+        let (mut consensus, mut light) = (None, None);
+        let (meta, member): (Arc<dyn Meta>, Participant) = if machine.id.is_light() {
+            let seeds = self.replicas().iter().map(|replica| replica.id).collect();
+            let options = LightOptions::new(net.clone(), clock.clone(), rng.clone(), seeds);
+            // It keeps only what it has just used.
+            let light =
+                light.insert(Light::start(LightOptions { notes: notes.clone(), cache_bytes: 0, ..options }));
+            (light.clone(), light.member.clone())
+        } else {
+            let mut options =
+                OpenOptions::new(raft, machine.id, disk.clone(), net.clone(), clock.clone(), rng.clone());
+            (options.log_keep, options.down_out) = (self.log_keep, Some(self.down_out));
+            options.notes = notes.clone();
+            let consensus = consensus.insert(Consensus::open(options).await?);
+            (consensus.clone(), consensus.member.clone())
+        };
         *machine.session.lock() = None;
-        consensus.subscribe(Arc::new(ClosedSessions(Arc::downgrade(self))));
-        self.watch(machine, power, &consensus);
+        meta.subscribe(Arc::new(ClosedSessions(Arc::downgrade(self))));
+        self.watch(machine, power, &member);
         let mut options = StoreOptions::new(DATA.into(), disk, net, clock.clone(), rng);
         (options.reserve, options.hot_floor) = (64 * MIB, GIB / 4);
         options.pace = Pace { full_pass: Duration::from_secs(30), ..Pace::default() };
-        options.continues = takes_over;
+        (options.continues, options.storage) = (takes_over, light.is_none());
         let store = Store::open(options).await?;
-        if found {
+        if let Some(consensus) = consensus.as_ref().filter(|_| found) {
             consensus.initialize(add_node(machine.id, true)).await?;
         }
-        let session = consensus.open_session().await?;
+        if let Some(light) = &light {
+            light.attached().await;
+        }
+        let session = member.open_session().await?;
         *machine.session.lock() = Some(session.id);
-        let meta: Arc<dyn Meta> = consensus.clone();
         store.attach(&meta);
-        consensus.decide_with(store.clone(), true).await?;
+        if let Some(consensus) = &consensus {
+            consensus.decide_with(store.clone(), true).await?;
+        }
         let options = FilesOptions {
             read_only: false,
             atime: true,
@@ -347,7 +416,7 @@ impl World {
             runtime: tokio::runtime::Handle::current(),
         };
         let chunks: Arc<dyn Chunks> = store.clone();
-        let files = Files::new(options, meta, chunks)?;
+        let files = Files::new(options, meta.clone(), chunks)?;
         let reopened = if takes_over { files.resume(session.is_continued).await? } else { Vec::new() }.into();
         let kernel = Kernel::mount(&files, clock);
         if takes_over {
@@ -356,7 +425,7 @@ impl World {
             machine.is_away(Duration::ZERO);
         }
         machine.has_mount.store(self.keeps_mounts, Ordering::Relaxed);
-        Ok(Running { power: power.clone(), consensus, store, files, kernel, reopened })
+        Ok(Running { power: power.clone(), meta, consensus, light, store, files, kernel, reopened })
     }
 
     fn notes(&self, disk: Arc<dyn Disk>, takes_over: bool) -> Result<Arc<Notes>> {
@@ -369,9 +438,9 @@ impl World {
     }
 
     /// Restarts the program when it gives up, like a service manager.
-    fn watch(self: &Arc<Self>, machine: &Arc<Machine>, power: &Power, consensus: &Consensus) {
+    fn watch(self: &Arc<Self>, machine: &Arc<Machine>, power: &Power, member: &Participant) {
         let (world, machine, power) = (self.clone(), machine.clone(), power.clone());
-        let mut failure = consensus.failure();
+        let mut failure = member.failure();
         tokio::spawn(async move {
             let failed = async { failure.wait_for(Option::is_some).await.ok()?.clone() };
             let Some(Some(why)) = power.run(failed).await else { return };
@@ -395,6 +464,14 @@ impl World {
         let was_excused = session.and_then(|id| Some(self.excused.lock().get(&id)?.contains(&machine.id)));
         // A node also gives up a session that is still open, if it cannot record its changes.
         was_excused.unwrap_or_else(|| machine.has_excuse())
+    }
+
+    /// The replicas that are ready, by id.
+    pub fn states(&self) -> BTreeMap<NodeId, Arc<Consensus>> {
+        self.replicas()
+            .iter()
+            .filter_map(|machine| Some((machine.id, machine.running()?.consensus?)))
+            .collect()
     }
 
     /// The nodes that are ready, by id.

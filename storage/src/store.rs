@@ -138,13 +138,17 @@ fn standing(
         let meta = namespace.get().ok()?;
         let view = meta.read_stale();
         let Ok(dir) = view.directory_of(ino) else {
-            return Some(Standing { dir: InodeId::ROOT, worth: Worth::Deleted });
+            return (!view.is_incomplete()).then_some(Standing { dir: InodeId::ROOT, worth: Worth::Deleted });
         };
         let (now, mut known) = (clock.now(), known.lock());
         if now.since(known.0) >= WORTH_AGE_MAX {
             *known = (now, BTreeMap::new());
         }
-        Some(Standing { dir, worth: *known.1.entry(dir).or_insert_with(|| worth(view.as_ref(), dir)) })
+        let worth = known.1.get(&dir).copied().unwrap_or_else(|| worth(view.as_ref(), dir));
+        if !view.is_incomplete() {
+            known.1.insert(dir, worth);
+        }
+        Some(Standing { dir, worth })
     }
 }
 

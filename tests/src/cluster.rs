@@ -17,6 +17,14 @@ const PORT: u16 = 7_946;
 /// Time until all members are up and redundancy is full again after any single change.
 pub const HEALTHY: Duration = Duration::from_secs(120);
 
+/// The index of the first replica that serves a cluster of light members.
+pub const BEHIND: usize = 1_000;
+
+/// Whether `HFCACHE_LIGHT` is set, which makes tests use light members.
+pub fn is_light_run() -> bool {
+    std::env::var_os("HFCACHE_LIGHT").is_some()
+}
+
 static ADDRESSES: AtomicU32 = AtomicU32::new(0);
 
 /// A loopback address that nobody else uses. All of 127/8 is this machine, so ports never clash, not even with other
@@ -33,6 +41,8 @@ fn fresh_loopback() -> IpAddr {
 #[derive(Debug)]
 pub struct Cluster {
     nodes: Vec<Node>,
+    /// Unless empty, these store the data, and the other nodes are light members.
+    behind: Vec<Node>,
     network: Option<Network>,
     prefix: String,
     panics_are_errors: bool,
@@ -51,14 +61,26 @@ impl Cluster {
     /// Like [`Cluster::start`], but in an existing lab. Node names start with `prefix`.
     pub fn start_in(lab: &Arc<Lab>, prefix: &str, size: usize) -> Self {
         let mut cluster = Self::empty(lab, prefix, None);
+        if is_light_run() {
+            cluster.start_behind(3);
+        }
         cluster.grow_to(size);
         cluster
+    }
+
+    /// Starts replicas that do not count as nodes, and have indices from [`BEHIND`] on. From now on, new nodes are light members.
+    pub fn start_behind(&mut self, replicas: usize) {
+        self.grow_to(replicas);
+        self.behind = std::mem::take(&mut self.nodes);
     }
 
     /// Like [`Cluster::start`], with a managed cache. The first node is a gateway to this Hub.
     pub fn start_managed(name: &str, size: usize, upstream: &str) -> Self {
         let mut cluster = Self::empty(&Arc::new(Lab::new(name)), "", None);
         cluster.add_node(&["--managed", "--upstream", upstream]);
+        if is_light_run() {
+            cluster.start_behind(3);
+        }
         cluster.grow_to(size);
         cluster
     }
@@ -76,6 +98,9 @@ impl Cluster {
     pub fn start_in_namespaces(name: &str, size: usize) -> Self {
         let lab = Arc::new(Lab::new(name));
         let mut cluster = Self::empty(&lab, "", Some(Network::new("c")));
+        if is_light_run() {
+            cluster.start_behind(3);
+        }
         cluster.grow_to(size);
         cluster
     }
@@ -83,6 +108,7 @@ impl Cluster {
     pub fn empty(lab: &Arc<Lab>, prefix: &str, network: Option<Network>) -> Self {
         Self {
             nodes: Vec::new(),
+            behind: Vec::new(),
             network,
             prefix: prefix.to_owned(),
             panics_are_errors: true,
@@ -106,7 +132,7 @@ impl Cluster {
 
     /// A node with its own address that is not in the cluster yet.
     pub fn new_node(&mut self, data: Option<PathBuf>) -> Node {
-        let index = self.nodes.len();
+        let index = self.all().count();
         let (ip, namespace) = match &mut self.network {
             Some(network) => {
                 let ip = network.add();
@@ -128,7 +154,7 @@ impl Cluster {
     /// Like [`Cluster::add_node`], with a given data directory.
     pub fn add_node_at(&mut self, data: Option<PathBuf>, extra: &[&str]) -> usize {
         let mut node = self.new_node(data);
-        if !self.nodes.is_empty() {
+        if self.all().next().is_some() {
             let token = self.any_up().token(&[]);
             return self.admit(node, &token, extra);
         }
@@ -145,7 +171,8 @@ impl Cluster {
     }
 
     fn admit(&mut self, mut node: Node, token: &str, extra: &[&str]) -> usize {
-        let joined = node.join(token, extra);
+        let light = (!self.behind.is_empty() && !extra.contains(&"--no-storage")).then_some("--light");
+        let joined = node.join(token, &[extra, light.as_slice()].concat());
         assert!(joined.status.success(), "join {}: {}", node.name(), String::from_utf8_lossy(&joined.stderr));
         node.start();
         self.nodes.push(node);
@@ -159,7 +186,11 @@ impl Cluster {
     }
 
     fn any_up(&self) -> &Node {
-        self.nodes.iter().find(|n| n.pid().is_some()).expect("a node is running")
+        self.all().find(|n| n.pid().is_some() && !n.is_light()).expect("a node is running")
+    }
+
+    fn all(&self) -> impl Iterator<Item = &Node> {
+        self.behind.iter().chain(&self.nodes)
     }
 
     pub fn lab(&self) -> &Arc<Lab> {
@@ -175,7 +206,7 @@ impl Cluster {
     }
 
     pub fn node(&self, index: usize) -> &Node {
-        &self.nodes[index]
+        index.checked_sub(BEHIND).map_or_else(|| &self.nodes[index], |index| &self.behind[index])
     }
 
     /// Changes existing settings of a node, as `(KEY, VALUE)` in TOML, and restarts it.
@@ -197,12 +228,15 @@ impl Cluster {
     }
 
     pub fn node_mut(&mut self, index: usize) -> &mut Node {
-        &mut self.nodes[index]
+        match index.checked_sub(BEHIND) {
+            Some(index) => &mut self.behind[index],
+            None => &mut self.nodes[index],
+        }
     }
 
     /// A path in a node's mount.
     pub fn path(&self, node: usize, relative: &str) -> PathBuf {
-        self.nodes[node].path(relative)
+        self.node(node).path(relative)
     }
 
     pub fn network(&self) -> &Network {
@@ -211,12 +245,12 @@ impl Cluster {
 
     /// Disconnects a node. The cluster must be in network namespaces.
     pub fn cut(&self, node: usize) {
-        self.network().cut(self.nodes[node].addr().ip());
+        self.network().cut(self.node(node).addr().ip());
     }
 
     /// Reconnects a node.
     pub fn heal(&self, node: usize) {
-        self.network().heal(self.nodes[node].addr().ip());
+        self.network().heal(self.node(node).addr().ip());
     }
 
     /// CPU time that each node uses during `time`, in milliseconds per second.
@@ -230,16 +264,20 @@ impl Cluster {
 
     /// The output of `status --json` on a node.
     pub fn status(&self, node: usize) -> Value {
-        self.nodes[node].status().unwrap_or_else(|| panic!("no status from {}", self.nodes[node].name())).0
+        self.node(node).status().unwrap_or_else(|| panic!("no status from {}", self.node(node).name())).0
     }
 
     /// The leader according to the first running node that knows one; `None` if that leader is not running.
     pub fn try_leader(&self) -> Option<usize> {
-        let seen = self.nodes.iter().filter(|n| n.pid().is_some()).find_map(|n| {
+        let seen = self.all().filter(|n| n.pid().is_some()).find_map(|n| {
             let (status, _) = n.status()?;
             status["leader"]["addr"].as_str()?.parse::<SocketAddr>().ok()
         })?;
-        self.nodes.iter().position(|n| n.addr() == seen && n.pid().is_some())
+        let is_leader = |n: &Node| n.addr() == seen && n.pid().is_some();
+        self.nodes
+            .iter()
+            .position(is_leader)
+            .or_else(|| Some(BEHIND + self.behind.iter().position(is_leader)?))
     }
 
     /// Waits for a leader and returns its index.
@@ -251,12 +289,13 @@ impl Cluster {
 
     /// Waits until every running node reports that all members are up and redundancy is full.
     pub fn wait_healthy(&self) {
-        for node in self.nodes.iter().filter(|n| n.pid().is_some()) {
-            let members = self.nodes.len();
+        let members = self.all().filter(|n| !n.is_light()).count();
+        for node in self.all().filter(|n| n.pid().is_some()) {
             wait::until(&format!("{} sees a healthy cluster of {members}", node.name()), HEALTHY, || {
                 let (status, code) = node.status().ok_or("no status")?;
                 let seen = status["nodes"].as_array().map_or(0, Vec::len);
-                if code == 0 && status["healthy"] == true && seen == members {
+                let is_ready = !node.is_light() || status["mount"]["ready"] == true;
+                if code == 0 && status["healthy"] == true && seen == members && is_ready {
                     Ok(())
                 } else {
                     Err(format!("exit status {code}: {status}"))
@@ -320,7 +359,7 @@ impl Cluster {
     }
 
     fn panicked(&self) -> Option<String> {
-        self.nodes.iter().find_map(|n| {
+        self.all().find_map(|n| {
             let text = n.log_text();
             let at = text.find("panicked at")?;
             let end = text[at..].char_indices().nth(600).map_or(text.len(), |(i, _)| at + i);
@@ -335,6 +374,7 @@ impl Drop for Cluster {
         if thread::panicking() || panicked.is_some() {
             node::print_logs(self.lab.name(), self.lab.root());
         }
+        self.nodes.append(&mut self.behind);
         for node in self.nodes.iter().filter(|n| n.pid().is_some()) {
             let _ = crate::sys::kill(node.pid().unwrap_or(0), libc::SIGKILL);
         }

@@ -69,6 +69,11 @@ impl Node {
         &self.data
     }
 
+    pub fn is_light(&self) -> bool {
+        std::fs::read_to_string(self.data.join("hfcache.toml"))
+            .is_ok_and(|config| config.contains("light = true"))
+    }
+
     pub fn mount(&self) -> PathBuf {
         self.dir.join("mnt")
     }

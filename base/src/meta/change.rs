@@ -1,9 +1,10 @@
 use super::{ChunkRef, Lock, Timestamp};
-use crate::{ChunkId, InodeId, SessionId};
+use crate::{ChunkId, InodeId, NodeId, SessionId};
+use serde::{Deserialize, Serialize};
 
 /// What a command changed. Every node reports it to its caches, lock waiters and chunk store once the new state is
-/// readable.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// readable. Light members get it from their home, so only append variants.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     /// A name was added, removed or replaced.
     Entry {
@@ -72,9 +73,37 @@ pub enum Change {
         next: u64,
         refused: u64,
     },
+    /// The record of a light member was changed or removed.
+    Light(NodeId),
 }
 
 impl Change {
+    /// The inode that it is about.
+    pub fn inode(&self) -> Option<InodeId> {
+        match self {
+            Self::Entry { parent: ino, .. }
+            | Self::Inode { ino, .. }
+            | Self::Orphaned(ino)
+            | Self::Reaped(ino)
+            | Self::LockGranted { ino, .. }
+            | Self::Recall { ino, .. }
+            | Self::LocksReturned(ino)
+            | Self::Acl(ino)
+            | Self::Owner(ino)
+            | Self::Restored { parent: ino, .. }
+            | Self::DirectoryDelegated { dir: ino, .. }
+            | Self::DirectoryRecalled { dir: ino, .. }
+            | Self::DirectoryReturned(ino) => Some(*ino),
+            Self::ChunkAdded(_)
+            | Self::ChunkFreed(_)
+            | Self::Map
+            | Self::SessionClosed(_)
+            | Self::Rates
+            | Self::Journaled { .. }
+            | Self::Light(_) => None,
+        }
+    }
+
     /// Whether it affects names or attributes, and nothing else.
     pub fn is_of_namespace(&self) -> bool {
         matches!(
@@ -85,7 +114,7 @@ impl Change {
 }
 
 /// The changes made by one command.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied {
     /// The session that proposed it.
     pub session: SessionId,

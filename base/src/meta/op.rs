@@ -343,6 +343,17 @@ pub enum Op {
         /// Inodes and the ends of their extents, in order; at most [`crate::limits::RECODE_EXTENTS_MAX`].
         extents: Vec<(InodeId, u64)>,
     },
+    /// Admits a light member, and removes earlier ones with its name and address that do not run. Returns its id as
+    /// [`Reply::Count`].
+    AddLight {
+        name: String,
+        addr: std::net::SocketAddr,
+        domain: String,
+        key: [u8; 32],
+        token: TokenUse,
+    },
+    /// Replaces a member that stores nothing by a light member with the same key. Returns its id as [`Reply::Count`].
+    MakeLight(NodeId),
 }
 
 /// Decisions of a session, in order, and directories that it returns after them.
@@ -421,6 +432,8 @@ impl Op {
             Self::SetKey { .. } => ("set key", 7),
             Self::SetGossipKey(_) => ("set gossip key", 7),
             Self::Recode { .. } => ("recode", 7),
+            Self::AddLight { .. } => ("add light member", 9),
+            Self::MakeLight(_) => ("make light member", 9),
         }
     }
 }

@@ -40,6 +40,9 @@ pub struct RaftStatus {
     pub disk_full: bool,
     /// The state of this node differs from the leader's, which must never happen.
     pub differs: bool,
+    /// The replica from which a light member gets the state.
+    pub home: Option<NodeId>,
+    pub home_has_quorum: bool,
 }
 
 pub type SharedMap = std::sync::Arc<ClusterMap>;

@@ -1,12 +1,12 @@
 //! The namespace as seen by the mount and the chunk store.
 
-use crate::limits::INLINE_MAX;
+use crate::limits::{CALL_DEADLINE, INLINE_MAX};
 use crate::meta::{
     Applied, Attr, ChunkRef, Content, DirEntry, Lock, LockHolder, LockKind, Op, Quota, RaftStatus, Rate,
     Reply, Session, SetAttr, Share, SharedMap, Subject, Timestamp, Token, Totals, TrashId, Trashed, Usage,
 };
 use crate::seam::Moment;
-use crate::{ChunkId, InodeId, Kind, NodeId, Result, Rights, SessionId};
+use crate::{ChunkId, InodeId, Kind, LightMember, NodeId, Result, Rights, SessionId};
 use async_trait::async_trait;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -23,6 +23,15 @@ pub trait View: Send {
     /// and read again.
     fn recalls(&self) -> BTreeSet<InodeId> {
         BTreeSet::new()
+    }
+    /// Whether this is a light member that lacks something that was asked for. Then the results so far mean nothing. It is fetched
+    /// in the background.
+    fn is_incomplete(&self) -> bool {
+        false
+    }
+    /// If this view is incomplete: waits for what it lacks, and returns a view to read again.
+    fn fetch(&self, _deadline: Duration) -> Option<Fetch> {
+        None
     }
     /// Whether another node may just be changing this inode. Its attributes in a listing may be outdated.
     fn is_elsewhere(&self, _ino: InodeId) -> bool {
@@ -77,6 +86,16 @@ pub trait View: Send {
     }
     fn totals(&self) -> Result<Totals>;
     fn sessions(&self) -> Result<Vec<Session>>;
+    fn light_member(&self, _id: NodeId) -> Result<Option<LightMember>> {
+        Ok(None)
+    }
+    fn light_member_with_key(&self, _key: &[u8; 32]) -> Result<Option<LightMember>> {
+        Ok(None)
+    }
+    /// Also those that are switched off.
+    fn light_members(&self) -> Result<Vec<LightMember>> {
+        Ok(Vec::new())
+    }
     /// Members that are expected to be away, and until when. Includes times that have passed.
     fn maintenance(&self) -> Result<BTreeMap<NodeId, Timestamp>> {
         Ok(BTreeMap::new())
@@ -128,6 +147,9 @@ pub trait View: Send {
     }
 }
 
+/// See [`View::fetch`].
+pub type Fetch = Pin<Box<dyn Future<Output = Result<Box<dyn View>>> + Send>>;
+
 /// Something to wait for. Guaranteed to finish soon.
 pub type Wait = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -147,6 +169,10 @@ pub trait ChangeSink: Send + Sync + 'static {
     }
     /// The state was replaced by a snapshot: drop all caches.
     fn replaced(&self);
+    /// A light member is only told about inodes that it has read lately, and about these.
+    fn in_use(&self) -> Vec<InodeId> {
+        Vec::new()
+    }
 }
 
 /// Result of [`Meta::unlock_local`].
@@ -167,7 +193,7 @@ pub trait Meta: Send + Sync + 'static {
     /// before this call, except in directories that are delegated to other nodes. Fails with [`Kind::Unavailable`] if
     /// there is no quorum within the deadline, or [`Kind::Fenced`].
     async fn read_point(&self, deadline: Duration) -> Result<()>;
-    /// The newest state on this node, however old.
+    /// The newest state on this node, however old. On a light member, calls may fail with [`Kind::Uncached`].
     fn read_stale(&self) -> Box<dyn View + '_>;
     /// Waits until a log index is settled: no node can show an older state any more. Results of a view must not be
     /// returned before its [`View::settles_at`] is settled: they may stem from an operation that is still in progress
@@ -232,6 +258,10 @@ pub trait Meta: Send + Sync + 'static {
     fn lock_held(&self, ino: InodeId, kind: LockKind, owner: u64) -> bool;
     /// The cluster map of the newest applied state.
     fn map(&self) -> SharedMap;
+    /// Whether this is the only member.
+    fn is_alone(&self) -> bool {
+        self.map().nodes.len() == 1
+    }
     /// Subscribes to all changes from now on.
     fn subscribe(&self, sink: Arc<dyn ChangeSink>);
     fn status(&self) -> RaftStatus;
@@ -244,7 +274,7 @@ impl<'a> dyn Meta + 'a {
     pub fn read_now<T>(&self, read: impl FnOnce(&dyn View, Moment) -> T) -> Option<T> {
         let (view, until) = self.read_local()?;
         let value = read(view.as_ref(), until);
-        (view.settles_at().is_none() && view.recalls().is_empty()).then_some(value)
+        (view.settles_at().is_none() && view.recalls().is_empty() && !view.is_incomplete()).then_some(value)
     }
 
     /// Reads the newest state, and waits until every node shows what was read.
@@ -254,10 +284,8 @@ impl<'a> dyn Meta + 'a {
     pub async fn read<T>(&self, deadline: Duration, read: impl Fn(&dyn View) -> Result<T>) -> Result<T> {
         self.read_point(deadline).await?;
         loop {
-            let (value, settles_at, recalls) = {
-                let view = self.read_stale();
-                (read(view.as_ref()), view.settles_at(), view.recalls())
-            };
+            let read = |view: &dyn View| (read(view), view.settles_at(), view.recalls());
+            let (value, settles_at, recalls) = self.read_whole(deadline, read).await?;
             if !recalls.is_empty() {
                 self.recall(recalls, deadline).await?;
                 continue;
@@ -266,6 +294,26 @@ impl<'a> dyn Meta + 'a {
                 self.settled(index, deadline).await?;
             }
             return value;
+        }
+    }
+
+    /// Reads the newest state that this node or its home has, however old. Unlike [`Meta::read_stale`], it misses nothing.
+    pub async fn read_known<T>(&self, read: impl Fn(&dyn View) -> Result<T>) -> Result<T> {
+        self.read_whole(CALL_DEADLINE, read).await?
+    }
+
+    async fn read_whole<T>(&self, deadline: Duration, read: impl Fn(&dyn View) -> T) -> Result<T> {
+        let mut fetched: Option<Box<dyn View + '_>> = None;
+        loop {
+            let fetch = {
+                let view = fetched.take().unwrap_or_else(|| self.read_stale());
+                let value = read(view.as_ref());
+                match view.fetch(deadline) {
+                    Some(fetch) => fetch,
+                    None => return Ok(value),
+                }
+            };
+            fetched = Some(fetch.await?);
         }
     }
 

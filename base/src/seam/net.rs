@@ -24,6 +24,8 @@ pub enum ServiceId {
     Cells,
     /// Recalls of delegated directories. Since cluster version 8.
     Recall,
+    /// What a replica does for light members. Since cluster version 9.
+    Home,
 }
 
 impl ServiceId {
@@ -38,6 +40,7 @@ impl ServiceId {
             Self::Hub => "hub",
             Self::Cells => "cells",
             Self::Recall => "recall",
+            Self::Home => "home",
         }
     }
 }

@@ -282,6 +282,7 @@ impl Cache {
                     if !remote && self.names.own.lock().contains_key(&name) {
                         continue;
                     }
+                    // What a light member does not have, it has not used for longer than the kernel caches it.
                     let Ok(attr) = state.lookup(name.0, &name.1) else { continue };
                     let known = self.names.shard(attr.ino).lock().take(attr.ino, |known| *known == name);
                     for (name, end) in known.into_iter().filter(|(_, end)| *end >= now) {

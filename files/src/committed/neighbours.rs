@@ -8,6 +8,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use hfcache_base::limits::{CELL, SMALL_COPY_MAX};
 use hfcache_base::meta::FileKind;
+use hfcache_base::seam::View;
 use hfcache_base::{InodeId, Result, blocking};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +28,7 @@ pub(crate) fn missed(env: &Arc<Env>, ino: InodeId) {
 async fn walk(env: Arc<Env>, dir: InodeId) {
     let _place = env.walks.places.acquire().await;
     while let Some((cookie, asked)) = env.walks.next(dir, env.clock.now()) {
-        let rows = env.meta.read_stale().readdir(dir, cookie, BATCH).unwrap_or_default();
+        let rows = env.meta.read_known(|view| view.readdir(dir, cookie, BATCH)).await.unwrap_or_default();
         let files = rows.iter().filter(|row| row.attr.kind == FileKind::File).map(|row| row.attr.ino);
         let files = Vec::from_iter(files.filter(|ino| !asked.contains(&Some(*ino))));
         if let Err(error) = keep_small(&env, &files).await {
@@ -43,7 +44,7 @@ async fn walk(env: Arc<Env>, dir: InodeId) {
 pub(crate) async fn keep_small(env: &Arc<Env>, files: &[InodeId]) -> Result<()> {
     for files in files.chunks(BATCH) {
         let mut by_cell: BTreeMap<_, Vec<(Arc<Committed>, Cell)>> = BTreeMap::new();
-        for file in wanted(env, files) {
+        for file in env.meta.read_known(|view| Ok(wanted(env, view, files))).await? {
             let all = 0..file.size();
             if file.local(env).ok_or_else(super::no_room)?.is_unchecked(&all) {
                 file.keep(env, all).await?;
@@ -70,8 +71,7 @@ pub(crate) async fn keep_small(env: &Arc<Env>, files: &[InodeId]) -> Result<()> 
 }
 
 /// Leaves out files that were deleted meanwhile.
-fn wanted(env: &Env, files: &[InodeId]) -> Vec<Arc<Committed>> {
-    let view = env.meta.read_stale();
+fn wanted(env: &Env, view: &dyn View, files: &[InodeId]) -> Vec<Arc<Committed>> {
     let small = files.iter().filter(|ino| view.attr(**ino).is_ok_and(|attr| attr.size <= SMALL_COPY_MAX));
     let contents =
         small.filter_map(|ino| view.content(*ino).ok()).map(|(attr, content)| Committed::new(attr, content));

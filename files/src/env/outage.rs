@@ -49,7 +49,7 @@ impl Env {
         let (seen, view) = (self.seen(), self.meta.read_stale());
         // The latter: the state of this node is broken.
         let may_serve = is_sealed(view.as_ref(), ino, name) && view.settles_at() != Some(u64::MAX);
-        may_serve.then(|| read(view.as_ref(), Lease { until: None, seen }))
+        may_serve.then(|| read(view.as_ref(), Lease { until: None, seen })).filter(|_| !view.is_incomplete())
     }
 
     /// Like [`Env::view`], to read an inode or a name in it.

@@ -38,7 +38,7 @@ impl OpenFile {
                 false
             }
             // The change itself will report the error.
-            Err(_) => false,
+            Err(_) => view.is_incomplete(),
         }
     }
 

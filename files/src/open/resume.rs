@@ -6,6 +6,7 @@ use crate::file::{CopyNote, KernelCopy, OpenFile};
 use crate::handle::{Failure, Handle, HandleNote};
 use crate::lost::{FailedNote, fail_handle};
 use crate::unsaved::of_last_process;
+use crate::unsaved::spent_tokens;
 use crate::{Caller, Files, FrontCache};
 use hfcache_base::notes::{Changes, OLD_FILES, Topic};
 use hfcache_base::{Error, InodeId, Kind, Result};
@@ -61,7 +62,8 @@ impl Files {
         let lost = self.lost_inodes(has_ended)?;
         self.fail_handles(&lost, has_ended)?;
         self.env.session.is_after_loss.store(has_ended || !lost.is_empty(), Ordering::Relaxed);
-        let left = of_last_process(notes, self.env.chunks.as_ref(), self.env.meta.read_stale().as_ref())?;
+        let spent = self.env.meta.read_known(|view| spent_tokens(notes, view)).await?;
+        let left = of_last_process(notes, self.env.chunks.as_ref(), &spent)?;
         let mut unreadable = BTreeSet::new();
         for (ino, left) in &left {
             if let Err(e) = left {

@@ -19,23 +19,27 @@ const CHECK_EVERY: Duration = OPERATION_DEADLINE;
 pub(crate) fn start(files: &Arc<Files>) {
     let before = Arc::new(Mutex::new(BTreeSet::new()));
     files.every(CHECK_EVERY, move |files| {
-        let now = files.kept_but_not_open();
-        let before = std::mem::replace(&mut *before.lock(), now.clone());
-        async move { now.intersection(&before).for_each(|ino| files.release(*ino)) }
+        let before = Arc::clone(&before);
+        async move {
+            let now = files.kept_but_not_open().await;
+            let before = std::mem::replace(&mut *before.lock(), now.clone());
+            now.intersection(&before).for_each(|ino| files.release(*ino));
+        }
     });
 }
 
 impl Files {
-    fn kept_but_not_open(&self) -> BTreeSet<InodeId> {
+    async fn kept_but_not_open(&self) -> BTreeSet<InodeId> {
         let meta = &self.env.meta;
-        let session = meta.status().session;
-        let mut kept = session.and_then(|own| meta.read_stale().kept_for(own).ok()).unwrap_or_default();
+        let Some(own) = meta.status().session else { return BTreeSet::new() };
+        let mut kept = meta.read_known(|view| view.kept_for(own)).await.unwrap_or_default();
         kept.retain(|ino| !self.table.is_open(*ino));
         kept
     }
 
+    /// A light member that does not know is told later if an open file has none.
     pub(crate) fn has_name(&self, ino: InodeId) -> bool {
-        self.env.meta.read_stale().attr(ino).is_ok_and(|now| now.nlink > 0)
+        self.env.meta.read_stale().attr(ino).map_or_else(|e| e.kind() == Kind::Uncached, |now| now.nlink > 0)
     }
 
     pub(crate) fn last_name_removed(self: &Arc<Self>, ino: InodeId) {

@@ -9,6 +9,7 @@ use hfcache_base::seam::{Chunks, View};
 use hfcache_base::{ChunkId, Error, InodeId, Kind, Notes, Result, versioned};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -145,11 +146,24 @@ pub(crate) struct Left {
     pub(crate) time: Timestamp,
 }
 
+/// The tokens of those appends of the last process that have taken effect.
+pub(crate) fn spent_tokens(notes: &Notes, view: &dyn View) -> Result<BTreeSet<ChunkId>> {
+    let mut spent = BTreeSet::new();
+    for (_, note) in notes.all(Topic::Unsaved)? {
+        if let UnsavedNote::Appending { token, .. } = note
+            && view.is_spent(token)?
+        {
+            spent.insert(token);
+        }
+    }
+    Ok(spent)
+}
+
 /// All files with unsaved bytes of the last process.
 pub(crate) fn of_last_process(
     notes: &Arc<Notes>,
     chunks: &dyn Chunks,
-    view: &dyn View,
+    spent: &BTreeSet<ChunkId>,
 ) -> Result<Vec<(InodeId, Result<Left>)>> {
     let mut files: Vec<(InodeId, Vec<UnsavedNote>)> = Vec::new();
     for (key, note) in notes.all::<UnsavedNote>(Topic::Unsaved)? {
@@ -160,7 +174,7 @@ pub(crate) fn of_last_process(
             None => files.push((ino, vec![note])),
         }
     }
-    Ok(files.into_iter().map(|(ino, left)| (ino, restore(notes, ino, left, chunks, view))).collect())
+    Ok(files.into_iter().map(|(ino, left)| (ino, restore(notes, ino, left, chunks, spent))).collect())
 }
 
 fn malformed() -> Error {
@@ -172,7 +186,7 @@ fn restore(
     ino: InodeId,
     left: Vec<UnsavedNote>,
     chunks: &dyn Chunks,
-    view: &dyn View,
+    spent: &BTreeSet<ChunkId>,
 ) -> Result<Left> {
     let mut unsaved = Unsaved::new(notes, ino);
     // What is complete is stored by the next save. Looking for it here could take long if a note is wrong.
@@ -214,7 +228,7 @@ fn restore(
         }
     }
     if let Some((token, end)) = appending
-        && view.is_spent(token)?
+        && spent.contains(&token)
     {
         unsaved.data.remove(0..end);
     }

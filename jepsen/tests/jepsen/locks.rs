@@ -44,9 +44,10 @@ fn start_clients(dir: &Path, random: &Dice) -> Child {
 fn a_counter_under_a_lock_counts_under_faults() {
     let random = random::from_environment();
     let mut cluster = nemesis::cluster("jepsen-locks", NODES);
-    let restarts: Vec<AtomicU64> = (0..NODES).map(|_| AtomicU64::new(0)).collect();
+    let nodes = cluster.len();
+    let restarts: Vec<AtomicU64> = (0..nodes).map(|_| AtomicU64::new(0)).collect();
     std::fs::create_dir(cluster.path(0, "counter")).expect("create the counter's directory");
-    let dirs: Vec<PathBuf> = (0..NODES).map(|n| cluster.path(n, "counter")).collect();
+    let dirs: Vec<PathBuf> = (0..nodes).map(|n| cluster.path(n, "counter")).collect();
     counter::make(&dirs[0]).expect("create the counter");
     let mut clients: Vec<Child> = dirs.iter().map(|dir| start_clients(dir, &random)).collect();
     let (mut done, mut unknown) = (Vec::new(), 0);

@@ -25,18 +25,19 @@ fn keep(operations: &[Operation]) -> PathBuf {
 fn names_are_linearizable_under_faults() {
     let random = random::from_environment();
     let mut cluster = nemesis::cluster("jepsen", NODES);
+    let nodes = cluster.len();
     let run = Run::default();
-    let restarts: Vec<AtomicU64> = (0..NODES).map(|_| AtomicU64::new(0)).collect();
+    let restarts: Vec<AtomicU64> = (0..nodes).map(|_| AtomicU64::new(0)).collect();
     std::fs::create_dir(cluster.path(0, "registers")).expect("create the registers' directory");
-    let dirs: Vec<PathBuf> = (0..NODES).map(|n| cluster.path(n, "registers")).collect();
+    let dirs: Vec<PathBuf> = (0..nodes).map(|n| cluster.path(n, "registers")).collect();
     for key in 0..register::KEYS {
         let value = run.values.fetch_add(1, Ordering::Relaxed);
         let outcome = run.history.record(0, key, Ask::Write(value), || register::write(&dirs[0], key, value));
         assert_eq!(outcome, Outcome::Ok(value), "create register {key}");
     }
     let mut clients: Vec<Box<dyn FnOnce() + Send>> = Vec::new();
-    for client in 0..NODES * CLIENTS_PER_NODE {
-        let (run, dir, restarts) = (&run, &dirs[client % NODES], &restarts[client % NODES]);
+    for client in 0..nodes * CLIENTS_PER_NODE {
+        let (run, dir, restarts) = (&run, &dirs[client % nodes], &restarts[client % nodes]);
         let random = Dice::seeded(random.below(1 << 30) as u64);
         clients.push(Box::new(move || register::client(client, dir, run, restarts, random)));
     }
@@ -44,7 +45,7 @@ fn names_are_linearizable_under_faults() {
     cluster.wait_healthy();
     // Everything is repaired, so all nodes must return the same value.
     for key in 0..register::KEYS {
-        let seen: Vec<Outcome> = (0..NODES)
+        let seen: Vec<Outcome> = (0..nodes)
             .map(|n| {
                 run.history.record(n, key, Ask::Read, || {
                     register::read(&dirs[n], key).map_or(Outcome::Fail, Outcome::Ok)

@@ -32,6 +32,16 @@ impl Limiter {
         *left = left.saturating_sub(1);
         admitted
     }
+
+    /// An attempt has succeeded, so it does not count.
+    pub(crate) fn forgive(&self, from: IpAddr) {
+        let mut sources = self.sources.lock();
+        let Some((left, _)) = sources.get_mut(&from) else { return };
+        *left += 1;
+        if *left >= JOIN_BURST {
+            sources.remove(&from);
+        }
+    }
 }
 
 #[cfg(test)]

@@ -98,7 +98,7 @@ impl Server {
             Some(node) => Some(node),
             None => match self.unknown.try_acquire() {
                 Ok(_permit) if self.lookups.admit(from.ip(), Instant::now()) => {
-                    self.peers.introduced(key).await
+                    self.peers.introduced(key).await.inspect(|_| self.lookups.forgive(from.ip()))
                 }
                 _ => None,
             },

@@ -10,7 +10,10 @@
 //! Stopping begins with the mount, so that nothing new is written while dirty files are saved. A write(2) that has
 //! returned is in the file; one that was interrupted has failed for its caller.
 
+mod convert;
+mod directory;
 pub mod first_start;
+pub mod metadata;
 pub mod notify;
 pub mod outage;
 pub mod parts;
@@ -60,6 +63,7 @@ pub fn run(data: &DataDir, config: Config) -> Result<u8> {
     if found.is_none() {
         point::check(&config.mount.point)?;
     }
+    let identity = convert::as_configured(data, &config, identity)?;
     process::raise_open_files();
     // Before waiting for anything, because people run `hfcache status` when a node does not start.
     let registered = registry::register(&registry::RegisteredNode {

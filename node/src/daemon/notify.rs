@@ -1,15 +1,18 @@
 //! Tells systemd how the node is, for `systemctl status`. Only uses what this node knows: asking all others, as
 //! `hfcache status` does, would be too much for a line that is updated all the time.
 
+use super::metadata::Metadata;
 use super::systemd;
-use crate::health::quorum;
+use crate::data::members::FirstMembers;
+use crate::health::{self, quorum};
 use crate::running::RunningNode;
+use crate::running::call::StatusRequest;
 use crate::units::{count, list};
 use async_trait::async_trait;
 use bytes::Bytes;
+use hfcache_base::meta::RaftStatus;
 use hfcache_base::seam::{Answer, Health, Meta, Net, Service};
 use hfcache_base::{Error, Kind, NodeId, NodeState, Result};
-use hfcache_raft::consensus::Consensus;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,20 +20,25 @@ const LOOK_EVERY: Duration = Duration::from_secs(5);
 
 /// Whether this node can reach a majority of the voters.
 pub fn reaches_majority(meta: &dyn Meta, net: &dyn Net, me: NodeId) -> bool {
-    let voters = meta.status().voters;
+    let RaftStatus { voters, home_has_quorum, .. } = meta.status();
     let heard = voters.iter().filter(|v| **v == me || net.health(**v) == Health::Up).count();
-    heard > voters.len() / 2
+    home_has_quorum || heard > voters.len() / 2
 }
 
 /// Tells other nodes the status of this one, except while it runs from an old copy of its metadata. Then neither `status` nor
 /// `recover` may count it as a voter that is up.
-pub struct UnlessOldCopy(pub Arc<Consensus>, pub Arc<RunningNode>);
+pub struct UnlessOldCopy(pub Metadata, pub Arc<RunningNode>);
 
 #[async_trait]
 impl Service for UnlessOldCopy {
     async fn serve(&self, from: NodeId, head: Bytes, body: Bytes) -> Result<Answer> {
         match self.0.old_copy() {
             Some(waiting) => Err(Error::new(Kind::Unavailable, waiting)),
+            None if serde_json::from_slice(&head).is_ok_and(|request: StatusRequest| request.status) => {
+                let status = serde_json::to_vec(&health::collect(&self.1).await?);
+                let head = status.map_err(|e| Error::new(Kind::Internal, "encode reply").with_source(e))?;
+                Ok(Answer { head: head.into(), body })
+            }
             None => self.1.serve(from, head, body).await,
         }
     }
@@ -51,6 +59,15 @@ pub async fn report(node: Arc<RunningNode>) {
 
 fn describe(node: &RunningNode) -> String {
     let (me, map, raft) = (node.net.me(), node.meta.map(), node.meta.status());
+    if me.is_light() {
+        return match raft.leased {
+            true => format!("healthy: light member, mounted at {}", node.config.mount.point.display()),
+            false => format!(
+                "files cannot be opened: {}",
+                quorum::no_home(&raft, &FirstMembers::addresses(&node.data))
+            ),
+        };
+    }
     let health = |id| if id == me { Health::Up } else { node.net.health(id) };
     if raft.leader.is_none() || !reaches_majority(node.meta.as_ref(), node.net.as_ref(), me) {
         return format!("no quorum, so files cannot be opened: {}", quorum::missing(&raft, &map, health));

@@ -1,12 +1,14 @@
 //! Decides what a node serves without a majority, and for how long.
 
+use super::metadata::Metadata;
+use crate::mount::paths::look_up;
 use crate::running::RunningNode;
 use crate::units::later;
 use hfcache_base::meta::Timestamp;
+use hfcache_base::seam::View;
 use hfcache_base::{InodeId, Notes};
 use hfcache_files::{IsSealed, only_read_by_last_process};
 use hfcache_hub::is_in_managed_cache;
-use hfcache_raft::consensus::Consensus;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -27,19 +29,19 @@ pub fn is_sealed(node: &RunningNode, root: InodeId) -> IsSealed {
 /// Returns the directory to mount when it is time to do so without a majority, and never if there is nothing to serve then.
 pub async fn is_time_to_mount(
     node: &RunningNode,
-    consensus: &Consensus,
+    metadata: &Metadata,
     notes: &Notes,
     has_mount: bool,
 ) -> InodeId {
     node.clock.sleep(if has_mount { PATIENCE_WITH_MOUNT } else { PATIENCE }).await;
-    let may_serve = |root: &InodeId| {
-        let (is_sealed, view) = (is_sealed(node, *root), node.meta.read_stale());
+    let root_to_serve = |view: &dyn View| {
+        let root = look_up(view, &node.paths.subdir)?.ino;
         // Other open files would be lost, while they may survive the wait.
-        let open = only_read_by_last_process(notes);
-        open.is_ok_and(|open| open.iter().chain([root]).all(|ino| is_sealed(view.as_ref(), *ino, None)))
+        let (is_sealed, open) = (is_sealed(node, root), only_read_by_last_process(notes)?);
+        Ok(open.iter().chain([&root]).all(|ino| is_sealed(view, *ino, None)).then_some(root))
     };
-    match node.shown_root().ok().filter(|root| consensus.old_copy().is_none() && may_serve(root)) {
-        Some(root) => root,
-        None => std::future::pending().await,
+    match node.meta.read_known(root_to_serve).await {
+        Ok(Some(root)) if metadata.old_copy().is_none() => root,
+        _ => std::future::pending().await,
     }
 }

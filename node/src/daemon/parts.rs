@@ -1,5 +1,7 @@
 //! The parts of a node, in the order in which they start.
 
+use super::directory::LightMembers;
+use super::metadata::{Metadata, is_removed_light_member};
 use super::notify::{self, UnlessOldCopy, reaches_majority};
 use super::web::Web;
 use super::{first_start, outage, systemd};
@@ -14,6 +16,7 @@ use crate::mount::NodeMount;
 use crate::mount::guard::{self, FoundMount, Guard};
 use crate::mount::paths::MountPaths;
 use crate::running::activity::Activity;
+use crate::running::light_traffic::LightTraffic;
 use crate::running::orders;
 use crate::running::schemes::SchemeCounter;
 use crate::running::stop::Stop;
@@ -23,6 +26,7 @@ use crate::workers::announce::{AnnounceDomain, RetireKey};
 use crate::workers::backups::WriteBackups;
 use crate::workers::drain::DrainDisks;
 use crate::workers::eviction::Evict;
+use crate::workers::light::TellHome;
 use crate::workers::old_members::RemoveOldMembers;
 use crate::workers::trim::TrimTrash;
 use crate::workers::warm::KeepWarm;
@@ -30,13 +34,13 @@ use crate::workers::watch::{NoteMajority, SaveScrub, WatchActivity, WatchClock, 
 use crate::workers::{self, Worker};
 use crate::world::{RealClock, RealRng};
 use crate::{hub, startup};
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use hfcache_base::InodeId;
 use hfcache_base::access::User;
 use hfcache_base::meta::{Applied, Change, Op};
 use hfcache_base::placement::mix;
 use hfcache_base::seam::{ChangeSink, Clock, Disk, Meta, Net, Rng, ServiceId};
-use hfcache_base::{Allowed, Epoch, Kind, Member, NodeId, Notes, Secret};
+use hfcache_base::{Allowed, Epoch, Member, NodeId, Notes, Secret};
 use hfcache_files::{Files, FilesOptions};
 use hfcache_fuse::Server;
 use hfcache_fuse::export::{Export, ExportOptions, Pace};
@@ -44,10 +48,10 @@ use hfcache_fuse::kernel::Mount;
 use hfcache_fuse::request::FileSystem;
 use hfcache_net::identity::next_run;
 use hfcache_net::{Identity, NetConfig, Network};
-use hfcache_raft::consensus::{Consensus, Failure, OpenOptions, OpenedSession, disk_space};
+use hfcache_raft::consensus::disk_space;
+use hfcache_raft::member::Failure;
 use hfcache_storage::{RealDisk, Store, StoreOptions};
 use parking_lot::Mutex;
-use std::convert::Infallible;
 use std::sync::atomic::AtomicI64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -55,12 +59,8 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
-/// Timeout of one attempt to reach a quorum.
-const QUORUM_PATIENCE: Duration = Duration::from_secs(5);
 /// How often a node that lost its session checks whether it can reach the cluster again.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// How often to check whether there is news to report while waiting for the cluster.
-const TELL_EVERY: Duration = Duration::from_secs(2);
 /// Longer than the kernel uses names and attributes without asking.
 const CACHED_FOR: Duration = Duration::from_millis(750);
 /// How long a removed node stays connected, so that a leaving node receives the reply and stops cleanly.
@@ -70,7 +70,7 @@ const REMOVAL_GRACE: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(super) struct Parts {
     net: Option<Arc<Network>>,
-    consensus: Option<Arc<Consensus>>,
+    metadata: Option<Metadata>,
     store: Option<Arc<Store>>,
     pub(super) tree: NodeMount,
     /// The last process has left a mount.
@@ -114,37 +114,14 @@ impl Parts {
             tokio::time::sleep(CACHED_FOR.saturating_sub(found.ended)).await;
         }
         let notes = notes(data, disk.clone(), found.is_some())?;
-        let mut options =
-            OpenOptions::new(data.raft(), me, disk.clone(), net.clone(), clock.clone(), rng.clone());
-        options.down_out = config.down_out()?;
-        options.notes = notes.clone();
-        let held_in = data.clone();
-        options.holds_version = Arc::new(move || held_in.holds_version());
-        options.count_file = Some(data.path().join("raft-count"));
-        let consensus = Consensus::open(options).await.map_err(|e| {
-            let damaged =
-                !matches!(e.kind(), Kind::Busy | Kind::Version | Kind::NoSpace | Kind::NotPermitted);
-            let help =
-                if damaged { format!(".\nIf it is damaged: {}", data.way_back()) } else { String::new() };
-            anyhow::anyhow!("{e:#}{help}").context("open the metadata")
-        })?;
-        data.note_ran()?;
-        self.consensus = Some(consensus.clone());
-        let meta: Arc<dyn Meta> = consensus.clone();
-        data.note_version(meta.map().version())?;
-        let joined = match FirstMembers::load(data) {
-            Err(e) if !meta.map().nodes.is_empty() => {
-                warn!(error = format!("{e:#}"), "ignoring the list of members");
-                FirstMembers::default()
-            }
-            joined => joined?,
-        };
-        let map_from = joined.epoch;
-        if meta.map().epoch < map_from {
-            net.set_members(map_from, joined.members);
-        }
+        let metadata =
+            Metadata::open(data, &config, (net.clone(), clock.clone(), rng.clone()), notes.clone()).await?;
+        self.metadata = Some(metadata.clone());
+        let meta = metadata.meta();
+        let map_from = metadata.tell_first_members(data, net.as_ref())?;
+        network.set_directory(LightMembers::new(&meta, clock.clone(), config.light));
         self.follow_map(map_from, &meta, &network, data, stop);
-        self.watch_consensus(&consensus, &meta, &net, stop);
+        self.watch_metadata(&metadata, &net, data, stop);
 
         let mut options =
             StoreOptions::new(data.path().into(), disk, net.clone(), clock.clone(), rng.clone());
@@ -184,7 +161,9 @@ impl Parts {
             meta: meta.clone(),
             net: net.clone(),
             store: store.clone(),
-            backups: Arc::new(Backups::new(data.backups(), consensus.clone())),
+            backups: metadata
+                .replica()
+                .map(|replica| Arc::new(Backups::new(data.backups(), replica.clone()))),
             mount: self.tree.clone(),
             stop: stop.clone(),
             started: clock.now(),
@@ -200,12 +179,14 @@ impl Parts {
             kept: Mutex::default(),
             workers: Arc::default(),
             hub: OnceLock::new(),
+            root: OnceLock::new(),
+            light_traffic: LightTraffic::default(),
         });
         self.work(&node, WatchDisks(node.clone()));
         self.work(&node, SaveScrub { node: node.clone(), saved: store.scrubbed() });
         self.work(&node, WatchActivity(node.clone()));
         self.work(&node, NoteMajority { node: node.clone(), saved: None });
-        net.serve(ServiceId::Status, Arc::new(UnlessOldCopy(consensus.clone(), node.clone())));
+        net.serve(ServiceId::Status, Arc::new(UnlessOldCopy(metadata.clone(), node.clone())));
         self.serve_users(&node)?;
         let requests = Requests { node: node.clone(), caller: Requester::Owner };
         let (socket, requests) = (server::bind(data.path())?, Arc::new(requests));
@@ -215,16 +196,18 @@ impl Parts {
             }
         });
 
-        first_start::start_cluster(&consensus, data, &config, &identity).await?;
+        if let Some(replica) = metadata.replica() {
+            first_start::start_cluster(replica, data, &config, &identity).await?;
+        }
         // On its own, so that it goes on while the node mounts.
         let mut waiting = JoinSet::new();
-        waiting.spawn(wait_and_tell(data.clone(), consensus.clone(), net.clone()));
+        waiting.spawn(metadata.clone().reach_cluster(data.clone(), net.clone()));
         let mut reached =
             std::pin::pin!(async { waiting.join_next().await.context("wait for the cluster")?? });
         let mut early = None;
         let session = tokio::select! {
             session = &mut reached => session?,
-            root = outage::is_time_to_mount(&node, &consensus, &notes, found.is_some()) => {
+            root = outage::is_time_to_mount(&node, &metadata, &notes, found.is_some()) => {
                 warn!("there is no majority; serving only the managed cache until there is one");
                 store.attach_to_read(&meta);
                 let found = found.take().map(|found| FoundMount { has_session: false, ..found });
@@ -238,10 +221,14 @@ impl Parts {
         }
         store.attach(&meta);
         self.work(&node, DrainDisks(node.clone()));
-        consensus.decide_with(store.clone(), config.mount.small_files == SmallFiles::Fast).await?;
-        // Before other nodes can join and delete the default directories.
-        first_start::set_up_cluster(meta.as_ref(), data).await?;
-        network.serve_joins(node.clone());
+        if let Some(replica) = metadata.replica() {
+            replica.decide_with(store.clone(), config.mount.small_files == SmallFiles::Fast).await?;
+            // Before other nodes can join and delete the default directories.
+            first_start::set_up_cluster(meta.as_ref(), data).await?;
+            network.serve_joins(node.clone());
+        } else {
+            self.work(&node, TellHome::new(node.clone()));
+        }
         announce(&meta, &store, me, &config).await;
         if let Err(e) = startup::check_name(meta.as_ref(), me, &config) {
             warn!("{e}");
@@ -252,7 +239,7 @@ impl Parts {
         if config.storage {
             self.work(&node, TrimTrash::new(meta.clone(), store.clone(), clock.clone()));
             if let Some(every) = config.backup()? {
-                self.work(&node, WriteBackups { backups: node.backups.clone(), every });
+                self.work(&node, WriteBackups { backups: node.backups()?, every });
             }
         }
 
@@ -281,6 +268,7 @@ impl Parts {
         is_starting: bool,
     ) -> Result<Arc<Files>> {
         let RunningNode { config, data, meta, net, clock, .. } = node.as_ref();
+        node.root.get_or_init(|| root);
         let ids = config.mount.ids()?.limited_to(meta.map().rights_of(net.me()).users);
         let files = self.mount(node, ExportOptions { root, ids: ids.clone() }, left, is_starting).await?;
         let (net, meta, clock, pages) = (net.clone(), meta.clone(), clock.clone(), Web::new(node.clone()));
@@ -302,7 +290,7 @@ impl Parts {
 
     /// What to tell if the node ends because its metadata is damaged, whichever part failed over that first.
     pub(super) fn damage(&self, data: &DataDir) -> Option<String> {
-        Some(format!("{};\n{}", self.consensus.as_ref()?.damage()?, data.way_back()))
+        Some(format!("{};\n{}", self.metadata.as_ref()?.replica()?.damage()?, data.way_back()))
     }
 
     /// Answers other users of this machine, if the node is registered where they can see it.
@@ -349,8 +337,17 @@ impl Parts {
         stop: &Stop,
     ) {
         let changed = Arc::new(Notify::new());
-        meta.subscribe(Arc::new(MapSink(changed.clone())));
-        let (meta, net, dir, stop) = (meta.clone(), net.clone(), data.identity(), stop.clone());
+        let sink = Arc::new(MapSink { map: changed.clone(), light: Notify::new() });
+        meta.subscribe(sink.clone());
+        // Each time, all connections are checked, and hundreds of light members may boot in a second.
+        self.tasks.spawn(async move {
+            loop {
+                sink.light.notified().await;
+                tokio::time::sleep(REMOVAL_GRACE).await;
+                sink.map.notify_one();
+            }
+        });
+        let (meta, net, data, stop) = (meta.clone(), net.clone(), data.clone(), stop.clone());
         self.tasks.spawn(async move {
             let mut known: Vec<Member> = Vec::new();
             loop {
@@ -363,13 +360,21 @@ impl Parts {
                 }
                 net.set_limited(map.rights.keys().copied().filter(|node| !map.trusts(*node)).collect());
                 if let Some(Secret(key)) = map.gossip_key.key
-                    && let Err(e) = net.identity().replace_gossip_secret(&dir, key)
+                    && let Err(e) = net.identity().replace_gossip_secret(&data.identity(), key)
                 {
                     warn!(error = %e, "save the gossip key");
+                }
+                if net.me().is_light()
+                    && FirstMembers::load(&data)
+                        .is_ok_and(|saved| saved.members != FirstMembers::homes(&map).members)
+                    && let Err(e) = FirstMembers::homes(&map).save(&data)
+                {
+                    warn!(error = format!("{e:#}"), "save the members");
                 }
                 let mut gone = std::mem::replace(&mut known, now.clone());
                 gone.retain(|member| !map.nodes.contains_key(&member.id));
                 if gone.is_empty() {
+                    // That also disconnects light members that were removed.
                     net.set_members(map.epoch, now);
                     changed.notified().await;
                     continue;
@@ -387,26 +392,24 @@ impl Parts {
     /// Handles failures of the consensus. After losing its session, the node restarts as soon as it can reach the
     /// cluster. Until then, the mount stays and returns errors, because otherwise programs would write to the empty
     /// directory below.
-    fn watch_consensus(
-        &mut self,
-        consensus: &Arc<Consensus>,
-        meta: &Arc<dyn Meta>,
-        net: &Arc<dyn Net>,
-        stop: &Stop,
-    ) {
-        let mut failure = consensus.failure();
-        let (meta, net, stop, tree) = (meta.clone(), net.clone(), stop.clone(), self.tree.clone());
+    fn watch_metadata(&mut self, metadata: &Metadata, net: &Arc<dyn Net>, data: &DataDir, stop: &Stop) {
+        let (mut failure, meta) = (metadata.member().failure(), metadata.meta());
+        let (net, data, stop, tree) = (net.clone(), data.clone(), stop.clone(), self.tree.clone());
         self.tasks.spawn(async move {
             let Ok(failure) = failure.wait_for(Option::is_some).await.map(|f| f.clone()) else { return };
             match failure {
                 None => {}
                 // This node is stopping, and has closed the session itself.
                 Some(Failure::SessionLost) if tree.ending() => {}
+                Some(Failure::Raft(why)) if net.me().is_light() => stop.broken(why),
                 Some(Failure::Raft(why)) => stop.broken(format!("Raft failed: {why}")),
                 Some(Failure::SessionLost) => {
                     warn!("session lost: file operations fail until the cluster is reachable again");
                     let me = net.me();
                     while !reaches_majority(meta.as_ref(), net.as_ref(), me) {
+                        if is_removed_light_member(&data, net.as_ref()) {
+                            return stop.broken(quorum::REMOVED);
+                        }
                         tokio::time::sleep(LOOK_EVERY).await;
                     }
                     stop.restart("the session was lost, and the cluster is reachable again");
@@ -457,11 +460,9 @@ impl Parts {
         let mount = move || -> Result<_> {
             let _one = guard::lock(&data)?;
             if let Some(FoundMount { orphan, guard, .. }) = found {
-                if !orphan.unfinished.is_empty() {
-                    // They are this process's now, and must fail if it crashes.
-                    guard.keep_unfinished(&[])?;
-                }
-                match Mount::take_over(&options, serving.clone(), orphan) {
+                // They are this process's now, and must fail if it crashes.
+                let taken = if orphan.unfinished.is_empty() { Ok(()) } else { guard.keep_unfinished(&[]) };
+                match taken.and_then(|()| Ok(Mount::take_over(&options, serving.clone(), orphan)?)) {
                     Ok(mount) => return Ok((Arc::new(mount), Some(guard))),
                     Err(e) => {
                         warn!(error = %e, "cannot continue with the mount; open files fail");
@@ -514,8 +515,8 @@ impl Parts {
             store.shutdown().await;
         }
         let mut closed = Ok(());
-        if let Some(consensus) = &self.consensus {
-            closed = consensus.shutdown(left).await;
+        if let Some(metadata) = &self.metadata {
+            closed = metadata.shutdown(left).await;
         }
         if let Some(net) = &self.net {
             net.shutdown().await;
@@ -537,65 +538,25 @@ fn notes(data: &DataDir, disk: Arc<dyn Disk>, continues: bool) -> Result<Arc<Not
     Ok(Notes::new(&disk, &data.notes())?)
 }
 
-/// Signals changes of the cluster map.
-struct MapSink(Arc<Notify>);
+/// Signals changes of the members.
+struct MapSink {
+    map: Arc<Notify>,
+    light: Notify,
+}
 
 impl ChangeSink for MapSink {
     fn applied(&self, batch: &[Applied]) {
-        if batch.iter().flat_map(|a| &a.changes).any(|c| matches!(c, Change::Map)) {
-            self.0.notify_one();
+        for change in batch.iter().flat_map(|a| &a.changes) {
+            match change {
+                Change::Map => self.map.notify_one(),
+                Change::Light(_) => self.light.notify_one(),
+                _ => {}
+            }
         }
     }
 
     fn replaced(&self) {
-        self.0.notify_one();
-    }
-}
-
-async fn wait_and_tell(data: DataDir, consensus: Arc<Consensus>, net: Arc<dyn Net>) -> Result<OpenedSession> {
-    let meta: Arc<dyn Meta> = consensus.clone();
-    tokio::select! {
-        reached = wait_for_cluster(&consensus, &meta) => reached,
-        never = tell_what_is_missing(&data, &consensus, &net) => match never {},
-    }
-}
-
-/// Waits without a time limit until this node has a session and a quorum.
-async fn wait_for_cluster(consensus: &Arc<Consensus>, meta: &Arc<dyn Meta>) -> Result<OpenedSession> {
-    let session = match consensus.open_session().await {
-        Ok(session) => session,
-        Err(e) if e.kind() == Kind::NotFound => bail!(quorum::REMOVED),
-        // The session of the last process has just ended. `watch_consensus` restarts the node.
-        Err(e) if e.kind() == Kind::Fenced => std::future::pending().await,
-        Err(e) => return Err(e.into()),
-    };
-    loop {
-        match meta.read_point(QUORUM_PATIENCE).await {
-            Ok(()) if meta.status().session.is_some() => return Ok(session),
-            // A session that was asked for long ago only holds once it was renewed.
-            Ok(()) => tokio::time::sleep(Duration::from_millis(50)).await,
-            Err(e) if e.kind().is_transient() => warn!(error = %e, "waiting for a quorum"),
-            Err(e) => return Err(e).context("read the metadata"),
-        }
-    }
-}
-
-/// Reports to the log and systemd what the node is waiting for.
-async fn tell_what_is_missing(data: &DataDir, meta: &Consensus, net: &Arc<dyn Net>) -> Infallible {
-    let mut told = String::new();
-    loop {
-        tokio::time::sleep(TELL_EVERY).await;
-        let raft = meta.status();
-        let missing = match meta.old_copy() {
-            Some(waiting) => waiting,
-            None if raft.voters.is_empty() => quorum::unheard(&FirstMembers::addresses(data)),
-            None => quorum::missing(&raft, &meta.map(), |node| net.health(node)),
-        };
-        if missing != told {
-            warn!("waiting for the cluster: {missing}");
-            systemd::notify(&format!("STATUS=waiting for the cluster: {missing}"));
-            told = missing;
-        }
+        self.map.notify_one();
     }
 }
 
@@ -608,6 +569,15 @@ async fn announce(meta: &Arc<dyn Meta>, store: &Store, me: NodeId, config: &Conf
             return;
         }
     };
+    let light = meta.read_stale().light_member(me);
+    if let Ok(Some(light)) = light {
+        let moved = Op::UpdateNode { id: me, addr: Some(config.listen), capacity: None, state: None };
+        if light.member.addr != config.listen
+            && let Err(e) = meta.commit(moved).await
+        {
+            warn!(error = %e, "update the address of this node");
+        }
+    }
     let Some(known) = meta.map().nodes.get(&me).cloned() else { return };
     let addr = (known.addr != config.listen).then_some(config.listen);
     // Ignore small changes, which come from other programs on the same disks.

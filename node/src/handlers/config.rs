@@ -53,6 +53,11 @@ impl AdminRequest for CheckStart {
         let config = Config::parse(&self.config).map_err(|e| Error::new(Kind::Protocol, format!("{e:#}")))?;
         let invalid = |e| Error::new(Kind::Invalid, format!("{e:#}"));
         startup::check_name(node.meta.as_ref(), node.net.me(), &config).map_err(invalid)?;
+        match (node.net.me().is_light(), config.light) {
+            (true, false) => return Err(Error::new(Kind::Invalid, startup::STAYS_LIGHT)),
+            (false, true) => node.may_become_light(node.net.me())?,
+            _ => {}
+        }
         // The root needs no quorum, and a wrong setting may be the reason why there is none.
         if config.mount.subdir.file_name().is_some() {
             startup::shown_root(node.meta.as_ref(), &config).await.map_err(invalid)?;

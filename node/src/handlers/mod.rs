@@ -61,11 +61,17 @@ fn explain(node: &RunningNode, e: Error) -> Error {
     if e.kind() != Kind::NotPermitted || map.trusts(me) {
         return e;
     }
-    let able =
-        map.nodes.values().find(|other| map.trusts(other.id)).map_or("another node", |able| &able.name);
-    let message =
-        format!("the cluster only allows this node to: {}. Run the command on {able}", map.rights_of(me));
+    let message = format!(
+        "the cluster only allows this node to: {}. Run the command on {}",
+        map.rights_of(me),
+        trusted_node(node)
+    );
     Error::new(Kind::NotPermitted, message)
+}
+
+fn trusted_node(node: &RunningNode) -> String {
+    let map = node.meta.map();
+    map.nodes.values().find(|other| map.trusts(other.id)).map_or("another node", |able| &able.name).to_owned()
 }
 
 fn too_slow() -> Error {
@@ -87,31 +93,47 @@ pub struct Requests {
 #[async_trait]
 impl Handler for Requests {
     async fn handle(&self, op: &str, request: Value, progress: Progress) -> Result<Value> {
-        let all = [
+        let on_replicas = [
             entry::<allow::Allow>(),
-            entry::<config::CheckStart>(),
-            entry::<config::GetOutdated>(),
-            entry::<config::SetLogLevel>(),
             entry::<disk::List>(),
             entry::<disk::Add>(),
             entry::<disk::Drain>(),
             entry::<disk::Remove>(),
-            entry::<mtu::CheckMtu>(),
             entry::<drain::Drain>(),
             entry::<drain::Undrain>(),
             entry::<fsck::Fsck>(),
-            entry::<leave::Leave>(),
             entry::<leave::Cancel>(),
             entry::<maintenance::Plan>(),
-            entry::<managed::GetManaged>(),
-            entry::<managed::SetManaged>(),
-            entry::<changes::ChangeRepo>(),
             entry::<convert::TurnOn>(),
             entry::<convert::TurnOff>(),
             entry::<meta::Backup>(),
             entry::<meta::Check>(),
             entry::<meta::List>(),
             entry::<restore::Restore>(),
+            entry::<remove::Check>(),
+            entry::<remove::Remove>(),
+            entry::<rotate_key::RotateKey>(),
+            entry::<scrub::Scrub>(),
+            entry::<share::Set>(),
+            entry::<share::Clear>(),
+            entry::<token::Create>(),
+            entry::<token::List>(),
+            entry::<token::Revoke>(),
+        ];
+        if self.node.config.light && on_replicas.iter().any(|(name, _)| *name == op) {
+            let why =
+                format!("a light member cannot do this. Run the command on {}", trusted_node(&self.node));
+            return Err(Error::new(Kind::NotPermitted, why));
+        }
+        let everywhere = [
+            entry::<config::CheckStart>(),
+            entry::<config::GetOutdated>(),
+            entry::<config::SetLogLevel>(),
+            entry::<mtu::CheckMtu>(),
+            entry::<leave::Leave>(),
+            entry::<managed::GetManaged>(),
+            entry::<managed::SetManaged>(),
+            entry::<changes::ChangeRepo>(),
             entry::<quota::Du>(),
             entry::<quota::Set>(),
             entry::<quota::Get>(),
@@ -119,19 +141,10 @@ impl Handler for Requests {
             entry::<rate::Set>(),
             entry::<rate::Get>(),
             entry::<rate::List>(),
-            entry::<remove::Check>(),
-            entry::<remove::Remove>(),
-            entry::<rotate_key::RotateKey>(),
-            entry::<scrub::Scrub>(),
-            entry::<share::Set>(),
             entry::<share::List>(),
-            entry::<share::Clear>(),
             entry::<status::GetStatus>(),
             entry::<status::GetMetrics>(),
             entry::<status::GetFacts>(),
-            entry::<token::Create>(),
-            entry::<token::List>(),
-            entry::<token::Revoke>(),
             entry::<status::GetOverview>(),
             entry::<trash::List>(),
             entry::<trash::Empty>(),
@@ -144,7 +157,7 @@ impl Handler for Requests {
             entry::<why::Why>(),
             entry::<status::HasMajority>(),
         ];
-        match all.into_iter().find(|(name, _)| *name == op) {
+        match everywhere.into_iter().chain(on_replicas).find(|(name, _)| *name == op) {
             Some((_, run)) => run(request, self, &progress).await,
             None => Err(Error::new(Kind::Protocol, format!("this node does not know the request {op:?}"))),
         }

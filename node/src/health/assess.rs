@@ -162,6 +162,8 @@ pub fn assess(seen: Seen) -> Status {
         && different.is_empty()
         && nodes.iter().all(|n| !n.counts() || n.is_fine());
     Status {
+        light_members: Default::default(),
+        light: None,
         healthy: works && (redundancy.full || (is_planned && redundancy.lacks_nothing())),
         checking: works && redundancy.is_only_unchecked(),
         writes_fail: !refused.is_empty(),

@@ -13,11 +13,14 @@ pub mod writes;
 
 use crate::data::members::FirstMembers;
 use crate::running::RunningNode;
+use crate::running::call::{StatusRequest, ask_for};
 use crate::running::node_facts::{NodeFacts, ask_all};
 use assess::{Seen, assess};
+use hfcache_base::limits::CALL_DEADLINE;
+use hfcache_base::meta::RaftStatus;
 use hfcache_base::seam::Chunks;
-use hfcache_base::{NodeId, Result};
-use report::Status;
+use hfcache_base::{Error, Kind, NodeId, Result};
+use report::{LightCounts, LightStatus, Status};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,6 +35,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(60);
 /// The status of the cluster. Each new chunk makes nodes check their shards for a moment; if that is the only problem, this
 /// asks again before reporting it.
 pub async fn collect(node: &Arc<RunningNode>) -> Result<Status> {
+    if node.net.me().is_light() {
+        return ask_home(node).await;
+    }
     let mut tries = 0;
     loop {
         let mut status = gather(node).await?;
@@ -43,8 +49,26 @@ pub async fn collect(node: &Arc<RunningNode>) -> Result<Status> {
         if status.nodes.is_empty() {
             status.problems = vec![quorum::unheard(&FirstMembers::addresses(&node.data))];
         }
-        return Ok(status);
+        let view = node.meta.read_stale();
+        let running = view.sessions()?.iter().filter(|session| session.node.is_light()).count() as u64;
+        let off = (view.light_members()?.len() as u64).saturating_sub(running);
+        return Ok(Status { light_members: LightCounts { running, off }, ..status });
     }
+}
+
+/// The status as the home of this light member sees it.
+async fn ask_home(node: &RunningNode) -> Result<Status> {
+    let raft = node.meta.status();
+    let why = || quorum::no_home(&RaftStatus::default(), &FirstMembers::addresses(&node.data));
+    let home = raft.home.ok_or_else(|| Error::new(Kind::Unavailable, why()))?;
+    let request = StatusRequest { status: true, ..StatusRequest::default() };
+    let status = ask_for::<Status>(node.net.as_ref(), home, &request, CALL_DEADLINE).await;
+    let mut status = status.map_err(|e| Error::new(e.kind(), format!("{} ({e})", why())))?;
+    let facts = node.fresh_facts().await;
+    (status.node, status.applied, status.version) = (node.net.me(), facts.applied, facts.version.clone());
+    (status.mount.path, status.mount.session) = (facts.mount.clone(), facts.session);
+    status.mount.ready = facts.mounted && facts.session.is_some();
+    Ok(Status { light: Some(LightStatus { home, facts }), ..status })
 }
 
 /// Collects facts from all members and assesses them. Fails only if this node's own state is damaged.
@@ -72,9 +96,9 @@ async fn gather(node: &Arc<RunningNode>) -> Result<Status> {
         Some(recent) => recent,
         None => node.schemes().await?,
     };
-    let (totals, trash, mut maintenance) = {
+    let (totals, trash, mut maintenance, quotas) = {
         let view = node.meta.read_stale();
-        (view.totals()?, view.trash_entries()?, view.maintenance()?)
+        (view.totals()?, view.trash_entries()?, view.maintenance()?, node.cache_quotas(view.as_ref())?)
     };
     maintenance.retain(|_, until| *until > wall);
     Ok(assess(Seen {
@@ -89,7 +113,7 @@ async fn gather(node: &Arc<RunningNode>) -> Result<Status> {
         trash,
         space: node.store.space(),
         schemes,
-        quotas: node.cache_quotas()?,
+        quotas,
         maintenance,
         map,
     }))

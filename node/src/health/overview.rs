@@ -3,7 +3,7 @@
 use super::report::Status;
 use crate::health;
 use crate::running::RunningNode;
-use crate::running::activity::{Busy, PlaceFacts, STEP, TrafficFacts, UserFacts, busiest};
+use crate::running::activity::{Busy, PlaceFacts, STEP, TrafficFacts, TrafficSum, UserFacts, busiest};
 use crate::units::utc;
 use hfcache_base::meta::{Subject, Usage};
 use hfcache_base::seam::View;
@@ -12,7 +12,7 @@ use hfcache_files::Files;
 use hfcache_hub::{Download, User, missing_repos, stored_repos};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 
 /// Most missing repositories to list.
@@ -84,48 +84,30 @@ pub enum Viewer<'a> {
 /// The part of an overview that is the same for everybody.
 pub struct Collected {
     status: Status,
-    traffic: Busy,
-    history: VecDeque<(u64, u64)>,
-    /// By directory, with the number of nodes that have hot copies.
-    places: HashMap<InodeId, (PlaceFacts, u64)>,
-    users: BTreeMap<u32, Busy>,
+    sum: TrafficSum,
     downloads: Vec<Download>,
 }
 
 impl Collected {
-    /// Asks all nodes.
+    /// Asks all nodes but the light members.
     pub async fn new(node: &Arc<RunningNode>) -> Result<Self> {
-        let (status, traffic) = tokio::join!(health::collect(node), node.traffic_of_all());
+        let map = node.meta.map();
+        let (status, mut traffic) = tokio::join!(health::collect(node), node.traffic_of(&map));
+        traffic.retain(|of, _| !of.is_light());
         Ok(Self::add_up(status?, traffic.into_values().collect()))
     }
 
     fn add_up(status: Status, traffic: Vec<TrafficFacts>) -> Self {
-        let mut all = Self {
-            traffic: Busy::default(),
-            history: VecDeque::new(),
-            places: HashMap::new(),
-            users: BTreeMap::new(),
-            downloads: Vec::new(),
-            status,
-        };
+        let mut all = Self { sum: TrafficSum::default(), downloads: Vec::new(), status };
         for facts in all.status.nodes.iter_mut().filter_map(|node| node.facts.as_mut()) {
-            all.traffic += Busy { per_second: facts.traffic, total: facts.totals() };
+            all.sum.busy += Busy { per_second: facts.traffic, total: facts.totals() };
             // Nobody needs the others, and there may be many nodes.
             facts.counters.clear();
             facts.workers.clear();
         }
         for facts in traffic {
-            for place in facts.places {
-                let (sum, nodes) = all.places.entry(place.directory).or_default();
-                sum.directory = place.directory;
-                sum.busy += place.busy;
-                sum.hot = sum.hot.saturating_add(place.hot);
-                *nodes += u64::from(place.hot > 0);
-            }
-            for user in facts.users {
-                *all.users.entry(user.uid).or_default() += user.busy;
-            }
-            add_history(&mut all.history, facts.history);
+            all.sum.add(&TrafficSum::of(&facts, Busy::default()));
+            all.sum.add(&facts.light);
             all.downloads.extend(facts.downloads);
         }
         all.downloads.sort_by_key(|download| (Reverse(download.size), download.path.clone()));
@@ -148,24 +130,26 @@ impl Collected {
             tracing::debug!(error = %e, "list repositories");
             Default::default()
         });
-        let view = node.meta.read_stale();
-        let mut places = Vec::new();
-        for repo in &repos {
-            places.push(self.place(view.as_ref(), repo.directory, repo.id.to_string(), true));
-        }
-        if sees_all {
-            let known: HashSet<InodeId> = repos.iter().map(|repo| repo.directory).collect();
-            let others = self.places.values().map(|(place, _)| *place);
-            let others = others.filter(|place| !known.contains(&place.directory)).collect();
-            // Looking up a path is slow.
-            for place in busiest(others, |place: &PlaceFacts| (place.busy, place.hot)) {
-                // It may have been deleted.
-                let Ok(path) = view.path(place.directory) else { continue };
-                let name = node.paths.describe(&path);
-                places.push(self.place(view.as_ref(), place.directory, name, false));
+        let places = |view: &dyn View| {
+            let mut places = Vec::new();
+            for repo in &repos {
+                places.push(self.place(view, repo.directory, repo.id.to_string(), true));
             }
-        }
-        let users = self.users.iter().map(|(uid, busy)| UserFacts { uid: *uid, busy: *busy });
+            if sees_all {
+                let known: HashSet<InodeId> = repos.iter().map(|repo| repo.directory).collect();
+                let others = self.sum.places.values().map(|(place, _)| *place);
+                let others = others.filter(|place| !known.contains(&place.directory)).collect();
+                // Looking up a path is slow.
+                for place in busiest(others, |place: &PlaceFacts| (place.busy, place.hot)) {
+                    // It may have been deleted.
+                    let Ok(path) = view.path(place.directory) else { continue };
+                    places.push(self.place(view, place.directory, node.paths.describe(&path), false));
+                }
+            }
+            Ok(places)
+        };
+        let places = node.meta.read_known(places).await?;
+        let users = self.sum.users.iter().map(|(uid, busy)| UserFacts { uid: *uid, busy: *busy });
         let users = users.filter(|row| sees_all || user.is_some_and(|user| user.uid == row.uid)).collect();
         let missing = missing.into_iter().take(MISSING_MAX).map(|repo| MissingOverview {
             name: repo.id.to_string(),
@@ -183,8 +167,8 @@ impl Collected {
         Ok(Overview {
             downloads: downloads.collect(),
             status: self.status.clone(),
-            traffic: self.traffic,
-            history: self.history.clone(),
+            traffic: self.sum.busy,
+            history: self.sum.history.clone(),
             history_step_seconds: STEP.as_secs(),
             repositories: is_listed.then_some(repos.len() as u64),
             places: busiest(places, |place: &PlaceOverview| (place.busy, place.bytes)),
@@ -194,19 +178,9 @@ impl Collected {
     }
 
     fn place(&self, view: &dyn View, directory: InodeId, name: String, is_repository: bool) -> PlaceOverview {
-        let (place, hot_nodes) = self.places.get(&directory).copied().unwrap_or_default();
+        let (place, hot_nodes) = self.sum.places.get(&directory).copied().unwrap_or_default();
         let Usage { bytes, .. } = view.usage(Subject::Tree(directory)).unwrap_or_default();
         PlaceOverview { name, is_repository, bytes, busy: place.busy, hot: place.hot, hot_nodes }
-    }
-}
-
-/// Adds up two histories that end now.
-fn add_history(sum: &mut VecDeque<(u64, u64)>, other: VecDeque<(u64, u64)>) {
-    while sum.len() < other.len() {
-        sum.push_front((0, 0));
-    }
-    for (sum, (read, written)) in sum.iter_mut().rev().zip(other.into_iter().rev()) {
-        *sum = (sum.0.saturating_add(read), sum.1.saturating_add(written));
     }
 }
 
@@ -216,9 +190,11 @@ mod tests {
 
     #[test]
     fn histories_are_added_from_their_ends() {
-        let mut sum = VecDeque::from([(1, 1), (2, 2)]);
-        add_history(&mut sum, VecDeque::from([(5, 0), (6, 0), (7, 0)]));
-        add_history(&mut sum, VecDeque::from([(0, 100)]));
-        assert_eq!(sum, [(5, 0), (7, 1), (9, 102)]);
+        let of =
+            |history: &[(u64, u64)]| TrafficSum { history: history.to_vec().into(), ..TrafficSum::default() };
+        let mut sum = of(&[(1, 1), (2, 2)]);
+        sum.add(&of(&[(5, 0), (6, 0), (7, 0)]));
+        sum.add(&of(&[(0, 100)]));
+        assert_eq!(sum.history, [(5, 0), (7, 1), (9, 102)]);
     }
 }

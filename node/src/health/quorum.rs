@@ -38,6 +38,18 @@ pub fn unheard(members: &[SocketAddr]) -> String {
     )
 }
 
+/// Like [`missing`], for a light member with these possible homes.
+pub fn no_home(raft: &RaftStatus, homes: &[SocketAddr]) -> String {
+    match raft.home {
+        Some(_) => {
+            "no storage node with a quorum responds. `hfcache status` on one of them shows what to do".into()
+        }
+        None => {
+            format!("no storage node responds. Check that this node can reach one of these: {}", list(homes))
+        }
+    }
+}
+
 /// With three or more nodes up, the quorum should survive the loss of one. The leader promotes voters within seconds,
 /// or within minutes after one has died. While it does, a majority of the old voters is needed too.
 pub fn few_voters(nodes: &[NodeStatus], changing: bool) -> Option<String> {

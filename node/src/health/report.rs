@@ -33,11 +33,30 @@ pub struct Status {
     pub applied: u64,
     /// Version of the cluster map.
     pub epoch: Epoch,
+    /// Without light members.
     pub nodes: Vec<NodeStatus>,
+    #[serde(default)]
+    pub light_members: LightCounts,
+    /// Set if the reporting node is a light member.
+    #[serde(default)]
+    pub light: Option<LightStatus>,
     pub redundancy: RedundancyStatus,
     pub totals: StoredTotals,
     pub mount: MountStatus,
     pub version: String,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LightCounts {
+    pub running: u64,
+    pub off: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct LightStatus {
+    /// The replica from which it gets the metadata.
+    pub home: NodeId,
+    pub facts: NodeFacts,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

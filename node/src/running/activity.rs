@@ -149,6 +149,61 @@ pub struct TrafficFacts {
     pub places: Vec<PlaceFacts>,
     pub users: Vec<UserFacts>,
     pub downloads: Vec<Download>,
+    /// Of the light members whose home it is.
+    pub light: TrafficSum,
+}
+
+/// The traffic of several nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TrafficSum {
+    pub busy: Busy,
+    pub history: VecDeque<(u64, u64)>,
+    /// By directory, with the number of nodes that have hot copies.
+    pub places: BTreeMap<InodeId, (PlaceFacts, u64)>,
+    pub users: BTreeMap<u32, Busy>,
+}
+
+impl TrafficSum {
+    /// Of one node, without its light members.
+    pub fn of(facts: &TrafficFacts, busy: Busy) -> Self {
+        let places =
+            facts.places.iter().map(|place| (place.directory, (*place, u64::from(place.hot > 0)))).collect();
+        let users = facts.users.iter().map(|user| (user.uid, user.busy)).collect();
+        Self { busy, history: facts.history.clone(), places, users }
+    }
+
+    /// Both histories end now.
+    pub fn add(&mut self, other: &Self) {
+        self.busy += other.busy;
+        for (place, nodes) in other.places.values() {
+            let (sum, count) = self.places.entry(place.directory).or_default();
+            sum.directory = place.directory;
+            sum.busy += place.busy;
+            (sum.hot, *count) = (sum.hot.saturating_add(place.hot), count.saturating_add(*nodes));
+        }
+        other.users.iter().for_each(|(uid, busy)| *self.users.entry(*uid).or_default() += *busy);
+        while self.history.len() < other.history.len() {
+            self.history.push_front((0, 0));
+        }
+        for (sum, (read, written)) in self.history.iter_mut().rev().zip(other.history.iter().rev()) {
+            *sum = (sum.0.saturating_add(*read), sum.1.saturating_add(*written));
+        }
+    }
+
+    /// Keeps only as much as one node reports.
+    pub fn shorten(&mut self) {
+        self.history.drain(..self.history.len().saturating_sub(HISTORY));
+        let places = busiest(self.places.values().copied().collect(), |(place, _): &(PlaceFacts, u64)| {
+            (place.busy, place.hot)
+        });
+        self.places = places.into_iter().map(|place| (place.0.directory, place)).collect();
+        let users =
+            busiest(std::mem::take(&mut self.users).into_iter().collect(), |(_, busy): &(u32, Busy)| {
+                (*busy, 0)
+            });
+        self.users = users.into_iter().collect();
+    }
 }
 
 /// Measures the traffic of this node.
@@ -218,7 +273,7 @@ impl Activity {
         let places = busiest(found.into_values().collect(), |place: &PlaceFacts| (place.busy, place.hot));
         let users = users.into_iter().map(|(uid, busy)| UserFacts { uid, busy }).collect();
         let users = busiest(users, |user: &UserFacts| (user.busy, 0));
-        TrafficFacts { history, places, users, downloads: Vec::new() }
+        TrafficFacts { history, places, users, ..TrafficFacts::default() }
     }
 }
 

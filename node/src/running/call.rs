@@ -1,6 +1,7 @@
 //! Calls that nodes make for the commands of administrators. Encoded as JSON, so that nodes of different versions understand each
 //! other: older ones ignore what they do not know and send their facts.
 
+use super::activity::TrafficSum;
 use hfcache_base::seam::{Call, Net, ServiceId};
 use hfcache_base::{Epoch, Error, InodeId, Kind, NodeId, Result};
 use hfcache_storage::ScrubOrder;
@@ -9,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// Maximum size of a reply.
-const REPLY_MAX: usize = 256 << 10;
+const REPLY_MAX: usize = 1 << 20;
 
 /// What a node is asked for; by default, its [`NodeFacts`](super::node_facts::NodeFacts).
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -28,6 +29,10 @@ pub struct StatusRequest {
     pub open_repos: bool,
     /// Send whether the caller, which was a member at this epoch of the map, has been removed.
     pub removed_since: Option<Epoch>,
+    /// Send the [`Status`](crate::health::report::Status) of the cluster, which a light member cannot work out.
+    pub status: bool,
+    /// The traffic of the caller, which is a light member.
+    pub light_traffic: Option<TrafficSum>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

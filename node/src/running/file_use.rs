@@ -5,6 +5,7 @@ use super::call::{StatusRequest, ask_for};
 use futures::future::try_join_all;
 use hfcache_base::seam::LocalKey;
 use hfcache_base::seam::Net;
+use hfcache_base::seam::View;
 use hfcache_base::{InodeId, NodeId, Result, blocking};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
@@ -50,27 +51,29 @@ pub async fn ask(net: &dyn Net, node: NodeId, ino: InodeId) -> Result<FileUse> {
 /// The directories of the repositories in which a program on any node has a file open. Fails if a node that can still use files
 /// does not tell.
 pub async fn open_repos(node: &RunningNode) -> Result<HashSet<InodeId>> {
-    let sessions = node.meta.read_stale().sessions()?;
+    let sessions = node.meta.read_known(|view| view.sessions()).await?;
     let others: HashSet<NodeId> =
         sessions.iter().map(|session| session.node).filter(|id| *id != node.net.me()).collect();
     let request = StatusRequest { open_repos: true, ..StatusRequest::default() };
     let asked =
         others.into_iter().map(|id| ask_for::<HashSet<InodeId>>(node.net.as_ref(), id, &request, PATIENCE));
-    Ok(try_join_all(asked).await?.into_iter().flatten().chain(node.open_places()).collect())
+    Ok(try_join_all(asked).await?.into_iter().flatten().chain(node.open_places().await?).collect())
 }
 
 impl RunningNode {
     /// The directories of the repositories with open files.
-    pub(super) fn open_places(&self) -> HashSet<InodeId> {
-        let (view, open) =
-            (self.meta.read_stale(), self.mount.files().map(|files| files.open_files()).unwrap_or_default());
-        let mut places = self.places(view.as_ref());
-        open.into_iter().filter_map(|file| places.repo_of(view.directory_of(file).ok()?)).collect()
+    pub(super) async fn open_places(&self) -> Result<HashSet<InodeId>> {
+        let open = self.mount.files().map(|files| files.open_files()).unwrap_or_default();
+        let repos = |view: &dyn View| {
+            let mut places = self.places(view);
+            Ok(open.iter().filter_map(|file| places.repo_of(view.directory_of(*file).ok()?)).collect())
+        };
+        self.meta.read_known(repos).await
     }
 
     pub async fn file_use(&self, ino: InodeId) -> Result<FileUse> {
         let (opens, unsaved) = self.mount.files().map(|files| files.in_use(ino)).unwrap_or_default();
-        let content = self.meta.read_stale().content(ino);
+        let content = self.meta.read_known(|view| view.content(ino)).await;
         let hot_bytes = content
             .map_or(0, |(attr, content)| self.store.hot().bytes_of(LocalKey::of(&attr, &content), attr.size));
         let mount = self.paths.mount.clone();

@@ -18,7 +18,7 @@ fn gauge_if(is: bool) -> f64 {
 
 impl RunningNode {
     fn measure_quotas(&self) -> Result<()> {
-        let on_cache = self.cache_quotas()?;
+        let on_cache = self.cache_quotas(self.meta.read_stale().as_ref())?;
         let on_cache = || on_cache.iter().map(|found| &found.quota);
         gauge!("hfcache_cache_quota_used_ratio").set(on_cache().map(used_ratio).fold(0.0, f64::max));
         let is_used_up = on_cache().any(|quota| used_up(quota).is_some());
@@ -37,20 +37,10 @@ impl RunningNode {
         Ok(())
     }
 
-    /// All metrics of this node in the Prometheus text format.
-    pub async fn metrics(&self) -> String {
-        let facts = self.fresh_facts().await;
-        let is_full = facts.staging_full
-            || facts.disk_full && self.meta.status().voters.contains(&self.net.me())
-            // Nodes that only mount may be many, and should not keep connections open for this.
-            || self.config.storage && self.store.is_cluster_full().await;
-        gauge!("hfcache_writes_fail", "reason" => "space").set(gauge_if(is_full));
+    async fn measure_cluster(&self) {
         if let Err(e) = self.measure_quotas() {
             tracing::debug!(error = %e, "read the quotas");
         }
-        gauge!("hfcache_mounted").set(gauge_if(facts.mounted));
-        gauge!("hfcache_quorum").set(gauge_if(facts.leased));
-        gauge!("hfcache_metadata_differs").set(gauge_if(facts.metadata_differs));
         let map = self.meta.map();
         let (wall, planned) = (self.clock.wall(), self.meta.read_stale().maintenance().unwrap_or_default());
         let is_planned = |id| planned.get(&id).is_some_and(|until| *until > wall);
@@ -59,7 +49,9 @@ impl RunningNode {
         gauge!("hfcache_nodes_in_maintenance")
             .set(map.nodes.keys().filter(|id| is_planned(**id)).count() as f64);
         gauge!("hfcache_unreachable_nodes").set(silent.count() as f64);
-        gauge!("hfcache_hot_bytes").set(self.store.hot().usage().1 as f64);
+        let sessions = self.meta.read_stale().sessions().unwrap_or_default();
+        gauge!("hfcache_running_light_members")
+            .set(sessions.iter().filter(|session| session.node.is_light()).count() as f64);
         let missing =
             async |files: Arc<Files>, root| missing_repos(&files, root, Some(&User::SUPERUSER)).await;
         match self.look(missing).await {
@@ -67,12 +59,35 @@ impl RunningNode {
             // The last value stays.
             Err(e) => tracing::debug!(error = %e, "count missing repositories"),
         }
+    }
+
+    /// All metrics of this node in the Prometheus text format.
+    pub async fn metrics(&self) -> String {
+        let facts = self.fresh_facts().await;
+        let is_full = facts.staging_full
+            || facts.disk_full && self.meta.status().voters.contains(&self.net.me())
+            // Nodes that only mount may be many, and should not keep connections open for this.
+            || self.config.storage && self.store.is_cluster_full().await;
+        gauge!("hfcache_writes_fail", "reason" => "space").set(gauge_if(is_full));
+        gauge!("hfcache_mounted").set(gauge_if(facts.mounted));
+        gauge!("hfcache_quorum").set(gauge_if(facts.leased));
+        gauge!("hfcache_light_member").set(gauge_if(self.config.light));
+        // Light members are many, so they only report on themselves.
+        if !self.config.light {
+            gauge!("hfcache_metadata_differs").set(gauge_if(facts.metadata_differs));
+            self.measure_cluster().await;
+        }
+        gauge!("hfcache_hot_bytes").set(self.store.hot().usage().1 as f64);
         gauge!("hfcache_uptime_seconds").set(facts.uptime_seconds as f64);
         gauge!("hfcache_disk_capacity_bytes").set(facts.capacity as f64);
         gauge!("hfcache_disk_free_bytes").set(facts.free as f64);
         gauge!("hfcache_unusable_disks").set(facts.unusable_disks.len() as f64);
         gauge!("hfcache_applied_entries").set(facts.applied as f64);
-        let newest = self.backups.list().ok().and_then(|files| files.last().map(|file| file.written));
+        let newest = self
+            .backups()
+            .and_then(|backups| backups.list())
+            .ok()
+            .and_then(|files| files.last().map(|file| file.written));
         if let Some(age) = newest.and_then(|written| written.duration_since(SystemTime::UNIX_EPOCH).ok()) {
             gauge!("hfcache_backup_timestamp_seconds").set(age.as_secs() as f64);
         }

@@ -5,6 +5,7 @@ pub mod call;
 pub mod clocks;
 pub mod file_use;
 mod gauges;
+pub mod light_traffic;
 pub mod member_names;
 pub mod node_facts;
 pub mod orders;
@@ -27,16 +28,19 @@ use bytes::Bytes;
 use call::StatusRequest;
 use hfcache_base::meta::Subject;
 use hfcache_base::seam::{Answer, Clock, Meta, Moment, Net, Service, View};
-use hfcache_base::{Allowed, Epoch, Error, InodeId, Kind, NodeId, Result};
+use hfcache_base::{
+    Allowed, ClusterMap, Epoch, Error, InodeId, Kind, LightMember, Member, Node, NodeId, NodeState, Result,
+};
 use hfcache_files::Files;
 use hfcache_hub::{Gateways, HUB, Keeper};
 use hfcache_net::Identity;
 use hfcache_storage::{Losses, Room, Store, losses};
+use light_traffic::LightTraffic;
 use node_facts::{LeaveProgress, NodeFacts, ShardFacts, WorkerStates, ask_traffic};
 use orders::KeptFacts;
 use parking_lot::Mutex;
 use schemes::{SchemeCounter, SchemeCounts};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicI64};
 use std::sync::{Arc, OnceLock};
@@ -59,7 +63,8 @@ pub struct RunningNode {
     pub meta: Arc<dyn Meta>,
     pub net: Arc<dyn Net>,
     pub store: Arc<Store>,
-    pub backups: Arc<Backups>,
+    /// `None` on a light member.
+    pub backups: Option<Arc<Backups>>,
     pub mount: NodeMount,
     pub stop: Stop,
     pub started: Moment,
@@ -79,6 +84,9 @@ pub struct RunningNode {
     pub workers: WorkerStates,
     /// Unset until it has started.
     pub hub: OnceLock<Endpoint>,
+    /// The directory that it has mounted.
+    pub root: OnceLock<InodeId>,
+    pub light_traffic: LightTraffic,
 }
 
 /// The state of `hfcache node leave`, which runs at most once at a time.
@@ -116,26 +124,47 @@ impl RunningNode {
 
     /// The directory that this node mounts.
     pub fn shown_root(&self) -> Result<InodeId> {
-        Ok(look_up(self.meta.read_stale().as_ref(), &self.paths.subdir)?.ino)
+        match self.root.get() {
+            Some(root) => Ok(*root),
+            None => Ok(look_up(self.meta.read_stale().as_ref(), &self.paths.subdir)?.ino),
+        }
+    }
+
+    pub fn backups(&self) -> Result<Arc<Backups>> {
+        self.backups.clone().ok_or_else(|| Error::new(Kind::NotSupported, "a light member has no backups"))
+    }
+
+    /// The cluster map with the light members added as nodes; with `only_running`, those that have a session.
+    pub async fn map_with_light_members(&self, only_running: bool) -> Result<ClusterMap> {
+        let (all, sessions) =
+            self.meta.read_known(|view| Ok((view.light_members()?, view.sessions()?))).await?;
+        let running: HashSet<NodeId> = sessions.into_iter().map(|session| session.node).collect();
+        let mut map = ClusterMap::clone(&self.meta.map());
+        for LightMember { member: Member { id, addr, key }, name, domain, rights } in all {
+            let state = if running.contains(&id) { NodeState::Active } else { NodeState::Out };
+            if state == NodeState::Active || !only_running {
+                map.nodes
+                    .insert(id, Node { id, key, name, addr, domain, storage: false, capacity: 0, state });
+                map.rights.insert(id, rights);
+            }
+        }
+        Ok(map)
     }
 
     /// Who reads and writes what through this node.
-    pub fn traffic(&self) -> TrafficFacts {
-        let view = self.meta.read_stale();
+    pub async fn traffic(&self) -> TrafficFacts {
         let hot: HashMap<InodeId, u64> = self.store.hot().by_directory().into_iter().collect();
-        let mut facts = self.activity.report(&hot, &mut self.places(view.as_ref()));
+        let report = |view: &dyn View| Ok(self.activity.report(&hot, &mut self.places(view)));
+        let mut facts = self.meta.read_known(report).await.unwrap_or_default();
         facts.downloads =
             self.hub.get().and_then(|hub| Some(hub.gateway.as_ref()?.downloads())).unwrap_or_default();
         facts
     }
 
     /// How many percent of a repository are in copies of this size. Only blobs count, and the smallest need no copy.
-    pub fn share_of(&self, repo: InodeId, bytes: u64) -> u64 {
-        let view = self.meta.read_stale();
-        let all = view
-            .lookup(repo, b"blobs")
-            .and_then(|blobs| view.usage(Subject::Tree(blobs.ino)))
-            .unwrap_or_default();
+    pub async fn share_of(&self, repo: InodeId, bytes: u64) -> u64 {
+        let blobs = |view: &dyn View| view.usage(Subject::Tree(view.lookup(repo, b"blobs")?.ino));
+        let all = self.meta.read_known(blobs).await.unwrap_or_default();
         (bytes.saturating_mul(100) + all.bytes / 2)
             .checked_div(all.bytes)
             .map_or(100, |percent| percent.min(100))
@@ -172,13 +201,17 @@ impl RunningNode {
         gateways.any().await.then_some(gateways)
     }
 
-    /// The same for all nodes that respond in time.
-    pub async fn traffic_of_all(&self) -> BTreeMap<NodeId, TrafficFacts> {
-        let (me, map) = (self.net.me(), self.meta.map());
+    /// The traffic of this node, and of those in the map that respond in time.
+    pub async fn traffic_of(&self, map: &ClusterMap) -> BTreeMap<NodeId, TrafficFacts> {
+        let me = self.net.me();
         let others: Vec<NodeId> = map.nodes.keys().copied().filter(|other| *other != me).collect();
         let mut all = ask_traffic(self.net.as_ref(), others, TRAFFIC_DEADLINE).await;
-        all.insert(me, self.traffic());
+        all.insert(me, self.traffic_with_guests().await);
         all
+    }
+
+    async fn traffic_with_guests(&self) -> TrafficFacts {
+        TrafficFacts { light: self.light_traffic.sum(self.clock.now()), ..self.traffic().await }
     }
 
     /// What this node reports to the others.
@@ -282,12 +315,18 @@ impl Service for RunningNode {
                 serde_json::to_vec(&self.read_small(&files).await?)
             }
             StatusRequest { file_use: Some(ino), .. } => serde_json::to_vec(&self.file_use(ino).await?),
-            StatusRequest { open_repos: true, .. } => serde_json::to_vec(&self.open_places()),
+            StatusRequest { open_repos: true, .. } => serde_json::to_vec(&self.open_places().await?),
             StatusRequest { removed_since: Some(epoch), .. } => {
                 let map = self.meta.map();
-                serde_json::to_vec(&(map.epoch >= epoch && !map.nodes.contains_key(&from)))
+                let is_member =
+                    map.nodes.contains_key(&from) || self.meta.read_stale().light_member(from)?.is_some();
+                serde_json::to_vec(&(map.epoch >= epoch && !is_member))
             }
-            StatusRequest { traffic: true, .. } => serde_json::to_vec(&self.traffic()),
+            StatusRequest { traffic: true, .. } => serde_json::to_vec(&self.traffic_with_guests().await),
+            StatusRequest { light_traffic: Some(sum), .. } if from.is_light() => {
+                self.light_traffic.note(from, sum, self.clock.now());
+                serde_json::to_vec(&())
+            }
             _ => serde_json::to_vec(&self.fresh_facts().await),
         };
         let head = reply.map_err(|e| Error::new(Kind::Internal, "encode reply").with_source(e))?;

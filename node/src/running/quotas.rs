@@ -5,6 +5,7 @@ use crate::mount::paths::look_up;
 use crate::units::bytes;
 use hfcache_base::limits::CHUNK_TARGET;
 use hfcache_base::meta::{Quota, Subject};
+use hfcache_base::seam::View;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_hub::HUB;
 
@@ -41,12 +42,11 @@ pub fn used_ratio(Quota { limit, used, .. }: &Quota) -> f64 {
 }
 
 impl RunningNode {
-    pub fn cache_quotas(&self) -> Result<Vec<CacheQuota>> {
-        let view = self.meta.read_stale();
+    pub fn cache_quotas(&self, view: &dyn View) -> Result<Vec<CacheQuota>> {
         let names = [self.paths.subdir.as_slice(), &[HUB.into()]].concat();
         let mut found = Vec::new();
         // The nearest directory that exists has all the quotas that count.
-        let nearest = (1..=names.len()).rev().find_map(|depth| look_up(view.as_ref(), &names[..depth]).ok());
+        let nearest = (1..=names.len()).rev().find_map(|depth| look_up(view, &names[..depth]).ok());
         let quotas = match view.quotas_on(nearest.map_or(InodeId::ROOT, |dir| dir.ino)) {
             // This node has just joined.
             Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => Vec::new(),

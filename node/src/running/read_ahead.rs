@@ -67,7 +67,7 @@ pub fn add(all: &mut Vec<Part>, ino: InodeId, size: u64) {
 
 /// Calls `visit` with each file at or below an inode, and its size. Does not follow links.
 pub async fn walk(meta: &dyn Meta, top: InodeId, mut visit: impl FnMut(InodeId, u64)) -> Result<()> {
-    let attr = meta.read_stale().attr(top)?;
+    let attr = meta.read_known(|view| view.attr(top)).await?;
     if attr.kind != FileKind::Directory {
         (attr.kind == FileKind::File).then(|| visit(top, attr.size));
         return Ok(());
@@ -75,7 +75,8 @@ pub async fn walk(meta: &dyn Meta, top: InodeId, mut visit: impl FnMut(InodeId, 
     let mut todo = vec![(top, 0)];
     while let Some((dir, cookie)) = todo.pop() {
         // It may have been removed meanwhile.
-        let rows = meta.read_stale().readdir(dir, cookie, READDIR_PAGE).unwrap_or_default();
+        let rows =
+            meta.read_known(|view| Ok(view.readdir(dir, cookie, READDIR_PAGE).unwrap_or_default())).await?;
         for row in &rows {
             match row.attr.kind {
                 FileKind::Directory => todo.push((row.attr.ino, 0)),

@@ -29,7 +29,9 @@ impl Worker for AnnounceDomain {
 
     async fn step(&mut self) -> Result<Next> {
         let RunningNode { meta, net, config, .. } = self.0.as_ref();
-        if meta.map().nodes.get(&net.me()).is_some_and(|known| known.domain != config.domain) {
+        let light = || Some(meta.read_stale().light_member(net.me()).ok()??.domain);
+        let known = meta.map().nodes.get(&net.me()).map(|node| node.domain.clone()).or_else(light);
+        if known.is_some_and(|domain| domain != config.domain) {
             meta.commit(Op::SetDomain { node: net.me(), domain: config.domain.clone() }).await?;
             tracing::info!(domain = config.domain, "changed the failure domain of this node");
         }

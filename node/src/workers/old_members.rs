@@ -2,7 +2,8 @@
 //! one cannot return.
 
 use super::{Next, Worker};
-use crate::handlers::members::remove::{find_gone, remove};
+use crate::admin::QUORUM_DEADLINE;
+use crate::handlers::members::remove::{check_gone, remove};
 use crate::units::count;
 use hfcache_base::seam::{Meta, Net};
 use hfcache_base::{ClusterMap, Error, Kind, Node, Result};
@@ -43,7 +44,8 @@ fn old_memberships(map: &ClusterMap, me: &Node) -> Vec<Node> {
 }
 
 async fn replace(meta: &dyn Meta, net: &dyn Net, node: &Node) -> Result<()> {
-    let node = find_gone(meta, net, &node.id.to_string()).await?;
+    meta.read_point(QUORUM_DEADLINE).await?;
+    check_gone(meta, net, node).await?;
     if node.storage {
         let losses = losses(net, &meta.map(), &|| meta.read_stale(), node.id, false, &|_| ()).await?;
         if losses.lost_chunks > 0 {
@@ -53,7 +55,7 @@ async fn replace(meta: &dyn Meta, net: &dyn Net, node: &Node) -> Result<()> {
             return Err(Error::new(Kind::NotPermitted, why));
         }
     }
-    remove(meta, &node).await
+    remove(meta, node).await
 }
 
 #[cfg(test)]

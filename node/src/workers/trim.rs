@@ -134,9 +134,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_full_disk_costs_files_in_the_trash() {
-        let world = World::found(1, 3, false).await.unwrap();
+        let world = World::found(1, (3, 0), false).await.unwrap();
         let (machine, clock) = (&world.machines[0], SimClock::exact());
-        let Running { consensus, store, files, .. } = machine.running().unwrap();
+        let Running { meta: consensus, store, files, .. } = machine.running().unwrap();
         consensus.commit(Op::SetTrash { retention: 86_400 }).await.unwrap();
         let write = OpenMode { write: true, ..OpenMode::default() };
         let (_, opened) =

@@ -5,13 +5,15 @@ use crate::running::RunningNode;
 use crate::running::orders::{KeptFacts, Order};
 use crate::running::read_ahead::{add, walk, warm};
 use hfcache_base::meta::{Subject, Usage};
-use hfcache_base::seam::{Chunks, LocalKey, Moment};
+use hfcache_base::seam::{Chunks, LocalKey, Moment, View};
 use hfcache_base::{InodeId, Result};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// A light member has to ask for the usage of a directory.
+const LIGHT_LOOK_EVERY: Duration = Duration::from_secs(10);
 /// Files can change, and copies can get lost, without any effect on the usage of their directory.
 const WALK_EVERY: Duration = Duration::from_secs(600);
 /// After a change or a failure, it waits so many times as long as the last walk took.
@@ -34,12 +36,14 @@ impl Worker for KeepWarm {
     const NAME: &str = "keep-warm";
 
     async fn step(&mut self) -> Result<Next> {
-        let dirs: Vec<(InodeId, Usage)> = {
-            let view = self.node.meta.read_stale();
-            let own =
-                Order::all(view.as_ref())?.into_iter().filter(|order| order.is_for(&self.node.config.name));
-            own.filter_map(|order| Some((order.dir, view.usage(Subject::Tree(order.dir)).ok()?))).collect()
+        let own = |view: &dyn View| {
+            let own = Order::all(view)?.into_iter().filter(|order| order.is_for(&self.node.config.name));
+            Ok(own
+                .filter_map(|order| Some((order.dir, view.usage(Subject::Tree(order.dir)).ok()?)))
+                .collect())
         };
+        let dirs: Vec<(InodeId, Usage)> = self.node.meta.read_known(own).await?;
+        let every = if self.node.config.light && !dirs.is_empty() { LIGHT_LOOK_EVERY } else { LOOK_EVERY };
         self.walked.retain(|dir, _| dirs.iter().any(|(other, _)| other == dir));
         self.node.kept.lock().retain(|kept| self.walked.contains_key(&InodeId(kept.directory)));
         for (dir, usage) in dirs {
@@ -59,7 +63,7 @@ impl Worker for KeepWarm {
                 );
             }
         }
-        Ok(Next::After(LOOK_EVERY))
+        Ok(Next::After(every))
     }
 }
 

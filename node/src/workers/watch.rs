@@ -7,6 +7,7 @@ use crate::running::RunningNode;
 use crate::running::activity::{Flow, STEP};
 use crate::running::clocks::ahead;
 use crate::running::node_facts::ask_all;
+use hfcache_base::meta::RaftStatus;
 use hfcache_base::seam::Moment;
 use hfcache_base::{Error, Kind, Result, blocking};
 use hfcache_storage::ScrubProgress;
@@ -60,7 +61,8 @@ impl Worker for WatchClock {
     async fn step(&mut self) -> Result<Next> {
         let RunningNode { meta, net, clock, .. } = self.0.as_ref();
         let mut clocks = BTreeMap::from([(net.me(), clock.wall())]);
-        let voters = meta.status().voters.into_iter().filter(|voter| *voter != net.me());
+        let RaftStatus { voters, home, .. } = meta.status();
+        let voters = voters.into_iter().chain(home).filter(|voter| *voter != net.me());
         let replies = ask_all(net.as_ref(), voters, CLOCK_DEADLINE).await;
         clocks.extend(replies.into_iter().filter_map(|(node, facts)| Some((node, facts.ok()?.wall))));
         if let Some(ahead) = ahead(&clocks).get(&net.me()) {

@@ -6,12 +6,12 @@ use super::log::records::{
     StoredMembershipRecord, Testimony, TransferReply, VoteRecord, VoteReply, WitnessRecord,
 };
 use super::machine::sums::{Comparison, StateSum};
-use super::node::SessionNote;
-use super::rpc::calls::{MetaCall, Proposed, Renewal, Renewed};
+use super::rpc::calls::{GuestSession, MetaCall, Proposed, Renewal, Renewed};
 use super::types::{Batch, Entry, LogId, Replies, SnapshotMeta, StoredMembership, Types, Vote};
 use crate::delegations::journal_file::{JournalOf, Numbered};
 use crate::delegations::recall::Recall;
 use crate::locks::LockNote;
+use crate::member::SessionNote;
 use hfcache_base::golden::Golden;
 use hfcache_base::meta::{
     ChunkRef, Command, Extent, FileKind, Journal, JournalEntry, Limit, Lock, LockHolder, LockKind, NewNode,
@@ -193,6 +193,14 @@ fn operations() -> Vec<Op> {
             to: ChunkRef { id: ChunkId(301), len: 5, scheme: Scheme { data: 1, parity: 1 } },
             extents: vec![(ino, 5)],
         },
+        Op::AddLight {
+            name: "gpu7".into(),
+            addr: "10.0.1.7:7000".parse().unwrap(),
+            domain: "rack".into(),
+            key: [2; 32],
+            token: TokenUse { id: "ab12".into(), secret_hash },
+        },
+        Op::MakeLight(NodeId(2)),
     ]
 }
 
@@ -278,6 +286,10 @@ fn messages_are_written_as_ever() {
         MetaCall::Settled { index: 300, applied: 299 },
         MetaCall::Supports(4),
         MetaCall::Compare(vec![StateSum { index: 300, sum: 1 << 60 }]),
+        MetaCall::RenewGuests {
+            sessions: vec![GuestSession { node: NodeId::FIRST_LIGHT, session: SessionId(5), applied: 300 }],
+            readers: vec![NodeId::FIRST_LIGHT],
+        },
     ];
     golden.variants("meta", calls, |call| call);
     golden.variants(

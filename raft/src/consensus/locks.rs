@@ -2,17 +2,16 @@
 //! other nodes. Those are asked directly, bypassing the leader, to reply when a lock is released.
 
 use super::machine::store::Store;
-use super::replica::follower::Follower;
-use super::replica::propose::Proposer;
 use super::rpc::calls::reply;
 use crate::delegations::Delegations;
-use crate::locks::{LocalLocks, Neighbours, Propose, Replica};
-use crate::state::{LockRecord, StateView};
+use crate::locks::{LocalLocks, Neighbours, Propose};
+use crate::member::propose::Proposer;
+use crate::state::StateView;
 use async_trait::async_trait;
 use bytes::Bytes;
-use hfcache_base::limits::{CALL_DEADLINE, OPERATION_DEADLINE};
-use hfcache_base::meta::{Applied, Change, LockHolder, Op, Reply};
-use hfcache_base::seam::{Answer, Call, ChangeSink, Net, Service, ServiceId};
+use hfcache_base::limits::OPERATION_DEADLINE;
+use hfcache_base::meta::{LockHolder, Op, Reply};
+use hfcache_base::seam::{Answer, Call, Net, Service, ServiceId};
 use hfcache_base::{Error, InodeId, Kind, NodeId, Result, versioned, wire};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -33,63 +32,6 @@ impl Propose for LockPropose {
             }
         }
         self.proposer.commit_patiently(op).await
-    }
-}
-
-pub(crate) struct LockReplica {
-    pub store: Arc<Store>,
-    pub follower: Arc<Follower>,
-}
-
-#[async_trait]
-impl Replica for LockReplica {
-    fn locks(&self, ino: InodeId) -> Result<LockRecord> {
-        StateView::new(self.store.reader()).locks(ino)
-    }
-
-    fn leased(&self) -> bool {
-        self.follower.leased_until().is_some()
-    }
-
-    async fn catch_up(&self) -> Result<()> {
-        self.follower.read_point(CALL_DEADLINE).await
-    }
-
-    async fn renewed(&self) -> Result<()> {
-        self.follower.session_renewed().await
-    }
-
-    fn newest(&self) -> u64 {
-        self.store.settling().newest().unwrap_or(0)
-    }
-
-    fn is_settled(&self, index: u64) -> bool {
-        self.store.settling().is_settled(index)
-    }
-
-    async fn settled(&self, index: u64) -> Result<()> {
-        self.follower.settled(index, CALL_DEADLINE).await
-    }
-}
-
-/// Passes applied changes to the lock table, and notices when this node's session is closed.
-pub(crate) struct LockChanges {
-    pub locks: LocalLocks,
-    pub follower: Arc<Follower>,
-}
-
-impl ChangeSink for LockChanges {
-    fn applied(&self, batch: &[Applied]) {
-        self.locks.on_applied(batch);
-        let Some(mine) = self.follower.session().borrow().id else { return };
-        let ended = Change::SessionClosed(mine);
-        if batch.iter().any(|one| one.changes.contains(&ended)) {
-            self.follower.session_lost();
-        }
-    }
-
-    fn replaced(&self) {
-        self.locks.on_replaced();
     }
 }
 
@@ -123,6 +65,9 @@ impl Neighbours for LockCalls {
     async fn until_given_up(&self, ino: InodeId, holder: LockHolder, next: LockHolder) -> Result<bool> {
         let Ok(_permit) = self.permits.try_acquire() else { return Ok(false) };
         let node = StateView::new(self.store.reader()).node_of(holder.session)?;
+        if node.is_light() {
+            return Ok(false);
+        }
         let call = Call::new(ServiceId::Locks, wire::encode(&UntilReleased { ino, holder, next }));
         wire::decode(&self.net.call(node, call, OPERATION_DEADLINE).await?.head)
     }

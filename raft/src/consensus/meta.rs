@@ -5,14 +5,15 @@ use super::machine::store::Store;
 use super::node::Consensus;
 use crate::delegations::applied::Delegated;
 use crate::kv;
-use crate::state::StateView;
+use crate::member::route::Route;
+use crate::state::{StateView, record};
 use async_trait::async_trait;
 use hfcache_base::meta::{
     Attr, ChunkRef, Content, DirEntry, Lock, LockHolder, LockKind, Op, Quota, RaftStatus, Rate, Reply,
     Session, SetAttr, Share, SharedMap, Subject, Timestamp, Token, Totals, TrashId, Trashed, Usage,
 };
 use hfcache_base::seam::{ChangeSink, Meta, Moment, Unlocked, View};
-use hfcache_base::{ChunkId, Error, InodeId, Kind, NodeId, Result, Rights, SessionId};
+use hfcache_base::{ChunkId, Error, InodeId, Kind, LightMember, NodeId, Result, Rights, SessionId};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use std::time::Duration;
 impl Consensus {
     fn view(&self) -> Box<dyn View + '_> {
         let (state, delegated) = self.store.decided();
-        let session = self.follower.session().borrow().id;
+        let session = self.follower.session.state().id;
         Box::new(Watched {
             view: StateView::new(state),
             store: &self.store,
@@ -144,6 +145,7 @@ impl<R: kv::Read + Send> View for Watched<'_, R> {
         fn totals(&self) -> Result<Totals>;
         fn sessions(&self) -> Result<Vec<Session>>;
         fn maintenance(&self) -> Result<BTreeMap<NodeId, Timestamp>>;
+        fn light_members(&self) -> Result<Vec<LightMember>>;
         fn token_rights(&self, id: &str) -> Result<Rights>;
         fn tokens(&self) -> Result<Vec<Token>>;
         fn usage(&self, of: Subject) -> Result<Usage>;
@@ -160,6 +162,8 @@ impl<R: kv::Read + Send> View for Watched<'_, R> {
     forward! {
         nothing:
         fn chunks(&self, after: ChunkId, limit: usize) -> Result<Vec<ChunkRef>>;
+        fn light_member(&self, id: NodeId) -> Result<Option<LightMember>>;
+        fn light_member_with_key(&self, key: &[u8; 32]) -> Result<Option<LightMember>>;
         fn chunk(&self, id: ChunkId) -> Result<Option<ChunkRef>>;
         fn extents(&self, after: (InodeId, u64), limit: usize) -> Result<Vec<(InodeId, u64, ChunkId)>>;
         fn chunk_session(&self, id: ChunkId) -> Result<Option<SessionId>>;
@@ -196,10 +200,7 @@ impl Meta for Consensus {
     }
 
     async fn commit_for(&self, request: u64, op: Op) -> Result<Reply> {
-        if self.requests.is_unknown(request) {
-            return Err(Error::new(Kind::Io, "the session has ended; nobody knows whether this took effect"));
-        }
-        if !self.is_done(request) {
+        if !self.member.requests.check_done(request)? {
             return self.delegations.commit(request, op).await;
         }
         match op {
@@ -212,11 +213,11 @@ impl Meta for Consensus {
     }
 
     fn is_done(&self, request: u64) -> bool {
-        self.requests.is_done(request)
+        self.member.requests.is_done(request)
     }
 
     fn answered(&self, request: u64) {
-        self.requests.answered(request);
+        self.member.requests.answered(request);
     }
 
     fn inline_max(&self, ino: InodeId) -> usize {
@@ -232,60 +233,58 @@ impl Meta for Consensus {
     }
 
     async fn catch_up(&self, deadline: Duration) -> Result<()> {
-        self.follower.read_point(deadline).await?;
-        self.delegations.recorded_everywhere(deadline).await?;
-        self.follower.read_point(deadline).await
+        self.delegations.catch_up(deadline).await
     }
 
     async fn recall(&self, dirs: BTreeSet<InodeId>, deadline: Duration) -> Result<()> {
         tokio::select! {
             done = self.delegations.recall(&dirs) => done,
             () = self.clock.sleep(deadline) => {
-                self.follower.live_session()?;
+                self.follower.session.live()?;
                 Err(Error::new(Kind::Unavailable, "another node does not return a directory"))
             }
         }
     }
 
     async fn chunk_id(&self) -> Result<ChunkId> {
-        self.chunk_ids.take().await
+        self.member.chunk_ids.take().await
     }
 
     fn lock_local(&self, ino: InodeId, lock: Lock) -> Option<Result<()>> {
-        match self.follower.live_session() {
-            Ok(_) => self.locks.lock_local(ino, lock),
-            Err(e) => Some(Err(e)),
-        }
+        self.member.lock_local(ino, lock)
     }
 
     async fn lock(&self, ino: InodeId, lock: Lock, wait: bool) -> Result<()> {
-        self.follower.live_session()?;
-        self.locks.lock(ino, lock, wait).await
+        self.member.lock(ino, lock, wait).await
     }
 
     fn unlock_local(&self, ino: InodeId, lock: Lock) -> Unlocked {
-        self.locks.unlock_local(ino, lock)
+        self.member.locks.unlock_local(ino, lock)
     }
 
     async fn unlock(&self, ino: InodeId, lock: Lock) -> Result<()> {
-        self.locks.unlock(ino, lock).await
+        self.member.locks.unlock(ino, lock).await
     }
 
     async fn lock_test(&self, ino: InodeId, lock: Lock) -> Result<Option<LockHolder>> {
-        self.follower.live_session()?;
-        self.locks.lock_test(ino, lock).await
+        self.member.lock_test(ino, lock).await
     }
 
     fn lock_held(&self, ino: InodeId, kind: LockKind, owner: u64) -> bool {
-        self.locks.lock_held(ino, kind, owner)
+        self.member.locks.lock_held(ino, kind, owner)
     }
 
     fn locks_held(&self, ino: InodeId) -> Vec<Lock> {
-        self.locks.held(ino)
+        self.member.locks.held(ino)
     }
 
     fn map(&self) -> SharedMap {
         self.store.map()
+    }
+
+    fn is_alone(&self) -> bool {
+        let has_light = || record::has_prefix(&self.store.reader(), kv::Table::Light, &[]).unwrap_or(true);
+        self.store.map().nodes.len() == 1 && !has_light()
     }
 
     fn subscribe(&self, sink: Arc<dyn ChangeSink>) {

@@ -1,6 +1,6 @@
-//! Consensus: openraft with its log and network, proposals, read leases and membership.
+//! Consensus: openraft with its log and network, read leases and membership.
 //!
-//! `node` starts the parts, and `meta` offers them to other crates. A command goes from the `replica` of its node by `rpc` to the
+//! `node` starts the parts, and `meta` offers them to other crates. A command goes from a [member](crate::member) by `rpc` to the
 //! `leader`, into the `log`, and is applied by the `machine` of every node. A `lease` lets a node read without asking.
 
 pub mod backup;
@@ -24,7 +24,7 @@ pub use log::sizes::Keep;
 pub use machine::store::Store;
 pub use machine::sums::StateSum;
 pub use machine::{StateMachine, disk_space};
-pub use node::{Consensus, Failure, OpenOptions, OpenedSession, STATE_FILES};
+pub use node::{Consensus, OpenOptions, STATE_FILES};
 pub use recover::Survivor;
 pub use rpc::calls::{MetaCall, Proposed};
 pub use types::{Batch, Types};

@@ -1,38 +1,34 @@
 //! A node of the Raft group: opens its files, starts its tasks and shuts it down.
 
-pub use super::replica::failure::Failure;
-
 use super::leader::Leader;
 use super::leader::duties::Duties;
 use super::leader::reaper::Reaper;
 use super::lease::lengthened;
-use super::locks::{LockCalls, LockChanges, LockPropose, LockReplica, LockService};
+use super::locks::{LockCalls, LockPropose, LockService};
 use super::log::sizes::Keep;
 use super::log::{LogStore, trim};
 use super::machine::store::{self, STATE_FILE, Store};
 use super::machine::sums::StateSum;
 use super::machine::{Raft, StateMachine};
-use super::replica::chunk_ids::ChunkIds;
-use super::replica::failure::{check_pages, flush_often, watch_raft, watch_session};
+use super::replica::failure::{check_pages, flush_often, watch_raft};
 use super::replica::follower::Follower;
-use super::replica::propose::Proposer;
-use super::replica::request_notes::RequestNotes;
 use super::replica::rollback::{CountFile, Witnesses};
 use super::rpc::network::Network;
 use super::rpc::receiver::{Receiver, Snapshots};
 use crate::delegations::{DelegationChanges, Delegations};
-use crate::locks::LocalLocks;
-use crate::state;
+use crate::home::{Guests, Home};
+use crate::member::chunk_ids::ChunkIds;
+use crate::member::propose::{ProposalQueue, Proposer};
+use crate::member::request_notes::RequestNotes;
+use crate::member::{Failure, Participant};
 use hfcache_base::limits::{DOWN_OUT, RAFT_ELECTION_MAX, RAFT_ELECTION_MIN, RAFT_HEARTBEAT};
 use hfcache_base::map::VERSIONS_SINCE;
 use hfcache_base::meta::{Op, RaftStatus, Reply};
-use hfcache_base::notes::{OLD_FILES, Topic};
 use hfcache_base::seam::{Chunks, Clock, Disk, Moment, Net, Rng, ServiceId};
-use hfcache_base::{Error, Kind, NodeId, Notes, Result, SessionId, blocking, versioned, wire};
+use hfcache_base::{Error, Kind, NodeId, Notes, Result, blocking, wire};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Config, EmptyNode, SnapshotPolicy, StepDownPolicy};
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -44,9 +40,6 @@ use tokio::task::JoinHandle;
 pub const STATE_FILES: [&str; 2] = [LOG_FILE, STATE_FILE];
 pub(crate) const LOG_FILE: &str = "log.redb";
 
-/// How long a clean shutdown waits for other nodes.
-const GOODBYE: Duration = Duration::from_millis(1_500);
-
 /// openraft starts an election when a follower has heard nothing for the vote lease *plus* an election timeout, and
 /// uses the maximum election timeout as the lease. These values add up to [`RAFT_ELECTION_MIN`] to
 /// [`RAFT_ELECTION_MAX`].
@@ -56,27 +49,6 @@ const ELECTION_MIN: Duration = {
     let least = RAFT_HEARTBEAT.as_millis() as u64 + 50;
     Duration::from_millis(if rest > least { rest } else { least })
 };
-
-/// The key of the [`SessionNote`].
-const OF_PROCESS: &[u8] = b"process";
-
-/// What the next process needs to continue the session of this one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SessionNote {
-    pub session: SessionId,
-    pub nonce: u64,
-    /// How many processes have continued it.
-    pub restarts: u32,
-}
-
-versioned!(5: SessionNote);
-
-#[derive(Clone, Copy, Debug)]
-pub struct OpenedSession {
-    pub id: SessionId,
-    /// It is the session of the last process, with its locks and open files.
-    pub is_continued: bool,
-}
 
 pub struct OpenOptions {
     /// Holds log, state and snapshots: DATA/raft.
@@ -142,13 +114,9 @@ pub struct Consensus {
     pub(crate) store: Arc<Store>,
     pub(crate) leader: Arc<Leader>,
     pub(crate) follower: Arc<Follower>,
-    pub(crate) proposer: Arc<Proposer>,
-    pub(crate) requests: Arc<RequestNotes>,
+    pub member: Participant,
     pub(crate) delegations: Arc<Delegations>,
-    pub(crate) chunk_ids: Arc<ChunkIds>,
-    pub(crate) locks: LocalLocks,
-    notes: Arc<Notes>,
-    failure: watch::Sender<Option<Failure>>,
+    home: Arc<Home>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
     /// The node has a log, so it was a member before.
     had_state: bool,
@@ -200,6 +168,8 @@ impl Consensus {
         store.map().admit(options.version)?;
         let had_state = !log.is_pristine();
         let OpenOptions { me, ref net, ref clock, ref rng, .. } = options;
+        let guests = Guests::new(clock.clone(), store.reader(), store.applied_index())?;
+        store.watch_rows(guests.clone());
         let (voters, known_voters) = watch::channel(BTreeSet::new());
         let witnesses =
             Arc::new(Witnesses::new(net.clone(), clock.clone(), log.clone(), store.clone(), noted));
@@ -215,7 +185,7 @@ impl Consensus {
             .await
             .map_err(|e| Error::new(Kind::Io, e.to_string()).context("start Raft"))?;
 
-        let leader = Leader::new(me, raft.clone(), store.clone(), clock.clone(), VOTE_LEASE, voters);
+        let leader = Leader::new(net.clone(), raft.clone(), store.clone(), clock.clone(), VOTE_LEASE, voters);
         let leader = Arc::new(leader);
         let (follower, reads) = Follower::new(
             me,
@@ -229,8 +199,7 @@ impl Consensus {
         let follower = Arc::new(follower);
         let notes = options.notes.clone();
         let requests = Arc::new(RequestNotes::new(notes.clone()));
-        let (proposer, proposals) =
-            Proposer::new(follower.clone(), store.clone(), clock.clone(), requests.clone());
+        let (proposer, proposals) = Proposer::new(follower.clone(), clock.clone(), requests.clone());
         let chunk_ids = ChunkIds::new(proposer.clone());
         let delegations = Delegations::new(
             store.clone(),
@@ -242,21 +211,15 @@ impl Consensus {
             (options.disk.clone(), options.dir.clone()),
         );
         store.subscribe(Arc::new(DelegationChanges(delegations.clone())));
-        let locks = LocalLocks::new(
-            Arc::new(LockPropose { proposer: proposer.clone(), delegations: delegations.clone() }),
-            Arc::new(LockReplica { store: store.clone(), follower: follower.clone() }),
-            Arc::new(LockCalls::new(net.clone(), store.clone())),
-            clock.clone(),
-            tokio::runtime::Handle::current(),
-            notes.clone(),
-        );
-        store.subscribe(Arc::new(LockChanges { locks: locks.clone(), follower: follower.clone() }));
-        let (failure, _) = watch::channel(None);
+        let propose = Arc::new(LockPropose { proposer: proposer.clone(), delegations: delegations.clone() });
+        let neighbours = Arc::new(LockCalls::new(net.clone(), store.clone()));
+        let member = Participant::new(me, (proposer, chunk_ids), notes, (propose, neighbours));
+        store.subscribe(member.sink());
+        let home = Arc::new(Home::new(guests.clone(), follower.clone(), leader.clone(), delegations.clone()));
         let this = Arc::new(Self {
             me,
             clock: clock.clone(),
             rng: rng.clone(),
-            chunk_ids,
             raft,
             log: log.clone(),
             witnesses: witnesses.clone(),
@@ -264,12 +227,9 @@ impl Consensus {
             store,
             leader,
             follower,
-            proposer,
-            requests,
+            member,
             delegations,
-            locks,
-            notes,
-            failure,
+            home,
             tasks: Mutex::default(),
             had_state,
             down_out: options.down_out,
@@ -281,18 +241,20 @@ impl Consensus {
         let receiver = Receiver::new(raft, snapshots, clock.clone(), silent_until, store, leader, witnesses);
         net.serve(ServiceId::Raft, Arc::new(receiver));
         net.serve(ServiceId::Meta, this.leader.clone());
-        let (locks, store) = (this.locks.clone(), this.store.clone());
+        let (locks, store) = (this.member.locks.clone(), this.store.clone());
         net.serve(ServiceId::Locks, Arc::new(LockService { locks, store }));
         net.serve(ServiceId::Recall, this.delegations.clone());
+        net.serve(ServiceId::Home, this.home.clone());
         this.start_tasks(proposals, reads);
         let short_log = log.clone();
         let keep_log_below = move |bytes| short_log.keep_at_most(bytes);
         let watch = this.store.disk_space().clone().watch(keep_log_below, clock.clone());
         let trim = trim::run(this.raft.clone(), log, clock.clone());
-        let (supports, failure) = (
-            this.follower.clone().run_supports(options.version, options.holds_version.clone()),
-            this.failure.clone(),
-        );
+        let (holds, version, failure) =
+            (options.holds_version.clone(), options.version, this.member.failure.clone());
+        // A replica answers for the light members that it serves.
+        let supports =
+            this.follower.clone().run_supports(version, move || holds() || guests.any_older_than(version));
         let supports = async move {
             let why = supports.await;
             tracing::error!(error = %why, "this node cannot be a member");
@@ -304,7 +266,7 @@ impl Consensus {
 
     fn start_tasks(
         self: &Arc<Self>,
-        proposals: crate::consensus::replica::propose::ProposalQueue,
+        proposals: ProposalQueue,
         reads: tokio::sync::mpsc::Receiver<tokio::sync::oneshot::Sender<Result<()>>>,
     ) {
         let duties = Duties::new(
@@ -323,25 +285,22 @@ impl Consensus {
         tasks.push(tokio::spawn(self.follower.clone().run_reports()));
         tasks.push(tokio::spawn(self.follower.clone().run_reads(reads)));
         tasks.push(tokio::spawn(self.follower.clone().run_comparisons()));
-        tasks.push(tokio::spawn(self.proposer.clone().run(proposals)));
+        tasks.push(tokio::spawn(self.member.proposer.clone().run(proposals)));
         tasks.push(tokio::spawn(self.delegations.clone().run()));
         tasks.push(tokio::spawn(duties.run()));
         let (raft, clock, store) = (self.raft.clone(), self.clock.clone(), self.store.clone());
         let reaper = Reaper::new(raft.clone(), store.clone(), clock.clone(), self.leader.clone());
         tasks.push(tokio::spawn(reaper.run()));
-        tasks.push(tokio::spawn(flush_often(store, clock.clone(), self.failure.clone())));
+        tasks.push(tokio::spawn(flush_often(store, clock.clone(), self.member.failure.clone())));
         tasks.push(tokio::spawn(self.log.clone().checkpoint_when_quiet(clock.clone())));
         for file in [self.log.file(), self.store.file()] {
-            tasks.push(tokio::spawn(check_pages(file, clock.clone(), self.failure.clone())));
+            tasks.push(tokio::spawn(check_pages(file, clock.clone(), self.member.failure.clone())));
         }
-        tasks.push(tokio::spawn(watch_raft(raft.clone(), self.failure.clone())));
-        tasks.push(tokio::spawn(watch_session(
-            self.follower.session(),
-            self.locks.clone(),
-            self.failure.clone(),
-        )));
+        tasks.push(tokio::spawn(watch_raft(raft.clone(), self.member.failure.clone())));
+        tasks.push(tokio::spawn(self.member.clone().watch_session()));
+        tasks.push(tokio::spawn(self.home.clone().renew_sessions()));
         let (witnesses, file, failure) =
-            (self.witnesses.clone(), self.count_file.clone(), self.failure.clone());
+            (self.witnesses.clone(), self.count_file.clone(), self.member.failure.clone());
         let had_state = self.had_state;
         tasks.push(tokio::spawn(async move {
             if had_state {
@@ -366,7 +325,7 @@ impl Consensus {
             let founded = self.raft.initialize(members).await;
             founded.map_err(|e| Error::new(Kind::Exists, e.to_string()).context("found cluster"))?;
         }
-        let node = match self.proposer.commit_for_cluster(add).await? {
+        let node = match self.member.proposer.commit_for_cluster(add).await? {
             Reply::Node(node) if node.id == self.me => *node,
             other => {
                 let message = format!("unexpected reply to adding the first node: {other:?}");
@@ -376,101 +335,20 @@ impl Consensus {
         if self.version >= VERSIONS_SINCE {
             // So that all operations work from the start.
             let supported = [(self.me, self.version)].into();
-            self.proposer.commit_for_cluster(Op::UpdateVersions(supported)).await?;
+            self.member.proposer.commit_for_cluster(Op::UpdateVersions(supported)).await?;
         }
         Ok(node)
-    }
-
-    /// Opens the session of this run, or continues that of the last process if there are notes and it has not ended. Waits
-    /// for the cluster as long as necessary. [`Kind::NotFound`] if this node is no longer a member; [`Kind::Fenced`].
-    pub async fn open_session(&self) -> Result<OpenedSession> {
-        let mut last: Option<SessionNote> = self.notes.get(Topic::Session, OF_PROCESS)?;
-        let is_first = last.is_none();
-        let mut nonce = last.map(|last| last.nonce);
-        loop {
-            let asked = self.clock.now();
-            match self.ask_for_session(&mut nonce).await {
-                Ok((Reply::Session(id), nonce)) => {
-                    if let Some(last) = last.filter(|last| last.session == id) {
-                        self.continue_session(last).await.map_err(|e| e.context("continue session"))?;
-                        tracing::info!(session = %id, "continuing the session of the last process");
-                        return Ok(OpenedSession { id, is_continued: true });
-                    }
-                    self.requests.load()?;
-                    self.requests.session_ended();
-                    for of_session in [Topic::Session, Topic::Lock] {
-                        self.notes.remove(of_session, &[]);
-                    }
-                    if !is_first {
-                        self.notes.put(Topic::Session, OLD_FILES, &true);
-                    }
-                    self.notes.put(
-                        Topic::Session,
-                        OF_PROCESS,
-                        &SessionNote { session: id, nonce, restarts: 0 },
-                    );
-                    self.locks.set_session(Some(id));
-                    self.follower.session_opened(id, asked);
-                    tracing::info!(session = %id, "opened session");
-                    return Ok(OpenedSession { id, is_continued: false });
-                }
-                // The session of the last process has ended.
-                Err(e) if e.kind() == Kind::Fenced && last.take().is_some() => nonce = None,
-                Ok((other, _)) => {
-                    return Err(Error::new(
-                        Kind::Internal,
-                        format!("unexpected reply to opening a session: {other:?}"),
-                    ));
-                }
-                Err(e) if e.kind().is_transient() => {
-                    tracing::warn!(error = %e, "cannot open session yet; retrying");
-                }
-                Err(e) => return Err(e.context("open session")),
-            }
-        }
-    }
-
-    /// Without a nonce, it takes the next one of this node. An earlier process that ended while it was asking has used the same one, so
-    /// its request cannot arrive late and close the new session.
-    async fn ask_for_session(&self, nonce: &mut Option<u64>) -> Result<(Reply, u64)> {
-        let nonce = match *nonce {
-            Some(known) => known,
-            None => {
-                // Changes nothing, but afterwards the state has every session that an earlier process has used.
-                self.proposer.commit_for_cluster(Op::CloseSessions(Vec::new())).await?;
-                *nonce.insert(state::next_nonce(&self.store.reader(), self.me)?)
-            }
-        };
-        Ok((self.proposer.commit_for_cluster(Op::OpenSession { node: self.me, nonce }).await?, nonce))
-    }
-
-    async fn continue_session(&self, last: SessionNote) -> Result<()> {
-        let SessionNote { session, restarts, .. } = last;
-        let restarts = restarts + 1;
-        self.notes.put(Topic::Session, OF_PROCESS, &SessionNote { restarts, ..last });
-        let unknown = self.requests.load()?;
-        self.follower.session_found(session);
-        self.proposer.resume(restarts, unknown).await?;
-        self.requests.commands_settled(&self.store, session)?;
-        self.proposer.forget_last_process().await?;
-        let locks = state::locks_of(&self.store.reader(), session)?;
-        self.locks.resume(session, locks).await
     }
 
     /// Records what the last run of this node decided by itself. From then on, this node decides about directories that it
     /// creates, until another one looks into them; with `enabled: false` it does not.
     pub async fn decide_with(&self, chunks: Arc<dyn Chunks>, enabled: bool) -> Result<()> {
-        self.delegations.start(self.follower.live_session()?, chunks, enabled).await
+        self.delegations.start(self.follower.session.live()?, chunks, enabled).await
     }
 
     /// Proposes an idempotent operation of the cluster itself, such as changes of members and tokens. Needs no session.
     pub async fn commit_for_cluster(&self, op: Op) -> Result<Reply> {
-        self.proposer.commit_for_cluster(op).await
-    }
-
-    /// Becomes `Some` when this node cannot continue and the process should exit.
-    pub fn failure(&self) -> watch::Receiver<Option<Failure>> {
-        self.failure.subscribe()
+        self.member.proposer.commit_for_cluster(op).await
     }
 
     /// What this node is waiting for if it runs from an old copy of its files. It does not count as a voter meanwhile.
@@ -515,30 +393,21 @@ impl Consensus {
             voters: membership.voter_ids().map(NodeId).collect(),
             changing_voters: membership.get_joint_config().len() > 1,
             learners: membership.learner_ids().map(NodeId).collect(),
-            session: self.follower.live_session().ok(),
+            session: self.follower.session.live().ok(),
             leased: self.follower.may_read(),
             epoch: self.store.map().epoch,
             disk_full: self.store.disk_space().is_short(),
             differs: self.follower.state_differs(),
+            home: None,
+            home_has_quorum: false,
         }
     }
 
     /// Shuts down cleanly: closes the session, unless the next process is to continue it, returns the lease, hands over
     /// leadership and syncs the state. If it fails, everything is still in the log.
     pub async fn shutdown(&self, keeps_session: bool) -> Result<()> {
-        self.follower.closing();
-        if let Ok(session) = self.follower.live_session() {
-            let goodbye = async {
-                self.delegations.end().await?;
-                if !keeps_session {
-                    self.proposer.commit_for_cluster(Op::CloseSessions(vec![session])).await?;
-                }
-                Ok::<_, Error>(())
-            };
-            if tokio::time::timeout(GOODBYE, goodbye).await.is_err() {
-                tracing::warn!("cannot close session: timed out");
-            }
-        }
+        // Their leases are part of this node's.
+        tokio::join!(self.home.close(), self.member.close_session(keeps_session, self.delegations.end()));
         self.follower.give_back().await;
         self.hand_over().await;
         self.stop().await;
@@ -552,7 +421,7 @@ impl Consensus {
 
     /// Stops immediately, as in a crash, but closes the files.
     pub async fn stop(&self) {
-        self.follower.closed();
+        self.follower.session.closed();
         if let Err(e) = self.raft.shutdown().await {
             tracing::warn!(error = %e, "cannot stop Raft");
         }

@@ -107,6 +107,7 @@ impl Survivor {
             }
             state::skip_ids(writer)?;
             state::trust(writer, me)?;
+            state::light::remove_all(writer)?;
             let alone = Membership::new_with_defaults(vec![BTreeSet::from([me.0])], []);
             store::set_membership(writer, &StoredMembership::new(Some(at), alone))?;
             store::set_position(writer, Some(at))?;

@@ -33,12 +33,12 @@ pub(crate) mod small_files;
 pub(crate) use changes::DelegationChanges;
 
 use crate::consensus::machine::store::Store;
-use crate::consensus::replica::chunk_ids::ChunkIds;
 use crate::consensus::replica::follower::Follower;
-use crate::consensus::replica::propose::Proposer;
-use crate::consensus::replica::request_notes::RequestNotes;
 use crate::kv::Table;
 use crate::kv::overlay::Overlay;
+use crate::member::chunk_ids::ChunkIds;
+use crate::member::propose::Proposer;
+use crate::member::request_notes::RequestNotes;
 use crate::state::{self, StateView};
 use at_risk::AtRisk;
 use hfcache_base::limits::{INLINE_MAX, LATE_BYTES_MAX, OPERATION_DEADLINE};
@@ -226,7 +226,7 @@ impl Delegations {
         if own.held.is_empty() {
             return Ok(Attempt::Log);
         }
-        let session = self.follower.live_session()?;
+        let session = self.follower.session.live()?;
         let now = self.clock.now();
         let (state, _) = self.store.decided();
         let needed = state::directories_of(&state, op)?;

@@ -4,6 +4,7 @@
 use super::Delegations;
 use super::applied::Delegated;
 use crate::consensus::rpc::calls::reply;
+use crate::member::route::Route;
 use crate::state::StateView;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -36,7 +37,7 @@ impl Delegations {
             if delegated.is_empty() {
                 return Ok(());
             }
-            let own = self.follower.session().borrow().id;
+            let own = self.follower.session.state().id;
             let is_elsewhere = |dir: &InodeId| delegated.session_of(*dir).is_some_and(|s| Some(s) != own);
             let others: Vec<InodeId> = dirs.iter().copied().filter(is_elsewhere).collect();
             let Some(session) = others.first().and_then(|dir| delegated.session_of(*dir)) else {
@@ -61,9 +62,10 @@ impl Delegations {
         }
     }
 
-    /// Waits until all nodes that answer in time have recorded their decisions.
-    pub async fn recorded_everywhere(&self, deadline: Duration) -> Result<()> {
-        let own = self.follower.session().borrow().id;
+    /// Waits until the state has the decisions of all nodes that answer in time.
+    pub async fn catch_up(&self, deadline: Duration) -> Result<()> {
+        self.follower.read_point(deadline).await?;
+        let own = self.follower.session.state().id;
         let delegated = self.store.delegated();
         let others = delegated.sessions().filter(|session| Some(*session) != own);
         let asked = others.map(|session| async move {
@@ -71,7 +73,19 @@ impl Delegations {
                 tracing::debug!(%session, error = %e, "cannot ask for the last changes");
             }
         });
-        tokio::join!(self.recorded(), join_all(asked)).0
+        tokio::join!(self.recorded(), join_all(asked)).0?;
+        self.follower.read_point(deadline).await
+    }
+
+    /// Another node needs these directories. Returns those that this one has, and records its decisions.
+    pub async fn give_up(&self, dirs: &[InodeId]) -> Result<()> {
+        for dir in dirs {
+            let mut own = self.own.lock();
+            if own.held.contains_key(dir) {
+                own.recalled(*dir, self.clock.now());
+            }
+        }
+        self.recorded().await
     }
 
     async fn recall_from(&self, session: SessionId, dirs: Vec<InodeId>, deadline: Duration) -> Result<()> {
@@ -88,12 +102,6 @@ impl Delegations {
 impl Service for Delegations {
     async fn serve(&self, _from: NodeId, head: Bytes, _body: Bytes) -> Result<Answer> {
         let Recall(dirs) = wire::decode(&head)?;
-        for dir in dirs {
-            let mut own = self.own.lock();
-            if own.held.contains_key(&dir) {
-                own.recalled(dir, self.clock.now());
-            }
-        }
-        Ok(reply(&self.recorded().await?))
+        Ok(reply(&self.give_up(&dirs).await?))
     }
 }

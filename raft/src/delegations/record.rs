@@ -2,7 +2,8 @@
 
 use super::Delegations;
 use super::own::{Open, Recording};
-use crate::consensus::replica::follower::session_ended;
+use crate::member::route::Route;
+use crate::member::session::session_ended;
 use hfcache_base::limits::{JOURNAL_AFTER, OPERATION_DEADLINE};
 use hfcache_base::meta::{Journal, Op, Reply};
 use hfcache_base::{Error, Kind, Result};
@@ -33,7 +34,7 @@ impl Delegations {
             });
             if !matches!(recorded, Ok(Accepted::All)) {
                 // This node shows what the log does not have. The next process records what it can, and reports the rest.
-                self.follower.session_lost();
+                self.follower.session.lost();
                 return;
             }
             counter!("hfcache_decisions_total").increment(count);
@@ -119,7 +120,7 @@ impl Delegations {
     /// [`Kind::Fenced`] if the directories were taken away.
     pub(super) async fn record(&self, mut journal: Journal) -> Result<Accepted> {
         let numbers = journal.first..journal.first + journal.decisions.len() as u64;
-        let mut session = self.follower.session();
+        let mut session = self.follower.session.watch();
         let is_own = session.borrow().id == Some(journal.session);
         let mut tries = 0;
         loop {
@@ -186,7 +187,7 @@ impl Delegations {
             return Ok(());
         }
         self.changed.notify_one();
-        let mut session = self.follower.session();
+        let mut session = self.follower.session.watch();
         tokio::select! {
             // The sender lives as long as `self`.
             _ = recorded.wait_for(|n| *n >= upto) => Ok(()),

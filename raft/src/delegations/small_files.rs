@@ -2,7 +2,7 @@
 //! of the inode, so that `close` waits for nobody. Before the decision is recorded, they are stored on other nodes, those
 //! of several files in one chunk.
 
-use crate::consensus::replica::chunk_ids::ChunkIds;
+use crate::member::chunk_ids::ChunkIds;
 use bytes::Bytes;
 use futures::future::join_all;
 use hfcache_base::limits::{GIB, INLINE_MAX, LATE_BYTES_MAX};

@@ -7,12 +7,14 @@ pub(crate) mod overlay;
 pub use overlay::Overlay;
 
 use hfcache_base::Result;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// A part of the state. The number is the first byte of every key on disk and must never change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// A part of the state. The number is the first byte of every key on disk and must never change. Messages count the variants, so only
+/// append some.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum Table {
     /// Single values: counters, the cluster map, totals, Raft's applied position and membership.
@@ -62,6 +64,12 @@ pub enum Table {
     Delegated = 41,
     /// Session id → how many of its decisions are applied. Exists as long as the session or something delegated to it.
     Journal = 42,
+    /// Node id → light member.
+    Light = 50,
+    /// Public key → id of the light member.
+    LightKey = 51,
+    /// Address, name, id → nothing: the light members that a machine has been.
+    LightPlace = 52,
 }
 
 /// A key in memory. Only those with names need an allocation.

@@ -16,6 +16,13 @@ impl Rows {
         self.0.is_empty()
     }
 
+    /// Sorted by table and key.
+    pub fn iter(&self) -> impl Iterator<Item = (Table, &[u8], Option<&Value>)> {
+        self.0.iter().flat_map(|(table, rows)| {
+            rows.iter().map(|(key, value)| (*table, key.as_slice(), value.as_ref()))
+        })
+    }
+
     /// Adds newer changes.
     pub fn extend(&mut self, newer: Self) {
         for (table, rows) in newer.0 {

@@ -274,6 +274,12 @@ impl LocalLocks {
         own.chain(early).collect()
     }
 
+    /// The inodes whose locks this node decides about, or waits for.
+    pub fn inodes(&self) -> Vec<InodeId> {
+        let table = self.0.table.lock();
+        table.entries.keys().copied().chain(table.requests.values().map(|request| request.ino)).collect()
+    }
+
     /// These commands were applied here, see the module documentation. Does not block.
     pub fn on_applied(&self, batch: &[Applied]) {
         let mut any = false;

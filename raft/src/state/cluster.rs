@@ -77,7 +77,7 @@ impl Executor<'_> {
         Ok(Reply::Node(Box::new(node)))
     }
 
-    fn token_rights(&self, id: &str) -> Result<Rights> {
+    pub fn token_rights(&self, id: &str) -> Result<Rights> {
         Ok(self.get(Table::Single, &key::token_rights(id))?.unwrap_or_default())
     }
 
@@ -138,7 +138,7 @@ impl Executor<'_> {
         self.put(Table::Single, key::GOSSIP_KEY, &GossipKey { is_outdated: true, ..map.gossip_key })
     }
 
-    fn valid_token(&self, used: &TokenUse) -> Step<Token> {
+    pub fn valid_token(&self, used: &TokenUse) -> Step<Token> {
         let token: Option<Token> = self.get(Table::Token, used.id.as_bytes())?;
         let valid = token.filter(|token| {
             // Constant-time comparison, so that timing reveals nothing about the hash.
@@ -186,10 +186,7 @@ impl Executor<'_> {
             self.put(Table::Single, key::NEXT_KEYS, &NextKeys(map.next_keys.clone()))?;
         }
         self.outdate_gossip_key(&map)?;
-        for (session, _) in self.sessions_of(id)? {
-            self.close_session(session)?;
-        }
-        self.delete(Table::Single, &key::nonces(id))?;
+        self.forget_sessions_of(id)?;
         self.plan_absence(id, None)?;
         self.put_map(map, node.takes_shards())?;
         Ok(Reply::Done)

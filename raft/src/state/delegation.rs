@@ -77,6 +77,8 @@ pub(crate) fn directories_of<R: Read + ?Sized>(store: &R, op: &Op) -> Result<BTr
         | Op::Unlock { .. }
         | Op::ReturnDelegation { .. }
         | Op::AddNode { .. }
+        | Op::AddLight { .. }
+        | Op::MakeLight(_)
         | Op::UpdateNode { .. }
         | Op::RemoveNode(_)
         | Op::UpdateVersions(_)

@@ -11,8 +11,8 @@ use hfcache_base::meta::{
     Totals, Usage,
 };
 use hfcache_base::{
-    Allowed, ChunkId, ClusterMap, Epoch, GossipKey, InodeId, Node, NodeId, NodeState, Rights, Scheme, Secret,
-    SessionId, UserRange, wire,
+    Allowed, ChunkId, ClusterMap, Epoch, GossipKey, InodeId, LightMember, Member, Node, NodeId, NodeState,
+    Rights, Scheme, Secret, SessionId, UserRange, wire,
 };
 
 fn attr(kind: FileKind) -> Attr {
@@ -136,6 +136,9 @@ fn records_are_written_as_ever() {
     golden.writes("rate", &Rate { read: Some(1), write: None, ops: Some(3) });
     golden.writes("names", &2u32);
     golden.writes("trash", &TrashRecord { at: Timestamp(9), path: b"a/b".to_vec() });
+    let member = Member { id: NodeId::FIRST_LIGHT, addr: "10.0.1.7:7000".parse().unwrap(), key: [2; 32] };
+    let rights = Rights { allowed: Allowed::Mount, users };
+    golden.writes("light", &LightMember { member, name: "gpu7".into(), domain: "rack".into(), rights });
     golden.writes("directory-name", &b"name".to_vec());
     golden.finish();
 }

@@ -48,6 +48,15 @@ pub(crate) fn session(id: SessionId) -> [u8; 8] {
     id.0.to_be_bytes()
 }
 
+pub(crate) fn node(id: NodeId) -> [u8; 8] {
+    id.0.to_be_bytes()
+}
+
+/// What the keys of the light members of one machine start with. Names contain no NUL.
+pub(crate) fn place(addr: std::net::SocketAddr, name: &str) -> Vec<u8> {
+    format!("{addr} {name}\0").into_bytes()
+}
+
 fn pair(a: u64, b: u64) -> [u8; 16] {
     let mut key = [0; 16];
     key[..8].copy_from_slice(&a.to_be_bytes());

@@ -7,6 +7,7 @@
 //! session    sessions, holds, reaping                cluster   members, tokens, the map
 //! lock       lock rules, independent of the store    locking   their records
 //! delegation directories about which one node decides
+//! light      members without log and state
 //! rights     what the node of a session may do
 //! usage      usage counters, quotas                  view      the state as seen by readers
 //! record, key                                        tables (docs/formats/state.md)
@@ -22,7 +23,8 @@ mod executor;
 mod file;
 #[cfg(test)]
 mod golden;
-mod key;
+pub(crate) mod key;
+pub(crate) mod light;
 pub(crate) mod lock_rules;
 mod locks;
 mod nameless;
@@ -196,6 +198,7 @@ fn without_session(op: &Op) -> bool {
         Op::OpenSession { .. }
             | Op::CloseSessions(_)
             | Op::AddNode { .. }
+            | Op::AddLight { .. }
             | Op::UpdateNode { .. }
             | Op::RemoveNode(_)
             | Op::CreateToken(_)
@@ -215,6 +218,14 @@ fn without_session(op: &Op) -> bool {
 impl Executor<'_> {
     fn run(&mut self, op: &Op) -> Step {
         match op {
+            Op::UpdateNode { id, .. }
+            | Op::RemoveNode(id)
+            | Op::SetRights { node: id, .. }
+            | Op::SetDomain { node: id, .. }
+                if id.is_light() =>
+            {
+                self.change_light(*id, op)
+            }
             Op::Create { parent, name, node, mode, umask, uid, gid, exclusive } => self.create(&Create {
                 parent: *parent,
                 name,
@@ -311,6 +322,10 @@ impl Executor<'_> {
             Op::SetKey { node, key, only } => self.set_key(*node, key, *only),
             Op::SetGossipKey(key) => self.set_gossip_key(*key),
             Op::Recode { from, to, extents } => self.recode(*from, to, extents),
+            Op::AddLight { name, addr, domain, key, token } => {
+                self.add_light(name, *addr, domain, key, token)
+            }
+            Op::MakeLight(id) => self.make_light(*id),
         }
     }
 }

@@ -27,9 +27,11 @@ fn permit(rights: &Rights, me: NodeId, op: &Op) -> Result<(), Kind> {
         | Op::Lock { .. }
         | Op::Unlock { .. }
         | Op::ReturnDelegation { .. }
-        | Op::AddNode { .. } => Allowed::Read,
+        | Op::AddNode { .. }
+        | Op::AddLight { .. } => Allowed::Read,
         Op::UpdateNode { id: node, .. }
         | Op::RemoveNode(node)
+        | Op::MakeLight(node)
         | Op::SetMaintenance { node, .. }
         | Op::SetDomain { node, .. }
         | Op::SetKey { node, .. } => own(node),
@@ -86,7 +88,11 @@ impl Executor<'_> {
     /// Fails if the node of this session may not do this. The leader checks what is proposed without a session.
     pub fn check_rights(&self, op: &Op) -> Step<()> {
         let Some(node) = owner_of(&*self.txn, self.session)? else { return Ok(()) };
-        let Some(rights) = self.get::<Rights>(Table::Single, &key::rights(node))? else { return Ok(()) };
+        let rights = match node.is_light() {
+            true => Some(super::light::member(&*self.txn, node)?.ok_or(Kind::Fenced)?.rights),
+            false => self.get::<Rights>(Table::Single, &key::rights(node))?,
+        };
+        let Some(rights) = rights else { return Ok(()) };
         if let Op::RemoveNode(old) = op
             && self.replaces(node, *old)?
         {

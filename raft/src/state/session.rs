@@ -191,7 +191,7 @@ impl Executor<'_> {
     }
 
     pub fn open_session(&mut self, node: NodeId, nonce: u64) -> Step {
-        if !map(&*self.txn)?.nodes.contains_key(&node) {
+        if !self.has(Table::Light, &key::node(node))? && !map(&*self.txn)?.nodes.contains_key(&node) {
             return Err(Kind::NotFound.into());
         }
         let earlier = self.sessions_of(node)?;
@@ -216,6 +216,14 @@ impl Executor<'_> {
         let record = SessionRecord { node, nonce, opened: self.now(), floor: 0 };
         self.put(Table::Session, &key::session(id), &record)?;
         Ok(Reply::Session(id))
+    }
+
+    /// The node is no member any more.
+    pub fn forget_sessions_of(&mut self, node: NodeId) -> Result<()> {
+        for (session, _) in self.sessions_of(node)? {
+            self.close_session(session)?;
+        }
+        self.delete(Table::Single, &key::nonces(node))
     }
 
     pub fn close_sessions(&mut self, ids: &[SessionId]) -> Step {

@@ -13,7 +13,7 @@ use hfcache_base::meta::{
     Subject, Timestamp, Token, Totals, TrashId, Trashed, Usage,
 };
 use hfcache_base::seam::View;
-use hfcache_base::{ChunkId, ClusterMap, InodeId, Kind, NodeId, Result, Rights, SessionId};
+use hfcache_base::{ChunkId, ClusterMap, InodeId, Kind, LightMember, NodeId, Result, Rights, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
@@ -297,6 +297,18 @@ impl<R: Read + Send> View for StateView<R> {
             let s: SessionRecord = decode(Table::Session, value)?;
             Ok(Some(Session { id: SessionId(id), node: s.node, nonce: s.nonce, opened: s.opened }))
         })
+    }
+
+    fn light_member(&self, id: NodeId) -> Result<Option<LightMember>> {
+        super::light::member(&self.store, id)
+    }
+
+    fn light_member_with_key(&self, key: &[u8; 32]) -> Result<Option<LightMember>> {
+        super::light::with_key(&self.store, key)
+    }
+
+    fn light_members(&self) -> Result<Vec<LightMember>> {
+        self.all(Table::Light, |_, value| decode(Table::Light, value).map(Some))
     }
 
     fn maintenance(&self) -> Result<BTreeMap<NodeId, Timestamp>> {

@@ -6,7 +6,6 @@ use crate::clients::close;
 use crate::dice::Dice;
 use crate::world::{Machine, Running};
 use hfcache_base::meta::NewNode;
-use hfcache_base::seam::Meta;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Handle, OpenMode, WriteFlags};
 use std::ops::Range;
@@ -140,7 +139,7 @@ impl<'a> Holder<'a> {
     async fn write(&mut self, len: usize, needs_session: bool) {
         let (at, bytes) = (self.size as u64, bytes(self.size..self.size + len));
         let write = async move |node: &Running, handle: &Handle| {
-            if needs_session && node.consensus.status().session.is_none() {
+            if needs_session && node.meta.status().session.is_none() {
                 return Err(Kind::Canceled.into());
             }
             node.files.write(handle, at, &bytes, WriteFlags::default()).await

@@ -1,5 +1,6 @@
 //! The simulator itself.
 
+mod crowd;
 mod disk;
 mod notes;
 mod seeds;

@@ -54,3 +54,14 @@ fn work_in_delegated_directories_survives_faults() {
         simulate("15", &["--workload", "trees", "--from", "1", "--count", "10", "--jobs", "1"]);
     assert!(good, "{text}");
 }
+
+#[test]
+fn light_members_survive_faults() {
+    for workload in ["shared", "trees"] {
+        let (text, good) = simulate(
+            "15",
+            &["--light", "--workload", workload, "--from", "1", "--count", "4", "--jobs", "1"],
+        );
+        assert!(good, "{text}");
+    }
+}

@@ -161,7 +161,10 @@ impl ShardService {
             Request::Share { key, row } => {
                 self.local.note_read();
                 let map = self.namespace.get().map(|meta| meta.map()).unwrap_or_default();
-                let domain_of = |node| map.nodes.get(&node).map_or("", |node| node.domain.as_str());
+                let meta = self.namespace.get().ok().filter(|_| from.is_light());
+                let light = meta.and_then(|meta| meta.read_stale().light_member(from).ok()?);
+                let of_light = light.as_ref().map_or("", |light| light.domain.as_str());
+                let domain_of = |node| map.nodes.get(&node).map_or(of_light, |node| node.domain.as_str());
                 let [holder, reader] =
                     [self.me, from].map(|node| NodeInDomain { node, domain: domain_of(node) });
                 let (shares, now) = (usize::from(key.data), self.local.clock.now());

@@ -12,6 +12,7 @@ use std::io::Write;
 
 const LOG: &str = include_str!("../../../raft/tests/golden/log.txt");
 const RAFT_MESSAGES: &str = include_str!("../../../raft/tests/golden/messages.txt");
+const HOME_MESSAGES: &str = include_str!("../../../raft/tests/golden/home.txt");
 const RECORDS: &str = include_str!("../../../raft/tests/golden/state.txt");
 const REPLIES: &str = include_str!("../../../raft/tests/golden/replies.txt");
 /// All rows of a state.
@@ -285,8 +286,8 @@ pub fn of(target: &str) -> Vec<Vec<u8>> {
         "gossip" => gossip(),
         "identity" => vec![IDENTITY.join("\0").into()],
         "log" => for_types(10, golden(LOG, "")),
-        "raft_message" => for_types(12, golden(RAFT_MESSAGES, "")),
-        "record" => for_types(18, golden(RECORDS, "").chain(golden(REPLIES, ""))),
+        "raft_message" => for_types(15, golden(RAFT_MESSAGES, "").chain(golden(HOME_MESSAGES, ""))),
+        "record" => for_types(22, golden(RECORDS, "").chain(golden(REPLIES, ""))),
         "commands" => commands(),
         "snapshot" => vec![snapshot()],
         "backup" => vec![lz4(&snapshot())],

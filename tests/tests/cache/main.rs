@@ -10,6 +10,7 @@ mod hf_client;
 mod imports;
 mod jobs;
 mod libraries;
+mod light;
 mod managed;
 mod managed_crowd;
 mod managed_upkeep;

@@ -242,6 +242,22 @@ fn removes_a_host(world: &World) {
     let left = world.hosts[2].ok("find / -xdev -name '*hfcache*' -o -xdev -path /hf");
     assert_eq!(left, "/var/lib/hfcache", "only the empty directory is left");
     assert_eq!(world.play("--limit node3"), 0);
+    adds_a_light_member(world);
     assert!(world.play("hfcache_discard") > 0);
     world.hosts[0].ok("test -z \"$(ls /var/lib/hfcache)\"; test ! -e /hf; ! pgrep hfcache");
+}
+
+/// It comes first in the inventory, and is alone in a later run, but cannot make tokens or set quotas.
+fn adds_a_light_member(world: &World) {
+    let compute = world.page.block("ini", "[compute]").replace("gpu[001:200]", "node3");
+    let storage = world.page.block("ini", "[hfcache]").replace("node[1:3]", "node[1:2]");
+    world
+        .admin
+        .inventory(&format!("{compute}{storage}hfcache_quotas=[{{'user': 'daemon', 'bytes': '2GiB'}}]\n"));
+    assert!(world.play("site.yml") > 0);
+    world.has_nodes(&["node1", "node2"]);
+    assert_eq!(world.status(2)["light_members"], json!({ "running": 1, "off": 0 }));
+    assert_eq!(world.hosts[2].ok("cat /hf/hub/shared"), "shared");
+    assert_eq!(world.play("site.yml"), 0);
+    assert_eq!(world.play("upgrade.yml"), 0);
 }

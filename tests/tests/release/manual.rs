@@ -123,6 +123,14 @@ fn the_installation_works() {
 }
 
 #[test]
+fn a_compute_node_is_added() {
+    let Some(world) = World::new("compute", 2, Machine::new) else { return };
+    world.machines[0]
+        .ok("hfcache node init --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache");
+    world.follow(&Procedure::page("compute-nodes.md"));
+}
+
+#[test]
 fn users_and_administrators_can_do_what_their_pages_say() {
     let Some(world) = World::new("pages", 1, Machine::new) else { return };
     let one = &world.machines[0];

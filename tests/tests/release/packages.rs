@@ -137,10 +137,10 @@ fn hosts_can_boot_from_an_image() {
         second.ok("until grep -q ' /hf fuse' /proc/mounts; do sleep 0.1; done");
         assert_eq!(second.ok("cat /hf/hub/file"), "data");
     }
-    wait::until("old memberships are removed", PATIENCE, || {
-        let status = first.ok("hfcache status --json");
-        let nodes = serde_json::from_str::<Value>(&status).expect("JSON")["nodes"].as_array().map(Vec::len);
-        if nodes == Some(2) { Ok(()) } else { Err(status) }
+    wait::until("it counts once, as a light member", PATIENCE, || {
+        let status: Value = serde_json::from_str(&first.ok("hfcache status --json")).expect("JSON");
+        let is_so = status["nodes"][1].is_null() && status["light_members"]["running"] == 1;
+        is_so.then_some(()).ok_or_else(|| status.to_string())
     });
 }
 

@@ -104,6 +104,7 @@ impl NewNodeArgs {
             listen: self.listen.map_or_else(listen, Ok)?,
             http: None,
             storage,
+            light: false,
             disks,
             down_out: config::default_down_out(),
             scrub: config::default_scrub(),

@@ -5,18 +5,14 @@ use crate::address;
 use crate::cli::prelude::*;
 use crate::data::DataDir;
 use crate::data::config::Config;
-use crate::data::members::FirstMembers;
+use crate::data::members;
 use crate::process::TOKEN_VARIABLE;
-use crate::running::RunningNode;
 use crate::typed::read_text;
-use crate::units::utc;
 use crate::world::RealClock;
-use async_trait::async_trait;
-use hfcache_base::meta::{Op, Reply, Timestamp, Token, TokenUse};
 use hfcache_base::seam::Clock;
 use hfcache_base::{Error, Kind};
 use hfcache_net::bounds::TOKEN_TEXT_MAX;
-use hfcache_net::{Identity, JoinAdmit, JoinAsk, JoinHandler, JoinRequest, JoinToken, NodeKey, request_join};
+use hfcache_net::{Identity, JoinToken, NodeKey};
 use std::io::{BufRead, BufReader, IsTerminal, Read};
 use std::net::SocketAddr;
 
@@ -24,7 +20,7 @@ use std::net::SocketAddr;
 #[command(after_help = "A failed join can safely be repeated.\n\n\
     EXAMPLES:\n  \
     echo hfc2.AbC... | hfcache node join - --data /var/lib/hfcache --mount /hf\n  \
-    hfcache node join --token-file /root/token --data /var/lib/hfcache --mount /hf --no-storage")]
+    hfcache node join --token-file /root/token --data /var/lib/hfcache --mount /hf --light")]
 pub struct Join {
     #[command(flatten)]
     token: TokenArgs,
@@ -33,6 +29,9 @@ pub struct Join {
     /// Mount only; store nothing here
     #[arg(long, conflicts_with = "disk")]
     no_storage: bool,
+    /// Store nothing and keep no copy of the metadata: for compute nodes, which may be many and may be switched off
+    #[arg(long, conflicts_with_all = ["disk", "upstream"])]
+    light: bool,
 }
 
 /// Sources for a join token. An argument is the worst of them, because all users of the machine can see it in the
@@ -83,7 +82,8 @@ impl Join {
         let token = self.token.read()?;
         let seeds: Vec<SocketAddr> = token.seeds.iter().map(|seed| seed.addr).collect();
         let data = self.node.data_dir()?;
-        let config = self.node.config(!self.no_storage, || address::for_joining(&seeds))?;
+        let config = self.node.config(!self.no_storage && !self.light, || address::for_joining(&seeds))?;
+        let config = Config { light: self.light, ..config };
         let identity = join(&data, &config, &token)?;
         let (cluster, node) = (identity.cluster().to_string(), identity.node());
         if self.node.json {
@@ -121,23 +121,14 @@ fn join(data: &DataDir, config: &Config, token: &JoinToken) -> Result<Identity> 
     }
     let _lock = NewNodeArgs::create_directories(data, config)?;
     let key = NodeKey::load_or_create(&data.identity())?;
-    let request = JoinRequest {
-        name: config.name.clone(),
-        listen: config.listen,
-        domain: config.domain.clone(),
-        storage: config.storage,
-    };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let grant = runtime.block_on(request_join(token, &request, &key)).map_err(|e| explain(token, e))?;
-    let identity = Identity::from_grant(&grant, key);
-    identity.save(&data.identity())?;
-    FirstMembers { epoch: grant.epoch, members: grant.members }.save(data)?;
+    let identity = members::ask_to_join(data, config, token, key).map_err(|e| explain(token, e))?;
     NewNodeArgs::finish(data, config)?;
     Ok(identity)
 }
 
-fn explain(token: &JoinToken, e: Error) -> anyhow::Error {
-    let hint = match e.kind() {
+fn explain(token: &JoinToken, e: anyhow::Error) -> anyhow::Error {
+    let Some(kind) = e.downcast_ref().map(Error::kind) else { return e };
+    let hint = match kind {
         Kind::Unauthorized => "\nCreate a new one on a node of the cluster: `hfcache token create`.",
         _ if token.is_expired(RealClock.wall()) => {
             "\nAccording to this machine's clock, the token has expired. Create a new one: `hfcache token create`."
@@ -148,70 +139,4 @@ fn explain(token: &JoinToken, e: Error) -> anyhow::Error {
         _ => "",
     };
     anyhow::anyhow!("{e}{hint}")
-}
-
-/// Admits joining nodes. The state machine checks the token.
-#[async_trait]
-impl JoinHandler for RunningNode {
-    async fn join(&self, ask: JoinAsk) -> hfcache_base::Result<JoinAdmit> {
-        self.meta.map().admit(ask.version)?;
-        let op = Op::AddNode {
-            name: ask.request.name,
-            addr: ask.request.listen,
-            domain: ask.request.domain,
-            storage: ask.request.storage,
-            key: ask.key,
-            token: Some(ask.token.clone()),
-        };
-        let node = match self.meta.commit(op).await {
-            Ok(Reply::Node(node)) => node.id,
-            Ok(other) => return Err(Error::new(Kind::Internal, format!("admit node: {other:?}"))),
-            Err(e) if e.kind() == Kind::Unauthorized => {
-                let tokens = self.meta.read_stale().tokens().unwrap_or_default();
-                return Err(Error::new(e.kind(), why_refused(&tokens, &ask.token, self.clock.wall())));
-            }
-            Err(e) if e.kind() == Kind::NotPermitted => {
-                let why = "the token is for nodes that store nothing: join with --no-storage";
-                return Err(Error::new(Kind::Invalid, why));
-            }
-            Err(e) => return Err(e.context("admit node")),
-        };
-        let map = self.meta.map();
-        Ok(JoinAdmit { node, epoch: map.epoch, members: map.members() })
-    }
-}
-
-/// Explains a refusal. Without the right secret, reveals nothing about the token.
-fn why_refused(tokens: &[Token], used: &TokenUse, now: Timestamp) -> String {
-    match tokens.iter().find(|t| t.id == used.id && t.secret_hash == used.secret_hash) {
-        Some(t) if t.revoked => "the token was revoked".into(),
-        Some(t) if t.uses == 0 => "the token has no uses left".into(),
-        Some(t) if t.expires <= now => format!("the token expired at {}", utc(t.expires)),
-        _ => "unknown token".into(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_refusal_says_why_but_only_to_who_has_the_secret() {
-        let token = |revoked| Token {
-            id: "a".into(),
-            secret_hash: [1; 32],
-            expires: Timestamp(10),
-            uses: 1,
-            revoked,
-        };
-        let used = TokenUse { id: "a".into(), secret_hash: [1; 32] };
-        assert!(why_refused(&[token(true)], &used, Timestamp(0)).contains("revoked"));
-        assert!(
-            why_refused(&[token(false)], &used, Timestamp(10)).contains("expired at 1970-01-01T00:00:00Z")
-        );
-        let spent = Token { uses: 0, ..token(false) };
-        assert!(why_refused(&[spent], &used, Timestamp(0)).contains("no uses left"));
-        let wrong = TokenUse { secret_hash: [2; 32], ..used };
-        assert!(why_refused(&[token(true)], &wrong, Timestamp(0)).contains("unknown"));
-    }
 }

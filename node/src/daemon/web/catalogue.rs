@@ -2,9 +2,12 @@
 
 use crate::describe::{describe_origin, describe_pin};
 use crate::running::RunningNode;
-use crate::units::utc;
+use crate::running::activity::TrafficSum;
+use crate::units::{count, utc};
 use hfcache_base::meta::Subject;
+use hfcache_base::seam::View;
 use hfcache_base::{Kind, Result};
+use hfcache_hub::StoredRepo;
 use hfcache_hub::{CachedRepo, CachedRevision, CatalogueEntry, RepoAt, User, catalogue_entry, stored_repos};
 use serde_json::{Value, json};
 
@@ -13,12 +16,11 @@ const FILES_MAX: usize = 1_000;
 
 pub(super) async fn list(node: &RunningNode, user: Option<&User>) -> Result<Value> {
     let repos = node.look(async |files, root| stored_repos(&files, root, user).await).await?;
-    let view = node.meta.read_stale();
-    let size = |directory| view.usage(Subject::Tree(directory)).unwrap_or_default().bytes;
-    Ok(repos
-        .iter()
-        .map(|repo| json!({ "name": repo.id.to_string(), "bytes": size(repo.directory) }))
-        .collect())
+    let row = |view: &dyn View, repo: &StoredRepo| {
+        let bytes = view.usage(Subject::Tree(repo.directory)).unwrap_or_default().bytes;
+        json!({ "name": repo.id.to_string(), "bytes": bytes })
+    };
+    node.meta.read_known(|view| Ok(repos.iter().map(|repo| row(view, repo)).collect())).await
 }
 
 /// `null` if there is no such repository for this user.
@@ -27,12 +29,20 @@ pub(super) async fn repository(node: &RunningNode, user: Option<&User>, name: &s
     let found = node.look(async |files, root| catalogue_entry(&files, root, user, &id).await).await?;
     let Some(entry) = found else { return Ok(Value::Null) };
     let (map, mut copies) = (node.meta.map(), Vec::new());
-    for (member, traffic) in node.traffic_of_all().await {
+    let mut light = TrafficSum::default();
+    for (member, traffic) in node.traffic_of(&map).await {
+        light.add(&traffic.light);
         let place = traffic.places.iter().find(|place| place.directory == entry.directory && place.hot > 0);
-        copies.extend(
-            place
-                .zip(map.nodes.get(&member))
-                .map(|(place, member)| json!({ "name": member.name, "bytes": place.hot, "percent": node.share_of(place.directory, place.hot) })),
+        if let Some((place, member)) = place.zip(map.nodes.get(&member)) {
+            let percent = node.share_of(place.directory, place.hot).await;
+            copies.push(json!({ "name": member.name, "bytes": place.hot, "percent": percent }));
+        }
+    }
+    if let Some((place, nodes @ 1..)) = light.places.get(&entry.directory) {
+        let (name, bytes) =
+            (format!("{}, on average", count(*nodes, "light member", "light members")), place.hot / nodes);
+        copies.push(
+            json!({ "name": name, "bytes": bytes, "percent": node.share_of(place.directory, bytes).await }),
         );
     }
     // Looking up the names of users may take long.

@@ -52,7 +52,9 @@ function showHealth({ status }) {
   byId("health").classList.toggle("bad", !isFine);
   byId("headline").textContent = isFine ? "Healthy" : "Needs attention";
   document.title = `${isFine ? "" : "⚠ "}hfcache`;
-  const nodes = `${up} of ${plural(status.nodes.length, "node", "nodes")} up`;
+  const { running } = status.light_members;
+  const light = running > 0 ? `, and ${plural(running, "light member", "light members")}` : "";
+  const nodes = `${up} of ${plural(status.nodes.length, "node", "nodes")} up${light}`;
   byId("summary").textContent = isFine ? `${nodes}. There is nothing to do.` : nodes;
   const lines = [...(isFine ? [] : status.problems), ...status.notes];
   byId("problems").replaceChildren(...lines.map((text) => create("li", "", ...sentence(text))));

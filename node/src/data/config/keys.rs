@@ -7,6 +7,8 @@ pub const KEYS: &[(&str, &str, &str)] = &[
     ("domain", "\"\"", "failure domain, such as a rack or room, whose nodes may fail together"),
     ("listen", "", "IP:PORT where other nodes reach this one: QUIC on UDP, bulk data on TCP, gossip on UDP PORT+1"),
     ("storage", "true", "whether this node stores data; false: mount only"),
+    ("light", "false",
+        "whether this node caches metadata instead of keeping a copy of all; needs storage = false, and cannot be undone"),
     ("disks", "[] (DATA/shards)", "directories for stored data, one per disk; absolute or relative to DATA"),
     ("down_out", "10m",
         "when a storage node has been unreachable for this long, its data is rebuilt on other nodes (30s, 10m, 2h or \

@@ -35,6 +35,8 @@ pub struct Config {
     #[serde(default = "yes")]
     pub storage: bool,
     #[serde(default)]
+    pub light: bool,
+    #[serde(default)]
     pub disks: Vec<PathBuf>,
     #[serde(default = "default_down_out")]
     pub down_out: String,
@@ -291,6 +293,14 @@ impl Config {
         if config.domain.len() > 63 || config.domain.chars().any(char::is_control) {
             bail!("domain must have at most 63 printable bytes");
         }
+        if config.light && config.storage {
+            bail!(
+                "a light member stores no data. Let this node leave the cluster, and join again with --light"
+            );
+        }
+        if config.light && !config.hub.upstream.is_empty() {
+            bail!("a light member cannot be a gateway; set hub.upstream on another node");
+        }
         address::check(config.listen)?;
         config.mount.check()?;
         config.hub.check()?;
@@ -332,6 +342,7 @@ impl Config {
     /// Writes the file atomically. It leaves out the defaults of keys that 0.1.0 refuses, so that a node can go back to that.
     pub fn save(&self, data: &DataDir) -> Result<()> {
         let defaults = [
+            "light = false\n".to_owned(),
             format!("outage = {:?}\n", HubConfig::default().outage),
             format!("[copies]\n{}\n", toml::to_string(&CopiesConfig::default())?),
             format!("[tuning]\n{}\n", toml::to_string(&TuningConfig::default())?),

@@ -84,7 +84,9 @@ impl ChangeRepo {
                     removed.all(|revision| revision.is_download()) && node.gateways().await.is_some();
                 match evict || is_replaceable {
                     true => purge_repo(node, &before, &commits).await?,
-                    false => outcome.is_in_trash = node.meta.read_stale().trash_retention()? > 0,
+                    false => {
+                        outcome.is_in_trash = node.meta.read_known(|view| view.trash_retention()).await? > 0
+                    }
                 }
             }
             Action::Pin(what) => {

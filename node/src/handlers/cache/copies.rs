@@ -38,8 +38,8 @@ impl AdminRequest for GetCopies {
         let user = self.user.unwrap_or(User::SUPERUSER);
         let repos = node.look(async |files, root| stored_repos(&files, root, Some(&user)).await).await?;
         let repos: HashMap<InodeId, _> = repos.into_iter().map(|repo| (repo.directory, repo.id)).collect();
-        let (map, mut found) = (node.meta.map(), LocalCopies::new());
-        for (id, traffic) in node.traffic_of_all().await {
+        let (map, mut found) = (node.map_with_light_members(true).await?, LocalCopies::new());
+        for (id, traffic) in node.traffic_of(&map).await {
             let Some(member) = map.nodes.get(&id) else { continue };
             for place in traffic.places.into_iter().filter(|place| place.hot > 0) {
                 let Some(repo) = repos.get(&place.directory) else { continue };
@@ -47,7 +47,7 @@ impl AdminRequest for GetCopies {
                     node: id,
                     name: member.name.clone(),
                     bytes: place.hot,
-                    percent: node.share_of(place.directory, place.hot),
+                    percent: node.share_of(place.directory, place.hot).await,
                 };
                 found.entry(repo.to_string()).or_default().push(copy);
             }

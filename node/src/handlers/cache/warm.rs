@@ -8,7 +8,7 @@ use crate::running::read_ahead::{Part, add, walk, warm};
 use futures::{StreamExt, stream};
 use hfcache_base::meta::FileKind;
 use hfcache_base::seam::View;
-use hfcache_base::{ClusterMap, InodeId, NodeId};
+use hfcache_base::{ClusterMap, InodeId, Node, NodeId, NodeState};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,13 +21,21 @@ fn is_pattern(typed: &str) -> bool {
     typed == ALL || typed.contains(['*', '?', '[', '{'])
 }
 
-/// The members that these names, IDs and patterns mean, with their names.
+fn is_off(node: &Node) -> bool {
+    node.id.is_light() && node.state == NodeState::Out
+}
+
+/// The members that these names, IDs and patterns mean, with their names. A pattern leaves out light members that are off.
 fn members(map: &ClusterMap, typed: &[String]) -> Result<BTreeMap<NodeId, String>> {
     let mut found = BTreeMap::new();
     for typed in typed {
-        let matching: Vec<_> =
+        let mut meant: Vec<_> =
             map.nodes.values().filter(|node| is_pattern(typed) && is_meant(typed, &node.name)).collect();
-        let meant = if matching.is_empty() { vec![find(map, typed)?] } else { matching };
+        if meant.is_empty() {
+            meant.push(find(map, typed)?);
+        } else {
+            meant.retain(|node| !is_off(node));
+        }
         found.extend(meant.into_iter().map(|node| (node.id, node.name.clone())));
     }
     Ok(found)
@@ -76,8 +84,11 @@ impl AdminRequest for Warm {
     }
 
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<Vec<WarmedNode>> {
-        let mut members = members(&node.meta.map(), &self.nodes)?;
-        if members.is_empty() {
+        let mut members = match self.nodes.is_empty() {
+            true => BTreeMap::new(),
+            false => members(&node.map_with_light_members(false).await?, &self.nodes)?,
+        };
+        if self.nodes.is_empty() {
             members.insert(node.net.me(), node.config.name.clone());
         }
         let mut parts = Vec::new();
@@ -138,7 +149,7 @@ impl AdminRequest for Orders {
     type Reply = Vec<ListedOrder>;
 
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<Vec<ListedOrder>> {
-        let map = node.meta.map();
+        let mut map = node.map_with_light_members(false).await?;
         let name = |typed: &String| {
             Ok(if is_pattern(typed) { typed.clone() } else { find(&map, typed)?.name.clone() })
         };
@@ -156,6 +167,9 @@ impl AdminRequest for Orders {
         for order in node.meta.read(QUORUM_DEADLINE, changes).await? {
             node.meta.commit(order.op()).await.map_err(|e| e.context("store the order"))?;
         }
+        let orders = node.meta.read(QUORUM_DEADLINE, Order::all).await?;
+        map.nodes
+            .retain(|_, member| !is_off(member) && orders.iter().any(|order| order.is_for(&member.name)));
         let facts =
             BTreeMap::from_iter(ask_all(node.net.as_ref(), map.nodes.keys().copied(), FACTS_DEADLINE).await);
         let listed = |view: &dyn View, order: Order| {

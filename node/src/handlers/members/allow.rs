@@ -28,7 +28,7 @@ impl AdminRequest for Allow {
     async fn handle(self, this: &Arc<RunningNode>, _: &Progress) -> Result<AllowedNode> {
         let Self { node, rights, dry_run } = self;
         this.meta.read_point(QUORUM_DEADLINE).await.map_err(|e| e.context("change what a node may do"))?;
-        let map = this.meta.map();
+        let map = this.map_with_light_members(false).await?;
         let node = find(&map, &node)?;
         if let Some(why) = objection(&map, node, &rights) {
             return Err(Error::new(Kind::Invalid, why));
@@ -46,6 +46,9 @@ impl AdminRequest for Allow {
 /// Why a node cannot get these rights.
 fn objection(map: &ClusterMap, node: &Node, rights: &Rights) -> Option<String> {
     let name = &node.name;
+    if node.id.is_light() && rights.allowed > Allowed::Mount {
+        return Some(format!("{name} is a light member, which may only mount or read"));
+    }
     if rights.allowed == Allowed::All {
         return (!map.trusts(node.id)).then(|| {
             format!(

@@ -7,6 +7,7 @@ use crate::running::node_facts::{LeaveProgress, ask_all, repair_seconds_left};
 use crate::units::{bytes, count, list};
 use hfcache_base::limits::CHUNK_TARGET;
 use hfcache_base::meta::Op;
+use hfcache_base::seam::Health;
 use hfcache_base::{ClusterMap, NodeId, NodeState, Scheme};
 use hfcache_storage::Losses;
 use std::sync::atomic::Ordering;
@@ -131,6 +132,10 @@ async fn leave(node: &Arc<RunningNode>, options: Leave, progress: &Progress) -> 
         .read_point(QUORUM_DEADLINE)
         .await
         .map_err(|e| e.context("cannot leave while the cluster has no quorum; try again later"))?;
+    if me.is_light() {
+        let scheme = plan(&node.meta.map(), me, 0, 0, 0);
+        return if options.dry_run { Ok(scheme) } else { depart(node).await.map(|()| scheme) };
+    }
     if node.meta.map().nodes.len() <= 1 {
         return Err(Error::new(
             Kind::NotSupported,
@@ -153,10 +158,15 @@ async fn leave(node: &Arc<RunningNode>, options: Leave, progress: &Progress) -> 
     let ready = wait_until_dispensable(node, plan.storage && plan.remaining > 0, progress).await;
     *node.leaving.progress.lock() = None;
     ready?;
+    depart(node).await.map(|()| plan)
+}
+
+/// Removes this node, which nobody needs any more, and stops it.
+async fn depart(node: &RunningNode) -> Result<()> {
     // Unmount first, because nothing can be saved after this node was removed.
     let unmounted = node.mount.take_down().await;
     unmounted.map_err(|e| Error::new(Kind::Busy, format!("unmount before leaving: {e:#}")))?;
-    match node.meta.commit(Op::RemoveNode(me)).await {
+    match node.meta.commit(Op::RemoveNode(node.net.me())).await {
         Ok(_) => {}
         // The reply may be lost, because this node is no longer a member.
         Err(_) if was_removed(node).await => {}
@@ -172,7 +182,7 @@ async fn leave(node: &Arc<RunningNode>, options: Leave, progress: &Progress) -> 
         tokio::time::sleep(STOP_DELAY).await;
         stop.request("left the cluster");
     });
-    Ok(plan)
+    Ok(())
 }
 
 /// Determines the consequences if `leaving` leaves or is drained, including what the other nodes actually hold.
@@ -294,7 +304,11 @@ async fn was_removed(node: &RunningNode) -> bool {
     let (until, me) = (Instant::now() + REMOVAL_PATIENCE, node.net.me());
     loop {
         let map = node.meta.map();
-        if !map.nodes.contains_key(&me) {
+        let is_gone = match me.is_light() {
+            true => map.nodes.keys().any(|other| node.net.health(*other) == Health::Refuses),
+            false => !map.nodes.contains_key(&me),
+        };
+        if is_gone {
             return true;
         }
         if Instant::now() >= until {

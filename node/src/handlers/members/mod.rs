@@ -1,5 +1,6 @@
 //! Requests that change who is a member, and what they may do.
 
+mod admit;
 pub mod allow;
 pub mod drain;
 pub mod leave;

@@ -37,7 +37,7 @@ impl AdminRequest for Check {
     type Reply = RemovalPlan;
 
     async fn handle(self, this: &Arc<RunningNode>, progress: &Progress) -> Result<RemovalPlan> {
-        let node = find_gone(this.meta.as_ref(), this.net.as_ref(), &self.node).await?;
+        let node = find_gone(this, &self.node).await?;
         let total = this.meta.read_stale().totals()?.chunks;
         let tell = |chunks| progress.try_send(ChunksDone { chunks, total });
         let losses = match node.storage {
@@ -66,7 +66,7 @@ impl AdminRequest for Remove {
     type Reply = NodeId;
 
     async fn handle(self, this: &Arc<RunningNode>, _: &Progress) -> Result<NodeId> {
-        let node = find_gone(this.meta.as_ref(), this.net.as_ref(), &self.node).await?;
+        let node = find_gone(this, &self.node).await?;
         remove(this.meta.as_ref(), &node).await?;
         Ok(node.id)
     }
@@ -79,11 +79,14 @@ pub async fn remove(meta: &dyn Meta, node: &Node) -> Result<()> {
 }
 
 /// Finds a node and checks that it is really gone.
-pub async fn find_gone(meta: &dyn Meta, net: &dyn Net, text: &str) -> Result<Node> {
-    meta.read_point(QUORUM_DEADLINE)
-        .await
-        .map_err(|e| e.context("cannot remove a node while the cluster has no quorum; try again later"))?;
-    let node = find(&meta.map(), text)?.clone();
+async fn find_gone(this: &RunningNode, text: &str) -> Result<Node> {
+    let quorum = this.meta.read_point(QUORUM_DEADLINE).await;
+    quorum.map_err(|e| e.context("cannot remove a node while the cluster has no quorum; try again later"))?;
+    let node = find(&this.map_with_light_members(false).await?, text)?.clone();
+    check_gone(this.meta.as_ref(), this.net.as_ref(), &node).await.map(|()| node)
+}
+
+pub async fn check_gone(meta: &dyn Meta, net: &dyn Net, node: &Node) -> Result<()> {
     let (id, name) = (node.id, &node.name);
     let busy = |message| Err(Error::new(Kind::Busy, message));
     if id == net.me() {
@@ -100,5 +103,5 @@ pub async fn find_gone(meta: &dyn Meta, net: &dyn Net, text: &str) -> Result<Nod
              15 seconds"
         ));
     }
-    Ok(node)
+    Ok(())
 }

@@ -30,7 +30,7 @@ impl AdminRequest for Backup {
             }
         };
         progress.during(recorded).await;
-        Ok(progress.during(node.backups.write()).await?.into())
+        Ok(progress.during(node.backups()?.write()).await?.into())
     }
 }
 
@@ -63,7 +63,7 @@ impl AdminRequest for List {
     type Reply = BackupList;
 
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<BackupList> {
-        let backups = node.backups.list()?.into_iter().map(Into::into).collect();
+        let backups = node.backups()?.list()?.into_iter().map(Into::into).collect();
         Ok(BackupList { trash_retention: retention(node.meta.as_ref()).await?, backups })
     }
 }
@@ -84,11 +84,11 @@ impl AdminRequest for Check {
 
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<Vec<CheckedBackup>> {
         let mut checked = Vec::new();
-        for file in node.backups.list()? {
+        for file in node.backups()?.list()? {
             // Keeps the client from timing out.
             let report = progress.clone();
             let path = file.path.clone();
-            let result = node.backups.check(file, move |records| report.try_send(records)).await;
+            let result = node.backups()?.check(file, move |records| report.try_send(records)).await;
             progress.try_send(());
             checked.push(CheckedBackup { path, error: result.err().map(|e| e.to_string()) });
         }

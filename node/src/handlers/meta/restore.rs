@@ -82,7 +82,8 @@ impl AdminRequest for Restore {
         let trash_retention = retention(meta).await?;
         let report = progress.clone();
         // Another backup may just be written.
-        let open = node.backups.open(self.at, move |records| report.try_send(records));
+        let backups = node.backups()?;
+        let open = backups.open(self.at, move |records| report.try_send(records));
         let backup = progress.during(open).await?;
         let deleted = Deleted::find(meta, &backup, &from, to.is_none(), self.at).await?;
         let done = Restored {

@@ -4,10 +4,12 @@ use super::{TrashPages, describe, is_below, is_in_own_repo, is_sealed, is_shown,
 use crate::handlers::exposure::{Destination, PRIVATE, REPLACED, check_directories, levels};
 use crate::handlers::prelude::*;
 use crate::mount::paths::{MountPaths, look_up, require};
+use futures::future::OptionFuture;
 use hfcache_base::InodeId;
 use hfcache_base::access::{SEARCH, WRITE};
 use hfcache_base::meta::{FileKind, Op, Reply, Trashed};
 use hfcache_base::seam::Meta;
+use hfcache_base::seam::View;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::PathBuf;
 
@@ -194,45 +196,47 @@ impl Restoring<'_> {
     }
 
     /// Looks up a directory; `Ok(None)` if a dry run would create it.
-    fn parent(&mut self, dir: &[u8]) -> Result<Option<InodeId>, Kind> {
+    async fn parent(&mut self, dir: &[u8]) -> Result<Option<InodeId>, Kind> {
         if let Some(known) = self.known.get(dir) {
             return Ok(*known);
         }
-        let view = self.meta.read_stale();
-        let found = match &self.user {
-            None => look_up(view.as_ref(), &names(dir)),
-            Some(user) => self.paths.look_up_for(view.as_ref(), &names(dir), user),
+        let find = |view: &dyn View| match &self.user {
+            None => look_up(view, &names(dir)),
+            Some(user) => self.paths.look_up_for(view, &names(dir), user),
         };
-        let found = found.map_err(|e| e.kind())?;
+        let found = self.meta.read_known(find).await.map_err(|e| e.kind())?;
         if found.kind != FileKind::Directory {
             return Err(Kind::NotDirectory);
         }
-        self.permit(found.ino, SEARCH)?;
+        self.permit(found.ino, SEARCH).await?;
         self.known.insert(dir.to_vec(), Some(found.ino));
         Ok(Some(found.ino))
     }
 
     /// Fails if the user may not do all of `want` with a directory.
-    fn permit(&self, dir: InodeId, want: u32) -> Result<(), Kind> {
+    async fn permit(&self, dir: InodeId, want: u32) -> Result<(), Kind> {
         let Some(user) = &self.user else { return Ok(()) };
-        let view = self.meta.read_stale();
-        view.attr(dir).and_then(|attr| require(view.as_ref(), user, &attr, want)).map_err(|e| e.kind())
+        self.meta.read_known(|view| require(view, user, &view.attr(dir)?, want)).await.map_err(|e| e.kind())
     }
 
     /// Looks up a directory in which to create names.
-    fn place(&mut self, dir: &[u8]) -> Result<Option<InodeId>, Kind> {
-        let found = self.parent(dir)?;
-        found.map_or(Ok(()), |dir| self.permit(dir, WRITE))?;
+    async fn place(&mut self, dir: &[u8]) -> Result<Option<InodeId>, Kind> {
+        let found = self.parent(dir).await?;
+        if let Some(dir) = found {
+            self.permit(dir, WRITE).await?;
+        }
         Ok(found)
     }
 
     /// Like [`Self::place`], for an entry at this path. Fails if that would open it to other users.
-    fn place_for(&mut self, entry: &Trashed, path: &[u8]) -> Result<Option<InodeId>, Kind> {
-        let Some(directory) = self.place(split(path).0)? else { return Ok(None) };
-        let (view, levels) = (self.meta.read_stale(), levels(path, self.to.as_deref()));
-        let to = Destination { directory, levels, is_restored: self.made.contains(&directory) };
-        let check = |was_in| check_directories(view.as_ref(), was_in, &entry.attr, view.as_ref(), to);
-        view.directory_of(entry.id.ino).and_then(check).map_err(|e| e.kind())?;
+    async fn place_for(&mut self, entry: &Trashed, path: &[u8]) -> Result<Option<InodeId>, Kind> {
+        let Some(directory) = self.place(split(path).0).await? else { return Ok(None) };
+        let (levels, is_restored) = (levels(path, self.to.as_deref()), self.made.contains(&directory));
+        let check = |view: &dyn View| {
+            let to = Destination { directory, levels, is_restored };
+            check_directories(view, view.directory_of(entry.id.ino)?, &entry.attr, view, to)
+        };
+        self.meta.read_known(check).await.map_err(|e| e.kind())?;
         Ok(Some(directory))
     }
 
@@ -243,18 +247,21 @@ impl Restoring<'_> {
         if name.is_empty() {
             return Ok(());
         }
-        let parent = match self.parent(above) {
+        let parent = match self.parent(above).await {
             Ok(parent) => parent,
             Err(kind) => return self.failed(&path, kind).await,
         };
-        let there = parent.map(|parent| self.meta.read_stale().lookup(parent, name));
+        let there = OptionFuture::from(
+            parent.map(|parent| self.meta.read_known(move |view| view.lookup(parent, name))),
+        )
+        .await;
         match there {
             Some(Ok(there)) if there.kind == FileKind::Directory => return Ok(()),
             Some(Ok(_)) => return self.failed(&path, Kind::Exists).await,
             Some(Err(e)) if e.kind() != Kind::NotFound => return Err(e),
             _ => {}
         }
-        if let Err(kind) = self.place_for(entry, &path) {
+        if let Err(kind) = self.place_for(entry, &path).await {
             return self.failed(&path, kind).await;
         }
         let made = match parent {
@@ -279,17 +286,19 @@ impl Restoring<'_> {
         let mut tries = Vec::new();
         for entry in entries {
             let path = self.target(&entry.path);
-            let (parent, name) = (self.place_for(entry, &path), split(&path).1.to_vec());
+            let (parent, name) = (self.place_for(entry, &path).await, split(&path).1.to_vec());
             let (meta, id, dry_run) = (self.meta, entry.id, self.dry_run);
             tries.push(async move {
                 let tried = match parent {
                     Err(kind) => Err(kind.into()),
                     Ok(None) => Ok(()),
-                    Ok(Some(parent)) if dry_run => match meta.read_stale().lookup(parent, &name) {
-                        Ok(_) => Err(Kind::Exists.into()),
-                        Err(e) if e.kind() == Kind::NotFound => Ok(()),
-                        Err(e) => Err(e),
-                    },
+                    Ok(Some(parent)) if dry_run => {
+                        match meta.read_known(|view| view.lookup(parent, &name)).await {
+                            Ok(_) => Err(Kind::Exists.into()),
+                            Err(e) if e.kind() == Kind::NotFound => Ok(()),
+                            Err(e) => Err(e),
+                        }
+                    }
                     Ok(Some(parent)) => meta.commit(Op::Restore { id, parent, name }).await.map(|_| ()),
                 };
                 (path, tried)

@@ -30,7 +30,7 @@ fn sessions_of(from: NodeId, command: &Command) -> Result<Vec<SessionId>> {
     match &command.op {
         Op::OpenSession { node, .. } if *node == from => Ok(Vec::new()),
         // New members bring a token.
-        Op::RecallDirectories(_) | Op::AddNode { .. } => Ok(Vec::new()),
+        Op::RecallDirectories(_) | Op::AddNode { .. } | Op::AddLight { .. } => Ok(Vec::new()),
         Op::CloseSessions(sessions) => Ok(sessions.clone()),
         Op::Journal(journal) => Ok(vec![journal.session]),
         op => Err(refused(from, op)),

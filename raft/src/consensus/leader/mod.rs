@@ -2,6 +2,7 @@
 
 pub(crate) mod cluster_version;
 pub(crate) mod duties;
+mod light;
 pub(crate) mod limited;
 pub(crate) mod membership;
 pub(crate) mod reaper;
@@ -18,7 +19,7 @@ use bytes::Bytes;
 use hfcache_base::limits::{CALL_DEADLINE, PROPOSAL_BATCH_MAX, READ_LEASE, SUSPECT_AFTER};
 use hfcache_base::meta::{Command, Op, Reply, Timestamp};
 use hfcache_base::planted::{Bug, planted};
-use hfcache_base::seam::{Answer, Clock, Moment, Service, View};
+use hfcache_base::seam::{Answer, Clock, Moment, Net, Service, View};
 use hfcache_base::{Error, Kind, NodeId, Result, SessionId, wire};
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
@@ -49,6 +50,8 @@ struct Term {
     silence: Silence<NodeId>,
     /// The newest cluster version that each node's program supports, as far as it was reported.
     supported: BTreeMap<NodeId, u8>,
+    /// The replicas whose light members have read leases: when they said so, and some of those members.
+    homes: BTreeMap<NodeId, (Moment, Vec<NodeId>)>,
 }
 
 impl Term {
@@ -61,6 +64,7 @@ impl Term {
 
 pub struct Leader {
     me: NodeId,
+    net: Arc<dyn Net>,
     raft: Raft,
     store: Arc<Store>,
     clock: Arc<dyn Clock>,
@@ -78,16 +82,17 @@ pub struct Leader {
 impl Leader {
     /// Idle until this node becomes leader.
     pub fn new(
-        me: NodeId,
+        net: Arc<dyn Net>,
         raft: Raft,
         store: Arc<Store>,
         clock: Arc<dyn Clock>,
         vote_lease: Duration,
         voters: watch::Sender<BTreeSet<NodeId>>,
     ) -> Self {
-        let (moved, _) = watch::channel(());
+        let ((moved, _), me) = (watch::channel(()), net.me());
         Self {
             me,
+            net,
             time: Mutex::new(ClusterTime::new(me, Timestamp(0), clock.now())),
             raft,
             store,
@@ -141,7 +146,8 @@ impl Leader {
                 self.time.lock().advance(state, now);
             }
             let (sessions, silence) = (Sessions::default(), Silence::default());
-            Term { term, grants, sessions, seen: BTreeMap::new(), silence, supported: BTreeMap::new() }
+            let (seen, supported, homes) = Default::default();
+            Term { term, grants, sessions, seen, silence, supported, homes }
         });
         drop(slot);
         self.moved.send_replace(());
@@ -166,7 +172,7 @@ impl Leader {
         let command = Command { session: SessionId(0), sequence: 0, acknowledged: 0, op };
         let batch = Batch { term: Some(term), ..Batch::new(vec![command]) };
         let proposed = tokio::select! {
-            proposed = self.propose(batch) => proposed?,
+            proposed = self.propose(self.me, batch) => proposed?,
             () = self.clock.sleep(CALL_DEADLINE) => return Err(Error::new(Kind::TimedOut, "no quorum")),
         };
         self.store.settling().settle(proposed.index);
@@ -177,7 +183,8 @@ impl Leader {
 
     /// Appends commands as one entry and returns once all lease holders have applied it. After [`Kind::Unavailable`]
     /// the entry may or may not be committed.
-    pub async fn propose(&self, batch: Batch) -> Result<Proposed> {
+    pub async fn propose(&self, from: NodeId, batch: Batch) -> Result<Proposed> {
+        self.wait_for_light_members(from, &batch).await;
         let batch = Batch { now: self.time(), ..batch };
         let first = batch.commands.first();
         let span = tracing::debug_span!(
@@ -311,7 +318,10 @@ impl Leader {
 
     /// Rejects nodes that are not members. Only a leader can be sure, so this reads the latest state if necessary.
     async fn check_member(&self, node: NodeId) -> Result<()> {
-        let member = || self.store.map().nodes.contains_key(&node);
+        let member = || match node.is_light() {
+            true => matches!(StateView::new(self.store.reader()).light_member(node), Ok(Some(_))),
+            false => self.store.map().nodes.contains_key(&node),
+        };
         if !member() {
             let index = self.read_index().await?;
             self.store.wait_applied(index).await;
@@ -470,7 +480,19 @@ impl Leader {
 impl Service for Leader {
     async fn serve(&self, from: NodeId, head: Bytes, _body: Bytes) -> Result<Answer> {
         self.check_member(from).await?;
-        Ok(match wire::decode::<MetaCall>(&head)? {
+        let call = wire::decode::<MetaCall>(&head)?;
+        let is_allowed = match call {
+            MetaCall::Propose(_) => true,
+            MetaCall::RenewGuests { .. } => self.store.map().trusts(from),
+            _ => !from.is_light(),
+        };
+        if !is_allowed {
+            return Err(Error::new(Kind::Unauthorized, format!("{from} may not make this call")));
+        }
+        Ok(match call {
+            MetaCall::RenewGuests { sessions, readers } => {
+                reply(&self.renew_guests(from, &sessions, readers).await?)
+            }
             MetaCall::Propose(batch) => {
                 if batch.commands.len() > PROPOSAL_BATCH_MAX {
                     return Err(Error::new(Kind::Protocol, "too many commands in one entry"));
@@ -480,7 +502,7 @@ impl Service for Leader {
                     return Ok(reply(&Proposed { index: self.store.applied_index(), replies }));
                 }
                 // Only the leader itself may bind a batch to its term.
-                reply(&self.propose(Batch { term: None, ..batch }).await?)
+                reply(&self.propose(from, Batch { term: None, ..batch }).await?)
             }
             MetaCall::ReadIndex => reply(&self.read_index().await?),
             MetaCall::Renew(renewal) => reply(&self.renew(from, renewal).await?),

@@ -53,7 +53,8 @@ impl Thing {
             | Change::DirectoryDelegated { .. }
             | Change::DirectoryRecalled { .. }
             | Change::DirectoryReturned(_)
-            | Change::Journaled { .. } => None,
+            | Change::Journaled { .. }
+            | Change::Light(_) => None,
         }
     }
 }
@@ -190,6 +191,11 @@ impl Settling {
             return None;
         }
         self.things.lock().newest()
+    }
+
+    /// The greatest index that is known to be settled.
+    pub fn index(&self) -> u64 {
+        *self.settled.borrow()
     }
 
     pub fn is_settled(&self, index: u64) -> bool {

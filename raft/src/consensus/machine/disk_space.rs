@@ -84,6 +84,14 @@ fn judge(seen: Seen) -> (u64, bool) {
     (grow, free < low || (free < 2 * low && (seen.was_short || !is_whole)))
 }
 
+/// Refuses what would make the state grow while the disk of a voter is full.
+pub(crate) fn admit(is_closed: bool, op: &Op) -> Result<()> {
+    if is_closed && grows(op) {
+        return Err(Error::new(Kind::NoSpace, "the disk of a voter is full; see `hfcache status`"));
+    }
+    Ok(())
+}
+
 /// Whether an operation makes the state grow permanently. All others must work on a full disk: they free space, are
 /// needed to do so, or only add temporary data.
 fn grows(op: &Op) -> bool {
@@ -111,6 +119,8 @@ fn grows(op: &Op) -> bool {
         | Op::Unlock { .. }
         | Op::ReturnDelegation { .. }
         | Op::AddNode { .. }
+| Op::AddLight { .. }
+| Op::MakeLight(_)
         | Op::UpdateNode { .. }
         | Op::RemoveNode(_)
         | Op::CreateToken(_)
@@ -244,10 +254,12 @@ impl DiskSpace {
 
     /// Rejects operations that make the state grow while the disk of a voter is full.
     pub fn admit(&self, op: &Op) -> Result<()> {
-        if self.closed.load(Ordering::Relaxed) && grows(op) {
-            return Err(Error::new(Kind::NoSpace, "the disk of a voter is full; see `hfcache status`"));
-        }
-        Ok(())
+        admit(self.is_closed(), op)
+    }
+
+    /// Whether the disk of a voter is nearly full.
+    pub fn is_closed(&self) -> bool {
+        self.closed.load(Ordering::Relaxed)
     }
 
     /// The leader reported whether the disk of a voter is full.

@@ -12,13 +12,15 @@ use crate::kv::on_disk::{Reader, Writer, failed};
 use crate::kv::overlay::{Overlay, Rows};
 use crate::kv::{Read, Table, Write};
 use crate::state::{self, StateView};
+use futures::future::OptionFuture;
 use hfcache_base::meta::{Applied, Change, SharedMap};
 use hfcache_base::seam::{ChangeSink, Disk, Wait};
 use hfcache_base::{Error, Kind, Result, SessionId, blocking, wire};
 use parking_lot::RwLock;
 use redb::{Database, Durability};
+use std::borrow::Cow;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use tokio::sync::{Mutex, watch};
 
 /// Enough for the inner pages of a large state. The kernel caches the others, and gives that memory back when jobs need it.
@@ -35,6 +37,12 @@ const FORMAT: u8 = 3;
 
 /// The replicated state, with the decisions of this node that are not applied yet.
 pub type Decided = Overlay<Overlay<Reader, Arc<Rows>>, Arc<Rows>>;
+
+/// Sees the rows that each transaction writes. The transaction counts as applied here once the returned future has finished.
+pub(crate) trait RowSink: Send + Sync + 'static {
+    fn written(&self, state: Reader, index: u64, rows: &Rows, applied: &[Applied]) -> Result<Option<Wait>>;
+    fn replaced(&self, state: Reader, index: u64) -> Option<Wait>;
+}
 
 /// What readers see. Replaced as a whole, so that each decision is always in one of the parts.
 #[derive(Clone)]
@@ -76,11 +84,12 @@ impl Latest {
     }
 
     /// Leaves out what the sinks were told when this node decided it.
-    fn untold(&self, mut applied: Vec<Applied>) -> Vec<Applied> {
+    fn untold<'a>(&self, all: &'a [Applied]) -> Cow<'a, [Applied]> {
+        let mut applied = Cow::Borrowed(all);
         let Some((own, _)) = self.upto else { return applied };
         let is_own = |change: &Change| matches!(change, Change::Journaled { session, refused: 0, .. } if *session == own);
-        for one in applied.iter_mut().filter(|one| one.changes.iter().any(is_own)) {
-            one.changes.retain(|change| !change.is_of_namespace());
+        for at in (0..all.len()).filter(|at| all[*at].changes.iter().any(is_own)) {
+            applied.to_mut()[at].changes.retain(|change| !change.is_of_namespace());
         }
         applied
     }
@@ -101,6 +110,7 @@ pub struct Store {
     sums: parking_lot::Mutex<Sums>,
     disk: Arc<DiskSpace>,
     sinks: RwLock<Vec<Arc<dyn ChangeSink>>>,
+    row_sink: OnceLock<Arc<dyn RowSink>>,
     map: RwLock<SharedMap>,
 }
 
@@ -124,6 +134,7 @@ impl Store {
             sums: Default::default(),
             disk,
             sinks: RwLock::new(Vec::new()),
+            row_sink: OnceLock::new(),
             map: RwLock::default(),
         };
         if let Some(at) = store.refresh()? {
@@ -212,6 +223,11 @@ impl Store {
         self.sinks.write().push(sink);
     }
 
+    /// Call this before the first transaction.
+    pub(crate) fn watch_rows(&self, sink: Arc<dyn RowSink>) {
+        self.row_sink.get_or_init(|| sink);
+    }
+
     /// Drops all sinks, which may hold references to this state.
     pub fn unsubscribe_all(&self) {
         self.sinks.write().clear();
@@ -227,7 +243,7 @@ impl Store {
         let db = self.db.read().0.clone();
         // The commands of a batch change the same rows again and again, such as the directory that files are created in.
         let mut state = Overlay::new(self.reader());
-        let (value, applied, at) = change(&mut state)?;
+        let (value, all, at) = change(&mut state)?;
         let mut txn = db.begin_write().map_err(failed)?;
         txn.set_durability(Durability::None).map_err(failed)?;
         let sum = {
@@ -235,8 +251,7 @@ impl Store {
             state.rows.write_to(&mut writer)?;
             writer.change_of_checksum()
         };
-        drop(state);
-        let applied = self.latest.read().untold(applied);
+        let applied = self.latest.read().untold(&all);
         if !applied.is_empty() {
             let sinks = self.sinks.read().clone();
             for wait in sinks.iter().filter_map(|sink| sink.announced(&applied)) {
@@ -256,9 +271,15 @@ impl Store {
         if applied.iter().any(|one| one.changes.contains(&Change::Map)) {
             self.refresh_map(self.reader())?;
         }
+        let rows_told = match self.row_sink.get().zip(at) {
+            Some((sink, at)) => sink.written(self.reader(), at.index, &state.rows, &all)?,
+            None => None,
+        };
+        drop(state);
         if !applied.is_empty() {
             self.tell(|sink| sink.applied(&applied)).await;
         }
+        OptionFuture::from(rows_told).await;
         if let Some(at) = at {
             self.applied.send_replace(at.index);
         }
@@ -366,7 +387,10 @@ impl Store {
         }
         self.dirty.send_replace(false);
         let at = self.refresh()?;
+        let rows_told =
+            self.row_sink.get().and_then(|sink| sink.replaced(self.reader(), self.applied_index()));
         self.tell(|sink| sink.replaced()).await;
+        OptionFuture::from(rows_told).await;
         if let Some(at) = at {
             self.applied.send_replace(at.index);
         }

@@ -1,33 +1,13 @@
 //! Tasks that notice when a node cannot continue.
 
-use super::follower::SessionState;
 use crate::consensus::machine::database::DatabaseFile;
 use crate::consensus::machine::store::Store;
 use crate::consensus::machine::{FLUSH_EVERY, Raft};
-use crate::locks::LocalLocks;
+use crate::member::Failure;
 use hfcache_base::seam::Clock;
 use openraft::async_runtime::WatchReceiver;
 use std::sync::Arc;
 use tokio::sync::watch;
-
-/// Why this node cannot continue. The process should exit and be restarted.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Failure {
-    Raft(String),
-    /// The session has ended: locks and open files of this run are invalid.
-    SessionLost,
-}
-
-impl std::fmt::Display for Failure {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Raft(why) => write!(f, "Raft failed: {why}"),
-            Self::SessionLost => {
-                write!(f, "this node was unreachable for too long and its session was closed")
-            }
-        }
-    }
-}
 
 pub(crate) async fn flush_often(
     store: Arc<Store>,
@@ -64,19 +44,6 @@ pub(crate) async fn watch_raft(raft: Raft, failure: watch::Sender<Option<Failure
         tracing::error!(%why, "Raft failed");
         failure.send_replace(Some(Failure::Raft(why)));
         return;
-    }
-}
-
-pub(crate) async fn watch_session(
-    mut session: watch::Receiver<SessionState>,
-    locks: LocalLocks,
-    failure: watch::Sender<Option<Failure>>,
-) {
-    if session.wait_for(|s| s.lost).await.is_ok() {
-        locks.set_session(None);
-        if !session.borrow().closing {
-            failure.send_replace(Some(Failure::SessionLost));
-        }
     }
 }
 

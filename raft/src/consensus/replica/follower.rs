@@ -2,16 +2,24 @@
 //! finds out when a read is linearizable.
 
 use crate::consensus::leader::Leader;
-use crate::consensus::lease::{HeldLeases, session_holds};
+use crate::consensus::lease::HeldLeases;
 use crate::consensus::machine::Raft;
 use crate::consensus::machine::store::Store;
 use crate::consensus::rpc::calls::{MetaCall, Proposed, Renewal, Renewed};
 use crate::consensus::types::Batch;
+use crate::kv::Memory;
+use crate::member::query::Query;
+use crate::member::route::{Route, backoff};
+use crate::member::session::{OwnSession, session_ended};
+use crate::state::{LockRecord, StateView};
+use async_trait::async_trait;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use hfcache_base::InodeId;
 use hfcache_base::limits::{
     CALL_DEADLINE, IDLE_AFTER, IDLE_RENEW, LEASE_RENEW, OPERATION_DEADLINE, READ_LEASE,
 };
+use hfcache_base::meta::{Op, SharedMap};
 use hfcache_base::planted::{Bug, planted};
 use hfcache_base::seam::{Call, Clock, Moment, Net, Rng, ServiceId};
 use hfcache_base::wire::{self, Versioned};
@@ -23,25 +31,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
-const BACKOFF_MIN: Duration = Duration::from_millis(2);
-const BACKOFF_MAX: Duration = Duration::from_millis(100);
 /// How often to check whether the cluster map has the version that this program supports.
 const SUPPORTS_EVERY: Duration = Duration::from_secs(1);
 /// The same after it had it.
 const KNOWN_EVERY: Duration = Duration::from_secs(10);
 /// Most reads waiting for a read index; more wait outside the queue.
 const READS_WAITING_MAX: usize = 4_096;
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SessionState {
-    pub id: Option<SessionId>,
-    /// When the last successful renewal was sent. `None`: the leader has not confirmed yet that it can be continued.
-    pub asked: Option<Moment>,
-    /// It has ended. This process cannot get another one.
-    pub lost: bool,
-    /// The node is shutting down, so losing the session is expected.
-    pub closing: bool,
-}
 
 type ReadWaiter = oneshot::Sender<Result<()>>;
 
@@ -56,9 +51,7 @@ pub struct Follower {
     held: Mutex<HeldLeases>,
     /// When this node last wanted to read its state.
     read: Mutex<Moment>,
-    /// It wants to again, after a while.
-    awake: Notify,
-    session: watch::Sender<SessionState>,
+    pub(crate) session: Arc<OwnSession>,
     /// The leader according to Raft.
     current: watch::Sender<Option<NodeId>>,
     reads: mpsc::Sender<ReadWaiter>,
@@ -66,10 +59,6 @@ pub struct Follower {
     report: Notify,
     /// The state differs from the leader's.
     pub(crate) differs: AtomicBool,
-}
-
-pub(crate) fn session_ended() -> Error {
-    Error::new(Kind::Fenced, "this node's session has ended")
 }
 
 impl Follower {
@@ -84,11 +73,11 @@ impl Follower {
         leader: Arc<Leader>,
     ) -> (Self, mpsc::Receiver<ReadWaiter>) {
         let (reads, queue) = mpsc::channel(READS_WAITING_MAX);
-        let (session, _) = watch::channel(SessionState::default());
+        let session = OwnSession::new(clock.clone());
         let (current, _) = watch::channel(None);
         let held = Mutex::new(HeldLeases::default());
         let (report, differs) = (Notify::new(), AtomicBool::new(false));
-        let (read, awake) = (Mutex::new(clock.now()), Notify::new());
+        let read = Mutex::new(clock.now());
         let this = Self {
             me,
             net,
@@ -99,7 +88,6 @@ impl Follower {
             leader,
             held,
             read,
-            awake,
             session,
             current,
             reads,
@@ -118,90 +106,18 @@ impl Follower {
         self.current.subscribe()
     }
 
-    pub fn session(&self) -> watch::Receiver<SessionState> {
-        self.session.subscribe()
-    }
-
-    /// This node's session. [`Kind::Fenced`] if it has ended or may have; [`Kind::Unavailable`] if there is none yet.
-    pub fn live_session(&self) -> Result<SessionId> {
-        let state = *self.session.borrow();
-        if state.lost {
-            return Err(session_ended());
-        }
-        let id = state.id.ok_or_else(|| Error::new(Kind::Unavailable, "this node has no session yet"))?;
-        if !state.asked.is_some_and(|asked| session_holds(asked, self.clock.now())) {
-            return Err(Error::new(Kind::Fenced, "this node is cut off from the cluster"));
-        }
-        Ok(id)
-    }
-
-    /// The session was opened by a command that was proposed at `asked`.
-    pub fn session_opened(&self, id: SessionId, asked: Moment) {
-        self.session.send_modify(|s| {
-            s.id = Some(id);
-            s.asked = Some(asked);
-        });
-    }
-
-    /// The session of the last process still exists, but may end at any moment: the leader has not heard of it since that
-    /// process ended. So it has to be renewed before this node may rely on it.
-    pub fn session_found(&self, id: SessionId) {
-        self.session.send_modify(|s| s.id = Some(id));
-        self.awake.notify_one();
-    }
-
-    /// Waits until the last renewal of the session is younger than a read lease. [`Kind::Fenced`].
-    pub async fn session_renewed(&self) -> Result<()> {
-        let mut tries = 0;
-        loop {
-            let SessionState { asked, lost, .. } = *self.session.borrow();
-            if lost {
-                return Err(session_ended());
-            }
-            if asked.is_some_and(|asked| self.clock.now().since(asked) < READ_LEASE) {
-                return Ok(());
-            }
-            // An idle node renews its session rarely.
-            self.awake.notify_one();
-            self.pause(tries).await;
-            tries += 1;
-        }
-    }
-
-    /// The session has ended: stop serving.
-    pub fn session_lost(&self) {
-        let first = self.session.send_if_modified(|s| !std::mem::replace(&mut s.lost, true));
-        if first {
-            self.held.lock().give_up();
-        }
-        if first && !self.session.borrow().closing {
-            tracing::error!("this node's session has ended; it stops serving until it is restarted");
-        }
-    }
-
-    /// The node is shutting down: losing the session is expected from now on.
-    pub fn closing(&self) {
-        self.session.send_modify(|s| s.closing = true);
-    }
-
-    /// The node has shut down: stops all retries.
-    pub fn closed(&self) {
-        self.closing();
-        self.session_lost();
-    }
-
     /// How long reads of the current state stay linearizable without asking the leader; `None` without a lease.
     pub fn leased_until(&self) -> Option<Moment> {
         let now = self.clock.now();
         let last = std::mem::replace(&mut *self.read.lock(), now);
         if now.since(last) >= IDLE_AFTER {
-            self.awake.notify_one();
+            self.session.awake.notify_one();
         }
         self.lease()
     }
 
     fn lease(&self) -> Option<Moment> {
-        self.live_session().ok()?;
+        self.session.live().ok()?;
         let now = self.clock.now();
         if planted(Bug::StaleRead) {
             return Some(now.after(READ_LEASE));
@@ -211,9 +127,8 @@ impl Follower {
 
     /// Whether this node may read its state, or may as soon as it wants to.
     pub fn may_read(&self) -> bool {
-        let renewed = |asked| self.clock.now().since(asked) < IDLE_RENEW + READ_LEASE;
-        let was_renewed = || self.session.borrow().asked.is_some_and(renewed);
-        self.lease().is_some() || (self.only_mounts() && was_renewed() && self.live_session().is_ok())
+        let was_renewed = || self.session.is_renewed_within(IDLE_RENEW + READ_LEASE);
+        self.lease().is_some() || (self.only_mounts() && was_renewed() && self.session.live().is_ok())
     }
 
     fn only_mounts(&self) -> bool {
@@ -257,28 +172,6 @@ impl Follower {
         }
     }
 
-    /// Backs off before a retry; a new leader ends the pause early.
-    pub async fn pause(&self, tries: u32) {
-        let mut current = self.current.subscribe();
-        current.mark_unchanged();
-        let most = BACKOFF_MIN.saturating_mul(1 << tries.min(8)).min(BACKOFF_MAX);
-        let part = self.rng.next_u64() % (most.as_micros() as u64 / 2 + 1);
-        tokio::select! {
-            () = self.clock.sleep(most / 2 + Duration::from_micros(part)) => {}
-            _ = current.changed() => {}
-        }
-    }
-
-    /// Proposes commands once. After a transient error they may or may not be committed.
-    pub async fn propose_once(&self, batch: &Batch) -> Result<Proposed> {
-        let leader = self.known_leader()?;
-        if leader == self.me {
-            return self.leader.propose(batch.clone()).await;
-        }
-        let call = MetaCall::Propose(batch.clone());
-        self.try_with(leader, self.ask(leader, &call, CALL_DEADLINE)).await
-    }
-
     pub(crate) fn known_leader(&self) -> Result<NodeId> {
         let leader = *self.current.borrow();
         leader.ok_or_else(|| Error::new(Kind::Unavailable, "no leader"))
@@ -290,28 +183,6 @@ impl Follower {
             return self.leader.read_index().await;
         }
         self.try_with(leader, self.ask(leader, &MetaCall::ReadIndex, READ_LEASE)).await
-    }
-
-    /// Waits until local reads are linearizable. [`Kind::Unavailable`] after the deadline; [`Kind::Fenced`].
-    pub async fn read_point(&self, deadline: Duration) -> Result<()> {
-        if self.leased_until().is_some() {
-            return Ok(());
-        }
-        if self.session.borrow().lost {
-            return Err(session_ended());
-        }
-        let wait = async {
-            let (done, answer) = oneshot::channel();
-            self.reads.send(done).await.map_err(|_| Error::from(Kind::Canceled))?;
-            answer.await.map_err(|_| Error::from(Kind::Canceled))?
-        };
-        tokio::select! {
-            point = wait => point,
-            () = self.clock.sleep(deadline) => {
-                self.live_session()?;
-                Err(Error::new(Kind::Unavailable, "no quorum"))
-            }
-        }
     }
 
     /// Serves waiting reads. One read-index request covers all that are waiting; later ones share the next.
@@ -373,8 +244,8 @@ impl Follower {
                     }
                     Err(e) if e.kind() == Kind::Unauthorized => {
                         tracing::warn!(error = %e, %leader, "cannot renew lease");
-                        if self.session.borrow().id.is_some() {
-                            self.session_lost();
+                        if self.session.state().id.is_some() {
+                            self.session.lost();
                         }
                     }
                     Err(e) => tracing::debug!(error = %e, %leader, "cannot renew lease"),
@@ -383,7 +254,7 @@ impl Follower {
             let rest = every.saturating_sub(self.clock.now().since(asked));
             tokio::select! {
                 () = self.clock.sleep(rest.max(Duration::from_millis(5))) => {}
-                () = self.awake.notified() => {}
+                () = self.session.awake.notified() => {}
                 changed = current.changed() => if changed.is_err() { return },
             }
         }
@@ -391,11 +262,7 @@ impl Follower {
 
     /// Tells the leader which cluster version this program supports, until the cluster map says so. Only returns if it is
     /// too old for the cluster. While it `holds` the cluster version, it reports no newer one.
-    pub async fn run_supports(
-        self: Arc<Self>,
-        newest: u8,
-        holds: Arc<dyn Fn() -> bool + Send + Sync>,
-    ) -> Error {
+    pub async fn run_supports(self: Arc<Self>, newest: u8, holds: impl Fn() -> bool) -> Error {
         loop {
             let version = if holds() { self.store.map().version().min(newest) } else { newest };
             let is_known = self.store.map().versions.get(&self.me) == Some(&version);
@@ -421,7 +288,7 @@ impl Follower {
     }
 
     async fn renew_once(&self, leader: NodeId) -> Result<(Option<SessionId>, u64, Renewed)> {
-        let session = self.session.borrow().id;
+        let session = self.session.state().id;
         let applied = self.store.applied_index();
         let renewal =
             Renewal { session, applied, wall: self.clock.wall(), short: self.store.disk_space().is_short() };
@@ -437,15 +304,12 @@ impl Follower {
         self.store.disk_space().told(renewed.full);
         if session.is_some() {
             if !renewed.session {
-                return self.session_lost();
+                return self.session.lost();
             }
-            self.session.send_if_modified(|s| {
-                s.asked = s.asked.max(Some(asked));
-                false
-            });
+            self.session.renewed(asked);
         }
         if let Some(index) = renewed.lease
-            && !self.session.borrow().lost
+            && !self.session.state().lost
         {
             self.held.lock().granted(asked, index);
             if self.store.applied_index() > applied || self.store.settling().newest().is_some() {
@@ -542,21 +406,6 @@ impl Follower {
         self.try_with(leader, self.ask(leader, &MetaCall::Settled { index, applied }, READ_LEASE)).await
     }
 
-    /// Waits until all lease holders have applied an index, so that results from it may be returned.
-    /// [`Kind::Unavailable`] after the deadline; [`Kind::Fenced`].
-    pub async fn settled(&self, index: u64, deadline: Duration) -> Result<()> {
-        let mut session = self.session.subscribe();
-        tokio::select! {
-            biased;
-            () = self.store.settling().wait(index) => Ok(()),
-            _ = session.wait_for(|s| s.lost) => Err(session_ended()),
-            () = self.clock.sleep(deadline) => {
-                self.live_session()?;
-                Err(Error::new(Kind::Unavailable, "no quorum"))
-            }
-        }
-    }
-
     /// Returns the lease, so that writes no longer wait for this node.
     pub async fn give_back(&self) {
         self.held.lock().give_up();
@@ -566,6 +415,89 @@ impl Follower {
         } else if let Err(e) = self.ask::<()>(leader, &MetaCall::GiveBack, READ_LEASE).await {
             tracing::debug!(error = %e, "cannot return lease");
         }
+    }
+}
+
+#[async_trait]
+impl Route for Follower {
+    fn session(&self) -> &OwnSession {
+        &self.session
+    }
+
+    fn map(&self) -> SharedMap {
+        self.store.map()
+    }
+
+    fn admit(&self, op: &Op) -> Result<()> {
+        self.store.disk_space().admit(op)
+    }
+
+    async fn pause(&self, tries: u32) {
+        let mut current = self.current.subscribe();
+        current.mark_unchanged();
+        tokio::select! {
+            () = self.clock.sleep(backoff(tries, self.rng.as_ref())) => {}
+            _ = current.changed() => {}
+        }
+    }
+
+    async fn propose_once(&self, batch: &Batch) -> Result<Proposed> {
+        let leader = self.known_leader()?;
+        if leader == self.me {
+            return self.leader.propose(self.me, batch.clone()).await;
+        }
+        let call = MetaCall::Propose(batch.clone());
+        self.try_with(leader, self.ask(leader, &call, CALL_DEADLINE)).await
+    }
+
+    async fn read_point(&self, deadline: Duration) -> Result<()> {
+        if self.leased_until().is_some() {
+            return Ok(());
+        }
+        if self.session.state().lost {
+            return Err(session_ended());
+        }
+        let wait = async {
+            let (done, answer) = oneshot::channel();
+            self.reads.send(done).await.map_err(|_| Error::from(Kind::Canceled))?;
+            answer.await.map_err(|_| Error::from(Kind::Canceled))?
+        };
+        tokio::select! {
+            point = wait => point,
+            () = self.clock.sleep(deadline) => {
+                self.session.live()?;
+                Err(Error::new(Kind::Unavailable, "no quorum"))
+            }
+        }
+    }
+
+    async fn settled(&self, index: u64, deadline: Duration) -> Result<()> {
+        self.session.within(deadline, self.store.settling().wait(index)).await
+    }
+
+    async fn wait_applied(&self, index: u64) {
+        self.store.settling().settle(index);
+        self.store.wait_applied(index).await;
+    }
+
+    fn is_leased(&self) -> bool {
+        self.leased_until().is_some()
+    }
+
+    fn unsettled(&self) -> Option<u64> {
+        self.store.settling().newest()
+    }
+
+    fn is_settled(&self, index: u64) -> bool {
+        self.store.settling().is_settled(index)
+    }
+
+    fn locks(&self, ino: InodeId) -> Result<LockRecord> {
+        StateView::new(self.store.reader()).locks(ino)
+    }
+
+    async fn query(&self, query: Query) -> Result<Memory> {
+        query.rows(self.store.reader())
     }
 }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::Answer;
 use hfcache_base::wire::{self, Versioned};
-use hfcache_base::{SessionId, versioned};
+use hfcache_base::{NodeId, SessionId, versioned};
 use serde::{Deserialize, Serialize};
 
 versioned!(3: MetaCall, Proposed, Renewed);
@@ -35,6 +35,12 @@ pub enum MetaCall {
     /// The caller's state at its newest positions. Returns [`Comparison`](super::sums::Comparison). Older leaders do not know
     /// this call.
     Compare(Vec<StateSum>),
+    /// Keeps the sessions of the caller's light members alive. Returns the ids of those that have ended.
+    RenewGuests {
+        sessions: Vec<GuestSession>,
+        /// Two of those that have a read lease, if there are so many.
+        readers: Vec<NodeId>,
+    },
 }
 
 /// The reply to a call.
@@ -49,6 +55,13 @@ pub struct Renewal {
     pub wall: Timestamp,
     /// The disk with its Raft files is nearly full.
     pub short: bool,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct GuestSession {
+    pub node: NodeId,
+    pub session: SessionId,
+    pub applied: u64,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

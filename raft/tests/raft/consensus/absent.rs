@@ -30,7 +30,7 @@ async fn a_member_that_is_off_is_rarely_called_and_catches_up_at_its_return() {
         assert!(calls <= 7, "{calls} calls in a minute with a log of {keep} entries");
 
         let back = cluster.open(2).await;
-        timeout(Duration::from_secs(3), back.open_session()).await.unwrap().unwrap();
+        timeout(Duration::from_secs(3), back.member.open_session()).await.unwrap().unwrap();
         lookup(&back, "f99").await.unwrap();
     }
 }

@@ -48,12 +48,12 @@ async fn a_late_request_of_a_dead_process_does_not_end_the_session_of_the_next()
     let first = cluster.open(2).await;
     cluster.wait("it knows the leader", || first.status().leader.is_some()).await;
     cluster.wires.script.hold(ServiceId::Meta, NodeId(1));
-    tokio::time::timeout(Duration::from_millis(300), first.open_session()).await.unwrap_err();
+    tokio::time::timeout(Duration::from_millis(300), first.member.open_session()).await.unwrap_err();
     drop(first);
     cluster.kill(NodeId(2)).await;
     cluster.wires.script.overtake();
     let next = cluster.open(2).await;
-    let session = next.open_session().await.unwrap().id;
+    let session = next.member.open_session().await.unwrap().id;
     cluster.wires.script.let_go();
     tokio::time::sleep(Duration::from_millis(500)).await;
     next.commit(create("after")).await.unwrap();
@@ -122,7 +122,7 @@ async fn a_clock_that_is_a_day_ahead_affects_nobody_else() {
     let clock = SimClock::exact();
     clock.machine.set_ahead(86_400);
     let wrong = cluster.open_with(3, clock).await;
-    wrong.open_session().await.unwrap();
+    wrong.member.open_session().await.unwrap();
     cluster.wait("three voters", || wrong.status().voters.len() == 3).await;
     wrong.commit(create("by the wrong one")).await.unwrap();
     let Reply::Entry { attr, .. } = cluster.node(1).commit(create("f")).await.unwrap() else { panic!() };
@@ -187,6 +187,6 @@ async fn a_silent_storage_node_gives_its_place_away_and_gets_it_back() {
     cluster.wait("the silent node to be out", || state(&cluster) == NodeState::Out).await;
     let map = cluster.node(1).map();
     assert!(map.table.iter().all(|row| !row.contains(&NodeId(4))));
-    cluster.open(4).await.open_session().await.unwrap();
+    cluster.open(4).await.member.open_session().await.unwrap();
     cluster.wait("the node to be back", || state(&cluster) == NodeState::Active).await;
 }

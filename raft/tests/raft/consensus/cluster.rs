@@ -9,7 +9,7 @@ use hfcache_base::limits::{RAFT_HEARTBEAT, READ_LEASE, SESSION_LEASE};
 use hfcache_base::meta::{Op, Reply, XattrMode};
 use hfcache_base::seam::{Meta, ServiceId, Unlocked, View};
 use hfcache_base::{InodeId, Kind, NodeId};
-use hfcache_raft::consensus::Failure;
+use hfcache_raft::member::Failure;
 use hfcache_sim::net::Wires;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -113,7 +113,7 @@ async fn everything_acknowledged_survives_a_restart_of_all() {
         assert!(node.had_state());
     }
     for n in 1..=3 {
-        cluster.node(n).open_session().await.unwrap();
+        cluster.node(n).member.open_session().await.unwrap();
     }
     for node in cluster.nodes.values() {
         node.read_point(Duration::from_secs(10)).await.unwrap();
@@ -232,7 +232,7 @@ async fn a_node_that_is_cut_off_fences_itself_before_its_session_ends() {
     assert_eq!(node.commit(create("never")).await.unwrap_err().kind(), Kind::Fenced);
     assert!(node.read_local().is_none());
     cluster.wires.heal();
-    let mut failure = node.failure();
+    let mut failure = node.member.failure();
     let why = failure.wait_for(Option::is_some).await.unwrap().clone();
     assert_eq!(why, Some(Failure::SessionLost));
     assert_eq!(node.commit(create("never")).await.unwrap_err().kind(), Kind::Fenced);

@@ -34,7 +34,7 @@ async fn a_node_whose_state_has_changed_on_disk_is_noticed() {
     change.await.unwrap();
     store.flush().await.unwrap();
     drop(store);
-    cluster.open(others[0].0).await.open_session().await.unwrap();
+    cluster.open(others[0].0).await.member.open_session().await.unwrap();
 
     cluster.nodes[&leader].commit(create("g")).await.unwrap();
     compare(&cluster).await;

@@ -51,7 +51,7 @@ async fn a_new_process_has_the_locks_and_repeats_no_request() {
     drop(before);
 
     let after = cluster.open(2).await;
-    let opened = after.open_session().await.unwrap();
+    let opened = after.member.open_session().await.unwrap();
     assert!(opened.is_continued && Some(opened.id) == session, "{opened:?}");
     after.read_point(std::time::Duration::from_secs(10)).await.unwrap();
     let Reply::Entry { attr, created } = after.commit_for(7, create("once")).await.unwrap() else { panic!() };
@@ -88,7 +88,7 @@ async fn a_new_process_returns_what_was_recalled_before() {
     cluster.kill(NodeId(2)).await;
     drop(before);
     cluster.wires.heal();
-    assert!(cluster.open(2).await.open_session().await.unwrap().is_continued);
+    assert!(cluster.open(2).await.member.open_session().await.unwrap().is_continued);
     let locked =
         tokio::time::timeout(std::time::Duration::from_secs(20), other.lock(attr.ino, flock(2), true));
     locked.await.expect("nobody holds this lock").unwrap();
@@ -100,10 +100,10 @@ async fn a_session_that_has_ended_is_not_continued() {
     let session = cluster.node(2).status().session.unwrap();
     cluster.kill(NodeId(2)).await;
     cluster.node(1).commit_for_cluster(Op::CloseSessions(vec![session])).await.unwrap();
-    let opened = cluster.open(2).await.open_session().await.unwrap();
+    let opened = cluster.open(2).await.member.open_session().await.unwrap();
     assert!(!opened.is_continued && opened.id != session, "{opened:?}");
     // And that one can be.
     cluster.kill(NodeId(2)).await;
-    let again = cluster.open(2).await.open_session().await.unwrap();
+    let again = cluster.open(2).await.member.open_session().await.unwrap();
     assert!(again.is_continued && again.id == opened.id, "{again:?}");
 }

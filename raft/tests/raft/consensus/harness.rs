@@ -137,7 +137,7 @@ impl Cluster {
     pub async fn found(&mut self, nodes: u64) {
         let first = self.open(1).await;
         first.initialize(add_node(1)).await.unwrap();
-        first.open_session().await.unwrap();
+        first.member.open_session().await.unwrap();
         let token = hfcache_base::meta::Token {
             id: "t".into(),
             secret_hash: [9; 32],
@@ -165,7 +165,7 @@ impl Cluster {
             other => panic!("{other:?}"),
         }
         let node = self.open(n).await;
-        node.open_session().await.unwrap();
+        node.member.open_session().await.unwrap();
         node
     }
 

@@ -15,7 +15,7 @@ async fn recover(cluster: &mut Cluster, n: u64) {
     assert!(!survivor.voters().unwrap().is_empty() && survivor.last().await.unwrap() > 0);
     survivor.recover(NodeId(n)).await.unwrap();
     let node = cluster.open(n).await;
-    node.open_session().await.unwrap();
+    node.member.open_session().await.unwrap();
     assert_eq!(node.status().voters, [NodeId(n)]);
 }
 
@@ -52,13 +52,13 @@ async fn a_survivor_goes_on_alone_and_others_join_it() {
         // A member that lost its copy of the namespace gets this one.
         cluster.disks.remove(&1);
         let again = cluster.open(1).await;
-        again.open_session().await.unwrap();
+        again.member.open_session().await.unwrap();
         lookup(&again, "after").await.unwrap();
         lookup(&again, "f7").await.unwrap();
         // Everything survives a restart.
         cluster.kill_all().await;
         let node = cluster.open(survivor).await;
-        node.open_session().await.unwrap();
+        node.member.open_session().await.unwrap();
         lookup(&node, "after").await.unwrap();
     }
 }
@@ -70,7 +70,7 @@ async fn entries_that_were_only_in_the_log_are_kept() {
     // Like after a crash, the state is older than the log.
     cluster.kill(NodeId(3)).await;
     let old = cluster.read(3, "state.redb");
-    cluster.open(3).await.open_session().await.unwrap();
+    cluster.open(3).await.member.open_session().await.unwrap();
     for i in 0..300 {
         cluster.node(1).commit(create(&format!("late{i}"))).await.unwrap();
     }

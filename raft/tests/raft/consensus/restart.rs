@@ -56,7 +56,7 @@ async fn a_damaged_page_is_never_read() {
     let error = node.read_stale().xattr(files[77], b"user.n").unwrap_err();
     assert!(error.to_string().contains("state.redb is damaged"), "{error}");
     assert!(node.damage().is_some());
-    cluster.wait("the node to fail", || node.failure().borrow().is_some()).await;
+    cluster.wait("the node to fail", || node.member.failure().borrow().is_some()).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -67,7 +67,7 @@ async fn damage_that_nobody_reads_is_found_and_the_node_stays_down() {
         damage(&mut cluster, name, 77);
         let node = cluster.open(1).await;
         sleep(Duration::from_secs(20)).await;
-        assert!(node.failure().borrow().is_some());
+        assert!(node.member.failure().borrow().is_some());
         assert!(node.damage().is_some_and(|damage| damage.contains(name)), "{:?}", node.damage());
         drop(node);
         cluster.kill(NodeId(1)).await;
@@ -78,9 +78,9 @@ async fn damage_that_nobody_reads_is_found_and_the_node_stays_down() {
         STATE_FILES.iter().zip(good).for_each(|(name, bytes)| cluster.write(1, name, &bytes));
         cluster.restart_disk(1);
         let node = cluster.open(1).await;
-        node.open_session().await.unwrap();
+        node.member.open_session().await.unwrap();
         sleep(Duration::from_secs(20)).await;
-        assert_eq!((node.failure().borrow().clone(), node.damage()), (None, None));
+        assert_eq!((node.member.failure().borrow().clone(), node.damage()), (None, None));
     }
 }
 

@@ -29,11 +29,11 @@ async fn roll_back(cluster: &mut Cluster, n: u64, copy: &Copy) {
 }
 
 async fn open_session(cluster: &Cluster, n: u64) {
-    timeout(Duration::from_secs(20), cluster.node(n).open_session()).await.unwrap().unwrap();
+    timeout(Duration::from_secs(20), cluster.node(n).member.open_session()).await.unwrap().unwrap();
 }
 
 fn failure(cluster: &Cluster, n: u64) -> String {
-    cluster.node(n).failure().borrow().as_ref().map(ToString::to_string).unwrap_or_default()
+    cluster.node(n).member.failure().borrow().as_ref().map(ToString::to_string).unwrap_or_default()
 }
 
 #[tokio::test(start_paused = true)]

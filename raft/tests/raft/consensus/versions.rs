@@ -6,7 +6,7 @@ use super::harness::{Cluster, create, lookup};
 use hfcache_base::meta::{Op, Piece, Subject};
 use hfcache_base::seam::{Meta, View};
 use hfcache_base::{InodeId, Kind, NodeId, wire};
-use hfcache_raft::consensus::Failure;
+use hfcache_raft::member::Failure;
 use redb::{Database, TableDefinition};
 use std::time::Duration;
 
@@ -49,7 +49,7 @@ async fn data_from_before_cluster_versions_is_read_and_upgraded() {
     restore(include_str!("../../golden/data-3.txt"), &mut cluster, 1);
     let node = cluster.open(1).await;
     assert_eq!(node.map().version(), 3);
-    node.open_session().await.unwrap();
+    node.member.open_session().await.unwrap();
     let file = lookup(&node, "file").await.unwrap();
     lookup(&node, "only-in-the-log").await.unwrap();
     assert_eq!(lookup(&node, "deleted").await.unwrap_err().kind(), Kind::NotFound);
@@ -71,7 +71,7 @@ async fn data_from_before_cluster_versions_is_read_and_upgraded() {
     cluster.kill_all().await;
     let node = cluster.open(1).await;
     assert_eq!(node.map().version(), wire::VERSION);
-    node.open_session().await.unwrap();
+    node.member.open_session().await.unwrap();
     lookup(&node, "file").await.unwrap();
 }
 
@@ -83,7 +83,7 @@ async fn an_operation_waits_for_the_last_member_to_be_upgraded() {
     cluster.version = 4;
     for n in [1, 2] {
         cluster.kill(NodeId(n)).await;
-        cluster.open(n).await.open_session().await.unwrap();
+        cluster.open(n).await.member.open_session().await.unwrap();
     }
     cluster.node(1).commit(create("during")).await.unwrap();
     let operation = || Op::UpdateVersions([(NodeId(1), 4)].into());
@@ -93,7 +93,7 @@ async fn an_operation_waits_for_the_last_member_to_be_upgraded() {
     lookup(cluster.node(3), "during").await.unwrap();
 
     cluster.kill(NodeId(3)).await;
-    cluster.open(3).await.open_session().await.unwrap();
+    cluster.open(3).await.member.open_session().await.unwrap();
     cluster.wait("the cluster version", || cluster.nodes.values().all(|n| n.map().version() == 4)).await;
     cluster.node(1).commit_for_cluster(operation()).await.unwrap();
 
@@ -102,6 +102,6 @@ async fn an_operation_waits_for_the_last_member_to_be_upgraded() {
     cluster.kill(NodeId(3)).await;
     let refused = cluster.try_open(3, cluster.clock.clone()).await.err().unwrap();
     assert!(refused.kind() == Kind::Version && refused.to_string().contains("too old"), "{refused}");
-    let failure = cluster.join(4).await.failure().wait_for(Option::is_some).await.unwrap().clone();
+    let failure = cluster.join(4).await.member.failure().wait_for(Option::is_some).await.unwrap().clone();
     assert!(matches!(&failure, Some(Failure::Raft(why)) if why.contains("too old")), "{failure:?}");
 }

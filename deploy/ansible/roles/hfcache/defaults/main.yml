@@ -8,6 +8,7 @@ hfcache_cluster_version: unchanged
 hfcache_mount: /hf
 hfcache_listen: ""
 hfcache_domain: ""
+hfcache_light: false
 hfcache_storage: true
 hfcache_disks: []
 

@@ -27,8 +27,14 @@ argument_specs:
       hfcache_domain:
         description: Failure domain, such as a rack or room. Only used when the node joins.
         default: ""
+      hfcache_light:
+        description: >-
+          Whether the node is a light member, which has neither data nor a replica of the metadata. Recommended for compute nodes.
+          Set it in the inventory. It also converts a node that stores no data, but never converts one back.
+        type: bool
+        default: false
       hfcache_storage:
-        description: Whether the node stores data. If false, it only mounts the cache. Only used when the node joins.
+        description: Whether the node stores data. If false, it only has a replica of the metadata. Only used when the node joins.
         type: bool
         default: true
       hfcache_disks:

@@ -9,11 +9,19 @@
   run_once: true
   tags: hfcache_run
 
+- name: Check that there is a node to join
+  ansible.builtin.assert:
+    that: hfcache_entries | length > 0
+    quiet: true
+    fail_msg: A cluster cannot consist of light members. Set hfcache_light only for compute nodes, and include a storage node.
+  run_once: true
+  tags: hfcache_run
+
 - name: Create the cluster
   ansible.builtin.command:
     argv: "{{ [hfcache_program, 'node', 'init'] + (['--managed'] if hfcache_managed | bool else []) + hfcache_options }}"
     creates: "{{ hfcache_data }}/format"
-  when: inventory_hostname == hfcache_first
+  when: inventory_hostname == hfcache_first and hfcache_nodes | length == 0
   # The output contains a join token.
   no_log: true
   tags: hfcache_run
@@ -38,7 +46,7 @@
 
 - name: Join the cluster
   ansible.builtin.command:
-    argv: "{{ [hfcache_program, 'node', 'join', '-'] + hfcache_options + ([] if hfcache_storage | bool else ['--no-storage']) }}"
+    argv: "{{ [hfcache_program, 'node', 'join', '-'] + hfcache_options + hfcache_kind }}"
     stdin: "{{ hfcache_token.stdout | default('') }}"
     creates: "{{ hfcache_data }}/format"
   when: inventory_hostname != hfcache_first

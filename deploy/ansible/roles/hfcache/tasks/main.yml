@@ -32,6 +32,7 @@
     file: cluster.yml
     apply:
       run_once: true
+      delegate_to: "{{ hfcache_first }}"
       tags: hfcache_configure
   when:
     - hfcache_state == 'present'

@@ -2,7 +2,7 @@
   ansible.builtin.command:
     argv: ["{{ hfcache_program }}", config, set, --stdin, --dry-run, --data, "{{ hfcache_data }}"]
     stdin: |
-      {% for key, value in (hfcache_toml | combine(hfcache_settings)).items() %}
+      {% for key, value in (hfcache_toml | combine({'light': true} if hfcache_light | bool else {}, hfcache_settings)).items() %}
       {{ key }}={{ value | to_json }}
       {% endfor %}
   register: hfcache_composed

@@ -1,16 +1,26 @@
 hfcache_program: "{{ '/usr/local/bin/hfcache' if hfcache_binary else 'hfcache' }}"
 hfcache_data: /var/lib/hfcache
 
+# The hosts that are no light members.
+hfcache_replicas: >-
+  {{ groups[hfcache_group]
+     | zip(groups[hfcache_group] | map('extract', hostvars, 'hfcache_light') | map('default', false) | map('bool'))
+     | rejectattr(1) | map('first') | list }}
+
 # The hosts of this run that already are nodes, and the host that creates the cluster or lets others join.
 hfcache_nodes: >-
   {{ ansible_play_batch | map('extract', hostvars) | selectattr('hfcache_found.stat.exists')
      | map(attribute='inventory_hostname') | list }}
-hfcache_first: "{{ (hfcache_nodes + ansible_play_batch) | first }}"
+hfcache_entries: >-
+  {{ (hfcache_nodes + hfcache_replicas | reject('in', ansible_play_batch) | list if hfcache_nodes else ansible_play_batch)
+     | select('in', hfcache_replicas) | list }}
+hfcache_first: "{{ hfcache_entries | first }}"
 
 hfcache_options: >-
   {{ ['--no-run', '--data', hfcache_data, '--mount', hfcache_mount, '--name', inventory_hostname,
       '--domain', hfcache_domain]
      + (['--listen', hfcache_listen] if hfcache_listen else []) }}
+hfcache_kind: "{{ ['--light'] if hfcache_light | bool else [] if hfcache_storage | bool else ['--no-storage'] }}"
 
 hfcache_toml:
   disks: "{{ hfcache_disks }}"
@@ -28,4 +38,4 @@ hfcache_outdated: >-
          and (hfcache_installed is changed or hfcache_configured is changed)) }}
 
 # The host that removes a lost one.
-hfcache_survivor: "{{ groups[hfcache_group] | difference(ansible_play_hosts_all) | first }}"
+hfcache_survivor: "{{ hfcache_replicas | reject('in', ansible_play_hosts_all) | first }}"

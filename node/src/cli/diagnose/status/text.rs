@@ -1,7 +1,7 @@
 //! The text of `hfcache status`.
 
 use crate::cli::prelude::*;
-use crate::health::report::Status;
+use crate::health::report::{LightCounts, Status};
 use std::fmt;
 
 impl fmt::Display for Status {
@@ -28,6 +28,17 @@ impl fmt::Display for Status {
             ]);
         }
         writeln!(f, "{}", table(["ID", "NAME", "ADDRESS", "STATE", "ROLE", "STORAGE"], rows))?;
+        if let light @ (LightCounts { running: 1.., .. } | LightCounts { off: 1.., .. }) = self.light_members
+        {
+            let home = self.light.as_ref().map(|own| format!("; this is one, served by {}", own.home));
+            writeln!(
+                f,
+                "light       {} running, {} off{}",
+                count(light.running, "member", "members"),
+                light.off,
+                home.unwrap_or_default()
+            )?;
+        }
         let r = &self.redundancy;
         let protection = match r {
             r if r.full => "full".to_owned(),
@@ -82,6 +93,7 @@ impl fmt::Display for Status {
             writeln!(f, "note        {note}")?;
         }
         let own = self.nodes.iter().find(|node| node.id == self.node).and_then(|node| node.facts.as_ref());
+        let own = own.or(self.light.as_ref().map(|light| &light.facts));
         if let Some(hub) = own.map(|facts| &facts.hub).filter(|hub| !hub.is_empty()) {
             writeln!(f, "endpoint    {hub}")?;
         }

@@ -163,7 +163,11 @@ fn health(status: &Status, width: usize) -> Vec<Line> {
     let totals = &status.totals;
     let nodes = count(status.nodes.len() as u64, "node", "nodes");
     let stored = format!("{} stored, {} free", bytes(totals.bytes), bytes(totals.free));
-    let mut lines = vec![Line::new(style, format!("{word}  {up} of {nodes} up, {stored}"))];
+    let light = match status.light_members.running {
+        0 => String::new(),
+        running => format!(", {}", count(running, "light member", "light members")),
+    };
+    let mut lines = vec![Line::new(style, format!("{word}  {up} of {nodes} up{light}, {stored}"))];
     if is_fine {
         return lines;
     }

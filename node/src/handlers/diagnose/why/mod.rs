@@ -129,7 +129,8 @@ impl AdminRequest for Why {
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<Report> {
         let has_quorum = node.meta.catch_up(QUORUM_DEADLINE).await.is_ok();
         let names = node.paths.names(&self.path)?;
-        let found = follow(node.meta.read_stale().as_ref(), &node.paths, names.clone(), self.user.as_ref());
+        let found =
+            node.meta.read_known(|view| follow(view, &node.paths, names.clone(), self.user.as_ref())).await;
         let asked = names;
         let (names, attr) = match found {
             Err(e) if e.kind() == Kind::NotFound => return Err(self.missing(node, &asked).await?),
@@ -137,12 +138,13 @@ impl AdminRequest for Why {
             found => found?,
         };
         if let Some(user) = &self.user {
-            let view = node.meta.read_stale();
-            let seen = node.paths.look_up_for(view.as_ref(), &names, user);
-            seen.and_then(|attr| require(view.as_ref(), user, &attr, READ)).map_err(|_| self.forbidden())?;
+            let may_read =
+                |view: &dyn View| require(view, user, &node.paths.look_up_for(view, &names, user)?, READ);
+            node.meta.read_known(may_read).await.map_err(|_| self.forbidden())?;
         }
-        let parts = parts(node, &attr)?;
-        let map = node.meta.map();
+        let parts = node.meta.read_known(|view| parts(view, &attr)).await?;
+        let mut map = node.map_with_light_members(true).await?;
+        map.nodes.retain(|id, _| !id.is_light() || *id == node.net.me());
         let located = progress.during(locate(node.net.as_ref(), &map, &parts.chunks)).await?;
         let is_file = attr.kind == FileKind::File;
         let members = map.nodes.values().map(|member| member.id);
@@ -303,14 +305,13 @@ impl Parts {
     }
 }
 
-fn parts(node: &RunningNode, attr: &Attr) -> Result<Parts> {
+fn parts(view: &dyn View, attr: &Attr) -> Result<Parts> {
     let mut parts = Parts::default();
     if attr.kind == FileKind::File {
-        parts.add(node.meta.read_stale().as_ref(), attr)?;
+        parts.add(view, attr)?;
     }
     let mut todo = if attr.kind == FileKind::Directory { vec![(attr.ino, 0)] } else { Vec::new() };
     while let Some((directory, after)) = todo.pop() {
-        let view = node.meta.read_stale();
         let rows = match view.readdir(directory, after, READDIR_PAGE) {
             // Just deleted.
             Err(e) if e.kind() == Kind::NotFound => continue,
@@ -322,7 +323,7 @@ fn parts(node: &RunningNode, attr: &Attr) -> Result<Parts> {
         for row in rows {
             match row.attr.kind {
                 FileKind::Directory => todo.push((row.attr.ino, 0)),
-                FileKind::File => parts.add(view.as_ref(), &row.attr)?,
+                FileKind::File => parts.add(view, &row.attr)?,
                 _ => {}
             }
             if parts.files >= FILES_MAX as u64 {
@@ -344,7 +345,7 @@ async fn locks(node: &RunningNode, ino: InodeId) -> Vec<LockReport> {
         let any = Lock { kind, owner: u64::MAX, exclusive: true, start: 0, end: u64::MAX, pid: 0 };
         let tested = tokio::time::timeout(LOCK_PATIENCE, node.meta.lock_test(ino, any)).await;
         let Ok(Ok(Some(holder))) = tested else { continue };
-        let sessions = node.meta.read_stale().sessions().unwrap_or_default();
+        let sessions = node.meta.read_known(|view| view.sessions()).await.unwrap_or_default();
         found.push(LockReport {
             node: sessions.iter().find(|session| session.id == holder.session).map(|session| session.node),
             kind: word.into(),

@@ -4,10 +4,10 @@
 //! once. If a command times out, its caller is told that it failed, but a copy may still be in flight. The next batch
 //! therefore starts with [`Op::Refuse`], so that a late copy cannot undo anything this node does later.
 
-use super::follower::{Follower, session_ended};
 use super::request_notes::RequestNotes;
+use super::route::Route;
+use super::session::session_ended;
 use crate::consensus::leader::cluster_version;
-use crate::consensus::machine::store::Store;
 use crate::consensus::types::Batch;
 use hfcache_base::limits::{OPERATION_DEADLINE, PROPOSAL_BATCH_MAX, PROPOSALS_IN_FLIGHT_MAX};
 use hfcache_base::meta::{Command, Op, Piece, Reply};
@@ -81,10 +81,9 @@ impl Sequences {
 }
 
 pub struct Proposer {
-    follower: Arc<Follower>,
-    store: Arc<Store>,
-    clock: Arc<dyn Clock>,
-    requests: Arc<RequestNotes>,
+    pub(super) route: Arc<dyn Route>,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) requests: Arc<RequestNotes>,
     sequences: Mutex<Sequences>,
     permits: Arc<Semaphore>,
     queue: mpsc::Sender<Proposal>,
@@ -93,15 +92,14 @@ pub struct Proposer {
 impl Proposer {
     /// Also returns the queue for [`Proposer::run`].
     pub fn new(
-        follower: Arc<Follower>,
-        store: Arc<Store>,
+        route: Arc<dyn Route>,
         clock: Arc<dyn Clock>,
         requests: Arc<RequestNotes>,
     ) -> (Arc<Self>, ProposalQueue) {
         let (queue, proposals) = mpsc::channel(PROPOSALS_IN_FLIGHT_MAX);
         let permits = Arc::new(Semaphore::new(PROPOSALS_IN_FLIGHT_MAX));
         let sequences = Mutex::default();
-        let proposer = Self { follower, store, clock, requests, sequences, permits, queue };
+        let proposer = Self { route, clock, requests, sequences, permits, queue };
         (Arc::new(proposer), ProposalQueue(proposals))
     }
 
@@ -146,11 +144,9 @@ impl Proposer {
         let mut tries = 0;
         loop {
             let done = self.commit_until(0, op.clone(), self.clock.now().after(FOREVER)).await;
-            if done.as_ref().is_err_and(|e| e.kind() == Kind::Fenced)
-                && !self.follower.session().borrow().lost
-            {
+            if done.as_ref().is_err_and(|e| e.kind() == Kind::Fenced) && !self.route.session().state().lost {
                 // Nothing was sent: this node has been cut off for so long that its session may have ended. It may also go on.
-                self.follower.pause(tries).await;
+                self.route.pause(tries).await;
                 tries += 1;
                 continue;
             }
@@ -159,10 +155,10 @@ impl Proposer {
     }
 
     async fn commit_until(self: &Arc<Self>, request: u64, op: Op, until: Moment) -> Result<Reply> {
-        cluster_version::check(&self.store.map(), &op)?;
-        self.store.disk_space().admit(&op)?;
+        cluster_version::check(&self.route.map(), &op)?;
+        self.route.admit(&op)?;
         let permit = self.permits.clone().acquire_owned().await.map_err(|_| Error::from(Kind::Canceled))?;
-        let session = self.follower.live_session()?;
+        let session = self.route.session().live()?;
         let (asked, name) = (self.clock.now(), op.describe().0);
         let (reply, answer) = oneshot::channel();
         let sequence = {
@@ -199,8 +195,8 @@ impl Proposer {
     pub async fn drain(&self) -> Result<()> {
         let (last, mut tries) = (self.sequences.lock().last, 0);
         while self.sequences.lock().first_open().is_some_and(|first| first <= last) {
-            self.follower.live_session()?;
-            self.follower.pause(tries).await;
+            self.route.session().live()?;
+            self.route.pause(tries).await;
             tries += 1;
         }
         Ok(())
@@ -211,13 +207,13 @@ impl Proposer {
         let this = self.clone();
         tokio::spawn(async move {
             let mut tries = 0;
-            let is_lost = || this.follower.session().borrow().lost;
+            let is_lost = || this.route.session().state().lost;
             while !is_lost() && !this.sequences.lock().failed.is_empty() {
                 // Every batch includes all refusals, so an empty one is enough.
                 if let Err(e) = this.commit_patiently(Op::Refuse(Vec::new())).await {
                     // This node was removed, or is shutting down.
                     tracing::debug!(error = %e, tries, "cannot refuse failed commands");
-                    this.follower.pause(tries).await;
+                    this.route.pause(tries).await;
                     tries += 1;
                 }
             }
@@ -226,7 +222,7 @@ impl Proposer {
 
     /// Proposes an idempotent operation of the cluster itself.
     pub async fn commit_for_cluster(&self, op: Op) -> Result<Reply> {
-        cluster_version::check(&self.store.map(), &op)?;
+        cluster_version::check(&self.route.map(), &op)?;
         let until = self.clock.now().after(OPERATION_DEADLINE);
         let command = Command { session: SessionId(0), sequence: 0, acknowledged: 0, op };
         let replies = self.send(&Batch::new(vec![command]), until).await?;
@@ -239,7 +235,7 @@ impl Proposer {
     /// Retries until there is a reply, and waits until it is applied here.
     async fn send(&self, batch: &Batch, until: Moment) -> Result<Vec<Result<Reply, Kind>>> {
         let mut tries = 0;
-        let mut session = self.follower.session();
+        let mut session = self.route.session().watch();
         // Operations of the cluster itself continue when this node's session ends, until the node shuts down.
         let own = batch.commands.first().is_some_and(|c| c.session != SessionId(0));
         loop {
@@ -248,13 +244,11 @@ impl Proposer {
                 return Err(Error::new(Kind::TimedOut, "no quorum"));
             }
             let once = async {
-                let proposed = self.follower.propose_once(batch).await?;
+                let proposed = self.route.propose_once(batch).await?;
                 if proposed.replies.0.len() != batch.commands.len() {
                     return Err(Error::new(Kind::Protocol, "reply count does not match proposal count"));
                 }
-                // A reply implies that this index is settled.
-                self.store.settling().settle(proposed.index);
-                self.store.wait_applied(proposed.index).await;
+                self.route.wait_applied(proposed.index).await;
                 Ok(proposed.replies.0)
             };
             let done = tokio::select! {
@@ -275,7 +269,7 @@ impl Proposer {
                     tracing::debug!(error = %e, tries, "cannot propose");
                 }
             }
-            self.follower.pause(tries).await;
+            self.route.pause(tries).await;
             tries += 1;
         }
     }
@@ -371,7 +365,7 @@ impl Proposer {
             Ok(replies) => {
                 for (one, reply) in waiting.into_iter().zip(replies) {
                     if reply == Err(Kind::Fenced) {
-                        self.follower.session_lost();
+                        self.route.session().lost();
                     }
                     let _gone = one.reply.send(reply.map_err(Error::from));
                 }

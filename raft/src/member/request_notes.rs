@@ -5,10 +5,10 @@
 //! state remembers for its sequence number, or by the number of decisions in the log. What failed has changed nothing, and
 //! is simply tried again.
 
-use crate::consensus::machine::store::Store;
+use crate::kv::Read;
 use crate::state;
 use hfcache_base::notes::{RequestNote, Topic};
-use hfcache_base::{Notes, Result, SessionId};
+use hfcache_base::{Error, Kind, Notes, Result, SessionId};
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -45,18 +45,17 @@ impl RequestNotes {
     }
 
     /// Whether the last process may have executed a request, and nobody knows.
-    pub fn is_unknown(&self, request: u64) -> bool {
+    fn is_unknown(&self, request: u64) -> bool {
         let is_open = |note: &RequestNote| *note != RequestNote::Done;
         self.session_ended.load(Ordering::Relaxed) && self.earlier.lock().get(&request).is_some_and(is_open)
     }
 
     /// The outcomes of all commands of the last process are in the state.
-    pub fn commands_settled(&self, store: &Store, session: SessionId) -> Result<()> {
-        let state = store.reader();
+    pub fn commands_settled(&self, state: &dyn Read, session: SessionId) -> Result<()> {
         let mut earlier = self.earlier.lock();
         for note in earlier.values_mut() {
             if let RequestNote::Proposed(sequence) = *note
-                && let Some(Ok(_)) = state::reply_to(&state, session, sequence)?
+                && let Some(Ok(_)) = state::reply_to(state, session, sequence)?
             {
                 *note = RequestNote::Done;
             }
@@ -79,6 +78,14 @@ impl RequestNotes {
     /// Whether the last process has executed a request.
     pub fn is_done(&self, request: u64) -> bool {
         request != 0 && self.earlier.lock().get(&request) == Some(&RequestNote::Done)
+    }
+
+    /// Like [`Self::is_done`], but fails if nobody knows.
+    pub fn check_done(&self, request: u64) -> Result<bool> {
+        if self.is_unknown(request) {
+            return Err(Error::new(Kind::Io, "the session has ended; nobody knows whether this took effect"));
+        }
+        Ok(self.is_done(request))
     }
 
     fn note(&self, request: u64, note: RequestNote) {

@@ -1,0 +1,18 @@
+//! Light members are not in the cluster map. They are looked up one by one, when they connect or are called.
+
+use async_trait::async_trait;
+use hfcache_base::{Member, NodeId};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Whom {
+    Id(NodeId),
+    Key([u8; 32]),
+}
+
+#[async_trait]
+pub trait Directory: Send + Sync + 'static {
+    /// What this node knows without asking another one.
+    fn known(&self, whom: Whom) -> Option<Member>;
+    /// Asks the cluster, so that [`Directory::known`] knows it afterwards.
+    async fn ask(&self, whom: Whom);
+}

@@ -1,0 +1,61 @@
+//! Tells the network which light members there are.
+
+use async_trait::async_trait;
+use hfcache_base::limits::CONNECT_DEADLINE;
+use hfcache_base::seam::{Clock, Meta, Moment, View};
+use hfcache_base::{Member, Result};
+use hfcache_net::{Directory, Whom};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+/// How long a light member believes what it was told about another one.
+const BELIEVED_FOR: Duration = Duration::from_secs(600);
+
+pub struct LightMembers {
+    meta: Weak<dyn Meta>,
+    clock: Arc<dyn Clock>,
+    /// What the home has said since when; `None` on a replica, which knows all.
+    told: Option<Mutex<(Moment, BTreeMap<Whom, Member>)>>,
+}
+
+fn find(view: &dyn View, whom: Whom) -> Result<Option<Member>> {
+    let light = match whom {
+        Whom::Id(id) => view.light_member(id)?,
+        Whom::Key(key) => view.light_member_with_key(&key)?,
+    };
+    Ok(light.map(|light| light.member))
+}
+
+impl LightMembers {
+    pub fn new(meta: &Arc<dyn Meta>, clock: Arc<dyn Clock>, is_light: bool) -> Arc<Self> {
+        Arc::new(Self { meta: Arc::downgrade(meta), clock, told: is_light.then(Mutex::default) })
+    }
+}
+
+#[async_trait]
+impl Directory for LightMembers {
+    fn known(&self, whom: Whom) -> Option<Member> {
+        let Some(told) = &self.told else {
+            return find(self.meta.upgrade()?.read_stale().as_ref(), whom).ok()?;
+        };
+        let (since, members) = &*told.lock();
+        members.get(&whom).copied().filter(|_| self.clock.now().since(*since) < BELIEVED_FOR)
+    }
+
+    async fn ask(&self, whom: Whom) {
+        let Some(meta) = self.meta.upgrade() else { return };
+        let Some(told) = &self.told else {
+            let _no_quorum = meta.read_point(CONNECT_DEADLINE).await;
+            return;
+        };
+        if let Ok(Some(member)) = meta.read_known(|view| find(view, whom)).await {
+            let (now, mut told) = (self.clock.now(), told.lock());
+            if told.1.is_empty() || now.since(told.0) >= BELIEVED_FOR {
+                *told = (now, BTreeMap::new());
+            }
+            told.1.extend([(Whom::Id(member.id), member), (Whom::Key(member.key), member)]);
+        }
+    }
+}

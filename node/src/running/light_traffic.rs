@@ -1,0 +1,46 @@
+//! Light members tell their home what they read and write, so that `top` and the web page need not ask each.
+
+use super::activity::{STEP, TrafficSum};
+use hfcache_base::NodeId;
+use hfcache_base::seam::Moment;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// How often a member reports while it has traffic, and otherwise.
+pub const BUSY_EVERY: Duration = Duration::from_secs(4);
+pub const IDLE_EVERY: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub struct LightTraffic(Mutex<BTreeMap<NodeId, (Moment, TrafficSum)>>);
+
+impl LightTraffic {
+    pub fn note(&self, member: NodeId, mut traffic: TrafficSum, now: Moment) {
+        traffic.shorten();
+        let mut all = self.0.lock();
+        if all.insert(member, (now, traffic)).is_none() {
+            all.retain(|_, (at, _)| is_running(*at, now));
+        }
+    }
+
+    pub fn sum(&self, now: Moment) -> TrafficSum {
+        let mut sum = TrafficSum::default();
+        for (at, traffic) in self.0.lock().values().filter(|(at, _)| is_running(*at, now)) {
+            let mut traffic = traffic.clone();
+            if now.since(*at) > BUSY_EVERY * 2 {
+                // Nothing has happened since, or it was switched off.
+                traffic.history.extend((0..now.since(*at).as_secs() / STEP.as_secs()).map(|_| (0, 0)));
+                let places = traffic.places.values_mut().map(|(place, _)| &mut place.busy);
+                let all = places.chain(traffic.users.values_mut()).chain([&mut traffic.busy]);
+                all.for_each(|busy| busy.per_second = Default::default());
+            }
+            sum.add(&traffic);
+        }
+        sum.shorten();
+        sum
+    }
+}
+
+fn is_running(reported: Moment, now: Moment) -> bool {
+    now.since(reported) < IDLE_EVERY + BUSY_EVERY * 2
+}

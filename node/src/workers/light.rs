@@ -1,0 +1,48 @@
+//! Tells the home of a light member about its traffic and its local copies.
+
+use super::{Next, Worker};
+use crate::metrics;
+use crate::running::RunningNode;
+use crate::running::activity::{Busy, Flow, TrafficSum};
+use crate::running::call::{StatusRequest, ask_for};
+use crate::running::light_traffic::{BUSY_EVERY, IDLE_EVERY};
+use hfcache_base::Result;
+use hfcache_base::seam::Moment;
+use std::sync::Arc;
+
+pub struct TellHome {
+    node: Arc<RunningNode>,
+    /// What it said last, and when.
+    told: Option<(Flow, Moment)>,
+}
+
+impl TellHome {
+    pub const fn new(node: Arc<RunningNode>) -> Self {
+        Self { node, told: None }
+    }
+}
+
+impl Worker for TellHome {
+    const NAME: &str = "tell-home";
+
+    async fn step(&mut self) -> Result<Next> {
+        let (node, per_second) = (&self.node, self.node.activity.now());
+        let is_known = |(told, at): (Flow, Moment)| {
+            told == per_second && per_second == Flow::default() && node.clock.now().since(at) < IDLE_EVERY
+        };
+        if let Some(home) = node.meta.status().home.filter(|_| !self.told.is_some_and(is_known)) {
+            // This also keeps cached where the local copies belong, which decides what is evicted first.
+            let facts = node.traffic().await;
+            let busy = Busy { per_second, total: Flow::of_counters(&metrics::counters()) };
+            let request = StatusRequest {
+                light_traffic: Some(TrafficSum::of(&facts, busy)),
+                ..StatusRequest::default()
+            };
+            match ask_for(node.net.as_ref(), home, &request, BUSY_EVERY).await {
+                Ok(()) => self.told = Some((per_second, node.clock.now())),
+                Err(e) => tracing::debug!(error = %e, "report the traffic"),
+            }
+        }
+        Ok(Next::After(BUSY_EVERY))
+    }
+}

@@ -1,0 +1,161 @@
+//! What light members ask of their home, and its replies. Since cluster version 9.
+
+use crate::kv::{Memory, Table, Write};
+use crate::member::query::Query;
+use hfcache_base::meta::{Applied, Op, Totals};
+use hfcache_base::{InodeId, NodeId, Result, SessionId, versioned};
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+versioned!(9: HomeCall, Synced, Answered);
+
+/// Most parts to ask for in one call.
+pub(crate) const WANTS_MAX: usize = 16_384;
+/// The greatest hash of a name.
+pub(crate) const LAST_HASH: u64 = i64::MAX as u64;
+
+/// Replies are in the body. Only append variants.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum HomeCall {
+    /// Returns [`Synced`]. Fails with [`hfcache_base::Kind::Stale`] if the member has to attach again, and with
+    /// [`hfcache_base::Kind::Canceled`] if the home stops.
+    Sync(SyncRequest),
+    /// The member with this ticket stops, and shows nothing any more.
+    Leave(u64),
+    /// Returns [`Answered`]. With `is_exact`, from a state that has all finished operations.
+    Query { query: Query, is_exact: bool },
+    /// Ends the delegations of these directories. Returns an index at which they have ended.
+    Recall(BTreeSet<InodeId>),
+    /// The same for the directories that an operation needs.
+    RecallFor(Op),
+    /// See [`hfcache_base::seam::Meta::catch_up`]. Returns an index that shows the decisions.
+    CatchUp,
+    /// From the leader. Returns once the members that have cached one of these inodes have responded, or have lost their leases.
+    Probe { inodes: BTreeSet<InodeId>, except: NodeId },
+}
+
+/// Confirms changes, asks for new ones and for parts of the state, and renews lease and session. A member has one at a time.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct SyncRequest {
+    /// Stands for the content of its cache. It chooses a new one whenever it starts with an empty cache.
+    pub ticket: u64,
+    /// Grows with each request, so that late ones are refused.
+    pub number: u64,
+    /// Set in the first request with a ticket.
+    pub attach: Option<Attach>,
+    /// It has applied the changes up to this index.
+    pub applied: u64,
+    pub session: Option<SessionId>,
+    pub wants_lease: bool,
+    /// It has dropped these inodes.
+    pub forgotten: Vec<InodeId>,
+    pub wants: Vec<Want>,
+    /// Send only `wants`, as they were at `applied`: the member cannot apply the next change before it has them.
+    pub stays: bool,
+    /// How long to wait for news.
+    pub patience: Duration,
+    /// It is news if this index is applied and settled.
+    pub awaits: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Attach {
+    /// The newest cluster version that its program supports.
+    pub version: u8,
+    /// Fail unless the home has a read lease.
+    pub needs_quorum: bool,
+}
+
+/// A part of the state that a member can cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Want {
+    /// All rows of an inode but the entries of a directory.
+    Inode(InodeId),
+    /// The entries of a directory around the one with this hash.
+    Entries(InodeId, u64),
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Row {
+    pub table: Table,
+    pub key: ByteBuf,
+    /// `None`: deleted.
+    pub value: Option<ByteBuf>,
+}
+
+impl Row {
+    pub(crate) fn new(table: Table, key: &[u8], value: Option<&[u8]>) -> Self {
+        Self { table, key: ByteBuf::from(key), value: value.map(ByteBuf::from) }
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.key.len() + self.value.as_ref().map_or(0, |value| value.len())
+    }
+
+    pub(crate) fn all_of(rows: &Memory) -> Vec<Self> {
+        rows.iter().map(|(table, key, value)| Self::new(table, key, Some(value))).collect()
+    }
+
+    pub(crate) fn collect(rows: &[Self]) -> Result<Memory> {
+        let mut memory = Memory::new();
+        for Self { table, key, value } in rows {
+            value.iter().try_for_each(|value| memory.put(*table, key, value))?;
+        }
+        Ok(memory)
+    }
+}
+
+/// Rows that belong to one inode.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Part {
+    pub ino: InodeId,
+    /// If set, these are all entries of the directory with hashes from the first to the last. Two such ranges never overlap, unless
+    /// one contains the other.
+    pub entries: Option<(u64, u64)>,
+    pub rows: Vec<Row>,
+    /// They may be shown once this index is settled.
+    pub settles_at: u64,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Synced {
+    /// The member's cache is at this index once it has applied this reply.
+    pub index: u64,
+    pub settled: u64,
+    /// The index at which everything in the cache is settled.
+    pub settles_at: u64,
+    /// The rows that have changed, in order.
+    pub changed: Vec<Part>,
+    pub applied: Vec<Applied>,
+    /// What was wanted, and what will probably be wanted next.
+    pub fetched: Vec<Part>,
+    /// The answer to [`Query::Common`], if it is new.
+    pub common: Option<Vec<Row>>,
+    /// Whether the home has a read lease.
+    pub has_quorum: bool,
+    /// A lease for so long after the request has arrived. It takes effect once this reply is applied.
+    pub lease: Option<Duration>,
+    pub session: SessionNews,
+    pub leader: Option<NodeId>,
+    /// The disk of a voter is nearly full.
+    pub is_full: bool,
+    pub totals: Totals,
+}
+
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub enum SessionNews {
+    #[default]
+    Unknown,
+    /// The leader has accepted a renewal that the home sent so long before the request arrived.
+    RenewedBefore(Duration),
+    RenewedAfter(Duration),
+    Ended,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Answered {
+    pub rows: Vec<Row>,
+    pub settles_at: u64,
+}

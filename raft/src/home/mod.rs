@@ -1,0 +1,197 @@
+//! What a replica does for the light members whose *home* it is (docs/adr/0020-light-members.md).
+//!
+//! It sends them the parts of the state that they ask for, and from then on the changes of these parts. It passes its own read lease
+//! on, and counts an entry as applied only when those that have a lease and are concerned have applied it, too. So the leader sees
+//! only replicas.
+
+pub(crate) mod calls;
+#[cfg(test)]
+mod golden;
+mod guests;
+pub(crate) mod parts;
+
+pub(crate) use guests::Guests;
+
+use crate::consensus::leader::Leader;
+use crate::consensus::lease::settle::Thing;
+use crate::consensus::replica::follower::Follower;
+use crate::consensus::rpc::calls::{GuestSession, MetaCall};
+use crate::delegations::Delegations;
+use crate::member::route::Route;
+use crate::state::{self, StateView};
+use async_trait::async_trait;
+use bytes::Bytes;
+use calls::{Answered, Attach, HomeCall, Row, SyncRequest, Synced, WANTS_MAX};
+use hfcache_base::limits::{
+    CALL_BODY_MAX, CALL_DEADLINE, IDLE_RENEW, LEASE_RENEW, READ_LEASE, SESSION_LEASE,
+};
+use hfcache_base::planted::{Bug, planted};
+use hfcache_base::seam::{Answer, Service, View};
+use hfcache_base::wire::{self, Versioned};
+use hfcache_base::{Error, InodeId, Kind, NodeId, Result};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use tokio::sync::Notify;
+
+pub(crate) struct Home {
+    guests: Arc<Guests>,
+    follower: Arc<Follower>,
+    leader: Arc<Leader>,
+    delegations: Arc<Delegations>,
+    /// There is something to tell the leader.
+    heard: Notify,
+}
+
+impl Home {
+    pub fn new(
+        guests: Arc<Guests>,
+        follower: Arc<Follower>,
+        leader: Arc<Leader>,
+        delegations: Arc<Delegations>,
+    ) -> Self {
+        Self { guests, follower, leader, delegations, heard: Notify::new() }
+    }
+
+    async fn admit(&self, node: NodeId, Attach { version, needs_quorum }: Attach) -> Result<()> {
+        let (store, me) = (&self.follower.store, self.follower.me);
+        if !store.map().trusts(me) || needs_quorum && !self.follower.is_leased() {
+            return Err(Error::new(Kind::Unavailable, "this node cannot be a home now"));
+        }
+        store.map().admit(version)?;
+        let is_member = || StateView::new(store.reader()).light_member(node).map(|found| found.is_some());
+        if !is_member()? {
+            self.follower.read_point(READ_LEASE).await?;
+            if !is_member()? {
+                return Err(Error::new(Kind::Unauthorized, format!("{node} is not a member")));
+            }
+        }
+        Ok(())
+    }
+
+    async fn sync(&self, from: NodeId, request: SyncRequest) -> Result<Synced> {
+        let Follower { store, clock, .. } = self.follower.as_ref();
+        let (id, arrived, settling) = ((from, request.ticket), clock.now(), store.settling());
+        if request.wants.len() > WANTS_MAX {
+            return Err(Error::new(Kind::Protocol, "too many parts in one request"));
+        }
+        if let Some(attach) = request.attach {
+            self.admit(from, attach).await?;
+        }
+        let news = self.guests.arrive(id, &request)?;
+        self.heard.notify_one();
+        if let Some(mut news) = news.filter(|_| !request.patience.is_zero()) {
+            let awaited = async {
+                let Some(index) = request.awaits else { return std::future::pending().await };
+                store.wait_applied(index).await;
+                settling.wait(index).await;
+            };
+            tokio::select! {
+                _ = news.changed() => {}
+                () = awaited => {}
+                () = clock.sleep(request.patience.min(IDLE_RENEW)) => {}
+            }
+        }
+        let mut lease = self.follower.leased_until();
+        if planted(Bug::LongLease) {
+            lease = Some(clock.now().after(READ_LEASE));
+        }
+        let mut reply = self.guests.answer(id, &request, arrived, lease.filter(|_| request.wants_lease))?;
+        if store.is_broken() {
+            return Err(Error::new(Kind::Io, "the state of this node is damaged"));
+        }
+        for part in &mut reply.fetched {
+            part.settles_at = settling.change_of(Thing::Inode(part.ino)).unwrap_or(0).min(reply.index);
+        }
+        if !reply.fetched.is_empty() || !reply.changed.is_empty() {
+            reply.settles_at = settling.newest().unwrap_or(0).min(reply.index);
+        }
+        let (leader, is_full) = (self.follower.known_leader().ok(), store.disk_space().is_closed());
+        Ok(Synced { settled: settling.index(), has_quorum: lease.is_some(), leader, is_full, ..reply })
+    }
+
+    async fn recall(&self, dirs: BTreeSet<InodeId>) -> Result<u64> {
+        self.delegations.give_up(&Vec::from_iter(dirs.iter().copied())).await?;
+        self.delegations.recall(&dirs).await?;
+        Ok(self.guests.index())
+    }
+
+    /// Renews the sessions of all members with one call, forever.
+    pub async fn renew_sessions(self: Arc<Self>) {
+        let clock = &self.follower.clock;
+        loop {
+            tokio::select! {
+                () = self.heard.notified() => {}
+                () = clock.sleep(SESSION_LEASE), if !self.guests.is_empty() => {}
+            }
+            let ((sessions, readers), asked) = (self.guests.to_renew(), clock.now());
+            if sessions.is_empty() {
+                continue;
+            }
+            let ended = self.renew(sessions.clone(), readers).await;
+            if let Err(e) = &ended {
+                tracing::debug!(error = %e, "cannot renew the sessions of light members");
+                self.heard.notify_one();
+            }
+            self.guests.renewed(&sessions, asked, ended.as_deref().ok());
+            clock.sleep(LEASE_RENEW / 2).await;
+        }
+    }
+
+    async fn renew(&self, sessions: Vec<GuestSession>, readers: Vec<NodeId>) -> Result<Vec<u64>> {
+        let leader = self.follower.known_leader()?;
+        if leader == self.follower.me {
+            return self.leader.renew_guests(leader, &sessions, readers).await;
+        }
+        self.follower.ask(leader, &MetaCall::RenewGuests { sessions, readers }, READ_LEASE).await
+    }
+
+    /// Sends the members to other homes, and waits until their leases have ended.
+    pub async fn close(&self) {
+        let clock = &self.follower.clock;
+        clock.sleep(self.guests.close().since(clock.now())).await;
+    }
+}
+
+fn in_body<T: Versioned>(value: &T) -> Result<Answer> {
+    let body = wire::encode_large(value);
+    if body.len() > CALL_BODY_MAX {
+        return Err(Error::new(Kind::TooLarge, "this has too much metadata for a light member"));
+    }
+    Ok(Answer { head: Bytes::new(), body: body.into() })
+}
+
+#[async_trait]
+impl Service for Home {
+    async fn serve(&self, from: NodeId, head: Bytes, _body: Bytes) -> Result<Answer> {
+        let (store, follower) = (&self.follower.store, &self.follower);
+        match wire::decode(&head)? {
+            HomeCall::Sync(request) => in_body(&self.sync(from, request).await?),
+            HomeCall::Leave(ticket) => {
+                self.guests.leave((from, ticket));
+                in_body(&())
+            }
+            HomeCall::Query { query, is_exact } => {
+                if is_exact {
+                    follower.read_point(CALL_DEADLINE).await?;
+                }
+                let rows = Row::all_of(&query.rows(store.reader())?);
+                in_body(&Answered { rows, settles_at: store.settling().newest().unwrap_or(0) })
+            }
+            HomeCall::Recall(dirs) => in_body(&self.recall(dirs).await?),
+            HomeCall::RecallFor(op) => {
+                follower.read_point(CALL_DEADLINE).await?;
+                let dirs = state::directories_of(&store.reader(), &op)?;
+                in_body(&self.recall(dirs).await?)
+            }
+            HomeCall::CatchUp => {
+                self.delegations.catch_up(CALL_DEADLINE / 2).await?;
+                in_body(&self.guests.index())
+            }
+            HomeCall::Probe { .. } if !store.map().trusts(from) => Err(Kind::Unauthorized.into()),
+            HomeCall::Probe { inodes, except } => {
+                self.guests.probe(&inodes, except).await;
+                in_body(&())
+            }
+        }
+    }
+}

@@ -1,0 +1,257 @@
+//! What a light member knows of the cluster. [`super::sync`] keeps it up to date; everybody else reads it, and says what they wait for.
+
+use super::cache::Cache;
+use super::snapshot::Snapshot;
+use crate::consensus::machine::disk_space;
+use crate::consensus::rpc::calls::{MetaCall, Proposed};
+use crate::consensus::types::Batch;
+use crate::home::calls::{Answered, HomeCall, Row, WANTS_MAX, Want};
+use crate::kv::Memory;
+use crate::member::query::Query;
+use crate::member::route::{Route, backoff};
+use crate::member::session::OwnSession;
+use crate::state::{LockRecord, StateView};
+use async_trait::async_trait;
+use hfcache_base::limits::{CALL_DEADLINE, IDLE_AFTER, OPERATION_DEADLINE};
+use hfcache_base::meta::{Op, SharedMap, Totals};
+use hfcache_base::seam::{Call, ChangeSink, Clock, Moment, Net, Rng, ServiceId};
+use hfcache_base::wire::{self, Versioned};
+use hfcache_base::{Error, InodeId, Kind, NodeId, Result};
+use parking_lot::{Mutex, RwLock};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+
+#[derive(Default)]
+pub(super) struct Known {
+    pub cache: Cache,
+    /// The cache equals the state at this index.
+    pub index: u64,
+    /// The answer to [`Query::Common`].
+    pub common: Arc<Memory>,
+    pub map: SharedMap,
+    pub totals: Totals,
+    pub leader: Option<NodeId>,
+    pub is_full: bool,
+    /// The home, and this member's ticket there.
+    pub home: Option<(NodeId, u64)>,
+    /// When the home last had a quorum.
+    pub quorum: Option<Moment>,
+    pub lease: Moment,
+}
+
+/// Sent after each reply of the home.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Progress {
+    pub applied: u64,
+    pub settled: u64,
+    /// The index at which everything in the cache is settled.
+    pub settles_at: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Wishes {
+    pub wants: BTreeSet<Want>,
+    /// An index that somebody wants to see applied and settled.
+    pub awaits: u64,
+    /// When somebody last wanted a lease.
+    pub read: Moment,
+}
+
+pub(super) struct Mirror {
+    pub net: Arc<dyn Net>,
+    pub clock: Arc<dyn Clock>,
+    pub rng: Arc<dyn Rng>,
+    pub session: Arc<OwnSession>,
+    pub known: Mutex<Known>,
+    pub progress: watch::Sender<Progress>,
+    pub wishes: Mutex<Wishes>,
+    /// There is a new wish.
+    pub wished: Notify,
+    pub sinks: RwLock<Vec<Arc<dyn ChangeSink>>>,
+}
+
+impl Mirror {
+    pub fn new(net: Arc<dyn Net>, clock: Arc<dyn Clock>, rng: Arc<dyn Rng>) -> Self {
+        let (session, wishes) =
+            (OwnSession::new(clock.clone()), Wishes { read: clock.now(), ..Wishes::default() });
+        let (known, progress, wished, sinks) = Default::default();
+        Self { net, clock, rng, session, known, progress, wishes: Mutex::new(wishes), wished, sinks }
+    }
+
+    pub fn cache(&self) -> Cache {
+        self.known.lock().cache.clone()
+    }
+
+    pub fn snapshot(&self) -> Snapshot {
+        Snapshot::new(self.cache(), self.clock.now())
+    }
+
+    /// Until when the cache may be read. Makes an idle member ask for a lease.
+    pub fn leased_until(&self) -> Option<Moment> {
+        let now = self.clock.now();
+        if now.since(std::mem::replace(&mut self.wishes.lock().read, now)) >= IDLE_AFTER {
+            self.wished.notify_one();
+        }
+        Some(self.known.lock().lease).filter(|until| *until > now && !self.session.state().lost)
+    }
+
+    /// Has these parts fetched. Returns whether any is missing.
+    pub fn want(&self, wants: &[Want]) -> bool {
+        let (cache, mut wishes, mut is_missing) = (self.cache(), self.wishes.lock(), false);
+        for want in wants.iter().filter(|want| !cache.has(**want)) {
+            is_missing = true;
+            if wishes.wants.len() < WANTS_MAX && wishes.wants.insert(*want) {
+                self.wished.notify_one();
+            }
+        }
+        is_missing
+    }
+
+    /// Checks after each reply of the home.
+    async fn until(&self, is_done: impl Fn() -> bool) {
+        let mut progress = self.progress.subscribe();
+        // The sender lives as long as `self`.
+        while !is_done() && progress.changed().await.is_ok() {}
+    }
+
+    /// Waits until each of these parts has been here.
+    pub async fn fetch(&self, mut wants: Vec<Want>, deadline: Duration) -> Result<()> {
+        let fetched = async {
+            let mut progress = self.progress.subscribe();
+            while self.want(&wants) && progress.changed().await.is_ok() {
+                let cache = self.cache();
+                wants.retain(|want| !cache.has(*want));
+            }
+        };
+        tokio::select! {
+            biased;
+            () = fetched => Ok(()),
+            () = self.clock.sleep(deadline) => Err(Error::new(Kind::Unavailable, "no storage node responds")),
+        }
+    }
+
+    fn awaits(&self, index: u64) {
+        let mut wishes = self.wishes.lock();
+        if index > wishes.awaits {
+            wishes.awaits = index;
+            self.wished.notify_one();
+        }
+    }
+
+    /// Waits until the cache is at this index.
+    pub async fn reach(&self, index: u64) {
+        self.awaits(index);
+        self.until(|| self.progress.borrow().applied >= index).await;
+    }
+
+    pub async fn call<T: Versioned>(&self, home: NodeId, call: &HomeCall, deadline: Duration) -> Result<T> {
+        wire::decode(
+            &self.net.call(home, Call::new(ServiceId::Home, wire::encode(call)), deadline).await?.body,
+        )
+    }
+
+    /// Calls whoever is the home, until there is a reply.
+    pub async fn ask<T: Versioned>(&self, call: &HomeCall, deadline: Duration) -> Result<T> {
+        let (end, mut tries) = (self.clock.now().after(deadline), 0);
+        loop {
+            let (home, left) = (self.known.lock().home, end.since(self.clock.now()));
+            let answer = match home {
+                Some((home, _)) => self.call(home, call, left.min(CALL_DEADLINE)).await,
+                None => Err(Error::new(Kind::Unavailable, "no storage node responds")),
+            };
+            match answer {
+                // The latter is about the session of the home.
+                Err(e) if e.kind().is_transient() || e.kind() == Kind::Fenced => {
+                    if self.clock.now() >= end || self.session.state().closing {
+                        return Err(Error::new(Kind::Unavailable, e.to_string()));
+                    }
+                }
+                answer => return answer,
+            }
+            self.pause(tries).await;
+            tries += 1;
+        }
+    }
+
+    /// The rows that answer a query, and when they are settled.
+    pub async fn answer(&self, query: Query, is_exact: bool, deadline: Duration) -> Result<(Memory, u64)> {
+        let Answered { rows, settles_at } = self.ask(&HomeCall::Query { query, is_exact }, deadline).await?;
+        Ok((Row::collect(&rows)?, settles_at))
+    }
+}
+
+#[async_trait]
+impl Route for Mirror {
+    fn session(&self) -> &OwnSession {
+        &self.session
+    }
+
+    fn map(&self) -> SharedMap {
+        self.known.lock().map.clone()
+    }
+
+    fn admit(&self, op: &Op) -> Result<()> {
+        disk_space::admit(self.known.lock().is_full, op)
+    }
+
+    async fn propose_once(&self, batch: &Batch) -> Result<Proposed> {
+        // An idle member hears of a new leader late.
+        self.leased_until();
+        let leader = self.known.lock().leader.ok_or_else(|| Error::new(Kind::Unavailable, "no leader"))?;
+        let call = Call::new(ServiceId::Meta, wire::encode_large(&MetaCall::Propose(batch.clone())));
+        tokio::select! {
+            answer = self.net.call(leader, call, CALL_DEADLINE) => wire::decode(&answer?.head),
+            () = self.until(|| self.known.lock().leader != Some(leader)) => Err(Kind::NotLeader.into()),
+        }
+    }
+
+    async fn wait_applied(&self, index: u64) {
+        self.progress.send_modify(|progress| progress.settled = progress.settled.max(index));
+        // With a lease, it has confirmed the entry, or was not concerned.
+        if self.leased_until().is_none() {
+            self.reach(index).await;
+        }
+    }
+
+    async fn pause(&self, tries: u32) {
+        self.clock.sleep(backoff(tries, self.rng.as_ref())).await;
+    }
+
+    fn is_leased(&self) -> bool {
+        self.leased_until().is_some() && self.session.live().is_ok()
+    }
+
+    async fn read_point(&self, deadline: Duration) -> Result<()> {
+        self.session.within(deadline, self.until(|| self.leased_until().is_some())).await
+    }
+
+    fn unsettled(&self) -> Option<u64> {
+        let Progress { settled, settles_at, .. } = *self.progress.borrow();
+        (settles_at > settled).then_some(settles_at)
+    }
+
+    fn is_settled(&self, index: u64) -> bool {
+        self.progress.borrow().settled >= index
+    }
+
+    async fn settled(&self, index: u64, deadline: Duration) -> Result<()> {
+        if Some(index) > self.unsettled() && !self.is_settled(index) {
+            self.awaits(index);
+        }
+        self.session.within(deadline, self.until(|| self.is_settled(index))).await
+    }
+
+    fn locks(&self, ino: InodeId) -> Result<LockRecord> {
+        StateView::new(self.snapshot()).locks(ino).inspect_err(|_| _ = self.want(&[Want::Inode(ino)]))
+    }
+
+    async fn load(&self, inodes: Vec<InodeId>) -> Result<()> {
+        self.fetch(inodes.into_iter().map(Want::Inode).collect(), OPERATION_DEADLINE).await
+    }
+
+    async fn query(&self, query: Query) -> Result<Memory> {
+        Ok(self.answer(query, true, OPERATION_DEADLINE).await?.0)
+    }
+}

@@ -1,0 +1,286 @@
+//! A light member (docs/adr/0020-light-members.md). It has no log and no state. It caches the parts of the state that it reads, which it
+//! gets from its [home](crate::home), and proposes to the leader like any other member.
+//!
+//! ```text
+//! (here)    starts the parts, and offers them to other crates
+//! view      answers readers, from a snapshot of the cache or by asking the home
+//! mirror    what it knows, and what its readers wait for
+//! sync      finds a home, fetches, applies changes, renews lease and session
+//! cache     the rows          snapshot  reads them          evict  drops them          audit  checks them
+//! ```
+
+mod audit;
+mod cache;
+mod evict;
+mod mirror;
+mod snapshot;
+mod sync;
+mod view;
+
+use crate::home::calls::{HomeCall, Want};
+use crate::locks::{Neighbours, Propose};
+use crate::member::chunk_ids::ChunkIds;
+use crate::member::propose::Proposer;
+use crate::member::request_notes::RequestNotes;
+use crate::member::route::Route;
+use crate::member::{Failure, Participant};
+use async_trait::async_trait;
+use hfcache_base::limits::{IDLE_RENEW, OPERATION_DEADLINE, READ_LEASE};
+use hfcache_base::meta::{Lock, LockHolder, LockKind, Op, RaftStatus, Reply, SharedMap};
+use hfcache_base::seam::{ChangeSink, Clock, Meta, Moment, Net, Rng, Unlocked, View};
+use hfcache_base::{ChunkId, Error, InodeId, Kind, NodeId, Notes, Result, wire};
+use mirror::Mirror;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use sync::Syncer;
+use tokio::task::JoinSet;
+use view::LightView;
+
+/// About 250,000 small files.
+const CACHE_BYTES: usize = 256 << 20;
+
+pub struct LightOptions {
+    pub net: Arc<dyn Net>,
+    pub clock: Arc<dyn Clock>,
+    pub rng: Arc<dyn Rng>,
+    /// For the next process. With the notes of the last one, this one continues its session.
+    pub notes: Arc<Notes>,
+    /// Replicas to ask first.
+    pub seeds: Vec<NodeId>,
+    /// Memory for the cache. What was used in the last seconds stays anyway.
+    pub cache_bytes: usize,
+    /// The newest cluster version that this node supports.
+    pub version: u8,
+}
+
+impl LightOptions {
+    pub fn new(net: Arc<dyn Net>, clock: Arc<dyn Clock>, rng: Arc<dyn Rng>, seeds: Vec<NodeId>) -> Self {
+        Self {
+            net,
+            clock,
+            rng,
+            notes: Notes::unread(),
+            seeds,
+            cache_bytes: CACHE_BYTES,
+            version: wire::VERSION,
+        }
+    }
+}
+
+pub struct Light {
+    pub member: Participant,
+    mirror: Arc<Mirror>,
+    tasks: Mutex<JoinSet<()>>,
+}
+
+/// A light member gets and passes on locks through the log alone.
+struct ThroughLog(Arc<Proposer>);
+
+#[async_trait]
+impl Propose for ThroughLog {
+    async fn propose(&self, op: Op) -> Result<Reply> {
+        self.0.commit_patiently(op).await
+    }
+}
+
+#[async_trait]
+impl Neighbours for ThroughLog {
+    async fn until_given_up(&self, _: InodeId, _: LockHolder, _: LockHolder) -> Result<bool> {
+        std::future::pending().await
+    }
+}
+
+impl Light {
+    /// Starts to look for a home.
+    pub fn start(options: LightOptions) -> Arc<Self> {
+        let LightOptions { net, clock, rng, notes, seeds, cache_bytes, version } = options;
+        let (me, mirror) = (net.me(), Arc::new(Mirror::new(net, clock.clone(), rng)));
+        let (proposer, proposals) =
+            Proposer::new(mirror.clone(), clock, Arc::new(RequestNotes::new(notes.clone())));
+        let locks = Arc::new(ThroughLog(proposer.clone()));
+        let member = Participant::new(
+            me,
+            (proposer.clone(), ChunkIds::new(proposer.clone())),
+            notes,
+            (locks.clone(), locks),
+        );
+        mirror.sinks.write().push(member.sink());
+        let (syncer, failure) =
+            (Syncer::new(mirror.clone(), seeds, version, cache_bytes), member.failure.clone());
+        let mut tasks = JoinSet::new();
+        tasks.spawn(async move {
+            let why = syncer.run().await;
+            tracing::error!(error = %why, "this node cannot be a member");
+            failure.send_replace(Some(Failure::Raft(why.to_string())));
+        });
+        tasks.spawn(proposer.run(proposals));
+        tasks.spawn(member.clone().watch_session());
+        Arc::new(Self { member, mirror, tasks: Mutex::new(tasks) })
+    }
+
+    /// Waits until it has had a home, and so has the cluster map.
+    pub async fn attached(&self) {
+        self.mirror.reach(1).await;
+    }
+
+    /// Shuts down cleanly. Closes the session, unless the next process is to continue it.
+    pub async fn shutdown(&self, keeps_session: bool) {
+        self.member.close_session(keeps_session, async { Ok(()) }).await;
+        self.stop().await;
+        let home = self.mirror.known.lock().home;
+        // With the session, the kernel keeps its caches.
+        if let Some((home, ticket)) = home.filter(|_| !keeps_session)
+            && let Err(e) = self.mirror.call::<()>(home, &HomeCall::Leave(ticket), READ_LEASE).await
+        {
+            tracing::debug!(error = %e, "cannot return lease");
+        }
+    }
+
+    /// Stops immediately, as in a crash.
+    pub async fn stop(&self) {
+        self.mirror.session.closed();
+        let mut tasks = std::mem::take(&mut *self.tasks.lock());
+        tasks.shutdown().await;
+        self.mirror.sinks.write().clear();
+    }
+
+    /// Makes a call that returns an index, and waits until the cache is there.
+    async fn ask_and_follow(&self, call: &HomeCall, deadline: Duration) -> Result<()> {
+        let index = self.mirror.ask(call, deadline).await?;
+        self.mirror.session.within(deadline, self.mirror.reach(index)).await
+    }
+
+    async fn propose(&self, request: u64, op: Op) -> Result<Reply> {
+        let (clock, end) = (&self.mirror.clock, self.mirror.clock.now().after(OPERATION_DEADLINE));
+        while clock.now() < end {
+            match self.member.proposer.commit_for(request, op.clone()).await {
+                Err(e) if e.kind() == Kind::Delegated => {
+                    self.mirror.ask::<u64>(&HomeCall::RecallFor(op.clone()), end.since(clock.now())).await?;
+                }
+                done => return done,
+            }
+        }
+        Err(Error::new(Kind::TimedOut, "another node does not return a directory"))
+    }
+}
+
+#[async_trait]
+impl Meta for Light {
+    fn read_local(&self) -> Option<(Box<dyn View + '_>, Moment)> {
+        let until = self.mirror.leased_until().filter(|_| self.mirror.session.live().is_ok())?;
+        let view = self.read_stale();
+        // A new home ends the lease early.
+        (self.mirror.leased_until() >= Some(until)).then_some((view, until))
+    }
+
+    async fn read_point(&self, deadline: Duration) -> Result<()> {
+        self.mirror.read_point(deadline).await
+    }
+
+    fn read_stale(&self) -> Box<dyn View + '_> {
+        LightView::boxed(self.mirror.clone(), Vec::new())
+    }
+
+    async fn settled(&self, index: u64, deadline: Duration) -> Result<()> {
+        self.mirror.settled(index, deadline).await
+    }
+
+    async fn commit(&self, op: Op) -> Result<Reply> {
+        self.commit_for(0, op).await
+    }
+
+    async fn commit_for(&self, request: u64, op: Op) -> Result<Reply> {
+        if self.member.requests.check_done(request)? {
+            let Op::Create { parent, name, .. } = op else { return Ok(Reply::Done) };
+            let attr = (self as &dyn Meta).read_known(|view| view.lookup(parent, &name)).await?;
+            return Ok(Reply::Entry { attr, created: true });
+        }
+        let reply = self.propose(request, op).await?;
+        // The caller goes on with this inode. If it has to do without, it is told when it has arrived.
+        if let Reply::Entry { attr, .. } | Reply::Attr(attr) = &reply
+            && let Err(e) = self.mirror.fetch(vec![Want::Inode(attr.ino)], IDLE_RENEW).await
+        {
+            tracing::debug!(ino = %attr.ino, error = %e, "cannot fetch an inode");
+        }
+        Ok(reply)
+    }
+
+    fn is_done(&self, request: u64) -> bool {
+        self.member.requests.is_done(request)
+    }
+
+    fn answered(&self, request: u64) {
+        self.member.requests.answered(request);
+    }
+
+    async fn catch_up(&self, deadline: Duration) -> Result<()> {
+        self.ask_and_follow(&HomeCall::CatchUp, deadline).await
+    }
+
+    async fn recall(&self, dirs: BTreeSet<InodeId>, deadline: Duration) -> Result<()> {
+        self.ask_and_follow(&HomeCall::Recall(dirs), deadline).await
+    }
+
+    async fn chunk_id(&self) -> Result<ChunkId> {
+        self.member.chunk_ids.take().await
+    }
+
+    fn lock_local(&self, ino: InodeId, lock: Lock) -> Option<Result<()>> {
+        self.member.lock_local(ino, lock)
+    }
+
+    async fn lock(&self, ino: InodeId, lock: Lock, wait: bool) -> Result<()> {
+        self.member.lock(ino, lock, wait).await
+    }
+
+    fn unlock_local(&self, ino: InodeId, lock: Lock) -> Unlocked {
+        self.member.locks.unlock_local(ino, lock)
+    }
+
+    async fn unlock(&self, ino: InodeId, lock: Lock) -> Result<()> {
+        self.member.locks.unlock(ino, lock).await
+    }
+
+    async fn lock_test(&self, ino: InodeId, lock: Lock) -> Result<Option<LockHolder>> {
+        self.member.lock_test(ino, lock).await
+    }
+
+    fn lock_held(&self, ino: InodeId, kind: LockKind, owner: u64) -> bool {
+        self.member.locks.lock_held(ino, kind, owner)
+    }
+
+    fn locks_held(&self, ino: InodeId) -> Vec<Lock> {
+        self.member.locks.held(ino)
+    }
+
+    fn map(&self) -> SharedMap {
+        self.mirror.map()
+    }
+
+    fn is_alone(&self) -> bool {
+        false
+    }
+
+    fn subscribe(&self, sink: Arc<dyn ChangeSink>) {
+        self.mirror.sinks.write().push(sink);
+    }
+
+    fn status(&self) -> RaftStatus {
+        let (now, session) = (self.mirror.clock.now(), self.mirror.session.live().ok());
+        let applied = self.mirror.progress.borrow().applied;
+        let known = self.mirror.known.lock();
+        let has_quorum = known.quorum.is_some_and(|at| now.since(at) < IDLE_RENEW + READ_LEASE);
+        RaftStatus {
+            leader: known.leader,
+            applied,
+            session,
+            leased: session.is_some() && (known.lease > now || has_quorum),
+            epoch: known.map.epoch,
+            home: known.home.map(|(home, _)| home),
+            home_has_quorum: has_quorum,
+            ..RaftStatus::default()
+        }
+    }
+}

@@ -1,0 +1,348 @@
+//! The one task that talks to the home about the cache, and that changes it. It has one request at a time, so what it fetches cannot
+//! cross a change.
+
+use super::cache::Cache;
+use super::evict::{Evictor, KEPT_FOR};
+use super::mirror::{Mirror, Progress};
+use crate::consensus::lease::{lengthened, shortened};
+use crate::home::calls::{Attach, HomeCall, Part, Row, SessionNews, SyncRequest, Synced, WANTS_MAX, Want};
+use crate::member::route::Route;
+use crate::state::StateView;
+use futures::FutureExt;
+use futures::future::join_all;
+use hfcache_base::limits::{IDLE_AFTER, IDLE_RENEW, LEASE_RENEW};
+use hfcache_base::meta::{Applied, Change};
+use hfcache_base::placement::mix;
+use hfcache_base::planted::{Bug, planted};
+use hfcache_base::seam::{Health, Moment, View};
+use hfcache_base::{Error, InodeId, Kind, NodeId, Result, SessionId};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long the home may take, beyond the time that it was asked to wait.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// A member looks for another home if calls fail for this long, or if its home has no quorum for that long.
+const FAILING_MAX: Duration = Duration::from_millis(500);
+const NO_QUORUM_MAX: Duration = Duration::from_secs(2);
+/// Between two rounds in which no replica responds.
+const ATTACH_EVERY: Duration = Duration::from_millis(500);
+
+pub(super) struct Syncer {
+    mirror: Arc<Mirror>,
+    /// Possible homes until there is a cluster map.
+    seeds: Vec<NodeId>,
+    version: u8,
+    evictor: Evictor,
+    number: u64,
+    /// Inodes that the home still counts as cached.
+    forgotten: Vec<InodeId>,
+    /// The last request for a lease got none.
+    was_refused: bool,
+}
+
+impl Syncer {
+    pub fn new(mirror: Arc<Mirror>, seeds: Vec<NodeId>, version: u8, capacity: usize) -> Self {
+        let evictor = Evictor { capacity, swept: mirror.clock.now() };
+        Self { mirror, seeds, version, evictor, number: 0, forgotten: Vec::new(), was_refused: false }
+    }
+
+    /// Only returns if this node cannot be a member.
+    pub async fn run(mut self) -> Error {
+        loop {
+            match self.find_home(false).await {
+                Ok(true) => {
+                    let error = self.follow().await;
+                    tracing::info!(%error, "looking for a home");
+                }
+                Ok(false) => self.mirror.clock.sleep(ATTACH_EVERY).await,
+                Err(e) => return e,
+            }
+        }
+    }
+
+    /// Each member has its own order, so that they spread evenly, also when a home is lost.
+    fn candidates(&self) -> Vec<NodeId> {
+        let (map, net) = (self.mirror.map(), &self.mirror.net);
+        let mut nodes: Vec<NodeId> = map.nodes.keys().copied().filter(|node| map.trusts(*node)).collect();
+        if nodes.is_empty() {
+            nodes.clone_from(&self.seeds);
+        }
+        let only_mounts = |node: &NodeId| map.nodes.get(node).is_some_and(|node| !node.storage);
+        let is_down = |node: &NodeId| net.health(*node) != Health::Up;
+        nodes.sort_by_cached_key(|node| (is_down(node), only_mounts(node), mix(mix(net.me().0) ^ node.0)));
+        nodes
+    }
+
+    /// Returns whether there is a new home. Until then, the cache stays as it is.
+    async fn find_home(&mut self, needs_quorum: bool) -> Result<bool> {
+        let mut nodes = self.candidates();
+        if needs_quorum {
+            // One at a time, because the present home may still answer what readers need.
+            let home = self.mirror.known.lock().home;
+            nodes.retain(|node| {
+                home.is_none_or(|(home, _)| home != *node) && self.mirror.net.health(*node) == Health::Up
+            });
+            nodes =
+                Vec::from_iter(nodes.get(self.mirror.rng.next_u64() as usize % nodes.len().max(1)).copied());
+        }
+        for node in nodes {
+            match self.attach(node, needs_quorum).await {
+                Ok(()) => return Ok(true),
+                Err(e) if matches!(e.kind(), Kind::Unauthorized | Kind::Version) => return Err(e),
+                Err(e) => tracing::debug!(error = %e, %node, "cannot attach"),
+            }
+        }
+        Ok(false)
+    }
+
+    async fn attach(&mut self, home: NodeId, needs_quorum: bool) -> Result<()> {
+        let mirror = self.mirror.clone();
+        let request = SyncRequest {
+            ticket: mirror.rng.next_u64(),
+            attach: Some(Attach { version: self.version, needs_quorum }),
+            wants: mirror.in_use(&mirror.cache()).into_iter().take(WANTS_MAX).map(Want::Inode).collect(),
+            forgotten: Vec::new(),
+            patience: Duration::ZERO,
+            ..self.request()
+        };
+        let sent = mirror.clock.now();
+        let reply: Synced = mirror.call(home, &HomeCall::Sync(request.clone()), ANSWER_WITHIN).await?;
+        tracing::info!(%home, "attached");
+        self.forgotten.clear();
+        {
+            let mut known = mirror.known.lock();
+            (known.home, known.lease) = (Some((home, request.ticket)), Moment::default());
+        }
+        self.install(Cache::default(), &request, &reply)?;
+        let sinks = mirror.sinks.read().clone();
+        sinks.iter().for_each(|sink| sink.replaced());
+        self.finish(&request, &reply, sent).await;
+        mirror.want(&Vec::from_iter(mirror.in_use(&mirror.cache()).into_iter().map(Want::Inode)));
+        Ok(())
+    }
+
+    /// Returns why this home will not do any more.
+    async fn follow(&mut self) -> Error {
+        let mirror = self.mirror.clone();
+        let (mut answered, mut had_quorum, mut tries) = (mirror.clock.now(), mirror.clock.now(), 0);
+        loop {
+            match self.sync_once().await {
+                Ok(()) => (answered, tries) = (mirror.clock.now(), 0),
+                // Whoever waits for these parts gets a timeout.
+                Err(e) if e.kind() == Kind::TooLarge => {
+                    tracing::warn!(error = %e, "cannot fetch metadata");
+                    mirror.wishes.lock().wants.clear();
+                }
+                Err(e) if matches!(e.kind(), Kind::Unavailable | Kind::TimedOut) => {
+                    if tries == 0 && e.kind() == Kind::Unavailable {
+                        answered = mirror.clock.now();
+                    }
+                    if mirror.clock.now().since(answered) >= FAILING_MAX {
+                        return e;
+                    }
+                    mirror.pause(tries).await;
+                    tries += 1;
+                }
+                Err(e) => return e,
+            }
+            had_quorum = had_quorum.max(mirror.known.lock().quorum.unwrap_or_default());
+            if answered.since(had_quorum) >= NO_QUORUM_MAX {
+                if let Err(e) = self.find_home(true).await {
+                    return e;
+                }
+                had_quorum = mirror.clock.now();
+            }
+        }
+    }
+
+    fn request(&mut self) -> SyncRequest {
+        let mirror = &self.mirror;
+        let (now, Progress { applied, settled, settles_at }) =
+            (mirror.clock.now(), *mirror.progress.borrow());
+        let (ticket, lease) = {
+            let known = mirror.known.lock();
+            (known.home.map_or(0, |(_, ticket)| ticket), known.lease)
+        };
+        let _seen = mirror.wished.notified().now_or_never();
+        let mut wishes = mirror.wishes.lock();
+        if mirror.session.awake.notified().now_or_never().is_some() {
+            wishes.read = now;
+        }
+        let wants_lease = now.since(wishes.read) < IDLE_AFTER;
+        let patience = match wants_lease {
+            _ if !wishes.wants.is_empty() => Duration::ZERO,
+            true if self.was_refused => LEASE_RENEW / 4,
+            true if lease <= now => Duration::ZERO,
+            true => LEASE_RENEW,
+            false => IDLE_RENEW,
+        };
+        let unsettled = (settles_at > settled).then_some(settles_at);
+        let awaited = (wishes.awaits > applied.min(settled)).then_some(wishes.awaits);
+        self.number += 1;
+        SyncRequest {
+            ticket,
+            number: self.number,
+            attach: None,
+            applied,
+            session: mirror.session.state().id,
+            wants_lease,
+            forgotten: self.forgotten.clone(),
+            wants: wishes.wants.iter().copied().collect(),
+            stays: false,
+            patience,
+            awaits: unsettled.into_iter().chain(awaited).min(),
+        }
+    }
+
+    async fn send(&mut self, request: &SyncRequest) -> Result<Synced> {
+        let (home, _) = self.mirror.known.lock().home.ok_or(Kind::Stale)?;
+        let reply = self
+            .mirror
+            .call(home, &HomeCall::Sync(request.clone()), request.patience + ANSWER_WITHIN)
+            .await?;
+        self.forgotten.clear();
+        Ok(reply)
+    }
+
+    async fn sync_once(&mut self) -> Result<()> {
+        let mirror = self.mirror.clone();
+        let (request, sent, mut reply) = loop {
+            let (request, sent) = (self.request(), mirror.clock.now());
+            tokio::select! {
+                biased;
+                reply = self.send(&request) => break (request.clone(), sent, reply?),
+                () = mirror.wished.notified(), if !request.patience.is_zero() => {}
+                () = mirror.session.awake.notified(), if !request.wants_lease => mirror.wishes.lock().read = mirror.clock.now(),
+            }
+        };
+        if planted(Bug::OvertakenChange) && !reply.fetched.is_empty() {
+            reply.changed.clear();
+        }
+        if !reply.applied.is_empty() && self.announce(&reply.applied).await? {
+            // It lacks the changes of what was fetched meanwhile.
+            return Ok(());
+        }
+        let new = self.install(mirror.cache(), &request, &reply)?;
+        self.tell(&reply.applied, &new);
+        self.finish(&request, &reply, sent).await;
+        let gone = self.evictor.evict(&mirror, reply.changed.iter().map(|part| part.ino));
+        self.forgotten.extend(gone);
+        Ok(())
+    }
+
+    /// Lets the sinks prepare for changes. That may depend on a reader, which gets what it misses from the state before them.
+    /// Returns whether something was fetched.
+    async fn announce(&mut self, applied: &[Applied]) -> Result<bool> {
+        let mirror = self.mirror.clone();
+        let waits: Vec<_> =
+            mirror.sinks.read().clone().iter().filter_map(|sink| sink.announced(applied)).collect();
+        let (mut announced, mut has_fetched) = (join_all(waits), false);
+        loop {
+            let wanted = async {
+                while mirror.wishes.lock().wants.is_empty() {
+                    mirror.wished.notified().await;
+                }
+            };
+            tokio::select! {
+                biased;
+                _ = &mut announced => return Ok(has_fetched),
+                () = wanted => {}
+            }
+            let request = SyncRequest { stays: true, wants_lease: false, ..self.request() };
+            let Ok(reply) = self.send(&request).await else {
+                announced.await;
+                return Ok(has_fetched);
+            };
+            let new = self.install(mirror.cache(), &request, &reply)?;
+            self.tell(&[], &new);
+            mirror.progress.send_modify(|_| ());
+            has_fetched = true;
+        }
+    }
+
+    /// Makes a reply visible. Returns the inodes that are new here.
+    fn install(&self, mut cache: Cache, request: &SyncRequest, reply: &Synced) -> Result<Vec<InodeId>> {
+        let (mirror, now) = (&self.mirror, self.mirror.clock.now());
+        reply.changed.iter().for_each(|part| cache.change(part));
+        // What nobody has asked for may go at once.
+        let is_new =
+            |part: &&Part| cache.add(part, Moment(now.0.saturating_sub(KEPT_FOR))) && part.entries.is_none();
+        let new = reply.fetched.iter().filter(is_new).map(|part| part.ino).collect();
+        request.wants.iter().filter_map(|want| cache.find(*want)).for_each(|(_, held)| held.touch(now));
+        let common = reply.common.as_deref().map(Row::collect).transpose()?.map(Arc::new);
+        let mut map = common.clone().map(|rows| StateView::new(rows).map()).transpose()?;
+        if let Some((map, rows)) = map.as_mut().zip(common.clone()) {
+            let me = mirror.net.me();
+            map.rights.extend(StateView::new(rows).light_member(me)?.map(|light| (me, light.rights)));
+        }
+        mirror.progress.send_if_modified(|progress| {
+            progress.settled = progress.settled.max(reply.settled);
+            progress.settles_at = progress.settles_at.max(reply.settles_at);
+            false
+        });
+        let mut known = mirror.known.lock();
+        if let Some((common, map)) = common.zip(map) {
+            (known.common, known.map) = (common, Arc::new(map));
+        }
+        (known.totals, known.leader, known.is_full) = (reply.totals, reply.leader, reply.is_full);
+        known.index = reply.index;
+        let old = std::mem::replace(&mut known.cache, cache.clone());
+        drop((known, old));
+        mirror.wishes.lock().wants.retain(|want| !cache.has(*want));
+        Ok(new)
+    }
+
+    /// Passes changes to the sinks. If they use one of the `new` inodes, they have missed its changes so far.
+    fn tell(&self, applied: &[Applied], new: &[InodeId]) {
+        let sinks = self.mirror.sinks.read().clone();
+        let mut missed = Vec::new();
+        if !new.is_empty() {
+            let (cache, mut used) =
+                (self.mirror.cache(), Vec::from_iter(sinks.iter().flat_map(|sink| sink.in_use())));
+            used.sort_unstable();
+            for ino in new.iter().copied().filter(|ino| used.binary_search(ino).is_ok()) {
+                missed.push(Change::Inode { ino, data: true });
+                missed.extend(
+                    cache
+                        .inode(ino)
+                        .is_none_or(|inode| inode.attr.nlink == 0)
+                        .then_some(Change::Orphaned(ino)),
+                );
+            }
+        }
+        let missed = Vec::from_iter(
+            (!missed.is_empty()).then_some(Applied { session: SessionId(0), changes: missed }),
+        );
+        for batch in [applied, &missed].into_iter().filter(|batch| !batch.is_empty()) {
+            sinks.iter().for_each(|sink| sink.applied(batch));
+        }
+    }
+
+    /// Waits for the sinks. Then the reply to a request that was `sent` counts as applied, and its lease takes effect.
+    async fn finish(&mut self, request: &SyncRequest, reply: &Synced, sent: Moment) {
+        let mirror = &self.mirror;
+        if request.attach.is_some() || !reply.applied.is_empty() || !reply.fetched.is_empty() {
+            let waits: Vec<_> =
+                mirror.sinks.read().clone().iter().filter_map(|sink| sink.unfinished()).collect();
+            join_all(waits).await;
+        }
+        match reply.session {
+            SessionNews::Unknown => {}
+            SessionNews::RenewedBefore(age) => {
+                sent.0
+                    .checked_sub(lengthened(age))
+                    .into_iter()
+                    .for_each(|at| mirror.session.renewed(Moment(at)));
+            }
+            SessionNews::RenewedAfter(time) => mirror.session.renewed(sent.after(shortened(time))),
+            SessionNews::Ended => mirror.session.lost(),
+        }
+        let (now, mut known) = (mirror.clock.now(), mirror.known.lock());
+        known.lease =
+            known.lease.max(reply.lease.map_or(Moment::default(), |lease| sent.after(shortened(lease))));
+        known.quorum = if reply.has_quorum { Some(now) } else { None };
+        self.was_refused = request.wants_lease && known.lease <= now;
+        drop(known);
+        mirror.progress.send_modify(|progress| progress.applied = reply.index);
+    }
+}

@@ -1,0 +1,230 @@
+//! The state as seen by the readers of a light member.
+
+use super::mirror::Mirror;
+use super::snapshot::{Snapshot, only_on_replicas};
+use crate::kv::Memory;
+use crate::member::query::{Query, TRASH_PAGE_MAX};
+use crate::member::route::Route;
+use crate::state::StateView;
+use futures::future::try_join_all;
+use hfcache_base::meta::{
+    Attr, ChunkRef, Content, DirEntry, Quota, Rate, Session, SetAttr, Share, Subject, Timestamp, Token,
+    Totals, TrashId, Trashed, Usage,
+};
+use hfcache_base::seam::{Fetch, View};
+use hfcache_base::{ChunkId, InodeId, Kind, LightMember, NodeId, Result, SessionId};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+const QUERIES_AT_ONCE: usize = 32;
+
+/// What the home has answered for this reader, and when that is settled.
+type Answers = Vec<(Query, Arc<Memory>, u64)>;
+
+pub(super) struct LightView {
+    mirror: Arc<Mirror>,
+    snapshot: Snapshot,
+    answers: Answers,
+    unanswered: RefCell<Vec<Query>>,
+    recalls: RefCell<BTreeSet<InodeId>>,
+}
+
+impl LightView {
+    pub fn boxed(mirror: Arc<Mirror>, answers: Answers) -> Box<dyn View> {
+        let (snapshot, (unanswered, recalls)) = (mirror.snapshot(), Default::default());
+        Box::new(Self { mirror, snapshot, answers, unanswered, recalls })
+    }
+
+    fn state(&self) -> StateView<&Snapshot> {
+        StateView::new(&self.snapshot)
+    }
+
+    /// The directory that an inode belongs to, if another node decides about it.
+    fn delegated_home(&self, ino: InodeId) -> Option<InodeId> {
+        let dir = self.state().home(ino).ok()??;
+        self.state().session_of(dir).ok()?.map(|_| dir)
+    }
+
+    /// Reads something about an inode from the cache.
+    fn cached<T>(&self, ino: InodeId, read: impl FnOnce(StateView<&Snapshot>) -> Result<T>) -> Result<T> {
+        let missing = || self.snapshot.looked.lock().missing.len();
+        let (before, value) = (missing(), read(self.state()));
+        // The state takes a missing row for damage.
+        let value = if missing() > before { Err(Kind::Uncached.into()) } else { value };
+        self.recalls.borrow_mut().extend(self.delegated_home(ino));
+        value
+    }
+
+    fn asked<T>(&self, query: Query, read: impl FnOnce(StateView<&Memory>) -> Result<T>) -> Result<T> {
+        let Some((_, rows, settles_at)) = self.answers.iter().find(|(asked, ..)| *asked == query) else {
+            self.unanswered.borrow_mut().push(query);
+            return Err(Kind::Uncached.into());
+        };
+        let mut looked = self.snapshot.looked.lock();
+        looked.settles_at = looked.settles_at.max(*settles_at);
+        read(StateView::new(rows))
+    }
+}
+
+impl Drop for LightView {
+    fn drop(&mut self) {
+        let missing = &self.snapshot.looked.get_mut().missing;
+        if !missing.is_empty() {
+            self.mirror.want(missing);
+        }
+    }
+}
+
+/// Reads from the cache; the first argument is the inode.
+macro_rules! cached {
+    ($(fn $name:ident(&self, $ino:ident: InodeId $(, $arg:ident: $type:ty)*) -> $result:ty;)*) => {
+        $(fn $name(&self, $ino: InodeId $(, $arg: $type)*) -> $result {
+            self.cached($ino, |state| state.$name($ino $(, $arg)*))
+        })*
+    };
+}
+
+/// Asks the home.
+macro_rules! asked {
+    ($(fn $name:ident(&self $(, $arg:ident: $type:ty)*) -> $result:ty = $query:expr;)*) => {
+        $(fn $name(&self $(, $arg: $type)*) -> $result {
+            self.asked($query, |state| state.$name($($arg),*))
+        })*
+    };
+}
+
+impl View for LightView {
+    fn settles_at(&self) -> Option<u64> {
+        Some(self.snapshot.looked.lock().settles_at).filter(|index| !self.mirror.is_settled(*index))
+    }
+
+    fn recalls(&self) -> BTreeSet<InodeId> {
+        self.recalls.take()
+    }
+
+    fn is_incomplete(&self) -> bool {
+        !self.snapshot.looked.lock().missing.is_empty() || !self.unanswered.borrow().is_empty()
+    }
+
+    fn fetch(&self, deadline: Duration) -> Option<Fetch> {
+        if !self.is_incomplete() {
+            return None;
+        }
+        let (missing, queries) =
+            (std::mem::take(&mut self.snapshot.looked.lock().missing), self.unanswered.take());
+        let (mirror, mut answers) = (self.mirror.clone(), self.answers.clone());
+        // Without a lease, the reader has not asked for the newest state.
+        let is_exact = mirror.known.lock().lease > mirror.clock.now();
+        Some(Box::pin(async move {
+            for some in queries.chunks(QUERIES_AT_ONCE) {
+                let asked =
+                    try_join_all(some.iter().map(|query| mirror.answer(query.clone(), is_exact, deadline)))
+                        .await?;
+                answers.extend(
+                    some.iter().zip(asked).map(|(query, (rows, at))| (query.clone(), Arc::new(rows), at)),
+                );
+            }
+            mirror.fetch(missing, deadline).await?;
+            Ok(Self::boxed(mirror, answers))
+        }))
+    }
+
+    fn is_elsewhere(&self, ino: InodeId) -> bool {
+        self.delegated_home(ino).is_some()
+    }
+
+    fn lookup(&self, parent: InodeId, name: &[u8]) -> Result<Attr> {
+        let attr = self.cached(parent, |state| state.lookup(parent, name))?;
+        self.cached(attr.ino, |_| Ok(attr))
+    }
+
+    fn has_attr(&self, ino: InodeId, set: &SetAttr) -> Result<bool> {
+        match self.cached(ino, |state| state.has_attr(ino, set)) {
+            Err(e) if e.kind() == Kind::NotSupported => Ok(false),
+            result => result,
+        }
+    }
+
+    cached! {
+        fn attr(&self, ino: InodeId) -> Result<Attr>;
+        fn parent(&self, dir: InodeId) -> Result<InodeId>;
+        fn directory_of(&self, ino: InodeId) -> Result<InodeId>;
+        fn readdir(&self, dir: InodeId, after: u64, limit: usize) -> Result<Vec<DirEntry>>;
+        fn readlink(&self, ino: InodeId) -> Result<Vec<u8>>;
+        fn content(&self, ino: InodeId) -> Result<(Attr, Content)>;
+        fn path(&self, dir: InodeId) -> Result<Vec<u8>>;
+        fn xattr(&self, ino: InodeId, name: &[u8]) -> Result<Option<Vec<u8>>>;
+        fn xattrs(&self, ino: InodeId) -> Result<Vec<Vec<u8>>>;
+    }
+
+    asked! {
+        fn kept_for(&self, session: SessionId) -> Result<BTreeSet<InodeId>> = Query::KeptFor(session);
+        fn is_spent(&self, id: ChunkId) -> Result<bool> = Query::IsSpent(id);
+        fn sessions(&self) -> Result<Vec<Session>> = Query::Sessions;
+        fn maintenance(&self) -> Result<BTreeMap<NodeId, Timestamp>> = Query::Maintenance;
+        fn usage(&self, of: Subject) -> Result<Usage> = Query::Usage(of);
+        fn quotas(&self) -> Result<Vec<Quota>> = Query::Quotas;
+        fn quotas_on(&self, ino: InodeId) -> Result<Vec<Quota>> = Query::QuotasOn(ino);
+        fn shares(&self) -> Result<Vec<(InodeId, Share)>> = Query::Shares;
+        fn trash_entries(&self) -> Result<u64> = Query::TrashEntries;
+        fn trash_retention(&self) -> Result<u64> = Query::TrashRetention;
+        fn light_member_with_key(&self, key: &[u8; 32]) -> Result<Option<LightMember>> = Query::LightMemberWithKey(*key);
+        fn light_members(&self) -> Result<Vec<LightMember>> = Query::LightMembers;
+    }
+
+    fn trash(&self, after: Option<TrashId>, limit: usize) -> Result<Vec<Trashed>> {
+        let mut all: Vec<Trashed> = Vec::new();
+        loop {
+            let (after, most) =
+                (all.last().map(|last| last.id).or(after), (limit - all.len()).min(TRASH_PAGE_MAX));
+            let page = self.asked(Query::Trash(after, most), |state| state.trash(after, most))?;
+            let is_last = page.len() < most || all.len() + most == limit;
+            all.extend(page);
+            if is_last {
+                return Ok(all);
+            }
+        }
+    }
+
+    fn light_member(&self, id: NodeId) -> Result<Option<LightMember>> {
+        if id == self.mirror.net.me() {
+            return StateView::new(self.mirror.known.lock().common.clone()).light_member(id);
+        }
+        self.asked(Query::LightMember(id), |state| state.light_member(id))
+    }
+
+    fn rates(&self) -> Result<Vec<(Subject, Rate)>> {
+        StateView::new(self.mirror.known.lock().common.clone()).rates()
+    }
+
+    /// As of the last reply of the home.
+    fn totals(&self) -> Result<Totals> {
+        Ok(self.mirror.known.lock().totals)
+    }
+
+    fn chunks(&self, _: ChunkId, _: usize) -> Result<Vec<ChunkRef>> {
+        Err(only_on_replicas())
+    }
+
+    fn chunk(&self, _: ChunkId) -> Result<Option<ChunkRef>> {
+        Err(only_on_replicas())
+    }
+
+    fn extents(&self, _: (InodeId, u64), _: usize) -> Result<Vec<(InodeId, u64, ChunkId)>> {
+        Err(only_on_replicas())
+    }
+
+    fn chunk_session(&self, _: ChunkId) -> Result<Option<SessionId>> {
+        Err(only_on_replicas())
+    }
+
+    fn is_writer(&self, _: NodeId, _: ChunkId) -> Result<Option<bool>> {
+        Err(only_on_replicas())
+    }
+
+    fn tokens(&self) -> Result<Vec<Token>> {
+        Err(only_on_replicas())
+    }
+}

@@ -1,0 +1,257 @@
+//! Light members: what users and administrators see of them. With `HFCACHE_LIGHT`, other tests run on them, too.
+
+use hfcache_tests::conformance::setting;
+use hfcache_tests::hf::{self, Client, Hub, Pins};
+use hfcache_tests::pattern::Pattern;
+use hfcache_tests::two::{names, read, write};
+use hfcache_tests::{Checks, Cluster, Lab, Node, eventually, measure, sys, wait};
+use serde_json::{Value, json};
+use std::fs::{self, File, TryLockError};
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+const SOON: Duration = Duration::from_secs(90);
+const MODEL: [(&str, Pattern); 3] = [
+    ("config.json", Pattern::new(1, 70)),
+    ("tokenizer.json", Pattern::new(2, 300_000)),
+    ("model.safetensors", Pattern::new(3, 20 << 20)),
+];
+
+#[track_caller]
+fn counts(cluster: &Cluster, running: u64, off: u64) {
+    wait::until(&format!("{running} light members run and {off} are off"), SOON, || {
+        let status = cluster.status(0);
+        let is_so = status["light_members"] == json!({ "running": running, "off": off });
+        (is_so && status["healthy"] == true).then_some(()).ok_or_else(|| status.to_string())
+    });
+}
+
+fn home_of(cluster: &Cluster, member: usize) -> usize {
+    let home = cluster.status(member)["light"]["home"].clone();
+    (0..3).find(|replica| cluster.status(*replica)["node"] == home).expect("the home is a replica")
+}
+
+fn epoch(cluster: &Cluster) -> u64 {
+    cluster.status(0)["epoch"].as_u64().expect("an epoch")
+}
+
+#[test]
+fn light_members_share_files_and_outlive_their_home() {
+    let mut cluster = Cluster::empty(&Arc::new(Lab::new("light")), "", None);
+    cluster.grow_to(3);
+    let [a, b] = [(); 2].map(|()| cluster.add_node(&["--light"]));
+    let mut checks = Checks::default();
+    checks.run("they have no replica", || {
+        counts(&cluster, 2, 0);
+        assert_eq!(cluster.status(a)["nodes"].as_array().map(Vec::len), Some(3));
+        assert!(!cluster.node(a).data().join("raft").exists());
+        assert!(cluster.node(a).tell(&["status"]).1.contains("2 members running, 0 off; this is one"));
+        assert_eq!(cluster.node(a).tell(&["status", "--nhc"]).0, Some(0));
+        assert_eq!(cluster.node(0).metric("hfcache_running_light_members"), 2.0);
+    });
+    checks.run("what one has closed, all others read at once", || {
+        fs::create_dir(cluster.path(a, "dir")).expect("mkdir");
+        for (round, (from, to)) in [(a, b), (b, 0), (0, a), (b, a)].into_iter().cycle().take(12).enumerate() {
+            let (name, pattern) = (format!("dir/{round}"), Pattern::new(round as u64, 50 << round));
+            assert!(!cluster.path(to, &name).exists());
+            for name in [name.as_str(), "dir/again"] {
+                pattern.write(&cluster.path(from, name)).expect("write");
+                pattern.check(&cluster.path(to, name)).expect("read");
+            }
+            assert_eq!(names(&cluster.path(to, "dir")).len(), round + 2);
+        }
+    });
+    checks.run("commands", || {
+        let (node, dir) = (cluster.node(a), cluster.path(a, "dir"));
+        let dir = dir.to_str().expect("a UTF-8 path");
+        for args in [&["why", dir][..], &["top", "--once"], &["trash", "ls"], &["quota", "ls"], &["doctor"]] {
+            let (code, out, err) = node.tell(args);
+            assert!(code == Some(0) || args == ["doctor"] && err.is_empty(), "{args:?}: {out}{err}");
+        }
+        let (code, _, err) = node.tell(&["token", "create"]);
+        assert!(code == Some(1) && err.contains("Run the command on n"), "{err}");
+    });
+    checks.run("a frozen one does not stop the others, and reads nothing old", || {
+        read(&cluster.path(b, "dir/again"));
+        cluster.node(b).pause();
+        write(&cluster.path(a, "dir/again"), b"while frozen");
+        cluster.node(b).resume();
+        assert_eq!(read(&cluster.path(b, "dir/again")), b"while frozen");
+    });
+    let home = home_of(&cluster, a);
+    let [held, wanted] = [a, b].map(|node| File::open(cluster.path(node, "dir/again")).expect("open"));
+    held.lock().expect("lock");
+    cluster.node_mut(home).kill();
+    checks.run("locks and open files outlive the home", || {
+        write(&cluster.path(a, "dir/without home"), b"new");
+        assert_eq!(read(&cluster.path(b, "dir/without home")), b"new");
+        fs::remove_file(cluster.path(b, "dir/again")).expect("remove");
+        assert!(matches!(wanted.try_lock(), Err(TryLockError::WouldBlock)));
+        assert_eq!(std::io::read_to_string(&held).expect("read"), "while frozen");
+        held.unlock().expect("unlock");
+        wanted.lock().expect("lock");
+    });
+    checks.finish();
+}
+
+#[test]
+fn light_members_come_and_go_without_an_administrator() {
+    let mut cluster = Cluster::empty(&Arc::new(Lab::new("light-boot")), "", None);
+    cluster.grow_to(1);
+    write(&cluster.path(0, "file"), b"data");
+    let (token, before) = (cluster.node(0).token(&["--uses", "100"]), epoch(&cluster));
+    let [diskless, other] = [(); 2].map(|()| cluster.add_node_with(&token, &["--light"]));
+
+    cluster.node_mut(other).stop();
+    cluster.node_mut(diskless).lose();
+    counts(&cluster, 0, 2);
+    assert!(cluster.node(diskless).join(&token, &["--light"]).status.success());
+    cluster.node_mut(diskless).start();
+    assert_eq!(read(&cluster.path(diskless, "file")), b"data");
+    counts(&cluster, 1, 1);
+    assert_eq!(epoch(&cluster), before, "the map has changed");
+
+    let (code, _, err) = cluster.node(0).tell(&["node", "remove", cluster.node(diskless).name(), "--yes"]);
+    assert_eq!(code, Some(1), "a running member was removed: {err}");
+    cluster.node(0).json(&["node", "remove", cluster.node(other).name(), "--yes"]);
+    counts(&cluster, 1, 0);
+    cluster.node_mut(other).spawn();
+    assert!(!cluster.node_mut(other).wait_end().success());
+    assert!(cluster.node(other).log_text().contains("removed"));
+
+    cluster.node(diskless).json(&["node", "leave"]);
+    assert!(cluster.node_mut(diskless).wait_end().success());
+    counts(&cluster, 0, 0);
+}
+
+#[test]
+fn a_node_that_only_mounts_becomes_a_light_member() {
+    let mut cluster = Cluster::empty(&Arc::new(Lab::new("light-convert")), "", None);
+    cluster.grow_to(3);
+    let node = cluster.add_node(&["--no-storage"]);
+    cluster.wait_healthy();
+    write(&cluster.path(node, "file"), b"data");
+    let (code, _, err) = cluster.node(0).tell(&["config", "set", "light=true"]);
+    assert!(code == Some(1) && err.contains("light"), "a storage node was converted: {err}");
+
+    cluster.node(node).json(&["config", "set", "light=true"]);
+    cluster.node_mut(node).stop();
+    cluster.node_mut(node).start();
+    assert_eq!(read(&cluster.path(node, "file")), b"data");
+    assert!(!cluster.node(node).data().join("raft").exists());
+    cluster.wait_healthy();
+    counts(&cluster, 1, 0);
+    let (code, _, err) = cluster.node(node).tell(&["config", "set", "light=false"]);
+    assert!(code == Some(1) && err.contains("stays one"), "{err}");
+}
+
+#[test]
+fn jobs_load_models_on_light_members() {
+    if !sys::is_root() {
+        return println!("SKIPPED: needs root to run jobs as a user");
+    }
+    let repos = tempfile::tempdir().expect("create a directory");
+    let published = repos.path().join("repos");
+    Hub::put(&published, "acme/model", &MODEL);
+    let hub = Hub::start(&published);
+    let mut cluster = Cluster::empty(&Arc::new(Lab::new("light-jobs")), "", None);
+    cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);
+    cluster.grow_to(3);
+    let [a, b] = [(); 2].map(|()| cluster.add_node(&["--light"]));
+    let home = cluster.lab().dir("home");
+    let load = |node: &Node| {
+        hf::check_snapshot(&hf::json(hf::job(node, &home, Pins::Hub2, "fetch.py", &["acme/model"])), &MODEL);
+    };
+    let mut checks = Checks::default();
+
+    checks.run("through the gateway", || load(cluster.node(a)));
+    checks.run("through the endpoint", || {
+        let endpoint = format!("http://{}", cluster.node(a).hub());
+        let client = Client::at(Pins::Hub2, &endpoint, &home.join("own"), &home.join("h"));
+        hf::check_snapshot(&client.fetch(&["acme/model"]), &MODEL);
+    });
+    checks.run("warm", || {
+        let warmed = cluster.node(0).json(&["warm", "acme/model", "--nodes", cluster.node(b).name()]);
+        assert_eq!(warmed[0]["error"], Value::Null);
+        assert!(cluster.node(b).metric("hfcache_hot_bytes") >= MODEL[2].1.len as f64);
+    });
+    checks.run("top sums them up", || {
+        wait::until("the homes know the copies", SOON, || {
+            let top = cluster.node(0).json(&["top"]);
+            let has_copies = top["repositories"][0]["hot_nodes"].as_u64().is_some_and(|nodes| nodes >= 2);
+            has_copies.then_some(()).ok_or_else(|| top.to_string())
+        });
+    });
+    [0, 1].into_iter().for_each(|voter| cluster.node_mut(voter).kill());
+    checks.run("without a majority", || load(cluster.node(b)));
+    checks.finish();
+}
+
+/// Milliseconds for a change that concerns no light member.
+fn median_write(node: &Node, name: &str) -> f64 {
+    let path = node.path(name);
+    write(&path, b"");
+    let mut times = Vec::from_iter((0..1_000).map(|round| {
+        let began = Instant::now();
+        write(&path, round.to_string().as_bytes());
+        File::open(&path).and_then(|file| file.sync_all()).expect("fsync");
+        began.elapsed()
+    }));
+    times.sort_unstable();
+    times[times.len() / 2].as_secs_f64() * 1e3
+}
+
+/// `HFCACHE_LIGHT_MEMBERS` changes their number.
+#[test]
+#[ignore = "nightly light: starts 200 light members"]
+fn many_light_members_read_a_model_and_then_cost_little() {
+    let members = setting("HFCACHE_LIGHT_MEMBERS", 200) as usize;
+    let lab = Lab::with_patience("light-many", Duration::from_secs(1_800));
+    let mut cluster = Cluster::empty(&Arc::new(lab), "", None);
+    cluster.grow_to(3);
+    let record = |what, value, unit| measure::record("light", what, value, unit);
+    for dir in ["models", "models/one", "output"] {
+        fs::create_dir(cluster.path(0, dir)).expect("mkdir");
+    }
+    let files = MODEL.map(|(name, pattern)| (format!("models/one/{name}"), pattern));
+    files.iter().for_each(|(name, pattern)| pattern.write(&cluster.path(0, name)).expect("write"));
+    let (alone, before) = (median_write(cluster.node(0), "output/alone"), epoch(&cluster));
+
+    let token = cluster.node(0).token(&["--uses", &members.to_string()]);
+    let all = Vec::from_iter((0..members).map(|_| cluster.add_node_with(&token, &["--light"])));
+    let began = Instant::now();
+    thread::scope(|scope| {
+        for node in all.iter().map(|member| cluster.node(*member)) {
+            scope.spawn(|| files.iter().for_each(|(name, file)| file.check(&node.path(name)).expect("read")));
+        }
+    });
+    record("all read the model", began.elapsed().as_secs_f64(), "s");
+    let passed_on: f64 =
+        all.iter().map(|node| cluster.node(*node).metric("hfcache_passed_on_bytes_total")).sum();
+    assert!(passed_on > 0.0, "no member got anything from another one");
+    record("passed on", 100.0 * passed_on / (members as f64 * MODEL[2].1.len as f64), "%");
+    counts(&cluster, members as u64, 0);
+    assert_eq!(epoch(&cluster), before);
+
+    thread::sleep(Duration::from_secs(30));
+    let mean = |values: &[f64]| values.iter().sum::<f64>() / values.len() as f64;
+    let used = cluster.cpu_during(Duration::from_secs(60));
+    record("CPU of an idle replica", mean(&used[..3]), "ms/s");
+    record("CPU of an idle member", mean(&used[3..]), "ms/s");
+    for field in ["VmRSS:", "RssAnon:"] {
+        let of = |member: &usize| {
+            let status = cluster.node(*member).proc("status");
+            let kib = status.lines().find_map(|line| line.strip_prefix(field)?.split_whitespace().next());
+            kib.and_then(|kib| kib.parse::<f64>().ok()).expect("a size") / 1024.0
+        };
+        record(field.trim_end_matches(':'), mean(&Vec::from_iter(all.iter().map(of))), "MiB");
+    }
+    record("write without members", alone, "ms");
+    record("write with members", median_write(cluster.node(0), "output/crowded"), "ms");
+
+    // Each has cached this directory.
+    write(&cluster.path(0, "models/one/new"), b"new");
+    all.iter().for_each(|member| assert_eq!(read(&cluster.path(*member, "models/one/new")), b"new"));
+    eventually("the cluster is healthy", SOON, || cluster.status(0)["healthy"] == true);
+}
