@@ -84,7 +84,7 @@ impl Machine {
     pub fn shards(&self) -> Result<Vec<ShardKey>> {
         let (disk, nobody) = (Arc::new(self.disk()), std::sync::Weak::new());
         let files = ShardFiles::open(disk, vec![DATA.into()], Vec::new(), 0, nobody)?;
-        Ok(files.scan()?.shards.into_iter().map(|(key, _)| key).collect())
+        Ok(files.scan_one(0)?.shards.into_iter().map(|(key, _)| key).collect())
     }
 
     pub fn is_on(&self) -> bool {

@@ -5,7 +5,7 @@
 //! ```text
 //! store     the chunk store of one node, as used by the mount
 //! upkeep    keeps every shard where it should be: compares, repairs, scrubs and encodes again
-//! survey    asks all nodes where shards are, and how much space they have
+//! survey    counts chunks, and asks all nodes where shards are and how much space they have
 //! transfer  sends shards to their holders and back, and passes cells on between readers
 //! hot       local files with data that was read or is being written
 //! local     the shards on the disks of this node
@@ -33,8 +33,9 @@ pub use local::disk::RealDisk;
 pub use local::files::ShardFiles;
 pub use local::pool::IoPool;
 pub use local::room::Room;
-pub use status::{DiskStatus, DiskUse, Redundancy, RepairWork, ScrubOrder};
+pub use status::{DiskStatus, DiskUse, Effort, Redundancy, RepairWork, ScrubOrder};
 pub use store::{Store, StoreOptions, WorthOf};
+pub use survey::census::SchemeCounts;
 pub use survey::fsck::{Findings, Held, Located, fsck, locate};
 pub use survey::losses::{Losses, losses, serve_stopped};
 pub use transfer::pass_on::{CellId, NodeInDomain, PATIENCE, Readers, SHARING};

@@ -50,11 +50,11 @@ pub struct Redundancy {
     pub shards: u64,
     /// Unknown files in the shard directories.
     pub strangers: u64,
-    /// The last full pass used the current map and found nothing to do, and nothing has changed since.
+    /// All chunks were checked against the current map, and nothing is left to do.
     pub idle: bool,
     /// Full passes since the start.
     pub passes: u64,
-    /// Epoch of the cluster map in the last full pass.
+    /// Epoch of the cluster map against which all chunks were checked.
     pub epoch: u64,
     /// When the last full pass ended, in nanoseconds since 1970; 0 for never.
     pub last_pass: i64,
@@ -72,4 +72,14 @@ pub struct RepairWork {
     /// Since the start.
     pub rebuilt_shards: u64,
     pub rebuilt_bytes: u64,
+}
+
+/// How many chunks this node has looked at in the background since its start. Not sent between nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Effort {
+    /// Read by passes, and those of them whose shards were compared with what should be here.
+    pub read: u64,
+    pub compared: u64,
+    /// Read to count their schemes.
+    pub counted: u64,
 }

@@ -8,7 +8,8 @@ use crate::local::probe::Prober;
 use crate::local::room::{Room, RoomMeter};
 use crate::namespace::Namespace;
 use crate::status::ScrubOrder;
-use crate::status::{DiskStatus, Redundancy, RepairWork};
+use crate::status::{DiskStatus, Effort, Redundancy, RepairWork};
+use crate::survey::census::{Census, SchemeCounts};
 use crate::survey::free_space::FreeSpace;
 use crate::transfer::fetch::Fetcher;
 use crate::transfer::holders::{Holders, Purpose};
@@ -117,6 +118,7 @@ pub struct Store {
     fetcher: Arc<Fetcher>,
     hot: Arc<Hot>,
     upkeep: Arc<Upkeep>,
+    census: Arc<Census>,
     free_space: Arc<FreeSpace>,
     room: RoomMeter,
     /// `None` if this node stores no shards.
@@ -149,7 +151,7 @@ fn standing(
 }
 
 impl Store {
-    /// Opens the directories, lists the shards and starts serving them. Chunks can be read and written after
+    /// Opens the directories and starts serving their shards. Chunks can be read and written after
     /// [`Store::attach`].
     pub async fn open(options: StoreOptions) -> Result<Arc<Self>> {
         let StoreOptions { dir, disks, storage, disk, net, clock, rng, worth, .. } = options;
@@ -169,8 +171,7 @@ impl Store {
             }
             let roots = if disks.is_empty() && unusable.is_empty() { vec![dir] } else { disks };
             let files = ShardFiles::open(disk, roots, unusable, reserve, Arc::downgrade(&hot))?;
-            let local = LocalShards::open(files, readers, writers, shards_clock)?;
-            Ok((hot, Some(Arc::new(local))))
+            Ok((hot, Some(Arc::new(LocalShards::new(files, readers, writers, shards_clock)))))
         };
         let (hot, local) = pool.run(open).await?;
         tokio::spawn(Hot::watch(Arc::downgrade(&hot), pool.clone()));
@@ -210,6 +211,8 @@ impl Store {
             local.clone().map(|local| Arc::new(Scrubber::new(local, clock.clone(), scrub, scrubbed)));
         let mut tasks = JoinSet::new();
         if let Some(local) = local {
+            let unlisted = local.clone();
+            tasks.spawn(async move { unlisted.list_all().await });
             let prober = Prober { local: local.clone(), upkeep: upkeep.clone(), rng, every: pace.probe };
             tasks.spawn(async move { prober.run().await });
             let status = upkeep.clone();
@@ -223,6 +226,7 @@ impl Store {
             fetcher,
             hot,
             upkeep,
+            census: Arc::default(),
             free_space,
             room,
             scrubber,
@@ -251,6 +255,7 @@ impl Store {
                 fetcher: self.fetcher.clone(),
                 putter: self.putter.clone(),
                 upkeep: self.upkeep.clone(),
+                census: self.census.clone(),
             };
             tasks.spawn(async move { recoder.run().await });
             tasks.spawn(async move { scrubber.run().await });
@@ -283,6 +288,16 @@ impl Store {
 
     pub fn redundancy(&self) -> Redundancy {
         self.upkeep.redundancy()
+    }
+
+    /// Counts chunks by how well they are protected. Also works before [`Store::attach`].
+    pub async fn schemes(&self, meta: &dyn Meta) -> Result<SchemeCounts> {
+        self.census.update(meta).await?;
+        Ok(self.census.counts(&meta.map()))
+    }
+
+    pub fn effort(&self) -> Effort {
+        Effort { counted: self.census.effort(), ..self.upkeep.effort() }
     }
 
     /// `None` if this node stores no shards.

@@ -15,11 +15,10 @@ use crate::mount::guard::{self, FoundMount, Guard};
 use crate::mount::paths::MountPaths;
 use crate::running::activity::Activity;
 use crate::running::orders;
-use crate::running::schemes::SchemeCounter;
 use crate::running::stop::Stop;
 use crate::running::{Leaving, RunningNode};
 use crate::socket::bind_for_all;
-use crate::workers::announce::{AnnounceDomain, RetireKey};
+use crate::workers::announce::{AnnounceCapacity, AnnounceDomain, RetireKey, announce};
 use crate::workers::backups::WriteBackups;
 use crate::workers::drain::DrainDisks;
 use crate::workers::eviction::Evict;
@@ -191,7 +190,6 @@ impl Parts {
             disks: tokio::sync::Mutex::new(config.disks.clone()),
             leaving: Leaving::default(),
             space: Mutex::default(),
-            schemes: SchemeCounter::default(),
             activity: Activity::default(),
             last_lease: Mutex::new(clock.now()),
             last_majority: Arc::new(AtomicI64::new(
@@ -242,7 +240,9 @@ impl Parts {
         // Before other nodes can join and delete the default directories.
         first_start::set_up_cluster(meta.as_ref(), data).await?;
         network.serve_joins(node.clone());
-        announce(&meta, &store, me, &config).await;
+        if !announce(&node).await {
+            self.work(&node, AnnounceCapacity(node.clone()));
+        }
         if let Err(e) = startup::check_name(meta.as_ref(), me, &config) {
             warn!("{e}");
         }
@@ -596,26 +596,5 @@ async fn tell_what_is_missing(data: &DataDir, meta: &Consensus, net: &Arc<dyn Ne
             systemd::notify(&format!("STATUS=waiting for the cluster: {missing}"));
             told = missing;
         }
-    }
-}
-
-/// Updates this node's address and disk capacity in the cluster map.
-async fn announce(meta: &Arc<dyn Meta>, store: &Store, me: NodeId, config: &Config) {
-    let capacity = match store.capacity().await {
-        Ok(space) => space.total,
-        Err(e) => {
-            warn!(error = %e, "check disk capacity");
-            return;
-        }
-    };
-    let Some(known) = meta.map().nodes.get(&me).cloned() else { return };
-    let addr = (known.addr != config.listen).then_some(config.listen);
-    // Ignore small changes, which come from other programs on the same disks.
-    let capacity = (known.capacity.abs_diff(capacity) > known.capacity / 50).then_some(capacity);
-    if addr.is_none() && capacity.is_none() {
-        return;
-    }
-    if let Err(e) = meta.commit(Op::UpdateNode { id: me, addr, capacity, state: None }).await {
-        warn!(error = %e, "update the address and disk capacity of this node");
     }
 }

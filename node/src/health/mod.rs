@@ -68,10 +68,7 @@ async fn gather(node: &Arc<RunningNode>) -> Result<Status> {
         }
     }
     facts.insert(me, NodeFacts { wall, ..own });
-    let schemes = match node.schemes.recent(&map) {
-        Some(recent) => recent,
-        None => node.schemes().await?,
-    };
+    let schemes = node.store.schemes(node.meta.as_ref()).await?;
     let (totals, trash, mut maintenance) = {
         let view = node.meta.read_stale();
         (view.totals()?, view.trash_entries()?, view.maintenance()?)

@@ -11,7 +11,6 @@ pub mod orders;
 pub mod quotas;
 pub mod read_ahead;
 pub mod repair_speed;
-pub mod schemes;
 pub mod stop;
 
 use crate::backups::Backups;
@@ -35,7 +34,6 @@ use hfcache_storage::{Losses, Room, Store, losses};
 use node_facts::{LeaveProgress, NodeFacts, ShardFacts, WorkerStates, ask_traffic};
 use orders::KeptFacts;
 use parking_lot::Mutex;
-use schemes::{SchemeCounter, SchemeCounts};
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicI64};
@@ -68,7 +66,6 @@ pub struct RunningNode {
     pub leaving: Leaving,
     /// Space on the disks of this node.
     pub space: Mutex<Room>,
-    pub schemes: SchemeCounter,
     pub activity: Activity,
     /// When this node was last seen to have a read lease.
     pub last_lease: Mutex<Moment>,
@@ -241,15 +238,6 @@ impl RunningNode {
         let files = self.mount.files().ok_or(Kind::Unavailable)?;
         let found = tokio::time::timeout(LOOK_DEADLINE, look(files, self.shown_root()?)).await;
         found.map_err(|_| Error::from(Kind::TimedOut))?
-    }
-
-    /// Counts chunks by how well they are protected.
-    pub async fn schemes(self: &Arc<Self>) -> Result<SchemeCounts> {
-        let (node, map, applied) = (self.clone(), self.meta.map(), self.meta.status().applied);
-        let count = move || node.schemes.count(node.meta.as_ref(), applied, &map);
-        tokio::task::spawn_blocking(count)
-            .await
-            .map_err(|e| Error::new(Kind::Internal, "count chunks").with_source(e))?
     }
 
     /// What would be lost with a node; see [`losses`].

@@ -5,6 +5,44 @@ use crate::running::RunningNode;
 use hfcache_base::Result;
 use hfcache_base::meta::Op;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// Updates this node's address and disk capacity in the cluster map. Returns `false` if the capacity is not known yet.
+pub async fn announce(node: &RunningNode) -> bool {
+    let RunningNode { meta, net, store, config, .. } = node;
+    let is_measured = !config.storage || store.redundancy().passes > 0;
+    let capacity = match store.capacity().await {
+        Ok(space) => space.total,
+        Err(e) => {
+            tracing::warn!(error = %e, "check disk capacity");
+            return true;
+        }
+    };
+    let Some(known) = meta.map().nodes.get(&net.me()).cloned() else { return true };
+    let addr = (known.addr != config.listen).then_some(config.listen);
+    // Ignore small changes, which come from other programs on the same disks.
+    let has_changed = known.capacity.abs_diff(capacity) > known.capacity / 50;
+    // Until its shards are measured, a node seems smaller than it is. That would move data away.
+    let is_known = is_measured || !has_changed || known.capacity == 0;
+    let capacity = (has_changed && is_known).then_some(capacity);
+    if (addr.is_some() || capacity.is_some())
+        && let Err(e) = meta.commit(Op::UpdateNode { id: known.id, addr, capacity, state: None }).await
+    {
+        tracing::warn!(error = %e, "update the address and disk capacity of this node");
+    }
+    is_known
+}
+
+/// Announces the capacity once the shards are measured.
+pub struct AnnounceCapacity(pub Arc<RunningNode>);
+
+impl Worker for AnnounceCapacity {
+    const NAME: &str = "announce-capacity";
+
+    async fn step(&mut self) -> Result<Next> {
+        Ok(if announce(&self.0).await { Next::Done } else { Next::After(Duration::from_millis(200)) })
+    }
+}
 
 /// The node uses its new key by now, so the old one need not be accepted any more.
 pub struct RetireKey(pub Arc<RunningNode>);

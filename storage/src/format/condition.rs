@@ -27,7 +27,7 @@ pub enum Condition {
 }
 
 /// Storage nodes that stay in the cluster. Includes those that are away, because they may come back.
-fn members(map: &ClusterMap) -> usize {
+pub(crate) fn members(map: &ClusterMap) -> usize {
     map.nodes.values().filter(|n| n.storage && n.state != NodeState::Leaving).count()
 }
 

@@ -11,6 +11,7 @@ use hfcache_base::planted::{Bug, planted};
 use hfcache_base::seam::{Disk, Space};
 use hfcache_base::{Error, Kind, Partition, Result};
 use parking_lot::{Mutex, RwLock};
+use std::ffi::OsString;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,6 +26,8 @@ pub struct Scan {
     pub shards: Vec<(ShardKey, usize)>,
     /// Files that are not shards. They are left alone.
     pub strangers: u64,
+    /// Disks that could not be listed.
+    pub failed: Vec<usize>,
 }
 
 /// Creates the directories of all partitions, so that the first shard of each need not wait until its directory is
@@ -214,16 +217,15 @@ impl ShardFiles {
         self.disks.read()[at].clone()
     }
 
-    /// Lists all shards by name, without opening files. A disk that fails is not used.
-    pub fn scan(&self) -> Result<Scan> {
+    /// Lists the shards of a partition by name, without opening files. A disk that fails is not used until it is listed again.
+    pub fn scan_partition(&self, partition: Partition) -> Result<Scan> {
         let mut scan = Scan::default();
-        let disks = self.disks.read().clone();
-        for (at, disk) in disks.iter().enumerate().filter(|(_, disk)| disk.fault().is_none()) {
-            match self.scan_one(at, &mut scan) {
-                Err(e) if disks.len() > 1 => {
+        for (at, disk) in self.readable() {
+            match self.scan_dir(at, &disk.root.join("shards").join(directory_of(partition)), &mut scan) {
+                Err(e) if !is_our_shortage(&e) => {
                     tracing::error!(disk = %disk.root.display(), error = %e, "cannot use this disk");
                     disk.set_fault(Some(Fault::Unreadable(e.to_string())));
-                    disk.is_new.store(false, Ordering::Relaxed);
+                    scan.failed.push(at);
                 }
                 done => done?,
             }
@@ -231,18 +233,40 @@ impl ShardFiles {
         Ok(scan)
     }
 
-    pub fn scan_one(&self, at: usize, scan: &mut Scan) -> Result<()> {
+    /// Counts what lies next to the directories of the partitions.
+    pub fn strangers(&self) -> u64 {
+        let known = Vec::from_iter(
+            (0..PARTITIONS).map(|partition| OsString::from(directory_of(Partition(partition)))),
+        );
+        let all = self.readable().into_iter().flat_map(|(_, disk)| self.disk.list(&disk.root.join("shards")));
+        let is_known =
+            |path: &PathBuf| known.binary_search_by_key(&path.file_name(), |name| Some(name)).is_ok();
+        all.flatten().filter(|path| !is_known(path)).count() as u64
+    }
+
+    fn readable(&self) -> Vec<(usize, Arc<ShardDisk>)> {
+        let disks = self.disks.read().clone().into_iter().enumerate();
+        disks.filter(|(_, disk)| !disk.fault().is_some_and(|fault| fault.loses_shards())).collect()
+    }
+
+    /// Lists all shards of a disk.
+    pub fn scan_one(&self, at: usize) -> Result<Scan> {
+        let mut scan = Scan::default();
         for dir in self.disk.list(&self.at(at).root.join("shards"))? {
-            let dir_name = dir.file_name().and_then(|n| n.to_str()).unwrap_or_default();
-            let Ok(files) = self.disk.list(&dir) else {
-                scan.strangers += 1;
-                continue;
-            };
-            for file in files {
-                match file.file_name().and_then(|n| n.to_str()).and_then(|n| ShardKey::parse(dir_name, n)) {
-                    Some(key) => scan.shards.push((key, at)),
-                    None => scan.strangers += 1,
-                }
+            match self.scan_dir(at, &dir, &mut scan) {
+                Err(e) if !is_our_shortage(&e) => scan.strangers += 1,
+                done => done?,
+            }
+        }
+        Ok(scan)
+    }
+
+    fn scan_dir(&self, at: usize, dir: &Path, scan: &mut Scan) -> Result<()> {
+        let dir_name = dir.file_name().and_then(|n| n.to_str()).unwrap_or_default();
+        for file in self.disk.list(dir)? {
+            match file.file_name().and_then(|n| n.to_str()).and_then(|n| ShardKey::parse(dir_name, n)) {
+                Some(key) => scan.shards.push((key, at)),
+                None => scan.strangers += 1,
             }
         }
         Ok(())
@@ -423,4 +447,10 @@ impl ShardFiles {
 /// Not [`Kind::NoSpace`]: writers go on without such a node, as they do without one that is down.
 pub(crate) fn no_disk() -> Error {
     Error::new(Kind::Io, "this node has no usable disk")
+}
+
+/// Whether this process lacks descriptors or memory, which says nothing about the disk.
+pub(crate) fn is_our_shortage(e: &Error) -> bool {
+    let cause = std::error::Error::source(e).and_then(|cause| cause.downcast_ref::<std::io::Error>());
+    matches!(cause.and_then(std::io::Error::raw_os_error), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
 }

@@ -1,11 +1,12 @@
-//! The shards on this node. Kept in memory and rebuilt from directory listings at every start.
+//! The shards on this node. Kept in memory, and filled from directory listings after every start.
 
 use crate::format::shard::ShardKey;
+use hfcache_base::limits::PARTITIONS;
 use hfcache_base::seam::Moment;
-use hfcache_base::{ChunkId, ShardIndex};
+use hfcache_base::{ChunkId, ClusterMap, ShardIndex};
 use parking_lot::RwLock;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::time::Duration;
 
 /// What is known about a shard without opening its file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,9 +28,52 @@ pub struct Counts {
     pub damaged: u64,
 }
 
+/// A key and its entry without padding: a node may have millions.
+#[derive(Clone, Copy)]
+struct Slot {
+    chunk: ChunkId,
+    /// Nanoseconds, and the damage in the lowest bit.
+    since: u64,
+    len: u32,
+    disk: u16,
+    data: u8,
+    index: ShardIndex,
+}
+
+impl Slot {
+    fn new(ShardKey { chunk, data, index }: ShardKey, entry: Entry) -> Self {
+        let since = (entry.since.0.as_nanos() as u64) << 1 | u64::from(entry.damaged);
+        Self { chunk, since, len: entry.len, disk: entry.disk as u16, data, index }
+    }
+
+    fn key(&self) -> ShardKey {
+        ShardKey { chunk: self.chunk, data: self.data, index: self.index }
+    }
+
+    fn entry(&self) -> Entry {
+        let since = Moment(Duration::from_nanos(self.since >> 1));
+        Entry { disk: self.disk.into(), len: self.len, since, damaged: self.since & 1 == 1 }
+    }
+
+    fn pair(&self) -> (ShardKey, Entry) {
+        (self.key(), self.entry())
+    }
+}
+
+/// The slots after one key, up to and including the other.
+fn within(slots: &[Slot], after: ShardKey, upto: ShardKey) -> &[Slot] {
+    let slots = &slots[slots.partition_point(|slot| slot.key() <= after)..];
+    &slots[..slots.partition_point(|slot| slot.key() <= upto)]
+}
+
+fn partition_of(chunk: ChunkId) -> usize {
+    ClusterMap::partition(chunk).0.into()
+}
+
 #[derive(Default)]
 struct State {
-    shards: BTreeMap<ShardKey, Entry>,
+    /// The shards of each partition, in order. New chunks have the highest ids, so most are appended.
+    partitions: Vec<Vec<Slot>>,
     counts: Counts,
     /// Shards and their bytes.
     by_disk: BTreeMap<usize, (u64, u64)>,
@@ -38,6 +82,39 @@ struct State {
 }
 
 impl State {
+    /// The partition of a shard, and where in it the shard is or belongs.
+    fn find(&self, key: ShardKey) -> (usize, Result<usize, usize>) {
+        let partition = partition_of(key.chunk);
+        (partition, self.partitions[partition].binary_search_by_key(&key, Slot::key))
+    }
+
+    /// Returns the previous entry.
+    fn set(&mut self, key: ShardKey, entry: Entry) -> Option<Entry> {
+        let ((partition, found), slot) = (self.find(key), Slot::new(key, entry));
+        self.count(entry, 1);
+        let slots = &mut self.partitions[partition];
+        match found {
+            Ok(at) => {
+                let old = std::mem::replace(&mut slots[at], slot).entry();
+                self.count(old, -1);
+                Some(old)
+            }
+            Err(at) => {
+                if slots.len() == slots.capacity() {
+                    // Doubling would waste up to half of the memory.
+                    slots.reserve_exact(slots.len() / 8 + 1);
+                }
+                slots.insert(at, slot);
+                None
+            }
+        }
+    }
+
+    fn get(&self, key: ShardKey) -> Option<Entry> {
+        let (partition, found) = self.find(key);
+        Some(self.partitions[partition][found.ok()?].entry())
+    }
+
     fn count(&mut self, entry: Entry, sign: i64) {
         self.counts.shards = self.counts.shards.wrapping_add_signed(sign);
         self.counts.bytes = self.counts.bytes.wrapping_add_signed(sign * i64::from(entry.len));
@@ -48,8 +125,13 @@ impl State {
     }
 }
 
-#[derive(Default)]
 pub struct Index(RwLock<State>);
+
+impl Default for Index {
+    fn default() -> Self {
+        Self(RwLock::new(State { partitions: vec![Vec::new(); PARTITIONS.into()], ..State::default() }))
+    }
+}
 
 /// Less than all shards of this chunk.
 pub(crate) fn first_of(chunk: ChunkId) -> ShardKey {
@@ -66,25 +148,23 @@ impl Index {
     pub fn insert(&self, key: ShardKey, mut entry: Entry) -> Option<Entry> {
         let mut state = self.0.write();
         entry.damaged |= state.failed.contains(&entry.disk);
-        let old = state.shards.insert(key, entry);
-        if let Some(old) = old {
-            state.count(old, -1);
-        }
-        state.count(entry, 1);
-        old
+        state.set(key, entry)
     }
 
     pub fn remove(&self, key: ShardKey) -> Option<Entry> {
         let mut state = self.0.write();
-        let old = state.shards.remove(&key);
-        if let Some(old) = old {
-            state.count(old, -1);
+        let (partition, found) = state.find(key);
+        let slots = &mut state.partitions[partition];
+        let old = slots.remove(found.ok()?).entry();
+        if slots.len() < slots.capacity() / 2 {
+            slots.shrink_to_fit();
         }
-        old
+        state.count(old, -1);
+        Some(old)
     }
 
     pub fn get(&self, key: ShardKey) -> Option<Entry> {
-        self.0.read().shards.get(&key).copied()
+        self.0.read().get(key)
     }
 
     /// Whether a shard is here and not known to be damaged.
@@ -99,45 +179,51 @@ impl Index {
     /// Updates an entry if it exists.
     pub fn update(&self, key: ShardKey, change: impl FnOnce(&mut Entry)) {
         let mut state = self.0.write();
-        if let Some(mut entry) = state.shards.get(&key).copied() {
-            state.count(entry, -1);
+        if let Some(mut entry) = state.get(key) {
             change(&mut entry);
-            state.count(entry, 1);
-            state.shards.insert(key, entry);
+            state.set(key, entry);
         }
     }
 
     pub fn of_chunk(&self, chunk: ChunkId) -> Vec<(ShardKey, Entry)> {
-        self.0.read().shards.range(first_of(chunk)..=last_of(chunk)).map(|(k, h)| (*k, *h)).collect()
+        let slots = &self.0.read().partitions[partition_of(chunk)];
+        within(slots, first_of(chunk), last_of(chunk)).iter().map(Slot::pair).collect()
     }
 
     /// Up to `limit` intact shards after `after`, of chunks up to and including `upto`, in order.
     pub fn page(&self, after: Option<ShardKey>, upto: ChunkId, limit: usize) -> Vec<(ShardKey, Entry)> {
-        let (from, to) = (after.unwrap_or(first_of(ChunkId(0))), last_of(upto));
-        if from >= to {
-            return Vec::new();
+        let (after, state) = (after.unwrap_or(first_of(ChunkId(0))), self.0.read());
+        let intact = |slots| {
+            within(slots, after, last_of(upto)).iter().map(Slot::pair).filter(|(_, entry)| !entry.damaged)
+        };
+        // The next shard of each partition, with those that follow it.
+        let mut next = BTreeMap::new();
+        for mut rest in state.partitions.iter().map(Vec::as_slice).map(intact) {
+            next.extend(rest.next().map(|(key, entry)| (key, (entry, rest))));
         }
+        let merged = std::iter::from_fn(|| {
+            let (key, (entry, mut rest)) = next.pop_first()?;
+            next.extend(rest.next().map(|(key, entry)| (key, (entry, rest))));
+            Some((key, entry))
+        });
+        merged.take(limit).collect()
+    }
+
+    /// All shards of chunks after `after`, up to and including `upto`, in any order.
+    pub fn between(&self, after: ChunkId, upto: ChunkId) -> Vec<ShardKey> {
         let state = self.0.read();
-        let shards = state.shards.range((Bound::Excluded(from), Bound::Included(to)));
-        shards.filter(|(_, entry)| !entry.damaged).take(limit).map(|(key, entry)| (*key, *entry)).collect()
+        let slots = state.partitions.iter().flat_map(|slots| within(slots, last_of(after), last_of(upto)));
+        slots.map(Slot::key).collect()
     }
 
-    /// All shards of chunks after `after`, up to and including `upto`.
-    pub fn between(&self, after: ChunkId, upto: ChunkId) -> Vec<(ShardKey, Entry)> {
-        if upto <= after {
-            return Vec::new();
-        }
-        let range = (Bound::Excluded(last_of(after)), Bound::Included(last_of(upto)));
-        self.0.read().shards.range(range).map(|(k, h)| (*k, *h)).collect()
-    }
-
-    /// Up to `limit` shards on a disk after `after`, in order.
+    /// Up to `limit` shards on a disk after `after`, in order of their partitions.
     pub fn on_disk(&self, disk: usize, after: Option<ShardKey>, limit: usize) -> Vec<ShardKey> {
-        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let state = self.0.read();
         let limit = limit.min(state.by_disk.get(&disk).map_or(0, |(shards, _)| *shards as usize));
-        let here = state.shards.range((from, Bound::Unbounded)).filter(|(_, entry)| entry.disk == disk);
-        here.take(limit).map(|(key, _)| *key).collect()
+        let (partition, found) = after.map_or((0, Err(0)), |key| state.find(key));
+        let first = &state.partitions[partition][found.map_or_else(|at| at, |at| at + 1)..];
+        let slots = first.iter().chain(state.partitions[partition + 1..].iter().flatten());
+        slots.filter(|slot| usize::from(slot.disk) == disk).take(limit).map(Slot::key).collect()
     }
 
     /// Shards and their bytes, by disk.
@@ -147,11 +233,12 @@ impl Index {
 
     /// Marks all shards on a disk as damaged, also those that are still being written.
     pub fn fail_disk(&self, disk: usize) {
-        let State { shards, counts, failed, .. } = &mut *self.0.write();
+        let State { partitions, counts, failed, .. } = &mut *self.0.write();
         failed.insert(disk);
-        for entry in shards.values_mut().filter(|entry| entry.disk == disk && !entry.damaged) {
-            entry.damaged = true;
-            counts.damaged += 1;
+        for slot in partitions.iter_mut().flatten().filter(|slot| usize::from(slot.disk) == disk) {
+            let entry = slot.entry();
+            counts.damaged += u64::from(!entry.damaged);
+            *slot = Slot::new(slot.key(), Entry { damaged: true, ..entry });
         }
     }
 
@@ -200,6 +287,24 @@ mod tests {
         index.remove(key(1, 0));
         index.remove(key(2, 0));
         assert_eq!(index.counts(), Counts { shards: 1, bytes: 6, damaged: 0 });
+    }
+
+    #[test]
+    fn a_shard_takes_less_than_30_bytes_and_all_are_found_in_order() {
+        let (index, count) = (Index::default(), 20_000);
+        for chunk in (1..=count).rev() {
+            index.insert(key(chunk, 0), Entry { disk: chunk as usize % 2, ..entry(1) });
+        }
+        let slots: usize = index.0.read().partitions.iter().map(Vec::capacity).sum();
+        assert!(slots * size_of::<Slot>() < 30 * count as usize, "{slots}");
+        let page = index.page(Some(key(99, 0)), ChunkId(count), 3_000);
+        assert!(page.into_iter().map(|(key, _)| key.chunk.0).eq(100..3_100));
+        let mut on_disk: Vec<ShardKey> = Vec::new();
+        while let [next] = index.on_disk(1, on_disk.last().copied(), 1)[..] {
+            on_disk.push(next);
+        }
+        on_disk.sort();
+        assert!(on_disk.into_iter().map(|key| key.chunk.0).eq((1..count).step_by(2)));
     }
 
     #[test]

@@ -4,6 +4,7 @@ pub(crate) mod direct_io;
 pub(crate) mod disk;
 pub(crate) mod files;
 pub(crate) mod index;
+mod listing;
 pub(crate) mod pool;
 pub(crate) mod probe;
 pub(crate) mod room;
@@ -11,11 +12,12 @@ pub(crate) mod room;
 use crate::format::shard::{Header, ShardKey};
 use crate::status::{DiskStatus, DiskUse};
 use bytes::Bytes;
-use files::{Fault, Scan, ShardDisk, ShardFiles, no_disk};
+use files::{Fault, ShardDisk, ShardFiles, no_disk};
 use futures::stream::{self, StreamExt};
 use hfcache_base::seam::{Clock, Moment, Space};
 use hfcache_base::{ChunkId, Error, Kind, Result};
 use index::{Entry, Index};
+use listing::{Listing, add_found, remove_extra};
 use metrics::counter;
 use parking_lot::Mutex;
 use pool::IoPool;
@@ -38,24 +40,6 @@ const CHECK_STEP: u32 = 8;
 /// Shards to remove with one job, and jobs at a time. Other threads stay free for writers.
 const REMOVALS: usize = 64;
 const REMOVERS: usize = 4;
-
-/// Adds shards that were found on disks. With `is_back`, it was their disk that made them count as damaged.
-fn add_found(files: &ShardFiles, index: &Index, scan: Scan, since: Moment, is_back: bool) {
-    for (key, disk) in scan.shards {
-        let extra = match index.get(key) {
-            Some(old) if old.disk == disk && !(old.damaged && is_back) => continue,
-            // A crash while it was moved, or a disk that is back after its shards were rebuilt.
-            Some(old) if !old.damaged => Some(disk),
-            old => {
-                index.insert(key, Entry { disk, len: old.map_or(0, |old| old.len), since, damaged: false });
-                old.map(|old| old.disk).filter(|old| *old != disk)
-            }
-        };
-        if let Some(Err(e)) = extra.map(|disk| files.remove(disk, key)) {
-            tracing::debug!(shard = %key, "cannot remove a second copy: {e}");
-        }
-    }
-}
 
 /// Removes the file of a shard that was taken from the index, or else puts it back.
 fn remove_file(files: &ShardFiles, index: &Index, key: ShardKey, entry: Entry) -> Result<()> {
@@ -84,8 +68,7 @@ pub struct LocalShards {
     readers: Arc<IoPool>,
     writers: Arc<IoPool>,
     pub(crate) clock: Arc<dyn Clock>,
-    /// Unknown files in the shard directories.
-    pub strangers: u64,
+    listing: Listing,
     /// Damaged shards found since the start.
     pub corrupt_found: AtomicU64,
     /// When users last read something: through this node, or from what is stored here.
@@ -100,34 +83,22 @@ pub struct LocalShards {
 }
 
 impl LocalShards {
-    /// Lists the existing shards.
-    pub fn open(
-        files: ShardFiles,
-        readers: Arc<IoPool>,
-        writers: Arc<IoPool>,
-        clock: Arc<dyn Clock>,
-    ) -> Result<Self> {
-        let scan = files.scan()?;
-        let (index, strangers) = (Index::default(), scan.strangers);
-        add_found(&files, &index, scan, clock.now(), false);
-        if strangers > 0 {
-            tracing::warn!(files = strangers, "found unknown files in the shard directories");
-        }
-        let (files, index) = (Arc::new(files), Arc::new(index));
-        Ok(Self {
-            files,
-            index,
+    /// Knows no shards until they are listed, see [`LocalShards::list_all`].
+    pub fn new(files: ShardFiles, readers: Arc<IoPool>, writers: Arc<IoPool>, clock: Arc<dyn Clock>) -> Self {
+        Self {
+            files: Arc::new(files),
+            index: Arc::default(),
             readers,
             writers,
             clock,
-            strangers,
+            listing: Listing::default(),
             corrupt_found: AtomicU64::new(0),
             last_read: Mutex::default(),
             damage: Notify::new(),
             damaged: Mutex::default(),
             gate: Mutex::default(),
             hang: Notify::new(),
-        })
+        }
     }
 
     /// Runs a job that changes disks. It continues even if this fails because a disk hangs.
@@ -161,6 +132,7 @@ impl LocalShards {
     /// Stores a shard durably.
     #[instrument(name = "store_shard", level = "debug", skip_all, fields(shard = %header.key))]
     pub async fn put(&self, header: Header, parts: Vec<Bytes>) -> Result<()> {
+        self.list([header.key.chunk]).await?;
         let (files, index, since) = (self.files.clone(), self.index.clone(), self.clock.now());
         self.change(move || {
             let disk = files.write(&header, &parts)?;
@@ -201,9 +173,10 @@ impl LocalShards {
     }
 
     /// Whether there is an intact shard with the same key but other content. A shard never changes, so no node may replace it.
-    pub async fn has_other(&self, header: &Header) -> bool {
+    pub async fn has_other(&self, header: &Header) -> Result<bool> {
+        self.list([header.key.chunk]).await?;
         let is_other = |(old, _): (Header, _)| old.chunk_len != header.chunk_len || old.crcs != header.crcs;
-        self.index.has(header.key) && self.read(header.key, 0, 0).await.is_ok_and(is_other)
+        Ok(self.index.has(header.key) && self.read(header.key, 0, 0).await.is_ok_and(is_other))
     }
 
     /// Verifies a whole shard. Returns its length.
@@ -218,6 +191,7 @@ impl LocalShards {
 
     /// Damage ([`Kind::Corrupt`]) is also counted, logged and queued for repair.
     async fn read(&self, key: ShardKey, first: u32, count: u32) -> Result<(Header, Bytes)> {
+        self.list([key.chunk]).await?;
         let entry =
             self.index.get(key).ok_or_else(|| Error::new(Kind::NotFound, format!("no shard {key} here")))?;
         let files = self.files.clone();
@@ -268,9 +242,7 @@ impl LocalShards {
         let find = move || {
             let known = index.on_disk(at, None, usize::MAX).into_iter();
             let mut gone: BTreeMap<_, _> = known.filter_map(|key| Some((key, index.get(key)?))).collect();
-            let mut scan = Scan::default();
-            files.scan_one(at, &mut scan)?;
-            for (key, _) in scan.shards {
+            for (key, _) in files.scan_one(at)?.shards {
                 gone.remove(&key);
             }
             Ok(gone)
@@ -291,16 +263,16 @@ impl LocalShards {
         disk: Arc<ShardDisk>,
         fault: Option<Fault>,
     ) -> Result<()> {
+        self.until_listed().await;
         let (files, index, now) = (self.files.clone(), self.index.clone(), self.clock.now());
         self.change(move || {
-            let (mut scan, mut is_back) = (Scan::default(), false);
-            files.scan_one(at, &mut scan)?;
+            let (scan, mut is_back) = (files.scan_one(at)?, false);
             let trust = || {
                 is_back = index.trust_disk(at);
                 disk.set_fault(fault);
             };
             if files.while_used(at, &disk, trust) {
-                add_found(&files, &index, scan, now, is_back);
+                remove_extra(&files, &index, add_found(&index, scan, now, is_back));
             }
             Ok(())
         })
@@ -335,7 +307,8 @@ impl LocalShards {
     /// Otherwise two nodes with different maps could rely on each other, and both could delete their shard. This
     /// function and [`LocalShards::give_up`] exclude each other, and both are bound to one map. So a node that has
     /// confirmed a shard under a newer map cannot finish a deletion that was decided under an older one.
-    pub fn confirm(&self, keys: &[ShardKey], same_map: impl FnOnce() -> bool) -> Result<Vec<bool>> {
+    pub async fn confirm(&self, keys: &[ShardKey], same_map: impl FnOnce() -> bool) -> Result<Vec<bool>> {
+        self.list(Vec::from_iter(keys.iter().map(|key| key.chunk))).await?;
         let _gate = self.gate.lock();
         if !same_map() {
             return Err(Error::new(Kind::Unavailable, "this node has another cluster map"));
@@ -361,6 +334,7 @@ impl LocalShards {
 
     /// All disks that were not removed.
     pub async fn disks(&self) -> Result<Vec<DiskStatus>> {
+        self.until_listed().await;
         let (files, index) = (self.files.clone(), self.index.clone());
         self.readers
             .run(move || {
@@ -391,16 +365,16 @@ impl LocalShards {
 
     /// Starts to use a disk, with the shards that it has.
     pub async fn add_disk(&self, root: PathBuf) -> Result<()> {
+        self.until_listed().await;
         let (files, index, now) = (self.files.clone(), self.index.clone(), self.clock.now());
         self.change(move || {
             if files.disks().contains(&(root.clone(), DiskUse::Normal)) {
                 return Ok(());
             }
-            let (at, mut scan) = (files.add(&root)?, Scan::default());
+            let at = files.add(&root)?;
             // It may be a new disk in the place of one that has failed.
             index.forget_disk(at);
-            files.scan_one(at, &mut scan)?;
-            add_found(&files, &index, scan, now, false);
+            remove_extra(&files, &index, add_found(&index, files.scan_one(at)?, now, false));
             Ok(())
         })
         .await
@@ -422,6 +396,7 @@ impl LocalShards {
 
     /// Moves all shards of a disk that takes no new ones.
     pub(crate) async fn move_all(&self, at: usize, progress: impl Fn(u64)) -> Result<()> {
+        self.until_listed().await;
         let (mut after, mut moved) = (None, 0);
         loop {
             let keys = self.index.on_disk(at, after, MOVES);
@@ -457,6 +432,7 @@ impl LocalShards {
 
     /// Stops to use a disk. Shards that it still has are rebuilt elsewhere.
     pub fn remove_disk(&self, root: &Path) -> Result<()> {
+        self.require_listed()?;
         let at = self.number_of(root)?;
         self.files.set_use(at, DiskUse::Removed);
         self.index.forget_disk(at);
@@ -465,6 +441,7 @@ impl LocalShards {
 
     /// Removes all shards of these chunks; returns how many.
     pub async fn remove_chunks(&self, chunks: &[ChunkId]) -> Result<u64> {
+        self.list(chunks.iter().copied()).await?;
         let all = chunks.iter().flat_map(|chunk| self.index.of_chunk(*chunk));
         let keys: Vec<ShardKey> = all.map(|(key, _)| key).collect();
         self.remove(&keys).await.map(|()| keys.len() as u64)
@@ -481,7 +458,7 @@ impl LocalShards {
         if self.files.has_writable() { Ok(self.space().await?.free) } else { Err(no_disk()) }
     }
 
-    /// What writers can still fill, and that plus what shards already use.
+    /// What writers can still fill, and that plus what shards already use. After a start, the first full pass finds that out.
     pub async fn space(&self) -> Result<Space> {
         let files = self.files.clone();
         let free = self.readers.run(move || Ok(files.free())).await?;

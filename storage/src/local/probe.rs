@@ -13,7 +13,7 @@
 //! the shards on that one may belong to another cluster.
 
 use super::LocalShards;
-use super::files::{Fault, PROBE, ShardDisk, ShardFiles};
+use super::files::{Fault, PROBE, ShardDisk, ShardFiles, is_our_shortage};
 use crate::format::shard::ShardKey;
 use crate::upkeep::Upkeep;
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -277,10 +277,4 @@ fn unreadable(e: Error) -> Result<Option<Fault>> {
         _ => e.to_string(),
     };
     Ok(Some(Fault::Unreadable(why)))
-}
-
-/// Whether this process lacks descriptors or memory, which says nothing about the disk.
-fn is_our_shortage(e: &Error) -> bool {
-    let cause = std::error::Error::source(e).and_then(|cause| cause.downcast_ref::<std::io::Error>());
-    matches!(cause.and_then(std::io::Error::raw_os_error), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
 }

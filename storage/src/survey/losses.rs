@@ -146,7 +146,7 @@ pub async fn losses(
 }
 
 /// Serves the shards of a stopped node, so that others can find them. `roots` are its disks.
-pub fn serve_stopped(
+pub async fn serve_stopped(
     net: &dyn Net,
     disk: Arc<dyn Disk>,
     clock: Arc<dyn Clock>,
@@ -154,7 +154,8 @@ pub fn serve_stopped(
 ) -> Result<()> {
     let files = ShardFiles::open(disk, roots, Vec::new(), 0, Weak::new())?;
     let (readers, writers) = (IoPool::new("read", 1, 8)?, IoPool::new("write", 1, 8)?);
-    let local = Arc::new(LocalShards::open(files, Arc::new(readers), Arc::new(writers), clock)?);
+    let local = Arc::new(LocalShards::new(files, Arc::new(readers), Arc::new(writers), clock));
+    local.list_all().await;
     let (me, readers, status) = (net.me(), Default::default(), Box::new(Redundancy::default));
     let service = ShardService { me, local, namespace: Arc::default(), readers, status };
     net.serve(ServiceId::Shards, Arc::new(service));

@@ -268,16 +268,20 @@ impl Fetcher {
         } else {
             order.extend(map.holder(chunk.id, key.index));
         }
+        let is_home = order.contains(&me);
         order.extend(map.homes(chunk.id));
         order.extend(map.nodes.values().filter(|n| n.storage).map(|n| n.id));
-        let here = self.holders.local.as_ref().and_then(|local| local.index.get(key));
+        let is_likely_here = self.holders.local.as_ref().and_then(|local| match local.knows(chunk.id) {
+            // A damaged copy may still have intact cells.
+            true => local.index.get(key).map(|entry| !entry.damaged),
+            false => Some(is_home),
+        });
         let mut seen = std::collections::BTreeSet::from([me]);
         order.retain(|n| seen.insert(*n));
         order.sort_by_key(|n| !self.holders.alive(*n));
-        match here {
-            // A damaged copy may still have intact cells.
-            Some(entry) if entry.damaged => order.push(me),
-            Some(_) => order.insert(0, me),
+        match is_likely_here {
+            Some(true) => order.insert(0, me),
+            Some(false) => order.push(me),
             None => {}
         }
         order.into()

@@ -145,7 +145,7 @@ impl ShardService {
                     return Err(Error::new(Kind::Protocol, "shard checksum mismatch"));
                 }
                 self.check_writer(from, header.key.chunk).await?;
-                if self.local.has_other(&header).await {
+                if self.local.has_other(&header).await? {
                     let why = format!("{} is stored here with other content", header.key);
                     return Err(Error::new(Kind::Exists, why));
                 }
@@ -181,19 +181,23 @@ impl ShardService {
                 return Ok((Reply::Cells { chunk_len, crcs }, data.slice_ref(part)));
             }
             Request::Has(keys) if keys.len() <= LIST_MAX => {
-                Reply::Has(keys.into_iter().map(|key| self.local.index.has(key)).collect())
+                Reply::Has(self.local.confirm(&keys, || true).await?)
             }
             Request::Drop(chunks) if chunks.len() <= LIST_MAX => {
                 Reply::Dropped(self.local.remove_chunks(&self.unused(from, chunks)?).await?)
             }
             Request::Confirm { epoch, keys } if keys.len() <= LIST_MAX => {
                 let meta = self.namespace.get()?;
-                Reply::Has(self.local.confirm(&keys, || meta.map().epoch == epoch)?)
+                Reply::Has(self.local.confirm(&keys, || meta.map().epoch == epoch).await?)
             }
             Request::Confirm { keys, .. } => return Err(too_long(keys.len())),
             Request::Has(keys) => return Err(too_long(keys.len())),
             Request::Drop(chunks) => return Err(too_long(chunks.len())),
             Request::List { after, upto, limit } => {
+                // The empty list only asks whether this node responds.
+                if upto != ChunkId(0) {
+                    self.local.listed_soon().await?;
+                }
                 let page = self.local.index.page(after, upto, (limit as usize).min(LIST_MAX));
                 Reply::List(page.into_iter().map(|(key, held)| (key, held.len)).collect())
             }

@@ -4,33 +4,35 @@
 //! Chunks with missing or surplus shards are left to [`crate::repair`]. Shards of unknown chunks are deleted if the chunk
 //! was freed, or if no live session could still commit it and it has been here for a while. That is only decided on a
 //! state known to be current.
+//!
+//! New, freed and damaged chunks are handled as they are reported. For when others are looked at, see [`pass`].
 
 pub(crate) mod compare;
 pub(crate) mod pace;
+mod pass;
 pub(crate) mod recode;
 pub(crate) mod repair;
 pub(crate) mod scrub;
 
 use crate::format::shard::ShardKey;
 use crate::local::pool::IoPool;
-use crate::status::{Redundancy, RepairWork};
+use crate::status::{Effort, Redundancy, RepairWork};
 use crate::transfer::fetch::Fetcher;
 use crate::transfer::holders::Holders;
 use futures::stream::{self, StreamExt};
 use hfcache_base::limits::CALL_DEADLINE;
-use hfcache_base::meta::{Applied, Change, ChunkRef};
+use hfcache_base::meta::{Applied, Change, ChunkRef, SharedMap};
 use hfcache_base::seam::{ChangeSink, Meta, Moment, Rng};
-use hfcache_base::{ChunkId, Epoch, Result};
-use metrics::histogram;
+use hfcache_base::{ChunkId, ClusterMap, Epoch, NodeId, Partition, Result};
 use pace::Pace;
 use parking_lot::Mutex;
+use pass::{Scope, changed_partitions};
 use repair::Repairer;
-use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
-use tracing::instrument;
 
 /// Most events and unfinished chunks to remember. Beyond that, a full pass finds the rest.
 const REMEMBER_MAX: usize = 65_536;
@@ -48,6 +50,19 @@ struct Inbox {
     freed: VecDeque<(ChunkId, Moment)>,
     forgotten: BTreeSet<ChunkId>,
     full_pass: bool,
+    /// The last map, and the partitions in which this node's duties have changed since they were checked.
+    map: SharedMap,
+    changed: BTreeSet<Partition>,
+}
+
+impl Inbox {
+    /// Must see every map: shards may have been deleted under one that was taken back at once.
+    fn follow(&mut self, map: SharedMap, me: NodeId) {
+        if !Arc::ptr_eq(&self.map, &map) {
+            self.changed.extend(changed_partitions(&self.map, &map, me));
+            self.map = map;
+        }
+    }
 }
 
 /// Missing shards, and how many had been rebuilt when they were counted.
@@ -88,6 +103,7 @@ struct Seen {
     passes: u64,
     epoch: Epoch,
     last_pass: i64,
+    effort: Effort,
 }
 
 pub struct Upkeep {
@@ -104,10 +120,15 @@ pub struct Upkeep {
 }
 
 /// State kept between rounds.
+#[derive(Default)]
 struct Round {
     /// Chunks with missing or surplus shards on this node.
     todo: BTreeMap<ChunkId, ChunkRef>,
+    /// Shards that no file needs, but that could not be deleted yet.
+    unused: BTreeSet<ShardKey>,
+    /// When the next slice is due, and after which chunk it begins.
     next_pass: Moment,
+    sliced: ChunkId,
     retry: Duration,
     next_try: Moment,
 }
@@ -173,7 +194,7 @@ impl Upkeep {
         let stored = local.map(|local| local.index.counts()).unwrap_or_default();
         let quiet = {
             let inbox = self.inbox.lock();
-            inbox.added.is_empty() && inbox.freed.is_empty() && !inbox.full_pass
+            inbox.added.is_empty() && inbox.freed.is_empty() && !inbox.full_pass && inbox.changed.is_empty()
         };
         let epoch = self.holders.map().map(|map| map.epoch).ok();
         let rebuilt = self.rebuilt();
@@ -185,7 +206,7 @@ impl Upkeep {
             rebuilt: rebuilt.0,
             bytes: stored.bytes,
             shards: stored.shards,
-            strangers: local.map_or(0, |local| local.strangers),
+            strangers: local.map_or(0, |local| local.strangers()),
             idle: quiet
                 && !seen.busy
                 && stored.damaged == 0
@@ -209,6 +230,10 @@ impl Upkeep {
         self.seen.lock().lost
     }
 
+    pub fn effort(&self) -> Effort {
+        self.seen.lock().effort
+    }
+
     pub fn repair_work(&self) -> RepairWork {
         let rebuilt = self.rebuilt();
         let (missing_shards, missing_bytes) = self.seen.lock().missing.left(rebuilt);
@@ -217,11 +242,16 @@ impl Upkeep {
 
     /// Runs until [`Upkeep::stop`].
     pub async fn run(&self) {
-        let now = self.holders.clock.now();
-        let mut round =
-            Round { todo: BTreeMap::new(), next_pass: now, retry: self.pace.retry_min, next_try: now };
+        let mut round = Round { retry: self.pace.retry_min, ..Round::default() };
         while !self.stopped() {
             self.forgotten().await;
+            if let Some(local) = &self.holders.local {
+                tokio::select! {
+                    biased;
+                    () = local.until_listed() => {}
+                    () = self.wake.notified() => continue,
+                }
+            }
             if let Some(repairer) = &self.repairer
                 && let Err(e) = self.step(repairer, &mut round).await
             {
@@ -297,15 +327,28 @@ impl Upkeep {
         self.seen.lock().busy = true;
         self.news(repairer, &*meta, round)?;
         self.free(repairer, &*meta).await?;
-        let now = self.holders.clock.now();
-        let asked = std::mem::take(&mut self.inbox.lock().full_pass);
-        if asked || now >= round.next_pass {
-            if let Err(e) = self.full_pass(repairer, &*meta, round).await {
-                self.inbox.lock().full_pass |= asked;
-                return Err(e);
-            }
-            round.next_pass = self.holders.clock.now().after(self.pace.full_pass);
+        let (epoch, asked, changed) = {
+            let mut inbox = self.inbox.lock();
+            inbox.follow(meta.map(), self.holders.me());
+            (inbox.map.epoch, std::mem::take(&mut inbox.full_pass), std::mem::take(&mut inbox.changed))
+        };
+        let scope = match asked {
+            true => Some(Scope::All),
+            false => (!changed.is_empty()).then_some(Scope::Partitions(changed)),
+        };
+        if let Some(scope) = scope {
+            let done = self.pass(repairer, &*meta, round, &scope).await;
+            done.inspect_err(|_| self.inbox.lock().full_pass = true)?;
+        }
+        if self.stopped() {
+            return Ok(());
+        }
+        if std::mem::replace(&mut self.seen.lock().epoch, epoch) != epoch {
+            // The nodes that the work waits for may be back.
             round.next_try = self.holders.clock.now();
+        }
+        if self.holders.clock.now() >= round.next_pass {
+            self.pass(repairer, &*meta, round, &Scope::Slice).await?;
         }
         if !round.todo.is_empty() && self.holders.clock.now() >= round.next_try {
             let progress = self.work(repairer, &*meta, round).await?;
@@ -322,12 +365,15 @@ impl Upkeep {
         Ok(())
     }
 
-    fn remember(&self, round: &mut Round, chunk: ChunkRef) {
-        if round.todo.len() < REMEMBER_MAX {
+    /// Returns whether there was room.
+    fn remember(&self, round: &mut Round, chunk: ChunkRef) -> bool {
+        let has_room = round.todo.len() < REMEMBER_MAX || round.todo.contains_key(&chunk.id);
+        if has_room {
             round.todo.insert(chunk.id, chunk);
         } else {
             self.inbox.lock().full_pass = true;
         }
+        has_room
     }
 
     /// Handles chunks that were added or damaged since the last round.
@@ -341,8 +387,10 @@ impl Upkeep {
             }
         }
         for key in repairer.local.take_damaged() {
-            if let Some(chunk) = meta.read_stale().chunk(key.chunk)? {
-                self.remember(round, chunk);
+            match meta.read_stale().chunk(key.chunk)? {
+                Some(chunk) => drop(self.remember(round, chunk)),
+                // It counts as missing until a pass deletes it.
+                None => drop(self.inbox.lock().changed.insert(ClusterMap::partition(key.chunk))),
             }
         }
         if round.todo.len() > before {
@@ -371,86 +419,11 @@ impl Upkeep {
                 }
             }
             if let Err(e) = repairer.local.remove_chunks(&unused).await {
-                // The next full pass tries again.
+                // A later pass tries again.
                 tracing::warn!("cannot delete freed chunks: {e}");
             }
             tokio::task::yield_now().await;
         }
-        Ok(())
-    }
-
-    /// Compares all shards on this node with what it should have.
-    #[instrument(level = "debug", skip_all)]
-    async fn full_pass(&self, repairer: &Repairer, meta: &dyn Meta, round: &mut Round) -> Result<()> {
-        let local = &repairer.local;
-        // An unknown chunk is only garbage if the state is at least as new as this moment.
-        let (current, began) = (meta.read_point(CALL_DEADLINE).await.is_ok(), self.holders.clock.now());
-        let map = meta.map();
-        let (mut after, mut missing, mut undeleted) = (ChunkId(0), Missing::new(self.rebuilt()), None);
-        loop {
-            if self.stopped() {
-                return Ok(());
-            }
-            let (chunks, garbage, upto) = {
-                let view = meta.read_stale();
-                let chunks = view.chunks(after, PAGE)?;
-                let upto = match chunks.last() {
-                    Some(last) if chunks.len() == PAGE => last.id,
-                    _ => ChunkId(u64::MAX),
-                };
-                let known: HashSet<ChunkId> = chunks.iter().map(|c| c.id).collect();
-                let now = self.holders.clock.now();
-                let mut garbage = Vec::new();
-                for (key, entry) in local.index.between(after, upto) {
-                    if !known.contains(&key.chunk)
-                        && current
-                        // A damaged shard is of no use to anybody, and counts as missing while it is here.
-                        && (entry.damaged || now.since(entry.since) >= self.pace.grace)
-                        && view.chunk_session(key.chunk)?.is_none()
-                    {
-                        garbage.push(key);
-                    }
-                }
-                (chunks, garbage, upto)
-            };
-            for chunk in chunks {
-                for (key, entry) in local.index.of_chunk(chunk.id) {
-                    let len = chunk.scheme.shard_len(chunk.len, key.index.0);
-                    if key.data == chunk.scheme.data && entry.len != len {
-                        local.index.update(key, |entry| entry.len = len);
-                    }
-                }
-                let difference = repairer.compare(&map, chunk);
-                missing.add(chunk, difference.missing);
-                if difference.is_fine() {
-                    round.todo.remove(&chunk.id);
-                } else {
-                    self.remember(round, chunk);
-                }
-            }
-            if !garbage.is_empty() {
-                tracing::info!(shards = garbage.len(), "deleting shards of unused chunks");
-            }
-            // A disk that cannot delete must not stop the repair of other shards. The next pass tries again.
-            if let Err(e) = local.remove(&garbage).await {
-                undeleted.get_or_insert(e);
-            }
-            after = upto;
-            if upto.0 == u64::MAX {
-                break;
-            }
-            tokio::task::yield_now().await;
-        }
-        if let Some(e) = undeleted {
-            tracing::warn!("cannot delete shards of unused chunks: {e}");
-        }
-        histogram!("hfcache_full_pass_seconds").record(self.holders.clock.now().since(began));
-        let mut seen = self.seen.lock();
-        seen.passes += 1;
-        // Updated together with its epoch.
-        seen.missing = missing;
-        seen.epoch = map.epoch;
-        seen.last_pass = self.holders.clock.wall().0;
         Ok(())
     }
 
@@ -525,7 +498,12 @@ impl ChangeSink for Upkeep {
                     let due = self.holders.clock.now().after(self.pace.freed_delay);
                     inbox.freed.push_back((*id, due));
                 }
-                Change::ChunkAdded(_) | Change::ChunkFreed(_) | Change::Map => inbox.full_pass = true,
+                Change::ChunkAdded(_) | Change::ChunkFreed(_) => inbox.full_pass = true,
+                Change::Map => {
+                    if let Ok(map) = self.holders.map() {
+                        inbox.follow(map, self.holders.me());
+                    }
+                }
                 _ => continue,
             }
             news = true;

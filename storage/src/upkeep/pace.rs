@@ -7,8 +7,9 @@ pub(crate) const CHUNKS_KIB: usize = 2 * (CHUNK_MAX as usize >> 10);
 /// Intervals and limits of [`crate::upkeep`] and [`crate::free_space`].
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
-    /// Time between full passes if nothing happens.
+    /// How often to check the next chunks if nothing happens, and how many. In a small cluster, these are all.
     pub full_pass: Duration,
+    pub slice: usize,
     /// Delay before the first retry of failed chunks; doubles up to `retry_max`.
     pub retry_min: Duration,
     pub retry_max: Duration,
@@ -30,6 +31,7 @@ impl Default for Pace {
     fn default() -> Self {
         Self {
             full_pass: Duration::from_secs(600),
+            slice: 100_000,
             retry_min: Duration::from_secs(1),
             retry_max: Duration::from_secs(30),
             grace: Duration::from_secs(600),

@@ -7,6 +7,7 @@
 use super::Upkeep;
 use super::pace::CHUNKS_KIB;
 use crate::format::condition::{Condition, Judge};
+use crate::survey::census::Census;
 use crate::transfer::fetch::Fetcher;
 use crate::transfer::holders::{Holders, Purpose};
 use crate::transfer::put::Putter;
@@ -37,6 +38,7 @@ pub struct Recoder {
     pub fetcher: Arc<Fetcher>,
     pub putter: Arc<Putter>,
     pub upkeep: Arc<Upkeep>,
+    pub census: Arc<Census>,
 }
 
 impl Recoder {
@@ -56,21 +58,32 @@ impl Recoder {
         }
     }
 
-    /// Checks all chunks once after each change of the cluster map. Returns whether nothing is left to do.
+    /// Looks for outdated chunks once after each change of the cluster map. Returns whether nothing is left to do.
     async fn check(&self, checked: &mut Option<Epoch>) -> Result<bool> {
         let meta = self.holders.namespace.get()?;
         let map = meta.map();
+        // Also if the map is the same, so that `status` has little left to count.
+        self.census.update(meta.as_ref()).await?;
         if *checked == Some(map.epoch) {
             return Ok(true);
         }
-        let mut after = ChunkId(0);
-        let (mut found, mut done) = (0, 0);
-        while let Some((last, outdated)) = self.outdated(meta.as_ref(), &map, after).await? {
-            if !outdated.is_empty() {
-                found += outdated.len();
-                done += self.recode_all(&meta, outdated).await?;
+        let judge = Judge::new(&map);
+        let is_outdated = |chunk: &ChunkRef| {
+            matches!(judge.condition(*chunk, None), Condition::Fragile | Condition::Outdated)
+        };
+        let (mut found, mut done, mut batch) = (0, 0, Uses::new());
+        let mut runs = self.census.runs_with(is_outdated).into_iter().peekable();
+        while let Some(ids) = runs.next() {
+            let page =
+                meta.read_stale().chunks(ChunkId(ids.start().saturating_sub(1)), ids.clone().count())?;
+            let outdated = page.into_iter().filter(|chunk| ids.contains(&chunk.id.0) && is_outdated(chunk));
+            let mine = outdated.filter(|chunk| self.is_mine(&map, chunk.id));
+            batch.extend(mine.map(|chunk| (chunk.id, (chunk, Vec::new()))));
+            if batch.len() >= BATCH || runs.peek().is_none() && !batch.is_empty() {
+                found += batch.len();
+                done += self.recode_all(&meta, std::mem::take(&mut batch)).await?;
             }
-            after = last;
+            tokio::task::yield_now().await;
         }
         if found > 0 {
             tracing::info!(
@@ -81,30 +94,6 @@ impl Recoder {
             *checked = Some(map.epoch);
         }
         Ok(found == done)
-    }
-
-    /// The next chunks that this node should encode again, and the last one that was checked. `None` at the end.
-    async fn outdated(
-        &self,
-        meta: &dyn Meta,
-        map: &ClusterMap,
-        mut after: ChunkId,
-    ) -> Result<Option<(ChunkId, Uses)>> {
-        let judge = Judge::new(map);
-        let is_outdated = |chunk: &ChunkRef| {
-            matches!(judge.condition(*chunk, None), Condition::Fragile | Condition::Outdated)
-        };
-        let mut found = Uses::new();
-        let from = after;
-        while found.len() < BATCH {
-            let page = meta.read_stale().chunks(after, READDIR_PAGE)?;
-            let Some(last) = page.last() else { break };
-            after = last.id;
-            let mine = page.into_iter().filter(|chunk| is_outdated(chunk) && self.is_mine(map, chunk.id));
-            found.extend(mine.map(|chunk| (chunk.id, (chunk, Vec::new()))));
-            tokio::task::yield_now().await;
-        }
-        Ok((after != from).then_some((after, found)))
     }
 
     /// The first home of a chunk takes care of it, if the cluster lets that node replace chunks.

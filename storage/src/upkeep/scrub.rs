@@ -86,6 +86,7 @@ impl Scrubber {
 
     /// Never returns.
     pub async fn run(&self) {
+        self.local.until_listed().await;
         loop {
             match self.idle() {
                 Duration::ZERO => self.scrub().await,

@@ -20,13 +20,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// The real disk, but tests can make it full, or unable to delete shards.
+/// The real disk, but tests can make it full, slow, or unable to delete shards.
 #[derive(Default)]
 pub struct FullableDisk {
     pub full: AtomicBool,
     pub keeps_all: AtomicBool,
     /// Overrides the free space.
     pub left: Mutex<Option<u64>>,
+    /// Listing the shards of the first partition does not return.
+    pub lists_slowly: AtomicBool,
 }
 
 struct FullableFile(Box<dyn DiskFile>, Arc<FullableDisk>);
@@ -86,6 +88,9 @@ impl Disk for SharedDisk {
         RealDisk.create_dir(path)
     }
     fn list(&self, path: &Path) -> Result<Vec<PathBuf>> {
+        while path.ends_with("shards/000") && self.0.lists_slowly.load(Ordering::Relaxed) {
+            std::thread::sleep(Duration::from_millis(5));
+        }
         RealDisk.list(path)
     }
     fn sync_dir(&self, path: &Path) -> Result<()> {
@@ -180,6 +185,10 @@ impl Cluster {
         self.state.run(Op::UpdateVersions([(NodeId(node), wire::VERSION)].into()));
         store.attach(&meta);
         self.stores.insert(node, store);
+    }
+
+    pub fn meta(&self, node: u64) -> Arc<dyn Meta> {
+        self.metas[&node].clone()
     }
 
     /// The network as seen by this node.

@@ -8,5 +8,6 @@ mod harness;
 mod hot;
 mod pass_on;
 mod put_get;
+mod scale;
 mod upkeep;
 mod wire;

@@ -204,7 +204,7 @@ async fn serve(request: &[u8], body: Vec<u8>) -> Result<()> {
     let disk = MemoryDisk::with(Path::new("/other"), b"");
     let files = ShardFiles::open(disk, vec!["/".into()], Vec::new(), 0, Weak::new())?;
     let pool = Arc::new(IoPool::new("fuzz", 1, 1)?);
-    let local = Arc::new(LocalShards::open(files, pool.clone(), pool, Arc::new(NoClock))?);
+    let local = Arc::new(LocalShards::new(files, pool.clone(), pool, Arc::new(NoClock)));
     let (namespace, readers, status) = (Arc::default(), Default::default(), Box::new(Redundancy::default));
     let service = ShardService { me: NodeId(1), local: local.clone(), namespace, readers, status };
     let body = Bytes::from(body);

@@ -243,7 +243,9 @@ impl Recovery {
                     disks::examine(&self.data, &self.identity, dirs)?.usable
                 }
             };
-            serve_stopped(network, Arc::new(RealDisk), clock.clone(), roots).context("read the shards")?;
+            serve_stopped(network, Arc::new(RealDisk), clock.clone(), roots)
+                .await
+                .context("read the shards")?;
         }
         let others = map.nodes.keys().filter(|id| **id != me);
         let asked = others.map(|id| async { (*id, applied_by(network, *id).await) });

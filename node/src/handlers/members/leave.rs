@@ -182,7 +182,8 @@ pub async fn consider(node: &Arc<RunningNode>, leaving: NodeId, progress: &Progr
     let mut facts = ask_all(node.net.as_ref(), others, FACTS_DEADLINE).await;
     facts.insert(me, Ok(node.facts()));
     let held = facts.remove(&leaving).and_then(Result::ok).and_then(|facts| facts.shards).unwrap_or_default();
-    let mut plan = plan(&map, leaving, node.schemes().await?.widest, held.held, held.bytes);
+    let mut plan =
+        plan(&map, leaving, node.store.schemes(node.meta.as_ref()).await?.widest, held.held, held.bytes);
     // Keeps the client from timing out.
     let tell = |_| progress.try_send(());
     let losses = if plan.storage { node.losses(leaving, true, &tell).await? } else { Losses::default() };

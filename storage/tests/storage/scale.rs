@@ -1,0 +1,174 @@
+//! A node does work in proportion to what has changed, not to what exists.
+
+#![expect(clippy::unwrap_used, reason = "helpers of tests")]
+
+use crate::harness::{Cluster, FullableDisk};
+use hfcache_base::meta::{ChunkRef, Op};
+use hfcache_base::seam::{Call, ServiceId};
+use hfcache_base::{ChunkId, Kind, NodeId, Result, Scheme, wire};
+use hfcache_storage::{Pace, Reply, Request, SchemeCounts, ShardKey};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::sleep;
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+/// Starts a storage node with a pace of its own.
+async fn start(cluster: &mut Cluster, node: u64, pace: impl FnOnce(&mut Pace)) {
+    let store = cluster.open(node, |options| pace(&mut options.pace)).await;
+    cluster.attach(node, store, true);
+}
+
+/// Unlike [`Cluster::settle`], this asks for no pass.
+async fn until_idle(cluster: &Cluster) {
+    cluster.until("all are idle", |c| c.stores.values().all(|store| store.redundancy().idle)).await;
+}
+
+/// Gives node 1 so many chunks in files of 100, while it is stopped. Nobody can read them.
+async fn fill(cluster: &mut Cluster, count: usize) -> Vec<ChunkRef> {
+    cluster.kill(1).await;
+    let (scheme, mut chunks) = (Scheme { data: 1, parity: 0 }, Vec::new());
+    for _ in 0..count {
+        let id = cluster.chunk_id(1).await;
+        let key = ShardKey::at(id, scheme, 0);
+        std::fs::write(cluster.dir(1).join("shards").join(key.directory()).join(key.file_name()), "x")
+            .unwrap();
+        chunks.push(ChunkRef { id, len: 1, scheme });
+    }
+    chunks.chunks(100).for_each(|file| cluster.commit_all(1, file));
+    chunks
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_of_the_map_only_concerns_the_partitions_that_move() {
+    let mut cluster = Cluster::new(0).await;
+    for node in 1..=12 {
+        start(&mut cluster, node, |pace| pace.full_pass = HOUR).await;
+    }
+    let mut chunks = Vec::new();
+    for _ in 0..100 {
+        chunks.push(cluster.put(1, 300).await);
+    }
+    until_idle(&cluster).await;
+    let effort = |cluster: &Cluster| {
+        let all = (1..=12).map(|node| cluster.stores[&node].effort());
+        all.fold((0, 0), |(read, compared), one| (read + one.read, compared + one.compared))
+    };
+    let before = effort(&cluster);
+    cluster.start(13, false).await;
+    cluster.state.run(Op::RemoveNode(NodeId(13)));
+    cluster.kill(13).await;
+    until_idle(&cluster).await;
+    assert_eq!(effort(&cluster), before);
+
+    start(&mut cluster, 14, |pace| pace.full_pass = HOUR).await;
+    until_idle(&cluster).await;
+    let compared = effort(&cluster).1 - before.1;
+    assert!((1..12 * 100 / 4).contains(&compared), "{compared}");
+    let map = cluster.state.map();
+    for chunk in chunks {
+        let mut homes = map.homes(chunk.id)[..4].to_vec();
+        homes.sort();
+        let holders = map.nodes.keys().filter(|node| !cluster.files(node.0, chunk.id.0).is_empty());
+        assert_eq!(Vec::from_iter(holders.copied()), homes);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_node_checks_a_slice_at_a_time_and_finds_all_garbage_in_the_end() {
+    let (mut cluster, every) = (Cluster::new(1).await, Duration::from_secs(10));
+    cluster.start(2, false).await;
+    let chunks = fill(&mut cluster, 3_500).await;
+    cluster.free(chunks[3_400].id);
+    cluster.end_session(1);
+    start(&mut cluster, 1, |pace| (pace.full_pass, pace.slice, pace.grace) = (every, 1_000, every / 2)).await;
+    until_idle(&cluster).await;
+    let orphan = cluster.store(2, 300).await.unwrap();
+    cluster.end_session(2);
+    sleep(every / 2).await;
+    let mut seen = Vec::new();
+    for _ in 0..5 {
+        let (store, has_orphan) = (&cluster.stores[&1], !cluster.files(1, orphan.id.0).is_empty());
+        seen.push((store.effort().read, store.redundancy().passes, store.redundancy().shards, has_orphan));
+        sleep(every).await;
+    }
+    // What was deleted while it was off does not wait for its slice.
+    let expected = [
+        (3_400, 1, 3_501, true),
+        (4_400, 1, 3_401, true),
+        (5_400, 1, 3_401, true),
+        (6_400, 1, 3_401, true),
+        (6_800, 2, 3_400, false),
+    ];
+    assert_eq!(seen, expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn schemes_are_only_counted_again_near_chunks_that_have_changed() {
+    let mut cluster = Cluster::new(1).await;
+    let chunks = fill(&mut cluster, 5_000).await;
+    // It is not attached, so nothing counts in the background.
+    let (store, meta) = (cluster.open(1, |_| ()).await, cluster.meta(1));
+    let count = async || {
+        let before = store.effort().counted;
+        (store.schemes(meta.as_ref()).await.unwrap(), store.effort().counted - before)
+    };
+    let low = |below_parity, widest| SchemeCounts { below_parity, widest, ..SchemeCounts::default() };
+    assert_eq!(count().await.0, low(0, 1));
+    cluster.join(2).await;
+    cluster.kill(2).await;
+    assert_eq!(count().await, (low(5_000, 1), 0));
+    cluster.state.run(Op::RaiseParity { chunks: vec![chunks[1_500].id], parity: 1 });
+    let (counts, read) = count().await;
+    assert!(counts == low(4_999, 2) && read < 1_100, "{counts:?} after {read}");
+    // A whole run, and parts of its neighbours.
+    chunks[1_000..2_100].iter().step_by(100).for_each(|first| cluster.free(first.id));
+    assert_eq!(count().await.0, low(3_900, 1));
+    assert_eq!(count().await, (low(3_900, 1), 0));
+}
+
+/// Lets the listing go on, also if the test fails.
+struct Release(Arc<FullableDisk>);
+
+impl Drop for Release {
+    fn drop(&mut self) {
+        self.0.lists_slowly.store(false, Ordering::Relaxed);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_serves_its_shards_before_it_has_listed_them() {
+    let mut cluster = Cluster::new(1).await;
+    cluster.start(2, false).await;
+    let mut chunks = Vec::new();
+    for _ in 0..5 {
+        chunks.push(cluster.put(1, 3_000).await);
+    }
+    cluster.kill(1).await;
+    let release = Release(cluster.disks[&1].clone());
+    release.0.lists_slowly.store(true, Ordering::Relaxed);
+    cluster.start(1, true).await;
+    let (store, net) = (&cluster.stores[&1], cluster.net(2));
+    let ask = async |request: Request| -> Result<Reply> {
+        let call = Call::new(ServiceId::Shards, wire::encode(&request));
+        wire::decode(&net.call(NodeId(1), call, HOUR).await?.head)
+    };
+    assert_eq!(store.redundancy().shards, 0);
+    cluster.check(1, chunks[0]).await;
+    cluster.check(2, chunks[1]).await;
+    let has = ask(Request::Has(vec![ShardKey::at(chunks[2].id, chunks[2].scheme, 0)])).await;
+    assert!(matches!(&has, Ok(Reply::Has(has)) if *has == [true]), "{has:?}");
+    let new = cluster.put(2, 3_000).await;
+    // A part of the list would make the other shards look lost.
+    let list = ask(Request::List { after: None, upto: ChunkId(u64::MAX), limit: 10 }).await;
+    assert_eq!(list.unwrap_err().kind(), Kind::Unavailable);
+    let meanwhile = store.redundancy();
+    assert_eq!((meanwhile.shards, meanwhile.missing, meanwhile.idle), (4, 0, false));
+
+    drop(release);
+    until_idle(&cluster).await;
+    let all = store.redundancy();
+    assert_eq!((all.shards, all.bytes, all.rebuilt), (6, 18_000, 0));
+    cluster.check(2, new).await;
+}
