@@ -7,7 +7,7 @@ use crate::consensus::machine::Raft;
 use crate::consensus::machine::store::Store;
 use crate::kv::on_disk::Reader;
 use crate::state::StateView;
-use hfcache_base::limits::CALL_DEADLINE;
+use hfcache_base::limits::{CALL_DEADLINE, PARTITION_WIDTH_MAX};
 use hfcache_base::meta::{Applied, Change, ChunkRef, Op};
 use hfcache_base::seam::{ChangeSink, Clock, Rng, View};
 use hfcache_base::{ChunkId, Error, Kind, NodeId, NodeState, Result, Scheme, Secret};
@@ -24,8 +24,9 @@ const EVERY: Duration = Duration::from_millis(500);
 const VOTER_SILENCE: Duration = Duration::from_secs(180);
 /// A node at most this many entries behind counts as caught up.
 const CAUGHT_UP: u64 = 1_000;
-/// Chunks checked for missing parity per round.
+/// Chunks checked for missing parity at a time, and for how long in each round. The other duties wait meanwhile.
 const RAISE_PAGE: usize = 1_024;
+const RAISE_FOR: Duration = Duration::from_millis(250);
 /// Most new chunks with missing parity to remember. Beyond that, all chunks are checked again.
 const NEWS_MAX: usize = 65_536;
 
@@ -241,29 +242,33 @@ impl Duties {
         Ok(())
     }
 
-    /// Raises the parity of new chunks and of one page of the scan.
+    /// Raises the parity of new chunks, and goes on with the scan.
     async fn raise_parity(&self, raising: &mut Raising) -> Result<()> {
         let (nodes, version) = {
             let map = self.store.map();
-            (map.storage_nodes().count(), map.version())
+            // More nodes than fit into a row change nothing.
+            (map.storage_nodes().count().min(PARTITION_WIDTH_MAX), map.version())
         };
         let has_grown = nodes > raising.nodes || version > raising.version;
         if self.news.more.swap(false, Ordering::Relaxed) || has_grown {
             *raising = Raising { nodes, version, ..Raising::default() };
         }
+        // What is written while the cluster is smaller needs a scan when it grows again.
+        raising.nodes = nodes;
         let raised = self.raise_new(nodes).await;
         if raised.is_err() {
             self.news.more.store(true, Ordering::Relaxed);
         }
         raised?;
-        if raising.done {
-            return Ok(());
-        }
-        let page = self.view().chunks(raising.after, RAISE_PAGE)?;
-        self.add_parity(page.iter().copied(), nodes).await?;
-        match page.last() {
-            Some(last) => raising.after = last.id,
-            None => raising.done = true,
+        let until = self.clock.now().after(RAISE_FOR);
+        while !raising.done && self.clock.now() < until {
+            let page = self.view().chunks(raising.after, RAISE_PAGE)?;
+            self.add_parity(page.iter().copied(), nodes).await?;
+            match page.last() {
+                Some(last) => raising.after = last.id,
+                None => raising.done = true,
+            }
+            tokio::task::yield_now().await;
         }
         Ok(())
     }

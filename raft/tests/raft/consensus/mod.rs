@@ -8,6 +8,7 @@ mod compare;
 mod continues;
 mod deleted;
 mod harness;
+mod parity;
 mod recover;
 mod restart;
 mod rights;
