@@ -5,12 +5,16 @@
 
 use super::CellId;
 use hfcache_base::NodeId;
+use hfcache_base::placement::mix;
 use hfcache_base::seam::Moment;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 /// To how many nodes a reader passes a cell on, unless no other one can.
 const FAN_OUT: u32 = 2;
+/// Most readers to choose from. The best of these is nearly as good as the best of thousands.
+const SAMPLE: usize = 48;
 /// How long to remember who has read a cell.
 const REMEMBER: Duration = Duration::from_secs(30);
 /// Most readers to remember, over all cells.
@@ -44,7 +48,10 @@ pub struct Readers {
 
 #[derive(Default)]
 struct ReadBy {
+    /// In order of domain and number.
     readers: Vec<Reader>,
+    /// How many of them get the cell from the holder.
+    direct: usize,
     last: Moment,
 }
 
@@ -57,6 +64,12 @@ struct Reader {
     depth: u32,
     /// How many others get the cell from this node.
     passes_on: u32,
+}
+
+/// Up to [`SAMPLE`] positions from all over a range, and other ones in each turn.
+fn sample(all: Range<usize>, turn: usize) -> impl Iterator<Item = usize> {
+    let step = all.len().div_ceil(SAMPLE).max(1);
+    all.skip(mix(turn as u64) as usize % step).step_by(step)
 }
 
 impl Readers {
@@ -72,30 +85,35 @@ impl Readers {
     ) -> Option<NodeId> {
         self.sweep(now);
         let (number, domain) = self.numbers(reader);
-        let Self { cells, loads, .. } = self;
-        let ReadBy { readers, last } = cells.entry(cell).or_default();
+        let Self { cells, loads, count, .. } = self;
+        let ReadBy { readers, direct, last } = cells.entry(cell).or_default();
         *last = now;
-        let (mut direct, mut is_first) = (0, true);
-        for known in readers.iter() {
-            if known.number == number {
-                // It has lost the cell. The others may depend on it.
-                return None;
-            }
-            direct += usize::from(known.depth == 1);
-            is_first &= known.domain != domain;
-        }
+        let Err(place) =
+            readers.binary_search_by_key(&(domain, number), |known| (known.domain, known.number))
+        else {
+            // It has lost the cell. The others may depend on it.
+            return None;
+        };
+        let near = readers.partition_point(|known| known.domain < domain)
+            ..readers.partition_point(|known| known.domain <= domain);
         // Only the first reader of a domain gets the cell from outside.
-        let is_direct = direct < shares && (is_first || reader.domain == holder.domain);
-        let able = readers.iter_mut().filter(|from| !is_direct && (is_first || from.domain == domain));
-        let cost = |from: &Reader| loads[from.number].saturating_add(from.depth * STEP_LOAD);
-        let from = able.min_by_key(|from| (from.passes_on >= FAN_OUT, cost(from)));
-        let (source, depth) = from.map_or((None, 1), |from| {
+        let is_direct = *direct < shares && (near.is_empty() || reader.domain == holder.domain);
+        let able = if near.is_empty() { 0..readers.len() } else { near };
+        let cost = |at: &usize| {
+            let from = &readers[*at];
+            (from.passes_on >= FAN_OUT, loads[from.number].saturating_add(from.depth * STEP_LOAD))
+        };
+        // The node itself is among them if its domain has changed.
+        let able = sample(able, *count).filter(|at| !is_direct && readers[*at].number != number);
+        let (source, depth) = able.min_by_key(cost).map_or((None, 1), |at| {
+            let from = &mut readers[at];
             from.passes_on += 1;
             loads[from.number] = loads[from.number].saturating_add(CELL_LOAD);
             (Some(from.node), from.depth + 1)
         });
-        readers.push(Reader { node: reader.node, number, domain, depth, passes_on: 0 });
-        self.count += 1;
+        *direct += usize::from(source.is_none());
+        readers.insert(place, Reader { node: reader.node, number, domain, depth, passes_on: 0 });
+        *count += 1;
         source
     }
 
@@ -165,6 +183,16 @@ mod tests {
         // Who asks again gets it from the holder, and so does who asks much later.
         assert_eq!(ask(&mut readers, 3, 200, "", Moment::default()), None);
         assert_eq!(ask(&mut readers, 3, 1_001, "", Moment(REMEMBER)), None);
+    }
+
+    #[test]
+    fn few_readers_are_compared_however_many_there_are() {
+        assert!(sample(3..43, 7).eq(3..43));
+        for len in [SAMPLE + 1, 2_000] {
+            let turns = Vec::from_iter((0..1_000).map(|turn| Vec::from_iter(sample(0..len, turn))));
+            assert!(turns.iter().all(|some| (SAMPLE / 2..=SAMPLE).contains(&some.len())));
+            assert!(std::collections::BTreeSet::from_iter(turns.concat()).into_iter().eq(0..len));
+        }
     }
 
     #[test]
