@@ -1,11 +1,11 @@
-//! The backups of the metadata on this node, in `DATA/backups`. Each storage node writes its own, so that they survive the loss of
+//! The backups of the metadata on this node, in `DATA/backups`. A few storage nodes write their own, so that they survive the loss of
 //! other nodes. See docs/adr/0011-backups-of-the-metadata.md.
 
 use crate::units::{bytes, earlier, parse_utc, utc};
 use hfcache_base::error::Context as _;
 use hfcache_base::limits::MIB;
 use hfcache_base::meta::Timestamp;
-use hfcache_base::seam::Disk;
+use hfcache_base::seam::{Disk, Meta};
 use hfcache_base::{Error, Kind, Result, blocking};
 use hfcache_raft::consensus::{Consensus, CurrentState, LoadedBackup, backup};
 use hfcache_storage::RealDisk;
@@ -45,6 +45,16 @@ pub struct Backups {
     consensus: Arc<Consensus>,
     /// Held while one is written or used.
     busy: Arc<Mutex<()>>,
+    /// The last one that was written, and a log index that it contains.
+    last: parking_lot::Mutex<Option<(PathBuf, u64)>>,
+    others: parking_lot::Mutex<Option<Writers>>,
+}
+
+/// The nodes that save the backups instead of this one.
+#[derive(Clone)]
+pub struct Writers {
+    pub names: Vec<String>,
+    pub every: Duration,
 }
 
 /// A backup in use.
@@ -58,7 +68,7 @@ pub struct OpenBackup {
 
 impl Backups {
     pub fn new(dir: PathBuf, consensus: Arc<Consensus>) -> Self {
-        Self { dir, consensus, busy: Arc::default() }
+        Self { dir, consensus, busy: Arc::default(), last: Default::default(), others: Default::default() }
     }
 
     /// All backups, oldest first.
@@ -66,9 +76,39 @@ impl Backups {
         list(&self.dir)
     }
 
+    /// Writes a backup, unless nothing has changed since the last one. That then counts as written now.
+    pub async fn keep_up(&self) -> Result<()> {
+        *self.others.lock() = None;
+        let last =
+            self.last.lock().clone().filter(|(_, applied)| *applied == self.consensus.status().applied);
+        let touch = move || {
+            Ok(last.is_some_and(|(path, _)| {
+                File::open(path).and_then(|file| file.set_modified(SystemTime::now())).is_ok()
+            }))
+        };
+        if !blocking::run(touch).await? {
+            let file = self.write().await?;
+            tracing::debug!(path = %file.path.display(), bytes = file.bytes, "saved a backup");
+        }
+        Ok(())
+    }
+
+    /// Notes that other nodes save the backups, and deletes those that no newer ones will push out.
+    pub async fn leave_to(&self, others: Writers) -> Result<()> {
+        *self.others.lock() = Some(others);
+        let (dir, busy) = (self.dir.clone(), self.reserve().await);
+        blocking::run(move || {
+            let _busy = busy;
+            let is_old = |file: &BackupFile| file.written.elapsed().is_ok_and(|age| age > DAY * DAYS);
+            list(&dir)?.into_iter().filter(is_old).try_for_each(|old| RealDisk.remove(&old.path))
+        })
+        .await
+    }
+
     /// Writes a backup of the newest state, and deletes old ones.
     pub async fn write(&self) -> Result<BackupFile> {
         let (dir, consensus, busy) = (self.dir.clone(), self.consensus.clone(), self.reserve().await);
+        let applied = consensus.status().applied;
         blocking::run(move || {
             let _busy = busy;
             let written = write(&dir, &consensus)?;
@@ -78,6 +118,7 @@ impl Backups {
             Ok(written)
         })
         .await
+        .inspect(|file| *self.last.lock() = Some((file.path.clone(), applied)))
         .map_err(|e| e.context("back up the metadata"))
     }
 
@@ -98,8 +139,27 @@ impl Backups {
         progress: impl Fn(u64) + Send + 'static,
     ) -> Result<OpenBackup> {
         let (dir, busy) = (self.dir.clone(), self.reserve().await);
-        blocking::run(move || open_newest(&dir, before, &progress, busy)).await
+        let others = self.others.lock().clone();
+        blocking::run(move || {
+            others.map_or(Ok(()), |others| require_recent(&list(&dir)?, before, &others))?;
+            open_newest(&dir, before, &progress, busy)
+        })
+        .await
     }
+}
+
+/// Fails if other nodes have a newer backup from before a time. An older one would bring back what had been deleted by then.
+fn require_recent(files: &[BackupFile], before: Timestamp, others: &Writers) -> Result<()> {
+    let due = SystemTime::UNIX_EPOCH + Duration::from_nanos(earlier(before, others.every).0.max(0) as u64);
+    if files.iter().rfind(|file| file.time <= before).is_some_and(|file| file.written >= due) {
+        return Ok(());
+    }
+    let why = format!(
+        "this node has no recent backup from {} or before. Run this on a node that saves them: {}",
+        utc(before),
+        others.names.join(", ")
+    );
+    Err(Error::new(Kind::NotFound, why))
 }
 
 fn open_newest(
@@ -232,6 +292,16 @@ mod tests {
         for other in [UNFINISHED, LOADED, "2026-11-17.backup", "2026-11-17T03-59-13Z"] {
             assert_eq!(time_of(other), None, "{other}");
         }
+    }
+
+    #[test]
+    fn a_node_that_has_stopped_to_save_backups_only_uses_them_for_their_own_time() {
+        let hour = Duration::from_secs(3_600);
+        let files = [5, 6]
+            .map(|hours| BackupFile { written: SystemTime::UNIX_EPOCH + hour * hours as u32, ..at(hours) });
+        let others = Writers { names: vec!["a".into(), "b".into()], every: hour };
+        let is_used = |hours| require_recent(&files, at(hours).time, &others).is_ok();
+        assert_eq!([4, 5, 7, 8].map(is_used), [false, true, true, false]);
     }
 
     #[test]

@@ -32,10 +32,10 @@ use crate::{hub, startup};
 use anyhow::{Context, Result, bail};
 use hfcache_base::InodeId;
 use hfcache_base::access::User;
-use hfcache_base::meta::{Applied, Change, Op};
+use hfcache_base::meta::{Applied, Change};
 use hfcache_base::placement::mix;
 use hfcache_base::seam::{ChangeSink, Clock, Disk, Meta, Net, Rng, ServiceId};
-use hfcache_base::{Allowed, Epoch, Kind, Member, NodeId, Notes, Secret};
+use hfcache_base::{Allowed, Epoch, Kind, Member, Notes, Secret};
 use hfcache_files::{Files, FilesOptions};
 use hfcache_fuse::Server;
 use hfcache_fuse::export::{Export, ExportOptions, Pace};
@@ -252,7 +252,7 @@ impl Parts {
         if config.storage {
             self.work(&node, TrimTrash::new(meta.clone(), store.clone(), clock.clone()));
             if let Some(every) = config.backup()? {
-                self.work(&node, WriteBackups { backups: node.backups.clone(), every });
+                self.work(&node, WriteBackups { node: node.clone(), every });
             }
         }
 

@@ -259,6 +259,35 @@ fn directories_are_restored_to_a_point_in_time() {
     checks.finish();
 }
 
+#[test]
+fn three_nodes_save_backups_and_only_of_changes() {
+    let mut cluster = Cluster::start("meta-writers", 4);
+    (0..4).for_each(|node| cluster.configure(node, &[("backup", "\"1s\"")]));
+    let newest = |cluster: &Cluster, node: usize| {
+        let list = cluster.node(node).json(&["meta", "list"]);
+        let path = list["backups"].as_array().and_then(|all| all.last()?["path"].as_str().map(PathBuf::from));
+        path.and_then(|path| fs::metadata(path).ok())
+            .map(|file| (file.ino(), file.modified().expect("a time")))
+    };
+    write(&cluster.path(0, "file"), b"content");
+    // The alert for old backups depends on this time.
+    eventually("a backup counts as new while nothing changes", SOON, || {
+        let before = newest(&cluster, 0);
+        thread::sleep(Duration::from_millis(1_100));
+        before.zip(newest(&cluster, 0)).is_some_and(|(old, new)| old.0 == new.0 && old.1 < new.1)
+    });
+    let restore = |cluster: &Cluster| {
+        let path = cluster.path(3, "file");
+        cluster.node(3).tell(&["meta", "restore", path.to_str().expect("a UTF-8 path"), "--at", &now()])
+    };
+    let names = [0, 1, 2].map(|node| cluster.node(node).name()).join(", ");
+    eventually("the fourth node names the others", SOON, || restore(&cluster).2.contains(&names));
+    let before = newest(&cluster, 3);
+    cluster.configure(1, &[("backup", "\"off\"")]);
+    eventually("the fourth node steps in", SOON, || newest(&cluster, 3) != before);
+    assert_eq!(restore(&cluster).0, Some(0));
+}
+
 fn what_was_replaced_keeps_its_owner(w: &World) {
     w.make("own/", 0, 0o777);
     for (name, mode) in [("own/file", 0o644), ("own/dir/", 0o755), ("own/given", 0o644), ("own/same", 0o640)]
