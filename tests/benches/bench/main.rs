@@ -3,6 +3,7 @@
 mod from_pretrained;
 mod many_files;
 mod rebuild;
+mod scale;
 mod small_files;
 
 use hfcache_tests::Cluster;
@@ -10,7 +11,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 const USAGE: &str = "\
-cargo bench -p hfcache-tests -- from-pretrained | idle | many-files [FILES] | rebuild [GIB [FILES]] | small-files";
+cargo bench -p hfcache-tests -- from-pretrained | idle | many-files [FILES] | rebuild [GIB [FILES]] \
+    | scale [FEW [MANY]] | small-files";
 
 fn percentile(values: &mut [f64], percent: usize) -> f64 {
     values.sort_by(f64::total_cmp);
@@ -40,6 +42,7 @@ fn main() -> ExitCode {
         Some("idle") => idle(),
         Some("many-files") => many_files::run(number(1, 100_000)),
         Some("rebuild") => rebuild::run(number(1, 20), number(2, 50_000) as usize),
+        Some("scale") => scale::run([number(1, 200_000), number(2, 2_000_000)]),
         Some("small-files") => small_files::run(),
         _ => {
             eprintln!("usage: {USAGE}");
