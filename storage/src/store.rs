@@ -35,7 +35,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use tokio::task::{JoinHandle, JoinSet};
 
 /// How long to remember the worth of a directory.
@@ -203,9 +203,8 @@ impl Store {
         let free_space = Arc::new(FreeSpace {
             holders: holders.clone(),
             every: pace.free_space,
-            said: Mutex::default(),
+            table: Arc::default(),
             wanted: Notify::new(),
-            asked: watch::Sender::new(clock.now()),
         });
         let scrubber =
             local.clone().map(|local| Arc::new(Scrubber::new(local, clock.clone(), scrub, scrubbed)));
@@ -217,7 +216,8 @@ impl Store {
             tasks.spawn(async move { prober.run().await });
             let status = upkeep.clone();
             let status = Box::new(move || status.redundancy());
-            let service = ShardService { me: net.me(), local, namespace, readers: Mutex::default(), status };
+            let (readers, free) = (Mutex::default(), free_space.table.clone());
+            let service = ShardService { me: net.me(), local, namespace, readers, free, status };
             net.serve(ServiceId::Shards, Arc::new(service));
         }
         Ok(Arc::new(Self {
@@ -383,9 +383,9 @@ impl Store {
         self.holders.local.as_ref().map(|local| local.unusable_disks()).unwrap_or_default()
     }
 
-    /// Asks all nodes for their free space, to update [`Chunks::space`].
+    /// Asks for the free space of all nodes, to update [`Chunks::space`].
     pub async fn ask_space(&self) {
-        self.free_space.ask().await;
+        self.free_space.ask(Duration::ZERO).await;
     }
 
     /// Starts a full pass now.

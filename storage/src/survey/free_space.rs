@@ -1,90 +1,114 @@
-//! Free space of the whole cluster. Every node asks all storage nodes for their free disk space, so that `statfs` is answered
-//! from memory: often while somebody wants to know, otherwise rarely. Full and unreachable nodes do not count.
+//! Free space of the whole cluster. Every node keeps a table of the free disk space of all storage nodes, so that `statfs` is answered
+//! from memory. It is renewed often while somebody wants to know, otherwise rarely. Full and unreachable nodes do not count.
+//!
+//! Asking each of them takes a connection to each. So a node that stores nothing copies the table of one storage node, and if
+//! these are many, they copy that of the first.
 
 use crate::local::room::is_full;
+use crate::transfer::free_table::{FreeTable, PATIENCE};
 use crate::transfer::holders::Holders;
 use crate::transfer::put::scheme_for;
 use futures::stream::{self, StreamExt};
-use hfcache_base::NodeId;
-use hfcache_base::limits::{CHUNK_TARGET, CONNECT_DEADLINE};
-use hfcache_base::seam::Moment;
-use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use hfcache_base::limits::{CHUNK_TARGET, CONNECT_DEADLINE, PARTITION_WIDTH_MAX};
+use hfcache_base::placement::mix;
+use hfcache_base::{ClusterMap, NodeId};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 
+/// The first cluster version in which nodes ask each other for their tables.
+const TABLE_SINCE: u8 = 9;
 /// Most nodes to ask at once.
 const ASKED_AT_ONCE: usize = 32;
+/// How many nodes to ask for their table before each is asked for its own space.
+const SOURCES: usize = 2;
 /// How many rounds a reply stays valid.
 const ROUNDS: u32 = 3;
-/// How long to wait for a new round.
-const PATIENCE: Duration = Duration::from_millis(500);
 /// Time between two rounds while nobody wants to know.
 const IDLE: Duration = Duration::from_secs(300);
 
 pub struct FreeSpace {
     pub holders: Arc<Holders>,
-    /// Least time between two rounds.
+    /// Time between two rounds while somebody wants to know.
     pub every: Duration,
-    /// Free bytes of each node, and how many rounds ago it reported them.
-    pub said: Mutex<BTreeMap<NodeId, (u64, u32)>>,
+    pub table: Arc<FreeTable>,
     /// Somebody has asked since the last round.
     pub wanted: Notify,
-    /// When the last round ended.
-    pub asked: watch::Sender<Moment>,
 }
 
 impl FreeSpace {
     /// Runs forever.
     pub async fn run(&self) {
+        let clock = &self.holders.clock;
         loop {
-            self.ask().await;
-            self.asked.send_replace(self.holders.clock.now());
-            self.holders.clock.sleep(self.every).await;
+            let began = clock.now();
+            self.ask(self.every).await;
+            self.table.asked.send_replace(Some(began));
+            let wanted = async {
+                clock.sleep(self.every).await;
+                self.wanted.notified().await;
+            };
             tokio::select! {
-                () = self.wanted.notified() => {}
-                () = self.holders.clock.sleep(IDLE) => {}
+                biased;
+                () = self.table.awaited.notified() => {}
+                () = wanted => {}
+                () = clock.sleep(IDLE) => {}
             }
         }
     }
 
-    /// Waits for a new round if the last one was a while ago. Nodes that do not answer must not delay the caller.
+    /// Waits for a new round if the last one was a while ago.
     pub async fn refresh(&self) {
-        let mut asked = self.asked.subscribe();
-        let last = *asked.borrow_and_update();
-        if self.holders.clock.now().since(last) > self.every * 2 {
-            self.wanted.notify_one();
-            tokio::select! {
-                _ = asked.changed() => {}
-                () = self.holders.clock.sleep(PATIENCE) => {}
-            }
-        }
+        self.table.refresh(self.holders.clock.as_ref(), self.every * 2).await;
     }
 
-    /// Asks every storage node that seems to be up.
-    pub async fn ask(&self) {
+    /// Renews the table. That of another node will do if it is not older than this.
+    pub async fn ask(&self, age_max: Duration) {
         let Ok(map) = self.holders.map() else { return };
         let nodes: Vec<NodeId> =
             map.storage_nodes().map(|n| n.id).filter(|n| self.holders.alive(*n)).collect();
+        for node in self.sources(&map, &nodes).into_iter().take(SOURCES) {
+            match self.holders.free_of_all(node, age_max, CONNECT_DEADLINE + PATIENCE).await {
+                Ok(all) => {
+                    let members = all.into_iter().filter(|(node, _)| map.nodes.contains_key(node));
+                    *self.table.said.lock() = members.map(|(node, free)| (node, (free, 0))).collect();
+                    return;
+                }
+                Err(e) => tracing::debug!(%node, "cannot get the free space of all nodes: {e}"),
+            }
+        }
         let answers = stream::iter(nodes)
             .map(|node| async move { (node, self.holders.free(node, CONNECT_DEADLINE).await) });
         let mut answers = std::pin::pin!(answers.buffer_unordered(ASKED_AT_ONCE));
-        self.said.lock().retain(|_, (_, rounds)| {
+        self.table.said.lock().retain(|_, (_, rounds)| {
             *rounds += 1;
             *rounds <= ROUNDS
         });
         while let Some((node, free)) = answers.next().await {
             match free {
-                Ok(free) => drop(self.said.lock().insert(node, (free, 0))),
+                Ok(free) => drop(self.table.said.lock().insert(node, (free, 0))),
                 Err(e) => tracing::debug!(%node, "cannot get free space: {e}"),
             }
         }
     }
 
+    /// Those of these storage nodes whose table this node may copy, best first.
+    fn sources(&self, map: &ClusterMap, nodes: &[NodeId]) -> Vec<NodeId> {
+        let (me, mut sources) = (self.holders.me(), nodes.to_vec());
+        if map.version() < TABLE_SINCE {
+            sources.clear();
+        } else if self.holders.local.is_none() {
+            sources.sort_by_key(|node| mix(mix(me.0) ^ node.0));
+        } else {
+            // Only lower ones, so that no two wait for each other.
+            sources.retain(|node| *node < me && nodes.len() > PARTITION_WIDTH_MAX);
+        }
+        sources
+    }
+
     /// Whether too few nodes have space for new chunks.
     pub fn is_full(&self) -> bool {
-        let said = self.said.lock();
+        let said = self.table.said.lock();
         let usable = said.values().filter(|(free, _)| !is_full(*free)).count();
         scheme_for(said.len(), usable, CHUNK_TARGET).is_none()
     }
@@ -92,7 +116,7 @@ impl FreeSpace {
     /// Bytes of data that the cluster can still store.
     pub fn left(&self) -> u64 {
         self.wanted.notify_one();
-        fitting(self.said.lock().values().map(|(free, _)| *free).collect())
+        fitting(self.table.said.lock().values().map(|(free, _)| *free).collect())
     }
 }
 

@@ -157,7 +157,8 @@ pub async fn serve_stopped(
     let local = Arc::new(LocalShards::new(files, Arc::new(readers), Arc::new(writers), clock));
     local.list_all().await;
     let (me, readers, status) = (net.me(), Default::default(), Box::new(Redundancy::default));
-    let service = ShardService { me, local, namespace: Arc::default(), readers, status };
+    let service =
+        ShardService { me, local, namespace: Arc::default(), readers, free: Arc::default(), status };
     net.serve(ServiceId::Shards, Arc::new(service));
     Ok(())
 }

@@ -98,7 +98,11 @@ impl Holders {
                 // Failures of these say little about a node: it may reject them, and they may have short timeouts.
                 let refused = matches!(
                     request,
-                    Request::Confirm { .. } | Request::Drop(_) | Request::Free | Request::Part { .. }
+                    Request::Confirm { .. }
+                        | Request::Drop(_)
+                        | Request::Free
+                        | Request::FreeOfAll { .. }
+                        | Request::Part { .. }
                 );
                 if !refused && matches!(e.kind(), Kind::TimedOut | Kind::Unavailable) {
                     self.avoided.lock().insert(to, self.clock.now());
@@ -236,6 +240,19 @@ impl Holders {
         }
         match self.call(node, &Request::Free, Vec::new(), false, wait).await?.0 {
             Reply::Free(bytes) => Ok(bytes),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// The same for all storage nodes, as far as this one knows.
+    pub async fn free_of_all(
+        &self,
+        node: NodeId,
+        age_max: Duration,
+        wait: Duration,
+    ) -> Result<Vec<(NodeId, u64)>> {
+        match self.call(node, &Request::FreeOfAll { age_max }, Vec::new(), false, wait).await?.0 {
+            Reply::FreeOfAll(all) => Ok(all),
             other => Err(unexpected(&other)),
         }
     }

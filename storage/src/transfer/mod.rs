@@ -2,6 +2,7 @@
 
 pub(crate) mod arrivals;
 pub(crate) mod fetch;
+pub(crate) mod free_table;
 pub(crate) mod holders;
 pub(crate) mod pass_on;
 pub(crate) mod put;

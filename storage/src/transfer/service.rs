@@ -1,5 +1,6 @@
 //! The protocol for shards between nodes, and its server side.
 
+use super::free_table::FreeTable;
 use super::pass_on::{CellId, NodeInDomain, Readers};
 use crate::format::shard::{CELLS_MAX, Header, ShardKey};
 use crate::local::{Cells, LocalShards};
@@ -57,6 +58,8 @@ pub enum Request {
     Share { key: ShardKey, row: u32 },
     /// Read some bytes of the first cell. The checksum in the reply is that of these bytes.
     Part { key: ShardKey, start: u32, end: u32 },
+    /// How much each storage node can still store. They are asked again if what is known is older than this.
+    FreeOfAll { age_max: Duration },
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -84,6 +87,7 @@ pub enum Reply {
         chunk_len: u32,
         crc: u32,
     },
+    FreeOfAll(Vec<(NodeId, u64)>),
 }
 
 /// Whether the cells match their checksums.
@@ -97,6 +101,7 @@ pub struct ShardService {
     pub local: Arc<LocalShards>,
     pub namespace: Arc<Namespace>,
     pub readers: Mutex<Readers>,
+    pub free: Arc<FreeTable>,
     pub status: Box<dyn Fn() -> Redundancy + Send + Sync>,
 }
 
@@ -203,6 +208,14 @@ impl ShardService {
             }
             Request::Status => Reply::Status(Box::new((self.status)())),
             Request::Free => Reply::Free(self.local.free().await?),
+            Request::FreeOfAll { age_max } => {
+                self.namespace.get()?;
+                self.free.refresh(self.local.clock.as_ref(), age_max).await;
+                if self.free.asked.borrow().is_none() {
+                    return Err(Error::new(Kind::Unavailable, "this node has not heard from the others yet"));
+                }
+                Reply::FreeOfAll(self.free.free())
+            }
         };
         Ok((reply, Bytes::new()))
     }

@@ -19,7 +19,7 @@ pub struct Pace {
     pub freed_delay: Duration,
     /// Most chunks repaired at once. While users read: a quarter if another failure would lose them, else one.
     pub concurrency: usize,
-    /// How often to ask all storage nodes for their free space.
+    /// How often to ask for the free space of the storage nodes.
     pub free_space: Duration,
     /// How often to test each disk.
     pub probe: Duration,

@@ -4,6 +4,7 @@ use hfcache_base::golden::Golden;
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::{ChunkId, Epoch, NodeId, Scheme, ShardIndex};
 use hfcache_storage::{CellId, Header, Redundancy, Reply, Request, ShardKey};
+use std::time::Duration;
 
 #[test]
 fn messages_are_written_as_ever() {
@@ -22,6 +23,7 @@ fn messages_are_written_as_ever() {
         Request::Free,
         Request::Share { key, row: 3 },
         Request::Part { key, start: 5, end: 7 },
+        Request::FreeOfAll { age_max: Duration::from_secs(3) },
     ];
     golden.variants("request", requests, |request| request);
     let status = Redundancy {
@@ -48,6 +50,7 @@ fn messages_are_written_as_ever() {
         Reply::Status(Box::new(status)),
         Reply::Free(1 << 40),
         Reply::Elsewhere { node: NodeId(300), chunk_len: 3 << 20, crc: u32::MAX },
+        Reply::FreeOfAll(vec![(NodeId(300), 1 << 40)]),
     ];
     golden.variants("reply", replies, |reply| reply);
     golden.writes("cell", &CellId { chunk: ChunkId(300), number: 7 });

@@ -4,8 +4,9 @@
 
 use crate::harness::{Cluster, FullableDisk};
 use hfcache_base::meta::{ChunkRef, Op};
-use hfcache_base::seam::{Call, ServiceId};
+use hfcache_base::seam::{Call, Chunks, ServiceId};
 use hfcache_base::{ChunkId, Kind, NodeId, Result, Scheme, wire};
+use hfcache_sim::net::Fault;
 use hfcache_storage::{Pace, Reply, Request, SchemeCounts, ShardKey};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,7 +23,11 @@ async fn start(cluster: &mut Cluster, node: u64, pace: impl FnOnce(&mut Pace)) {
 
 /// Unlike [`Cluster::settle`], this asks for no pass.
 async fn until_idle(cluster: &Cluster) {
-    cluster.until("all are idle", |c| c.stores.values().all(|store| store.redundancy().idle)).await;
+    cluster
+        .until("all are idle", |c| {
+            c.stores.values().filter(|store| store.scrubbed().is_some()).all(|store| store.redundancy().idle)
+        })
+        .await;
 }
 
 /// Gives node 1 so many chunks in files of 100, while it is stopped. Nobody can read them.
@@ -142,7 +147,7 @@ async fn a_node_serves_its_shards_before_it_has_listed_them() {
     let mut cluster = Cluster::new(1).await;
     cluster.start(2, false).await;
     let mut chunks = Vec::new();
-    for _ in 0..5 {
+    for _ in 0..4 {
         chunks.push(cluster.put(1, 3_000).await);
     }
     cluster.kill(1).await;
@@ -169,6 +174,34 @@ async fn a_node_serves_its_shards_before_it_has_listed_them() {
     drop(release);
     until_idle(&cluster).await;
     let all = store.redundancy();
-    assert_eq!((all.shards, all.bytes, all.rebuilt), (6, 18_000, 0));
+    assert_eq!((all.shards, all.bytes, all.rebuilt), (5, 15_000, 0));
     cluster.check(2, new).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_one_of_many_nodes_asks_all_others_for_their_free_space() {
+    let mut cluster = Cluster::new(0).await;
+    for node in 1..=14 {
+        start(&mut cluster, node, |pace| (pace.full_pass, pace.probe) = (HOUR, HOUR)).await;
+    }
+    cluster.start(15, false).await;
+    cluster.disks.values().for_each(|disk| *disk.left.lock() = Some((1 << 30) + (2 << 20)));
+    until_idle(&cluster).await;
+    // As `statfs` does. Returns the bytes that fit, and the calls in the whole cluster.
+    let ask = async |nodes: std::ops::RangeInclusive<u64>| {
+        sleep(Duration::from_secs(45)).await;
+        cluster.wires.script.take_calls(ServiceId::Shards);
+        for node in nodes {
+            cluster.stores[&node].refresh_space().await;
+        }
+        (cluster.stores[&15].space().free, cluster.wires.script.take_calls(ServiceId::Shards))
+    };
+    let fitting = |nodes: u64| (nodes << 30) / 11 * 8;
+    assert_eq!(ask(1..=15).await, (fitting(14), 13 + 14));
+    // The next one takes over.
+    cluster.wires.script.inject(1, Fault::Dead);
+    for _ in 0..3 {
+        ask(2..=15).await;
+    }
+    assert_eq!(ask(2..=15).await, (fitting(13), 12 + 13));
 }

@@ -206,7 +206,14 @@ async fn serve(request: &[u8], body: Vec<u8>) -> Result<()> {
     let pool = Arc::new(IoPool::new("fuzz", 1, 1)?);
     let local = Arc::new(LocalShards::new(files, pool.clone(), pool, Arc::new(NoClock)));
     let (namespace, readers, status) = (Arc::default(), Default::default(), Box::new(Redundancy::default));
-    let service = ShardService { me: NodeId(1), local: local.clone(), namespace, readers, status };
+    let service = ShardService {
+        me: NodeId(1),
+        local: local.clone(),
+        namespace,
+        readers,
+        free: Arc::default(),
+        status,
+    };
     let body = Bytes::from(body);
     let answer = service.serve(NodeId(2), Bytes::copy_from_slice(request), body.clone()).await;
     let answer = match (answer, hfcache_base::wire::decode(request)) {
