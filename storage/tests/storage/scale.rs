@@ -147,6 +147,7 @@ async fn a_node_serves_its_shards_before_it_has_listed_them() {
     let mut cluster = Cluster::new(1).await;
     cluster.start(2, false).await;
     let mut chunks = Vec::new();
+    // None of the first five is in the first partition.
     for _ in 0..4 {
         chunks.push(cluster.put(1, 3_000).await);
     }
