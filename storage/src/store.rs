@@ -8,7 +8,8 @@ use crate::local::probe::Prober;
 use crate::local::room::{Room, RoomMeter};
 use crate::namespace::Namespace;
 use crate::status::ScrubOrder;
-use crate::status::{DiskStatus, Redundancy, RepairWork};
+use crate::status::{DiskStatus, Effort, Redundancy, RepairWork};
+use crate::survey::census::{Census, SchemeCounts};
 use crate::survey::free_space::FreeSpace;
 use crate::transfer::fetch::Fetcher;
 use crate::transfer::holders::{Holders, Purpose};
@@ -34,7 +35,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use tokio::task::{JoinHandle, JoinSet};
 
 /// How long to remember the worth of a directory.
@@ -117,6 +118,7 @@ pub struct Store {
     fetcher: Arc<Fetcher>,
     hot: Arc<Hot>,
     upkeep: Arc<Upkeep>,
+    census: Arc<Census>,
     free_space: Arc<FreeSpace>,
     room: RoomMeter,
     /// `None` if this node stores no shards.
@@ -153,7 +155,7 @@ fn standing(
 }
 
 impl Store {
-    /// Opens the directories, lists the shards and starts serving them. Chunks can be read and written after
+    /// Opens the directories and starts serving their shards. Chunks can be read and written after
     /// [`Store::attach`].
     pub async fn open(options: StoreOptions) -> Result<Arc<Self>> {
         let StoreOptions { dir, disks, storage, disk, net, clock, rng, worth, .. } = options;
@@ -173,8 +175,7 @@ impl Store {
             }
             let roots = if disks.is_empty() && unusable.is_empty() { vec![dir] } else { disks };
             let files = ShardFiles::open(disk, roots, unusable, reserve, Arc::downgrade(&hot))?;
-            let local = LocalShards::open(files, readers, writers, shards_clock)?;
-            Ok((hot, Some(Arc::new(local))))
+            Ok((hot, Some(Arc::new(LocalShards::new(files, readers, writers, shards_clock)))))
         };
         let (hot, local) = pool.run(open).await?;
         tokio::spawn(Hot::watch(Arc::downgrade(&hot), pool.clone()));
@@ -206,19 +207,21 @@ impl Store {
         let free_space = Arc::new(FreeSpace {
             holders: holders.clone(),
             every: pace.free_space,
-            said: Mutex::default(),
+            table: Arc::default(),
             wanted: Notify::new(),
-            asked: watch::Sender::new(clock.now()),
         });
         let scrubber =
             local.clone().map(|local| Arc::new(Scrubber::new(local, clock.clone(), scrub, scrubbed)));
         let mut tasks = JoinSet::new();
         if let Some(local) = local {
+            let unlisted = local.clone();
+            tasks.spawn(async move { unlisted.list_all().await });
             let prober = Prober { local: local.clone(), upkeep: upkeep.clone(), rng, every: pace.probe };
             tasks.spawn(async move { prober.run().await });
             let status = upkeep.clone();
             let status = Box::new(move || status.redundancy());
-            let service = ShardService { me: net.me(), local, namespace, readers: Mutex::default(), status };
+            let (readers, free) = (Mutex::default(), free_space.table.clone());
+            let service = ShardService { me: net.me(), local, namespace, readers, free, status };
             net.serve(ServiceId::Shards, Arc::new(service));
         }
         Ok(Arc::new(Self {
@@ -227,6 +230,7 @@ impl Store {
             fetcher,
             hot,
             upkeep,
+            census: Arc::default(),
             free_space,
             room,
             scrubber,
@@ -255,6 +259,7 @@ impl Store {
                 fetcher: self.fetcher.clone(),
                 putter: self.putter.clone(),
                 upkeep: self.upkeep.clone(),
+                census: self.census.clone(),
             };
             tasks.spawn(async move { recoder.run().await });
             tasks.spawn(async move { scrubber.run().await });
@@ -287,6 +292,16 @@ impl Store {
 
     pub fn redundancy(&self) -> Redundancy {
         self.upkeep.redundancy()
+    }
+
+    /// Counts chunks by how well they are protected. Also works before [`Store::attach`].
+    pub async fn schemes(&self, meta: &dyn Meta) -> Result<SchemeCounts> {
+        self.census.update(meta).await?;
+        Ok(self.census.counts(&meta.map()))
+    }
+
+    pub fn effort(&self) -> Effort {
+        Effort { counted: self.census.effort(), ..self.upkeep.effort() }
     }
 
     /// `None` if this node stores no shards.
@@ -372,9 +387,9 @@ impl Store {
         self.holders.local.as_ref().map(|local| local.unusable_disks()).unwrap_or_default()
     }
 
-    /// Asks all nodes for their free space, to update [`Chunks::space`].
+    /// Asks for the free space of all nodes, to update [`Chunks::space`].
     pub async fn ask_space(&self) {
-        self.free_space.ask().await;
+        self.free_space.ask(Duration::ZERO).await;
     }
 
     /// Starts a full pass now.

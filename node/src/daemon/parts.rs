@@ -18,11 +18,10 @@ use crate::mount::paths::MountPaths;
 use crate::running::activity::Activity;
 use crate::running::light_traffic::LightTraffic;
 use crate::running::orders;
-use crate::running::schemes::SchemeCounter;
 use crate::running::stop::Stop;
 use crate::running::{Leaving, RunningNode};
 use crate::socket::bind_for_all;
-use crate::workers::announce::{AnnounceDomain, RetireKey};
+use crate::workers::announce::{AnnounceCapacity, AnnounceDomain, RetireKey, announce};
 use crate::workers::backups::WriteBackups;
 use crate::workers::drain::DrainDisks;
 use crate::workers::eviction::Evict;
@@ -37,10 +36,10 @@ use crate::{hub, startup};
 use anyhow::{Context, Result};
 use hfcache_base::InodeId;
 use hfcache_base::access::User;
-use hfcache_base::meta::{Applied, Change, Op};
+use hfcache_base::meta::{Applied, Change};
 use hfcache_base::placement::mix;
 use hfcache_base::seam::{ChangeSink, Clock, Disk, Meta, Net, Rng, ServiceId};
-use hfcache_base::{Allowed, Epoch, Member, NodeId, Notes, Secret};
+use hfcache_base::{Allowed, Epoch, Member, Notes, Secret};
 use hfcache_files::{Files, FilesOptions};
 use hfcache_fuse::Server;
 use hfcache_fuse::export::{Export, ExportOptions, Pace};
@@ -170,7 +169,6 @@ impl Parts {
             disks: tokio::sync::Mutex::new(config.disks.clone()),
             leaving: Leaving::default(),
             space: Mutex::default(),
-            schemes: SchemeCounter::default(),
             activity: Activity::default(),
             last_lease: Mutex::new(clock.now()),
             last_majority: Arc::new(AtomicI64::new(
@@ -229,7 +227,9 @@ impl Parts {
         } else {
             self.work(&node, TellHome::new(node.clone()));
         }
-        announce(&meta, &store, me, &config).await;
+        if !announce(&node).await {
+            self.work(&node, AnnounceCapacity(node.clone()));
+        }
         if let Err(e) = startup::check_name(meta.as_ref(), me, &config) {
             warn!("{e}");
         }
@@ -239,7 +239,7 @@ impl Parts {
         if config.storage {
             self.work(&node, TrimTrash::new(meta.clone(), store.clone(), clock.clone()));
             if let Some(every) = config.backup()? {
-                self.work(&node, WriteBackups { backups: node.backups()?, every });
+                self.work(&node, WriteBackups { node: node.clone(), every });
             }
         }
 
@@ -557,35 +557,5 @@ impl ChangeSink for MapSink {
 
     fn replaced(&self) {
         self.map.notify_one();
-    }
-}
-
-/// Updates this node's address and disk capacity in the cluster map.
-async fn announce(meta: &Arc<dyn Meta>, store: &Store, me: NodeId, config: &Config) {
-    let capacity = match store.capacity().await {
-        Ok(space) => space.total,
-        Err(e) => {
-            warn!(error = %e, "check disk capacity");
-            return;
-        }
-    };
-    let light = meta.read_stale().light_member(me);
-    if let Ok(Some(light)) = light {
-        let moved = Op::UpdateNode { id: me, addr: Some(config.listen), capacity: None, state: None };
-        if light.member.addr != config.listen
-            && let Err(e) = meta.commit(moved).await
-        {
-            warn!(error = %e, "update the address of this node");
-        }
-    }
-    let Some(known) = meta.map().nodes.get(&me).cloned() else { return };
-    let addr = (known.addr != config.listen).then_some(config.listen);
-    // Ignore small changes, which come from other programs on the same disks.
-    let capacity = (known.capacity.abs_diff(capacity) > known.capacity / 50).then_some(capacity);
-    if addr.is_none() && capacity.is_none() {
-        return;
-    }
-    if let Err(e) = meta.commit(Op::UpdateNode { id: me, addr, capacity, state: None }).await {
-        warn!(error = %e, "update the address and disk capacity of this node");
     }
 }

@@ -92,10 +92,7 @@ async fn gather(node: &Arc<RunningNode>) -> Result<Status> {
         }
     }
     facts.insert(me, NodeFacts { wall, ..own });
-    let schemes = match node.schemes.recent(&map) {
-        Some(recent) => recent,
-        None => node.schemes().await?,
-    };
+    let schemes = node.store.schemes(node.meta.as_ref()).await?;
     let (totals, trash, mut maintenance, quotas) = {
         let view = node.meta.read_stale();
         (view.totals()?, view.trash_entries()?, view.maintenance()?, node.cache_quotas(view.as_ref())?)

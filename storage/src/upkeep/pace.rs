@@ -7,8 +7,9 @@ pub(crate) const CHUNKS_KIB: usize = 2 * (CHUNK_MAX as usize >> 10);
 /// Intervals and limits of [`crate::upkeep`] and [`crate::free_space`].
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
-    /// Time between full passes if nothing happens.
+    /// How often to check the next chunks if nothing happens, and how many. In a small cluster, these are all.
     pub full_pass: Duration,
+    pub slice: usize,
     /// Delay before the first retry of failed chunks; doubles up to `retry_max`.
     pub retry_min: Duration,
     pub retry_max: Duration,
@@ -18,7 +19,7 @@ pub struct Pace {
     pub freed_delay: Duration,
     /// Most chunks repaired at once. While users read: a quarter if another failure would lose them, else one.
     pub concurrency: usize,
-    /// How often to ask all storage nodes for their free space.
+    /// How often to ask for the free space of the storage nodes.
     pub free_space: Duration,
     /// How often to test each disk.
     pub probe: Duration,
@@ -30,6 +31,7 @@ impl Default for Pace {
     fn default() -> Self {
         Self {
             full_pass: Duration::from_secs(600),
+            slice: 100_000,
             retry_min: Duration::from_secs(1),
             retry_max: Duration::from_secs(30),
             grace: Duration::from_secs(600),
