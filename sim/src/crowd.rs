@@ -65,6 +65,7 @@ async fn messages_in_window(world: &World, work: impl Future<Output = Result<()>
 
 pub async fn measure(members: u64) -> Result<Costs> {
     let world: Arc<World> = World::found(1, (REPLICAS, members.max(3)), false).await?;
+    world.wires.stop_losing_messages();
     let all: Vec<Running> = world.light_members().iter().filter_map(|machine| machine.running()).collect();
     let [writer, other_writer, frozen, ..] = all.as_slice() else { return Err(Kind::Unavailable.into()) };
     let model = make_directory(writer, "model").await?;
@@ -91,7 +92,7 @@ pub async fn measure(members: u64) -> Result<Costs> {
     let elsewhere = async {
         let mut slowest = 0f64;
         for number in 0..10 {
-            slowest = slowest.max(dbg!(write(writer, output, &format!("meanwhile {number}")).await?));
+            slowest = slowest.max(write(writer, output, &format!("meanwhile {number}")).await?);
         }
         Ok(slowest)
     };

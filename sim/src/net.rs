@@ -18,7 +18,7 @@ use hfcache_base::{Epoch, Error, Kind, Member, NodeId, Result};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
@@ -49,6 +49,8 @@ pub struct Wires {
     healed: watch::Sender<()>,
     /// A message takes up to this many milliseconds.
     slowness: AtomicU64,
+    /// No message is lost by chance.
+    is_steady: AtomicBool,
     /// Depends on every message so far, to tell whether two simulations took the same course.
     trace: AtomicU64,
     messages: AtomicU64,
@@ -75,6 +77,7 @@ impl Wires {
             cut: Mutex::default(),
             healed: watch::channel(()).0,
             slowness: AtomicU64::new(3),
+            is_steady: AtomicBool::new(false),
             trace: AtomicU64::new(0),
             messages: AtomicU64::new(0),
             bytes: Mutex::default(),
@@ -115,6 +118,10 @@ impl Wires {
         self.healed.send_replace(());
     }
 
+    pub fn stop_losing_messages(&self) {
+        self.is_steady.store(true, Ordering::Relaxed);
+    }
+
     pub fn set_slowness(&self, millis: u64) {
         self.slowness.store(millis, Ordering::Relaxed);
     }
@@ -141,7 +148,7 @@ impl Wires {
         loop {
             if let Some(dice) = &self.dice {
                 let mut delay = dice.millis(0..1 + self.slowness.load(Ordering::Relaxed));
-                if dice.happens(LOST_PER_MILLE) {
+                if dice.happens(LOST_PER_MILLE) && !self.is_steady.load(Ordering::Relaxed) {
                     delay += dice.millis(20..300);
                 }
                 tokio::time::sleep(delay).await;

@@ -399,8 +399,9 @@ impl Parts {
             let Ok(failure) = failure.wait_for(Option::is_some).await.map(|f| f.clone()) else { return };
             match failure {
                 None => {}
-                // This node is stopping, and has closed the session itself.
+                // This node is stopping or leaving, and has closed the session itself.
                 Some(Failure::SessionLost) if tree.ending() => {}
+                Some(Failure::Raft(_)) if tree.ending() && net.me().is_light() => {}
                 Some(Failure::Raft(why)) if net.me().is_light() => stop.broken(why),
                 Some(Failure::Raft(why)) => stop.broken(format!("Raft failed: {why}")),
                 Some(Failure::SessionLost) => {

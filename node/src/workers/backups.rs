@@ -60,7 +60,12 @@ impl Worker for WriteBackups {
     const NAME: &str = "backups";
 
     fn delay(&self) -> Duration {
-        let age = self.node.backups().and_then(|backups| backups.list()).ok().and_then(|files| files.last()?.written.elapsed().ok());
+        let age = self
+            .node
+            .backups()
+            .and_then(|backups| backups.list())
+            .ok()
+            .and_then(|files| files.last()?.written.elapsed().ok());
         age.map_or(FIRST.min(self.every), |age| self.every.saturating_sub(age))
     }
 

@@ -78,14 +78,14 @@ pub enum Want {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Row {
+pub struct StateRow {
     pub table: Table,
     pub key: ByteBuf,
     /// `None`: deleted.
     pub value: Option<ByteBuf>,
 }
 
-impl Row {
+impl StateRow {
     pub(crate) fn new(table: Table, key: &[u8], value: Option<&[u8]>) -> Self {
         Self { table, key: ByteBuf::from(key), value: value.map(ByteBuf::from) }
     }
@@ -109,12 +109,12 @@ impl Row {
 
 /// Rows that belong to one inode.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Part {
+pub struct StatePart {
     pub ino: InodeId,
     /// If set, these are all entries of the directory with hashes from the first to the last. Two such ranges never overlap, unless
     /// one contains the other.
     pub entries: Option<(u64, u64)>,
-    pub rows: Vec<Row>,
+    pub rows: Vec<StateRow>,
     /// They may be shown once this index is settled.
     pub settles_at: u64,
 }
@@ -127,12 +127,12 @@ pub struct Synced {
     /// The index at which everything in the cache is settled.
     pub settles_at: u64,
     /// The rows that have changed, in order.
-    pub changed: Vec<Part>,
+    pub changed: Vec<StatePart>,
     pub applied: Vec<Applied>,
     /// What was wanted, and what will probably be wanted next.
-    pub fetched: Vec<Part>,
+    pub fetched: Vec<StatePart>,
     /// The answer to [`Query::Common`], if it is new.
-    pub common: Option<Vec<Row>>,
+    pub common: Option<Vec<StateRow>>,
     /// Whether the home has a read lease.
     pub has_quorum: bool,
     /// A lease for so long after the request has arrived. It takes effect once this reply is applied.
@@ -156,6 +156,6 @@ pub enum SessionNews {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Answered {
-    pub rows: Vec<Row>,
+    pub rows: Vec<StateRow>,
     pub settles_at: u64,
 }

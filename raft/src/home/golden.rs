@@ -1,6 +1,6 @@
 //! The messages between light members and their homes, as they are on the wire.
 
-use super::calls::{Answered, Attach, HomeCall, Part, Row, SessionNews, SyncRequest, Synced, Want};
+use super::calls::{Answered, Attach, HomeCall, SessionNews, StatePart, StateRow, SyncRequest, Synced, Want};
 use crate::kv::Table;
 use crate::member::query::Query;
 use hfcache_base::golden::Golden;
@@ -93,13 +93,14 @@ fn messages_are_written_as_ever() {
     golden.variants("call", calls, |call| call);
     golden.variants("query", queries(), |query| HomeCall::Query { query, is_exact: false });
 
-    let rows = vec![Row::new(Table::Dentry, b"key", Some(b"value")), Row::new(Table::Inode, b"key", None)];
-    let part = Part { ino: INO, entries: Some((0, 255)), rows: rows.clone(), settles_at: 298 };
+    let rows =
+        vec![StateRow::new(Table::Dentry, b"key", Some(b"value")), StateRow::new(Table::Inode, b"key", None)];
+    let part = StatePart { ino: INO, entries: Some((0, 255)), rows: rows.clone(), settles_at: 298 };
     let synced = Synced {
         index: 300,
         settled: 297,
         settles_at: 299,
-        changed: vec![Part { entries: None, ..part.clone() }],
+        changed: vec![StatePart { entries: None, ..part.clone() }],
         applied: Vec::new(),
         fetched: vec![part],
         common: Some(rows.clone()),
@@ -125,7 +126,7 @@ fn messages_are_written_as_ever() {
     golden.writes("answered", &Answered { rows, settles_at: 299 });
     let tables = (0..=u8::MAX).map_while(|n| wire::decode::<Answered>(&[9, 1, n, 0, 0, 0]).ok()?.rows.pop());
     golden.variants("table", tables.map(|row| row.table), |table| Answered {
-        rows: vec![Row::new(table, b"", None)],
+        rows: vec![StateRow::new(table, b"", None)],
         settles_at: 0,
     });
     golden.finish();

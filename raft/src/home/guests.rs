@@ -1,6 +1,6 @@
 //! The light members of this replica: what each has cached, what it has not been told yet, and until when it may read.
 
-use super::calls::{Part, Row, SessionNews, SyncRequest, Synced};
+use super::calls::{SessionNews, StatePart, StateRow, SyncRequest, Synced};
 use super::parts::{self, Written};
 use crate::consensus::machine::store::RowSink;
 use crate::consensus::rpc::calls::GuestSession;
@@ -83,7 +83,7 @@ impl Guest {
     fn add_due(&self, node: NodeId, reply: &mut Synced) -> bool {
         for written in &self.due {
             for (ino, rows) in written.rows.iter().filter(|(ino, _)| self.inodes.contains(ino)) {
-                reply.changed.push(Part {
+                reply.changed.push(StatePart {
                     ino: *ino,
                     entries: None,
                     rows: rows.clone(),
@@ -223,7 +223,7 @@ impl Guests {
         }
         drop(table);
         if has_common {
-            reply.common = Some(Row::all_of(&Query::Common(id.0).rows(&state)?));
+            reply.common = Some(StateRow::all_of(&Query::Common(id.0).rows(&state)?));
         }
         Ok(Synced { fetched, totals: StateView::new(state).totals()?, ..reply })
     }

@@ -21,7 +21,7 @@ use crate::member::route::Route;
 use crate::state::{self, StateView};
 use async_trait::async_trait;
 use bytes::Bytes;
-use calls::{Answered, Attach, HomeCall, Row, SyncRequest, Synced, WANTS_MAX};
+use calls::{Answered, Attach, HomeCall, StateRow, SyncRequest, Synced, WANTS_MAX};
 use hfcache_base::limits::{
     CALL_BODY_MAX, CALL_DEADLINE, IDLE_RENEW, LEASE_RENEW, READ_LEASE, SESSION_LEASE,
 };
@@ -54,7 +54,8 @@ impl Home {
 
     async fn admit(&self, node: NodeId, Attach { version, needs_quorum }: Attach) -> Result<()> {
         let (store, me) = (&self.follower.store, self.follower.me);
-        if !store.map().trusts(me) || needs_quorum && !self.follower.is_leased() {
+        // A member that was just converted still has its old id on a replica that is behind.
+        if !node.is_light() || !store.map().trusts(me) || needs_quorum && !self.follower.is_leased() {
             return Err(Error::new(Kind::Unavailable, "this node cannot be a home now"));
         }
         store.map().admit(version)?;
@@ -62,7 +63,10 @@ impl Home {
         if !is_member()? {
             self.follower.read_point(READ_LEASE).await?;
             if !is_member()? {
-                return Err(Error::new(Kind::Unauthorized, format!("{node} is not a member")));
+                return Err(Error::new(
+                    Kind::Unauthorized,
+                    format!("{node} has left the cluster or was removed"),
+                ));
             }
         }
         Ok(())
@@ -174,7 +178,7 @@ impl Service for Home {
                 if is_exact {
                     follower.read_point(CALL_DEADLINE).await?;
                 }
-                let rows = Row::all_of(&query.rows(store.reader())?);
+                let rows = StateRow::all_of(&query.rows(store.reader())?);
                 in_body(&Answered { rows, settles_at: store.settling().newest().unwrap_or(0) })
             }
             HomeCall::Recall(dirs) => in_body(&self.recall(dirs).await?),

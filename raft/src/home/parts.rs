@@ -1,6 +1,6 @@
 //! Divides the state, and what a transaction changes, into the parts that light members cache. Pure.
 
-use super::calls::{LAST_HASH, Part, Row, Want};
+use super::calls::{LAST_HASH, StatePart, StateRow, Want};
 use crate::kv::overlay::Rows;
 use crate::kv::{Read, Table};
 use crate::state::key;
@@ -28,7 +28,11 @@ pub(crate) fn inode_of(table: Table, key: &[u8]) -> Option<InodeId> {
 }
 
 /// Reads what a member wants. Adds the inodes above and below it that the member does not have.
-pub(super) fn read(state: &dyn Read, wants: &[Want], has: &dyn Fn(InodeId) -> bool) -> Result<Vec<Part>> {
+pub(super) fn read(
+    state: &dyn Read,
+    wants: &[Want],
+    has: &dyn Fn(InodeId) -> bool,
+) -> Result<Vec<StatePart>> {
     let mut reading = Reading { state, has, parts: Vec::new(), inodes: BTreeSet::new(), bytes: 0 };
     for want in wants {
         if reading.bytes >= REPLY_BYTES {
@@ -45,15 +49,15 @@ pub(super) fn read(state: &dyn Read, wants: &[Want], has: &dyn Fn(InodeId) -> bo
 struct Reading<'a> {
     state: &'a dyn Read,
     has: &'a dyn Fn(InodeId) -> bool,
-    parts: Vec<Part>,
+    parts: Vec<StatePart>,
     inodes: BTreeSet<InodeId>,
     bytes: usize,
 }
 
 impl Reading<'_> {
-    fn add(&mut self, ino: InodeId, entries: Option<(u64, u64)>, rows: Vec<Row>) {
-        self.bytes += size_of::<Part>() + rows.iter().map(Row::bytes).sum::<usize>();
-        self.parts.push(Part { ino, entries, rows, settles_at: 0 });
+    fn add(&mut self, ino: InodeId, entries: Option<(u64, u64)>, rows: Vec<StateRow>) {
+        self.bytes += size_of::<StatePart>() + rows.iter().map(StateRow::bytes).sum::<usize>();
+        self.parts.push(StatePart { ino, entries, rows, settles_at: 0 });
     }
 
     /// Returns the directory that it is in, unless it is in the reply already.
@@ -64,7 +68,7 @@ impl Reading<'_> {
         let mut rows = Vec::new();
         for table in OF_INODE {
             record::scan_prefix(self.state, table, &key::inode(ino), &mut |key, value| {
-                rows.push(Row::new(table, key, Some(value)));
+                rows.push(StateRow::new(table, key, Some(value)));
                 true
             })?;
         }
@@ -89,7 +93,7 @@ impl Reading<'_> {
 
     fn entries(&mut self, dir: InodeId, hash: u64) -> Result<()> {
         let covers =
-            |part: &Part| part.ino == dir && part.entries.is_some_and(|(a, z)| (a..=z).contains(&hash));
+            |part: &StatePart| part.ino == dir && part.entries.is_some_and(|(a, z)| (a..=z).contains(&hash));
         if self.parts.iter().any(covers) {
             return Ok(());
         }
@@ -100,7 +104,7 @@ impl Reading<'_> {
             let most = if mask > u64::from(u8::MAX) { ENTRIES_MAX } else { usize::MAX };
             let (from, to) = (key::dentries(dir, hash & !mask), key::dentries(dir, (hash | mask) + 1));
             self.state.scan(Table::Dentry, Included(&from), Excluded(&to), &mut |key, value| {
-                rows.push(Row::new(Table::Dentry, key, Some(value)));
+                rows.push(StateRow::new(Table::Dentry, key, Some(value)));
                 rows.len() <= most
             })?;
             if rows.len() <= most {
@@ -127,9 +131,9 @@ fn chunk_of(extent: &[u8]) -> Result<ChunkId> {
     Ok(record::decode::<ExtentRecord>(Table::Extent, extent)?.chunk)
 }
 
-fn chunk_row(state: &dyn Read, chunk: ChunkId) -> Result<Row> {
+fn chunk_row(state: &dyn Read, chunk: ChunkId) -> Result<StateRow> {
     let at = key::chunk(chunk);
-    Ok(Row::new(Table::Chunk, &at, state.get(Table::Chunk, &at)?.as_deref()))
+    Ok(StateRow::new(Table::Chunk, &at, state.get(Table::Chunk, &at)?.as_deref()))
 }
 
 /// The inodes that a transaction changes. The usage of a directory does not count: it changes with each file below it, and members
@@ -164,7 +168,7 @@ pub(super) fn changed_inodes(
 /// What a transaction has changed.
 pub(super) struct Written {
     pub index: u64,
-    pub rows: BTreeMap<InodeId, Vec<Row>>,
+    pub rows: BTreeMap<InodeId, Vec<StateRow>>,
     pub applied: Vec<Applied>,
     pub bytes: usize,
 }
@@ -176,11 +180,11 @@ impl Written {
         (written, applied): (&Rows, &[Applied]),
         inodes: &BTreeSet<InodeId>,
     ) -> Result<Self> {
-        let mut rows: BTreeMap<InodeId, Vec<Row>> = BTreeMap::new();
+        let mut rows: BTreeMap<InodeId, Vec<StateRow>> = BTreeMap::new();
         for (table, key, value) in written.iter() {
             let Some(ino) = inode_of(table, key).filter(|ino| inodes.contains(ino)) else { continue };
             let of_inode = rows.entry(ino).or_default();
-            of_inode.push(Row::new(table, key, value.map(AsRef::as_ref)));
+            of_inode.push(StateRow::new(table, key, value.map(AsRef::as_ref)));
             if table == Table::Extent {
                 for extent in before.get(table, key)?.iter().chain(value) {
                     of_inode.push(chunk_row(after, chunk_of(extent)?)?);
@@ -189,7 +193,7 @@ impl Written {
         }
         let changes = applied.iter().map(|one| one.changes.len()).sum::<usize>() * size_of::<Change>();
         let bytes =
-            changes + rows.values().flatten().map(|row| size_of::<Row>() + row.bytes()).sum::<usize>();
+            changes + rows.values().flatten().map(|row| size_of::<StateRow>() + row.bytes()).sum::<usize>();
         Ok(Self { index, rows, applied: applied.to_vec(), bytes })
     }
 }

@@ -1,6 +1,6 @@
 //! The rows that a light member has. Pure, and a clone costs nothing, so each reader has its own snapshot.
 
-use crate::home::calls::{LAST_HASH, Part, Row, Want};
+use crate::home::calls::{LAST_HASH, StatePart, StateRow, Want};
 use crate::kv::{Key, Table, Value};
 use crate::state::key;
 use crate::state::record::{self, InodeHead};
@@ -122,7 +122,7 @@ impl Cache {
         }
     }
 
-    fn set_row(&mut self, ino: InodeId, Row { table, key, value }: &Row) {
+    fn set_row(&mut self, ino: InodeId, StateRow { table, key, value }: &StateRow) {
         self.set((ino, *table, Key::from_slice(key)), value.as_ref().map(|value| value.as_slice().into()));
     }
 
@@ -135,7 +135,7 @@ impl Cache {
     }
 
     /// Adds a part that was fetched, as if it had been used then. Returns whether it is new.
-    pub fn add(&mut self, part: &Part, used: Moment) -> bool {
+    pub fn add(&mut self, part: &StatePart, used: Moment) -> bool {
         let (first_hash, last) = part.entries.unwrap_or((0, 0));
         let want = if part.entries.is_some() { Want::Entries(part.ino, last) } else { Want::Inode(part.ino) };
         if first_hash > last || self.find(want).is_some_and(|(_, held)| held.first_hash <= first_hash) {
@@ -156,7 +156,7 @@ impl Cache {
     }
 
     /// Applies changed rows to the parts that are here.
-    pub fn change(&mut self, changed: &Part) {
+    pub fn change(&mut self, changed: &StatePart) {
         for row in &changed.rows {
             let Some((id, _)) = self.find(want_for(changed.ino, row.table, &row.key)) else { continue };
             if planted(Bug::KeptGap)

@@ -5,7 +5,7 @@ use super::snapshot::Snapshot;
 use crate::consensus::machine::disk_space;
 use crate::consensus::rpc::calls::{MetaCall, Proposed};
 use crate::consensus::types::Batch;
-use crate::home::calls::{Answered, HomeCall, Row, WANTS_MAX, Want};
+use crate::home::calls::{Answered, HomeCall, StateRow, WANTS_MAX, Want};
 use crate::kv::Memory;
 use crate::member::query::Query;
 use crate::member::route::{Route, backoff};
@@ -178,7 +178,7 @@ impl Mirror {
     /// The rows that answer a query, and when they are settled.
     pub async fn answer(&self, query: Query, is_exact: bool, deadline: Duration) -> Result<(Memory, u64)> {
         let Answered { rows, settles_at } = self.ask(&HomeCall::Query { query, is_exact }, deadline).await?;
-        Ok((Row::collect(&rows)?, settles_at))
+        Ok((StateRow::collect(&rows)?, settles_at))
     }
 }
 

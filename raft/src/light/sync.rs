@@ -5,7 +5,9 @@ use super::cache::Cache;
 use super::evict::{Evictor, KEPT_FOR};
 use super::mirror::{Mirror, Progress};
 use crate::consensus::lease::{lengthened, shortened};
-use crate::home::calls::{Attach, HomeCall, Part, Row, SessionNews, SyncRequest, Synced, WANTS_MAX, Want};
+use crate::home::calls::{
+    Attach, HomeCall, SessionNews, StatePart, StateRow, SyncRequest, Synced, WANTS_MAX, Want,
+};
 use crate::member::route::Route;
 use crate::state::StateView;
 use futures::FutureExt;
@@ -265,11 +267,12 @@ impl Syncer {
         let (mirror, now) = (&self.mirror, self.mirror.clock.now());
         reply.changed.iter().for_each(|part| cache.change(part));
         // What nobody has asked for may go at once.
-        let is_new =
-            |part: &&Part| cache.add(part, Moment(now.0.saturating_sub(KEPT_FOR))) && part.entries.is_none();
+        let is_new = |part: &&StatePart| {
+            cache.add(part, Moment(now.0.saturating_sub(KEPT_FOR))) && part.entries.is_none()
+        };
         let new = reply.fetched.iter().filter(is_new).map(|part| part.ino).collect();
         request.wants.iter().filter_map(|want| cache.find(*want)).for_each(|(_, held)| held.touch(now));
-        let common = reply.common.as_deref().map(Row::collect).transpose()?.map(Arc::new);
+        let common = reply.common.as_deref().map(StateRow::collect).transpose()?.map(Arc::new);
         let mut map = common.clone().map(|rows| StateView::new(rows).map()).transpose()?;
         if let Some((map, rows)) = map.as_mut().zip(common.clone()) {
             let me = mirror.net.me();

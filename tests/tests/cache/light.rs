@@ -11,7 +11,8 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-const SOON: Duration = Duration::from_secs(90);
+const SOON: Duration = Duration::from_secs(60);
+const NAMES: [&str; 2] = ["gpu1", "gpu2"];
 const MODEL: [(&str, Pattern); 3] = [
     ("config.json", Pattern::new(1, 70)),
     ("tokenizer.json", Pattern::new(2, 300_000)),
@@ -40,7 +41,7 @@ fn epoch(cluster: &Cluster) -> u64 {
 fn light_members_share_files_and_outlive_their_home() {
     let mut cluster = Cluster::empty(&Arc::new(Lab::new("light")), "", None);
     cluster.grow_to(3);
-    let [a, b] = [(); 2].map(|()| cluster.add_node(&["--light"]));
+    let [a, b] = NAMES.map(|name| cluster.add_node(&["--light", "--name", name]));
     let mut checks = Checks::default();
     checks.run("they have no replica", || {
         counts(&cluster, 2, 0);
@@ -56,7 +57,7 @@ fn light_members_share_files_and_outlive_their_home() {
             let (name, pattern) = (format!("dir/{round}"), Pattern::new(round as u64, 50 << round));
             assert!(!cluster.path(to, &name).exists());
             for name in [name.as_str(), "dir/again"] {
-                pattern.write(&cluster.path(from, name)).expect("write");
+                write(&cluster.path(from, name), &pattern.bytes());
                 pattern.check(&cluster.path(to, name)).expect("read");
             }
             assert_eq!(names(&cluster.path(to, "dir")).len(), round + 2);
@@ -70,7 +71,7 @@ fn light_members_share_files_and_outlive_their_home() {
             assert!(code == Some(0) || args == ["doctor"] && err.is_empty(), "{args:?}: {out}{err}");
         }
         let (code, _, err) = node.tell(&["token", "create"]);
-        assert!(code == Some(1) && err.contains("Run the command on n"), "{err}");
+        assert!(code == Some(1) && err.contains("Run the command on"), "{err}");
     });
     checks.run("a frozen one does not stop the others, and reads nothing old", || {
         read(&cluster.path(b, "dir/again"));
@@ -101,20 +102,20 @@ fn light_members_come_and_go_without_an_administrator() {
     cluster.grow_to(1);
     write(&cluster.path(0, "file"), b"data");
     let (token, before) = (cluster.node(0).token(&["--uses", "100"]), epoch(&cluster));
-    let [diskless, other] = [(); 2].map(|()| cluster.add_node_with(&token, &["--light"]));
+    let [diskless, other] = NAMES.map(|name| cluster.add_node_with(&token, &["--light", "--name", name]));
 
     cluster.node_mut(other).stop();
     cluster.node_mut(diskless).lose();
     counts(&cluster, 0, 2);
-    assert!(cluster.node(diskless).join(&token, &["--light"]).status.success());
+    assert!(cluster.node(diskless).join(&token, &["--light", "--name", NAMES[0]]).status.success());
     cluster.node_mut(diskless).start();
     assert_eq!(read(&cluster.path(diskless, "file")), b"data");
     counts(&cluster, 1, 1);
     assert_eq!(epoch(&cluster), before, "the map has changed");
 
-    let (code, _, err) = cluster.node(0).tell(&["node", "remove", cluster.node(diskless).name(), "--yes"]);
+    let (code, _, err) = cluster.node(0).tell(&["node", "remove", NAMES[0], "--yes"]);
     assert_eq!(code, Some(1), "a running member was removed: {err}");
-    cluster.node(0).json(&["node", "remove", cluster.node(other).name(), "--yes"]);
+    cluster.node(0).json(&["node", "remove", NAMES[1], "--yes"]);
     counts(&cluster, 1, 0);
     cluster.node_mut(other).spawn();
     assert!(!cluster.node_mut(other).wait_end().success());
@@ -158,7 +159,7 @@ fn jobs_load_models_on_light_members() {
     let mut cluster = Cluster::empty(&Arc::new(Lab::new("light-jobs")), "", None);
     cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);
     cluster.grow_to(3);
-    let [a, b] = [(); 2].map(|()| cluster.add_node(&["--light"]));
+    let [a, b] = NAMES.map(|name| cluster.add_node(&["--light", "--name", name]));
     let home = cluster.lab().dir("home");
     let load = |node: &Node| {
         hf::check_snapshot(&hf::json(hf::job(node, &home, Pins::Hub2, "fetch.py", &["acme/model"])), &MODEL);
@@ -172,14 +173,14 @@ fn jobs_load_models_on_light_members() {
         hf::check_snapshot(&client.fetch(&["acme/model"]), &MODEL);
     });
     checks.run("warm", || {
-        let warmed = cluster.node(0).json(&["warm", "acme/model", "--nodes", cluster.node(b).name()]);
+        let warmed = cluster.node(0).json(&["warm", "acme/model", "--nodes", NAMES[1]]);
         assert_eq!(warmed[0]["error"], Value::Null);
         assert!(cluster.node(b).metric("hfcache_hot_bytes") >= MODEL[2].1.len as f64);
     });
     checks.run("top sums them up", || {
         wait::until("the homes know the copies", SOON, || {
             let top = cluster.node(0).json(&["top"]);
-            let has_copies = top["repositories"][0]["hot_nodes"].as_u64().is_some_and(|nodes| nodes >= 2);
+            let has_copies = top["places"][0]["hot_nodes"].as_u64().is_some_and(|nodes| nodes >= 2);
             has_copies.then_some(()).ok_or_else(|| top.to_string())
         });
     });
@@ -215,7 +216,7 @@ fn many_light_members_read_a_model_and_then_cost_little() {
         fs::create_dir(cluster.path(0, dir)).expect("mkdir");
     }
     let files = MODEL.map(|(name, pattern)| (format!("models/one/{name}"), pattern));
-    files.iter().for_each(|(name, pattern)| pattern.write(&cluster.path(0, name)).expect("write"));
+    files.iter().for_each(|(name, pattern)| _ = pattern.write(&cluster.path(0, name)).expect("write"));
     let (alone, before) = (median_write(cluster.node(0), "output/alone"), epoch(&cluster));
 
     let token = cluster.node(0).token(&["--uses", &members.to_string()]);
@@ -223,7 +224,9 @@ fn many_light_members_read_a_model_and_then_cost_little() {
     let began = Instant::now();
     thread::scope(|scope| {
         for node in all.iter().map(|member| cluster.node(*member)) {
-            scope.spawn(|| files.iter().for_each(|(name, file)| file.check(&node.path(name)).expect("read")));
+            scope.spawn(|| {
+                files.iter().for_each(|(name, file)| _ = file.check(&node.path(name)).expect("read"))
+            });
         }
     });
     record("all read the model", began.elapsed().as_secs_f64(), "s");
