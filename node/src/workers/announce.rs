@@ -20,17 +20,30 @@ pub async fn announce(node: &RunningNode) -> bool {
     };
     let Some(known) = meta.map().nodes.get(&net.me()).cloned() else { return true };
     let addr = (known.addr != config.listen).then_some(config.listen);
-    // Ignore small changes, which come from other programs on the same disks.
-    let has_changed = known.capacity.abs_diff(capacity) > known.capacity / 50;
-    // Until its shards are measured, a node seems smaller than it is. That would move data away.
-    let is_known = is_measured || !has_changed || known.capacity == 0;
-    let capacity = (has_changed && is_known).then_some(capacity);
+    let verdict = judge(known.capacity, capacity, is_measured);
+    let capacity = (verdict == Capacity::Changed).then_some(capacity);
     if (addr.is_some() || capacity.is_some())
         && let Err(e) = meta.commit(Op::UpdateNode { id: known.id, addr, capacity, state: None }).await
     {
         tracing::warn!(error = %e, "update the address and disk capacity of this node");
     }
-    is_known
+    verdict != Capacity::Unknown
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Capacity {
+    Same,
+    Changed,
+    Unknown,
+}
+
+fn judge(announced: u64, now: u64, is_measured: bool) -> Capacity {
+    // Ignore small changes, which come from other programs on the same disks.
+    if announced.abs_diff(now) <= announced / 50 {
+        return Capacity::Same;
+    }
+    // Until its shards are measured, a node seems smaller than it is. That would move data away. A new one has none.
+    if is_measured || announced == 0 { Capacity::Changed } else { Capacity::Unknown }
 }
 
 /// Announces the capacity once the shards are measured.
@@ -72,5 +85,19 @@ impl Worker for AnnounceDomain {
             tracing::info!(domain = config.domain, "changed the failure domain of this node");
         }
         Ok(Next::Done)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_only_shrinks_once_its_shards_are_measured() {
+        assert_eq!(
+            [judge(1_000, 400, false), judge(1_000, 400, true)],
+            [Capacity::Unknown, Capacity::Changed]
+        );
+        assert_eq!([judge(1_000, 990, false), judge(0, 400, false)], [Capacity::Same, Capacity::Changed]);
     }
 }

@@ -48,7 +48,7 @@ impl WriteBackups {
             }
             let new = Vec::from_iter(chosen.iter().map(|node| node.id).filter(|id| asked.insert(*id)));
             if new.is_empty() {
-                return Some(chosen.iter().map(|node| node.name.clone()).collect());
+                return Some(chosen.iter().map(|node| format!("{} ({})", node.name, node.id)).collect());
             }
             let replies = ask_all(net, new, CALL_DEADLINE).await.into_iter();
             unable.extend(replies.filter(|(_, facts)| !facts.as_ref().is_ok_and(is_able)).map(|(id, _)| id));

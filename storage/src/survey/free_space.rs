@@ -8,6 +8,7 @@ use crate::local::room::is_full;
 use crate::transfer::free_table::{FreeTable, PATIENCE};
 use crate::transfer::holders::Holders;
 use crate::transfer::put::scheme_for;
+use futures::FutureExt;
 use futures::stream::{self, StreamExt};
 use hfcache_base::limits::{CHUNK_TARGET, CONNECT_DEADLINE, PARTITION_WIDTH_MAX};
 use hfcache_base::placement::mix;
@@ -41,6 +42,8 @@ impl FreeSpace {
     pub async fn run(&self) {
         let clock = &self.holders.clock;
         loop {
+            // This round will do for all who are waiting.
+            self.table.awaited.notified().now_or_never();
             let began = clock.now();
             self.ask(self.every).await;
             self.table.asked.send_replace(Some(began));

@@ -118,6 +118,8 @@ pub struct Cluster {
     pub disks: BTreeMap<u64, Arc<FullableDisk>>,
     /// How long nodes that start from now on keep shards of unknown chunks.
     pub grace: Duration,
+    /// The newest cluster version that they support.
+    pub version: u8,
     dir: TempDir,
 }
 
@@ -131,7 +133,7 @@ impl Cluster {
         let grace = Duration::from_millis(100);
         let (metas, stores, disks) = Default::default();
         let (wires, state) = (Wires::reliable(), Arc::new(meta::Cluster::new(None)));
-        let mut cluster = Self { wires, state, metas, stores, disks, grace, dir };
+        let mut cluster = Self { wires, state, metas, stores, disks, grace, version: wire::VERSION, dir };
         for node in 1..=nodes {
             cluster.join(node).await;
         }
@@ -182,7 +184,7 @@ impl Cluster {
         // Only now, so that nobody calls it too early.
         let join = || Arc::new(NodeMeta::new(&self.state, SimClock::exact(), storage));
         let meta: Arc<dyn Meta> = self.metas.entry(node).or_insert_with(join).clone();
-        self.state.run(Op::UpdateVersions([(NodeId(node), wire::VERSION)].into()));
+        self.state.run(Op::UpdateVersions([(NodeId(node), self.version)].into()));
         store.attach(&meta);
         self.stores.insert(node, store);
     }

@@ -262,7 +262,9 @@ fn directories_are_restored_to_a_point_in_time() {
 #[test]
 fn three_nodes_save_backups_and_only_of_changes() {
     let mut cluster = Cluster::start("meta-writers", 4);
-    (0..4).for_each(|node| cluster.configure(node, &[("backup", "\"1s\"")]));
+    for node in [0, 3] {
+        cluster.configure(node, &[("backup", "\"1s\"")]);
+    }
     let newest = |cluster: &Cluster, node: usize| {
         let list = cluster.node(node).json(&["meta", "list"]);
         let path = list["backups"].as_array().and_then(|all| all.last()?["path"].as_str().map(PathBuf::from));
@@ -280,8 +282,10 @@ fn three_nodes_save_backups_and_only_of_changes() {
         let path = cluster.path(3, "file");
         cluster.node(3).tell(&["meta", "restore", path.to_str().expect("a UTF-8 path"), "--at", &now()])
     };
-    let names = [0, 1, 2].map(|node| cluster.node(node).name()).join(", ");
-    eventually("the fourth node names the others", SOON, || restore(&cluster).2.contains(&names));
+    eventually("the fourth node names the others", SOON, || {
+        let (_, _, err) = restore(&cluster);
+        ["(n1)", "(n2)", "(n3)"].iter().all(|node| err.contains(node))
+    });
     let before = newest(&cluster, 3);
     cluster.configure(1, &[("backup", "\"off\"")]);
     eventually("the fourth node steps in", SOON, || newest(&cluster, 3) != before);
