@@ -87,8 +87,8 @@ impl MountOptions {
 pub struct Mount {
     session: Arc<Session>,
     notifier: Arc<Notifier>,
-    /// See [`super::take_over`].
-    anchor: Option<Arc<Device>>,
+    /// The anchor, or else all queues. See [`super::take_over`].
+    kept: Vec<Arc<Device>>,
     point: PathBuf,
     terms: Terms,
     done: Mutex<bool>,
@@ -105,9 +105,7 @@ impl Mount {
     /// say how to fix the problem.
     pub fn start(options: MountOptions, fs: Arc<dyn FileSystem>) -> Result<Self> {
         let point = prepare(&options.point)?;
-        let by_helper = !rustix::process::geteuid().is_root();
-        let device = if by_helper { mount_by_helper(&point, &options)? } else { mount(&point, &options)? };
-        let served = Self::serve_new(&point, by_helper, device, &options, fs);
+        let served = Self::serve_new(&point, mount(&point, &options)?, &options, fs);
         if served.is_err() {
             // The device is closed by now, so nothing can hang on it.
             if let Err(error) = detach(&point) {
@@ -123,25 +121,24 @@ impl Mount {
         let point = orphan.check(&options.point)?;
         let devices = |fds: Vec<OwnedFd>| Vec::from_iter(fds.into_iter().map(Device::from_fd).map(Arc::new));
         let requests = unpack(&mut orphan.unfinished)?;
-        let mut queues = devices(orphan.queues);
-        let first = queues.first().map(Arc::clone).ok_or_else(|| Error::from(Kind::NoDevice))?;
-        if !orphan.terms.has_anchor {
-            // Before this process reads any, or it would serve some of them twice.
-            repeat_requests(&first)?;
-        } else if orphan.unfinished.is_empty() {
-            queues = more_queues(&first, options.threads(), options);
+        let kept = devices(orphan.queues);
+        let first = kept.first().ok_or(Kind::NoDevice)?;
+        let queues = if orphan.terms.has_anchor {
+            let mut queues = devices(orphan.unfinished);
+            queues.extend(more_queues(first, options.threads().saturating_sub(queues.len()), options));
+            queues
         } else {
-            queues = devices(orphan.unfinished);
-        }
-        let anchor = orphan.terms.has_anchor.then_some(first);
-        let mount = Self::serve(&point, orphan.terms, (anchor, queues), requests, options, fs)?;
+            // Before this process reads any, or it would serve some of them twice.
+            repeat_requests(first)?;
+            kept.clone()
+        };
+        let mount = Self::serve(&point, orphan.terms, (kept, queues), requests, options, fs)?;
         mount.relay_through(orphan.relay);
         Ok(mount)
     }
 
     fn serve_new(
         point: &Path,
-        by_helper: bool,
         device: Device,
         options: &MountOptions,
         fs: Arc<dyn FileSystem>,
@@ -154,22 +151,25 @@ impl Mount {
             .ok_or_else(|| Error::new(Kind::Internal, "the new mount is not in /proc/self/mountinfo"))?;
         let repeats = Features::from(agreed).repeats_requests;
         let mut queues = more_queues(&device, options.threads() - usize::from(repeats), options);
-        let anchor = (!repeats && !queues.is_empty()).then(|| Arc::clone(&device));
-        if anchor.is_none() {
+        let has_anchor = !repeats && !queues.is_empty();
+        let kept = if has_anchor {
+            vec![device]
+        } else {
             queues.insert(0, device);
-        }
+            queues.clone()
+        };
         if let Err(error) = raise_readahead(&number, options.readahead_kib) {
             info!(%error, "using the kernel's default readahead");
         }
-        let (minor, flags, has_anchor) = (agreed.kernel_minor, agreed.flags, anchor.is_some());
+        let (minor, flags, by_helper) = (agreed.kernel_minor, agreed.flags, needs_helper());
         let terms = Terms { minor, flags, device: number, by_helper, has_anchor };
-        Self::serve(point, terms, (anchor, queues), Vec::new(), options, fs)
+        Self::serve(point, terms, (kept, queues), Vec::new(), options, fs)
     }
 
     fn serve(
         point: &Path,
         terms: Terms,
-        (anchor, queues): (Option<Arc<Device>>, Vec<Arc<Device>>),
+        (kept, queues): (Vec<Arc<Device>>, Vec<Arc<Device>>),
         unanswered: Vec<Unanswered>,
         options: &MountOptions,
         fs: Arc<dyn FileSystem>,
@@ -195,7 +195,7 @@ impl Mount {
         let session = Session::new(fs, options.gate.clone(), options.runtime.clone(), queues, agreed);
         session.finish_for_another(unanswered);
         session.spawn(threads)?;
-        Ok(Self { session, notifier, anchor, point: point.to_owned(), terms, done: Mutex::new(false) })
+        Ok(Self { session, notifier, kept, point: point.to_owned(), terms, done: Mutex::new(false) })
     }
 
     /// What another process needs to take over, with [`Mount::queues`].
@@ -204,8 +204,7 @@ impl Mount {
     }
 
     pub fn queues(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
-        let kept = if self.anchor.is_some() { self.anchor.as_slice() } else { &self.session.queues };
-        kept.iter().map(|queue| queue.as_fd())
+        self.kept.iter().map(|queue| queue.as_fd())
     }
 
     /// From now on, the process at the other end of these sockets sends the notifications that may wait. See [`super::relay`].
@@ -319,23 +318,23 @@ pub enum MountMethod {
 /// Checks that this process can mount. Errors say how to fix the problem.
 pub fn mount_method() -> Result<MountMethod> {
     Device::open(Path::new("/dev/fuse"))?;
-    if rustix::process::geteuid().is_root() {
-        return Ok(MountMethod::Direct);
+    if needs_helper() {
+        fusermount::check().map(|()| MountMethod::Fusermount)
+    } else {
+        Ok(MountMethod::Direct)
     }
-    fusermount::check().map(|()| MountMethod::Fusermount)
+}
+
+fn needs_helper() -> bool {
+    !rustix::process::geteuid().is_root()
 }
 
 /// Asks the kernel what it can do, by mounting at an empty directory for a moment.
 pub fn probe(options: &MountOptions) -> Result<Features> {
-    let point = &options.point;
-    let device = if rustix::process::geteuid().is_root() {
-        mount(point, options)?
-    } else {
-        mount_by_helper(point, options)?
-    };
+    let device = mount(&options.point, options)?;
     let agreed = init::negotiate(&device, false, options.as_on_5_10);
     drop(device);
-    detach(point)?;
+    detach(&options.point)?;
     agreed.map(Features::from)
 }
 
@@ -348,6 +347,9 @@ fn more_queues(device: &Device, count: usize, options: &MountOptions) -> Vec<Arc
 }
 
 fn mount(point: &Path, options: &MountOptions) -> Result<Device> {
+    if needs_helper() {
+        return mount_by_helper(point, options);
+    }
     let device = Device::open(&options.device)?;
     let (uid, gid) = (rustix::process::getuid().as_raw(), rustix::process::getgid().as_raw());
     let mut data = format!(
