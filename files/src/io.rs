@@ -60,14 +60,13 @@ impl Files {
         if flags.append && self.env.meta.is_done(flags.request) {
             return Ok(());
         }
-        let at = if flags.append { WriteAt::End(offset) } else { WriteAt::Offset(offset) };
-        let may_be_split = flags.append && self.for_cache && !handle.bypasses_cache;
-        let hold =
-            if may_be_split { file.hold_saves_for_rest(offset, data.len() as u64).await } else { None };
+        let may_be_split = self.for_cache && !handle.bypasses_cache;
+        let at = if flags.append {
+            WriteAt::End { assumed: offset, may_be_split }
+        } else {
+            WriteAt::Offset(offset)
+        };
         let written = file.write(at, data, flags.request).await?;
-        if may_be_split {
-            file.replace_hold(hold);
-        }
         let keeps_old_pages = || {
             handle.bypasses_cache
                 && self.cache.front().is_some_and(|front| !front.is_coherent_with_direct_writes())

@@ -24,7 +24,7 @@ pub(super) struct End {
     /// A read has reached the end since the last append.
     pub(super) was_read: bool,
     /// No save begins until this is dropped.
-    hold: Option<oneshot::Sender<()>>,
+    pub(super) hold: Option<oneshot::Sender<()>>,
 }
 
 impl End {
@@ -60,7 +60,7 @@ impl Drop for Growing {
 impl OpenFile {
     /// The kernel splits an append that goes through its cache after the first page, unless it has that page. A save between the
     /// parts would let another node's bytes in. So if this may be a first part, saves wait until the result is dropped.
-    pub(crate) async fn hold_saves_for_rest(
+    pub(super) async fn hold_saves_for_rest(
         self: &Arc<Self>,
         offset: u64,
         len: u64,
@@ -81,11 +81,6 @@ impl OpenFile {
             }
         });
         is_held.await.ok().map(|()| hold)
-    }
-
-    /// Call this after each append that may be a part of one.
-    pub(crate) fn replace_hold(&self, hold: Option<oneshot::Sender<()>>) {
-        self.state.lock().end.hold = hold;
     }
 
     /// A change of the bytes is about to become visible. Until then, the committed content has this size.

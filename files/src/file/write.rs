@@ -17,8 +17,11 @@ const QUEUED_MAX: usize = 2;
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum WriteAt {
     Offset(u64),
-    /// Wherever the end of the file is; the writer assumes it here.
-    End(u64),
+    /// Wherever the end of the file is; the writer assumes an offset. The kernel may split appends that go through its cache.
+    End {
+        assumed: u64,
+        may_be_split: bool,
+    },
 }
 
 pub(crate) enum Written {
@@ -74,6 +77,17 @@ impl OpenFile {
     /// Writes bytes, and waits if the shard holders can't keep up. For `request` see
     /// [`hfcache_base::seam::Meta::commit_for`].
     pub(crate) async fn write(self: &Arc<Self>, at: WriteAt, data: &[u8], request: u64) -> Result<Written> {
+        let WriteAt::End { assumed, may_be_split: true } = at else {
+            return self.write_part(at, data, request).await;
+        };
+        let hold = self.hold_saves_for_rest(assumed, data.len() as u64).await;
+        let written = self.write_part(at, data, request).await?;
+        // This ends the hold of the part before.
+        self.state.lock().end.hold = hold;
+        Ok(written)
+    }
+
+    async fn write_part(self: &Arc<Self>, at: WriteAt, data: &[u8], request: u64) -> Result<Written> {
         let written = loop {
             match self.stage(at, data, request)? {
                 Some(written) => break written,
@@ -100,7 +114,7 @@ impl OpenFile {
     fn stage(&self, at: WriteAt, data: &[u8], request: u64) -> Result<Option<Written>> {
         let len = data.len() as u64;
         let mut state = self.state.lock();
-        let append = matches!(at, WriteAt::End(_));
+        let append = matches!(at, WriteAt::End { .. });
         if state.is_unsaved_otherwise(append) {
             return Ok(None);
         }
@@ -110,7 +124,7 @@ impl OpenFile {
         }
         let (offset, written) = match at {
             WriteAt::Offset(offset) => (offset, Written::AsExpected),
-            WriteAt::End(assumed) => {
+            WriteAt::End { assumed, .. } => {
                 let end = state.size();
                 if end + len > FILE_SIZE_MAX {
                     return Err(Kind::TooLarge.into());
