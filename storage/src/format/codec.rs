@@ -191,7 +191,7 @@ fn make(makers: &[Maker], mut cells: Vec<VecDeque<&[u8]>>, len: usize) -> Vec<Ve
     let factors = (0..cells.len()).map(|cell| makers.iter().map(|maker| maker.factors[cell]).collect());
     let factors: Vec<Vec<u8>> = factors.collect();
     let mut made: Vec<_> = makers.iter().map(|_| vec![0; len]).collect();
-    let mut at = 0;
+    let (mut at, instructions) = (0, Instructions::best());
     while at < len
         && let Some(step) = cells.iter().filter_map(|pieces| Some(pieces.front()?.len().min(len - at))).min()
     {
@@ -204,7 +204,7 @@ fn make(makers: &[Maker], mut cells: Vec<VecDeque<&[u8]>>, len: usize) -> Vec<Ve
             }
         }
         let mut outputs: Vec<_> = made.iter_mut().map(|cell| &mut cell[at..at + step]).collect();
-        Instructions::best().combine(&inputs, &mut outputs);
+        instructions.combine(&inputs, &mut outputs);
         at += step;
     }
     made

@@ -52,7 +52,12 @@ impl Hot {
             shelf.was_full.store(lack > 0, Relaxed);
             self.refusals.fetch_add(u64::from(lack > 0), Relaxed);
         }
-        if lack > 0 { Err(Error::new(Kind::NoSpace, "there is no room for local files")) } else { Ok(()) }
+        if lack == 0 {
+            return Ok(());
+        }
+        let or = if need == Need::Data { "" } else { ", or change `copies.size` or `copies.keep_free`" };
+        let dir = shelf.dir.path.display();
+        Err(Error::new(Kind::NoSpace, format!("there is no room in {dir}: free some space on that disk{or}")))
     }
 
     /// Makes room for shards on the disk with this directory. Returns `false` if there was nothing to evict.

@@ -245,11 +245,11 @@ impl HotFile {
         }
     }
 
-    fn sum_on_disk(&self, key: LocalKey, block: &Range<u64>) -> Result<u32> {
-        let (mut sum, mut piece) =
-            (checksum(key, block.start, &[]), vec![0; (block.end - block.start).min(PIECE) as usize]);
+    fn sum_on_disk(&self, key: LocalKey, block: &Range<u64>, buffer: &mut Vec<u8>) -> Result<u32> {
+        buffer.resize((block.end - block.start).min(PIECE) as usize, 0);
+        let mut sum = checksum(key, block.start, &[]);
         for at in block.clone().step_by(PIECE as usize) {
-            let piece = &mut piece[..(block.end - at).min(PIECE) as usize];
+            let piece = &mut buffer[..(block.end - at).min(PIECE) as usize];
             let got = self.file.read_at(piece, at).inspect_err(|e| self.sparse.shelf.note(e))?;
             sum = crc32c::crc32c_append(sum, &piece[..got]);
         }
@@ -266,6 +266,7 @@ impl HotFile {
             )
         };
         let Some(key) = key else { return };
+        let mut buffer = Vec::new();
         for (block, sum) in due {
             // Many programs may open it at once.
             let _one =
@@ -273,7 +274,7 @@ impl HotFile {
             if !again && self.sparse.blocks.lock().present.contains(&block) {
                 continue;
             }
-            if self.sum_on_disk(key, &block).is_ok_and(|found| found == sum) {
+            if self.sum_on_disk(key, &block, &mut buffer).is_ok_and(|found| found == sum) {
                 self.sparse.blocks.lock().present.insert(block);
             } else {
                 super::count_damage(key);
@@ -293,9 +294,10 @@ impl HotFile {
             (blocks.key, due)
         };
         let Some(key) = key else { return Ok(()) };
+        let mut buffer = Vec::new();
         for block in due {
             let _writing = self.sparse.writing.lock();
-            let sum = self.sum_on_disk(key, &block)?;
+            let sum = self.sum_on_disk(key, &block, &mut buffer)?;
             let mut blocks = self.sparse.blocks.lock();
             if blocks.present.contains(&block) {
                 blocks.sums.insert(block.start, sum);
