@@ -53,15 +53,11 @@ struct Imported<'a> {
 fn describe(change: &RefChange) -> String {
     let short = |commit: &str| commit.chars().take(8).collect::<String>();
     let (name, new) = (format!("{} of {}", change.name, change.repository), short(&change.new));
-    match &change.old {
-        None => format!("{name}: {new} (new)"),
-        Some(old) if let Some(why) = change.reason => {
-            format!("{name}: stays at {}, because {}", short(old), describe_stay(why))
-        }
-        Some(old) if change.kept => {
-            format!("{name}: stays at {}; use --update-refs to move it to {new}", short(old))
-        }
-        Some(old) => format!("{name}: {} -> {new}", short(old)),
+    let Some(old) = change.old.as_deref().map(short) else { return format!("{name}: {new} (new)") };
+    match change.reason {
+        Some(why) => format!("{name}: stays at {old}, because {}", describe_stay(why)),
+        None if change.kept => format!("{name}: stays at {old}; use --update-refs to move it to {new}"),
+        None => format!("{name}: {old} -> {new}"),
     }
 }
 
