@@ -6,6 +6,7 @@ mod delegations;
 mod differential;
 mod file_data;
 mod fsx;
+mod holes;
 mod large_dir;
 mod lmdb;
 mod locks;

@@ -8,6 +8,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::{
     DirBuilderExt, FileExt, FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt, symlink,
 };
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -29,6 +30,7 @@ const CHECKS: &[Check] = &[
     ("times", times),
     ("negative_lookups", negative_lookups),
     ("names_and_errors", names_and_errors),
+    ("gnu_ls_asks_for_labels", gnu_ls_asks_for_labels),
     ("special_files", special_files),
 ];
 
@@ -331,11 +333,8 @@ fn owner_and_mode(two: &Two) {
     assert_eq!(stat(&dir_a.join("f")).gid(), 4_321);
     assert_eq!((stat(&dir_a.join("d")).gid(), stat(&dir_a.join("d")).mode() & 0o2000), (4_321, 0o2000));
     // Other users may not write to a file that is not theirs.
-    let denied = Command::new("setpriv")
-        .args(["--reuid=1234", "--regid=1234", "--clear-groups", "touch"])
-        .arg(two.b.join("umask"))
-        .output()
-        .expect("run setpriv");
+    let denied =
+        Command::new("touch").uid(1_234).gid(1_234).arg(two.b.join("umask")).output().expect("run touch");
     assert!(!denied.status.success(), "permissions apply to other users");
 }
 
@@ -399,7 +398,11 @@ fn names_and_errors(two: &Two) {
     assert_eq!(errno(fs::read_dir(two.b.join("f"))), libc::ENOTDIR);
     assert_eq!(errno(fs::read_link(two.b.join("f"))), libc::EINVAL);
     assert_eq!(errno(File::open(two.b.join("none"))), libc::ENOENT);
-    // Programs must not fail because of attributes that are not supported.
+}
+
+/// Programs must not fail because of attributes that are not supported.
+fn gnu_ls_asks_for_labels(two: &Two) {
+    write(&two.a.join("f"), b"");
     let list = Command::new("ls").arg("-lZa").arg(&two.b).output().expect("run ls");
     assert!(list.status.success(), "{}", String::from_utf8_lossy(&list.stderr));
 }
