@@ -360,12 +360,23 @@ fn restarts_need_nothing_that_linux_5_10_lacks() {
     // After a crash, only what was under way fails, even if an earlier process has begun it.
     held.lock().expect("flock");
     let waiting = wait_for_lock(&cluster.path(1, "held"));
+    // As in a container. Only root can mount.
+    let bound = sys::is_root().then(|| cluster.lab().dir("bound"));
+    if let Some(at) = &bound {
+        let mounted = Command::new("mount").arg("--bind").arg(cluster.path(1, "names")).arg(at).status();
+        assert!(mounted.expect("run mount").success());
+    }
     renew(&mut cluster, 1, End::Replaced);
     renew(&mut cluster, 1, End::Killed);
     assert_eq!(
         waiting.join().expect("wait").expect_err("it was under way").raw_os_error(),
         Some(libc::ECONNABORTED)
     );
+    if let Some(at) = &bound {
+        fs::write(at.join("after"), "the crash").expect("write through a bind mount");
+        assert_eq!(fs::read(cluster.path(0, "names/after")).expect("read"), b"the crash");
+        sys::umount_lazy(at).expect("unmount");
+    }
     open.go_on(&cluster, 0);
     open.close(cluster.path(0, "programs"));
     drop(held);
