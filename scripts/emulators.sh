@@ -2,11 +2,11 @@
 # Source setup.sh first.
 # shellcheck shell=bash
 
-# unpack RELEASE DIR PATTERN...: unpacks packages of a Debian release into DIR, unless it exists. Of the packages that match a
-# pattern, it takes the newest.
+# unpack RELEASE ARCHITECTURE DIR PATTERN...: unpacks packages of a Debian release into DIR, unless it exists. Of the packages that
+# match a pattern, it takes the newest.
 unpack() (
-  release=$1 dir=$2
-  shift 2
+  release=$1 architecture=$2 dir=$3
+  shift 3
   [[ ! -d $dir ]] || return 0
   work=$(mktemp -d)
   trap 'rm -rf "$work"' EXIT
@@ -14,7 +14,8 @@ unpack() (
   mirror=$(apt-get indextargets --format "\$(REPO_URI)" 'Origin: Debian' 'Label: Debian' | head -1)
   echo "deb $mirror $release main" >sources.list
   own=(-o "Dir::Etc::sourcelist=$work/sources.list" -o Dir::Etc::sourceparts=- -o "Dir::State::lists=$work/lists"
-    -o "Dir::Cache=$work/cache" -o Dir::State::status=/dev/null -o APT::Sandbox::User=root)
+    -o "Dir::Cache=$work/cache" -o Dir::State::status=/dev/null -o APT::Sandbox::User=root
+    -o "APT::Architecture=$architecture" -o "APT::Architectures=$architecture")
   apt-get "${own[@]}" -qq update || exit
   for pattern; do
     package=$(apt-cache "${own[@]}" pkgnames | grep -xE "$pattern" | sort -V | tail -1)
@@ -24,17 +25,21 @@ unpack() (
   mkdir -p "${dir%/*}" && mv root "$dir"
 )
 
-# Unpacks a kernel, 5.10 or 6.1, and prints its directory.
+# Unpacks a kernel, and prints its directory: 5.10 or 6.1 for x86-64, or arm64, which is 6.12 with pages of 16 KiB.
 kernel() {
-  local -A releases=([5.10]=bullseye [6.1]=bookworm)
   local dir=$TARGET/tools/linux-$1
-  unpack "${releases[$1]}" "$dir" "linux-image-$1\.0-[0-9]+-cloud-amd64-unsigned" busybox-static >&2 && echo "$dir"
+  case $1 in
+    5.10) unpack bullseye amd64 "$dir" 'linux-image-5\.10\.0-[0-9]+-cloud-amd64-unsigned' busybox-static ;;
+    6.1) unpack bookworm amd64 "$dir" 'linux-image-6\.1\.0-[0-9]+-cloud-amd64-unsigned' busybox-static ;;
+    arm64) unpack trixie arm64 "$dir" 'linux-image-6\.12\..*-arm64-16k-unsigned' busybox-static ;;
+    *) fail "There is no kernel '$1'. Choose 5.10, 6.1 or arm64." ;;
+  esac >&2 && echo "$dir"
 }
 
 # Unpacks QEMU, and prints its directory.
 qemu() {
-  local dir=$TARGET/tools/qemu
+  local dir=$TARGET/tools/emulators
   need_packages cpio kmod libaio1 libbpf1 libcapstone4 libfdt1 libfuse3-3 libglib2.0-0 libibverbs1 libjpeg62-turbo libnuma1 \
     libpixman-1-0 libpmem1 libpng16-16 librdmacm1 libsasl2-2 libslirp0 liburing2 libvdeplug2 >&2
-  unpack bookworm "$dir" qemu-system-x86 qemu-system-common qemu-system-data seabios qemu-user-static >&2 && echo "$dir"
+  unpack bookworm amd64 "$dir" qemu-system-{x86,arm,common,data} seabios qemu-user-static >&2 && echo "$dir"
 }

@@ -6,6 +6,7 @@
 #     scripts/nightly.sh all
 set -euo pipefail
 . "$(dirname "$0")/setup.sh"
+. scripts/emulators.sh
 
 LIMIT=30m
 SIM_SECONDS=${HFCACHE_SIM_SECONDS:-1500}
@@ -20,9 +21,10 @@ llama        llama.cpp loads a model by name; needs micromamba
 programs     compilers and databases that share files between nodes
 faults       kills, frozen leaders, damage, full disks and many nodes
 hosts        packages, Ansible and the quick start, on hosts with their own Debian
-kernels      the demo, restarts, appends and mappings on Linux 5.10 and 6.1 without AVX2
+kernels      the demo, names, locks, appends, mappings and restarts on Linux 5.10 and 6.1 without AVX2
+arm64        the unit tests; the demo, appends, mappings and restarts with pages of 16 KiB
 cargo        the demo of a program from cargo install
-conformance  pjdfstest and stress-ng, compared with ext4
+conformance  pjdfstest and stress-ng, compared with ext4; also the C suite in HFCACHE_PJDFSTEST_C, if you set that
 upgrades     upgrades and migrations from earlier versions
 fsx          random operations on one file
 jepsen       long histories under faults
@@ -35,36 +37,67 @@ names() { cut -d ' ' -f 1 <<<"$PARTS"; }
 
 limited() { timeout --verbose "$LIMIT" "$@"; }
 
-# Tests use the binary that is shipped.
+# Tests use the binary that is shipped, unless HFCACHE_BIN names another.
+build_program() {
+  [[ -v HFCACHE_BIN ]] || cargo build --release --locked
+  HFCACHE_BIN=$(realpath "${HFCACHE_BIN-$(program release)}")
+  export HFCACHE_BIN
+}
+
 build_tests() {
   need_test_packages "$@"
-  cargo build --release --locked
+  build_program
   cargo test --workspace --locked --no-run
-  HFCACHE_BIN=$(program release)
-  export HFCACHE_BIN
 }
 
 # Runs the tests that are marked for a part.
 marked() { limited .ci/tests.py --nightly "$HFCACHE_BIN" --part "$1"; }
 
-# Prints the path of a test program of hfcache-tests.
+# test_program NAME OPTION...: builds a test program of hfcache-tests, and prints its path.
 test_program() {
-  cargo test --workspace --locked --no-run --test "$1" 2>&1 | sed -n 's/^ *Executable.*(\(.*\))$/\1/p' | xargs realpath
+  cargo test --workspace --locked --no-run --message-format json-render-diagnostics --test "$@" |
+    grep -o "/[^\"]*/deps/$1-[0-9a-f]*" | tail -1
 }
 
-# on_kernel VERSION CHECKS: runs tests on a kernel, without the checks that cannot work there.
+# on_kernel KERNEL TESTS OPTION...: runs the demo, restarts, mappings and these tests of `posix` there. The options are for cargo.
 on_kernel() {
-  local posix faults agent
-  posix=$(test_program posix)
-  faults=$(test_program faults)
-  agent=$(dirname "$(program debug)")/hfcache-test-agent
+  local posix faults
+  # The guest only has BusyBox.
+  local without="gnu_cp_keeps_holes gnu_ls_asks_for_labels"
+  # These take minutes under emulation, and test the cluster rather than the kernel.
+  without+=" ten_thousand_names append_alone_is_quick many_locks contended_polls polls_write_no_log holder_node_killed leader_killed"
+  # Its FUSE lacks ZERO_RANGE and O_TMPFILE.
+  [[ $1 != 5.10 ]] || without+=" zero_range nameless"
+  posix=$(test_program posix "${@:3}")
+  faults=$(test_program faults "${@:3}")
   limited tests/machine/boot-kernel.sh "$1" "
-    export HFCACHE_BIN=$HFCACHE_BIN HFCACHE_CHECKS_WITHOUT='$2'
+    export HFCACHE_BIN=$HFCACHE_BIN HFCACHE_CHECKS_WITHOUT='$without'
     hfcache doctor
     hfcache demo
-    $faults --test-threads 1 restarts_need_nothing
-    $posix --test-threads 1 --skip local_file_system appends_and_holes::" \
-    "$HFCACHE_BIN" "$posix" "$faults" "$agent"
+    $faults --nocapture restarts_need_nothing || failed=1
+    HFCACHE_CHECK=map_ $posix --nocapture bytes_are_the_same || failed=1
+    $posix --nocapture --skip local_file_system $2 || failed=1
+    exit \${failed-0}" \
+    "$HFCACHE_BIN" "$posix" "$faults" "${posix%/deps/*}/hfcache-test-agent"
+}
+
+arm64() {
+  local target=aarch64-unknown-linux-gnu rust=$TARGET/tools/arm64
+  local options=(--exclude hfcache-fuzz --profile emulated --target "$target")
+  need_basics gcc-aarch64-linux-gnu libc6-dev-arm64-cross
+  if [[ -d $rust ]] || ! rustup target add $target; then
+    [[ -d $rust ]] || micromamba create -y -q -p "$rust" -c conda-forge rust rust-std-$target
+    # It may be a release behind.
+    export RUSTC=$rust/bin/rustc
+    options+=(--ignore-rust-version)
+  fi
+  export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
+  cargo build --workspace --locked --bin hfcache "${options[@]}"
+  HFCACHE_BIN=$TARGET/$target/emulated/hfcache on_kernel arm64 appends_and_holes:: "${options[@]}"
+  options+=(--lib --exclude=hfcache-{tests,jepsen,sim})
+  cargo test --workspace --locked --no-run "${options[@]}"
+  CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER=$(qemu)/usr/bin/qemu-aarch64-static \
+    limited cargo test --workspace --locked --no-fail-fast "${options[@]}"
 }
 
 simulate() {
@@ -102,11 +135,12 @@ run() {
       marked hosts
       ;;
     kernels)
-      build_tests
-      # The first needs GNU cp. FUSE on 5.10 lacks ZERO_RANGE and O_TMPFILE.
-      on_kernel 5.10 "holes_are_found room_and_holes nameless"
-      on_kernel 6.1 holes_are_found
+      build_program
+      for linux in ${HFCACHE_KERNELS:-5.10 6.1}; do
+        on_kernel "$linux" "names_are_the_same locks_exclude appends_and_holes::"
+      done
       ;;
+    arm64) arm64 ;;
     cargo)
       need_basics
       installed=$(mktemp -d)
