@@ -40,6 +40,6 @@ kernel() {
 qemu() {
   local dir=$TARGET/tools/emulators
   need_packages cpio kmod libaio1 libbpf1 libcapstone4 libfdt1 libfuse3-3 libglib2.0-0 libibverbs1 libjpeg62-turbo libnuma1 \
-    libpixman-1-0 libpmem1 libpng16-16 librdmacm1 libsasl2-2 libslirp0 liburing2 libvdeplug2 >&2
+    libpixman-1-0 libpmem1 libpng16-16 librdmacm1 libsasl2-2 libslirp0 liburing2 libvdeplug2 xz-utils >&2
   unpack bookworm amd64 "$dir" qemu-system-{x86,arm,common,data} seabios qemu-user-static >&2 && echo "$dir"
 }

@@ -53,9 +53,9 @@ build_tests() {
 # Runs the tests that are marked for a part.
 marked() { limited .ci/tests.py --nightly "$HFCACHE_BIN" --part "$1"; }
 
-# test_program NAME OPTION...: builds a test program of hfcache-tests, and prints its path.
+# test_program NAME OPTION...: builds tests with these options of cargo, and prints the path of one program.
 test_program() {
-  cargo test --workspace --locked --no-run --message-format json-render-diagnostics --test "$@" |
+  cargo test --workspace --locked --no-run --message-format json-render-diagnostics "${@:2}" |
     grep -o "/[^\"]*/deps/$1-[0-9a-f]*" | tail -1
 }
 
@@ -68,8 +68,8 @@ on_kernel() {
   without+=" ten_thousand_names append_alone_is_quick many_locks contended_polls polls_write_no_log holder_node_killed leader_killed"
   # Its FUSE lacks ZERO_RANGE and O_TMPFILE.
   [[ $1 != 5.10 ]] || without+=" zero_range nameless"
-  posix=$(test_program posix "${@:3}")
-  faults=$(test_program faults "${@:3}")
+  posix=$(test_program posix --test posix "${@:3}")
+  faults=$(test_program faults --test faults "${@:3}")
   limited tests/machine/boot-kernel.sh "$1" "
     export HFCACHE_BIN=$HFCACHE_BIN HFCACHE_CHECKS_WITHOUT='$without'
     hfcache doctor
@@ -82,7 +82,7 @@ on_kernel() {
 }
 
 arm64() {
-  local target=aarch64-unknown-linux-gnu rust=$TARGET/tools/arm64
+  local target=aarch64-unknown-linux-gnu rust=$TARGET/tools/arm64 hub net
   local options=(--exclude hfcache-fuzz --profile emulated --target "$target")
   need_basics gcc-aarch64-linux-gnu libc6-dev-arm64-cross
   if [[ -d $rust ]] || ! rustup target add $target; then
@@ -95,9 +95,13 @@ arm64() {
   cargo build --workspace --locked --bin hfcache "${options[@]}"
   HFCACHE_BIN=$TARGET/$target/emulated/hfcache on_kernel arm64 appends_and_holes:: "${options[@]}"
   options+=(--lib --exclude=hfcache-{tests,jepsen,sim})
-  cargo test --workspace --locked --no-run "${options[@]}"
+  hub=$(test_program hfcache_hub "${options[@]}")
+  net=$(test_program hfcache_net "${options[@]}")
+  # Two unit tests need the guest: one for sock_diag, the other for its clock. Others need files and programs that it lacks.
+  local diag=the_kernel_lists_this_connection timed=heads_are_held_within_a_budget
+  limited tests/machine/boot-kernel.sh arm64 "$hub $diag; $net $timed" "$hub" "$net"
   CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER=$(qemu)/usr/bin/qemu-aarch64-static \
-    limited cargo test --workspace --locked --no-fail-fast "${options[@]}"
+    limited cargo test --workspace --locked --no-fail-fast "${options[@]}" -- --skip $diag --skip $timed
 }
 
 simulate() {

@@ -25,7 +25,9 @@ trap 'rm -rf "$root" "$root".*' EXIT
 
 mkdir -p "$root"/{bin,dev,etc,proc,sys,tmp}
 find "$linux/" -path '*/bin/busybox' -exec cp {} "$root/bin" \;
-find "$linux/" -name fuse.ko -exec cp {} "$root" \;
+for module in fuse inet_diag tcp_diag; do
+  find "$linux/" -name "$module.ko*" -exec xz -dcf {} + >"$root/$module.ko"
+done
 for program; do
   mkdir -p "$root/${program%/*}"
   "$strip" -o "$root/$program" "$program"
@@ -39,7 +41,7 @@ mount -t proc proc /proc
 mount -t sysfs sys /sys
 mount -t devtmpfs dev /dev
 mount -t tmpfs -o size=16g tmp /tmp
-[ ! -e /fuse.ko ] || insmod /fuse.ko
+for module in /*.ko; do [ ! -s $module ] || insmod $module; done
 ip link set lo up
 uname -srm
 # The pipe turns progress bars off.
