@@ -40,7 +40,8 @@ cat >"$root/init" <<'INIT'
 mount -t proc proc /proc
 mount -t sysfs sys /sys
 mount -t devtmpfs dev /dev
-mount -t tmpfs -o size=16g tmp /tmp
+# Programs may be below it.
+(cd /tmp && mount -t tmpfs -o size=16g tmp /tmp && cp -R . /tmp)
 for module in /*.ko; do [ ! -s $module ] || insmod $module; done
 ip link set lo up
 uname -srm
