@@ -13,6 +13,8 @@ SIM_SECONDS=${HFCACHE_SIM_SECONDS:-1500}
 # The last commits with cluster version 7 and with data format 2.
 VERSION_7=69920f1
 FORMAT_2=6097a03
+# The tests that do not depend on what only replicas have.
+ON_LIGHT=({appends_and_holes,clients,differential,file_data,fsx,hf_client,holes,lmdb,locks,names,passthrough,register,sqlite,xattr}::)
 
 PARTS="\
 clients      all clients of the Hub, on the mount and through the endpoint
@@ -20,6 +22,7 @@ vllm         vLLM answers a prompt with a real model, starting from an empty cac
 llama        llama.cpp loads a model by name; needs micromamba
 programs     compilers and databases that share files between nodes
 faults       kills, frozen leaders, damage, full disks and many nodes
+light        200 light members; files, locks, clients and histories on light members
 hosts        packages, Ansible and the quick start, on hosts with their own Debian
 kernels      the demo, names, locks, appends, mappings and restarts on Linux 5.10 and 6.1 without AVX2
 arm64        the unit tests; the demo, appends, mappings and restarts with pages of 16 KiB
@@ -30,6 +33,7 @@ fsx          random operations on one file
 jepsen       long histories under faults
 sim-shared   new seeds of the simulator, with shared files
 sim-trees    new seeds of the simulator, with delegated directories
+sim-light    new seeds of the simulator, with light members
 sim-planted  the simulator finds each planted bug
 fuzz         every fuzz target for a minute"
 
@@ -124,6 +128,11 @@ run() {
       build_tests
       marked faults
       ;;
+    light)
+      build_tests
+      marked light
+      HFCACHE_LIGHT=1 limited cargo test --workspace --locked --no-fail-fast --test posix --test cache --test jepsen -- "${ON_LIGHT[@]}"
+      ;;
     vllm)
       build_tests g++ libnuma1
       scripts/venv.sh tests/hf/pins/vllm.txt >/dev/null
@@ -176,6 +185,11 @@ run() {
       HFCACHE_JEPSEN_SECONDS=300 limited cargo test -p hfcache-jepsen --locked -- --nocapture
       ;;
     sim-shared | sim-trees) simulate --seconds "$SIM_SECONDS" --workload "${1#sim-}" ;;
+    sim-light)
+      for workload in shared trees; do
+        simulate --seconds $((SIM_SECONDS / 2)) --workload $workload --light
+      done
+      ;;
     sim-planted) simulate --planted ;;
     fuzz)
       need_basics g++

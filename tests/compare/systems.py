@@ -172,6 +172,7 @@ class Hfcache(Cluster):
     binary = os.environ.get("HFCACHE_BIN", "hfcache")
     programs = [binary]
     cache = "data/hot"
+    client_option = "--no-storage"
 
     def hfcache(self, node, *args):
         return run(*self.on(node, self.binary, *args, "--data", self.root / node / "data"))
@@ -183,7 +184,7 @@ class Hfcache(Cluster):
                 self.hfcache(node, "node", "init", *options)
             else:
                 token = self.hfcache("server1", "token", "create").strip()
-                self.hfcache(node, "node", "join", token, *options, *["--no-storage"] * (node in CLIENTS))
+                self.hfcache(node, "node", "join", token, *options, *[self.client_option] * (node in CLIENTS))
             if node in SERVERS:
                 self.mount(node)
 
@@ -195,6 +196,10 @@ class Hfcache(Cluster):
         data = self.root / node / "data"
         self.spawn(node, self.binary, "node", "run", "--data", data)
         self.wait_for_mount(node)
+
+
+class LightHfcache(Hfcache):
+    client_option = "--light"
 
 
 class SlowDiskHfcache(Hfcache):
@@ -307,6 +312,7 @@ class TunedJuiceFS(JuiceFS):
 
 SYSTEMS = {
     "hfcache": Hfcache,
+    "hfcache-light": LightHfcache,
     "hfcache-slow-disk": SlowDiskHfcache,
     "moosefs": MooseFS,
     "juicefs": JuiceFS,

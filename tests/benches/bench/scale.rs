@@ -1,10 +1,12 @@
-//! Measures whether a storage node restarts as fast, and is as cheap when idle, with many files as with few.
+//! Measures whether a storage node restarts as fast and is as cheap when idle, and a light member starts as fast, with many files as
+//! with few.
 //!
 //! One node gets files of 100 to 8,192 random bytes in directories of 1,000, first few and then more.
 
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::{Cluster, Lab, eventually};
 use std::fs;
+use std::process::Command;
 use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -69,8 +71,22 @@ fn idle(cluster: &mut Cluster) -> Figures {
     ]
 }
 
+fn light_member(cluster: &mut Cluster) -> Figures {
+    let first_byte = seconds(|| {
+        let member = cluster.add_node(&["--light"]);
+        read_sample(cluster, member);
+    });
+    let du = Command::new("du").arg("-sk").arg(cluster.node(1).data()).output().expect("run du").stdout;
+    let kib = String::from_utf8_lossy(&du).split_whitespace().next().and_then(|kib| kib.parse::<f64>().ok());
+    cluster.forget(1).stop();
+    vec![
+        ("a light member joins and reads a file, s", first_byte),
+        ("it stores, MiB", kib.expect("a size") / 1_024.0),
+    ]
+}
+
 /// They run in this order for each number of files, and leave the cluster with one running node.
-const STEPS: &[fn(&mut Cluster) -> Figures] = &[restart, idle];
+const STEPS: &[fn(&mut Cluster) -> Figures] = &[restart, idle, light_member];
 
 pub fn run(counts: [u64; 2]) {
     assert!(SAMPLE < counts[0] && counts[0] <= counts[1], "the smaller number of files comes first");
