@@ -35,6 +35,11 @@ impl World {
         self.admin.must_play(&self.page.command(words))
     }
 
+    fn upgrade(&self, cluster_version: &str) -> u32 {
+        let command = self.page.command("upgrade.yml");
+        self.admin.must_play(&format!("{} -e hfcache_cluster_version={cluster_version}", command.trim_end()))
+    }
+
     fn status(&self, host: usize) -> serde_json::Value {
         let said = self.hosts[host].ok("hfcache status --wait 3m --json");
         serde_json::from_str(&said).expect("JSON")
@@ -70,6 +75,7 @@ fn a_cluster_is_run_with_ansible() {
     shares_and_limits(&world);
     changes_settings(&world);
     upgrades_without_errors_elsewhere(&world);
+    holds_the_version_until_it_is_released(&world);
     replaces_a_host(&mut world);
     forgets_a_lost_host(&mut world);
     removes_a_host(&world);
@@ -193,8 +199,8 @@ fn upgrades_without_errors_elsewhere(world: &World) {
     drop(file);
     let load = |host: &Machine| host.command(LOAD).stdout(Stdio::piped()).spawn().expect("start the load");
     let loads: Vec<Child> = world.hosts.iter().map(load).collect();
-    // The program and the restart.
-    assert_eq!(world.play("upgrade.yml"), 6);
+    // The program, the hold and the restart.
+    assert_eq!(world.upgrade("hold"), 9);
     for (host, load) in world.hosts.iter().zip(loads) {
         host.ok("touch /run/stop; hfcache config check");
         let output = load.wait_with_output().expect("wait for the load");
@@ -211,6 +217,16 @@ fn upgrades_without_errors_elsewhere(world: &World) {
         assert!(elsewhere.is_empty(), "{}: {elsewhere:?} are not in {restart:?}\n{journal}", host.name());
         println!("  {}: {} errors during its own restart", host.name(), errors.len());
     }
+}
+
+fn holds_the_version_until_it_is_released(world: &World) {
+    let each = |command: &str| world.hosts.iter().map(|host| host.ok(command)).collect::<Vec<_>>();
+    let processes = each("systemctl show hfcache -P MainPID");
+    assert_eq!(world.play("upgrade.yml"), 0);
+    each("test -e /var/lib/hfcache/hold");
+    assert_eq!(world.upgrade("release"), 3);
+    each("test ! -e /var/lib/hfcache/hold");
+    assert_eq!(each("systemctl show hfcache -P MainPID"), processes, "it needs no restart");
 }
 
 /// The machine comes back with an empty disk.
