@@ -166,7 +166,9 @@ impl Metadata {
 
 /// Whether this is a light member that most replicas refuse.
 pub fn is_removed_light_member(data: &DataDir, net: &dyn Net) -> bool {
-    let homes =
-        net.me().is_light().then(|| FirstMembers::load(data).unwrap_or_default().members).unwrap_or_default();
+    if !net.me().is_light() {
+        return false;
+    }
+    let homes = FirstMembers::load(data).unwrap_or_default().members;
     homes.iter().filter(|home| net.health(home.id) == Health::Refuses).count() * 2 > homes.len()
 }
