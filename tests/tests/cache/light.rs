@@ -37,6 +37,15 @@ fn epoch(cluster: &Cluster) -> u64 {
     cluster.status(0)["epoch"].as_u64().expect("an epoch")
 }
 
+/// The leader changes the map when it notices that a new node runs, a moment after that has mounted.
+fn settled_epoch(cluster: &Cluster) -> u64 {
+    wait::until("the map has settled", SOON, || {
+        let before = epoch(cluster);
+        thread::sleep(Duration::from_secs(2));
+        (epoch(cluster) == before).then_some(before).ok_or_else(|| "it changes".into())
+    })
+}
+
 #[test]
 fn light_members_share_files_and_outlive_their_home() {
     let mut cluster = Cluster::empty(&Arc::new(Lab::new("light")), "", None);
@@ -101,7 +110,7 @@ fn light_members_come_and_go_without_an_administrator() {
     let mut cluster = Cluster::empty(&Arc::new(Lab::new("light-boot")), "", None);
     cluster.grow_to(1);
     write(&cluster.path(0, "file"), b"data");
-    let (token, before) = (cluster.node(0).token(&["--uses", "100"]), epoch(&cluster));
+    let (token, before) = (cluster.node(0).token(&["--uses", "100"]), settled_epoch(&cluster));
     let [diskless, other] = NAMES.map(|name| cluster.add_node_with(&token, &["--light", "--name", name]));
 
     cluster.node_mut(other).stop();

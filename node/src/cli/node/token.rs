@@ -6,8 +6,8 @@ use crate::handlers::members::token::{Create, List, ListedToken, Revoke};
 use crate::units::parse_span;
 use std::time::Duration;
 
-/// Maximum number of nodes per token.
-const USES_MAX: u32 = 10_000;
+/// Maximum number of joins per token. A machine without a disk needs one for each boot.
+const USES_MAX: u32 = 1_000_000;
 
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {

@@ -31,7 +31,7 @@ impl JoinHandler for RunningNode {
                 return Err(Error::new(e.kind(), why_refused(&tokens, &ask.token, self.clock.wall())));
             }
             Err(e) if e.kind() == Kind::NotPermitted => {
-                let why = "the token is for nodes that store nothing: join with --light";
+                let why = "the token is for nodes that store nothing: join with --light or --no-storage";
                 return Err(Error::new(Kind::Invalid, why));
             }
             Err(e) => return Err(e.context("admit node")),
