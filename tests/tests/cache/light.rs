@@ -231,13 +231,16 @@ fn many_light_members_read_a_model_and_then_cost_little() {
     let token = cluster.node(0).token(&["--uses", &members.to_string()]);
     let all = Vec::from_iter((0..members).map(|_| cluster.add_node_with(&token, &["--light"])));
     let began = Instant::now();
-    thread::scope(|scope| {
-        for node in all.iter().map(|member| cluster.node(*member)) {
-            scope.spawn(|| {
-                files.iter().for_each(|(name, file)| _ = file.check(&node.path(name)).expect("read"))
-            });
-        }
-    });
+    // They share the processors with the replicas. With many more at a time, these miss their leases.
+    for some in all.chunks(10 * thread::available_parallelism().map_or(1, usize::from)) {
+        thread::scope(|scope| {
+            for node in some.iter().map(|member| cluster.node(*member)) {
+                scope.spawn(|| {
+                    files.iter().for_each(|(name, file)| _ = file.check(&node.path(name)).expect("read"))
+                });
+            }
+        });
+    }
     record("all read the model", began.elapsed().as_secs_f64(), "s");
     let passed_on: f64 =
         all.iter().map(|node| cluster.node(*node).metric("hfcache_passed_on_bytes_total")).sum();
