@@ -226,6 +226,7 @@ fn sigterm_in_a_write_flushes_or_fails_but_never_tears() {
 
 /// A node's memory usage is limited, no matter how much data passes through it.
 #[test]
+#[ignore = "nightly faults: writes a gibibyte"]
 fn memory_stays_bounded_while_a_large_file_passes() {
     let cluster = Cluster::start("memory", 3);
     let size =

@@ -100,6 +100,7 @@ fn round(cluster: &mut Cluster, number: u64, fault: Fault, victim: usize, role: 
 }
 
 #[test]
+#[ignore = "nightly faults: needs the machine for itself for minutes"]
 fn any_node_may_go_while_a_gibibyte_is_read_and_written() {
     let unplugged = netns::missing();
     let mut cluster = match &unplugged {
