@@ -78,7 +78,9 @@ fn light_member(cluster: &mut Cluster) -> Figures {
     });
     let du = Command::new("du").arg("-sk").arg(cluster.node(1).data()).output().expect("run du").stdout;
     let kib = String::from_utf8_lossy(&du).split_whitespace().next().and_then(|kib| kib.parse::<f64>().ok());
-    cluster.forget(1).stop();
+    let mut member = cluster.forget(1);
+    member.stop();
+    fs::remove_dir_all(member.data()).expect("make room for the next member");
     vec![
         ("a light member joins and reads a file, s", first_byte),
         ("it stores, MiB", kib.expect("a size") / 1_024.0),
@@ -106,9 +108,8 @@ pub fn run(counts: [u64; 2]) {
         });
         println!("wrote {} files in {took:.0} s", count - written);
         written = count;
-        let figures = Vec::from_iter(STEPS.iter().flat_map(|step| step(&mut cluster)));
-        println!("{figures:.2?}");
-        figures
+        let figures = STEPS.iter().map(|step| step(&mut cluster));
+        Vec::from_iter(figures.inspect(|figures| println!("{figures:.2?}")).flatten())
     });
     println!("| files | {} | {} | ratio |\n|---|---|---|---|", counts[0], counts[1]);
     for ((what, few), (_, many)) in few.into_iter().zip(many) {
