@@ -17,6 +17,15 @@ cargo_deny() {
   echo "$root/bin/cargo-deny"
 }
 
+# Prints the path of Helm, and installs it if there is none.
+helm_program() {
+  local root=${XDG_CACHE_HOME:-$HOME/.cache}/hfcache/helm
+  command -v helm && return
+  [[ -x $root/bin/helm ]] || micromamba create -qy -p "$root" -c conda-forge kubernetes-helm >&2 ||
+    fail "Helm is missing. Install it, or micromamba."
+  echo "$root/bin/helm"
+}
+
 # Lists the files with an extension, and the programs without one that name this interpreter. Leaves out those in unchecked.txt.
 sources() {
   local extension=$1 interpreter=$2 file
@@ -46,6 +55,14 @@ sources py python | xargs "$tools/ruff" check --config scripts/ruff.toml
 sources py python | xargs "$tools/ruff" format --config scripts/ruff.toml --check
 # Tests need no types.
 sources py python | grep -v '^tests/' | xargs "$tools/mypy" --strict --ignore-missing-imports --cache-dir "$TARGET/mypy"
+
+step "Helm"
+helm=$(helm_program)
+for values in "" hostService.enabled=true \
+  'gateway.url=https://hub,gateway.nodes={a},gateway.tokenSecret=a,gateway.caConfigMap=a,image.pullSecrets={a},storage.disks={/a}' \
+  'copies.dirs={/a:1GiB},light.nodeSelector.a=b,metrics.enabled=true,metrics.podMonitor=true'; do
+  "$helm" lint --strict --quiet deploy/helm --set "$values"
+done
 
 step "dependencies"
 deny=$(cargo_deny)

@@ -24,6 +24,7 @@ programs     compilers and databases that share files between nodes
 faults       kills, frozen leaders, damage, full disks and many nodes
 light        200 light members; files, locks, clients and histories on light members
 hosts        packages, Ansible and the quick start, on hosts with their own Debian
+kubernetes   the Helm chart and its page of the manual, on a real Kubernetes; needs micromamba and cgroup v1
 kernels      the demo, names, locks, appends, mappings and restarts on Linux 5.10 and 6.1 without AVX2
 arm64        the unit tests; the demo, appends, mappings and restarts with pages of 16 KiB
 cargo        the demo of a program from cargo install
@@ -146,6 +147,13 @@ run() {
     hosts)
       build_tests debootstrap openssh-client systemd-container
       marked hosts
+      ;;
+    kubernetes)
+      need_basics git
+      build_program
+      cargo build --locked --workspace --bin hfcache
+      tests/machine/kubernetes.sh install "$TARGET/tools/kubernetes"
+      limited tests/kubernetes/run.py "$TARGET/tools/kubernetes" "$HFCACHE_BIN" "$(program debug)"
       ;;
     kernels)
       build_program

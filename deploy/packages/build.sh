@@ -3,6 +3,8 @@
 #   hfcache-VERSION-ARCH.tar.gz   with install.sh and the Ansible playbooks
 #   hfcache_VERSION_ARCH.deb      needs dpkg-deb
 #   hfcache-VERSION-1.ARCH.rpm    needs rpmbuild
+#   hfcache-VERSION-ARCH-image.tar   the container image localhost/hfcache:VERSION
+#   hfcache-VERSION.tgz           the Helm chart
 #   SHA256SUMS
 # A format whose tool is missing is skipped.
 set -eu
@@ -74,6 +76,13 @@ ln -s ../roles "$work/$name/ansible/playbooks/roles"
 tar --create --gzip --file "$out/$name.tar.gz" --directory "$work" --sort=name --owner=0 --group=0 --numeric-owner \
   --mtime="@$SOURCE_DATE_EPOCH" "$name"
 
+"$here/image.sh" "$binary" "localhost/hfcache:$version" "$out/$name-image.tar"
+mkdir "$work/chart"
+cp -r "$repository/deploy/helm" "$work/chart/hfcache"
+sed -i -E "s/^(version|appVersion): .*/\1: $version/" "$work/chart/hfcache/Chart.yaml"
+tar --create --gzip --file "$out/hfcache-$version.tgz" --directory "$work/chart" --sort=name --owner=0 --group=0 \
+  --numeric-owner --mtime="@$SOURCE_DATE_EPOCH" hfcache
+
 cd "$out"
-sha256sum $built "$name.tar.gz" >SHA256SUMS
+sha256sum $built "$name.tar.gz" "$name-image.tar" "hfcache-$version.tgz" >SHA256SUMS
 cat SHA256SUMS

@@ -4,6 +4,7 @@
 mod adopt;
 pub(crate) mod convert;
 pub(crate) mod rights;
+mod volumes;
 
 use crate::access::User;
 use crate::accounts::AccountNames;
@@ -142,7 +143,7 @@ impl Keeper {
             Pinned::Branch(_) => self.authorize(user, id).await?,
             _ => self.require_visible(user, id).await?,
         }
-        self.store.repo(id).pin(&Pin { what, owner: Some(user.uid) }).await
+        self.store.repo(id).pin(&Pin { what, owner: Some(user.uid), pod: None }).await
     }
 
     /// Removes a user's pins of a commit, or all of theirs. Only root may remove those of all users. Returns whether there was one.

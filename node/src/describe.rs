@@ -29,8 +29,9 @@ pub fn describe_origin(origin: &Origin) -> String {
 /// `pinned by alice`, `main held`.
 pub fn describe_pin(pin: &Pin) -> String {
     let by = pin.owner.map(|uid| format!(" by {}", Database::Passwd.name(uid))).unwrap_or_default();
-    match &pin.what {
-        Pinned::Branch(name) => format!("{} held{by}", escape(name)),
+    match (&pin.what, &pin.pod) {
+        (_, Some(pod)) => format!("used by {pod}"),
+        (Pinned::Branch(name), _) => format!("{} held{by}", escape(name)),
         _ => format!("pinned{by}"),
     }
 }

@@ -21,6 +21,8 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
+/// In the data directory: like `hub.socket`, but it refuses all changes. For pods with a read-only volume.
+pub const READERS_SOCKET: &str = "read.sock";
 /// How often each node looks for unfinished uploads.
 const CLEAN_UP_PAUSE: Duration = Duration::from_secs(6 * 60 * 60);
 /// Most connections that wait to be accepted.
@@ -114,7 +116,6 @@ fn serve(
     };
     let tls = config.tls()?.map(Arc::new);
     let hub = Hub::new(&files, root, options);
-    let socket = data.join(&config.socket);
     let upkeep = Arc::clone(&hub);
     tokio::spawn(async move {
         loop {
@@ -124,14 +125,17 @@ fn serve(
             }
         }
     });
-    match bind_for_all(&socket) {
-        Ok(listener) => {
-            let (hub, ids) = (Arc::clone(&hub), Arc::clone(&ids));
-            tokio::spawn(async move {
-                match hfcache_hub::serve_unix(hub, listener, |user| in_cluster(&ids, &user)).await {}
-            });
+    for (socket, is_read_only) in [(data.join(&config.socket), false), (data.join(READERS_SOCKET), true)] {
+        match bind_for_all(&socket) {
+            Ok(listener) => {
+                let (hub, ids) = (Arc::clone(&hub), Arc::clone(&ids));
+                let identify = move |user| in_cluster(&ids, &user);
+                tokio::spawn(async move {
+                    match hfcache_hub::serve_unix(hub, listener, is_read_only, identify).await {}
+                });
+            }
+            Err(e) => warn!(error = %e, socket = %socket.display(), "the Hub endpoint has no Unix socket"),
         }
-        Err(e) => warn!(error = %e, socket = %socket.display(), "the Hub endpoint has no Unix socket"),
     }
     let listener = match listen(address) {
         Ok(listener) => listener,

@@ -7,6 +7,7 @@ pub(crate) mod content;
 pub(crate) mod draft;
 pub(crate) mod entries;
 mod files;
+mod folders;
 mod gated;
 mod hashes;
 mod manage;

@@ -181,12 +181,13 @@ impl PlainRepo {
     }
 
     pub fn pin(&self, what: Pinned) -> Result<()> {
-        wait(self.repo.pin(&Pin { what, owner: None }))
+        wait(self.repo.pin(&Pin { what, owner: None, pod: None }))
     }
 
-    /// Removes the pins of a commit, or with `None` all pins of the repository. Returns whether there was one.
-    pub fn unpin(&self, commit: Option<&str>) -> Result<bool> {
-        wait(self.repo.unpin(commit, |_| true))
+    /// Removes the pins of a commit, or with `None` all pins of the repository; those of pods only `with_pods`. Returns whether
+    /// there was one.
+    pub fn unpin(&self, commit: Option<&str>, with_pods: bool) -> Result<bool> {
+        wait(self.repo.unpin(commit, |pin| with_pods || pin.pod.is_none()))
     }
 
     /// Removes commits, and the content that only they use. With the last commit, the whole repository goes.

@@ -183,7 +183,10 @@ mod tests {
 
     fn pin(repo: &mut CachedRepo, commit: Option<&str>) {
         let commit = commit.map(str::to_owned);
-        repo.pins.0.push((Pin { what: commit.clone().map_or(What::All, What::Commit), owner: None }, commit));
+        repo.pins.0.push((
+            Pin { what: commit.clone().map_or(What::All, What::Commit), owner: None, pod: None },
+            commit,
+        ));
     }
 
     fn plan(repos: &[CachedRepo], free: Option<u64>) -> Vec<(String, EvictionVerdict)> {

@@ -176,6 +176,7 @@ impl Repo {
             self.move_away(blob).await?;
         }
         if let Some(commit) = &file.commit {
+            self.io.remove(&format!("{}/{}", self.id.folder_path(commit), file.path)).await?;
             let name = self.id.file_path(commit, &file.path);
             match self.io.read_link(&name).await? {
                 Some(_) => drop(self.io.remove(&name).await?),

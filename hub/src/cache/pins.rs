@@ -3,7 +3,20 @@
 use super::repo::Repo;
 use crate::layout::paths::{PINS, RepoLock};
 use crate::layout::pins::{Pin, Pinned, Pins};
+use crate::layout::repo_id::RepoId;
 use hfcache_base::{Error, Kind, Result};
+
+/// Fails if one of these pins is that of a pod.
+pub(crate) fn require_no_pods<'a>(id: &RepoId, pins: impl Iterator<Item = &'a Pin>) -> Result<()> {
+    let mut pods = pins.filter_map(|pin| pin.pod.as_ref());
+    let Some(first) = pods.next() else { return Ok(()) };
+    let others =
+        if pods.next().is_some() { format!(" and others, see `hfcache ls {id}`") } else { String::new() };
+    let why = format!(
+        "{id} is a volume of {first}{others}; delete the pod first. If its machine is gone: hfcache unpin {id} --all-users"
+    );
+    Err(Error::new(Kind::NotPermitted, why))
+}
 
 impl Repo {
     fn pin_path(&self, pin: &Pin) -> String {
@@ -39,6 +52,21 @@ impl Repo {
         }
         self.io.mark(&self.pin_path(pin)).await?;
         self.sync([self.pin_path(pin)].into_iter()).await
+    }
+
+    /// Makes these the pins of the pods on a machine. Leaves out commits that are gone.
+    pub(crate) async fn set_pod_pins(&self, machine: &str, wanted: &[Pin]) -> Result<()> {
+        let is_old =
+            |pin: &Pin| pin.pod.as_ref().is_some_and(|pod| pod.machine == machine) && !wanted.contains(pin);
+        self.unpin(None, is_old).await?;
+        let present = self.pins().await?;
+        for pin in wanted.iter().filter(|pin| present.iter().all(|other| other != *pin)) {
+            match self.pin(pin).await {
+                Err(e) if e.kind() == Kind::NotFound => {}
+                pinned => pinned?,
+            }
+        }
+        Ok(())
     }
 
     /// Removes the pins of a commit, or with `None` all pins, as far as `chosen` agrees. Returns whether there was one.

@@ -1,6 +1,7 @@
 //! Removes revisions, and the content that no other revision needs.
 
 use super::io::{Locked, random_suffix};
+use super::pins::require_no_pods;
 use super::repo::Repo;
 use crate::layout::etag::is_etag;
 use crate::layout::paths::{REMOVED, RepoLock, split_last};
@@ -30,8 +31,15 @@ impl Repo {
     /// Removes commits with their branches and pins. With the last commit, the whole repository goes. The lock is that for
     /// commits. If this is interrupted, it can be repeated.
     pub(crate) async fn remove(&self, _: &Locked, commits: &BTreeSet<String>, how: Departure) -> Result<()> {
+        let pins = self.pins().await?;
+        require_no_pods(&self.id, commits.iter().flat_map(|commit| pins.on(commit)))?;
         for commit in commits {
             self.unpin(Some(commit), |_| true).await?;
+            // First, so that nobody finds half of it, and the trash gets each file under the name of its blob.
+            let (folder, draft) = (self.id.folder_path(commit), self.id.folder_draft_path(commit));
+            self.io.remove_all(&draft).await?;
+            self.io.rename(&folder, &draft).await?;
+            self.io.remove_all(&draft).await?;
         }
         for (name, _) in self.all_refs().await?.iter().filter(|(_, commit)| commits.contains(commit)) {
             self.remove_ref(name).await?;

@@ -168,7 +168,7 @@ async fn a_branch_waits_for_the_files_that_it_had(repo: Repo) {
 
 async fn a_held_branch_stays(repo: Repo) {
     add(&repo, OLD, FIRST).await;
-    let hold = |branch: &str| Pin { what: Pinned::Branch(branch.into()), owner: Some(7) };
+    let hold = |branch: &str| Pin { what: Pinned::Branch(branch.into()), owner: Some(7), pod: None };
     assert_eq!(repo.pin(&hold("other")).await.unwrap_err().kind(), Kind::NotFound);
     repo.pin(&hold("main")).await.unwrap();
     assert_eq!(add(&repo, NEW, SECOND).await, Stayed::from([("main".into(), Stay::Held)]));

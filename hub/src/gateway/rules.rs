@@ -33,7 +33,8 @@ pub(crate) struct Rules {
     contact: String,
 }
 
-fn globs(patterns: &[String]) -> Result<GlobSet> {
+/// Patterns in which letter case does not matter, and `*` also matches slashes.
+pub fn globs(patterns: &[String]) -> Result<GlobSet> {
     let mut set = GlobSetBuilder::new();
     let invalid = |e| Error::new(Kind::Invalid, "invalid pattern").with_source(e);
     for pattern in patterns {

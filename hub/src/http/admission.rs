@@ -5,6 +5,7 @@ use crate::http::connection::Connection;
 use crate::http::refusal::Refusal;
 use crate::http::response::{HubBody, refused};
 use crate::http::signed_url::is_admitted;
+use crate::upload;
 use data_encoding::BASE64;
 use hyper::header::{AUTHORIZATION, HOST, HeaderMap, HeaderName, HeaderValue, ORIGIN, WWW_AUTHENTICATE};
 use hyper::http::uri::Authority;
@@ -23,6 +24,8 @@ pub(crate) enum Gate {
     Local(Option<String>),
     /// Only this machine can connect, and browsers cannot.
     Unix,
+    /// The same, and nobody may change anything.
+    ReadOnly,
 }
 
 impl Gate {
@@ -47,6 +50,10 @@ impl Gate {
             Self::Local(name) => {
                 (StatusCode::FORBIDDEN, foreign(request.method(), request.headers(), name.as_deref())?)
             }
+            Self::ReadOnly if upload::Route::find(request.method(), path).is_some() => (
+                StatusCode::FORBIDDEN,
+                "this pod may only read; to upload, it needs the cache as a writable volume",
+            ),
             _ => return None,
         };
         audit::turned_away(connection, path, why);

@@ -112,11 +112,11 @@ fn ask_owner(local: SocketAddr, remote: SocketAddr) -> Result<Option<u32>> {
 
 fn read_owner(client: SocketAddr, server: SocketAddr) -> Option<u32> {
     let tables = ["/proc/self/net/tcp", "/proc/self/net/tcp6"].map(std::fs::read_to_string);
-    tables.iter().flatten().find_map(|table| owner(table, client, server))
+    tables.iter().flatten().find_map(|table| Some(socket_in(table, client, server)?.0))
 }
 
-/// The owner of the established connection from `local` to `remote`, in a table like `/proc/net/tcp`.
-fn owner(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<u32> {
+/// The owner and the inode of the established connection from `local` to `remote`, in a table like `/proc/net/tcp`.
+pub fn socket_in(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<(u32, u64)> {
     let same = |text: &str, address: SocketAddr| {
         parse_address(text)
             .is_some_and(|(ip, port)| ip == address.ip().to_canonical() && port == address.port())
@@ -126,7 +126,8 @@ fn owner(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<u32> {
         let [_, from, to, state, _, _, _, uid, _, inode, ..] = fields.as_slice() else { return None };
         // A socket that its process has closed has no inode, and seems to belong to root.
         let is_open = *state == "01" && *inode != "0";
-        (is_open && same(from, local) && same(to, remote)).then(|| uid.parse().ok())?
+        (is_open && same(from, local) && same(to, remote))
+            .then(|| uid.parse().ok().zip(inode.parse().ok()))?
     })
 }
 
@@ -162,7 +163,7 @@ mod tests {
     #[test]
     fn the_owner_of_a_connection_is_found() {
         let server: SocketAddr = "127.0.0.1:8610".parse().unwrap();
-        let owner = |port: u16| owner(TABLE, SocketAddr::from(([127, 0, 0, 1], port)), server);
+        let owner = |port: u16| Some(socket_in(TABLE, SocketAddr::from(([127, 0, 0, 1], port)), server)?.0);
         assert_eq!(owner(0xD431), Some(1003));
         assert_eq!(owner(0xD432), None, "closed by its process");
         assert_eq!(owner(0xD433), Some(1004), "an IPv6 socket with an IPv4 address");

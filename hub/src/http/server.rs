@@ -29,7 +29,7 @@ use tokio::task::JoinSet;
 
 /// Most connections per socket. Further ones wait, because clients treat a closed connection as a failure.
 const CONNECTIONS_MAX: usize = 1_024;
-/// Each needs two, for itself and a file. So both sockets together use at most a quarter of all.
+/// Each needs two, for itself and a file. So the sockets together use well under half of all.
 const DESCRIPTORS_PER_CONNECTION: u64 = 16;
 /// Longest head of a request, and most headers.
 const HEAD_MAX: usize = 64 << 10;
@@ -111,9 +111,10 @@ pub async fn serve_tcp(
 pub async fn serve_unix(
     hub: Arc<Hub>,
     listener: UnixListener,
+    is_read_only: bool,
     identify: impl Fn(User) -> Option<User>,
 ) -> Infallible {
-    let mut clients = Clients::new(hub, Gate::Unix);
+    let mut clients = Clients::new(hub, if is_read_only { Gate::ReadOnly } else { Gate::Unix });
     loop {
         let place = clients.place().await;
         let accepted = listener.accept().await.and_then(|(stream, _)| {

@@ -37,6 +37,8 @@ pub(crate) const SNAPSHOTS: &str = "snapshots";
 pub(crate) const BLOBS: &str = "blobs";
 pub(crate) const TREES: &str = "trees";
 pub(crate) const ABSENT: &str = ".no_exist";
+/// Commits as plain files, which are hard links to blobs.
+pub(crate) const FOLDERS: &str = "folders";
 pub(crate) const PINS: &str = ".pins";
 pub(crate) const ORIGINS: &str = ".origins";
 /// Commits to which branches move as soon as their files are here.
@@ -100,6 +102,15 @@ impl RepoId {
 
     pub(crate) fn file_path(&self, commit: &str, path: &str) -> String {
         format!("{}/{path}", self.snapshot_path(commit))
+    }
+
+    pub fn folder_path(&self, commit: &str) -> String {
+        self.path(&format!("{FOLDERS}/{commit}"))
+    }
+
+    /// Where a folder is while it is made or removed.
+    pub(crate) fn folder_draft_path(&self, commit: &str) -> String {
+        self.path(&format!("{FOLDERS}/.{commit}{INCOMPLETE}"))
     }
 
     pub(crate) fn tree_path(&self, commit: &str) -> String {

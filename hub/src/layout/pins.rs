@@ -4,9 +4,11 @@
 use super::repo_id::{is_commit, split_path};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
+use std::fmt;
 
 const ALL: &str = "all";
 const BRANCH: &str = "branch-";
+const POD_NAME_MAX: usize = 63;
 const ENCODED: &AsciiSet = &CONTROLS.add(b'%').add(b'/').add(b'@');
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,14 +26,51 @@ pub struct Pin {
     pub what: Pinned,
     /// Only known in a managed cache, where all files belong to root.
     pub owner: Option<u32>,
+    /// Set instead of an owner if a pod has the commit as a volume. Then it cannot be removed either.
+    pub pod: Option<PinningPod>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct PinningPod {
+    /// The node of Kubernetes.
+    pub machine: String,
+    pub namespace: String,
+    pub name: String,
+}
+
+impl PinningPod {
+    /// `None` unless all are names as in Kubernetes. Long ones are cut, so that together they fit into the name of a file.
+    pub fn new(machine: &str, namespace: &str, name: &str) -> Option<Self> {
+        let cut = |name: &str| {
+            let is_valid = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
+            (is_valid && !name.is_empty()).then(|| Self::shorten(name))
+        };
+        Some(Self { machine: cut(machine)?, namespace: cut(namespace)?, name: cut(name)? })
+    }
+
+    /// Names that differ stay different.
+    pub fn shorten(name: &str) -> String {
+        match name.get(..POD_NAME_MAX - 9).filter(|_| name.len() > POD_NAME_MAX) {
+            Some(start) => format!("{start}-{}", &blake3::hash(name.as_bytes()).to_hex()[..8]),
+            None => name.to_owned(),
+        }
+    }
+}
+
+impl fmt::Display for PinningPod {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "pod {}/{} on {}", self.namespace, self.name, self.machine)
+    }
 }
 
 impl Pin {
     /// `None` for files that are no pins.
     pub(crate) fn parse(name: &str) -> Option<Self> {
-        let (name, owner) = match name.split_once('@') {
-            Some((name, uid)) => (name, Some(uid.parse().ok()?)),
-            None => (name, None),
+        let (name, owner, pod) = match name.split('@').collect::<Vec<_>>()[..] {
+            [name] => (name, None, None),
+            [name, uid] => (name, Some(uid.parse().ok()?), None),
+            [name, machine, namespace, pod] => (name, None, Some(PinningPod::new(machine, namespace, pod)?)),
+            _ => return None,
         };
         let what = match name.strip_prefix(BRANCH) {
             Some(branch) => {
@@ -43,7 +82,7 @@ impl Pin {
             None if is_commit(name) => Pinned::Commit(name.to_owned()),
             None => return None,
         };
-        Some(Self { what, owner })
+        Some(Self { what, owner, pod })
     }
 
     pub(crate) fn file_name(&self) -> String {
@@ -52,7 +91,11 @@ impl Pin {
             Pinned::Commit(commit) => commit.clone(),
             Pinned::Branch(branch) => format!("{BRANCH}{}", utf8_percent_encode(branch, ENCODED)),
         };
-        self.owner.map_or_else(|| name.clone(), |uid| format!("{name}@{uid}"))
+        match (&self.pod, self.owner) {
+            (Some(pod), _) => format!("{name}@{}@{}@{}", pod.machine, pod.namespace, pod.name),
+            (None, Some(uid)) => format!("{name}@{uid}"),
+            (None, None) => name,
+        }
     }
 }
 
@@ -97,10 +140,16 @@ mod tests {
             (&commit, Pinned::Commit(commit.clone()), None),
             ("branch-refs%2Fpr%2F1%40x@0", Pinned::Branch("refs/pr/1@x".into()), Some(0)),
         ] {
-            let pin = Pin { what, owner };
+            let pin = Pin { what, owner, pod: None };
             assert_eq!((pin.file_name().as_str(), Pin::parse(name)), (name, Some(pin.clone())));
         }
-        for other in ["", "notes", "all@", "all@x", "branch-", "branch-..%2Fx"] {
+        let name = format!("{commit}@gpu1.example.org@team@serve-0");
+        let pod = PinningPod::new("gpu1.example.org", "team", "serve-0");
+        let pin = Pin { what: Pinned::Commit(commit.clone()), owner: None, pod };
+        assert_eq!((pin.file_name(), Pin::parse(&name)), (name, Some(pin.clone())));
+        let long = |end: &str| PinningPod::shorten(&("x".repeat(250) + end));
+        assert!(long("a") != long("b") && long("a").len() == POD_NAME_MAX);
+        for other in ["", "notes", "all@", "all@x", "all@a@b", "all@a@@c", "branch-", "branch-..%2Fx"] {
             assert_eq!(Pin::parse(other), None, "{other}");
         }
     }

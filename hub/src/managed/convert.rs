@@ -180,7 +180,7 @@ impl Conversion<'_> {
             )
             .await?;
         }
-        for pin in repo.pins().await?.iter().filter(|pin| pin.owner.is_none()) {
+        for pin in repo.pins().await?.iter().filter(|pin| pin.owner.is_none() && pin.pod.is_none()) {
             let path = |pin: &Pin| repo.id.path(&format!("{PINS}/{}", pin.file_name()));
             let owner = self.store.stat(&path(pin)).await?.map(|file| file.uid);
             self.store.rename(&path(pin), &path(&Pin { owner, ..pin.clone() })).await?;

@@ -2,6 +2,7 @@
 
 use crate::access::{NOBODY, User};
 use crate::accounts::{self, AccountNames};
+use crate::cache::pins::require_no_pods;
 use crate::layout::managed::ManagedSettings;
 use crate::layout::pins::Pin;
 use crate::layout::repo_id::RepoId;
@@ -42,7 +43,7 @@ pub(crate) async fn authorize(
 
 /// A pin without an owner was made by root, through the mount.
 pub(crate) fn is_own(pin: &Pin, user: Option<&User>) -> bool {
-    user.is_some_and(|user| user.uid == pin.owner.unwrap_or(0))
+    pin.pod.is_none() && user.is_some_and(|user| user.uid == pin.owner.unwrap_or(0))
 }
 
 /// Fails if one of these pins belongs to somebody else.
@@ -52,6 +53,7 @@ pub(crate) async fn require_unpinned(
     id: &RepoId,
     pins: Vec<&Pin>,
 ) -> Result<()> {
+    require_no_pods(id, pins.iter().copied())?;
     let Some(pin) = pins.into_iter().find(|pin| !is_own(pin, user)) else { return Ok(()) };
     let owner = accounts::namespace(accounts, pin.owner.unwrap_or(0)).await;
     let why = format!(

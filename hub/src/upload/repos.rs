@@ -6,6 +6,7 @@ use super::body::invalid;
 use super::operations::commit_id;
 use crate::accounts;
 use crate::cache::cluster::HeldRepo;
+use crate::cache::pins::require_no_pods;
 use crate::cache::remove::Departure;
 use crate::http::connection::repo_url;
 use crate::http::describe::is_private;
@@ -162,10 +163,11 @@ impl Push<'_> {
         Ok(json!({}))
     }
 
-    /// In a managed cache, pins hold against everybody else.
+    /// The pins of pods hold against everybody, and in a managed cache the others against everybody else.
     async fn require_unpinned(&self, repo: &HeldRepo) -> Result<(), Refusal> {
+        let pins = repo.pins().await?;
+        require_no_pods(&repo.id, pins.iter())?;
         if self.managed.is_some() {
-            let pins = repo.pins().await?;
             rights::require_unpinned(self.accounts, self.user, &repo.id, pins.iter().collect()).await?;
         }
         Ok(())

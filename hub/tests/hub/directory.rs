@@ -121,7 +121,7 @@ fn a_scan_counts_shared_content_once() {
     let lock = fs::File::open(lock).unwrap();
     lock.lock().unwrap();
     assert!(repo.scan().unwrap().downloads[0].locked);
-    assert!(repo.unpin(None).unwrap() && !repo.unpin(Some(OLD)).unwrap());
+    assert!(repo.unpin(None, false).unwrap() && !repo.unpin(Some(OLD), false).unwrap());
 }
 
 #[test]
@@ -287,7 +287,7 @@ fn links_lead_nobody_out_of_a_repository() {
     for file in verify(&repo).defective {
         repo.take_away(&file).unwrap();
     }
-    assert!(repo.pin(Pinned::All).is_err() && !repo.unpin(Some("secret")).unwrap());
+    assert!(repo.pin(Pinned::All).is_err() && !repo.unpin(Some("secret"), false).unwrap());
     let done = import(&repo, &to, false);
     assert_eq!((done.copied, blobs_left(&to)), (1, 1), "{done:?}");
     repo.remove(&BTreeSet::from([OLD.to_owned(), NEW.to_owned()])).unwrap();

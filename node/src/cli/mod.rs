@@ -6,6 +6,7 @@ pub mod client;
 pub mod demo;
 pub mod diagnose;
 pub mod env;
+pub mod kubernetes;
 pub mod manual;
 pub mod node;
 mod prelude;
@@ -15,7 +16,7 @@ pub mod terminal;
 
 use crate::log;
 use crate::mount::guard;
-use cache::{alias, evict, import, ls, managed, pin, pull, rm, verify, wanted, warm};
+use cache::{alias, evict, folder, import, ls, managed, pin, pull, rm, verify, wanted, warm};
 use clap::{CommandFactory, Parser, Subcommand};
 use client::RequestError;
 use diagnose::{doctor, fsck, scrub, status, top, why};
@@ -58,6 +59,8 @@ enum Command {
     Ls(ls::LsCommand),
     /// Download repositories from the upstream Hub into the cache
     Pull(pull::PullCommand),
+    /// Print the path of a folder with one commit as plain files
+    Folder(folder::FolderCommand),
     /// Copy repositories or directories to the disks of nodes before a job starts there
     Warm(warm::WarmCommand),
     /// List what users asked for and the cluster does not have
@@ -122,6 +125,11 @@ enum Command {
     /// Show, change or check the configuration
     #[command(subcommand)]
     Config(config::ConfigCommand),
+    /// Give pods of Kubernetes their volumes
+    Csi(kubernetes::csi::CsiCommand),
+    /// Run the other containers of the Helm chart
+    #[command(subcommand, hide = true)]
+    Kubernetes(kubernetes::KubernetesCommand),
     /// Print a completion script for a shell
     Completions(manual::Completions),
     /// Write manual pages
@@ -184,6 +192,9 @@ impl Cli {
             Command::Token(c) => c.run(),
             Command::Ls(c) => c.run(),
             Command::Pull(c) => c.run(),
+            Command::Folder(c) => c.run(),
+            Command::Csi(c) => c.run(),
+            Command::Kubernetes(c) => c.run(),
             Command::Warm(c) => c.run(),
             Command::Wanted(c) => c.run(),
             Command::Verify(c) => c.run(),
@@ -268,7 +279,7 @@ mod tests {
     #[test]
     fn commands_that_print_facts_have_json() {
         each(&Cli::command(), "", &mut |command, path| {
-            let no_facts = ["run", "demo", "completions", "man"].contains(&command.get_name());
+            let no_facts = ["run", "demo", "completions", "man", "csi"].contains(&command.get_name());
             if !command.has_subcommands() && !no_facts {
                 assert!(command.get_arguments().any(|a| a.get_id() == "json"), "{path}");
             }

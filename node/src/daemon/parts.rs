@@ -25,6 +25,7 @@ use crate::workers::announce::{AnnounceCapacity, AnnounceDomain, RetireKey, anno
 use crate::workers::backups::WriteBackups;
 use crate::workers::drain::DrainDisks;
 use crate::workers::eviction::Evict;
+use crate::workers::guard::RenewGuard;
 use crate::workers::light::TellHome;
 use crate::workers::old_members::RemoveOldMembers;
 use crate::workers::trim::TrimTrash;
@@ -180,6 +181,7 @@ impl Parts {
             root: OnceLock::new(),
             light_traffic: LightTraffic::default(),
         });
+        self.work(&node, RenewGuard(node.clone()));
         self.work(&node, WatchDisks(node.clone()));
         self.work(&node, SaveScrub { node: node.clone(), saved: store.scrubbed() });
         self.work(&node, WatchActivity(node.clone()));

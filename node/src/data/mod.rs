@@ -7,6 +7,7 @@
 //! DATA/identity/      keys of the node (0700)       DATA/admin.sock
 //! DATA/backups/       backups of the metadata       DATA/raft-count   to notice an old copy of DATA/raft
 //! DATA/last-majority     when the node last had one      DATA/hold      see `hfcache node hold`
+//! DATA/hub.sock, read.sock   the Hub endpoint
 //! DATA/superseded.json   the cluster was recovered without this node
 //! ```
 //!
@@ -218,8 +219,12 @@ impl DataDir {
         self.write_atomic(&self.0.join("left"), b"this node has left its cluster\n", 0o644)
     }
 
+    pub fn has_left(&self) -> bool {
+        self.0.join("left").exists()
+    }
+
     fn refuse_left(&self) -> Result<()> {
-        if self.0.join("left").exists() {
+        if self.has_left() {
             bail!(
                 "the node in {dir} has left its cluster.\n\
                  Delete the directory (`rm -r {dir}`). To use this machine again, join with a new token (`hfcache \

@@ -16,7 +16,7 @@ use crate::admin::server::Handler;
 use crate::admin::{AdminRequest, Progress, Requester};
 use crate::running::RunningNode;
 use async_trait::async_trait;
-use cache::{changes, convert, copies, managed, stored, warm};
+use cache::{changes, convert, copies, managed, pods, stored, warm};
 use diagnose::{fsck, mtu, scrub, status, why};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -134,6 +134,8 @@ impl Handler for Requests {
             entry::<managed::GetManaged>(),
             entry::<managed::SetManaged>(),
             entry::<changes::ChangeRepo>(),
+            entry::<pods::SetPodPins>(),
+            entry::<pods::GetPinningMachines>(),
             entry::<quota::Du>(),
             entry::<quota::Set>(),
             entry::<quota::Get>(),
@@ -156,6 +158,7 @@ impl Handler for Requests {
             entry::<warm::Orders>(),
             entry::<why::Why>(),
             entry::<status::HasMajority>(),
+            entry::<status::IsLeader>(),
         ];
         match everywhere.into_iter().chain(on_replicas).find(|(name, _)| *name == op) {
             Some((_, run)) => run(request, self, &progress).await,

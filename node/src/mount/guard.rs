@@ -13,6 +13,8 @@
 //!
 //! On kernels that cannot repeat unanswered requests, a node that leaves also gives those to the guard.
 //!
+//! In a container, the guard would end with the node. There, a [keeper](super::keeper) in another container starts it.
+//!
 //! A node that starts while the guard removes a dead mount cleans up, too. So both take a lock, and the guard only removes the
 //! mount that it was started for.
 
@@ -23,10 +25,11 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use hfcache_fuse::kernel::mount_point::{self, is_mounted};
 use hfcache_fuse::kernel::{Mount, Orphan, Terms, relay};
+use rustix::io::Errno;
 use rustix::net::sockopt::socket_peercred;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
-    SendFlags, recvmsg, sendmsg,
+    SendFlags, recv, recvmsg, sendmsg,
 };
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -40,8 +43,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// How long to keep a mount for the next process.
-const TAKE_OVER: Duration = Duration::from_secs(30);
+const TAKE_OVER_SECONDS: u64 = 30;
 /// How long to wait for the kernel to notice that the node is gone.
 const PATIENCE: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
@@ -52,6 +54,8 @@ const LOOK_AT_PROCESS: Duration = Duration::from_secs(1);
 /// Longest message, and most descriptors in it.
 const MESSAGE_MAX: usize = 4_096;
 const DESCRIPTORS_MAX: usize = 128;
+/// Names the socket of a keeper, if the node has one.
+pub const KEEPER_VARIABLE: &str = "HFCACHE_KEEPER";
 /// In the data directory.
 const SOCKET: &str = "mount.sock";
 /// Tells the guard to let the mount go.
@@ -88,21 +92,27 @@ impl Guard {
     /// Starts a guard for the mount that follows: this process may be killed as soon as it has mounted.
     pub fn start(data: &DataDir, config: &MountConfig) -> Result<Self> {
         let point = mount_point::prepare(&config.point)?;
+        if let Some(guard) = Self::of_keeper()? {
+            return Ok(guard);
+        }
         let (ours, theirs) = UnixStream::pair().context("create a socket")?;
-        let child = Command::new("/proc/self/exe")
-            .arg0("hfcache")
-            .args(["guard", "--point"])
-            .arg(point)
-            .arg("--data")
-            .arg(data.path())
-            // Not stopped by Ctrl-C, and does not keep the node's output open.
-            .process_group(0)
-            .stdin(Stdio::from(OwnedFd::from(theirs)))
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .context("start the mount guard")?;
+        // Does not keep the node's output open.
+        let child =
+            command(data, &point, theirs).stderr(Stdio::null()).spawn().context("start the mount guard")?;
         Ok(Self { socket: Some(ours), child: Some(child) })
+    }
+
+    /// `None` if this node has no keeper.
+    pub fn of_keeper() -> Result<Option<Self>> {
+        let Some(path) = std::env::var_os(KEEPER_VARIABLE) else { return Ok(None) };
+        let socket = UnixStream::connect(path).context("connect to the keeper of the mount")?;
+        Ok(Some(Self { socket: Some(socket), child: None }))
+    }
+
+    pub fn has_ended(&self) -> bool {
+        // A guard sends nothing but the mount.
+        let peek = |socket| recv(socket, &mut [0], RecvFlags::PEEK | RecvFlags::DONTWAIT);
+        self.socket.as_ref().is_none_or(|socket| !matches!(peek(socket), Err(Errno::AGAIN | Errno::INTR)))
     }
 
     /// Passes the mount to the guard.
@@ -134,6 +144,15 @@ impl Guard {
             let _ = socket.read(&mut [0]);
         }
     }
+}
+
+/// Starts a guard for the node at the other end of a socket.
+pub(super) fn command(data: &DataDir, point: &Path, node: UnixStream) -> Command {
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("hfcache").args(["guard", "--point"]).arg(point).arg("--data").arg(data.path());
+    // Not stopped by Ctrl-C.
+    command.process_group(0).stdin(Stdio::from(OwnedFd::from(node))).stdout(Stdio::null());
+    command
 }
 
 impl Drop for Guard {
@@ -294,6 +313,9 @@ pub struct Watch {
     /// Mount point
     #[arg(long)]
     point: PathBuf,
+    /// How long to keep the mount for the next process
+    #[arg(long, default_value_t = TAKE_OVER_SECONDS)]
+    seconds: u64,
 }
 
 impl Watch {
@@ -320,7 +342,9 @@ impl Watch {
         {
             let ended = Instant::now();
             let is_needed = || Ok(path.exists() && is_mounted(&self.point, &device)?);
-            let Some(successor) = wait_for_next(&next, is_needed)? else { break };
+            let Some(successor) = wait_for_next(&next, Duration::from_secs(self.seconds), is_needed)? else {
+                break;
+            };
             kept.ended_ms = ended.elapsed().as_millis() as u64;
             let (to_guard, of_guard) = relay::sockets()?;
             relaying.extend(relay_through(of_guard, &queues)?);
@@ -392,9 +416,13 @@ fn is_stuck(process: i32) -> bool {
 }
 
 /// `None` if none came in time, or the mount or the data directory is gone.
-fn wait_for_next(next: &UnixListener, is_needed: impl Fn() -> Result<bool>) -> Result<Option<UnixStream>> {
+fn wait_for_next(
+    next: &UnixListener,
+    patience: Duration,
+    is_needed: impl Fn() -> Result<bool>,
+) -> Result<Option<UnixStream>> {
     let start = Instant::now();
-    while start.elapsed() < TAKE_OVER && is_needed()? {
+    while start.elapsed() < patience && is_needed()? {
         match next.accept() {
             Ok((successor, _)) => {
                 successor.set_nonblocking(false)?;

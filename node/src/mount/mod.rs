@@ -1,9 +1,11 @@
 //! The mount of a running node.
 
 pub mod guard;
+pub mod keeper;
 pub mod paths;
 pub mod point;
 
+use crate::data::config::MountConfig;
 use crate::units::count;
 use anyhow::{Context, Result, bail};
 use guard::Guard;
@@ -58,6 +60,21 @@ impl NodeMount {
 
     pub fn is_mounted(&self) -> bool {
         self.0.mounted.lock().is_some()
+    }
+
+    /// If the guard has ended, passes the mount to a new one from the keeper. Returns whether it has done so.
+    pub fn renew_guard(&self, config: &MountConfig) -> Result<bool> {
+        let mut mounted = self.0.mounted.lock();
+        let Some((_, mount, guard)) = mounted.as_mut() else { return Ok(false) };
+        if guard.as_ref().is_some_and(|guard| !guard.has_ended()) {
+            return Ok(false);
+        }
+        // Without one, the next process cannot continue.
+        *guard = None;
+        let Some(new) = Guard::of_keeper()? else { return Ok(false) };
+        new.keep(mount, config)?;
+        *guard = Some(new);
+        Ok(true)
     }
 
     /// Whether unmounting is intended.

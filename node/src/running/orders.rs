@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 const PREFIX: &str = "trusted.hfcache.keep.";
 /// Means every node.
-pub const ALL: &str = "all";
+const ALL: &str = "all";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Order {
@@ -28,11 +28,15 @@ pub struct KeptFacts {
     pub error: Option<String>,
 }
 
+pub fn is_pattern(typed: &str) -> bool {
+    typed == ALL || typed.contains(['*', '?', '[', '{'])
+}
+
 /// Whether a name or pattern of `--nodes` means the node with this name.
 pub fn is_meant(pattern: &str, name: &str) -> bool {
     pattern == ALL
         || pattern == name
-        || Glob::new(pattern).is_ok_and(|glob| glob.compile_matcher().is_match(name))
+        || is_pattern(pattern) && Glob::new(pattern).is_ok_and(|glob| glob.compile_matcher().is_match(name))
 }
 
 fn attribute(dir: InodeId) -> Vec<u8> {

@@ -5,6 +5,7 @@ pub mod announce;
 pub mod backups;
 pub mod drain;
 pub mod eviction;
+pub mod guard;
 pub mod light;
 pub mod old_members;
 pub mod trim;

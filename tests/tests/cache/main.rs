@@ -17,3 +17,4 @@ mod managed_upkeep;
 mod outage;
 mod real_model;
 mod safeguards;
+mod volumes;

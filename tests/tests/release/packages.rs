@@ -234,7 +234,7 @@ fn all_packages_can_be_built() {
     run(&format!(
         "mkdir $ROOT/tools; ln -s /usr/bin/* $ROOT/tools; rm $ROOT/tools/rpmbuild $ROOT/tools/dpkg-deb; \
          PATH=$ROOT/tools {}/deploy/packages/build.sh {}/bin/hfcache $ROOT/fewer; \
-         cd $ROOT/fewer; sha256sum --check SHA256SUMS; test $(wc -l <SHA256SUMS) = 1",
+         cd $ROOT/fewer; sha256sum --check SHA256SUMS; test $(wc -l <SHA256SUMS) = 3",
         workspace().display(),
         release.display()
     ));

@@ -232,6 +232,7 @@ fn commands_print_the_documented_fields() {
             ("verify", ""),
             ("warm", "org/name"),
             ("alias", "short org/name"),
+            ("folder", "org/name"),
             ("pin", "org/name"),
             ("unpin", "org/name"),
             ("evict", "--free 1GiB --dry-run"),

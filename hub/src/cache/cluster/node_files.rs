@@ -193,6 +193,12 @@ impl NodeFiles {
         self.limited(&self.changes, async move |files| files.make(caller, dir, &name, node, mode).await).await
     }
 
+    pub(crate) async fn link(&self, caller: Caller, ino: InodeId, dir: InodeId, name: &[u8]) -> Result<()> {
+        let name = name.to_vec();
+        self.limited(&self.changes, async move |files| files.link(caller, ino, dir, &name).await.map(drop))
+            .await
+    }
+
     pub(crate) async fn unlink(&self, caller: Caller, dir: InodeId, name: &[u8]) -> Result<()> {
         let name = name.to_vec();
         self.limited(&self.changes, async move |files| files.unlink(caller, dir, &name).await).await

@@ -4,7 +4,9 @@
 
 pub mod alias;
 pub mod copies;
+pub mod endpoint;
 pub mod evict;
+pub mod folder;
 pub mod import;
 pub mod ls;
 pub mod managed;

@@ -35,7 +35,7 @@ pub struct UnpinCommand {
     /// Repositories or revisions: org/name, datasets/org/name, org/name@REVISION
     #[arg(value_name = "REPO", required = true)]
     repos: Vec<RepoAt>,
-    /// In a managed cache, also remove the pins of other users; only for root
+    /// Also remove the pins of pods, and in a managed cache those of other users; only for root
     #[arg(long)]
     all_users: bool,
     #[command(flatten)]
@@ -71,7 +71,7 @@ impl UnpinCommand {
             let action = Action::Unpin { commit: commit.map(str::to_owned), all_users: self.all_users };
             let was_pinned = match node {
                 Some(node) => node.ask(&repo.id, action)?.was_pinned,
-                None => repo.unpin(commit)?,
+                None => repo.unpin(commit, self.all_users)?,
             };
             if !was_pinned {
                 bail!("{at} is not pinned");

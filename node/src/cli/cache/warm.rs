@@ -150,7 +150,7 @@ impl WarmCommand {
             Target::Repo(at) => resolve(self.repo(at)?.dir()),
         };
         let paths = self.targets.iter().map(path).collect::<Result<_>>()?;
-        let request = Orders { paths, nodes: self.keep.then(|| self.nodes.clone()) };
+        let request = Orders { paths, nodes: self.keep.then(|| self.nodes.clone()), by_name: false };
         if self.quiet { self.client.ask(request).map(|_| 0) } else { self.client.show(request, describe) }
     }
 }

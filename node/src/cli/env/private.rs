@@ -24,7 +24,7 @@ pub(super) fn jit_variables(dir: &Path) -> impl Iterator<Item = Variable> {
 }
 
 /// The directory of this user, which is created if necessary, or that of a group.
-pub(super) fn directory(mount: &Path, name: &str, group: Option<&str>) -> Result<PathBuf> {
+pub fn directory(mount: &Path, name: &str, group: Option<&str>) -> Result<PathBuf> {
     let top = mount.join(name);
     if !top.is_dir() {
         bail!("{0} does not exist; create it as root: mkdir -m 1777 {0}", top.display());

@@ -143,7 +143,7 @@ impl SetKeys {
 }
 
 /// Sets one key. `table` has all keys.
-fn set(table: &mut Table, assignment: &str) -> anyhow::Result<()> {
+pub fn set(table: &mut Table, assignment: &str) -> anyhow::Result<()> {
     // Not the value, because it may be secret.
     let (name, text) = assignment.split_once('=').context("changes must have the form KEY=VALUE")?;
     let (name, text) = (name.trim(), text.trim());

@@ -212,7 +212,7 @@ impl Init {
 }
 
 /// Creates a cluster with one node, a trash retention of `trash` seconds and a join token for `uses` nodes.
-fn create(
+pub fn create(
     data: &DataDir,
     config: &Config,
     trash: u64,

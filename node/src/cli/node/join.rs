@@ -98,7 +98,7 @@ impl Join {
     }
 }
 
-fn join(data: &DataDir, config: &Config, token: &JoinToken) -> Result<Identity> {
+pub fn join(data: &DataDir, config: &Config, token: &JoinToken) -> Result<Identity> {
     data.refuse_node()?;
     if config.listen.ip().is_loopback() && !token.seeds.iter().any(|seed| seed.addr.ip().is_loopback()) {
         bail!(

@@ -19,6 +19,8 @@ pub enum Action {
         /// The space is needed, so nothing goes to the trash.
         evict: bool,
     },
+    /// Make the folder of this commit. This also works in a shared directory.
+    MakeFolder(String),
     Pin(Pinned),
     Unpin {
         commit: Option<String>,
@@ -89,6 +91,7 @@ impl ChangeRepo {
                     }
                 }
             }
+            Action::MakeFolder(commit) => keeper.make_folder(user, repo, &commit).await?,
             Action::Pin(what) => {
                 keeper.pin(user, repo, what.clone()).await?;
                 tracing::info!(target: "hfcache_audit", uid = user.uid, %repo, ?what, "pinned");

@@ -3,7 +3,7 @@
 use crate::handlers::prelude::*;
 use crate::running::member_names::find;
 use crate::running::node_facts::ask_all;
-use crate::running::orders::{ALL, Order, is_meant};
+use crate::running::orders::{Order, is_meant, is_pattern};
 use crate::running::read_ahead::{Part, add, walk, warm};
 use futures::{StreamExt, stream};
 use hfcache_base::meta::FileKind;
@@ -16,10 +16,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Most nodes that read at a time. They pass the data on to each other, so many hardly take longer than a few.
 const NODES_AT_ONCE: usize = 1_024;
 const FACTS_DEADLINE: Duration = Duration::from_secs(2);
-
-fn is_pattern(typed: &str) -> bool {
-    typed == ALL || typed.contains(['*', '?', '[', '{'])
-}
 
 fn is_off(node: &Node) -> bool {
     node.id.is_light() && node.state == NodeState::Out
@@ -126,6 +122,9 @@ pub struct Orders {
     pub paths: Vec<PathBuf>,
     /// As typed; empty for this node. `None` removes the orders.
     pub nodes: Option<Vec<String>>,
+    /// The nodes are names, also of those that have not joined yet.
+    #[serde(default)]
+    pub by_name: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -151,7 +150,11 @@ impl AdminRequest for Orders {
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<Vec<ListedOrder>> {
         let mut map = node.map_with_light_members(false).await?;
         let name = |typed: &String| {
-            Ok(if is_pattern(typed) { typed.clone() } else { find(&map, typed)?.name.clone() })
+            Ok(if self.by_name || is_pattern(typed) {
+                typed.clone()
+            } else {
+                find(&map, typed)?.name.clone()
+            })
         };
         let nodes = match &self.nodes {
             Some(typed) if typed.is_empty() => vec![node.config.name.clone()],

@@ -84,3 +84,15 @@ impl AdminRequest for HasMajority {
         Ok(node.meta.read_local().is_some() || asked.await.is_ok())
     }
 }
+
+#[derive(Serialize, Deserialize)]
+pub struct IsLeader {}
+
+impl AdminRequest for IsLeader {
+    const OP: &str = "is-leader";
+    type Reply = bool;
+
+    async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<bool> {
+        Ok(node.meta.status().leader == Some(node.net.me()))
+    }
+}

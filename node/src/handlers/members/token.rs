@@ -21,7 +21,7 @@ pub struct Create {
 #[derive(Serialize, Deserialize)]
 pub struct CreatedToken {
     pub token: String,
-    id: String,
+    pub id: String,
     expires: String,
 }
 

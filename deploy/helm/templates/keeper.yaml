@@ -1,0 +1,30 @@
+{{- if not .Values.hostService.enabled }}
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: hfcache-keeper
+  labels: {{- include "hfcache.labels" "keeper" | nindent 4 }}
+spec:
+  selector:
+    matchLabels: {{- include "hfcache.labels" "keeper" | nindent 6 }}
+  # It holds the mount while the node is upgraded, so it must not be upgraded at the same time.
+  updateStrategy: { type: OnDelete }
+  template:
+    metadata:
+      labels: {{- include "hfcache.labels" "keeper" | nindent 8 }}
+    spec:
+      {{- include "hfcache.pod" . | nindent 6 }}
+      {{- include "hfcache.everywhere" . | nindent 6 }}
+      automountServiceAccountToken: false
+      containers:
+        - name: keeper
+          {{- include "hfcache.container" . | nindent 10 }}
+          args: [kubernetes, keeper, --data=/data, --mount=/mnt/hf, --patience={{ .Values.keeper.patience }}]
+          resources:
+            requests: { cpu: 1m, memory: 16Mi }
+          volumeMounts:
+            - { name: data, mountPath: /data }
+            - { name: mnt, mountPath: /mnt, mountPropagation: Bidirectional }
+      volumes:
+        {{- include "hfcache.volumes" . | nindent 8 }}
+{{- end }}

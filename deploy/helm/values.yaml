@@ -1,0 +1,88 @@
+# docs/kubernetes.md explains how to use these.
+
+image:
+  # With a private registry: registry.example.org/hfcache
+  repository: localhost/hfcache
+  # Empty: the version of the chart
+  tag: ""
+  pullPolicy: IfNotPresent
+  # Names of Secrets for the registry
+  pullSecrets: []
+
+# Which namespaces may use what. Without a rule, nobody may use anything.
+rules: []
+#  - namespaces: ["team-*"]
+#    repos: ["org/*"]                 # as volumes, if all users of the cluster may read them
+#    private: []                      # also those that are private or gated
+#    read: [/hub]                     # directories of the tree; /hub is the whole cache
+#    write: ["/teams/{namespace}"]
+
+# The storage nodes download what is missing from this Hub.
+gateway:
+  url: ""
+  # The storage nodes that can reach it. Empty: all
+  nodes: []
+  proxy: ""
+  # A Secret whose key HF_TOKEN is the cluster's token for that Hub
+  tokenSecret: ""
+  # A ConfigMap whose key ca.crt has more certificate authorities
+  caConfigMap: ""
+
+# Local copies on each machine, as in docs/copies.md
+copies:
+  # Directories that exist on every machine, as PATH or PATH:SIZE. Empty: in `directory`
+  dirs: []
+  size: ""
+  keepFree: ""
+
+# Any other keys of `hfcache config show`, such as hub.recheck: 1h
+settings: {}
+
+# On the machines with the label hfcache/storage=true
+storage:
+  # Directories for stored data, one for each disk. They must be empty at first. Empty: in `directory`
+  disks: []
+  # The label of a machine that names its rack or room. It is read when the machine joins.
+  domainLabel: topology.kubernetes.io/zone
+  # A limit for memory is not advisable: programs wait whenever the node is killed.
+  resources:
+    requests: { cpu: 100m, memory: 512Mi }
+
+# On all other machines
+light:
+  nodeSelector: {}
+  # How many are upgraded at a time
+  maxSurge: 10%
+  resources:
+    requests: { cpu: 10m, memory: 128Mi }
+
+keeper:
+  # How long programs wait for a node that does not run. Then they get errors, and their containers must restart.
+  patience: 10m
+
+metrics:
+  # Serves them to everybody who can reach the machine.
+  enabled: false
+  # For the Prometheus operator
+  podMonitor: false
+
+# All are ports of the machines. Gossip uses the one after `node`.
+ports:
+  node: 7946
+  endpoint: 8611
+  metrics: 8612
+
+# Where each machine keeps its data. Uninstalling leaves it there.
+directory: /var/lib/hfcache-kubernetes
+kubelet: /var/lib/kubelet
+
+# If hfcache already runs on the machines, under systemd: installs only the plugin for volumes.
+hostService:
+  enabled: false
+  data: /var/lib/hfcache
+  # The machines that have it
+  nodeSelector: {}
+
+priorityClassName: system-node-critical
+tolerations:
+  - operator: Exists

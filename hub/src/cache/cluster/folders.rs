@@ -1,0 +1,72 @@
+//! A commit as a folder of plain files, for containers and for programs that do not follow links. The files are hard links to the
+//! blobs, so they share their data, their local copies and the page cache.
+
+use super::store::Store;
+use crate::cache::io::CacheIo;
+use crate::cache::repo::{Repo, require_path};
+use crate::layout::paths::{RepoLock, split_last};
+use crate::layout::repo_id::RepoId;
+use crate::layout::tree::RepoFile;
+use futures::FutureExt;
+use hfcache_base::{Error, InodeId, Kind, Result};
+
+impl Store {
+    /// Makes the folder of a commit, or mends it. It appears with all files or not at all. Changes nothing if it is right.
+    pub(crate) async fn make_folder(&self, id: &RepoId, commit: &str) -> Result<()> {
+        let (repo, folder) = (self.repo(id), id.folder_path(commit));
+        let tree = repo.tree(commit).await?.ok_or_else(|| {
+            let why = format!("nobody knows all files of {id}@{commit}; import it again with --complete");
+            Error::new(Kind::NotFound, why)
+        })?;
+        if self.find(&folder).await?.is_some()
+            && self.unlinked(&repo, commit, &folder, &tree.files).await?.is_empty()
+        {
+            return Ok(());
+        }
+        let _lock = repo.lock(RepoLock::Commit).await?;
+        let is_new = self.find(&folder).await?.is_none();
+        let dir = if is_new { id.folder_draft_path(commit) } else { folder.clone() };
+        let unlinked = self.unlinked(&repo, commit, &dir, &tree.files).await?;
+        self.make_dir(&dir).await?;
+        self.all(unlinked.iter().map(|(path, blob)| self.hard_link(path, *blob).boxed()).collect()).await?;
+        repo.sync(unlinked.into_iter().map(|(path, _)| path)).await?;
+        if is_new {
+            self.rename(&dir, &folder).await?;
+        }
+        repo.sync([folder].into_iter()).await
+    }
+
+    /// The paths in a folder that do not lead to their blobs yet. Fails if a blob is missing.
+    async fn unlinked(
+        &self,
+        repo: &Repo,
+        commit: &str,
+        dir: &str,
+        files: &[RepoFile],
+    ) -> Result<Vec<(String, InodeId)>> {
+        let mut found = Vec::new();
+        for file in files {
+            require_path(&file.path)?;
+            let content = repo.entry(commit, file.path.clone()).await?.content.ok_or_else(|| {
+                let (id, path) = (&repo.id, &file.path);
+                Error::new(
+                    Kind::NotFound,
+                    format!("{path} of {id} is not in the cache; run `hfcache pull {id}@{commit}`"),
+                )
+            })?;
+            let (path, blob) = (format!("{dir}/{}", file.path), InodeId(content.stat.inode.1));
+            if self.find(&path).await?.is_none_or(|linked| linked.ino != blob) {
+                found.push((path, blob));
+            }
+        }
+        Ok(found)
+    }
+
+    async fn hard_link(&self, path: &str, blob: InodeId) -> Result<()> {
+        self.remove(path).await?;
+        let (dir, name) = split_last(path);
+        let dir = self.dir(dir).await?;
+        self.require_write(&dir).await?;
+        self.files.link(self.caller(), blob, dir.ino, name.as_bytes()).await
+    }
+}

@@ -1,0 +1,53 @@
+//! What containers need of a cache, managed or not: commits as folders, and that these stay while pods use them.
+
+use super::Keeper;
+use crate::access::User;
+use crate::layout::pins::{Pin, Pinned, PinningPod};
+use crate::layout::repo_id::{RepoId, is_commit};
+use hfcache_base::{Error, Kind, Result};
+use std::collections::BTreeSet;
+
+impl Keeper {
+    /// Everybody may have a folder of what they can read. It is at [`RepoId::folder_path`].
+    pub async fn make_folder(&self, user: &User, id: &RepoId, commit: &str) -> Result<()> {
+        if !is_commit(commit) {
+            return Err(Error::new(Kind::Invalid, format!("{commit:?} is no commit")));
+        }
+        self.require_visible(user, id).await?;
+        let maker = if self.settings().await?.is_some() { &User::SUPERUSER } else { user };
+        self.store.as_user(Some(maker)).make_folder(id, commit).await
+    }
+
+    /// Says which commits the pods of a machine use: of one repository, or of all.
+    pub async fn set_pod_pins(
+        &self,
+        machine: &str,
+        only: Option<&RepoId>,
+        uses: &[(RepoId, String, PinningPod)],
+    ) -> Result<()> {
+        let repos = match only {
+            Some(id) => vec![id.clone()],
+            None => self.store.repos(None).await?.into_iter().map(|(id, _)| id).collect(),
+        };
+        for id in repos {
+            let pin = |(_, commit, pod): &(RepoId, String, PinningPod)| Pin {
+                what: Pinned::Commit(commit.clone()),
+                owner: None,
+                pod: Some(pod.clone()),
+            };
+            let wanted: Vec<Pin> = uses.iter().filter(|(of, ..)| *of == id).map(pin).collect();
+            self.store.repo(&id).set_pod_pins(machine, &wanted).await?;
+        }
+        Ok(())
+    }
+
+    /// The machines whose pods have pins.
+    pub async fn pinning_machines(&self) -> Result<BTreeSet<String>> {
+        let mut found = BTreeSet::new();
+        for (id, _) in self.store.repos(None).await? {
+            let pins = self.store.repo(&id).pins().await?;
+            found.extend(pins.iter().filter_map(|pin| Some(pin.pod.as_ref()?.machine.clone())));
+        }
+        Ok(found)
+    }
+}

@@ -1,0 +1,55 @@
+//! `hfcache folder`.
+
+use super::endpoint::{HubEndpoint, select};
+use crate::cli::client::NodeChoice;
+use crate::cli::prelude::*;
+use crate::cli::terminal::progress_bar;
+use crate::handlers::cache::changes::{Action, ChangeRepo};
+use hfcache_hub::{HUB, PlainCache, RepoAt};
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Prints the path of a folder in the mount with all files of one commit, without symbolic links. It takes no space, and \
+    is the same on all nodes. A gateway downloads what is missing. The folder goes when the commit is removed or evicted, which \
+    `hfcache pin` prevents.\n\n\
+    EXAMPLES:\n  \
+    hfcache folder org/model@v1.0\n  \
+    apptainer run --bind \"$(hfcache folder org/model)\":/model:ro image.sif"
+)]
+pub struct FolderCommand {
+    /// Repository: org/name, datasets/org/name, hf://…, with @REVISION for a branch, tag or commit
+    #[arg(value_name = "REPO")]
+    repo: RepoAt,
+    #[command(flatten)]
+    node: NodeChoice,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+impl FolderCommand {
+    pub fn run(self) -> Result<u8> {
+        let (node, at) = (self.node.running()?, &self.repo);
+        let endpoint = HubEndpoint::of(&node)?;
+        let commit = tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+            let all =
+                select(&endpoint, at, &|_| true, false).await.with_context(|| format!("look up {at}"))?;
+            let bar = progress_bar(all.bytes(), "downloading")?;
+            let downloaded = all.download(&endpoint, &bar).await;
+            bar.finish_and_clear();
+            downloaded.map(|()| all.commit)
+        })?;
+        let cache = PlainCache::new(node.mount.join(HUB));
+        let repo = cache.find(&at.id).with_context(|| format!("look up {}", at.id))?.id;
+        let make = ChangeRepo { repo: repo.clone(), action: Action::MakeFolder(commit.clone()), user: None };
+        Client { data: Some(node.data), json: false }.ask(make)?;
+        let path = cache.path().join(repo.folder_path(&commit));
+        match self.json {
+            true => {
+                print_json(&serde_json::json!({ "repo": repo.to_string(), "commit": commit, "path": path }))
+            }
+            false => print(path.display()),
+        }
+        .map(|()| 0)
+    }
+}

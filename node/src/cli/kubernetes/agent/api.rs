@@ -1,0 +1,74 @@
+//! The few calls to the API of Kubernetes.
+
+use crate::cli::prelude::*;
+use hfcache_hub::{PinningPod, http_client};
+use reqwest::header::{ACCEPT, CONTENT_TYPE};
+use reqwest::{Certificate, Method, RequestBuilder, Url};
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::fs;
+use std::time::Duration;
+
+/// The files of the pod's service account.
+const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+const PATIENCE: Duration = Duration::from_secs(20);
+/// Leaves out everything but the metadata.
+const ONLY_METADATA: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
+
+#[derive(Clone)]
+pub struct Api {
+    client: reqwest::Client,
+    server: Url,
+    pub namespace: String,
+}
+
+fn account(file: &str) -> Result<String> {
+    fs::read_to_string(Path::new(ACCOUNT).join(file)).with_context(|| format!("read {ACCOUNT}/{file}"))
+}
+
+impl Api {
+    pub fn of_this_pod() -> Result<Self> {
+        let variable =
+            |name| std::env::var(name).context("this command only runs in a pod of the Helm chart");
+        let (host, port) = (variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?);
+        let host = if host.contains(':') { format!("[{host}]") } else { host };
+        let authorities = Certificate::from_pem_bundle(account("ca.crt")?.as_bytes())?;
+        let client = http_client().tls_certs_only(authorities).no_proxy().timeout(PATIENCE).build()?;
+        Ok(Self {
+            client,
+            server: format!("https://{host}:{port}").parse()?,
+            namespace: account("namespace")?,
+        })
+    }
+
+    pub async fn get(&self, path: &str) -> Result<Value> {
+        send(self.client.get(self.server.join(path)?)).await
+    }
+
+    /// With `metadata.resourceVersion` in the patch, it fails if the object has changed since.
+    pub async fn patch(&self, path: &str, patch: &Value) -> Result<Value> {
+        let request = self.client.request(Method::PATCH, self.server.join(path)?);
+        send(request.header(CONTENT_TYPE, "application/merge-patch+json").body(patch.to_string())).await
+    }
+
+    /// The machines that have these labels, by their names as members.
+    pub async fn machines(&self, labels: &str) -> Result<BTreeSet<String>> {
+        let mut url = self.server.join("/api/v1/nodes")?;
+        url.query_pairs_mut().append_pair("labelSelector", labels);
+        let list = send(self.client.get(url).header(ACCEPT, ONLY_METADATA)).await?;
+        let nodes = list["items"].as_array().into_iter().flatten();
+        Ok(nodes.filter_map(|node| node["metadata"]["name"].as_str()).map(PinningPod::shorten).collect())
+    }
+}
+
+async fn send(request: RequestBuilder) -> Result<Value> {
+    // The kubelet renews the token.
+    let response = request.bearer_auth(account("token")?.trim()).send().await.context("ask Kubernetes")?;
+    let status = response.status();
+    let answer: Value =
+        response.json().await.with_context(|| format!("read the answer of Kubernetes ({status})"))?;
+    if !status.is_success() {
+        bail!("Kubernetes says: {}", answer["message"].as_str().unwrap_or(status.as_str()));
+    }
+    Ok(answer)
+}

@@ -1,0 +1,53 @@
+//! What an administrator would do otherwise. The agent beside the leader of the cluster does it for all.
+
+use super::api::Api;
+use super::members::{self, Members};
+use super::secrets::{self, JoinSecret};
+use super::warmups::Warmups;
+use crate::cli::kubernetes::local::LocalNode;
+use crate::handlers::diagnose::status::IsLeader;
+use anyhow::{Result, bail};
+use hfcache_net::Identity;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+const EVERY: Duration = Duration::from_secs(5);
+
+pub async fn run(api: Api, node: LocalNode, name: String, rules: PathBuf) {
+    let (mut members, mut warmups) = (Members::default(), Warmups::new(node.clone(), rules));
+    let mut errors = BTreeMap::new();
+    let mut note = |duty: &'static str, result: Result<()>| {
+        let error = result.err().map(|e| format!("{e:#}"));
+        if let (before, Some(error)) = (errors.insert(duty, error.clone()).flatten(), error)
+            && before.as_ref() != Some(&error)
+        {
+            tracing::warn!(error, "{duty}");
+        }
+    };
+    loop {
+        let signed_in = sign_in(&api, &node, &name).await;
+        let is_leader = signed_in.is_ok() && node.ask(IsLeader {}).await.is_ok_and(|is_leader| is_leader);
+        note("enter this node in the Secret", signed_in);
+        if is_leader {
+            note("renew the join tokens", members::renew_tokens(&api, &node).await);
+            note("forget deleted machines", members.forget_deleted(&api, &node).await);
+            note("warm", warmups.fulfil(&api).await);
+        }
+        tokio::time::sleep(EVERY).await;
+    }
+}
+
+/// Says that there is a cluster, and that this member belongs to the chart.
+async fn sign_in(api: &Api, node: &LocalNode, name: &str) -> Result<()> {
+    let identity = Identity::load(&node.data.identity())?;
+    let (cluster, member) = (identity.cluster().to_string(), secrets::member(identity.node()));
+    let mut secret = JoinSecret::read(api, secrets::STORAGE).await?;
+    match secret.get(secrets::CLUSTER) {
+        Some(other) if other != cluster => {
+            bail!("this machine has data of cluster {cluster}, but the others belong to {other}")
+        }
+        Some(_) if secret.get(&member).is_some() => Ok(()),
+        _ => secret.set(api, &[(secrets::CLUSTER, &cluster), (&member, name)]).await,
+    }
+}

@@ -1,0 +1,78 @@
+//! The ports of the plugin.
+
+use crate::cli::kubernetes::local::LocalNode;
+use crate::handlers::diagnose::status::GetMetrics;
+use anyhow::{Context, Result};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::Semaphore;
+
+const CONNECTIONS_MAX: usize = 1_024;
+const SCRAPES_MAX: usize = 16;
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// For a request that the plugin answers by itself.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// During an upgrade, the next plugin listens before this one ends.
+pub fn listen(address: SocketAddr) -> Result<TcpListener> {
+    let listen = || {
+        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        socket.set_reuseaddr(true)?;
+        socket.set_reuseport(true)?;
+        socket.set_keepalive(true)?;
+        socket.bind(address)?;
+        socket.listen(CONNECTIONS_MAX as u32)
+    };
+    listen().with_context(|| format!("listen on {address}"))
+}
+
+/// Calls `serve` for each connection, for at most so many at a time.
+pub async fn accept<F>(listener: TcpListener, most: Option<usize>, serve: impl Fn(TcpStream) -> F)
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    let places = Arc::new(Semaphore::new(most.unwrap_or(CONNECTIONS_MAX)));
+    while let Ok(place) = places.clone().acquire_owned().await {
+        let Ok((stream, _)) = listener.accept().await else {
+            tokio::time::sleep(ACCEPT_PAUSE).await;
+            continue;
+        };
+        let served = serve(stream);
+        tokio::spawn(async move {
+            served.await;
+            drop(place);
+        });
+    }
+}
+
+/// Gives this answer to one request, whatever it asks for.
+pub async fn answer(stream: TcpStream, status: StatusCode, text: String) {
+    let respond = service_fn(|_| {
+        let mut response =
+            Response::builder().status(status).header("content-type", "text/plain; version=0.0.4");
+        if !status.is_success() {
+            // Clients of the Hub show this.
+            response = response.header("x-error-message", text.replace(|c: char| !c.is_ascii_graphic(), " "));
+        }
+        std::future::ready(response.body(text.clone()))
+    });
+    let served = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(stream), respond);
+    let _gone = tokio::time::timeout(PATIENCE, served).await;
+}
+
+pub async fn serve_metrics(listener: TcpListener, node: LocalNode) {
+    let scrape = |stream| {
+        let node = node.clone();
+        async move {
+            let metrics = node.ask(GetMetrics {}).await;
+            answer(stream, StatusCode::OK, metrics.unwrap_or_else(|_| "hfcache_mounted 0\n".into())).await;
+        }
+    };
+    accept(listener, Some(SCRAPES_MAX), scrape).await;
+}

@@ -1,0 +1,142 @@
+//! What a volume shows, as the author of a pod has written it.
+
+use anyhow::bail;
+use hfcache_hub::{HUB, RepoAt};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use tonic::Status;
+
+/// The kubelet tries again after this error, and shows it as an event.
+pub fn failed(error: impl Into<anyhow::Error>) -> Status {
+    Status::unavailable(format!("{:#}", error.into()))
+}
+
+/// A path from the root of the mount that cannot lead out of it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TreePath(Vec<String>);
+
+impl TreePath {
+    pub fn names(&self) -> &[String] {
+        &self.0
+    }
+
+    pub fn below(&self, mount: &Path) -> PathBuf {
+        self.0.iter().fold(mount.to_owned(), |path, name| path.join(name))
+    }
+
+    /// Whether the whole cache is in it.
+    pub fn has_cache(&self) -> bool {
+        self.0.is_empty() || self.0 == [HUB]
+    }
+
+    /// For a path from the directory of the cache.
+    pub fn in_cache(path: &str) -> Self {
+        Self([HUB].into_iter().chain(path.split('/')).map(str::to_owned).collect())
+    }
+}
+
+impl FromStr for TreePath {
+    type Err = anyhow::Error;
+
+    fn from_str(text: &str) -> anyhow::Result<Self> {
+        let names: Vec<String> =
+            text.split('/').filter(|name| !matches!(*name, "" | ".")).map(Into::into).collect();
+        if names.iter().any(|name| name == ".." || name.contains(char::is_control)) {
+            bail!("the path {text:?} may not contain .. or control characters");
+        }
+        Ok(Self(names))
+    }
+}
+
+impl fmt::Display for TreePath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "/{}", self.0.join("/"))
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Content {
+    Commit(RepoAt),
+    Directory { path: TreePath, create: bool },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VolumeSource {
+    pub content: Content,
+    /// Copy it to the disk of this machine first.
+    pub warm: bool,
+}
+
+impl VolumeSource {
+    pub fn parse(attributes: &BTreeMap<String, String>) -> Result<Self, Status> {
+        let invalid = |why: String| Status::invalid_argument(why);
+        let known: &[&str] = match attributes.contains_key("repo") {
+            true => &["repo", "revision", "warm"],
+            false => &["path", "create", "warm"],
+        };
+        if let Some(other) = attributes.keys().find(|key| !known.contains(&key.as_str())) {
+            return Err(invalid(format!(
+                "the attribute {other:?} does not belong here; use either repo and revision, or path and create, and warm with both"
+            )));
+        }
+        let flag = |name: &str| match attributes.get(name).map(String::as_str) {
+            None | Some("false") => Ok(false),
+            Some("true") => Ok(true),
+            Some(other) => Err(invalid(format!("{name} must be \"true\" or \"false\", not {other:?}"))),
+        };
+        let content = match (attributes.get("repo"), attributes.get("revision")) {
+            (Some(repo), revision) => {
+                let at: RepoAt = repo.parse().map_err(invalid)?;
+                Content::Commit(match revision {
+                    None => at,
+                    Some(_) if at.revision.is_some() => {
+                        return Err(invalid("name the revision either in repo or in revision".into()));
+                    }
+                    Some(revision) => format!("{}@{revision}", at.id).parse().map_err(invalid)?,
+                })
+            }
+            (None, _) => {
+                let path = attributes.get("path").map_or("/", String::as_str).parse();
+                Content::Directory {
+                    path: path.map_err(|e| invalid(format!("{e}")))?,
+                    create: flag("create")?,
+                }
+            }
+        };
+        Ok(Self { content, warm: flag("warm")? })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> Option<Content> {
+        let pairs = text.split_whitespace().filter_map(|pair| pair.split_once('='));
+        VolumeSource::parse(&pairs.map(|(k, v)| (k.into(), v.into())).collect())
+            .ok()
+            .map(|source| source.content)
+    }
+
+    #[test]
+    fn a_mistake_is_never_taken_for_the_whole_cache() {
+        assert_eq!(parse(""), Some(Content::Directory { path: TreePath::default(), create: false }));
+        assert_eq!(parse("repo=org/model revision=v1 warm=true"), parse("repo=org/model@v1"));
+        assert_eq!(parse("path=a//b/."), parse("path=/a/b"));
+        for wrong in [
+            "rep=org/model",
+            "revision=main",
+            "repo=",
+            "repo=org/model path=/",
+            "repo=org/model@a revision=b",
+            "repo=org/model revision=../x",
+            "path=a/../..",
+            "warm=yes",
+        ] {
+            assert_eq!(parse(wrong), None, "{wrong}");
+        }
+    }
+}
