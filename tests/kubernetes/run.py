@@ -64,6 +64,7 @@ def rolled_out():
 
 @step
 def prepare():
+    assert Path(sys.argv[2]).read_bytes() != Path(sys.argv[3]).read_bytes(), "the two builds are the same"
     k.do("down")
     k.do("up", 3)
     k.work.mkdir()

@@ -24,14 +24,14 @@ const FORGOTTEN_AFTER: Duration = Duration::from_secs(600);
 
 /// A commit whose folder is complete.
 #[derive(Clone, Debug)]
-pub struct Fetched {
+pub struct FetchedCommit {
     /// As it is stored, which may be another name than was asked for.
     pub repo: RepoId,
     pub commit: String,
     is_private: bool,
 }
 
-impl Fetched {
+impl FetchedCommit {
     pub fn folder(&self) -> TreePath {
         TreePath::in_cache(&self.repo.folder_path(&self.commit))
     }
@@ -94,7 +94,7 @@ impl<T: Clone + Send + Sync + 'static> Jobs<T> {
 /// Calls return `ABORTED` while their work goes on.
 pub struct Fetches {
     node: LocalNode,
-    commits: Jobs<Fetched>,
+    commits: Jobs<FetchedCommit>,
     copies: Jobs<()>,
 }
 
@@ -110,7 +110,7 @@ impl Fetches {
         permissions: &Permissions,
         token: Option<&String>,
         patience: Duration,
-    ) -> Result<Fetched, Status> {
+    ) -> Result<FetchedCommit, Status> {
         permissions.require_repo(&at.id, false)?;
         let token = token.filter(|_| permissions.has_private(&at.id)).map(|token| token.trim().to_owned());
         let key = format!("{at} {token:?}");
@@ -153,7 +153,7 @@ async fn fetch(
     at: RepoAt,
     token: Option<String>,
     bar: ProgressBar,
-) -> Result<Fetched, Status> {
+) -> Result<FetchedCommit, Status> {
     let cache = PlainCache::new(node.mount()?.here.join(HUB));
     let fetch = async {
         bar.set_message(format!("downloading {at}"));
@@ -176,7 +176,7 @@ async fn fetch(
             all.download(&endpoint, &bar).await?;
             make().await?;
         }
-        anyhow::Ok(Fetched { repo, commit: all.commit, is_private: mode & 0o005 != 0o005 })
+        anyhow::Ok(FetchedCommit { repo, commit: all.commit, is_private: mode & 0o005 != 0o005 })
     };
     fetch.await.map_err(|e| {
         let message = format!("cannot get {at}: {e:#}");

@@ -58,14 +58,14 @@ impl fmt::Display for TreePath {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Content {
+pub enum VolumeContent {
     Commit(RepoAt),
     Directory { path: TreePath, create: bool },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VolumeSource {
-    pub content: Content,
+    pub content: VolumeContent,
     /// Copy it to the disk of this machine first.
     pub warm: bool,
 }
@@ -90,7 +90,7 @@ impl VolumeSource {
         let content = match (attributes.get("repo"), attributes.get("revision")) {
             (Some(repo), revision) => {
                 let at: RepoAt = repo.parse().map_err(invalid)?;
-                Content::Commit(match revision {
+                VolumeContent::Commit(match revision {
                     None => at,
                     Some(_) if at.revision.is_some() => {
                         return Err(invalid("name the revision either in repo or in revision".into()));
@@ -100,7 +100,7 @@ impl VolumeSource {
             }
             (None, _) => {
                 let path = attributes.get("path").map_or("/", String::as_str).parse();
-                Content::Directory {
+                VolumeContent::Directory {
                     path: path.map_err(|e| invalid(format!("{e}")))?,
                     create: flag("create")?,
                 }
@@ -114,7 +114,7 @@ impl VolumeSource {
 mod tests {
     use super::*;
 
-    fn parse(text: &str) -> Option<Content> {
+    fn parse(text: &str) -> Option<VolumeContent> {
         let pairs = text.split_whitespace().filter_map(|pair| pair.split_once('='));
         VolumeSource::parse(&pairs.map(|(k, v)| (k.into(), v.into())).collect())
             .ok()
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn a_mistake_is_never_taken_for_the_whole_cache() {
-        assert_eq!(parse(""), Some(Content::Directory { path: TreePath::default(), create: false }));
+        assert_eq!(parse(""), Some(VolumeContent::Directory { path: TreePath::default(), create: false }));
         assert_eq!(parse("repo=org/model revision=v1 warm=true"), parse("repo=org/model@v1"));
         assert_eq!(parse("path=a//b/."), parse("path=/a/b"));
         for wrong in [

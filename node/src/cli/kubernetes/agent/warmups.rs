@@ -4,7 +4,7 @@ use super::api::Api;
 use crate::cli::kubernetes::fetch::Fetches;
 use crate::cli::kubernetes::local::{LocalNode, blocking};
 use crate::cli::kubernetes::rules::Permissions;
-use crate::cli::kubernetes::source::{Content, TreePath, VolumeSource, failed};
+use crate::cli::kubernetes::source::{TreePath, VolumeContent, VolumeSource, failed};
 use crate::cli::prelude::*;
 use crate::handlers::cache::warm::{ListedOrder, Orders};
 use serde::Deserialize;
@@ -116,11 +116,13 @@ impl Warmups {
         // It is downloaded again if the directory is gone.
         let earlier = self.downloaded.remove(metadata);
         let (path, allowed) = match (VolumeSource::parse(&spec.attributes)?.content, earlier) {
-            (Content::Directory { path, .. }, _) => (path.clone(), permissions.require_path(&path, false)?),
-            (Content::Commit(at), Some(path)) => {
+            (VolumeContent::Directory { path, .. }, _) => {
+                (path.clone(), permissions.require_path(&path, false)?)
+            }
+            (VolumeContent::Commit(at), Some(path)) => {
                 (path, permissions.require_repo(&at.id, false).map(|()| usize::MAX)?)
             }
-            (Content::Commit(at), None) => {
+            (VolumeContent::Commit(at), None) => {
                 let fetched = self.fetches.commit(&at, &permissions, None, PATIENCE).await?;
                 (TreePath::in_cache(&fetched.repo.directory()), usize::MAX)
             }

@@ -9,7 +9,7 @@ use super::records::{Asked, Records, VolumeRecord};
 use crate::cli::kubernetes::fetch::Fetches;
 use crate::cli::kubernetes::local::{LocalNode, blocking};
 use crate::cli::kubernetes::rules::Permissions;
-use crate::cli::kubernetes::source::{Content, VolumeSource, failed};
+use crate::cli::kubernetes::source::{VolumeContent, VolumeSource, failed};
 use crate::handlers::cache::pods::SetPodPins;
 use hfcache_fuse::kernel::mountinfo;
 use hfcache_hub::{PinningPod, RepoAt, RepoId};
@@ -103,14 +103,14 @@ impl Volumes {
         }
         let permissions = Permissions::of(&self.rules, &asked.pod.namespace)?;
         let (path, commit, allowed, create) = match content {
-            Content::Commit(at) => {
+            VolumeContent::Commit(at) => {
                 // After a reboot, a pod gets the same commit.
                 let same = earlier.as_ref().and_then(|earlier| earlier.commit.clone());
                 let at = same.map_or(at, |(id, commit)| RepoAt { id, revision: Some(commit) });
                 let fetched = self.fetches.commit(&at, &permissions, token, PATIENCE).await?;
                 (fetched.folder(), Some((fetched.repo, fetched.commit)), usize::MAX, false)
             }
-            Content::Directory { path, create } => {
+            VolumeContent::Directory { path, create } => {
                 let allowed = permissions.require_path(&path, !asked.is_read_only)?;
                 (path, None, allowed, create && !asked.is_read_only)
             }
