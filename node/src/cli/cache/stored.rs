@@ -8,10 +8,14 @@ use hfcache_hub::StoredHash;
 use rustix::fs::{major, minor};
 use std::os::unix::fs::MetadataExt;
 
+/// As in the mount table.
+pub fn device_name(device: u64) -> String {
+    format!("{}:{}", major(device), minor(device))
+}
+
 /// Whether a file is in the mount of any node.
 pub fn is_in_cluster(path: &Path) -> anyhow::Result<bool> {
-    let device = path.metadata()?.dev();
-    let device = format!("{}:{}", major(device), minor(device));
+    let device = device_name(path.metadata()?.dev());
     Ok(mountinfo::mounts()?.iter().any(|mount| mount.device == device && mount.kind == mount_point::TYPE))
 }
 

@@ -2,6 +2,7 @@
 
 use super::source::{TreePath, failed};
 use crate::admin::AdminRequest;
+use crate::cli::cache::stored::device_name;
 use crate::cli::prelude::*;
 use crate::data::DataDir;
 use crate::data::config::Config;
@@ -122,8 +123,7 @@ impl SeenMount {
             }
             .map_err(explain)?;
         }
-        let device = fstat(&dir).map_err(explain)?.st_dev;
-        if format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device)) != self.device {
+        if device_name(fstat(&dir).map_err(explain)?.st_dev) != self.device {
             return Err(Status::unavailable(format!("{path} is not in the mount of the hfcache node")));
         }
         Ok(dir)

@@ -7,7 +7,7 @@ use crate::units::parse_span;
 use std::time::Duration;
 
 /// Maximum number of joins per token. A machine without a disk needs one for each boot.
-const USES_MAX: u32 = 1_000_000;
+pub const USES_MAX: u32 = 1_000_000;
 
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {

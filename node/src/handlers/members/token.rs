@@ -21,7 +21,7 @@ pub struct Create {
 #[derive(Serialize, Deserialize)]
 pub struct CreatedToken {
     pub token: String,
-    pub id: String,
+    id: String,
     expires: String,
 }
 

@@ -5,7 +5,7 @@ use super::members::{self, Members};
 use super::secrets::{self, JoinSecret};
 use super::warmups::Warmups;
 use crate::cli::kubernetes::local::LocalNode;
-use crate::handlers::diagnose::status::IsLeader;
+use crate::handlers::diagnose::status::{GetStatus, IsLeader};
 use anyhow::{Result, bail};
 use hfcache_net::Identity;
 use std::collections::BTreeMap;
@@ -30,8 +30,12 @@ pub async fn run(api: Api, node: LocalNode, name: String, rules: PathBuf) {
         let is_leader = signed_in.is_ok() && node.ask(IsLeader {}).await.is_ok_and(|is_leader| is_leader);
         note("enter this node in the Secret", signed_in);
         if is_leader {
-            note("renew the join tokens", members::renew_tokens(&api, &node).await);
-            note("forget deleted machines", members.forget_deleted(&api, &node).await);
+            let looked = node.ask(GetStatus {}).await;
+            if let Ok(status) = &looked {
+                note("renew the join tokens", members::renew_tokens(&api, &node, status).await);
+                note("forget deleted machines", members.forget_deleted(&api, &node, &status.nodes).await);
+            }
+            note("get the status", looked.map(drop));
             note("warm", warmups.fulfil(&api).await);
         }
         tokio::time::sleep(EVERY).await;

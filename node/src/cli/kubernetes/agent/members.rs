@@ -3,10 +3,11 @@
 use super::api::Api;
 use super::secrets::{self, JoinSecret};
 use crate::cli::kubernetes::local::LocalNode;
+use crate::cli::node::token::USES_MAX;
 use crate::handlers::cache::pods::{GetPinningMachines, SetPodPins};
-use crate::handlers::diagnose::status::GetStatus;
 use crate::handlers::members::remove::{Check, Remove};
 use crate::handlers::members::token::{Create, Revoke};
+use crate::health::report::{NodeStatus, Status};
 use crate::units::{count, later, list};
 use crate::world::RealClock;
 use anyhow::{Result, bail};
@@ -16,14 +17,13 @@ use hfcache_base::{Allowed, Rights};
 use std::time::{Duration, Instant};
 
 const RENEW_AFTER: Duration = Duration::from_secs(7 * 24 * 3_600);
-const TOKEN_USES: u32 = 1_000_000;
 /// How long a member must be silent before Kubernetes is asked whether its machine exists.
 const SILENCE_SECONDS: u64 = 60;
 const PINS_EVERY: Duration = Duration::from_secs(120);
 
 /// Replaces tokens that are old, or that may only name members that are gone.
-pub async fn renew_tokens(api: &Api, node: &LocalNode) -> Result<()> {
-    let (status, now) = (node.ask(GetStatus {}).await?, RealClock.wall());
+pub async fn renew_tokens(api: &Api, node: &LocalNode, status: &Status) -> Result<()> {
+    let now = RealClock.wall();
     let seeds = list(status.nodes.iter().map(|member| format!("{}@{}", member.id, member.addr)));
     let to_mount = Rights { allowed: Allowed::Mount, ..Rights::default() };
     for (name, rights) in [(secrets::STORAGE, Rights::default()), (secrets::LIGHT, to_mount)] {
@@ -34,10 +34,8 @@ pub async fn renew_tokens(api: &Api, node: &LocalNode) -> Result<()> {
         {
             continue;
         }
-        let new = node
-            .ask(Create { ttl_seconds: 2 * RENEW_AFTER.as_secs(), uses: TOKEN_USES, rights })
-            .await?
-            .token;
+        let new =
+            node.ask(Create { ttl_seconds: 2 * RENEW_AFTER.as_secs(), uses: USES_MAX, rights }).await?.token;
         let (old, time) = (secret.get(secrets::TOKEN), now.0.to_string());
         let values = [
             (secrets::CLUSTER, &status.cluster),
@@ -59,7 +57,7 @@ pub struct Members {
 }
 
 impl Members {
-    pub async fn forget_deleted(&mut self, api: &Api, node: &LocalNode) -> Result<()> {
+    pub async fn forget_deleted(&mut self, api: &Api, node: &LocalNode, all: &[NodeStatus]) -> Result<()> {
         if self.pins_checked.is_none_or(|time| time.elapsed() > PINS_EVERY) {
             self.pins_checked = Some(Instant::now());
             let pinning = node.ask(GetPinningMachines {}).await?;
@@ -69,7 +67,6 @@ impl Members {
                 }
             }
         }
-        let all = node.ask(GetStatus {}).await?.nodes;
         for silent in all
             .iter()
             .filter(|member| member.silent_seconds.is_some_and(|seconds| seconds >= SILENCE_SECONDS))

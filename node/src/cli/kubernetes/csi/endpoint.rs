@@ -44,7 +44,8 @@ struct PodClient {
 }
 
 pub async fn serve(listener: TcpListener, node: LocalNode, records: Records) {
-    http::accept(listener, None, |stream| pass_on(stream, node.clone(), records.clone())).await;
+    http::accept(listener, http::CONNECTIONS_MAX, |stream| pass_on(stream, node.clone(), records.clone()))
+        .await;
 }
 
 async fn pass_on(stream: TcpStream, node: LocalNode, records: Records) {
@@ -129,7 +130,8 @@ fn user_in(status: &str) -> Option<User> {
 
 /// Makes this thread the user for good.
 fn connect_as(PodClient { user, may_write }: &PodClient, node: &LocalNode) -> Result<UnixStream> {
-    let ((_dir, path), mount) = (node.hub_socket(!may_write)?, node.mount());
+    let (_dir, path) = node.hub_socket(!may_write)?;
+    let writable = may_write.then(|| node.mount().ok()).flatten();
     let (uid, groups) =
         (Uid::from_raw(user.uid), Vec::from_iter(user.gids.iter().copied().map(Gid::from_raw)));
     let (gid, began) = (*groups.first().context("the user has no group")?, Instant::now());
@@ -144,7 +146,7 @@ fn connect_as(PodClient { user, may_write }: &PodClient, node: &LocalNode) -> Re
             connected => break connected.context("the hfcache node of this machine does not answer")?,
         }
     };
-    if let Some(mount) = mount.ok().filter(|_| *may_write && PREPARED.lock().insert(user.uid)) {
+    if let Some(mount) = writable.filter(|_| PREPARED.lock().insert(user.uid)) {
         // As `hfcache env` does. Clients would create them for everybody to read.
         for error in DERIVED.iter().filter_map(|name| private::directory(&mount.here, name, None).err()) {
             tracing::warn!(uid = user.uid, error = format!("{error:#}"), "create the directories of a user");

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::Semaphore;
 
-const CONNECTIONS_MAX: usize = 1_024;
+pub const CONNECTIONS_MAX: usize = 1_024;
 const SCRAPES_MAX: usize = 16;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// For a request that the plugin answers by itself.
@@ -33,11 +33,11 @@ pub fn listen(address: SocketAddr) -> Result<TcpListener> {
 }
 
 /// Calls `serve` for each connection, for at most so many at a time.
-pub async fn accept<F>(listener: TcpListener, most: Option<usize>, serve: impl Fn(TcpStream) -> F)
+pub async fn accept<F>(listener: TcpListener, most: usize, serve: impl Fn(TcpStream) -> F)
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let places = Arc::new(Semaphore::new(most.unwrap_or(CONNECTIONS_MAX)));
+    let places = Arc::new(Semaphore::new(most));
     while let Ok(place) = places.clone().acquire_owned().await {
         let Ok((stream, _)) = listener.accept().await else {
             tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -74,5 +74,5 @@ pub async fn serve_metrics(listener: TcpListener, node: LocalNode) {
             answer(stream, StatusCode::OK, metrics.unwrap_or_else(|_| "hfcache_mounted 0\n".into())).await;
         }
     };
-    accept(listener, Some(SCRAPES_MAX), scrape).await;
+    accept(listener, SCRAPES_MAX, scrape).await;
 }
