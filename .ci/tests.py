@@ -25,7 +25,7 @@ import time
 
 AT_ONCE = 3
 # Modules that need the machine for themselves.
-ALONE = ["stall"]
+ALONE = ["stall", "light_crowd"]
 # Long ones first, so that they don't run on after all others.
 LONG = ["managed_crowd", "managed", "libraries", "managed_upkeep", "upstream", "imports", "outage"]
 LONG += ["operations", "damage", "node_loss", "locks", "conformance", "fsx", "hf_client", "endpoint", "clients", "register"]

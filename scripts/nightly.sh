@@ -14,7 +14,8 @@ SIM_SECONDS=${HFCACHE_SIM_SECONDS:-1500}
 VERSION_7=69920f1
 FORMAT_2=6097a03
 # The tests that do not depend on what only replicas have.
-ON_LIGHT=({appends_and_holes,clients,differential,file_data,fsx,hf_client,holes,lmdb,locks,names,passthrough,register,sqlite,xattr}::)
+POSIX_ON_LIGHT=({appends_and_holes,differential,file_data,fsx,lmdb,locks,names,passthrough,register,sqlite,xattr}:: conformance::pjdfstest)
+CLIENTS_ON_LIGHT=({clients,hf_client,real_model}::)
 
 PARTS="\
 clients      all clients of the Hub, on the mount and through the endpoint
@@ -22,7 +23,9 @@ vllm         vLLM answers a prompt with a real model, starting from an empty cac
 llama        llama.cpp loads a model by name; needs micromamba
 programs     compilers and databases that share files between nodes
 faults       kills, frozen leaders, damage, full disks and many nodes
-light        200 light members; files, locks, clients and histories on light members
+light        200 light members, and 2,000 simulated ones
+light-posix  files, locks, databases, pjdfstest and histories on light members
+light-hub    clients of the Hub on light members
 hosts        packages, Ansible and the quick start, on hosts with their own Debian
 kubernetes   the Helm chart and its page of the manual, on a real Kubernetes; needs micromamba and cgroup v1
 kernels      the demo, names, locks, appends, mappings and restarts on Linux 5.10 and 6.1 without AVX2
@@ -57,6 +60,12 @@ build_tests() {
 
 # Runs the tests that are marked for a part.
 marked() { limited .ci/tests.py --nightly "$HFCACHE_BIN" --part "$1"; }
+
+# on_light CARGO_OPTION... -- FILTER...: runs tests on light members, also nightly ones, but not those that need no cluster.
+on_light() {
+  HFCACHE_LIGHT=1 limited cargo test --workspace --locked --no-fail-fast "$@" \
+    --include-ignored --show-output --skip local_file_system --skip local_cache
+}
 
 # test_program NAME OPTION...: builds tests with these options of cargo, and prints the path of one program.
 test_program() {
@@ -132,7 +141,14 @@ run() {
     light)
       build_tests
       marked light
-      HFCACHE_LIGHT=1 limited cargo test --workspace --locked --no-fail-fast --test posix --test cache --test jepsen -- "${ON_LIGHT[@]}"
+      ;;
+    light-posix)
+      build_tests
+      on_light --test posix --test jepsen -- --skip pjdfstest_in_c "${POSIX_ON_LIGHT[@]}"
+      ;;
+    light-hub)
+      build_tests
+      on_light --test cache -- --skip vllm "${CLIENTS_ON_LIGHT[@]}"
       ;;
     vllm)
       build_tests g++ libnuma1

@@ -236,7 +236,7 @@ impl Files {
         let clock = Arc::clone(&self.env.clock);
         self.env.runtime.spawn(async move {
             loop {
-                clock.sleep(pause).await;
+                clock.tick(pause).await;
                 let files = weak.upgrade().filter(|files| !files.env.session.over.load(Ordering::Relaxed));
                 let Some(files) = files else { return };
                 work(files).await;

@@ -5,8 +5,14 @@ use std::time::Duration;
 
 /// Streams a peer may have open: its calls, plus some for pings.
 pub const STREAMS_PER_PEER_MAX: u32 = limits::CALLS_PER_PEER_MAX as u32 + 16;
+/// Streams a new connection may have, until it has used half of them. Each one that is allowed costs time and memory.
+pub const STREAMS_AT_FIRST: u32 = 32;
 /// Closes connections on which nothing arrived for this long; their calls fail.
 pub const CONNECTION_IDLE: Duration = Duration::from_millis(1_600);
+/// The same if one end is a light member. Thousands of them would otherwise connect again whenever a replica is briefly overloaded.
+pub const LIGHT_CONNECTION_IDLE: Duration = Duration::from_secs(5);
+/// How long an attempt to connect goes on there, also after its callers have given up. To begin again would add to the overload.
+pub const LIGHT_CONNECT_DEADLINE: Duration = Duration::from_secs(3);
 /// Closes connections to peers that this node has not called for this long. Dead ones are tried again this often.
 pub const UNUSED: Duration = Duration::from_secs(10);
 /// Initial guess of the round-trip time; determines how soon a lost first packet is resent.
@@ -43,6 +49,8 @@ pub const LIGHT_JOIN_PATIENCE: Duration = Duration::from_secs(30);
 pub const INTRODUCERS_MAX: usize = 3;
 /// How long to wait for their replies, while the unknown node waits too.
 pub const INTRODUCTION_DEADLINE: Duration = Duration::from_millis(500);
+/// How long a light member waits for its home to look up a key.
+pub const LIGHT_INTRODUCTION_DEADLINE: Duration = Duration::from_secs(2);
 /// Most unknown keys to ask members about at once.
 pub const INTRODUCTIONS_MAX: usize = 32;
 /// Longest error message in a reply.
@@ -112,6 +120,9 @@ const _: () = {
     assert!(CONNECTION_IDLE.as_millis() > limits::SUSPECT_AFTER.as_millis());
     assert!(CONNECTION_IDLE.as_millis() < 3_000);
     assert!(INTRODUCTION_DEADLINE.as_millis() < limits::CONNECT_DEADLINE.as_millis());
+    assert!(LIGHT_INTRODUCTION_DEADLINE.as_millis() < LIGHT_CONNECT_DEADLINE.as_millis());
+    // Then the calls of an idle light member keep its connection alive.
+    assert!(limits::IDLE_RENEW.as_millis() < LIGHT_CONNECTION_IDLE.as_millis() / 2);
     assert!(UDP_PAYLOAD_MAX as usize * 10 <= DATAGRAM_MAX);
     // Older peers must read all of a probe before they see its type.
     assert!(PROBE < limits::BULK_RECORD / 2);

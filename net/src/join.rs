@@ -198,7 +198,8 @@ async fn ask(seed: Seed, message: &[u8], key: &NodeKey) -> Result<JoinGrant> {
     };
     let socket = quic::bind_udp("QUIC/UDP", SocketAddr::new(any, 0))?;
     let endpoint = quic::endpoint(socket, None, key.pkcs8())?;
-    let connecting = tls::connect(&endpoint, key, seed.addr, vec![seed.key], Purpose::Join)?;
+    let connecting =
+        tls::connect(&endpoint, key, seed.addr, vec![seed.key], Purpose::Join, quic::LightEnds::Neither)?;
     let connection = connecting.await.map_err(|e| match e {
         quinn::ConnectionError::TransportError(e) => {
             let message = "this is not the node listed in the token, or no hfcache node at all";

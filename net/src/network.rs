@@ -97,7 +97,8 @@ impl Network {
             return Err(Error::new(Kind::Invalid, message).context("start network"));
         }
         let key = identity.key().clone();
-        let endpoint = endpoint(quic, Some(tls::server_config(&key)?), key.pkcs8())?;
+        let accepting = crate::quic::server(tls::server_config(&key)?, identity.node());
+        let endpoint = endpoint(quic, Some(accepting), key.pkcs8())?;
         let generation = Arc::new(Generation::new(identity.generation()));
         let buffers = bulk.is_some().then(Arc::<Buffers>::default);
         let dialer = Dialer {

@@ -21,7 +21,7 @@ use crate::frame::Type;
 use crate::generation::Generation;
 use crate::identity::NodeKey;
 use crate::members::{Introduction, WhoReply};
-use crate::quic::{code, rpc};
+use crate::quic::{LightEnds, code, rpc};
 use crate::tls::{self, Purpose};
 use bytes::Bytes;
 use hfcache_base::limits::{BULK_FROM, CALLS_PER_PEER_MAX, CONNECT_DEADLINE, PING_EVERY, SUSPECT_AFTER};
@@ -87,7 +87,7 @@ pub(crate) struct Peer {
     dialer: Arc<Dialer>,
     /// The address in the cluster map.
     addr: Mutex<SocketAddr>,
-    is_light: bool,
+    light: LightEnds,
     /// `None` if gossip has never heard of it.
     gossip: Mutex<Option<Hint>>,
     state: watch::Sender<State>,
@@ -98,6 +98,8 @@ pub(crate) struct Peer {
     refuses: AtomicBool,
     /// When it was last needed.
     used: Mutex<Instant>,
+    /// When somebody last began to wait for a prompt reply.
+    awaited: Mutex<Instant>,
     /// Somebody needs it.
     wanted: Notify,
     nudge: Notify,
@@ -106,21 +108,24 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    /// Starts a task that maintains the connection until [`Peer::close`]. `is_light`: one of the two nodes is a light member. Then
-    /// there is no gossip between them, and no connection before the first call.
-    pub(crate) fn start(member: Member, dialer: Arc<Dialer>, is_light: bool) -> Arc<Self> {
+    /// Starts a task that maintains the connection until [`Peer::close`]. If one of the two nodes is a light member, there is no
+    /// gossip between them, and no connection before the first call.
+    pub(crate) fn start(member: Member, dialer: Arc<Dialer>, me: NodeId) -> Arc<Self> {
+        let light = LightEnds::of(me, member.id);
+        let is_light = light != LightEnds::Neither;
         let peer = Arc::new(Self {
             id: member.id,
             keys: Mutex::new(vec![member.key]),
             dialer,
             addr: Mutex::new(member.addr),
-            is_light,
+            light,
             gossip: Mutex::default(),
             state: watch::Sender::new(if is_light { State::Resting } else { State::Connecting }),
             added: Instant::now(),
             heard: Mutex::new(is_light.then(Instant::now)),
             refuses: AtomicBool::new(false),
             used: Mutex::new(Instant::now()),
+            awaited: Mutex::new(Instant::now()),
             wanted: Notify::new(),
             nudge: Notify::new(),
             calls: Semaphore::new(CALLS_PER_PEER_MAX),
@@ -186,6 +191,10 @@ impl Peer {
         self.state.borrow().link().is_some()
     }
 
+    fn has_light_end(&self) -> bool {
+        self.light != LightEnds::Neither
+    }
+
     fn is_resting(&self) -> bool {
         matches!(&*self.state.borrow(), State::Resting)
     }
@@ -200,7 +209,7 @@ impl Peer {
 
     /// Whether somebody waits for it, or did a moment ago.
     fn is_busy(&self) -> bool {
-        self.calls.available_permits() < CALLS_PER_PEER_MAX || self.used.lock().elapsed() < PING_EVERY
+        self.calls.available_permits() < CALLS_PER_PEER_MAX || self.awaited.lock().elapsed() < PING_EVERY
     }
 
     /// Triggers an attempt to connect.
@@ -221,7 +230,7 @@ impl Peer {
     /// For how long it should have replied, but did not.
     pub(crate) fn silent_for(&self) -> Duration {
         let is_fine = match &*self.state.borrow() {
-            State::Resting => self.is_light || self.is_live() == Some(true),
+            State::Resting => self.has_light_end() || self.is_live() == Some(true),
             // QUIC would have noticed.
             State::Up(_) => !self.is_busy(),
             State::Connecting | State::Suspect(_) | State::Down => false,
@@ -242,8 +251,10 @@ impl Peer {
     }
 
     /// Makes the task connect, if it is not trying already.
-    fn need(&self) {
-        let was_busy = std::mem::replace(&mut *self.used.lock(), Instant::now()).elapsed() < PING_EVERY;
+    fn need(&self, is_awaited: bool) {
+        *self.used.lock() = Instant::now();
+        let gets_busy = is_awaited
+            && std::mem::replace(&mut *self.awaited.lock(), Instant::now()).elapsed() >= PING_EVERY;
         let was_resting = self.state.send_if_modified(|state| {
             let rests = matches!(state, State::Resting);
             if rests {
@@ -252,14 +263,14 @@ impl Peer {
             }
             rests
         });
-        if !was_busy || was_resting {
+        if gets_busy || was_resting {
             self.wanted.notify_one();
         }
     }
 
     /// The connection. Waits only while connecting.
-    async fn link(&self) -> Result<Arc<Link>> {
-        self.need();
+    async fn link(&self, is_awaited: bool) -> Result<Arc<Link>> {
+        self.need(is_awaited);
         let mut state = self.state.subscribe();
         let connecting = state.wait_for(|state| !matches!(state, State::Connecting));
         let why = match timeout(CONNECT_DEADLINE, connecting).await {
@@ -280,27 +291,28 @@ impl Peer {
 
     /// Asks which node has this key.
     pub(crate) async fn introduction(&self, key: [u8; 32]) -> Result<Option<Introduction>> {
-        let link = self.link().await?;
+        let link = self.link(true).await?;
         let head = Bytes::copy_from_slice(&key);
         let answer = rpc::exchange(&link.connection, Type::Who, CONNECT_DEADLINE, head, Vec::new()).await?;
         Ok(wire::decode::<WhoReply>(&answer.head)?.0)
     }
 
     pub(crate) async fn check_mtu(&self) -> Option<MtuFault> {
-        self.link().await.ok()?.bulk.as_ref()?.check_mtu().await
+        self.link(true).await.ok()?.bulk.as_ref()?.check_mtu().await
     }
 
     pub(crate) async fn call(&self, call: Call, deadline: Duration) -> Result<Answer> {
         let permit = self.calls.acquire().await.map_err(|_| Error::from(Kind::Unavailable))?;
-        // A light member always waits for news from its home. That is no reason to ping it.
-        let _permit = (call.service != ServiceId::Home).then_some(permit);
-        let mut link = self.link().await?;
+        // A light member always waits for news from its home, and notices by itself if none come. That is no reason to ping it.
+        let is_awaited = call.service != ServiceId::Home || !matches!(*self.state.borrow(), State::Up(_));
+        let _permit = is_awaited.then_some(permit);
+        let mut link = self.link(is_awaited).await?;
         if link.connection.close_reason().is_some() {
             // The connection just broke and its task has not noticed yet. Nothing was sent, so wait for the next one.
             let mut state = self.state.subscribe();
             let other = |s: &State| s.link().is_none_or(|l| !Arc::ptr_eq(l, &link));
             let _ = timeout(CONNECT_DEADLINE, state.wait_for(other)).await;
-            link = self.link().await?;
+            link = self.link(is_awaited).await?;
         }
         let answer = self.call_over(&link, call, deadline).await;
         if answer.is_ok() {
@@ -329,12 +341,24 @@ impl Peer {
     async fn dial(&self, addr: SocketAddr) -> Result<Connection> {
         let Dialer { endpoint, key, generation, .. } = &*self.dialer;
         let work = async {
-            let connecting = tls::connect(endpoint, key, addr, self.keys.lock().clone(), Purpose::Member)?;
+            let keys = self.keys.lock().clone();
+            let connecting = tls::connect(endpoint, key, addr, keys, Purpose::Member, self.light)?;
             let connection = connecting.await.map_err(rpc::lost)?;
             generation.greet(self.id, &connection).await?;
             Ok(connection)
         };
-        timeout(CONNECT_DEADLINE, work).await.unwrap_or_else(|_| Err(Error::new(Kind::TimedOut, "no reply")))
+        let patience = async {
+            sleep(CONNECT_DEADLINE).await;
+            if self.has_light_end() {
+                self.state.send_replace(State::Down);
+                sleep(bounds::LIGHT_CONNECT_DEADLINE.saturating_sub(CONNECT_DEADLINE)).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            dialed = work => dialed,
+            () = patience => Err(Error::new(Kind::TimedOut, "no reply")),
+        }
     }
 
     /// Waits for a nudge after the current attempt has already taken longer than it should on a healthy network.
@@ -360,7 +384,7 @@ impl Peer {
                 dialed = self.dial(addr) => dialed,
                 // The peer is dialing us, so it is reachable: start over instead of waiting for a lost packet to be
                 // resent. Only once, or two nodes that dial each other might never finish.
-                () = self.awakened(), if !restarted => {
+                () = self.awakened(), if !restarted && !self.has_light_end() => {
                     restarted = true;
                     continue;
                 }
@@ -392,18 +416,19 @@ impl Peer {
                         }
                         self.state.send_replace(State::Down);
                     }
-                    if self.id.is_light() && self.is_unused() {
-                        // It is probably switched off.
-                        self.state.send_replace(State::Resting);
-                        continue;
-                    }
                     // An attempt that timed out has waited long enough.
                     let has_tried_all = turn.is_multiple_of(addrs.len());
-                    let pause = if has_tried_all && self.is_unused() { UNUSED } else { PING_EVERY };
+                    let is_needed =
+                        if self.id.is_light() { *self.used.lock() > began } else { !self.is_unused() };
+                    let pause = if has_tried_all && !is_needed { UNUSED } else { PING_EVERY };
                     tokio::select! {
                         () = sleep_until(began + pause) => {}
                         () = self.nudge.notified() => {}
                         () = self.wanted.notified() => {}
+                    }
+                    if self.id.is_light() && self.is_unused() {
+                        // It is probably switched off.
+                        self.state.send_replace(State::Resting);
                     }
                 }
             }

@@ -1,6 +1,6 @@
 //! All other members: who they are, and a connection to each.
 
-use crate::bounds::{INTRODUCERS_MAX, INTRODUCTION_DEADLINE};
+use crate::bounds::{INTRODUCERS_MAX, INTRODUCTION_DEADLINE, LIGHT_INTRODUCTION_DEADLINE};
 use crate::directory::{Directory, Whom};
 use crate::members::{Introduction, Members};
 use crate::peer::{Dialer, Peer};
@@ -57,7 +57,7 @@ impl Peers {
         for (_, unused) in peers.extract_if(NodeId::FIRST_LIGHT.., |_, peer| peer.is_dispensable()) {
             unused.close(b"not needed");
         }
-        let peer = peers.entry(node).or_insert_with(|| Peer::start(member, self.dialer.clone(), true));
+        let peer = peers.entry(node).or_insert_with(|| Peer::start(member, self.dialer.clone(), self.me));
         peer.set_addr(member.addr);
         Some(peer.clone())
     }
@@ -94,7 +94,7 @@ impl Peers {
             stays
         });
         for member in members.iter().filter(|member| member.id != self.me) {
-            let start = || Peer::start(*member, self.dialer.clone(), self.me.is_light());
+            let start = || Peer::start(*member, self.dialer.clone(), self.me);
             let peer = peers.entry(member.id).or_insert_with(start);
             peer.set_keys(keys.get(&member.id).cloned().unwrap_or_default());
             peer.set_addr(member.addr);
@@ -157,6 +157,7 @@ impl Peers {
                 }
             }
         };
-        timeout(INTRODUCTION_DEADLINE, learn).await.ok()
+        let deadline = if self.me.is_light() { LIGHT_INTRODUCTION_DEADLINE } else { INTRODUCTION_DEADLINE };
+        timeout(deadline, learn).await.ok()
     }
 }

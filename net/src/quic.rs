@@ -8,7 +8,7 @@ pub(crate) mod server;
 
 use crate::bounds;
 use crate::crypto::sha256;
-use hfcache_base::{Error, Kind, Result};
+use hfcache_base::{Error, Kind, NodeId, Result};
 use quinn::congestion::CubicConfig;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{
@@ -63,8 +63,26 @@ pub(crate) fn bind_udp(what: &str, addr: SocketAddr) -> Result<UdpSocket> {
     Ok(socket)
 }
 
-/// The client keeps a connection alive, because only it knows whether it needs it.
-fn transport(keep_alive: Option<Duration>) -> Arc<TransportConfig> {
+/// How many of the two ends of a connection are light members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LightEnds {
+    Neither,
+    One,
+    Both,
+}
+
+impl LightEnds {
+    pub(crate) fn of(one: NodeId, other: NodeId) -> Self {
+        match (one.is_light(), other.is_light()) {
+            (false, false) => Self::Neither,
+            (true, true) => Self::Both,
+            _ => Self::One,
+        }
+    }
+}
+
+/// Of the `idle` times of both ends, the shorter one counts.
+fn transport(idle: Duration, seeks_mtu: bool) -> TransportConfig {
     let mut cubic = CubicConfig::default();
     // A cluster network can handle this immediately; slow start would cost new connections many round trips.
     cubic.initial_window(1 << 20);
@@ -72,25 +90,36 @@ fn transport(keep_alive: Option<Duration>) -> Arc<TransportConfig> {
     mtu.upper_bound(bounds::UDP_PAYLOAD_MAX);
     let mut transport = TransportConfig::default();
     transport
-        .max_concurrent_bidi_streams(VarInt::from_u32(bounds::STREAMS_PER_PEER_MAX))
+        .max_concurrent_bidi_streams(VarInt::from_u32(0))
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .datagram_receive_buffer_size(None)
-        .max_idle_timeout(Some(IdleTimeout::from(VarInt::from_u32(
-            bounds::CONNECTION_IDLE.as_millis() as u32
-        ))))
-        .keep_alive_interval(keep_alive)
+        .max_idle_timeout(Some(IdleTimeout::from(VarInt::from_u32(idle.as_millis() as u32))))
         .stream_receive_window(VarInt::from_u32(bounds::STREAM_WINDOW))
         .receive_window(VarInt::from_u32(bounds::CONNECTION_WINDOW))
         .send_window(bounds::CONNECTION_WINDOW.into())
         .initial_rtt(bounds::INITIAL_RTT)
-        .mtu_discovery_config(Some(mtu))
+        .mtu_discovery_config(seeks_mtu.then_some(mtu))
         .congestion_controller_factory(Arc::new(cubic));
-    Arc::new(transport)
+    transport
 }
 
-pub(crate) fn client(crypto: Arc<QuicClientConfig>) -> ClientConfig {
+pub(crate) fn client(crypto: Arc<QuicClientConfig>, light: LightEnds) -> ClientConfig {
+    let idle =
+        if light == LightEnds::Neither { bounds::CONNECTION_IDLE } else { bounds::LIGHT_CONNECTION_IDLE };
+    // Light members only send cells to each other, over TCP. The probes would cost more than the handshake.
+    let mut transport = transport(idle, light != LightEnds::Both);
+    // Only the client knows whether it needs the connection.
+    transport.keep_alive_interval(Some(idle / 2));
     let mut config = ClientConfig::new(crypto);
-    config.transport_config(transport(Some(bounds::CONNECTION_IDLE / 2)));
+    config.transport_config(Arc::new(transport));
+    config
+}
+
+pub(crate) fn server(crypto: Arc<QuicServerConfig>, me: NodeId) -> ServerConfig {
+    let mut transport = transport(bounds::LIGHT_CONNECTION_IDLE, !me.is_light());
+    transport.max_concurrent_bidi_streams(VarInt::from_u32(bounds::STREAMS_AT_FIRST));
+    let mut config = ServerConfig::with_crypto(crypto);
+    config.transport_config(Arc::new(transport)).migration(false).max_incoming(bounds::HANDSHAKES_MAX);
     config
 }
 
@@ -109,13 +138,8 @@ fn endpoint_config(reset_secret: &[u8]) -> Result<EndpointConfig> {
 /// Creates an endpoint, which only accepts connections if `server` is given.
 pub(crate) fn endpoint(
     socket: UdpSocket,
-    server: Option<Arc<QuicServerConfig>>,
+    server: Option<ServerConfig>,
     reset_secret: &[u8],
 ) -> Result<Endpoint> {
-    let server = server.map(|crypto| {
-        let mut config = ServerConfig::with_crypto(crypto);
-        config.transport_config(transport(None)).migration(false).max_incoming(bounds::HANDSHAKES_MAX);
-        config
-    });
     Endpoint::new(endpoint_config(reset_secret)?, server, socket, Arc::new(TokioRuntime)).map_err(Error::io)
 }

@@ -6,7 +6,7 @@
 //! are no session tickets and no 0-RTT, whose data could be replayed.
 
 use crate::identity::key::{NAME, NodeKey, key_of};
-use crate::quic;
+use crate::quic::{self, LightEnds};
 use hfcache_base::{Error, Kind, Result};
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use quinn::{Connecting, Endpoint};
@@ -77,11 +77,12 @@ pub(crate) fn connect(
     addr: SocketAddr,
     server: Vec<[u8; 32]>,
     purpose: Purpose,
+    light: LightEnds,
 ) -> Result<Connecting> {
     let chain = vec![own.certificate().clone()];
     let own = CertifiedKey::from_der(chain, private(own), &crypto()).map_err(failed)?;
     let config = client_config(Arc::new(SingleCertAndKey::from(own)), server, purpose)?;
-    let connecting = endpoint.connect_with(config, addr, NAME);
+    let connecting = endpoint.connect_with(quic::client(config, light), addr, NAME);
     connecting.map_err(|e| Error::new(Kind::Unavailable, "dial").with_source(e))
 }
 
@@ -90,7 +91,7 @@ pub(crate) fn client_config(
     own: Arc<dyn ResolvesClientCert>,
     server: Vec<[u8; 32]>,
     purpose: Purpose,
-) -> Result<quinn::ClientConfig> {
+) -> Result<Arc<QuicClientConfig>> {
     let mut config = ClientConfig::builder_with_provider(crypto())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(failed)?
@@ -99,7 +100,7 @@ pub(crate) fn client_config(
         .with_client_cert_resolver(own);
     config.alpn_protocols = vec![purpose.protocol()];
     config.resumption = Resumption::disabled();
-    Ok(quic::client(Arc::new(QuicClientConfig::try_from(config).map_err(failed)?)))
+    Ok(Arc::new(QuicClientConfig::try_from(config).map_err(failed)?))
 }
 
 /// The public key whose private key the peer has proved to have.

@@ -35,6 +35,11 @@ impl Clock for RealClock {
     async fn sleep(&self, d: Duration) {
         tokio::time::sleep(d).await;
     }
+
+    async fn tick(&self, period: Duration) {
+        let begun = self.now().0.as_nanos().checked_rem(period.as_nanos()).unwrap_or(0);
+        self.sleep(period.saturating_sub(Duration::from_nanos(begun as u64))).await;
+    }
 }
 
 #[derive(Clone, Debug)]

@@ -27,4 +27,9 @@ pub trait Clock: Send + Sync + 'static {
     /// Wall-clock time, for display and file times; may jump.
     fn wall(&self) -> Timestamp;
     async fn sleep(&self, d: Duration);
+
+    /// The pause of periodic work. It may end early, so that all such work shares one wake-up.
+    async fn tick(&self, period: Duration) {
+        self.sleep(period).await;
+    }
 }

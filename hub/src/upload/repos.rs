@@ -166,9 +166,11 @@ impl Push<'_> {
     /// The pins of pods hold against everybody, and in a managed cache the others against everybody else.
     async fn require_unpinned(&self, repo: &HeldRepo) -> Result<(), Refusal> {
         let pins = repo.pins().await?;
-        require_no_pods(&repo.id, pins.iter())?;
-        if self.managed.is_some() {
-            rights::require_unpinned(self.accounts, self.user, &repo.id, pins.iter().collect()).await?;
+        match self.managed {
+            Some(_) => {
+                rights::require_unpinned(self.accounts, self.user, &repo.id, pins.iter().collect()).await?
+            }
+            None => require_no_pods(&repo.id, pins.iter())?,
         }
         Ok(())
     }

@@ -55,7 +55,10 @@ fn endpoint() -> Endpoint {
 impl Target {
     async fn dial(&self, key: &NodeKey, purpose: Purpose) -> Connection {
         let server = self.node.identity().key().hash();
-        tls::connect(&endpoint(), key, self.node.listen(), vec![server], purpose).unwrap().await.unwrap()
+        tls::connect(&endpoint(), key, self.node.listen(), vec![server], purpose, quic::LightEnds::Neither)
+            .unwrap()
+            .await
+            .unwrap()
     }
 
     /// Makes these nodes members next to the target, starting with n2.
@@ -116,7 +119,9 @@ async fn a_stranger_may_only_join() {
     let thief = Arc::new(Thief(member.certificate().clone(), key.pkcs8().to_vec()));
     let stolen =
         tls::client_config(thief, vec![target.node.identity().key().hash()], Purpose::Member).unwrap();
-    let stolen = endpoint().connect_with(stolen, target.node.listen(), NAME).unwrap();
+    let stolen = endpoint()
+        .connect_with(quic::client(stolen, quic::LightEnds::Neither), target.node.listen(), NAME)
+        .unwrap();
     // The client may finish the handshake before the server rejects it.
     for connection in [Ok(target.dial(&key, Purpose::Member).await), stolen.await].into_iter().flatten() {
         assert!(crate::quic::rpc::ping(&connection).await.is_err());

@@ -144,6 +144,9 @@ impl Server {
                 }
             };
             let Ok(stream) = stream else { break };
+            if stream.0.id().index() == u64::from(bounds::STREAMS_AT_FIRST / 2) {
+                connection.set_max_concurrent_bi_streams(bounds::STREAMS_PER_PEER_MAX.into());
+            }
             let (server, account) = (self.clone(), account.clone());
             tokio::spawn(async move { server.serve_request(node, &account, Stream::new(stream)).await });
         }
@@ -224,7 +227,7 @@ impl Server {
 async fn handshake(incoming: Incoming) -> Option<Connection> {
     let from = incoming.remote_address();
     let done = match incoming.accept() {
-        Ok(connecting) => timeout(bounds::CONNECTION_IDLE, connecting).await,
+        Ok(connecting) => timeout(bounds::LIGHT_CONNECT_DEADLINE, connecting).await,
         Err(e) => Ok(Err(e)),
     };
     let why = match done {

@@ -70,21 +70,21 @@ pub async fn until<F: Future<Output = bool>>(what: &str, mut holds: impl FnMut()
 
 pub fn identities(n: u64) -> Vec<Identity> {
     let first = Identity::new_cluster().unwrap();
-    let others: Vec<Identity> = (2..=n)
-        .map(|id| {
-            let key = NodeKey::generate().unwrap();
-            let grant = hfcache_net::JoinGrant {
-                cluster: first.cluster(),
-                generation: 1,
-                node: NodeId(id),
-                gossip_key: first.gossip_secret(),
-                epoch: Epoch::default(),
-                members: Vec::new(),
-            };
-            Identity::from_grant(&grant, key)
-        })
-        .collect();
+    let others = Vec::from_iter((2..=n).map(|id| identity_in(&first, NodeId(id))));
     std::iter::once(first).chain(others).collect()
+}
+
+/// Another member of the cluster of `first`.
+pub fn identity_in(first: &Identity, node: NodeId) -> Identity {
+    let grant = hfcache_net::JoinGrant {
+        cluster: first.cluster(),
+        generation: 1,
+        node,
+        gossip_key: first.gossip_secret(),
+        epoch: Epoch::default(),
+        members: Vec::new(),
+    };
+    Identity::from_grant(&grant, NodeKey::generate().unwrap())
 }
 
 /// Starts `n` nodes that know each other.

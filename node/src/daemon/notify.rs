@@ -53,7 +53,7 @@ pub async fn report(node: Arc<RunningNode>) {
             systemd::notify(&format!("STATUS={now}"));
             told = now;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        node.clock.tick(LOOK_EVERY).await;
     }
 }
 

@@ -38,7 +38,7 @@ impl Worker for Evict {
         let is_watching =
             !node.config.hub.upstream.is_empty() || node.meta.status().voters.contains(&node.net.me());
         let Some(keeper) = is_watching.then(|| node.keeper_to_change().ok()).flatten() else {
-            return Ok(Next::After(CHECK_EVERY));
+            return Ok(Next::Every(CHECK_EVERY));
         };
         let is_stuck = !make_room(node, &keeper).await?;
         if !std::mem::replace(&mut self.is_stuck, is_stuck) && is_stuck {

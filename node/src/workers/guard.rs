@@ -26,6 +26,6 @@ impl Worker for RenewGuard {
         if renewed.map_err(|e| Error::new(Kind::Unavailable, format!("{e:#}")))? {
             tracing::info!("the keeper has the mount again");
         }
-        Ok(Next::After(LOOK_EVERY))
+        Ok(Next::Every(LOOK_EVERY))
     }
 }

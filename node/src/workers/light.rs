@@ -43,6 +43,6 @@ impl Worker for TellHome {
                 Err(e) => tracing::debug!(error = %e, "report the traffic"),
             }
         }
-        Ok(Next::After(BUSY_EVERY))
+        Ok(Next::Every(BUSY_EVERY))
     }
 }

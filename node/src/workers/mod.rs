@@ -20,6 +20,8 @@ use std::time::Duration;
 
 pub enum Next {
     After(Duration),
+    /// At most this much later, together with other periodic work.
+    Every(Duration),
     Done,
 }
 
@@ -44,16 +46,18 @@ pub trait Worker: Send + 'static {
 pub async fn run<W: Worker>(mut worker: W, clock: Arc<dyn Clock>, states: WorkerStates) {
     let show =
         |state, error| states.lock().insert(W::NAME, WorkerFacts { name: W::NAME.into(), state, error });
-    let (mut pause, mut failure) = (worker.delay(), None);
+    let (mut next, mut failure) = (Next::After(worker.delay()), None);
     loop {
         show(WorkerState::Waiting, failure.clone());
-        if !pause.is_zero() {
-            clock.sleep(pause).await;
+        match next {
+            Next::After(pause) if pause.is_zero() => {}
+            Next::After(pause) => clock.sleep(pause).await,
+            Next::Every(period) => clock.tick(period).await,
+            Next::Done => break,
         }
         show(WorkerState::Working, failure.clone());
         match worker.step().await {
-            Ok(Next::Done) => break,
-            Ok(Next::After(time)) => (pause, failure) = (time, None),
+            Ok(then) => (next, failure) = (then, None),
             Err(e) => {
                 let error = e.to_string();
                 if e.kind().is_transient() || e.kind() == Kind::Busy || failure.as_ref() == Some(&error) {
@@ -61,7 +65,7 @@ pub async fn run<W: Worker>(mut worker: W, clock: Arc<dyn Clock>, states: Worker
                 } else {
                     tracing::warn!(worker = W::NAME, error, "background work has failed");
                 }
-                (pause, failure) = (worker.retry_after(), Some(error));
+                (next, failure) = (Next::After(worker.retry_after()), Some(error));
             }
         }
     }

@@ -63,7 +63,7 @@ impl Worker for KeepWarm {
                 );
             }
         }
-        Ok(Next::After(every))
+        Ok(Next::Every(every))
     }
 }
 

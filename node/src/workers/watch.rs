@@ -30,7 +30,7 @@ impl Worker for WatchDisks {
 
     async fn step(&mut self) -> Result<Next> {
         self.0.check_disks().await;
-        Ok(Next::After(CHECK_DISKS_EVERY))
+        Ok(Next::Every(CHECK_DISKS_EVERY))
     }
 }
 
@@ -48,7 +48,7 @@ impl Worker for WatchActivity {
             *node.last_lease.lock() = node.clock.now();
         }
         node.activity.note(node.clock.now(), total, traffic, node.store.repair_work());
-        Ok(Next::After(STEP))
+        Ok(Next::Every(STEP))
     }
 }
 
@@ -91,7 +91,7 @@ impl Worker for NoteMajority {
                 save(data.last_majority(), data, wall.to_string().into()).await?;
             }
         }
-        Ok(Next::After(STEP))
+        Ok(Next::Every(STEP))
     }
 }
 

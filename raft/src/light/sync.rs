@@ -40,12 +40,23 @@ pub(super) struct Syncer {
     forgotten: Vec<InodeId>,
     /// The last request for a lease got none.
     was_refused: bool,
+    /// The last home, if it has stopped responding.
+    silent: Option<NodeId>,
 }
 
 impl Syncer {
     pub fn new(mirror: Arc<Mirror>, seeds: Vec<NodeId>, version: u8, capacity: usize) -> Self {
         let evictor = Evictor { capacity, swept: mirror.clock.now() };
-        Self { mirror, seeds, version, evictor, number: 0, forgotten: Vec::new(), was_refused: false }
+        Self {
+            mirror,
+            seeds,
+            version,
+            evictor,
+            number: 0,
+            forgotten: Vec::new(),
+            was_refused: false,
+            silent: None,
+        }
     }
 
     /// Only returns if this node cannot be a member.
@@ -54,6 +65,8 @@ impl Syncer {
             match self.find_home(false).await {
                 Ok(true) => {
                     let error = self.follow().await;
+                    let home = self.mirror.known.lock().home.map(|(home, _)| home);
+                    self.silent = home.filter(|_| error.kind() == Kind::TimedOut);
                     tracing::info!(%error, "looking for a home");
                 }
                 Ok(false) => self.mirror.clock.sleep(ATTACH_EVERY).await,
@@ -70,7 +83,7 @@ impl Syncer {
             nodes.clone_from(&self.seeds);
         }
         let only_mounts = |node: &NodeId| map.nodes.get(node).is_some_and(|node| !node.storage);
-        let is_down = |node: &NodeId| net.health(*node) != Health::Up;
+        let is_down = |node: &NodeId| net.health(*node) != Health::Up || self.silent == Some(*node);
         nodes.sort_by_cached_key(|node| (is_down(node), only_mounts(node), mix(mix(net.me().0) ^ node.0)));
         nodes
     }

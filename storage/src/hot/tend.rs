@@ -49,7 +49,7 @@ impl Hot {
             if pool.run(tend).await.is_err() {
                 tracing::debug!("cannot look after the local copies");
             }
-            clock.sleep(EVERY).await;
+            clock.tick(EVERY).await;
         }
     }
 

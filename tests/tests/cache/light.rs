@@ -1,26 +1,25 @@
 //! Light members: what users and administrators see of them. With `HFCACHE_LIGHT`, other tests run on them, too.
 
-use hfcache_tests::conformance::setting;
 use hfcache_tests::hf::{self, Client, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::two::{names, read, write};
-use hfcache_tests::{Checks, Cluster, Lab, Node, eventually, measure, sys, wait};
+use hfcache_tests::{Checks, Cluster, Lab, Node, sys, wait};
 use serde_json::{Value, json};
 use std::fs::{self, File, TryLockError};
 use std::sync::Arc;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(60);
+pub const SOON: Duration = Duration::from_secs(60);
 const NAMES: [&str; 2] = ["gpu1", "gpu2"];
-const MODEL: [(&str, Pattern); 3] = [
+pub const MODEL: [(&str, Pattern); 3] = [
     ("config.json", Pattern::new(1, 70)),
     ("tokenizer.json", Pattern::new(2, 300_000)),
     ("model.safetensors", Pattern::new(3, 20 << 20)),
 ];
 
 #[track_caller]
-fn counts(cluster: &Cluster, running: u64, off: u64) {
+pub fn counts(cluster: &Cluster, running: u64, off: u64) {
     wait::until(&format!("{running} light members run and {off} are off"), SOON, || {
         let status = cluster.status(0);
         let is_so = status["light_members"] == json!({ "running": running, "off": off });
@@ -33,7 +32,7 @@ fn home_of(cluster: &Cluster, member: usize) -> usize {
     (0..3).find(|replica| cluster.status(*replica)["node"] == home).expect("the home is a replica")
 }
 
-fn epoch(cluster: &Cluster) -> u64 {
+pub fn epoch(cluster: &Cluster) -> u64 {
     cluster.status(0)["epoch"].as_u64().expect("an epoch")
 }
 
@@ -196,77 +195,4 @@ fn jobs_load_models_on_light_members() {
     [0, 1].into_iter().for_each(|voter| cluster.node_mut(voter).kill());
     checks.run("without a majority", || load(cluster.node(b)));
     checks.finish();
-}
-
-/// Milliseconds for a change that concerns no light member.
-fn median_write(node: &Node, name: &str) -> f64 {
-    let path = node.path(name);
-    write(&path, b"");
-    let mut times = Vec::from_iter((0..1_000).map(|round| {
-        let began = Instant::now();
-        write(&path, round.to_string().as_bytes());
-        File::open(&path).and_then(|file| file.sync_all()).expect("fsync");
-        began.elapsed()
-    }));
-    times.sort_unstable();
-    times[times.len() / 2].as_secs_f64() * 1e3
-}
-
-/// `HFCACHE_LIGHT_MEMBERS` changes their number.
-#[test]
-#[ignore = "nightly light: starts 200 light members"]
-fn many_light_members_read_a_model_and_then_cost_little() {
-    let members = setting("HFCACHE_LIGHT_MEMBERS", 200) as usize;
-    let lab = Lab::with_patience("light-many", Duration::from_secs(1_800));
-    let mut cluster = Cluster::empty(&Arc::new(lab), "", None);
-    cluster.grow_to(3);
-    let record = |what, value, unit| measure::record("light", what, value, unit);
-    for dir in ["models", "models/one", "output"] {
-        fs::create_dir(cluster.path(0, dir)).expect("mkdir");
-    }
-    let files = MODEL.map(|(name, pattern)| (format!("models/one/{name}"), pattern));
-    files.iter().for_each(|(name, pattern)| _ = pattern.write(&cluster.path(0, name)).expect("write"));
-    let (alone, before) = (median_write(cluster.node(0), "output/alone"), epoch(&cluster));
-
-    let token = cluster.node(0).token(&["--uses", &members.to_string()]);
-    let all = Vec::from_iter((0..members).map(|_| cluster.add_node_with(&token, &["--light"])));
-    let began = Instant::now();
-    // They share the processors with the replicas. With many more at a time, these miss their leases.
-    for some in all.chunks(10 * thread::available_parallelism().map_or(1, usize::from)) {
-        thread::scope(|scope| {
-            for node in some.iter().map(|member| cluster.node(*member)) {
-                scope.spawn(|| {
-                    files.iter().for_each(|(name, file)| _ = file.check(&node.path(name)).expect("read"))
-                });
-            }
-        });
-    }
-    record("all read the model", began.elapsed().as_secs_f64(), "s");
-    let passed_on: f64 =
-        all.iter().map(|node| cluster.node(*node).metric("hfcache_passed_on_bytes_total")).sum();
-    assert!(passed_on > 0.0, "no member got anything from another one");
-    record("passed on", 100.0 * passed_on / (members as f64 * MODEL[2].1.len as f64), "%");
-    counts(&cluster, members as u64, 0);
-    assert_eq!(epoch(&cluster), before);
-
-    thread::sleep(Duration::from_secs(30));
-    let mean = |values: &[f64]| values.iter().sum::<f64>() / values.len() as f64;
-    let used = cluster.cpu_during(Duration::from_secs(60));
-    record("CPU of an idle replica", mean(&used[..3]), "ms/s");
-    record("CPU of an idle member", mean(&used[3..]), "ms/s");
-    for field in ["VmRSS:", "RssAnon:"] {
-        let of = |member: &usize| {
-            let status = cluster.node(*member).proc("status");
-            let kib = status.lines().find_map(|line| line.strip_prefix(field)?.split_whitespace().next());
-            kib.and_then(|kib| kib.parse::<f64>().ok()).expect("a size") / 1024.0
-        };
-        record(field.trim_end_matches(':'), mean(&Vec::from_iter(all.iter().map(of))), "MiB");
-    }
-    record("write without members", alone, "ms");
-    record("write with members", median_write(cluster.node(0), "output/crowded"), "ms");
-
-    // Each has cached this directory.
-    write(&cluster.path(0, "models/one/new"), b"new");
-    all.iter().for_each(|member| assert_eq!(read(&cluster.path(*member, "models/one/new")), b"new"));
-    eventually("the cluster is healthy", SOON, || cluster.status(0)["healthy"] == true);
 }

@@ -11,6 +11,7 @@ mod imports;
 mod jobs;
 mod libraries;
 mod light;
+mod light_crowd;
 mod managed;
 mod managed_crowd;
 mod managed_upkeep;

@@ -2,6 +2,8 @@
 //!
 //! A node can only pass a cell on to nodes that ask for it later. The next one goes to the reader that has recently sent least, so that
 //! all links are equally busy. Among equals, the reader nearest to the holder is chosen, so that nobody waits long.
+//!
+//! The readers of a domain have a fixed order, and each gets cells from its neighbours. So it needs few connections, however many read.
 
 use super::CellId;
 use hfcache_base::NodeId;
@@ -13,8 +15,8 @@ use std::time::Duration;
 
 /// To how many nodes a reader passes a cell on, unless no other one can.
 const FAN_OUT: u32 = 2;
-/// Most readers to choose from. The best of these is nearly as good as the best of thousands.
-const SAMPLE: usize = 48;
+/// Most readers to choose from.
+const NEIGHBOURS: usize = 48;
 /// How long to remember who has read a cell.
 const REMEMBER: Duration = Duration::from_secs(30);
 /// Most readers to remember, over all cells.
@@ -23,6 +25,8 @@ const READERS_MAX: usize = 1 << 18;
 const CELL_LOAD: u32 = 256;
 /// What each step from the holder counts.
 const STEP_LOAD: u32 = CELL_LOAD / 8;
+/// What each reader between a node and its source counts, if they are too many to choose from all. More would save few connections, and slow loads.
+const DISTANCE_LOAD: u32 = CELL_LOAD / 4;
 /// How often old cells are forgotten, and a quarter of each load.
 const SWEEP_EVERY: Duration = Duration::from_secs(4);
 
@@ -48,7 +52,7 @@ pub struct Readers {
 
 #[derive(Default)]
 struct ReadBy {
-    /// In order of domain and number.
+    /// In order of domain and place.
     readers: Vec<Reader>,
     /// How many of them get the cell from the holder.
     direct: usize,
@@ -60,16 +64,18 @@ struct Reader {
     /// Position in [`Readers::loads`].
     number: usize,
     domain: usize,
+    /// The same on all holders, and unrelated to the order in which nodes boot or ask.
+    place: u64,
     /// Steps from the holder.
     depth: u32,
     /// How many others get the cell from this node.
     passes_on: u32,
 }
 
-/// Up to [`SAMPLE`] positions from all over a range, and other ones in each turn.
-fn sample(all: Range<usize>, turn: usize) -> impl Iterator<Item = usize> {
-    let step = all.len().div_ceil(SAMPLE).max(1);
-    all.skip(mix(turn as u64) as usize % step).step_by(step)
+/// The [`NEIGHBOURS`] positions of a range that are nearest to `at`.
+fn around(all: Range<usize>, at: usize) -> Range<usize> {
+    let start = at.saturating_sub(NEIGHBOURS / 2).min(all.end.saturating_sub(NEIGHBOURS)).max(all.start);
+    start..all.end.min(start + NEIGHBOURS)
 }
 
 impl Readers {
@@ -88,8 +94,8 @@ impl Readers {
         let Self { cells, loads, count, .. } = self;
         let ReadBy { readers, direct, last } = cells.entry(cell).or_default();
         *last = now;
-        let Err(place) =
-            readers.binary_search_by_key(&(domain, number), |known| (known.domain, known.number))
+        let place = mix(reader.node.0);
+        let Err(slot) = readers.binary_search_by_key(&(domain, place), |known| (known.domain, known.place))
         else {
             // It has lost the cell. The others may depend on it.
             return None;
@@ -99,12 +105,15 @@ impl Readers {
         // Only the first reader of a domain gets the cell from outside.
         let is_direct = *direct < shares && (near.is_empty() || reader.domain == holder.domain);
         let able = if near.is_empty() { 0..readers.len() } else { near };
+        let is_crowded = able.len() > NEIGHBOURS;
         let cost = |at: &usize| {
             let from = &readers[*at];
-            (from.passes_on >= FAN_OUT, loads[from.number].saturating_add(from.depth * STEP_LOAD))
+            let between = if *at < slot { slot - 1 - at } else { at - slot };
+            let distance = if is_crowded { between as u32 * DISTANCE_LOAD } else { 0 };
+            (from.passes_on >= FAN_OUT, loads[from.number].saturating_add(from.depth * STEP_LOAD + distance))
         };
         // The node itself is among them if its domain has changed.
-        let able = sample(able, *count).filter(|at| !is_direct && readers[*at].number != number);
+        let able = around(able, slot).filter(|at| !is_direct && readers[*at].number != number);
         let (source, depth) = able.min_by_key(cost).map_or((None, 1), |at| {
             let from = &mut readers[at];
             from.passes_on += 1;
@@ -112,7 +121,7 @@ impl Readers {
             (Some(from.node), from.depth + 1)
         });
         *direct += usize::from(source.is_none());
-        readers.insert(place, Reader { node: reader.node, number, domain, depth, passes_on: 0 });
+        readers.insert(slot, Reader { node: reader.node, number, domain, place, depth, passes_on: 0 });
         *count += 1;
         source
     }
@@ -186,13 +195,17 @@ mod tests {
     }
 
     #[test]
-    fn few_readers_are_compared_however_many_there_are() {
-        assert!(sample(3..43, 7).eq(3..43));
-        for len in [SAMPLE + 1, 2_000] {
-            let turns = Vec::from_iter((0..1_000).map(|turn| Vec::from_iter(sample(0..len, turn))));
-            assert!(turns.iter().all(|some| (SAMPLE / 2..=SAMPLE).contains(&some.len())));
-            assert!(std::collections::BTreeSet::from_iter(turns.concat()).into_iter().eq(0..len));
+    fn a_reader_gets_its_cells_from_few_others_in_whatever_order_they_ask() {
+        let (mut readers, mut pairs) = (Readers::default(), std::collections::BTreeSet::new());
+        let mut order = Vec::from_iter(1..=1_000);
+        for number in 0..300 {
+            order.sort_by_cached_key(|node| mix(u64::from(number) << 32 | node));
+            for node in &order {
+                pairs.insert((*node, ask(&mut readers, number, *node, "", Moment::default())));
+            }
         }
+        // Chosen by load alone, nearly each cell would come from another one.
+        assert!(pairs.len() < 70 * order.len(), "{}", pairs.len());
     }
 
     #[test]

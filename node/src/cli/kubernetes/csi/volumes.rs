@@ -150,10 +150,13 @@ impl Volumes {
             asked.access_mode,
             SINGLE_NODE_WRITER | SINGLE_NODE_READER_ONLY | SINGLE_NODE_SINGLE_WRITER
         );
+        if !is_single {
+            return Ok(());
+        }
         let is_elsewhere = |other: &VolumeRecord| {
             other.asked.volume_id == asked.volume_id && other.asked.target != asked.target
         };
-        match self.records.all().map_err(failed)?.into_iter().find(is_elsewhere).filter(|_| is_single) {
+        match self.records.all().map_err(failed)?.into_iter().find(is_elsewhere) {
             Some(other) => Err(Status::failed_precondition(format!(
                 "{} has this volume; to share it, use the access mode ReadOnlyMany or ReadWriteMany",
                 other.asked.pod
