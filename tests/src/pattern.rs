@@ -29,16 +29,15 @@ impl Pattern {
 
     /// Fills `buf` with the content at `offset`.
     pub fn fill(&self, offset: u64, buf: &mut [u8]) {
-        let mut at = offset;
-        let mut rest = buf;
-        while !rest.is_empty() {
-            let skip = (at % 8) as usize;
-            let bytes = word(self.seed, at / 8).to_le_bytes();
-            let n = rest.len().min(8 - skip);
-            rest[..n].copy_from_slice(&bytes[skip..skip + n]);
-            rest = &mut rest[n..];
-            at += n as u64;
+        let skip = (offset % 8) as usize;
+        // Tests are not optimised, so the work for each word counts.
+        let mut words = vec![[0; 8]; (skip + buf.len()).div_ceil(8)];
+        let (mut at, first, count, all) = (0, offset / 8, words.len(), &mut words[..]);
+        while at < count {
+            all[at] = word(self.seed, first + at as u64).to_le_bytes();
+            at += 1;
         }
+        buf.copy_from_slice(&words.as_flattened()[skip..skip + buf.len()]);
     }
 
     /// The whole content. Only for small ones.
@@ -92,7 +91,9 @@ impl Pattern {
                 break;
             }
             self.fill(at, &mut want[..n]);
-            if let Some(i) = (0..n).find(|&i| buf[i] != want[i]) {
+            if buf[..n] != want[..n]
+                && let Some(i) = (0..n).find(|&i| buf[i] != want[i])
+            {
                 let at = at + i as u64;
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
