@@ -25,7 +25,8 @@ const READERS_MAX: usize = 1 << 18;
 const CELL_LOAD: u32 = 256;
 /// What each step from the holder counts.
 const STEP_LOAD: u32 = CELL_LOAD / 8;
-/// What each reader between a node and its source counts, if they are too many to choose from all. More would save few connections, and slow loads.
+/// What each reader between a node and its source counts, if there are more than [`NEIGHBOURS`]. A higher cost saves few
+/// connections, and makes loads slower.
 const DISTANCE_LOAD: u32 = CELL_LOAD / 4;
 /// How often old cells are forgotten, and a quarter of each load.
 const SWEEP_EVERY: Duration = Duration::from_secs(4);
