@@ -293,6 +293,10 @@ impl<'a> dyn Meta + 'a {
             if let Some(index) = settles_at {
                 self.settled(index, deadline).await?;
             }
+            // If the session has ended meanwhile, deleted files were not kept for this node. That is an error, not a missing file.
+            if value.as_ref().is_err_and(|e| e.kind() == Kind::NotFound) && self.status().session.is_none() {
+                self.read_point(deadline).await?;
+            }
             return value;
         }
     }

@@ -49,6 +49,12 @@ fn earlier_violations_are_gone() {
 }
 
 #[test]
+fn a_read_that_outlasts_its_session_does_not_report_a_missing_file() {
+    let (text, good) = simulate("40", &["--light", "--seed", "30011"]);
+    assert!(good, "{text}");
+}
+
+#[test]
 fn work_in_delegated_directories_survives_faults() {
     let (text, good) =
         simulate("15", &["--workload", "trees", "--from", "1", "--count", "10", "--jobs", "1"]);
