@@ -3,7 +3,9 @@
 //!
 //! This module finds the gateways and asks them; `service` answers there.
 
+mod commits;
 pub(crate) mod damaged;
+mod download;
 pub(crate) mod fetch;
 mod interest;
 pub(crate) mod message;

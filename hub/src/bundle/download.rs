@@ -150,7 +150,12 @@ impl Downloader {
         let mut draft = File::options().read(true).append(true).create(true).open(&unfinished)?;
         let done = draft.metadata()?.len().min(size);
         progress(done);
-        let source = Source { upstream: Arc::clone(&self.upstream), repo: repo.id.clone(), file };
+        let source = Source {
+            upstream: Arc::clone(&self.upstream),
+            repo: repo.id.clone(),
+            file,
+            is_background: false,
+        };
         let (mut pieces, mut batch) =
             (Pieces::start(Arc::new(source), done..size).await.map_err(failure)?, Vec::new());
         loop {

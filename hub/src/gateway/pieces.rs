@@ -36,6 +36,8 @@ pub(crate) struct Source {
     pub(crate) upstream: Arc<Upstream>,
     pub(crate) repo: RepoId,
     pub(crate) file: WantedFile,
+    /// It updates a branch, and no job depends on it.
+    pub(crate) is_background: bool,
 }
 
 pub(crate) struct Pieces {

@@ -1,19 +1,19 @@
 //! What a node does for others, if it is a gateway.
 
 use super::BUSY;
-use super::fetch::{Download, Fetch, Trouble, key, link};
+use super::commits::Commits;
+use super::download::{Trouble, link};
+use super::fetch::{Download, Fetch, key};
 use super::interest::Interest;
 use super::message::{Reply, Request, WantedFile};
 use super::pieces::Source;
 use super::rules::Rules;
-use super::upstream::{Upstream, UpstreamOptions, is_gated, is_unknown_route, named_in};
+use super::upstream::{Upstream, UpstreamOptions};
 use super::visitor::{Token, Visitor};
 use crate::cache::cluster::store::Store;
 use crate::http::refusal::Refusal;
 use crate::layout::etag::git_oid;
-use crate::layout::origin::{CommitSource, Origin};
-use crate::layout::paths::RepoLock;
-use crate::layout::repo_id::{RepoId, is_commit};
+use crate::layout::repo_id::RepoId;
 use crate::layout::tree::tree_file;
 use crate::threads::within_descriptors;
 use async_trait::async_trait;
@@ -62,7 +62,7 @@ pub struct Gateway {
     rules: Rules,
     /// The cluster itself owns what it downloads.
     store: Store,
-    clock: Arc<dyn Clock>,
+    commits: Commits,
     fetches: Mutex<HashMap<String, Arc<Fetch>>>,
     places: Arc<Semaphore>,
     resolving: Mutex<HashMap<String, (Resolving, Interest)>>,
@@ -82,12 +82,13 @@ impl Gateway {
     ) -> Result<Arc<Self>> {
         let rules = Rules::new(&upstream.as_ref().map(|options| options.rules.clone()).unwrap_or_default())?;
         let upstream = upstream.map(Upstream::new).transpose()?.map(Arc::new);
+        let store = Store::new(files, root);
         Ok(Arc::new_cyclic(|me| Self {
             me: me.clone(),
             upstream,
+            commits: Commits { store: store.clone(), rules: rules.clone(), clock },
             rules,
-            store: Store::new(files, root),
-            clock,
+            store,
             fetches: Mutex::default(),
             places: Arc::new(Semaphore::new(within_descriptors(FETCHES_MAX, DESCRIPTORS_PER_FETCH))),
             resolving: Mutex::default(),
@@ -131,8 +132,9 @@ impl Gateway {
                 let (me, upstream, name) = (self.me.clone(), Arc::clone(upstream), name.clone());
                 let task = tokio::spawn(async move {
                     let Some(me) = me.upgrade() else { return Err(Error::from(Kind::Canceled).into()) };
-                    let resolved =
-                        interest.run(me.store_commit(&upstream, &repo, &revision, visitor, &interest)).await;
+                    let resolved = interest
+                        .run(me.commits.store_commit(&upstream, &repo, &revision, visitor, &interest))
+                        .await;
                     me.resolving.lock().remove(&name);
                     resolved
                 });
@@ -145,102 +147,9 @@ impl Gateway {
         timeout(LIST_WAIT, resolving).await.unwrap_or(Err(listing))
     }
 
-    /// The commit of a revision and the description of its repository, if the rules and the token allow its download.
-    async fn describe(
-        &self,
-        upstream: &Upstream,
-        id: &RepoId,
-        revision: &str,
-    ) -> Result<(String, Value), Refusal> {
-        let (commit, about) = upstream.describe(id, revision).await?;
-        self.rules.check(id, &about, None)?;
-        self.rules.check(&named_in(id, &about), &about, None)?;
-        upstream.check_gate(id, &about).await?;
-        Ok((commit, about))
-    }
-
-    /// The same for a user. They lose their access here if the upstream Hub knows them and says no.
-    async fn describe_for(
-        &self,
-        upstream: &Upstream,
-        id: &RepoId,
-        revision: &str,
-        uid: u32,
-    ) -> Result<(String, Value), Refusal> {
-        let described = match upstream.check_access(id).await {
-            Ok(()) => self.describe(upstream, id, revision).await,
-            // Only those with access get the description of a private repository.
-            Err(unknown) if is_unknown_route(&unknown) => match self.describe(upstream, id, revision).await {
-                Ok((_, about)) if is_gated(&about) => {
-                    let message = format!("{} does not tell who may use {id}", upstream.host());
-                    Err(Refusal::new(StatusCode::FORBIDDEN, message))
-                }
-                described => described,
-            },
-            Err(refusal) => Err(refusal),
-        };
-        // Other errors have other reasons, such as a token that has expired.
-        if described.as_ref().is_err_and(Refusal::is_final) {
-            self.store.expel(id, uid).await?;
-        }
-        described
-    }
-
-    /// Stores the commit that a revision means, with its list of files. From then on, a visitor may use the repository.
-    async fn store_commit(
-        &self,
-        upstream: &Upstream,
-        asked: &RepoId,
-        revision: &str,
-        visitor: Option<Visitor>,
-        interest: &Interest,
-    ) -> Result<String, Refusal> {
-        let mut id = self.store.stored_name(asked).await?;
-        if let Some(commit) = self.uploaded(&id, revision).await? {
-            return Ok(commit);
-        }
-        let upstream =
-            visitor.as_ref().map_or_else(|| upstream.clone(), |visitor| upstream.with_token(&visitor.token));
-        let (commit, about) = match &visitor {
-            Some(visitor) => self.describe_for(&upstream, &id, revision, visitor.uid).await?,
-            None => self.describe(&upstream, &id, revision).await?,
-        };
-        // What is here stays where it is.
-        if self.store.find(&id.directory()).await?.is_none() {
-            let named = self.store.stored_name(&named_in(&id, &about)).await?;
-            self.store.repo(&named).add_alias(&id).await?;
-            id = named;
-            if let Some(commit) = self.uploaded(&id, revision).await? {
-                return Ok(commit);
-            }
-        }
-        let id = &id;
-        if let Some(visitor) = &visitor {
-            self.store.admit(id, visitor.uid).await?;
-        }
-        // A long list takes longer than any client waits, and cannot be continued. Their next attempt finds it.
-        let _to_the_end = interest.show();
-        let repo = self.store.repo(id);
-        if repo.tree(&commit).await?.is_none_or(|tree| tree.about.is_null()) {
-            let tree = upstream.tree(id, &commit, about).await?;
-            let source = CommitSource::Upstream { url: upstream.url() };
-            repo.record_origin(&commit, &Origin::new(source, None, self.clock.wall())).await?;
-            repo.put_tree(&commit, &tree).await?;
-        }
-        let lock = repo.lock(RepoLock::Commit).await?;
-        // Somebody may have uploaded a commit meanwhile.
-        if let Some(commit) = self.uploaded(id, revision).await? {
-            return Ok(commit);
-        }
-        if !is_commit(revision) {
-            repo.follow_upstream(&lock, revision, &commit).await?;
-        }
-        Ok(commit)
-    }
-
     /// What the upstream Hub has, without storing anything.
     async fn preview(&self, upstream: &Upstream, id: &RepoId, revision: &str) -> Result<Answer, Refusal> {
-        let (commit, about) = self.describe(upstream, id, revision).await?;
+        let (commit, about) = self.commits.describe(upstream, id, revision).await?;
         let body = tree_file(&upstream.tree(id, &commit, about).await?);
         if body.len() > CALL_BODY_MAX {
             return Err(Refusal::new(
@@ -264,7 +173,8 @@ impl Gateway {
             return Err(Error::new(Kind::Protocol, "the range is outside of the file").into());
         }
         self.rules.check(&repo, &self.about(&upstream, &repo, &file.commit).await?, Some(&file.path))?;
-        let body = Source { upstream: Arc::new(upstream), repo, file }.read(range).await?;
+        let body =
+            Source { upstream: Arc::new(upstream), repo, file, is_background: false }.read(range).await?;
         metrics::counter!("hfcache_hub_downloaded_bytes_total").increment(body.len() as u64);
         Ok(Answer { body, ..answer(&Reply::Arrived { done: 0, damages: 0 }) })
     }
@@ -279,20 +189,6 @@ impl Gateway {
             Some(about) => Ok(about),
             None => Ok(upstream.describe(id, commit).await?.1),
         }
-    }
-
-    /// The commit of a revision if the repository was uploaded to this cluster. Another one of the same name elsewhere does not
-    /// matter then.
-    async fn uploaded(&self, id: &RepoId, revision: &str) -> Result<Option<String>, Refusal> {
-        let Some(repo) = self.store.held(id).await? else { return Ok(None) };
-        let wanted = repo.commit(revision).await?;
-        let main = repo.commit("main").await?.filter(|main| wanted.as_ref() != Some(main));
-        for commit in [wanted.clone(), main].into_iter().flatten() {
-            if repo.tree(&commit).await?.is_some_and(|tree| tree.is_local()) {
-                return wanted.map(Some).ok_or_else(|| Refusal::no_revision(id, revision));
-            }
-        }
-        Ok(None)
     }
 
     async fn fetch(
@@ -328,8 +224,12 @@ impl Gateway {
                             me.ended(&name, end);
                         }
                     };
-                    let source =
-                        Source { upstream: Arc::clone(upstream), repo: repo.clone(), file: file.clone() };
+                    let source = Source {
+                        upstream: Arc::clone(upstream),
+                        repo: repo.clone(),
+                        file: file.clone(),
+                        is_background: false,
+                    };
                     let fetch =
                         Arc::new(Fetch::start(self.store.clone(), source, Arc::clone(&self.places), over));
                     fetches.insert(key, Arc::clone(&fetch));

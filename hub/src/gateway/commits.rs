@@ -1,0 +1,130 @@
+//! Stores the commits of an upstream Hub with their lists of files, and who may use them.
+
+use super::interest::Interest;
+use super::rules::Rules;
+use super::upstream::{Upstream, is_gated, is_unknown_route, named_in};
+use super::visitor::Visitor;
+use crate::cache::cluster::store::Store;
+use crate::http::refusal::Refusal;
+use crate::layout::origin::{CommitSource, Origin};
+use crate::layout::paths::RepoLock;
+use crate::layout::repo_id::{RepoId, is_commit};
+use hfcache_base::seam::Clock;
+use hyper::StatusCode;
+use serde_json::Value;
+use std::sync::Arc;
+
+pub(super) struct Commits {
+    pub(super) store: Store,
+    pub(super) rules: Rules,
+    pub(super) clock: Arc<dyn Clock>,
+}
+
+impl Commits {
+    /// The commit of a revision and the description of its repository, if the rules and the token allow its download.
+    pub(super) async fn describe(
+        &self,
+        upstream: &Upstream,
+        id: &RepoId,
+        revision: &str,
+    ) -> Result<(String, Value), Refusal> {
+        let (commit, about) = upstream.describe(id, revision).await?;
+        self.rules.check(id, &about, None)?;
+        self.rules.check(&named_in(id, &about), &about, None)?;
+        upstream.check_gate(id, &about).await?;
+        Ok((commit, about))
+    }
+
+    /// The same for a user. They lose their access here if the upstream Hub knows them and says no.
+    async fn describe_for(
+        &self,
+        upstream: &Upstream,
+        id: &RepoId,
+        revision: &str,
+        uid: u32,
+    ) -> Result<(String, Value), Refusal> {
+        let described = match upstream.check_access(id).await {
+            Ok(()) => self.describe(upstream, id, revision).await,
+            // Only those with access get the description of a private repository.
+            Err(unknown) if is_unknown_route(&unknown) => match self.describe(upstream, id, revision).await {
+                Ok((_, about)) if is_gated(&about) => {
+                    let message = format!("{} does not tell who may use {id}", upstream.host());
+                    Err(Refusal::new(StatusCode::FORBIDDEN, message))
+                }
+                described => described,
+            },
+            Err(refusal) => Err(refusal),
+        };
+        // Other errors have other reasons, such as a token that has expired.
+        if described.as_ref().is_err_and(Refusal::is_final) {
+            self.store.expel(id, uid).await?;
+        }
+        described
+    }
+
+    /// Stores the commit that a revision means, with its list of files. From then on, a visitor may use the repository.
+    pub(super) async fn store_commit(
+        &self,
+        upstream: &Upstream,
+        asked: &RepoId,
+        revision: &str,
+        visitor: Option<Visitor>,
+        interest: &Interest,
+    ) -> Result<String, Refusal> {
+        let mut id = self.store.stored_name(asked).await?;
+        if let Some(commit) = self.uploaded(&id, revision).await? {
+            return Ok(commit);
+        }
+        let upstream =
+            visitor.as_ref().map_or_else(|| upstream.clone(), |visitor| upstream.with_token(&visitor.token));
+        let (commit, about) = match &visitor {
+            Some(visitor) => self.describe_for(&upstream, &id, revision, visitor.uid).await?,
+            None => self.describe(&upstream, &id, revision).await?,
+        };
+        // What is here stays where it is.
+        if self.store.find(&id.directory()).await?.is_none() {
+            let named = self.store.stored_name(&named_in(&id, &about)).await?;
+            self.store.repo(&named).add_alias(&id).await?;
+            id = named;
+            if let Some(commit) = self.uploaded(&id, revision).await? {
+                return Ok(commit);
+            }
+        }
+        let id = &id;
+        if let Some(visitor) = &visitor {
+            self.store.admit(id, visitor.uid).await?;
+        }
+        // A long list takes longer than any client waits, and cannot be continued. Their next attempt finds it.
+        let _to_the_end = interest.show();
+        let repo = self.store.repo(id);
+        if repo.tree(&commit).await?.is_none_or(|tree| tree.about.is_null()) {
+            let tree = upstream.tree(id, &commit, about).await?;
+            let source = CommitSource::Upstream { url: upstream.url() };
+            repo.record_origin(&commit, &Origin::new(source, None, self.clock.wall())).await?;
+            repo.put_tree(&commit, &tree).await?;
+        }
+        let lock = repo.lock(RepoLock::Commit).await?;
+        // Somebody may have uploaded a commit meanwhile.
+        if let Some(commit) = self.uploaded(id, revision).await? {
+            return Ok(commit);
+        }
+        if !is_commit(revision) {
+            repo.follow_upstream(&lock, revision, &commit).await?;
+        }
+        Ok(commit)
+    }
+
+    /// The commit of a revision if the repository was uploaded to this cluster. Another one of the same name elsewhere does not
+    /// matter then.
+    async fn uploaded(&self, id: &RepoId, revision: &str) -> Result<Option<String>, Refusal> {
+        let Some(repo) = self.store.held(id).await? else { return Ok(None) };
+        let wanted = repo.commit(revision).await?;
+        let main = repo.commit("main").await?.filter(|main| wanted.as_ref() != Some(main));
+        for commit in [wanted.clone(), main].into_iter().flatten() {
+            if repo.tree(&commit).await?.is_some_and(|tree| tree.is_local()) {
+                return wanted.map(Some).ok_or_else(|| Refusal::no_revision(id, revision));
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,148 @@
+//! Downloads one file into the cache. It gets its name after its hash was checked.
+
+use super::message::WantedFile;
+use super::pieces::{Pieces, Source};
+use crate::cache::cluster::content::Content;
+use crate::cache::cluster::draft::Draft;
+use crate::cache::cluster::store::Store;
+use crate::cache::io::Locked;
+use crate::cache::repo::Repo;
+use crate::http::refusal::Refusal;
+use crate::layout::etag::Naming;
+use crate::layout::paths::RepoLock;
+use bytes::Bytes;
+use hfcache_base::{Error, Result};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+/// Another gateway can continue from what was saved. This is the size of a chunk.
+const SAVE_EVERY: u64 = 16 << 20;
+/// How long a client that has the lock of a blob may write nothing. Shorter than the patience of clients.
+const CLIENT_SILENCE_MAX: Duration = Duration::from_secs(3);
+
+#[derive(Clone, Default)]
+pub(super) struct Progress {
+    pub(super) done: u64,
+    /// The file as far as it has arrived.
+    pub(super) content: Option<Arc<Content>>,
+    pub(super) end: Option<Result<(), Trouble>>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum Trouble {
+    Refused(Refusal),
+    /// The content is not what the list of files promises.
+    Damaged,
+}
+
+impl From<Refusal> for Trouble {
+    fn from(refusal: Refusal) -> Self {
+        Self::Refused(refusal)
+    }
+}
+
+impl From<Error> for Trouble {
+    fn from(error: Error) -> Self {
+        Self::Refused(error.into())
+    }
+}
+
+pub(super) async fn download(
+    store: &Store,
+    source: &Arc<Source>,
+    report: &watch::Sender<Progress>,
+) -> Result<(), Trouble> {
+    let (repo, etag) = (store.repo(&source.repo), source.file.etag());
+    if repo.blob(etag).await?.is_none() {
+        let _lock = repo.lock(RepoLock::Download(etag)).await?;
+        let _of_clients = match store.managed().await? {
+            Some(_) => None,
+            None => wait_for_client(&repo, etag).await?,
+        };
+        // A list of files proves nothing, so content is only taken from where everybody may read it.
+        if repo.blob(etag).await?.is_none() && !store.copy_twin(&store.as_user(None), &repo.id, etag).await? {
+            let mut draft = store.resume(&repo.id, etag).await?;
+            if !is_downloaded(&mut draft, source, report).await? {
+                draft.remove();
+                return Err(Trouble::Damaged);
+            }
+            store.keep_blob(draft, &repo.id, etag).await?;
+        }
+    }
+    Ok(link(&repo, &source.file).await?)
+}
+
+/// Puts a blob that has arrived into the snapshot, also at other paths with this content: clients do not ask for it twice.
+pub(crate) async fn link(repo: &Repo, file: &WantedFile) -> Result<()> {
+    let WantedFile { commit, path, .. } = file;
+    repo.link(commit, path, file.etag()).await?;
+    let tree = repo.tree(commit).await?.unwrap_or_default();
+    let same = tree.with_blob(file.etag()).filter(|other| other.size == file.size && other.path != *path);
+    repo.link_all_here(commit, same.collect()).await?;
+    repo.advance(commit).await
+}
+
+/// Takes the lock of clients that download through the mount. Waits for one that has it only as long as its file grows, because it
+/// may be waiting for this very download.
+async fn wait_for_client(repo: &Repo, etag: &str) -> Result<Option<Locked>> {
+    let mut lock = std::pin::pin!(repo.lock(RepoLock::Client(etag)));
+    let mut before = None;
+    loop {
+        if let Ok(lock) = timeout(CLIENT_SILENCE_MAX / 2, &mut lock).await {
+            return lock.map(Some);
+        }
+        let mut written = 0;
+        for (name, _) in repo.unfinished().await?.into_iter().filter(|(_, of)| of == etag) {
+            written += repo.io.stat(&repo.id.blob_path(&name)).await?.map_or(0, |file| file.size);
+        }
+        if before.replace(written) == Some(written) {
+            return Ok(None);
+        }
+    }
+}
+
+/// Downloads what is missing, and returns whether the whole file has the right hash.
+async fn is_downloaded(
+    draft: &mut Draft,
+    source: &Arc<Source>,
+    report: &watch::Sender<Progress>,
+) -> Result<bool, Trouble> {
+    let size = source.file.size;
+    let etag = source.file.etag();
+    let mut hash = Naming::of(etag).hash(size);
+    if draft.len() > size {
+        return Ok(false);
+    }
+    let (content, mut done) = (draft.content(), 0);
+    while done < draft.len() {
+        let parts = content.read(done, (draft.len() - done).min(SAVE_EVERY)).await?;
+        parts.iter().for_each(|part| hash.update(part));
+        match parts.iter().map(Bytes::len).sum::<usize>() {
+            0 => return Ok(false),
+            read => done += read as u64,
+        }
+    }
+    let arrived = |done| {
+        report.send_modify(|progress| (progress.done, progress.content) = (done, Some(content.clone())))
+    };
+    arrived(done);
+    let mut pieces = Pieces::start(Arc::clone(source), done..size).await?;
+    let (mut batch, mut saved) = (Vec::new(), done);
+    loop {
+        pieces.next(&mut batch).await?;
+        if batch.is_empty() {
+            return Ok(done == size && hash.finish() == etag);
+        }
+        hash.update(&batch);
+        draft.append(&batch).await?;
+        done = draft.len();
+        arrived(done);
+        metrics::counter!("hfcache_hub_downloaded_bytes_total").increment(batch.len() as u64);
+        if done / SAVE_EVERY > saved / SAVE_EVERY {
+            content.save().await?;
+            saved = done;
+        }
+    }
+}
