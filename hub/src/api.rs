@@ -9,12 +9,14 @@ mod ollama;
 mod passed;
 mod resolve;
 mod visits;
+mod waiting;
 
 use crate::access::User;
 use crate::accounts::{self, AccountNames};
 use crate::cache::cluster::store::Store;
 use crate::gateway::Gateways;
 use crate::gateway::damaged::Damaged;
+use crate::gateway::deadline::DOWNLOAD_TIMEOUT;
 use crate::gateway::updates::Updates;
 use crate::gateway::wanted::WantedList;
 use crate::http::connection::Asker;
@@ -38,6 +40,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use visits::Visits;
 
+/// Tells `hfcache pull` for how many seconds to ask again.
+pub const TIMEOUT_HEADER: &str = "x-hfcache-timeout";
 /// The branch that clients mean if they do not name one.
 const DEFAULT_BRANCH: &str = "main";
 /// Largest body of a request.
@@ -49,7 +53,10 @@ pub struct Hub {
     store: Store,
     options: HubOptions,
     damaged: Damaged,
+    /// Whom the upstream Hub has let into repositories that are not public.
     visits: Visits,
+    /// Whose jobs have waited in vain.
+    timed_out: Visits,
     updates: Updates,
     wanted: WantedList,
 }
@@ -61,6 +68,8 @@ pub struct HubOptions {
     pub gateways: Option<Arc<Gateways>>,
     /// How long a branch is valid before a gateway checks it again.
     pub recheck: Duration,
+    /// How long a job waits for a download that makes no progress.
+    pub timeout: Duration,
     /// Python clients refuse to load larger files over plain HTTP.
     pub plain_max: u64,
     pub clock: Arc<dyn Clock>,
@@ -75,6 +84,7 @@ impl HubOptions {
             accounts: Arc::new(accounts::Unknown),
             gateways: None,
             recheck: Duration::from_secs(600),
+            timeout: DOWNLOAD_TIMEOUT,
             plain_max: 50_000_000_000,
             clock,
             pages: None,
@@ -90,6 +100,7 @@ impl Hub {
             options,
             damaged: Damaged::default(),
             visits: Visits::default(),
+            timed_out: Visits::default(),
             updates: Updates::default(),
             wanted: WantedList::default(),
         })
@@ -111,7 +122,11 @@ impl Hub {
         if let Err(refusal) = &answered {
             audit::refused(asker, refusal);
         }
+        let may_pass = answered.as_ref().is_err_and(Refusal::is_transient);
         let mut response = answered.unwrap_or_else(|refusal| refused(refusal, user.is_some()));
+        if may_pass {
+            response.headers_mut().insert(TIMEOUT_HEADER, self.options.timeout.as_secs().into());
+        }
         if let Some(trouble) = self.options.gateways.as_ref().and_then(|gateways| gateways.trouble()) {
             warn(&mut response, "offline", &format!("{trouble}: the answer comes from this cluster"));
         }
@@ -175,7 +190,7 @@ impl Hub {
                 self.paths_info(asker, &repo, &commit, &query).await?
             }
             Route::Refs { repo } => self.refs(asker, repo, query.is_set("include_prs")).await?,
-            Route::Organization(name) => self.organization(name).await,
+            Route::Organization(name) => self.organization(asker, name).await,
             Route::Commits { repo, revision } => {
                 let (repo, commit) = self.revision(asker, repo, &revision).await?;
                 info::history(&repo, commit).await?.into()

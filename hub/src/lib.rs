@@ -16,6 +16,7 @@ mod gateway;
 mod http;
 mod layout;
 mod managed;
+mod slots;
 mod threads;
 mod upload;
 mod xet;
@@ -23,7 +24,7 @@ mod xet;
 use hfcache_base::access;
 
 pub use accounts::AccountNames;
-pub use api::{Hub, HubOptions};
+pub use api::{Hub, HubOptions, TIMEOUT_HEADER};
 pub use cache::branches::Stay;
 pub use cache::cluster::catalogue::{CatalogueEntry, catalogue_entry};
 pub use cache::cluster::stored::{
@@ -39,6 +40,7 @@ pub use cache::evict::{Decision, EvictionRules, EvictionVerdict, plan_eviction};
 pub use cache::inspect::{Defect, DefectiveFile};
 pub use cache::scan::{CachedFile, CachedRepo, CachedRevision, Unfinished};
 pub use gateway::Gateways;
+pub use gateway::deadline::DOWNLOAD_TIMEOUT;
 pub use gateway::fetch::Download;
 pub use gateway::rules::{DownloadRules, globs as name_patterns};
 pub use gateway::service::Gateway;

@@ -100,7 +100,8 @@ fn serve(
     }
     let gateway = Gateway::new(upstream, &files, root, Arc::clone(&clock)).context("set up hub.upstream")?;
     net.serve(ServiceId::Hub, threads.service(gateway.clone()));
-    let gateways = Arc::new(Gateways::new(net, meta, Arc::clone(&clock), files.runtime().clone()));
+    let gateways = Arc::new(Gateways::new(net, meta, Arc::clone(&clock), &files, root));
+    tokio::spawn(Arc::clone(&gateways).register(!config.upstream.is_empty()));
     let endpoint =
         |url, tls| Endpoint { url, tls, gateway: Some(gateway), gateways: Some(Arc::clone(&gateways)) };
     let (Some(address), Some(url)) = (config.address()?, config.url()) else {
@@ -111,6 +112,7 @@ fn serve(
         accounts: Arc::new(Names(Arc::clone(&ids))),
         gateways: Some(Arc::clone(&gateways)),
         recheck: config.recheck()?,
+        timeout: config.timeout()?,
         pages: Some(pages),
         ..HubOptions::new(clock)
     };

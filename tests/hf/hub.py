@@ -11,16 +11,19 @@ without Xet. Tests control it with GET requests:
                                             first byte only, with which hf-hub 0.5 asks for size and hash; "TOKEN T" for requests
                                             with that token, and "FIRST NAME/PATH": when the first byte was sent (ms since 1970)
   /_reload?repo=NAME                        reads the directory of a repository again; changes become a new commit of `main`
-  /_pace?bytes=N                            limits each download to N bytes per second; 0: no limit
+  /_pace?bytes=N                            limits each download to N bytes per second; 0: no limit. With repo=NAME, only its files
+  /_down?kind=K                             fails all requests, which "DOWN" counts: K is `status503` and the like, `drop` (closes the
+                                            connection) or `page` (a web page with status 200). Without a kind, it works again
   /_stall?on=1                              sends no more content, and no response for unknown repositories, until on=0; "STALLED"
                                             is the number of connections that wait
-  /_cut?file=NAME/PATH&after=N&times=K      ends the next K downloads of that file after N bytes
+  /_cut?file=NAME/PATH&after=N&times=K      ends the next K downloads of that file after N bytes; with then=KIND, _down follows
   /_gate?repo=NAME&tokens=T,U               restricts that repository to clients with these tokens; other tokens that were named
                                             once are valid, but get no access
   /_trouble?file=NAME/PATH&kind=K&times=N   spoils the next N downloads of that file: K is `corrupt` (one byte is wrong),
-                                            `status503` and the like, or `whole` (ignores ranges)
+                                            `status503` and the like, `whole` (ignores ranges) or `shifted` (sends another range)
   /_cdn?seconds=N                           from now on, LFS files are on another host, at addresses that expire after N seconds. It
-                                            counts "TOKENS" that it receives, which no client should send there
+                                            counts "TOKENS" that it receives, which no client should send there. With url=URL, that
+                                            host is a proxy for this one
   /_hide?repo=NAME&tokens=T,U               like _gate, for a private repository
   /_limit?requests=N&seconds=S              allows N requests for files, and N to the API, in each window. "RESOLVE NAME/PATH" counts
                                             those that were allowed, and "LIMITED" the others
@@ -35,6 +38,7 @@ Where the behaviour of the real Hub is described (hub-docs is the repository of 
   private repositories  401 RepoNotFound without a valid token, else 404 (`hf_raise_for_status` in huggingface_hub)
   rate limits           429 with `RateLimit: "resolvers";r=0;t=SECONDS`, in fixed windows (hub-docs, rate-limits.md)
   LFS files             302 to a signed address on another host (`get_hf_file_metadata` in huggingface_hub)
+  signed ranges         a Range sent to /resolve becomes part of the signature, and other ranges get 403 (xet-core issue 897)
   old names             a redirect (hub-docs, repositories-settings.md)
   letter case           ignored (`test_create_commit_repo_id_case_insensitive` in huggingface_hub)
   pages                 `Link: <URL>; rel="next"` (`paginate` in huggingface_hub)
@@ -153,6 +157,7 @@ class Hub(BaseHTTPRequestHandler):
     repos, counts, cuts, troubles, lock = {}, Counter(), {}, {}, threading.Lock()
     pace, cdn, people, stalls = 0, None, set(), False
     limit, windows, moved, faults, page, signed_for = None, {}, {}, {}, PAGE, 3600
+    down, down_after_cut, paces = None, None, {}
 
     def log_message(self, *_):
         pass
@@ -180,6 +185,13 @@ class Hub(BaseHTTPRequestHandler):
         parts = [urllib.parse.unquote(p) for p in url.path.split("/")[1:]]
         if len(parts) == 1 and parts[0].startswith("_"):
             return self.control(parts[0][1:], {name: values[0] for name, values in query.items()})
+        if down := self.down:
+            self.count("DOWN")
+            self.close_connection = True
+            if down != "drop":
+                status = 200 if down == "page" else int(down[6:])
+                self.answer(status, {"Content-Type": "text/html", "Connection": "close"}, b"<p>Back soon")
+            return
         if parts == ["api", "agent-harnesses"]:
             return self.json(200, {"standardEnvVars": [], "harnesses": {}})
         if parts[:2] == ["api", "telemetry"]:
@@ -191,6 +203,8 @@ class Hub(BaseHTTPRequestHandler):
                 self.count("TOKENS")
             if float(query["Expires"][0]) < time.time():
                 return self.answer(403, {})
+            if "ByteRange" in query and query["ByteRange"][0] != self.headers.get("Range"):
+                return self.answer(403, {}, b"invalid range")
             return self.resolve(parts[1], parts[2], parts[3], cdn=True)
         is_api = parts[0] == "api" and len(parts) >= 3
         if self.is_limited("api" if is_api else "resolvers"):
@@ -231,12 +245,17 @@ class Hub(BaseHTTPRequestHandler):
         with self.lock:
             if what == "reload":
                 self.repos[query["repo"]].reload()
+            elif what == "down":
+                Hub.down = query.get("kind")
+            elif what == "pace" and "repo" in query:
+                self.paces[query["repo"]] = int(query["bytes"])
             elif what == "pace":
                 Hub.pace = int(query["bytes"])
             elif what == "stall":
                 Hub.stalls = query["on"] == "1"
             elif what == "cut":
                 self.cuts[query["file"]] = [int(query["after"]), int(query["times"])]
+                Hub.down_after_cut = query.get("then")
             elif what == "limit":
                 Hub.limit, Hub.windows = (int(query["requests"]), int(query["seconds"])), {}
             elif what == "move":
@@ -254,8 +273,9 @@ class Hub(BaseHTTPRequestHandler):
                 self.troubles[query["file"]] = [query["kind"], int(query["times"])]
             elif what == "cdn":
                 Hub.signed_for = int(query.get("seconds", 3600))
-                Hub.cdn = ThreadingHTTPServer(("127.0.0.2", 0), Hub)
-                threading.Thread(target=Hub.cdn.serve_forever, daemon=True).start()
+                server = ThreadingHTTPServer(("127.0.0.2", 0), Hub)
+                threading.Thread(target=server.serve_forever, daemon=True).start()
+                Hub.cdn = query.get("url", "http://%s:%d" % server.server_address)
             elif what != "counts":
                 return self.refuse(404, None, "no such control: " + what)
             return self.json(200, dict(self.counts))
@@ -345,14 +365,15 @@ class Hub(BaseHTTPRequestHandler):
             return self.answer(304, headers)
         if self.cdn and file["lfs"] and not cdn:
             there = "/".join(urllib.parse.quote(part, safe="") for part in (name, commit.id, path))
-            return self.answer(302, {**headers, "Location": "http://%s:%d/cdn/%s?Expires=%f" % (*self.cdn.server_address, there, time.time() + self.signed_for)})
+            signed = urllib.parse.urlencode({"Expires": time.time() + self.signed_for, "ByteRange": self.headers.get("Range", "")})
+            return self.answer(302, {**headers, "Location": f"{self.cdn}/cdn/{there}?{signed}"})
         trouble = "" if self.command == "HEAD" else self.trouble(f"{name}/{path}")
         if trouble.startswith("status"):
             return self.answer(int(trouble[6:]), {"Retry-After": "1"})
         first, last, status = 0, file["size"] - 1, 200
         asked = re.fullmatch(r"bytes=(\d+)-(\d*)", "" if trouble == "whole" else self.headers.get("Range", ""))
         if asked:
-            first = int(asked[1])
+            first = int(asked[1]) + (trouble == "shifted")
             last = min(last, int(asked[2])) if asked[2] else last
             if first >= file["size"]:
                 return self.answer(416, {"Content-Range": "bytes */%d" % file["size"]})
@@ -382,7 +403,7 @@ class Hub(BaseHTTPRequestHandler):
         begin, sent = time.monotonic(), 0
         while sent < allowed:
             self.stall()
-            pace = self.pace
+            pace = next((limit for repo, limit in list(self.paces.items()) if full.startswith(repo + "/")), self.pace)
             piece = f.read(min(allowed - sent, max(pace // 20, 1) if pace else PIECE))
             if corrupt:
                 piece, corrupt = bytes([piece[0] ^ 1]) + piece[1:], False
@@ -394,6 +415,7 @@ class Hub(BaseHTTPRequestHandler):
             if pace:
                 time.sleep(max(0.0, begin + sent / pace - time.monotonic()))
         if sent < left:
+            Hub.down = self.down_after_cut or self.down
             self.wfile.flush()
             self.close_connection = True
             return

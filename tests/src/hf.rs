@@ -3,9 +3,11 @@
 
 mod hub;
 mod hub_user;
+mod tls_front;
 
 pub use hub::{Files, Hub};
 pub use hub_user::hub_user;
+pub use tls_front::TlsFront;
 
 use crate::{Node, binary, eventually, node, sys, wait};
 use serde_json::Value;

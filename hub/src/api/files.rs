@@ -3,9 +3,9 @@
 use super::Hub;
 use crate::cache::cluster::content::{Content, Part, part};
 use crate::cache::cluster::{Blob, HeldRepo};
-use crate::gateway::Arrival;
-use crate::gateway::message::WantedFile;
+use crate::gateway::message::{Requester, WantedFile};
 use crate::gateway::relay::Relay;
+use crate::gateway::{Arrival, FileRequest};
 use crate::http::audit;
 use crate::http::connection::Asker;
 use crate::http::describe::is_private;
@@ -73,9 +73,9 @@ impl Hub {
                 return Ok(response);
             }
         };
-        let (etag, commit) = (relay.file.etag().to_owned(), relay.file.commit.clone());
-        let (mut response, range) = self.describe_file(&commit, &etag, relay.file.size, head);
-        if head.method == Method::HEAD && relay.file.size > self.options.plain_max {
+        let (etag, commit) = (relay.wanted.file.etag().to_owned(), relay.wanted.file.commit.clone());
+        let (mut response, range) = self.describe_file(&commit, &etag, relay.wanted.file.size, head);
+        if head.method == Method::HEAD && relay.wanted.file.size > self.options.plain_max {
             // Clients check no parts, so they get them from a complete file only.
             warn(
                 &mut response,
@@ -87,9 +87,10 @@ impl Hub {
             let (start, damaged) = (range.start, self.damaged.clone());
             // To continue a download, clients leave the end open.
             let is_picking = text(head, RANGE).is_some_and(|asked| !asked.ends_with('-'))
-                && range.end - start < relay.file.size;
-            *response.body_mut() =
-                HubBody::Right(relay.send(range, is_picking, move || damaged.add(&etag)).await?);
+                && range.end - start < relay.wanted.file.size;
+            *response.body_mut() = HubBody::Right(
+                relay.send(range, is_picking, self.deadline(), move || damaged.add(&etag)).await?,
+            );
             downloaded(start);
         }
         Ok(response)
@@ -145,8 +146,8 @@ impl Hub {
     ) -> Result<Value, Refusal> {
         let (size, arrival) = match self.locate(repo, commit, path, asker).await? {
             Located::Here(blob) => (blob.attr.size, Arrival::Stored),
-            Located::Upstream(Relay { gateways, file, token, .. }) => {
-                (file.size, gateways.fetch(&file, token.as_ref(), None, 0, 0).await?)
+            Located::Upstream(Relay { gateways, wanted, .. }) => {
+                (wanted.file.size, gateways.fetch(&wanted, None, 0, 0).await?)
             }
         };
         match arrival {
@@ -197,9 +198,12 @@ impl Hub {
             Some(gateways) if !tree.is_local() => Ok(Located::Upstream(Relay {
                 gateways: Arc::clone(gateways),
                 store: self.store.clone(),
-                file: WantedFile::new(&repo.id, commit, file),
-                // What everybody may use must not depend on the rights of one user.
-                token: asker.token().filter(|_| is_private(repo.dir())),
+                wanted: FileRequest {
+                    requester: Requester::of(asker.user),
+                    file: WantedFile::new(&repo.id, commit, file),
+                    // What everybody may use must not depend on the rights of one user.
+                    token: asker.token().filter(|_| is_private(repo.dir())),
+                },
             })),
             _ => {
                 self.note_wanted(asker.user, &repo.id, commit, Some(path));

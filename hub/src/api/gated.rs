@@ -2,8 +2,10 @@
 //! file permission, so that it also holds without the other Hub, and on the mount.
 
 use super::Hub;
+use crate::gateway::briefly;
 use crate::gateway::visitor::Visitor;
 use crate::http::connection::Asker;
+use crate::http::mounted::Mounted;
 use crate::http::refusal::Refusal;
 use crate::layout::repo_id::RepoId;
 
@@ -23,9 +25,19 @@ impl Hub {
         {
             return Ok(());
         }
-        match self.visit(visitor, id, revision).await {
+        let uid = visitor.uid;
+        let has_access = matches!(self.store.as_user(asker.user).held(id).await, Ok(Some(_)));
+        let visit = self.visit(visitor, id, revision);
+        match if has_access { briefly(visit).await } else { visit.await } {
+            Err(refusal) if refusal.is_transient() && has_access => {
+                // So that not each of their requests waits for the other Hub.
+                self.visits.add(id, uid);
+                Ok(())
+            }
+            // Only jobs wait for the answer. Others have the permissions that they have here.
+            Err(refusal) if refusal.is_transient() && Mounted::of(asker.head).is_some() => Err(refusal),
             Err(refusal) if refusal.is_final() => Err(refusal),
-            // The token may have expired, or the other Hub does not respond.
+            // The token may have expired.
             _ => Ok(()),
         }
     }

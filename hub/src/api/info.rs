@@ -5,6 +5,7 @@ use crate::access::User;
 use crate::cache::cluster::HeldRepo;
 use crate::http::connection::{Asker, endpoint};
 use crate::http::describe::{date, has_tags, is_found, repository, wanted_tags};
+use crate::http::mounted::Mounted;
 use crate::http::refusal::{GATED, Refusal};
 use crate::http::response::{Answered, HubBody, json_response, value, warn};
 use crate::http::route::Query;
@@ -46,7 +47,14 @@ impl Hub {
             info.insert("siblings".into(), siblings(tree));
         }
         info["sha"] = commit.into();
+        // For `hfcache pull`.
+        if query.is_set("behind") {
+            info["behind"] = repo.behind(revision).await?.into();
+        }
         let mut response = json_response(StatusCode::OK, &info);
+        if Mounted::of(asker.head).is_some() {
+            self.warn_if_behind(&repo, revision, &mut response).await;
+        }
         // Most clients only need the commit. The others ask for the tree if there are no siblings.
         if tree.is_none() {
             warn(

@@ -3,15 +3,21 @@
 
 use super::Hub;
 use super::files::Located;
+use super::waiting::Wait;
 use crate::cache::cluster::HeldRepo;
+use crate::gateway::deadline::Deadline;
+use crate::gateway::message::Requester;
+use crate::gateway::updates::Update;
 use crate::http::connection::Asker;
 use crate::http::describe::is_private;
 use crate::http::refusal::{NO_ENTRY, Refusal};
-use crate::http::response::{Answered, text};
+use crate::http::response::{Answered, HubBody, text, warn};
 use crate::layout::paths::split_last;
 use crate::layout::repo_id::{RepoId, is_commit};
 use hfcache_base::Result;
 use hyper::header::ACCEPT_ENCODING;
+use hyper::{Response, StatusCode};
+use std::sync::Arc;
 
 /// How often a branch may move while one request waits.
 const MOVES_MAX: usize = 3;
@@ -29,28 +35,53 @@ impl Hub {
         revision: &str,
         path: &str,
     ) -> Answered {
+        let mut wait = Wait::new(self, asker, &id);
+        loop {
+            match self.try_head(asker, &id, revision, path, &mut wait.deadline).await {
+                Err(refusal) => wait.retry(refusal).await?,
+                answered => return answered,
+            }
+        }
+    }
+
+    async fn try_head(
+        &self,
+        asker: Asker<'_>,
+        id: &RepoId,
+        revision: &str,
+        path: &str,
+        deadline: &mut Deadline,
+    ) -> Answered {
         // Downloads need the true size. Who accepts compression, like `has_file` of transformers, only asks if the file exists.
         let only_looks = text(asker.head, ACCEPT_ENCODING).is_some_and(|codings| codings.contains("gzip"));
         let mut moves = 0;
         loop {
-            let (repo, commit) = self.revision(asker, id.clone(), revision).await?;
+            let (repo, commit) = self.try_revision(asker, id, revision).await?;
             match self.locate(&repo, &commit, path, asker).await {
                 Ok(Located::Upstream(relay)) if !only_looks && moves <= MOVES_MAX => {
-                    if let Err(why) = relay.gateways.store(&relay.file, relay.token.as_ref()).await {
+                    // After a conflict, the commit was removed meanwhile, and is looked up again.
+                    if let Err(why) = relay.gateways.store(&relay.wanted, deadline).await
+                        && why.status != StatusCode::CONFLICT
+                    {
+                        // Its code keeps programs from going on with defaults instead of a small file.
+                        let missing = Refusal::not_held(&repo.id, path, relay.wanted.file.sha256.is_some());
                         if why.is_transient() {
                             self.note_wanted(asker.user, &repo.id, &commit, Some(path));
+                            return Err(Refusal { code: missing.code, ..why });
                         }
                         // Other errors would make clients wait for half a minute, and then take the file for optional.
-                        let missing =
-                            Refusal::not_held(&repo.id, path, relay.file.sha256.is_some()).because(&why);
-                        return Err(if why.is_hidden() { why } else { missing }.shown());
+                        return Err(if why.is_hidden() { why } else { missing.because(&why) }.shown());
                     }
                     moves += 1;
                 }
                 Ok(Located::Upstream(_)) if !only_looks => {
                     return Err(Refusal::not_held(&repo.id, path, false).shown());
                 }
-                Ok(located) => return self.send(&repo, &commit, path, located, asker).await,
+                Ok(located) => {
+                    let mut response = self.send(&repo, &commit, path, located, asker).await?;
+                    self.warn_if_behind(&repo, revision, &mut response).await;
+                    return Ok(response);
+                }
                 Err(refusal) if refusal.code == Some(NO_ENTRY) => {
                     log(self.mark_absent(&repo, &commit, path).await);
                     // With the commit, clients would try to write the mark themselves, and print an error.
@@ -58,6 +89,21 @@ impl Hub {
                 }
                 Err(refusal) => return Err(refusal),
             }
+        }
+    }
+
+    /// Tells a job that it does not get the newest commit.
+    pub(super) async fn warn_if_behind(
+        &self,
+        repo: &HeldRepo,
+        revision: &str,
+        response: &mut Response<HubBody>,
+    ) {
+        if !is_commit(revision)
+            && !self.store.files.is_in_outage()
+            && let Ok(Some(why)) = repo.behind(revision).await
+        {
+            warn(response, &format!("behind-{}", repo.id), &why);
         }
     }
 
@@ -110,13 +156,22 @@ impl Hub {
         branch: &str,
         is_old: bool,
     ) -> Result<bool, Refusal> {
-        if !is_old && repo.pending(branch).await?.is_none() {
+        if self.store.files.is_in_outage() || !is_old && repo.pending(branch).await?.is_none() {
             return Ok(false);
         }
         let Some(gateways) = self.gateways().await else { return Ok(false) };
         // What everybody may use must not depend on the rights of one user.
         let visitor = asker.visitor().filter(|_| is_private(repo.dir()));
-        self.updates.wait_for(gateways, self.store.repo(&repo.id), branch, is_old, visitor).await;
+        let update = Update {
+            gateways: Arc::clone(gateways),
+            repo: self.store.repo(&repo.id),
+            branch: branch.to_owned(),
+            is_old,
+            requester: Requester { is_background: true, ..Requester::of(asker.user) },
+            visitor,
+            timeout: self.options.timeout,
+        };
+        self.updates.wait_for(update).await;
         Ok(true)
     }
 }

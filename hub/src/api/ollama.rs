@@ -113,7 +113,7 @@ impl Hub {
             if tree.file(path).is_some_and(|file| file.size <= SETTING_MAX)
                 && let Located::Upstream(relay) = self.locate(repo, commit, path, asker).await?
             {
-                relay.gateways.store(&relay.file, relay.token.as_ref()).await?;
+                relay.gateways.store(&relay.wanted, &mut self.deadline()).await?;
             }
             if let Some(content) = self.setting(repo, commit, path).await? {
                 layers.push(layer(&format!("ollama.image.{kind}"), &sha256(&content), content.len() as u64));

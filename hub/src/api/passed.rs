@@ -1,7 +1,7 @@
 //! Questions about what the cache cannot know: all branches of a repository, and who has published it.
 
 use super::Hub;
-use crate::gateway::message::Question;
+use crate::gateway::message::{Question, Requester};
 use crate::http::connection::Asker;
 use crate::http::describe::{is_private, refs};
 use crate::http::refusal::Refusal;
@@ -21,15 +21,19 @@ impl Hub {
         if let Some(gateways) = self.gateways().await.filter(|_| !is_ours) {
             let token = asker.token().filter(|_| is_private(repo.dir()));
             let question = Question::Refs { repo: repo.id.directory(), with_prs };
-            upstream = gateways.pass_on(question, token, self.options.recheck).await;
+            upstream =
+                gateways.pass_on(Requester::of(asker.user), question, token, self.options.recheck).await;
         }
         Ok(upstream.filter(|refs| refs["branches"].is_array()).unwrap_or_else(|| refs(&here, with_prs)))
     }
 
     /// `kernels` only runs the code of publishers that the Hub trusts. Without the Hub, it trusts none.
-    pub(super) async fn organization(&self, name: String) -> Value {
+    pub(super) async fn organization(&self, asker: Asker<'_>, name: String) -> Value {
         let unknown = json!({ "name": name, "fullname": name });
         let Some(gateways) = self.gateways().await else { return unknown };
-        gateways.pass_on(Question::Organization(name), None, self.options.recheck).await.unwrap_or(unknown)
+        gateways
+            .pass_on(Requester::of(asker.user), Question::Organization(name), None, self.options.recheck)
+            .await
+            .unwrap_or(unknown)
     }
 }

@@ -1,10 +1,12 @@
 //! From the names in a request to a repository and a commit. A gateway finds out what is not in the cache, and checks branches
 //! again after some time.
 
+use super::waiting::Wait;
 use super::{DEFAULT_BRANCH, Hub};
 use crate::access::User;
 use crate::cache::cluster::HeldRepo;
 use crate::gateway::Gateways;
+use crate::gateway::message::Requester;
 use crate::http::connection::Asker;
 use crate::http::mounted::Mounted;
 use crate::http::refusal::Refusal;
@@ -13,17 +15,21 @@ use crate::layout::tree::Tree;
 use hfcache_base::meta::Timestamp;
 use hyper::StatusCode;
 use std::sync::Arc;
-use std::time::Duration;
-
-/// How long a request waits for an upstream Hub that is busy. Most clients give up after 10 seconds, but jobs on the mount do not.
-const BUSY_PATIENCE: Duration = Duration::from_secs(6);
-const MOUNTED_PATIENCE: Duration = Duration::from_secs(900);
-const BUSY_PAUSE: Duration = Duration::from_secs(2);
 
 impl Hub {
     /// A repository that this user may read.
     pub(super) async fn repo(&self, asker: Asker<'_>, id: RepoId) -> Result<HeldRepo, Refusal> {
-        let id = self.store.stored_name(&id).await?;
+        let mut wait = Wait::new(self, asker, &id);
+        loop {
+            match self.try_repo(asker, &id).await {
+                Err(refusal) => wait.retry(refusal).await?,
+                found => return found,
+            }
+        }
+    }
+
+    async fn try_repo(&self, asker: Asker<'_>, name: &RepoId) -> Result<HeldRepo, Refusal> {
+        let id = self.store.stored_name(name).await?;
         self.check_in(asker, &id, DEFAULT_BRANCH).await?;
         if let Some(found) = self.held_repo(asker.user, &id).await? {
             return Ok(found);
@@ -53,7 +59,23 @@ impl Hub {
         name: RepoId,
         revision: &str,
     ) -> Result<(HeldRepo, String), Refusal> {
-        let id = self.store.stored_name(&name).await?;
+        let mut wait = Wait::new(self, asker, &name);
+        loop {
+            match self.try_revision(asker, &name, revision).await {
+                Err(refusal) => wait.retry(refusal).await?,
+                found => return found,
+            }
+        }
+    }
+
+    /// The same, without waiting for the end of a fault.
+    pub(super) async fn try_revision(
+        &self,
+        asker: Asker<'_>,
+        name: &RepoId,
+        revision: &str,
+    ) -> Result<(HeldRepo, String), Refusal> {
+        let id = self.store.stored_name(name).await?;
         self.check_in(asker, &id, revision).await?;
         let is_mounted = Mounted::of(asker.head).is_some();
         let again = async || {
@@ -73,17 +95,13 @@ impl Hub {
         };
         if is_mounted {
             if !self.store.files.is_in_outage() {
-                self.prepare_mount(&repo, &name, revision, &commit).await;
+                self.prepare_mount(&repo, name, revision, &commit).await;
             }
             return Ok((repo, commit));
         }
         // These clients have caches of their own, and can get what the newer commit still lacks.
         match repo.pending(revision).await? {
-            Some((_, newer))
-                if self.gateways().await.is_some_and(|gateways| gateways.trouble().is_none()) =>
-            {
-                Ok((repo, newer))
-            }
+            Some((_, newer)) if self.can_download().await => Ok((repo, newer)),
             _ => Ok((repo, commit)),
         }
     }
@@ -96,55 +114,37 @@ impl Hub {
         revision: &str,
         is_held: bool,
     ) -> Result<(), Refusal> {
-        let patience = if Mounted::of(asker.head).is_some() { MOUNTED_PATIENCE } else { BUSY_PATIENCE };
-        let began = self.options.clock.now();
-        loop {
-            match self.try_resolve(asker, id, revision, is_held).await {
-                Err(why) if why.is_busy() && !is_held && self.options.clock.now().since(began) < patience => {
-                    self.options.clock.sleep(BUSY_PAUSE).await;
-                }
-                resolved => return resolved,
-            }
-        }
-    }
-
-    async fn try_resolve(
-        &self,
-        asker: Asker<'_>,
-        id: &RepoId,
-        revision: &str,
-        is_held: bool,
-    ) -> Result<(), Refusal> {
-        let missing = self.missing(asker.user, id, revision).await?;
         let refusal = match self.gateways().await {
-            Some(gateways) => match gateways.resolve(id, revision, is_held).await {
-                Ok(_) => return Ok(()),
-                // Clients would try again for half a minute before they look into their own cache.
-                Err(refusal) if refusal.is_transient() && !refusal.is_busy() => missing.because(&refusal),
-                // Their own token may show them more.
-                Err(refusal) if refusal.is_hidden() => match asker.visitor() {
-                    Some(visitor) => {
-                        let visited = self.visit(visitor, id, revision).await;
-                        // Many use any token, because this endpoint needs none.
-                        let is_unknown = |e: &Refusal| e.status == StatusCode::UNAUTHORIZED;
-                        return visited.map_err(|e| if is_unknown(&e) { refusal } else { e });
-                    }
-                    None => return Err(refusal),
-                },
-                Err(refusal) => return Err(refusal),
-            },
-            None => missing,
+            Some(gateways) => {
+                match gateways.resolve(Requester::of(asker.user), id, revision, is_held).await {
+                    Ok(_) => return Ok(()),
+                    Err(refusal) if refusal.is_unavailable() => refusal,
+                    // Their own token may show them more.
+                    Err(refusal) if refusal.is_hidden() => match asker.visitor() {
+                        Some(visitor) => {
+                            let visited = self.visit(visitor, id, revision).await;
+                            // Many use any token, because this endpoint needs none.
+                            let is_unknown = |e: &Refusal| e.status == StatusCode::UNAUTHORIZED;
+                            return visited.map_err(|e| if is_unknown(&e) { refusal } else { e });
+                        }
+                        None => return Err(refusal),
+                    },
+                    Err(refusal) => return Err(refusal),
+                }
+            }
+            None => self.missing(asker.user, id, revision).await?.recorded(),
         };
         if !is_held {
             self.note_wanted(asker.user, id, revision, None);
         }
-        Err(refusal.recorded())
+        Err(refusal)
     }
 
     async fn missing(&self, user: Option<&User>, id: &RepoId, revision: &str) -> Result<Refusal, Refusal> {
         Ok(match self.held_repo(user, id).await? {
-            Some(_) => Refusal::no_revision(id, revision),
-            None => Refusal::no_repo(id),
+            // An empty directory only says who may use the repository.
+            Some(repo) if repo.dir().size > 0 => Refusal::no_revision(id, revision),
+            _ => Refusal::no_repo(id),
         })
     }
 
@@ -174,9 +174,10 @@ impl Hub {
                 None => Err(self.missing(asker.user, id, revision).await?),
             };
         };
-        let found = match (gateways.preview(id, revision, None).await, asker.token()) {
+        let requester = Requester::of(asker.user);
+        let found = match (gateways.preview(requester, id, revision, None).await, asker.token()) {
             (Err(refusal), Some(token)) if refusal.is_hidden() => {
-                gateways.preview(id, revision, Some(token)).await
+                gateways.preview(requester, id, revision, Some(token)).await
             }
             (found, _) => found,
         };
@@ -192,8 +193,15 @@ impl Hub {
         if let Some(tree) = repo.tree(commit).await? {
             return Ok(Some(tree));
         }
+        let requester = Requester::of(repo.store.user.as_ref());
         match self.gateways().await {
-            Some(gateways) if gateways.resolve(&repo.id, commit, false).await.is_ok() => {
+            // While the upstream Hub is away, the files that are here must load without it.
+            Some(gateways)
+                if gateways
+                    .resolve(requester, &repo.id, commit, gateways.trouble().is_some())
+                    .await
+                    .is_ok() =>
+            {
                 Ok(repo.tree(commit).await?)
             }
             _ => Ok(None),
@@ -205,10 +213,16 @@ impl Hub {
         branch.is_some_and(|checked| now.0.saturating_sub(checked.0) > self.options.recheck.as_nanos() as i64)
     }
 
-    /// `None` if no node can download anything at the moment.
+    /// `None` if the cluster has no gateway, so that waiting is of no use.
     pub(super) async fn gateways(&self) -> Option<&Arc<Gateways>> {
-        let gateways = self.options.gateways.as_ref().filter(|_| !self.store.files.is_in_outage())?;
-        gateways.any().await.then_some(gateways)
+        let gateways = self.options.gateways.as_ref()?;
+        gateways.exist().await.then_some(gateways)
+    }
+
+    /// Whether a download could start now, as far as this node knows.
+    async fn can_download(&self) -> bool {
+        let Some(gateways) = &self.options.gateways else { return false };
+        !self.store.files.is_in_outage() && gateways.trouble().is_none() && gateways.any().await
     }
 
     /// Records that something is missing.

@@ -1,4 +1,4 @@
-//! Remembers which users the other Hub has let into repositories that are not public.
+//! Remembers when something has last happened to a user of a repository.
 
 use crate::layout::repo_id::RepoId;
 use parking_lot::Mutex;
@@ -20,7 +20,6 @@ impl Visits {
         all.insert((repo.directory(), uid), Instant::now());
     }
 
-    /// Whether the other Hub was asked within this time.
     pub(crate) fn is_recent(&self, repo: &RepoId, uid: u32, time: Duration) -> bool {
         self.0.lock().get(&(repo.directory(), uid)).is_some_and(|since| since.elapsed() < time)
     }

@@ -4,6 +4,7 @@ use crate::cache::add::{Addition, NewCommit};
 use crate::cache::directory::hashing::{hash, read_small};
 use crate::cache::directory::intake::origin;
 use crate::cache::directory::{PlainCache, PlainRepo};
+use crate::gateway::deadline::DOWNLOAD_TIMEOUT;
 use crate::gateway::message::WantedFile;
 use crate::gateway::pieces::{Pieces, Source};
 use crate::gateway::upstream::{Upstream, UpstreamOptions, named_in};
@@ -86,7 +87,10 @@ impl Remote {
 
 impl Downloader {
     pub fn new(options: UpstreamOptions, cache: PlainCache) -> Result<Self> {
-        Ok(Self { upstream: Arc::new(Upstream::new(options)?), cache })
+        let mut upstream = Upstream::new(options)?;
+        // Nobody else could take over.
+        upstream.retry_time = DOWNLOAD_TIMEOUT;
+        Ok(Self { upstream: Arc::new(upstream), cache })
     }
 
     /// Waits while the Hub limits requests.

@@ -2,13 +2,14 @@
 
 use super::io::Locked;
 use super::repo::{Repo, require_path};
-use crate::layout::branch::needed;
-use crate::layout::paths::{RepoLock, UPSTREAM};
+use crate::layout::branch::{Obstacle, needed};
+use crate::layout::paths::{RepoLock, TREE_MAX, UPSTREAM};
 use crate::layout::repo_id::{is_commit, split_path};
 use crate::layout::tree::{RepoFile, directories_above};
 use hfcache_base::Result;
 use hfcache_base::meta::Timestamp;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 /// Why a branch stays at its commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +33,7 @@ impl Repo {
         require_path(name)?;
         self.io.remove(&self.id.ref_path(name)).await?;
         self.io.remove(&self.id.upstream_path(name)).await?;
+        self.io.remove(&self.id.behind_path(name)).await?;
         for dir in directories_above(name) {
             if !self.io.remove_dir(&self.id.ref_path(dir)).await? {
                 break;
@@ -58,7 +60,7 @@ impl Repo {
             if let Some(tree) = self.tree(commit).await? {
                 self.link_all_here(commit, tree.files.iter().collect()).await?;
             }
-            if !self.lacking(old, commit).await?.is_empty() {
+            if !self.lacking(name, old, commit).await?.is_empty() {
                 return Ok(Some(Stay::Incomplete));
             }
         }
@@ -66,15 +68,75 @@ impl Repo {
             self.set_ref(name, commit).await?;
         }
         self.io.remove(&self.id.upstream_path(name)).await?;
+        self.io.remove(&self.id.behind_path(name)).await?;
         Ok(None)
     }
 
     /// The files that keep a branch from moving between two commits. None if nobody knows the files of the new one.
-    pub(crate) async fn lacking(&self, old: &str, new: &str) -> Result<Vec<RepoFile>> {
+    pub(crate) async fn lacking(&self, name: &str, old: &str, new: &str) -> Result<Vec<RepoFile>> {
         let Some(tree) = self.tree(new).await? else { return Ok(Vec::new()) };
         let (before, held) = (self.tree(old).await?, self.held(new).await?);
-        let needed = needed(before.as_deref(), &self.held(old).await?, &tree);
+        let refused = self.obstacle(name, old, Some(new)).await?.unwrap_or_default().refused;
+        let needed = needed(before.as_deref(), &self.held(old).await?, &tree, &refused);
         Ok(needed.into_iter().filter(|file| !held.contains(&file.path)).cloned().collect())
+    }
+
+    /// `None` also if the record is about other commits.
+    async fn obstacle(&self, name: &str, old: &str, new: Option<&str>) -> Result<Option<Obstacle>> {
+        let json = self.io.read(&self.id.behind_path(name), TREE_MAX).await?;
+        let found: Option<Obstacle> = json.and_then(|json| serde_json::from_slice(&json).ok());
+        Ok(found.filter(|found| found.old == old && found.new.as_deref() == new))
+    }
+
+    /// Records that these files of a branch's next commit cannot come. It moves if it can do without them.
+    pub(crate) async fn give_up(&self, name: &str, paths: &[String], reason: &str) -> Result<()> {
+        let lock = self.lock(RepoLock::Commit).await?;
+        let Some(old) = self.read_ref(name).await? else { return Ok(()) };
+        let new = self.pending(name).await?.map(|(_, new)| new);
+        let known = self.obstacle(name, &old, new.as_deref()).await?.unwrap_or_default();
+        let mut now = Obstacle { old, new, reason: reason.to_owned(), ..known.clone() };
+        now.refused.extend(paths.iter().cloned());
+        if now == known {
+            return Ok(());
+        }
+        self.io.put(&self.id.behind_path(name), json!(now).to_string().as_bytes()).await?;
+        if let Some(new) = &now.new
+            && self.move_ref(&lock, name, new).await? == Some(Stay::Incomplete)
+        {
+            // It may have noted one of these files as the next to wait for.
+            self.io.put(&self.id.upstream_path(name), format!("{} {new}", now.old).as_bytes()).await?;
+            drop(lock);
+            self.advance(new).await?;
+        }
+        Ok(())
+    }
+
+    /// The branches that cannot move without this file.
+    pub(crate) async fn waiting_for(&self, commit: &str, path: &str) -> Result<Vec<String>> {
+        let mut waiting = Vec::new();
+        for name in self.io.names_below(&self.id.path(UPSTREAM)).await? {
+            if let Some((old, _)) = self.pending(&name).await?.filter(|(_, new)| new == commit)
+                && self.lacking(&name, &old, commit).await?.iter().any(|file| file.path == path)
+            {
+                waiting.push(name);
+            }
+        }
+        Ok(waiting)
+    }
+
+    /// Says why a branch does not follow the upstream Hub, if that is so.
+    pub(crate) async fn behind(&self, name: &str) -> Result<Option<String>> {
+        let Some(old) = self.read_ref(name).await? else { return Ok(None) };
+        let new = self.pending(name).await?.map(|(_, new)| new);
+        let reason = self.obstacle(name, &old, new.as_deref()).await?.map(|obstacle| obstacle.reason);
+        let id = &self.id;
+        let Some(new) = new else {
+            return Ok(reason.map(|reason| format!("{id}@{name} gets no updates: {reason}")));
+        };
+        let reason = reason.unwrap_or_else(|| format!("`hfcache pull {id}@{name}` gets them"));
+        Ok(Some(format!(
+            "{id}@{name} is behind the Hub, because files of commit {new:.8} are missing; {reason}"
+        )))
     }
 
     /// Records which commit a branch means upstream, and moves it there now or later.
@@ -121,7 +183,7 @@ impl Repo {
             while let Some(old) = self.may_be_ready(&name, commit).await?
                 && self.move_ref(&lock, &name, commit).await? == Some(Stay::Incomplete)
             {
-                let lacking = self.lacking(&old, commit).await?;
+                let lacking = self.lacking(&name, &old, commit).await?;
                 // With the middle one, half of them arrive before the next look, in either order.
                 let Some(file) = lacking.get(lacking.len() / 2) else { continue };
                 let record = format!("{old} {commit} {}", file.path);

@@ -31,6 +31,8 @@ pub struct CachedRevision {
     pub commit: String,
     /// Branches and tags that mean this commit.
     pub refs: Vec<String>,
+    /// Why some of them do not follow the upstream Hub.
+    pub behind: Vec<String>,
     pub files: Vec<CachedFile>,
     /// Links that lead nowhere.
     pub dangling: u64,
@@ -198,8 +200,14 @@ impl Repo {
         refs: &[(String, String)],
         tree: Option<&Tree>,
     ) -> Result<CachedRevision> {
+        let refs = Vec::from_iter(refs.iter().filter(|(_, of)| *of == commit).map(|(name, _)| name.clone()));
+        let mut behind = Vec::new();
+        for name in &refs {
+            behind.extend(self.behind(name).await?);
+        }
         Ok(CachedRevision {
-            refs: refs.iter().filter(|(_, of)| *of == commit).map(|(name, _)| name.clone()).collect(),
+            refs,
+            behind,
             is_upload: tree.is_some_and(Tree::is_local),
             origin: self.origin(&commit).await?,
             commit,

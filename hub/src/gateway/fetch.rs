@@ -5,13 +5,17 @@ use super::interest::Interest;
 use super::message::{Reply, WantedFile};
 use super::pieces::Source;
 use crate::cache::cluster::store::Store;
+use crate::http::refusal::Refusal;
 use crate::layout::repo_id::RepoId;
+use crate::slots::{Slot, Slots, Uid};
 use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use hfcache_base::Result;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 /// How long a call waits for bytes. Shorter than the patience of clients.
@@ -28,29 +32,29 @@ pub struct Download {
 
 /// A download in progress. If it ends because nobody waits, the next one continues it.
 pub(crate) struct Fetch {
-    repo: RepoId,
-    path: String,
-    size: u64,
+    pub(super) source: Arc<Source>,
+    /// Who has asked for it, in order.
+    users: watch::Sender<Vec<Uid>>,
     progress: watch::Receiver<Progress>,
     interest: Interest,
 }
 
 impl Fetch {
-    /// Starts a download as soon as one of the places is free. `over` is called at its end.
+    /// Starts a download as soon as one of its users gets a slot. `over` is called at its end.
     pub(crate) fn start(
         store: Store,
         source: Source,
-        places: Arc<Semaphore>,
+        slots: Slots,
         over: impl FnOnce(&Result<(), Trouble>) + Send + 'static,
     ) -> Self {
         let (report, progress) = watch::channel(Progress::default());
         let interest = Interest::default();
-        let (repo, path) = (source.repo.clone(), source.file.path.clone());
-        let fetch = Self { repo, path, size: source.file.size, progress, interest: interest.clone() };
+        let (users, asking) = watch::channel(Vec::new());
+        let source = Arc::new(source);
+        let fetch = Self { source: Arc::clone(&source), users, progress, interest: interest.clone() };
         tokio::spawn(async move {
-            let source = Arc::new(source);
             let in_turn = async {
-                let _place = places.acquire().await;
+                let _slot = first_slot(&slots, asking).await;
                 download(&store, &source, &report).await
             };
             let end = interest.run(in_turn).await;
@@ -70,24 +74,34 @@ impl Fetch {
         fetch
     }
 
+    pub(super) fn add_user(&self, uid: Uid) {
+        if !self.has_user(uid) {
+            self.users.send_modify(|users| users.push(uid));
+        }
+    }
+
+    pub(super) fn has_user(&self, uid: Uid) -> bool {
+        self.users.borrow().contains(&uid)
+    }
+
     pub(crate) fn download(&self) -> Download {
         Download {
-            repo: self.repo.clone(),
-            path: self.path.clone(),
+            repo: self.source.repo.clone(),
+            path: self.source.file.path.clone(),
             done: self.progress.borrow().done,
-            size: self.size,
+            size: self.source.file.size,
         }
     }
 
     pub(crate) fn left(&self) -> u64 {
-        self.size.saturating_sub(self.progress.borrow().done)
+        self.source.file.size.saturating_sub(self.progress.borrow().done)
     }
 
     /// Waits for bytes after `offset` and returns at most `max` of them.
-    pub(crate) async fn read(&self, offset: u64, max: u32, damages: u32) -> Result<(Reply, Bytes)> {
+    pub(crate) async fn read(&self, offset: u64, max: u32, damages: u32) -> Result<(Reply, Bytes), Refusal> {
         let _waiting = self.interest.show();
         // The last byte has to wait until the hash is checked, so that nobody takes a damaged file for complete.
-        let readable = |progress: &Progress| progress.done.min(self.size.saturating_sub(1));
+        let readable = |progress: &Progress| progress.done.min(self.source.file.size.saturating_sub(1));
         let mut progress = self.progress.clone();
         let news = progress.wait_for(|now| now.end.is_some() || readable(now) > offset && max > 0);
         // A timeout only means that there is nothing new.
@@ -96,7 +110,7 @@ impl Fetch {
         Ok(match (now.end.clone(), &now.content) {
             (Some(Ok(())), _) => (Reply::Stored, Bytes::new()),
             (Some(Err(Trouble::Damaged)), _) => (Reply::Damaged, Bytes::new()),
-            (Some(Err(Trouble::Refused(refusal))), _) => (Reply::Refused(refusal.into()), Bytes::new()),
+            (Some(Err(Trouble::Refused(refusal))), _) => return Err(refusal),
             (None, Some(content)) if readable(&now) > offset && max > 0 => {
                 let mut parts = content.read(offset, (readable(&now) - offset).min(u64::from(max))).await?;
                 let body = if parts.len() == 1 { parts.remove(0) } else { parts.concat().into() };
@@ -104,6 +118,19 @@ impl Fetch {
             }
             (None, _) => (Reply::Arrived { done: now.done, damages }, Bytes::new()),
         })
+    }
+}
+
+/// Waits in the queues of all who want a file, so that none of them is stuck behind the other files of the first.
+async fn first_slot(slots: &Slots, mut users: watch::Receiver<Vec<Uid>>) -> Option<Slot> {
+    let mut queued = FuturesUnordered::new();
+    loop {
+        let new = users.borrow_and_update()[queued.len()..].to_vec();
+        queued.extend(new.into_iter().map(|uid| slots.acquire(uid)));
+        tokio::select! {
+            Some(slot) = queued.next() => return Some(slot),
+            changed = users.changed() => changed.ok()?,
+        }
     }
 }
 

@@ -4,6 +4,7 @@ use super::visitor::{Token, Visitor};
 use crate::http::refusal::Refusal;
 use crate::layout::repo_id::{RepoId, is_commit, is_hex, split_path};
 use crate::layout::tree::RepoFile;
+use hfcache_base::access::User;
 use hfcache_base::{Error, Kind, Result, versioned};
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
@@ -12,6 +13,23 @@ use serde::{Deserialize, Serialize};
 pub(crate) const SINCE: u8 = 5;
 /// The same for [`Request::Preview`] and those after it.
 pub(crate) const PREVIEW_SINCE: u8 = 9;
+/// The same for [`Request::Check`].
+pub(crate) const CHECK_SINCE: u8 = 10;
+
+/// For whom a call is made. This is its body, which older gateways ignore.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct Requester {
+    /// `None` for unknown users, and for the cluster itself.
+    pub(crate) uid: Option<u32>,
+    /// It updates a branch, and no job depends on it.
+    pub(crate) is_background: bool,
+}
+
+impl Requester {
+    pub(crate) fn of(user: Option<&User>) -> Self {
+        Self { uid: user.map(|user| user.uid), is_background: false }
+    }
+}
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
@@ -32,6 +50,18 @@ pub(crate) enum Request {
     Range { token: Option<Token>, file: WantedFile, offset: u64, max: u32 },
     /// The body of the reply has the upstream Hub's answer, as JSON.
     PassOn { question: Question, token: Option<Token> },
+    /// Like `Preview`, without the list of files.
+    Check { repo: String, revision: String },
+}
+
+impl Request {
+    /// How many bytes of a file the reply may have.
+    pub(crate) const fn bytes_max(&self) -> u32 {
+        match self {
+            Self::Fetch { max, .. } | Self::FetchWith { max, .. } | Self::Range { max, .. } => *max,
+            _ => 0,
+        }
+    }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -82,6 +112,7 @@ pub(crate) struct RefusalMessage {
 }
 
 versioned!(5: Request, Reply);
+versioned!(10: Requester);
 
 impl WantedFile {
     pub(crate) fn new(repo: &RepoId, commit: &str, file: &RepoFile) -> Self {
@@ -159,7 +190,9 @@ mod tests {
                 token: None,
             },
             Request::PassOn { question: Question::Organization("a".into()), token: None },
+            Request::Check { repo: "a".into(), revision: "b".into() },
         ];
+        golden.writes("requester", &Requester { uid: Some(7), is_background: true });
         assert!(!format!("{requests:?}").contains("hf_a"), "tokens are never logged");
         golden.variants("request", requests, |request| request);
         let refusal = Refusal::no_repo(&RepoId::from_directory(b"models--acme--tiny").unwrap());

@@ -2,17 +2,19 @@
 
 use super::message::WantedFile;
 use super::upstream::Upstream;
+use super::upstream::content::Opened;
 use crate::http::refusal::Refusal;
 use crate::layout::repo_id::RepoId;
+use crate::slots::Slot;
 use bytes::Bytes;
 use futures::StreamExt;
 use hyper::StatusCode;
-use reqwest::Response;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::Semaphore;
+use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -20,12 +22,14 @@ use tokio::time::Instant;
 const AT_ONCE: usize = 8;
 const PIECE_MIN: u64 = 4 << 20;
 const PIECE_MAX: u64 = 8 << 20;
-/// How often to try without receiving anything, and the pauses in between.
-const TRIES: u32 = 8;
+/// Reads from the network that may wait for the writer, if a range has no slot for its memory.
+const BACKLOG: usize = 2;
 const PAUSE_MIN: Duration = Duration::from_millis(300);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// How long a new download tries to connect. Its clients have no response yet, and are refused if this fails.
-const CONNECT_PATIENCE: Duration = Duration::from_millis(500);
+const PAUSE_MAX: Duration = Duration::from_secs(8);
+/// How often a range may get a wrong response in a row.
+const WRONG_MAX: u32 = 5;
+/// How long a new download tries to connect. Its clients have no response yet.
+const CONNECT_TIME: Duration = Duration::from_millis(500);
 /// Bytes to return at a time, if there are so many.
 const BATCH: usize = 1 << 20;
 
@@ -45,7 +49,7 @@ pub(crate) struct Pieces {
     /// What nobody downloads yet.
     left: Range<u64>,
     piece: u64,
-    running: VecDeque<UnboundedReceiver<Arrived>>,
+    running: VecDeque<(Receiver<Arrived>, Option<Slot>)>,
     tasks: JoinSet<()>,
 }
 
@@ -57,22 +61,36 @@ impl Pieces {
         if pieces.left.is_empty() {
             return Ok(pieces);
         }
-        let first = pieces.left.start..pieces.left.end.min(pieces.left.start + piece);
-        let (response, is_part) = pieces.source.open(&first, true).await?;
-        let first = if is_part { first } else { pieces.left.clone() };
-        pieces.launch(first, Some((response, is_part)));
+        let first = pieces.next_range();
+        let mut retries = Retries::new();
+        let opened = loop {
+            match pieces.source.open(&first).await {
+                Ok(opened) => break opened,
+                Err(error) if error.is_unavailable() && retries.began.elapsed() > CONNECT_TIME => {
+                    return Err(error);
+                }
+                Err(error) => retries.pause(&pieces.source.upstream, error).await?,
+            }
+        };
+        let first = if opened.is_part { first } else { pieces.left.clone() };
+        pieces.launch(first, Some(opened), None);
         Ok(pieces)
     }
 
-    fn launch(&mut self, range: Range<u64>, response: Option<(Response, bool)>) {
+    fn next_range(&self) -> Range<u64> {
+        self.left.start..self.left.end.min(self.left.start + self.piece)
+    }
+
+    fn launch(&mut self, range: Range<u64>, opened: Option<Opened>, slot: Option<Slot>) {
         self.left.start = range.end;
-        let (send, receive) = unbounded_channel();
-        self.running.push_back(receive);
+        let (send, receive) = channel(if slot.is_some() { Semaphore::MAX_PERMITS } else { BACKLOG });
+        self.running.push_back((receive, slot));
         let source = Arc::clone(&self.source);
+        while self.tasks.try_join_next().is_some() {}
         self.tasks.spawn(async move {
-            if let Err(refusal) = source.download(range, response, &send).await {
+            if let Err(refusal) = source.download(range, opened, &send).await {
                 // Nobody listens any more if the download was given up.
-                let _ = send.send(Err(refusal));
+                let _ = send.send(Err(refusal)).await;
             }
         });
     }
@@ -82,10 +100,13 @@ impl Pieces {
         batch.clear();
         loop {
             while self.running.len() < AT_ONCE && !self.left.is_empty() {
-                let range = self.left.start..self.left.end.min(self.left.start + self.piece);
-                self.launch(range, None);
+                let slot = self.source.upstream.slot_ahead();
+                if slot.is_none() && !self.running.is_empty() {
+                    break;
+                }
+                self.launch(self.next_range(), None, slot);
             }
-            let Some(first) = self.running.front_mut() else { return Ok(()) };
+            let Some((first, _)) = self.running.front_mut() else { return Ok(()) };
             let Some(arrived) = first.recv().await else {
                 self.running.pop_front();
                 continue;
@@ -96,40 +117,51 @@ impl Pieces {
             {
                 batch.extend_from_slice(&arrived?);
             }
+            self.source.upstream.set_fault(None);
             return Ok(());
         }
     }
 }
 
-impl Source {
-    /// Asks for a range, several times if the other Hub is overloaded or cannot be reached.
-    async fn open(&self, range: &Range<u64>, is_new: bool) -> Result<(Response, bool), Refusal> {
-        let (mut tries, mut pause, began) = (1, PAUSE_MIN, Instant::now());
-        let is_hopeless =
-            |refusal: &Refusal| is_new && refusal.is_offline && began.elapsed() > CONNECT_PATIENCE;
-        loop {
-            match self.upstream.open(&self.repo, &self.file.commit, &self.file.path, range).await {
-                // The download ends if nobody waits for it.
-                Err(refusal) if refusal.is_limited => {
-                    tokio::time::sleep(refusal.retry_after.unwrap_or(pause)).await
-                }
-                Err(refusal) if refusal.is_transient() && tries < TRIES && !is_hopeless(&refusal) => {
-                    tokio::time::sleep(refusal.retry_after.unwrap_or(pause).min(PAUSE_MAX)).await;
-                    (tries, pause) = (tries + 1, (pause * 2).min(PAUSE_MAX));
-                }
-                opened => return opened,
-            }
+/// The attempts since the last progress.
+struct Retries {
+    began: Instant,
+    wrong: u32,
+}
+
+impl Retries {
+    fn new() -> Self {
+        Self { began: Instant::now(), wrong: 0 }
+    }
+
+    /// Pauses before the next attempt, or returns the error.
+    async fn pause(&mut self, upstream: &Upstream, error: Refusal) -> Result<(), Refusal> {
+        let is_wrong = error.status == StatusCode::BAD_GATEWAY;
+        self.wrong += u32::from(is_wrong);
+        let may_pass = error.is_transient() && self.began.elapsed() < upstream.retry_time;
+        if !(may_pass || error.is_limited || is_wrong && self.wrong < WRONG_MAX) {
+            return Err(error);
         }
+        let pause = error.retry_after.unwrap_or_else(|| self.began.elapsed().clamp(PAUSE_MIN, PAUSE_MAX));
+        upstream.set_fault(Some(error.message));
+        tokio::time::sleep(pause).await;
+        Ok(())
+    }
+}
+
+impl Source {
+    async fn open(&self, range: &Range<u64>) -> Result<Opened, Refusal> {
+        self.upstream.open(&self.repo, &self.file, range).await
     }
 
     /// A few bytes, which no hash covers.
-    pub(crate) async fn read(&self, range: Range<u64>) -> Result<Bytes, Refusal> {
-        let opened = self.upstream.open(&self.repo, &self.file.commit, &self.file.path, &range).await?;
-        if !opened.1 {
+    pub(crate) async fn read(&self, mut range: Range<u64>) -> Result<Bytes, Refusal> {
+        let opened = self.open(&range).await?;
+        if !opened.is_part {
             return Err(Refusal::new(StatusCode::NOT_IMPLEMENTED, "the upstream Hub ignores ranges"));
         }
-        let (send, mut receive) = unbounded_channel();
-        self.download(range, Some(opened), &send).await?;
+        let (send, mut receive) = channel(Semaphore::MAX_PERMITS);
+        self.copy(opened, &mut range, &send).await?;
         let parts: Result<Vec<Bytes>, Refusal> = std::iter::from_fn(|| receive.try_recv().ok()).collect();
         Ok(parts?.concat().into())
     }
@@ -138,51 +170,51 @@ impl Source {
     async fn download(
         &self,
         mut range: Range<u64>,
-        mut response: Option<(Response, bool)>,
-        send: &UnboundedSender<Arrived>,
+        mut opened: Option<Opened>,
+        send: &Sender<Arrived>,
     ) -> Result<(), Refusal> {
-        let mut in_vain = 0;
+        let mut retries = Retries::new();
         loop {
             let start = range.start;
-            let (response, is_part) = match response.take() {
-                Some(response) => response,
-                None => self.open(&range, false).await?,
+            let attempt = async {
+                let opened = match opened.take() {
+                    Some(opened) => opened,
+                    None => self.open(&range).await?,
+                };
+                self.copy(opened, &mut range, send).await
             };
-            let end = copy(response, if is_part { 0 } else { start }, &mut range, send).await;
-            if range.is_empty() || send.is_closed() {
-                return Ok(());
-            }
-            in_vain = if range.start > start { 0 } else { in_vain + 1 };
-            if in_vain == TRIES {
-                let message = end.unwrap_or_else(|| "the response ends too early".into());
-                let message = format!("download from {}: {message}", self.upstream.host());
-                return Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, message));
+            let Err(error) = attempt.await else { return Ok(()) };
+            if range.start > start {
+                retries = Retries::new();
+            } else {
+                retries.pause(&self.upstream, error).await?;
             }
         }
     }
-}
 
-/// Passes on a response, without its first `skip` bytes, and takes what arrived off the range. Returns why it ended early.
-async fn copy(
-    response: Response,
-    mut skip: u64,
-    range: &mut Range<u64>,
-    send: &UnboundedSender<Arrived>,
-) -> Option<String> {
-    let mut stream = response.bytes_stream();
-    while !range.is_empty() {
-        let mut part = match stream.next().await? {
-            Ok(part) => part,
-            Err(e) => return Some(e.to_string()),
-        };
-        let skipped = skip.min(part.len() as u64);
-        skip -= skipped;
-        part = part.slice(skipped as usize..);
-        part.truncate((range.end - range.start).min(part.len() as u64) as usize);
-        range.start += part.len() as u64;
-        if !part.is_empty() && send.send(Ok(part)).is_err() {
-            return None;
+    /// Passes on a response, and takes what has arrived off the range.
+    async fn copy(
+        &self,
+        opened: Opened,
+        range: &mut Range<u64>,
+        send: &Sender<Arrived>,
+    ) -> Result<(), Refusal> {
+        let mut skip = if opened.is_part { 0 } else { range.start };
+        let mut stream = opened.response.bytes_stream();
+        while !range.is_empty() {
+            let Some(Ok(mut part)) = stream.next().await else {
+                let message = format!("{} has stopped sending {}", self.upstream.host(), self.file.path);
+                return Err(Refusal::unavailable(message));
+            };
+            let skipped = skip.min(part.len() as u64);
+            skip -= skipped;
+            part = part.slice(skipped as usize..);
+            part.truncate((range.end - range.start).min(part.len() as u64) as usize);
+            range.start += part.len() as u64;
+            if !part.is_empty() && send.send(Ok(part)).await.is_err() {
+                break;
+            }
         }
+        Ok(())
     }
-    None
 }

@@ -1,8 +1,8 @@
 //! Sends a file to a client while it arrives in the cluster.
 
+use super::deadline::Deadline;
 use super::message::WantedFile;
-use super::visitor::Token;
-use super::{Arrival, Gateways};
+use super::{Arrival, FileRequest, Gateways};
 use crate::cache::cluster::store::Store;
 use crate::http::body::{Pieces, Sender};
 use crate::http::refusal::Refusal;
@@ -29,18 +29,16 @@ pub(crate) struct Relay {
     pub(crate) gateways: Arc<Gateways>,
     /// That of root: permissions were checked when the request arrived.
     pub(crate) store: Store,
-    pub(crate) file: WantedFile,
-    /// The client's own.
-    pub(crate) token: Option<Token>,
+    pub(crate) wanted: FileRequest,
 }
 
 impl Relay {
     /// `done` and `damages` are what the gateway has said last.
     async fn next(&self, range: &Range<u64>, done: u64, damages: Option<u32>) -> Result<Arrival, Refusal> {
         // The last byte is held back until the hash is checked.
-        let has_arrived = range.start < done.min(self.file.size.saturating_sub(1));
+        let has_arrived = range.start < done.min(self.wanted.file.size.saturating_sub(1));
         let max = u64::from(if has_arrived { PIECE } else { PIECE_AWAITED }).min(range.end - range.start);
-        self.gateways.fetch(&self.file, self.token.as_ref(), damages, range.start, max as u32).await
+        self.gateways.fetch(&self.wanted, damages, range.start, max as u32).await
     }
 
     /// Starts to send a range. Fails if the upstream Hub refuses the file. `damaged` is called if what was sent may be wrong;
@@ -49,12 +47,13 @@ impl Relay {
         self,
         range: Range<u64>,
         is_picking: bool,
+        deadline: Deadline,
         damaged: impl FnOnce() + Send + 'static,
     ) -> Result<Pieces, Refusal> {
         let len = range.end - range.start;
         if is_picking
             && len <= PEEK_MAX
-            && self.file.size > PEEK_MAX
+            && self.wanted.file.size > PEEK_MAX
             && let Some(bytes) = self.pass_on(&range).await.filter(|bytes| bytes.len() as u64 == len)
         {
             return Ok(Pieces::produce(async move |sender| {
@@ -65,15 +64,15 @@ impl Relay {
         }
         let first = self.next(&range, 0, None).await?;
         Ok(Pieces::produce(async move |sender| {
-            let WantedFile { repo, path, .. } = &self.file;
-            let sent = self.send_to(&sender, first, range, is_picking, damaged).await;
+            let WantedFile { repo, path, .. } = &self.wanted.file;
+            let sent = self.send_to(&sender, first, range, is_picking, deadline, damaged).await;
             sent.inspect_err(|error| tracing::warn!(repo, path, %error, "send file that is being downloaded"))
         }))
     }
 
     async fn pass_on(&self, range: &Range<u64>) -> Option<Bytes> {
         let max = u64::from(PIECE).min(range.end - range.start) as u32;
-        self.gateways.range(&self.file, self.token.as_ref(), range.start, max).await
+        self.gateways.range(&self.wanted, range.start, max).await
     }
 
     async fn send_to(
@@ -82,6 +81,7 @@ impl Relay {
         mut arrival: Arrival,
         mut range: Range<u64>,
         is_picking: bool,
+        mut deadline: Deadline,
         damaged: impl FnOnce(),
     ) -> Result<()> {
         loop {
@@ -93,6 +93,7 @@ impl Relay {
                     return Err(Error::new(Kind::Corrupt, "the upstream Hub sent damaged content"));
                 }
             };
+            deadline.advance(done);
             let is_far = |range: &Range<u64>| is_picking && range.start > done + FAR;
             if next.is_empty() && is_far(&range) {
                 next = self.pass_on(&range).await.unwrap_or_default();
@@ -108,14 +109,20 @@ impl Relay {
                 true => self.next(&(0..1), done, Some(damages)).await.map(Arrival::without_bytes),
                 false => self.next(&range, done, Some(damages)).await,
             };
-            arrival = next.map_err(|refusal| Error::new(Kind::Unavailable, refusal.message))?;
+            arrival = match next {
+                Ok(arrival) => arrival,
+                Err(refusal) => {
+                    deadline.retry(refusal).await.map_err(|e| Error::new(Kind::Unavailable, e.message))?;
+                    Arrival::Some { done, damages, next: Bytes::new() }
+                }
+            };
         }
     }
 
     /// Sends from the file, which is in the cache now.
     async fn send_stored(&self, sender: &Sender, range: Range<u64>) -> Result<()> {
-        let (store, etag) = (&self.store, self.file.etag());
-        let blob = store.readable(store.repo(&self.file.check()?).blob(etag).await?).await?;
+        let (store, etag) = (&self.store, self.wanted.file.etag());
+        let blob = store.readable(store.repo(&self.wanted.file.check()?).blob(etag).await?).await?;
         let blob = blob.ok_or_else(|| Error::new(Kind::NotFound, "the file was removed"))?;
         // A client of the mount may have stored it.
         if !store.files.has_hash(&blob, etag).await? {

@@ -88,11 +88,20 @@ impl Rules {
             format!("{repo} may not be downloaded to this cluster")
         } else if let Some(license) = license {
             format!("{repo} may not be downloaded to this cluster because of its license ({license})")
-        } else if let Some(path) = path.filter(|path| self.deny_files.is_match(path)) {
-            format!("{path} may not be downloaded to this cluster because of its type")
         } else {
-            return Ok(());
+            return path.map_or(Ok(()), |path| self.check_file(path));
         };
+        self.refuse(&why)
+    }
+
+    pub(crate) fn check_file(&self, path: &str) -> Result<(), Refusal> {
+        if !self.deny_files.is_match(path) {
+            return Ok(());
+        }
+        self.refuse(&format!("{path} may not be downloaded to this cluster because of its type"))
+    }
+
+    fn refuse(&self, why: &str) -> Result<(), Refusal> {
         let contact = match self.contact.as_str() {
             "" => "the administrators of this cluster",
             contact => contact,

@@ -1,11 +1,11 @@
 //! What a node does for others, if it is a gateway.
 
-use super::BUSY;
+use super::behind;
 use super::commits::Commits;
 use super::download::{Trouble, link};
 use super::fetch::{Download, Fetch, key};
 use super::interest::Interest;
-use super::message::{Reply, Request, WantedFile};
+use super::message::{Reply, Request, Requester, WantedFile};
 use super::pieces::Source;
 use super::rules::Rules;
 use super::upstream::{Upstream, UpstreamOptions};
@@ -13,8 +13,10 @@ use super::visitor::{Token, Visitor};
 use crate::cache::cluster::store::Store;
 use crate::http::refusal::Refusal;
 use crate::layout::etag::git_oid;
+use crate::layout::paths::RepoLock;
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::tree_file;
+use crate::slots::{Slots, Uid};
 use crate::threads::within_descriptors;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -24,24 +26,25 @@ use hfcache_base::limits::CALL_BODY_MAX;
 use hfcache_base::seam::{Answer, Clock, Service};
 use hfcache_base::{Error, InodeId, Kind, NodeId, Result, wire};
 use hfcache_files::Files;
-use hyper::StatusCode;
 use parking_lot::Mutex;
 use serde_json::Value;
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio::time::timeout;
 
-/// Most downloads at a time.
+/// Most downloads of large files at a time, and most of small ones.
 const FETCHES_MAX: usize = 64;
-/// Each needs about ten. So all together use at most an eighth.
+const SMALL_FILE_MAX: u64 = 16 << 20;
+/// Each needs about four. So both kinds together use at most a tenth.
 const DESCRIPTORS_PER_FETCH: u64 = 80;
-/// Most downloads including those that wait for their turn.
+/// Most downloads including those that wait for their turn. One user gets at most half of what the others leave.
 const QUEUED_MAX: usize = 10_000;
 /// How long a call waits for a list of files. Longer than for a silent upstream Hub, and shorter than its deadline.
 const LIST_WAIT: Duration = Duration::from_secs(25);
+const UNLOCK_TRIES: usize = 20;
+const UNLOCK_PAUSE: Duration = Duration::from_millis(100);
 /// Largest range to pass on in one call.
 const RANGE_MAX: u32 = 4 << 20;
 /// How long to wait before a file that was damaged twice is downloaded again.
@@ -58,13 +61,14 @@ type Resolving = Shared<BoxFuture<'static, Result<String, Refusal>>>;
 pub struct Gateway {
     me: Weak<Self>,
     /// `None` if this node cannot download anything.
-    upstream: Option<Arc<Upstream>>,
+    upstream: Option<Upstream>,
     rules: Rules,
     /// The cluster itself owns what it downloads.
     store: Store,
     commits: Commits,
     fetches: Mutex<HashMap<String, Arc<Fetch>>>,
-    places: Arc<Semaphore>,
+    large_slots: Slots,
+    small_slots: Slots,
     resolving: Mutex<HashMap<String, (Resolving, Interest)>>,
     /// Downloads that have found no space, with the bytes that they lack, and when.
     stalled: Mutex<HashMap<String, (u64, Instant)>>,
@@ -81,8 +85,9 @@ impl Gateway {
         clock: Arc<dyn Clock>,
     ) -> Result<Arc<Self>> {
         let rules = Rules::new(&upstream.as_ref().map(|options| options.rules.clone()).unwrap_or_default())?;
-        let upstream = upstream.map(Upstream::new).transpose()?.map(Arc::new);
+        let upstream = upstream.map(Upstream::new).transpose()?;
         let store = Store::new(files, root);
+        let slots = || Slots::new(within_descriptors(FETCHES_MAX, DESCRIPTORS_PER_FETCH));
         Ok(Arc::new_cyclic(|me| Self {
             me: me.clone(),
             upstream,
@@ -90,7 +95,8 @@ impl Gateway {
             rules,
             store,
             fetches: Mutex::default(),
-            places: Arc::new(Semaphore::new(within_descriptors(FETCHES_MAX, DESCRIPTORS_PER_FETCH))),
+            large_slots: slots(),
+            small_slots: slots(),
             resolving: Mutex::default(),
             stalled: Mutex::default(),
             damaged: Mutex::default(),
@@ -115,7 +121,7 @@ impl Gateway {
     /// Many may ask for the same revision at once. The upstream Hub is asked once, and for each visitor with their token.
     async fn resolve(
         &self,
-        upstream: &Arc<Upstream>,
+        upstream: Upstream,
         repo: RepoId,
         revision: String,
         visitor: Option<Visitor>,
@@ -129,12 +135,14 @@ impl Gateway {
             let start = || -> (Resolving, Interest) {
                 let interest = Interest::default();
                 let shown = interest.clone();
-                let (me, upstream, name) = (self.me.clone(), Arc::clone(upstream), name.clone());
+                let me = self.me.clone();
+                let name = name.clone();
                 let task = tokio::spawn(async move {
                     let Some(me) = me.upgrade() else { return Err(Error::from(Kind::Canceled).into()) };
                     let resolved = interest
                         .run(me.commits.store_commit(&upstream, &repo, &revision, visitor, &interest))
                         .await;
+                    behind::checked(&me.store, &me.rules, &repo, &revision, &resolved).await;
                     me.resolving.lock().remove(&name);
                     resolved
                 });
@@ -152,10 +160,7 @@ impl Gateway {
         let (commit, about) = self.commits.describe(upstream, id, revision).await?;
         let body = tree_file(&upstream.tree(id, &commit, about).await?);
         if body.len() > CALL_BODY_MAX {
-            return Err(Refusal::new(
-                StatusCode::BAD_GATEWAY,
-                format!("{id} has too many files to list them"),
-            ));
+            return Err(Refusal::bad_gateway(format!("{id} has too many files to list them")));
         }
         Ok(Answer { body: body.into(), ..answer(&Reply::Commit(commit)) })
     }
@@ -191,53 +196,46 @@ impl Gateway {
         }
     }
 
+    /// `requester` is `None` for a node of version 0.1.0.
     async fn fetch(
         &self,
-        upstream: &Arc<Upstream>,
+        upstream: Upstream,
+        requester: Option<Requester>,
         file: WantedFile,
         seen: Option<u32>,
         (offset, max): (u64, u32),
-    ) -> Result<Answer> {
+    ) -> Result<Answer, Refusal> {
         let repo = file.check()?;
-        let key = key(&repo, &file);
-        let damages = self.damaged.lock().get(&key).map_or(0, |(times, _)| *times);
+        let Requester { uid, is_background } = requester.unwrap_or_default();
+        let damages = self.damaged.lock().get(&key(&repo, &file)).map_or(0, |(times, _)| *times);
         if seen.is_some_and(|seen| seen != damages) {
             return Ok(answer(&Reply::Damaged));
         }
-        if !self.fetches.lock().contains_key(&key) {
-            let about = self.about(upstream, &repo, &file.commit).await;
-            if let Err(refusal) = about.and_then(|about| self.rules.check(&repo, &about, Some(&file.path))) {
-                return Ok(answer(&Reply::Refused(refusal.into())));
-            }
+        let source =
+            Source { upstream: Arc::new(upstream), repo: repo.clone(), file: file.clone(), is_background };
+        // Older nodes soon give up after a fault, so they only see a download that is slow.
+        let may_wait = requester.is_some();
+        if may_wait && self.is_downloaded_elsewhere(&source).await {
+            return Err(Refusal::unavailable(format!("another gateway is downloading {}", file.path)));
         }
-        let fetch = {
-            let mut fetches = self.fetches.lock();
-            match fetches.get(&key) {
-                Some(fetch) => Arc::clone(fetch),
-                None => {
-                    if let Some(refusal) = self.refuse(&key, fetches.len(), &file) {
-                        return Ok(answer(&Reply::Refused(refusal.into())));
-                    }
-                    let (me, name) = (self.me.clone(), key.clone());
-                    let over = move |end: &Result<(), Trouble>| {
-                        if let Some(me) = me.upgrade() {
-                            me.ended(&name, end);
-                        }
-                    };
-                    let source = Source {
-                        upstream: Arc::clone(upstream),
-                        repo: repo.clone(),
-                        file: file.clone(),
-                        is_background: false,
-                    };
-                    let fetch =
-                        Arc::new(Fetch::start(self.store.clone(), source, Arc::clone(&self.places), over));
-                    fetches.insert(key, Arc::clone(&fetch));
-                    fetch
+        let read = async {
+            let fetch = self.join(source, uid).await?;
+            match fetch.read(offset, max, damages).await {
+                // The budget of updates does not apply to a job, whose next call starts its own download.
+                Err(refusal) if refusal.is_full() && fetch.source.is_background && !is_background => {
+                    Err(Refusal::busy(refusal.message))
                 }
+                Ok(read @ (Reply::Arrived { .. }, _)) if may_wait && max == 0 => {
+                    fetch.source.upstream.fault().map_or(Ok(read), |why| Err(Refusal::busy(why)))
+                }
+                read => read,
             }
         };
-        let (reply, body) = fetch.read(offset, max, damages).await?;
+        let read = read.await;
+        if let Err(refusal) = &read {
+            behind::refused(&self.store.repo(&repo), &file, refusal).await;
+        }
+        let (reply, body) = read?;
         let repo = self.store.repo(&repo);
         // The download may have begun for another commit with the same content.
         if matches!(reply, Reply::Stored) && !repo.has_file(&file.commit, &file.path).await? {
@@ -246,11 +244,56 @@ impl Gateway {
         Ok(Answer { head: wire::encode(&reply).into(), body })
     }
 
-    /// Why a download must not start.
-    fn refuse(&self, key: &str, running: usize, file: &WantedFile) -> Option<Refusal> {
-        if running >= QUEUED_MAX {
-            return Some(Refusal::busy(BUSY));
+    /// Then the caller must ask there, because only that gateway knows the progress.
+    async fn is_downloaded_elsewhere(&self, Source { repo, file, .. }: &Source) -> bool {
+        let is_here = || {
+            let fetches = self.fetches.lock();
+            fetches.contains_key(&key(repo, file))
+                || fetches.values().any(|fetch| fetch.source.file.etag() == file.etag())
+        };
+        let lock = repo.lock_path(RepoLock::Download(file.etag()));
+        // A download that has just ended here keeps its lock for a moment.
+        for _ in 0..UNLOCK_TRIES {
+            if is_here() || !self.store.repo(repo).io.is_locked(&lock).await {
+                return false;
+            }
+            tokio::time::sleep(UNLOCK_PAUSE).await;
         }
+        true
+    }
+
+    /// The download of a file. Starts it if there is none.
+    async fn join(&self, source: Source, uid: Uid) -> Result<Arc<Fetch>, Refusal> {
+        let Source { upstream, repo, file, .. } = &source;
+        let key = key(repo, file);
+        if !self.fetches.lock().contains_key(&key) {
+            self.rules.check(repo, &self.about(upstream, repo, &file.commit).await?, Some(&file.path))?;
+        }
+        let mut fetches = self.fetches.lock();
+        if !fetches.contains_key(&key) {
+            if fetches.len() + fetches.values().filter(|fetch| fetch.has_user(uid)).count() >= QUEUED_MAX {
+                // Older nodes know this text.
+                return Err(Refusal::busy("too many downloads at a time"));
+            }
+            if let Some(refusal) = self.refuse_damaged(&key, file) {
+                return Err(refusal);
+            }
+        }
+        let slots = if file.size <= SMALL_FILE_MAX { &self.small_slots } else { &self.large_slots };
+        let fetch = fetches.entry(key.clone()).or_insert_with(|| {
+            let me = self.me.clone();
+            let over = move |end: &Result<(), Trouble>| {
+                if let Some(me) = me.upgrade() {
+                    me.ended(&key, end);
+                }
+            };
+            Arc::new(Fetch::start(self.store.clone(), source, slots.clone(), over))
+        });
+        fetch.add_user(uid);
+        Ok(Arc::clone(fetch))
+    }
+
+    fn refuse_damaged(&self, key: &str, file: &WantedFile) -> Option<Refusal> {
         let mut damaged = self.damaged.lock();
         damaged.retain(|_, (_, last)| last.elapsed() < DAMAGE_AGE_MAX);
         let is_hopeless =
@@ -258,7 +301,7 @@ impl Gateway {
         is_hopeless.then(|| {
             let message =
                 format!("the upstream Hub sends damaged content for {}; try again later", file.path);
-            Refusal::new(StatusCode::BAD_GATEWAY, message)
+            Refusal::bad_gateway(message)
         })
     }
 
@@ -278,17 +321,9 @@ impl Gateway {
     }
 }
 
-fn or_refused(answered: Result<Answer, Refusal>) -> Answer {
-    answered.unwrap_or_else(|refusal| answer(&Reply::Refused(refusal.into())))
-}
-
 fn repo_id(directory: &str) -> Result<RepoId> {
     let repo = RepoId::from_directory(directory.as_bytes());
     repo.ok_or_else(|| Error::new(Kind::Protocol, "invalid name of a repository"))
-}
-
-fn found(commit: Result<String, Refusal>) -> Reply {
-    commit.map_or_else(|refusal| Reply::Refused(refusal.into()), Reply::Commit)
 }
 
 fn answer(reply: &Reply) -> Answer {
@@ -297,38 +332,42 @@ fn answer(reply: &Reply) -> Answer {
 
 #[async_trait]
 impl Service for Gateway {
-    async fn serve(&self, _from: NodeId, head: Bytes, _body: Bytes) -> Result<Answer> {
+    async fn serve(&self, _from: NodeId, head: Bytes, body: Bytes) -> Result<Answer> {
         let request = wire::decode(&head)?;
         let Some(upstream) = &self.upstream else { return Ok(answer(&Reply::Hello { gateway: false })) };
+        let requester: Option<Requester> = if body.is_empty() { None } else { Some(wire::decode(&body)?) };
+        let upstream = upstream.for_user(requester.unwrap_or_default().uid);
         let with = |token: Option<Token>| {
-            token.map_or_else(|| upstream.as_ref().clone(), |token| upstream.with_token(&token))
+            token.map_or_else(|| upstream.clone(), |token| upstream.with_token(&token))
         };
-        let reply = match request {
-            Request::Hello => Reply::Hello { gateway: true },
+        let found = |commit| answer(&Reply::Commit(commit));
+        let answered = match request {
+            Request::Hello => Ok(answer(&Reply::Hello { gateway: true })),
             Request::Resolve { repo, revision } => {
-                found(self.resolve(upstream, repo_id(&repo)?, revision, None).await)
+                self.resolve(upstream, repo_id(&repo)?, revision, None).await.map(found)
             }
             Request::ResolveFor { repo, revision, visitor } => {
-                found(self.resolve(upstream, repo_id(&repo)?, revision, Some(visitor)).await)
+                self.resolve(upstream, repo_id(&repo)?, revision, Some(visitor)).await.map(found)
+            }
+            Request::Check { repo, revision } => {
+                let described = self.commits.describe(&upstream, &repo_id(&repo)?, &revision).await;
+                described.map(|(commit, _)| found(commit))
             }
             Request::Preview { repo, revision, token } => {
-                return Ok(or_refused(self.preview(&with(token), &repo_id(&repo)?, &revision).await));
+                self.preview(&with(token), &repo_id(&repo)?, &revision).await
             }
-            Request::Range { token, file, offset, max } => {
-                return Ok(or_refused(self.range(with(token), file, offset, max).await));
-            }
+            Request::Range { token, file, offset, max } => self.range(with(token), file, offset, max).await,
             Request::PassOn { question, token } => {
                 let body = with(token).answer(&question).await.map(|json| json.to_string().into());
-                return Ok(or_refused(body.map(|body| Answer { body, ..answer(&Reply::Answered) })));
+                body.map(|body| Answer { body, ..answer(&Reply::Answered) })
             }
             Request::FetchWith { token, file, damages, offset, max } => {
-                let upstream = Arc::new(upstream.with_token(&token));
-                return self.fetch(&upstream, file, damages, (offset, max)).await;
+                self.fetch(with(Some(token)), requester, file, damages, (offset, max)).await
             }
             Request::Fetch { file, damages, offset, max } => {
-                return self.fetch(upstream, file, damages, (offset, max)).await;
+                self.fetch(upstream, requester, file, damages, (offset, max)).await
             }
         };
-        Ok(answer(&reply))
+        Ok(answered.unwrap_or_else(|refusal| answer(&Reply::Refused(refusal.into()))))
     }
 }

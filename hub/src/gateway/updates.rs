@@ -1,8 +1,9 @@
 //! Keeps the branches that jobs load from the mount up to date. They get the old commit until the new one has the same files.
 
-use super::Gateways;
-use super::message::WantedFile;
+use super::deadline::Deadline;
+use super::message::{Requester, WantedFile};
 use super::visitor::Visitor;
+use super::{FileRequest, Gateways};
 use crate::cache::repo::Repo;
 use crate::http::refusal::Refusal;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -24,6 +25,7 @@ const FILES_AT_ONCE: usize = 8;
 enum Stage {
     Checking,
     Fetching,
+    /// Or stuck, so that jobs do not wait for it.
     Over,
 }
 
@@ -32,27 +34,35 @@ type Running = HashMap<String, (Instant, watch::Receiver<Stage>)>;
 #[derive(Default)]
 pub(crate) struct Updates(Arc<Mutex<Running>>);
 
+/// The update of one branch.
+pub(crate) struct Update {
+    pub(crate) gateways: Arc<Gateways>,
+    pub(crate) repo: Repo,
+    pub(crate) branch: String,
+    /// Whether it is time to ask the upstream Hub again.
+    pub(crate) is_old: bool,
+    pub(crate) requester: Requester,
+    pub(crate) visitor: Option<Visitor>,
+    /// How long its downloads may make no progress.
+    pub(crate) timeout: Duration,
+}
+
 impl Updates {
     /// Starts an update unless one is running. It goes on after this has returned.
-    pub(crate) async fn wait_for(
-        &self,
-        gateways: &Arc<Gateways>,
-        repo: Repo,
-        branch: &str,
-        is_old: bool,
-        visitor: Option<Visitor>,
-    ) {
+    pub(crate) async fn wait_for(&self, update: Update) {
         // An update without a token fails for a gated repository, and must not hold up one with a token.
-        let key = format!("{}@{branch} {}", repo.id.directory(), visitor.is_some());
+        let key = format!("{}@{} {}", update.repo.id.directory(), update.branch, update.visitor.is_some());
+        let check_wait = if update.gateways.trouble().is_some() { CHECK_WAIT / 10 } else { CHECK_WAIT };
         let start = || {
             let (report, stage) = watch::channel(Stage::Checking);
-            let (all, key) = (Arc::clone(&self.0), key.clone());
-            let (gateways, branch) = (Arc::clone(gateways), branch.to_owned());
+            let all = Arc::clone(&self.0);
+            let key = key.clone();
             tokio::spawn(async move {
-                let updated = update(&gateways, &repo, &branch, is_old, visitor, &report).await;
+                let updated = update.run(&report).await;
                 report.send_replace(Stage::Over);
                 if let Err(refusal) = updated {
-                    tracing::debug!(repo = %repo.id, branch, error = refusal.message, "update a branch");
+                    let Update { repo, branch, .. } = &update;
+                    tracing::info!(repo = %repo.id, branch, error = refusal.message, "update a branch");
                     tokio::time::sleep(FAILURE_PAUSE).await;
                 }
                 all.lock().remove(&key);
@@ -60,7 +70,7 @@ impl Updates {
             (Instant::now(), stage)
         };
         let (started, mut stage) = self.0.lock().entry(key.clone()).or_insert_with(start).clone();
-        for (wait, done) in [(CHECK_WAIT, Stage::Checking), (FETCH_WAIT, Stage::Fetching)] {
+        for (wait, done) in [(check_wait, Stage::Checking), (FETCH_WAIT, Stage::Fetching)] {
             if timeout_at(started + wait, stage.wait_for(|now| *now > done)).await.is_err() {
                 return;
             }
@@ -68,33 +78,46 @@ impl Updates {
     }
 }
 
-async fn update(
-    gateways: &Arc<Gateways>,
-    repo: &Repo,
-    branch: &str,
-    is_old: bool,
-    visitor: Option<Visitor>,
-    report: &watch::Sender<Stage>,
-) -> Result<(), Refusal> {
-    let check = async || match (gateways.resolve(&repo.id, branch, is_old).await, visitor.clone()) {
-        (Err(refusal), Some(visitor)) if refusal.is_hidden() => {
-            gateways.resolve_for(visitor, &repo.id, branch).await
+impl Update {
+    async fn run(&self, report: &watch::Sender<Stage>) -> Result<(), Refusal> {
+        if self.is_old {
+            self.check().await?;
         }
-        (commit, _) => commit,
-    };
-    if is_old {
-        check().await?;
+        let Some((old, new)) = self.repo.pending(&self.branch).await? else { return Ok(()) };
+        report.send_replace(Stage::Fetching);
+        let lacking = self.repo.lacking(&self.branch, &old, &new).await?;
+        if lacking.is_empty() {
+            // They have come another way.
+            return self.check().await;
+        }
+        // The gateway moves the branch with the last one.
+        let files = Vec::from_iter(lacking.iter().map(|file| WantedFile::new(&self.repo.id, &new, file)));
+        let stored = stream::iter(files).map(|file| self.store(file, report));
+        stored.buffer_unordered(FILES_AT_ONCE).try_collect().await
     }
-    let Some((old, new)) = repo.pending(branch).await? else { return Ok(()) };
-    report.send_replace(Stage::Fetching);
-    let lacking = repo.lacking(&old, &new).await?;
-    let files: Vec<WantedFile> = lacking.iter().map(|file| WantedFile::new(&repo.id, &new, file)).collect();
-    if files.is_empty() {
-        // They have come another way.
-        return check().await.map(drop);
+
+    async fn check(&self) -> Result<(), Refusal> {
+        let Self { gateways, repo, branch, .. } = self;
+        match (gateways.resolve(self.requester, &repo.id, branch, self.is_old).await, self.visitor.clone()) {
+            (Err(refusal), Some(visitor)) if refusal.is_hidden() => {
+                gateways.resolve_for(visitor, &repo.id, branch).await.map(drop)
+            }
+            (commit, _) => commit.map(drop),
+        }
     }
-    // The gateway moves the branch with the last one.
-    let token = visitor.as_ref().map(|visitor| &visitor.token);
-    let stored = stream::iter(files).map(|file| async move { gateways.store(&file, token).await });
-    stored.buffer_unordered(FILES_AT_ONCE).try_collect().await
+
+    async fn store(&self, file: WantedFile, report: &watch::Sender<Stage>) -> Result<(), Refusal> {
+        let token = self.visitor.as_ref().map(|visitor| visitor.token.clone());
+        let wanted = FileRequest { requester: self.requester, file, token };
+        let mut deadline = Deadline::new(&self.gateways.clock, self.timeout);
+        while let Err(refusal) = self.gateways.store(&wanted, &mut deadline).await {
+            let WantedFile { commit, path, .. } = &wanted.file;
+            if !refusal.is_transient() && !self.repo.waiting_for(commit, path).await?.contains(&self.branch) {
+                break;
+            }
+            report.send_replace(Stage::Over);
+            deadline.retry(refusal).await?;
+        }
+        Ok(())
+    }
 }

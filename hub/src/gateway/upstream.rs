@@ -1,7 +1,9 @@
 //! Another Hub from which a gateway downloads: huggingface.co, a mirror, or the endpoint of another cluster.
 
+pub(crate) mod content;
 mod memory;
 
+use super::deadline::DOWNLOAD_TIMEOUT;
 use super::message::Question;
 use super::resolver::LikeThisMachine;
 use super::visitor::Token;
@@ -11,18 +13,19 @@ use crate::layout::etag::git_oid;
 use crate::layout::paths::FILES_MAX;
 use crate::layout::repo_id::{RepoId, RepoKind, is_commit, is_hex, split_path};
 use crate::layout::tree::{RepoFile, Tree};
+use crate::slots::{Slot, Slots, Uid};
 use crate::threads::{compute, within_descriptors};
 use futures::StreamExt;
 use hfcache_base::{Error, Kind, Result};
 use hyper::StatusCode;
-use hyper::header::{ACCEPT_ENCODING, LINK, RANGE};
+use hyper::header::{ACCEPT_ENCODING, LINK};
 use memory::{Budget, Memory, asked_pause};
-use reqwest::{Certificate, Client, ClientBuilder, Proxy, Response, Url};
+use parking_lot::Mutex;
+use reqwest::redirect::Policy;
+use reqwest::{Certificate, Client, ClientBuilder, Proxy, RequestBuilder, Response, Url};
 use serde_json::{Value, json};
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Semaphore;
 
 /// Largest response of the API.
 const JSON_MAX: usize = 64 << 20;
@@ -36,11 +39,13 @@ const CONNECT_MAX: Duration = Duration::from_secs(8);
 /// Most requests for descriptions at a time, and for lists of files. Each needs a connection, and memory for its response.
 const REQUESTS_MAX: usize = 32;
 const DESCRIPTORS_PER_REQUEST: u64 = 64;
+/// Most ranges of all files that arrive before their turn. Each needs a connection, and up to 8 MiB.
+const AHEAD_MAX: usize = 40;
+/// How long a download keeps its lock and its ranges while nothing arrives. Then another gateway may try.
+const RETRY_TIME: Duration = Duration::from_secs(90);
 
 /// Pauses between requests to the API while the Hub has trouble. Clients wait meanwhile.
 const TROUBLE_PAUSES: [Duration; 2] = [Duration::from_millis(300), Duration::from_secs(1)];
-/// How long to try to get one page of a list. A long list is expensive to begin again.
-const PAGE_PATIENCE: Duration = Duration::from_secs(900);
 
 const DISABLED: &str = "Access to this resource is disabled.";
 
@@ -63,6 +68,20 @@ impl UpstreamOptions {
     pub fn check(self) -> Result<()> {
         Upstream::new(self).map(drop)
     }
+
+    fn client(&self, client: ClientBuilder) -> Result<Client> {
+        let invalid = |what, e: reqwest::Error| Error::new(Kind::Invalid, what).with_source(e);
+        let mut client = client.connect_timeout(CONNECT_MAX).read_timeout(SILENCE_MAX);
+        if let Some(proxy) = &self.proxy {
+            client = client
+                .proxy(Proxy::all(proxy).map_err(|e| invalid("the address of the proxy is invalid", e))?);
+        }
+        if !self.ca.is_empty() {
+            let certificates = Certificate::from_pem_bundle(&self.ca);
+            client = client.tls_certs_merge(certificates.map_err(|e| invalid("parse certificates", e))?);
+        }
+        client.build().map_err(|e| invalid("set up HTTP client", e))
+    }
 }
 
 /// Prepares an HTTP client with the cryptography of the other crates.
@@ -75,38 +94,58 @@ pub fn http_client() -> ClientBuilder {
 #[derive(Clone)]
 pub(crate) struct Upstream {
     client: Client,
+    /// Uses HTTP/1.1, so that each range has a connection, and the window of one does not limit all.
+    content_client: Client,
     base: Url,
     token: Option<String>,
-    describing: Arc<Semaphore>,
-    listing: Arc<Semaphore>,
+    /// Whose share of the slots it uses.
+    uid: Uid,
+    describing: Slots,
+    listing: Slots,
+    ahead: Slots,
     memory: Arc<Memory>,
+    pub(crate) retry_time: Duration,
+    /// Why its download is stuck.
+    fault: Arc<Mutex<Option<String>>>,
 }
 
 impl Upstream {
     pub(crate) fn new(options: UpstreamOptions) -> Result<Self> {
-        let invalid = |what, e: reqwest::Error| Error::new(Kind::Invalid, what).with_source(e);
         let base = Url::parse(&options.url).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
         let base =
             base.ok_or_else(|| Error::new(Kind::Invalid, "the address must start with http:// or https://"))?;
-        let mut client = http_client().connect_timeout(CONNECT_MAX).read_timeout(SILENCE_MAX);
-        if let Some(proxy) = &options.proxy {
-            client = client
-                .proxy(Proxy::all(proxy).map_err(|e| invalid("the address of the proxy is invalid", e))?);
-        }
-        if !options.ca.is_empty() {
-            let certificates = Certificate::from_pem_bundle(&options.ca);
-            client = client.tls_certs_merge(certificates.map_err(|e| invalid("parse certificates", e))?);
-        }
-        let client = client.build().map_err(|e| invalid("set up HTTP client", e))?;
-        let places = || Arc::new(Semaphore::new(within_descriptors(REQUESTS_MAX, DESCRIPTORS_PER_REQUEST)));
+        let slots = |most| Slots::new(within_descriptors(most, DESCRIPTORS_PER_REQUEST));
         Ok(Self {
-            client,
+            client: options.client(http_client())?,
+            content_client: options.client(http_client().http1_only().redirect(Policy::none()))?,
             base,
             token: options.token,
-            describing: places(),
-            listing: places(),
+            uid: None,
+            describing: slots(REQUESTS_MAX),
+            listing: slots(REQUESTS_MAX),
+            ahead: slots(AHEAD_MAX),
             memory: Arc::default(),
+            retry_time: RETRY_TIME,
+            fault: Arc::default(),
         })
+    }
+
+    /// The same Hub, for one piece of work of a user.
+    pub(crate) fn for_user(&self, uid: Uid) -> Self {
+        Self { uid, fault: Arc::default(), ..self.clone() }
+    }
+
+    /// The right to keep a range in memory.
+    pub(crate) fn slot_ahead(&self) -> Option<Slot> {
+        self.ahead.try_acquire(self.uid)
+    }
+
+    pub(crate) fn fault(&self) -> Option<String> {
+        self.fault.lock().clone()
+    }
+
+    pub(crate) fn set_fault(&self, fault: Option<String>) {
+        *self.fault.lock() = fault;
     }
 
     /// The same Hub, as a user sees it.
@@ -142,22 +181,33 @@ impl Upstream {
         Budget { is_for_files, token: git_oid(self.token.as_deref().unwrap_or_default().as_bytes()) }
     }
 
-    /// One request, for a part of a file or to the API. Other hosts get no token, and have no rate limit.
-    async fn get(&self, url: Url, range: Option<&Range<u64>>) -> Result<Response, Refusal> {
-        let budget = (url.origin() == self.base.origin()).then(|| self.budget(range.is_some()));
+    fn is_hub(&self, url: &Url) -> bool {
+        url.origin() == self.base.origin()
+    }
+
+    /// One request to the API.
+    async fn get(&self, url: Url) -> Result<Response, Refusal> {
+        let response = self.send(self.client.get(url.clone()), &url, false).await?;
+        if response.status().is_success() { Ok(response) } else { Err(self.refusal(&response)) }
+    }
+
+    /// Other hosts get no token, and have no rate limit.
+    async fn send(
+        &self,
+        request: RequestBuilder,
+        url: &Url,
+        is_for_files: bool,
+    ) -> Result<Response, Refusal> {
+        let budget = self.is_hub(url).then(|| self.budget(is_for_files));
         if let Some(pause) = budget.as_ref().and_then(|budget| self.memory.pause(budget)) {
             return Err(self.limited(pause));
         }
-        let mut request = self.client.get(url).header(ACCEPT_ENCODING, "identity");
+        let mut request = request.header(ACCEPT_ENCODING, "identity");
         if let Some(token) = self.token.as_ref().filter(|_| budget.is_some()) {
             request = request.bearer_auth(token);
         }
-        if let Some(range) = range {
-            request = request.header(RANGE, format!("bytes={}-{}", range.start, range.end - 1));
-        }
-        let response = request.send().await.map_err(|e| self.unreachable(&e.without_url()))?;
+        let response = request.send().await.map_err(|e| self.unreachable(e))?;
         match (response.status(), budget, asked_pause(response.headers())) {
-            (status, ..) if status.is_success() => Ok(response),
             (StatusCode::TOO_MANY_REQUESTS, Some(budget), Some(pause)) => {
                 tracing::info!(
                     host = self.host(),
@@ -167,7 +217,7 @@ impl Upstream {
                 self.memory.start_pause(budget, pause);
                 Err(self.limited(pause))
             }
-            _ => Err(self.refusal(&response)),
+            _ => Ok(response),
         }
     }
 
@@ -179,37 +229,53 @@ impl Upstream {
     /// Asks the API, again if the Hub has trouble.
     async fn ask(&self, url: &Url) -> Result<Response, Refusal> {
         for pause in TROUBLE_PAUSES {
-            match self.get(url.clone(), None).await {
+            match self.get(url.clone()).await {
                 Err(refusal) if refusal.is_busy() && !refusal.is_limited => tokio::time::sleep(pause).await,
                 answered => return answered,
             }
         }
-        self.get(url.clone(), None).await
+        self.get(url.clone()).await
     }
 
-    /// A page of a list, and the address of the next one.
+    /// A page of a list, and the address of the next one. It waits out faults, because a long list is expensive to
+    /// begin again.
     async fn page(&self, url: &Url) -> Result<(Value, Option<Url>), Refusal> {
         let began = tokio::time::Instant::now();
         loop {
-            match self.ask(url).await {
-                Err(refusal) if refusal.is_busy() && began.elapsed() < PAGE_PATIENCE => {
-                    tokio::time::sleep(refusal.pause().unwrap_or_default()).await;
+            let page = async {
+                let response = self.ask(url).await?;
+                let link = response.headers().get(LINK).and_then(|link| link.to_str().ok());
+                let next = link.and_then(|link| next_page(link, url));
+                Ok::<_, Refusal>((self.json(response).await?, next))
+            };
+            let limit =
+                |refusal: &Refusal| if refusal.is_busy() { DOWNLOAD_TIMEOUT } else { self.retry_time };
+            match page.await {
+                Err(refusal) if refusal.is_transient() && began.elapsed() < limit(&refusal) => {
+                    tokio::time::sleep(refusal.pause().unwrap_or(TROUBLE_PAUSES[1])).await;
                 }
-                Err(refusal) => return Err(refusal),
-                Ok(response) => {
-                    let link = response.headers().get(LINK).and_then(|link| link.to_str().ok());
-                    let next = link.and_then(|link| next_page(link, url));
-                    return Ok((self.json(response).await?, next));
-                }
+                page => return page,
             }
         }
     }
 
-    fn unreachable(&self, error: &reqwest::Error) -> Refusal {
-        tracing::debug!(host = self.host(), error = error as &dyn std::error::Error, "ask the upstream Hub");
-        let why = if error.is_timeout() { "does not respond" } else { "cannot be reached" };
-        let refusal = Refusal::new(StatusCode::SERVICE_UNAVAILABLE, format!("{} {why}", self.host()));
-        Refusal { is_offline: error.is_connect(), ..refusal }
+    fn unreachable(&self, error: reqwest::Error) -> Refusal {
+        let host = error.url().and_then(Url::host_str).unwrap_or(self.host()).to_owned();
+        if error.is_timeout() {
+            return Refusal::unavailable(format!("{host} does not respond"));
+        }
+        // A signed address is a secret.
+        let error = error.without_url();
+        let mut cause: &dyn std::error::Error = &error;
+        while let Some(source) = cause.source() {
+            cause = source;
+        }
+        Refusal::unavailable(format!("{host} cannot be reached: {cause}"))
+    }
+
+    /// Proxies and servers under maintenance send one, also with status 200.
+    fn error_page(&self) -> Refusal {
+        Refusal::unavailable(format!("{} answers with a web page instead of data", self.host()))
     }
 
     /// Passes on what clients understand.
@@ -217,8 +283,11 @@ impl Upstream {
         let header = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
         let code = header("x-error-code").and_then(Refusal::known_code);
         let status = response.status();
-        if status == StatusCode::TOO_MANY_REQUESTS || status.is_server_error() {
-            let refusal = Refusal::busy(format!("{} is overloaded ({status})", self.host()));
+        let host = response.url().host_str().unwrap_or_default();
+        if matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT)
+            || status.is_server_error()
+        {
+            let refusal = Refusal::busy(format!("{host} is overloaded ({status})"));
             return Refusal { retry_after: asked_pause(response.headers()), ..refusal };
         }
         let said = header("x-error-message").unwrap_or_else(|| status.canonical_reason().unwrap_or_default());
@@ -229,14 +298,16 @@ impl Upstream {
     }
 
     async fn json(&self, response: Response) -> Result<Value, Refusal> {
-        let invalid =
-            || Refusal::new(StatusCode::BAD_GATEWAY, format!("{} sent an invalid response", self.host()));
+        let invalid = || Refusal::bad_gateway(format!("{} sent an invalid response", self.host()));
         let (mut body, mut stream) = (Vec::new(), response.bytes_stream());
         while let Some(part) = stream.next().await {
-            body.extend_from_slice(&part.map_err(|e| self.unreachable(&e))?);
+            body.extend_from_slice(&part.map_err(|e| self.unreachable(e))?);
             if body.len() > JSON_MAX {
                 return Err(invalid());
             }
+        }
+        if body.trim_ascii_start().starts_with(b"<") {
+            return Err(self.error_page());
         }
         // Parsing a large one takes longer than other tasks should wait.
         let parsed = compute(move || serde_json::from_slice(&body).ok()).await?;
@@ -245,13 +316,12 @@ impl Upstream {
 
     /// The commit that a revision means at the moment, and the description of the repository.
     pub(crate) async fn describe(&self, repo: &RepoId, revision: &str) -> Result<(String, Value), Refusal> {
-        let _place = self.describing.acquire().await;
+        let _slot = self.describing.acquire(self.uid).await;
         let response = self.ask(&self.api(repo, &["revision", revision])).await?;
         let mut about = self.json(response).await?;
         let commit = about["sha"].as_str().filter(|commit| is_commit(commit)).map(str::to_owned);
-        let commit = commit.ok_or_else(|| {
-            Refusal::new(StatusCode::BAD_GATEWAY, format!("{} does not name the commit", self.host()))
-        })?;
+        let commit = commit
+            .ok_or_else(|| Refusal::bad_gateway(format!("{} does not name the commit", self.host())))?;
         if let Some(about) = about.as_object_mut() {
             // These are stored elsewhere, or are about other repositories.
             ["siblings", "sha", "spaces", "_id"].iter().for_each(|key| drop(about.remove(*key)));
@@ -289,17 +359,17 @@ impl Upstream {
                 self.address(["api", "organizations", name, "overview"])
             }
         };
-        let _place = self.describing.acquire().await;
-        self.json(self.get(url, None).await?).await
+        let _slot = self.describing.acquire(self.uid).await;
+        self.json(self.get(url).await?).await
     }
 
     fn invalid_list(&self) -> Refusal {
-        Refusal::new(StatusCode::BAD_GATEWAY, format!("{} sent an invalid list of files", self.host()))
+        Refusal::bad_gateway(format!("{} sent an invalid list of files", self.host()))
     }
 
     /// All files of a commit. Fails if the list may be incomplete.
     async fn files(&self, repo: &RepoId, commit: &str) -> Result<Vec<RepoFile>, Refusal> {
-        let _place = self.listing.acquire().await;
+        let _slot = self.listing.acquire(self.uid).await;
         let mut url = self.api(repo, &["tree", commit]);
         url.query_pairs_mut().append_pair("recursive", "true");
         let mut files = Vec::new();
@@ -322,7 +392,7 @@ impl Upstream {
                 None => return Ok(files),
             }
         }
-        Err(Refusal::new(StatusCode::BAD_GATEWAY, format!("{repo} has too many files to list them")))
+        Err(Refusal::bad_gateway(format!("{repo} has too many files to list them")))
     }
 
     /// The files as the description of the repository has them.
@@ -334,44 +404,6 @@ impl Upstream {
         let files =
             siblings.map(|file| file_of(file, &file["rfilename"], &file["blobId"], &file["lfs"]["sha256"]));
         files.collect::<Option<_>>().ok_or_else(|| self.invalid_list())
-    }
-
-    /// Asks for a part of a file. Returns `false` with the whole file if the server ignores ranges.
-    pub(crate) async fn open(
-        &self,
-        repo: &RepoId,
-        commit: &str,
-        path: &str,
-        range: &Range<u64>,
-    ) -> Result<(Response, bool), Refusal> {
-        let kind = Some(repo.kind.plural()).filter(|_| repo.kind != RepoKind::Model);
-        let names = kind.into_iter().chain(repo.name.split('/')).chain(["resolve", commit]);
-        let response = self.get_content(self.address(names.chain(path.split('/'))), range).await?;
-        let is_part = response.status() == StatusCode::PARTIAL_CONTENT;
-        Ok((response, is_part))
-    }
-
-    /// The Hub redirects to a signed address. That serves all ranges until it expires, and they do not count for the rate limit.
-    async fn get_content(&self, url: Url, range: &Range<u64>) -> Result<Response, Refusal> {
-        let address = self.memory.address(self.budget(true), &url);
-        let mut expired = None;
-        loop {
-            let mut known = address.lock().await;
-            let Some(signed) = known.clone().filter(|signed| Some(signed) != expired.as_ref()) else {
-                *known = None;
-                let response = self.get(url, Some(range)).await?;
-                *known = Some(response.url().clone());
-                return Ok(response);
-            };
-            drop(known);
-            match self.get(signed.clone(), Some(range)).await {
-                // Or that server has failed. The Hub may name another one.
-                Err(refusal) if signed != url && expired.is_none() && !refusal.is_busy() => {
-                    expired = Some(signed)
-                }
-                answered => return answered,
-            }
-        }
     }
 
     /// A commit with all its files.

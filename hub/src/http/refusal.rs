@@ -19,8 +19,6 @@ pub(crate) struct Refusal {
     pub(crate) commit: Option<String>,
     /// When to try again.
     pub(crate) retry_after: Option<Duration>,
-    /// There was no connection to the upstream Hub.
-    pub(crate) is_offline: bool,
     /// The upstream Hub has named the time at which its rate limit ends.
     pub(crate) is_limited: bool,
     /// Also send the message as a warning, because many programs hide errors or replace their text.
@@ -42,7 +40,6 @@ impl Refusal {
             message: message.into(),
             commit: None,
             retry_after: None,
-            is_offline: false,
             is_limited: false,
             is_shown: false,
         }
@@ -53,14 +50,28 @@ impl Refusal {
         CODES.into_iter().find(|code| *code == sent)
     }
 
-    /// Adds why the upstream Hub could not help.
+    /// Adds why a gateway could not help.
     pub(crate) fn because(self, why: &Self) -> Self {
         Self { message: format!("{}, and {}", self.message, why.message), ..self }
     }
 
     /// Whether a later attempt may succeed.
     pub(crate) fn is_transient(&self) -> bool {
-        self.status == StatusCode::SERVICE_UNAVAILABLE || self.is_busy()
+        self.is_unavailable() || self.is_busy()
+    }
+
+    /// The upstream Hub, a gateway or the cluster is away.
+    pub(crate) fn unavailable(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
+    }
+
+    pub(crate) fn is_unavailable(&self) -> bool {
+        self.status == StatusCode::SERVICE_UNAVAILABLE
+    }
+
+    /// The upstream Hub has sent something wrong.
+    pub(crate) fn bad_gateway(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::BAD_GATEWAY, message)
     }
 
     /// The upstream Hub is there, but cannot answer yet. This is the only status after which all clients try again.

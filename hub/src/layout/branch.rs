@@ -1,22 +1,58 @@
 //! When a branch may move: jobs that have loaded its old commit without a network must load the new one, too.
 
 use super::tree::{RepoFile, Tree};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// The files of the new commit that must be here first. `held` are the paths that the old commit has here.
-pub(crate) fn needed<'a>(old: Option<&Tree>, held: &BTreeSet<String>, new: &'a Tree) -> Vec<&'a RepoFile> {
+/// What keeps a branch from following the upstream Hub.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Obstacle {
+    /// The commit of the branch.
+    pub(crate) old: String,
+    /// The one that it waits for; `None` if the gateway may not find that out.
+    pub(crate) new: Option<String>,
+    /// Files of that commit which cannot come.
+    pub(crate) refused: BTreeSet<String>,
+    pub(crate) reason: String,
+}
+
+/// The files of the new commit that must be here first. `held` are the paths that the old commit has here. Those in
+/// `refused` only count if jobs would fail without them.
+pub(crate) fn needed<'a>(
+    old: Option<&Tree>,
+    held: &BTreeSet<String>,
+    new: &'a Tree,
+    refused: &BTreeSet<String>,
+) -> Vec<&'a RepoFile> {
     if held.is_empty() {
         return Vec::new();
     }
     let was_complete = old.is_some_and(|old| old.files.iter().all(|file| held.contains(&file.path)));
     // Its content may have another name now, as when weights are split differently.
-    let lost_file = held.iter().any(|path| new.file(path).is_none());
+    let lost: BTreeSet<&str> =
+        held.iter().filter(|path| new.file(path).is_none()).map(|path| ending(path)).collect();
+    let lost_file = !lost.is_empty();
+    let is_added = |file: &RepoFile| old.map_or(lost_file, |old| old.file(&file.path).is_none());
+    let gets_weights = new.files.iter().any(|file| {
+        file.sha256.is_some()
+            && !refused.contains(&file.path)
+            && (is_added(file) || held.contains(&file.path))
+    });
     let is_needed = |file: &&RepoFile| {
-        let is_added = old.map_or(lost_file, |old| old.file(&file.path).is_none());
-        // Without a network, clients take a small file that is not here for one that does not exist.
-        held.contains(&file.path) || is_added && (was_complete || lost_file || file.sha256.is_none())
+        let is_large = file.sha256.is_some();
+        let is_missed = if refused.contains(&file.path) {
+            is_large && (lost.contains(ending(&file.path)) || lost_file && !gets_weights)
+        } else {
+            // Without a network, clients take a small file that is not here for one that does not exist.
+            was_complete || lost_file || !is_large
+        };
+        held.contains(&file.path) || is_added(file) && is_missed
     };
     new.files.iter().filter(is_needed).collect()
+}
+
+fn ending(path: &str) -> &str {
+    path.rsplit('.').next().unwrap_or(path)
 }
 
 #[cfg(test)]
@@ -28,7 +64,7 @@ mod tests {
             path: path.into(),
             size: 1,
             oid: "0".repeat(40),
-            sha256: path.ends_with(".bin").then(|| "0".repeat(64)),
+            sha256: path.contains('.').then(|| "0".repeat(64)),
         };
         Tree::of(paths.split(' ').map(file).collect())
     }
@@ -41,10 +77,18 @@ mod tests {
             ("a.bin", "a.bin", "a.bin b.bin", "a.bin b.bin", "what was complete stays so"),
             ("a.bin b.bin", "a.bin", "a1.bin a2.bin b.bin", "a1.bin a2.bin", "weights have new names"),
             ("a.bin", "", "a.bin b", "", "nothing was here"),
+            // Files with an x cannot come.
+            ("a.bin", "a.bin", "a.bin x x.bin", "a.bin", "jobs have done without them"),
+            ("x.bin", "x.bin", "x.bin", "x.bin", "jobs have used it"),
+            ("a.bin", "a.bin", "a1.bin x.bin x.pt", "a1.bin x.bin", "it is a part of the weights"),
+            ("a.bin", "a.bin", "x.pt", "x.pt", "there are no other weights"),
         ] {
             let (held, new) = (held.split_whitespace().map(str::to_owned).collect(), tree(new));
             let found: Vec<&str> =
-                needed(Some(&tree(old)), &held, &new).iter().map(|f| f.path.as_str()).collect();
+                needed(Some(&tree(old)), &held, &new, &["x", "x.bin", "x.pt"].map(String::from).into())
+                    .iter()
+                    .map(|f| f.path.as_str())
+                    .collect();
             assert_eq!(found.join(" "), wanted, "{why}");
         }
     }

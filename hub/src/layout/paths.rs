@@ -43,6 +43,8 @@ pub(crate) const PINS: &str = ".pins";
 pub(crate) const ORIGINS: &str = ".origins";
 /// Commits to which branches move as soon as their files are here.
 pub(crate) const UPSTREAM: &str = ".upstream";
+/// Why they do not.
+pub(crate) const BEHIND: &str = ".behind";
 /// Snapshots wait here until their content is removed. If that is interrupted, the next removal continues.
 pub(crate) const REMOVED: &str = ".removed";
 pub(crate) const DAMAGED: &str = ".damaged";
@@ -90,6 +92,10 @@ impl RepoId {
 
     pub(crate) fn ref_path(&self, name: &str) -> String {
         self.path(&format!("{REFS}/{name}"))
+    }
+
+    pub(crate) fn behind_path(&self, name: &str) -> String {
+        self.path(&format!("{BEHIND}/{name}"))
     }
 
     pub(crate) fn upstream_path(&self, name: &str) -> String {

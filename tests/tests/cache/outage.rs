@@ -76,7 +76,7 @@ fn models_load_without_a_majority() {
         let client =
             Client::at(Pins::Hub2, &format!("http://{}", node.hub()), &home.join("own"), &home.join("h"));
         hf::check_snapshot(&client.fetch(&["acme/warm"]), &WARM);
-        assert_eq!(http::ask(node.hub(), "GET", "/api/models/acme/other", "", b"").status, 404);
+        assert_eq!(http::ask(node.hub(), "GET", "/api/models/acme/other", "", b"").status, 503);
     });
     checks.run("everything else fails", || {
         std::thread::scope(|all| {

@@ -366,10 +366,10 @@ fn without_the_other_hub(world: World) {
     let World { hub, cluster, .. } = world;
     drop(hub);
     let ask = |node: usize, path: &str| http::ask(cluster.node(node).hub(), "GET", path, "", b"");
-    // What is unknown is refused at once, so that clients look into their own cache.
+    // What is unknown is refused at once, so that clients look into their own cache. It may well exist.
     let began = Instant::now();
     let missing = ask(2, "/api/models/acme/never");
-    assert_eq!((missing.status, missing.headers["x-error-code"].as_str()), (404, "RepoNotFound"));
+    assert_eq!((missing.status, missing.headers.get("x-error-code")), (503, None));
     assert!(missing.headers["x-error-message"].contains("cannot be reached"), "{:?}", missing.headers);
     assert!(began.elapsed() < Duration::from_secs(10), "clients do not wait longer");
     let held = ask(2, "/acme/all/resolve/main/model.bin");

@@ -6,3 +6,4 @@ mod large_files;
 mod overload;
 mod uploads;
 mod upstream;
+mod waiting;

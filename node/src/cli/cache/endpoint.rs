@@ -4,8 +4,9 @@ use super::own_token;
 use crate::cli::prelude::*;
 use crate::data::registry::RegisteredNode;
 use futures::{StreamExt, TryStreamExt, stream};
-use hfcache_hub::{RepoAt, RepoKind, http_client};
+use hfcache_hub::{DOWNLOAD_TIMEOUT, RepoAt, RepoKind, TIMEOUT_HEADER, http_client};
 use indicatif::ProgressBar;
+use parking_lot::Mutex;
 use reqwest::{Client, Method, StatusCode, Url};
 use serde_json::Value;
 use std::fmt;
@@ -13,9 +14,7 @@ use std::time::{Duration, Instant};
 
 /// Files downloaded at a time. A gateway downloads several ranges of each.
 const FILES_AT_ONCE: usize = 8;
-/// How long to ask again while the upstream Hub is busy.
-const BUSY_PATIENCE: Duration = Duration::from_secs(900);
-const BUSY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The endpoint of a node.
 pub struct HubEndpoint {
@@ -23,6 +22,19 @@ pub struct HubEndpoint {
     url: Url,
     /// The user's own, for the upstream Hub.
     token: Option<String>,
+    /// Whether to wait for an upstream Hub, a gateway or a node that is away, and not only for one that is busy.
+    pub outlasts_outages: bool,
+    waiting: Mutex<Waiting>,
+}
+
+#[derive(Default)]
+struct Waiting {
+    /// How long to go on without progress; `None` until the endpoint has answered once.
+    limit: Option<Duration>,
+    /// The first fault since the last progress.
+    since: Option<Instant>,
+    /// What the user was told last.
+    reason: String,
 }
 
 /// The endpoint has answered with an error.
@@ -41,8 +53,12 @@ impl fmt::Display for EndpointRefusal {
 impl std::error::Error for EndpointRefusal {}
 
 impl HubEndpoint {
+    fn new(client: Client, url: Url, token: Option<String>) -> Self {
+        Self { client, url, token, outlasts_outages: false, waiting: Mutex::default() }
+    }
+
     pub fn at(url: Url) -> Result<Self> {
-        Ok(Self { client: http_client().no_proxy().build()?, url, token: own_token() })
+        Ok(Self::new(http_client().no_proxy().build()?, url, own_token()))
     }
 
     pub fn of(node: &RegisteredNode) -> Result<Self> {
@@ -55,7 +71,7 @@ impl HubEndpoint {
 
     pub fn at_socket(path: &Path, token: Option<String>) -> Result<Self> {
         let client = http_client().unix_socket(path).tls_certs_only([]).no_proxy().build()?;
-        Ok(Self { client, url: "http://localhost".parse()?, token })
+        Ok(Self::new(client, "http://localhost".parse()?, token))
     }
 
     async fn ask(&self, method: Method, path: &[&str], query: &str) -> Result<Value> {
@@ -66,28 +82,54 @@ impl HubEndpoint {
             .pop_if_empty()
             .extend(path);
         url.set_query(Some(query).filter(|query| !query.is_empty()));
-        let (began, mut has_waited) = (Instant::now(), false);
         loop {
-            let mut request = self.client.request(method.clone(), url.clone());
-            if let Some(token) = &self.token {
-                request = request.bearer_auth(token);
+            match self.ask_once(method.clone(), url.clone()).await {
+                Err(error) if self.waits_after(&error) => tokio::time::sleep(RETRY_PAUSE).await,
+                answered => return answered,
             }
-            let response = request.send().await;
-            let response = response
-                .with_context(|| format!("ask the Hub endpoint {}; is the node running?", self.url))?;
-            if response.status().is_success() {
-                return response.json().await.context("read the response of the Hub endpoint");
-            }
-            let said = response.headers().get("x-error-message").and_then(|said| said.to_str().ok());
-            let said = said.map_or_else(|| response.status().to_string(), str::to_owned);
-            if response.status() != StatusCode::TOO_MANY_REQUESTS || began.elapsed() > BUSY_PATIENCE {
-                bail!(EndpointRefusal { status: response.status(), message: said });
-            }
-            if !std::mem::replace(&mut has_waited, true) {
-                note(&format!("waiting, because {said}"));
-            }
-            tokio::time::sleep(BUSY_PAUSE).await;
         }
+    }
+
+    async fn ask_once(&self, method: Method, url: Url) -> Result<Value> {
+        let mut request = self.client.request(method, url);
+        if let Some(token) = &self.token {
+            request = request.bearer_auth(token);
+        }
+        let response = request.send().await;
+        let response =
+            response.with_context(|| format!("ask the Hub endpoint {}; is the node running?", self.url))?;
+        let header = |name: &str| response.headers().get(name)?.to_str().ok();
+        let limit = header(TIMEOUT_HEADER).and_then(|seconds| seconds.parse().ok());
+        self.waiting.lock().limit = Some(limit.map_or(DOWNLOAD_TIMEOUT, Duration::from_secs));
+        let status = response.status();
+        if !status.is_success() {
+            let message = header("x-error-message").map_or_else(|| status.to_string(), str::to_owned);
+            bail!(EndpointRefusal { status, message });
+        }
+        response.json().await.context("read the response of the Hub endpoint")
+    }
+
+    /// Whether to ask again. Tells the user why.
+    fn waits_after(&self, error: &anyhow::Error) -> bool {
+        let is_away = error.downcast_ref().is_some_and(reqwest::Error::is_request);
+        let reason = match error.downcast_ref() {
+            Some(EndpointRefusal { status: StatusCode::TOO_MANY_REQUESTS, message }) => message.as_str(),
+            _ if !self.outlasts_outages => return false,
+            Some(EndpointRefusal { status: StatusCode::SERVICE_UNAVAILABLE, message }) => message,
+            _ if is_away => "the node does not respond",
+            _ => return false,
+        };
+        let mut waiting = self.waiting.lock();
+        let Some(limit) = waiting.limit else { return false };
+        if waiting.since.is_none() && waiting.reason != reason {
+            note(&format!("waiting, because {reason}"));
+            waiting.reason = reason.to_owned();
+        }
+        waiting.since.get_or_insert_with(Instant::now).elapsed() < limit
+    }
+
+    fn has_progressed(&self) {
+        self.waiting.lock().since = None;
     }
 }
 
@@ -112,6 +154,13 @@ impl Selection {
         stream::iter(0..self.files.len()).map(one).buffer_unordered(FILES_AT_ONCE).try_collect().await
     }
 
+    /// Why its branch has not moved to this commit in the mount.
+    pub async fn behind(&self, endpoint: &HubEndpoint) -> Result<Option<String>> {
+        let revision = self.repo.revision.as_deref().unwrap_or("main");
+        let about = endpoint.ask(Method::GET, &self.api(&["revision", revision]), "behind=true").await?;
+        Ok(about["behind"].as_str().map(str::to_owned))
+    }
+
     fn api<'a>(&'a self, rest: &[&'a str]) -> Vec<&'a str> {
         api(&self.repo, rest)
     }
@@ -134,6 +183,7 @@ pub async fn select(
     let revision = repo.revision.as_deref().unwrap_or("main");
     let query = if dry_run { "blobs=true&dry_run=true" } else { "blobs=true" };
     let about = endpoint.ask(Method::GET, &api(repo, &["revision", revision]), query).await?;
+    endpoint.has_progressed();
     let commit = about["sha"].as_str().context("the endpoint does not name the commit")?.to_owned();
     let mut files = Vec::new();
     for file in
@@ -161,6 +211,7 @@ async fn download(
     let names: Vec<&str> = path.split('/').collect();
     let address = from.api(&[&["pull", from.commit.as_str()], names.as_slice()].concat());
     let mut shown = 0;
+    let mut most = 0;
     loop {
         let progress = endpoint.ask(Method::POST, &address, "").await;
         let progress = progress.with_context(|| format!("download {path} of {}", from.repo))?;
@@ -169,6 +220,10 @@ async fn download(
         // A damaged download starts again.
         bar.set_position((bar.position() + done).saturating_sub(shown));
         shown = done;
+        if is_stored || done > most {
+            most = done;
+            endpoint.has_progressed();
+        }
         if is_stored {
             return Ok(());
         }

@@ -69,6 +69,8 @@ struct ListedRepo<'a> {
 struct ListedRevision<'a> {
     commit: &'a str,
     refs: &'a [String],
+    /// Why some of them do not follow the upstream Hub.
+    behind: &'a [String],
     size: u64,
     accessed: Option<String>,
     pinned: bool,
@@ -165,6 +167,7 @@ fn listed_revision<'a>(
     ListedRevision {
         commit: &revision.commit,
         refs: &revision.refs,
+        behind: &revision.behind,
         size: revision.size(),
         accessed: revision.accessed().map(utc),
         pinned: repo.pins.keep(&revision.commit),
@@ -239,6 +242,9 @@ fn state(repo: &CachedRepo) -> String {
     if repo.downloads.iter().any(|download| download.locked) {
         state.push("downloading".into());
     }
+    if repo.revisions.iter().any(|revision| !revision.behind.is_empty()) {
+        state.push("behind".into());
+    }
     state.join(", ")
 }
 
@@ -261,6 +267,9 @@ fn print_table(repos: &[Summary]) -> Result<()> {
         ["REPOSITORY", ">SIZE", ">FILES", "LAST USED", "REVISIONS", "ORIGIN", "STATE"],
         repos.iter().map(row),
     ))?;
+    for revision in repos.iter().flat_map(|summary| &summary.repo.revisions) {
+        revision.behind.iter().for_each(|why| note(&escape(why)));
+    }
     let total = repos.iter().map(|summary| summary.size).sum();
     print(format!("{}, {}", count(repos.len() as u64, "repository", "repositories"), bytes(total)))
 }
@@ -293,6 +302,7 @@ fn print_repo(repo: &CachedRepo) -> Result<()> {
         };
         print(format!("  {}{refs}  {}", revision.commit, facts.join(", ")))?;
         revision.origin.iter().try_for_each(|origin| print(format!("    {}", describe_origin(origin))))?;
+        revision.behind.iter().try_for_each(|why| print(format!("    {}", escape(why))))?;
         for file in &revision.files {
             print(format!("    {:>10}  {}", bytes(file.size), escape(&file.path)))?;
         }

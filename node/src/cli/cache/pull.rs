@@ -49,6 +49,8 @@ struct Pulled {
     commit: String,
     files: u64,
     bytes: u64,
+    /// Why jobs on the mount still get an older commit.
+    behind: Option<String>,
 }
 
 impl Pulled {
@@ -59,6 +61,7 @@ impl Pulled {
             commit: commit.clone(),
             files: files.len() as u64,
             bytes: selection.bytes(),
+            behind: None,
         }
     }
 }
@@ -69,10 +72,11 @@ impl PullCommand {
     }
 
     async fn pull(self) -> Result<u8> {
-        let endpoint = match &self.endpoint {
+        let mut endpoint = match &self.endpoint {
             Some(url) => HubEndpoint::at(url.clone())?,
             None => HubEndpoint::of(&self.node.running()?)?,
         };
+        endpoint.outlasts_outages = !self.dry_run;
         let is_wanted = self.patterns.matcher()?;
         let mut selections = Vec::new();
         for repo in &self.repos {
@@ -89,19 +93,22 @@ impl PullCommand {
         let mut pulled = Vec::new();
         for selection in &selections {
             selection.download(&endpoint, &bar).await?;
-            pulled.push(Pulled::of(selection));
+            pulled.push(Pulled { behind: selection.behind(&endpoint).await?, ..Pulled::of(selection) });
         }
         bar.finish_and_clear();
         if self.json {
             print_json(&pulled)?;
         } else if !self.quiet {
-            for Pulled { repo, commit, files, bytes: size } in &pulled {
+            for Pulled { repo, commit, files, bytes: size, .. } in &pulled {
                 let what = format!("{}, {}", count(*files, "file", "files"), bytes(*size));
                 print(format!(
                     "{repo} is in the cache: {what}, commit {}",
                     commit.get(..8).unwrap_or(commit)
                 ))?;
             }
+        }
+        for why in pulled.iter().filter_map(|pulled| pulled.behind.as_deref()) {
+            note(&format!("jobs on the mount get an older commit: {}", escape(why)));
         }
         Ok(0)
     }

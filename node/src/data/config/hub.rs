@@ -28,6 +28,7 @@ pub struct HubConfig {
     pub proxy: String,
     pub ca: PathBuf,
     pub recheck: String,
+    pub timeout: String,
     pub outage: String,
     /// What may be downloaded from there.
     pub allow: Vec<String>,
@@ -53,6 +54,7 @@ impl Default for HubConfig {
             proxy: String::new(),
             ca: PathBuf::new(),
             recheck: "10m".into(),
+            timeout: "15m".into(),
             outage: "3d".into(),
             allow: Vec::new(),
             deny: Vec::new(),
@@ -91,6 +93,7 @@ impl HubConfig {
             key.parse::<BundleKey>().with_context(|| format!("hub.bundle_keys: {key:?}"))?;
         }
         self.recheck()?;
+        self.timeout()?;
         self.rules().check().context("hub.allow, hub.deny or hub.deny_files")?;
         if self.certificate.as_os_str().is_empty() != self.key.as_os_str().is_empty() {
             bail!("hub.certificate and hub.key must be set together");
@@ -106,6 +109,11 @@ impl HubConfig {
     /// How long a branch is valid before it is checked again.
     pub fn recheck(&self) -> Result<Duration> {
         units::parse_span(&self.recheck).map_err(|why| anyhow!("hub.recheck: {why}"))
+    }
+
+    /// How long a job waits for a download that makes no progress.
+    pub fn timeout(&self) -> Result<Duration> {
+        units::parse_span(&self.timeout).map_err(|why| anyhow!("hub.timeout: {why}"))
     }
 
     fn rules(&self) -> DownloadRules {

@@ -55,6 +55,7 @@ pub const KEYS: &[(&str, &str, &str)] = &[
         "proxy for hub.upstream, such as http://proxy:3128 or socks5://proxy:1080"),
     ("hub.ca", "\"\" (those of the system)", "PEM file with certificates to trust for hub.upstream"),
     ("hub.recheck", "10m", "how long a branch is valid before it is checked in hub.upstream again"),
+    ("hub.timeout", "15m", "how long jobs on this node wait for a download that makes no progress"),
     ("hub.allow", "[] (all)",
         "repositories that this node may download from hub.upstream, such as \"org/*\" or \"datasets/org/*\""),
     ("hub.deny", "[]", "repositories that it may not download"),

@@ -343,6 +343,7 @@ impl Config {
     pub fn save(&self, data: &DataDir) -> Result<()> {
         let defaults = [
             "light = false\n".to_owned(),
+            format!("timeout = {:?}\n", HubConfig::default().timeout),
             format!("outage = {:?}\n", HubConfig::default().outage),
             format!("[copies]\n{}\n", toml::to_string(&CopiesConfig::default())?),
             format!("[tuning]\n{}\n", toml::to_string(&TuningConfig::default())?),

@@ -11,13 +11,25 @@ pub struct ManagedStatus {
     managed: bool,
     /// Whether a node can download what is missing.
     pub gateway: bool,
+    /// Gateways that do not respond.
+    #[serde(default)]
+    gateways_away: Vec<String>,
     settings: Option<ManagedSettings>,
 }
 
 impl ManagedStatus {
     async fn of(node: &RunningNode) -> Result<Self> {
         let settings = node.keeper()?.settings().await?;
-        Ok(Self { managed: settings.is_some(), gateway: node.gateways().await.is_some(), settings })
+        let gateways_away = match node.hub.get().and_then(|hub| hub.gateways.as_ref()) {
+            Some(gateways) => gateways.away().await,
+            None => Vec::new(),
+        };
+        Ok(Self {
+            managed: settings.is_some(),
+            gateway: node.gateways().await.is_some(),
+            gateways_away,
+            settings,
+        })
     }
 
     pub fn describe(&self) -> String {
@@ -28,7 +40,12 @@ impl ManagedStatus {
         let ManagedSettings { curators, evict, evict_above, evict_to, unused_for_seconds } = settings;
         let curators =
             curators.map_or_else(|| "only root".into(), |gid| format!("group {}", Database::Group.name(gid)));
-        let gateway = if self.gateway { "yes" } else { "none; import what `hfcache wanted` lists" };
+        let gateway = match (self.gateway, self.gateways_away.join(", ").as_str()) {
+            (true, "") => "yes".into(),
+            (true, away) => format!("yes; not responding: {away}"),
+            (false, "") => "none; import what `hfcache wanted` lists".into(),
+            (false, away) => format!("not responding: {away}; jobs wait for what is missing"),
+        };
         let when = format!(
             "from {evict_above}% full down to {evict_to}%, if unused for {}",
             span(*unused_for_seconds)

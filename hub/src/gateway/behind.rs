@@ -1,0 +1,67 @@
+//! Keeps a branch from waiting for files that cannot come, and records why it stays behind if it needs them.
+
+use super::message::WantedFile;
+use super::rules::Rules;
+use crate::cache::cluster::store::Store;
+use crate::cache::repo::Repo;
+use crate::http::describe::is_private;
+use crate::http::refusal::{GATED, Refusal};
+use crate::layout::repo_id::RepoId;
+use hfcache_base::Result;
+use hyper::StatusCode;
+
+/// After the upstream Hub was asked about a branch.
+pub(super) async fn checked(
+    store: &Store,
+    rules: &Rules,
+    id: &RepoId,
+    branch: &str,
+    answer: &Result<String, Refusal>,
+) {
+    let record = async {
+        let Some(repo) = store.held(id).await? else { return Ok(()) };
+        if let Err(refusal) = answer {
+            let is_closed = refusal.status == StatusCode::UNAVAILABLE_FOR_LEGAL_REASONS
+                || refusal.code == Some(GATED) && !is_private(repo.dir());
+            return if is_closed { repo.give_up(branch, &[], &refusal.message).await } else { Ok(()) };
+        }
+        let Some((old, new)) = repo.pending(branch).await? else { return Ok(()) };
+        let mut denied = repo.lacking(branch, &old, &new).await?;
+        denied.retain(|file| rules.check_file(&file.path).is_err());
+        let largest = denied.iter().max_by_key(|file| file.size);
+        let Some(refusal) = largest.and_then(|file| rules.check_file(&file.path).err()) else {
+            return Ok(());
+        };
+        let paths = Vec::from_iter(denied.into_iter().map(|file| file.path));
+        repo.give_up(branch, &paths, &refusal.message).await
+    };
+    log(record.await);
+}
+
+/// After the download of a file has failed.
+pub(super) async fn refused(repo: &Repo, file: &WantedFile, refusal: &Refusal) {
+    // These say nothing about the file, or depend on who asks.
+    if refusal.is_transient() || refusal.status == StatusCode::CONFLICT || refusal.is_hidden() {
+        return;
+    }
+    // A small file that is damaged or has no room will come later, and jobs would miss it.
+    let is_lasting = file.sha256.is_some() || refusal.status.is_client_error();
+    let paths = Vec::from_iter(is_lasting.then(|| file.path.clone()));
+    let mut reason = refusal.message.clone();
+    if !reason.contains(&file.path) {
+        reason = format!("{}: {reason}", file.path);
+    }
+    let record = async {
+        for branch in repo.waiting_for(&file.commit, &file.path).await? {
+            repo.give_up(&branch, &paths, &reason).await?;
+        }
+        Ok(())
+    };
+    log(record.await);
+}
+
+fn log(recorded: Result<()>) {
+    if let Err(error) = recorded {
+        tracing::warn!(%error, "record why a branch is behind");
+    }
+}

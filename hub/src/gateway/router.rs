@@ -1,0 +1,226 @@
+//! Finds the gateways of the cluster, and takes each call to one that works.
+
+use super::message::{Reply, Request, Requester, SINCE};
+use crate::cache::cluster::store::Store;
+use crate::http::refusal::Refusal;
+use crate::slots::Slots;
+use crate::threads::run_on;
+use bytes::Bytes;
+use futures::future::join_all;
+use hfcache_base::limits::{BULK_FROM, CALLS_PER_PEER_MAX};
+use hfcache_base::seam::{Call, Clock, Health, Meta, Moment, Net, ServiceId};
+use hfcache_base::{Backoff, Error, Kind, NodeId, Result, wire};
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// How long the list of gateways is valid, and how long if none responds.
+const GATEWAYS_AGE_MAX: Duration = Duration::from_secs(10);
+const NO_GATEWAYS_AGE_MAX: Duration = Duration::from_secs(2);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
+/// For calls that wait for the upstream Hub.
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long to repeat a call that does not get through. Most clients wait for 10 seconds.
+const RETRY_TIME: Duration = Duration::from_secs(5);
+/// Most calls to a gateway at a time. Consensus and shards need the others.
+const CALLS_MAX: usize = CALLS_PER_PEER_MAX / 4;
+/// The same for large replies, each of which occupies one of the few connections for shards.
+const BULK_CALLS_MAX: usize = 3;
+const SUBSTITUTES_MAX: usize = 10_000;
+
+/// An attribute of the cache's directory, followed by the ID of a node: `1` while that is a gateway.
+const REGISTRATION: &str = "trusted.hfcache.gateway.";
+
+#[derive(Clone, Default)]
+pub(super) struct Roster {
+    pub(super) up: Vec<NodeId>,
+    /// Gateways that do not respond.
+    pub(super) away: Vec<NodeId>,
+}
+
+pub(super) struct Router {
+    net: Arc<dyn Net>,
+    meta: Arc<dyn Meta>,
+    clock: Arc<dyn Clock>,
+    store: Store,
+    /// Limits calls, by gateway and by whether their replies are large.
+    slots: Mutex<HashMap<(NodeId, bool), Slots>>,
+    /// Locked while all nodes are asked.
+    roster: tokio::sync::Mutex<Roster>,
+    roster_expires: Mutex<Moment>,
+    /// What nodes have said about themselves. Gateways of version 0.1.0 do not register.
+    said: Mutex<HashMap<NodeId, bool>>,
+    /// The gateways that have taken over a key from the usual one.
+    substitutes: Mutex<HashMap<String, NodeId>>,
+}
+
+impl Router {
+    pub(super) fn new(net: Arc<dyn Net>, meta: Arc<dyn Meta>, clock: Arc<dyn Clock>, store: Store) -> Self {
+        Self {
+            roster_expires: Mutex::new(clock.now()),
+            net,
+            meta,
+            clock,
+            store,
+            slots: Mutex::default(),
+            roster: tokio::sync::Mutex::default(),
+            said: Mutex::default(),
+            substitutes: Mutex::default(),
+        }
+    }
+
+    pub(super) fn cluster_version(&self) -> u8 {
+        self.meta.map().version()
+    }
+
+    /// Records whether this node is a gateway, so that the others know it while it is away.
+    pub(super) async fn register(&self, is_gateway: bool) -> Result<()> {
+        let me = self.net.me();
+        if me.is_light() || self.registration(me).await?.unwrap_or(false) == is_gateway {
+            return Ok(());
+        }
+        let cache = self.store.find("").await?.ok_or(Kind::NotFound)?;
+        let value = if is_gateway { b"1" } else { b"0" };
+        self.store.files.set_xattr(cache.ino, format!("{REGISTRATION}{}", me.0).as_bytes(), value).await
+    }
+
+    async fn registration(&self, node: NodeId) -> Result<Option<bool>> {
+        let Some(cache) = self.store.find("").await? else { return Ok(None) };
+        let value = self.store.files.xattr(cache.ino, format!("{REGISTRATION}{}", node.0).as_bytes()).await?;
+        Ok(value.map(|value| value == b"1"))
+    }
+
+    pub(super) async fn roster(&self) -> Roster {
+        let mut roster = self.roster.lock().await;
+        if self.clock.now() < *self.roster_expires.lock() {
+            return roster.clone();
+        }
+        let map = self.meta.map();
+        let asked = map.nodes.keys().map(async |node| {
+            let understands = map.versions.get(node).is_some_and(|version| *version >= SINCE);
+            let may_respond = understands && self.net.health(*node) != Health::Suspect;
+            let said = if may_respond || *node == self.net.me() { self.hello(*node).await } else { None };
+            (*node, said == Some(true), said.is_none() && self.may_be_gateway(*node).await)
+        });
+        let nodes = join_all(asked).await;
+        roster.up = nodes.iter().filter_map(|(node, is_up, _)| is_up.then_some(*node)).collect();
+        roster.away = nodes.iter().filter_map(|(node, _, is_away)| is_away.then_some(*node)).collect();
+        let age_max = if roster.up.is_empty() { NO_GATEWAYS_AGE_MAX } else { GATEWAYS_AGE_MAX };
+        *self.roster_expires.lock() = self.clock.now().after(age_max);
+        roster.clone()
+    }
+
+    /// Whether a node is a gateway, if it responds.
+    async fn hello(&self, node: NodeId) -> Option<bool> {
+        let call = Call::new(ServiceId::Hub, wire::encode(&Request::Hello));
+        let (reply, _) = self.send(node, call, HELLO_TIMEOUT).await.ok()?;
+        let is_gateway = matches!(reply, Reply::Hello { gateway: true });
+        self.said.lock().insert(node, is_gateway);
+        Some(is_gateway)
+    }
+
+    async fn may_be_gateway(&self, silent: NodeId) -> bool {
+        let said = self.said.lock().get(&silent).copied();
+        match timeout(HELLO_TIMEOUT, self.registration(silent)).await {
+            Ok(Ok(registered)) => registered.or(said).unwrap_or(false),
+            _ => said.unwrap_or(true),
+        }
+    }
+
+    /// The names of nodes, for messages.
+    pub(super) fn names(&self, nodes: &[NodeId]) -> Vec<String> {
+        let map = self.meta.map();
+        nodes.iter().filter_map(|node| Some(format!("{} ({node})", map.nodes.get(node)?.name))).collect()
+    }
+
+    fn silent(&self, nodes: &[NodeId]) -> Refusal {
+        Refusal::unavailable(match self.names(nodes).as_slice() {
+            [] => "no node of this cluster can download files".into(),
+            [one] => format!("the gateway {one} does not respond"),
+            all => format!("the gateways {} do not respond", all.join(", ")),
+        })
+    }
+
+    /// Asks the gateway that is responsible for `key`, so that all nodes ask the same one. Goes on to the next if
+    /// that fails, or cannot reach its upstream Hub.
+    pub(super) async fn ask(
+        &self,
+        requester: Requester,
+        key: &str,
+        request: &Request,
+    ) -> Result<(Reply, Bytes), Refusal> {
+        let mut backoff = Backoff::new(self.clock.as_ref(), RETRY_TIME);
+        loop {
+            if self.store.files.is_in_outage() {
+                return Err(Error::from(Kind::Unavailable).into());
+            }
+            let Roster { mut up, away } = self.roster().await;
+            if up.is_empty() {
+                return Err(self.silent(&away));
+            }
+            let substitute = self.substitutes.lock().get(key).copied();
+            up.sort_by_key(|node| (Some(*node) != substitute, rank(key, *node)));
+            let mut unavailable = None;
+            for node in &up {
+                let answer = match self.call(*node, requester, request).await {
+                    Ok((Reply::Refused(refusal), _)) => Err(Refusal::from(refusal)),
+                    Err(e) if !e.kind().is_transient() => Err(e.into()),
+                    // The latter: it is no gateway any more.
+                    Err(_) | Ok((Reply::Hello { .. }, _)) => {
+                        *self.roster_expires.lock() = self.clock.now();
+                        continue;
+                    }
+                    Ok(reply) => Ok(reply),
+                };
+                if answer.as_ref().is_err_and(Refusal::is_unavailable) {
+                    unavailable.get_or_insert(answer);
+                    continue;
+                }
+                if *node != up[0] {
+                    self.substitute(key, *node);
+                }
+                return answer;
+            }
+            if let Some(answer) = unavailable {
+                return answer;
+            }
+            if !backoff.wait().await {
+                return Err(self.silent(&up));
+            }
+        }
+    }
+
+    fn substitute(&self, key: &str, node: NodeId) {
+        let mut substitutes = self.substitutes.lock();
+        if substitutes.len() >= SUBSTITUTES_MAX {
+            substitutes.clear();
+        }
+        substitutes.insert(key.to_owned(), node);
+    }
+
+    async fn call(&self, node: NodeId, requester: Requester, request: &Request) -> Result<(Reply, Bytes)> {
+        let bulk_answer = request.bytes_max() as usize >= BULK_FROM;
+        let new = || Slots::new(if bulk_answer { BULK_CALLS_MAX } else { CALLS_MAX });
+        let slots = self.slots.lock().entry((node, bulk_answer)).or_insert_with(new).clone();
+        let _slot = slots.acquire(requester.uid).await;
+        let body = vec![wire::encode(&requester).into()];
+        let call = Call { bulk_answer, body, ..Call::new(ServiceId::Hub, wire::encode(request)) };
+        self.send(node, call, CALL_TIMEOUT).await
+    }
+
+    /// The runtime of the node makes the call. See [`crate::threads`].
+    async fn send(&self, node: NodeId, call: Call, limit: Duration) -> Result<(Reply, Bytes)> {
+        let net = Arc::clone(&self.net);
+        let call = run_on(self.store.files.runtime(), async move { net.call(node, call, limit).await });
+        let answer = timeout(limit, call).await.map_err(|_| Kind::TimedOut)??;
+        Ok((wire::decode(&answer.head)?, answer.body))
+    }
+}
+
+/// Orders the gateways for a key. All versions must agree, or a download waits for another gateway's lock during an
+/// upgrade.
+fn rank(key: &str, node: NodeId) -> [u8; 32] {
+    blake3::Hasher::new().update(&node.0.to_le_bytes()).update(key.as_bytes()).finalize().into()
+}
