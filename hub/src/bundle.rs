@@ -28,13 +28,13 @@ pub use signature::{BundleKey, BundleSigner, generate_key};
 pub use survey::Chosen;
 pub use verify::verify;
 
+use crate::cache::directory::place::Place;
 use crate::layout::etag::hex;
 use crate::layout::origin::CommitSource;
 use hfcache_base::error::Context;
 use hfcache_base::{Error, Kind, Result};
 use ring::digest::{SHA256, digest};
-use std::fs::File;
-use std::io::Read;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 const MANIFEST: &str = "manifest.json";
@@ -54,11 +54,13 @@ pub struct Bundle {
 }
 
 fn read_file(path: &Path, max: u64) -> Result<Vec<u8>> {
-    let (file, mut content) = (File::open(path)?, Vec::new());
-    if file.metadata()?.len() > max || file.take(max + 1).read_to_end(&mut content)? as u64 > max {
-        return Err(Error::new(Kind::TooLarge, format!("it is larger than the limit of {} KiB", max >> 10)));
-    }
-    Ok(content)
+    let dir = Place::new(path.parent().unwrap_or(path))?;
+    dir.join(path.file_name().unwrap_or_default()).read(max).map_err(|e| match e.kind() {
+        ErrorKind::FileTooLarge => {
+            Error::new(Kind::TooLarge, format!("it is larger than the limit of {} KiB", max >> 10))
+        }
+        _ => e.into(),
+    })
 }
 
 impl Bundle {

@@ -25,13 +25,14 @@ use hfcache_base::access;
 
 pub use accounts::AccountNames;
 pub use api::{Hub, HubOptions, TIMEOUT_HEADER};
+pub use cache::add::{Delivered, Unpublished};
 pub use cache::branches::Stay;
 pub use cache::cluster::catalogue::{CatalogueEntry, catalogue_entry};
 pub use cache::cluster::stored::{
     MissingRepo, StoredRepo, hash_stored, is_in_managed_cache, is_pinned, missing_repos, repo_above,
     stored_repos,
 };
-pub use cache::directory::found::FoundRepo;
+pub use cache::directory::found::{FoundCache, FoundRepo};
 pub use cache::directory::import::{ImportOptions, Imported, PlainImport, Refused};
 pub use cache::directory::intake::Inbox;
 pub use cache::directory::verify::{StoredHash, Verification, Verified};
@@ -62,4 +63,6 @@ pub use layout::repo_id::{RepoAt, RepoId, RepoKind};
 pub use layout::tree::RepoFile;
 pub use managed::Keeper;
 pub use managed::convert::{Conversion, Examination};
+pub use managed::removal::RemovedCommits;
+pub use managed::restore::RestoreCheck;
 pub use threads::EndpointThreads;

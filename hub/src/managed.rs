@@ -3,6 +3,8 @@
 
 mod adopt;
 pub(crate) mod convert;
+pub(crate) mod removal;
+pub(crate) mod restore;
 pub(crate) mod rights;
 mod volumes;
 
@@ -10,7 +12,6 @@ use crate::access::User;
 use crate::accounts::AccountNames;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
-use crate::cache::remove::Departure;
 use crate::cache::scan::CachedRepo;
 use crate::layout::managed::ManagedSettings;
 use crate::layout::origin::Origin;
@@ -20,7 +21,6 @@ use crate::layout::repo_id::RepoId;
 use hfcache_base::meta::Share;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_files::Files;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Changes a managed cache for users.
@@ -109,33 +109,6 @@ impl Keeper {
         Ok(found)
     }
 
-    /// Removes commits for a user, or with `None` for the cluster, which has no pins of its own. Returns what the repository
-    /// had before.
-    pub async fn remove(
-        &self,
-        user: Option<&User>,
-        id: &RepoId,
-        commits: &BTreeSet<String>,
-    ) -> Result<CachedRepo> {
-        if let Some(user) = user {
-            self.authorize(user, id).await?;
-        }
-        let repo = self.store.repo(id);
-        let lock = repo.lock_to_remove().await?;
-        let before = repo.scan().await?;
-        // Only these are safe as paths.
-        let commits: BTreeSet<String> = repo.commits().await?.intersection(commits).cloned().collect();
-        rights::require_unpinned(
-            &self.accounts,
-            user,
-            id,
-            commits.iter().flat_map(|commit| before.pins.on(commit)).collect(),
-        )
-        .await?;
-        repo.remove(&lock, &commits, Departure::InPlace).await?;
-        Ok(before)
-    }
-
     /// Everybody may pin what they can read. Holding a branch changes what others load, so that needs the right to change it.
     pub async fn pin(&self, user: &User, id: &RepoId, what: Pinned) -> Result<()> {
         self.require_managed().await?;
@@ -170,6 +143,8 @@ impl Keeper {
 
     /// Lets only this group read a repository, or all users.
     pub async fn restrict(&self, id: &RepoId, group: Option<u32>) -> Result<()> {
+        // A removal that has found no rule would delete this one.
+        let _lock = self.store.repo(id).lock_to_remove().await?;
         let repo = self.store.held(id).await?.ok_or(Kind::NotFound)?;
         self.store.share(repo.dir(), Share { group }).await
     }

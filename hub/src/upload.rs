@@ -68,7 +68,7 @@ impl<'a> Push<'a> {
     ) -> Result<Self, Refusal> {
         let (Asker { user, head }, managed) = (asker, store.managed().await?);
         let store = if managed.is_some() { store.as_root() } else { store.as_user(user) };
-        Ok(Self { accounts, user, head, managed, store })
+        Ok(Self { accounts, user, head, managed, store: store.for_one_task() })
     }
 
     pub(crate) async fn answer<B: Body<Error: Into<BoxError>>>(&self, route: Route, body: B) -> Answered {

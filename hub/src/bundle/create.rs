@@ -1,5 +1,6 @@
 //! Writes bundles.
 
+use super::import::public_blobs;
 use super::manifest::{BundlePart, Manifest};
 use super::part::{
     BLOCK, END, PartEntry, header, parse_entry_name, part_name, part_size, plan as plan_parts,
@@ -12,9 +13,7 @@ use super::survey::Survey;
 use super::verify::check_part;
 use super::{BundleProgress, MANIFEST, SIGNATURE, explain_full, require_space};
 use crate::cache::directory::PlainCache;
-use crate::cache::directory::hashing::open;
 use crate::cache::directory::sync::{create_dirs, sync_dir};
-use crate::cache::directory::wait;
 use crate::http::describe::date;
 use crate::layout::repo_id::is_hex;
 use hfcache_base::error::Context;
@@ -29,13 +28,9 @@ use std::time::SystemTime;
 /// Smallest size of a part.
 const PART_MIN: u64 = 1 << 20;
 
-/// The names of all blobs in a cache, for [`BundlePlan::new`].
+/// The names of the blobs that a bundle for this cache may leave out, for [`BundlePlan::new`].
 pub fn blobs_of(cache: &PlainCache) -> Result<BTreeSet<String>> {
-    let mut found = BTreeSet::new();
-    for repo in cache.repos()? {
-        found.extend(wait(repo.repo.blobs())?);
-    }
-    Ok(found)
+    Ok(public_blobs(cache)?.into_keys().collect())
 }
 
 /// Parses a list of blobs, one per line.
@@ -184,7 +179,7 @@ impl BundlePlan {
                 let Some(source) = self.survey.sources.get(etag) else { continue };
                 writer.write(header(entry)?.as_bytes())?;
                 sums.entry(entry, source.size, |sum| {
-                    let mut file = open(&source.path)?;
+                    let mut file = source.place.open()?;
                     file.seek(SeekFrom::Start(source.size - sum.left()))?;
                     writer.copy(&mut file, entry.size, |data| {
                         sum.update(data);

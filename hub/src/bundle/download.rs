@@ -131,6 +131,7 @@ impl Downloader {
             commit: remote.commit.clone(),
             tree: Some(remote.tree.clone()),
             files,
+            is_from_hub: true,
             ..NewCommit::default()
         };
         let source = CommitSource::Upstream { url: self.upstream.url() };

@@ -7,11 +7,11 @@ use super::stream::BUFFER;
 use super::sums::BlobSum;
 use super::verify::check_size;
 use super::{BundleProgress, explain_full, require_space};
-use crate::cache::add::{Addition, NewCommit};
+use crate::cache::add::{Addition, Delivered, NewCommit, Unpublished};
 use crate::cache::branches::Stay;
-use crate::cache::directory::hashing::open;
 use crate::cache::directory::intake::{Intake, origin};
 use crate::cache::directory::parallel::each_on;
+use crate::cache::directory::place::Place;
 use crate::cache::directory::sync::create_dirs;
 use crate::cache::directory::{PlainCache, PlainRepo, wait};
 use crate::layout::origin::CommitSource;
@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// Blobs up to this size are written by many threads, because creating a file takes longer than writing it.
@@ -52,8 +52,8 @@ pub struct RefChange {
 /// Where the content of a blob comes from.
 enum Source {
     Bundle,
-    /// Another repository in the cache has it.
-    Cache(PathBuf),
+    /// Another repository in the cache has it, at this path.
+    Cache(String),
 }
 
 struct Job<'a> {
@@ -71,21 +71,30 @@ pub struct BundleImport<'a> {
     repos: Vec<(PlainRepo, &'a BundledRepo)>,
     jobs: Vec<Job<'a>>,
     refs: Vec<RefChange>,
+    unpublished: Vec<(RepoId, Unpublished)>,
 }
 
-/// All blobs in a cache.
-fn index(cache: &PlainCache) -> Result<HashMap<String, PathBuf>> {
+/// The blobs that all users of a cache may read, with their paths in it. Knowing the hash of another one must not be enough to get it.
+pub(super) fn public_blobs(cache: &PlainCache) -> Result<HashMap<String, String>> {
     let mut found = HashMap::new();
     for repo in cache.repos()? {
-        // Some belong to other users.
-        found.extend(
-            wait(repo.repo.blobs())
-                .unwrap_or_default()
-                .into_iter()
-                .map(|etag| (etag.clone(), repo.blob(&etag))),
-        );
+        if !wait(repo.repo.is_restricted())? {
+            let blobs = wait(repo.repo.blobs()).unwrap_or_default().into_iter();
+            found.extend(blobs.map(|etag| (etag.clone(), repo.id.blob_path(&etag))));
+        }
     }
     Ok(found)
+}
+
+fn new_commit(bundled: &BundledRepo) -> NewCommit {
+    NewCommit {
+        commit: bundled.commit.clone(),
+        tree: bundled.tree(),
+        files: bundled.present().map(|file| (file.path.clone(), file.etag().to_owned())).collect(),
+        absent: bundled.absent.clone(),
+        unchecked: bundled.unchecked.unwrap_or(0),
+        is_from_hub: false,
+    }
 }
 
 impl<'a> BundleImport<'a> {
@@ -101,6 +110,7 @@ impl<'a> BundleImport<'a> {
         let (mut seen, mut absent, mut elsewhere) = (HashSet::new(), Vec::new(), None);
         for bundled in &manifest.repositories {
             let repo = cache.find(&bundled.id()?)?;
+            futures::executor::block_on(repo.repo.admit(&new_commit(bundled)))?;
             for file in bundled.present() {
                 let etag = file.etag();
                 let Some(facts) = blobs.get(etag) else { continue };
@@ -109,7 +119,7 @@ impl<'a> BundleImport<'a> {
                 }
                 let source = if facts.pieces.is_empty() {
                     if elsewhere.is_none() {
-                        elsewhere = Some(index(cache)?);
+                        elsewhere = Some(public_blobs(cache)?);
                     }
                     let Some(path) = elsewhere.as_ref().and_then(|all| all.get(etag)) else {
                         absent.push(format!("{} of {}", file.path, bundled.name));
@@ -133,12 +143,12 @@ impl<'a> BundleImport<'a> {
         if let Some(first) = absent.first() {
             let what = format!(
                 "{} files are neither in the bundle nor in the cache, such as {first}; first import the bundle that this one \
-                 continues",
+                 continues. Files of other restricted repositories do not count",
                 absent.len()
             );
             return Err(Error::new(Kind::NotFound, what));
         }
-        Ok(Self { dir, cache, manifest, repos, jobs, refs })
+        Ok(Self { dir, cache, manifest, repos, jobs, refs, unpublished: Vec::new() })
     }
 
     /// The number of blobs to add.
@@ -153,6 +163,11 @@ impl<'a> BundleImport<'a> {
 
     pub fn refs(&self) -> &[RefChange] {
         &self.refs
+    }
+
+    /// What [`BundleImport::run`] has left out.
+    pub fn unpublished(&self) -> &[(RepoId, Unpublished)] {
+        &self.unpublished
     }
 
     /// Continues where an interrupted import has stopped. Returns when everything is durable.
@@ -172,16 +187,7 @@ impl<'a> BundleImport<'a> {
         for (id, intake) in &intakes {
             let name = id.to_string();
             let commits =
-                self.repos.iter().filter(|(repo, _)| repo.id == *id).map(|(_, bundled)| NewCommit {
-                    commit: bundled.commit.clone(),
-                    tree: bundled.tree(),
-                    files: bundled
-                        .present()
-                        .map(|file| (file.path.clone(), file.etag().to_owned()))
-                        .collect(),
-                    absent: bundled.absent.clone(),
-                    unchecked: bundled.unchecked.unwrap_or(0),
-                });
+                self.repos.iter().filter(|(repo, _)| repo.id == *id).map(|(_, bundled)| new_commit(bundled));
             let changes: Vec<&mut RefChange> =
                 self.refs.iter_mut().filter(|change| change.repository == name && !change.kept).collect();
             let refs = changes.iter().map(|change| (change.name.clone(), change.new.clone())).collect();
@@ -191,7 +197,8 @@ impl<'a> BundleImport<'a> {
             }
             let addition =
                 Addition { commits: commits.collect(), refs, aliases, origin: origin(source.clone()) };
-            let stayed = intake.finish(&addition).doing(|| name.clone())?;
+            let Delivered { stayed, unpublished } = intake.finish(&addition).doing(|| name.clone())?;
+            self.unpublished.extend(unpublished.into_iter().map(|file| (id.clone(), file)));
             for change in changes {
                 change.reason = stayed.get(&change.name).copied();
                 change.kept = change.reason.is_some();
@@ -246,7 +253,7 @@ impl<'a> BundleImport<'a> {
         if let Source::Cache(path) = &job.source {
             return format!(
                 "{} reads as damaged; run `hfcache verify --remove`, which repairs or removes it, and repeat the import",
-                path.display()
+                self.cache.path().join(path).display()
             );
         }
         let parts = job.parts().filter_map(|number| self.manifest.parts.get(number));
@@ -260,14 +267,15 @@ impl<'a> BundleImport<'a> {
     /// Reads a blob from where it is.
     fn read(&self, job: &Job<'_>, mut take: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
         if let Source::Cache(path) = &job.source {
-            let name = path.display().to_string();
-            let file = open(path).doing(|| format!("open {name}"))?;
+            let name = self.cache.path().join(path).display().to_string();
+            let file = Place::new(self.cache.path())?.join(path).open().doing(|| format!("open {name}"))?;
             return read_range(&file, &name, 0, job.facts.size, take);
         }
         let pieces = &job.facts.pieces;
         for (number, piece) in pieces.iter().enumerate() {
             let Some(part) = self.manifest.parts.get(piece.part) else { continue };
-            let file = File::open(self.dir.join(&part.name)).doing(|| format!("open {}", part.name))?;
+            let file =
+                Place::new(self.dir)?.join(&part.name).open().doing(|| format!("open {}", part.name))?;
             let name = entry_name(job.etag, (pieces.len() > 1).then_some(number));
             let mut expected = Some(PartEntry { name, size: piece.size });
             read_range(&file, &part.name, piece.offset, BLOCK + piece.size, |data| match expected.take() {

@@ -156,8 +156,9 @@ impl BundledRepo {
             oid: file.oid.clone(),
             sha256: file.sha256.clone().filter(|_| file.lfs),
         };
-        let tree = || Tree::new(self.files.iter().map(file).collect(), self.about.clone());
-        self.complete_list.then(tree)
+        let mut files: Vec<RepoFile> = self.files.iter().map(file).collect();
+        files.sort_by(|a, b| a.path.cmp(&b.path));
+        self.complete_list.then(|| Tree::new(files, self.about.clone()))
     }
 
     /// Files whose content is in this bundle or in an earlier one.

@@ -2,8 +2,9 @@
 
 use super::manifest::{BundledFile, BundledRepo};
 use crate::cache::directory::PlainCache;
-use crate::cache::directory::found::{Content, FoundCommit, FoundRepo};
-use crate::cache::directory::hashing::{guess, hash, open, require_inside};
+use crate::cache::directory::found::{Content, FoundCache, FoundCommit, FoundRepo};
+use crate::cache::directory::hashing::{guess, hash, require_inside};
+use crate::cache::directory::place::Place;
 use crate::layout::repo_id::RepoAt;
 use crate::layout::revision::{find_commit, ref_names};
 use crate::layout::tree::RepoFile;
@@ -13,7 +14,6 @@ use hfcache_base::{Error, Kind, Result};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::Read;
-use std::path::PathBuf;
 
 /// How much of a model card to search for its license.
 const CARD_MAX: u64 = 1 << 20;
@@ -23,7 +23,7 @@ const NAMES_MAX: usize = 5;
 /// Where a blob is in the cache.
 pub(super) struct Source {
     pub(super) size: u64,
-    pub(super) path: PathBuf,
+    pub(super) place: Place,
     /// For errors: a file with this content.
     pub(super) file: String,
 }
@@ -47,9 +47,10 @@ pub struct Chosen(Vec<(FoundRepo, BTreeSet<String>)>);
 impl Chosen {
     /// These revisions, or with none everything.
     pub fn in_cache(cache: &PlainCache, wanted: &[RepoAt]) -> Result<Self> {
-        let (mut chosen, aliases) = (Self::default(), cache.aliases()?);
+        let mut chosen = Self::default();
+        let source = FoundCache::new(cache).doing(|| format!("open {}", cache.path().display()))?;
         for repo in if wanted.is_empty() { cache.repos()? } else { Vec::new() } {
-            chosen.add_all(FoundRepo::in_cache(cache, &repo.id, &aliases).doing(|| repo.id.to_string())?);
+            chosen.add_all(source.repo(&repo.id).doing(|| repo.id.to_string())?);
         }
         for at in wanted {
             let repo = cache.find(&at.id)?;
@@ -57,10 +58,7 @@ impl Chosen {
                 return Err(not_found(format!("{} is not in the cache; --download gets it", at.id)));
             }
             if chosen.0.iter().all(|(other, _)| other.id != repo.id) {
-                chosen.0.push((
-                    FoundRepo::in_cache(cache, &repo.id, &aliases).doing(|| at.to_string())?,
-                    BTreeSet::new(),
-                ));
+                chosen.0.push((source.repo(&repo.id).doing(|| at.to_string())?, BTreeSet::new()));
             }
             for (found, commits) in chosen.0.iter_mut().filter(|(found, _)| found.id == repo.id) {
                 commits.insert(resolve(found, at)?);
@@ -123,7 +121,7 @@ fn described(repo: &FoundRepo, path: &str, content: &Content) -> Result<RepoFile
     let etag = match &content.etag {
         Some(etag) => etag.clone(),
         None => {
-            let file = open(&content.place)?;
+            let file = content.place.open()?;
             require_inside(&file, &repo.dir)?;
             hash(&file, guess(&file)?, &|_| ())?
         }
@@ -214,7 +212,7 @@ impl Survey {
         if let Some(content) = content
             && !self.sources.contains_key(file.etag())
         {
-            let source = Source { size, path: content.place, file: format!("{} of {}", file.path, repo.id) };
+            let source = Source { size, place: content.place, file: format!("{} of {}", file.path, repo.id) };
             self.sources.insert(file.etag().to_owned(), source);
             self.order.push(file.etag().to_owned());
         }
@@ -224,7 +222,7 @@ impl Survey {
 
 fn read_start(file: &Content) -> Result<String> {
     let mut text = Vec::new();
-    open(&file.place)?.take(CARD_MAX).read_to_end(&mut text)?;
+    file.place.open()?.take(CARD_MAX).read_to_end(&mut text)?;
     Ok(String::from_utf8_lossy(&text).into_owned())
 }
 

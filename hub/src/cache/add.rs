@@ -2,10 +2,11 @@
 //! somewhere: a blob is stored first, under a hash that was checked, then the links to it, and a branch moves last.
 
 use super::branches::Stay;
+use super::door::Door;
 use super::io::{Locked, random_suffix};
 use super::repo::{Repo, require_path};
 use crate::layout::etag::{Naming, is_etag};
-use crate::layout::origin::Origin;
+use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::{BLOBS, TREE_MAX, link_target};
 use crate::layout::repo_id::{RepoId, is_commit};
 use crate::layout::tree::{RepoFile, Tree, directories_above, tree_file};
@@ -36,16 +37,52 @@ pub(crate) struct NewCommit {
     /// See [`Origin::unchecked`].
     #[serde(default)]
     pub(crate) unchecked: u64,
+    /// Whether `tree` has just come from the Hub. No import can claim that.
+    #[serde(skip)]
+    pub(crate) is_from_hub: bool,
 }
 
 /// The branches that have not moved.
 pub(crate) type Stayed = BTreeMap<String, Stay>;
+
+/// What has become of an import.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Delivered {
+    pub stayed: Stayed,
+    pub unpublished: Vec<Unpublished>,
+}
+
+/// A file that was left out, because the upstream Hub has published its commit without it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Unpublished {
+    pub commit: String,
+    pub path: String,
+    /// The Hub has other content at this path.
+    pub differs: bool,
+}
 
 impl NewCommit {
     /// One with all of its files.
     pub(crate) fn complete(commit: &str, tree: Tree) -> Self {
         let files = tree.files.iter().map(|file| (file.path.clone(), file.etag().to_owned())).collect();
         Self { commit: commit.to_owned(), tree: Some(tree), files, ..Self::default() }
+    }
+
+    /// Takes the list of the Hub instead of its own. Returns the files that do not match it, and drops them.
+    pub(crate) fn conform(&mut self, list: Tree) -> Vec<Unpublished> {
+        let is_other =
+            |(path, etag): &mut (String, String)| list.file(path).is_none_or(|file| file.etag() != etag);
+        let describe = |(path, _): (String, String)| Unpublished {
+            commit: self.commit.clone(),
+            differs: list.file(&path).is_some(),
+            path,
+        };
+        let dropped = self.files.extract_if(.., is_other).map(describe).collect();
+        self.tree = Some(list);
+        self.is_from_hub = true;
+        self.unchecked = 0;
+        dropped
     }
 }
 
@@ -79,7 +116,7 @@ impl Repo {
             return Err(Error::new(Kind::Changed, what));
         }
         for new in &addition.commits {
-            self.add_commit(new, &addition.origin).await?;
+            self.add_commit(lock, new, &addition.origin).await?;
         }
         let mut stayed = Stayed::new();
         for (name, commit) in &addition.refs {
@@ -93,29 +130,63 @@ impl Repo {
         Ok(stayed)
     }
 
-    async fn add_commit(&self, new: &NewCommit, origin: &Origin) -> Result<()> {
-        let NewCommit { commit, tree, files, absent, unchecked } = new;
-        // The files of a commit never change, so an older list is as good.
-        let known = self.tree(commit).await?;
-        let list = known.as_deref().or(tree.as_ref());
-        let is_other = |(path, etag): &&(String, String)| {
-            list.and_then(|list| list.file(path)).is_some_and(|file| file.etag() != etag)
-        };
-        if let Some((path, _)) = files.iter().find(is_other) {
-            let what =
-                format!("{path} of {}@{commit} has other content in the cache's list of files", self.id);
-            return Err(Error::new(Kind::Corrupt, what));
+    /// Fails if a commit contradicts the cache. Changes nothing.
+    pub(crate) async fn admit(&self, new: &NewCommit) -> Result<Door> {
+        let mut door = self.door(&new.commit).await?;
+        new.tree.iter().try_for_each(|tree| door.admit_list(tree))?;
+        new.files.iter().try_for_each(|(path, etag)| door.admit_file(path, etag))?;
+        Ok(door)
+    }
+
+    /// Whether the list of a commit has come straight from the Hub.
+    pub(crate) async fn has_hub_list(&self, commit: &str) -> Result<bool> {
+        let is_checked =
+            |origin: Origin| origin.confirmed || matches!(origin.source, CommitSource::Upstream { .. });
+        Ok(self.origin(commit).await?.is_some_and(is_checked)
+            && self.tree(commit).await?.is_some_and(|tree| !tree.about.is_null()))
+    }
+
+    /// Stores the list of the Hub, and moves away what others have brought against it. `origin` counts if the commit is new.
+    pub(crate) async fn put_hub_list(
+        &self,
+        _: &Locked,
+        commit: &str,
+        list: &Tree,
+        origin: &Origin,
+    ) -> Result<()> {
+        self.record_origin(commit, origin).await?;
+        self.put_tree(commit, list).await?;
+        self.take_away_unlisted(commit).await?;
+        // Last, so that an interrupted change is repeated.
+        match self.origin(commit).await? {
+            Some(first) if !matches!(first.source, CommitSource::Upstream { .. }) => {
+                let confirmed = Origin { confirmed: true, unchecked: 0, ..first };
+                self.io.put(&self.id.origin_path(commit), &confirmed.to_json()).await
+            }
+            _ => Ok(()),
         }
+    }
+
+    async fn add_commit(&self, lock: &Locked, new: &NewCommit, origin: &Origin) -> Result<()> {
+        let NewCommit { commit, tree, files, absent, unchecked, is_from_hub } = new;
+        if let Some(list) = tree.as_ref().filter(|_| *is_from_hub) {
+            self.put_hub_list(lock, commit, list, origin).await?;
+        }
+        let door = self.admit(new).await?;
         self.record_origin(commit, &Origin { unchecked: *unchecked, ..origin.clone() }).await?;
         // Before the files, so that nobody takes the first ones for all.
-        if let Some(tree) = tree.as_ref().filter(|_| known.is_none()) {
+        if let Some(tree) = tree
+            && self.tree(commit).await?.is_none()
+        {
             self.put_tree(commit, tree).await?;
         }
-        if list.is_some_and(|list| list.files.is_empty()) {
+        if door.list().is_some_and(|list| list.files.is_empty()) {
             self.io.make_dir(&self.id.snapshot_path(commit)).await?;
         }
-        self.io.all(files.iter().map(|(path, etag)| self.link(commit, path, etag).boxed()).collect()).await?;
-        let absent = absent.iter().filter(|path| list.is_none_or(|list| list.file(path).is_none()));
+        let links = files.iter().filter(|(path, _)| !door.has_unchecked(path));
+        self.io.all(links.map(|(path, etag)| self.link(commit, path, etag).boxed()).collect()).await?;
+        let linked: BTreeSet<&String> = files.iter().map(|(path, _)| path).collect();
+        let absent = absent.iter().filter(|path| !door.has(path) && !linked.contains(path));
         let marks: Vec<String> =
             absent.map(|path| format!("{}/{path}", self.id.absent_path(commit))).collect();
         self.io.all(marks.iter().map(|mark| self.io.mark(mark)).collect()).await?;
@@ -148,7 +219,12 @@ impl Repo {
             let what = format!("the list of files of {} is larger than {} MiB", self.id, TREE_MAX >> 20);
             return Err(Error::new(Kind::TooLarge, what));
         }
-        self.io.put(&self.id.tree_path(commit), &json).await
+        self.io.put(&self.id.tree_path(commit), &json).await?;
+        // Clients believe these marks before they look for a file.
+        for path in self.absent(commit).await?.iter().filter(|path| tree.file(path).is_some()) {
+            self.io.remove(&format!("{}/{path}", self.id.absent_path(commit))).await?;
+        }
+        Ok(())
     }
 
     /// Makes a blob, which must be complete and checked, a file of a commit.
@@ -167,6 +243,17 @@ impl Repo {
             self.io.remove(&temporary).await?;
         }
         renamed
+    }
+
+    /// The same for work that has taken a while. Fails unless the list of the commit still names the file.
+    pub(crate) async fn link_listed(&self, commit: &str, path: &str, etag: &str) -> Result<()> {
+        if !self.lists(commit, path, etag).await? {
+            return Err(Error::new(
+                Kind::Changed,
+                format!("{path} of {} was removed meanwhile; try again", self.id),
+            ));
+        }
+        self.link(commit, path, etag).await
     }
 
     /// Links a file if its content is here, or empty: clients download neither. Returns whether it is linked.

@@ -19,6 +19,7 @@ pub(crate) mod stored;
 use super::io::{CacheIo, Stat};
 use super::repo::Repo;
 use crate::access::{READ, SEARCH};
+use crate::http::describe::is_private;
 use crate::layout::paths::{BLOBS, LINKS_MAX};
 use crate::layout::repo_id::{RepoId, RepoKind};
 use entries::if_found;
@@ -43,6 +44,12 @@ pub(crate) struct Blob {
     pub(crate) etag: Option<String>,
 }
 
+/// Whether the directory of a repository has nothing but the rule of who may read it.
+pub(crate) const fn is_only_rule(dir: &Attr) -> bool {
+    // The size of a directory is the number of its entries.
+    dir.size == 0 && is_private(dir)
+}
+
 impl Deref for HeldRepo {
     type Target = Repo;
 
@@ -54,6 +61,13 @@ impl Deref for HeldRepo {
 impl Store {
     /// The repositories of one or every kind that this user may read, sorted by name.
     pub(crate) async fn repos(&self, kind: Option<RepoKind>) -> Result<Vec<(RepoId, Attr)>> {
+        let mut repos = self.repo_dirs(kind).await?;
+        repos.retain(|(_, dir)| !is_only_rule(dir));
+        Ok(repos)
+    }
+
+    /// The same with the directories that only say who may read a repository.
+    pub(crate) async fn repo_dirs(&self, kind: Option<RepoKind>) -> Result<Vec<(RepoId, Attr)>> {
         let Some(hub) = self.find("").await? else { return Ok(Vec::new()) };
         let mut repos = Vec::new();
         for (name, attr) in self.entries(&hub).await? {
@@ -118,6 +132,13 @@ impl HeldRepo {
     /// A file of a commit; `None` if it is not in the cache.
     pub(crate) async fn file(&self, commit: &str, path: &str) -> Result<Option<Blob>> {
         let entry = self.entry(commit, path.to_owned()).await?;
+        // Earlier releases have let imports add files.
+        if entry.content.is_some()
+            && self.tree(commit).await?.is_some_and(|list| list.file(path).is_none())
+            && self.store.managed().await?.is_some()
+        {
+            return Ok(None);
+        }
         let attr = self.store.readable(entry.content.map(|content| content.stat)).await?;
         Ok(attr.map(|attr| Blob { attr, etag: entry.etag }))
     }

@@ -6,6 +6,7 @@ pub(crate) mod hashing;
 pub(crate) mod import;
 pub(crate) mod intake;
 pub(crate) mod parallel;
+pub(crate) mod place;
 pub(crate) mod sync;
 pub(crate) mod verify;
 
@@ -74,6 +75,7 @@ impl PlainCache {
             .filter_map(|name| RepoId::from_directory(name.as_bytes()))
             .filter(|id| !aliases.contains(id))
             .map(|id| self.repo(id))
+            .filter(|repo| !repo.is_only_rule())
             .collect())
     }
 
@@ -112,6 +114,11 @@ pub struct PlainRepo {
 impl PlainRepo {
     pub fn dir(&self) -> &Path {
         &self.dir
+    }
+
+    /// Whether its directory is empty, and only says who may read it.
+    pub fn is_only_rule(&self) -> bool {
+        wait(self.repo.is_only_rule()).unwrap_or(false)
     }
 
     /// Where a blob is or will be.
@@ -190,7 +197,7 @@ impl PlainRepo {
         wait(self.repo.unpin(commit, |pin| with_pods || pin.pod.is_none()))
     }
 
-    /// Removes commits, and the content that only they use. With the last commit, the whole repository goes.
+    /// Removes commits, and the content that only they use. With the last commit, all goes except the rule of who may read.
     pub fn remove(&self, commits: &BTreeSet<String>) -> Result<()> {
         let lock = wait(self.repo.lock_to_remove())?;
         wait(self.repo.remove(&lock, commits, Departure::AtOnce))

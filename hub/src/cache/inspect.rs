@@ -1,7 +1,7 @@
 //! Finds out which content of a repository has to be hashed, and what is wrong without that. Moves damaged content away.
 
 use super::io::{Stat, random_suffix};
-use super::repo::{Repo, SnapshotEntry};
+use super::repo::{Repo, SnapshotEntry, managed_settings};
 use crate::layout::paths::{BLOBS, DAMAGED, split_last};
 use crate::layout::repo_id::RepoId;
 use hfcache_base::Result;
@@ -187,8 +187,37 @@ impl Repo {
         Ok(true)
     }
 
+    /// Takes the files out of a snapshot that its list does not name. Their links go to `.damaged`, where they still lead to
+    /// their content.
+    pub(crate) async fn take_away_unlisted(&self, commit: &str) -> Result<()> {
+        let Some(list) = self.tree(commit).await? else { return Ok(()) };
+        let is_managed = managed_settings(self.io.as_ref()).await?.is_some();
+        for SnapshotEntry { path, etag, .. } in self.snapshot(commit).await? {
+            let listed = list.file(&path).map(|file| file.etag());
+            let name = self.id.file_path(commit, &path);
+            match etag {
+                Some(etag) if listed != Some(etag.as_str()) => {
+                    self.io.symlink(&self.damaged_path(&path)?, &format!("../{BLOBS}/{etag}")).await?;
+                    self.io.remove(&name).await?;
+                }
+                // In a shared directory, programs may store files beside a model.
+                None if listed.is_none() && is_managed => self.move_away(&name).await?,
+                _ => continue,
+            }
+            self.io.remove(&format!("{}/{path}", self.id.folder_path(commit))).await?;
+            tracing::warn!(repo = %self.id, commit, path, "the Hub has not published this file; moved it to {DAMAGED}");
+        }
+        Ok(())
+    }
+
+    fn damaged_path(&self, path: &str) -> Result<String> {
+        // The suffix must fit into the longest name.
+        let name = split_last(path).1.char_indices().take_while(|(at, _)| *at < 200);
+        let name: String = name.map(|(_, letter)| letter).collect();
+        Ok(self.id.path(&format!("{DAMAGED}/{name}.{}", random_suffix()?)))
+    }
+
     pub(crate) async fn move_away(&self, path: &str) -> Result<()> {
-        let away = format!("{DAMAGED}/{}.{}", split_last(path).1, random_suffix()?);
-        self.io.rename(path, &self.id.path(&away)).await
+        self.io.rename(path, &self.damaged_path(path)?).await
     }
 }

@@ -15,6 +15,7 @@ pub(crate) struct Stat {
     pub(crate) kind: FileKind,
     pub(crate) size: u64,
     pub(crate) uid: u32,
+    pub(crate) gid: u32,
     pub(crate) mode: u32,
     /// Device and inode number.
     pub(crate) inode: (u64, u64),
@@ -41,7 +42,10 @@ pub(crate) trait CacheIo: Send + Sync {
     async fn read_tree(&self, path: &str) -> Result<Option<Arc<Tree>>>;
     /// `None` if it is no link.
     async fn read_link(&self, path: &str) -> Result<Option<String>>;
+    /// The access control list, as the file system stores it.
+    async fn acl(&self, path: &str) -> Result<Option<Vec<u8>>>;
 
+    /// In the cluster, this is the only change that creates the directory of a repository, and only if that is its path.
     async fn make_dir(&self, path: &str) -> Result<()>;
     /// Creates or replaces a file. Readers see either the old or the new content, which is durable.
     async fn put(&self, path: &str, content: &[u8]) -> Result<()>;

@@ -28,8 +28,8 @@ impl Repo {
         }
     }
 
-    /// Removes commits with their branches and pins. With the last commit, the whole repository goes. The lock is that for
-    /// commits. If this is interrupted, it can be repeated.
+    /// Removes commits with their branches and pins. With the last commit, all goes except the rule of who may read.
+    /// The lock is that for commits. If this is interrupted, it can be repeated.
     pub(crate) async fn remove(&self, _: &Locked, commits: &BTreeSet<String>, how: Departure) -> Result<()> {
         let pins = self.pins().await?;
         require_no_pods(&self.id, commits.iter().flat_map(|commit| pins.on(commit)))?;
@@ -57,7 +57,7 @@ impl Repo {
         }
         let left: Vec<String> = self.commits().await?.difference(commits).cloned().collect();
         if left.is_empty() {
-            return self.io.remove_all(&self.id.directory()).await;
+            return self.clear().await;
         }
         let mut unused = BTreeSet::new();
         for dir in &removed {

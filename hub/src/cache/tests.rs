@@ -88,11 +88,12 @@ fn addition(commit: NewCommit, source: CommitSource) -> Addition {
         commits: vec![commit],
         refs,
         aliases: Vec::new(),
-        origin: Origin { source, uid: Some(7), time: 5, unchecked: 0 },
+        origin: Origin { source, uid: Some(7), time: 5, unchecked: 0, confirmed: false },
     }
 }
 
 async fn store(repo: &Repo, content: &str) {
+    repo.io.make_dir(&repo.id.directory()).await.unwrap();
     repo.io.put(&repo.id.blob_path(&oid(content)), content.as_bytes()).await.unwrap();
 }
 
@@ -140,6 +141,7 @@ async fn nothing_is_added_without_its_blobs_or_against_the_list(repo: Repo) {
         (NEW, "README.md", "not stored", Kind::Changed),
         (NEW, "../outside", "x", Kind::Invalid),
         (OLD, "README.md", "x", Kind::Corrupt),
+        (OLD, "unlisted", "x", Kind::Corrupt),
     ] {
         let files = vec![(path.into(), oid(content))];
         let new = NewCommit { commit: commit.into(), files, ..NewCommit::default() };
@@ -206,6 +208,7 @@ async fn locks_exclude_each_other(repo: Repo) {
 }
 
 async fn changes_never_follow_links(repo: Repo) {
+    repo.io.make_dir(&repo.id.directory()).await.unwrap();
     repo.io.put("outside/main", b"kept").await.unwrap();
     repo.io.symlink(&repo.id.path("refs"), "../outside").await.unwrap();
     assert!(repo.set_ref("main", OLD).await.is_err());

@@ -1,6 +1,8 @@
 //! Stores the commits of an upstream Hub with their lists of files, and who may use them.
 
+use super::download::Trouble;
 use super::interest::Interest;
+use super::pieces::Source;
 use super::rules::Rules;
 use super::upstream::{Upstream, is_gated, is_unknown_route, named_in};
 use super::visitor::Visitor;
@@ -18,6 +20,24 @@ pub(super) struct Commits {
     pub(super) store: Store,
     pub(super) rules: Rules,
     pub(super) clock: Arc<dyn Clock>,
+}
+
+/// Runs a download if the cache lists its file. If the commit is removed, the error tells the caller to ask for the revision again.
+pub(super) async fn while_listed(
+    store: &Store,
+    source: &Source,
+    download: impl Future<Output = Result<(), Trouble>>,
+) -> Result<(), Trouble> {
+    let repo = store.repo(&source.repo);
+    let file = &source.file;
+    if repo.lists(&file.commit, &file.path, file.etag()).await? {
+        let end = download.await;
+        if end.is_ok() || repo.lists(&file.commit, &file.path, file.etag()).await? {
+            return end;
+        }
+    }
+    let message = format!("{} was removed from the cache during the download; try again", repo.id);
+    Err(Refusal::new(StatusCode::CONFLICT, message).into())
 }
 
 impl Commits {
@@ -91,22 +111,32 @@ impl Commits {
             }
         }
         let id = &id;
+        let store = if visitor.is_some() { self.store.for_one_task() } else { self.store.clone() };
         if let Some(visitor) = &visitor {
-            self.store.admit(id, visitor.uid).await?;
+            store.admit(id, visitor.uid).await?;
         }
         // A long list takes longer than any client waits, and cannot be continued. Their next attempt finds it.
         let _to_the_end = interest.show();
-        let repo = self.store.repo(id);
-        if repo.tree(&commit).await?.is_none_or(|tree| tree.about.is_null()) {
-            let tree = upstream.tree(id, &commit, about).await?;
-            let source = CommitSource::Upstream { url: upstream.url() };
-            repo.record_origin(&commit, &Origin::new(source, None, self.clock.wall())).await?;
-            repo.put_tree(&commit, &tree).await?;
-        }
+        let repo = store.repo(id);
+        let list = if repo.has_hub_list(&commit).await? {
+            None
+        } else {
+            Some(upstream.tree(id, &commit, about).await?)
+        };
         let lock = repo.lock(RepoLock::Commit).await?;
         // Somebody may have uploaded a commit meanwhile.
         if let Some(commit) = self.uploaded(id, revision).await? {
             return Ok(commit);
+        }
+        if let Some(list) = list {
+            // What a user's token has shown only goes into the directory that was closed for it.
+            if visitor.is_none() {
+                store.ensure_repo(id).await?;
+            }
+            let source = CommitSource::Upstream { url: upstream.url() };
+            repo.put_hub_list(&lock, &commit, &list, &Origin::new(source, None, self.clock.wall())).await?;
+        } else if repo.commit(&commit).await?.is_none() {
+            return Err(Refusal::busy(format!("{id} was removed meanwhile; try again")));
         }
         if !is_commit(revision) {
             repo.follow_upstream(&lock, revision, &commit).await?;

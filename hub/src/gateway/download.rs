@@ -77,7 +77,7 @@ pub(super) async fn download(
 /// Puts a blob that has arrived into the snapshot, also at other paths with this content: clients do not ask for it twice.
 pub(crate) async fn link(repo: &Repo, file: &WantedFile) -> Result<()> {
     let WantedFile { commit, path, .. } = file;
-    repo.link(commit, path, file.etag()).await?;
+    repo.link_listed(commit, path, file.etag()).await?;
     let tree = repo.tree(commit).await?.unwrap_or_default();
     let same = tree.with_blob(file.etag()).filter(|other| other.size == file.size && other.path != *path);
     repo.link_all_here(commit, same.collect()).await?;

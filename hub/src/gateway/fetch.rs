@@ -1,5 +1,6 @@
 //! A download that many clients share. However many ask for a file, it is downloaded once.
 
+use super::commits::while_listed;
 use super::download::{Progress, Trouble, download};
 use super::interest::Interest;
 use super::message::{Reply, WantedFile};
@@ -55,7 +56,8 @@ impl Fetch {
         tokio::spawn(async move {
             let in_turn = async {
                 let _slot = first_slot(&slots, asking).await;
-                download(&store, &source, &report).await
+                let store = store.for_one_task();
+                while_listed(&store, &source, download(&store, &source, &report)).await
             };
             let end = interest.run(in_turn).await;
             let WantedFile { repo, path, size, .. } = &source.file;

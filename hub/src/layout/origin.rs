@@ -16,6 +16,9 @@ pub struct Origin {
     /// How many files came without a hash, so that damage from before the import cannot be found.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub unchecked: u64,
+    /// It has come another way, and was then compared with the list of the upstream Hub.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub confirmed: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +49,13 @@ fn is_zero(number: &u64) -> bool {
 
 impl Origin {
     pub(crate) fn new(source: CommitSource, uid: Option<u32>, now: Timestamp) -> Self {
-        Self { source, uid, time: u64::try_from(now.0 / 1_000_000_000).unwrap_or(0), unchecked: 0 }
+        Self {
+            source,
+            uid,
+            time: u64::try_from(now.0 / 1_000_000_000).unwrap_or(0),
+            unchecked: 0,
+            confirmed: false,
+        }
     }
 
     pub(crate) fn parse(json: &[u8]) -> Option<Self> {

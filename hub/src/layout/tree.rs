@@ -141,6 +141,12 @@ pub(crate) fn tree_file(tree: &Tree) -> Vec<u8> {
     serde_json::to_vec(tree).unwrap_or_default()
 }
 
+/// The commit of an imported folder. The same files always give the same one, so that an import can be repeated.
+pub(crate) fn folder_commit(files: &[RepoFile]) -> String {
+    let listed: String = files.iter().map(|file| format!("{} {}\0", file.etag(), file.path)).collect();
+    git_oid(listed.as_bytes())
+}
+
 /// What git stores instead of an LFS file.
 pub(crate) fn lfs_pointer(sha256: &str, size: u64) -> String {
     format!("version https://git-lfs.github.com/spec/v1\noid sha256:{sha256}\nsize {size}\n")

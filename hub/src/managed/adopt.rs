@@ -3,24 +3,60 @@
 
 use super::Keeper;
 use crate::access::User;
-use crate::cache::add::{Addition, Stayed};
+use crate::cache::add::{Addition, Delivered, Unpublished};
 use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
+use crate::cache::repo::Repo;
+use crate::gateway::Gateways;
+use crate::gateway::message::Requester;
 use crate::layout::etag::Naming;
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::{ADDITION, INBOXES, RepoLock, TREE_MAX};
 use crate::layout::repo_id::RepoId;
+use crate::layout::tree::folder_commit;
 use crate::threads::compute;
 use futures::{StreamExt, TryStreamExt, stream};
 use hfcache_base::meta::{FileKind, NewNode, SetAttr, SetTime, Timestamp};
 use hfcache_base::{Error, Kind, Result};
+use std::time::Duration;
 
 /// Largest description of an import. It has each file twice.
 const ADDITION_MAX: u64 = 4 * TREE_MAX;
 const BLOBS_AT_ONCE: usize = 16;
+/// How long to wait for a list of the upstream Hub. Without it, a gateway compares the commit when it next asks for it.
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Most files to name in an answer.
+const UNPUBLISHED_MAX: usize = 100;
 
 fn inbox(user: &User) -> String {
     format!("{INBOXES}/{}", user.uid)
+}
+
+/// Makes the commits that the upstream Hub knows match its lists. Returns what was left out.
+async fn conform(
+    gateways: &Gateways,
+    user: &User,
+    repo: &Repo,
+    addition: &mut Addition,
+) -> Result<Vec<Unpublished>> {
+    let mut unpublished = Vec::new();
+    for new in &mut addition.commits {
+        let is_folder = new.tree.as_ref().is_some_and(|tree| folder_commit(&tree.files) == new.commit);
+        if is_folder || gateways.trouble().is_some() || repo.has_hub_list(&new.commit).await? {
+            continue;
+        }
+        let asking = gateways.preview(Requester::of(Some(user)), &repo.id, &new.commit, None);
+        let answer = tokio::time::timeout(LIST_TIMEOUT, asking).await;
+        match answer {
+            Ok(Ok((commit, list))) if commit == new.commit => unpublished.extend(new.conform(list)),
+            Ok(Err(refusal)) if refusal.is_transient() || refusal.is_hidden() => break,
+            Ok(_) => {}
+            Err(_) => break,
+        }
+    }
+    unpublished.sort_by_key(|file| !file.differs);
+    unpublished.truncate(UNPUBLISHED_MAX);
+    Ok(unpublished)
 }
 
 impl Keeper {
@@ -35,7 +71,24 @@ impl Keeper {
     }
 
     /// Completes it. If this is interrupted, it can be repeated.
-    pub async fn adopt(&self, user: &User, id: &RepoId, now: Timestamp) -> Result<Stayed> {
+    pub async fn adopt(
+        &self,
+        user: &User,
+        id: &RepoId,
+        now: Timestamp,
+        gateways: Option<&Gateways>,
+    ) -> Result<Delivered> {
+        let task = Self { store: self.store.for_one_task(), accounts: self.accounts.clone() };
+        task.take_import(user, id, now, gateways).await
+    }
+
+    async fn take_import(
+        &self,
+        user: &User,
+        id: &RepoId,
+        now: Timestamp,
+        gateways: Option<&Gateways>,
+    ) -> Result<Delivered> {
         self.authorize(user, id).await?;
         // With their permissions, because a name in the inbox may belong to a file of somebody else.
         let theirs = self.store.as_user(Some(user));
@@ -56,14 +109,23 @@ impl Keeper {
                 addition.aliases.push(alias);
             }
         }
+        let repo = self.store.repo(id);
+        let unpublished = match gateways {
+            Some(gateways) => conform(gateways, user, &repo, &mut addition).await?,
+            None => Vec::new(),
+        };
+        // Before any content is stored for it.
+        for new in addition.commits.iter().filter(|new| !new.is_from_hub) {
+            repo.admit(new).await?;
+        }
+        self.store.ensure_repo(id).await?;
         let blobs: Vec<String> = addition.blobs().into_iter().map(str::to_owned).collect();
         let taken = stream::iter(blobs).map(|etag| self.take(&theirs, staged(id.blob_path(&etag)), id, etag));
         taken.buffer_unordered(BLOBS_AT_ONCE).try_collect::<()>().await?;
-        let repo = self.store.repo(id);
         let stayed = repo.add(&repo.lock(RepoLock::Commit).await?, &addition).await?;
         theirs.remove_all(&staged(id.directory())).await?;
         tracing::info!(target: "hfcache_audit", uid = user.uid, repo = %id, "imported");
-        Ok(stayed)
+        Ok(Delivered { stayed, unpublished })
     }
 
     async fn take(&self, theirs: &Store, path: String, id: &RepoId, etag: String) -> Result<()> {

@@ -62,7 +62,7 @@ impl Keeper {
     pub async fn release(&self, shares: usize) -> Result<(Attr, Share)> {
         let policy = |dir: &Attr| Share { group: is_private(dir).then_some(dir.gid) };
         let hub = self.store.dir("").await?;
-        let mut private = self.store.repos(None).await?;
+        let mut private = self.store.repo_dirs(None).await?;
         private.retain(|(_, dir)| is_private(dir));
         if shares + private.len() + 3 > SHARES_MAX {
             let why = format!(

@@ -5,7 +5,8 @@ use super::attributes::{self, ATTRIBUTES};
 use super::body::invalid;
 use super::operations::commit_id;
 use crate::accounts;
-use crate::cache::cluster::HeldRepo;
+use crate::cache::cluster::{HeldRepo, is_only_rule};
+use crate::cache::io::{CacheIo, Locked};
 use crate::cache::pins::require_no_pods;
 use crate::cache::remove::Departure;
 use crate::http::connection::repo_url;
@@ -93,6 +94,12 @@ impl Push<'_> {
             Some(true) => Some(self.private(&repo).await?),
             _ => None,
         };
+        let lock = self.store.repo(&repo).lock(RepoLock::Commit).await?;
+        if self.store.find(&repo.directory()).await?.as_ref().is_some_and(is_only_rule) {
+            // It gets the readers that it had before its removal, or that an administrator has chosen.
+            self.writable(&repo).await?;
+            return self.start(lock, &repo).await;
+        }
         let dir = match self.store.create_repo(&repo).await {
             Err(e) if e.kind() == Kind::Exists => {
                 // Clients that accept this read the URL.
@@ -104,26 +111,20 @@ impl Push<'_> {
         if let Some(share) = share {
             self.store.share(&dir, share).await?;
         }
-        self.start(&repo).await?;
-        self.note(&repo, "created", None);
-        Ok(json_response(StatusCode::OK, &json!({ "url": url, "name": repo.name })))
+        self.start(lock, &repo).await
     }
 
     /// Gives a repository the first commit that it has on the Hub, so that it can be read and branched.
-    async fn start(&self, id: &RepoId) -> Result<(), Refusal> {
-        let repo = self.store.repo(id);
-        let lock = repo.lock(RepoLock::Commit).await?;
-        if !repo.refs().await?.is_empty() {
-            // Somebody was faster.
-            return Ok(());
-        }
+    async fn start(&self, lock: Locked, id: &RepoId) -> Answered {
         let title = "initial commit";
         let attributes = attributes::initial(id.kind == RepoKind::Dataset).into_bytes();
         let files = vec![RepoFile::of_blob(ATTRIBUTES.into(), git_oid(&attributes), attributes.len() as u64)];
         self.store.put_blobs(id, &[(git_oid(&attributes), attributes)]).await?;
         let commit = commit_id(None, &files, title);
         let about = json!({ "commit": self.about_commit(title, "", None).await });
-        self.add(lock, id, "main", &commit, Tree::new(files, about)).await
+        self.add(lock, id, "main", &commit, Tree::new(files, about)).await?;
+        self.note(id, "created", None);
+        Ok(json_response(StatusCode::OK, &json!({ "url": repo_url(self.head, id), "name": id.name })))
     }
 
     /// Who may use a private repository.
@@ -180,9 +181,19 @@ impl Push<'_> {
         let removed = self.store.repo(&repo.id);
         let lock = removed.lock_to_remove().await?;
         self.require_unpinned(&repo).await?;
-        match self.managed {
-            Some(_) => removed.remove(&lock, &removed.commits().await?, Departure::InPlace).await?,
-            None => self.store.remove_repo(&repo.id).await?,
+        // As on the Hub, an upload goes with its settings. Anything else can come back through a gateway.
+        let commits = removed.commits().await?;
+        let mut is_upload = !commits.is_empty();
+        for commit in &commits {
+            is_upload &= removed.tree(commit).await?.is_some_and(|tree| tree.is_local());
+        }
+        if self.managed.is_none() && (is_upload || !removed.is_restricted().await?) {
+            self.store.remove_repo(&repo.id).await?;
+        } else {
+            removed.remove(&lock, &commits, Departure::InPlace).await?;
+            if is_upload {
+                self.store.remove_dir(&repo.id.directory()).await?;
+            }
         }
         self.note(&repo.id, "deleted", None);
         Ok(json!({}))

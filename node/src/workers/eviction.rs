@@ -1,7 +1,7 @@
 //! Keeps a managed cache between its two fill levels. Several nodes watch it, and one at a time evicts.
 
 use super::{Next, Worker};
-use crate::handlers::trash::purge_repo;
+use crate::handlers::cache::removal::purge_if_replaceable;
 use crate::running::RunningNode;
 use crate::running::file_use::open_repos;
 use hfcache_base::{InodeId, Result};
@@ -73,13 +73,13 @@ async fn make_room(node: &RunningNode, keeper: &Keeper) -> Result<bool> {
     for (id, commits) in choose(node, keeper, &settings, wanted).await? {
         // Somebody may have pinned it since.
         let removed = keeper.remove(None, &id, &commits).await;
-        let Ok(repo) = removed.inspect_err(|error| tracing::info!(repo = %id, %error, "evict")) else {
+        let Ok(removed) = removed.inspect_err(|error| tracing::info!(repo = %id, %error, "evict")) else {
             continue;
         };
-        let bytes = repo.frees(&commits);
+        let bytes = removed.before.frees(&commits);
         tracing::info!(target: "hfcache_audit", repo = %id, ?commits, bytes, "evicted");
         metrics::counter!("hfcache_hub_evicted_bytes_total").increment(bytes);
-        purge_repo(node, &repo, &commits).await?;
+        purge_if_replaceable(node, &removed, true).await?;
         freed += bytes;
     }
     // Otherwise, the same space would be freed twice.

@@ -6,6 +6,7 @@ mod clients;
 mod commands;
 mod compile_caches;
 mod copies;
+mod door;
 mod hf_client;
 mod imports;
 mod jobs;

@@ -13,6 +13,7 @@ use crate::layout::tree::{Tree, parse_tree};
 use crate::threads::compute;
 use async_trait::async_trait;
 use futures::future::{BoxFuture, try_join_all};
+use hfcache_base::acl::ACCESS;
 use hfcache_base::meta::{Attr, FileKind, NewNode, RenameMode, SetAttr, SetTime};
 use hfcache_base::{Kind, Result};
 use std::path::PathBuf;
@@ -26,8 +27,8 @@ const TREE_LARGE: u64 = 1 << 20;
 static LARGE_TREES: Semaphore = Semaphore::const_new(8);
 
 fn stat(attr: &Attr) -> Stat {
-    let Attr { kind, size, uid, mode, atime, mtime, .. } = *attr;
-    Stat { kind, size, uid, mode, inode: (0, attr.ino.0), accessed: atime, modified: mtime }
+    let Attr { kind, size, uid, gid, mode, atime, mtime, .. } = *attr;
+    Stat { kind, size, uid, gid, mode, inode: (0, attr.ino.0), accessed: atime, modified: mtime }
 }
 
 impl Store {
@@ -128,8 +129,16 @@ impl CacheIo for Store {
         Ok(target.map(|target| String::from_utf8_lossy(&target).into_owned()))
     }
 
+    async fn acl(&self, path: &str) -> Result<Option<Vec<u8>>> {
+        let Some(found) = self.find(path).await? else { return Ok(None) };
+        Ok(if_found(self.files.xattr(found.ino, ACCESS).await)?.flatten())
+    }
+
     async fn make_dir(&self, path: &str) -> Result<()> {
-        self.dir(path).await.map(drop)
+        match RepoId::from_directory(path.as_bytes()).filter(|_| !path.contains('/')) {
+            Some(id) => self.ensure_repo(&id).await.map(drop),
+            None => self.dir(path).await.map(drop),
+        }
     }
 
     async fn put(&self, path: &str, content: &[u8]) -> Result<()> {

@@ -26,7 +26,7 @@ impl Store {
     /// Lets a user use a repository to which the other Hub gives them access. The first one creates it.
     pub(crate) async fn admit(&self, repo: &RepoId, uid: u32) -> Result<(), Refusal> {
         let _lock = self.repo(repo).lock(RepoLock::Commit).await?;
-        let dir = self.dir(&repo.directory()).await?;
+        let dir = self.ensure_repo(repo).await?;
         let is_open = !is_private(&dir);
         if !self.is_gated(&dir).await? {
             if !is_open {

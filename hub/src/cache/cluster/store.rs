@@ -5,9 +5,12 @@ use super::entries::{if_found, list, require};
 use super::node_files::NodeFiles;
 use crate::access::{NOBODY, READ, SEARCH, User, WRITE};
 use crate::layout::paths::{HUB, split_last};
+use crate::layout::repo_id::RepoId;
 use hfcache_base::meta::{Attr, FileKind, NewNode};
-use hfcache_base::{InodeId, Kind, Result};
+use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_files::{Caller, Files};
+use parking_lot::Mutex;
+use std::collections::HashMap;
 use std::sync::Arc;
 
 /// Before the policy of a shared directory applies, see `hfcache share`.
@@ -23,16 +26,32 @@ pub(crate) struct Store {
     root: InodeId,
     /// `None`: somebody unknown, with the rights that everybody has.
     pub(crate) user: Option<User>,
+    /// The directories at the top of the cache as a task has first found them.
+    seen: Option<Arc<Mutex<HashMap<String, InodeId>>>>,
 }
 
 impl Store {
     /// For what the cluster does by itself.
     pub(crate) fn new(files: &Files, root: InodeId) -> Self {
-        Self { files: NodeFiles::new(files), root, user: Some(User::SUPERUSER) }
+        Self { files: NodeFiles::new(files), root, user: Some(User::SUPERUSER), seen: None }
     }
 
     pub(crate) fn as_user(&self, user: Option<&User>) -> Self {
-        Self { files: Arc::clone(&self.files), root: self.root, user: user.cloned() }
+        Self { user: user.cloned(), ..self.clone() }
+    }
+
+    /// For work that takes a while. It cannot write to a repository that has replaced the one that it found first, because that may
+    /// have other readers.
+    pub(crate) fn for_one_task(&self) -> Self {
+        Self { seen: Some(Arc::default()), ..self.clone() }
+    }
+
+    /// The first directory that this task has found under a name at the top.
+    fn first_seen(&self, name: &str, found: &Attr) -> InodeId {
+        match self.seen.as_ref().filter(|_| found.kind == FileKind::Directory) {
+            Some(seen) => *seen.lock().entry(name.to_owned()).or_insert(found.ino),
+            None => found.ino,
+        }
     }
 
     pub(crate) fn as_root(&self) -> Self {
@@ -70,8 +89,11 @@ impl Store {
     /// What is at a path in the cache; the empty one is the cache itself. Does not follow links.
     pub(crate) async fn find(&self, path: &str) -> Result<Option<Attr>> {
         let mut at = self.files.attr(self.root).await?.attr;
-        for name in [HUB].into_iter().chain(path.split_terminator('/')) {
+        for (depth, name) in [HUB].into_iter().chain(path.split_terminator('/')).enumerate() {
             let Some(next) = self.find_in(&at, name).await? else { return Ok(None) };
+            if depth == 1 {
+                self.first_seen(name, &next);
+            }
             at = next;
         }
         Ok(Some(at))
@@ -85,11 +107,27 @@ impl Store {
         self.require_write(&dir).await.map(|()| Some((dir, found)))
     }
 
-    /// The directory at a path in the cache. Creates what does not exist.
+    /// The directory of a repository. A new one is public, so this is only for work that decides who may read.
+    pub(crate) async fn ensure_repo(&self, id: &RepoId) -> Result<Attr> {
+        let name = id.directory();
+        if self.find(&name).await?.is_none() {
+            self.make(&self.dir("").await?, &name, NewNode::Directory, DIRECTORY_MODE).await?;
+        }
+        self.dir(&name).await
+    }
+
+    /// The directory at a path in the cache. Creates what does not exist, except a repository.
     pub(crate) async fn dir(&self, path: &str) -> Result<Attr> {
         let mut at = self.find("").await?.ok_or(Kind::NotFound)?;
-        for name in path.split_terminator('/') {
-            at = match self.find_in(&at, name).await? {
+        for (depth, name) in path.split_terminator('/').enumerate() {
+            let found = self.find_in(&at, name).await?;
+            if depth == 0
+                && found.as_ref().is_none_or(|dir| self.first_seen(name, dir) != dir.ino)
+                && let Some(id) = RepoId::from_directory(name.as_bytes())
+            {
+                return Err(Error::new(Kind::Changed, format!("{id} was removed meanwhile; try again")));
+            }
+            at = match found {
                 Some(found) => found,
                 None => match self.make(&at, name, NewNode::Directory, DIRECTORY_MODE).await? {
                     Some(made) => made,

@@ -2,6 +2,7 @@
 
 use super::hashing::open;
 use super::parallel::each;
+use super::place::read_acl;
 use crate::cache::io::{CacheIo, Locked, Stat, random_suffix};
 use crate::layout::paths::{TREE_MAX, split_last};
 use crate::layout::repo_id::split_path;
@@ -61,6 +62,7 @@ fn stat(about: &Metadata) -> Stat {
         kind: kind(about.file_type()),
         size: about.size(),
         uid: about.uid(),
+        gid: about.gid(),
         mode: about.mode(),
         inode: (about.dev(), about.ino()),
         accessed: time(about.atime(), about.atime_nsec()),
@@ -183,6 +185,10 @@ impl CacheIo for Directory {
             Err(e) if e.kind() == ErrorKind::InvalidInput => Ok(None),
             target => Ok(target?.map(|target| target.to_string_lossy().into_owned())),
         }
+    }
+
+    async fn acl(&self, path: &str) -> Result<Option<Vec<u8>>> {
+        Ok(if_found(read_acl(&self.root.join(path)))?.flatten())
     }
 
     async fn make_dir(&self, path: &str) -> Result<()> {

@@ -5,12 +5,12 @@ mod cache;
 mod folder;
 mod git;
 
+use super::place::Place;
 use super::{PlainCache, invalid, wait};
 use crate::layout::etag::is_etag;
 use crate::layout::paths::{ABSENT, BLOBS, PINS, REFS, SHARED_BLOBS, SNAPSHOTS, TREES, UNFINISHED};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::Tree;
-use std::fs;
 use std::io::Result;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -22,6 +22,7 @@ pub struct FoundRepo {
     pub id: RepoId,
     /// With all links resolved.
     pub(crate) dir: PathBuf,
+    place: Place,
     pub(crate) commits: Vec<FoundCommit>,
     pub(crate) refs: Vec<(String, String)>,
     pub(crate) aliases: Vec<RepoId>,
@@ -44,7 +45,7 @@ pub(crate) struct FoundCommit {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Content {
-    pub(crate) place: PathBuf,
+    pub(crate) place: Place,
     pub(crate) size: u64,
     pub(crate) accessed: SystemTime,
     /// The hash that it must have, if anything tells.
@@ -53,16 +54,13 @@ pub(crate) struct Content {
 }
 
 impl Content {
-    fn at(place: &Path, etag: Option<String>) -> std::result::Result<Self, String> {
-        let look = || {
-            let (place, about) = (place.canonicalize()?, fs::metadata(place)?);
-            if !about.is_file() {
-                return Err(invalid("this is not a regular file"));
-            }
-            let (size, inode) = (about.size(), (about.dev(), about.ino()));
-            Ok(Self { place, size, accessed: about.accessed()?, etag, inode })
-        };
-        look().map_err(|e| e.to_string())
+    fn at(place: &Place, etag: Option<String>) -> Result<Self> {
+        let about = place.metadata()?;
+        if !about.is_file() {
+            return Err(invalid("this is not a regular file"));
+        }
+        let inode = (about.dev(), about.ino());
+        Ok(Self { place: place.clone(), size: about.size(), accessed: about.accessed()?, etag, inode })
     }
 }
 
@@ -101,18 +99,30 @@ impl PlainCache {
     }
 }
 
-impl FoundRepo {
-    /// A repository of a cache that has these aliases.
-    pub fn in_cache(cache: &PlainCache, id: &RepoId, aliases: &[(RepoId, RepoId)]) -> Result<Self> {
-        let aliases = aliases.iter().filter(|(_, of)| of == id).map(|(alias, _)| alias.clone()).collect();
-        Ok(Self { aliases, ..Self::in_folder(cache.repo(id.clone()).dir(), Some(id.clone()))? })
+/// A cache to read repositories from.
+pub struct FoundCache {
+    place: Place,
+    aliases: Vec<(RepoId, RepoId)>,
+}
+
+impl FoundCache {
+    /// The path of the cache must be as it was typed, because its links say whose rights count.
+    pub fn new(cache: &PlainCache) -> Result<Self> {
+        Ok(Self { place: Place::new(cache.path())?, aliases: cache.aliases()? })
     }
 
+    pub fn repo(&self, id: &RepoId) -> Result<FoundRepo> {
+        let aliases =
+            self.aliases.iter().filter(|(_, of)| of == id).map(|(alias, _)| alias.clone()).collect();
+        Ok(FoundRepo { aliases, ..FoundRepo::at(self.place.join(id.directory()), Some(id.clone()))? })
+    }
+}
+
+impl FoundRepo {
     /// Whether it has no content at all, as after a download that was refused.
     pub fn is_empty(&self) -> bool {
-        let mut blobs = fs::read_dir(self.dir.join(BLOBS)).into_iter().flatten().flatten();
         self.commits.iter().all(|commit| commit.files.is_empty())
-            && !blobs.any(|blob| blob.file_name().to_str().is_some_and(is_etag))
+            && !self.place.join(BLOBS).names().unwrap_or_default().iter().any(|name| is_etag(name))
     }
 
     /// Takes the files of each commit for all of them if there is no list.
@@ -122,16 +132,22 @@ impl FoundRepo {
 
     /// A directory with one repository. Without `name`, that of the directory or its git remote must tell.
     pub fn in_folder(dir: &Path, name: Option<RepoId>) -> Result<Self> {
-        let dir = dir.canonicalize()?;
-        if dir.join("manifest.json").is_file() && dir.join("part-0001.tar").is_file() {
+        Self::at(Place::new(dir)?, name)
+    }
+
+    fn at(place: Place, name: Option<RepoId>) -> Result<Self> {
+        let dir = place.resolved()?;
+        let names = place.names()?;
+        let has = |wanted: &str| names.iter().any(|name| name == wanted);
+        if has("manifest.json") && has("part-0001.tar") {
             return Err(invalid("this is a bundle; use `hfcache bundle import`"));
         }
-        if !dir.is_dir() {
+        if !place.is_dir() {
             return Err(invalid("this is not a directory; if it is an archive, unpack it first"));
         }
-        let is_clone = dir.join(".git").exists();
+        let is_clone = has(".git");
         let own = || RepoId::from_directory(dir.file_name()?.as_encoded_bytes());
-        let id = name.or_else(own).or_else(|| git::remote(&dir).filter(|_| is_clone));
+        let id = name.or_else(own).or_else(|| is_clone.then(|| git::remote(&place))?);
         let id = id.ok_or_else(|| {
             invalid(
                 "there are no repositories here, such as `models--org--name`; if these are the files of one, name it with \
@@ -139,13 +155,13 @@ impl FoundRepo {
             )
         })?;
         let (commits, refs, aliases, skipped) = Default::default();
-        let mut repo = Self { id, dir, commits, refs, aliases, skipped };
-        if has_layout_of_cache(&repo.dir) {
+        let mut repo = Self { id, dir, place, commits, refs, aliases, skipped };
+        if has_layout_of_cache(&repo) {
             cache::read(&mut repo)?;
         } else if is_clone {
             git::read(&mut repo)?;
         } else {
-            let dir = repo.dir.clone();
+            let dir = repo.place.clone();
             let commit = folder::read(&mut repo, &dir)?;
             repo.refs.push(("main".into(), commit));
             if repo.is_empty() {
@@ -156,9 +172,9 @@ impl FoundRepo {
     }
 }
 
-fn has_layout_of_cache(dir: &Path) -> bool {
-    let has = |names: &[&str]| names.iter().any(|name| dir.join(name).is_dir());
-    match dir.file_name().and_then(|name| RepoId::from_directory(name.as_encoded_bytes())) {
+fn has_layout_of_cache(repo: &FoundRepo) -> bool {
+    let has = |names: &[&str]| names.iter().any(|name| repo.dir.join(name).is_dir());
+    match repo.dir.file_name().and_then(|name| RepoId::from_directory(name.as_encoded_bytes())) {
         Some(_) => has(&[SNAPSHOTS, REFS, BLOBS, TREES, ABSENT, PINS, UNFINISHED]),
         None => has(&[SNAPSHOTS]) && has(&[REFS, BLOBS]),
     }

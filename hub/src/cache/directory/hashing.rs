@@ -40,8 +40,7 @@ pub(crate) fn read_small(path: &Path, max: u64) -> Result<Vec<u8>> {
     Ok(content)
 }
 
-/// For files without a hash that proves what they are. Otherwise, the owner of `dir` could replace a directory by a link, and get
-/// files that only the user of this command may read.
+/// For files without a hash that proves what they are. A stray link must not publish a private file of its owner.
 pub(crate) fn require_inside(file: &File, dir: &Path) -> Result<()> {
     let path = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
     if path.starts_with(dir) { Ok(()) } else { Err(invalid("a link leads out of the repository")) }

@@ -3,11 +3,11 @@
 //! repeated, and copies only what is absent.
 
 use super::found::{Content, FoundCommit, FoundRepo};
-use super::hashing::{copy, guess, hash, open, require_inside};
+use super::hashing::{copy, guess, hash, require_inside};
 use super::intake::{Intake, origin};
 use super::parallel::each;
 use super::{PlainRepo, invalid, wait};
-use crate::cache::add::{Addition, NewCommit};
+use crate::cache::add::{Addition, Delivered, NewCommit, Unpublished};
 use crate::cache::branches::Stay;
 use crate::layout::etag::Naming;
 use crate::layout::origin::CommitSource;
@@ -93,16 +93,24 @@ impl PlainImport {
         // Several files can have the same content. It is known by its hash, or else by its inode.
         let mut known: BTreeMap<std::result::Result<String, (u64, u64)>, usize> = BTreeMap::new();
         for found in &mut from.commits {
-            if let Some(tree) = wait(to.repo.tree(&found.commit))? {
-                found.tree = Some(Tree::clone(&tree));
-            }
+            let mut door = wait(to.repo.door(&found.commit))?;
+            let is_listed = found.tree.is_some();
+            found.tree.iter().try_for_each(|tree| door.admit_list(tree)).map_err(Error::other)?;
+            found.tree = door.list().cloned();
             for (path, content) in std::mem::take(&mut found.files) {
-                let listed =
-                    found.tree.as_ref().and_then(|tree| tree.file(&path)).map(|file| file.etag().to_owned());
+                if door.lacks(&path) && !is_listed {
+                    let is_unchecked = content.is_ok_and(|content| content.etag.is_none());
+                    found.unchecked = found.unchecked.saturating_sub(is_unchecked.into());
+                    from.skipped.push(path);
+                    continue;
+                }
+                let listed = door.blob_at(&path).map(str::to_owned);
                 let source = content.and_then(|content| {
-                    if listed.is_some() && content.etag.is_some() && content.etag != listed {
-                        return Err("it is not the content that the list of files names".to_owned());
-                    }
+                    content
+                        .etag
+                        .iter()
+                        .try_for_each(|etag| door.admit_file(&path, etag))
+                        .map_err(|e| e.to_string())?;
                     let content = Content { etag: content.etag.or(listed), ..content };
                     Ok(*known.entry(content.etag.clone().ok_or(content.inode)).or_insert_with(|| {
                         let held = content.etag.as_ref().is_some_and(|etag| to.has_blob(etag, content.size));
@@ -187,10 +195,7 @@ impl PlainImport {
                 }
                 Err(e) if is_of_source(e) => {}
                 Err(e) => {
-                    return Err(Error::new(
-                        e.kind(),
-                        format!("copy {}: {e}", source.content.place.display()),
-                    ));
+                    return Err(Error::new(e.kind(), format!("copy {}: {e}", source.content.place.shown())));
                 }
             }
         }
@@ -216,14 +221,27 @@ impl PlainImport {
             let links = files.iter().map(|file| (file.path.clone(), file.etag().to_owned())).collect();
             let tree = tree.or(is_whole.then(|| Tree::of(files)));
             imported.unlisted.extend(tree.is_none().then(|| commit.clone()));
-            commits.push(NewCommit { commit, tree, files: links, absent, unchecked });
+            commits.push(NewCommit { commit, tree, files: links, absent, unchecked, is_from_hub: false });
         }
         let refs = imported.sort_refs(self.refs(options)?);
         let origin = origin(CommitSource::Import { path: self.from.dir.display().to_string() });
-        let stayed =
+        let Delivered { stayed, unpublished } =
             intake.finish(&Addition { commits, refs, aliases: self.from.aliases.clone(), origin })?;
         imported.refs.retain(|name| !stayed.contains_key(name));
         imported.stayed = stayed.into_iter().collect();
+        imported.unlisted.retain(|commit| !wait(self.to.repo.has_hub_list(commit)).unwrap_or(false));
+        for Unpublished { commit, path, differs } in unpublished {
+            imported.linked -= 1;
+            if differs {
+                imported.refused.push(Refused {
+                    commit,
+                    path,
+                    reason: "the Hub has published other content".into(),
+                });
+            } else {
+                imported.skipped.push(path);
+            }
+        }
         Ok(imported)
     }
 
@@ -239,7 +257,7 @@ impl PlainImport {
             return Ok((etag.clone(), false));
         }
         let of_source = |e: Error| Error::new(ErrorKind::InvalidData, e.to_string());
-        let from = open(place).map_err(of_source)?;
+        let from = place.open().map_err(of_source)?;
         let etag = match etag {
             Some(etag) => etag.clone(),
             None => {

@@ -2,7 +2,7 @@
 //! the user, from which the node takes them.
 
 use super::{PlainCache, PlainRepo, wait};
-use crate::cache::add::{Addition, Stayed};
+use crate::cache::add::{Addition, Delivered};
 use crate::cache::io::{Locked, random_suffix};
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::{ADDITION, BLOBS, IMPORTING, RepoLock};
@@ -17,7 +17,7 @@ pub trait Inbox: Send + Sync {
     /// The cache into which this user puts content for a repository. Fails if they may not change that.
     fn open(&self, repo: &RepoId) -> Result<PathBuf>;
     /// Lets the node take it.
-    fn deliver(&self, repo: &RepoId) -> Result<Stayed>;
+    fn deliver(&self, repo: &RepoId) -> Result<Delivered>;
 }
 
 /// Lets only one import write to a repository.
@@ -31,7 +31,7 @@ pub(crate) struct Intake {
 /// For what this user adds now.
 pub(crate) fn origin(source: CommitSource) -> Origin {
     let time = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
-    Origin { source, uid: Some(rustix::process::geteuid().as_raw()), time, unchecked: 0 }
+    Origin { source, uid: Some(rustix::process::geteuid().as_raw()), time, unchecked: 0, confirmed: false }
 }
 
 impl Intake {
@@ -81,15 +81,19 @@ impl Intake {
     }
 
     /// Adds the commits, whose blobs are stored.
-    pub(crate) fn finish(&self, addition: &Addition) -> Result<Stayed> {
+    pub(crate) fn finish(&self, addition: &Addition) -> Result<Delivered> {
         let repo = &self.staging.repo;
         if addition.commits.is_empty() {
             // Removes nothing that has content.
             wait(repo.io.remove_dir(&repo.id.path(BLOBS)))?;
-            return wait(repo.io.remove_dir(&repo.id.directory())).map(|_| Stayed::new());
+            if !wait(repo.is_restricted())? {
+                wait(repo.io.remove_dir(&repo.id.directory()))?;
+            }
+            return Ok(Delivered::default());
         }
         let Some(inbox) = &self.target.cache.inbox else {
-            return wait(async { repo.add(&repo.lock(RepoLock::Commit).await?, addition).await });
+            let stayed = wait(async { repo.add(&repo.lock(RepoLock::Commit).await?, addition).await })?;
+            return Ok(Delivered { stayed, ..Delivered::default() });
         };
         wait(repo.io.put(&repo.id.path(ADDITION), &serde_json::to_vec(addition)?))?;
         inbox.deliver(&repo.id)

@@ -110,8 +110,13 @@ impl Verification {
         }
         let doubt = |commit: &Option<String>| doubts.get(commit.as_ref()?).cloned();
         let mut found = wait(repo.repo.inspect(only))?;
-        for file in found.defective.iter_mut().filter(|file| file.defect == Defect::Mismatch) {
-            file.defect = doubt(&file.commit).unwrap_or(Defect::Mismatch);
+        if repo.cache.managed()?.is_some() {
+            found.defective.append(&mut found.extra);
+        }
+        for file in
+            found.defective.iter_mut().filter(|file| matches!(file.defect, Defect::Mismatch | Defect::Extra))
+        {
+            file.defect = doubt(&file.commit).unwrap_or_else(|| file.defect.clone());
         }
         for check in found.checks {
             let (path, if_other) = (repo.cache.path().join(&check.place), doubt(&check.listed_in));

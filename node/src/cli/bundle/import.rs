@@ -104,6 +104,12 @@ impl ImportBundle {
             refs: import.refs(),
         };
         self.output.show(&imported, || imported.describe())?;
-        Ok(0)
+        for (repo, file) in import.unpublished() {
+            note(&format!(
+                "left out {} of {repo}, which the Hub has not published in this commit",
+                file.path
+            ));
+        }
+        Ok(import.unpublished().iter().any(|(_, file)| file.differs).into())
     }
 }

@@ -6,7 +6,9 @@ use crate::cli::prelude::*;
 use crate::cli::terminal::progress_bar;
 use crate::handlers::cache::changes::Action;
 use crate::units::list;
-use hfcache_hub::{FoundRepo, ImportOptions, Imported, PlainCache, PlainImport, RepoAt, RepoId, Stay};
+use hfcache_hub::{
+    FoundCache, FoundRepo, ImportOptions, Imported, PlainCache, PlainImport, RepoAt, RepoId, Stay,
+};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -15,7 +17,7 @@ use std::sync::Arc;
     after_help = "DIR is a cache with directories like `models--org--name`, one of these, a folder from `hf download --local-dir`, \
     a git clone, or any folder with the files of a repository. It may be in use, and is not changed. Each file is checked against \
     its hash, if anything tells that; damaged ones are refused and reported, and the exit status is 1. What the cache has already \
-    is not copied again, so you can repeat an interrupted import.\n\n\
+    is not copied again, so you can repeat an interrupted import. What the owner of DIR may not read is refused, also for root.\n\n\
     EXAMPLES:\n  \
     hfcache import ~/.cache/huggingface/hub --dry-run\n  \
     hfcache import /scratch/hub org/name datasets/org/name\n  \
@@ -118,7 +120,7 @@ impl ImportCommand {
             bail!("{at}: only whole repositories can be imported; leave out @REVISION");
         }
         let (mut done, mut plans) = (Vec::new(), Vec::new());
-        for (id, found) in self.find(&from, &to)? {
+        for (id, found) in self.find(&self.from, &to)? {
             let plan = found.and_then(|mut found| {
                 let target = to.find(&id)?;
                 node.iter()
@@ -167,7 +169,7 @@ impl ImportCommand {
             let found = FoundRepo::in_folder(from, name.map(|at| at.id.clone())).with_context(doing)?;
             return Ok(vec![(found.id.clone(), Ok(found))]);
         };
-        if cache.path() == to.path() {
+        if cache.path().canonicalize()? == to.path() {
             bail!("{} is the cache to import into", cache.path().display());
         }
         if self.name.is_some() {
@@ -179,10 +181,10 @@ impl ImportCommand {
         for name in if self.repos.is_empty() { cache.others().with_context(doing)? } else { Vec::new() } {
             note(&format!("skipped {name}, which is no repository"));
         }
-        let aliases = cache.aliases().with_context(doing)?;
+        let source = FoundCache::new(&cache).with_context(doing)?;
         let mut all = Vec::new();
         for repo in select(&cache, &self.repos)? {
-            match FoundRepo::in_cache(&cache, &repo.id, &aliases) {
+            match source.repo(&repo.id) {
                 Ok(found) if found.is_empty() && self.repos.is_empty() => {
                     note(&format!("skipped {}, which has no files", repo.id));
                 }

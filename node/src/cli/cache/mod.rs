@@ -157,7 +157,7 @@ fn select(cache: &PlainCache, wanted: &[RepoAt]) -> Result<Vec<PlainRepo>> {
     let mut found: Vec<PlainRepo> = Vec::new();
     for at in wanted {
         let repo = cache.find(&at.id).with_context(|| format!("look up {}", at.id))?;
-        if !repo.dir().is_dir() {
+        if !repo.dir().is_dir() || repo.is_only_rule() {
             bail!("{} is not in the cache {}; `hfcache ls` lists what is", at.id, cache.path().display());
         }
         if found.iter().all(|other| other.id != repo.id) {

@@ -16,7 +16,8 @@ use std::time::Duration;
     after_help = "Removes revisions with their branches, and the content that no other revision needs. Without @REVISION, \
     removes all revisions. Programs that have a file open can still read it. Removes pinned revisions, too.\n\n\
     In a managed cache, you can remove your own repositories and those of your groups, unless somebody else has pinned them. \
-    What cannot be downloaded again goes to the trash.\n\n\
+    They go to the trash, unless they were downloaded and the Hub says that it still has them. A repository that only some users \
+    may read keeps its empty directory, and so has the same readers when it comes back.\n\n\
     EXAMPLES:\n  \
     hfcache rm org/name --dry-run\n  \
     hfcache rm org/name@refs/pr/1 datasets/org/name --yes"
@@ -74,7 +75,7 @@ impl Removal {
     }
 }
 
-/// Shows what is to be removed, asks, and removes it. Returns the exit status. `evict` spares the trash of a managed cache.
+/// Shows what is to be removed, asks, and removes it. Returns the exit status. With `evict`, the space is needed.
 pub fn remove(
     cache: &PlainCache,
     removals: &[Removal],
@@ -145,6 +146,15 @@ pub fn remove(
                 quote(repo.dir())
             ))?;
         }
+        for repo in removals.iter().map(|removal| cache.repo(removal.repo.id.clone())) {
+            if repo.is_only_rule() {
+                print(format!(
+                    "{} stays restricted if it comes back. To end that: rmdir {}",
+                    repo.id,
+                    quote(repo.dir())
+                ))?;
+            }
+        }
     }
     Ok(u8::from(failed))
 }
@@ -156,7 +166,8 @@ impl RmCommand {
         for plain in select(&cache, &self.repos)? {
             let repo = plain.scan().with_context(|| format!("read {}", plain.id))?;
             let mut commits = BTreeSet::new();
-            for at in self.repos.iter().filter(|at| at.id == repo.id) {
+            for at in self.repos.iter().filter(|at| cache.find(&at.id).is_ok_and(|named| named.id == repo.id))
+            {
                 match &at.revision {
                     Some(revision) => drop(commits.insert(require_commit(&plain, at, revision)?)),
                     None => commits.extend(repo.revisions.iter().map(|revision| revision.commit.clone())),

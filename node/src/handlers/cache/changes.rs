@@ -1,10 +1,10 @@
 //! Changes repositories in a managed cache for users.
 
+use super::removal::purge_if_replaceable;
 use crate::handlers::prelude::*;
-use crate::handlers::trash::purge_repo;
 use crate::hub::in_cluster;
-use hfcache_hub::{Pinned, RepoId, Stay};
-use std::collections::{BTreeMap, BTreeSet};
+use hfcache_hub::{Delivered, Pinned, RepoId};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -16,7 +16,7 @@ pub enum Action {
     Adopt,
     Remove {
         commits: BTreeSet<String>,
-        /// The space is needed, so nothing goes to the trash.
+        /// The space is needed.
         evict: bool,
     },
     /// Make the folder of this commit. This also works in a shared directory.
@@ -34,7 +34,8 @@ pub enum Action {
 pub struct CacheChanged {
     /// In the cache.
     pub inbox: PathBuf,
-    pub stayed: BTreeMap<String, Stay>,
+    #[serde(flatten)]
+    pub delivered: Delivered,
     pub is_in_trash: bool,
     pub was_pinned: bool,
 }
@@ -76,20 +77,15 @@ impl ChangeRepo {
                 outcome.inbox =
                     keeper.open_inbox(user, owner.map_or(0, |owner| owner.uid), repo).await?.into();
             }
-            Action::Adopt => outcome.stayed = keeper.adopt(user, repo, node.clock.wall()).await?,
+            Action::Adopt => {
+                let gateways = node.gateways().await.map(Arc::as_ref);
+                outcome.delivered = keeper.adopt(user, repo, node.clock.wall(), gateways).await?;
+            }
             Action::Remove { commits, evict } => {
-                let before = keeper.remove(Some(user), repo, &commits).await?;
+                let removed = keeper.remove(Some(user), repo, &commits).await?;
                 tracing::info!(target: "hfcache_audit", uid = user.uid, %repo, ?commits, "removed");
-                let mut removed =
-                    before.revisions.iter().filter(|revision| commits.contains(&revision.commit));
-                let is_replaceable =
-                    removed.all(|revision| revision.is_download()) && node.gateways().await.is_some();
-                match evict || is_replaceable {
-                    true => purge_repo(node, &before, &commits).await?,
-                    false => {
-                        outcome.is_in_trash = node.meta.read_known(|view| view.trash_retention()).await? > 0
-                    }
-                }
+                outcome.is_in_trash = !purge_if_replaceable(node, &removed, evict).await?
+                    && node.meta.read_known(|view| view.trash_retention()).await? > 0;
             }
             Action::MakeFolder(commit) => keeper.make_folder(user, repo, &commit).await?,
             Action::Pin(what) => {

@@ -5,5 +5,6 @@ pub mod convert;
 pub mod copies;
 pub mod managed;
 pub mod pods;
+pub mod removal;
 pub mod stored;
 pub mod warm;

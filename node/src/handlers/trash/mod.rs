@@ -8,8 +8,7 @@ use crate::units::{earlier, utc};
 use hfcache_base::limits::TRASH_BATCH_MAX;
 use hfcache_base::meta::{FileKind, Op, Reply, TrashId, Trashed};
 use hfcache_base::seam::{Meta, View};
-use hfcache_hub::{CachedRepo, HUB, RepoId};
-use std::collections::{BTreeSet, HashSet};
+use hfcache_hub::{HUB, RepoId};
 use std::path::{Path, PathBuf};
 
 /// Entries read per view.
@@ -123,27 +122,6 @@ impl AdminRequest for Empty {
             tracing::info!(entries = deleted.entries, bytes = deleted.bytes, "emptied trash");
         }
         Ok(deleted)
-    }
-}
-
-/// Permanently deletes the content of commits that were just removed from a repository. What was deleted there earlier stays, unless
-/// nothing is left of a repository without uploads.
-pub async fn purge_repo(node: &RunningNode, before: &CachedRepo, commits: &BTreeSet<String>) -> Result<()> {
-    let above =
-        [node.paths.subdir.as_slice(), &[HUB.into(), before.id.directory().into()]].concat().join(&b'/');
-    let is_whole =
-        before.revisions.iter().all(|revision| commits.contains(&revision.commit) && !revision.is_upload);
-    let files = before.revisions.iter().flat_map(|revision| &revision.files);
-    let inodes: HashSet<u64> = files.map(|file| file.inode.1).collect();
-    let mut pages = TrashPages::new(node.meta.as_ref());
-    loop {
-        let page = pages.next().await?;
-        if page.is_empty() {
-            return Ok(());
-        }
-        let wanted =
-            page.iter().filter(|t| is_below(&t.path, &above) && (is_whole || inodes.contains(&t.id.ino.0)));
-        delete(node.meta.as_ref(), wanted.map(|t| t.id).collect()).await?;
     }
 }
 

@@ -10,6 +10,7 @@ use hfcache_base::access::{SEARCH, WRITE};
 use hfcache_base::meta::{FileKind, Op, Reply, Trashed};
 use hfcache_base::seam::Meta;
 use hfcache_base::seam::View;
+use hfcache_hub::{HUB, RestoreCheck};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::PathBuf;
 
@@ -94,10 +95,11 @@ impl AdminRequest for Restore {
                 format!("{shown} is not in the trash; `hfcache trash ls` lists its contents"),
             ));
         }
-        let (dirs, rest): (Vec<_>, Vec<_>) =
+        let (dirs, mut rest): (Vec<_>, Vec<_>) =
             newest.into_values().partition(|t| t.attr.kind == FileKind::Directory);
         let (known, made, done) = (HashMap::new(), HashSet::new(), Restored::default());
-        let mut work = Restoring { meta, paths, user, from, to, dry_run, progress, known, made, done };
+        let check = node.keeper()?.restore_check().await?;
+        let mut work = Restoring { check, meta, paths, user, from, to, dry_run, progress, known, made, done };
         // Sorted by path, so each directory comes before its contents.
         for some in dirs.chunks(CHANGES_MAX) {
             for dir in some {
@@ -105,7 +107,12 @@ impl AdminRequest for Restore {
             }
             progress.send(work.done).await;
         }
-        for some in rest.chunks(CHANGES_MAX) {
+        let stage =
+            |entry: &Trashed| in_cache(paths, &entry.path).map_or(0, |path| RestoreCheck::stage(&path));
+        rest.sort_by_cached_key(stage);
+        let stages: Vec<&[Trashed]> = rest.chunk_by(|a, b| stage(a) == stage(b)).collect();
+        let batches: Vec<&[Trashed]> = stages.iter().flat_map(|stage| stage.chunks(CHANGES_MAX)).collect();
+        for some in batches {
             work.files(some).await?;
             progress.send(work.done).await;
         }
@@ -166,7 +173,15 @@ async fn choose(
     Ok(newest)
 }
 
+/// A path in the tree as one in the cache.
+fn in_cache(paths: &MountPaths, path: &[u8]) -> Option<String> {
+    let hub = [paths.subdir.as_slice(), &[HUB.into(), Vec::new()]].concat().join(&b'/');
+    Some(String::from_utf8_lossy(path.strip_prefix(hub.as_slice())?).into_owned())
+}
+
 struct Restoring<'a> {
+    /// `None` if the cache is not managed.
+    check: Option<RestoreCheck>,
     meta: &'a dyn Meta,
     paths: &'a MountPaths,
     /// `None` may do everything.
@@ -240,6 +255,17 @@ impl Restoring<'_> {
         Ok(Some(directory))
     }
 
+    /// Whether a managed cache refuses an entry at this path. Reports that.
+    async fn is_refused(&mut self, entry: &Trashed, path: &[u8]) -> Result<bool> {
+        let Some((check, below)) = self.check.as_mut().zip(in_cache(self.paths, path)) else {
+            return Ok(false);
+        };
+        let Some(why) = check.objection(&below, &entry.attr).await? else { return Ok(false) };
+        self.done.failed += 1;
+        self.progress.send(Failed { path: describe(self.paths, path), why }).await;
+        Ok(true)
+    }
+
     async fn directory(&mut self, entry: &Trashed) -> Result<()> {
         let path = self.target(&entry.path);
         let (above, name) = split(&path);
@@ -264,6 +290,9 @@ impl Restoring<'_> {
         if let Err(kind) = self.place_for(entry, &path).await {
             return self.failed(&path, kind).await;
         }
+        if self.is_refused(entry, &path).await? {
+            return Ok(());
+        }
         let made = match parent {
             Some(parent) if !self.dry_run => {
                 let op = Op::Restore { id: entry.id, parent, name: name.to_vec() };
@@ -287,6 +316,9 @@ impl Restoring<'_> {
         for entry in entries {
             let path = self.target(&entry.path);
             let (parent, name) = (self.place_for(entry, &path).await, split(&path).1.to_vec());
+            if parent.is_ok() && self.is_refused(entry, &path).await? {
+                continue;
+            }
             let (meta, id, dry_run) = (self.meta, entry.id, self.dry_run);
             tries.push(async move {
                 let tried = match parent {
@@ -301,11 +333,11 @@ impl Restoring<'_> {
                     }
                     Ok(Some(parent)) => meta.commit(Op::Restore { id, parent, name }).await.map(|_| ()),
                 };
-                (path, tried)
+                (entry, path, tried)
             });
         }
         let tried = futures::future::join_all(tries).await;
-        for ((path, tried), entry) in tried.into_iter().zip(entries) {
+        for (entry, path, tried) in tried {
             match tried {
                 Ok(()) => {
                     self.done.files += 1;

@@ -1,39 +1,34 @@
 //! A repository in the layout of a cache. Copying may have replaced its links by their content or their text, or left them out.
 
 use super::{Content, FoundCommit, FoundRepo, folder, is_stray};
-use crate::cache::directory::hashing::{hash, open, read_small};
-use crate::cache::directory::{PlainCache, wait};
-use crate::cache::io::CacheIo;
+use crate::cache::directory::hashing::hash;
+use crate::cache::directory::place::Place;
 use crate::layout::etag::{Naming, is_etag};
 use crate::layout::origin::Origin;
 use crate::layout::paths::{ABSENT, BLOBS, ORIGINS, REFS, SNAPSHOTS, TREES};
 use crate::layout::revision::{commit_of_entry, is_ref, parse_ref};
-use crate::layout::tree::Tree;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io::{ErrorKind, Result};
-use std::path::Path;
-use std::sync::Arc;
+use std::io::{Error, ErrorKind, Result};
 
 /// Longest target of a link, and longest branch.
 const TEXT_MAX: u64 = 4_096;
 
 struct Reader<'a> {
-    dir: &'a Path,
-    io: Arc<dyn CacheIo>,
+    dir: &'a Place,
     /// By size.
     blobs: BTreeMap<u64, Vec<String>>,
 }
 
 pub(super) fn read(repo: &mut FoundRepo) -> Result<()> {
-    let dir = repo.dir.clone();
-    let mut reader = Reader { dir: &dir, io: PlainCache::new(&dir).io(), blobs: BTreeMap::new() };
-    for etag in wait(reader.io.names(BLOBS))?.into_iter().filter(|name| is_etag(name)) {
+    let dir = repo.place.clone();
+    let mut reader = Reader { dir: &dir, blobs: BTreeMap::new() };
+    for etag in dir.join(BLOBS).names()?.into_iter().filter(|name| is_etag(name)) {
         if let Ok(blob) = reader.blob(&etag) {
             reader.blobs.entry(blob.size).or_default().push(etag);
         }
     }
-    let (snapshots, trees) = (wait(reader.io.names(SNAPSHOTS))?, wait(reader.io.names(TREES))?);
+    let snapshots = dir.join(SNAPSHOTS).names()?;
+    let trees = dir.join(TREES).names()?;
     let commits: BTreeSet<&str> =
         snapshots.iter().chain(&trees).filter_map(|name| commit_of_entry(name)).collect();
     for commit in commits {
@@ -51,11 +46,11 @@ pub(super) fn read(repo: &mut FoundRepo) -> Result<()> {
             false => repo.skipped.push(format!("{SNAPSHOTS}/{name}")),
         }
     }
-    for name in wait(reader.io.names_below(REFS))?.into_iter().filter(|name| !is_stray(name)) {
+    for name in dir.join(REFS).names_below()?.into_iter().filter(|name| !is_stray(name)) {
         let path = dir.join(REFS).join(&name);
         // A link is another spelling of a branch.
         let text =
-            if path.is_symlink() { Vec::new() } else { read_small(&path, TEXT_MAX).unwrap_or_default() };
+            if path.link_target().is_some() { Vec::new() } else { path.read(TEXT_MAX).unwrap_or_default() };
         let commit = parse_ref(&text).or_else(|| renamed.get(text.trim_ascii()).cloned());
         repo.refs.extend(commit.filter(|commit| is_ref(&name, commit)).map(|commit| (name, commit)));
     }
@@ -68,33 +63,29 @@ fn blob_in(target: &str) -> Option<&str> {
 }
 
 impl Reader<'_> {
-    fn blob(&self, etag: &str) -> std::result::Result<Content, String> {
+    fn blob(&self, etag: &str) -> Result<Content> {
         Content::at(&self.dir.join(BLOBS).join(etag), Some(etag.to_owned()))
     }
 
     fn commit(&self, commit: &str, skipped: &mut Vec<String>) -> Result<FoundCommit> {
-        let tree = match wait(self.io.read_tree(&format!("{TREES}/{commit}.json"))) {
-            // Clients create it for themselves only, and others do without.
-            Err(e) if matches!(e.kind(), ErrorKind::PermissionDenied | ErrorKind::FileTooLarge) => None,
-            tree => tree?.map(|tree| Tree::clone(&tree)),
-        };
-        let origin = read_small(&self.dir.join(ORIGINS).join(format!("{commit}.json")), TEXT_MAX);
+        let tree = self.dir.join(format!("{TREES}/{commit}.json")).read_tree()?;
+        let origin = self.dir.join(ORIGINS).join(format!("{commit}.json")).read(TEXT_MAX);
         let mut found = FoundCommit {
             commit: commit.to_owned(),
-            absent: wait(self.io.names_below(&format!("{ABSENT}/{commit}")))?,
+            absent: self.dir.join(ABSENT).join(commit).names_below()?,
             unchecked: origin.ok().and_then(|json| Origin::parse(&json)).map_or(0, |origin| origin.unchecked),
             ..FoundCommit::default()
         };
         found.absent.retain(|path| !is_stray(path));
         let snapshot = format!("{SNAPSHOTS}/{commit}");
-        let paths = wait(self.io.names_below(&snapshot))?;
+        let paths = self.dir.join(&snapshot).names_below()?;
         // Clients that cannot make links keep no blobs.
         let has_copies = !self.blobs.is_empty()
-            && !paths.iter().any(|path| self.dir.join(&snapshot).join(path).is_symlink());
+            && !paths.iter().any(|path| self.dir.join(&snapshot).join(path).link_target().is_some());
         for path in paths {
             let listed = tree.as_ref().and_then(|tree| tree.file(&path)).map(|file| file.etag());
             let place = self.dir.join(&snapshot).join(&path);
-            if listed.is_none() && (tree.is_some() || is_stray(&path) && !place.is_symlink()) {
+            if listed.is_none() && (tree.is_some() || is_stray(&path) && place.link_target().is_none()) {
                 skipped.push(path);
                 continue;
             }
@@ -113,23 +104,27 @@ impl Reader<'_> {
     /// `has_copies`: links were replaced by the content of their blobs.
     fn content(
         &self,
-        place: &Path,
+        place: &Place,
         listed: Option<&str>,
         has_copies: bool,
     ) -> std::result::Result<Content, String> {
-        let nowhere = |_| "the link leads nowhere".to_owned();
-        if let Ok(target) = fs::read_link(place) {
+        let nowhere = |e: Error| match e.kind() {
+            ErrorKind::PermissionDenied => e.to_string(),
+            _ => "the link leads nowhere".to_owned(),
+        };
+        if let Some(target) = place.link_target() {
             // Clients only write links to blobs. Others may lead to files that are not for everybody.
-            let etag = target.to_str().and_then(blob_in).ok_or_else(|| nowhere(String::new()))?;
+            let etag =
+                target.to_str().and_then(blob_in).ok_or_else(|| nowhere(ErrorKind::NotFound.into()))?;
             // Old clients write absolute links, which lead nowhere after the cache was moved.
             return self.blob(etag).or_else(|_| Content::at(place, Some(etag.to_owned()))).map_err(nowhere);
         }
-        let text = read_small(place, TEXT_MAX).ok().and_then(|text| String::from_utf8(text).ok());
+        let text = place.read(TEXT_MAX).ok().and_then(|text| String::from_utf8(text).ok());
         let is_link = |text: &&str| text.starts_with("..") && text.contains(BLOBS) && !text.contains('\n');
         if let Some(etag) = text.as_deref().map(str::trim_end).filter(is_link).and_then(blob_in) {
             return self.blob(etag).map_err(|_| "it is the text of a link, whose blob is missing".to_owned());
         }
-        let content = Content::at(place, listed.map(str::to_owned))?;
+        let content = Content::at(place, listed.map(str::to_owned)).map_err(|e| e.to_string())?;
         if listed.is_some() || !has_copies {
             return Ok(content);
         }
@@ -143,7 +138,7 @@ impl Reader<'_> {
             [only] => Some(only.clone()),
             several => [Naming::Sha256, Naming::Git].into_iter().find_map(|naming| {
                 several.iter().find(|etag| Naming::of(etag) == naming)?;
-                hash(&open(&content.place).ok()?, naming, &|_| ()).ok().filter(|etag| several.contains(etag))
+                hash(&content.place.open().ok()?, naming, &|_| ()).ok().filter(|etag| several.contains(etag))
             }),
         }
     }

@@ -2,13 +2,13 @@
 //! commit of this cluster.
 
 use super::{Content, FoundCommit, FoundRepo, is_stray};
-use crate::cache::directory::hashing::{guess, hash, open, read_small, require_inside};
+use crate::cache::directory::hashing::{guess, hash, require_inside};
 use crate::cache::directory::parallel::each;
-use crate::cache::directory::{PlainCache, wait};
+use crate::cache::directory::place::Place;
 use crate::http::describe::date;
-use crate::layout::etag::{git_oid, is_etag};
+use crate::layout::etag::is_etag;
 use crate::layout::repo_id::is_commit;
-use crate::layout::tree::{RepoFile, Tree, parse_lfs_pointer};
+use crate::layout::tree::{RepoFile, Tree, folder_commit, parse_lfs_pointer};
 use hfcache_base::meta::Timestamp;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -20,18 +20,16 @@ const NOTES: &str = ".cache/huggingface";
 const NOTE_MAX: u64 = 1_024;
 
 /// The commit and hash with which a file was downloaded.
-fn note(dir: &Path, path: &str) -> Option<(String, String)> {
-    let text =
-        read_small(&dir.join(NOTES).join("download").join(format!("{path}.metadata")), NOTE_MAX).ok()?;
+fn note(dir: &Place, path: &str) -> Option<(String, String)> {
+    let text = dir.join(format!("{NOTES}/download/{path}.metadata")).read(NOTE_MAX).ok()?;
     let mut lines = std::str::from_utf8(&text).ok()?.lines().map(str::trim);
     let (commit, etag) = (lines.next()?, lines.next()?);
     (is_commit(commit) && is_etag(etag)).then(|| (commit.to_owned(), etag.to_owned()))
 }
 
 /// Adds the files in `dir` as a commit, and returns its name.
-pub(super) fn read(repo: &mut FoundRepo, dir: &Path) -> Result<String> {
-    let io = PlainCache::new(dir).io();
-    let mut paths = wait(io.names_below(""))?;
+pub(super) fn read(repo: &mut FoundRepo, dir: &Place) -> Result<String> {
+    let mut paths = dir.names_below()?;
     paths.retain(|path| !path.starts_with(NOTES) && !path.starts_with(".git/"));
     let (strays, paths): (Vec<_>, Vec<_>) = paths.into_iter().partition(|path| is_stray(path));
     repo.skipped.extend(strays);
@@ -46,8 +44,8 @@ pub(super) fn read(repo: &mut FoundRepo, dir: &Path) -> Result<String> {
     }
     match commits.first().filter(|_| commits.len() == 1) {
         Some(commit) => {
-            let tree = wait(io.read_tree(&format!("{NOTES}/trees/{commit}.json"))).ok().flatten();
-            (found.commit, found.tree) = (commit.clone(), tree.map(|tree| Tree::clone(&tree)));
+            found.commit.clone_from(commit);
+            found.tree = dir.join(format!("{NOTES}/trees/{commit}.json")).read_tree().ok().flatten();
         }
         None => make_commit(&mut found, &repo.dir),
     }
@@ -56,17 +54,14 @@ pub(super) fn read(repo: &mut FoundRepo, dir: &Path) -> Result<String> {
     Ok(commit)
 }
 
-fn content(place: &Path, etag: Option<String>) -> std::result::Result<Content, String> {
-    let content = Content::at(place, etag)?;
-    if content.etag.is_none()
-        && read_small(place, NOTE_MAX).is_ok_and(|text| parse_lfs_pointer(&text).is_some())
-    {
+fn content(place: &Place, etag: Option<String>) -> std::result::Result<Content, String> {
+    let content = Content::at(place, etag).map_err(|e| e.to_string())?;
+    if content.etag.is_none() && place.read(NOTE_MAX).is_ok_and(|text| parse_lfs_pointer(&text).is_some()) {
         return Err("it is only a pointer of git LFS; run `git lfs pull`".into());
     }
     Ok(content)
 }
 
-/// The same files always give the same commit, so that an import can be repeated.
 fn make_commit(found: &mut FoundCommit, root: &Path) {
     let is_unchecked = |content: &&Content| content.etag.is_none();
     found.unchecked =
@@ -75,7 +70,7 @@ fn make_commit(found: &mut FoundCommit, root: &Path) {
     let hashed = each(&found.files, |(path, content)| {
         let mut content = content.clone()?;
         if content.etag.is_none() {
-            let hashed = open(&content.place).and_then(|file| {
+            let hashed = content.place.open().and_then(|file| {
                 require_inside(&file, root)?;
                 hash(&file, guess(&file)?, &|_| ())
             });
@@ -91,8 +86,7 @@ fn make_commit(found: &mut FoundCommit, root: &Path) {
             content
         });
     }
-    let listed: String = files.iter().map(|file| format!("{} {}\0", file.etag(), file.path)).collect();
-    found.commit = git_oid(listed.as_bytes());
+    found.commit = folder_commit(&files);
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs() as i64
         * 1_000_000_000;
     let about = json!({ "commit": { "title": "Import a folder", "date": date(Timestamp(now)) } });

@@ -1,21 +1,43 @@
 //! A git clone. Git knows the commit and the hashes of all files, also of those in LFS.
 
 use super::{Content, FoundCommit, FoundRepo};
+use crate::access::NOBODY;
 use crate::cache::directory::invalid;
+use crate::cache::directory::place::Place;
 use crate::layout::repo_id::{RepoAt, RepoId, is_commit, is_hex, split_path};
 use crate::layout::tree::{RepoFile, Tree, parse_lfs_pointer};
 use std::io::{Error, Result};
 use std::ops::Range;
-use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// The sizes that pointers of LFS have.
 const POINTER_SIZES: Range<u64> = 120..160;
 
+/// A clone can name objects anywhere, so root runs git as its owner. For other users, git itself refuses a foreign clone.
+fn git_of_owner(dir: &Place) -> Result<Command> {
+    let Some(owner) = dir.join(".git").owner()?.filter(|_| rustix::process::geteuid().is_root()) else {
+        return Ok(Command::new("git"));
+    };
+    let gids = if owner.gids.is_empty() { vec![NOBODY] } else { owner.gids };
+    let gids: Vec<String> = gids.iter().map(u32::to_string).collect();
+    let mut command = Command::new("setpriv");
+    command.args([
+        "--reuid",
+        &owner.uid.to_string(),
+        "--regid",
+        &gids[0],
+        "--groups",
+        &gids.join(","),
+        "git",
+    ]);
+    command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+    Ok(command)
+}
+
 /// Only for commands that run no programs which the clone's configuration names.
-fn git(dir: &Path, args: &[&str]) -> Result<Vec<u8>> {
-    let mut command = Command::new("git");
-    command.args(["-c", "protocol.allow=never", "-C"]).arg(dir).args(args);
+fn git(dir: &Place, args: &[&str]) -> Result<Vec<u8>> {
+    let mut command = git_of_owner(dir)?;
+    command.args(["-c", "protocol.allow=never", "-C"]).arg(dir.resolved()?).args(args);
     let output = command.env("GIT_NO_LAZY_FETCH", "1").stdin(Stdio::null()).output();
     let output =
         output.map_err(|e| Error::new(e.kind(), format!("run git, because this is a clone: {e}")))?;
@@ -25,12 +47,12 @@ fn git(dir: &Path, args: &[&str]) -> Result<Vec<u8>> {
     Ok(output.stdout)
 }
 
-fn line(dir: &Path, args: &[&str]) -> Result<String> {
+fn line(dir: &Place, args: &[&str]) -> Result<String> {
     Ok(String::from_utf8_lossy(&git(dir, args)?).trim().to_owned())
 }
 
 /// The repository from which a directory was cloned.
-pub(super) fn remote(dir: &Path) -> Option<RepoId> {
+pub(super) fn remote(dir: &Place) -> Option<RepoId> {
     let url = line(dir, &["config", "--get", "remote.origin.url"]).ok()?;
     let url = url
         .strip_prefix("git@")
@@ -39,7 +61,7 @@ pub(super) fn remote(dir: &Path) -> Option<RepoId> {
 }
 
 pub(super) fn read(repo: &mut FoundRepo) -> Result<()> {
-    let dir = repo.dir.clone();
+    let dir = repo.place.clone();
     let commit = Some(line(&dir, &["rev-parse", "HEAD"])?).filter(|commit| is_commit(commit));
     let commit = commit.ok_or_else(|| invalid("git names no commit"))?;
     let (mut found, mut files) =
@@ -79,8 +101,8 @@ fn regular_file(about: &str, path: &str) -> Option<RepoFile> {
     Some(RepoFile { path: path.to_owned(), size: size.parse().ok()?, oid: oid.to_owned(), sha256: None })
 }
 
-fn content(dir: &Path, file: &RepoFile) -> std::result::Result<Content, String> {
-    let at = |place: &Path| {
+fn content(dir: &Place, file: &RepoFile) -> std::result::Result<Content, String> {
+    let at = |place: &Place| {
         Content::at(place, Some(file.etag().to_owned())).ok().filter(|found| found.size == file.size)
     };
     let fetched = |sha256: &String| {

@@ -2,8 +2,7 @@
 
 use crate::cli::client::{Client, RequestError};
 use crate::handlers::cache::changes::{Action, CacheChanged, ChangeRepo};
-use hfcache_hub::{Inbox, RepoId, Stay};
-use std::collections::BTreeMap;
+use hfcache_hub::{Delivered, Inbox, RepoId};
 use std::io;
 use std::path::PathBuf;
 
@@ -32,7 +31,7 @@ impl Inbox for ManagedCache {
         Ok(self.path.join(self.ask_io(repo, Action::OpenInbox)?.inbox))
     }
 
-    fn deliver(&self, repo: &RepoId) -> io::Result<BTreeMap<String, Stay>> {
-        Ok(self.ask_io(repo, Action::Adopt)?.stayed)
+    fn deliver(&self, repo: &RepoId) -> io::Result<Delivered> {
+        Ok(self.ask_io(repo, Action::Adopt)?.delivered)
     }
 }

@@ -1,0 +1,120 @@
+//! Checks what comes back from the trash into a managed cache. The trash also has what was taken away as wrong, earlier copies of a
+//! commit, and files from the time when all users could write there.
+
+use super::Keeper;
+use crate::cache::cluster::store::Store;
+use crate::cache::door::Door;
+use crate::layout::etag::is_etag;
+use crate::layout::paths::{ABSENT, BLOBS, FOLDERS, REFS, SNAPSHOTS, TREE_MAX, TREES, follow, split_last};
+use crate::layout::repo_id::{RepoId, is_commit};
+use crate::layout::revision::commit_of_entry;
+use crate::layout::tree::parse_tree;
+use crate::threads::compute;
+use hfcache_base::meta::{Attr, FileKind};
+use hfcache_base::{Error, Kind, Result};
+
+/// For one restore. Paths start at the directory of the cache.
+pub struct RestoreCheck {
+    store: Store,
+    /// That of the last snapshot, whose files come one after the other.
+    door: Option<(String, Door)>,
+}
+
+impl Keeper {
+    /// `None` if the cache is not managed.
+    pub async fn restore_check(&self) -> Result<Option<RestoreCheck>> {
+        Ok(self.settings().await?.map(|_| RestoreCheck { store: self.store.clone(), door: None }))
+    }
+}
+
+fn refusal(why: &str) -> Error {
+    Error::new(Kind::Corrupt, format!("{why}; restore it outside of the cache with --to"))
+}
+
+impl RestoreCheck {
+    /// Files come back in the order in which commits are added: content and lists, snapshots, marks, and branches last.
+    pub fn stage(path: &str) -> u8 {
+        match path.split('/').nth(1) {
+            Some(SNAPSHOTS | FOLDERS) => 1,
+            Some(ABSENT) => 2,
+            Some(REFS) => 3,
+            _ => 0,
+        }
+    }
+
+    /// Why an entry may not get this path.
+    pub async fn objection(&mut self, path: &str, entry: &Attr) -> Result<Option<String>> {
+        match self.admit(path, entry).await {
+            Err(e) if e.kind().is_transient() => Err(e),
+            admitted => Ok(admitted.err().map(|e| e.to_string())),
+        }
+    }
+
+    async fn admit(&mut self, path: &str, entry: &Attr) -> Result<()> {
+        let names: Vec<&str> = path.splitn(4, '/').collect();
+        let Some(id) = RepoId::from_directory(names[0].as_bytes()) else { return Ok(()) };
+        if entry.kind == FileKind::Symlink {
+            let target = String::from_utf8_lossy(&self.store.files.readlink(entry.ino).await?).into_owned();
+            return self.admit_link(&id, &names[1..], follow(path, &target)).await;
+        }
+        if entry.uid != 0 || entry.mode & 0o022 != 0 {
+            return Err(refusal("users could change it, but the cache is managed"));
+        }
+        if entry.kind == FileKind::Directory {
+            return Ok(());
+        }
+        match names[1..] {
+            [BLOBS, etag] if is_etag(etag) => self.require_hash(entry, etag).await,
+            [TREES, name] => {
+                let Some(commit) = commit_of_entry(name) else { return Ok(()) };
+                let json = self.store.open(entry).await?.read_all(TREE_MAX).await?;
+                let list =
+                    compute(move || parse_tree(&json)).await?.ok_or_else(|| refusal("it is damaged"))?;
+                self.store.repo(&id).door(commit).await?.admit_list(&list)
+            }
+            [SNAPSHOTS | FOLDERS, commit, file] if is_commit(commit) => {
+                let door = self.door(&id, commit).await?;
+                match door.blob_at(file).map(str::to_owned) {
+                    Some(etag) => self.require_hash(entry, &etag).await,
+                    None if door.lacks(file) => Err(refusal("its commit has no such file")),
+                    None => Ok(()),
+                }
+            }
+            [ABSENT, commit, file] => self.door(&id, commit).await?.admit_mark(file),
+            _ => Ok(()),
+        }
+    }
+
+    /// `names` is its path in the repository, and `target` where it leads in the cache.
+    async fn admit_link(&mut self, id: &RepoId, names: &[&str], target: Option<String>) -> Result<()> {
+        let target = target.ok_or_else(|| refusal("it leads out of the cache"))?;
+        match *names {
+            [SNAPSHOTS, commit, file] if target == id.blob_path(split_last(&target).1) => {
+                self.door(id, commit).await?.admit_file(file, split_last(&target).1)
+            }
+            [BLOBS, etag] if is_etag(etag) => {
+                let shared = self.store.find(&target).await?.ok_or_else(|| refusal("it leads nowhere"))?;
+                self.require_hash(&shared, etag).await
+            }
+            [SNAPSHOTS | FOLDERS | TREES | ABSENT, ..] | [_] => Err(refusal("the cache has no such links")),
+            _ => Ok(()),
+        }
+    }
+
+    async fn require_hash(&self, file: &Attr, etag: &str) -> Result<()> {
+        if self.store.files.has_hash(file, etag).await? {
+            Ok(())
+        } else {
+            Err(refusal("its content is damaged"))
+        }
+    }
+
+    async fn door(&mut self, id: &RepoId, commit: &str) -> Result<&Door> {
+        let snapshot = id.snapshot_path(commit);
+        let known = match self.door.take().filter(|(of, _)| *of == snapshot) {
+            Some(known) => known,
+            None => (snapshot, self.store.repo(id).door(commit).await?),
+        };
+        Ok(&self.door.insert(known).1)
+    }
+}
