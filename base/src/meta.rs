@@ -22,5 +22,5 @@ pub use op::{Command, Journal, JournalEntry, NewNode, Op, RenameMode, Reply, Tok
 pub use share::Share;
 pub use status::{RaftStatus, Session, SharedMap, Totals};
 pub use trash::{TrashId, Trashed};
-pub use usage::{Limit, Quota, Rate, Subject, Usage};
+pub use usage::{Limit, PAYERS_SINCE, Payer, Quota, Rate, Subject, Usage};
 pub use xattr::{XATTR_CAPABILITY, XattrMode, XattrSpace};

@@ -1,6 +1,7 @@
 //! What all files of this node share: the cluster, the clock, and limits.
 
 pub(crate) mod outage;
+pub(crate) mod trash;
 
 use crate::cache::pages::PageVersions;
 use crate::committed::prefetch::Prefetches;
@@ -20,6 +21,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::Semaphore;
+use trash::TrashSearches;
 
 /// Timeout for a namespace read without a lease.
 const READ_DEADLINE: Duration = Duration::from_secs(25);
@@ -60,6 +62,7 @@ pub(crate) struct Env {
     pub(crate) unwritten: Unwritten,
     pub(crate) walks: Walks,
     pub(crate) outage: Outage,
+    trash_searches: TrashSearches,
     pub(crate) puts: Semaphore,
 }
 
@@ -120,6 +123,7 @@ impl Env {
             unwritten: Unwritten::default(),
             walks: Walks::default(),
             outage: Outage::default(),
+            trash_searches: TrashSearches::default(),
             prefetches: Mutex::default(),
             puts: Semaphore::new(PUTS_MAX),
         }
@@ -177,14 +181,12 @@ impl Env {
 
     /// For `request` see [`Meta::commit_for`].
     pub(crate) async fn commit_for(&self, request: u64, op: Op) -> Result<Reply> {
-        self.writable()?;
-        self.within(CHANGE_DEADLINE, self.meta.commit_for(request, op)).await
+        self.commit_with_room(op, |op| self.meta.commit_for(request, op)).await
     }
 
     /// Changes the namespace on behalf of a front end without caches, so that the one with caches hears of it.
     pub(crate) async fn commit_in_log(&self, op: Op) -> Result<Reply> {
-        self.writable()?;
-        self.within(CHANGE_DEADLINE, self.meta.commit_in_log(op)).await
+        self.commit_with_room(op, |op| self.meta.commit_in_log(op)).await
     }
 
     /// Makes a change that returns the attributes of an inode.

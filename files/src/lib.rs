@@ -36,6 +36,7 @@ mod lost;
 mod names;
 mod open;
 mod outage;
+mod payers;
 mod traffic;
 mod unsaved;
 mod write_back;

@@ -1,7 +1,7 @@
 //! Lets a node serve sealed content without a majority, also before it has a session.
 
 use crate::Files;
-use crate::env::outage::IsSealed;
+use crate::env::outage::{IsSealed, LOOK_EVERY};
 use crate::handle::HandleNote;
 use hfcache_base::notes::Topic;
 use hfcache_base::{InodeId, Kind, Notes, Result};
@@ -26,6 +26,13 @@ impl Files {
     /// Whether this inode, or a name in it, is read from the last known state now.
     pub fn is_served_in_outage(&self, ino: InodeId, name: Option<&[u8]>) -> bool {
         self.env.view_in_outage(ino, name, |_, _| ()).is_some()
+    }
+
+    /// Waits until [`Files::is_in_outage`].
+    pub async fn outage(&self) {
+        while !self.is_in_outage() {
+            self.env.clock.sleep(LOOK_EVERY).await;
+        }
     }
 
     /// Whether this node has had no majority for some seconds.

@@ -1,4 +1,4 @@
-use super::{Attr, Timestamp};
+use super::{Attr, Payer, Timestamp};
 use crate::InodeId;
 use serde::{Deserialize, Serialize};
 
@@ -18,4 +18,5 @@ pub struct Trashed {
     /// Path from the root when it was deleted, without leading or trailing slash. Any bytes.
     pub path: Vec<u8>,
     pub attr: Attr,
+    pub payer: Payer,
 }

@@ -114,7 +114,17 @@ pub trait View: Send {
     fn quotas(&self) -> Result<Vec<Quota>> {
         Ok(Vec::new())
     }
-    /// The quotas that apply to this inode: those of its directories, nearest first, then of its owner and its group.
+    /// The usage of a subject and the limits that apply to it, which may be the default for users, or none.
+    fn quota(&self, subject: Subject) -> Result<Quota> {
+        let quotas = self.quotas()?;
+        let limit_of = |of| quotas.iter().find(|q| q.subject == of).map(|q| q.limit).unwrap_or_default();
+        let mut limit = limit_of(subject);
+        if subject.has_default_limit() {
+            limit = limit.or(limit_of(Subject::DEFAULT_USER));
+        }
+        Ok(Quota { subject, limit, used: self.usage(subject)? })
+    }
+    /// The quotas that apply to this inode: those of its directories, nearest first, then of its payer.
     fn quotas_on(&self, _ino: InodeId) -> Result<Vec<Quota>> {
         Ok(Vec::new())
     }

@@ -7,6 +7,7 @@ pub mod disk;
 pub mod meta;
 pub mod net;
 pub mod rng;
+mod trash;
 
 pub use chunks::{Chunks, Fetched, LocalFile, LocalKey};
 pub use clock::{Clock, Moment};

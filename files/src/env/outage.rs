@@ -2,14 +2,14 @@
 
 use super::{Env, Lease};
 use hfcache_base::seam::View;
-use hfcache_base::{InodeId, Result};
+use hfcache_base::{InodeId, Kind, Result};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 /// An outage begins after so many checks without a lease, one each second. An election takes less.
 const CHECKS: u32 = 3;
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// Whether an inode, or a name in it, may be served now.
 pub type IsSealed = Box<dyn Fn(&dyn View, InodeId, Option<&[u8]>) -> bool + Send + Sync>;
@@ -45,11 +45,35 @@ impl Env {
         name: Option<&[u8]>,
         read: impl FnOnce(&dyn View, Lease) -> T,
     ) -> Option<T> {
-        let is_sealed = self.outage.is_sealed.get().filter(|_| self.is_in_outage())?;
-        let (seen, view) = (self.seen(), self.meta.read_stale());
+        if !self.is_in_outage() {
+            return None;
+        }
+        let lease = Lease { until: None, seen: self.seen() };
+        let view = self.meta.read_stale();
+        self.may_serve(view.as_ref(), ino, name)
+            .then(|| read(view.as_ref(), lease))
+            .filter(|_| !view.is_incomplete())
+    }
+
+    fn may_serve(&self, view: &dyn View, ino: InodeId, name: Option<&[u8]>) -> bool {
         // The latter: the state of this node is broken.
-        let may_serve = is_sealed(view.as_ref(), ino, name) && view.settles_at() != Some(u64::MAX);
-        may_serve.then(|| read(view.as_ref(), Lease { until: None, seen })).filter(|_| !view.is_incomplete())
+        self.outage.is_sealed.get().is_some_and(|is_sealed| is_sealed(view, ino, name))
+            && view.settles_at() != Some(u64::MAX)
+    }
+
+    /// Like [`Env::view_in_outage`], but a light member waits for what it has to get from a replica.
+    async fn fetch_in_outage<T>(
+        &self,
+        ino: InodeId,
+        name: Option<&[u8]>,
+        read: impl Fn(&dyn View, Lease) -> T,
+    ) -> Option<T> {
+        if !self.is_in_outage() {
+            return None;
+        }
+        let lease = Lease { until: None, seen: self.seen() };
+        let read = |view: &dyn View| Ok(self.may_serve(view, ino, name).then(|| read(view, lease)));
+        self.meta.read_known(read).await.ok().flatten()
     }
 
     /// Like [`Env::view`], to read an inode or a name in it.
@@ -62,18 +86,26 @@ impl Env {
         if let Some(result) = self.view_now(&read).or_else(|| self.view_in_outage(ino, name, &read)) {
             return result;
         }
-        let mut asking = std::pin::pin!(self.view(&read));
+        let asking = self.view(&read);
         if self.outage.is_sealed.get().is_none() {
             return asking.await;
         }
-        loop {
-            tokio::select! {
-                biased;
-                result = &mut asking => return result,
-                () = self.clock.sleep(LOOK_EVERY) => if let Some(result) = self.view_in_outage(ino, name, &read) {
+        let in_outage = async {
+            loop {
+                if let Some(result) = self.fetch_in_outage(ino, name, &read).await {
                     return result;
-                },
+                }
+                self.clock.sleep(LOOK_EVERY).await;
             }
-        }
+        };
+        let error = tokio::select! {
+            biased;
+            result = asking => match result {
+                Err(e) if e.kind() == Kind::Fenced => e,
+                result => return result,
+            },
+            result = in_outage => return result,
+        };
+        self.fetch_in_outage(ino, name, &read).await.unwrap_or(Err(error))
     }
 }

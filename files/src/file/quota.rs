@@ -4,7 +4,6 @@
 use super::{OpenFile, State};
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::meta::{Content, Quota};
-use hfcache_base::{Kind, Result};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -13,8 +12,9 @@ use std::time::Duration;
 const ROOM_TTL: Duration = Duration::from_millis(100);
 
 impl OpenFile {
-    /// Checks that the quotas have space for a write and all unsaved bytes of this file.
-    pub(super) fn check_room(&self, state: &mut State, range: Range<u64>) -> Result<()> {
+    /// Checks that the quotas have space for a write and all unsaved bytes of this file. If not, returns how many
+    /// bytes they would add.
+    pub(super) fn check_room(&self, state: &mut State, range: Range<u64>) -> Result<(), u64> {
         let now = self.env.clock.now();
         let known = state.room.filter(|(_, until)| now < *until).map(|(room, _)| room);
         if known == Some(u64::MAX) {
@@ -43,10 +43,8 @@ impl OpenFile {
         let (mut data, holes) = unsaved.map(|u| (u.data.clone(), u.holes.clone())).unwrap_or_default();
         data.insert(range);
         let freed = allocated(&content, &data) + allocated(&content, &holes);
-        if data.bytes().saturating_sub(freed) > room {
-            return Err(Kind::Quota.into());
-        }
-        Ok(())
+        let growth = data.bytes().saturating_sub(freed);
+        if growth > room { Err(growth) } else { Ok(()) }
     }
 }
 

@@ -2,6 +2,7 @@
 //! continues.
 
 use super::{OpenFile, State};
+use crate::env::trash::{Growth, ROUNDS_MAX};
 use crate::env::{CHUNK_DEADLINE, log_unsaved};
 use crate::unsaved::{AppendCommit, Stage, Unsaved, Writing};
 use bytes::Bytes;
@@ -28,6 +29,14 @@ pub(crate) enum Written {
     AsExpected,
     /// Cached pages are wrong: the bytes are at another offset than the writer assumes, or a reader has the old last page.
     BehindCache,
+}
+
+enum Staged {
+    Written(Written),
+    /// Other bytes have to be saved first.
+    AfterSave,
+    /// A quota has no room for so many more bytes.
+    OverQuota(u64),
 }
 
 /// What a task needs to store one piece.
@@ -88,10 +97,17 @@ impl OpenFile {
     }
 
     async fn write_part(self: &Arc<Self>, at: WriteAt, data: &[u8], request: u64) -> Result<Written> {
+        let mut rounds = 0;
         let written = loop {
             match self.stage(at, data, request)? {
-                Some(written) => break written,
-                None => self.save().await?,
+                Staged::Written(written) => break written,
+                Staged::AfterSave => self.save().await?,
+                Staged::OverQuota(bytes) => {
+                    rounds += 1;
+                    if rounds > ROUNDS_MAX || !self.env.make_room(Growth::Bytes(self.ino, bytes)).await {
+                        return Err(Kind::Quota.into());
+                    }
+                }
             }
         };
         loop {
@@ -110,13 +126,13 @@ impl OpenFile {
         }
     }
 
-    /// Stores the bytes locally. `None` if other bytes have to be saved first.
-    fn stage(&self, at: WriteAt, data: &[u8], request: u64) -> Result<Option<Written>> {
+    /// Stores the bytes locally.
+    fn stage(&self, at: WriteAt, data: &[u8], request: u64) -> Result<Staged> {
         let len = data.len() as u64;
         let mut state = self.state.lock();
         let append = matches!(at, WriteAt::End { .. });
         if state.is_unsaved_otherwise(append) {
-            return Ok(None);
+            return Ok(Staged::AfterSave);
         }
         if let Some(full) = state.error.take_if(|kind| kind.is_full()) {
             // Tell the writer about a full cluster as soon as possible.
@@ -135,7 +151,11 @@ impl OpenFile {
                 (state.append_at(), written)
             }
         };
-        self.check_room(&mut state, offset..offset + len)?;
+        if let Err(growth) = self.check_room(&mut state, offset..offset + len) {
+            // The next attempt has to learn this, too.
+            state.end.was_read |= matches!(written, Written::BehindCache);
+            return Ok(Staged::OverQuota(growth));
+        }
         let unsaved = state.unsaved.get_or_insert_with(|| Unsaved::new(&self.env.notes, self.ino));
         let small = self.inline_max(offset + len);
         let how = Writing { append, time: self.env.clock.wall(), request };
@@ -153,7 +173,7 @@ impl OpenFile {
         self.note_written(&mut state);
         drop(state);
         self.env.forget(unwanted);
-        Ok(Some(written))
+        Ok(Staged::Written(written))
     }
 
     /// Call this after any change that has to be saved.

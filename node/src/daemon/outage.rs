@@ -16,6 +16,7 @@ use std::time::Duration;
 const PATIENCE: Duration = Duration::from_secs(5);
 /// The same if programs wait for it. Their session lasts for ten seconds.
 const PATIENCE_WITH_MOUNT: Duration = Duration::from_secs(12);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub fn is_sealed(node: &RunningNode, root: InodeId) -> IsSealed {
     let (clock, last, most) =
@@ -26,7 +27,7 @@ pub fn is_sealed(node: &RunningNode, root: InodeId) -> IsSealed {
     })
 }
 
-/// Returns the directory to mount when it is time to do so without a majority, and never if there is nothing to serve then.
+/// Returns the directory to mount when it is time to do so without a majority, and there is something to serve.
 pub async fn is_time_to_mount(
     node: &RunningNode,
     metadata: &Metadata,
@@ -40,8 +41,11 @@ pub async fn is_time_to_mount(
         let (is_sealed, open) = (is_sealed(node, root), only_read_by_last_process(notes)?);
         Ok(open.iter().chain([&root]).all(|ino| is_sealed(view, *ino, None)).then_some(root))
     };
-    match node.meta.read_known(root_to_serve).await {
-        Ok(Some(root)) if metadata.old_copy().is_none() => root,
-        _ => std::future::pending().await,
+    // A light member needs a replica for this, which may boot later.
+    loop {
+        match node.meta.read_known(&root_to_serve).await {
+            Ok(Some(root)) if metadata.old_copy().is_none() => return root,
+            _ => node.clock.sleep(RETRY_INTERVAL).await,
+        }
     }
 }

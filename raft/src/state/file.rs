@@ -447,8 +447,9 @@ impl Executor<'_> {
         let mut delta = Delta::default();
         self.clear(&mut inode, 0..u64::MAX, &mut delta)?;
         self.count_refs(delta)?;
-        self.free_xattrs(&inode)?;
+        // In this order, because an attribute may name its payer.
         self.delete_inode(ino)?;
+        self.free_xattrs(&inode)?;
         if inode.is_directory() {
             self.forget_share(ino)?;
         }

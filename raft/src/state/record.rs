@@ -5,7 +5,7 @@ use super::key;
 use crate::kv::{Read, Table};
 use hfcache_base::error::Context as _;
 use hfcache_base::map::VERSIONS_SINCE;
-use hfcache_base::meta::{Attr, FileKind, Reply, Share, Timestamp, Totals, Usage};
+use hfcache_base::meta::{Attr, FileKind, Limit, Payer, Reply, Share, Subject, Timestamp, Totals, Usage};
 use hfcache_base::wire::{self, Versioned};
 use hfcache_base::{
     ChunkId, ClusterMap, Error, GossipKey, InodeId, Kind, NodeId, Result, Rights, Scheme, SessionId,
@@ -305,6 +305,22 @@ pub(crate) fn decode<T: Versioned>(table: Table, bytes: &[u8]) -> Result<T> {
         let error = if is_newer { e } else { Error::new(Kind::Corrupt, "damaged record").with_source(e) };
         error.context(format!("read {table:?} table of the state"))
     })
+}
+
+pub(crate) fn payer<R: Read + ?Sized, I>(store: &R, inode: &Inode<I>) -> Result<Payer> {
+    let owner = Payer { uid: inode.attr.uid, gid: inode.attr.gid };
+    if owner.uid != 0 || inode.xattrs.is_empty() {
+        return Ok(owner);
+    }
+    let stored: Option<Vec<u8>> = get(store, Table::Xattr, &key::xattr(inode.attr.ino, Payer::XATTR))?;
+    stored.map_or(Ok(owner), |bytes| Payer::parse(&bytes).ok_or_else(|| damaged("invalid payer")))
+}
+
+/// The limits of a subject, with the default for users.
+pub(crate) fn limit<R: Read + ?Sized>(store: &R, subject: Subject) -> Result<Limit> {
+    let stored = |of| get::<R, Limit>(store, Table::Limit, &key::subject(of)).map(Option::unwrap_or_default);
+    let own = stored(subject)?;
+    Ok(if subject.has_default_limit() { own.or(stored(Subject::DEFAULT_USER)?) } else { own })
 }
 
 /// The batch that contains a chunk id, and its last id.

@@ -2,7 +2,7 @@
 
 use super::record::{Inode, damaged};
 use crate::kv::{PairVisitor, Read, Table, Value, Write};
-use hfcache_base::meta::{Limit, Subject, Usage};
+use hfcache_base::meta::{Limit, Payer, Subject, Usage};
 use hfcache_base::{InodeId, Result};
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -112,9 +112,9 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    pub fn count<I>(&mut self, inode: &Inode<I>, sign: i128) {
+    pub fn count<I>(&mut self, inode: &Inode<I>, payer: Payer, sign: i128) {
         let one = UsageDelta { bytes: i128::from(inode.attr.allocated), inodes: 1 };
-        for owner in [Subject::User(inode.attr.uid), Subject::Group(inode.attr.gid)] {
+        for owner in payer.subjects() {
             self.accounts.entry(owner).or_default().add(one, sign);
         }
         if inode.attr.nlink > 0 {

@@ -1,6 +1,6 @@
 //! Usage counters, updated by the command that changes them, and quotas.
 //!
-//! Every inode counts for its owner, its group, and its home directory with all directories above. The other parts of
+//! Every inode counts for its payer (a user and a group), and its home directory with all directories above. The other parts of
 //! `apply` need not care: they write through [`Executor::put_inode`] and [`Executor::delete_inode`], which record the
 //! difference, and [`Executor::sum_usage`] adds up the totals at the end of the command, once per directory on the
 //! way to the root. Only then is it known whether a quota is exceeded. So while there are any quotas, the transaction
@@ -8,15 +8,15 @@
 //!
 //! ```text
 //! inode with a name          its home and all directories above      directory: itself and all above
-//! nameless, not yet deleted  no directory                            every inode: its owner and its group
+//! nameless, not yet deleted  no directory                            every inode: its payer
 //! ```
 
 use super::executor::{Executor, Fail, Step};
 use super::key;
-use super::record::{Body, Inode, InodeHead, damaged, decode};
+use super::record::{self, Body, Inode, InodeHead, damaged, decode};
 use super::transaction::UsageDelta;
 use crate::kv::{Read as _, Table};
-use hfcache_base::meta::{Change, FileKind, Limit, Op, Rate, Reply, Subject, Usage};
+use hfcache_base::meta::{Change, FileKind, Limit, Op, PAYERS_SINCE, Rate, Reply, Subject, Usage};
 use hfcache_base::{InodeId, Kind, Result};
 use std::collections::BTreeMap;
 
@@ -76,11 +76,21 @@ impl Executor<'_> {
         }
     }
 
+    /// Adds an inode to the usage, or subtracts it.
+    pub fn count_inode<I>(&mut self, inode: &Inode<I>, sign: i128) -> Result<()> {
+        self.ledger.count(inode, record::payer(&*self.txn, inode)?, sign);
+        Ok(())
+    }
+
+    pub fn has_payers(&self) -> Result<bool> {
+        Ok(record::map(&*self.txn)?.version() >= PAYERS_SINCE)
+    }
+
     /// Writes an inode and records the change of usage.
     pub fn put_inode(&mut self, inode: &Inode) -> Result<()> {
         let ino = inode.attr.ino;
         if let Some(old) = self.get::<InodeHead>(Table::Inode, &key::inode(ino))? {
-            self.ledger.count(&old, -1);
+            self.count_inode(&old, -1)?;
             if let (Body::Directory { tree }, true) = (&old.body, inode.attr.nlink > 0)
                 && old.home != inode.home
             {
@@ -90,13 +100,13 @@ impl Executor<'_> {
                 self.delete(Table::Limit, &key::subject(Subject::Tree(ino)))?;
             }
         }
-        self.ledger.count(inode, 1);
+        self.count_inode(inode, 1)?;
         self.put(Table::Inode, &key::inode(ino), inode)
     }
 
     pub fn delete_inode(&mut self, ino: InodeId) -> Result<()> {
         if let Some(old) = self.get::<InodeHead>(Table::Inode, &key::inode(ino))? {
-            self.ledger.count(&old, -1);
+            self.count_inode(&old, -1)?;
         }
         self.delete(Table::Inode, &key::inode(ino))
     }
@@ -114,7 +124,7 @@ impl Executor<'_> {
                 let (up, sum) = match trees.entry(at) {
                     std::collections::btree_map::Entry::Occupied(there) => there.into_mut(),
                     std::collections::btree_map::Entry::Vacant(free) => {
-                        let inode = super::record::get(&*self.txn, Table::Inode, &key::inode(at))?;
+                        let inode = record::get(&*self.txn, Table::Inode, &key::inode(at))?;
                         let inode = inode.ok_or_else(|| damaged("missing directory"))?;
                         free.insert((inode, UsageDelta::default()))
                     }
@@ -159,7 +169,7 @@ impl Executor<'_> {
         if !self.any(Table::Limit)? {
             return Ok(false);
         }
-        let has_limit = |of: Subject| self.has(Table::Limit, &key::subject(of));
+        let has_limit = |of: Subject| record::limit(&*self.txn, of).map(|limit| !limit.is_none());
         for (owner, _) in self.ledger.accounts.iter().filter(|(_, delta)| delta.is_growth()) {
             if has_limit(*owner)? {
                 return Ok(true);
@@ -181,17 +191,14 @@ impl Executor<'_> {
     }
 
     fn check_limit(&self, of: Subject, limited: bool, delta: UsageDelta, used: Usage) -> Step<()> {
-        if limited
-            && let Some(limit) = self.get::<Limit>(Table::Limit, &key::subject(of))?
-            && delta.is_over(limit, used)
-        {
+        if limited && delta.is_over(record::limit(&*self.txn, of)?, used) {
             return Err(Kind::Quota.into());
         }
         Ok(())
     }
 
     pub fn any(&self, table: Table) -> Result<bool> {
-        super::record::has_prefix(&*self.txn, table, &[])
+        record::has_prefix(&*self.txn, table, &[])
     }
 
     pub fn set_quota(&mut self, subject: Subject, limit: Limit) -> Step {
@@ -208,6 +215,7 @@ impl Executor<'_> {
                     return Err(Kind::NotDirectory.into());
                 }
             }
+            Subject::DEFAULT_USER if self.has_payers()? => {}
             // Root's files keep the machine running.
             Subject::User(0) | Subject::Group(0) => return Err(Kind::NotPermitted.into()),
             Subject::User(u32::MAX) | Subject::Group(u32::MAX) => return Err(Kind::Invalid.into()),

@@ -9,7 +9,7 @@ use super::record::{
 use crate::kv::{Read, Table};
 use hfcache_base::limits::TRASH_ENTRIES_MAX;
 use hfcache_base::meta::{
-    Attr, ChunkRef, Content, DirEntry, Extent, FileKind, Limit, Quota, Rate, Session, SetAttr, Share,
+    Attr, ChunkRef, Content, DirEntry, Extent, FileKind, Limit, Payer, Quota, Rate, Session, SetAttr, Share,
     Subject, Timestamp, Token, Totals, TrashId, Trashed, Usage,
 };
 use hfcache_base::seam::View;
@@ -87,9 +87,9 @@ impl<R: Read> StateView<R> {
         Ok(get(&self.store, Table::Single, key::COUNTERS)?.unwrap_or_default())
     }
 
-    fn quota(&self, subject: Subject, used: Usage) -> Result<Option<Quota>> {
-        let limit: Option<Limit> = get(&self.store, Table::Limit, &key::subject(subject))?;
-        Ok(limit.map(|limit| Quota { subject, limit, used }))
+    fn quota_if_limited(&self, subject: Subject, used: Usage) -> Result<Option<Quota>> {
+        let limit = record::limit(&self.store, subject)?;
+        Ok((!limit.is_none()).then_some(Quota { subject, limit, used }))
     }
 
     fn inode(&self, ino: InodeId) -> Result<InodeHead> {
@@ -356,7 +356,7 @@ impl<R: Read + Send> View for StateView<R> {
             return Ok(Vec::new());
         }
         let inode = self.inode(ino)?;
-        let owners = [Subject::User(inode.attr.uid), Subject::Group(inode.attr.gid)];
+        let owners = record::payer(&self.store, &inode)?.subjects();
         let mut quotas = Vec::new();
         // Nameless inodes are in no directory.
         let mut up = (inode.attr.nlink > 0).then_some(inode);
@@ -366,12 +366,12 @@ impl<R: Read + Send> View for StateView<R> {
                 return Err(damaged("directory above itself"));
             }
             if let Body::Directory { tree } = inode.body {
-                quotas.extend(self.quota(Subject::Tree(inode.attr.ino), tree)?);
+                quotas.extend(self.quota_if_limited(Subject::Tree(inode.attr.ino), tree)?);
             }
             up = if inode.attr.ino == InodeId::ROOT { None } else { Some(self.inode(inode.home)?) };
         }
         for owner in owners {
-            quotas.extend(self.quota(owner, self.usage(owner)?)?);
+            quotas.extend(self.quota_if_limited(owner, self.usage(owner)?)?);
         }
         Ok(quotas)
     }
@@ -401,7 +401,7 @@ impl<R: Read + Send> View for StateView<R> {
         let mut names = Vec::new();
         if !self.inode(ino)?.xattrs.is_empty() {
             record::scan_prefix(&self.store, Table::Xattr, &key::inode(ino), &mut |at, _| {
-                names.extend(at.get(8..).map(<[u8]>::to_vec));
+                names.extend(at.get(8..).filter(|name| *name != Payer::XATTR).map(<[u8]>::to_vec));
                 true
             })?;
         }
@@ -430,8 +430,8 @@ impl<R: Read + Send> View for StateView<R> {
                 let id = id.ok_or_else(|| damaged("key of the trash"))?;
                 let row: Option<TrashRecord> = get(&self.store, Table::Trash, &key::inode(id.ino))?;
                 let path = row.ok_or_else(|| damaged("inconsistent trash"))?.path;
-                let attr = self.inode(id.ino).map_err(|_| damaged("trash entry without inode"))?.attr;
-                Ok(Trashed { id, path, attr })
+                let inode = self.inode(id.ino).map_err(|_| damaged("trash entry without inode"))?;
+                Ok(Trashed { id, path, payer: record::payer(&self.store, &inode)?, attr: inode.attr })
             })
             .collect()
     }

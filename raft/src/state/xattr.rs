@@ -8,7 +8,7 @@ use super::share::share_of;
 use crate::kv::Table;
 use hfcache_base::acl::{self, Acl};
 use hfcache_base::limits::{XATTR_INODE_MAX, XATTR_LIST_MAX, XATTR_VALUE_MAX};
-use hfcache_base::meta::{Change, FileKind, Reply, SET_GID, XATTR_CAPABILITY, XattrMode, XattrSpace};
+use hfcache_base::meta::{Change, FileKind, Payer, Reply, SET_GID, XATTR_CAPABILITY, XattrMode, XattrSpace};
 use hfcache_base::{InodeId, Kind, Result};
 
 const PERMISSIONS: u32 = 0o777;
@@ -37,6 +37,9 @@ fn space(kind: FileKind, name: &[u8]) -> Result<XattrSpace, Kind> {
 impl Executor<'_> {
     pub fn set_xattr(&mut self, ino: InodeId, ask: &SetXattr<'_>) -> Step {
         let mut inode = self.inode(ino)?.ok_or(Kind::Stale)?;
+        if ask.name == Payer::XATTR && self.has_payers()? {
+            return self.set_payer(inode, ask.value);
+        }
         let space = space(inode.attr.kind, ask.name)?;
         if ask.value.len() > XATTR_VALUE_MAX {
             return Err(Kind::ValueTooLong.into());
@@ -65,6 +68,19 @@ impl Executor<'_> {
             (_, None) => self.delete_xattr(&mut inode, ask.name)?,
         }
         self.xattr_changed(inode, true)
+    }
+
+    fn set_payer(&mut self, mut inode: Inode, value: &[u8]) -> Step {
+        if inode.attr.kind != FileKind::File || inode.attr.uid != 0 || Payer::parse(value).is_none() {
+            return Err(Kind::Invalid.into());
+        }
+        let before = inode.clone();
+        let old_payer = super::record::payer(&*self.txn, &before)?;
+        self.put_xattr(&mut inode, Payer::XATTR, value)?;
+        // Writing the inode subtracts its old record from whoever pays for that now.
+        self.ledger.count(&before, old_payer, -1);
+        self.count_inode(&before, 1)?;
+        self.xattr_changed(inode, false)
     }
 
     pub fn remove_xattr(&mut self, ino: InodeId, name: &[u8]) -> Step {

@@ -1,0 +1,52 @@
+//! Finds and deletes the oldest entries of the trash, for whoever needs their space.
+
+use super::meta::Meta;
+use crate::limits::TRASH_BATCH_MAX;
+use crate::meta::{Op, Reply, Subject, TrashId, Usage};
+use crate::{Error, Kind, Result};
+
+/// Entries read per view.
+const PAGE: usize = 1_024;
+
+impl dyn Meta + '_ {
+    /// The oldest entries of a user or group, or of everybody, that add up to `wanted`, and their sum.
+    /// That is less if there are no more.
+    pub async fn oldest_trash(&self, of: Option<Subject>, wanted: Usage) -> Result<(Vec<TrashId>, Usage)> {
+        let mut ids = Vec::new();
+        let mut sum = Usage::default();
+        let mut after = None;
+        loop {
+            let page = self.read_known(|view| view.trash(after, PAGE)).await?;
+            for entry in &page {
+                if !sum.covers(wanted) && of.is_none_or(|of| entry.payer.subjects().contains(&of)) {
+                    ids.push(entry.id);
+                    sum.bytes += entry.attr.allocated;
+                    sum.inodes += 1;
+                }
+            }
+            if sum.covers(wanted) || page.len() < PAGE {
+                return Ok((ids, sum));
+            }
+            after = page.last().map(|entry| entry.id);
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Permanently deletes entries.
+    pub async fn empty_trash(&self, ids: Vec<TrashId>) -> Result<()> {
+        let mut left = ids.as_slice();
+        while !left.is_empty() {
+            let batch = left[..left.len().min(TRASH_BATCH_MAX)].to_vec();
+            match self.commit(Op::EmptyTrash(batch)).await.map_err(|e| e.context("empty trash"))? {
+                Reply::Count(done @ 1..) => left = left.get(done as usize..).unwrap_or_default(),
+                other => {
+                    return Err(Error::new(
+                        Kind::Internal,
+                        format!("empty trash: unexpected reply {other:?}"),
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+}
