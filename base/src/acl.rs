@@ -137,6 +137,12 @@ impl Acl {
         Self { entries }
     }
 
+    /// The same list, but whoever may read may also write.
+    #[must_use]
+    pub fn writable_for_readers(&self) -> Self {
+        Self { entries: self.entries.iter().map(|(tag, may)| (*tag, may | (may & 4) >> 1)).collect() }
+    }
+
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(HEAD + ENTRY * self.entries.len());
         out.extend_from_slice(&VERSION.to_le_bytes());

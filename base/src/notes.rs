@@ -57,6 +57,10 @@ pub enum Topic {
     Lost = 9,
     /// Open files that only return errors, by the number of the handle.
     FailedHandle = 10,
+    /// Directories and refs in the views of users, by their inode number there.
+    ViewNode = 11,
+    /// The bookkeeping of clients in these views, by its inode number.
+    Scratch = 12,
 }
 
 /// A key of [`Topic::Session`]: the notes of open files are from an earlier session, which has ended.

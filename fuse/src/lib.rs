@@ -4,6 +4,8 @@
 //! kernel     the FUSE protocol: bytes to requests, replies to bytes; mounting; notifications
 //!   │  request    what the kernel can ask, as values
 //!   ▼
+//! views      a view of the cache for each user, in which clients may write
+//!   ▼
 //! export     how this mount shows the tree: a part of it, mapped ids, fewer permissions (optional)
 //!   ▼
 //! server     turns each request into a call of `hfcache_files`
@@ -13,5 +15,6 @@ pub mod export;
 pub mod kernel;
 pub mod request;
 mod server;
+pub mod views;
 
 pub use server::Server;

@@ -28,6 +28,7 @@ pub use api::{Hub, HubOptions, TIMEOUT_HEADER};
 pub use cache::add::{Delivered, Unpublished};
 pub use cache::branches::Stay;
 pub use cache::cluster::catalogue::{CatalogueEntry, catalogue_entry};
+pub use cache::cluster::published::PublishedCache;
 pub use cache::cluster::stored::{
     MissingRepo, StoredRepo, hash_stored, is_in_managed_cache, is_pinned, missing_repos, repo_above,
     stored_repos,

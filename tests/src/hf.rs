@@ -35,6 +35,9 @@ pub enum Pins {
     Hub1,
     /// `huggingface_hub` 0.x.
     Hub0,
+    /// Versions that write to the cache even if it has everything.
+    Hub0_20,
+    Hub0_26,
     /// The newest `huggingface_hub`, `transformers` and `datasets`.
     Newest,
     /// `datasets`, `safetensors` and `pillow`.
@@ -62,6 +65,8 @@ impl Pins {
             Self::Hub2 => "hub2.txt",
             Self::Hub1 => "hub1.txt",
             Self::Hub0 => "hub0.txt",
+            Self::Hub0_20 => "hub0_20.txt",
+            Self::Hub0_26 => "hub0_26.txt",
             Self::Newest => "newest.txt",
             Self::Data => "data.txt",
             Self::Torch => "torch.txt",
@@ -87,6 +92,12 @@ impl Pins {
             output.unwrap_or_else(|| panic!("install {}: not finished within {INSTALL:?}", self.file()));
         Path::new(must_say(&output).trim_end()).join("bin").join(name)
     }
+}
+
+/// Checks that the manual's table of tools has a row that a test has just seen to be true.
+pub fn check_tool(row: &str) {
+    let page = std::fs::read_to_string(binary::workspace().join("docs/users.md")).expect("read the manual");
+    assert!(page.lines().any(|line| line == row), "docs/users.md lacks: {row}");
 }
 
 /// Prefers the system's Python, because other users can run it, too.

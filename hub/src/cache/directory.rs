@@ -20,6 +20,7 @@ use crate::layout::pins::{Pin, Pinned, Pins};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::RepoFile;
 use files::Directory;
+use hfcache_base::views::outside_view;
 use intake::Inbox;
 use std::collections::BTreeSet;
 use std::io::{Error, ErrorKind, Result};
@@ -44,8 +45,10 @@ pub struct PlainCache {
 }
 
 impl PlainCache {
+    /// For a user's view, it is the cache itself, without what they have added.
     pub fn new(path: impl Into<PathBuf>) -> Self {
-        Self { files: Arc::new(Directory::new(path.into())), inbox: None }
+        let path: PathBuf = path.into();
+        Self { files: Arc::new(Directory::new(outside_view(&path))), inbox: None }
     }
 
     /// For imports into a managed cache.

@@ -28,6 +28,7 @@ use crate::workers::eviction::Evict;
 use crate::workers::guard::RenewGuard;
 use crate::workers::light::TellHome;
 use crate::workers::old_members::RemoveOldMembers;
+use crate::workers::private_files::RemovePrivateFiles;
 use crate::workers::trim::TrimTrash;
 use crate::workers::warm::KeepWarm;
 use crate::workers::watch::{NoteMajority, SaveScrub, WatchActivity, WatchClock, WatchDisks};
@@ -46,6 +47,8 @@ use hfcache_fuse::Server;
 use hfcache_fuse::export::{Export, ExportOptions, Pace};
 use hfcache_fuse::kernel::Mount;
 use hfcache_fuse::request::FileSystem;
+use hfcache_fuse::views::{Views, ViewsOptions};
+use hfcache_hub::PublishedCache;
 use hfcache_net::identity::next_run;
 use hfcache_net::{Identity, NetConfig, Network};
 use hfcache_raft::consensus::disk_space;
@@ -254,6 +257,7 @@ impl Parts {
                     .await?,
             ),
         }
+        self.work(&node, RemovePrivateFiles(node.clone()));
         self.work(&node, KeepWarm::new(node.clone()));
         self.work(&node, WatchClock(node.clone()));
         self.work(&node, Evict { node: node.clone(), is_stuck: false });
@@ -438,7 +442,7 @@ impl Parts {
             read_only,
             atime,
             write_back,
-            notes,
+            notes: notes.clone(),
             clock: clock.clone(),
             runtime: runtime.clone(),
         };
@@ -457,8 +461,18 @@ impl Parts {
         let server = Server::new(files.clone(), runtime, open);
         let serving: Arc<dyn FileSystem> = match export.is_plain() {
             true => server,
-            false => Export::new(export, server, meta.clone()),
+            false => Export::new(export.clone(), server, meta.clone()),
         };
+        let published = Box::new(PublishedCache::new(&files, export.root));
+        let views = ViewsOptions {
+            export,
+            published,
+            files: files.clone(),
+            meta: meta.clone(),
+            clock: clock.clone(),
+            notes,
+        };
+        let serving: Arc<dyn FileSystem> = Views::new(views, serving)?;
         let (data, mount_config) = (data.clone(), config.mount.clone());
         let mount = move || -> Result<_> {
             let _one = guard::lock(&data)?;

@@ -5,6 +5,7 @@ use hfcache_base::access::{READ, SEARCH, User, depends_on_acl, may};
 use hfcache_base::acl::{ACCESS, Acl};
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::seam::View;
+use hfcache_base::views::outside_view;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -151,6 +152,7 @@ fn real(path: &Path) -> PathBuf {
     let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     for above in absolute.ancestors() {
         if let (Ok(real), Ok(rest)) = (std::fs::canonicalize(above), absolute.strip_prefix(above)) {
+            let real = outside_view(&real);
             // Joining an empty path would add a slash.
             return if rest.as_os_str().is_empty() { real } else { real.join(rest) };
         }

@@ -8,6 +8,7 @@ pub mod eviction;
 pub mod guard;
 pub mod light;
 pub mod old_members;
+pub mod private_files;
 pub mod trim;
 pub mod warm;
 pub mod watch;

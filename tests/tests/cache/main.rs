@@ -19,4 +19,5 @@ mod managed_upkeep;
 mod outage;
 mod real_model;
 mod safeguards;
+mod views;
 mod volumes;

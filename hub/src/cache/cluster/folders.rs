@@ -1,5 +1,5 @@
 //! A commit as a folder of plain files, for containers and for programs that do not follow links. The files are hard links to the
-//! blobs, so they share their data, their local copies and the page cache.
+//! blobs, so they share their data, their local copies and the page cache. The mount shows them with one link.
 
 use super::store::Store;
 use crate::cache::io::CacheIo;

@@ -4,6 +4,7 @@ use crate::cli::prelude::*;
 use crate::describe::describe_origin;
 use crate::handlers::diagnose::why::explain::State;
 use crate::handlers::diagnose::why::{LockReport, Report, Why};
+use hfcache_base::views::outside_view;
 use std::fmt::Write;
 
 impl Report {
@@ -62,7 +63,7 @@ pub struct WhyCommand {
 impl WhyCommand {
     pub fn run(self) -> anyhow::Result<u8> {
         // Without looking at the mount, which may not respond.
-        let path = std::path::absolute(&self.path)?;
+        let path = outside_view(&std::path::absolute(&self.path)?);
         let reply = self.client.ask_json(Why { path, user: None }, |_| ())?;
         let report: Report = parse(reply.clone())?;
         if self.client.json { print_json(&reply) } else { print(report.describe()) }?;

@@ -12,6 +12,7 @@ use crate::handlers::space::share::{DERIVED, JIT};
 use anyhow::anyhow;
 use clap::ValueEnum;
 use files::Variables;
+use hfcache_base::views::outside_view;
 use hfcache_fuse::kernel::mountinfo;
 use hfcache_hub::{HUB, PlainCache};
 use reqwest::Url;
@@ -200,7 +201,8 @@ impl Env {
         let node = self.find_mount().map(|mount| node_at(&mount));
         // A program cannot download into the mount if that is its cache already.
         let is_cache = |node: &&RegisteredNode| {
-            std::env::var_os("HF_HUB_CACHE").is_some_and(|cache| Path::new(&cache) == node.mount.join(HUB))
+            std::env::var_os("HF_HUB_CACHE")
+                .is_some_and(|cache| outside_view(cache.as_ref()) == node.mount.join(HUB))
                 && is_managed(&node.mount).is_ok_and(|is_managed| is_managed)
         };
         if let Some(url) = node.iter().flatten().find(is_cache).and_then(managed::endpoint) {

@@ -4,6 +4,7 @@
 use super::{Variable, set};
 use crate::accounts::Database;
 use crate::cli::prelude::*;
+use hfcache_base::views::user_directory;
 use std::fs::{self, DirBuilder};
 use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -37,7 +38,7 @@ pub fn directory(mount: &Path, name: &str, group: Option<&str>) -> Result<PathBu
 
 fn own(top: &Path) -> Result<PathBuf> {
     let uid = rustix::process::geteuid().as_raw();
-    let dir = top.join(format!("uid-{uid}"));
+    let dir = top.join(user_directory(uid));
     match DirBuilder::new().mode(0o700).create(&dir) {
         Err(e) if e.kind() != ErrorKind::AlreadyExists => {
             return Err(e).with_context(|| format!("create {}", dir.display()));

@@ -6,12 +6,13 @@ use hfcache_base::InodeId;
 use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::meta::{Attr, DirEntry, FileKind, NewNode, Op, Reply, SetAttr, Share};
 use hfcache_base::seam::{Meta, View};
+use hfcache_base::views::ASSETS;
 use hfcache_hub::{HUB, RepoId};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// The directories for what clients make of repositories. Exist in every new cluster, next to the cache.
-pub const DERIVED: [&str; 2] = ["datasets", "assets"];
+pub const DERIVED: [&str; 2] = ["datasets", ASSETS];
 /// For compiled kernels, see `hfcache env --jit`. Every user can create a directory in it. It is not shared, because nobody
 /// should run what others have compiled.
 pub const JIT: &str = "jit";

@@ -1,0 +1,69 @@
+//! What the mount and the cache share about the views of users (docs/adr/0023-a-view-for-each-user.md).
+
+use crate::seam::View;
+use crate::{InodeId, Result};
+use async_trait::async_trait;
+use std::path::{Path, PathBuf};
+
+/// Has a directory for each user, see [`user_directory`].
+pub const ASSETS: &str = "assets";
+/// In the directory of a user: what they have written beside models, see [`private_name`].
+pub const PRIVATE: &str = ".snapshots";
+/// Inode numbers from this one on are not stored. A mount gives them to what only exists in a view.
+pub const FIRST_INODE: InodeId = InodeId(0x70 << 56);
+
+const VIEW_PREFIX: &str = ".uid-";
+
+/// What the list of a commit has at a path, whether that is in the cache yet or not.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Listed {
+    Nothing,
+    Directory,
+    /// With the target of its link.
+    File(Vec<u8>),
+}
+
+/// What views need to know about the cache.
+#[async_trait]
+pub trait Published: Send + Sync + 'static {
+    /// `repo` is the name of its directory.
+    async fn listed(&self, repo: &str, commit: &str, path: &str) -> Result<Listed>;
+    /// Whether a file is in a managed cache.
+    fn is_sealed(&self, view: &dyn View, ino: InodeId) -> bool;
+}
+
+pub fn user_directory(uid: u32) -> String {
+    format!("uid-{uid}")
+}
+
+/// The name of a user's view in the directory of the cache.
+pub fn view_name(uid: u32) -> String {
+    format!("{VIEW_PREFIX}{uid}")
+}
+
+/// The reverse of [`view_name`].
+pub fn view_owner(name: &[u8]) -> Option<u32> {
+    let uid = std::str::from_utf8(name.strip_prefix(VIEW_PREFIX.as_bytes())?).ok()?.parse().ok()?;
+    (uid != u32::MAX && view_name(uid).as_bytes() == name).then_some(uid)
+}
+
+/// The place in the cache that a path in a user's view of it shows. Other paths stay as they are.
+pub fn outside_view(path: &Path) -> PathBuf {
+    let mut plain = PathBuf::new();
+    for name in path {
+        if !(plain.ends_with("hub") && view_owner(name.as_encoded_bytes()).is_some()) {
+            plain.push(name);
+        }
+    }
+    plain
+}
+
+/// The directory in [`PRIVATE`] for a snapshot. With the inode, a commit that is fetched again starts empty.
+pub fn private_name(commit: &[u8], snapshot: InodeId) -> Vec<u8> {
+    [commit, format!("-{}", snapshot.0).as_bytes()].concat()
+}
+
+/// The reverse of [`private_name`].
+pub fn snapshot_of(name: &[u8]) -> Option<InodeId> {
+    std::str::from_utf8(name).ok()?.rsplit_once('-')?.1.parse().ok().map(InodeId)
+}

@@ -1,0 +1,289 @@
+//! Gives each user a view of the cache, `hub/.uid-UID`, in which they may write as in a cache of their own
+//! (docs/adr/0023-a-view-for-each-user.md). A layer around any [`FileSystem`].
+//!
+//! The directories of a view have their own inode numbers, so the kernel caches and locks them apart from
+//! those of other users. Published files keep theirs, and with them their permissions, pages and local copies.
+//!
+//! ```text
+//! lookup    finds and lists names: what is published first, then what the user has added
+//! changes   creates, renames and removes names; never published ones
+//! private   additions to snapshots: ordinary files of the cluster
+//! scratch   all other additions: in the memory of this node
+//! rules     what may be added where
+//! nodes     what the inode numbers of views stand for
+//! notices   tells the kernel about changes under these numbers, too
+//! ```
+
+mod changes;
+mod lookup;
+mod nodes;
+mod notices;
+mod private;
+mod rules;
+mod scratch;
+
+use crate::export::ExportOptions;
+use crate::request::{Answer, Call, FileSystem, Opened, Reply, Request};
+use hfcache_base::acl::{ACCESS, Acl};
+use hfcache_base::meta::{Attr, FileKind};
+use hfcache_base::seam::{Clock, Meta, View};
+use hfcache_base::views::{FIRST_INODE, Published, view_owner};
+use hfcache_base::{InodeId, Kind, Notes, Result};
+use hfcache_files::{Caller, Entry, Files, FrontCache};
+use nodes::{Backing, Node, Nodes};
+use notices::Notices;
+use parking_lot::Mutex;
+use scratch::Scratch;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+/// How often a waiting process tries to lock a scratch file.
+const LOCK_RETRY: Duration = Duration::from_millis(20);
+
+pub struct ViewsOptions {
+    /// How the inner file system shows the tree.
+    pub export: ExportOptions,
+    pub published: Box<dyn Published>,
+    pub files: Arc<Files>,
+    pub meta: Arc<dyn Meta>,
+    pub clock: Arc<dyn Clock>,
+    pub notes: Arc<Notes>,
+}
+
+pub struct Views {
+    me: Weak<Self>,
+    inner: Arc<dyn FileSystem>,
+    options: ViewsOptions,
+    nodes: Arc<Mutex<Nodes>>,
+    scratch: Mutex<Scratch>,
+    notices: OnceLock<Arc<Notices>>,
+}
+
+const fn is_in_view(ino: InodeId) -> bool {
+    ino.0 >= FIRST_INODE.0
+}
+
+impl FileSystem for Views {
+    fn mounted(&self, cache: Arc<dyn FrontCache>) {
+        let notices = self.notices.get_or_init(|| Arc::new(Notices::new(cache, Arc::clone(&self.nodes))));
+        self.inner.mounted(notices.clone());
+    }
+
+    fn serve(&self, request: Request) -> Answer {
+        match self.me.upgrade() {
+            Some(views) if is_in_view(request.ino) => Box::pin(async move {
+                let reply = views.serve_inside(request).await?;
+                Ok(views.without_link_counts(reply).await)
+            }),
+            Some(views) if !matches!(request.call, Call::Read { .. } | Call::Write { .. }) => {
+                Box::pin(async move {
+                    let reply = views.serve_outside(request).await?;
+                    Ok(views.without_link_counts(reply).await)
+                })
+            }
+            _ => self.inner.serve(request),
+        }
+    }
+
+    fn answered(&self, request: u64) {
+        self.inner.answered(request);
+    }
+
+    fn delayed(&self, dir: InodeId) {
+        let stored = self.nodes.lock().get(dir).and_then(|node| node.backing.ino());
+        self.inner.delayed(stored.unwrap_or(dir));
+    }
+
+    fn unmounted(&self) {
+        self.inner.unmounted();
+    }
+}
+
+impl Views {
+    /// Continues with the views of the last process, if the notes are from one.
+    pub fn new(options: ViewsOptions, inner: Arc<dyn FileSystem>) -> Result<Arc<Self>> {
+        let nodes = Arc::new(Mutex::new(Nodes::new(Arc::clone(&options.notes), options.clock.wall())?));
+        let scratch = Mutex::new(Scratch::new(Arc::clone(&options.notes), Arc::clone(&options.clock))?);
+        let notices = OnceLock::new();
+        Ok(Arc::new_cyclic(|me| Self { me: me.clone(), inner, options, nodes, scratch, notices }))
+    }
+
+    fn ask(&self, caller: Caller, ino: InodeId, call: Call) -> Answer {
+        self.inner.serve(Request { caller, ino, call })
+    }
+
+    async fn entry(&self, caller: Caller, ino: InodeId, call: Call) -> Result<Entry> {
+        match self.ask(caller, ino, call).await? {
+            Reply::Entry(entry) | Reply::Attr(entry) => Ok(entry),
+            _ => Err(Kind::Internal.into()),
+        }
+    }
+
+    /// [`Kind::Stale`] makes the kernel look up the whole path again.
+    fn node(&self, id: InodeId) -> Result<Arc<Node>> {
+        let known = self.nodes.lock().get(id);
+        known.or_else(|| self.scratch.lock().directory(id).map(Arc::new)).ok_or_else(|| Kind::Stale.into())
+    }
+
+    async fn serve_outside(&self, request: Request) -> Result<Reply> {
+        match &request.call {
+            Call::Lookup { name } => {
+                if let Some(owner) = view_owner(name)
+                    && let Some(top) = Box::pin(self.top(request.caller, request.ino, owner)).await?
+                {
+                    return Ok(Reply::Entry(top));
+                }
+            }
+            Call::Rename { new_parent: other, .. } | Call::Link { target: other, .. }
+                if is_in_view(*other) =>
+            {
+                return Err(Kind::CrossDevice.into());
+            }
+            Call::Copy { to, .. } if is_in_view(to.ino) => return Err(Kind::NotSupported.into()),
+            _ => {}
+        }
+        let changed = notices::changed_by(&request);
+        let reply = self.inner.serve(request).await?;
+        if let Some(notices) = self.notices.get() {
+            notices.own_change(changed, self.options.files.runtime(), self.options.clock.as_ref()).await;
+        }
+        Ok(reply)
+    }
+
+    async fn serve_inside(&self, request: Request) -> Result<Reply> {
+        let Request { caller, ino: id, call } = request;
+        match call {
+            Call::Lookup { name } => self.lookup(caller, &*self.node(id)?, name).await.map(Reply::Entry),
+            Call::Readdir { handle, cookie, size, plus } => {
+                let page = |cookie| Call::Readdir { handle, cookie, size, plus };
+                Box::pin(self.list(caller, &*self.node(id)?, cookie, page)).await.map(Reply::Rows)
+            }
+            Call::Make { .. }
+            | Call::Create { .. }
+            | Call::Tmpfile { .. }
+            | Call::Link { .. }
+            | Call::Unlink { .. }
+            | Call::Rmdir { .. }
+            | Call::Rename { .. } => Box::pin(self.change(caller, &*self.node(id)?, call)).await,
+            // The kernel then copies by itself.
+            Call::Copy { .. } => Err(Kind::NotSupported.into()),
+            Call::Statfs if scratch::has_number(id) => self.ask(caller, InodeId::ROOT, call).await,
+            _ if scratch::has_number(id) => self.serve_scratch(caller, id, &call).await,
+            _ => self.serve_node(caller, id, call).await,
+        }
+    }
+
+    async fn serve_scratch(&self, caller: Caller, id: InodeId, call: &Call) -> Result<Reply> {
+        loop {
+            let served = self.scratch.lock().serve(caller, id, call);
+            match served {
+                Err(Kind::WouldBlock) if matches!(call, Call::Lock { wait: true, .. }) => {}
+                served => return Ok(served?),
+            }
+            self.options.clock.sleep(LOCK_RETRY).await;
+        }
+    }
+
+    /// Calls about a directory or ref itself. For what is published, only those that read are passed on.
+    async fn serve_node(&self, caller: Caller, id: InodeId, call: Call) -> Result<Reply> {
+        let node = self.node(id)?;
+        let ino = node.backing.ino().ok_or(Kind::Stale)?;
+        let is_private = matches!(node.backing, Backing::Private(_));
+        match call {
+            Call::Setattr { .. } if caller.uid != node.owner => Err(Kind::AccessDenied.into()),
+            Call::Getattr | Call::Setattr { .. } => {
+                let mut entry =
+                    self.entry(caller, ino, if is_private { call } else { Call::Getattr }).await?;
+                self.show(caller, &node, &mut entry.attr).await?;
+                entry.attr.ino = id;
+                Ok(Reply::Attr(entry))
+            }
+            _ if is_private => self.ask(caller, ino, call).await,
+            Call::Getxattr { name, .. } if name == ACCESS => {
+                let list = self.acl(caller, ino).await?.ok_or(Kind::NoData)?;
+                Ok(Reply::Value(list.writable_for_readers().to_bytes()))
+            }
+            Call::Open { flags } => self.open_ref(caller, id, &node, flags).await,
+            Call::Release { .. } => {
+                self.nodes.lock().count_open(id, -1);
+                self.ask(caller, ino, call).await
+            }
+            Call::Write { data, .. } => Ok(Reply::Written(data.len() as u32)),
+            Call::Fsyncdir if node.snapshot.is_some() => match self.private_dir(&node).await? {
+                Some(dir) => self.ask(caller, dir, call).await,
+                None => Ok(Reply::Done),
+            },
+            Call::Flush { .. } | Call::Fsync { .. } | Call::Fsyncdir => Ok(Reply::Done),
+            Call::Access { .. }
+            | Call::Read { .. }
+            | Call::Seek { .. }
+            | Call::Opendir { .. }
+            | Call::Releasedir
+            | Call::Statfs
+            | Call::Getxattr { .. }
+            | Call::Listxattr { .. } => self.ask(caller, ino, call).await,
+            _ => Err(Kind::NotSupported.into()),
+        }
+    }
+
+    /// Opens a published ref for reading, whatever the flags say: what is written to it is dropped.
+    async fn open_ref(&self, caller: Caller, id: InodeId, node: &Node, flags: u32) -> Result<Reply> {
+        let writing = (libc::O_ACCMODE | libc::O_TRUNC | libc::O_APPEND) as u32;
+        if flags & writing != 0 && caller.uid != node.owner {
+            return Err(Kind::AccessDenied.into());
+        }
+        let ino = node.backing.ino().ok_or(Kind::Stale)?;
+        let Reply::Opened(opened) = self.ask(caller, ino, Call::Open { flags: flags & !writing }).await?
+        else {
+            return Err(Kind::Internal.into());
+        };
+        self.nodes.lock().count_open(id, 1);
+        // The page cache would show the other ranks of a job an empty file, and then the dropped bytes.
+        Ok(Reply::Opened(Opened {
+            handle: opened.handle,
+            direct_io: true,
+            no_flush: true,
+            ..Opened::default()
+        }))
+    }
+
+    async fn acl(&self, caller: Caller, ino: InodeId) -> Result<Option<Acl>> {
+        match self.ask(caller, ino, Call::Getxattr { name: ACCESS.to_vec(), size: 0 }).await {
+            Ok(Reply::Value(value)) => Ok(Acl::parse(&value)?),
+            Ok(_) => Err(Kind::Internal.into()),
+            Err(e) if matches!(e.kind(), Kind::NoData | Kind::NotSupported) => Ok(None),
+            Err(e) => Err(e),
+        }
+    }
+
+    /// Shows sealed files with one link. The files of folders are hard links, which some loaders refuse
+    /// because somebody could change them through another name. Here nobody can.
+    async fn without_link_counts(&self, mut reply: Reply) -> Reply {
+        match &mut reply {
+            Reply::Entry(entry) | Reply::Attr(entry) => self.hide_links(&mut entry.attr).await,
+            Reply::Rows(rows) => {
+                for entry in rows.iter_mut().filter_map(|row| row.entry.as_mut()) {
+                    self.hide_links(&mut entry.attr).await;
+                }
+            }
+            _ => {}
+        }
+        reply
+    }
+
+    async fn hide_links(&self, attr: &mut Attr) {
+        let ViewsOptions { export: ExportOptions { ids, .. }, published, files, meta, .. } = &self.options;
+        if attr.kind != FileKind::File || attr.nlink < 2 || attr.uid != ids.users.shown(0, ids.anon.uid) {
+            return;
+        }
+        let look = |view: &dyn View| Ok(published.is_sealed(view, attr.ino));
+        let is_sealed = if files.is_in_outage() {
+            look(meta.read_stale().as_ref())
+        } else {
+            Box::pin(meta.read_known(look)).await
+        };
+        if is_sealed.unwrap_or(false) {
+            attr.nlink = 1;
+        }
+    }
+}

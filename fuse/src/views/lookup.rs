@@ -1,0 +1,172 @@
+//! Finds and lists names in a view. A published name always wins. What the owner has added is for them alone,
+//! and its names are never cached, so that others can use the same path.
+
+use super::nodes::{Backing, Node};
+use super::{Views, rules};
+use crate::request::{Call, Reply};
+use hfcache_base::meta::{Attr, FileKind};
+use hfcache_base::{InodeId, Kind, Result};
+use hfcache_files::{Caller, Entry, Row};
+use std::time::Duration;
+
+/// Jobs take their environment to other machines, so there are no views until all nodes have them.
+const SINCE_VERSION: u8 = 10;
+/// Most bytes in the path of a directory, which is kept in memory.
+const PATH_MAX: usize = 1_024;
+/// Most added names in one reply.
+const PAGE: usize = 128;
+
+impl Views {
+    /// The top of a view, if this is the directory of the cache.
+    pub(super) async fn top(&self, caller: Caller, dir: InodeId, owner: u32) -> Result<Option<Entry>> {
+        if self.options.meta.map().version() < SINCE_VERSION {
+            return Ok(None);
+        }
+        let Some(hub) = self.find(caller, InodeId::ROOT, b"hub").await?.filter(|hub| hub.attr.ino == dir)
+        else {
+            return Ok(None);
+        };
+        let node = Node { owner, path: Vec::new(), backing: Backing::Published(dir), snapshot: None };
+        self.numbered(caller, node, hub).await.map(Some)
+    }
+
+    pub(super) async fn find(&self, caller: Caller, dir: InodeId, name: &[u8]) -> Result<Option<Entry>> {
+        match self.entry(caller, dir, Call::Lookup { name: name.to_vec() }).await {
+            Err(e) if e.kind() == Kind::NotFound => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    pub(super) async fn published(&self, caller: Caller, dir: &Node, name: &[u8]) -> Result<Option<Entry>> {
+        let Backing::Published(ino) = dir.backing else { return Ok(None) };
+        Ok(self.find(caller, ino, name).await?.filter(|entry| !rules::is_hidden(&dir.path, entry.attr.kind)))
+    }
+
+    pub(super) async fn lookup(&self, caller: Caller, dir: &Node, name: Vec<u8>) -> Result<Entry> {
+        if let Some(entry) = self.published(caller, dir, &name).await? {
+            if !rules::has_own_number(&dir.path, &entry.attr) {
+                return Ok(entry);
+            }
+            let node = Node {
+                owner: dir.owner,
+                path: dir.path_of(&name),
+                backing: Backing::Published(entry.attr.ino),
+                snapshot: dir.snapshot.or(rules::has_snapshots(&dir.path).then_some(entry.attr.ino)),
+            };
+            return self.numbered(caller, node, entry).await;
+        }
+        if caller.uid != dir.owner {
+            return Err(Kind::NotFound.into());
+        }
+        if dir.snapshot.is_none() {
+            return Ok(self.scratch.lock().lookup(dir, &name)?);
+        }
+        let entry = self.private_entry(caller, dir, &name).await?;
+        self.as_private(caller, dir, &name, entry).await
+    }
+
+    /// How the view shows what the owner has added to a snapshot.
+    pub(super) async fn as_private(
+        &self,
+        caller: Caller,
+        dir: &Node,
+        name: &[u8],
+        entry: Entry,
+    ) -> Result<Entry> {
+        let entry = Entry { name_ttl: Duration::ZERO, ..entry };
+        if entry.attr.kind != FileKind::Directory {
+            return Ok(entry);
+        }
+        let node = Node { path: dir.path_of(name), backing: Backing::Private(entry.attr.ino), ..*dir };
+        self.numbered(caller, node, entry).await
+    }
+
+    async fn numbered(&self, caller: Caller, node: Node, mut entry: Entry) -> Result<Entry> {
+        check_length(&node.path)?;
+        self.show(caller, &node, &mut entry.attr).await?;
+        let (id, is_new) = self.nodes.lock().number(caller.uid, node);
+        entry.attr.ino = id;
+        if is_new {
+            // Until now, no invalidation was repeated for this number.
+            entry.attr_ttl = Duration::ZERO;
+        }
+        Ok(entry)
+    }
+
+    /// Makes the kernel let the owner of the view write to what they may read. Nobody may read more.
+    pub(super) async fn show(&self, caller: Caller, node: &Node, attr: &mut Attr) -> Result<()> {
+        let Backing::Published(ino) = node.backing else { return Ok(()) };
+        let public = if attr.kind == FileKind::Directory { 0o555 } else { 0o444 };
+        if attr.mode & public == public && self.acl(caller, ino).await?.is_none() {
+            // Not by the mode, which copies of the directory would get.
+            attr.uid = node.owner;
+            attr.mode |= 0o200;
+        } else {
+            // Only the kernel knows the groups of a process.
+            attr.mode |= (attr.mode & 0o444) >> 1;
+        }
+        if attr.kind == FileKind::Directory {
+            // Tells programs that the number of subdirectories is unknown.
+            attr.nlink = attr.nlink.min(1);
+            // Python only finds a new module if this has changed.
+            attr.mtime = attr.mtime.max(self.private_mtime(node).unwrap_or(attr.mtime));
+        }
+        Ok(())
+    }
+
+    /// Merges published and added names by their cookies. `page` asks for the published ones after a cookie.
+    pub(super) async fn list(
+        &self,
+        caller: Caller,
+        dir: &Node,
+        mut cookie: u64,
+        page: impl Fn(u64) -> Call,
+    ) -> Result<Vec<Row>> {
+        loop {
+            let mut rows = self.published_rows(caller, dir, page(cookie)).await?;
+            let added = self.added_rows(caller, dir, cookie).await?;
+            // Beyond the end of one page, names of that side could be missing.
+            let ends = [rows.last(), added.last().filter(|_| added.len() >= PAGE || rows.is_empty())];
+            let Some(end) = ends.into_iter().flatten().map(|row| row.cookie).min() else { return Ok(rows) };
+            rows.retain(|row| row.cookie <= end && !rules::is_hidden(&dir.path, row.kind));
+            for row in added.into_iter().filter(|row| row.cookie <= end) {
+                if self.published(caller, dir, &row.name).await?.is_none() {
+                    rows.push(row);
+                }
+            }
+            if !rows.is_empty() {
+                rows.sort_by_key(|row| row.cookie);
+                return Ok(rows);
+            }
+            cookie = end;
+            tokio::task::yield_now().await;
+        }
+    }
+
+    async fn published_rows(&self, caller: Caller, dir: &Node, page: Call) -> Result<Vec<Row>> {
+        let Backing::Published(ino) = dir.backing else { return Ok(Vec::new()) };
+        let Reply::Rows(mut rows) = self.ask(caller, ino, page).await? else {
+            return Err(Kind::Internal.into());
+        };
+        for row in &mut rows {
+            // These get their numbers when somebody uses them.
+            row.entry.take_if(|entry| rules::has_own_number(&dir.path, &entry.attr));
+        }
+        Ok(rows)
+    }
+
+    async fn added_rows(&self, caller: Caller, dir: &Node, cookie: u64) -> Result<Vec<Row>> {
+        if caller.uid != dir.owner {
+            return Ok(Vec::new());
+        }
+        if dir.snapshot.is_some() {
+            return self.private_rows(dir, cookie, PAGE).await;
+        }
+        Ok(self.scratch.lock().rows(dir, cookie, PAGE))
+    }
+}
+
+pub(super) fn check_length(path: &[Vec<u8>]) -> Result<(), Kind> {
+    let length: usize = path.iter().map(|name| name.len() + 1).sum();
+    if length > PATH_MAX { Err(Kind::NameTooLong) } else { Ok(()) }
+}

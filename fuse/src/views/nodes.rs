@@ -1,0 +1,196 @@
+//! What the inode numbers of views stand for. They are noted, because the kernel keeps them across restarts.
+
+use hfcache_base::meta::Timestamp;
+use hfcache_base::notes::Topic;
+use hfcache_base::views::FIRST_INODE;
+use hfcache_base::{InodeId, Notes, Result, versioned};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+/// For all users of a machine. What is forgotten gets a new number when its path is used again.
+const NODES_MAX: usize = 1 << 16;
+
+/// Names from the top of a view.
+pub(super) type Path = Vec<Vec<u8>>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Backing {
+    /// A directory or ref of the cache.
+    Published(InodeId),
+    /// A directory that the user has made in a snapshot.
+    Private(InodeId),
+    /// A directory that the user has made elsewhere.
+    Scratch,
+}
+
+impl Backing {
+    pub(super) const fn ino(self) -> Option<InodeId> {
+        match self {
+            Self::Published(ino) | Self::Private(ino) => Some(ino),
+            Self::Scratch => None,
+        }
+    }
+}
+
+/// A directory or ref in a view. Its backing never changes: the kernel has checked the way to that inode.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Node {
+    /// Whose view it is, by the ids of this machine.
+    pub(super) owner: u32,
+    pub(super) path: Path,
+    pub(super) backing: Backing,
+    /// The published snapshot that it is, or is in.
+    pub(super) snapshot: Option<InodeId>,
+}
+
+impl Node {
+    pub(super) fn path_of(&self, name: &[u8]) -> Path {
+        self.path.iter().cloned().chain([name.to_vec()]).collect()
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct NodeNote {
+    id: InodeId,
+    node: Node,
+}
+
+versioned!(10: NodeNote);
+
+struct Slot {
+    node: Arc<Node>,
+    /// For whom it counts: everybody can look into the views of others.
+    user: u32,
+    used: u64,
+    opens: u32,
+}
+
+pub(super) struct Nodes {
+    slots: HashMap<InodeId, Slot>,
+    /// By stored inode and owner.
+    ids: BTreeMap<(InodeId, u32), InodeId>,
+    next: u64,
+    uses: u64,
+    notes: Arc<Notes>,
+}
+
+/// Where a process starts to count, so that it repeats no number that the kernel has from an earlier one.
+pub(super) const fn first_number(now: Timestamp) -> u64 {
+    now.0.unsigned_abs() / 1_000
+}
+
+impl Nodes {
+    pub(super) fn new(notes: Arc<Notes>, now: Timestamp) -> Result<Self> {
+        let noted = notes.all::<NodeNote>(Topic::ViewNode)?;
+        let next = FIRST_INODE.0 + first_number(now);
+        let mut nodes = Self { slots: HashMap::new(), ids: BTreeMap::new(), next, uses: 0, notes };
+        for (_, NodeNote { id, node }) in noted {
+            nodes.insert(id, node.owner, node);
+        }
+        Ok(nodes)
+    }
+
+    pub(super) fn get(&mut self, id: InodeId) -> Option<Arc<Node>> {
+        let slot = self.slots.get_mut(&id)?;
+        self.uses += 1;
+        slot.used = self.uses;
+        Some(Arc::clone(&slot.node))
+    }
+
+    /// The numbers of a stored inode in all views.
+    pub(super) fn aliases(&self, ino: InodeId) -> Vec<InodeId> {
+        self.ids.range((ino, 0)..=(ino, u32::MAX)).map(|(_, id)| *id).collect()
+    }
+
+    /// The number of what a user has found, and whether it is new.
+    pub(super) fn number(&mut self, user: u32, node: Node) -> (InodeId, bool) {
+        self.uses += 1;
+        if let Some(id) = node.backing.ino().and_then(|ino| self.ids.get(&(ino, node.owner))).copied()
+            && let Some(slot) = self.slots.get_mut(&id).filter(|slot| slot.node.backing == node.backing)
+        {
+            slot.used = self.uses;
+            if user == node.owner {
+                slot.user = user;
+            }
+            if *slot.node != node {
+                // It was renamed.
+                slot.node = Arc::new(node.clone());
+                self.note(id, node);
+            }
+            return (id, false);
+        }
+        if self.slots.len() >= NODES_MAX {
+            self.make_room();
+        }
+        let id = InodeId(self.next);
+        self.note(id, node.clone());
+        self.insert(id, user, node);
+        (id, true)
+    }
+
+    /// What is open is not forgotten.
+    pub(super) fn count_open(&mut self, id: InodeId, change: i32) {
+        if let Some(slot) = self.slots.get_mut(&id) {
+            slot.opens = slot.opens.saturating_add_signed(change);
+        }
+    }
+
+    fn note(&self, id: InodeId, node: Node) {
+        self.notes.put(Topic::ViewNode, &id.0.to_be_bytes(), &NodeNote { id, node });
+    }
+
+    fn insert(&mut self, id: InodeId, user: u32, node: Node) {
+        self.next = self.next.max(id.0 + 1);
+        if let Some(replaced) = node.backing.ino().and_then(|ino| self.ids.insert((ino, node.owner), id)) {
+            self.forget(replaced);
+        }
+        self.slots.insert(id, Slot { node: Arc::new(node), user, used: self.uses, opens: 0 });
+    }
+
+    fn forget(&mut self, id: InodeId) -> Option<Slot> {
+        self.notes.remove(Topic::ViewNode, &id.0.to_be_bytes());
+        self.slots.remove(&id)
+    }
+
+    /// Forgets the older half of the user who has the most.
+    fn make_room(&mut self) {
+        let mut by_user = BTreeMap::<u32, Vec<(u64, InodeId)>>::new();
+        for (id, slot) in self.slots.iter().filter(|(_, slot)| slot.opens == 0) {
+            by_user.entry(slot.user).or_default().push((slot.used, *id));
+        }
+        let mut most = by_user.into_values().max_by_key(Vec::len).unwrap_or_default();
+        most.sort_unstable();
+        for (_, id) in &most[..most.len().div_ceil(2)] {
+            if let Some(Slot { node, .. }) = self.forget(*id)
+                && let Some(ino) = node.backing.ino()
+            {
+                self.ids.remove(&(ino, node.owner));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_user_who_looks_at_everything_only_loses_their_own_numbers() {
+        let mut nodes = Nodes::new(Notes::unread(), Timestamp(0)).unwrap();
+        let node = |ino| Node {
+            owner: 1,
+            path: Vec::new(),
+            backing: Backing::Published(InodeId(ino)),
+            snapshot: None,
+        };
+        let (of_owner, _) = nodes.number(1, node(2));
+        let (of_visitor, _) = nodes.number(2, node(3));
+        for ino in 0..NODES_MAX as u64 {
+            nodes.number(2, node(ino + 4));
+        }
+        assert!(nodes.slots.len() <= NODES_MAX && nodes.ids.len() == nodes.slots.len());
+        assert_eq!(nodes.number(1, node(2)), (of_owner, false));
+        assert_eq!(nodes.get(of_visitor), None);
+    }
+}

@@ -1,0 +1,128 @@
+//! Finds what a user has added to a snapshot. It is stored among their assets, outside of the cache.
+
+use super::Views;
+use super::nodes::{Backing, Node, Path};
+use crate::request::Call;
+use hfcache_base::limits::OPERATION_DEADLINE;
+use hfcache_base::meta::{Attr, FileKind, NewNode, Timestamp};
+use hfcache_base::seam::View;
+use hfcache_base::views::{ASSETS, PRIVATE, private_name, user_directory};
+use hfcache_base::{Error, InodeId, Kind, Result};
+use hfcache_files::{Caller, Entry, Row};
+use std::time::Duration;
+
+/// How often a waiting read checks whether an outage has begun.
+const OUTAGE_CHECK: Duration = Duration::from_millis(100);
+/// The directories of the user, of all their snapshots, and of one snapshot.
+const TOP_LEVELS: usize = 3;
+
+/// Where the additions to a published directory are, below [`ASSETS`].
+fn private_path(dir: &Node) -> Option<Path> {
+    let snapshot = private_name(dir.path.get(2)?, dir.snapshot?);
+    let top: [_; TOP_LEVELS] = [user_directory(dir.owner).into_bytes(), PRIVATE.into(), snapshot];
+    Some(top.iter().chain(&dir.path[3..]).cloned().collect())
+}
+
+/// The kernel does not check this path, and somebody else may have made its first directory.
+fn is_own(attr: &Attr, uid: u32, level: usize) -> bool {
+    attr.kind == FileKind::Directory && attr.uid == uid && (level >= TOP_LEVELS || attr.mode & 0o022 == 0)
+}
+
+impl Views {
+    fn find_private(&self, view: &dyn View, dir: &Node) -> Result<Attr> {
+        if let Backing::Private(ino) = dir.backing {
+            return view.attr(ino);
+        }
+        let path = private_path(dir).ok_or(Kind::NotFound)?;
+        let uid = self.options.export.ids.identity(dir.owner, 0).uid;
+        let mut at = view.lookup(self.options.export.root, ASSETS.as_bytes())?;
+        for (level, name) in path.iter().enumerate() {
+            at =
+                Some(view.lookup(at.ino, name)?).filter(|at| is_own(at, uid, level)).ok_or(Kind::NotFound)?;
+        }
+        Ok(at)
+    }
+
+    /// Reads the directory with the additions; `None` if something does not exist. In an outage, it reads the
+    /// last known state, because loaders look for many optional files.
+    async fn read_private<T>(
+        &self,
+        dir: &Node,
+        read: impl Fn(&dyn View, InodeId) -> Result<T>,
+    ) -> Result<Option<T>> {
+        let meta = &self.options.meta;
+        let read = |view: &dyn View| match self.find_private(view, dir).and_then(|dir| read(view, dir.ino)) {
+            Err(e) if matches!(e.kind(), Kind::NotFound | Kind::NotDirectory | Kind::Uncached) => Ok(None),
+            found => found.map(Some),
+        };
+        if let Some(found) = meta.read_now(|view, _| read(view)) {
+            return found;
+        }
+        let outage = async {
+            while !self.options.files.is_in_outage() {
+                self.options.clock.sleep(OUTAGE_CHECK).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = outage => read(meta.read_stale().as_ref()),
+            found = meta.read(OPERATION_DEADLINE, &read) => found,
+        }
+    }
+
+    pub(super) async fn private_dir(&self, dir: &Node) -> Result<Option<InodeId>> {
+        self.read_private(dir, |_, ino| Ok(ino)).await
+    }
+
+    /// Only if this node knows it without asking.
+    pub(super) fn private_mtime(&self, dir: &Node) -> Option<Timestamp> {
+        dir.snapshot?;
+        Some(self.options.meta.read_now(|view, _| self.find_private(view, dir))?.ok()?.mtime)
+    }
+
+    pub(super) async fn private_entry(&self, caller: Caller, dir: &Node, name: &[u8]) -> Result<Entry> {
+        let found = self.read_private(dir, |view, ino| view.lookup(ino, name).map(|_| ino)).await?;
+        let ino = found.ok_or(Kind::NotFound)?;
+        if self.options.files.is_in_outage() {
+            return Err(Error::new(Kind::Unavailable, "a user's files beside a model need a majority"));
+        }
+        self.entry(caller, ino, Call::Lookup { name: name.to_vec() }).await
+    }
+
+    pub(super) async fn private_rows(&self, dir: &Node, cookie: u64, limit: usize) -> Result<Vec<Row>> {
+        let found = self.read_private(dir, |view, ino| view.readdir(ino, cookie, limit)).await?;
+        let rows = found.into_iter().flatten().map(|found| Row {
+            name: found.name,
+            ino: found.attr.ino,
+            kind: found.attr.kind,
+            cookie: found.cookie,
+            entry: None,
+        });
+        Ok(rows.collect())
+    }
+
+    /// The directory with the additions. Creates what is missing, as the caller.
+    pub(super) async fn make_private_dir(&self, caller: Caller, dir: &Node) -> Result<InodeId> {
+        if let Some(ino) = self.private_dir(dir).await? {
+            return Ok(ino);
+        }
+        let Backing::Published(_) = dir.backing else { return Err(Kind::NotFound.into()) };
+        // The number of the request is for the one change that the kernel has asked for.
+        let caller = Caller { request: 0, umask: 0, ..caller };
+        let mut at =
+            self.find(caller, InodeId::ROOT, ASSETS.as_bytes()).await?.ok_or(Kind::AccessDenied)?.attr;
+        for (level, name) in private_path(dir).ok_or(Kind::Internal)?.into_iter().enumerate() {
+            let may_create = level > 0 || at.mode & 0o003 == 0o003;
+            if may_create && self.find(caller, at.ino, &name).await?.is_none() {
+                let make = Call::Make { name: name.clone(), node: NewNode::Directory, mode: 0o700 };
+                match self.ask(caller, at.ino, make).await {
+                    Err(e) if e.kind() != Kind::Exists => return Err(e),
+                    _ => {}
+                }
+            }
+            let found = self.find(caller, at.ino, &name).await?;
+            at = found.filter(|found| is_own(&found.attr, caller.uid, level)).ok_or(Kind::AccessDenied)?.attr;
+        }
+        Ok(at.ino)
+    }
+}

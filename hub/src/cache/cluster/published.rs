@@ -1,0 +1,44 @@
+//! Tells the views of the mount what is published in the cache.
+
+use super::store::Store;
+use super::stored::is_in_managed_cache;
+use crate::layout::paths::link_target;
+use crate::layout::repo_id::{RepoId, is_commit};
+use async_trait::async_trait;
+use hfcache_base::seam::View;
+use hfcache_base::views::{Listed, Published};
+use hfcache_base::{InodeId, Result};
+use hfcache_files::Files;
+
+pub struct PublishedCache {
+    store: Store,
+    root: InodeId,
+}
+
+impl PublishedCache {
+    /// For the cache in the directory `hub` of `root`.
+    pub fn new(files: &Files, root: InodeId) -> Self {
+        Self { store: Store::new(files, root), root }
+    }
+}
+
+#[async_trait]
+impl Published for PublishedCache {
+    async fn listed(&self, repo: &str, commit: &str, path: &str) -> Result<Listed> {
+        let Some(id) = RepoId::from_directory(repo.as_bytes()).filter(|_| is_commit(commit)) else {
+            return Ok(Listed::Nothing);
+        };
+        let Some(tree) = self.store.repo(&id).tree(commit).await? else { return Ok(Listed::Nothing) };
+        if let Some(file) = tree.file(path) {
+            return Ok(Listed::File(link_target(path, file.etag()).into_bytes()));
+        }
+        let below = format!("{path}/");
+        let next = tree.files.get(tree.files.partition_point(|file| file.path < below));
+        let is_directory = next.is_some_and(|file| file.path.starts_with(&below));
+        Ok(if is_directory { Listed::Directory } else { Listed::Nothing })
+    }
+
+    fn is_sealed(&self, view: &dyn View, ino: InodeId) -> bool {
+        is_in_managed_cache(view, self.root, ino, None)
+    }
+}

@@ -1,0 +1,219 @@
+//! Clients and loaders write in their user's view of a managed cache, and change nothing for anybody else.
+
+use hfcache_tests::hf::{self, Hub, Pins};
+use hfcache_tests::pattern::Pattern;
+use hfcache_tests::site::{Login, Site};
+use hfcache_tests::{Check, Checks, eventually};
+use std::process::Child;
+use std::time::Duration;
+
+const FILES: [(&str, Pattern); 3] = [
+    ("config.json", Pattern::new(1, 70)),
+    ("model.bin", Pattern::new(2, 1_100_000)),
+    ("onnx/config.json", Pattern::new(3, 80)),
+];
+const MODELS: [&str; 9] = ["books", "crowd", "beside", "partly", "gone", "lab", "gated", "plain", "restart"];
+const CLIENTS: [(&str, Pins); 5] = [
+    ("0.20", Pins::Hub0_20),
+    ("0.26", Pins::Hub0_26),
+    ("0.36", Pins::Hub0),
+    ("1", Pins::Hub1),
+    ("2", Pins::Hub2),
+];
+const SOON: Duration = Duration::from_secs(60);
+const VIEW: &str = "export HF_HUB_CACHE=/hf/hub/.uid-$(id -u)";
+const DENIED: &str = "Permission denied";
+
+fn pull(site: &Site, args: &str) {
+    site.login("root", 0).ok(&format!("hfcache pull acme/{args}"));
+}
+
+/// A job in which `$R` is a repository, `$S` its snapshot, and `writes CASE` runs `writing_user.py`.
+fn job<'a>(site: &'a Site, user: &'static str, machine: usize, name: &str) -> Login<'a> {
+    site.login(user, machine).after(&format!(
+        "eval \"$(hfcache env)\"; {VIEW}; R=$HF_HUB_CACHE/models--acme--{name}; S=$(echo $R/snapshots/*)
+         writes() {{ {} $TESTS/writing_user.py $1 $S; }}",
+        hf::system_python()
+    ))
+}
+
+fn finish(job: Child) {
+    hf::must_say(&job.wait_with_output().expect("wait for a job"));
+}
+
+fn the_table_of_tools_is_true(site: &Site) {
+    for (version, pins) in CLIENTS {
+        let repo = format!("acme/v{version}");
+        let [alice, bob] = ["alice", "bob"].map(|user| site.login(user, 1).job(pins).after(VIEW));
+        alice.fetches(&repo, &FILES);
+        bob.fetches(&repo, &FILES);
+        bob.fetches(&format!("{repo} --force"), &FILES);
+        bob.after("export HF_HUB_OFFLINE=1").fetches(&repo, &FILES);
+        for user in [alice, bob] {
+            assert_eq!(user.stored_at_home() + &user.ok("find $HF_ASSETS_CACHE -type f"), "", "{version}");
+        }
+    }
+}
+
+fn bookkeeping_needs_no_space_and_is_bounded(site: &Site) {
+    pull(site, "books");
+    let root = site.login("root", 0);
+    let carol = job(site, "carol", 1, "books");
+    carol.ok("true");
+    root.ok("hfcache quota set --uid 61003 --bytes 1KiB");
+    let stored = "find /hf/hub/*books /hf/assets -printf '%p %i %s\\n'; hfcache trash ls /hf/assets";
+    let before = root.ok(stored);
+    carol.ok("writes bookkeeping; writes limits");
+    assert_eq!(root.ok(stored), before);
+    carol.refused("dd if=/dev/urandom of=$S/large bs=1M count=2 conv=fsync", "Disk quota exceeded");
+    root.ok("hfcache quota set --uid 61003 --bytes 1GiB");
+}
+
+fn users_of_one_machine_write_at_the_same_time(site: &Site) {
+    pull(site, "crowd");
+    let carol = job(site, "carol", 1, "crowd");
+    // Also with a path that alice has given her.
+    let readers = ["$HF_HUB_CACHE", "/hf/hub", "/hf/hub/.uid-61001"]
+        .map(|cache| carol.start(&format!("S={cache}${{S#$HF_HUB_CACHE}}; writes bystander")));
+    let writers = [("alice", 1), ("bob", 1), ("alice", 0)]
+        .map(|(user, machine)| job(site, user, machine, "crowd").start("writes crowd"));
+    let written = writers.map(|writer| writer.wait_with_output().expect("wait for a job"));
+    carol.ok("touch end");
+    readers.into_iter().for_each(finish);
+    for output in &written {
+        hf::must_say(output);
+    }
+}
+
+fn files_beside_the_model_are_private(site: &Site) {
+    pull(site, "beside");
+    let alice = job(site, "alice", 1, "beside");
+    let snapshot = alice
+        .ok("cd $S; mkdir -p new/deep; echo secret >new/deep/a; mv new made; mv made/deep/a onnx/mine.py
+         ln -s config.json link; echo more >$HF_ASSETS_CACHE/b; mv $HF_ASSETS_CACHE/b made; pwd -P");
+    let list = "cd $S; echo $(find * | LC_ALL=C sort)";
+    let elsewhere = job(site, "alice", 0, "beside");
+    assert_eq!(
+        elsewhere.ok(list),
+        "config.json link made made/b made/deep model.bin onnx onnx/config.json onnx/mine.py"
+    );
+    elsewhere.sees("cmp $S/link $S/config.json; cat $S/onnx/mine.py", "secret");
+    alice.refused("mv -f $S/made/b $S/config.json", DENIED);
+
+    let bob = job(site, "bob", 1, "beside");
+    let visitor = bob.after(&format!("S={snapshot}"));
+    for other in [&bob, &visitor, &job(site, "root", 1, "beside")] {
+        assert_eq!(other.ok(list), "config.json model.bin onnx onnx/config.json");
+        other.refused("cat $S/onnx/mine.py", "No such file");
+    }
+    visitor.refused("touch $S/planted", DENIED);
+    assert_eq!(bob.ok("grep -rls secret /hf/assets || true"), "");
+    alice.refused("curl -sSf $HF_ENDPOINT/acme/beside/resolve/main/onnx/mine.py", "404");
+    alice.ok("hfcache verify acme/beside --cache $HF_HUB_CACHE; hfcache why $S/model.bin; hfcache du $R");
+
+    // More than one page of a listing.
+    assert_eq!(alice.ok("cd $S/onnx; touch $(seq 300); ls | wc -l; ls | uniq -d"), "302");
+    alice.ok("rm -r $S/made $S/link");
+    elsewhere.ok("test ! -e $S/made");
+}
+
+fn a_file_that_is_not_fetched_yet_cannot_be_replaced(site: &Site) {
+    pull(site, "partly --include model.bin");
+    let alice = job(site, "alice", 1, "partly");
+    alice.ok("mkdir $S/onnx; echo mine >$S/onnx/mine");
+    for mistake in
+        ["touch $S/config.json", "ln -s model.bin $S/config.json", "cd $S/onnx; mv mine config.json"]
+    {
+        alice.refused(mistake, DENIED);
+    }
+    pull(site, "partly");
+    assert_eq!(alice.ok("ls $S/onnx"), "config.json\nmine");
+}
+
+fn they_go_with_their_commit(site: &Site) {
+    pull(site, "gone");
+    pull(site, "plain");
+    let kept = job(site, "bob", 1, "plain");
+    kept.ok("touch $S/kept");
+    let bob = job(site, "bob", 1, "gone");
+    bob.ok("mkdir $S/dir; echo mine >$S/dir/leaving");
+    let stored = "find $HF_ASSETS_CACHE -name leaving";
+    assert_ne!(bob.ok(stored), "");
+    site.login("root", 0).ok("hfcache rm acme/gone --yes");
+    bob.ok("test ! -e $R");
+    pull(site, "gone");
+    bob.ok("test -e $S/model.bin; test ! -e $S/dir");
+    eventually("the files are removed", SOON, || bob.run(stored).stdout.is_empty());
+    kept.ok("test -e $S/kept");
+}
+
+fn a_view_gives_no_access(site: &Site) {
+    pull(site, "lab");
+    site.hub.get("/_gate?repo=acme/gated&tokens=hf_alice");
+    site.login("alice", 1)
+        .job(Pins::Hub0_26)
+        .after(VIEW)
+        .after("export HF_TOKEN=hf_alice")
+        .fetches("acme/gated", &FILES);
+    job(site, "bob", 1, "lab").ok("cat $R/refs/main");
+    site.login("root", 0).ok("hfcache share set /hf/hub/models--acme--lab --group lab");
+    for name in ["lab", "gated"] {
+        let repo = job(site, "alice", 1, name).ok("writes bookkeeping; touch $R/mine $S/mine; echo $R");
+        for path in ["$R", &repo] {
+            job(site, "bob", 1, name).refused(&format!("cat {path}/refs/main"), DENIED);
+        }
+        job(site, "carol", 1, name).refused(&format!("touch {repo}/planted"), DENIED);
+    }
+}
+
+fn a_folder_has_plain_files(site: &Site) {
+    let bob = job(site, "bob", 1, "plain");
+    let folder = bob.ok("hfcache folder acme/plain");
+    assert_eq!(bob.ok(&format!("find {folder} ! -type d -printf '%y%n '")).trim(), "f1 f1 f1");
+    bob.ok(&format!("test {folder}/model.bin -ef $S/model.bin"));
+    assert_eq!(site.login("root", 1).ok("cd /hf; touch one; ln one two; stat -c %h two"), "2");
+}
+
+fn a_job_outlives_the_process_of_its_node(site: &Site) {
+    pull(site, "restart");
+    let bob = job(site, "bob", 1, "restart");
+    let running = bob.start(
+        "cd $S; B=$(realpath model.bin); exec 3>$B.incomplete 4>mine 5<$R/refs/main; cat $B >&3
+         touch ~/ready; until test -e ~/restarted; do sleep 0.1; done
+         cat model.bin >&3; echo mine >&4; test $(cat <&5) = ${S##*/}; test $(cat mine) = mine
+         test $(stat -c %s $B.incomplete) = 2200000; mv -f $B.incomplete $B",
+    );
+    eventually("the job runs", SOON, || site.login("bob", 1).run("test -e ready").status.success());
+    site.machine(1).ok("systemctl restart hfcache; touch /var/home/bob/restarted");
+    finish(running);
+}
+
+const CHECKS: &[Check<Site>] = &[
+    ("the_table_of_tools_is_true", the_table_of_tools_is_true),
+    ("bookkeeping_needs_no_space_and_is_bounded", bookkeeping_needs_no_space_and_is_bounded),
+    ("users_of_one_machine_write_at_the_same_time", users_of_one_machine_write_at_the_same_time),
+    ("files_beside_the_model_are_private", files_beside_the_model_are_private),
+    ("a_file_that_is_not_fetched_yet_cannot_be_replaced", a_file_that_is_not_fetched_yet_cannot_be_replaced),
+    ("they_go_with_their_commit", they_go_with_their_commit),
+    ("a_view_gives_no_access", a_view_gives_no_access),
+    ("a_folder_has_plain_files", a_folder_has_plain_files),
+    ("a_job_outlives_the_process_of_its_node", a_job_outlives_the_process_of_its_node),
+];
+
+#[test]
+fn users_write_as_in_a_cache_of_their_own() {
+    let Some(site) = Site::new("views", 2, |repos| {
+        for name in MODELS {
+            Hub::put(repos, &format!("acme/{name}"), &FILES);
+        }
+        for (version, _) in CLIENTS {
+            Hub::put(repos, &format!("acme/v{version}"), &FILES);
+        }
+    }) else {
+        return;
+    };
+    site.start("--managed --upstream $HUB");
+    let mut checks = Checks::default();
+    checks.run_each(&site, CHECKS);
+    checks.finish();
+}
