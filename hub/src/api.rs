@@ -13,29 +13,32 @@ mod waiting;
 
 use crate::access::User;
 use crate::accounts::{self, AccountNames};
+use crate::budget::{Budget, Budgets, ClientId};
 use crate::cache::cluster::store::Store;
 use crate::gateway::Gateways;
 use crate::gateway::damaged::Damaged;
 use crate::gateway::deadline::DOWNLOAD_TIMEOUT;
 use crate::gateway::updates::Updates;
 use crate::gateway::wanted::WantedList;
-use crate::http::connection::Asker;
+use crate::http::connection::{Asker, Connection};
 use crate::http::mounted::Mounted;
 use crate::http::pages::{self, Pages};
 use crate::http::refusal::Refusal;
 use crate::http::response::{Answered, BoxError, HubBody, json_response, refused, text, warn};
 use crate::http::route::{Query, Route};
-use crate::http::{audit, signed_url};
+use crate::http::{admission, audit, signed_url};
+use crate::upload::body::{BodyLimit, Sent};
 use crate::upload::{self, Push};
 use hfcache_base::seam::Clock;
 use hfcache_base::{InodeId, Result};
 use hfcache_files::Files;
-use http_body_util::{BodyExt, Limited};
+use http_body_util::BodyExt;
 use hyper::body::Body;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
-use serde_json::{Value, json};
+use serde_json::json;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use visits::Visits;
@@ -44,14 +47,13 @@ use visits::Visits;
 pub const TIMEOUT_HEADER: &str = "x-hfcache-timeout";
 /// The branch that clients mean if they do not name one.
 const DEFAULT_BRANCH: &str = "main";
-/// Largest body of a request.
-const BODY_MAX: usize = 8 << 20;
 
 /// The cached repositories of a cluster, for clients of the Hugging Face Hub.
 pub struct Hub {
     /// That of root.
     store: Store,
     options: HubOptions,
+    budgets: Budgets,
     damaged: Damaged,
     /// Whom the upstream Hub has let into repositories that are not public.
     visits: Visits,
@@ -98,6 +100,7 @@ impl Hub {
         Arc::new(Self {
             store: Store::new(files, root),
             options,
+            budgets: Budgets::default(),
             damaged: Damaged::default(),
             visits: Visits::default(),
             timed_out: Visits::default(),
@@ -118,7 +121,7 @@ impl Hub {
     {
         let (head, body) = request.into_parts();
         let asker = Asker { user, head: &head };
-        let answered = self.try_answer(asker, body).await;
+        let answered = self.answer_within_budget(asker, body).await;
         if let Err(refusal) = &answered {
             audit::refused(asker, refusal);
         }
@@ -135,13 +138,27 @@ impl Hub {
         response
     }
 
-    async fn try_answer<B>(&self, asker: Asker<'_>, body: B) -> Answered
+    async fn answer_within_budget<B>(&self, asker: Asker<'_>, body: B) -> Answered
+    where
+        B: Body<Error: Into<BoxError>>,
+    {
+        admission::check_size(asker.head)?;
+        let client = ClientId::new(asker.user.map(|user| user.uid), Connection::of(asker.head).client);
+        let budget = self.budgets.of(client);
+        let body = pin!(body);
+        let mut sent = Sent::new(body, &budget);
+        // Boxed, so that idle connections do not keep room for it.
+        let response = budget.run(Box::pin(self.try_answer(asker, &mut sent))).await?;
+        count_until_sent(response, &budget).await
+    }
+
+    async fn try_answer<B>(&self, asker: Asker<'_>, sent: &mut Sent<'_, B>) -> Answered
     where
         B: Body<Error: Into<BoxError>>,
     {
         let Asker { user, head } = asker;
         if let Some(route) = upload::Route::find(&head.method, head.uri.path()) {
-            return Push::new(&self.store, &self.options.accounts, asker).await?.answer(route, body).await;
+            return Push::new(&self.store, &self.options.accounts, asker).await?.answer(route, sent).await;
         }
         let Some(route) = Route::find(&head.method, head.uri.path()) else {
             let page = match &self.options.pages {
@@ -151,9 +168,7 @@ impl Hub {
             return page.ok_or_else(Refusal::no_page);
         };
         let query = match route {
-            Route::PathsInfo { .. } => read_form(head, body).await?,
-            // A card that is too large to check is accepted.
-            Route::ValidateYaml => read_form(head, body).await.unwrap_or_else(|_| Query::parse(b"")),
+            Route::PathsInfo { .. } => read_form(head, sent).await?,
             _ => Query::parse(head.uri.query().unwrap_or_default().as_bytes()),
         };
         let answer = match route {
@@ -216,7 +231,10 @@ impl Hub {
             Route::Harnesses => json!({ "standardEnvVars": [], "harnesses": {} }),
             // A mistake in the card must not keep anybody from storing a model.
             Route::ValidateYaml => {
-                let mistake = upload::card::parse(query.get("content").unwrap_or_default()).err();
+                let mistake = match read_form(head, sent).await {
+                    Ok(form) => upload::card::parse(form.get("content").unwrap_or_default()).err(),
+                    Err(refusal) => Some(format!("the card was not checked: {}", refusal.message)),
+                };
                 json!({ "errors": [], "warnings": Vec::from_iter(mistake.map(|why| json!({ "message": why }))) })
             }
             Route::Telemetry => json!({}),
@@ -226,13 +244,25 @@ impl Hub {
 }
 
 /// Reads a body with a form or JSON.
-async fn read_form<B: Body<Error: Into<BoxError>>>(head: &Parts, body: B) -> Result<Query, Refusal> {
-    let refuse = |why: String| Refusal::new(StatusCode::BAD_REQUEST, why);
-    let body = Limited::new(body, BODY_MAX).collect().await.map_err(|e| refuse(format!("read body: {e}")))?;
-    let body = body.to_bytes();
-    if !text(head, CONTENT_TYPE).is_some_and(|kind| kind.starts_with("application/json")) {
-        return Ok(Query::parse(&body));
+async fn read_form<B: Body<Error: Into<BoxError>>>(
+    head: &Parts,
+    sent: &mut Sent<'_, B>,
+) -> Result<Query, Refusal> {
+    let is_json = text(head, CONTENT_TYPE).is_some_and(|kind| kind.starts_with("application/json"));
+    match sent.read_all(&BodyLimit::JSON).await {
+        Ok(body) if is_json => Query::from_json(&body),
+        Ok(body) => Query::from_form(&body),
+        Err(refusal) => {
+            sent.skip().await;
+            Err(refusal)
+        }
     }
-    let asked: Value = serde_json::from_slice(&body).map_err(|e| refuse(format!("parse body: {e}")))?;
-    Ok(Query::from_json(&asked))
+}
+
+async fn count_until_sent(mut response: Response<HubBody>, budget: &Arc<Budget>) -> Answered {
+    if let HubBody::Left(body) = response.body_mut() {
+        let Ok(whole) = body.collect().await;
+        *body = budget.hold(whole.to_bytes())?.into();
+    }
+    Ok(response)
 }

@@ -8,6 +8,7 @@
 
 mod accounts;
 mod api;
+mod budget;
 pub mod bundle;
 mod cache;
 #[doc(hidden)]
@@ -25,6 +26,7 @@ use hfcache_base::access;
 
 pub use accounts::AccountNames;
 pub use api::{Hub, HubOptions, TIMEOUT_HEADER};
+pub use budget::ClientId;
 pub use cache::add::{Delivered, Unpublished};
 pub use cache::branches::Stay;
 pub use cache::cluster::catalogue::{CatalogueEntry, catalogue_entry};
@@ -49,11 +51,13 @@ pub use gateway::service::Gateway;
 pub use gateway::upstream::{UpstreamOptions, http_client};
 pub use gateway::wanted::{Wanted, WantedRepo, clear_wanted, read_wanted};
 pub use hfcache_base::access::User;
+pub use http::json::parse_json;
 pub use http::mounted::mounted_url;
 pub use http::pages::{NoPage, Page, PageRequest, Pages};
 pub use http::peer::{of_unix as user_of_connection, socket_in};
 pub use http::response::HubBody;
 pub use http::server::{TcpAccess, serve_tcp, serve_unix};
+pub use http::table::{ConnectionSlot, ConnectionTable};
 pub use http::tls::Tls;
 pub use layout::etag::git_oid;
 pub use layout::managed::{Evictable, ManagedSettings};

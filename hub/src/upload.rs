@@ -2,7 +2,7 @@
 //! A commit only refers to stored content.
 
 pub(crate) mod attributes;
-mod body;
+pub(crate) mod body;
 pub(crate) mod card;
 pub(crate) mod commit;
 mod copy;
@@ -40,7 +40,6 @@ use hyper::StatusCode;
 use hyper::body::Body;
 use hyper::http::request::Parts;
 use serde_json::json;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -71,10 +70,12 @@ impl<'a> Push<'a> {
         Ok(Self { accounts, user, head, managed, store: store.for_one_task() })
     }
 
-    pub(crate) async fn answer<B: Body<Error: Into<BoxError>>>(&self, route: Route, body: B) -> Answered {
-        let mut body = pin!(body);
-        let mut sent = Sent(body.as_mut());
-        let answered = self.act(route, &mut sent).await;
+    pub(crate) async fn answer<B: Body<Error: Into<BoxError>>>(
+        &self,
+        route: Route,
+        sent: &mut Sent<'_, B>,
+    ) -> Answered {
+        let answered = self.act(route, sent).await;
         if answered.is_err() {
             sent.skip().await;
         }
@@ -93,7 +94,9 @@ impl<'a> Push<'a> {
             Route::MoveRepo => self.move_repo(&sent.json().await?).await?,
             Route::Settings { repo } => self.change_settings(&repo, &sent.json().await?).await?,
             Route::MayWrite { repo } => self.writable(&repo).await.map(|_| json!({}))?,
-            Route::Preupload { repo, branch } => self.preupload(&repo, &branch, &sent.json().await?).await?,
+            Route::Preupload { repo, branch } => {
+                self.preupload(&repo, &branch, &sent.json_within(&commit::PREUPLOAD).await?).await?
+            }
             Route::Commit { repo, branch } => self.commit(&repo, &branch, sent).await?,
             Route::Duplicate { repo } => self.duplicate(&repo, &sent.json().await?).await?,
             Route::Squash { repo, branch } => self.squash(&repo, &branch, &sent.json().await?).await?,

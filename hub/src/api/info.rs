@@ -24,6 +24,8 @@ const TREE_PAGE: usize = 10_000;
 const REPOS_PAGE: usize = 1_000;
 /// Most commits to list, because each has a list of all its files.
 const COMMITS_MAX: usize = 100;
+/// Most characters of the title of a commit where each file repeats it.
+const TITLE_MAX: usize = 256;
 
 impl Hub {
     pub(super) async fn info(&self, asker: Asker<'_>, id: RepoId, revision: &str, query: &Query) -> Answered {
@@ -171,15 +173,15 @@ async fn describe(
     query: &Query,
     entries: &[RepoEntry<'_>],
 ) -> Result<Vec<Value>, Refusal> {
-    let mut described: Vec<Value> = entries.iter().map(RepoEntry::to_json).collect();
-    if query.is_set("expand") {
-        let title = repo
-            .tree(commit)
-            .await?
-            .and_then(|tree| tree.about["commit"]["title"].as_str().map(str::to_owned));
-        let last = json!({ "id": commit, "title": title.unwrap_or_default(), "date": date(repo.snapshot_dir(commit).await?.mtime) });
-        described.iter_mut().for_each(|entry| entry["lastCommit"] = last.clone());
+    if !query.is_set("expand") {
+        return Ok(entries.iter().map(RepoEntry::to_json).collect());
     }
+    let tree = repo.tree(commit).await?.unwrap_or_default();
+    let title = tree.about["commit"]["title"].as_str().unwrap_or_default();
+    let title: String = title.chars().take(TITLE_MAX).collect();
+    let last = json!({ "id": commit, "title": title, "date": date(repo.snapshot_dir(commit).await?.mtime) });
+    let mut described: Vec<Value> = entries.iter().map(RepoEntry::to_json).collect();
+    described.iter_mut().for_each(|entry| entry["lastCommit"] = last.clone());
     Ok(described)
 }
 

@@ -3,6 +3,7 @@
 use super::deadline::Deadline;
 use super::message::WantedFile;
 use super::{Arrival, FileRequest, Gateways};
+use crate::budget::piece_size;
 use crate::cache::cluster::store::Store;
 use crate::http::body::{Pieces, Sender};
 use crate::http::refusal::Refusal;
@@ -37,7 +38,8 @@ impl Relay {
     async fn next(&self, range: &Range<u64>, done: u64, damages: Option<u32>) -> Result<Arrival, Refusal> {
         // The last byte is held back until the hash is checked.
         let has_arrived = range.start < done.min(self.wanted.file.size.saturating_sub(1));
-        let max = u64::from(if has_arrived { PIECE } else { PIECE_AWAITED }).min(range.end - range.start);
+        let max =
+            piece_size(if has_arrived { PIECE } else { PIECE_AWAITED }.into()).min(range.end - range.start);
         self.gateways.fetch(&self.wanted, damages, range.start, max as u32).await
     }
 

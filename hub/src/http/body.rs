@@ -1,5 +1,6 @@
 //! The body of a response that is sent while it is still being read.
 
+use crate::budget::as_download;
 use bytes::Bytes;
 use hfcache_base::{Error, Result};
 use hyper::body::{Body, Frame};
@@ -25,7 +26,7 @@ impl Pieces {
         // One piece can wait while the next one is read.
         let (sender, pieces) = mpsc::channel(1);
         let work = produce(sender.clone());
-        tokio::spawn(async move {
+        tokio::spawn(as_download(async move {
             let done = tokio::select! {
                 done = work => done,
                 () = sender.closed() => return,
@@ -33,7 +34,9 @@ impl Pieces {
             if let Err(error) = done {
                 let _client_gone = sender.send(Err(error)).await;
             }
-        });
+            // Its last piece takes memory, too.
+            let _sent = sender.reserve().await;
+        }));
         Self(pieces)
     }
 

@@ -4,6 +4,7 @@ use crate::http::route::Query;
 use crate::layout::repo_id::{RepoId, RepoKind};
 use hfcache_base::meta::{Attr, Timestamp};
 use serde_json::{Value, json};
+use std::collections::HashSet;
 
 /// Where the cache has tags, in addition to the name that clients look for.
 pub(crate) const TAGS: &str = "refs/tags/";
@@ -61,10 +62,11 @@ pub(crate) fn has_tags(info: &Value, wanted: &[&str]) -> bool {
 
 /// Branches and tags by name with their commits. Those that were downloaded count as branches.
 pub(crate) fn refs(refs: &[(String, String)], with_pull_requests: bool) -> Value {
+    let tags: HashSet<&str> = refs.iter().filter_map(|(name, _)| name.strip_prefix(TAGS)).collect();
     let of = |prefix: &str, full: &str| -> Vec<Value> {
         let shown = refs.iter().filter_map(|(name, commit)| Some((name.strip_prefix(prefix)?, commit)));
-        let is_tag = |name: &str| refs.iter().any(|(other, _)| other.strip_prefix(TAGS) == Some(name));
-        let shown = shown.filter(|(name, _)| !name.starts_with("refs/") && (prefix == TAGS || !is_tag(name)));
+        let shown =
+            shown.filter(|(name, _)| !name.starts_with("refs/") && (prefix == TAGS || !tags.contains(name)));
         shown
             .map(|(name, commit)| json!({ "name": name, "ref": format!("{full}{name}"), "targetCommit": commit }))
             .collect()

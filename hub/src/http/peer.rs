@@ -1,6 +1,7 @@
 //! Who is at the other end of a connection, and whether they are still there.
 
 use crate::access::User;
+use crate::threads::compute;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, netlink, socket_with};
 use std::fs::File;
 use std::io::{Error, ErrorKind, Read, Result, Write};
@@ -59,12 +60,15 @@ fn groups(stream: &UnixStream) -> Result<Vec<u32>> {
 
 /// The user who opened the other end of a TCP connection within this machine, from the kernel's list of sockets. `None` for
 /// other machines.
-pub(crate) fn of_tcp(client: SocketAddr, server: SocketAddr) -> Option<u32> {
+pub(crate) async fn of_tcp(client: SocketAddr, server: SocketAddr) -> Option<u32> {
     if !client.ip().to_canonical().is_loopback() && client.ip() != server.ip() {
         return None;
     }
-    // The tables take milliseconds to read, but need no kernel module.
-    ask_owner(client, server).unwrap_or_else(|_| read_owner(client, server))
+    match ask_owner(client, server) {
+        Ok(owner) => owner,
+        // The tables take milliseconds to read, but need no kernel module.
+        Err(_) => compute(move || read_owner(client, server)).await.ok()?,
+    }
 }
 
 /// Looks up one connection with `sock_diag(7)`.
@@ -160,27 +164,27 @@ mod tests {
    4: 0000000000000000FFFF00000100007F:D433 0000000000000000FFFF00000100007F:21A2 01 0:0 0:0 0 1004 0 400 1
 ";
 
-    #[test]
-    fn the_owner_of_a_connection_is_found() {
+    #[tokio::test]
+    async fn the_owner_of_a_connection_is_found() {
         let server: SocketAddr = "127.0.0.1:8610".parse().unwrap();
         let owner = |port: u16| Some(socket_in(TABLE, SocketAddr::from(([127, 0, 0, 1], port)), server)?.0);
         assert_eq!(owner(0xD431), Some(1003));
         assert_eq!(owner(0xD432), None, "closed by its process");
         assert_eq!(owner(0xD433), Some(1004), "an IPv6 socket with an IPv4 address");
         assert_eq!(owner(0xD434), None);
-        assert_eq!(of_tcp("10.0.0.7:5".parse().unwrap(), server), None);
+        assert_eq!(of_tcp("10.0.0.7:5".parse().unwrap(), server).await, None);
     }
 
-    #[test]
-    fn the_kernel_lists_this_connection() {
+    #[tokio::test]
+    async fn the_kernel_lists_this_connection() {
         let me = Some(rustix::process::getuid().as_raw());
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let server = listener.local_addr().unwrap();
         let stream = std::net::TcpStream::connect(server).unwrap();
         let client = stream.local_addr().unwrap();
         assert_eq!((ask_owner(client, server).unwrap(), read_owner(client, server)), (me, me));
-        assert_eq!(of_tcp(server, "127.0.0.1:1".parse().unwrap()), None, "a listener is no connection");
+        assert_eq!(of_tcp(server, "127.0.0.1:1".parse().unwrap()).await, None, "a listener is no connection");
         drop(stream);
-        assert_eq!(of_tcp(client, server), None);
+        assert_eq!(of_tcp(client, server).await, None);
     }
 }

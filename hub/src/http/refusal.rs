@@ -109,6 +109,19 @@ impl Refusal {
         Self { code: Some(code), ..Self::new(StatusCode::NOT_FOUND, message) }
     }
 
+    pub(crate) fn too_large(max: usize, what: &str) -> Self {
+        let message = format!("the request has more than {max} {what}; split it into several");
+        Self::new(StatusCode::PAYLOAD_TOO_LARGE, message)
+    }
+
+    /// The body of the request could not be parsed.
+    pub(crate) fn unparsed(error: Error) -> Self {
+        match error.kind() {
+            Kind::TooLarge => error.into(),
+            _ => Self::new(StatusCode::BAD_REQUEST, error.to_string()),
+        }
+    }
+
     pub(crate) fn no_page() -> Self {
         Self::new(StatusCode::NOT_FOUND, "hfcache does not serve this address")
     }

@@ -15,6 +15,8 @@ pub(crate) const LINKED_SIZE: HeaderName = HeaderName::from_static("x-linked-siz
 const WARNING: HeaderName = HeaderName::from_static("x-hf-warning");
 pub(crate) const ERROR_CODE: HeaderName = HeaderName::from_static("x-error-code");
 pub(crate) const ERROR_MESSAGE: HeaderName = HeaderName::from_static("x-error-message");
+/// Most characters of an error message, which may quote the request.
+const MESSAGE_MAX: usize = 5_000;
 
 pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// The body of a response: short and complete, or a file that is still being read.
@@ -32,6 +34,7 @@ pub(crate) fn json_response(status: StatusCode, answer: &Value) -> Response<HubB
 pub(crate) fn refused(refusal: Refusal, is_known_user: bool) -> Response<HubBody> {
     let retry_after = refusal.pause();
     let Refusal { status, code, message, commit, is_shown, .. } = refusal;
+    let message: String = message.chars().take(MESSAGE_MAX).collect();
     // Who is unknown may be somebody with more rights.
     let status =
         if status == StatusCode::FORBIDDEN && !is_known_user { StatusCode::UNAUTHORIZED } else { status };

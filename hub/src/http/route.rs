@@ -1,10 +1,17 @@
 //! What a request asks for, by its method, path and query. Pure.
 
+use crate::http::json::parse_json;
+use crate::http::refusal::Refusal;
 use crate::http::signed_url::{Pass, Purpose};
 use crate::layout::repo_id::{RepoId, RepoKind, is_hex, split_path};
 use hyper::Method;
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
+
+/// Most files that a request may ask about.
+pub(crate) const PATHS_MAX: usize = 10_000;
+/// The fields of forms that any route reads.
+const FIELDS: [&str; 3] = ["paths", "expand", "content"];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Route {
@@ -184,14 +191,29 @@ impl Query {
         Self(form_urlencoded::parse(text).into_owned().collect())
     }
 
-    /// The same names and values as a JSON object.
-    pub(crate) fn from_json(object: &Value) -> Self {
+    /// The known fields of a form.
+    pub(crate) fn from_form(form: &[u8]) -> Result<Self, Refusal> {
+        let known = form_urlencoded::parse(form).filter(|(name, _)| FIELDS.contains(&name.as_ref()));
+        Self::limited(known.map(|(name, value)| (name.into_owned(), value.into_owned())))
+    }
+
+    /// The same from a JSON object.
+    pub(crate) fn from_json(json: &[u8]) -> Result<Self, Refusal> {
+        let object: Value = parse_json(json).map_err(Refusal::unparsed)?;
         let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        let pairs = object.as_object().into_iter().flatten().flat_map(|(name, value)| {
+        let known = FIELDS.into_iter().filter_map(|name| Some((name, object.get(name)?)));
+        Self::limited(known.flat_map(|(name, value)| {
             let values = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
-            values.iter().map(move |value| (name.clone(), text(value)))
-        });
-        Self(pairs.collect())
+            values.iter().map(move |value| (name.to_owned(), text(value)))
+        }))
+    }
+
+    fn limited(mut pairs: impl Iterator<Item = (String, String)>) -> Result<Self, Refusal> {
+        let query = Self(pairs.by_ref().take(PATHS_MAX + FIELDS.len()).collect());
+        if pairs.next().is_some() || query.all("paths").count() > PATHS_MAX {
+            return Err(Refusal::too_large(PATHS_MAX, "paths"));
+        }
+        Ok(query)
     }
 
     pub(crate) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
@@ -291,8 +313,10 @@ mod tests {
 
     #[test]
     fn a_form_and_json_say_the_same() {
-        let json = serde_json::json!({ "paths": ["x", "y"], "expand": true });
-        for query in [Query::parse(b"paths=x&paths=y&expand=True"), Query::from_json(&json)] {
+        let json = br#"{ "paths": ["x", "y"], "expand": true }"#;
+        for query in
+            [Query::from_form(b"paths=x&paths=y&expand=True"), Query::from_json(json)].map(Result::unwrap)
+        {
             assert_eq!(query.all("paths").collect::<Vec<_>>(), ["x", "y"]);
             assert!(query.is_set("expand"));
         }

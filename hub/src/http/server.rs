@@ -2,14 +2,15 @@
 
 use crate::access::User;
 use crate::api::Hub;
+use crate::budget::ClientId;
 use crate::http::admission::Gate;
 use crate::http::connection::Connection;
 use crate::http::interim::SharedStream;
 use crate::http::mounted::Mounted;
 use crate::http::peer;
+use crate::http::table::{ConnectionSlot, ConnectionTable};
 use crate::http::tls::Tls;
-use crate::threads::within_descriptors;
-use futures::FutureExt;
+use crate::threads::compute;
 use futures::future::ready;
 use hyper::Request;
 use hyper::body::Incoming;
@@ -19,23 +20,27 @@ use hyper::{Method, Version};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use std::convert::Infallible;
 use std::io::Result;
+use std::os::fd::AsFd;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
-/// Most connections per socket. Further ones wait, because clients treat a closed connection as a failure.
-const CONNECTIONS_MAX: usize = 1_024;
-/// Each needs two, for itself and a file. So the sockets together use well under half of all.
-const DESCRIPTORS_PER_CONNECTION: u64 = 16;
+/// Most connections that a socket serves at a time.
+const CONNECTIONS_MAX: usize = 2_048;
+/// Most bytes that a connection buffers in each direction.
+const BUFFER_MAX: usize = 128 << 10;
 /// Longest head of a request, and most headers.
 const HEAD_MAX: usize = 64 << 10;
 const HEADERS_MAX: usize = 100;
 /// How long a connection may be idle. Clients keep them for up to 90 seconds, and fail if the server closes one earlier.
 const IDLE_MAX: Duration = Duration::from_secs(120);
+/// The same before the first request, while connections are scarce.
+const CROWDED_IDLE_MAX: Duration = Duration::from_secs(5);
 /// Pause after a connection could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -71,38 +76,32 @@ pub async fn serve_tcp(
 ) -> Infallible {
     let TcpAccess { token, url, tls, root_secret } = access;
     let has_token = token.is_some();
-    let mut clients = Clients::new(hub, Gate::of_tcp(token.as_deref(), &url));
+    let mut clients = Clients::new(hub, Gate::of_tcp(token.as_deref(), &url), tls);
     loop {
-        let place = clients.place().await;
-        let accepted = listener.accept().await.and_then(|(stream, client)| {
+        let (stream, _) = clients.accept(|| listener.accept()).await;
+        let prepare = || -> Result<_> {
             stream.set_nodelay(true)?;
             peer::keep_alive(&stream)?;
-            let (server, identify) = (stream.local_addr()?, identify.clone());
-            let (token, root_secret) = (token.clone(), root_secret.clone());
-            let who = tokio::task::spawn_blocking(move || {
-                let uid = peer::of_tcp(client, server)?;
-                let secret = if uid == 0 { std::fs::read_to_string(root_secret).ok() } else { token };
-                Some(Peer {
-                    user: identify(uid),
-                    is_root: uid == 0,
-                    secret: secret.filter(|secret| !secret.is_empty()),
-                })
-            });
-            let connection = Connection { client: Some(client.ip()), is_encrypted: tls.is_some(), has_token };
-            Ok((stream, connection, who.map(|who| who.ok().flatten().unwrap_or_default())))
+            Ok((stream.peer_addr()?, stream.local_addr()?))
+        };
+        // The client may have left already.
+        let Ok((client, server)) = prepare() else { continue };
+        let uid = peer::of_tcp(client, server).await;
+        let identify = identify.clone();
+        let token = token.clone();
+        let root_secret = root_secret.clone();
+        let who = compute(move || {
+            let uid = uid?;
+            let secret = if uid == 0 { std::fs::read_to_string(root_secret).ok() } else { token };
+            Some(Peer {
+                user: identify(uid),
+                is_root: uid == 0,
+                secret: secret.filter(|secret| !secret.is_empty()),
+            })
         });
-        match &tls {
-            Some(tls) => {
-                let tls = Arc::clone(tls);
-                let accepted =
-                    accepted.map(|(stream, connection, who)| (tls.accept(stream), connection, who));
-                clients.serve(place, accepted).await;
-            }
-            None => {
-                let accepted = accepted.map(|(stream, connection, who)| (ready(Ok(stream)), connection, who));
-                clients.serve(place, accepted).await;
-            }
-        }
+        let connection =
+            Connection { client: Some(client.ip()), is_encrypted: clients.tls.is_some(), has_token };
+        clients.serve(stream, uid, connection, async { who.await.ok().flatten().unwrap_or_default() });
     }
 }
 
@@ -114,14 +113,17 @@ pub async fn serve_unix(
     is_read_only: bool,
     identify: impl Fn(User) -> Option<User>,
 ) -> Infallible {
-    let mut clients = Clients::new(hub, if is_read_only { Gate::ReadOnly } else { Gate::Unix });
+    let mut clients = Clients::new(hub, if is_read_only { Gate::ReadOnly } else { Gate::Unix }, None);
     loop {
-        let place = clients.place().await;
-        let accepted = listener.accept().await.and_then(|(stream, _)| {
-            let user = identify(peer::of_unix(&stream)?);
-            Ok((ready(Ok(stream)), Connection::default(), ready(Peer { user, ..Peer::default() })))
-        });
-        clients.serve(place, accepted).await;
+        let (stream, _) = clients.accept(|| listener.accept()).await;
+        let Ok(user) = peer::of_unix(&stream) else { continue };
+        let uid = Some(user.uid);
+        clients.serve(
+            stream,
+            uid,
+            Connection::default(),
+            ready(Peer { user: identify(user), ..Peer::default() }),
+        );
     }
 }
 
@@ -129,48 +131,60 @@ pub async fn serve_unix(
 struct Clients {
     hub: Arc<Hub>,
     gate: Arc<Gate>,
-    places: Arc<Semaphore>,
+    tls: Option<Arc<Tls>>,
+    table: ConnectionTable,
     connections: JoinSet<()>,
 }
 
 impl Clients {
-    fn new(hub: Arc<Hub>, gate: Gate) -> Self {
-        let places =
-            Arc::new(Semaphore::new(within_descriptors(CONNECTIONS_MAX, DESCRIPTORS_PER_CONNECTION)));
-        Self { hub, gate: Arc::new(gate), places, connections: JoinSet::new() }
+    fn new(hub: Arc<Hub>, gate: Gate, tls: Option<Arc<Tls>>) -> Self {
+        let table = ConnectionTable::new(CONNECTIONS_MAX);
+        Self { hub, gate: Arc::new(gate), tls, table, connections: JoinSet::new() }
     }
 
-    /// Waits until another connection may be accepted.
-    async fn place(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.places).acquire_owned().await.ok()
-    }
-
-    async fn serve<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
-        &mut self,
-        place: Option<OwnedSemaphorePermit>,
-        accepted: Result<(
-            impl Future<Output = Result<S>> + Send + 'static,
-            Connection,
-            impl Future<Output = Peer> + Send + 'static,
-        )>,
-    ) {
+    async fn accept<T, F: Future<Output = Result<T>>>(&mut self, accept: impl Fn() -> F) -> T {
         while self.connections.try_join_next().is_some() {}
-        match accepted {
-            Ok((stream, connection, who)) => {
-                let (hub, gate) = (Arc::clone(&self.hub), Arc::clone(&self.gate));
-                self.connections.spawn(async move {
-                    let _place = place;
-                    match stream.await {
-                        Ok(stream) => converse(&hub, stream, connection, &who.await, &gate).await,
-                        Err(error) => tracing::debug!(%error, "encrypt the connection of a client"),
-                    }
-                });
+        self.table.ready().await;
+        loop {
+            match accept().await {
+                Ok(accepted) => return accepted,
+                Err(error) => tracing::debug!(%error, "accept a client of the Hub endpoint"),
             }
-            Err(error) => {
-                tracing::debug!(error = %error, "accept a client of the Hub endpoint");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-            }
+            tokio::time::sleep(ACCEPT_PAUSE).await;
         }
+    }
+
+    fn serve(
+        &mut self,
+        stream: impl AsyncRead + AsyncWrite + AsFd + Unpin + Send + 'static,
+        uid: Option<u32>,
+        connection: Connection,
+        who: impl Future<Output = Peer> + Send + 'static,
+    ) {
+        let mut slot = self.table.add(ClientId::new(uid, connection.client));
+        let hub = Arc::clone(&self.hub);
+        let gate = Arc::clone(&self.gate);
+        let tls = self.tls.clone();
+        self.connections.spawn(async move {
+            if !slot.admitted().await {
+                if tls.is_none() {
+                    slot.refuse(stream);
+                }
+                return;
+            }
+            let work = async {
+                let peer = who.await;
+                let Some(tls) = tls else {
+                    return converse(&hub, stream, connection, &peer, &gate, &slot).await;
+                };
+                match tls.accept(stream).await {
+                    Ok(stream) => converse(&hub, stream, connection, &peer, &gate, &slot).await,
+                    Err(error) => tracing::debug!(%error, "encrypt the connection of a client"),
+                }
+            };
+            // Boxed, so that a connection takes little memory while it waits.
+            slot.serve(Box::pin(work)).await;
+        });
     }
 }
 
@@ -181,9 +195,12 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     connection: Connection,
     peer: &Peer,
     gate: &Gate,
+    slot: &ConnectionSlot,
 ) {
+    let first_request = Notify::new();
     let (stream, interim) = SharedStream::pair(stream);
     let service = service_fn(async |mut request: Request<Incoming>| {
+        first_request.notify_one();
         let mounted = Mounted::take(&mut request);
         let is_proven =
             mounted.as_ref().zip(peer.secret.as_ref()).is_some_and(|(url, secret)| url.proves(secret));
@@ -204,8 +221,22 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         .header_read_timeout(IDLE_MAX)
         .max_header_size(HEAD_MAX)
         .max_headers(HEADERS_MAX)
-        .serve_connection(TokioIo::new(stream), service)
-        .await;
+        .max_buf_size(BUFFER_MAX)
+        .serve_connection(TokioIo::new(stream), service);
+    let mut served = pin!(served);
+    let crowded = async {
+        let _silent = tokio::time::timeout(CROWDED_IDLE_MAX, first_request.notified()).await;
+        slot.crowded().await;
+    };
+    let served = tokio::select! {
+        biased;
+        served = &mut served => served,
+        () = crowded => {
+            // A request that is under way still gets its response.
+            served.as_mut().graceful_shutdown();
+            served.await
+        }
+    };
     if let Err(error) = served {
         // Usually, a client went away.
         tracing::debug!(error = %error, "serve a client of the Hub endpoint");

@@ -185,10 +185,13 @@ fn is_repo_name(name: &str) -> bool {
 
 /// Splits the path of a file in a repository, or the name of a branch. `None` if it would lead elsewhere, or cannot exist.
 pub(crate) fn split_path(path: &str) -> Option<Vec<&str>> {
+    if path.len() > SYMLINK_MAX {
+        return None;
+    }
     let names: Vec<&str> = path.split('/').collect();
     let possible =
         |name: &&str| !matches!(*name, "" | "." | "..") && name.len() <= NAME_MAX && !name.contains('\0');
-    (path.len() <= SYMLINK_MAX && names.iter().all(possible)).then_some(names)
+    names.iter().all(possible).then_some(names)
 }
 
 pub(crate) fn is_hex(text: &str, len: usize) -> bool {

@@ -1,6 +1,7 @@
 //! `.gitignore` and `.gitattributes`: which files are left out, and which go through LFS because of their name. Pure.
 
 use super::body::invalid;
+use super::operations::DEPTH_MAX;
 use crate::http::refusal::Refusal;
 use crate::layout::repo_id::split_path;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
@@ -28,7 +29,8 @@ pub(crate) fn ignored(rules: &str) -> Result<Gitignore, Refusal> {
 
 /// Whether these rules exclude a file. Other paths are refused later, and would make this panic.
 pub(crate) fn is_ignored(rules: &Gitignore, path: &str) -> bool {
-    split_path(path).is_some() && rules.matched_path_or_any_parents(path, false).is_ignore()
+    split_path(path).is_some_and(|parts| parts.len() <= DEPTH_MAX)
+        && rules.matched_path_or_any_parents(path, false).is_ignore()
 }
 
 /// The file of a new repository.

@@ -1,5 +1,7 @@
 //! What clients send, read piece by piece and never without a limit.
 
+use crate::budget::{Budget, Reservation};
+use crate::http::json::parse_json;
 use crate::http::refusal::Refusal;
 use crate::http::response::BoxError;
 use bytes::{Buf, Bytes};
@@ -9,62 +11,120 @@ use hyper::body::Body;
 use serde::de::DeserializeOwned;
 use std::pin::Pin;
 use std::time::Duration;
+use tokio::time::Instant;
 
-/// Largest body with JSON.
-const JSON_MAX: usize = 8 << 20;
-/// How long a client may send nothing.
+/// How long a client may send nothing, and the bytes per second with which it earns that time back.
 const PAUSE_MAX: Duration = Duration::from_secs(120);
-/// How much of a refused request is still received.
+const RATE_MIN: u32 = 4 << 10;
+/// How much of a refused request is still received, and how long it may pause.
 const SKIPPED_MAX: usize = 128 << 20;
+const REFUSED_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-pub(crate) struct Sent<'a, B>(pub(crate) Pin<&'a mut B>);
+/// The largest body of a kind, and the memory that its request can take.
+pub(crate) struct BodyLimit {
+    pub(crate) len_max: usize,
+    pub(crate) memory_min: usize,
+    pub(crate) memory_per_byte: usize,
+    pub(crate) memory_max: usize,
+}
+
+impl BodyLimit {
+    /// Also for forms.
+    pub(crate) const JSON: Self =
+        Self { len_max: 8 << 20, memory_min: 0, memory_per_byte: 128, memory_max: 96 << 20 };
+
+    /// For content that is stored while it arrives.
+    pub(crate) const fn streamed(len_max: usize, memory: usize) -> Self {
+        Self { len_max, memory_min: memory, memory_per_byte: 0, memory_max: memory }
+    }
+}
+
+pub(crate) struct Sent<'a, B> {
+    body: Pin<&'a mut B>,
+    budget: &'a Budget,
+    memory: Option<Reservation>,
+    len: usize,
+    /// Nothing may be received before [`Sent::begin`].
+    len_max: usize,
+    pause_left: Duration,
+    pause_max: Duration,
+}
 
 pub(crate) fn invalid(why: impl Into<String>) -> Refusal {
     Refusal::new(StatusCode::BAD_REQUEST, why)
 }
 
-impl<B: Body<Error: Into<BoxError>>> Sent<'_, B> {
+impl<'a, B: Body<Error: Into<BoxError>>> Sent<'a, B> {
+    pub(crate) const fn new(body: Pin<&'a mut B>, budget: &'a Budget) -> Self {
+        Self { body, budget, memory: None, len: 0, len_max: 0, pause_left: PAUSE_MAX, pause_max: PAUSE_MAX }
+    }
+
+    /// Refuses a body that is announced as too large, and waits until the client may use the memory.
+    pub(crate) async fn begin(&mut self, limit: &BodyLimit) -> Result<(), Refusal> {
+        self.len_max = limit.len_max;
+        let len = self.body.size_hint().exact().map_or(limit.len_max, |len| len as usize);
+        self.check_len(len)?;
+        let memory = len.saturating_mul(limit.memory_per_byte).clamp(limit.memory_min, limit.memory_max);
+        self.memory = Some(self.budget.reserve(memory).await?);
+        Ok(())
+    }
+
+    fn check_len(&mut self, len: usize) -> Result<(), Refusal> {
+        if len <= self.len_max {
+            return Ok(());
+        }
+        self.pause_max = REFUSED_PAUSE_MAX;
+        Err(Refusal::too_large(self.len_max, "bytes"))
+    }
+
     /// The next bytes; `None` at the end.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Refusal> {
         loop {
-            let frame = match tokio::time::timeout(PAUSE_MAX, self.0.frame()).await {
+            let began = Instant::now();
+            let timeout = self.pause_left.min(self.pause_max);
+            let frame = tokio::time::timeout(timeout, self.body.frame()).await;
+            self.pause_left = timeout.saturating_sub(began.elapsed());
+            let frame = match frame {
                 Ok(Some(Ok(frame))) => frame,
                 Ok(Some(Err(e))) => return Err(invalid(format!("receive the request: {}", e.into()))),
                 Ok(None) => return Ok(None),
-                Err(_) => return Err(Refusal::new(StatusCode::REQUEST_TIMEOUT, "the request is incomplete")),
+                Err(_) => {
+                    let why = format!("the request arrives with less than {RATE_MIN} bytes per second");
+                    return Err(Refusal::new(StatusCode::REQUEST_TIMEOUT, why));
+                }
             };
             if let Ok(mut data) = frame.into_data() {
+                self.pause_left += Duration::from_secs(data.remaining() as u64) / RATE_MIN;
+                self.len += data.remaining();
+                self.check_len(self.len)?;
                 return Ok(Some(data.copy_to_bytes(data.remaining())));
             }
         }
     }
 
-    pub(crate) async fn read_all(&mut self, max: usize) -> Result<Vec<u8>, Refusal> {
-        let mut all = Vec::new();
+    pub(crate) async fn read_all(&mut self, limit: &BodyLimit) -> Result<Vec<u8>, Refusal> {
+        self.begin(limit).await?;
+        let mut all = Vec::with_capacity(self.body.size_hint().lower() as usize);
         while let Some(piece) = self.next().await? {
-            if all.len() + piece.len() > max {
-                let message = format!("the request has more than {max} bytes");
-                return Err(Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, message));
-            }
             all.extend_from_slice(&piece);
         }
         Ok(all)
     }
 
-    /// An empty body counts as `{}`.
     pub(crate) async fn json<T: DeserializeOwned>(&mut self) -> Result<T, Refusal> {
-        let body = self.read_all(JSON_MAX).await?;
-        let body = if body.is_empty() { b"{}" } else { body.as_slice() };
-        serde_json::from_slice(body).map_err(|e| invalid(format!("parse the request: {e}")))
+        self.json_within(&BodyLimit::JSON).await
+    }
+
+    /// An empty body counts as `{}`.
+    pub(crate) async fn json_within<T: DeserializeOwned>(&mut self, limit: &BodyLimit) -> Result<T, Refusal> {
+        let body = self.read_all(limit).await?;
+        parse_json(if body.is_empty() { b"{}" } else { &body }).map_err(Refusal::unparsed)
     }
 
     /// Receives the rest, because many clients only read a response after they have sent everything.
     pub(crate) async fn skip(&mut self) {
-        let mut skipped = 0;
-        while skipped < SKIPPED_MAX
-            && let Ok(Some(piece)) = self.next().await
-        {
-            skipped += piece.len();
-        }
+        self.memory = None;
+        self.len_max = self.len + SKIPPED_MAX;
+        while let Ok(Some(_)) = self.next().await {}
     }
 }

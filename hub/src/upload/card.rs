@@ -5,6 +5,8 @@ use serde_json::{Map, Value, json};
 /// Longest description, and most tags.
 const CARD_MAX: usize = 1 << 20;
 const TAGS_MAX: usize = 1_000;
+/// Most YAML nodes, with those that aliases repeat.
+const NODES_MAX: usize = 200_000;
 
 /// What the Hub tells about a repository with this README.md; `null` if nothing.
 pub(crate) fn info(readme: &str) -> Value {
@@ -55,8 +57,17 @@ pub(crate) fn parse(readme: &str) -> Result<Map<String, Value>, String> {
     if yaml.len() > CARD_MAX {
         return Err(format!("the metadata is larger than {} KiB", CARD_MAX >> 10));
     }
+    // Aliases may repeat parts of a card, but not make it many times as large.
+    let nodes = NODES_MAX.min(yaml.len() / 2 + 1_000);
+    let text = 4 * yaml.len() + (64 << 10);
+    let budget = serde_saphyr::budget! {
+        max_nodes: nodes,
+        max_total_scalar_bytes: text,
+        max_recorded_anchor_events: nodes,
+        max_recorded_anchor_bytes: text,
+    };
     // Otherwise Norwegian, `no`, would be false.
-    let options = serde_saphyr::options! { strict_booleans: true, with_snippet: false };
+    let options = serde_saphyr::options! { strict_booleans: true, with_snippet: false, budget: budget };
     match serde_saphyr::from_str_with_options(&yaml, options).map_err(|e| e.to_string())? {
         Value::Object(card) => Ok(card),
         Value::Null => Ok(Map::new()),

@@ -1,7 +1,7 @@
 //! New commits. A commit that refers to content that is not here is refused, and changes nothing.
 
 use super::attributes::{self, ATTRIBUTES, IGNORE_MAX, ignored, is_ignored};
-use super::body::{Sent, invalid};
+use super::body::{BodyLimit, Sent, invalid};
 use super::card;
 use super::operations::NOT_THERE;
 use super::operations::{Header, Line, Lines, Operation, apply, commit_id, not_uploaded};
@@ -9,10 +9,11 @@ use super::{Push, now};
 use crate::cache::cluster::HeldRepo;
 use crate::http::connection::repo_url;
 use crate::http::describe::{TAGS, date};
+use crate::http::json::parse_json;
 use crate::http::refusal::NO_ENTRY;
 use crate::http::refusal::Refusal;
 use crate::http::response::BoxError;
-use crate::http::route::Query;
+use crate::http::route::{PATHS_MAX, Query};
 use crate::layout::etag::{Naming, git_oid};
 use crate::layout::repo_id::{RepoId, is_commit};
 use crate::layout::tree::{RepoFile, Tree};
@@ -23,7 +24,7 @@ use hyper::body::Body;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::HashMap;
-use tokio::sync::Semaphore;
+use std::time::{Duration, Instant};
 
 /// Largest README.md that is read.
 const README_MAX: u64 = 1 << 20;
@@ -34,8 +35,15 @@ const PULL_REQUESTS: &str = "refs/pr/";
 /// Most changes in a commit, and its longest message.
 const OPERATIONS_MAX: usize = 100_000;
 const MESSAGE_MAX: usize = 64 << 10;
-/// Commits that are received at the same time, each with up to one small file in memory.
-static RECEIVING: Semaphore = Semaphore::const_new(16);
+/// Most bytes of all paths and hashes in a commit.
+const NAMES_MAX: usize = 24 << 20;
+/// A commit has its changes in memory, and one line in three forms.
+const COMMIT: BodyLimit =
+    BodyLimit { len_max: 64 << 30, memory_min: 8 << 20, memory_per_byte: 16, memory_max: 160 << 20 };
+/// The patterns of the repository take memory, however small the request is.
+pub(super) const PREUPLOAD: BodyLimit = BodyLimit { memory_min: 24 << 20, ..BodyLimit::JSON };
+/// Most time for comparing the paths of a request with these patterns.
+const MATCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -76,13 +84,14 @@ impl Push<'_> {
         branch: &str,
         asked: &Preupload,
     ) -> Result<Value, Refusal> {
+        if asked.files.len() > PATHS_MAX {
+            return Err(Refusal::too_large(PATHS_MAX, "files"));
+        }
         let repo = self.writable(id).await?;
         let tree = match repo.commit(branch).await? {
             Some(head) => repo.tree(&head).await?.unwrap_or_default(),
             None => Default::default(),
         };
-        let held: HashMap<&str, &str> =
-            tree.files.iter().map(|file| (file.path.as_str(), file.etag())).collect();
         let ignored = match asked.git_ignore.as_str() {
             "" => ignored(&text_of(&repo, &tree, ".gitignore").await?)?,
             sent => ignored(sent)?,
@@ -93,12 +102,25 @@ impl Push<'_> {
             let mode = if file.is_regular() && !is_large { "regular" } else { "lfs" };
             let should_ignore = is_ignored(&ignored, &file.path);
             let mut answer = json!({ "path": file.path, "uploadMode": mode, "shouldIgnore": should_ignore });
-            if let Some(oid) = held.get(file.path.as_str()) {
-                answer["oid"] = (*oid).into();
+            if let Some(held) = tree.file(&file.path) {
+                answer["oid"] = held.etag().into();
             }
             answer
         };
-        Ok(json!({ "files": asked.files.iter().map(answer).collect::<Vec<_>>() }))
+        let mut files = Vec::new();
+        let mut spent = Duration::ZERO;
+        for file in &asked.files {
+            let began = Instant::now();
+            files.push(answer(file));
+            spent += began.elapsed();
+            if spent > MATCH_TIMEOUT {
+                return Err(invalid(
+                    "the patterns in .gitignore and .gitattributes take too long; use fewer",
+                ));
+            }
+            tokio::task::coop::consume_budget().await;
+        }
+        Ok(Value::from_iter([("files", files)]))
     }
 
     pub(super) async fn commit<B: Body<Error: Into<BoxError>>>(
@@ -205,7 +227,8 @@ impl Push<'_> {
         repo: &RepoId,
         sent: &mut Sent<'_, B>,
     ) -> Result<(Header, Vec<Operation>), Refusal> {
-        let _place = RECEIVING.acquire().await;
+        sent.begin(&COMMIT).await?;
+        let mut names = 0;
         let (mut header, mut operations) = (None, Vec::new());
         let mut small = Vec::new();
         let mut lines = Some(Lines::default());
@@ -215,8 +238,7 @@ impl Push<'_> {
                 None => lines.take().and_then(Lines::finish).into_iter().collect(),
             };
             for line in complete {
-                let line = serde_json::from_slice(&line);
-                operations.push(match line.map_err(|e| invalid(format!("parse the commit: {e}")))? {
+                operations.push(match parse_json(&line).map_err(Refusal::unparsed)? {
                     Line::Header(found) => {
                         header = Some(found);
                         continue;
@@ -241,6 +263,10 @@ impl Push<'_> {
                     Line::DeletedFile(deleted) => Operation::DeleteFile(deleted.path),
                     Line::DeletedFolder(deleted) => Operation::DeleteFolder(deleted.path),
                 });
+                names += operations.last().map_or(0, Operation::text_len);
+                if names > NAMES_MAX {
+                    return Err(Refusal::too_large(NAMES_MAX, "bytes of paths and hashes"));
+                }
                 if operations.len() > OPERATIONS_MAX {
                     return Err(invalid(format!("a commit can have at most {OPERATIONS_MAX} changes")));
                 }

@@ -1,11 +1,12 @@
 //! Large files as a whole: clients send them to an address of their own.
 
 use super::Push;
-use super::body::{Sent, invalid};
+use super::body::{BodyLimit, Sent, invalid};
 use super::route::Part;
 use crate::cache::cluster::HeldRepo;
 use crate::http::refusal::Refusal;
 use crate::http::response::BoxError;
+use crate::http::route::PATHS_MAX;
 use crate::http::signed_url::{Pass, Purpose, today, token_of};
 use crate::layout::etag::hex;
 use crate::layout::paths::UNFINISHED;
@@ -17,6 +18,9 @@ use ring::digest::{Context, SHA256};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+
+/// Only quotas limit the size of a file.
+const FILE: BodyLimit = BodyLimit::streamed(usize::MAX, 512 << 10);
 
 #[derive(Deserialize)]
 pub(crate) struct Batch {
@@ -37,6 +41,9 @@ impl Push<'_> {
     pub(super) async fn lfs_batch(&self, id: &RepoId, batch: &Batch) -> Result<Value, Refusal> {
         if batch.operation != "upload" {
             return Err(Refusal::new(StatusCode::NOT_IMPLEMENTED, "download files over HTTP instead of git"));
+        }
+        if batch.objects.len() > PATHS_MAX {
+            return Err(Refusal::too_large(PATHS_MAX, "files"));
         }
         let repo = self.writable(id).await?;
         let (blobs, pass) = (repo.blob_attrs().await?, self.pass(&repo));
@@ -63,7 +70,8 @@ impl Push<'_> {
             answer
         };
         let transfer = if by_xet { "xet" } else { "basic" };
-        Ok(json!({ "transfer": transfer, "objects": batch.objects.iter().map(answer).collect::<Vec<_>>() }))
+        let objects: Value = batch.objects.iter().map(answer).collect();
+        Ok(Value::from_iter([("transfer", transfer.into()), ("objects", objects)]))
     }
 
     pub(super) fn pass(&self, repo: &HeldRepo) -> Pass {
@@ -103,6 +111,7 @@ impl Push<'_> {
         oid: &str,
         sent: &mut Sent<'_, B>,
     ) -> Result<Value, Refusal> {
+        sent.begin(&FILE).await?;
         let mut draft = self.store.draft(&self.unfinished(repo, day).await?, oid).await?;
         let mut hash = Context::new(&SHA256);
         while let Some(piece) = sent.next().await? {

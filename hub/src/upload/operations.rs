@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, HashMap};
 
 /// Longest line: small files are sent in base64, and clients upload those above 10 MB otherwise.
 const LINE_MAX: usize = 32 << 20;
+/// Most parts of a path. Work for a file is repeated for each directory above it.
+pub(super) const DEPTH_MAX: usize = 64;
 
 /// Ends the error for deleting what does not exist.
 pub(crate) const NOT_THERE: &str = "cannot be deleted: it does not exist";
@@ -71,6 +73,18 @@ pub(crate) enum Operation {
     DeleteFolder(String),
 }
 
+impl Operation {
+    /// Bytes of its path and its hash.
+    pub(super) const fn text_len(&self) -> usize {
+        match self {
+            Self::Put { path, oid: hash, .. } | Self::PutLfs { path, sha256: hash, .. } => {
+                path.len() + hash.len()
+            }
+            Self::DeleteFile(path) | Self::DeleteFolder(path) => path.len(),
+        }
+    }
+}
+
 /// Splits what arrives into lines.
 #[derive(Default)]
 pub(crate) struct Lines(Vec<u8>);
@@ -82,11 +96,10 @@ impl Lines {
         let mut rest = data;
         while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
             self.add(&rest[..end])?;
-            lines.push(std::mem::take(&mut self.0));
+            lines.extend(std::mem::take(self).finish());
             rest = &rest[end + 1..];
         }
         self.add(rest)?;
-        lines.retain(|line| !line.trim_ascii().is_empty());
         Ok(lines)
     }
 
@@ -133,10 +146,10 @@ pub(crate) fn apply(
             Operation::DeleteFile(path) if files.remove(path).is_some() => {}
             // Clients take a path without a slash at its end for a file.
             Operation::DeleteFile(path) | Operation::DeleteFolder(path) => {
-                let folder = format!("{}/", path.trim_end_matches('/'));
-                let before = files.len();
-                files.retain(|path, _| !path.starts_with(&folder));
-                if files.len() == before {
+                let folder = path.trim_end_matches('/');
+                // `0` is the character after the slash.
+                let below = format!("{folder}/")..format!("{folder}0");
+                if files.extract_if(below, |_, _| true).count() == 0 {
                     return Err(format!("{path} {NOT_THERE}"));
                 }
             }
@@ -152,6 +165,9 @@ pub(crate) fn apply(
 }
 
 fn checked(path: &str) -> Result<String, String> {
+    if path.split('/').nth(DEPTH_MAX).is_some() {
+        return Err(format!("a path can have at most {DEPTH_MAX} parts, but this has more: {path}"));
+    }
     // On Windows, it would lead out of the repository.
     let leads_up = path.starts_with("..\\");
     split_path(path)

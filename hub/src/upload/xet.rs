@@ -2,7 +2,7 @@
 //! what they have sent to the same address before. A shard then tells how to join their chunks to files.
 
 use super::Push;
-use super::body::{Sent, invalid};
+use super::body::{BodyLimit, Sent, invalid};
 use crate::cache::cluster::content::Content;
 use crate::cache::cluster::draft::Draft;
 use crate::http::refusal::Refusal;
@@ -17,12 +17,14 @@ use hyper::body::Body;
 use ring::digest::{Context, SHA256};
 use serde_json::{Value, json};
 use std::collections::HashMap;
-use tokio::sync::Semaphore;
 
-/// Largest shard, as for the clients.
-const SHARD_MAX: usize = 64 << 20;
-/// Shards that are received at the same time, and xorbs that are open for one.
-static SHARDS: Semaphore = Semaphore::const_new(8);
+/// Clients have the same limit for a shard.
+const SHARD: BodyLimit =
+    BodyLimit { len_max: 64 << 20, memory_min: 20 << 20, memory_per_byte: 4, memory_max: 192 << 20 };
+const XORB: BodyLimit = BodyLimit::streamed(128 << 20, 6 << 20);
+/// Bytes to unpack at once. They can become 255 times as many.
+const PACKED_PIECE: usize = 4 << 10;
+/// Xorbs that are open for a shard.
 const OPEN_MAX: usize = 64;
 /// Bytes to read at once, and from how many on a part shares its place on the disks with the xorb.
 const PIECE: u64 = 512 << 10;
@@ -51,18 +53,24 @@ impl Push<'_> {
             sent.skip().await;
             return Ok(json!({ "was_inserted": false }));
         }
+        sent.begin(&XORB).await?;
         let mut draft = self.store.draft(&xorbs, hash).await?;
         let (mut unpacker, mut content) = (Unpacker::default(), Vec::new());
         while let Some(piece) = sent.next().await? {
-            unpacker.push(&piece, &mut content).map_err(invalid)?;
-            draft.append(&content).await?;
-            content.clear();
+            for packed in piece.chunks(PACKED_PIECE) {
+                unpacker.push(packed, &mut content).map_err(invalid)?;
+                if content.len() as u64 >= PIECE {
+                    draft.append(&content).await?;
+                    content.clear();
+                }
+            }
         }
         let (found, chunks) = unpacker.finish().map_err(invalid)?;
         if found != hash {
             return Err(invalid("the xorb was damaged on its way: it has another hash"));
         }
-        draft.append(&chunks.to_bytes()).await?;
+        content.extend(chunks.to_bytes());
+        draft.append(&content).await?;
         draft.publish().await?;
         Ok(json!({ "was_inserted": true }))
     }
@@ -74,8 +82,7 @@ impl Push<'_> {
         day: u64,
         sent: &mut Sent<'_, B>,
     ) -> Result<Value, Refusal> {
-        let _place = SHARDS.acquire().await;
-        let files = parse(&sent.read_all(SHARD_MAX).await?);
+        let files = parse(&sent.read_all(&SHARD).await?);
         let files = files.ok_or_else(|| invalid("the shard is damaged or of an unknown version"))?;
         let xorbs = self.unfinished(repo, day).await?;
         let mut open = HashMap::new();

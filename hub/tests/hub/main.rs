@@ -3,5 +3,6 @@
 mod bundle;
 mod directory;
 mod endpoint;
+mod limits;
 mod threads;
 mod uploads;

@@ -5,6 +5,7 @@ use crate::socket::short_path;
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use hfcache_base::Kind;
+use hfcache_hub::parse_json;
 use serde_json::Value;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -17,6 +18,8 @@ use tokio::sync::{Semaphore, mpsc};
 const CONNECTIONS_MAX: usize = 32;
 /// Timeout for receiving a request, and for sending a line.
 const CLIENT_PATIENCE: Duration = Duration::from_secs(10);
+/// Parsing a longer request would hold up the threads of the node.
+const LONG_LINE: usize = 64 << 10;
 /// Number of progress lines buffered for a slow client.
 const PROGRESS_QUEUE: usize = 16;
 
@@ -75,7 +78,12 @@ pub(super) async fn connection(stream: UnixStream, handler: Arc<dyn Handler>) ->
         Ok(result) => result?,
         Err(_) => return Ok(()),
     };
-    let (op, request) = match parse(&line) {
+    let parsed = if line.len() > LONG_LINE {
+        tokio::task::spawn_blocking(move || parse(&line)).await?
+    } else {
+        parse(&line)
+    };
+    let (op, request) = match parsed {
         Ok(parsed) => parsed,
         Err(message) => {
             let error = ErrorReply { kind: "Protocol".into(), message };
@@ -91,10 +99,9 @@ pub(super) async fn connection(stream: UnixStream, handler: Arc<dyn Handler>) ->
         tokio::select! {
             result = &mut work => break result,
             Some(value) = told.recv() => send(&mut write, ReplyContent::Progress(value)).await?,
-            // A client that closes only its sending side still waits for the reply.
+            // A client that closes only its sending side still waits for the reply. Further bytes stay unread.
             n = read.read(&mut gone), if talking => match n {
-                Ok(0) => talking = false,
-                Ok(_) => {}
+                Ok(_) => talking = false,
                 Err(e) => return Err(e),
             },
         }
@@ -120,7 +127,7 @@ pub(crate) fn parse(line: &[u8]) -> Result<(String, Value), String> {
     if line.last() != Some(&b'\n') {
         return Err(format!("a request is one line of at most {LINE_MAX} bytes"));
     }
-    let value: Value = serde_json::from_slice(line).map_err(|e| format!("parse request: {e}"))?;
+    let value: Value = parse_json(line).map_err(|e| e.to_string())?;
     match value.get("v").and_then(Value::as_u64) {
         Some(v) if v == u64::from(VERSION) => {}
         v => return Err(format!("this node uses version {VERSION} of the admin protocol, not {v:?}")),

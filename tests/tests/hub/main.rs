@@ -1,6 +1,7 @@
 //! The Hub endpoint and gateways.
 
 mod endpoint;
+mod fairness;
 mod gateway;
 mod large_files;
 mod overload;

@@ -2,6 +2,7 @@
 
 use super::node_files::{NodeFiles, OpenHandle};
 use crate::access::{NOBODY, User};
+use crate::budget::piece_size;
 use crate::http::body::{Pieces, Sender};
 use crate::threads::compute;
 use bytes::Bytes;
@@ -110,7 +111,7 @@ impl Content {
     /// Sends a range. Ends early if the client goes away.
     pub(crate) async fn send_to(&self, sender: &Sender, version: &Attr, mut range: Range<u64>) -> Result<()> {
         while !range.is_empty() {
-            let parts = self.read(range.start, PIECE.min(range.end - range.start)).await?;
+            let parts = self.read(range.start, piece_size(PIECE).min(range.end - range.start)).await?;
             self.files.require_unchanged(version).await?;
             if parts.is_empty() {
                 return Err(Error::new(Kind::Changed, "the file became shorter"));

@@ -4,12 +4,14 @@ use super::content::Content;
 use super::entries::if_found;
 use super::store::{AT_ONCE, FILE_MODE, Store};
 use crate::access::{READ, WRITE};
+use crate::budget::current_user;
 use crate::cache::io::{CacheIo, Locked, Stat};
 use crate::cache::repo::{Repo, managed_settings};
 use crate::layout::managed::ManagedSettings;
 use crate::layout::paths::{LINKS_MAX, SHARED_BLOBS, TREE_MAX, follow, split_last};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::{Tree, parse_tree};
+use crate::slots::Slots;
 use crate::threads::compute;
 use async_trait::async_trait;
 use futures::future::{BoxFuture, try_join_all};
@@ -17,14 +19,13 @@ use hfcache_base::acl::ACCESS;
 use hfcache_base::meta::{Attr, FileKind, NewNode, RenameMode, SetAttr, SetTime};
 use hfcache_base::{Kind, Result};
 use std::path::PathBuf;
-use std::sync::Arc;
-use tokio::sync::Semaphore;
+use std::sync::{Arc, LazyLock};
 
 /// Whoever can open a file can lock it. In a shared directory, its policy lets everybody do so.
 const LOCK_MODE: u32 = 0o600;
 /// Only a few larger lists of files are read at a time, because each needs several times its size in memory.
 const TREE_LARGE: u64 = 1 << 20;
-static LARGE_TREES: Semaphore = Semaphore::const_new(8);
+static LARGE_TREES: LazyLock<Slots> = LazyLock::new(|| Slots::new(8));
 
 fn stat(attr: &Attr) -> Stat {
     let Attr { kind, size, uid, gid, mode, atime, mtime, .. } = *attr;
@@ -113,7 +114,12 @@ impl CacheIo for Store {
         if file.size > TREE_MAX {
             return Err(Kind::TooLarge.into());
         }
-        let _place = if file.size > TREE_LARGE { LARGE_TREES.acquire().await.ok() } else { None };
+        let _place =
+            if file.size > TREE_LARGE { Some(LARGE_TREES.acquire(current_user()).await) } else { None };
+        // Another request may have parsed it meanwhile.
+        if let Some(tree) = self.files.trees.get(&file) {
+            return Ok(Some(tree));
+        }
         let Some(json) = self.read(path, TREE_MAX).await? else { return Ok(None) };
         // Parsing a large one takes longer than other tasks should wait.
         let tree = compute(move || parse_tree(&json)).await?.map(Arc::new);

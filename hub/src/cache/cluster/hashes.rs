@@ -3,15 +3,16 @@
 
 use super::content::Content;
 use super::node_files::NodeFiles;
+use crate::budget::current_user;
 use crate::layout::etag::{Naming, TEXT_PROBE};
+use crate::slots::Slots;
 use crate::threads::compute;
 use futures::FutureExt;
 use hfcache_base::meta::Attr;
 use hfcache_base::{Error, Kind, Result};
 use std::future::ready;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
-use tokio::sync::Semaphore;
 
 /// Attribute with the inode, the version of its content, and the hash of that. Users cannot set it.
 const NOTE: &[u8] = b"trusted.hfcache.hash";
@@ -21,7 +22,7 @@ const PIECE: u64 = 4 << 20;
 /// How long to believe that a file is wrong. The fault may be in this node's copy, which can be repaired.
 const WRONG_AGE_MAX: Duration = Duration::from_secs(10);
 /// Larger files that are hashed at a time.
-static HASHING: Semaphore = Semaphore::const_new(8);
+static HASHING: LazyLock<Slots> = LazyLock::new(|| Slots::new(8));
 
 fn note_prefix(file: &Attr) -> String {
     format!("{} {} ", file.ino.0, file.data_version)
@@ -68,8 +69,9 @@ impl NodeFiles {
         }
         let hashing = self.hashes.get_or_start(file, naming, || {
             let (files, file, wanted) = (Arc::clone(self), file.clone(), wanted.map(str::to_owned));
+            let user = current_user();
             let task = tokio::spawn(async move {
-                let _place = HASHING.acquire().await;
+                let _place = HASHING.acquire(user).await;
                 let hash = files.read_hash(&file, naming).await?;
                 if wanted.is_none_or(|wanted| wanted == hash) {
                     files.note_hash(&file, &hash).await;

@@ -2,6 +2,8 @@
 //! [`crate::threads`], and only so many at a time that the mount gets its share.
 
 use super::memory::{Hashes, Trees};
+use crate::budget::current_user;
+use crate::slots::Slots;
 use crate::threads::{run_on, task_failed};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -14,7 +16,6 @@ use hfcache_files::{
 use std::ops::Range;
 use std::sync::Arc;
 use tokio::runtime::Handle as Runtime;
-use tokio::sync::Semaphore;
 use tokio::task::coop::consume_budget;
 
 /// Most changes at a time.
@@ -25,8 +26,8 @@ const FETCHES_MAX: usize = 8;
 /// For the calls see [`Files`].
 pub(crate) struct NodeFiles {
     files: Arc<Files>,
-    changes: Arc<Semaphore>,
-    fetches: Arc<Semaphore>,
+    changes: Slots,
+    fetches: Slots,
     pub(super) trees: Trees,
     pub(super) hashes: Hashes,
 }
@@ -56,7 +57,7 @@ impl Drop for OpenHandle {
 
 impl NodeFiles {
     pub(crate) fn new(files: &Files) -> Arc<Self> {
-        let [changes, fetches] = [CHANGES_MAX, FETCHES_MAX].map(|most| Arc::new(Semaphore::new(most)));
+        let [changes, fetches] = [CHANGES_MAX, FETCHES_MAX].map(Slots::new);
         Arc::new(Self {
             files: files.uncached(),
             changes,
@@ -94,13 +95,13 @@ impl NodeFiles {
     /// Makes a call that cannot be taken back once it has begun. It keeps its place until it ends, even if the caller gives up.
     async fn limited<T: Send + 'static, F>(
         &self,
-        places: &Arc<Semaphore>,
+        places: &Slots,
         call: impl FnOnce(Arc<Files>) -> F,
     ) -> Result<T>
     where
         F: Future<Output = Result<T>> + Send + 'static,
     {
-        let place = Arc::clone(places).acquire_owned().await.map_err(|_| Kind::Canceled)?;
+        let place = places.acquire(current_user()).await;
         let mut call = call(Arc::clone(&self.files)).inspect(|_| drop(place)).boxed();
         match self.begin(&mut call) {
             Some(done) => done,

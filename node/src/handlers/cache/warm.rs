@@ -15,6 +15,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Most nodes that read at a time. They pass the data on to each other, so many hardly take longer than a few.
 const NODES_AT_ONCE: usize = 1_024;
+/// Most files and bytes of a request, whose parts are all in memory. A sparse file can have any size.
+const FILES_MAX: u64 = 10_000_000;
+const BYTES_MAX: u64 = 32 << 40;
 const FACTS_DEADLINE: Duration = Duration::from_secs(2);
 
 fn is_off(node: &Node) -> bool {
@@ -95,8 +98,22 @@ impl AdminRequest for Warm {
             let is_file = |ino: &InodeId| view.attr(*ino).is_ok_and(|attr| attr.kind == FileKind::File);
             self.files.iter().map(|(ino, _)| *ino).filter(is_file).map(Ok).chain(named).collect()
         };
+        let mut files = 0;
+        let mut bytes = 0_u64;
+        let fits = |files, bytes| files <= FILES_MAX && bytes <= BYTES_MAX;
         for top in node.meta.read_recorded(QUORUM_DEADLINE, tops).await? {
-            progress.during(walk(node.meta.as_ref(), top, |ino, size| add(&mut parts, ino, size))).await?;
+            let visit = |ino, size| {
+                files += 1;
+                bytes = bytes.saturating_add(size);
+                if fits(files, bytes) {
+                    add(&mut parts, ino, size);
+                }
+            };
+            progress.during(walk(node.meta.as_ref(), top, visit)).await?;
+            if !fits(files, bytes) {
+                let why = format!("warm at most {FILES_MAX} files and {} TiB at a time", BYTES_MAX >> 40);
+                return Err(Error::new(Kind::TooLarge, why));
+            }
         }
         let (all, parts) = (AtomicU64::new(0), parts.as_slice());
         let of = parts.iter().map(Part::bytes).sum::<u64>().saturating_mul(members.len() as u64);

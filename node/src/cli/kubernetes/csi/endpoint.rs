@@ -17,7 +17,7 @@ use rustix::thread::{
 };
 use std::collections::BTreeSet;
 use std::fs::{read_dir, read_link, read_to_string};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -35,6 +35,8 @@ const LINGER: Duration = Duration::from_secs(2);
 const BUFFER: usize = 64 << 10;
 /// Everybody can connect, and each time all processes are looked at.
 static SEARCHES: Semaphore = Semaphore::const_new(2);
+/// By the last byte of an address, so that a pod has only one connection in the queue for a search.
+static TURNS: [Semaphore; 256] = [const { Semaphore::const_new(1) }; 256];
 /// The users whose directories for datasets were made.
 static PREPARED: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
 
@@ -44,8 +46,10 @@ struct PodClient {
 }
 
 pub async fn serve(listener: TcpListener, node: LocalNode, records: Records) {
-    http::accept(listener, http::CONNECTIONS_MAX, |stream| pass_on(stream, node.clone(), records.clone()))
-        .await;
+    http::accept(listener, http::CONNECTIONS_MAX, move |stream| {
+        pass_on(stream, node.clone(), records.clone())
+    })
+    .await;
 }
 
 async fn pass_on(stream: TcpStream, node: LocalNode, records: Records) {
@@ -53,9 +57,14 @@ async fn pass_on(stream: TcpStream, node: LocalNode, records: Records) {
     else {
         return;
     };
+    let last_byte = match from.ip() {
+        IpAddr::V4(ip) => ip.octets()[3],
+        IpAddr::V6(ip) => ip.octets()[15],
+    };
+    let turn = TURNS[usize::from(last_byte)].acquire().await;
     let search = SEARCHES.acquire().await;
     let client = blocking(move || identify(&records, from, to)).await;
-    drop(search);
+    drop((search, turn));
     let Some(client) = client else {
         tracing::info!(target: "hfcache_audit", client = %from.ip(), why = REFUSAL, "refused");
         return http::answer(stream, StatusCode::FORBIDDEN, REFUSAL.into()).await;
@@ -120,7 +129,7 @@ fn has_connection(process: &Path, from: SocketAddr, to: SocketAddr) -> bool {
 }
 
 /// The IDs that count for files, from `/proc/PID/status`.
-fn user_in(status: &str) -> Option<User> {
+pub(super) fn user_in(status: &str) -> Option<User> {
     let ids = |key: &str| -> Option<Vec<u32>> {
         let line = status.lines().find_map(|line| line.strip_prefix(key))?;
         line.split_whitespace().map(|id| id.parse().ok().filter(|id| *id != u32::MAX)).collect()

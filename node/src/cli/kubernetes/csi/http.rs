@@ -3,17 +3,16 @@
 use crate::cli::kubernetes::local::LocalNode;
 use crate::handlers::diagnose::status::GetMetrics;
 use anyhow::{Context, Result};
+use hfcache_hub::{ClientId, ConnectionTable};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::sync::Semaphore;
 
-pub const CONNECTIONS_MAX: usize = 1_024;
+pub const CONNECTIONS_MAX: usize = 2_048;
 const SCRAPES_MAX: usize = 16;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// For a request that the plugin answers by itself.
@@ -32,21 +31,29 @@ pub fn listen(address: SocketAddr) -> Result<TcpListener> {
     listen().with_context(|| format!("listen on {address}"))
 }
 
-/// Calls `serve` for each connection, for at most so many at a time.
-pub async fn accept<F>(listener: TcpListener, most: usize, serve: impl Fn(TcpStream) -> F)
-where
+/// Calls `serve` for each connection, for at most so many at a time. Pods share them fairly, by their addresses.
+pub async fn accept<F>(
+    listener: TcpListener,
+    most: usize,
+    serve: impl Fn(TcpStream) -> F + Clone + Send + 'static,
+) where
     F: Future<Output = ()> + Send + 'static,
 {
-    let places = Arc::new(Semaphore::new(most));
-    while let Ok(place) = places.clone().acquire_owned().await {
-        let Ok((stream, _)) = listener.accept().await else {
+    let mut table = ConnectionTable::new(most);
+    loop {
+        table.ready().await;
+        let Ok((stream, from)) = listener.accept().await else {
             tokio::time::sleep(ACCEPT_PAUSE).await;
             continue;
         };
-        let served = serve(stream);
+        let mut slot = table.add(ClientId::new(None, Some(from.ip())));
+        let serve = serve.clone();
         tokio::spawn(async move {
-            served.await;
-            drop(place);
+            if !slot.admitted().await {
+                return slot.refuse(stream);
+            }
+            let served = serve(stream);
+            slot.serve(served).await;
         });
     }
 }
@@ -67,7 +74,7 @@ pub async fn answer(stream: TcpStream, status: StatusCode, text: String) {
 }
 
 pub async fn serve_metrics(listener: TcpListener, node: LocalNode) {
-    let scrape = |stream| {
+    let scrape = move |stream| {
         let node = node.clone();
         async move {
             let metrics = node.ask(GetMetrics {}).await;
