@@ -6,15 +6,24 @@ use crate::bundle::{Bundle, BundleKey};
 use crate::cache::cluster::content::{Part, part};
 use crate::gateway::message::{Reply, Request as Call};
 use crate::gateway::upstream::{file_of, next_page};
-use crate::http::admission::Gate;
+use crate::http::admission::{Gate, check_size};
 use crate::http::connection::Connection;
 use crate::http::describe::{has_tags, is_found, wanted_tags};
+use crate::http::json::parse_json;
+use crate::http::mounted::Mounted;
+use crate::http::peer::socket_in;
 use crate::http::refusal::Refusal;
 use crate::http::response::{refused, text};
 use crate::http::route::{LargePart, Query, Route};
+use crate::layout::managed::ManagedSettings;
+use crate::layout::origin::Origin;
+use crate::layout::pins::Pin;
 use crate::layout::repo_id::{RepoId, RepoKind, split_path};
 use crate::layout::revision::parse_ref;
-use crate::layout::tree::{RepoFile, Tree, directories_above, entries_at, parse_tree, tree, tree_file};
+use crate::layout::tree::{
+    RepoFile, Tree, directories_above, entries_at, lfs_pointer, parse_lfs_pointer, parse_tree, tree,
+    tree_file,
+};
 use crate::upload;
 use crate::upload::attributes::{ignored, is_ignored};
 use crate::upload::card;
@@ -42,11 +51,13 @@ pub fn request(bytes: &[u8]) {
     for (name, value) in lines.filter_map(|line| line.split_once(": ")) {
         request = request.header(name, value);
     }
-    let Ok(request) = request.body(()) else { return };
+    let Ok(mut request) = request.body(()) else { return };
+    let _ = Mounted::take(&mut request).map(|mounted| mounted.proves("secret"));
     for gate in [Gate::of_tcp(None, "https://node1.example.org"), Gate::of_tcp(Some("secret"), "")] {
         let _ = gate.refuse(&request, Connection::default());
     }
     let (head, ()) = request.into_parts();
+    let _ = check_size(&head);
     let range = match part(text(&head, RANGE), SIZE) {
         Part::Range(range) => range,
         Part::Whole => 0..SIZE,
@@ -97,7 +108,7 @@ pub fn commit(bytes: &[u8]) {
     let lines = split(bytes.len().max(1));
     assert_eq!(lines, split(7));
     let operation = |line: Vec<u8>| {
-        Some(match serde_json::from_slice(&line).ok()? {
+        Some(match parse_json(&line).ok()? {
             Line::Header(_) => return None,
             Line::File(file) => Operation::Put { path: file.path, oid: "0".repeat(40), size: 1 },
             Line::LfsFile(file) => Operation::PutLfs { path: file.path, sha256: file.oid, size: file.size },
@@ -119,7 +130,7 @@ pub fn commit(bytes: &[u8]) {
 
 /// What clients ask before a commit.
 pub fn preupload(bytes: &[u8]) {
-    let Ok(asked) = serde_json::from_slice::<Preupload>(bytes) else { return };
+    let Ok(asked) = parse_json::<Preupload>(bytes) else { return };
     let Ok(rules) = ignored(&asked.git_ignore) else { return };
     for file in &asked.files {
         let _ = (file.is_regular(), is_ignored(&rules, &file.path));
@@ -143,6 +154,32 @@ pub fn about(bytes: &[u8]) {
         let file = file_of(&entry, &entry["path"], &entry["oid"], &entry["lfs"]["oid"]);
         assert!(file.is_none_or(|file| split_path(&file.path).is_some()));
     }
+}
+
+/// The body of a question, as a form or as JSON, or a model card.
+pub fn form(bytes: &[u8]) {
+    let tree = Tree::of(vec![RepoFile::lfs_file("a/b/c".into(), "0".repeat(64), 5)]);
+    for query in [Query::from_form(bytes), Query::from_json(bytes)].into_iter().flatten() {
+        assert!(entries_at(&tree, query.all("paths")).len() <= bytes.len());
+        let _ = card::parse(query.get("content").unwrap_or_default());
+    }
+    let _ = card::info(&String::from_utf8_lossy(bytes));
+}
+
+/// The small records of a cache, pointers of LFS, and the kernel's table of sockets.
+pub fn record(text: &str) {
+    if let Some(origin) = Origin::parse(text.as_bytes()) {
+        assert_eq!(Origin::parse(&origin.to_json()), Some(origin));
+    }
+    let _ = serde_json::from_str::<ManagedSettings>(text);
+    if let Some(pin) = Pin::parse(text) {
+        assert!(!pin.file_name().contains('/'), "{pin:?}");
+        assert_eq!(Pin::parse(&pin.file_name()), Some(pin));
+    }
+    if let Some((sha256, size)) = parse_lfs_pointer(text.as_bytes()) {
+        assert_eq!(parse_lfs_pointer(lfs_pointer(&sha256, size).as_bytes()), Some((sha256, size)));
+    }
+    let _ = socket_in(text, ([127, 0, 0, 1], 1).into(), ([127, 0, 0, 1], 2).into());
 }
 
 /// Many chunks of files, as Xet clients send them.

@@ -33,7 +33,7 @@ pub fn parse_past(text: &str, now: Timestamp) -> Result<Timestamp, String> {
     parse_in_zone(text.trim(), now, TimeZone::system())
 }
 
-fn parse_in_zone(text: &str, now: Timestamp, zone: TimeZone) -> Result<Timestamp, String> {
+pub fn parse_in_zone(text: &str, now: Timestamp, zone: TimeZone) -> Result<Timestamp, String> {
     let here =
         jiff::Timestamp::from_nanosecond(now.0.into()).map_err(|e| e.to_string())?.to_zoned_datetime(zone);
     let point = text.parse::<jiff::Timestamp>().ok().or_else(|| Some(local(text, &here)?.timestamp()));

@@ -5,6 +5,7 @@ use crate::consensus::log::records::{
     AppendReply, EntryRecord, LogIdRecord, Position, RaftCall, SnapshotRecord, SnapshotReply,
     StoredMembershipRecord, Testimony, TransferReply, VoteRecord, VoteReply, WitnessRecord,
 };
+use crate::consensus::machine::database::pages::{HEADER_LEN, UncheckedPages};
 use crate::consensus::machine::store;
 use crate::consensus::machine::sums::Comparison;
 use crate::consensus::rpc::calls::{MetaCall, Proposed, Renewed};
@@ -35,6 +36,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeBounds};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
+use twox_hash::XxHash3_128;
 
 /// A record, and the type of openraft that stands for it. Converted there and back, it must stay the same.
 fn through<T: Versioned, R>(bytes: &[u8], there: impl Fn(T) -> R, back: impl Fn(R) -> T) {
@@ -124,6 +126,25 @@ pub fn records(bytes: &[u8]) {
         check::<GossipKey>,
     ];
     one_of(&types, bytes);
+}
+
+/// The header of a database, and its first page. This adds the checksums of both.
+pub fn database(bytes: &[u8]) {
+    let Some((header, page)) = bytes.split_first_chunk::<HEADER_LEN>() else { return };
+    let mut header = *header;
+    for slot in header[64..].chunks_mut(128) {
+        slot[16..32].copy_from_slice(&XxHash3_128::oneshot(page).to_le_bytes());
+        let checksum = XxHash3_128::oneshot(&slot[..112]);
+        slot[112..].copy_from_slice(&checksum.to_le_bytes());
+    }
+    let Some((mut pages, _)) = UncheckedPages::of(&header) else { return };
+    // The same bytes also stand for its first children, whose checksums are wrong.
+    for _ in 0..8 {
+        let Some((offset, len)) = pages.next() else { return };
+        if !pages.accept(offset, page) {
+            pages.forget(offset, offset.saturating_add(len));
+        }
+    }
 }
 
 /// The file with decisions that were not in the log yet.

@@ -16,6 +16,7 @@ pub mod seeds;
 mod targets;
 
 use hfcache_base::limits::{CELL, KIB, MIB};
+use hfcache_node::cli::kubernetes::csi;
 use std::path::{Path, PathBuf};
 
 /// Something that reads bytes from outside.
@@ -56,8 +57,11 @@ pub const TARGETS: &[Target] = &[
     target("journal", "decisions that are not in the log yet", targets::journal, 2 * MESSAGE),
     target("shard", "shard files and their names", targets::shard, SHARD),
     target("shard_message", "requests for shards, and their answers", targets::shard_message, 2 * MESSAGE),
+    target("local_file", "local copies, and pages of the database", targets::local_file, 4 * MIB),
+    target("volume", "volumes and rules on Kubernetes", csi::fuzz::volume, 16 * MIB),
     target("kernel", "requests of the kernel", targets::kernel, 64 * KIB),
     target("request", "heads of HTTP requests", hfcache_hub::fuzz::request, MIB),
+    target("form", "questions as forms and JSON, and model cards", hfcache_hub::fuzz::form, 2 * MIB),
     target("commit", "commits of clients, and lists of files", hfcache_hub::fuzz::commit, MIB),
     target("preupload", "what clients ask before a commit", hfcache_hub::fuzz::preupload, 16 * MIB),
     target("about", "what other Hubs and the cache tell about a repository", hfcache_hub::fuzz::about, MIB),
@@ -73,7 +77,7 @@ pub const TARGETS: &[Target] = &[
     target("signature", "signatures of bundles, and public keys", targets::signature, 64 * KIB),
     target("config", "hfcache.toml", targets::config, 4 * MIB),
     target("json", "requests to the running node, and JSON files", hfcache_node::fuzz::json, MIB),
-    target("text", "names, sizes and times, and lists from the kernel", targets::text, 64 * KIB),
+    target("text", "names, sizes, times, small records, and lists from the kernel", targets::text, 64 * KIB),
 ];
 
 impl Target {

@@ -238,6 +238,54 @@ fn requests_of_kernel() -> Vec<Vec<u8>> {
     some.into_iter().chain(more).chain(rest).map(request).collect()
 }
 
+/// Also a long key with many values, and a long text with many aliases.
+fn forms() -> Vec<Vec<u8>> {
+    texts([
+        "paths=a%2Fb&paths=a/b/c&expand=True",
+        r#"{"paths":["a","a/b/c"],"expand":false,"content":"---\nlicense: mit\n---\n"}"#,
+        "---\na: &a {b: [1, 2.5, ~], c: !!str x}\nd:\n  <<: *a\n  e: |\n    text\n? f\n: 'g'\n---\n",
+        CARD,
+        &format!(r#"{{"{}":[{}0]}}"#, "k".repeat(10_000), "0,".repeat(5_000)),
+        &format!(
+            "---\na: &a {}\nb: &b [{}]\nc: [{}]\n---\n",
+            "x".repeat(3_000),
+            "*a,".repeat(49),
+            "*b,".repeat(49)
+        ),
+    ])
+}
+
+/// The checksums of a large copy, the index of a pack, and databases that begin with a leaf and a branch.
+fn local_files() -> Vec<Vec<u8>> {
+    let sums = [b"\x0000000001.5-1-9-100000-100000.sums\0".as_slice(), &[0; 12]].concat();
+    let index =
+        [b"\x0000000002.index\0".to_vec(), [5, 9, 1, 10 << 32].map(u64::to_le_bytes).concat()].concat();
+    let mut header = b"redb\x1a\x0a\xa9\x0d\x0a\x04\0\0\0\x10".to_vec();
+    header.resize(64, 0);
+    header.extend([3, 1]);
+    header.resize(320, 0);
+    let leaf = [&[1, 0, 1, 0, 13, 0, 0, 0, 65, 0, 0, 0][..], &[1; 53]].concat();
+    let branch = [&[2, 0, 1, 0][..], &[3; 52], &[61, 0, 0, 0, 7]].concat();
+    let databases = [leaf, branch].map(|page| [&[1][..], &header, &page].concat());
+    [[sums, index], databases].concat()
+}
+
+/// Requests of the kubelet as protocol buffers, rules, and the status of a process.
+fn volumes() -> Vec<Vec<u8>> {
+    let field = |number: u8, value: &[u8]| [&[number << 3 | 2, value.len() as u8], value].concat();
+    let pair =
+        |key: &str, value: &str| field(8, &[field(1, key.as_bytes()), field(2, value.as_bytes())].concat());
+    let capability = [field(2, &field(2, b"ro")), field(3, &[8, 1])].concat();
+    let pod = ["name", "namespace", "uid"].map(|key| pair(&format!("csi.storage.k8s.io/pod.{key}"), "a"));
+    let request = [field(1, b"id"), field(4, b"/pods/a"), field(5, &capability), pod.concat()].concat();
+    vec![
+        [request.clone(), pair("repo", "org/name"), pair("revision", "v1")].concat(),
+        [request, pair("path", "/a/./b"), pair("create", "true")].concat(),
+        b"- namespaces: [team-*]\n  repos: [\"org/*\"]\n  write:\n  - /teams/{namespace}\n".into(),
+        b"Uid:\t1 1 1 1\nGid:\t2 2 2 2\nGroups:\t3 4\n".into(),
+    ]
+}
+
 const CONFIG: &str = r#"name = "a"
 listen = "10.0.0.1:7946"
 disks = ["/d"]
@@ -301,8 +349,12 @@ pub fn of(target: &str) -> Vec<Vec<u8>> {
             "GET /api/datasets/a/b/tree/main/a?recursive=True",
             "POST /api/models/a/b/commit/main\r\nauthorization: Basic YTpiOmM=\r\norigin: http://x",
             "PUT /api/uploads/models--a--b.7.20000.00ff/lfs/x\r\nauthorization: Bearer secret",
+            "HEAD /-/mounted-00ff/a/b/resolve/main/x",
             "GET /v2/a/b/manifests/latest",
         ]),
+        "form" => forms(),
+        "local_file" => local_files(),
+        "volume" => volumes(),
         "commit" => texts([COMMIT]),
         "preupload" => texts([
             r##"{"files":[{"path":"a/b.log","size":5,"sample":"aGk="}],"gitIgnore":"# x\n*.log\n!/a/**/[b-c]?\n"}"##,
@@ -324,6 +376,14 @@ pub fn of(target: &str) -> Vec<Vec<u8>> {
         "text" => texts([
             "1.5GiB",
             "24h",
+            "1-12:30:00 ago",
+            "Sun Dec 20 14:36:00 UTC 2026",
+            "https://huggingface.co/org/name/tree/main",
+            "branch-a%2Fb@node1@team@pod",
+            r#"{"source":"bundle","manifest":"ab","key":"RW1","uid":0,"time":5}"#,
+            r#"{"curators":7,"evict":"imports","evict_above":90,"evict_to":80,"unused_for_seconds":60}"#,
+            &format!("version https://git-lfs.github.com/spec/v1\noid sha256:{:064}\nsize 5\n", 0),
+            "sl\n0: 0100007F:0001 0100007F:0002 01 0:0 0:0 0 1003 0 200 1",
             "2026-01-31T12:00:00.5Z",
             "hf://datasets/org/name@refs%2Fpr%2F1",
             "I\tD\neth0\t0000A8C0\t00000000\t0001\t0\t0\t0\t00FFFFFF\t0\t0\t0\n",

@@ -11,7 +11,7 @@ use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::{CELL, MIB, XATTR_NAME_MAX};
 use hfcache_base::meta::{ChunkRef, Timestamp};
 use hfcache_base::seam::{Chunks, Clock, Disk, Fetched, LocalFile, LocalKey, Moment, Service, Space};
-use hfcache_base::{ChunkId, Kind, NodeId, Notes, Result, records};
+use hfcache_base::{ChunkId, InodeId, Kind, NodeId, Notes, Result, records};
 use hfcache_fuse::kernel::abi::{IN_HEADER, cap};
 use hfcache_fuse::kernel::decode::{Message, decode, header};
 use hfcache_fuse::request::{Call, Request};
@@ -21,8 +21,8 @@ use hfcache_net::JoinToken;
 use hfcache_raft::kv::Memory;
 use hfcache_raft::state::StateView;
 use hfcache_storage::{
-    CellId, HEADER_LARGE, HEADER_SMALL, Header, IoPool, LocalShards, Redundancy, Reply,
-    Request as ShardRequest, ShardFiles, ShardKey, ShardService,
+    CellId, CopyDir, HEADER_LARGE, HEADER_SMALL, Header, Hot, HotOptions, IoPool, LocalShards, Redundancy,
+    Reply, Request as ShardRequest, ShardFiles, ShardKey, ShardService,
 };
 use sha2::{Digest, Sha256};
 use std::fs;
@@ -249,6 +249,34 @@ pub fn shard_message(bytes: &[u8]) {
     one_of(&[shard_request, check::<Reply>, check::<CellId>], bytes);
 }
 
+/// A file among the local copies: its name, and after a zero byte its content.
+fn copies(bytes: &[u8]) {
+    let mut parts = bytes.splitn(2, |byte| *byte == 0);
+    let name = String::from_utf8_lossy(parts.next().unwrap_or_default());
+    let dir = Path::new("/hot");
+    let disk = MemoryDisk::with(&dir.join(&*name), parts.next().unwrap_or_default());
+    for name in ["00000001", "00000002.pack"] {
+        disk.open(&dir.join(name), true)
+            .and_then(|file| file.write_at(&[7; 100], 0))
+            .expect("write to memory");
+    }
+    let home = CopyDir { path: dir.into(), size: 1 << 30, keep_free: 0 };
+    let options = HotOptions { home, others: Vec::new(), reserve: 0, salt: 0, scrub: None, continues: false };
+    let hot = Hot::open(&disk, Arc::new(NoClock), options).expect("no copy keeps a node from starting");
+    hot.tend();
+    let key = LocalKey { ino: InodeId(5), version: 1, print: 9 };
+    // A disk in memory has no sparse files, so a large copy is only opened if it has this length.
+    let len = if name.contains(".5-1-9-100000-") { MIB } else { 10 };
+    if let Ok(copy) = hot.local(key, len) {
+        copy.check(&(0..len));
+        assert!(copy.missing(0..len).iter().all(|gap| gap.end <= len));
+    }
+}
+
+pub fn local_file(bytes: &[u8]) {
+    one_of(&[copies, hfcache_raft::fuzz::database], bytes);
+}
+
 /// Without the length at its start, which is always right.
 pub fn kernel(bytes: &[u8]) {
     let len = (bytes.len() + 4) as u32;
@@ -311,6 +339,7 @@ pub fn text(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     hfcache_node::fuzz::text(text);
     hfcache_hub::fuzz::repository(text);
+    hfcache_hub::fuzz::record(text);
     if let Some((dir, name)) = text.split_once('/')
         && let Some(key) = ShardKey::parse(dir, name)
     {

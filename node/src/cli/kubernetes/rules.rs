@@ -50,7 +50,7 @@ impl Permissions {
         Self::load(file, namespace).map_err(|e| failed(e.context("an administrator has to correct `rules`")))
     }
 
-    fn parse(text: &str, namespace: &str) -> Result<Self> {
+    pub(super) fn parse(text: &str, namespace: &str) -> Result<Self> {
         let rules: Option<Vec<Rule>> = serde_saphyr::from_str(text)?;
         let (repos, private, read, write) = Default::default();
         let mut all = Self { namespace: namespace.to_owned(), repos, private, read, write };

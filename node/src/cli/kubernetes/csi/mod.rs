@@ -2,6 +2,8 @@
 //! node, so all pods of a machine share its local copies and the page cache.
 
 mod endpoint;
+#[doc(hidden)]
+pub mod fuzz;
 mod grpc;
 mod http;
 mod messages;
@@ -69,6 +71,7 @@ pub struct CsiCommand {
 
 impl CsiCommand {
     pub fn run(self) -> Result<u8> {
+        crate::process::raise_open_files();
         in_container(&self.log, self.serve())
     }
 

@@ -215,7 +215,7 @@ fn target(volume_id: &str, path: &str) -> Result<PathBuf, Status> {
     }
 }
 
-fn parse(request: &NodePublishVolumeRequest, machine: &str) -> Result<Asked, Status> {
+pub(super) fn parse(request: &NodePublishVolumeRequest, machine: &str) -> Result<Asked, Status> {
     let target = target(&request.volume_id, &request.target_path)?;
     let capability = request.volume_capability.as_ref();
     let mode = capability.and_then(|capability| Some(capability.access_mode.as_ref()?.mode));
