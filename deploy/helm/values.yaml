@@ -41,6 +41,7 @@ settings: {}
 # On the machines with the label hfcache/storage=true
 storage:
   # Directories for stored data, one for each disk. They must be empty at first. Empty: in `directory`
+  # Before you take one out, see "Disks" in docs/kubernetes.md.
   disks: []
   # The label of a machine that names its rack or room. It is read when the machine joins.
   domainLabel: topology.kubernetes.io/zone

@@ -3,7 +3,7 @@
 
 use crate::data::config::Config;
 use crate::data::config::hub::DEFAULT_LISTEN;
-use crate::data::{DataDir, json_file};
+use crate::data::{DataDir, disks, shard_dirs};
 use crate::mount::{paths, point};
 use crate::{address, log};
 use anyhow::{Context, Result, bail};
@@ -11,7 +11,6 @@ use hfcache_base::meta::FileKind;
 use hfcache_base::seam::Meta;
 use hfcache_base::{InodeId, Kind, NodeId};
 use rustix::fs::{Access, access};
-use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -82,11 +81,11 @@ fn check_addresses(config: &Config, running: Option<&Config>) -> Result<()> {
 
 /// A node starts without disks that it had before and that have failed. New ones are created, and one of them must work.
 fn check_disks(data: &DataDir, config: &Config) -> Result<()> {
+    shard_dirs::check(data, config)?;
     if !config.storage || config.disks.is_empty() {
         return Ok(());
     }
-    let known: BTreeMap<PathBuf, PathBuf> =
-        json_file::read(&data.disk_mounts(), "delete it and start again")?.unwrap_or_default();
+    let known = disks::recorded_mounts(data)?;
     let is_writable = |dir: &Path| dir.is_dir() && access(dir, Access::WRITE_OK).is_ok();
     let will_do = |dir: &PathBuf| {
         known.contains_key(dir) || dir.ancestors().find(|above| above.exists()).is_some_and(is_writable)

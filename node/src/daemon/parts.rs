@@ -9,7 +9,7 @@ use crate::admin::{Requester, server, users};
 use crate::backups::Backups;
 use crate::data::config::{Atime, Config, SmallFiles};
 use crate::data::members::FirstMembers;
-use crate::data::{DataDir, disks, json_file, registry, superseded};
+use crate::data::{DataDir, json_file, registry, shard_dirs, superseded};
 use crate::handlers::Requests;
 use crate::health::quorum;
 use crate::mount::NodeMount;
@@ -131,11 +131,9 @@ impl Parts {
         options.storage = config.storage;
         // On a shared disk, Raft has priority.
         options.reserve = options.reserve.max(disk_space::reserved(RealDisk.space(data.path())?.total));
-        if !config.disks.is_empty() {
-            let disks::Examined { usable, unusable } =
-                disks::examine(data, &identity, config.shard_dirs(data))?;
-            (options.disks, options.unusable) = (usable, unusable);
-        }
+        let disks = shard_dirs::open(data, &identity, &config)?;
+        options.disks = disks.usable;
+        options.unusable = disks.unusable;
         options.scrub = config.scrub()?;
         options.scrubbed = json_file::read(&data.scrubbed(), "starting from the beginning")
             .unwrap_or_else(|e| {

@@ -2,7 +2,9 @@
 //! - A disk that is not mounted where it was before. The node would rebuild its shards into the empty mount point and fill the disk
 //!   below it.
 //! - A disk of another cluster. Its shards would be deleted as garbage.
+//! - A directory with files of others, who would be locked out.
 
+use super::contents::{MARKER, check_new_disk, is_disk};
 use super::{DataDir, json_file, private};
 use anyhow::{Result, bail};
 use hfcache_fuse::kernel::mountinfo::{self, MountEntry};
@@ -28,12 +30,36 @@ struct Owner {
     node: String,
 }
 
-const OWNER: &str = "hfcache-disk.json";
+impl Owner {
+    fn of(identity: &Identity) -> Self {
+        Self { cluster: identity.cluster().to_string(), node: identity.node().to_string() }
+    }
+}
+
+/// Whether a disk has the marker of this node; `None` if either is unknown.
+fn compare_marker(data: &DataDir, dir: &Path) -> Option<bool> {
+    let owner: Owner = json_file::read(&dir.join(MARKER), "").ok()??;
+    Some(owner == Owner::of(&Identity::load(&data.identity()).ok()?))
+}
+
+pub fn is_marked_as_own(data: &DataDir, dir: &Path) -> bool {
+    compare_marker(data, dir) == Some(true)
+}
+
+pub fn is_marked_as_other(data: &DataDir, dir: &Path) -> bool {
+    compare_marker(data, dir) == Some(false)
+}
+
+/// Creates the private directory of a new disk, unless it has files of others.
+pub fn create(data: &DataDir, dir: &Path) -> Result<()> {
+    check_new_disk(data, dir)?;
+    if dir.is_dir() { private::close(dir) } else { private::make(dir) }
+}
 
 /// Marks a disk as one of this node. Fails if it has data of another cluster.
 pub fn claim(data: &DataDir, identity: &Identity, dir: &Path) -> Result<()> {
-    let (file, shown) = (dir.join(OWNER), dir.display());
-    let me = Owner { cluster: identity.cluster().to_string(), node: identity.node().to_string() };
+    let (file, shown) = (dir.join(MARKER), dir.display());
+    let me = Owner::of(identity);
     let owner: Option<Owner> = json_file::read(&file, "delete it if the disk belongs to this node")?;
     if let Some(other) = owner.as_ref().filter(|owner| owner.cluster != me.cluster)
         && dir.join("shards").exists()
@@ -58,8 +84,10 @@ pub fn examine(data: &DataDir, identity: &Identity, dirs: Vec<PathBuf>) -> Resul
     for dir in dirs {
         let problem = match unmounted.get(&dir) {
             Some(point) => Some(format!("no disk is mounted at {}", point.display())),
+            None if dir == data.path() => None,
             None => {
-                let usable = private::close(&dir).and_then(|()| claim(data, identity, &dir));
+                let closed = if is_disk(&dir) { private::close(&dir) } else { create(data, &dir) };
+                let usable = closed.and_then(|()| claim(data, identity, &dir));
                 usable.err().map(|e| format!("{e:#}"))
             }
         };
@@ -74,12 +102,17 @@ pub fn examine(data: &DataDir, identity: &Identity, dirs: Vec<PathBuf>) -> Resul
     Ok(examined)
 }
 
+/// Where the disks were mounted at the last start, or when they were added.
+pub fn recorded_mounts(data: &DataDir) -> Result<Mounts> {
+    Ok(json_file::read(&data.disk_mounts(), "delete it and start again")?.unwrap_or_default())
+}
+
 /// Records where the disks are mounted. Returns those that no longer are.
 fn unmounted(data: &DataDir, dirs: &[PathBuf]) -> Result<Mounts> {
     // Directories in the data directory cannot go missing on their own.
     let dirs: Vec<PathBuf> = dirs.iter().filter(|dir| !dir.starts_with(data.path())).cloned().collect();
     let file = data.disk_mounts();
-    let before: Mounts = json_file::read(&file, "delete it and start again")?.unwrap_or_default();
+    let before = recorded_mounts(data)?;
     let mut now = found(&dirs, &mountinfo::mounts()?);
     let missing = missing(&before, &dirs, &now);
     now.extend(missing.clone());
@@ -92,7 +125,7 @@ fn unmounted(data: &DataDir, dirs: &[PathBuf]) -> Result<Mounts> {
 /// Records where a new disk is mounted.
 pub fn note(data: &DataDir, dir: &Path) -> Result<()> {
     let file = data.disk_mounts();
-    let mut mounts: Mounts = json_file::read(&file, "delete it")?.unwrap_or_default();
+    let mut mounts = recorded_mounts(data)?;
     mounts.extend(found(&[dir.to_owned()], &mountinfo::mounts()?));
     data.write_atomic(&file, &serde_json::to_vec(&mounts)?, 0o600)
 }

@@ -11,16 +11,20 @@
 //! DATA/superseded.json   the cluster was recovered without this node
 //! ```
 //!
+//! A new name also belongs in [`contents`].
+//!
 //! `init` and `join` write `format` last, so a directory without it has no complete node. The number is the cluster version
 //! that a program must support to read the directory. It rises with the cluster version, so an upgraded node can go back to
 //! the previous program until all members were upgraded.
 
 pub mod config;
+pub mod contents;
 pub mod disks;
 pub mod json_file;
 pub mod members;
 pub mod private;
 pub mod registry;
+pub mod shard_dirs;
 pub mod superseded;
 
 use anyhow::{Context, Result, anyhow, bail};
@@ -144,6 +148,11 @@ impl DataDir {
         self.0.join("disk-mounts.json")
     }
 
+    /// The directories that may have shards.
+    pub fn used_disks(&self) -> PathBuf {
+        self.0.join("disks.json")
+    }
+
     /// Disks whose data is moved to others.
     pub fn drained_disks(&self) -> PathBuf {
         self.0.join("drained-disks.json")
@@ -250,6 +259,7 @@ impl DataDir {
 
     /// Creates the directory, accessible only to its owner.
     pub fn create(&self) -> Result<()> {
+        contents::check_new_data_dir(self)?;
         private::make(&self.0).context("create data directory")
     }
 

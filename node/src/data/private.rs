@@ -10,7 +10,7 @@ use std::path::Path;
 
 const PRIVATE: u32 = 0o700;
 /// Exists in new ext4 file systems.
-const LOST_FOUND: &str = "lost+found";
+pub const LOST_FOUND: &str = "lost+found";
 
 /// Makes new files of this process private by default.
 pub fn start() {
@@ -79,7 +79,7 @@ pub fn close(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-fn is_private(dir: &Metadata) -> bool {
+pub fn is_private(dir: &Metadata) -> bool {
     dir.uid() == geteuid().as_raw() && dir.mode() & 0o777 == PRIVATE
 }
 

@@ -3,7 +3,7 @@
 use super::chunks_done::ChunksDone;
 use super::prelude::*;
 use crate::data::config::Config;
-use crate::data::{disks, private};
+use crate::data::{disks, shard_dirs};
 use crate::units::bytes;
 use hfcache_storage::{DiskStatus, DiskUse};
 use std::os::unix::fs::MetadataExt;
@@ -74,8 +74,9 @@ impl Add {
         if let Some(other) = others.iter().filter(|disk| disk.how == DiskUse::Normal).find(is_same) {
             anyhow::bail!("{shown} is on the same disk as {}. Is the new disk mounted?", other.dir.display());
         }
-        private::make(&self.dir)?;
-        disks::claim(&node.data, &node.identity, &self.dir)
+        disks::create(&node.data, &self.dir)?;
+        disks::claim(&node.data, &node.identity, &self.dir)?;
+        shard_dirs::remember(&node.data, &self.dir)
     }
 }
 
@@ -126,6 +127,13 @@ impl AdminRequest for Drain {
     }
 }
 
+/// Stops using a disk, and forgets it.
+pub fn release(node: &RunningNode, dir: &Path) -> Result<()> {
+    node.store.remove_disk(dir)?;
+    shard_dirs::forget(&node.data, dir).map_err(invalid)?;
+    disks::set_drained(&node.data, dir, false).map_err(invalid)
+}
+
 /// The state of a disk, unless it is the last one that works.
 async fn removable(node: &RunningNode, dir: &Path) -> Result<DiskStatus> {
     let disks = node.store.disks().await?;
@@ -165,8 +173,7 @@ impl AdminRequest for Remove {
         }
         if !self.dry_run {
             *used = configure(node, |disks| disks.retain(|other| *other != self.dir)).map_err(invalid)?;
-            node.store.remove_disk(&self.dir)?;
-            disks::set_drained(&node.data, &self.dir, false).map_err(invalid)?;
+            release(node, &self.dir)?;
             tracing::info!(disk = %dir, shards = disk.shards, "removed a disk");
         }
         Ok(disk)

@@ -1,15 +1,34 @@
-//! Continues to drain disks after a restart.
+//! Drains disks after a start: those that were being drained, and those that have left the configuration.
 
 use super::{Next, Worker};
 use crate::data::disks;
-use crate::handlers::disk::invalid;
+use crate::handlers::disk::{invalid, release};
 use crate::running::RunningNode;
 use hfcache_base::Result;
 use hfcache_storage::DiskUse;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 pub struct DrainDisks(pub Arc<RunningNode>);
+
+impl DrainDisks {
+    /// Whether a directory is among these `disks` of a configuration.
+    fn is_configured(&self, disks: &[PathBuf], dir: &Path) -> bool {
+        let data = self.0.data.path();
+        (disks.is_empty() && dir == data) || disks.iter().any(|disk| data.join(disk) == dir)
+    }
+
+    async fn drain(&self, dir: &Path) -> Result<()> {
+        self.0.store.drain_disk(dir, |_| {}).await?;
+        let configured = self.0.disks.lock().await;
+        if !self.is_configured(&configured, dir) {
+            release(&self.0, dir)?;
+            tracing::info!(disk = %dir.display(), "moved all data off a former disk");
+        }
+        Ok(())
+    }
+}
 
 impl Worker for DrainDisks {
     const NAME: &str = "drain-disks";
@@ -21,13 +40,12 @@ impl Worker for DrainDisks {
     async fn step(&mut self) -> Result<Next> {
         let RunningNode { data, store, .. } = self.0.as_ref();
         let drained = disks::drained(data).map_err(invalid)?;
-        if !drained.is_empty() {
-            // A disk that is not mounted has nothing to move.
-            let disks = store.disks().await?;
-            let usable =
-                disks.iter().filter(|disk| disk.how == DiskUse::Normal && drained.contains(&disk.dir));
-            futures::future::try_join_all(usable.map(|disk| store.drain_disk(&disk.dir, |_| {}))).await?;
-        }
+        let mut disks = store.disks().await?;
+        let configured = self.0.disks.lock().await.clone();
+        // A disk that is not mounted has nothing to move.
+        disks.retain(|disk| matches!(disk.how, DiskUse::Normal | DiskUse::Draining));
+        disks.retain(|disk| drained.contains(&disk.dir) || !self.is_configured(&configured, &disk.dir));
+        futures::future::try_join_all(disks.iter().map(|disk| self.drain(&disk.dir))).await?;
         Ok(Next::Done)
     }
 }

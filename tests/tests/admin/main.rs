@@ -4,6 +4,7 @@ mod access;
 mod backups;
 mod bad_input;
 mod diagnosis;
+mod disks;
 mod health;
 mod maintenance;
 mod many_nodes;

@@ -96,7 +96,9 @@ fn removing_a_host_deletes_nothing_through_a_mount() {
         fs::create_dir_all(dir).expect("mkdir");
     }
     let precious = [mount.join("hub/model"), other.join("file")];
-    for path in precious.iter().chain([&below_disk.join("shard"), &disk.join("foreign")]) {
+    for path in
+        precious.iter().chain([&below_disk.join("shard"), &disk.join("foreign"), &data.join("foreign")])
+    {
         write(path, b"precious");
     }
     let link = lab.root().join("link");
@@ -116,7 +118,10 @@ fn removing_a_host_deletes_nothing_through_a_mount() {
     // The data directory may be a disk of its own.
     let (said, done) = play_here(&lab, "remove.yml", &variables, &bind(&data, &data));
     assert_eq!(done.failed, 0, "{said}");
-    assert_eq!((names(&data), names(&disk), mount.exists()), (vec![], vec!["foreign".to_owned()], false));
+    assert_eq!(
+        (names(&data), names(&disk), mount.exists()),
+        (vec!["foreign".to_owned()], vec!["foreign".to_owned()], false)
+    );
     assert_eq!(read(&other.join("file")), b"precious");
 }
 

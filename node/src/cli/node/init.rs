@@ -5,7 +5,7 @@ use crate::cli::prelude::*;
 use crate::cli::space::trash;
 use crate::data::config::hub::{self, HubConfig};
 use crate::data::config::{self, Config};
-use crate::data::{DataDir, Lock, private};
+use crate::data::{DataDir, Lock, disks, private};
 use crate::handlers::cache::convert;
 use crate::log::LogOptions;
 use crate::mount::point;
@@ -141,8 +141,8 @@ impl NewNodeArgs {
                 data.path().display()
             );
         }
-        for dir in config.shard_dirs(data) {
-            private::make(&dir).context("create shard directory")?;
+        for dir in config.disk_roots(data) {
+            disks::create(data, &dir).context("create shard directory")?;
         }
         private::start();
         Ok(lock)

@@ -8,7 +8,7 @@ use crate::cli::terminal::confirm;
 use crate::data::config::Config;
 use crate::data::members::FirstMembers;
 use crate::data::superseded::{Superseded, note_superseded, refuse_superseded};
-use crate::data::{DataDir, Lock, disks, private, registry};
+use crate::data::{DataDir, Lock, private, registry, shard_dirs};
 use crate::running::node_facts;
 use crate::units::{list, rough, utc};
 use crate::world::RealClock;
@@ -236,13 +236,7 @@ impl Recovery {
         network.set_members(map.epoch, map.members());
         let clock: Arc<dyn Clock> = Arc::new(RealClock);
         if self.config.storage {
-            let roots = match self.config.disks.is_empty() {
-                true => vec![self.data.path().into()],
-                false => {
-                    let dirs = self.config.shard_dirs(&self.data);
-                    disks::examine(&self.data, &self.identity, dirs)?.usable
-                }
-            };
+            let roots = shard_dirs::open(&self.data, &self.identity, &self.config)?.usable;
             serve_stopped(network, Arc::new(RealDisk), clock.clone(), roots)
                 .await
                 .context("read the shards")?;

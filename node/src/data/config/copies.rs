@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::path::Path;
 
 /// In a directory of the administrator, so that the node never deletes files of others.
-const SUBDIRECTORY: &str = "hfcache-copies";
+pub const SUBDIRECTORY: &str = "hfcache-copies";
 const AUTO: &str = "auto";
 /// Copies in memory take it from the jobs.
 const IN_MEMORY_MAX: u64 = GIB;

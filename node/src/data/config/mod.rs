@@ -352,6 +352,11 @@ impl Config {
         data.write_atomic(&data.config(), text.as_bytes(), 0o644)
     }
 
+    /// The directories that have a subdirectory with shards.
+    pub fn disk_roots(&self, data: &DataDir) -> Vec<PathBuf> {
+        if self.storage && self.disks.is_empty() { vec![data.path().into()] } else { self.shard_dirs(data) }
+    }
+
     pub fn shard_dirs(&self, data: &DataDir) -> Vec<PathBuf> {
         match (self.storage, self.disks.is_empty()) {
             (false, _) => Vec::new(),

@@ -47,10 +47,19 @@
   # With --check, the node was not stopped.
   when: not ansible_check_mode
 
-- name: Delete the data directory
+- name: Delete what the node has created in its data directory
   ansible.builtin.command:
-    argv: [find, "{{ hfcache_data }}", -xdev, -mindepth, "1", -delete]
+    argv: [env, -C, "{{ hfcache_data }}", find, ., -xdev, -regextype, posix-extended, -regex, "{{ hfcache_pattern }}", -print, -delete]
     removes: "{{ hfcache_data }}/*"
+  register: hfcache_deleted
+  changed_when: hfcache_deleted.stdout is match('[.]/')
+  vars:
+    hfcache_pattern: "[.]/({{ hfcache_names.split() | map('replace', '.', '[.]') | join('|') }})([.]tmp)?(/.*)?"
+    hfcache_names: >-
+      admin.sock backups disk-mounts.json disks.json drained-disks.json first-directories first-managed
+      first-token.json first-trash format hfcache.toml hold hot hub.sock identity last-majority left lock
+      members.json mount.lock mount.sock notes notes.next raft raft-count ran read.sock root-secret
+      scrub.json superseded.json hfcache-disk.json shards tmp {{ hfcache_disks | reject('match', '/') | join(' ') }}
 
 - name: Delete the data on the disks
   ansible.builtin.command:

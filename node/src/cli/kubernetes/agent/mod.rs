@@ -63,6 +63,7 @@ impl Agent {
         // A pod with wrong settings must not stop one that works.
         self.setup.config(None)?;
         let (api, mut stopped, mut is_new) = (Api::of_this_pod()?, pin!(stopped()?), true);
+        self.setup.check_disks(&api).await?;
         loop {
             let turn = tokio::select! {
                 turn = self.take_turn(std::mem::take(&mut is_new)) => turn?,

@@ -6,8 +6,8 @@ use crate::address::DEFAULT_PORT;
 use crate::cli::kubernetes::local::blocking;
 use crate::cli::node::{config::set, init, join};
 use crate::cli::prelude::*;
-use crate::data::DataDir;
 use crate::data::config::Config;
+use crate::data::{DataDir, contents, disks, shard_dirs};
 use crate::handlers::cache::convert::TRASH;
 use crate::handlers::config::table as table_of;
 use hfcache_hub::PinningPod;
@@ -77,6 +77,18 @@ impl Setup {
             config.hub.upstream.clear();
         }
         Ok(config)
+    }
+
+    /// Fails if the node would refuse the disks of this pod.
+    pub async fn check_disks(&self, api: &Api) -> Result<()> {
+        let data = DataDir::new(&self.data);
+        if self.light || data.has_left() || data.path().join(DISCARDED).exists() {
+            return Ok(());
+        }
+        match shard_dirs::check(&data, &self.config(None)?) {
+            Err(e) if !is_removed(api, &data).await => Err(e.context("`storage.disks` of the chart")),
+            _ => Ok(()),
+        }
     }
 
     /// Returns when the node can start. If it exists, that does not depend on Kubernetes.
@@ -185,21 +197,16 @@ async fn is_removed(api: &Api, data: &DataDir) -> bool {
         && secret.get(&secrets::member(identity.node())).as_deref() == Some(secrets::REMOVED)
 }
 
-/// Deletes a node, with what is on its disks.
+/// Deletes a node, with its shards. Files of others stay.
 fn discard(data: &DataDir) -> Result<()> {
     let mark = data.path().join(DISCARDED);
     data.write_atomic(&mark, b"this node is being deleted\n", 0o644)?;
-    let disks = Config::load_unchecked(data).map(|config| config.disks).unwrap_or_default();
+    let mut dirs = shard_dirs::remembered(data).unwrap_or_default();
+    dirs.extend(Config::load_unchecked(data).iter().flat_map(|config| config.disk_roots(data)));
     // The pod of a light member does not see the disks.
-    for dir in disks.iter().map(PathBuf::as_path).filter(|dir| dir.exists()).chain([data.path()]) {
-        let empty = || {
-            dir.read_dir()?.try_for_each(|entry| match entry? {
-                kept if kept.file_name() == "lost+found" || kept.path() == mark => Ok(()),
-                entry if entry.file_type()?.is_dir() => fs::remove_dir_all(entry.path()),
-                entry => fs::remove_file(entry.path()),
-            })
-        };
-        empty().with_context(|| format!("empty {}", dir.display()))?;
+    for dir in dirs.iter().filter(|dir| disks::is_marked_as_own(data, dir)) {
+        contents::delete_shards(dir)?;
     }
+    contents::delete_node(data)?;
     data.remove(&mark)
 }
