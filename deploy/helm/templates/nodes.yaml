@@ -67,7 +67,7 @@ spec:
             - { name: HFCACHE_SETTINGS, value: {{ include "hfcache.settings" (list $.Values $stores) | trim | quote }} }
           # There is no probe for liveness, because restarting does not help without a majority.
           readinessProbe:
-            exec: { command: [hfcache, status, --nhc] }
+            exec: { command: [hfcache, status, --nhc, --strict] }
             periodSeconds: 5
             timeoutSeconds: 5
           resources: {{ toJson (get $.Values $kind).resources }}

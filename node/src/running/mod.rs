@@ -242,6 +242,11 @@ impl RunningNode {
             leased: raft.leased,
             seconds_without_lease: (!raft.leased)
                 .then(|| self.clock.now().since(*self.last_lease.lock()).as_secs()),
+            serves_in_outage: self
+                .mount
+                .files()
+                .zip(self.root.get())
+                .is_some_and(|(files, root)| files.is_served_in_outage(*root, None)),
             applied: raft.applied,
             wall: self.clock.wall(),
             capacity: room.shards.total,

@@ -30,6 +30,8 @@ pub struct NodeFacts {
     pub leased: bool,
     /// How long it has had none, which means no quorum; `None` if it has one.
     pub seconds_without_lease: Option<u64>,
+    /// Whether it has no quorum, and serves the managed cache from its last known state.
+    pub serves_in_outage: bool,
     pub applied: u64,
     /// Its clock when it replied.
     pub wall: Timestamp,

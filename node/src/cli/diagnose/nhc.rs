@@ -16,25 +16,33 @@ const PATIENCE: Duration = Duration::from_secs(2);
 /// `f_type` of file systems in user space.
 const FUSE: u64 = 0x6573_5546;
 
-/// Returns the line to print, and whether all is well.
-pub fn check(client: &Client) -> (String, bool) {
+/// Returns the line to print, and whether jobs may start. With `strict`, a warning counts as an error.
+pub fn check(client: &Client, strict: bool) -> (String, bool) {
     match mount(client) {
-        Ok(mount) => (format!("OK: hfcache is mounted at {mount}"), true),
+        Ok((mount, None)) => (format!("OK: hfcache is mounted at {mount}"), true),
+        Ok((mount, Some(why))) => {
+            (format!("WARNING: hfcache only serves cached models at {mount}: {why}"), !strict)
+        }
         Err(why) => (format!("ERROR: hfcache: {}", why.replace('\n', " ")), false),
     }
 }
 
-fn mount(client: &Client) -> Result<String, String> {
+/// The mount point, and a warning.
+fn mount(client: &Client) -> Result<(String, Option<String>), String> {
     let data = client.data_dir().map_err(|e| format!("{e:#}"))?;
     let reply = ask(&data, GetFacts {}, PATIENCE, |_| ()).map_err(|e| e.to_string())?;
     let facts: NodeFacts = parse(reply).map_err(|e| format!("{e:#}"))?;
-    judge(&facts)?;
+    let warning = match judge(&facts) {
+        // Taking machines out of service would not bring the quorum back.
+        Err(why) if facts.serves_in_outage => Some(why),
+        judged => judged.map(|()| None)?,
+    };
     // A mount that hangs must not block this command.
     let (send, result) = channel();
     let (path, shown) = (facts.mount.clone(), facts.mount.display().to_string());
     std::thread::spawn(move || send.send(statfs(&path).map(|found| found.f_type as u64)));
     match result.recv_timeout(PATIENCE) {
-        Ok(Ok(FUSE)) => Ok(shown),
+        Ok(Ok(FUSE)) => Ok((shown, warning)),
         Ok(Ok(_)) => Err(format!("nothing is mounted at {shown}; restart the node")),
         Ok(Err(e)) => Err(format!("access {shown}: {e}")),
         Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => {

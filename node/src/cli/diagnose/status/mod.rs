@@ -37,6 +37,9 @@ pub struct StatusCommand {
     /// Print one line about the mount on this machine, for Node Health Check: exit status 0 if jobs can use it, else 1
     #[arg(long, conflicts_with_all = ["json", "metrics", "metrics_file"])]
     nhc: bool,
+    /// With --nhc: also fail without a quorum while cached models still load
+    #[arg(long, requires = "nhc")]
+    strict: bool,
     #[command(flatten)]
     client: Client,
 }
@@ -44,7 +47,7 @@ pub struct StatusCommand {
 impl StatusCommand {
     pub fn run(self) -> anyhow::Result<u8> {
         if self.nhc {
-            let (line, is_usable) = nhc::check(&self.client);
+            let (line, is_usable) = nhc::check(&self.client, self.strict);
             return print(line).map(|()| u8::from(!is_usable));
         }
         if self.metrics || self.metrics_file.is_some() {
