@@ -7,6 +7,7 @@ pub(crate) mod cluster;
 pub(crate) mod directory;
 pub(crate) mod door;
 pub(crate) mod evict;
+pub(crate) mod history;
 pub(crate) mod inspect;
 pub(crate) mod io;
 mod names;

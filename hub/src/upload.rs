@@ -13,6 +13,7 @@ mod repos;
 pub(crate) mod route;
 mod upkeep;
 mod xet;
+mod xorbs;
 
 pub(crate) use route::Route;
 pub(crate) use upkeep::clean_up;
@@ -35,7 +36,7 @@ use crate::layout::tree::Tree;
 use crate::managed::rights;
 use crate::threads::task_failed;
 use body::Sent;
-use hfcache_base::meta::Timestamp;
+use hfcache_base::meta::{Timestamp, Usage};
 use hyper::StatusCode;
 use hyper::body::Body;
 use hyper::http::request::Parts;
@@ -95,7 +96,7 @@ impl<'a> Push<'a> {
             Route::Settings { repo } => self.change_settings(&repo, &sent.json().await?).await?,
             Route::MayWrite { repo } => self.writable(&repo).await.map(|_| json!({}))?,
             Route::Preupload { repo, branch } => {
-                self.preupload(&repo, &branch, &sent.json_within(&commit::PREUPLOAD).await?).await?
+                return self.preupload(&repo, &branch, &sent.json_within(&commit::PREUPLOAD).await?).await;
             }
             Route::Commit { repo, branch } => self.commit(&repo, &branch, sent).await?,
             Route::Duplicate { repo } => self.duplicate(&repo, &sent.json().await?).await?,
@@ -138,6 +139,22 @@ impl<'a> Push<'a> {
     async fn authorize(&self, id: &RepoId) -> Result<(), Refusal> {
         let Some(settings) = &self.managed else { return Ok(()) };
         Ok(rights::authorize(settings, self.accounts, self.user, id).await?)
+    }
+
+    /// Stores the blobs of a repository, so that they count for this user.
+    async fn paying(&self, id: &RepoId) -> Store {
+        let (Some(settings), Some(user)) = (&self.managed, self.user) else { return self.store.clone() };
+        self.store.paid_by(rights::payer(settings, self.accounts, user, id).await)
+    }
+
+    /// Refuses new content that cannot be stored, before it is sent.
+    async fn admit(&self, id: &RepoId, bytes: u64) -> Result<(), Refusal> {
+        Ok(self.paying(id).await.require_quota(id, Usage::of_bytes(bytes)).await?)
+    }
+
+    /// Whether xorbs are removed once they are joined. Nodes from before payers could not do without them.
+    fn releases_xorbs(&self) -> bool {
+        self.managed.is_some() && self.store.files.has_payers()
     }
 
     async fn user_name(&self) -> String {

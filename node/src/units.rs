@@ -1,5 +1,7 @@
 //! Sizes, durations, times and counts as text: as users type them, and as they read them.
 
+pub use hfcache_hub::bytes;
+
 use hfcache_base::meta::Timestamp;
 use std::fmt::Display;
 use std::path::Path;
@@ -37,16 +39,6 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     let part: u128 = format!("{part:0<6}").parse().map_err(|_| wrong())?;
     let bytes = whole * scale + part * scale / 1_000_000;
     u64::try_from(bytes).map_err(|_| format!("{text} is too large"))
-}
-
-/// Formats a size in binary units.
-pub fn bytes(n: u64) -> String {
-    const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    if n < 1024 {
-        return format!("{n} B");
-    }
-    let unit = n.ilog2() / 10;
-    format!("{:.1} {}", n as f64 / 1024_f64.powi(unit as i32), UNITS[unit as usize - 1])
 }
 
 /// `1 node`, `2 nodes`.

@@ -187,8 +187,7 @@ impl Hub {
         let file = tree.file(path).ok_or_else(absent)?;
         let cluster = self.store.repo(&repo.id);
         // A node that may not change the cache leaves this to a gateway.
-        if !self.store.files.is_in_outage()
-            && cluster.link_if_here(commit, file).await.unwrap_or(false)
+        if let Some(Ok(true)) = self.store.files.unless_outage(cluster.link_if_here(commit, file)).await
             && let Some(blob) = repo.file(commit, path).await?
         {
             cluster.advance(commit).await?;

@@ -161,7 +161,11 @@ pub(super) async fn history(repo: &HeldRepo, commit: String) -> Result<Vec<Value
             "authors": Vec::from_iter(author),
             "date": date,
         }));
-        next = known["parent"].as_str().map(str::to_owned);
+        // The history ends where it was pruned.
+        next = match known["parent"].as_str() {
+            Some(parent) => repo.commit(parent).await?,
+            None => None,
+        };
     }
     Ok(commits)
 }

@@ -83,7 +83,8 @@ impl Hub {
                     return Ok(response);
                 }
                 Err(refusal) if refusal.code == Some(NO_ENTRY) => {
-                    log(self.mark_absent(&repo, &commit, path).await);
+                    let marked = self.store.files.unless_outage(self.mark_absent(&repo, &commit, path));
+                    log(marked.await.unwrap_or(Ok(())));
                     // With the commit, clients would try to write the mark themselves, and print an error.
                     return Err(Refusal { commit: None, ..refusal });
                 }
@@ -109,7 +110,7 @@ impl Hub {
 
     /// Spares later jobs the question, and tells those without a network.
     async fn mark_absent(&self, repo: &HeldRepo, commit: &str, path: &str) -> Result<()> {
-        let Some(tree) = repo.tree(commit).await?.filter(|_| !self.store.files.is_in_outage()) else {
+        let Some(tree) = repo.tree(commit).await? else {
             return Ok(());
         };
         let mark = format!("{}/{path}", repo.id.absent_path(commit));
@@ -171,7 +172,7 @@ impl Hub {
             visitor,
             timeout: self.options.timeout,
         };
-        self.updates.wait_for(update).await;
+        self.store.files.unless_outage(self.updates.wait_for(update)).await;
         Ok(true)
     }
 }

@@ -94,9 +94,7 @@ impl Hub {
             }
         };
         if is_mounted {
-            if !self.store.files.is_in_outage() {
-                self.prepare_mount(&repo, name, revision, &commit).await;
-            }
+            self.store.files.unless_outage(self.prepare_mount(&repo, name, revision, &commit)).await;
             return Ok((repo, commit));
         }
         // These clients have caches of their own, and can get what the newer commit still lacks.

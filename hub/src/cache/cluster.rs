@@ -13,6 +13,7 @@ mod hashes;
 mod manage;
 mod memory;
 pub(crate) mod node_files;
+mod payer;
 pub(crate) mod published;
 pub(crate) mod store;
 pub(crate) mod stored;

@@ -10,6 +10,7 @@ pub(crate) mod place;
 pub(crate) mod sync;
 pub(crate) mod verify;
 
+use super::history::{LoggedCommit, PruneRule, Pruned};
 use super::inspect::DefectiveFile;
 use super::io::CacheIo;
 use super::remove::Departure;
@@ -20,6 +21,7 @@ use crate::layout::pins::{Pin, Pinned, Pins};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::RepoFile;
 use files::Directory;
+use hfcache_base::meta::Timestamp;
 use hfcache_base::views::outside_view;
 use intake::Inbox;
 use std::collections::BTreeSet;
@@ -204,6 +206,15 @@ impl PlainRepo {
     pub fn remove(&self, commits: &BTreeSet<String>) -> Result<()> {
         let lock = wait(self.repo.lock_to_remove())?;
         wait(self.repo.remove(&lock, commits, Departure::AtOnce))
+    }
+
+    /// Its commits, newest first.
+    pub fn log(&self) -> Result<Vec<LoggedCommit>> {
+        wait(self.repo.log(&self.scan()?))
+    }
+
+    pub fn prune(&self, rule: PruneRule, now: Timestamp, dry_run: bool) -> Result<Pruned> {
+        wait(self.repo.prune(rule, &BTreeSet::new(), now, dry_run))
     }
 
     /// Moves damaged content away and removes the links to it. Returns whether it changed anything.

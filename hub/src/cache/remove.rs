@@ -4,7 +4,7 @@ use super::io::{Locked, random_suffix};
 use super::pins::require_no_pods;
 use super::repo::Repo;
 use crate::layout::etag::is_etag;
-use crate::layout::paths::{REMOVED, RepoLock, split_last};
+use crate::layout::paths::{REMOVED, RepoLock, UNFINISHED, split_last};
 use futures::FutureExt;
 use hfcache_base::Result;
 use std::collections::BTreeSet;
@@ -70,6 +70,10 @@ impl Repo {
         self.io
             .all(blobs.iter().map(|blob| self.io.remove(blob).map(|r| r.map(drop)).boxed()).collect())
             .await?;
+        if how == Departure::InPlace {
+            // Uploads get a new address, so that clients do not refer to content that has gone.
+            self.io.touch(&self.id.path(UNFINISHED)).await?;
+        }
         let records = commits.iter().flat_map(|commit| {
             [self.id.absent_path(commit), self.id.origin_path(commit), self.id.tree_path(commit)]
         });

@@ -15,6 +15,8 @@ use serde_json::json;
 use std::time::{Duration, SystemTime};
 
 pub(crate) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+/// `huggingface_hub` uses an address for its next upload, too, unless it expires within a minute.
+const UNCACHED_LIFETIME: Duration = Duration::from_secs(59);
 
 const CAS_URL: HeaderName = HeaderName::from_static("x-xet-cas-url");
 const ACCESS_TOKEN: HeaderName = HeaderName::from_static("x-xet-access-token");
@@ -57,6 +59,8 @@ pub(crate) struct Pass {
     pub(crate) dir: InodeId,
     /// Since 1970.
     pub(crate) day: u64,
+    /// Changes when content is removed from the repository. It only makes the address a new one for clients.
+    pub(crate) epoch: Option<u64>,
     signature: Vec<u8>,
 }
 
@@ -67,7 +71,7 @@ pub(crate) fn today() -> u64 {
 impl Pass {
     /// For a client whose token was accepted.
     pub(crate) fn new(purpose: Purpose, repo: &RepoId, dir: InodeId, day: u64, token: &Digest) -> Self {
-        let mut pass = Self { purpose, repo: repo.clone(), dir, day, signature: Vec::new() };
+        let mut pass = Self { purpose, repo: repo.clone(), dir, day, epoch: None, signature: Vec::new() };
         let key = hmac::Key::new(hmac::HMAC_SHA256, token.as_ref());
         pass.signature = hmac::sign(&key, pass.signed().as_bytes()).as_ref().to_vec();
         pass
@@ -80,9 +84,20 @@ impl Pass {
     pub(crate) fn parse(purpose: Purpose, text: &str) -> Option<Self> {
         let mut parts = text.rsplitn(4, '.');
         let (signature, day, dir, directory) = (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
+        let (signature, epoch) = match signature.split_once('-') {
+            Some((signature, epoch)) => (signature, Some(epoch.parse().ok()?)),
+            None => (signature, None),
+        };
         let signature = HEXLOWER_PERMISSIVE.decode(signature.as_bytes()).ok()?;
         let repo = RepoId::from_directory(directory.as_bytes())?;
-        Some(Self { purpose, repo, dir: InodeId(dir.parse().ok()?), day: day.parse().ok()?, signature })
+        Some(Self {
+            purpose,
+            repo,
+            dir: InodeId(dir.parse().ok()?),
+            day: day.parse().ok()?,
+            epoch,
+            signature,
+        })
     }
 
     /// Whether it was issued to a client with this token, and not too long ago.
@@ -95,13 +110,15 @@ impl Pass {
     /// On the host that the client asked, whatever its name for this node.
     pub(crate) fn url(&self, head: &Parts) -> String {
         let signature = HEXLOWER_PERMISSIVE.encode(&self.signature);
-        format!("{}/api/{}.{signature}", endpoint(head), self.signed())
+        let epoch = self.epoch.map(|epoch| format!("-{epoch}")).unwrap_or_default();
+        format!("{}/api/{}.{signature}{epoch}", endpoint(head), self.signed())
     }
 
     /// The address as Xet clients expect it, in headers.
     pub(crate) fn xet_access(&self, head: &Parts) -> [(HeaderName, String); 3] {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let expires = (now + DAY).as_secs();
+        let lifetime = if self.epoch.is_some() { UNCACHED_LIFETIME } else { DAY };
+        let expires = (now + lifetime).as_secs();
         [(CAS_URL, self.url(head)), (ACCESS_TOKEN, "hfcache".into()), (EXPIRATION, expires.to_string())]
     }
 

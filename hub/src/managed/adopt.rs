@@ -1,7 +1,7 @@
 //! Takes what a user has imported from their inbox. They can still change the files there, so each one is copied first, which
 //! shares its data, and then the copy is hashed.
 
-use super::Keeper;
+use super::{Keeper, rights};
 use crate::access::User;
 use crate::cache::add::{Addition, Delivered, Unpublished};
 use crate::cache::cluster::store::Store;
@@ -78,7 +78,8 @@ impl Keeper {
         now: Timestamp,
         gateways: Option<&Gateways>,
     ) -> Result<Delivered> {
-        let task = Self { store: self.store.for_one_task(), accounts: self.accounts.clone() };
+        let payer = rights::payer(&self.require_managed().await?, &self.accounts, user, id).await;
+        let task = Self { store: self.store.for_one_task().paid_by(payer), accounts: self.accounts.clone() };
         task.take_import(user, id, now, gateways).await
     }
 
@@ -143,17 +144,18 @@ impl Keeper {
                 format!("blob {etag} has changed on its way; repeat the import"),
             ));
         }
-        self.store.keep_blob(copy, id, &etag).await?;
-        if let Some(blob) = self.store.find(&id.blob_path(&etag)).await? {
-            // Eviction goes by the last use in the other cache.
-            let used = SetAttr { atime: Some(SetTime::To(file.atime.min(blob.atime))), ..SetAttr::default() };
-            self.store.files.set_attr(blob.ino, used).await?;
-        }
+        // First, so that it does not count twice for the user.
         theirs.remove(&path).await?;
         if file.nlink == 1 && (is_root || theirs.caller().uid == file.uid) {
             // The trash would keep its data after the blob is evicted.
             let _gone =
                 self.store.files.set_attr(file.ino, SetAttr { size: Some(0), ..SetAttr::default() }).await;
+        }
+        self.store.keep_blob(copy, id, &etag).await?;
+        if let Some(blob) = self.store.find(&id.blob_path(&etag)).await? {
+            // Eviction goes by the last use in the other cache.
+            let used = SetAttr { atime: Some(SetTime::To(file.atime.min(blob.atime))), ..SetAttr::default() };
+            self.store.files.set_attr(blob.ino, used).await?;
         }
         Ok(())
     }

@@ -6,6 +6,7 @@ use crate::cache::pins::require_no_pods;
 use crate::layout::managed::ManagedSettings;
 use crate::layout::pins::Pin;
 use crate::layout::repo_id::RepoId;
+use hfcache_base::meta::Payer;
 use hfcache_base::{Error, Kind, Result};
 use std::sync::Arc;
 
@@ -39,6 +40,26 @@ pub(crate) async fn authorize(
             "only root and curators may change {id}; you may use names that start with {own}/ or with the name of one of your groups"
         )),
     }
+}
+
+/// Who pays for what a user adds to a repository: they, and the group of the namespace or else their own.
+/// What root adds, or a curator under the name of somebody else, is for everybody.
+pub(crate) async fn payer(
+    settings: &ManagedSettings,
+    accounts: &Arc<dyn AccountNames>,
+    user: &User,
+    id: &RepoId,
+) -> Option<Payer> {
+    let uid = Some(user.uid).filter(|uid| *uid != 0)?;
+    let namespace = id.namespace()?;
+    if let Some(gid) = accounts::own_group(accounts, user, namespace).await {
+        return Some(Payer { uid, gid });
+    }
+    let is_curator = settings.curators.is_some_and(|curators| user.gids.contains(&curators));
+    let pays = !is_curator
+        || namespace == accounts::numbered(uid)
+        || namespace == accounts::namespace(accounts, uid).await;
+    pays.then(|| Payer { uid, gid: user.gids.first().copied().unwrap_or(uid) })
 }
 
 /// A pin without an owner was made by root, through the mount.

@@ -7,23 +7,26 @@ use super::operations::NOT_THERE;
 use super::operations::{Header, Line, Lines, Operation, apply, commit_id, not_uploaded};
 use super::{Push, now};
 use crate::cache::cluster::HeldRepo;
+use crate::cache::history::PruneRule;
 use crate::http::connection::repo_url;
 use crate::http::describe::{TAGS, date};
 use crate::http::json::parse_json;
 use crate::http::refusal::NO_ENTRY;
 use crate::http::refusal::Refusal;
-use crate::http::response::BoxError;
+use crate::http::response::{Answered, BoxError, json_response, warn};
 use crate::http::route::{PATHS_MAX, Query};
 use crate::layout::etag::{Naming, git_oid};
 use crate::layout::repo_id::{RepoId, is_commit};
 use crate::layout::tree::{RepoFile, Tree};
+use crate::threads::task_failed;
 use data_encoding::BASE64;
-use hfcache_base::meta::{Attr, FileKind};
+use hfcache_base::Kind;
+use hfcache_base::meta::{Attr, FileKind, Usage};
 use hyper::StatusCode;
 use hyper::body::Body;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 /// Largest README.md that is read.
@@ -78,12 +81,7 @@ impl Candidate {
 
 impl Push<'_> {
     /// Tells how to upload some files, and what the branch has at their paths: clients skip files that have not changed.
-    pub(super) async fn preupload(
-        &self,
-        id: &RepoId,
-        branch: &str,
-        asked: &Preupload,
-    ) -> Result<Value, Refusal> {
+    pub(super) async fn preupload(&self, id: &RepoId, branch: &str, asked: &Preupload) -> Answered {
         if asked.files.len() > PATHS_MAX {
             return Err(Refusal::too_large(PATHS_MAX, "files"));
         }
@@ -108,10 +106,15 @@ impl Push<'_> {
             answer
         };
         let mut files = Vec::new();
+        let mut wanted = Vec::new();
         let mut spent = Duration::ZERO;
         for file in &asked.files {
             let began = Instant::now();
-            files.push(answer(file));
+            let answer = answer(file);
+            if answer["shouldIgnore"] == false {
+                wanted.push(file);
+            }
+            files.push(answer);
             spent += began.elapsed();
             if spent > MATCH_TIMEOUT {
                 return Err(invalid(
@@ -120,7 +123,34 @@ impl Push<'_> {
             }
             tokio::task::coop::consume_budget().await;
         }
-        Ok(Value::from_iter([("files", files)]))
+        let warning = self.admit_candidates(&repo, &wanted).await?;
+        let mut response = json_response(StatusCode::OK, &Value::from_iter([("files", files)]));
+        if let Some(warning) = warning {
+            warn(&mut response, &format!("quota-{}", repo.id), &warning);
+        }
+        Ok(response)
+    }
+
+    /// Their hashes are not known yet, so only those with a new size are certain to need space. Returns a
+    /// warning if the others might not fit, because `hf_xet` does not show why it is refused later.
+    async fn admit_candidates(
+        &self,
+        repo: &HeldRepo,
+        files: &[&Candidate],
+    ) -> Result<Option<String>, Refusal> {
+        let sizes: HashSet<u64> = repo.blob_attrs().await?.values().map(|blob| blob.size).collect();
+        let mut new: HashSet<(u64, &str)> =
+            files.iter().map(|file| (file.size, file.sample.as_str())).collect();
+        new.retain(|(size, _)| !sizes.contains(size));
+        let least = new.iter().map(|(size, _)| *size).fold(0, u64::saturating_add);
+        self.admit(&repo.id, least).await?;
+        let most = files.iter().map(|file| file.size).fold(0, u64::saturating_add);
+        match self.paying(&repo.id).await.require_quota(&repo.id, Usage::of_bytes(most)).await {
+            Err(e) if e.kind() == Kind::NotPermitted => {
+                Ok(Some(format!("If all these files have changed, the upload will fail. {e}")))
+            }
+            checked => Ok(checked.map(|()| None)?),
+        }
     }
 
     pub(super) async fn commit<B: Body<Error: Into<BoxError>>>(
@@ -200,7 +230,7 @@ impl Push<'_> {
         Ok(answer)
     }
 
-    /// The earlier commits stay until somebody removes them.
+    /// Also removes the earlier commits, unless something else refers to them.
     pub(super) async fn squash(&self, id: &RepoId, branch: &str, asked: &Squash) -> Result<Value, Refusal> {
         if asked.message.len() > MESSAGE_MAX {
             return Err(invalid(format!("the message has more than {MESSAGE_MAX} bytes")));
@@ -218,6 +248,12 @@ impl Push<'_> {
         let commit = commit_id(None, &files, &asked.message);
         self.add(lock, &repo.id, branch, &commit, Tree::new(files, about)).await?;
         self.note(&repo.id, "squashed", Some(&commit));
+        let squashed = self.store.repo(&repo.id);
+        // Also if the client goes away, so that no commit is left in part.
+        let pruned = tokio::spawn(async move {
+            squashed.prune(PruneRule::Unreachable, &BTreeSet::new(), now(), false).await
+        });
+        pruned.await.map_err(task_failed)??;
         Ok(json!({}))
     }
 
@@ -252,7 +288,7 @@ impl Push<'_> {
                         let (oid, size) = (git_oid(&content), content.len() as u64);
                         small.push((oid.clone(), content));
                         if small.len() >= BLOBS_AT_ONCE || size > SMALL_MAX {
-                            self.store.put_blobs(repo, &small).await?;
+                            self.paying(repo).await.put_blobs(repo, &small).await?;
                             small.clear();
                         }
                         Operation::Put { path: file.path, oid, size }
@@ -272,7 +308,7 @@ impl Push<'_> {
                 }
             }
         }
-        self.store.put_blobs(repo, &small).await?;
+        self.paying(repo).await.put_blobs(repo, &small).await?;
         let header: Header = header.ok_or_else(|| invalid("the commit has no header"))?;
         if header.summary.len() + header.description.len() > MESSAGE_MAX {
             return Err(invalid(format!("the message has more than {MESSAGE_MAX} bytes")));

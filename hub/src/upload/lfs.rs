@@ -11,7 +11,7 @@ use crate::http::signed_url::{Pass, Purpose, today, token_of};
 use crate::layout::etag::hex;
 use crate::layout::paths::UNFINISHED;
 use crate::layout::repo_id::{RepoId, is_hex};
-use hfcache_base::meta::Attr;
+use hfcache_base::meta::{Attr, Usage};
 use hyper::StatusCode;
 use hyper::body::Body;
 use ring::digest::{Context, SHA256};
@@ -46,7 +46,13 @@ impl Push<'_> {
             return Err(Refusal::too_large(PATHS_MAX, "files"));
         }
         let repo = self.writable(id).await?;
-        let (blobs, pass) = (repo.blob_attrs().await?, self.pass(&repo));
+        let blobs = repo.blob_attrs().await?;
+        let mut new: BTreeMap<&str, u64> =
+            batch.objects.iter().map(|object| (object.oid.as_str(), object.size)).collect();
+        new.retain(|oid, _| !blobs.contains_key(*oid));
+        let bytes = new.into_values().fold(0, u64::saturating_add);
+        self.admit(&repo.id, bytes).await?;
+        let pass = self.pass(&repo).await?;
         let url = pass.url(self.head);
         // Those who know Xet prefer it, and the crate `hf-hub` would otherwise send large files in the commit.
         let by_xet = batch.transfers.iter().any(|transfer| transfer == "xet");
@@ -74,8 +80,14 @@ impl Push<'_> {
         Ok(Value::from_iter([("transfer", transfer.into()), ("objects", objects)]))
     }
 
-    pub(super) fn pass(&self, repo: &HeldRepo) -> Pass {
-        Pass::new(Purpose::Upload, &repo.id, repo.dir().ino, today(), &token_of(self.head))
+    pub(super) async fn pass(&self, repo: &HeldRepo) -> Result<Pass, Refusal> {
+        let mut pass = Pass::new(Purpose::Upload, &repo.id, repo.dir().ino, today(), &token_of(self.head));
+        if self.releases_xorbs() {
+            // Creating it later would change the epoch.
+            self.unfinished(&repo.id, pass.day).await?;
+            pass.epoch = Some(self.store.dir(&repo.id.path(UNFINISHED)).await?.mtime.0.unsigned_abs());
+        }
+        Ok(pass)
     }
 
     /// The directory for what is sent on a day.
@@ -112,16 +124,22 @@ impl Push<'_> {
         sent: &mut Sent<'_, B>,
     ) -> Result<Value, Refusal> {
         sent.begin(&FILE).await?;
+        let store = self.paying(repo).await;
+        let limit = store.payer_limit().await?;
         let mut draft = self.store.draft(&self.unfinished(repo, day).await?, oid).await?;
         let mut hash = Context::new(&SHA256);
         while let Some(piece) = sent.next().await? {
             hash.update(&piece);
             draft.append(&piece).await?;
+            // The client may have announced another size.
+            if draft.len() > limit {
+                store.require_quota(repo, Usage::of_bytes(draft.len())).await?;
+            }
         }
         if hex(hash.finish()) != oid {
             return Err(invalid(format!("the content was damaged on its way: its sha256 is not {oid}")));
         }
-        self.store.keep_blob(draft, repo, oid).await?;
+        store.keep_blob(draft, repo, oid).await?;
         Ok(json!({}))
     }
 

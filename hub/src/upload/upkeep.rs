@@ -1,11 +1,13 @@
 //! Removes what was never finished: parts of files, imports, and repositories whose removal was interrupted.
 
+use super::xorbs::purge_all;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
 use crate::http::signed_url::{DAY, today};
 use crate::layout::paths::{BLOBS, GATEWAY_LOCKS, INBOXES, REMOVED_PREFIX, UNFINISHED};
 use crate::layout::repo_id::RepoId;
 use hfcache_base::Result;
+use hfcache_base::meta::FileKind;
 use std::time::{Duration, SystemTime};
 
 /// How long an interrupted import can be continued, in days.
@@ -24,6 +26,10 @@ pub(crate) async fn clean_up(store: &Store) -> Result<()> {
                 if day.parse::<u64>().ok().is_none_or(|day| day.saturating_add(1) < today())
                     && is_older(io, &path, DAY).await?
                 {
+                    if let Some(dir) = store.find(&path).await?.filter(|dir| dir.kind == FileKind::Directory)
+                    {
+                        purge_all(store, &dir).await?;
+                    }
                     io.remove_all(&path).await?;
                 }
             }

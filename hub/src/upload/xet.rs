@@ -1,22 +1,21 @@
-//! Large files in parts, as all current clients send them. Xorbs are unpacked and kept for some days, because clients refer to
-//! what they have sent to the same address before. A shard then tells how to join their chunks to files.
+//! Large files in parts, as all current clients send them: first xorbs with the content, then a shard that
+//! tells how to join their chunks to files.
 
 use super::Push;
 use super::body::{BodyLimit, Sent, invalid};
-use crate::cache::cluster::content::Content;
-use crate::cache::cluster::draft::Draft;
+use super::xorbs::{PIECE, Xorbs, purge_all};
+use crate::cache::cluster::store::Store;
+use crate::cache::io::CacheIo;
 use crate::http::refusal::Refusal;
 use crate::http::response::{Answered, BoxError};
-use crate::layout::etag::hex;
+use crate::layout::paths::UNFINISHED;
 use crate::layout::repo_id::RepoId;
-use crate::xet::shard::{FilePart, ShardFile, parse};
-use crate::xet::xorb::{Chunks, Hash, Unpacker, text};
-use hfcache_base::meta::Attr;
-use hyper::StatusCode;
+use crate::xet::shard::{ShardFile, parse};
+use crate::xet::xorb::Unpacker;
+use hfcache_base::meta::{Attr, Subject, Usage};
 use hyper::body::Body;
-use ring::digest::{Context, SHA256};
 use serde_json::{Value, json};
-use std::collections::HashMap;
+use std::collections::HashSet;
 
 /// Clients have the same limit for a shard.
 const SHARD: BodyLimit =
@@ -24,21 +23,10 @@ const SHARD: BodyLimit =
 const XORB: BodyLimit = BodyLimit::streamed(128 << 20, 6 << 20);
 /// Bytes to unpack at once. They can become 255 times as many.
 const PACKED_PIECE: usize = 4 << 10;
-/// Xorbs that are open for a shard.
-const OPEN_MAX: usize = 64;
-/// Bytes to read at once, and from how many on a part shares its place on the disks with the xorb.
-const PIECE: u64 = 512 << 10;
-const SHARED_MIN: u64 = 4 << 20;
-
-/// A xorb that files are made of.
-struct Xorb {
-    content: Content,
-    chunks: Chunks,
-}
 
 impl Push<'_> {
     pub(super) async fn xet_token(&self, id: &RepoId) -> Answered {
-        Ok(self.pass(&self.writable(id).await?).for_xet(self.head))
+        Ok(self.pass(&self.writable(id).await?).await?.for_xet(self.head))
     }
 
     pub(super) async fn receive_xorb<B: Body<Error: Into<BoxError>>>(
@@ -53,6 +41,7 @@ impl Push<'_> {
             sent.skip().await;
             return Ok(json!({ "was_inserted": false }));
         }
+        self.limit_xorbs(repo, &xorbs).await?;
         sent.begin(&XORB).await?;
         let mut draft = self.store.draft(&xorbs, hash).await?;
         let (mut unpacker, mut content) = (Unpacker::default(), Vec::new());
@@ -84,81 +73,70 @@ impl Push<'_> {
     ) -> Result<Value, Refusal> {
         let files = parse(&sent.read_all(&SHARD).await?);
         let files = files.ok_or_else(|| invalid("the shard is damaged or of an unknown version"))?;
-        let xorbs = self.unfinished(repo, day).await?;
-        let mut open = HashMap::new();
-        for file in files {
-            let held = match &file.sha256 {
-                Some(sha256) => self.store.repo(repo).blob(sha256).await?,
-                None => None,
+        let store = self.paying(repo).await;
+        let mut xorbs = Xorbs::new(&store, repo, self.unfinished(repo, day).await?);
+        let joined = join_all(&store, repo, &mut xorbs, &files).await;
+        if self.releases_xorbs() {
+            let released = match &joined {
+                Ok(()) => xorbs.release().await,
+                // The client tries again.
+                Err(refusal) if refusal.status.is_server_error() => Ok(()),
+                Err(_) => xorbs.discard().await,
             };
-            if held.is_none() {
-                self.join(&file, &xorbs, repo, &mut open).await?;
+            if let Err(error) = released {
+                tracing::debug!(%repo, %error, "remove the parts of an upload");
             }
         }
-        Ok(json!({ "result": 1 }))
+        joined.map(|()| json!({ "result": 1 }))
     }
 
-    /// Joins the chunks of a file.
-    async fn join(
-        &self,
-        file: &ShardFile,
-        xorbs: &Attr,
-        repo: &RepoId,
-        open: &mut HashMap<Hash, Xorb>,
-    ) -> Result<(), Refusal> {
-        let mut draft = self.store.draft(xorbs, "file").await?;
-        let mut hash = Context::new(&SHA256);
-        for part in &file.parts {
-            let xorb = match open.remove(&part.xorb) {
-                Some(xorb) => xorb,
-                None => self.open_xorb(xorbs, &part.xorb).await?,
-            };
-            append(&mut draft, &mut hash, &xorb, part).await?;
-            if open.len() >= OPEN_MAX {
-                open.clear();
-            }
-            open.insert(part.xorb, xorb);
+    /// Xorbs count for nobody, so those of a repository may not be more than all that the user may have.
+    async fn limit_xorbs(&self, repo: &RepoId, dir: &Attr) -> Result<(), Refusal> {
+        let store = self.paying(repo).await;
+        let limit = store.payer_limit().await?;
+        if limit == u64::MAX {
+            return Ok(());
         }
-        let sha256 = hex(hash.finish());
-        if file.sha256.as_ref().is_some_and(|wanted| *wanted != sha256) {
-            return Err(invalid("the parts of a file do not have its sha256; upload it again"));
+        let sent = store.files.quota(Subject::Tree(dir.ino)).await?.used.bytes;
+        if sent > limit {
+            store.touch(&repo.path(UNFINISHED)).await?;
+            purge_all(&store, dir).await?;
+            store.require_quota(repo, Usage::of_bytes(sent)).await?;
         }
-        Ok(self.store.keep_blob(draft, repo, &sha256).await?)
-    }
-
-    async fn open_xorb(&self, xorbs: &Attr, hash: &Hash) -> Result<Xorb, Refusal> {
-        let damaged = || invalid(format!("the xorb {} is damaged in the shared cache", text(hash)));
-        let attr = self.store.find_in(xorbs, &text(hash)).await?.ok_or_else(|| {
-            let message = "a part of the file is no longer here; upload it again after deleting ~/.cache/huggingface/xet";
-            Refusal::new(StatusCode::CONFLICT, message)
-        })?;
-        let content = self.store.open(&attr).await?;
-        let end = |len: u64| attr.size.checked_sub(len).ok_or_else(damaged);
-        let count = content.read_exact(end(Chunks::COUNT)?, Chunks::COUNT).await?;
-        let len = Chunks::stored_len(&count).ok_or_else(damaged)?;
-        let chunks = Chunks::parse(&content.read_exact(end(len)?, len).await?).ok_or_else(damaged)?;
-        Ok(Xorb { content, chunks })
+        Ok(())
     }
 }
 
-async fn append(draft: &mut Draft, hash: &mut Context, xorb: &Xorb, part: &FilePart) -> Result<(), Refusal> {
-    let range =
-        xorb.chunks.range(&part.chunks).ok_or_else(|| invalid("the shard refers to unknown chunks"))?;
-    let shared = match range.end - range.start {
-        SHARED_MIN.. => draft.share(&xorb.content, range.clone()).await?,
-        _ => 0,
-    };
-    let mut at = range.start;
-    while at < range.end {
-        // Shared bytes are only read for the hash.
-        let unshared = range.start + shared;
-        let end = if at < unshared { unshared } else { range.end };
-        let piece = xorb.content.read_exact(at, PIECE.min(end - at)).await?;
-        hash.update(&piece);
-        if at >= unshared {
-            draft.append(&piece).await?;
+/// Stores nothing unless all new files fit into the user's quota.
+async fn join_all(
+    store: &Store,
+    repo: &RepoId,
+    xorbs: &mut Xorbs<'_>,
+    files: &[ShardFile],
+) -> Result<(), Refusal> {
+    let mut new = Vec::new();
+    let mut hashes = HashSet::new();
+    let mut growth = Usage::default();
+    for file in files {
+        if let Some(sha256) = &file.sha256
+            && (!hashes.insert(sha256) || store.repo(repo).blob(sha256).await?.is_some())
+        {
+            // The file is stored, so it does not matter if its parts are gone.
+            let _gone = xorbs.note_blob(file, sha256).await;
+            continue;
         }
-        at += piece.len() as u64;
+        growth.bytes += xorbs.size_of(file).await?;
+        growth.inodes += 1;
+        new.push(file);
+    }
+    store.require_quota(repo, growth).await?;
+    for file in new {
+        let (draft, sha256) = xorbs.join(file).await?;
+        if file.sha256.as_ref().is_some_and(|wanted| *wanted != sha256) {
+            return Err(invalid("the parts of a file do not have its sha256; upload it again"));
+        }
+        store.keep_blob(draft, repo, &sha256).await?;
+        xorbs.note_blob(file, &sha256).await?;
     }
     Ok(())
 }

@@ -173,6 +173,11 @@ impl Chunks {
         (*count as usize == ends.len() && ends.is_sorted()).then(|| Self(ends.to_vec()))
     }
 
+    /// The size of all chunks.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.0.last().copied().unwrap_or(0).into()
+    }
+
     /// The bytes of some chunks.
     pub(crate) fn range(&self, chunks: &Range<u32>) -> Option<Range<u64>> {
         let end_of = |chunk: u32| self.0.get(chunk as usize).map(|end| u64::from(*end));

@@ -16,7 +16,7 @@ pub mod terminal;
 
 use crate::log;
 use crate::mount::guard;
-use cache::{alias, evict, folder, import, ls, managed, pin, pull, rm, verify, wanted, warm};
+use cache::{alias, evict, folder, history, import, ls, managed, pin, pull, rm, verify, wanted, warm};
 use clap::{CommandFactory, Parser, Subcommand};
 use client::RequestError;
 use diagnose::{doctor, fsck, scrub, status, top, why};
@@ -73,6 +73,10 @@ enum Command {
     Alias(alias::AliasCommand),
     /// Remove repositories or revisions from the cache
     Rm(rm::RmCommand),
+    /// List the commits of a repository, newest first
+    Log(history::LogCommand),
+    /// Remove old commits of an uploaded repository
+    Prune(history::PruneCommand),
     /// Protect repositories or revisions from `hfcache evict`
     Pin(pin::PinCommand),
     /// Undo `hfcache pin`
@@ -201,6 +205,8 @@ impl Cli {
             Command::Alias(c) => c.run(),
             Command::Import(c) => c.run(),
             Command::Rm(c) => c.run(),
+            Command::Log(c) => c.run(),
+            Command::Prune(c) => c.run(),
             Command::Pin(c) => c.run(),
             Command::Unpin(c) => c.run(),
             Command::Evict(c) => c.run(),

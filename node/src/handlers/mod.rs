@@ -134,6 +134,7 @@ impl Handler for Requests {
             entry::<managed::GetManaged>(),
             entry::<managed::SetManaged>(),
             entry::<changes::ChangeRepo>(),
+            entry::<cache::prune::Prune>(),
             entry::<pods::SetPodPins>(),
             entry::<pods::GetPinningMachines>(),
             entry::<quota::Du>(),

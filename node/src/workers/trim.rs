@@ -2,7 +2,6 @@
 //! the disks are full of deleted files.
 
 use super::{Next, Worker};
-use crate::handlers::trash::delete;
 use crate::units::earlier;
 use hfcache_base::limits::{CHUNK_TARGET, GIB, MIB, ORPHAN_GRACE};
 use hfcache_base::meta::TrashId;
@@ -59,7 +58,7 @@ impl Worker for TrimTrash {
         counter!("hfcache_trimmed_files_total").increment(ids.len() as u64);
         // So many entries must be small files. They are part of the metadata, and their space is free immediately.
         let are_small = ids.len() == ENTRIES_MAX;
-        delete(self.meta.as_ref(), ids).await?;
+        self.meta.empty_trash(ids).await?;
         self.oldest = None;
         Ok(Next::After(if are_small { CHECK_EVERY } else { TAKES_EFFECT + CHECK_EVERY }))
     }

@@ -74,7 +74,6 @@ fn only_root_administers(one: &Machine) {
         "rate ls",
         "share set /hf/hub",
         "share clear /hf/hub",
-        "trash empty --yes",
         "trash retention off",
         "config log-level debug",
         "status --metrics",

@@ -17,6 +17,8 @@ mod managed;
 mod managed_crowd;
 mod managed_upkeep;
 mod outage;
+mod outage_light;
+mod owners;
 mod real_model;
 mod safeguards;
 mod views;

@@ -26,6 +26,7 @@ impl Store {
     pub(crate) async fn publish_blob(&self, draft: Draft, repo: &RepoId, etag: &str) -> Result<()> {
         let content = draft.content();
         content.save().await?;
+        self.charge(repo, content.ino(), draft.len()).await?;
         self.files.note_hash(&self.files.attr(content.ino()).await?.attr, etag).await;
         draft.rename(self.dir(&repo.path(BLOBS)).await?.ino, etag).await
     }

@@ -8,7 +8,9 @@ use crate::threads::{run_on, task_failed};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use hfcache_base::limits::PROPOSALS_IN_FLIGHT_MAX;
-use hfcache_base::meta::{Attr, Lock, LockKind, NewNode, RenameMode, SetAttr, Share, XattrMode};
+use hfcache_base::meta::{
+    Attr, Lock, LockKind, NewNode, Payer, Quota, RenameMode, SetAttr, Share, Subject, Usage, XattrMode,
+};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_files::{
     Caller, Data, Entry, Files, Handle, OpenMode, Position, Row, StatFs, StoredBytes, WriteFlags,
@@ -138,6 +140,36 @@ impl NodeFiles {
     /// Whether this node has no majority, so that it can only serve what is there.
     pub(crate) fn is_in_outage(&self) -> bool {
         self.files.is_in_outage()
+    }
+
+    /// Makes a change that a reader can do without. Gives up when an outage begins, long before its timeout.
+    pub(crate) async fn unless_outage<T>(&self, change: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            () = self.files.outage() => None,
+            done = change => Some(done),
+        }
+    }
+
+    pub(crate) fn has_payers(&self) -> bool {
+        self.files.has_payers()
+    }
+
+    /// Takes none of the places for changes, because it may wait for the trash of one user.
+    pub(crate) async fn set_payer(&self, ino: InodeId, payer: Payer) -> Result<()> {
+        self.call(async move |files| files.set_payer(ino, payer).await).await
+    }
+
+    pub(crate) async fn quota(&self, of: Subject) -> Result<Quota> {
+        self.call(async move |files| files.quota(of).await).await
+    }
+
+    pub(crate) async fn exceeded_quota(&self, payer: Payer, growth: Usage) -> Result<Option<Quota>> {
+        self.call(async move |files| files.exceeded_quota(payer, growth).await).await
+    }
+
+    pub(crate) async fn purge(&self, ino: InodeId) -> Result<()> {
+        self.limited(&self.changes, async move |files| files.purge(ino).await).await
     }
 
     /// Whether programs on this node have changed a file, and other nodes cannot see that yet.

@@ -6,7 +6,7 @@ use super::node_files::NodeFiles;
 use crate::access::{NOBODY, READ, SEARCH, User, WRITE};
 use crate::layout::paths::{HUB, split_last};
 use crate::layout::repo_id::RepoId;
-use hfcache_base::meta::{Attr, FileKind, NewNode};
+use hfcache_base::meta::{Attr, FileKind, NewNode, Payer};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_files::{Caller, Files};
 use parking_lot::Mutex;
@@ -26,6 +26,8 @@ pub(crate) struct Store {
     root: InodeId,
     /// `None`: somebody unknown, with the rights that everybody has.
     pub(crate) user: Option<User>,
+    /// Whose quota new blobs count for, if not for their owner's.
+    pub(crate) payer: Option<Payer>,
     /// The directories at the top of the cache as a task has first found them.
     seen: Option<Arc<Mutex<HashMap<String, InodeId>>>>,
 }
@@ -33,7 +35,7 @@ pub(crate) struct Store {
 impl Store {
     /// For what the cluster does by itself.
     pub(crate) fn new(files: &Files, root: InodeId) -> Self {
-        Self { files: NodeFiles::new(files), root, user: Some(User::SUPERUSER), seen: None }
+        Self { files: NodeFiles::new(files), root, user: Some(User::SUPERUSER), payer: None, seen: None }
     }
 
     pub(crate) fn as_user(&self, user: Option<&User>) -> Self {

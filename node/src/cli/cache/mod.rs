@@ -7,6 +7,7 @@ pub mod copies;
 pub mod endpoint;
 pub mod evict;
 pub mod folder;
+pub mod history;
 pub mod import;
 pub mod ls;
 pub mod managed;

@@ -7,6 +7,7 @@ use crate::handlers::space::quota::{Du, Get, LimitedUsage, List, ListedQuota, Se
 use crate::mount::paths::resolve;
 use crate::units::{bytes as human, parse_size};
 use hfcache_base::Result;
+use hfcache_base::meta::Subject;
 
 impl LimitedUsage {
     pub fn describe(self, number: impl Fn(u64) -> String) -> String {
@@ -23,6 +24,7 @@ pub enum QuotaCommand {
         Limits that you do not specify stay unchanged.\n\n\
         EXAMPLES:\n  \
         hfcache quota set /hf/hub --bytes 10TiB\n  \
+        hfcache quota set --default --bytes 200GiB\n  \
         hfcache quota set --uid alice --bytes 500GiB --inodes 1000000\n  \
         hfcache quota set --gid students --inodes none"
     )]
@@ -68,18 +70,22 @@ pub struct TargetArgs {
     /// Directory in the mount, including everything below it
     #[arg(value_name = "PATH")]
     path: Option<PathBuf>,
-    /// User name or ID; covers all files the user owns
+    /// User name or ID; covers all files the user owns, and their uploads
     #[arg(long, value_name = "USER")]
     uid: Option<String>,
     /// Group name or ID; covers all files of the group
     #[arg(long, value_name = "GROUP")]
     gid: Option<String>,
+    /// Each user who has no limit of their own, except root
+    #[arg(long)]
+    default: bool,
 }
 
 impl TargetArgs {
     fn target(&self) -> anyhow::Result<Target> {
         Ok(match &self.path {
             Some(path) => Target::Path(resolve(path)?),
+            None if self.default => Target::Owner(Subject::DEFAULT_USER),
             None => Target::Owner(owner(self.uid.as_deref(), self.gid.as_deref())?),
         })
     }
@@ -112,7 +118,14 @@ impl QuotaCommand {
                 client.show(set, |set| listing(vec![set.quota]))
             }
             Self::Get { target, client } => {
-                client.show(Get { target: target.target()?, user: None }, |quota| listing(vec![quota]))
+                client.show(Get { target: target.target()?, user: None }, |quota| match quota.trash_bytes {
+                    Some(trash @ 1..) => format!(
+                        "{}\n{} of that is in the trash, which makes room when it is needed.",
+                        listing(vec![quota]),
+                        human(trash)
+                    ),
+                    _ => listing(vec![quota]),
+                })
             }
             Self::Ls(client) => client.show(List {}, listing),
         }
@@ -123,11 +136,13 @@ fn listing(quotas: Vec<ListedQuota>) -> String {
     if quotas.is_empty() {
         return "no quotas; set one with `hfcache quota set PATH --bytes SIZE`".into();
     }
-    let row = |ListedQuota { path, uid, gid, bytes, inodes }| {
+    let row = |ListedQuota { path, uid, gid, default, bytes, inodes, .. }| {
         [
             bytes.describe(human),
             inodes.describe(|n| n.to_string()),
-            path.unwrap_or_else(|| owner_name(uid, gid)),
+            path.unwrap_or_else(
+                || if default { "each user, by default".into() } else { owner_name(uid, gid) },
+            ),
         ]
     };
     table([">BYTES", ">INODES", "APPLIES TO"], quotas.into_iter().map(row))

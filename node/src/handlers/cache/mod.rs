@@ -5,6 +5,7 @@ pub mod convert;
 pub mod copies;
 pub mod managed;
 pub mod pods;
+pub mod prune;
 pub mod removal;
 pub mod stored;
 pub mod warm;

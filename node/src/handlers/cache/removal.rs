@@ -1,7 +1,7 @@
 //! Decides whether removed commits stay in the trash. Only what a gateway can download again is deleted at once.
 
 use crate::handlers::prelude::*;
-use crate::handlers::trash::{TrashPages, delete, is_below};
+use crate::handlers::trash::{TrashPages, is_below};
 use hfcache_base::meta::{FileKind, Trashed};
 use hfcache_hub::{HUB, RemovedCommits};
 use std::collections::HashSet;
@@ -51,7 +51,7 @@ pub async fn purge(node: &RunningNode, removed: &RemovedCommits) -> Result<()> {
         entries.into_iter().partition(|entry| removed.inodes.contains(&entry.id.ino));
     let needed = needed_by(node, &repo, &others).await?;
     let unneeded = own.iter().filter(|entry| !needed.contains(&entry.path));
-    delete(node.meta.as_ref(), unneeded.map(|entry| entry.id).collect()).await
+    node.meta.empty_trash(unneeded.map(|entry| entry.id).collect()).await
 }
 
 /// The paths that these entries need besides each other: the blobs of links, and the directories above.

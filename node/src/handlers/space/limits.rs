@@ -45,6 +45,7 @@ pub fn ids(subject: Subject) -> (Option<u32>, Option<u32>) {
 /// Names a user or group in logs, without asking for its name.
 pub fn owner_id(owner: Subject) -> String {
     match owner {
+        Subject::DEFAULT_USER => "each user".into(),
         Subject::User(uid) => format!("user {uid}"),
         Subject::Group(gid) => format!("group {gid}"),
         Subject::Tree(dir) => format!("directory {dir}"),

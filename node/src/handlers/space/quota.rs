@@ -27,14 +27,20 @@ impl Target {
     }
 }
 
-/// A quota, as printed by `quota ls` and `quota get`. One of `path`, `uid` and `gid` is set.
+/// A quota, as printed by `quota ls` and `quota get`. One of `path`, `uid` and `gid` is set,
+/// unless it is the default for users.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedQuota {
     pub path: Option<String>,
     pub uid: Option<u32>,
     pub gid: Option<u32>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub default: bool,
     pub bytes: LimitedUsage,
     pub inodes: LimitedUsage,
+    /// How many of the bytes are in the trash. Only from `quota get`, for a user or group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trash_bytes: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,11 +56,17 @@ impl ListedQuota {
             Subject::Tree(dir) => Some(paths.describe(&view.path(dir)?)),
             _ => None,
         };
-        let (uid, gid) = ids(of);
+        let default = of == Subject::DEFAULT_USER;
+        let (uid, gid) = if default { (None, None) } else { ids(of) };
         let bytes = LimitedUsage { used: used.bytes, limit: limit.bytes };
         let inodes = LimitedUsage { used: used.inodes, limit: limit.inodes };
-        Ok(Self { path, uid, gid, bytes, inodes })
+        Ok(Self { path, uid, gid, default, bytes, inodes, trash_bytes: None })
     }
+}
+
+/// The limits that apply to a subject with these of its own.
+fn effective(subject: Subject, own: Limit, default: Limit) -> Limit {
+    if subject.has_default_limit() && subject != Subject::DEFAULT_USER { own.or(default) } else { own }
 }
 
 fn limit_of(view: &dyn View, subject: Subject) -> Result<Limit> {
@@ -76,7 +88,7 @@ impl AdminRequest for Get {
     /// Directories that the user can read, and what belongs to the user and their groups.
     fn for_user(self, user: &User) -> Result<Self> {
         let is_own = match self.target {
-            Target::Path(_) => true,
+            Target::Path(_) | Target::Owner(Subject::DEFAULT_USER) => true,
             Target::Owner(Subject::User(uid)) => uid == user.uid,
             Target::Owner(Subject::Group(gid)) => user.gids.contains(&gid),
             Target::Owner(Subject::Tree(_)) => false,
@@ -93,9 +105,16 @@ impl AdminRequest for Get {
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<ListedQuota> {
         let read = |view: &dyn View| {
             let subject = self.target.subject(&node.paths, view, self.user.as_ref())?;
-            ListedQuota::new(&node.paths, view, subject, limit_of(view, subject)?, view.usage(subject)?)
+            let Quota { limit, used, .. } = view.quota(subject)?;
+            ListedQuota::new(&node.paths, view, subject, limit, used)
         };
-        node.meta.read_recorded(QUORUM_DEADLINE, read).await
+        let mut quota = node.meta.read_recorded(QUORUM_DEADLINE, read).await?;
+        if let Target::Owner(owner) = self.target
+            && !quota.default
+        {
+            quota.trash_bytes = Some(node.meta.oldest_trash(Some(owner), Usage::ALL).await?.1.bytes);
+        }
+        Ok(quota)
     }
 }
 
@@ -108,7 +127,10 @@ impl AdminRequest for List {
 
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<Vec<ListedQuota>> {
         let read = |view: &dyn View| {
-            let listed = |q: Quota| ListedQuota::new(&node.paths, view, q.subject, q.limit, q.used);
+            let default = limit_of(view, Subject::DEFAULT_USER)?;
+            let listed = |q: Quota| {
+                ListedQuota::new(&node.paths, view, q.subject, effective(q.subject, q.limit, default), q.used)
+            };
             view.quotas()?.into_iter().map(listed).collect()
         };
         node.meta.read_recorded(QUORUM_DEADLINE, read).await
@@ -155,8 +177,10 @@ impl AdminRequest for Set {
             };
             tracing::info!(of, bytes = limit.bytes, inodes = limit.inodes, "set quota");
         }
-        let read =
-            |view: &dyn View| ListedQuota::new(&node.paths, view, subject, limit, view.usage(subject)?);
+        let read = |view: &dyn View| {
+            let limit = effective(subject, limit, limit_of(view, Subject::DEFAULT_USER)?);
+            ListedQuota::new(&node.paths, view, subject, limit, view.usage(subject)?)
+        };
         let quota = node.meta.read_recorded(QUORUM_DEADLINE, read).await?;
         Ok(SetQuota { quota, changed: limit != old })
     }
@@ -172,6 +196,10 @@ fn explain(error: Error, target: &Target) -> Error {
                 format!("{path} is not a directory; set the quota on a directory, for example {parent}"),
             )
         }
+        (kind @ Kind::Invalid, Target::Owner(Subject::DEFAULT_USER)) => Error::new(
+            kind,
+            "upgrade all nodes before you set a default quota; `hfcache status` shows their versions",
+        ),
         (kind @ Kind::NotPermitted, _) => Error::new(
             kind,
             "user 0 and group 0 cannot have a quota; set one on a directory instead, which also applies to root",

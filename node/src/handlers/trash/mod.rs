@@ -5,8 +5,7 @@ pub mod restore;
 use super::prelude::*;
 use crate::mount::paths::{MountPaths, names};
 use crate::units::{earlier, utc};
-use hfcache_base::limits::TRASH_BATCH_MAX;
-use hfcache_base::meta::{FileKind, Op, Reply, TrashId, Trashed};
+use hfcache_base::meta::{FileKind, Op, TrashId, Trashed};
 use hfcache_base::seam::{Meta, View};
 use hfcache_hub::{HUB, RepoId};
 use std::path::{Path, PathBuf};
@@ -54,9 +53,8 @@ impl AdminRequest for List {
     }
 
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<TrashTotals> {
-        let above = tree_path_or_root(&node.paths, self.path.as_deref())?;
+        let scope = TrashScope::new(node, self.path.as_deref(), self.user.as_ref()).await?;
         let mut pages = TrashPages::new(node.meta.as_ref());
-        let is_own = is_in_own_repo(node, self.user.as_ref(), &above).await;
         let mut totals =
             TrashTotals { retention: retention(node.meta.as_ref()).await?, ..Default::default() };
         loop {
@@ -64,17 +62,13 @@ impl AdminRequest for List {
             if page.is_empty() {
                 return Ok(totals);
             }
-            let shows = |t: &Trashed| {
-                is_below(&t.path, &above)
-                    && (is_own && is_sealed(t) || is_shown(t, &node.paths, self.user.as_ref()))
-            };
-            let wanted: Vec<Trashed> = page.into_iter().filter(shows).collect();
+            let wanted: Vec<Trashed> = page.into_iter().filter(|t| scope.contains(t)).collect();
             for some in wanted.chunks(LINE) {
                 let listed = |t: &Trashed| ListedFile {
                     deleted: utc(t.id.at),
                     kind: word(t.attr.kind).to_owned(),
                     size: if t.attr.kind == FileKind::Directory { 0 } else { t.attr.size },
-                    uid: t.attr.uid,
+                    uid: t.payer.uid,
                     path: describe(&node.paths, &t.path),
                 };
                 totals.entries += some.len() as u64;
@@ -92,26 +86,32 @@ pub struct Empty {
     /// Only entries deleted at least this long ago.
     pub older_seconds: u64,
     pub dry_run: bool,
+    #[serde(skip)]
+    pub user: Option<User>,
 }
 
 impl AdminRequest for Empty {
     const OP: &str = "trash-empty";
     type Reply = TrashTotals;
 
+    fn for_user(self, user: &User) -> Result<Self> {
+        Ok(Self { user: Some(user.clone()), ..self })
+    }
+
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<TrashTotals> {
         let meta = node.meta.as_ref();
-        let above = tree_path_or_root(&node.paths, self.path.as_deref())?;
+        let scope = TrashScope::new(node, self.path.as_deref(), self.user.as_ref()).await?;
         let before = earlier(node.clock.wall(), Duration::from_secs(self.older_seconds));
         let mut pages = TrashPages::new(meta);
         let mut deleted = TrashTotals { retention: retention(meta).await?, ..Default::default() };
         loop {
             let page = pages.next().await?;
-            let wanted = page.iter().filter(|t| t.id.at <= before && is_below(&t.path, &above));
+            let wanted = page.iter().filter(|t| t.id.at <= before && scope.contains(t));
             let (ids, bytes): (Vec<TrashId>, Vec<u64>) = wanted.map(|t| (t.id, t.attr.allocated)).unzip();
             deleted.entries += ids.len() as u64;
             deleted.bytes += bytes.iter().sum::<u64>();
             if !self.dry_run {
-                delete(meta, ids).await?;
+                meta.empty_trash(ids).await?;
             }
             progress.send(deleted).await;
             if page.last().is_none_or(|last| last.id.at > before) {
@@ -119,9 +119,33 @@ impl AdminRequest for Empty {
             }
         }
         if !self.dry_run {
-            tracing::info!(entries = deleted.entries, bytes = deleted.bytes, "emptied trash");
+            let uid = self.user.as_ref().map(|user| user.uid);
+            tracing::info!(uid, entries = deleted.entries, bytes = deleted.bytes, "emptied trash");
         }
         Ok(deleted)
+    }
+}
+
+/// The entries at or below a path that a user may list and delete.
+struct TrashScope<'a> {
+    above: Vec<u8>,
+    /// The directory that this node mounts.
+    mounted: Vec<u8>,
+    user: Option<&'a User>,
+    is_own_repo: bool,
+}
+
+impl<'a> TrashScope<'a> {
+    async fn new(node: &RunningNode, path: Option<&Path>, user: Option<&'a User>) -> Result<Self> {
+        let above = tree_path_or_root(&node.paths, path)?;
+        let is_own_repo = is_in_own_repo(node, user, &above).await;
+        Ok(Self { above, mounted: node.paths.subdir.join(&b'/'), user, is_own_repo })
+    }
+
+    fn contains(&self, entry: &Trashed) -> bool {
+        let pays = |user: &User| entry.payer.uid == user.uid && is_below(&entry.path, &self.mounted);
+        is_below(&entry.path, &self.above)
+            && (self.user.is_none_or(pays) || self.is_own_repo && is_sealed(entry))
     }
 }
 
@@ -140,21 +164,6 @@ async fn is_in_own_repo(node: &RunningNode, user: Option<&User>, path: &[u8]) ->
 /// Whether a managed cache stays sealed with this entry. Older ones are from when it was a shared directory.
 fn is_sealed(entry: &Trashed) -> bool {
     entry.attr.kind == FileKind::Symlink || entry.attr.uid == 0 && entry.attr.mode & 0o022 == 0
-}
-
-/// Permanently deletes entries.
-pub async fn delete(meta: &dyn Meta, mut ids: Vec<TrashId>) -> Result<()> {
-    while !ids.is_empty() {
-        let some = ids[..ids.len().min(TRASH_BATCH_MAX)].to_vec();
-        let done = match meta.commit(Op::EmptyTrash(some)).await.map_err(|e| e.context("empty trash"))? {
-            Reply::Count(done) if done > 0 => done,
-            other => {
-                return Err(Error::new(Kind::Internal, format!("empty trash: unexpected reply {other:?}")));
-            }
-        };
-        ids.drain(..ids.len().min(usize::try_from(done).unwrap_or(usize::MAX)));
-    }
-    Ok(())
 }
 
 /// Returns the retention time, after changing it if `set` is given.

@@ -6,6 +6,7 @@ mod errors;
 mod local_locks;
 mod locks;
 mod model;
+mod payers;
 mod quota;
 mod rights;
 mod sessions;

@@ -64,7 +64,8 @@ pub enum TrashCommand {
     /// Permanently delete files in the trash
     #[command(
         after_help = "This cannot be undone, so it requires --yes or --dry-run. Disk space is freed about ten seconds \
-        later.\n\n\
+        later. Ordinary users delete their own files and uploads; with the directory of a repository that \
+        they may change, all that was removed from it.\n\n\
         EXAMPLES:\n  \
         hfcache trash empty --dry-run\n  \
         hfcache trash empty /hf/hub/models--gpt2 --yes\n  \
@@ -89,7 +90,7 @@ pub enum TrashCommand {
     /// Show or set how long deleted files are kept
     #[command(
         after_help = "Off by default in a shared directory, where users delete files to free space, and 7d with a managed cache. \
-        Files in the trash still use disk space and count towards their owner's quota. If a disk runs low or the \
+        Files in the trash still use disk space and count towards their owner's quota. If that is full, a disk runs low or the \
         trash holds more than a million entries, the oldest are deleted early.\n\n\
         A new retention time also applies to files that are already in the trash. Turning the trash off empties it \
         permanently.\n\n\
@@ -129,7 +130,7 @@ impl TrashCommand {
             }
             Self::Empty { path, older_than, dry_run, yes: _, client } => {
                 let older_seconds = older_than.map_or(0, |span| span.as_secs());
-                client.show(Empty { path: resolve(path)?, older_seconds, dry_run }, |deleted| {
+                client.show(Empty { path: resolve(path)?, older_seconds, dry_run, user: None }, |deleted| {
                     let did = if dry_run { "Would permanently delete" } else { "Permanently deleted" };
                     format!("{did} {}.", deleted.describe())
                 })
@@ -149,7 +150,7 @@ impl TrashCommand {
 
 /// Asks for confirmation, unless the trash is empty.
 fn may_empty(client: &Client) -> anyhow::Result<bool> {
-    let trash = client.ask(Empty { path: None, older_seconds: 0, dry_run: true })?;
+    let trash = client.ask(Empty { path: None, older_seconds: 0, dry_run: true, user: None })?;
     let question = || format!("Permanently delete everything in the trash: {}?", trash.describe());
     if trash.entries == 0 { Ok(true) } else { confirm(&question()) }
 }

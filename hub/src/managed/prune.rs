@@ -1,0 +1,23 @@
+//! Prunes the history of a repository for a user.
+
+use super::Keeper;
+use crate::access::User;
+use crate::cache::history::{PruneRule, Pruned};
+use crate::layout::repo_id::RepoId;
+use hfcache_base::Result;
+use hfcache_base::meta::Timestamp;
+use std::collections::BTreeSet;
+
+impl Keeper {
+    pub async fn prune(
+        &self,
+        user: &User,
+        id: &RepoId,
+        rule: PruneRule,
+        now: Timestamp,
+        dry_run: bool,
+    ) -> Result<Pruned> {
+        self.authorize(user, id).await?;
+        self.store.repo(id).prune(rule, &BTreeSet::new(), now, dry_run).await
+    }
+}
