@@ -2,7 +2,7 @@
 
 use hfcache_tests::Dice;
 use hfcache_tests::netns::{self, Network};
-use hfcache_tests::{Cluster, Held, Lab};
+use hfcache_tests::{Cluster, Held, Lab, Need};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
@@ -113,13 +113,7 @@ fn span() -> Duration {
 /// A cluster whose nodes can be disconnected, if possible. With `HFCACHE_LIGHT`, it also has two light members.
 pub fn cluster(name: &str, nodes: usize) -> Cluster {
     let lab = Arc::new(Lab::with_patience(name, span() + PATIENCE));
-    let network = match netns::missing() {
-        None => Some(Network::new("c")),
-        Some(why) => {
-            eprintln!("SKIPPED disconnecting nodes: {why}");
-            None
-        }
-    };
+    let network = Need::Namespaces.is_met().then(|| Network::new("c"));
     let mut cluster = Cluster::empty(&lab, "", network);
     cluster.grow_to(nodes);
     for _ in (0..2).filter(|_| hfcache_tests::cluster::is_light_run()) {

@@ -236,3 +236,42 @@ fn doctor_examines_this_machine() {
     assert!(matches!(out.status.code(), Some(0 | 1)), "{}", text(&out.stderr));
     assert!(text(&out.stdout).contains("\"check\": \"kernel\""));
 }
+
+/// All ways to give an argument. `--name=` takes a value, `--name=word` accepts this one, and `<1>` is the
+/// first positional argument.
+fn spellings(arg: &clap::Arg) -> Vec<String> {
+    let longs = arg.get_long().into_iter().chain(arg.get_all_aliases().unwrap_or_default());
+    let shorts = arg.get_short().into_iter().chain(arg.get_all_short_aliases().unwrap_or_default());
+    let mut names: Vec<String> = longs.map(|long| format!("--{long}")).collect();
+    names.extend(shorts.map(|short| format!("-{short}")));
+    names.extend(arg.get_index().map(|index| format!("<{index}>")));
+    let values = arg.get_num_args().expect("the command is built");
+    let mut endings = Vec::new();
+    if values.min_values() == 0 || arg.is_positional() {
+        endings.push(String::new());
+    }
+    if values.takes_values() && !arg.is_positional() {
+        endings.push("=".into());
+    }
+    for choice in arg.get_possible_values() {
+        endings.extend(choice.get_name_and_aliases().map(|word| format!("={word}")));
+    }
+    names.iter().flat_map(|name| endings.iter().map(move |ending| format!("{name}{ending}"))).collect()
+}
+
+/// Walks the parser, because the help hides some commands, options and aliases.
+#[test]
+fn released_commands_and_options_are_kept() {
+    let mut program = <hfcache_node::cli::Cli as clap::CommandFactory>::command();
+    program.build();
+    let mut present = std::collections::BTreeSet::new();
+    let mut todo = vec![(String::new(), &program)];
+    while let Some((path, command)) = todo.pop() {
+        present.extend(command.get_arguments().flat_map(spellings).map(|arg| format!("{path}{arg}")));
+        for inner in command.get_subcommands() {
+            let names = inner.get_all_aliases().chain([inner.get_name()]);
+            todo.extend(names.map(|name| (format!("{path}{name} "), inner)));
+        }
+    }
+    hfcache_tests::released::check("commands", &present);
+}

@@ -1,5 +1,6 @@
 //! Finds the `hfcache` binary under test and builds it if necessary.
 
+use crate::skip;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -28,8 +29,7 @@ pub fn previous() -> Option<PathBuf> {
 /// The older `hfcache` that a variable names. The scripts that run the tests build it from the history.
 pub fn older(variable: &str) -> Option<PathBuf> {
     let Some(path) = std::env::var_os(variable).map(PathBuf::from) else {
-        eprintln!("SKIPPED: {variable} names no older program; see docs/testing.md");
-        return None;
+        skip!("{variable} names no older program; see docs/testing.md");
     };
     assert!(path.is_file(), "{variable} is not a file: {}", path.display());
     Some(path)

@@ -28,7 +28,7 @@ impl Checks {
         }
         if std::env::var("HFCACHE_CHECKS_WITHOUT").is_ok_and(|names| names.split(' ').any(|one| one == name))
         {
-            return println!("SKIPPED: {name}");
+            return println!("  excluded {name}");
         }
         let start = Instant::now();
         self.done += 1;
@@ -47,9 +47,13 @@ impl Checks {
         }
     }
 
-    /// Fails the test if any check failed.
+    /// Fails the test if any check failed, or if none ran.
     pub fn finish(self) {
         println!("  {} checks, {} failed", self.done, self.failed.len());
+        assert!(
+            self.done > 0,
+            "no check ran. If HFCACHE_CHECK is set, also name the test that has this check"
+        );
         assert!(
             self.failed.is_empty(),
             "{} of {} checks failed:\n{}",
@@ -63,6 +67,12 @@ impl Checks {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[should_panic(expected = "no check ran")]
+    fn nothing_to_check_is_a_failure() {
+        Checks::default().finish();
+    }
 
     #[test]
     #[should_panic(expected = "1 of 2 checks failed:\nsecond: because")]

@@ -9,7 +9,7 @@ pub mod netns;
 
 use crate::hf::{self, Hub, Pins};
 use crate::node::COPIES_ON_ANY_DISK;
-use crate::{Lab, Machine, wait};
+use crate::{Lab, Machine, require, wait};
 use netns::Network;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
@@ -42,10 +42,7 @@ pub struct Site {
 impl Site {
     /// Machines without nodes. `publish` fills the directory of the Hub. `None` if this user cannot create machines.
     pub fn new(name: &str, size: usize, publish: impl FnOnce(&Path)) -> Option<Self> {
-        if let Some(why) = netns::missing() {
-            eprintln!("SKIPPED: {why}");
-            return None;
-        }
+        require!(Namespaces);
         let (lab, mut network) = (Lab::new(name), Network::new("s"));
         let machines: Vec<Machine> =
             (1..=size).map(|number| Machine::new(&lab, &mut network, &format!("node{number}"))).collect();

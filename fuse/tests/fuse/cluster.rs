@@ -6,6 +6,7 @@ use hfcache_fuse::Server;
 use hfcache_fuse::kernel::{Mount, MountOptions};
 use hfcache_sim::dice::Dice;
 use hfcache_sim::mini::{Node, World, noise};
+use hfcache_tests::skip;
 use std::fs::{self, File, OpenOptions};
 use std::io::{BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, symlink};
@@ -43,8 +44,7 @@ fn mount(world: &World, name: &str) -> Option<Mounted> {
         match Mount::start(MountOptions::new(point, runtime), server) {
             Ok(mount) => mounts.push(mount),
             Err(e) => {
-                eprintln!("SKIPPED: {e}");
-                return None;
+                skip!("{e}");
             }
         }
     }

@@ -4,6 +4,7 @@
 
 use crate::memory::World;
 use hfcache_base::InodeId;
+use hfcache_tests::skip;
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::MetadataExt;
@@ -19,7 +20,7 @@ const HOUR: u64 = 3_600_000;
 fn world() -> Option<World> {
     let world = World::new();
     if !world.fs.notify.get().unwrap().keeps_names() {
-        return None;
+        skip!("this kernel cannot expire names; that needs Linux 6.2");
     }
     world.fs.entry_ttl.store(HOUR, Ordering::Relaxed);
     world.fs.attr_ttl.store(HOUR, Ordering::Relaxed);
@@ -120,8 +121,7 @@ fn what_is_mounted_inside_stays_unless_its_own_place_goes() {
     let inner = world.path("d/inner");
     let mounted = Command::new("mount").args(["-t", "tmpfs", "inner"]).arg(&inner).status().unwrap();
     if !mounted.success() {
-        eprintln!("SKIPPED: this user can't mount");
-        return;
+        skip!("this user can't mount");
     }
     let outside = fs::metadata(world.path("d")).unwrap().dev();
     let dir = ino(&world.path("d"));

@@ -6,6 +6,7 @@ use hfcache_hub::bundle::{
     Bundle, BundleImport, BundlePlan, BundleSigner, Chosen, Manifest, generate_key, verify,
 };
 use hfcache_hub::{CommitSource, PlainCache, PlainRepo, RepoId, RepoKind};
+use hfcache_tests::skip;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -448,7 +449,7 @@ fn minisign_accepts_our_signatures_and_we_accept_its() {
     let minisign = |args: &[&str]| Command::new("minisign").current_dir(&bundle).args(args).output();
     match minisign(&["-V", "-P", &key.to_string(), "-m", "manifest.json"]) {
         Ok(output) => assert!(output.status.success(), "{output:?}"),
-        Err(e) => return eprintln!("SKIPPED: minisign is not installed: {e}"),
+        Err(e) => skip!("minisign is not installed: {e}"),
     }
     fs::write(dir.at("secret"), &secret).unwrap();
     let secret = dir.at("secret");

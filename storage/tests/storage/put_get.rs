@@ -5,6 +5,7 @@ use hfcache_base::limits::{CELL, PARTITIONS};
 use hfcache_base::seam::{Chunks, ServiceId};
 use hfcache_base::{Kind, Scheme};
 use hfcache_sim::net::Fault;
+use hfcache_tests::skip;
 use std::time::Duration;
 
 const MIB: usize = 1 << 20;
@@ -168,8 +169,7 @@ impl Drop for SmallDisk {
 async fn a_disk_that_really_fills_up() {
     let outer = crate::harness::temp_dir();
     let Some(_disk) = SmallDisk::mount(outer.path(), 24 * MIB) else {
-        println!("skipped: not allowed to mount");
-        return;
+        skip!("not allowed to mount");
     };
     let cluster = Cluster::within(tempfile::tempdir_in(outer.path()).unwrap(), 1).await;
     let store = cluster.stores[&1].clone();

@@ -1,5 +1,6 @@
 //! Kernel messages during a suite: a warning is a failure, even if every case passes.
 
+use crate::record_skip;
 use std::io::Write as _;
 use std::process::Command;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -22,7 +23,7 @@ impl Messages {
     pub fn now() -> Self {
         let before = lines();
         if before.is_none() {
-            println!("SKIPPED: cannot read kernel messages");
+            record_skip("cannot read kernel messages");
         }
         Self(before)
     }

@@ -1,4 +1,4 @@
-//! The commands and options of the program, as its help lists them.
+//! The commands of the program, as its help lists them.
 
 use crate::binary::hfcache;
 use std::collections::BTreeMap;
@@ -23,23 +23,4 @@ pub fn subcommands(help: &str) -> impl Iterator<Item = &str> {
     // Continued lines are indented further.
     let names = lines.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     names.filter(|name| !name.is_empty() && *name != "help")
-}
-
-/// The options that a help lists, short and long. `--name=` takes a value, and `--name=word` accepts this one.
-pub fn options(help: &str) -> Vec<String> {
-    let listed = help.split_once("\nOptions:\n").map_or("", |(_, rest)| rest);
-    let (mut found, mut last) = (Vec::new(), String::new());
-    for line in listed.lines().take_while(|line| line.is_empty() || line.starts_with(' ')) {
-        if line.starts_with("  -") || line.starts_with("      --") {
-            let head = line.trim().split("  ").next().unwrap_or_default();
-            let value = if head.contains('<') { "=" } else { "" };
-            for name in head.split([' ', ',', '[']).filter(|word| word.starts_with('-')) {
-                last = format!("{}{value}", name.trim_end_matches('.'));
-                found.push(last.clone());
-            }
-        } else if let Some(choice) = line.trim().strip_prefix("- ") {
-            found.push(format!("{last}{}", choice.split(':').next().unwrap_or_default()));
-        }
-    }
-    found
 }

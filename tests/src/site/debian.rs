@@ -23,7 +23,7 @@ const GROUP_PREFIX: &str = "hfcache-tests-";
 const GROUP_TREES: [&str; 3] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified", "/sys/fs/cgroup/systemd"];
 
 /// Why machines with Debian are unavailable; `None` if they are available.
-pub fn missing() -> Option<String> {
+pub(crate) fn missing() -> Option<String> {
     netns::missing().or_else(|| {
         let program = absent(&["debootstrap", "systemd-nspawn", "ssh", "ssh-keygen"])?;
         Some(format!(
@@ -33,7 +33,7 @@ pub fn missing() -> Option<String> {
 }
 
 /// The first of these programs that is not installed here.
-pub fn absent<'a>(programs: &[&'a str]) -> Option<&'a str> {
+fn absent<'a>(programs: &[&'a str]) -> Option<&'a str> {
     let dirs = [Path::new("/usr/sbin"), Path::new("/usr/bin")];
     programs.iter().copied().find(|program| !dirs.iter().any(|dir| dir.join(program).exists()))
 }

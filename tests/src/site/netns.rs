@@ -204,10 +204,7 @@ mod tests {
 
     #[test]
     fn a_cable_can_be_pulled_and_put_back() {
-        if let Some(why) = missing() {
-            eprintln!("SKIPPED: {why}");
-            return;
-        }
+        crate::require!(Namespaces);
         let mut network = Network::new("self");
         network.add();
         let cable = network.add();

@@ -1,7 +1,7 @@
 //! Who may join a cluster and read its data: join tokens, current and removed members, other users.
 
 use hfcache_tests::node::run;
-use hfcache_tests::{Cluster, Lab, binary, eventually, mounts, sys};
+use hfcache_tests::{Cluster, Lab, binary, eventually, mounts, require};
 use std::fs::{self, Permissions};
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
@@ -88,10 +88,7 @@ fn as_user(user: &str, program: &[&str]) -> String {
 /// Both the `--disk` and the data directory exist already and are open to everybody, like a freshly mounted disk.
 #[test]
 fn other_users_find_nothing_in_the_directories_of_a_node() {
-    if !sys::is_root() {
-        eprintln!("SKIPPED: changing users needs root");
-        return;
-    }
+    require!(Root);
     let lab = Arc::new(Lab::new("access-files"));
     let mut cluster = Cluster::empty(&lab, "", None);
     let dirs = [lab.dir("n1").join("data"), lab.root().join("disk")];
@@ -136,10 +133,7 @@ fn other_users_find_nothing_in_the_directories_of_a_node() {
 /// What a node may do does not depend on its own configuration: root could change that.
 #[test]
 fn a_node_can_do_no_more_than_its_token_allows() {
-    if !sys::is_root() {
-        eprintln!("SKIPPED: changing users needs root");
-        return;
-    }
+    require!(Root);
     let mut cluster = Cluster::start("access-rights", 2);
     let read = cluster.node(0).token(&["--allow", "read"]);
     let refused = join(&mut cluster, "storage", &["-"], &read);

@@ -2,7 +2,7 @@
 
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::two::{names, read, write};
-use hfcache_tests::{Checks, Cluster, eventually, sys, xattr};
+use hfcache_tests::{Checks, Cluster, Need, eventually, require, xattr};
 use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown, symlink};
@@ -138,7 +138,7 @@ fn without_the_trash_small_files_and_links_come_back(w: &World) {
     write(&dir.join("inner/config.json"), &[7; 4_000]);
     xattr::set(&dir.join("inner/config.json"), "user.note", b"kept").expect("setxattr");
     fs::set_permissions(dir.join("inner/config.json"), fs::Permissions::from_mode(0o640)).expect("chmod");
-    if sys::is_root() {
+    if Need::Root.is_met() {
         chown(dir.join("inner/config.json"), Some(4_711), Some(4_712)).expect("chown");
     }
     symlink("inner/config.json", dir.join("link")).expect("symlink");
@@ -415,10 +415,7 @@ fn replaced_directories_get_nothing_from_the_trash(w: &World) {
 
 #[test]
 fn a_restore_gives_no_file_to_another_user() {
-    if !sys::is_root() {
-        eprintln!("SKIPPED: files of other users need root");
-        return;
-    }
+    require!(Root);
     let w = World { cluster: Cluster::start("meta-owners", 2) };
     let mut checks = Checks::default();
     let all: [Check; 5] = [

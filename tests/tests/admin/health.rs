@@ -1,7 +1,7 @@
 //! `status`, `fsck` and `why` tell the truth, and the same one: when a disk dies, a node is replaced, or writes fail.
 
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, Lab, eventually, sys, wait};
+use hfcache_tests::{Cluster, Lab, eventually, require, sys, wait};
 use serde_json::Value;
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -77,10 +77,7 @@ fn jobs_may_start(cluster: &Cluster) {
 
 #[test]
 fn a_disk_that_dies_is_noticed_and_rebuilt_while_nobody_uses_it() {
-    if !sys::is_root() {
-        eprintln!("SKIPPED: mounting disks needs root");
-        return;
-    }
+    require!(Root);
     let mut cluster = Cluster::start("dying-disk", 2);
     let [one, two] = ["disk1", "disk2"].map(|name| cluster.lab().dir(name));
     for disk in [&one, &two] {
@@ -151,10 +148,7 @@ fn a_replaced_node_leaves_no_surplus() {
 
 #[test]
 fn status_says_that_writes_fail_on_full_disks() {
-    if !sys::is_root() {
-        eprintln!("SKIPPED: mounting small disks needs root");
-        return;
-    }
+    require!(Root);
     const FAIL: &str = r#"hfcache_writes_fail{reason="space"}"#;
     let lab = Arc::new(Lab::new("writes-fail"));
     let mut cluster = Cluster::empty(&lab, "", None);

@@ -3,7 +3,9 @@
 use hfcache_tests::binary::{self, workspace};
 use hfcache_tests::http::{self, Reply};
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Browser, Checks, Cluster, Prometheus, eventually, measure, sys};
+use hfcache_tests::{
+    Browser, Checks, Cluster, Prometheus, eventually, measure, record_skip, require, skip, sys,
+};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs;
@@ -108,10 +110,7 @@ fn live_view(cluster: &Cluster) {
 
 /// The web page shows only names that whoever asks may read.
 fn permissions(cluster: &Cluster) {
-    if !sys::is_root() {
-        eprintln!("SKIPPED: giving a directory to another group needs root");
-        return;
-    }
+    require!(Root);
     let private = cluster.path(0, "hub/datasets--acme--secret");
     fs::create_dir_all(&private).expect("create a repository");
     let private = private.to_str().expect("a UTF-8 path");
@@ -206,7 +205,7 @@ fn metrics(cluster: &Cluster) {
         Command::new("promtool").current_dir(directory).args(["test", "rules", "alerts_test.yml"]).output();
     match check {
         Ok(output) => assert!(output.status.success(), "{output:?}"),
-        Err(_) => eprintln!("SKIPPED: promtool is not installed"),
+        Err(_) => record_skip("promtool is not installed"),
     }
 }
 
@@ -260,8 +259,7 @@ fn the_dashboard_is_complete() {
 /// A real Prometheus finds data for all panels and variables of the dashboard, and can evaluate all alerts.
 fn prometheus_understands(cluster: &Cluster, prometheus: Option<&Prometheus>) {
     let Some(prometheus) = prometheus else {
-        eprintln!("SKIPPED: prometheus is not installed");
-        return;
+        skip!("prometheus is not installed");
     };
     let fill = |query: &str| {
         let query = query.replace("$__rate_interval", "5m").replace("$job", "hfcache");
@@ -299,8 +297,7 @@ fn prometheus_understands(cluster: &Cluster, prometheus: Option<&Prometheus>) {
 /// A researcher finds a model in a real browser, and sees nothing of those that they may not read.
 fn catalogue(cluster: &Cluster) {
     let Some(browser) = Browser::start(cluster.lab()) else {
-        eprintln!("SKIPPED: chromedriver is not installed");
-        return;
+        skip!("chromedriver is not installed");
     };
     let (folder, node) = (cluster.lab().dir("folder"), cluster.node(0));
     let card = "---\nlicense: mit\n---\n<img src=x onerror=\"window.isHacked = true\"> A good model.";
@@ -346,8 +343,7 @@ fn catalogue(cluster: &Cluster) {
 /// What people see in a real browser, also on a phone, and while nodes fail.
 fn browser(cluster: &mut Cluster) {
     let Some(browser) = Browser::start(cluster.lab()) else {
-        eprintln!("SKIPPED: chromedriver is not installed");
-        return;
+        skip!("chromedriver is not installed");
     };
     assert_eq!(get(cluster, 1, "/acme/wanted/resolve/main/config.json").status, 404);
     let url = format!("http://{}/", cluster.node(0).hub());

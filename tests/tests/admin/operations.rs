@@ -1,8 +1,8 @@
 //! The procedures in docs/operations.md, run exactly as documented.
 
-use hfcache_tests::netns::{self, Network};
+use hfcache_tests::netns::Network;
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Lab, Machine, Procedure};
+use hfcache_tests::{Lab, Machine, Procedure, require};
 
 /// Machines, and the files in their cluster.
 struct World {
@@ -16,10 +16,7 @@ impl World {
     /// A cluster of `nodes` machines, added as documented, with files of these sizes, and `spare` more machines. `None`
     /// if machines can't be simulated here.
     fn new(name: &str, nodes: usize, spare: usize, sizes: &[u64]) -> Option<Self> {
-        if let Some(why) = netns::missing() {
-            eprintln!("SKIPPED: {why}");
-            return None;
-        }
+        require!(Namespaces);
         let (lab, mut network) = (Lab::new(name), Network::new("o"));
         let machine = |n| Machine::new(&lab, &mut network, &format!("node{n}"));
         let machines: Vec<Machine> = (1..=nodes + spare).map(machine).collect();

@@ -1,7 +1,7 @@
 //! What users without administrator rights can ask the node on their machine.
 
-use hfcache_tests::netns::{self, Network};
-use hfcache_tests::{Checks, Lab, Machine};
+use hfcache_tests::netns::Network;
+use hfcache_tests::{Checks, Lab, Machine, require};
 
 const ALICE: &str = "setpriv --reuid=1001 --regid=1001 --clear-groups";
 const BOB: &str = "setpriv --reuid=1002 --regid=1002 --groups=1002,3000";
@@ -106,10 +106,7 @@ fn a_user_leaves_room_for_others(one: &Machine) {
 
 #[test]
 fn ordinary_users_get_answers_about_what_is_theirs() {
-    if let Some(why) = netns::missing() {
-        eprintln!("SKIPPED: {why}");
-        return;
-    }
+    require!(Namespaces);
     let lab = Lab::new("ordinary-users");
     let mut network = Network::new("u");
     let one = Machine::new(&lab, &mut network, "node1");

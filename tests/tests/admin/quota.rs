@@ -2,7 +2,7 @@
 
 use hfcache_tests::sys::{self, space};
 use hfcache_tests::two::{Two, errno, stat, write};
-use hfcache_tests::{Checks, Cluster, eventually};
+use hfcache_tests::{Checks, Cluster, Need, eventually};
 use serde_json::Value;
 use std::fs::{self, File, OpenOptions};
 use std::io::Write as _;
@@ -248,10 +248,8 @@ fn quotas_hold_on_every_node() {
     w.check(&mut checks, "statfs", statfs_tells_of_the_quota);
     w.check(&mut checks, "wrong", wrong_use_is_explained);
     // Only root can give files away.
-    if sys::is_root() {
+    if Need::Root.is_met() {
         w.check(&mut checks, "users", users);
-    } else {
-        eprintln!("NOT RUN: quotas of users: giving files away needs root");
     }
     checks.finish();
 }

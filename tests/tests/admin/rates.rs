@@ -2,7 +2,7 @@
 
 use hfcache_tests::node::run;
 use hfcache_tests::two::write;
-use hfcache_tests::{Checks, Cluster, eventually, sys};
+use hfcache_tests::{Checks, Cluster, eventually, require};
 use serde_json::Value;
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -147,10 +147,7 @@ fn who_waits_can_be_killed(world: &World) {
 
 #[test]
 fn rates_hold_on_every_node() {
-    if !sys::is_root() {
-        eprintln!("SKIPPED: changing users needs root");
-        return;
-    }
+    require!(Root);
     let world = World { cluster: Cluster::start("rates", 2) };
     let mut checks = Checks::default();
     let all: [Check; 4] = [

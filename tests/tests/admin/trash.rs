@@ -2,7 +2,7 @@
 
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::two::{read, stat, write};
-use hfcache_tests::{Checks, Cluster, Lab, eventually, sys, xattr};
+use hfcache_tests::{Checks, Cluster, Lab, Need, eventually, require, sys, xattr};
 use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -112,7 +112,7 @@ impl World {
         xattr::set(&top.join("snapshots"), "user.note", b"kept, too").expect("setxattr");
         fs::set_permissions(top.join("blobs/copied"), fs::Permissions::from_mode(0o640)).expect("chmod");
         fs::set_permissions(top.join("snapshots"), fs::Permissions::from_mode(0o2751)).expect("chmod");
-        if sys::is_root() {
+        if Need::Root.is_met() {
             chown(top.join("blobs/copied"), Some(4_711), Some(4_712)).expect("chown");
             chown(top.join("empty"), Some(4_711), Some(4_712)).expect("chown");
         }
@@ -338,10 +338,7 @@ fn what_was_deleted_comes_back_or_goes() {
 
 #[test]
 fn the_trash_makes_room_before_the_disks_are_full() {
-    if !sys::is_root() {
-        eprintln!("SKIPPED: mounting small disks needs root");
-        return;
-    }
+    require!(Root);
     const DISK: u64 = 400 << 20;
     const FILE: u64 = 8 << 20;
     let lab = Arc::new(Lab::new("trash-full"));

@@ -4,7 +4,7 @@
 use hfcache_tests::node::{Node, run};
 use hfcache_tests::two::{errno, stat, write};
 use hfcache_tests::xattr::{self, ACCESS, DEFAULT, acl};
-use hfcache_tests::{Checks, Cluster, sys};
+use hfcache_tests::{Checks, Cluster, require};
 use serde_json::Value;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -428,10 +428,7 @@ fn maps(world: &mut World) {
 
 #[test]
 fn many_users_share_one_cache() {
-    if !sys::is_root() {
-        eprintln!("SKIPPED: changing users needs root");
-        return;
-    }
+    require!(Root);
     let mut world = World { cluster: Cluster::start("users", 2) };
     let mut checks = Checks::default();
     let all: [Check; 7] = [

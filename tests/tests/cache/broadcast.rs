@@ -4,7 +4,7 @@
 
 use hfcache_tests::conformance::setting;
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, netns};
+use hfcache_tests::{Cluster, require};
 use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Instant;
@@ -12,10 +12,7 @@ use std::time::Instant;
 #[test]
 #[ignore = "nightly faults: measures for a minute"]
 fn nodes_that_load_the_same_model_help_each_other() {
-    if let Some(why) = netns::missing() {
-        eprintln!("SKIPPED: {why}");
-        return;
-    }
+    require!(Namespaces);
     let nodes = setting("HFCACHE_BROADCAST_NODES", 8) as usize;
     let size = setting("HFCACHE_BROADCAST_MIB", 256) << 20;
     let mbit = setting("HFCACHE_BROADCAST_MBIT", 100) as u32;

@@ -3,7 +3,7 @@
 
 use hfcache_tests::hf::{self, Client, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, Lab, binary, eventually, node, sys};
+use hfcache_tests::{Cluster, Lab, binary, eventually, node, require, sys};
 use serde_json::{Value, json};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -96,9 +96,7 @@ fn killed_commands_are_continued() {
 
 #[test]
 fn a_full_disk_is_reported_with_what_is_missing() {
-    if !sys::is_root() {
-        return eprintln!("SKIPPED: mounting a small disk needs root");
-    }
+    require!(Root);
     let lab = Lab::new("bundle-full");
     let dir = lab.dir("files");
     let [laptop, usb, small] = ["laptop", "usb", "small"].map(|name| dir.join(name));

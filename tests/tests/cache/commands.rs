@@ -3,7 +3,7 @@
 
 use hfcache_tests::hf::{self, Client, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, binary, node, sys};
+use hfcache_tests::{Cluster, binary, node, require};
 use serde_json::Value;
 use std::fs::{self, File, FileTimes};
 use std::os::unix::fs::{FileExt, PermissionsExt};
@@ -227,10 +227,7 @@ fn caches_of_all_clients_are_understood() {
 
 /// What a user may not read is left out with a note.
 fn left_out_for_others(cache: &Path) {
-    if !sys::is_root() {
-        eprintln!("SKIPPED: changing users needs root");
-        return;
-    }
+    require!(Root);
     let private = cache.join("models--acme--v0");
     fs::set_permissions(&private, fs::Permissions::from_mode(0o700)).expect("make a repository private");
     // Others cannot reach the build directory.

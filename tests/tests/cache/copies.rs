@@ -1,7 +1,7 @@
 //! Local copies: what a node that only mounts has to fetch again after restarts and damage, and what `warm` brings there.
 
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Checks, Cluster, Dice, Node, eventually, sys};
+use hfcache_tests::{Checks, Cluster, Dice, Node, eventually, require, sys};
 use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -127,9 +127,7 @@ fn the_neighbours_of_small_files_arrive_ahead() {
 
 #[test]
 fn administrators_choose_the_disks_and_a_dead_one_only_costs_speed() {
-    if !sys::is_root() {
-        return println!("SKIPPED: needs root to mount disks");
-    }
+    require!(Root);
     let mut cluster = start("copy-disks");
     let disks = ["a", "b"].map(|name| cluster.lab().dir(name));
     disks.iter().for_each(|disk| sys::mount_ext4(disk, 512 * MIB).expect("mount a disk"));

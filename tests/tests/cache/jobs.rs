@@ -1,7 +1,7 @@
 //! What `hfcache env` prints for environment modules, Slurm and containers, in the real programs.
 
-use hfcache_tests::netns::{self, Network};
-use hfcache_tests::{Checks, Lab, Machine};
+use hfcache_tests::netns::Network;
+use hfcache_tests::{Checks, Lab, Machine, record_skip, require};
 
 /// An ordinary user whose name is in every Debian, because Slurm asks for it.
 const USER: &str = "setpriv --reuid=games --regid=games --init-groups";
@@ -31,7 +31,7 @@ PartitionName=main Nodes=ALL Default=YES
 fn has(machine: &Machine, program: &str, packages: &str) -> bool {
     let found = machine.sh(&format!("command -v {program}")).status.success();
     if !found {
-        eprintln!("SKIPPED: {program} is missing (apt-get install {packages})");
+        record_skip(format!("{program} is missing (apt-get install {packages})"));
     }
     found
 }
@@ -120,10 +120,7 @@ fn jobs_have_the_variables(one: &Machine) {
 
 #[test]
 fn jobs_find_the_cache() {
-    if let Some(why) = netns::missing() {
-        eprintln!("SKIPPED: {why}");
-        return;
-    }
+    require!(Namespaces);
     let lab = Lab::new("jobs");
     let mut network = Network::new("j");
     let one = Machine::new(&lab, &mut network, "node1");

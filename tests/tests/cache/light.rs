@@ -3,7 +3,7 @@
 use hfcache_tests::hf::{self, Client, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::two::{names, read, write};
-use hfcache_tests::{Checks, Cluster, Lab, Node, sys, wait};
+use hfcache_tests::{Checks, Cluster, Lab, Node, require, wait};
 use serde_json::{Value, json};
 use std::fs::{self, File, TryLockError};
 use std::sync::Arc;
@@ -157,9 +157,7 @@ fn a_node_that_only_mounts_becomes_a_light_member() {
 
 #[test]
 fn jobs_load_models_on_light_members() {
-    if !sys::is_root() {
-        return println!("SKIPPED: needs root to run jobs as a user");
-    }
+    require!(Root);
     let repos = tempfile::tempdir().expect("create a directory");
     let published = repos.path().join("repos");
     Hub::put(&published, "acme/model", &MODEL);

@@ -2,7 +2,7 @@
 
 use hfcache_tests::hf::{self, Client, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Checks, Cluster, Node, eventually, http, sys};
+use hfcache_tests::{Checks, Cluster, Node, eventually, http, require};
 use std::fs::{self, File};
 use std::time::Duration;
 
@@ -30,9 +30,7 @@ pub fn restart_in_outage(node: &mut Node) {
 
 #[test]
 fn models_load_without_a_majority() {
-    if !sys::is_root() {
-        return println!("SKIPPED: needs root to run jobs as a user");
-    }
+    require!(Root);
     let repos = tempfile::tempdir().expect("create a directory");
     let published = repos.path().join("repos");
     Hub::put(&published, "acme/warm", &WARM);

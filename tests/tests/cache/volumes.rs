@@ -3,7 +3,7 @@
 
 use hfcache_tests::hf::Hub;
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Checks, Cluster, Lab, Node, eventually, http, sys};
+use hfcache_tests::{Checks, Cluster, Lab, Node, eventually, http, require};
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
@@ -252,9 +252,7 @@ fn rules_hold(cluster: &Cluster, plugin: &Plugin, hub: &Hub) {
 
 #[test]
 fn pods_get_their_volumes() {
-    if !sys::is_root() {
-        return println!("SKIPPED: needs root to mount volumes");
-    }
+    require!(Root);
     let lab = Arc::new(Lab::new("volumes"));
     for repo in ["acme/model", "acme/folder", "acme/gated"] {
         Hub::put(&lab.dir("repos"), repo, &MODEL);

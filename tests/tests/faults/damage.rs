@@ -3,7 +3,7 @@
 use hfcache_tests::Dice;
 use hfcache_tests::conformance::seed;
 use hfcache_tests::pattern::{Pattern, STEP, sha256_file};
-use hfcache_tests::{Cluster, Lab, eventually, measure, mounts, sys};
+use hfcache_tests::{Cluster, Lab, eventually, measure, mounts, require, sys};
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::FileExt;
@@ -110,10 +110,7 @@ fn a_scrub_finds_what_nobody_reads(cluster: &Cluster) {
 
 #[test]
 fn a_full_disk_gives_enospc_and_loses_nothing() {
-    if !sys::is_root() {
-        eprintln!("SKIPPED: mounting small disks needs root");
-        return;
-    }
+    require!(Root);
     const DISK: u64 = 400 << 20;
     let lab = Arc::new(Lab::new("full"));
     let mut cluster = Cluster::empty(&lab, "", None);

@@ -1,7 +1,7 @@
 //! A node that is disconnected for longer than its session lasts is fenced: its locks go to others, its unsaved data is
 //! rejected with an error and never merged, and after reconnecting it starts over.
 
-use hfcache_tests::{Agent, Cluster, eventually, netns};
+use hfcache_tests::{Agent, Cluster, eventually, require};
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
@@ -31,10 +31,7 @@ fn refused(asked: Vec<(&mut Agent, String)>) {
 
 #[test]
 fn a_node_that_was_away_for_too_long_is_fenced() {
-    if let Some(why) = netns::missing() {
-        eprintln!("SKIPPED: {why}");
-        return;
-    }
+    require!(Namespaces);
     let cluster = Cluster::start_in_namespaces("fence", 3);
     let lonely = (cluster.leader() + 1) % 3;
     let other = (lonely + 1) % 3;

@@ -1,7 +1,7 @@
 //! Full disks: no node crashes, deleting works, and everything recovers when there is space again.
 
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, Lab, eventually, sys, xattr};
+use hfcache_tests::{Cluster, Lab, eventually, require, sys, xattr};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -114,10 +114,7 @@ fn thousands_of_small_files_on_a_full_ext4() {
 }
 
 fn fill_up(name: &str, mount: fn(&Path, u64) -> io::Result<()>, files: u64, limit: Duration) {
-    if !sys::is_root() {
-        eprintln!("SKIPPED: mounting small disks needs root");
-        return;
-    }
+    require!(Root);
     let lab = Arc::new(Lab::new(name));
     let mut cluster = Cluster::empty(&lab, "", None);
     let mut disks: Vec<PathBuf> = Vec::new();

@@ -1,8 +1,8 @@
 //! A switch with a smaller MTU than the hosts drops their large packets without a word.
 
-use hfcache_tests::netns::{self, Network};
+use hfcache_tests::netns::Network;
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, Lab, binary, eventually};
+use hfcache_tests::{Cluster, Lab, binary, eventually, require};
 use serde_json::Value;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,10 +18,7 @@ struct World {
 impl World {
     /// Two nodes with an MTU of 9000, and a bridge with `mtu`. The first runs `older`. `None` if that is impossible here.
     fn new(name: &str, mtu: u32, older: Option<PathBuf>) -> Option<Self> {
-        if let Some(why) = netns::missing() {
-            eprintln!("SKIPPED: {why}");
-            return None;
-        }
+        require!(Namespaces);
         let lab = Arc::new(Lab::new(&format!("mtu-{name}")));
         let mut cluster = Cluster::empty(&lab, "", Some(Network::new(name)));
         for program in [older, None] {

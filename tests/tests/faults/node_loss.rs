@@ -1,7 +1,7 @@
 //! The scenario of `hfcache demo`, and what it promises: three nodes share a cache, one dies, work continues.
 
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, Lab, eventually, measure, sys};
+use hfcache_tests::{Cluster, Lab, eventually, measure, require};
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -240,9 +240,7 @@ impl Drop for OpenDevice {
 /// Users other than root mount through fusermount3.
 #[test]
 fn a_node_runs_as_an_ordinary_user() {
-    if !sys::is_root() {
-        return; // Then all the other tests cover this.
-    }
+    require!(Root);
     // fusermount3 needs a user with a name, and "nobody" exists on every system.
     const USER: u32 = 65_534;
     let _open = OpenDevice::new();

@@ -4,7 +4,7 @@ use hfcache_tests::conformance::fsx::{Fsx, Mode};
 use hfcache_tests::conformance::{seed, setting};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::sys::{self, Map, MapKind, RangeLock};
-use hfcache_tests::{Cluster, Lab, binary, eventually};
+use hfcache_tests::{Cluster, Lab, Need, binary, eventually, require};
 use serde_json::Value;
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -361,7 +361,7 @@ fn restarts_need_nothing_that_linux_5_10_lacks() {
     held.lock().expect("flock");
     let waiting = wait_for_lock(&cluster.path(1, "held"));
     // As in a container. Only root can mount.
-    let bound = sys::is_root().then(|| cluster.lab().dir("bound"));
+    let bound = Need::Root.is_met().then(|| cluster.lab().dir("bound"));
     if let Some(at) = &bound {
         let mounted = Command::new("mount").arg("--bind").arg(cluster.path(1, "names")).arg(at).status();
         assert!(mounted.expect("run mount").success());
@@ -455,10 +455,7 @@ fn waits(process: u32, thread: &str) -> bool {
 /// answer of this node.
 #[test]
 fn a_process_is_replaced_while_a_program_waits_for_it_in_a_changed_directory() {
-    if !sys::is_root() {
-        eprintln!("SKIPPED: acting as another user needs root");
-        return;
-    }
+    require!(Root);
     let mut cluster = Cluster::start("in-use", 3);
     fs::write(cluster.path(0, "open"), "x").expect("write");
     let open = File::open(cluster.path(1, "open")).expect("open");

@@ -5,7 +5,7 @@
 //! test, because a busy machine is not a bug. `HFCACHE_STALL_MIB` sets another size.
 
 use hfcache_tests::pattern::{Longest, Pattern, STEP};
-use hfcache_tests::{Checks, Cluster, measure, netns};
+use hfcache_tests::{Checks, Cluster, Need, measure};
 use std::fs::{self, File};
 use std::io::Read;
 use std::path::Path;
@@ -102,15 +102,10 @@ fn round(cluster: &mut Cluster, number: u64, fault: Fault, victim: usize, role: 
 #[test]
 #[ignore = "nightly faults: needs the machine for itself for minutes"]
 fn any_node_may_go_while_a_gibibyte_is_read_and_written() {
-    let unplugged = netns::missing();
-    let mut cluster = match &unplugged {
-        None => Cluster::start_in_namespaces("stall", 3),
-        Some(why) => {
-            eprintln!("SKIPPED disconnecting nodes: {why}");
-            Cluster::start("stall", 3)
-        }
-    };
-    let faults: &[Fault] = if unplugged.is_none() { &[Fault::Kill, Fault::Cut] } else { &[Fault::Kill] };
+    let can_cut = Need::Namespaces.is_met();
+    let mut cluster =
+        if can_cut { Cluster::start_in_namespaces("stall", 3) } else { Cluster::start("stall", 3) };
+    let faults: &[Fault] = if can_cut { &[Fault::Kill, Fault::Cut] } else { &[Fault::Kill] };
     let mut checks = Checks::default();
     let mut number = 0;
     for &fault in faults {

@@ -6,7 +6,7 @@ use hfcache_tests::hf::{self, Client, Hub, Pins};
 use hfcache_tests::http::{self, Reply};
 use hfcache_tests::node::run;
 use hfcache_tests::pattern::{Pattern, hex};
-use hfcache_tests::{Check, Checks, Cluster, eventually, sys};
+use hfcache_tests::{Check, Checks, Cluster, eventually, require};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
@@ -210,10 +210,7 @@ print(s.makefile().readline().split()[1])";
 
 /// A repository of a group is served to its members only, whom the Unix socket can tell from others.
 fn users(cluster: &mut Cluster) {
-    if !sys::is_root() {
-        eprintln!("SKIPPED: acting as other users needs root");
-        return;
-    }
+    require!(Root);
     put_model(&cluster.path(0, "hub"), "gated");
     let gated = cluster.path(0, "hub/models--acme--gated");
     let (code, _, said) =

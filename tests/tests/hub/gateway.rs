@@ -5,7 +5,7 @@ use hfcache_tests::hf::{self, Client, Hub, Pins};
 use hfcache_tests::http::{self, Reply};
 use hfcache_tests::node::run;
 use hfcache_tests::pattern::{Pattern, hex};
-use hfcache_tests::{Check, Checks, Cluster, Lab, eventually, sys};
+use hfcache_tests::{Check, Checks, Cluster, Lab, Need, eventually, require};
 use sha2::{Digest, Sha256};
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
@@ -287,10 +287,7 @@ const BOB: u32 = 2002;
 
 /// Also on the mount, and until the other Hub says no.
 fn who_may_use_a_gated_repository_there_may_do_so_here(world: &World) {
-    if !sys::is_root() {
-        eprintln!("SKIPPED: acting as other users needs root");
-        return;
-    }
+    require!(Root);
     let ask = |node, uid, token| ask_as(&world.cluster, node, uid, token, GATED);
     let whole = format!("200 {}", LARGE.sha256());
     world.hub.get("/_gate?repo=acme/gated&tokens=hf_alice,hf_bob");
@@ -324,9 +321,7 @@ fn who_may_use_a_gated_repository_there_may_do_so_here(world: &World) {
 
 /// But what is new there is not made public here.
 fn what_was_public_stays_public(world: &World) {
-    if !sys::is_root() {
-        return eprintln!("SKIPPED: acting as other users needs root");
-    }
+    require!(Root);
     let path = |revision: &str| format!("/acme/opened/resolve/{revision}/config.json");
     let old = world.ask(2, &path("main"), "").headers["x-repo-commit"].clone();
     world.hub.commit("acme/opened", &[("config.json", Pattern::new(8, 800))]);
@@ -375,7 +370,7 @@ fn without_the_other_hub(world: World) {
     let held = ask(2, "/acme/all/resolve/main/model.bin");
     assert_eq!((held.status, sha256(&held.body)), (200, LARGE.sha256()));
     assert!(held.headers["x-hf-warning"].starts_with("offline; "), "{:?}", held.headers);
-    if sys::is_root() {
+    if Need::Root.is_met() {
         let gated = |uid, token| ask_as(&cluster, 1, uid, token, GATED);
         assert_eq!(gated(BOB, "hf_bob"), format!("200 {}", LARGE.sha256()));
         assert_eq!(gated(ALICE, "hf_alice"), "403 GatedRepo");

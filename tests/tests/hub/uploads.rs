@@ -3,7 +3,7 @@
 
 use hfcache_tests::hf::{self, Client, Pins};
 use hfcache_tests::pattern::sha256_file;
-use hfcache_tests::{Check, Checks, Cluster, http, sys};
+use hfcache_tests::{Check, Checks, Cluster, http, require};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fs;
@@ -72,10 +72,7 @@ try: print(u.urlopen(u.Request(sys.argv[2], method=sys.argv[1], data=sys.argv[3]
 except urllib.error.HTTPError as e: print(e.code)";
 
 fn private(cluster: &Cluster) {
-    if !sys::is_root() {
-        eprintln!("SKIPPED: acting as other users needs root");
-        return;
-    }
+    require!(Root);
     let as_user = |user: &str, node: usize, method: &str, path: &str, body: &str| {
         let mut command = std::process::Command::new("setpriv");
         command.args([&format!("--reuid={user}"), &format!("--regid={user}"), "--clear-groups"]);

@@ -8,6 +8,7 @@ use hfcache_tests::conformance::place::Places;
 use hfcache_tests::conformance::stress::StressNg;
 use hfcache_tests::conformance::verdict::judge;
 use hfcache_tests::conformance::{setting, verdict};
+use hfcache_tests::skip;
 use std::thread;
 use std::time::Duration;
 
@@ -36,8 +37,7 @@ fn pjdfstest() {
 #[ignore = "nightly conformance: takes minutes, and needs root and a checkout"]
 fn pjdfstest_in_c() {
     let Some(suite) = InC::from_environment() else {
-        println!("SKIPPED: HFCACHE_PJDFSTEST_C is not set");
-        return;
+        skip!("HFCACHE_PJDFSTEST_C is not set");
     };
     let places = Places::new("pjdc", Some(2 * LONG));
     let scratch = places.scratch("scratch");

@@ -6,7 +6,7 @@
 use hfcache_tests::conformance::place::Places;
 use hfcache_tests::conformance::setting;
 use hfcache_tests::differential::{Op, Step, World, draw, told};
-use hfcache_tests::sys;
+use hfcache_tests::require;
 
 /// Default seed of the first run. It is fixed, so that every change is tested with the same operations.
 const FIRST: u64 = 1;
@@ -43,10 +43,7 @@ fn judge(world: &World, seed: u64) {
 
 #[test]
 fn nodes_and_ext4_answer_the_same() {
-    if !sys::is_root() {
-        eprintln!("SKIPPED: changing users and mounting an ext4 image need root");
-        return;
-    }
+    require!(Root);
     let places = Places::new("differential", None);
     let mount = places.mount("d");
     let second = places.cluster().path(1, "d");

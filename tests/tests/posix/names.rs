@@ -1,8 +1,8 @@
 //! Names and attributes: the system calls of Hugging Face clients, each checked from a second node.
 
 use hfcache_tests::conformance::setting;
-use hfcache_tests::sys;
 use hfcache_tests::two::{self, Check, Two, errno, names, read, same_stat, stat, write};
+use hfcache_tests::{require, sys};
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::{
@@ -316,9 +316,7 @@ fn owner_and_mode(two: &Two) {
         File::options().write(true).create_new(true).mode(0o666).open(two.a.join("umask")).expect("create");
     drop(made);
     assert_eq!(stat(&two.b.join("umask")).mode() & 0o7777 & !0o666, 0, "no bits the caller did not ask for");
-    if !sys::is_root() {
-        return eprintln!("SKIPPED: changing owners needs root");
-    }
+    require!(Root);
     std::os::unix::fs::chown(&a, Some(1_234), Some(5_678)).expect("chown");
     assert_eq!((stat(&b).uid(), stat(&b).gid()), (1_234, 5_678));
     std::os::unix::fs::lchown(&b, None, Some(99)).expect("chgrp");

@@ -1,7 +1,7 @@
 //! While names change on two nodes, mounts below the mount stay, an overlay on top of it works, and processes keep
 //! their working directories and the names of their open files.
 
-use hfcache_tests::{Checks, Cluster, eventually, sys};
+use hfcache_tests::{Checks, Cluster, eventually, require, sys};
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
@@ -32,10 +32,7 @@ const CHECKS: &[Check] = &[
 
 #[test]
 fn names_change_and_nobody_else_notices() {
-    if !sys::is_root() {
-        eprintln!("SKIPPED: only root can mount");
-        return;
-    }
+    require!(Root);
     let cluster = Cluster::start("below", 2);
     let place =
         Place { here: cluster.path(0, ""), there: cluster.path(1, ""), local: cluster.lab().dir("local") };

@@ -1,9 +1,9 @@
 //! Extended attributes and ACLs: set on one node, effective on the other at once.
 
 use hfcache_tests::node::run;
-use hfcache_tests::sys;
 use hfcache_tests::two::{self, Check, Two, errno, read, stat, write};
 use hfcache_tests::xattr::{self, ACCESS, DEFAULT, acl, has, has_not, lists, sets as set};
+use hfcache_tests::{Need, require};
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown, symlink};
 use std::path::Path;
@@ -50,10 +50,7 @@ fn the_checks_hold_on_the_local_file_system() {
 
 /// Runs a script as a user. Returns its output or its error messages; `None` if this process can't change users.
 fn as_user(uid: u32, dir: &Path, script: &str) -> Option<Result<String, String>> {
-    if !sys::is_root() {
-        eprintln!("SKIPPED: changing users needs root");
-        return None;
-    }
+    require!(Root);
     let mut command = Command::new("setpriv");
     let groups = if uid == CAROL { format!("{uid},{READERS}") } else { uid.to_string() };
     command.arg(format!("--reuid={uid}")).arg(format!("--regid={uid}")).arg(format!("--groups={groups}"));
@@ -226,7 +223,7 @@ fn kinds(two: &Two) {
     assert_eq!(errno(xattr::set(&link, ACCESS, &acl("u::r g::r o::r"))), libc::EOPNOTSUPP);
     assert_eq!(errno(xattr::set(&fifo, DEFAULT, &acl("u::r g::r o::r"))), libc::EACCES);
     lists(&link_b, &[]);
-    if sys::is_root() {
+    if Need::Root.is_met() {
         set(&link, "trusted.t", b"of the link");
         has(&link_b, "trusted.t", b"of the link");
         has_not(&dir_b, "trusted.t");
@@ -268,9 +265,7 @@ fn many(two: &Two) {
 
 /// Who may read and set which attributes.
 fn whose(two: &Two) {
-    if !sys::is_root() {
-        return eprintln!("SKIPPED: changing users needs root");
-    }
+    require!(Root);
     let (a, b) = two.both("f");
     write(&a, b"");
     chmod(&a, 0o644);
@@ -472,9 +467,7 @@ fn directories(two: &Two) {
 
 /// Only the owner may set an ACL. This clears the set-gid bit if the owner is not in the file's group.
 fn owners_only(two: &Two) {
-    if !sys::is_root() {
-        return eprintln!("SKIPPED: changing users needs root");
-    }
+    require!(Root);
     let (a, _) = two.both("f");
     write(&a, b"");
     chmod(&a, 0o666);
@@ -530,9 +523,7 @@ fn copied(two: &Two) {
 
 /// Set-id bits and capabilities are removed when the file is changed.
 fn privileges_go(two: &Two) {
-    if !sys::is_root() {
-        return eprintln!("SKIPPED: changing users needs root");
-    }
+    require!(Root);
     let (a, b) = two.both("f");
     write(&a, b"program");
     // Version 2, CAP_NET_RAW permitted and effective.

@@ -3,7 +3,7 @@
 use hfcache_tests::ansible::{Admin, play_here, release};
 use hfcache_tests::netns::Network;
 use hfcache_tests::two::{names, read, write};
-use hfcache_tests::{Cluster, Lab, Machine, Page, binary, debian, measure, sys};
+use hfcache_tests::{Cluster, Lab, Machine, Page, binary, debian, measure, require};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::fs;
@@ -58,10 +58,7 @@ impl World {
 #[test]
 #[ignore = "nightly hosts: boots three hosts with their own Debian"]
 fn a_cluster_is_run_with_ansible() {
-    if let Some(why) = debian::missing() {
-        eprintln!("SKIPPED: {why}");
-        return;
-    }
+    require!(Debian);
     let (lab, mut network) = (Lab::with_patience("ansible", debian::PATIENCE), Network::new("a"));
     let (_, release) = release(&lab);
     let hosts: Vec<Machine> =
@@ -84,10 +81,7 @@ fn a_cluster_is_run_with_ansible() {
 /// The node was started by hand and with another data directory, so the role neither finds nor stops it.
 #[test]
 fn removing_a_host_deletes_nothing_through_a_mount() {
-    if !sys::is_root() {
-        eprintln!("SKIPPED: a mount namespace needs root");
-        return;
-    }
+    require!(Root);
     let mut cluster = Cluster::start("ansible-mounts", 1);
     let (lab, mount) = (cluster.lab().clone(), cluster.node(0).mount());
     let (data, disk, other) = (lab.dir("data (1)"), lab.dir("disk"), lab.dir("other"));

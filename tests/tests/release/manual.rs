@@ -3,10 +3,10 @@
 
 use hfcache_tests::binary::workspace;
 use hfcache_tests::hf::Pins;
-use hfcache_tests::netns::{self, Network};
+use hfcache_tests::netns::Network;
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::procedure::home;
-use hfcache_tests::{Checks, Lab, Machine, Procedure, debian};
+use hfcache_tests::{Checks, Lab, Machine, Procedure, require};
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -23,10 +23,7 @@ struct World {
 impl World {
     /// `None` if machines can't be simulated here.
     fn new(name: &str, machines: usize, start: fn(&Lab, &mut Network, &str) -> Machine) -> Option<Self> {
-        if let Some(why) = netns::missing() {
-            eprintln!("SKIPPED: {why}");
-            return None;
-        }
+        require!(Namespaces);
         let (lab, mut network) = (Lab::new(name), Network::new("d"));
         let machine = |n| start(&lab, &mut network, &format!("node{n}"));
         let machines: Vec<Machine> = (1..=machines).map(machine).collect();
@@ -108,10 +105,7 @@ fn the_quick_start_works() {
 #[test]
 #[ignore = "nightly hosts: installs a Debian first"]
 fn the_quick_start_works_on_a_fresh_debian() {
-    if let Some(why) = debian::missing() {
-        eprintln!("SKIPPED: {why}");
-        return;
-    }
+    require!(Debian);
     let Some(world) = World::new("debian", 3, Machine::with_debian) else { return };
     start_quickly(&world);
 }

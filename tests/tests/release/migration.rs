@@ -1,9 +1,9 @@
 //! Follows docs/migration.md, from a real build with data format 2.
 
-use hfcache_tests::netns::{self, Network};
+use hfcache_tests::netns::Network;
 use hfcache_tests::pattern::{Pattern, sha256_file};
 use hfcache_tests::two::write;
-use hfcache_tests::{Lab, Machine, Page, Procedure, eventually, wait, xattr};
+use hfcache_tests::{Lab, Machine, Page, Procedure, eventually, require, wait, xattr};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -98,9 +98,7 @@ fn settings(machine: &Machine) -> Vec<Vec<String>> {
 #[test]
 #[ignore = "nightly upgrades: needs a build with data format 2 in HFCACHE_FORMAT_2"]
 fn a_cluster_with_data_format_2_is_migrated() {
-    if let Some(why) = netns::missing() {
-        return eprintln!("SKIPPED: {why}");
-    }
+    require!(Namespaces);
     let old = std::env::var_os("HFCACHE_FORMAT_2").expect("HFCACHE_FORMAT_2 names the old program");
     let (lab, mut network) = (Lab::new("migration"), Network::new("m"));
     let machines = ["node1", "node2"].map(|name| Machine::new(&lab, &mut network, name));

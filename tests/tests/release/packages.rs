@@ -3,7 +3,7 @@
 use hfcache_tests::ansible::{find, release};
 use hfcache_tests::binary::workspace;
 use hfcache_tests::netns::Network;
-use hfcache_tests::{Lab, Machine, Page, debian, node, wait};
+use hfcache_tests::{Lab, Machine, Page, debian, node, require, wait};
 use serde_json::Value;
 use std::path::PathBuf;
 use std::process::Command;
@@ -84,10 +84,7 @@ fn whole_life(world: &World, host: &Machine, kind: &Kind) {
 #[test]
 #[ignore = "nightly hosts: boots hosts with their own Debian"]
 fn packages_leave_only_data() {
-    if let Some(why) = debian::missing() {
-        eprintln!("SKIPPED: {why}");
-        return;
-    }
+    require!(Debian);
     let (lab, mut network) = (Lab::with_patience("packages", debian::PATIENCE), Network::new("p"));
     let world = World { packages: release(&lab).0, page: Page::read("docs/packages.md") };
     for (name, kind) in [("deb", &DEB), ("rpm", &RPM), ("archive", &ARCHIVE)] {
@@ -108,10 +105,7 @@ fn boot_again(world: &World, host: &mut Machine) {
 #[test]
 #[ignore = "nightly hosts: boots hosts with their own Debian"]
 fn hosts_can_boot_from_an_image() {
-    if let Some(why) = debian::missing() {
-        eprintln!("SKIPPED: {why}");
-        return;
-    }
+    require!(Debian);
     let (lab, mut network) = (Lab::with_patience("image", debian::PATIENCE), Network::new("i"));
     let world = World { packages: release(&lab).0, page: Page::read("docs/packages.md") };
 
@@ -148,10 +142,7 @@ fn hosts_can_boot_from_an_image() {
 #[test]
 #[ignore = "nightly hosts: boots hosts with their own Debian"]
 fn systemd_watches_nodes() {
-    if let Some(why) = debian::missing() {
-        eprintln!("SKIPPED: {why}");
-        return;
-    }
+    require!(Debian);
     let (lab, mut network) = (Lab::with_patience("watchdog", debian::PATIENCE), Network::new("w"));
     let world = World { packages: release(&lab).0, page: Page::read("docs/packages.md") };
     let [first, second] = ["first", "second"].map(|name| world.host(&lab, &mut network, name, &DEB));
@@ -196,10 +187,7 @@ fn systemd_watches_nodes() {
 /// Builds all packages, and installs one into an empty directory.
 #[test]
 fn all_packages_can_be_built() {
-    if let Some(program) = debian::absent(&["dpkg-deb", "rpmbuild"]) {
-        eprintln!("SKIPPED: packages need {program} (apt-get install dpkg rpm)");
-        return;
-    }
+    require!(Program("dpkg-deb"), Program("rpmbuild"));
     let lab = Lab::new("build-packages");
     let (packages, release) = release(&lab);
     let root = lab.dir("root");

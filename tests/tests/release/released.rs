@@ -1,9 +1,9 @@
 //! What was released keeps working: the interface that `tests/released` lists, and what the released program has stored.
-//! `scripts.rs` does the same for the fields of `--json`.
+//! `scripts.rs` does the same for the fields of `--json`, and `node/tests/cli.rs` for commands and options.
 
 use hfcache_tests::binary::{self, workspace};
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Checks, Cluster, help, http, released, xattr};
+use hfcache_tests::{Checks, Cluster, http, released, xattr};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::fs;
@@ -79,17 +79,6 @@ fn put_repository(cache: &Path, kind: &str) {
 
 fn text(path: &str) -> String {
     fs::read_to_string(workspace().join(path)).unwrap_or_else(|why| panic!("read {path}: {why}"))
-}
-
-#[test]
-fn commands_and_options_are_kept() {
-    let mut present = BTreeSet::new();
-    for (command, help) in help::all() {
-        present.extend(
-            help::options(&help).iter().map(|option| format!("{command} {option}").trim().to_owned()),
-        );
-    }
-    released::check("commands", &present);
 }
 
 /// `tidy.rs` keeps the page equal to the code, which emits some metrics only after rare events.

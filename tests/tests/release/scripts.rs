@@ -1,8 +1,8 @@
 //! What commands print with `--json`, compared with `docs/scripts.md` and with what was released.
 
 use hfcache_tests::binary::workspace;
-use hfcache_tests::netns::{self, Network};
-use hfcache_tests::{Checks, Lab, Machine, help, released, wait};
+use hfcache_tests::netns::Network;
+use hfcache_tests::{Checks, Lab, Machine, help, released, require, wait};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -166,10 +166,7 @@ impl World {
 
 #[test]
 fn commands_print_the_documented_fields() {
-    if let Some(why) = netns::missing() {
-        eprintln!("SKIPPED: {why}");
-        return;
-    }
+    require!(Namespaces);
     let (lab, mut network) = (Lab::new("scripts"), Network::new("f"));
     let [one, two] = ["node1", "node2"].map(|name| Machine::new(&lab, &mut network, name));
     let mut world = World { documented: documented(), seen: BTreeMap::new() };

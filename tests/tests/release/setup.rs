@@ -1,8 +1,8 @@
 //! Sets up a cluster like an admin, on machines with `/var/lib/hfcache` and `/hf`: there are no surprises, and what
 //! can't work is refused before anything is created.
 
-use hfcache_tests::netns::{self, Network};
-use hfcache_tests::{Checks, Lab, Machine, eventually, wait};
+use hfcache_tests::netns::Network;
+use hfcache_tests::{Checks, Lab, Machine, eventually, record_skip, require, skip, wait};
 use serde_json::Value;
 use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
@@ -207,7 +207,7 @@ fn a_job_without_its_cache_fails_in_every_shell(world: &mut World) {
     let there = |shell: &str| one.sh(&format!("command -v {shell}")).status.success();
     let shells: Vec<_> = SHELLS.into_iter().filter(|(shell, ..)| there(shell)).collect();
     for (shell, ..) in SHELLS.iter().filter(|(shell, ..)| !there(shell)) {
-        eprintln!("SKIPPED: {shell} is not installed");
+        record_skip(format!("{shell} is not installed"));
     }
     for (shell, take, show) in &shells {
         assert_eq!(run(shell, &format!("{take} {show}")), "ok /hf/hub", "{shell}");
@@ -242,8 +242,7 @@ fn root_writes_into_the_mount_or_nowhere(world: &mut World) {
     let two = &world.two;
     wait_healthy(two, 2);
     if !two.sh("mkdir /try; chattr +i /try && chattr -i /try").status.success() {
-        eprintln!("SKIPPED: this kernel does not support immutable directories on tmpfs");
-        return;
+        skip!("this kernel does not support immutable directories on tmpfs");
     }
     two.ok("systemctl stop hfcache; test -d /hf");
     let said = two.fails("echo backup >/hf/file");
@@ -259,10 +258,7 @@ fn root_writes_into_the_mount_or_nowhere(world: &mut World) {
 
 #[test]
 fn an_admin_meets_no_surprise() {
-    if let Some(why) = netns::missing() {
-        eprintln!("SKIPPED: {why}");
-        return;
-    }
+    require!(Namespaces);
     let lab = Lab::new("setup");
     let mut network = Network::new("m");
     let mut world = World::new(&lab, &mut network);

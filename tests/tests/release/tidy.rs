@@ -77,14 +77,16 @@ fn list(array: &Value) -> Vec<Value> {
     array.as_array().cloned().unwrap_or_default()
 }
 
-/// Our packages, each with the names of all its dependencies, including those for builds and tests. Any tests may use the simulator.
+/// Our packages, each with the names of all its dependencies, including those for builds and tests.
+/// Any tests may use the simulator and the harness.
 fn packages() -> BTreeMap<String, BTreeSet<String>> {
     let name = |v: &Value| v["name"].as_str().expect("packages have names").to_owned();
     list(&metadata()["packages"])
         .iter()
         .map(|p| {
             let mut dependencies = list(&p["dependencies"]);
-            dependencies.retain(|d| d["kind"] != "dev" || name(d) != "hfcache-sim");
+            dependencies
+                .retain(|d| d["kind"] != "dev" || !["hfcache-sim", "hfcache-tests"].contains(&&*name(d)));
             (name(p), dependencies.iter().map(name).collect())
         })
         .collect()
@@ -469,6 +471,21 @@ fn ignored_tests_run_at_night_or_are_measurements() {
                     "{}: ignored, but neither in a part of scripts/nightly.sh nor a measurement: {reason}",
                     short(&path)
                 ));
+            }
+        }
+    }
+    fail_with(wrong);
+}
+
+#[test]
+fn skips_are_recorded() {
+    let mut wrong = Vec::new();
+    for path in files(&["rs"]).iter().filter(|path| !path.ends_with(file!())) {
+        let is_test = short(path).contains("/tests/");
+        for (i, line) in text(path).to_lowercase().lines().enumerate() {
+            let prints = ["println!(\"skip", "println!(\"not run"].iter().any(|start| line.contains(start));
+            if is_test && (prints || line.contains("is_root()") || line.contains("::missing()")) {
+                wrong.push(format!("{}:{}: use require!, skip! or Need::is_met", short(path), i + 1));
             }
         }
     }
