@@ -140,11 +140,19 @@ impl Node {
     /// Installs an older program on this node, or with `None` the one under test. A running daemon continues.
     pub fn install(&mut self, older: Option<PathBuf>) {
         let config = std::fs::read_to_string(self.data.join("hfcache.toml")).unwrap_or_default();
-        if older.is_some() && config.contains("[copies]") {
-            // The older program would refuse the key; defaults are not written.
-            self.call_ok(&["config", "set", "copies.keep_free=10%", "--data", &self.data_arg()]);
-        }
         self.older = older;
+        if config.contains("[copies]") && !self.knows_copies() {
+            // The older program would refuse the key; defaults are not written.
+            let older = self.older.take();
+            self.call_ok(&["config", "set", "copies.keep_free=10%", "--data", &self.data_arg()]);
+            self.older = older;
+        }
+    }
+
+    /// Whether the installed program has settings for local copies.
+    fn knows_copies(&self) -> bool {
+        let shown = || self.call(&["config", "show", "--data", &self.data_arg()]).stdout;
+        self.older.is_none() || String::from_utf8_lossy(&shown()).contains("[copies]")
     }
 
     /// Like [`Node::program`], for `hfcache`.
@@ -208,7 +216,7 @@ impl Node {
 
     /// Copies leave a tenth of a disk free, and the disk of the tests may have less than that.
     fn allow_copies(&self) {
-        if self.older.is_none() && self.data.starts_with(&self.dir) {
+        if self.data.starts_with(&self.dir) && self.knows_copies() {
             self.call_ok(&["config", "set", COPIES_ON_ANY_DISK, "--data", &self.data_arg()]);
         }
     }

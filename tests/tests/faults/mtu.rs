@@ -116,8 +116,9 @@ fn a_path_that_becomes_wrong_carries_files() {
 }
 
 #[test]
+#[ignore = "nightly upgrades: needs a program from before the probes"]
 fn a_wrong_path_to_the_previous_version_carries_files() {
-    let Some(previous) = binary::previous() else { return };
+    let Some(previous) = binary::older("HFCACHE_VERSION_8") else { return };
     let Some(mut w) = World::new("older", 9_000, Some(previous.clone())) else { return };
     let reader = w.add_reader();
     w.transfer(1, reader);

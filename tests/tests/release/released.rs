@@ -20,7 +20,12 @@ GET /
 GET /status.css
 GET /status.js
 GET /status.json
+GET /common.js
+GET /catalogue
+GET /catalogue.js
+GET /catalogue.json
 GET /metrics
+GET /api/organizations/org/overview
 GET /api/whoami-v2
 GET /api/agent-harnesses
 HEAD /api/telemetry/topic
@@ -48,6 +53,7 @@ POST /api/{type}s/org/new/preupload/main {"files":[{"path":"a","sample":"","size
 POST /{prefix}org/new.git/info/lfs/objects/batch {"operation":"upload","objects":[]}
 POST /api/{type}s/org/new/commit/main {"key":"header","value":{"summary":"Add a"}}{newline}{"key":"file","value":{"path":"a","content":"YQ==","encoding":"base64"}}
 POST /api/{type}s/org/model/lfs-files/duplicate {"target":{"type":"{type}","name":"org/new"},"files":[]}
+POST /api/{type}s/org/new/super-squash/main {"message":"Squash"}
 POST /api/{type}s/org/new/branch/other {}
 DELETE /api/{type}s/org/new/branch/other
 POST /api/{type}s/org/new/tag/main {"tag":"v1"}
@@ -126,7 +132,9 @@ fn keys(cluster: &Cluster) {
 
 fn routes(cluster: &Cluster) {
     let mut present = BTreeSet::new();
-    for (kind, prefix) in [("model", ""), ("dataset", "datasets/"), ("space", "spaces/")] {
+    for (kind, prefix) in
+        [("model", ""), ("dataset", "datasets/"), ("space", "spaces/"), ("kernel", "kernels/")]
+    {
         put_repository(&cluster.path(0, "hub"), kind);
         for request in REQUESTS.trim().replace("{type}", kind).replace("{prefix}", prefix).lines() {
             let mut parts = request.splitn(3, ' ');

@@ -25,8 +25,35 @@ address=http://127.0.0.1:8610/org/other/resolve/main/config.json
 python3 -c 'import sys, urllib.request; urllib.request.urlopen(sys.argv[1])' $address 2>/dev/null || true
 until hfcache wanted | grep org/other; do sleep 0.1; done";
 
+/// Creates a cache whose repository has a licence and code but lacks a file, and a damaged copy of it.
+const FLAWED_CACHE: &str = r#"
+commit=2222222222222222222222222222222222222222
+mkdir -p /var/partial/models--org--flawed
+cd /var/partial/models--org--flawed
+mkdir -p blobs refs trees snapshots/$commit
+printf $commit >refs/main
+files='"absent.txt": {"size": 1, "blob_id": "'$commit'"}'
+add() {
+    blob=$(printf 'blob %s\0%s' ${#2} "$2" | sha1sum | cut -c -40)
+    printf %s "$2" >blobs/$blob
+    ln -s ../../blobs/$blob snapshots/$commit/$1
+    files="$files, \"$1\": {\"size\": ${#2}, \"blob_id\": \"$blob\"}"
+}
+add README.md "$(printf -- '---\nlicense: mit\n---\nText')"
+add model.py pass
+echo "{\"format_version\": 1, \"files\": {$files}}" >trees/$commit.json
+cp -a /var/partial /var/damaged
+printf fail >/var/damaged/models--org--flawed/blobs/$blob"#;
+
+/// Values for the lists in the configuration.
+const LISTS: &str = r#"'hub.allow=["org/*"]' 'hub.deny=["bad/*"]' 'hub.deny_files=["*.pkl"]' \
+    'hub.licenses=["mit"]' 'mount.users=["1000:2000:10"]' 'mount.groups=["1000:2000:10"]' \
+    'copies.dirs=["/var/copies"]' "hub.bundle_keys=[\"$(tail -n 1 hfcache-bundle.pub)\"]""#;
+
 /// The type of a field that is null, or has nothing in it.
 const EMPTY: &str = "empty";
+
+const MAPS: [&str; 3] = [".counters.", ".unusable_disks.", ".unusable_copy_dirs."];
 
 /// The fields of each command.
 type Fields = BTreeMap<String, BTreeSet<String>>;
@@ -112,14 +139,31 @@ impl World {
     /// Runs commands, each with `--json`, and notes their fields. The name of the command is what is documented.
     fn run(&mut self, machine: &Machine, commands: &[(&str, &str)]) {
         for (command, arguments) in commands {
-            // A node may have been seen a moment ago.
-            let value = wait::until(&format!("{command} {arguments}"), SOON, || {
-                let output = machine.sh(&format!("cd /var; hfcache {command} {arguments} --json"));
-                let said = String::from_utf8_lossy(&output.stderr).into_owned();
-                serde_json::from_slice(&output.stdout).map_err(|_| said)
-            });
-            fields(&value, "", self.seen.entry((*command).into()).or_default());
+            self.run_until(machine, command, arguments, &[]);
         }
+    }
+
+    /// Repeats a command until it has printed JSON, and a value at each of these JSON pointers.
+    fn run_until(&mut self, machine: &Machine, command: &str, arguments: &str, filled: &[&str]) {
+        let seen = self.seen.entry(command.into()).or_default();
+        let mut missing = filled.to_vec();
+        // A node may have been seen a moment ago.
+        wait::until(&format!("{command} {arguments}"), SOON, || {
+            let output = machine.sh(&format!("cd /var; hfcache {command} {arguments} --json"));
+            let said = String::from_utf8_lossy(&output.stderr).into_owned();
+            assert_ne!(output.status.code(), Some(2), "{command} {arguments}: {said}");
+            let value: Value = serde_json::from_slice(&output.stdout).map_err(|_| said)?;
+            fields(&value, "", seen);
+            missing.retain(|pointer| value.pointer(pointer).is_none_or(Value::is_null));
+            if missing.is_empty() { Ok(()) } else { Err(format!("{missing:?} are empty in {value}")) }
+        });
+    }
+
+    /// The same for all commands that print the status.
+    fn status_until(&mut self, machine: &Machine, filled: &str) {
+        self.run_until(machine, "status", "", &[filled]);
+        self.run_until(machine, "node status", "", &[filled]);
+        self.run_until(machine, "top", "", &[&format!("/status{filled}")]);
     }
 
     /// Compares the fields of a command with the page.
@@ -144,31 +188,91 @@ impl World {
     fn compare_with_release(&self) {
         let mut present = BTreeSet::new();
         for (command, seen) in &self.seen {
-            // Which counters a node has depends on what has happened to it.
-            let fixed = seen.iter().filter(|(field, _)| !field.contains(".counters."));
-            present.extend(fixed.map(|(field, kind)| format!("{command}: {field} {kind}")));
+            for (field, kind) in seen {
+                // The keys of these maps are data. Only the map is recorded.
+                let map = MAPS.iter().find_map(|map| Some(&field[..field.find(map)? + map.len() - 1]));
+                let is_filled = |(inner, kind): &(String, &str)| covers(field, inner) && *kind != EMPTY;
+                if let Some(map) = map {
+                    present.insert(format!("{command}: {map} map"));
+                } else if *kind != EMPTY || !seen.iter().any(is_filled) {
+                    present.insert(format!("{command}: {field} {kind}"));
+                }
+            }
         }
-        released::check_with("fields", &present, |line| {
-            let (command, rest) = line.split_once(": ").expect("a command");
-            let (field, kind) = rest.rsplit_once(' ').expect("a type");
-            let seen = self.seen.get(command).into_iter().flatten();
-            let (inside, around): (Vec<_>, Vec<_>) = seen.partition(|(seen, _)| covers(field, seen));
-            // What is empty in one run may be filled in another, and then shows its type and fields.
-            let is_filled = |name: &str| {
-                inside.iter().chain(&around).any(|(seen, kind)| covers(name, seen) && *kind != EMPTY)
-            };
-            present.contains(line)
-                || (kind == EMPTY && !inside.is_empty())
-                || inside.iter().chain(&around).any(|(seen, _)| covers(seen, field) && !is_filled(seen))
-        });
+        released::check_with("fields", &present, |line| is_kept(line, &present));
     }
+}
+
+/// A field that was recorded with a type must show that type. One that was empty only has to exist.
+fn is_kept(line: &str, present: &BTreeSet<String>) -> bool {
+    let Some((field, EMPTY)) = line.rsplit_once(' ') else { return present.contains(line) };
+    present.iter().filter_map(|line| line.rsplit_once(' ')).any(|(seen, _)| covers(field, seen))
+}
+
+#[test]
+fn an_empty_field_does_not_stand_in_for_a_filled_one() {
+    let present =
+        ["ls: revisions empty", "ls: size empty", "ls: copies[].node number"].map(String::from).into();
+    for line in ["ls: revisions[].commit string", "ls: revisions[].refs empty", "ls: size number"] {
+        assert!(!is_kept(line, &present), "{line}");
+    }
+    assert!(is_kept("ls: copies empty", &present) && !is_kept("ls: copies[].node string", &present));
+}
+
+/// Each kind of limit, for each kind of subject.
+fn limits(world: &mut World, machine: &Machine) {
+    for of in ["/hf/hub", "--uid 5", "--gid 5"] {
+        let set = format!("{of} --bytes 1GiB --inodes 1000");
+        world.run(machine, &[("quota set", &set), ("quota get", of), ("quota ls", ""), ("quota clear", of)]);
+    }
+    for of in ["--uid 5", "--gid 5"] {
+        let set = format!("{of} --ops 100 --read 1GiB --write 1GiB");
+        world.run(machine, &[("rate set", &set), ("rate get", of), ("rate ls", ""), ("rate clear", of)]);
+    }
+}
+
+/// Fills the fields that tell of missing and damaged files.
+fn flaws(world: &mut World, machine: &Machine) {
+    machine.ok(FLAWED_CACHE);
+    world.run(
+        machine,
+        &[
+            ("ls", "org/flawed --cache /var/partial"),
+            ("verify", "--cache /var/damaged"),
+            ("import", "/var/damaged"),
+            (
+                "bundle create",
+                "org/flawed --cache /var/partial --partial --sign hfcache-bundle.key -o flawed",
+            ),
+            ("bundle inspect", "flawed"),
+            ("bundle import", "bundle --unsigned --cache $(mktemp -d)"),
+        ],
+    );
+    machine.ok("cd /var; sed -i s/pass/fail/ flawed/*.tar; cp -a damaged/models--org--flawed /hf/hub/models--org--bad");
+    world.run(machine, &[("bundle verify", "flawed --key hfcache-bundle.pub"), ("managed on", "--dry-run")]);
+    machine.ok("for backup in /var/lib/hfcache/backups/*; do truncate -s 10 $backup; done");
+    world.run(machine, &[("meta check", "")]);
+}
+
+/// Fills the fields that tell of traffic, locks and local copies.
+fn activity(world: &mut World, machine: &Machine) {
+    machine
+        .ok("mkdir /var/folder /hf/data; head -c 2M /dev/urandom | tee /hf/data/file >/var/folder/weights");
+    world.run_until(machine, "top", "", &["/places/0", "/users/0", "/missing/0", "/history/0"]);
+    machine.ok("hfcache import /var/folder --as org/large; hfcache warm org/large");
+    world.run_until(machine, "ls", "org/large --copies", &["/0/copies/0"]);
+    world.run(machine, &[("why", "/hf/hub/models--org--large")]);
+    machine.ok("hfcache warm /hf/data --keep");
+    world.status_until(machine, "/nodes/0/facts/kept/0");
+    let locked = machine.ok("flock /hf/data/file hfcache why /hf/data/file --json || true");
+    fields(&serde_json::from_str(&locked).expect("JSON"), "", world.seen.entry("why".into()).or_default());
 }
 
 #[test]
 fn commands_print_the_documented_fields() {
     require!(Namespaces);
     let (lab, mut network) = (Lab::new("scripts"), Network::new("f"));
-    let [one, two] = ["node1", "node2"].map(|name| Machine::new(&lab, &mut network, name));
+    let [one, two, light] = ["node1", "node2", "light"].map(|name| Machine::new(&lab, &mut network, name));
     let mut world = World { documented: documented(), seen: BTreeMap::new() };
     let usual = "--data /var/lib/hfcache --mount /hf --no-run";
     world.run(&one, &[("node init", usual)]);
@@ -193,7 +297,7 @@ fn commands_print_the_documented_fields() {
         &[
             ("status", ""),
             ("node status", ""),
-            ("token create", ""),
+            ("token create", "--allow mount --users 1000-2000"),
             ("token list", ""),
             ("token revoke", "$(hfcache token create)"),
             ("node allow", "node1 all"),
@@ -212,25 +316,17 @@ fn commands_print_the_documented_fields() {
             ("why", "/hf/hub"),
             ("env", ""),
             ("du", "/hf/hub"),
-            ("quota set", "/hf/hub --bytes 1GiB"),
-            ("quota get", "/hf/hub"),
-            ("quota ls", ""),
-            ("quota clear", "/hf/hub"),
-            ("rate set", "--uid 5 --ops 100"),
-            ("rate get", "--uid 5"),
-            ("rate ls", ""),
-            ("rate clear", "--uid 5"),
-            ("share set", "/hf/hub/dir"),
+            ("share set", "/hf/hub/dir --group 5"),
             ("share ls", ""),
             ("share clear", "/hf/hub/dir"),
             ("import", "/var/cache --complete"),
             ("ls", ""),
-            ("ls", "org/name --copies"),
             ("verify", ""),
             ("warm", "org/name"),
             ("alias", "short org/name"),
             ("folder", "org/name"),
             ("pin", "org/name"),
+            ("ls", "org/name --copies"),
             ("unpin", "org/name"),
             ("evict", "--free 1GiB --dry-run"),
             ("pull", "org/name --dry-run"),
@@ -242,7 +338,7 @@ fn commands_print_the_documented_fields() {
             ("bundle import", "bundle --unsigned"),
             ("bundle have", ""),
             ("managed on", ""),
-            ("managed set", "--evict nothing"),
+            ("managed set", "--evict nothing --curators 5"),
             ("managed status", ""),
             ("managed off", ""),
             ("rm", "org/name --yes"),
@@ -256,20 +352,36 @@ fn commands_print_the_documented_fields() {
             ("trash empty", "--yes"),
         ],
     );
+    limits(&mut world, &one);
+    flaws(&mut world, &one);
+    activity(&mut world, &one);
+    let token = one.ok("hfcache token create --allow mount");
+    world.run(&light, &[("node join", &format!("{token} {usual} --light"))]);
+    light.ok("systemctl start hfcache");
+    world.status_until(&light, "/light/facts/session");
+    world.run(&one, &[("node allow", "light mount --users 1000-2000 --dry-run")]);
+    light.ok("systemctl stop hfcache");
     world.run(
         &two,
         &[("node leave", "--dry-run"), ("node drain", "node2 --dry-run"), ("node undrain", "node2")],
     );
-    world.run(&one, &[("node maintenance", "node2 --for 1h --dry-run"), ("node hold", "--release")]);
+    world.run(&one, &[("node maintenance", "node2 --for 1h"), ("node hold", "--release")]);
+    world.status_until(&one, "/nodes/1/maintenance_until");
+    one.ok("hfcache node maintenance node2 --end");
     two.ok("mkdir /disk; mount -t tmpfs -o mode=700 disk /disk");
     world.run(&two, &[("disk add", "/disk"), ("disk drain", "/disk")]);
     two.ok("systemctl stop hfcache; umount /disk");
-    world.run(&two, &[("status", ""), ("node status", "")]);
-    world.run(&one, &[("node remove", "node2 --dry-run")]);
+    world.run(&two, &[("status", ""), ("node status", ""), ("config show", ""), ("doctor", "")]);
+    world.status_until(&one, "/nodes/1/silent_seconds");
+    world.run(&one, &[("node remove", "node2 --dry-run"), ("fsck", ""), ("warm", "/hf/data --nodes node2")]);
+    one.ok("cp /var/lib/hfcache/hfcache.toml /var/saved.toml");
+    world.run(&one, &[("config set", LISTS), ("config show", ""), ("config check", "")]);
+    one.ok("cp /var/saved.toml /var/lib/hfcache/hfcache.toml");
     // The second node goes on alone, and the first one comes back.
     one.ok("systemctl stop hfcache");
     world.run(&two, &[("recover", "--yes")]);
     two.ok("systemctl start hfcache");
+    world.status_until(&two, "/nodes/0/facts/unusable_disks/~1disk");
     world.run(&two, &[("disk ls", ""), ("disk remove", "/disk")]);
     one.ok("systemctl start hfcache || true; cd /var/lib/hfcache; \
             until [ -e superseded.json ] && ! pgrep -x hfcache; do sleep 0.1; done");
