@@ -210,6 +210,9 @@ pub trait Meta: Send + Sync + 'static {
     /// and not visible on other nodes yet. Fails with [`Kind::Unavailable`] if there is no quorum within the deadline,
     /// or [`Kind::Fenced`].
     async fn settled(&self, index: u64, deadline: Duration) -> Result<()>;
+    /// Waits until this node knows that its session, if it has opened one, still exists. It only has to wait
+    /// after an outage. Fails with [`Kind::Fenced`].
+    async fn confirm_session(&self, deadline: Duration) -> Result<()>;
     /// Proposes an operation, waits until it is applied here, and returns its reply. Retries until
     /// [`crate::limits::OPERATION_DEADLINE`]; the operation takes effect at most once. Fails with the state machine's
     /// error, [`Kind::TimedOut`], [`Kind::Unavailable`], or [`Kind::Fenced`] if this node's session has ended.
@@ -272,6 +275,10 @@ pub trait Meta: Send + Sync + 'static {
     fn is_alone(&self) -> bool {
         self.map().nodes.len() == 1
     }
+    /// The light members that this node serves, and whose programs lack its newest cluster version.
+    fn older_light_members(&self) -> Vec<NodeId> {
+        Vec::new()
+    }
     /// Subscribes to all changes from now on.
     fn subscribe(&self, sink: Arc<dyn ChangeSink>);
     fn status(&self) -> RaftStatus;
@@ -290,7 +297,7 @@ impl<'a> dyn Meta + 'a {
     /// Reads the newest state, and waits until every node shows what was read.
     ///
     /// # Errors
-    /// Those of `read`; [`Kind::Unavailable`] without a quorum; [`Kind::Fenced`].
+    /// Those of `read`; [`Kind::Unavailable`] without a quorum; [`Kind::Fenced`] if the session has ended.
     pub async fn read<T>(&self, deadline: Duration, read: impl Fn(&dyn View) -> Result<T>) -> Result<T> {
         self.read_point(deadline).await?;
         loop {
@@ -303,10 +310,8 @@ impl<'a> dyn Meta + 'a {
             if let Some(index) = settles_at {
                 self.settled(index, deadline).await?;
             }
-            // If the session has ended meanwhile, deleted files were not kept for this node. That is an error, not a missing file.
-            if value.as_ref().is_err_and(|e| e.kind() == Kind::NotFound) && self.status().session.is_none() {
-                self.read_point(deadline).await?;
-            }
+            // Deleted files and locks are only kept for a session, so nothing counts that was read after its end.
+            self.confirm_session(deadline).await?;
             return value;
         }
     }

@@ -195,6 +195,10 @@ impl Meta for Consensus {
         self.follower.settled(index, deadline).await
     }
 
+    async fn confirm_session(&self, deadline: Duration) -> Result<()> {
+        self.follower.session.confirm(deadline).await
+    }
+
     async fn commit(&self, op: Op) -> Result<Reply> {
         self.delegations.commit(0, op).await
     }
@@ -238,7 +242,7 @@ impl Meta for Consensus {
 
     async fn recall(&self, dirs: BTreeSet<InodeId>, deadline: Duration) -> Result<()> {
         tokio::select! {
-            done = self.delegations.recall(&dirs) => done,
+            done = self.follower.session.unless_lost(self.delegations.recall(&dirs)) => done,
             () = self.clock.sleep(deadline) => {
                 self.follower.session.live()?;
                 Err(Error::new(Kind::Unavailable, "another node does not return a directory"))
@@ -285,6 +289,10 @@ impl Meta for Consensus {
     fn is_alone(&self) -> bool {
         let has_light = || record::has_prefix(&self.store.reader(), kv::Table::Light, &[]).unwrap_or(true);
         self.store.map().nodes.len() == 1 && !has_light()
+    }
+
+    fn older_light_members(&self) -> Vec<NodeId> {
+        self.home.guests.older_than(self.version)
     }
 
     fn subscribe(&self, sink: Arc<dyn ChangeSink>) {

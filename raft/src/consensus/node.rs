@@ -116,13 +116,13 @@ pub struct Consensus {
     pub(crate) follower: Arc<Follower>,
     pub member: Participant,
     pub(crate) delegations: Arc<Delegations>,
-    home: Arc<Home>,
+    pub(crate) home: Arc<Home>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
     /// The node has a log, so it was a member before.
     had_state: bool,
     down_out: Option<Duration>,
     /// The newest cluster version that this program supports.
-    version: u8,
+    pub(crate) version: u8,
 }
 
 fn config(had_state: bool) -> Result<Arc<Config>> {
@@ -253,8 +253,10 @@ impl Consensus {
         let (holds, version, failure) =
             (options.holds_version.clone(), options.version, this.member.failure.clone());
         // A replica answers for the light members that it serves.
-        let supports =
-            this.follower.clone().run_supports(version, move || holds() || guests.any_older_than(version));
+        let supports = this
+            .follower
+            .clone()
+            .run_supports(version, move || holds() || !guests.older_than(version).is_empty());
         let supports = async move {
             let why = supports.await;
             tracing::error!(error = %why, "this node cannot be a member");

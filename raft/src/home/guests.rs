@@ -294,8 +294,12 @@ impl Guests {
         self.table.lock().guests.is_empty()
     }
 
-    pub fn any_older_than(&self, version: u8) -> bool {
-        self.table.lock().guests.values().any(|guest| guest.version < version)
+    pub fn older_than(&self, version: u8) -> Vec<NodeId> {
+        let table = self.table.lock();
+        let older = table.guests.iter().filter(|(_, guest)| guest.version < version);
+        let mut nodes: Vec<NodeId> = older.map(|((node, _), _)| *node).collect();
+        nodes.dedup();
+        nodes
     }
 
     /// Sends all members away. Returns when their last lease ends.

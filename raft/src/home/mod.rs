@@ -34,7 +34,7 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 
 pub(crate) struct Home {
-    guests: Arc<Guests>,
+    pub guests: Arc<Guests>,
     follower: Arc<Follower>,
     leader: Arc<Leader>,
     delegations: Arc<Delegations>,

@@ -148,7 +148,7 @@ impl Light {
 
     /// Makes a call that returns an index, and waits until the cache is there.
     async fn ask_and_follow(&self, call: &HomeCall, deadline: Duration) -> Result<()> {
-        let index = self.mirror.ask(call, deadline).await?;
+        let index = self.mirror.session.unless_lost(self.mirror.ask(call, deadline)).await?;
         self.mirror.session.within(deadline, self.mirror.reach(index)).await
     }
 
@@ -185,6 +185,10 @@ impl Meta for Light {
 
     async fn settled(&self, index: u64, deadline: Duration) -> Result<()> {
         self.mirror.settled(index, deadline).await
+    }
+
+    async fn confirm_session(&self, deadline: Duration) -> Result<()> {
+        self.mirror.session.confirm(deadline).await
     }
 
     async fn commit(&self, op: Op) -> Result<Reply> {

@@ -120,13 +120,13 @@ impl View for LightView {
         Some(Box::pin(async move {
             for some in queries.chunks(QUERIES_AT_ONCE) {
                 let asked =
-                    try_join_all(some.iter().map(|query| mirror.answer(query.clone(), is_exact, deadline)))
-                        .await?;
+                    try_join_all(some.iter().map(|query| mirror.answer(query.clone(), is_exact, deadline)));
+                let asked = mirror.session.unless_lost(asked).await?;
                 answers.extend(
                     some.iter().zip(asked).map(|(query, (rows, at))| (query.clone(), Arc::new(rows), at)),
                 );
             }
-            mirror.fetch(missing, deadline).await?;
+            mirror.session.unless_lost(mirror.fetch(missing, deadline)).await?;
             Ok(Self::boxed(mirror, answers))
         }))
     }

@@ -49,10 +49,27 @@ impl OwnSession {
             return Err(session_ended());
         }
         let id = state.id.ok_or_else(|| Error::new(Kind::Unavailable, "this node has no session yet"))?;
-        if !state.asked.is_some_and(|asked| session_holds(asked, self.clock.now())) {
+        if !self.holds(&state) {
             return Err(Error::new(Kind::Fenced, "this node is cut off from the cluster"));
         }
         Ok(id)
+    }
+
+    /// Whether it was renewed so recently that it cannot have expired.
+    fn holds(&self, state: &SessionState) -> bool {
+        state.asked.is_some_and(|asked| session_holds(asked, self.clock.now()))
+    }
+
+    /// See [`hfcache_base::seam::Meta::confirm_session`]. A node may see a state without its session before it
+    /// is told of the end, for example in a snapshot. So only a renewal proves anything.
+    pub async fn confirm(&self, deadline: Duration) -> Result<()> {
+        if self.live().is_ok() {
+            return Ok(());
+        }
+        let mut state = self.watch();
+        // The sender lives as long as `self`.
+        let renewed = async { drop(state.wait_for(|s| s.id.is_none() || self.holds(s)).await) };
+        self.within(deadline, renewed).await
     }
 
     /// It was opened by a command that was proposed at `asked`.
@@ -71,8 +88,9 @@ impl OwnSession {
     /// The leader has accepted a renewal that was sent at `asked`.
     pub fn renewed(&self, asked: Moment) {
         self.state.send_if_modified(|s| {
+            let was_in_doubt = !self.holds(s);
             s.asked = s.asked.max(Some(asked));
-            false
+            was_in_doubt
         });
     }
 
@@ -99,13 +117,21 @@ impl OwnSession {
         self.lost();
     }
 
-    /// Waits for something that needs the cluster. [`Kind::Unavailable`] after the deadline; [`Kind::Fenced`].
-    pub async fn within<T>(&self, deadline: Duration, work: impl Future<Output = T>) -> Result<T> {
+    /// Gives up work with [`Kind::Fenced`] as soon as the session has ended.
+    pub async fn unless_lost<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let mut state = self.watch();
         tokio::select! {
             biased;
-            done = work => Ok(done),
             _ = state.wait_for(|s| s.lost) => Err(session_ended()),
+            done = work => done,
+        }
+    }
+
+    /// Waits for something that needs the cluster. [`Kind::Unavailable`] after the deadline; [`Kind::Fenced`].
+    pub async fn within<T>(&self, deadline: Duration, work: impl Future<Output = T>) -> Result<T> {
+        tokio::select! {
+            biased;
+            done = self.unless_lost(async { Ok(work.await) }) => done,
             () = self.clock.sleep(deadline) => {
                 self.live()?;
                 Err(Error::new(Kind::Unavailable, "no quorum"))

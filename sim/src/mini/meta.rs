@@ -307,6 +307,10 @@ impl Meta for NodeMeta {
         while self.cut_off.load(Ordering::SeqCst) && self.clock.now() < end {
             self.clock.sleep(Duration::from_millis(10)).await;
         }
+        self.confirm_session(deadline).await
+    }
+
+    async fn confirm_session(&self, _: Duration) -> Result<()> {
         if self.has_session() { Ok(()) } else { Err(Kind::Fenced.into()) }
     }
 

@@ -10,7 +10,7 @@ use crate::consensus::types::Batch;
 use crate::kv::Memory;
 use crate::member::query::Query;
 use crate::member::route::{Route, backoff};
-use crate::member::session::{OwnSession, session_ended};
+use crate::member::session::OwnSession;
 use crate::state::{LockRecord, StateView};
 use async_trait::async_trait;
 use futures::FutureExt;
@@ -454,21 +454,12 @@ impl Route for Follower {
         if self.leased_until().is_some() {
             return Ok(());
         }
-        if self.session.state().lost {
-            return Err(session_ended());
-        }
         let wait = async {
             let (done, answer) = oneshot::channel();
             self.reads.send(done).await.map_err(|_| Error::from(Kind::Canceled))?;
             answer.await.map_err(|_| Error::from(Kind::Canceled))?
         };
-        tokio::select! {
-            point = wait => point,
-            () = self.clock.sleep(deadline) => {
-                self.session.live()?;
-                Err(Error::new(Kind::Unavailable, "no quorum"))
-            }
-        }
+        self.session.within(deadline, wait).await?
     }
 
     async fn settled(&self, index: u64, deadline: Duration) -> Result<()> {

@@ -7,6 +7,8 @@ use hfcache_base::meta::{Op, Reply, Timestamp};
 use hfcache_base::seam::{Clock, Meta, ServiceId};
 use hfcache_base::{InodeId, Kind, NodeId, NodeState, SessionId};
 use hfcache_sim::clock::SimClock;
+use hfcache_sim::dice::Dice;
+use hfcache_sim::power::Power;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -189,4 +191,27 @@ async fn a_silent_storage_node_gives_its_place_away_and_gets_it_back() {
     assert!(map.table.iter().all(|row| !row.contains(&NodeId(4))));
     cluster.open(4).await.member.open_session().await.unwrap();
     cluster.wait("the node to be back", || state(&cluster) == NodeState::Active).await;
+}
+
+/// The only voter is elected before it has applied its log again, whose entries are ahead of its clock.
+#[tokio::test(start_paused = true)]
+async fn the_cluster_time_goes_on_after_a_power_cut() {
+    let created = async |cluster: &Cluster, name| match cluster.node(1).commit(create(name)).await.unwrap() {
+        Reply::Entry { attr, .. } => attr.ctime,
+        other => panic!("{other:?}"),
+    };
+    let mut cluster = Cluster::founded(1).await;
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    cluster.clock.machine.set_ahead(86_400);
+    let ahead = created(&cluster, "ahead").await;
+    let disk = cluster.disks[&1].restarted(Power::default(), Some(&Dice::new(1, "power cut")));
+    cluster.kill_all().await;
+    cluster.disks.insert(1, disk);
+    cluster.clock.machine.set_ahead(0);
+    assert!(ahead > cluster.clock.wall());
+
+    cluster.open(1).await.member.open_session().await.unwrap();
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    let passed = created(&cluster, "later").await.0 - ahead.0;
+    assert!(passed > 1_000_000_000, "only {passed} ns have passed");
 }

@@ -7,6 +7,7 @@ mod cluster;
 mod compare;
 mod continues;
 mod deleted;
+mod fenced_reads;
 mod harness;
 mod parity;
 mod recover;
