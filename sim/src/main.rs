@@ -31,9 +31,9 @@ struct Options {
     /// Stop after this many seeds [default for --planted: 200 for each bug]
     #[arg(long, conflicts_with = "seed")]
     count: Option<u64>,
-    /// Stop after this many seconds
-    #[arg(long, conflicts_with = "seed", default_value_t = 60)]
-    seconds: u64,
+    /// Stop after this many seconds, and fail if --count is not reached [default: 60 without --count]
+    #[arg(long, conflicts_with = "seed")]
+    seconds: Option<u64>,
     /// Simulations at a time
     #[arg(long, default_value_t = 2)]
     jobs: usize,
@@ -101,12 +101,8 @@ fn many(options: &Options) -> Result<bool> {
     }
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
     let from = options.from.unwrap_or(now % 1_000_000 * 1_000);
-    series.search(
-        options.workload,
-        from,
-        options.count.unwrap_or(u64::MAX),
-        Duration::from_secs(options.seconds),
-    )
+    let seconds = options.seconds.unwrap_or(if options.count.is_some() { u64::MAX } else { 60 });
+    series.search(options.workload, from, options.count, Duration::from_secs(seconds))
 }
 
 static START: OnceLock<tokio::time::Instant> = OnceLock::new();

@@ -62,6 +62,7 @@ pub struct Report {
     pub nodes: u64,
     pub simulated: Duration,
     pub faults: usize,
+    /// Those that were acknowledged to the clients. Failed ones prove little.
     pub operations: usize,
     pub messages: u64,
     /// Equal for runs that took the same course.
@@ -180,13 +181,16 @@ async fn work(world: &Arc<World>, dice: &Dice, plan: Plan) -> Result<(usize, usi
     if world.first_wrong().is_none() {
         endure(world, notes, |id| client("later client", id), ordeals::strike(world, dice)).await;
     }
+    let is_acknowledged = |operation: &&Operation| matches!(operation.outcome, Outcome::Ok(_));
+    let operations =
+        notes.operations.lock().iter().filter(is_acknowledged).count() + notes.increments.lock().len();
     if world.first_wrong().is_none() {
         if let [_, .., last] = world.replicas() {
             faults::damage(last, dice);
         }
         judge(world, notes, &client("judge", 0)).await;
     }
-    Ok((faults, notes.operations.lock().len() + notes.increments.lock().len()))
+    Ok((faults, operations))
 }
 
 /// Lets clients work while something goes wrong. Then everything must recover.

@@ -10,6 +10,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use strum::{EnumMessage, IntoEnumIterator};
 
+/// Acknowledged operations for each seed of a series, on average. A cluster that refuses everything would
+/// violate nothing. A single seed may have few, if its faults leave no majority.
+const OPERATIONS_MIN: u64 = 50;
+
 /// CPU time of all processes that this one has started and that have ended.
 fn cpu_seconds_of_children() -> f64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
@@ -76,19 +80,22 @@ impl Series {
         })
     }
 
-    /// Tries these seeds for a while, or until one shows a violation. Returns whether none did.
-    pub fn search(&self, workload: Workload, from: u64, count: u64, time: Duration) -> Result<bool> {
-        let (next, end) = (AtomicU64::new(0), Instant::now() + time);
-        let (found, seeds, simulated) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(0));
+    /// Tries seeds until one shows a violation, and returns whether none did. Fails if the time ends before
+    /// `count` is reached, or if the clients got too little done.
+    pub fn search(&self, workload: Workload, from: u64, count: Option<u64>, time: Duration) -> Result<bool> {
+        let start = Instant::now();
+        let found = AtomicBool::new(false);
+        let [next, seeds, simulated, operations] = [0; 4].map(AtomicU64::new);
         self.in_parallel(|| {
-            while Instant::now() < end && !found.load(Ordering::Relaxed) {
+            while start.elapsed() < time && !found.load(Ordering::Relaxed) {
                 let at = next.fetch_add(1, Ordering::Relaxed);
-                if at >= count {
+                if count.is_some_and(|count| at >= count) {
                     break;
                 }
                 let report = self.simulate(workload, from + at, None)?;
                 seeds.fetch_add(1, Ordering::Relaxed);
                 simulated.fetch_add(report.simulated.as_secs(), Ordering::Relaxed);
+                operations.fetch_add(report.operations as u64, Ordering::Relaxed);
                 println!("{report}");
                 if report.wrong.is_some() {
                     found.store(true, Ordering::Relaxed);
@@ -103,7 +110,17 @@ impl Series {
         let (seeds, simulated) = (seeds.into_inner(), simulated.into_inner() as f64);
         let (hours, speed) = (simulated / 3_600.0, simulated / cpu_seconds_of_children().max(1.0));
         println!("{seeds} seeds, {hours:.1} simulated hours, {speed:.1} for each hour of CPU time");
-        Ok(!found.into_inner())
+        if found.into_inner() {
+            return Ok(false);
+        }
+        let wanted = count.unwrap_or(1).max(1);
+        ensure!(seeds >= wanted, "only {seeds} of {wanted} seeds were tried");
+        let mean = operations.into_inner() / seeds;
+        ensure!(
+            mean >= OPERATIONS_MIN,
+            "too few operations succeeded: {mean} for each seed, not {OPERATIONS_MIN}"
+        );
+        Ok(true)
     }
 
     /// Plants each known bug and prints, as a table, how soon it is found. Fails if one is not found with `count` seeds.

@@ -4,3 +4,4 @@ mod crowd;
 mod disk;
 mod notes;
 mod seeds;
+mod sessions;

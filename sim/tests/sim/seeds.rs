@@ -1,5 +1,6 @@
 //! A few simulations: the same seed takes the same course, and known bugs are found.
 
+use hfcache_sim::run::Workload;
 use std::process::Command;
 
 /// Runs a simulation and returns what it prints, and whether nothing went wrong.
@@ -35,23 +36,34 @@ fn a_loss_that_fsync_does_not_report_is_found() {
 }
 
 #[test]
-fn earlier_violations_are_gone() {
-    for (workload, trouble, seed, violation) in [
-        ("shared", "40", "7000006", "programs saw changes that the database gave up when its disk failed"),
-        ("shared", "40", "104", "an open file was deleted while its node was cut off"),
-        ("trees", "15", "1364", "the cluster time stood still after a power cut"),
-        ("trees", "15", "2559", "the last intact copy was deleted as surplus"),
-        ("trees", "20", "2386451981", "a false alarm: a node learned late that its session had ended"),
+fn a_series_that_checks_too_little_fails() {
+    for (arguments, error) in [
+        (["--count", "3", "--seconds", "0"], "only 0 of 3 seeds"),
+        (["--count", "1", "--workload", "trees"], "too few operations"),
     ] {
-        let (text, good) = simulate(trouble, &["--workload", workload, "--seed", seed]);
-        assert!(good, "{violation}: {text}");
+        let (text, good) = simulate("0", &[&arguments[..], &["--from", "1"]].concat());
+        assert!(!good && text.contains(error), "{text}");
     }
 }
 
-#[test]
-fn a_read_that_outlasts_its_session_does_not_report_a_missing_file() {
-    let (text, good) = simulate("40", &["--light", "--seed", "30011"]);
+/// Seeds that nobody has tried before. They depend on the commit, so that a failure can be repeated.
+fn new_seeds(workload: Workload, count: &str, options: &[&str]) {
+    let commit = Command::new("git").args(["rev-parse", "HEAD"]).output().map(|git| git.stdout);
+    let commit = String::from_utf8_lossy(&commit.unwrap_or_default()).into_owned();
+    // Without a repository, any seeds will do.
+    let first = commit.get(..8).and_then(|start| u32::from_str_radix(start, 16).ok());
+    let first = first.unwrap_or_else(std::process::id).to_string();
+    let series = ["--workload", &workload.to_string(), "--from", &first, "--count", count, "--jobs", "1"];
+    let (text, good) = simulate(&workload.trouble().as_secs().to_string(), &[&series[..], options].concat());
     assert!(good, "{text}");
+}
+
+#[test]
+fn new_seeds_show_no_violation() {
+    for options in [&[][..], &["--light"]] {
+        new_seeds(Workload::Shared, "2", options);
+        new_seeds(Workload::Trees, "3", options);
+    }
 }
 
 #[test]
