@@ -34,5 +34,6 @@ mod socket;
 mod startup;
 mod typed;
 mod units;
+pub mod version;
 mod workers;
 mod world;

@@ -8,5 +8,6 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    hfcache_node::version::set_commit(option_env!("HFCACHE_COMMIT").or(hfcache_commit::commit!()));
     Cli::parse().run()
 }

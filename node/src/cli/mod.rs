@@ -29,7 +29,7 @@ use std::process::ExitCode;
 #[derive(Debug, Parser)]
 #[command(
     name = "hfcache",
-    version,
+    version = crate::version::line(),
     about = "A shared Hugging Face cache for isolated clusters",
     long_about = "A shared Hugging Face cache for isolated clusters. Every node mounts the same files. Data is \
                   erasure-coded across the nodes' disks and survives the loss of a node.",

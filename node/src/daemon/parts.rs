@@ -94,7 +94,7 @@ impl Parts {
         let clock: Arc<dyn Clock> = Arc::new(RealClock);
         let rng: Arc<dyn Rng> = Arc::new(RealRng::default());
         let me = identity.node();
-        info!(node = %me, name = config.name, cluster = %identity.cluster(), version = env!("CARGO_PKG_VERSION"), "starting");
+        info!(node = %me, name = config.name, cluster = %identity.cluster(), version = crate::version::line(), "starting");
 
         let network = Network::start(
             identity.clone(),

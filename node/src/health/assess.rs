@@ -6,7 +6,7 @@ mod tests;
 use super::report::{
     LeaderStatus, MountStatus, NodeStatus, RedundancyStatus, Role, State, Status, StoredTotals,
 };
-use super::{copies, dates, disks, domains, planned, quorum, writes};
+use super::{copies, dates, disks, domains, planned, quorum, versions, writes};
 use crate::running::clocks;
 use crate::running::member_names::argument;
 use crate::running::node_facts::{LeaveProgress, NodeFacts, ShardFacts, repair_seconds_left};
@@ -170,6 +170,7 @@ pub fn assess(seen: Seen) -> Status {
         problems,
         notes: quorum::single_loss(&nodes)
             .into_iter()
+            .chain(versions::notes(&nodes, seen.map.version()))
             .chain(domains::notes(&seen.map))
             .chain(nodes.iter().filter_map(disks::note))
             .chain(nodes.iter().flat_map(disks::without_copies))
@@ -199,7 +200,9 @@ pub fn assess(seen: Seen) -> Status {
             session: seen.raft.session,
             leased: seen.raft.leased,
         },
-        version: env!("CARGO_PKG_VERSION").into(),
+        version: crate::version::NUMBER.into(),
+        commit: own.commit,
+        cluster_version: Some(seen.map.version()),
     }
 }
 

@@ -9,6 +9,7 @@ pub mod overview;
 pub mod planned;
 pub mod quorum;
 pub mod report;
+pub mod versions;
 pub mod writes;
 
 use crate::data::members::FirstMembers;
@@ -67,6 +68,8 @@ async fn ask_home(node: &RunningNode) -> Result<Status> {
     let facts = node.fresh_facts().await;
     (status.node, status.applied, status.version) = (node.net.me(), facts.applied, facts.version.clone());
     (status.mount.path, status.mount.session) = (facts.mount.clone(), facts.session);
+    status.commit = facts.commit.clone();
+    status.cluster_version = Some(node.meta.map().version());
     status.mount.ready = facts.mounted && facts.session.is_some();
     Ok(Status { light: Some(LightStatus { home, facts }), ..status })
 }

@@ -44,6 +44,11 @@ pub struct Status {
     pub totals: StoredTotals,
     pub mount: MountStatus,
     pub version: String,
+    #[serde(default)]
+    pub commit: Option<String>,
+    /// The one in use. Nodes that run 0.1.0 do not report it.
+    #[serde(default)]
+    pub cluster_version: Option<u8>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,7 +2,7 @@
 
 use super::RunningNode;
 use super::quotas::{used_ratio, used_up};
-use crate::metrics;
+use crate::{metrics, version};
 use ::metrics::gauge;
 use hfcache_base::meta::Subject;
 use hfcache_base::seam::Health;
@@ -69,6 +69,10 @@ impl RunningNode {
             // Nodes that only mount may be many, and should not keep connections open for this.
             || self.config.storage && self.store.is_cluster_full().await;
         gauge!("hfcache_writes_fail", "reason" => "space").set(gauge_if(is_full));
+        let commit = version::commit().unwrap_or("unknown");
+        gauge!("hfcache_build_info", "version" => version::NUMBER, "commit" => commit).set(1.0);
+        gauge!("hfcache_cluster_version").set(f64::from(self.meta.map().version()));
+        gauge!("hfcache_max_cluster_version").set(f64::from(hfcache_base::wire::VERSION));
         gauge!("hfcache_mounted").set(gauge_if(facts.mounted));
         gauge!("hfcache_quorum").set(gauge_if(facts.leased));
         gauge!("hfcache_light_member").set(gauge_if(self.config.light));

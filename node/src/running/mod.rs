@@ -18,9 +18,9 @@ use crate::backups::Backups;
 use crate::data::DataDir;
 use crate::data::config::Config;
 use crate::hub::{Endpoint, Names};
-use crate::metrics;
 use crate::mount::NodeMount;
 use crate::mount::paths::{MountPaths, look_up};
+use crate::{metrics, version};
 use activity::{Activity, Places, TrafficFacts};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -51,6 +51,8 @@ const LOOK_DEADLINE: Duration = Duration::from_secs(1);
 const TRAFFIC_DEADLINE: Duration = Duration::from_millis(1_500);
 /// How long a report waits for the free space. After this, the last result is used.
 const CHECK_DISKS_DEADLINE: Duration = Duration::from_millis(300);
+/// Light members may be thousands.
+const OLDER_NAMES_MAX: usize = 3;
 
 pub struct RunningNode {
     pub identity: Identity,
@@ -232,8 +234,14 @@ impl RunningNode {
                 repair: self.activity.repair(),
             }
         });
+        let older = self.meta.older_light_members();
+        let name = |id: &NodeId| Some(self.meta.read_stale().light_member(*id).ok()??.name);
         NodeFacts {
-            version: env!("CARGO_PKG_VERSION").into(),
+            version: version::NUMBER.into(),
+            commit: version::commit().map(String::from),
+            max_cluster_version: Some(hfcache_base::wire::VERSION),
+            older_light_members: older.len() as u64,
+            older_light_names: older.iter().take(OLDER_NAMES_MAX).filter_map(name).collect(),
             pid: std::process::id(),
             uptime_seconds: self.clock.now().since(self.started).as_secs(),
             mount: self.config.mount.point.clone(),

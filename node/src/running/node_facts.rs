@@ -21,6 +21,13 @@ use std::time::Duration;
 #[serde(default)]
 pub struct NodeFacts {
     pub version: String,
+    pub commit: Option<String>,
+    /// The newest cluster version that its program supports.
+    pub max_cluster_version: Option<u8>,
+    /// How many of the light members that it serves lack its newest cluster version.
+    pub older_light_members: u64,
+    /// The names of the first of them.
+    pub older_light_names: Vec<String>,
     pub pid: u32,
     pub uptime_seconds: u64,
     pub mount: PathBuf,
@@ -88,6 +95,14 @@ pub enum WorkerState {
 pub type WorkerStates = Arc<Mutex<BTreeMap<&'static str, WorkerFacts>>>;
 
 impl NodeFacts {
+    /// Version and commit.
+    pub fn program(&self) -> String {
+        match &self.commit {
+            Some(commit) => format!("{} ({commit})", self.version),
+            None => self.version.clone(),
+        }
+    }
+
     /// Traffic since the start.
     pub fn totals(&self) -> Flow {
         Flow::of_counters(&self.counters)

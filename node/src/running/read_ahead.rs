@@ -108,7 +108,7 @@ async fn ask(net: &dyn Net, node: NodeId, part: &Part) -> Result<u64> {
         Part::Large(part) => _ = read(*part).await?,
         Part::Small(files, _) => {
             match send(StatusRequest { read_small: Some(files.clone()), ..StatusRequest::default() }).await {
-                // 0.1.0 only reads one file at a time.
+                // Before cluster version 9, a node only reads one file at a time.
                 Err(e) if e.kind() == Kind::Protocol => {
                     for &ino in files {
                         read(FilePart { ino, offset: 0, len: SMALL_COPY_MAX }).await?;

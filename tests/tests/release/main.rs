@@ -10,3 +10,4 @@ mod released;
 mod scripts;
 mod setup;
 mod tidy;
+mod versions;

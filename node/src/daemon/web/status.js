@@ -174,10 +174,12 @@ function showNodes({ status }) {
     return create("span", "", bar, percent(used));
   };
   const state = (node) => create("span", node.state === "up" ? "state" : "state bad", node.state);
+  const version = ({ facts }) => (facts?.commit ? `${facts.version} (${facts.commit})` : (facts?.version ?? ""));
   const columns = [
     ["Name", "", name],
     ["State", "", state],
     ["Role", "wide", (node) => node.role],
+    ["Version", "wide", version],
     ["Read now", "wide", (node) => orNone(flow(node).read, rate)],
     ["Written now", "wide", (node) => orNone(flow(node).written, rate)],
     ["Disk used", "", disk],
@@ -186,7 +188,8 @@ function showNodes({ status }) {
   // Infinity - Infinity is not a number, and falsy.
   const sorted = [...status.nodes].sort((a, b) => rank(b) - rank(a) || a.id - b.id);
   table("nodes", columns, sorted.slice(0, NODES));
-  byId("nodes-note").textContent = sorted.length > NODES ? `${NODES} of ${sorted.length}, the busiest first` : "";
+  const shown = sorted.length > NODES ? `; ${NODES} of ${sorted.length} nodes, the busiest first` : "";
+  byId("nodes-note").textContent = `Cluster version ${status.cluster_version}${shown}`;
 }
 
 let newest = null;

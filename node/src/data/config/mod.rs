@@ -339,7 +339,8 @@ impl Config {
         Ok(format!("# hfcache node; `hfcache config show` explains every key.\n{text}"))
     }
 
-    /// Writes the file atomically. It leaves out the defaults of keys that 0.1.0 refuses, so that a node can go back to that.
+    /// Writes the file atomically. It leaves out the defaults of keys that programs with cluster version 8
+    /// refuse, so that a node can go back to one.
     pub fn save(&self, data: &DataDir) -> Result<()> {
         let defaults = [
             "light = false\n".to_owned(),

@@ -9,6 +9,7 @@ use crate::data::config::hub::HubConfig;
 use crate::handlers::diagnose::status::GetStatus;
 use crate::health::dates::CLOCK_OFFSET_MAX;
 use crate::health::report::{NodeStatus, State, Status};
+use crate::health::versions;
 use crate::hub;
 use crate::mount::point;
 use crate::world::RealClock;
@@ -93,6 +94,12 @@ fn judge(status: &Status) -> Vec<Finding> {
     let own = status.nodes.iter().find(|n| n.id == status.node).and_then(|n| n.facts.as_ref());
     found.extend(own.and_then(|own| blocked(&own.counters)));
     found.extend(status.nodes.iter().filter_map(clock));
+    let program = own.or(status.light.as_ref().map(|light| &light.facts)).map(|facts| facts.program());
+    if let Some((program, in_use)) = program.as_ref().zip(status.cluster_version) {
+        found.push(Finding::ok("version", format!("this node runs {program}; cluster version {in_use}")));
+    }
+    let older = versions::older_light_members(&status.nodes);
+    found.extend(older.map(|older| Finding::warn("version", older, "upgrade them, or their image")));
     for node in status.nodes.iter().filter(|n| n.id != status.node && n.state != State::Joined) {
         let name = format!("{} ({})", node.name, node.addr);
         let Some(facts) = &node.facts else {
@@ -108,10 +115,10 @@ fn judge(status: &Status) -> Vec<Finding> {
             continue;
         };
         found.push(Finding::ok("reach", format!("{name} is reachable")));
-        if own.is_some_and(|o| o.version != facts.version) {
+        if program.as_ref().is_some_and(|program| *program != facts.program()) {
             found.push(Finding::warn(
                 "version",
-                format!("{name} runs {}", facts.version),
+                format!("{name} runs {}", facts.program()),
                 "after an upgrade, run the same version on all nodes",
             ));
         }

@@ -25,9 +25,10 @@ impl fmt::Display for Status {
                 n.state.word().into(),
                 n.limits().map_or_else(|| n.role.word().into(), |limits| format!("may {limits}")),
                 storage,
+                n.facts.as_ref().map_or_else(|| "-".into(), |facts| facts.program()),
             ]);
         }
-        writeln!(f, "{}", table(["ID", "NAME", "ADDRESS", "STATE", "ROLE", "STORAGE"], rows))?;
+        writeln!(f, "{}", table(["ID", "NAME", "ADDRESS", "STATE", "ROLE", "STORAGE", "VERSION"], rows))?;
         if let light @ (LightCounts { running: 1.., .. } | LightCounts { off: 1.., .. }) = self.light_members
         {
             let home = self.light.as_ref().map(|own| format!("; this is one, served by {}", own.home));
@@ -94,6 +95,9 @@ impl fmt::Display for Status {
         }
         let own = self.nodes.iter().find(|node| node.id == self.node).and_then(|node| node.facts.as_ref());
         let own = own.or(self.light.as_ref().map(|light| &light.facts));
+        if let Some((own, in_use)) = own.zip(self.cluster_version) {
+            writeln!(f, "version     {} on this node; cluster version {in_use}", own.program())?;
+        }
         if let Some(hub) = own.map(|facts| &facts.hub).filter(|hub| !hub.is_empty()) {
             writeln!(f, "endpoint    {hub}")?;
         }
