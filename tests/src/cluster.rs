@@ -93,8 +93,8 @@ impl Cluster {
         cluster
     }
 
-    /// Starts `size` nodes, each in its own network namespace, and waits until they are healthy. Check
-    /// [`crate::netns::missing`] first.
+    /// Starts `size` nodes, each in its own network namespace, and waits until they are healthy. Needs
+    /// [`crate::Need::Namespaces`].
     pub fn start_in_namespaces(name: &str, size: usize) -> Self {
         let lab = Arc::new(Lab::new(name));
         let mut cluster = Self::empty(&lab, "", Some(Network::new("c")));

@@ -1,4 +1,4 @@
-//! Stores the records of [`super::lock`] in the state.
+//! Stores the records of [`super::lock_rules`] in the state.
 
 use super::executor::{Executor, Step};
 use super::key::{self, Item};

@@ -4,7 +4,7 @@
 //! `apply` need not care: they write through [`Executor::put_inode`] and [`Executor::delete_inode`], which record the
 //! difference, and [`Executor::sum_usage`] adds up the totals at the end of the command, once per directory on the
 //! way to the root. Only then is it known whether a quota is exceeded. So while there are any quotas, the transaction
-//! keeps what it overwrites ([`Transaction`]) and can roll back.
+//! keeps what it overwrites (`Transaction`) and can roll back.
 //!
 //! ```text
 //! inode with a name          its home and all directories above      directory: itself and all above

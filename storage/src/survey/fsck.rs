@@ -1,5 +1,5 @@
 //! Compares the namespace with the shards that nodes have: chunks that cannot be read, and shards that no file needs. Reads no
-//! data: damage that nobody has found yet is up to [`crate::scrub`].
+//! data: damage that nobody has found yet is up to [`crate::upkeep::scrub`].
 
 use super::locate::{Found, Views, find_some, reachable, survey};
 use super::losses::{LOST_MAX, files_with};

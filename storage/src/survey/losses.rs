@@ -98,7 +98,7 @@ pub struct Losses {
 }
 
 /// Asks all storage nodes for their shards and judges every chunk without `node`. `answers`: that node is still
-/// reachable and can hand over its shards. `progress` gets the number of chunks checked so far. [`Kind::Unavailable`]
+/// reachable and can hand over its shards. `progress` gets the number of chunks checked so far. [`hfcache_base::Kind::Unavailable`]
 /// if a node stops responding in the meantime.
 pub async fn losses(
     net: &dyn Net,

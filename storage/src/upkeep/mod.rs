@@ -1,7 +1,7 @@
 //! Repair and cleanup: a background task that compares the shards on this node with what it should have. There is no
 //! coordinator. Each node uses the namespace and the cluster map to take care of its own shards.
 //!
-//! Chunks with missing or surplus shards are left to [`crate::repair`]. Shards of unknown chunks are deleted if the chunk
+//! Chunks with missing or surplus shards are left to [`repair`]. Shards of unknown chunks are deleted if the chunk
 //! was freed, or if no live session could still commit it and it has been here for a while. That is only decided on a
 //! state known to be current.
 //!

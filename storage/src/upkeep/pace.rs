@@ -4,7 +4,7 @@ use std::time::Duration;
 /// Most memory for the chunks that are repaired, or encoded again, at the same time. In KiB: enough for two of the largest.
 pub(crate) const CHUNKS_KIB: usize = 2 * (CHUNK_MAX as usize >> 10);
 
-/// Intervals and limits of [`crate::upkeep`] and [`crate::free_space`].
+/// Intervals and limits of [`crate::upkeep`] and [`crate::survey::free_space`].
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
     /// How often to check the next chunks if nothing happens, and how many. In a small cluster, these are all.

@@ -106,6 +106,8 @@ fn grows(op: &Op) -> bool {
         Op::Commit { pieces, .. } | Op::CommitWithAttr { pieces, .. } => {
             pieces.iter().any(|piece| !matches!(piece, Piece::Hole { .. }))
         }
+        // Checked when each decision was made.
+        Op::Journal(_) => false,
         Op::Unlink { .. }
         | Op::Rmdir { .. }
         | Op::Rename { .. }
@@ -119,8 +121,8 @@ fn grows(op: &Op) -> bool {
         | Op::Unlock { .. }
         | Op::ReturnDelegation { .. }
         | Op::AddNode { .. }
-| Op::AddLight { .. }
-| Op::MakeLight(_)
+        | Op::AddLight { .. }
+        | Op::MakeLight(_)
         | Op::UpdateNode { .. }
         | Op::RemoveNode(_)
         | Op::CreateToken(_)
@@ -137,8 +139,6 @@ fn grows(op: &Op) -> bool {
         | Op::Refuse(_)
         | Op::Restore { .. }
         | Op::UpdateVersions(_)
-        // Checked when each decision was made.
-        | Op::Journal(_)
         | Op::RecallDirectories(_)
         | Op::DelegateDirectories(_)
         | Op::SetMaintenance { .. }
