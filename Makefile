@@ -2,7 +2,7 @@
 
 # What CI runs.
 verify:
-	scripts/test.sh
+	scripts/test.sh --full
 
 fix:
 	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged

@@ -2,18 +2,20 @@
 """Runs the tests of the workspace, several test programs at a time.
 
 `cargo test` runs one program after the other, although cluster tests mostly wait: for leases, elections, disks. This
-takes about half the time. Each module of an integration test runs in a process of its own. Tests that measure how long something takes run alone, at the end. The simulator also tries
-seeds that no one has tried before, for a minute.
+takes about half the time. Each module of an integration test runs in a process of its own, the longest first. Tests that
+measure how long something takes run alone, at the end. levels.txt says which modules belong to which level.
 
-Each test runs once. Tests that lack root or a tool print SKIPPED; they are listed at the end, and fail if CI is set.
+Each test runs once. Skips are listed at the end, and fail if CI is set. It is also a failure if a name, a level or a
+line of levels.txt matches no test.
 
-    .ci/tests.py [--nightly HFCACHE --part PART]
-
-With --nightly, it runs tests that take minutes instead: those ignored with a reason that begins with "nightly PART". They
-test the given binary.
+    .ci/tests.py --level quick
+    .ci/tests.py posix::locks raft/raft::consensus
+    .ci/tests.py --level full --level long --record
 """
 
 import argparse
+import collections
+import contextlib
 import json
 import os
 import re
@@ -26,11 +28,16 @@ import time
 AT_ONCE = 3
 # Modules that need the machine for themselves.
 ALONE = ["stall", "light_crowd"]
-# Long ones first, so that they don't run on after all others.
-LONG = ["managed_crowd", "managed", "libraries", "managed_upkeep", "upstream", "imports", "outage"]
-LONG += ["operations", "damage", "node_loss", "locks", "conformance", "fsx", "hf_client", "endpoint", "clients", "register"]
-LONG += ["gateway", "consensus", "manual", "scripts", "large_dir", "names", "fence", "full_disk", "remove", "trash"]
-LONG += ["open_files"]
+LEVELS = os.path.join(os.path.dirname(os.path.abspath(__file__)), "levels.txt")
+# Their integration tests have the level `full` unless they are listed. All other tests are `quick`.
+SLOW_CRATES = ["tests", "jepsen"]
+# A module without a recorded time may be long, so it starts early.
+UNKNOWN_SECONDS = 60
+
+Line = collections.namedtuple("Line", "level wall cpu")
+Test = collections.namedtuple("Test", "full_name name label level is_ignored program folder")
+Job = collections.namedtuple("Job", "label tests")
+Result = collections.namedtuple("Result", "job wall cpu passed output")
 
 
 def build():
@@ -52,57 +59,89 @@ def build():
     return programs, others
 
 
-def new_seeds(simulator, workload):
-    """Simulates clusters with seeds that depend on the commit, so that a failure can be repeated."""
-    found = subprocess.run(["git", "rev-parse", "HEAD"], stdout=subprocess.PIPE, text=True)
-    # Without a repository, any new seeds will do.
-    first = int(found.stdout[:8], 16) if found.returncode == 0 else int(time.time())
-    command = [simulator, "--workload", workload, "--from", str(first), "--seconds", "30", "--trouble", "20", "--jobs", "1"]
-    command += ["--light"] * (first % 2)
-    return f"sim/new_seeds_{workload}", command, "."
+def read_levels():
+    """The comments of levels.txt, and its other lines by label."""
+    with open(LEVELS, encoding="utf-8") as file:
+        text = file.read().splitlines()
+    rows = [line.split() for line in text if line and not line.startswith("#")]
+    for row in rows:
+        if len(row) != 4:
+            sys.exit(f"{LEVELS}: expected LEVEL WALL CPU NAME, found: {' '.join(row)}")
+    return [line for line in text if line.startswith("#")], {row[3]: Line(*row[:3]) for row in rows}
 
 
-def nightly_tests(folder, part):
-    """The names of the tests in a folder that are ignored as a part of the nightly tests."""
-    marked = re.compile(rf'#\[ignore = "nightly {part}:[^"]*"\]\s*(?:async )?fn (\w+)')
+def record(results, all_tests):
+    """Writes the times of the modules that have passed as a whole into levels.txt."""
+    comments, lines = read_levels()
+    for job, wall, cpu, passed, _ in results:
+        if passed and job.tests == [test for test in all_tests if test.label == job.label and not test.is_ignored]:
+            lines[job.label] = Line(job.tests[0].level, f"{wall:.0f}", f"{cpu:.0f}")
+    rows = [f"{line.level:8} {line.wall:>4} {line.cpu:>4}  {label}" for label, line in sorted(lines.items())]
+    with open(LEVELS, "w", encoding="utf-8") as file:
+        print(*comments, *rows, sep="\n", file=file)
+
+
+def nightly_parts(folder):
+    """The part of each test in a folder that is ignored as a nightly test, by the name of its function."""
+    marked = re.compile(r'#\[ignore = "nightly ([\w-]+):[^"]*"\]\s*(?:#.*\s*)*(?:async )?fn (\w+)')
+    found = {}
     for parent, _, files in os.walk(folder):
         for file in files:
             if file.endswith(".rs"):
                 with open(os.path.join(parent, file), encoding="utf-8") as source:
-                    yield from marked.findall(source.read())
-
-
-def jobs(programs, part):
-    """What to run: name, command, folder."""
-    found = []
-    for name, kind, path, folder in programs:
-        if kind == "bench":
-            continue
-        label = f"{os.path.basename(folder)}/{name}"
-        # Without this, what tests print is lost when they pass, also SKIPPED.
-        command = [path, "--show-output"]
-        modules = {}
-        if kind == "test":
-            nightly = set(nightly_tests(f"{folder}/tests", part)) if part else None
-            listing = [path, "--list", "--ignored"] if part else [path, "--list"]
-            listed = subprocess.run(listing, stdout=subprocess.PIPE, text=True, check=True).stdout
-            for test in re.findall(r"^(\S+): test$", listed, re.MULTILINE):
-                if not part or test.split("::")[-1] in nightly:
-                    modules.setdefault("::" + test.split("::")[0] if "::" in test else "", []).append(test)
-        if part:
-            command += ["--ignored", "--nocapture", "--test-threads=1"]
-        elif not modules:
-            found.append((label, command, folder))
-        found += [(label + module, [*command, "--exact", *tests], folder) for module, tests in modules.items()]
+                    found.update((name, part) for part, name in marked.findall(source.read()))
     return found
 
 
-def module_of(job):
-    return re.split("/|::", job[0])[-1]
+def listed(program, *options):
+    listing = subprocess.run([program, "--list", *options], stdout=subprocess.PIPE, text=True, check=True)
+    return re.findall(r"^(\S+): test$", listing.stdout, re.MULTILINE)
 
 
-def order(job):
-    return LONG.index(module_of(job)) if module_of(job) in LONG else len(LONG)
+def find_tests(programs, lines):
+    """All tests. Those with the same label run in one process. Measurements have no level."""
+    for target, kind, program, folder in programs:
+        if kind == "bench":
+            continue
+        crate = os.path.basename(folder)
+        is_integration = kind == "test"
+        default = "full" if is_integration and crate in SLOW_CRATES else "quick"
+        ignored = listed(program, "--ignored")
+        parts = nightly_parts(f"{folder}/tests" if is_integration else f"{folder}/src")
+        for name in listed(program):
+            full_name = f"{crate}/{target}::{name}"
+            module = full_name.rsplit("::", 1)[0] if is_integration else f"{crate}/{target}"
+            label = full_name if full_name in lines else module
+            level = lines[label].level if label in lines else default
+            if name in ignored:
+                level = parts.get(name.split("::")[-1])
+            yield Test(full_name, name, label, level, name in ignored, program, folder)
+
+
+def select(tests, chosen):
+    """The tests that the command line asks for."""
+    levels = chosen.level or ([] if chosen.names else ["full"])
+    for level in levels:
+        if not any(test.level == level for test in tests):
+            sys.exit(f"no test has the level {level}")
+    if levels:
+        tests = [test for test in tests if test.level in levels or (test.level == "quick" and "full" in levels)]
+    elif not chosen.include_ignored:
+        tests = [test for test in tests if not test.is_ignored]
+    tests = [test for test in tests if not any(name in test.full_name for name in chosen.skip)]
+    for name in chosen.names:
+        if not any(name in test.full_name for test in tests):
+            sys.exit(f"no test matches {name}")
+    return [test for test in tests if not chosen.names or any(name in test.full_name for name in chosen.names)]
+
+
+def jobs(tests, lines):
+    """What to run. Long ones first, so that they don't run on after all others."""
+    by_label = {}
+    for test in tests:
+        by_label.setdefault(test.label, []).append(test)
+    seconds = {label: int(line.wall) for label, line in lines.items() if line.wall != "-"}
+    return sorted(map(Job._make, by_label.items()), key=lambda job: -seconds.get(job.label, UNKNOWN_SECONDS))
 
 
 def panics(output):
@@ -113,41 +152,90 @@ def panics(output):
 
 def skipped(output):
     """What a test program has left out."""
-    return sorted(set(re.findall(r"SKIPPED[: ].*", output)))
+    return sorted(re.findall(r"SKIPPED[: ].*", output))
+
+
+def cpu_below(root):
+    """CPU seconds of a process, its descendants, and the children that they have waited for."""
+    children = collections.defaultdict(list)
+    ticks = {}
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        with contextlib.suppress(OSError, IndexError), open(f"/proc/{pid}/stat", "rb") as stat:
+            fields = stat.read().rsplit(b")", 1)[1].split()
+            children[int(fields[1])].append(pid)
+            ticks[pid] = sum(map(int, fields[11:15]))
+    tree = [root]
+    for pid in tree:
+        tree += children.pop(pid, [])
+    return sum(ticks.get(pid, 0) for pid in tree) / os.sysconf("SC_CLK_TCK")
+
+
+def wait(process):
+    """Returns its CPU seconds. Nobody waits for the nodes on simulated machines, so it also takes samples."""
+    sampled = last = 0
+    next_sample = time.monotonic() + 1
+    while True:
+        has_ended, status, usage = os.wait4(process.pid, os.WNOHANG)
+        if has_ended:
+            process.returncode = os.waitstatus_to_exitcode(status)
+            return max(sampled, usage.ru_utime + usage.ru_stime)
+        if time.monotonic() > next_sample:
+            next_sample = time.monotonic() + 1
+            now = cpu_below(process.pid)
+            sampled += max(0, now - last)
+            last = now
+        time.sleep(0.05)
 
 
 def run(job, hfcache, scratch, results, lock):
-    label, command, folder = job
+    folder = job.tests[0].folder
+    command = [job.tests[0].program, "--show-output", "--exact", *(test.name for test in job.tests)]
+    if any(test.is_ignored for test in job.tests):
+        command += ["--include-ignored", "--nocapture", "--test-threads=1"]
     start = time.monotonic()
     # Cluster tests with the same temporary directory take turns.
     variables = {**os.environ, "CARGO_MANIFEST_DIR": folder, "HFCACHE_BIN": hfcache, "TMPDIR": scratch}
-    done = subprocess.run(
-        command, cwd=folder, env=variables, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
-    )
-    seconds = time.monotonic() - start
+    with tempfile.TemporaryFile() as log:
+        process = subprocess.Popen(command, cwd=folder, env=variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        cpu = wait(process)
+        log.seek(0)
+        output = log.read().decode(errors="replace")
+    wall = time.monotonic() - start
+    passed = process.returncode == 0 and f"test result: ok. {len(job.tests)} passed;" in output
     with lock:
-        print(f"\n--- {label}: {seconds:.0f} s", flush=True)
-        sys.stdout.buffer.write(done.stdout)
-        sys.stdout.flush()
-        results.append((seconds, label, done.returncode, done.stdout.decode(errors="replace")))
+        print(f"\n--- {job.label}: {wall:.0f} s, {cpu:.0f} s of CPU\n{output}", end="", flush=True)
+        results.append(Result(job, wall, cpu, passed, output))
+
+
+def print_times(results):
+    print("\n  wall   CPU  level")
+    for job, wall, cpu, _, _ in sorted(results, key=lambda result: -result.cpu):
+        print(f"{wall:6.0f}{cpu:6.0f}  {job.tests[0].level or '-':8} {job.label}")
+    for level in dict.fromkeys(result.job.tests[0].level for result in results):
+        some = [result for result in results if result.job.tests[0].level == level]
+        print(f"{sum(one.wall for one in some):6.0f}{sum(one.cpu for one in some):6.0f}  {level or '-':8} in total")
 
 
 def main():
     options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    options.add_argument("--nightly", type=os.path.abspath, metavar="HFCACHE")
-    options.add_argument("--part")
-    chosen = options.parse_args()
-    nightly = chosen.nightly
-    if bool(nightly) != bool(chosen.part):
-        options.error("--nightly and --part must be given together")
+    options.add_argument("names", nargs="*", metavar="NAME", help="only tests with this in CRATE/PROGRAM::MODULE::TEST")
+    options.add_argument("--level", action="append", help="quick, full (includes quick), or a nightly part")
+    options.add_argument("--skip", action="append", default=[], metavar="NAME", help="no tests with this in their name")
+    options.add_argument("--include-ignored", action="store_true", help="let names match ignored tests, too")
+    options.add_argument("--hfcache", type=os.path.abspath, metavar="PATH", help="test this binary")
+    options.add_argument("--record", action="store_true", help="write the times into levels.txt")
+    chosen = options.parse_intermixed_args()
+    _, lines = read_levels()
     programs, others = build()
-    hfcache = nightly or others["hfcache"]
-    all_jobs = sorted(jobs(programs, chosen.part), key=order)
+    hfcache = chosen.hfcache or others["hfcache"]
+    all_tests = list(find_tests(programs, lines))
+    stale = lines.keys() - {test.label for test in all_tests}
+    if stale:
+        sys.exit(f"{LEVELS} names tests that do not exist: {', '.join(sorted(stale))}")
+    all_jobs = jobs(select(all_tests, chosen), lines)
     if not all_jobs:
         sys.exit("there are no tests to run")
-    if not nightly:
-        all_jobs += [new_seeds(others["sim"], workload) for workload in ["shared", "trees"]]
-    alone = [job for job in all_jobs if module_of(job) in ALONE]
+    alone = [job for job in all_jobs if any(module in job.label.split("::") for module in ALONE)]
     shared = [job for job in all_jobs if job not in alone]
     results, lock = [], threading.Lock()
 
@@ -169,20 +257,22 @@ def main():
     for job in alone:
         run(job, hfcache, tempfile.gettempdir(), results, lock)
 
-    print("\nslowest:")
-    for seconds, label, _, _ in sorted(results, reverse=True)[:12]:
-        print(f"{seconds:6.0f} s  {label}")
+    print_times(results)
+    if chosen.record:
+        record(results, all_tests)
     # Whatever ended a worker, its tests did not pass.
     failed = len(all_jobs) - len(results)
-    for _, label, code, output in sorted(results, key=lambda result: result[1]):
+    skips = 0
+    for (label, _), _, _, passed, output in sorted(results, key=lambda result: result.job.label):
         left_out = skipped(output)
-        if code or (left_out and os.environ.get("CI")):
+        skips += len(left_out)
+        if not passed or (left_out and os.environ.get("CI")):
             failed += 1
             print(f"\nFAILED: {label}", *panics(output), *left_out, sep="\n")
         elif left_out:
             print(f"\nincomplete: {label}", *left_out, sep="\n")
     # The closing line that test runners print.
-    print(f"\n{len(all_jobs) - failed} passed, {failed} failed")
+    print(f"\n{len(all_jobs) - failed} passed, {failed} failed, {skips} skipped")
     return bool(failed)
 
 

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Checks format, lints, types and dependencies. Installs what is missing, and changes no file of the repository.
+# With --quick, it only runs rustfmt and clippy.
 set -euo pipefail
 . "$(dirname "$0")/setup.sh"
 
@@ -37,14 +38,21 @@ sources() {
     done
 }
 
-need_basics git shellcheck
+[[ $# == 0 || $* == --quick ]] || fail "Usage: scripts/lint.sh [--quick]"
+need_basics
 cargo fmt --version >/dev/null 2>&1 || rustup component add rustfmt
 cargo clippy --version >/dev/null 2>&1 || rustup component add clippy
-git rev-parse --git-dir >/dev/null || fail "The checks take the list of files from git. Run them in a clone of the repository."
 
 step "format"
 cargo fmt --all -- --check
 cargo fmt --manifest-path tests/hf/rust/Cargo.toml -- --check
+
+step "Rust"
+cargo clippy --workspace --all-targets --locked -- -D warnings
+[[ $# == 0 ]] || exit 0
+
+need_packages git shellcheck
+git rev-parse --git-dir >/dev/null || fail "The checks take the list of files from git. Run them in a clone of the repository."
 
 step "shell"
 sources sh sh | xargs shellcheck --external-sources --source-path=SCRIPTDIR
@@ -69,5 +77,7 @@ deny=$(cargo_deny)
 # The check for advisories needs the internet.
 "$deny" --locked check bans licenses sources
 
-step "Rust"
-cargo clippy --workspace --all-targets --locked -- -D warnings
+step "links in comments"
+# With --examples, dependencies have the features that they had for clippy, and are not checked again.
+RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links" \
+  cargo doc --workspace --lib --examples --no-deps --document-private-items --locked --keep-going

@@ -9,15 +9,21 @@ set -euo pipefail
 . scripts/emulators.sh
 
 LIMIT=30m
-SIM_SECONDS=${HFCACHE_SIM_SECONDS:-1500}
-# The last commits with cluster version 7 and with data format 2.
+# For the workload `shared`. Those of `trees` take a fraction of the time.
+SIM_SEEDS=${HFCACHE_SIM_SEEDS:-240}
+# Commits with cluster versions 8 and 7, and with data format 2.
+VERSION_8=63bd2d5
 VERSION_7=69920f1
 FORMAT_2=6097a03
 # The tests that do not depend on what only replicas have.
-POSIX_ON_LIGHT=({appends_and_holes,differential,file_data,fsx,lmdb,locks,names,passthrough,register,sqlite,xattr}:: conformance::pjdfstest)
-CLIENTS_ON_LIGHT=({clients,hf_client,real_model}::)
+POSIX_ON_LIGHT=(posix::{appends_and_holes,differential,file_data,fsx,lmdb,locks,names,passthrough,sqlite,xattr}::
+  posix::conformance::pjdfstest jepsen/jepsen::)
+CLIENTS_ON_LIGHT=(cache::{clients,hf_client,real_model}::)
+# The tests that start with the program in HFCACHE_PREVIOUS.
+UPGRADES=(what_the_release_has_stored a_held_upgrade_is_taken_back during_a_rolling_upgrade what_a_killed_process_has_lost)
 
 PARTS="\
+long         the tests that .ci/levels.txt keeps out of CI because of their time
 clients      all clients of the Hub, on the mount and through the endpoint
 vllm         vLLM answers a prompt with a real model, starting from an empty cache
 llama        llama.cpp loads a model by name; needs micromamba
@@ -58,13 +64,20 @@ build_tests() {
   cargo test --workspace --locked --no-run
 }
 
-# Runs the tests that are marked for a part.
-marked() { limited .ci/tests.py --nightly "$HFCACHE_BIN" --part "$1"; }
+# Runs tests. A skip is a failure, and so is a name that matches nothing.
+run_tests() { CI=true limited .ci/tests.py --hfcache "$HFCACHE_BIN" "$@"; }
 
-# on_light CARGO_OPTION... -- FILTER...: runs tests on light members, also nightly ones, but not those that need no cluster.
-on_light() {
-  HFCACHE_LIGHT=1 limited cargo test --workspace --locked --no-fail-fast "$@" \
-    --include-ignored --show-output --skip local_file_system --skip local_cache
+# Runs the tests that are marked for a part.
+marked() { run_tests --level "$@"; }
+
+# Runs tests on light members, also nightly ones, but not those that need no cluster.
+on_light() { HFCACHE_LIGHT=1 run_tests --include-ignored --skip local_file_system --skip local_cache "$@"; }
+
+# Boots a kernel, where the runner is not available, and applies its rules to what the test programs print.
+in_guest() {
+  local log=$TARGET/guest.log
+  limited tests/machine/boot-kernel.sh "$@" | tee "$log"
+  if grep -E 'SKIPPED|running 0 tests' "$log"; then fail "A test was skipped, or a name has matched no test."; fi
 }
 
 # test_program NAME OPTION...: builds tests with these options of cargo, and prints the path of one program.
@@ -84,13 +97,13 @@ on_kernel() {
   [[ $1 != 5.10 ]] || without+=" zero_range nameless"
   posix=$(test_program posix --test posix "${@:3}")
   faults=$(test_program faults --test faults "${@:3}")
-  limited tests/machine/boot-kernel.sh "$1" "
+  in_guest "$1" "
     export HFCACHE_BIN=$HFCACHE_BIN HFCACHE_CHECKS_WITHOUT='$without'
     hfcache doctor
     hfcache demo
     $faults --nocapture restarts_need_nothing || failed=1
     HFCACHE_CHECK=map_ $posix --nocapture bytes_are_the_same || failed=1
-    $posix --nocapture --skip local_file_system $2 || failed=1
+    for name in $2; do $posix --nocapture --skip local_file_system \$name || failed=1; done
     exit \${failed-0}" \
     "$HFCACHE_BIN" "$posix" "$faults" "${posix%/deps/*}/hfcache-test-agent"
 }
@@ -113,7 +126,7 @@ arm64() {
   net=$(test_program hfcache_net "${options[@]}")
   # Two unit tests need the guest: one for sock_diag, the other for its clock. Others need files and programs that it lacks.
   local diag=the_kernel_lists_this_connection timed=heads_are_held_within_a_budget
-  limited tests/machine/boot-kernel.sh arm64 "$hub $diag; $net $timed" "$hub" "$net"
+  in_guest arm64 "$hub $diag; $net $timed" "$hub" "$net"
   CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER=$(qemu)/usr/bin/qemu-aarch64-static \
     limited cargo test --workspace --locked --no-fail-fast "${options[@]}" -- --skip $diag --skip $timed
 }
@@ -126,6 +139,13 @@ simulate() {
 
 run() {
   case $1 in
+    long)
+      HFCACHE_PREVIOUS=$(program_at "$(release)")
+      export HFCACHE_PREVIOUS
+      build_tests
+      scripts/venv.sh tests/hf/pins/libraries2.txt >/dev/null
+      marked long
+      ;;
     clients)
       build_tests
       marked clients
@@ -144,11 +164,11 @@ run() {
       ;;
     light-posix)
       build_tests
-      on_light --test posix --test jepsen -- --skip pjdfstest_in_c "${POSIX_ON_LIGHT[@]}"
+      on_light --skip pjdfstest_in_c "${POSIX_ON_LIGHT[@]}"
       ;;
     light-hub)
       build_tests
-      on_light --test cache -- --skip vllm "${CLIENTS_ON_LIGHT[@]}"
+      on_light --skip vllm "${CLIENTS_ON_LIGHT[@]}"
       ;;
     vllm)
       build_tests g++ libnuma1
@@ -190,29 +210,35 @@ run() {
       ;;
     conformance)
       build_tests stress-ng
-      marked conformance
+      if [[ -v HFCACHE_PJDFSTEST_C ]]; then
+        marked conformance
+      else
+        marked conformance --skip pjdfstest_in_c
+      fi
       ;;
     upgrades)
       HFCACHE_PREVIOUS=$(program_at "$(release)")
+      HFCACHE_VERSION_8=$(program_at $VERSION_8)
       HFCACHE_VERSION_7=$(program_at $VERSION_7)
       HFCACHE_FORMAT_2=$(program_at $FORMAT_2)
-      export HFCACHE_PREVIOUS HFCACHE_VERSION_7 HFCACHE_FORMAT_2
+      export HFCACHE_PREVIOUS HFCACHE_VERSION_8 HFCACHE_VERSION_7 HFCACHE_FORMAT_2
       build_tests jq rsync
       marked upgrades
+      HFCACHE_PREVIOUS=$HFCACHE_VERSION_8 run_tests "${UPGRADES[@]}"
       ;;
     fsx)
       build_tests
-      HFCACHE_FSX_OPERATIONS=8000 limited cargo test --workspace --locked --test posix fsx:: -- --nocapture
+      HFCACHE_FSX_OPERATIONS=8000 run_tests posix::fsx::
       ;;
     jepsen)
       build_tests
-      HFCACHE_JEPSEN_SECONDS=300 limited cargo test -p hfcache-jepsen --locked -- --nocapture
+      HFCACHE_JEPSEN_SECONDS=300 run_tests jepsen/jepsen::
       ;;
-    sim-shared | sim-trees) simulate --seconds "$SIM_SECONDS" --workload "${1#sim-}" ;;
+    sim-shared) simulate --count "$SIM_SEEDS" --workload shared ;;
+    sim-trees) simulate --count $((SIM_SEEDS * 4)) --workload trees ;;
     sim-light)
-      for workload in shared trees; do
-        simulate --seconds $((SIM_SECONDS / 2)) --workload $workload --light
-      done
+      simulate --count $((SIM_SEEDS / 2)) --workload shared --light
+      simulate --count $((SIM_SEEDS * 2)) --workload trees --light
       ;;
     sim-planted) simulate --planted ;;
     fuzz)

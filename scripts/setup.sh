@@ -46,7 +46,7 @@ need_basics() {
 
 # The same, with everything that tests run.
 need_test_packages() {
-  need_basics chromium-driver curl e2fsprogs fish git iproute2 lmod make minisign procps prometheus rpm slurm-client \
+  need_basics chromium-driver curl e2fsprogs fish git iproute2 lmod make minisign nginx-light procps prometheus rpm slurm-client \
     slurmctld slurmd strace tcsh zsh "$@"
 }
 
@@ -62,10 +62,12 @@ program_at() (
     source=$(mktemp -d)
     trap 'rm -rf "$source"' EXIT
     git archive "$commit" | tar -x -C "$source" || exit
-    # It shares the compiled dependencies with the tests. Its own crates are kept apart by another setting of the profile, and
-    # from those of other commits by the time of their files.
+    # It shares the compiled dependencies with the tests; --examples gives them the same features. Its own crates are
+    # kept apart by their version, and from those of other commits by the time of their files.
+    [[ $(grep '^version' "$source/Cargo.toml") != "$(grep '^version' Cargo.toml)" ]] ||
+      fail "Commit $commit was released with this version. Raise the version in Cargo.toml."
     find "$source" -type f -exec touch {} +
-    (cd "$source" && cargo build --workspace --bin hfcache --locked --config profile.dev.debug=false --target-dir "$TARGET") || exit
+    (cd "$source" && cargo build --workspace --bin hfcache --examples --locked --config profile.dev.debug=false --target-dir "$TARGET") || exit
     mkdir -p "${built%/*}" && mv "$(program debug)" "$built" || exit
   fi
   echo "$built"

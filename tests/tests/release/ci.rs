@@ -1,53 +1,118 @@
 //! The test runner cannot hide a failure. It gets a stand-in for cargo, which has built one test program.
 
-use hfcache_tests::Lab;
 use hfcache_tests::binary::workspace;
 use hfcache_tests::hf::system_python;
 use serde_json::json;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
+use std::sync::Mutex;
 
-const LIST: &str = "if [ \"$1\" = --list ]; then printf 'topic::a: test\\ntopic::b: test\\n'; exit; fi";
+/// Lists its tests like a Rust test program, or else notes which it was asked to run.
+const START: &str = r#"
+[ "$*" != "--list --ignored" ] || exit 0
+[ "$1" != --list ] || exec printf '%s: test\n' topic::a topic::b other::c
+shift 2
+echo "$*" >>runs"#;
+const PASS: &str = r#"echo "test result: ok. $# passed;""#;
 
-/// Runs a test program with this body. Returns whether the runner succeeded, its output, and how often the program ran.
-fn run(body: &str, in_ci: bool) -> (bool, String, usize) {
-    let lab = Lab::new("ci");
-    let dir = lab.dir("bin");
-    let built = |name: &str, executable: &str, test: bool| {
+#[derive(Debug)]
+struct Run {
+    passed: bool,
+    said: String,
+    /// The tests of each process, sorted.
+    processes: Vec<String>,
+    levels: String,
+}
+
+/// Gives the runner a test program with this body, and this `levels.txt`.
+fn run(body: &str, levels: &str, arguments: &str, in_ci: bool) -> Run {
+    // A program cannot start while the fork of another thread still has it open for writing.
+    static TURN: Mutex<()> = Mutex::new(());
+    let _turn = TURN.lock();
+    let temporary = tempfile::tempdir().expect("create a directory");
+    let dir = temporary.path().join("bin");
+    fs::create_dir(&dir).expect("create a directory");
+    let built = |name: &str, test: bool| {
         json!({
-            "executable": dir.join(executable), "manifest_path": dir.join("Cargo.toml"),
+            "executable": dir.join(name), "manifest_path": dir.join("Cargo.toml"),
             "profile": {"test": test}, "target": {"name": name, "kind": ["test"]},
         })
     };
-    let all = [built("flaky", "flaky", true), built("hfcache", "other", false), built("sim", "other", false)];
-    let cargo: String = all.iter().map(|message| format!("echo '{message}'\n")).collect();
-    for (name, script) in
-        [("cargo", cargo), ("flaky", format!("{LIST}\necho >>runs\n{body}")), ("other", String::new())]
-    {
+    let cargo = format!("echo '{}'\necho '{}'", built("flaky", true), built("hfcache", false));
+    for (name, script) in [("cargo", cargo), ("flaky", format!("{START}\n{body}"))] {
         fs::write(dir.join(name), format!("#!/bin/sh\n{script}\n")).expect("write a program");
         fs::set_permissions(dir.join(name), fs::Permissions::from_mode(0o755)).expect("chmod");
     }
+    fs::copy(workspace().join(".ci/tests.py"), dir.join("tests.py")).expect("copy the runner");
+    fs::write(dir.join("levels.txt"), levels).expect("write the levels");
     let mut runner = Command::new(system_python());
-    runner.arg(workspace().join(".ci/tests.py")).env("PATH", format!("{}:/usr/bin:/bin", dir.display()));
+    runner.arg(dir.join("tests.py")).args(arguments.split_whitespace());
+    runner.env("PATH", format!("{}:/usr/bin:/bin", dir.display()));
     let output = runner.env("CI", if in_ci { "true" } else { "" }).output().expect("run the runner");
-    let runs = fs::read_to_string(dir.join("runs")).expect("the program ran").lines().count();
-    (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned(), runs)
+    let text = |name: &str| fs::read_to_string(dir.join(name)).unwrap_or_default();
+    let mut processes: Vec<String> = text("runs").lines().map(String::from).collect();
+    processes.sort();
+    Run {
+        passed: output.status.success(),
+        said: String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned(),
+        processes,
+        levels: text("levels.txt"),
+    }
 }
 
 #[test]
 fn a_test_that_would_pass_the_second_time_fails() {
-    let (passed, said, runs) = run("[ $(wc -l <runs) -gt 1 ]", false);
-    assert!(!passed && runs == 1, "{runs} runs: {said}");
-    assert!(said.contains("FAILED: bin/flaky::topic") && said.contains("2 passed, 1 failed"), "{said}");
+    let run = run(&format!("{PASS}; [ $(wc -l <runs) -gt 1 ]"), "", "topic", false);
+    assert!(!run.passed && run.processes.len() == 1, "{run:?}");
+    assert!(
+        run.said.contains("FAILED: bin/flaky::topic") && run.said.contains("0 passed, 1 failed"),
+        "{run:?}"
+    );
 }
 
 #[test]
-fn a_skipped_test_is_named_and_fails_in_ci() {
-    // Like Rust's tests, which hide their output by default.
-    let body = "if [ \"$1\" = --show-output ]; then echo 'SKIPPED: no tool'; fi";
-    let (passed, said, _) = run(body, false);
+fn a_skipped_test_is_counted_and_fails_in_ci() {
+    let body = format!("{PASS}; echo 'SKIPPED: no tool' >&2");
+    let Run { passed, said, .. } = run(&body, "", "topic", false);
     assert!(passed && said.contains("incomplete: bin/flaky::topic\nSKIPPED: no tool"), "{said}");
-    let (passed, said, _) = run(body, true);
+    assert!(said.contains("1 passed, 0 failed, 1 skipped"), "{said}");
+    let Run { passed, said, .. } = run(&body, "", "topic", true);
     assert!(!passed && said.contains("FAILED: bin/flaky::topic\nSKIPPED: no tool"), "{said}");
+}
+
+#[test]
+fn nothing_to_test_is_a_failure() {
+    for (body, levels, arguments, error) in [
+        (PASS, "", "topic renamed", "no test matches renamed"),
+        (PASS, "", "--level long", "no test has the level long"),
+        (PASS, "long - - bin/flaky::gone", "topic", "do not exist: bin/flaky::gone"),
+        ("echo 'test result: ok. 0 passed;'", "", "topic", "FAILED: bin/flaky::topic"),
+    ] {
+        let run = run(body, levels, arguments, false);
+        assert!(!run.passed && run.said.contains(error), "{run:?}");
+    }
+}
+
+#[test]
+fn one_line_moves_a_module_or_a_test_to_another_level() {
+    let levels = "full - - bin/flaky::topic\nlong - - bin/flaky::topic::b\n";
+    for (level, tests) in [("quick", "other::c"), ("full", "other::c topic::a"), ("long", "topic::b")] {
+        let run = run(PASS, levels, &format!("--level {level} --record"), false);
+        assert!(run.passed && run.processes.join(" ") == tests, "{run:?}");
+        assert_eq!(run.levels.lines().filter(|line| !line.contains('-')).count(), run.processes.len());
+    }
+}
+
+#[test]
+fn every_level_is_run() {
+    let text = |path: &str| fs::read_to_string(workspace().join(path)).expect("read a file");
+    let nightly = text("scripts/nightly.sh");
+    for line in text(".ci/levels.txt").lines().filter(|line| !line.starts_with('#')) {
+        let level = line.split(' ').next().unwrap_or_default();
+        assert!(
+            ["quick", "full"].contains(&level) || nightly.contains(&format!(" marked {level}\n")),
+            "{line}"
+        );
+    }
 }
