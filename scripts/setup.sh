@@ -62,12 +62,16 @@ program_at() (
     source=$(mktemp -d)
     trap 'rm -rf "$source"' EXIT
     git archive "$commit" | tar -x -C "$source" || exit
-    # It shares the compiled dependencies with the tests; --examples gives them the same features. Its own crates are
-    # kept apart by their version, and from those of other commits by the time of their files.
+    # It shares the compiled dependencies with the tests: it gets their profiles, and with --examples their
+    # features. Its own crates are kept apart by their version, and from those of other commits by the time of
+    # their files.
     [[ $(grep '^version' "$source/Cargo.toml") != "$(grep '^version' Cargo.toml)" ]] ||
       fail "Commit $commit was released with this version. Raise the version in Cargo.toml."
+    sed -i '/^\[profile\./,$d' "$source/Cargo.toml"
+    sed -n '/^\[profile\./,$p' Cargo.toml >>"$source/Cargo.toml"
     find "$source" -type f -exec touch {} +
-    (cd "$source" && cargo build --workspace --bin hfcache --examples --locked --config profile.dev.debug=false --target-dir "$TARGET") || exit
+    (cd "$source" && cargo build --workspace --bin hfcache --examples --locked --target-dir "$TARGET" \
+      --config profile.dev.debug=false) || exit
     mkdir -p "${built%/*}" && mv "$(program debug)" "$built" || exit
   fi
   echo "$built"

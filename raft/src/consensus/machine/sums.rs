@@ -20,7 +20,7 @@ pub struct StateSum {
     pub sum: u64,
 }
 
-/// The reply to [`MetaCall::Compare`].
+/// The reply to `MetaCall::Compare`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Comparison {
     /// The leader does not know its checksum at any of these positions.

@@ -32,7 +32,7 @@ pub enum MetaCall {
     /// The newest cluster version that the caller's program supports. Fails with [`hfcache_base::Kind::Version`] if that
     /// is too old for the cluster. Older leaders do not know this call.
     Supports(u8),
-    /// The caller's state at its newest positions. Returns [`Comparison`](super::sums::Comparison). Older leaders do not know
+    /// The caller's state at its newest positions. Returns a `Comparison`. Older leaders do not know
     /// this call.
     Compare(Vec<StateSum>),
     /// Keeps the sessions of the caller's light members alive. Returns the ids of those that have ended.
