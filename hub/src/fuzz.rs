@@ -5,6 +5,7 @@ use crate::api::info::page;
 use crate::bundle::{Bundle, BundleKey};
 use crate::cache::cluster::content::{Part, part};
 use crate::gateway::message::{Reply, Request as Call};
+use crate::gateway::upstream::content::part_len;
 use crate::gateway::upstream::{file_of, next_page};
 use crate::http::admission::{Gate, check_size};
 use crate::http::connection::Connection;
@@ -32,6 +33,7 @@ use crate::upload::operations::{Line, Lines, Operation, apply};
 use crate::xet::plan::Plan;
 use crate::xet::{shard, xorb};
 use hfcache_base::fuzz::{one_of, value};
+use hfcache_base::meta::Payer;
 use hyper::Request;
 use hyper::header::RANGE;
 use reqwest::Url;
@@ -166,7 +168,7 @@ pub fn form(bytes: &[u8]) {
     let _ = card::info(&String::from_utf8_lossy(bytes));
 }
 
-/// The small records of a cache, pointers of LFS, and the kernel's table of sockets.
+/// The small records of a cache, pointers of LFS, `Content-Range`, and the kernel's table of sockets.
 pub fn record(text: &str) {
     if let Some(origin) = Origin::parse(text.as_bytes()) {
         assert_eq!(Origin::parse(&origin.to_json()), Some(origin));
@@ -179,6 +181,8 @@ pub fn record(text: &str) {
     if let Some((sha256, size)) = parse_lfs_pointer(text.as_bytes()) {
         assert_eq!(parse_lfs_pointer(lfs_pointer(&sha256, size).as_bytes()), Some((sha256, size)));
     }
+    assert!(Payer::parse(text.as_bytes()).is_none_or(|payer| payer.to_bytes() == text.as_bytes()));
+    assert!(part_len(text, 5, 100).is_none_or(|len| (1..=95).contains(&len)));
     let _ = socket_in(text, ([127, 0, 0, 1], 1).into(), ([127, 0, 0, 1], 2).into());
 }
 

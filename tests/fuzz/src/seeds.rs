@@ -376,6 +376,7 @@ pub fn of(target: &str) -> Vec<Vec<u8>> {
         "text" => texts([
             "1.5GiB",
             "24h",
+            "bytes 5-9/100",
             "1-12:30:00 ago",
             "Sun Dec 20 14:36:00 UTC 2026",
             "https://huggingface.co/org/name/tree/main",

@@ -139,7 +139,7 @@ fn redirect(response: &Response) -> Option<Url> {
 }
 
 /// The length in a `Content-Range`, if that begins at `start` in a file of this size.
-fn part_len(content_range: &str, start: u64, size: u64) -> Option<u64> {
+pub(crate) fn part_len(content_range: &str, start: u64, size: u64) -> Option<u64> {
     let (range, total) = content_range.strip_prefix("bytes ")?.split_once('/')?;
     let (first, last) = range.split_once('-')?;
     let last = last.parse::<u64>().ok().filter(|last| (start..size).contains(last))?;
