@@ -29,6 +29,8 @@ vllm         vLLM answers a prompt with a real model, starting from an empty cac
 llama        llama.cpp loads a model by name; needs micromamba
 programs     compilers and databases that share files between nodes
 faults       kills, frozen leaders, damage, full disks and many nodes
+busy-day     a busy day in 15 minutes, in a cache with a quota
+busy-disks   the same on disks that are full
 light        200 light members, and 2,000 simulated ones
 light-posix  files, locks, databases, pjdfstest and histories on light members
 light-hub    clients of the Hub on light members
@@ -157,6 +159,14 @@ run() {
     faults)
       build_tests
       marked faults
+      ;;
+    busy-day)
+      build_tests
+      marked busy-day
+      ;;
+    busy-disks)
+      build_tests
+      marked busy-disks
       ;;
     light)
       build_tests

@@ -1,0 +1,107 @@
+"""What one user does on a busy day, after `hfcache env`: user.py DIR load|train USER
+
+Prints events as lines of JSON. After "ready", it reads the time at which the day begins. Each job is a fork, because
+importing the client costs more than loading a small model.
+"""
+
+import hashlib
+import json
+import mmap
+import os
+import random
+import signal
+import subprocess
+import sys
+import threading
+import time
+import traceback
+from pathlib import Path
+
+from huggingface_hub import HfApi, get_session, hf_hub_download, snapshot_download
+
+
+def report(event, **fields):
+    # One write, so that the lines of several processes do not mix.
+    os.write(1, json.dumps({"event": event, "time": time.monotonic(), **fields}).encode() + b"\n")
+
+
+def check(path, sha256):
+    with open(path, "rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as content:
+        assert hashlib.sha256(content).hexdigest() == sha256, f"wrong bytes in {path}"
+
+
+def load_snapshot(job, hashes):
+    report("asked", repo=job["repo"], files=list(hashes))
+    folder = Path(snapshot_download(job["repo"]))
+    for name, sha256 in hashes.items():
+        time.sleep(job["pause"])
+        check(folder / name, sha256)
+
+
+def load_files(job, hashes):
+    """Like transformers: it asks for one file after the other, and opens them when it has all."""
+    paths = {}
+    for index, name in enumerate(hashes):
+        report("asked", repo=job["repo"], files=[name])
+        if job["kind"] == "killed" and index == len(hashes) // 2:
+            threading.Timer(job["pause"], os.kill, [os.getpid(), signal.SIGKILL]).start()
+            check(hf_hub_download(job["repo"], name), hashes[name])
+            signal.pause()
+        paths[name] = hf_hub_download(job["repo"], name)
+    for name, path in paths.items():
+        time.sleep(job["pause"])
+        check(path, hashes[name])
+
+
+def run_job(job, hashes):
+    """Returns its exit status."""
+    if child := os.fork():
+        return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    try:
+        (load_snapshot if job["kind"] == "snapshot" else load_files)(job, hashes)
+    except Exception:
+        report("error", number=job["number"], text=traceback.format_exc(limit=-2))
+        os._exit(1)
+    os._exit(0)
+
+
+def load(plan, user, start):
+    for job in plan["jobs"]:
+        if job["user"] == user:
+            time.sleep(max(0, start + job["at"] - time.monotonic()))
+            began = time.monotonic()
+            status = run_job(job, plan["hashes"][job["repo"]])
+            report("ended", **job, status=status, seconds=time.monotonic() - began)
+
+
+def train(plan, user, start):
+    rules = plan["checkpoints"]
+    repo = f"uid-{os.getuid()}/run"
+    dice = random.Random(user)
+    api = HfApi(token="hf_any")
+    api.create_repo(repo)
+    pushed = []
+    while time.monotonic() < start + plan["seconds"] or len(pushed) <= rules["keep"]:
+        time.sleep(rules["pause"] if pushed else 0)
+        content = dice.randbytes(rules["bytes"])
+        commit = api.upload_file(path_or_fileobj=content, path_in_repo="model.bin", repo_id=repo).oid
+        sha256 = hashlib.sha256(content).hexdigest()
+        pushed.append((commit, sha256))
+        prune = ["hfcache", "prune", repo, "--keep", str(rules["keep"]), "--yes", "--json"]
+        pruned = json.loads(subprocess.check_output(prune))
+        report("pushed", repo=repo, commit=commit, sha256=sha256, pruned=len(pruned["commits"]))
+        for commit, sha256 in pushed[-rules["keep"] :]:
+            check(hf_hub_download(repo, "model.bin", revision=commit), sha256)
+
+
+def main():
+    folder, role, user = sys.argv[1:]
+    plan = json.loads(Path(folder, "plan.json").read_text())
+    # Imports the rest of the client.
+    get_session()
+    report("ready")
+    {"load": load, "train": train}[role](plan, int(user), float(input()))
+
+
+if __name__ == "__main__":
+    main()
