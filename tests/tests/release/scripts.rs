@@ -341,6 +341,8 @@ fn commands_print_the_documented_fields() {
             ("managed set", "--evict nothing --curators 5"),
             ("managed status", ""),
             ("managed off", ""),
+            ("log", "org/name"),
+            ("prune", "org/name --keep 1 --yes"),
             ("rm", "org/name --yes"),
             ("trash ls", ""),
             ("trash restore", "/hf/hub/models--org--name"),
