@@ -197,6 +197,11 @@ impl Files {
         self.table.inodes()
     }
 
+    /// The files that are open, and those that programs have opened since the last call.
+    pub fn take_used_files(&self) -> Vec<InodeId> {
+        self.table.take_used()
+    }
+
     /// How much was read and written since the start.
     pub fn traffic(&self) -> TrafficReport {
         self.env.counting.report()

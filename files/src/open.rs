@@ -59,6 +59,7 @@ impl Files {
     ) -> Result<(Arc<OpenFile>, Option<Use>)> {
         let mut opening = self.begin_open(ino, mode.write || mode.truncate).await?;
         if self.for_cache {
+            self.table.note_opened(ino);
             opening.kernel = Some(opening.used(mode).await?);
         }
         opening.prepare(caller, mode).await?;

@@ -8,6 +8,7 @@ mod mounted;
 mod ollama;
 mod passed;
 mod resolve;
+mod space;
 mod visits;
 mod waiting;
 
@@ -27,6 +28,7 @@ use crate::http::refusal::Refusal;
 use crate::http::response::{Answered, BoxError, HubBody, json_response, refused, text, warn};
 use crate::http::route::{Query, Route};
 use crate::http::{admission, audit, signed_url};
+use crate::space::CacheSpace;
 use crate::upload::body::{BodyLimit, Sent};
 use crate::upload::{self, Push};
 use hfcache_base::seam::Clock;
@@ -68,6 +70,8 @@ pub struct HubOptions {
     pub accounts: Arc<dyn AccountNames>,
     /// Downloads what is missing.
     pub gateways: Option<Arc<Gateways>>,
+    /// Keeps what is asked for, and makes room for what comes.
+    pub space: Option<Arc<CacheSpace>>,
     /// How long a branch is valid before a gateway checks it again.
     pub recheck: Duration,
     /// How long a job waits for a download that makes no progress.
@@ -85,6 +89,7 @@ impl HubOptions {
         Self {
             accounts: Arc::new(accounts::Unknown),
             gateways: None,
+            space: None,
             recheck: Duration::from_secs(600),
             timeout: DOWNLOAD_TIMEOUT,
             plain_max: 50_000_000_000,
@@ -158,7 +163,9 @@ impl Hub {
     {
         let Asker { user, head } = asker;
         if let Some(route) = upload::Route::find(&head.method, head.uri.path()) {
-            return Push::new(&self.store, &self.options.accounts, asker).await?.answer(route, sent).await;
+            let push =
+                Push::new(&self.store, &self.options.accounts, self.options.space.as_ref(), asker).await?;
+            return push.answer(route, sent).await;
         }
         let Some(route) = Route::find(&head.method, head.uri.path()) else {
             let page = match &self.options.pages {
@@ -188,6 +195,11 @@ impl Hub {
             Route::OllamaBlob { repo, name } => {
                 let (repo, commit) = self.revision(asker, repo, DEFAULT_BRANCH).await?;
                 return self.ollama_blob(&repo, &commit, &name, asker).await;
+            }
+            Route::Reserve { repo, revision } => {
+                let selected = sent.read_all(&BodyLimit::JSON).await?;
+                let (repo, commit) = self.revision(asker, repo, &revision).await?;
+                self.reserve(&repo, &commit, &selected).await.map(|()| json!({}))?
             }
             Route::Pull { repo, revision, path } => {
                 let (repo, commit) = self.revision(asker, repo, &revision).await?;

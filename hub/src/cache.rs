@@ -10,6 +10,7 @@ pub(crate) mod evict;
 pub(crate) mod history;
 pub(crate) mod inspect;
 pub(crate) mod io;
+mod last_use;
 mod names;
 pub(crate) mod pins;
 mod readers;

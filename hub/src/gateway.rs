@@ -150,7 +150,7 @@ impl Gateways {
     }
 
     /// Whether the cluster has a gateway, also if it is away.
-    pub(crate) async fn exist(&self) -> bool {
+    pub async fn exist(&self) -> bool {
         let roster = self.router.roster().await;
         !roster.up.is_empty() || !roster.away.is_empty()
     }

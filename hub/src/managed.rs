@@ -13,7 +13,6 @@ use crate::access::User;
 use crate::accounts::AccountNames;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
-use crate::cache::scan::CachedRepo;
 use crate::layout::managed::ManagedSettings;
 use crate::layout::origin::Origin;
 use crate::layout::paths::{EVICTION_LOCK, MANAGED};
@@ -75,30 +74,6 @@ impl Keeper {
             }
             found => found.map(drop),
         }
-    }
-
-    /// Everything in the cache, with the directories of the repositories.
-    pub async fn scan(&self) -> Result<Vec<(CachedRepo, InodeId)>> {
-        let mut found = Vec::new();
-        for (id, dir) in self.store.repos(None).await? {
-            match self.store.repo(&id).scan().await {
-                Ok(repo) => found.push((repo, dir.ino)),
-                Err(e) if e.kind().is_transient() => return Err(e),
-                Err(error) => tracing::warn!(repo = %id, %error, "look at a repository"),
-            }
-        }
-        Ok(found)
-    }
-
-    /// The size of the cache and how much of it is free, also by its quota.
-    pub async fn space(&self) -> Result<(u64, u64)> {
-        let space = self.store.files.statfs(self.store.dir("").await?.ino).await?;
-        Ok((space.total, space.available))
-    }
-
-    /// Waits until no other node evicts. Lasts until the result is dropped.
-    pub async fn take_turn(&self) -> Result<impl Send + use<>> {
-        self.store.lock(EVICTION_LOCK, true).await
     }
 
     /// Where the commits of a repository have come from, as far as that is known.

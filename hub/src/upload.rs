@@ -34,6 +34,7 @@ use crate::layout::paths::RepoLock;
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::Tree;
 use crate::managed::rights;
+use crate::space::CacheSpace;
 use crate::threads::task_failed;
 use body::Sent;
 use hfcache_base::meta::{Timestamp, Usage};
@@ -47,6 +48,7 @@ use std::time::SystemTime;
 /// A request to change something.
 pub(crate) struct Push<'a> {
     accounts: &'a Arc<dyn AccountNames>,
+    space: Option<&'a Arc<CacheSpace>>,
     user: Option<&'a User>,
     head: &'a Parts,
     /// `None` if the cache is a shared directory.
@@ -64,11 +66,12 @@ impl<'a> Push<'a> {
     pub(crate) async fn new(
         store: &Store,
         accounts: &'a Arc<dyn AccountNames>,
+        space: Option<&'a Arc<CacheSpace>>,
         asker: Asker<'a>,
     ) -> Result<Self, Refusal> {
         let (Asker { user, head }, managed) = (asker, store.managed().await?);
         let store = if managed.is_some() { store.as_root() } else { store.as_user(user) };
-        Ok(Self { accounts, user, head, managed, store: store.for_one_task() })
+        Ok(Self { accounts, space, user, head, managed, store: store.for_one_task() })
     }
 
     pub(crate) async fn answer<B: Body<Error: Into<BoxError>>>(
@@ -149,7 +152,9 @@ impl<'a> Push<'a> {
 
     /// Refuses new content that cannot be stored, before it is sent.
     async fn admit(&self, id: &RepoId, bytes: u64) -> Result<(), Refusal> {
-        Ok(self.paying(id).await.require_quota(id, Usage::of_bytes(bytes)).await?)
+        self.paying(id).await.require_quota(id, Usage::of_bytes(bytes)).await?;
+        let Some(space) = self.space else { return Ok(()) };
+        space.reserve_upload(id, bytes).await
     }
 
     /// Whether xorbs are removed once they are joined. Nodes from before payers could not do without them.

@@ -11,7 +11,8 @@ use hfcache_base::seam::{Clock, Meta, Net, ServiceId};
 use hfcache_files::Files;
 use hfcache_fuse::export::Ids;
 use hfcache_hub::{
-    AccountNames, EndpointThreads, Gateway, Gateways, Hub, HubOptions, Pages, TcpAccess, Tls, User,
+    AccountNames, CacheSpace, EndpointThreads, Gateway, Gateways, Hub, HubOptions, Pages, TcpAccess, Tls,
+    User,
 };
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -38,6 +39,7 @@ pub struct Cluster {
     pub net: Arc<dyn Net>,
     pub meta: Arc<dyn Meta>,
     pub clock: Arc<dyn Clock>,
+    pub space: Arc<CacheSpace>,
     /// What people see at the endpoint's address.
     pub pages: Arc<dyn Pages>,
 }
@@ -93,12 +95,13 @@ fn serve(
 ) -> Result<Endpoint> {
     // All sockets and tasks below belong to these threads.
     let _threads = threads.handle().enter();
-    let Cluster { files, root, net, meta, clock, pages } = cluster;
+    let Cluster { files, root, net, meta, clock, space, pages } = cluster;
     let upstream = config.upstream()?;
     if let Some(upstream) = &upstream {
         info!(url = upstream.url, "this node is a gateway to another Hub");
     }
-    let gateway = Gateway::new(upstream, &files, root, Arc::clone(&clock)).context("set up hub.upstream")?;
+    let gateway = Gateway::new(upstream, &files, root, Arc::clone(&clock), Arc::clone(&space))
+        .context("set up hub.upstream")?;
     net.serve(ServiceId::Hub, threads.service(gateway.clone()));
     let gateways = Arc::new(Gateways::new(net, meta, Arc::clone(&clock), &files, root));
     tokio::spawn(Arc::clone(&gateways).register(!config.upstream.is_empty()));
@@ -114,6 +117,7 @@ fn serve(
         recheck: config.recheck()?,
         timeout: config.timeout()?,
         pages: Some(pages),
+        space: Some(space),
         ..HubOptions::new(clock)
     };
     let tls = config.tls()?.map(Arc::new);

@@ -4,12 +4,14 @@ use crate::committed::Committed;
 use crate::env::Env;
 use crate::file::OpenFile;
 use hfcache_base::{Error, InodeId, Kind, Result};
-use parking_lot::RwLock;
-use std::collections::HashMap;
+use parking_lot::{Mutex, RwLock};
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 const OPENS_MAX: usize = 1 << 20;
+/// Most files to remember as opened.
+const OPENED_MAX: usize = 1 << 16;
 
 struct Open {
     file: Arc<OpenFile>,
@@ -22,6 +24,8 @@ pub(crate) struct Table {
     files: RwLock<HashMap<InodeId, Open>>,
     opens: AtomicUsize,
     last_handle: AtomicU64,
+    /// What programs have opened since the last [`Table::take_used`].
+    opened: Mutex<HashSet<InodeId>>,
 }
 
 impl Table {
@@ -39,6 +43,18 @@ impl Table {
 
     pub(crate) fn inodes(&self) -> Vec<InodeId> {
         self.files.read().keys().copied().collect()
+    }
+
+    pub(crate) fn note_opened(&self, ino: InodeId) {
+        let mut opened = self.opened.lock();
+        if opened.len() < OPENED_MAX {
+            opened.insert(ino);
+        }
+    }
+
+    pub(crate) fn take_used(&self) -> Vec<InodeId> {
+        let opened = std::mem::take(&mut *self.opened.lock());
+        opened.into_iter().chain(self.inodes()).collect()
     }
 
     /// Registers an open of an inode. If the file is already open with newer content, it keeps that.

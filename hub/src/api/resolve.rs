@@ -75,6 +75,20 @@ impl Hub {
         name: &RepoId,
         revision: &str,
     ) -> Result<(HeldRepo, String), Refusal> {
+        let (repo, commit) = self.find_revision(asker, name, revision).await?;
+        if self.lease(&repo, &commit).await? {
+            return Ok((repo, commit));
+        }
+        // A commit that is stored again counts as used.
+        Box::pin(self.find_revision(asker, name, revision)).await
+    }
+
+    async fn find_revision(
+        &self,
+        asker: Asker<'_>,
+        name: &RepoId,
+        revision: &str,
+    ) -> Result<(HeldRepo, String), Refusal> {
         let id = self.store.stored_name(name).await?;
         self.check_in(asker, &id, revision).await?;
         let is_mounted = Mounted::of(asker.head).is_some();
@@ -218,7 +232,7 @@ impl Hub {
     }
 
     /// Whether a download could start now, as far as this node knows.
-    async fn can_download(&self) -> bool {
+    pub(super) async fn can_download(&self) -> bool {
         let Some(gateways) = &self.options.gateways else { return false };
         !self.store.files.is_in_outage() && gateways.trouble().is_none() && gateways.any().await
     }

@@ -212,6 +212,10 @@ impl<'a> BundleImport<'a> {
         let on_disk = |job: &Job<'_>| job.facts.size.next_multiple_of(DISK_BLOCK);
         let (stored, jobs): (Vec<_>, Vec<_>) =
             self.jobs.iter().partition(|job| intakes[&job.repo].has_blob(job.etag, job.facts.size));
+        for (id, intake) in intakes {
+            let bytes = jobs.iter().filter(|job| job.repo == *id).map(|job| job.facts.size).sum();
+            intake.reserve(bytes).doing(|| id.to_string())?;
+        }
         progress(stored.iter().map(|job| job.facts.size).sum());
         let left = AtomicU64::new(jobs.iter().copied().map(on_disk).sum());
         require_space(root, left.load(Ordering::Relaxed))?;

@@ -27,9 +27,7 @@ pub enum EvictionVerdict {
     Pinned,
     /// It exists nowhere else.
     Upload,
-    /// No gateway can download it again.
-    Irreplaceable,
-    /// A program has a file of the repository open.
+    /// A program has a file of the repository open, or a standing order names it.
     Open,
     /// Somebody downloads files of this repository.
     Downloading,

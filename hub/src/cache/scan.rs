@@ -3,7 +3,7 @@
 use super::repo::{Repo, SnapshotEntry};
 use crate::layout::etag::is_etag;
 use crate::layout::origin::{CommitSource, Origin};
-use crate::layout::paths::{BLOBS, INCOMPLETE, RepoLock};
+use crate::layout::paths::{BLOBS, INCOMPLETE, MANAGED, RepoLock};
 use crate::layout::pins::Pins;
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::Tree;
@@ -42,6 +42,8 @@ pub struct CachedRevision {
     pub origin: Option<Origin>,
     /// Whether the commit was made in a cluster, so that no other Hub has it.
     pub is_upload: bool,
+    /// When a node last recorded its use. Only a managed cache knows.
+    pub used: Option<Timestamp>,
 }
 
 /// A file of a commit that is in the cache.
@@ -93,9 +95,9 @@ impl CachedRevision {
         contents(&self.files).values().sum()
     }
 
-    /// When one of its files was last read.
+    /// When it was last asked for, or one of its files was read.
     pub fn accessed(&self) -> Option<Timestamp> {
-        self.files.iter().map(|file| file.accessed).max()
+        self.files.iter().map(|file| file.accessed).max().max(self.used)
     }
 
     /// Whether a gateway has downloaded it.
@@ -208,6 +210,7 @@ impl Repo {
         Ok(CachedRevision {
             refs,
             behind,
+            used: if self.io.stat(MANAGED).await?.is_some() { self.last_use(&commit).await? } else { None },
             is_upload: tree.is_some_and(Tree::is_local),
             origin: self.origin(&commit).await?,
             commit,

@@ -10,6 +10,8 @@ use crate::cache::repo::Repo;
 use crate::http::refusal::Refusal;
 use crate::layout::etag::Naming;
 use crate::layout::paths::RepoLock;
+use crate::space::CacheSpace;
+use crate::space::needs::refusal_of;
 use bytes::Bytes;
 use hfcache_base::{Error, Result};
 use std::sync::Arc;
@@ -21,6 +23,10 @@ use tokio::time::timeout;
 const SAVE_EVERY: u64 = 16 << 20;
 /// How long a client that has the lock of a blob may write nothing. Shorter than the patience of clients.
 const CLIENT_SILENCE_MAX: Duration = Duration::from_secs(3);
+/// Files outside of the cache reserve nothing, and may take the space. How often to make room again then, and the
+/// pause in which the figures of the disks catch up.
+const FULL_RETRIES: u32 = 3;
+const FULL_PAUSE: Duration = Duration::from_secs(7);
 
 #[derive(Clone, Default)]
 pub(super) struct Progress {
@@ -49,7 +55,29 @@ impl From<Error> for Trouble {
     }
 }
 
+/// Reserves the space before the first byte.
 pub(super) async fn download(
+    store: &Store,
+    space: &Arc<CacheSpace>,
+    source: &Arc<Source>,
+    report: &watch::Sender<Progress>,
+) -> Result<(), Trouble> {
+    let WantedFile { commit, path, .. } = &source.file;
+    let mut retries = if space.settings().await?.is_some() { FULL_RETRIES } else { 0 };
+    loop {
+        let reserved = space.reserve_download(&source.repo, commit, path, source.is_background).await;
+        let _room = reserved.map_err(refusal_of)?;
+        match store_file(store, source, report).await {
+            Err(Trouble::Refused(refusal)) if refusal.is_full() && retries > 0 => retries -= 1,
+            stored => return stored,
+        }
+        // What could not be saved goes with the last handle.
+        report.send_modify(|progress| progress.content = None);
+        tokio::time::sleep(FULL_PAUSE).await;
+    }
+}
+
+async fn store_file(
     store: &Store,
     source: &Arc<Source>,
     report: &watch::Sender<Progress>,

@@ -9,6 +9,7 @@ use crate::cache::cluster::store::Store;
 use crate::http::refusal::Refusal;
 use crate::layout::repo_id::RepoId;
 use crate::slots::{Slot, Slots, Uid};
+use crate::space::CacheSpace;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -44,6 +45,7 @@ impl Fetch {
     /// Starts a download as soon as one of its users gets a slot. `over` is called at its end.
     pub(crate) fn start(
         store: Store,
+        space: Arc<CacheSpace>,
         source: Source,
         slots: Slots,
         over: impl FnOnce(&Result<(), Trouble>) + Send + 'static,
@@ -57,7 +59,7 @@ impl Fetch {
             let in_turn = async {
                 let _slot = first_slot(&slots, asking).await;
                 let store = store.for_one_task();
-                while_listed(&store, &source, download(&store, &source, &report)).await
+                while_listed(&store, &source, download(&store, &space, &source, &report)).await
             };
             let end = interest.run(in_turn).await;
             let WantedFile { repo, path, size, .. } = &source.file;
@@ -93,10 +95,6 @@ impl Fetch {
             done: self.progress.borrow().done,
             size: self.source.file.size,
         }
-    }
-
-    pub(crate) fn left(&self) -> u64 {
-        self.source.file.size.saturating_sub(self.progress.borrow().done)
     }
 
     /// Waits for bytes after `offset` and returns at most `max` of them.

@@ -17,6 +17,7 @@ use crate::layout::paths::RepoLock;
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::tree_file;
 use crate::slots::{Slots, Uid};
+use crate::space::CacheSpace;
 use crate::threads::within_descriptors;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -52,9 +53,6 @@ const DAMAGE_PAUSE: Duration = Duration::from_secs(600);
 /// How long to remember damaged files. Longer than any download.
 const DAMAGE_AGE_MAX: Duration = Duration::from_secs(7 * 86_400);
 
-/// How long a download that has found no space counts as waiting for it.
-const STALLED_AGE_MAX: Duration = Duration::from_secs(30);
-
 type Resolving = Shared<BoxFuture<'static, Result<String, Refusal>>>;
 
 /// Handles the calls of [`super::Gateways`].
@@ -70,8 +68,7 @@ pub struct Gateway {
     large_slots: Slots,
     small_slots: Slots,
     resolving: Mutex<HashMap<String, (Resolving, Interest)>>,
-    /// Downloads that have found no space, with the bytes that they lack, and when.
-    stalled: Mutex<HashMap<String, (u64, Instant)>>,
+    space: Arc<CacheSpace>,
     /// How often each blob was damaged, and when last.
     damaged: Mutex<HashMap<String, (u32, Instant)>>,
 }
@@ -83,6 +80,7 @@ impl Gateway {
         files: &Files,
         root: InodeId,
         clock: Arc<dyn Clock>,
+        space: Arc<CacheSpace>,
     ) -> Result<Arc<Self>> {
         let rules = Rules::new(&upstream.as_ref().map(|options| options.rules.clone()).unwrap_or_default())?;
         let upstream = upstream.map(Upstream::new).transpose()?;
@@ -98,7 +96,7 @@ impl Gateway {
             large_slots: slots(),
             small_slots: slots(),
             resolving: Mutex::default(),
-            stalled: Mutex::default(),
+            space,
             damaged: Mutex::default(),
         }))
     }
@@ -106,16 +104,6 @@ impl Gateway {
     /// What this node is downloading.
     pub fn downloads(&self) -> Vec<Download> {
         self.fetches.lock().values().map(|fetch| fetch.download()).collect()
-    }
-
-    /// How many more bytes its downloads will store.
-    pub fn space_needed(&self) -> u64 {
-        let mut needed = self.stalled.lock().clone();
-        needed.retain(|_, (_, since)| since.elapsed() < STALLED_AGE_MAX);
-        needed.extend(
-            self.fetches.lock().iter().map(|(key, fetch)| (key.clone(), (fetch.left(), Instant::now()))),
-        );
-        needed.values().fold(0, |sum, (bytes, _)| sum.saturating_add(*bytes))
     }
 
     /// Many may ask for the same revision at once. The upstream Hub is asked once, and for each visitor with their token.
@@ -287,7 +275,7 @@ impl Gateway {
                     me.ended(&key, end);
                 }
             };
-            Arc::new(Fetch::start(self.store.clone(), source, slots.clone(), over))
+            Arc::new(Fetch::start(self.store.clone(), Arc::clone(&self.space), source, slots.clone(), over))
         });
         fetch.add_user(uid);
         Ok(Arc::clone(fetch))
@@ -306,13 +294,7 @@ impl Gateway {
     }
 
     fn ended(&self, key: &str, end: &Result<(), Trouble>) {
-        let left = self.fetches.lock().remove(key).map_or(0, |fetch| fetch.left());
-        let mut stalled = self.stalled.lock();
-        stalled.retain(|other, (_, since)| other != key && since.elapsed() < STALLED_AGE_MAX);
-        if matches!(end, Err(Trouble::Refused(refusal)) if refusal.is_full()) {
-            stalled.insert(key.to_owned(), (left, Instant::now()));
-        }
-        drop(stalled);
+        self.fetches.lock().remove(key);
         if let Err(Trouble::Damaged) = end {
             let mut damaged = self.damaged.lock();
             let (times, last) = damaged.entry(key.to_owned()).or_insert((0, Instant::now()));

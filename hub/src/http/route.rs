@@ -20,6 +20,11 @@ pub(crate) enum Route {
         revision: String,
         path: String,
     },
+    /// Make room for the files of `hfcache pull`.
+    Reserve {
+        repo: RepoId,
+        revision: String,
+    },
     /// Download a file to the cluster. Only `hfcache pull` asks for this.
     Pull {
         repo: RepoId,
@@ -95,7 +100,8 @@ impl Route {
             ["api", "validate-yaml"] if method == Method::POST => Some(Self::ValidateYaml),
             ["api", kind, rest @ ..] if method == Method::POST => {
                 let route = of_repo(RepoKind::from_plural(kind)?, rest, Self::of_api)?;
-                matches!(route, Self::PathsInfo { .. } | Self::Pull { .. }).then_some(route)
+                matches!(route, Self::PathsInfo { .. } | Self::Pull { .. } | Self::Reserve { .. })
+                    .then_some(route)
             }
             _ if !reads => None,
             ["v2", org, name, what, rest] => {
@@ -127,7 +133,8 @@ impl Route {
             ["api", kind] => RepoKind::from_plural(kind).map(Self::List),
             ["api", kind, rest @ ..] => {
                 let route = of_repo(RepoKind::from_plural(kind)?, rest, Self::of_api)?;
-                (!matches!(route, Self::PathsInfo { .. } | Self::Pull { .. })).then_some(route)
+                (!matches!(route, Self::PathsInfo { .. } | Self::Pull { .. } | Self::Reserve { .. }))
+                    .then_some(route)
             }
             ["datasets", rest @ ..] => of_repo(RepoKind::Dataset, rest, Self::of_file),
             ["kernels", rest @ ..] => of_repo(RepoKind::Kernel, rest, Self::of_file),
@@ -151,6 +158,7 @@ impl Route {
             ["tree", at] => Self::Tree { repo, revision: revision(at), path: String::new() },
             ["tree", at, path @ ..] => Self::Tree { repo, revision: revision(at), path: path.join("/") },
             ["paths-info", at] => Self::PathsInfo { repo, revision: revision(at) },
+            ["reserve-space", at] => Self::Reserve { repo, revision: revision(at) },
             ["pull", at, path @ ..] => {
                 let path = path.join("/");
                 split_path(&path)?;

@@ -1,6 +1,10 @@
 //! The settings of a managed cache.
 
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// Nodes need this long to renew a lease, whatever the settings say.
+pub(crate) const LEASE_MIN: Duration = Duration::from_secs(10);
 
 /// What the cluster may remove by itself. Each includes those before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -35,14 +39,24 @@ impl Default for ManagedSettings {
         Self {
             curators: None,
             evict: Evictable::default(),
-            evict_above: 85,
-            evict_to: 75,
+            evict_above: 89,
+            evict_to: 88,
             unused_for_seconds: 3_600,
         }
     }
 }
 
 impl ManagedSettings {
+    /// How old the record of a use may be before it is written again.
+    pub(crate) fn renewal(&self) -> Duration {
+        Duration::from_secs((self.unused_for_seconds / 60).clamp(1, 60))
+    }
+
+    /// How long a commit stays after its last recorded use.
+    pub fn lease(&self) -> Duration {
+        Duration::from_secs(self.unused_for_seconds).saturating_add(self.renewal()).max(LEASE_MIN)
+    }
+
     /// How many bytes to evict; `None` below the upper level.
     pub fn excess(&self, total: u64, used: u64) -> Option<u64> {
         let level = |percent: u8| total / 100 * u64::from(percent.min(100));
@@ -63,7 +77,7 @@ mod tests {
 
     #[test]
     fn eviction_runs_between_two_levels() {
-        let settings = ManagedSettings::default();
+        let settings = ManagedSettings { evict_above: 85, evict_to: 75, ..ManagedSettings::default() };
         assert_eq!((settings.excess(1_000, 850), settings.excess(1_000, 851)), (None, Some(101)));
         assert_eq!((settings.excess(1_000, 1_000), settings.excess(0, 0)), (Some(250), None));
         assert_eq!(ManagedSettings { evict: Evictable::Nothing, ..settings }.excess(1_000, 1_000), None);

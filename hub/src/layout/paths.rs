@@ -55,6 +55,8 @@ pub(crate) const ADDITION: &str = "addition.json";
 
 /// Ends the name of a file that is being written. Clients use it, too.
 pub(crate) const INCOMPLETE: &str = ".incomplete";
+/// Ends the name of a blob that a gateway downloads, or can continue.
+pub(crate) const RESUMABLE: &str = ".gateway.incomplete";
 /// Ends the name of a blob that is being imported.
 pub(crate) const IMPORTING: &str = ".import.incomplete";
 

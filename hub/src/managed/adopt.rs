@@ -16,7 +16,7 @@ use crate::layout::repo_id::RepoId;
 use crate::layout::tree::folder_commit;
 use crate::threads::compute;
 use futures::{StreamExt, TryStreamExt, stream};
-use hfcache_base::meta::{FileKind, NewNode, SetAttr, SetTime, Timestamp};
+use hfcache_base::meta::{FileKind, NewNode, SetAttr, SetTime, Timestamp, Usage};
 use hfcache_base::{Error, Kind, Result};
 use std::time::Duration;
 
@@ -68,6 +68,13 @@ impl Keeper {
         let set = SetAttr { uid: Some(owner), ..SetAttr::default() };
         self.store.files.set_attr(self.store.dir(&inbox(user)).await?.ino, set).await?;
         Ok(inbox(user))
+    }
+
+    /// Fails unless this user may add so many bytes, so that nothing is evicted for an import that cannot succeed.
+    pub async fn admit_import(&self, user: &User, id: &RepoId, bytes: u64) -> Result<()> {
+        self.authorize(user, id).await?;
+        let payer = rights::payer(&self.require_managed().await?, &self.accounts, user, id).await;
+        self.store.paid_by(payer).require_quota(id, Usage::of_bytes(bytes)).await
     }
 
     /// Completes it. If this is interrupted, it can be repeated.
@@ -123,7 +130,13 @@ impl Keeper {
         let blobs: Vec<String> = addition.blobs().into_iter().map(str::to_owned).collect();
         let taken = stream::iter(blobs).map(|etag| self.take(&theirs, staged(id.blob_path(&etag)), id, etag));
         taken.buffer_unordered(BLOBS_AT_ONCE).try_collect::<()>().await?;
+        let known = repo.commits().await?;
         let stayed = repo.add(&repo.lock(RepoLock::Commit).await?, &addition).await?;
+        for new in &addition.commits {
+            if matches!(addition.origin.source, CommitSource::Import { .. }) && !known.contains(&new.commit) {
+                self.store.forget_use(id, &new.commit).await?;
+            }
+        }
         theirs.remove_all(&staged(id.directory())).await?;
         tracing::info!(target: "hfcache_audit", uid = user.uid, repo = %id, "imported");
         Ok(Delivered { stayed, unpublished })

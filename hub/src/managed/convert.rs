@@ -174,11 +174,15 @@ impl Conversion<'_> {
             let Some(first) = self.store.stat(&paths[0]).await?.or(self.store.stat(&paths[1]).await?) else {
                 continue;
             };
+            if repo.origin(&commit).await?.is_some() {
+                continue;
+            }
             repo.record_origin(
                 &commit,
                 &Origin::new(CommitSource::Unmanaged, Some(first.uid), first.modified),
             )
             .await?;
+            self.store.forget_use(&repo.id, &commit).await?;
         }
         for pin in repo.pins().await?.iter().filter(|pin| pin.owner.is_none() && pin.pod.is_none()) {
             let path = |pin: &Pin| repo.id.path(&format!("{PINS}/{}", pin.file_name()));

@@ -75,7 +75,12 @@ impl Push<'_> {
         let files = files.ok_or_else(|| invalid("the shard is damaged or of an unknown version"))?;
         let store = self.paying(repo).await;
         let mut xorbs = Xorbs::new(&store, repo, self.unfinished(repo, day).await?);
-        let joined = join_all(&store, repo, &mut xorbs, &files).await;
+        let mut joined = join_all(&store, repo, &mut xorbs, &files).await;
+        if let Some(space) = self.space.filter(|_| joined.as_ref().is_err_and(Refusal::is_full))
+            && let Ok(_room) = space.reserve_copy(None, repo).await
+        {
+            joined = join_all(&store, repo, &mut xorbs, &files).await;
+        }
         if self.releases_xorbs() {
             let released = match &joined {
                 Ok(()) => xorbs.release().await,

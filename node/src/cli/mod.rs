@@ -81,6 +81,8 @@ enum Command {
     Pin(pin::PinCommand),
     /// Undo `hfcache pin`
     Unpin(pin::UnpinCommand),
+    /// Show what takes the space of the cache, and what would go next
+    Space(space::report::SpaceCommand),
     /// Free space by removing the least recently used revisions
     Evict(evict::EvictCommand),
     /// Let the cluster own the cache, so that nobody changes a model by accident
@@ -209,6 +211,7 @@ impl Cli {
             Command::Prune(c) => c.run(),
             Command::Pin(c) => c.run(),
             Command::Unpin(c) => c.run(),
+            Command::Space(c) => c.run(),
             Command::Evict(c) => c.run(),
             Command::Managed(c) => c.run(),
             Command::Share(c) => c.run(),

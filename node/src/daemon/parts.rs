@@ -11,6 +11,7 @@ use crate::data::config::{Atime, Config, SmallFiles};
 use crate::data::members::FirstMembers;
 use crate::data::{DataDir, json_file, registry, shard_dirs, superseded};
 use crate::handlers::Requests;
+use crate::handlers::cache::space_host::NodeSpaceHost;
 use crate::health::quorum;
 use crate::mount::NodeMount;
 use crate::mount::guard::{self, FoundMount, Guard};
@@ -24,7 +25,7 @@ use crate::socket::bind_for_all;
 use crate::workers::announce::{AnnounceCapacity, AnnounceDomain, RetireKey, announce};
 use crate::workers::backups::WriteBackups;
 use crate::workers::drain::DrainDisks;
-use crate::workers::eviction::Evict;
+use crate::workers::eviction::{Evict, FindMappings, RenewLeases, RenewReservations};
 use crate::workers::guard::RenewGuard;
 use crate::workers::light::TellHome;
 use crate::workers::old_members::RemoveOldMembers;
@@ -179,6 +180,7 @@ impl Parts {
             kept: Mutex::default(),
             workers: Arc::default(),
             hub: OnceLock::new(),
+            cache_space: OnceLock::new(),
             root: OnceLock::new(),
             light_traffic: LightTraffic::default(),
         });
@@ -258,7 +260,10 @@ impl Parts {
         self.work(&node, RemovePrivateFiles(node.clone()));
         self.work(&node, KeepWarm::new(node.clone()));
         self.work(&node, WatchClock(node.clone()));
-        self.work(&node, Evict { node: node.clone(), is_stuck: false });
+        self.work(&node, Evict { node: node.clone(), expired: node.clock.now() });
+        self.work(&node, RenewLeases(node.clone()));
+        self.work(&node, RenewReservations(node.clone()));
+        self.work(&node, FindMappings::new(node.clone()));
         self.tasks.spawn(notify::report(node));
         Ok(())
     }
@@ -276,7 +281,8 @@ impl Parts {
         let ids = config.mount.ids()?.limited_to(meta.map().rights_of(net.me()).users);
         let files = self.mount(node, ExportOptions { root, ids: ids.clone() }, left, is_starting).await?;
         let (net, meta, clock, pages) = (net.clone(), meta.clone(), clock.clone(), Web::new(node.clone()));
-        let cluster = hub::Cluster { files: files.clone(), root, net, meta, clock, pages };
+        let space = NodeSpaceHost::open(node, &files, root);
+        let cluster = hub::Cluster { files: files.clone(), root, net, meta, clock, space, pages };
         if let Err(e) = data.create_root_secret(&RealRng::default()) {
             warn!(error = format!("{e:#}"), "the Hub endpoint cannot identify root");
         }

@@ -16,7 +16,7 @@ use crate::admin::server::Handler;
 use crate::admin::{AdminRequest, Progress, Requester};
 use crate::running::RunningNode;
 use async_trait::async_trait;
-use cache::{changes, convert, copies, managed, pods, stored, warm};
+use cache::{changes, convert, copies, managed, pods, stored, usage, warm};
 use diagnose::{fsck, mtu, scrub, status, why};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -155,6 +155,8 @@ impl Handler for Requests {
             entry::<trash::restore::Restore>(),
             entry::<copies::GetCopies>(),
             entry::<stored::HashStored>(),
+            entry::<usage::GetSpace>(),
+            entry::<usage::GetReposInUse>(),
             entry::<warm::Warm>(),
             entry::<warm::Orders>(),
             entry::<why::Why>(),

@@ -50,6 +50,7 @@ pub async fn collect(node: &Arc<RunningNode>) -> Result<Status> {
         if status.nodes.is_empty() {
             status.problems = vec![quorum::unheard(&FirstMembers::addresses(&node.data))];
         }
+        status.notes.extend(node.eviction_problem().map(|problem| format!("{problem}; see `hfcache space`")));
         let view = node.meta.read_stale();
         let running = view.sessions()?.iter().filter(|session| session.node.is_light()).count() as u64;
         let off = (view.light_members()?.len() as u64).saturating_sub(running);

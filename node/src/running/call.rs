@@ -4,6 +4,7 @@
 use super::activity::TrafficSum;
 use hfcache_base::seam::{Call, Net, ServiceId};
 use hfcache_base::{Epoch, Error, InodeId, Kind, NodeId, Result};
+use hfcache_hub::RepoId;
 use hfcache_storage::ScrubOrder;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -27,6 +28,8 @@ pub struct StatusRequest {
     pub file_use: Option<InodeId>,
     /// Send the directories of the repositories with open files.
     pub open_repos: bool,
+    /// Record the use of this commit for the caller, which may not write. Send whether it is still there.
+    pub lease: Option<(RepoId, String)>,
     /// Send whether the caller, which was a member at this epoch of the map, has been removed.
     pub removed_since: Option<Epoch>,
     /// Send the [`Status`](crate::health::report::Status) of the cluster, which a light member cannot work out.

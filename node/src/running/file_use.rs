@@ -2,14 +2,14 @@
 
 use super::RunningNode;
 use super::call::{StatusRequest, ask_for};
-use futures::future::try_join_all;
+use futures::future::join_all;
 use hfcache_base::seam::LocalKey;
 use hfcache_base::seam::Net;
 use hfcache_base::seam::View;
 use hfcache_base::{InodeId, NodeId, Result, blocking};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::fs::read_dir;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -48,27 +48,35 @@ pub async fn ask(net: &dyn Net, node: NodeId, ino: InodeId) -> Result<FileUse> {
     ask_for(net, node, &request, PATIENCE).await
 }
 
-/// The directories of the repositories in which a program on any node has a file open. Fails if a node that can still use files
-/// does not tell.
-pub async fn open_repos(node: &RunningNode) -> Result<HashSet<InodeId>> {
+/// The directories of the repositories in which a program has a file open, on any node that responds in time.
+pub async fn open_repos(node: &RunningNode) -> Result<BTreeSet<InodeId>> {
     let sessions = node.meta.read_known(|view| view.sessions()).await?;
     let others: HashSet<NodeId> =
         sessions.iter().map(|session| session.node).filter(|id| *id != node.net.me()).collect();
     let request = StatusRequest { open_repos: true, ..StatusRequest::default() };
     let asked =
         others.into_iter().map(|id| ask_for::<HashSet<InodeId>>(node.net.as_ref(), id, &request, PATIENCE));
-    Ok(try_join_all(asked).await?.into_iter().flatten().chain(node.open_places().await?).collect())
+    let answers = join_all(asked).await;
+    let own = node.open_places().await?;
+    Ok(answers.into_iter().flatten().flatten().chain(own).collect())
 }
 
 impl RunningNode {
     /// The directories of the repositories with open files.
     pub(super) async fn open_places(&self) -> Result<HashSet<InodeId>> {
-        let open = self.mount.files().map(|files| files.open_files()).unwrap_or_default();
+        let mut open = self.mount.files().map(|files| files.open_files()).unwrap_or_default();
+        open.extend(self.mapped_files().await?);
         let repos = |view: &dyn View| {
             let mut places = self.places(view);
             Ok(open.iter().filter_map(|file| places.repo_of(view.directory_of(*file).ok()?)).collect())
         };
         self.meta.read_known(repos).await
+    }
+
+    /// The files of the mount that programs of this machine have mapped.
+    pub async fn mapped_files(&self) -> Result<BTreeSet<InodeId>> {
+        let mount = self.paths.mount.clone();
+        blocking::run(move || Ok(mapped_in(&mount))).await
     }
 
     pub async fn file_use(&self, ino: InodeId) -> Result<FileUse> {
@@ -100,12 +108,22 @@ fn identity(path: &Path) -> Option<Identity> {
     Some((found.stx_dev_major, found.stx_dev_minor, found.stx_ino))
 }
 
+fn processes() -> impl Iterator<Item = (u32, PathBuf)> {
+    let all = read_dir("/proc").into_iter().flatten().flatten();
+    all.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))
+}
+
+fn mapped_in(mount: &Path) -> BTreeSet<InodeId> {
+    let Some((major, minor, _)) = identity(mount) else { return BTreeSet::new() };
+    let all = processes().flat_map(|(_, dir)| mappings(&dir));
+    all.filter(|file| (file.0, file.1) == (major, minor)).map(|file| InodeId(file.2)).collect()
+}
+
 fn programs(mount: &Path, ino: InodeId) -> Vec<Program> {
     let Some((major, minor, _)) = identity(mount) else { return Vec::new() };
     let wanted = (major, minor, ino.0);
-    let all = read_dir("/proc").into_iter().flatten().flatten();
-    let all = all.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())));
-    all.filter(|(_, dir): &(u32, PathBuf)| has_open(dir, wanted) || has_mapped(dir, wanted))
+    processes()
+        .filter(|(_, dir)| has_open(dir, wanted) || mappings(dir).contains(&wanted))
         .filter_map(|(pid, dir)| {
             let name = std::fs::read_to_string(dir.join("comm")).ok()?.trim_end().to_owned();
             Some(Program { pid, uid: std::fs::metadata(&dir).ok()?.uid(), name })
@@ -119,9 +137,9 @@ fn has_open(process: &Path, wanted: Identity) -> bool {
     open.any(|fd| identity(&fd.path()) == Some(wanted))
 }
 
-fn has_mapped(process: &Path, wanted: Identity) -> bool {
+fn mappings(process: &Path) -> Vec<Identity> {
     let maps = std::fs::read(process.join("maps")).unwrap_or_default();
-    String::from_utf8_lossy(&maps).lines().any(|line| mapped(line) == Some(wanted))
+    String::from_utf8_lossy(&maps).lines().filter_map(mapped).collect()
 }
 
 /// Parses a line such as `7f00-7f01 r--p 00000000 00:2f 1234   /hf/file`.

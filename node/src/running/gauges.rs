@@ -41,6 +41,7 @@ impl RunningNode {
         if let Err(e) = self.measure_quotas() {
             tracing::debug!(error = %e, "read the quotas");
         }
+        gauge!("hfcache_eviction_blocked").set(gauge_if(self.eviction_problem().is_some()));
         let map = self.meta.map();
         let (wall, planned) = (self.clock.wall(), self.meta.read_stale().maintenance().unwrap_or_default());
         let is_planned = |id| planned.get(&id).is_some_and(|until| *until > wall);

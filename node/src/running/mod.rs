@@ -31,7 +31,7 @@ use hfcache_base::{
     Allowed, ClusterMap, Epoch, Error, InodeId, Kind, LightMember, Member, Node, NodeId, NodeState, Result,
 };
 use hfcache_files::Files;
-use hfcache_hub::{Gateways, HUB, Keeper};
+use hfcache_hub::{CacheSpace, Gateways, HUB, Keeper, eviction_problem};
 use hfcache_net::Identity;
 use hfcache_storage::{Losses, Room, Store, losses};
 use light_traffic::LightTraffic;
@@ -83,6 +83,7 @@ pub struct RunningNode {
     pub workers: WorkerStates,
     /// Unset until it has started.
     pub hub: OnceLock<Endpoint>,
+    pub cache_space: OnceLock<Arc<CacheSpace>>,
     /// The directory that it has mounted.
     pub root: OnceLock<InodeId>,
     pub light_traffic: LightTraffic,
@@ -182,10 +183,24 @@ impl RunningNode {
         Ok(Keeper::new(&files, self.shown_root()?, Arc::new(Names(Arc::new(ids)))))
     }
 
-    /// The same if this node may write there as root.
-    pub fn keeper_to_change(&self) -> Result<Keeper> {
+    pub fn cache_space(&self) -> Result<&Arc<CacheSpace>> {
+        self.cache_space.get().ok_or_else(|| Error::new(Kind::Unavailable, "the node has not mounted"))
+    }
+
+    /// Why eviction does not reach its goal. A light member may not know.
+    pub fn eviction_problem(&self) -> Option<String> {
+        eviction_problem(self.meta.read_stale().as_ref(), *self.root.get()?)
+    }
+
+    /// Whether this node may write to the cache as root.
+    pub fn may_change_cache(&self) -> bool {
         let rights = self.meta.map().rights_of(self.net.me());
-        if self.config.mount.read_only || rights.allowed == Allowed::Read || rights.users.is_some() {
+        !self.config.mount.read_only && rights.allowed != Allowed::Read && rights.users.is_none()
+    }
+
+    /// Like [`RunningNode::keeper`], if it may.
+    pub fn keeper_to_change(&self) -> Result<Keeper> {
+        if !self.may_change_cache() {
             return Err(Error::new(
                 Kind::ReadOnly,
                 "this node may not change a managed cache; use another node",
@@ -317,6 +332,9 @@ impl Service for RunningNode {
             }
             StatusRequest { file_use: Some(ino), .. } => serde_json::to_vec(&self.file_use(ino).await?),
             StatusRequest { open_repos: true, .. } => serde_json::to_vec(&self.open_places().await?),
+            StatusRequest { lease: Some((repo, commit)), .. } if self.may_change_cache() => {
+                serde_json::to_vec(&self.cache_space()?.lease(&repo, &commit).await?)
+            }
             StatusRequest { removed_since: Some(epoch), .. } => {
                 let map = self.meta.map();
                 let is_member =

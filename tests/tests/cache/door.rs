@@ -168,7 +168,7 @@ fn the_rule_of_who_may_read_outlasts_the_content(site: &Site) {
     alice.ok("hfcache pull acme/ruled");
     for removal in [
         "hfcache rm acme/ruled --yes",
-        "touch -d '90 days ago' $H/$R/blobs/*; hfcache evict --unused-for 80d --yes",
+        "touch -d '90 days ago' $H/$R/blobs/* $H/$R/.origins/*; hfcache evict --unused-for 80d --yes",
         r#"setpriv --reuid=carol --regid=carol --init-groups curl -sSf -X DELETE $E/api/repos/delete \
            -H 'Content-Type: application/json' -d '{"organization": "acme", "name": "ruled"}'"#,
     ] {
@@ -231,7 +231,10 @@ fn what_cannot_be_fetched_again_goes_to_the_trash(site: &Site) {
     };
     site.hub.get("/_hide?repo=acme/gone&tokens=nobody");
     comes_back("gone", "hfcache rm acme/gone --yes");
-    comes_back("gone", "touch -d '90 days ago' $H/*--gone/blobs/*; hfcache evict --unused-for 80d --yes");
+    comes_back(
+        "gone",
+        "touch -d '90 days ago' $H/*--gone/blobs/* $H/*--gone/.origins/*; hfcache evict --unused-for 80d --yes",
+    );
     site.hub.get("/_api?route=revision&kind=status502&times=1000");
     comes_back("unsure", "hfcache rm acme/unsure --yes");
 }

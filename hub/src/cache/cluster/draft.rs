@@ -4,7 +4,7 @@ use super::content::Content;
 use super::entries::if_found;
 use super::store::{FILE_MODE, Store};
 use crate::cache::io::random_suffix;
-use crate::layout::paths::{BLOBS, INCOMPLETE};
+use crate::layout::paths::{BLOBS, INCOMPLETE, RESUMABLE};
 use crate::layout::repo_id::RepoId;
 use hfcache_base::meta::{Attr, RenameMode, SetAttr};
 use hfcache_base::{InodeId, Result};
@@ -36,7 +36,7 @@ impl Store {
     /// Continues a blob where an earlier attempt, on any node, has ended. The caller holds the lock for its download.
     pub(crate) async fn resume(&self, repo: &RepoId, etag: &str) -> Result<Draft> {
         let dir = self.dir(&repo.path(BLOBS)).await?;
-        self.open_draft(&dir, etag, format!("{etag}.gateway{INCOMPLETE}"), true).await
+        self.open_draft(&dir, etag, format!("{etag}{RESUMABLE}"), true).await
     }
 
     /// Starts a blob as a copy of a file. Both refer to the same data, but later changes of that file do not reach the copy.

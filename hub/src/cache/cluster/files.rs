@@ -16,7 +16,7 @@ use crate::threads::compute;
 use async_trait::async_trait;
 use futures::future::{BoxFuture, try_join_all};
 use hfcache_base::acl::ACCESS;
-use hfcache_base::meta::{Attr, FileKind, NewNode, RenameMode, SetAttr, SetTime};
+use hfcache_base::meta::{Attr, FileKind, NewNode, RenameMode, SetAttr, SetTime, Timestamp};
 use hfcache_base::{Kind, Result};
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
@@ -41,6 +41,13 @@ impl Store {
     /// `None` if the cache is not managed.
     pub(crate) async fn managed(&self) -> Result<Option<ManagedSettings>> {
         managed_settings(&self.as_root()).await
+    }
+
+    /// For a commit that was used elsewhere before: lets the access times of its files say when.
+    pub(crate) async fn forget_use(&self, id: &RepoId, commit: &str) -> Result<()> {
+        let Some(origin) = self.find(&id.origin_path(commit)).await? else { return Ok(()) };
+        let never = SetAttr { mtime: Some(SetTime::To(Timestamp(0))), ..SetAttr::default() };
+        self.files.set_attr(origin.ino, never).await.map(drop)
     }
 
     async fn regular(&self, path: &str) -> Result<Option<Attr>> {

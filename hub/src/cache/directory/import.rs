@@ -184,6 +184,9 @@ impl PlainImport {
     /// files with wrong content are only left out.
     pub fn run(self, options: ImportOptions, progress: &(dyn Fn(u64) + Sync)) -> Result<Imported> {
         let intake = Intake::begin(&self.to)?;
+        let is_staged = |new: &Content| new.etag.as_ref().is_some_and(|etag| intake.has_blob(etag, new.size));
+        let missing = self.sources.iter().filter(|source| !source.held && !is_staged(&source.content));
+        intake.reserve(missing.map(|source| source.content.size).sum())?;
         let stored = each(&self.sources, |source| self.store(&intake, source, progress));
         let mut imported = self.outcome();
         for (source, stored) in self.sources.iter().zip(&stored) {

@@ -16,6 +16,8 @@ use std::time::SystemTime;
 pub trait Inbox: Send + Sync {
     /// The cache into which this user puts content for a repository. Fails if they may not change that.
     fn open(&self, repo: &RepoId) -> Result<PathBuf>;
+    /// Makes room for so many more bytes there, or fails with the figures.
+    fn reserve(&self, repo: &RepoId, bytes: u64) -> Result<()>;
     /// Lets the node take it.
     fn deliver(&self, repo: &RepoId) -> Result<Delivered>;
 }
@@ -54,6 +56,11 @@ impl Intake {
             wait(io.remove(&id.blob_path(name)))?;
         }
         Ok(Self { target: target.clone(), staging, _lock: lock })
+    }
+
+    /// Lets a managed cache make room for blobs of this size.
+    pub(crate) fn reserve(&self, bytes: u64) -> Result<()> {
+        self.target.cache.inbox.as_ref().map_or(Ok(()), |inbox| inbox.reserve(&self.target.id, bytes))
     }
 
     /// Whether this or an earlier import has stored a blob.

@@ -75,6 +75,10 @@ impl HubEndpoint {
     }
 
     async fn ask(&self, method: Method, path: &[&str], query: &str) -> Result<Value> {
+        self.send(method, path, query, "").await
+    }
+
+    async fn send(&self, method: Method, path: &[&str], query: &str, body: &str) -> Result<Value> {
         let mut url = self.url.clone();
         url.path_segments_mut()
             .ok()
@@ -83,15 +87,18 @@ impl HubEndpoint {
             .extend(path);
         url.set_query(Some(query).filter(|query| !query.is_empty()));
         loop {
-            match self.ask_once(method.clone(), url.clone()).await {
+            match self.ask_once(method.clone(), url.clone(), body).await {
                 Err(error) if self.waits_after(&error) => tokio::time::sleep(RETRY_PAUSE).await,
                 answered => return answered,
             }
         }
     }
 
-    async fn ask_once(&self, method: Method, url: Url) -> Result<Value> {
+    async fn ask_once(&self, method: Method, url: Url, body: &str) -> Result<Value> {
         let mut request = self.client.request(method, url);
+        if !body.is_empty() {
+            request = request.body(body.to_owned());
+        }
         if let Some(token) = &self.token {
             request = request.bearer_auth(token);
         }
@@ -138,6 +145,8 @@ pub struct Selection {
     pub repo: RepoAt,
     pub commit: String,
     pub files: Vec<(String, u64)>,
+    /// For each file of the commit, in the order of their paths: `1` if it is selected, else `0`.
+    marks: String,
 }
 
 impl Selection {
@@ -145,8 +154,19 @@ impl Selection {
         self.files.iter().map(|(_, size)| size).sum()
     }
 
+    /// Fails at once if they cannot all fit. Other errors, as from an earlier release, are left to the download.
+    async fn reserve(&self, endpoint: &HubEndpoint) -> Result<()> {
+        let is_full = |refusal: &EndpointRefusal| refusal.status == StatusCode::INSUFFICIENT_STORAGE;
+        let address = self.api(&["reserve-space", self.commit.as_str()]);
+        match endpoint.send(Method::POST, &address, "", &self.marks).await {
+            Err(e) if e.downcast_ref::<EndpointRefusal>().is_some_and(is_full) => Err(e),
+            _ => Ok(()),
+        }
+    }
+
     /// Waits until the cluster has all of them, and moves the bar by their bytes.
     pub async fn download(&self, endpoint: &HubEndpoint, bar: &ProgressBar) -> Result<()> {
+        self.reserve(endpoint).await?;
         let one = async |index: usize| {
             let (path, size) = &self.files[index];
             download(endpoint, self, path, *size, bar).await
@@ -190,14 +210,15 @@ pub async fn select(
         about["siblings"].as_array().context("the cluster does not know its files, and no gateway can ask")?
     {
         let (Some(path), Some(size)) = (file["rfilename"].as_str(), file["size"].as_u64()) else { continue };
-        if is_wanted(path) {
-            files.push((path.to_owned(), size));
-        }
+        files.push((path.to_owned(), size));
     }
+    files.sort();
+    let marks = files.iter().map(|(path, _)| if is_wanted(path.as_str()) { '1' } else { '0' }).collect();
+    files.retain(|(path, _)| is_wanted(path.as_str()));
     if files.is_empty() {
         bail!("no file matches");
     }
-    Ok(Selection { repo: repo.clone(), commit, files })
+    Ok(Selection { repo: repo.clone(), commit, files, marks })
 }
 
 /// Waits until the cluster has a file.

@@ -4,6 +4,7 @@ use super::rm::{Removal, remove};
 use super::{CacheOptions, ago, node_of, now, scan, select, short};
 use crate::cli::prelude::*;
 use crate::handlers::cache::managed::GetManaged;
+use crate::handlers::cache::usage::GetReposInUse;
 use crate::units::{parse_size, parse_span, utc};
 use hfcache_hub::{Decision, EvictionRules, EvictionVerdict, plan_eviction};
 use std::time::Duration;
@@ -14,8 +15,9 @@ const UNUSED_FOR: Duration = Duration::from_secs(2 * 86_400);
 #[derive(Debug, Args)]
 #[command(
     after_help = "Removes whole revisions, the least recently used first. Keeps what is pinned, uploads, and repositories that somebody \
-    downloads from. With --free, stops as soon as enough space is free; the exit status is 1 if that was not possible.\n\n\
-    Access times are accurate to a day. On a file system without them (`noatime`), the time of the download counts.\n\n\
+    downloads from or has open. With --free, stops as soon as enough space is free; the exit status is 1 if that was not possible.\n\n\
+    A managed cache knows the last use to a minute; elsewhere, access times are accurate to a day. \
+    On a file system without them (`noatime`), the time of the download counts.\n\n\
     EXAMPLES:\n  \
     hfcache evict --free 500GiB --dry-run\n  \
     hfcache evict --unused-for 30d --yes"
@@ -57,7 +59,6 @@ const fn reason(verdict: EvictionVerdict) -> &'static str {
         EvictionVerdict::Remove => "not used recently",
         EvictionVerdict::Pinned => "pinned",
         EvictionVerdict::Upload => "uploaded; --uploads removes it",
-        EvictionVerdict::Irreplaceable => "cannot be downloaded again",
         EvictionVerdict::Open => "in use",
         EvictionVerdict::Downloading => "a download is running",
         EvictionVerdict::RecentlyUsed => "used recently",
@@ -71,10 +72,21 @@ impl EvictCommand {
         let cache = self.options.open()?;
         let repos = scan(&select(&cache, &[])?);
         let unused_for = self.unused_for.unwrap_or(UNUSED_FOR);
+        let client = node_of(cache.path()).map(|node| Client { data: Some(node.data), json: false });
+        let in_use = match client.as_ref().map(|client| client.ask(GetReposInUse::default())) {
+            Some(Ok(repos)) => repos,
+            Some(Err(e)) => {
+                note(&format!(
+                    "going by access times only, because the node does not say what is open: {e:#}"
+                ));
+                Vec::new()
+            }
+            None => Vec::new(),
+        };
         let decisions = plan_eviction(
             &repos,
             &EvictionRules { now: now(), free: self.free, unused_for, uploads: self.uploads },
-            |_, _| None,
+            |repo, _| in_use.contains(&repo.id).then_some(EvictionVerdict::Open),
         );
         let mut removals = Vec::new();
         for repo in repos {
@@ -89,8 +101,7 @@ impl EvictCommand {
         if let Some(wanted) = too_little {
             note(&format!("only {} of {} can be freed; --dry-run shows why", bytes(freed), bytes(wanted)));
         }
-        let status = node_of(cache.path())
-            .map(|node| Client { data: Some(node.data), json: false }.ask(GetManaged {}));
+        let status = client.map(|client| client.ask(GetManaged {}));
         if !removals.is_empty() && status.is_some_and(|status| status.is_ok_and(|status| !status.gateway)) {
             note("this cluster has no gateway, so it cannot download again what you remove");
         }

@@ -55,7 +55,7 @@ struct Pulled {
 
 impl Pulled {
     fn of(selection: &Selection) -> Self {
-        let Selection { repo, commit, files } = selection;
+        let Selection { repo, commit, files, .. } = selection;
         Self {
             repo: repo.to_string(),
             commit: commit.clone(),

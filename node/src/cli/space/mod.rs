@@ -4,5 +4,6 @@ pub mod limits;
 pub mod meta;
 pub mod quota;
 pub mod rate;
+pub mod report;
 pub mod share;
 pub mod trash;

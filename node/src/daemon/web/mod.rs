@@ -2,27 +2,31 @@
 
 pub mod catalogue;
 
+use crate::handlers::cache::usage::shown_to;
 use crate::health::overview::{Collected, Viewer};
 use crate::running::RunningNode;
 use async_trait::async_trait;
 use hfcache_base::seam::Moment;
 use hfcache_base::{Error, Kind, Result};
-use hfcache_hub::{NoPage, Page, PageRequest, Pages};
+use hfcache_hub::{NoPage, Page, PageRequest, Pages, SpaceReport};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 
 /// How long all viewers get the same facts, so that many of them are no load for the cluster.
 const FRESH: Duration = Duration::from_secs(1);
+/// The same for the report of space, which looks at all repositories.
+const SPACE_FRESH: Duration = Duration::from_secs(5);
 
 pub struct Web {
     node: Arc<RunningNode>,
     collected: Mutex<Option<(Moment, Arc<Collected>)>>,
+    space: Mutex<Option<(Moment, SpaceReport)>>,
 }
 
 impl Web {
     pub fn new(node: Arc<RunningNode>) -> Arc<Self> {
-        Arc::new(Self { node, collected: Mutex::default() })
+        Arc::new(Self { node, collected: Mutex::default(), space: Mutex::default() })
     }
 
     async fn collected(&self) -> Result<Arc<Collected>> {
@@ -36,6 +40,21 @@ impl Web {
         let new = Arc::new(Collected::new(&self.node).await?);
         *collected = Some((self.node.clock.now(), Arc::clone(&new)));
         Ok(new)
+    }
+
+    async fn space(&self, request: &PageRequest<'_>) -> Result<Vec<u8>> {
+        let mut known = self.space.lock().await;
+        let report = match known.clone().filter(|(at, _)| self.node.clock.now().since(*at) < SPACE_FRESH) {
+            Some((_, report)) => report,
+            None => {
+                let report = self.node.cache_space()?.report().await?;
+                *known = Some((self.node.clock.now(), report.clone()));
+                report
+            }
+        };
+        drop(known);
+        serde_json::to_vec(&shown_to(&self.node, report, request.user).await?)
+            .map_err(|e| Error::new(Kind::Internal, "encode report").with_source(e))
     }
 
     async fn overview(&self, request: &PageRequest<'_>) -> Result<Vec<u8>> {
@@ -70,6 +89,12 @@ impl Pages for Web {
                 };
                 let found = found.map_err(|e| NoPage::Failed(format!("read the cache: {e}")))?;
                 Page { content_type: "application/json", body: found.to_string().into() }
+            }
+            "/space" => fixed("text/html; charset=utf-8", include_str!("space.html")),
+            "/space.js" => fixed("text/javascript; charset=utf-8", include_str!("space.js")),
+            "/space.json" => {
+                let report = self.space(&request).await.map_err(|e| NoPage::Failed(e.to_string()))?;
+                Page { content_type: "application/json", body: report.into() }
             }
             "/metrics" => Page {
                 content_type: "text/plain; version=0.0.4; charset=utf-8",

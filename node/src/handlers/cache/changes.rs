@@ -13,6 +13,8 @@ pub enum Action {
     /// Only ask whether the user may change the repository.
     Check,
     OpenInbox,
+    /// Make room for so many more bytes in the inbox.
+    Reserve(u64),
     Adopt,
     Remove {
         commits: BTreeSet<String>,
@@ -77,9 +79,20 @@ impl ChangeRepo {
                 outcome.inbox =
                     keeper.open_inbox(user, owner.map_or(0, |owner| owner.uid), repo).await?.into();
             }
+            Action::Reserve(bytes) => {
+                keeper.admit_import(user, repo, bytes).await?;
+                node.cache_space()?.reserve_import(user.uid, repo, bytes).await?;
+            }
             Action::Adopt => {
                 let gateways = node.gateways().await.map(Arc::as_ref);
-                outcome.delivered = keeper.adopt(user, repo, node.clock.wall(), gateways).await?;
+                let adopt = || keeper.adopt(user, repo, node.clock.wall(), gateways);
+                outcome.delivered = match adopt().await {
+                    Err(e) if e.kind().is_full() => {
+                        let _room = node.cache_space()?.reserve_copy(Some(user.uid), repo).await?;
+                        adopt().await?
+                    }
+                    adopted => adopted?,
+                };
             }
             Action::Remove { commits, evict } => {
                 let removed = keeper.remove(Some(user), repo, &commits).await?;

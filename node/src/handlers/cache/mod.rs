@@ -7,5 +7,7 @@ pub mod managed;
 pub mod pods;
 pub mod prune;
 pub mod removal;
+pub mod space_host;
 pub mod stored;
+pub mod usage;
 pub mod warm;

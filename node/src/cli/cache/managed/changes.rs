@@ -31,6 +31,10 @@ impl Inbox for ManagedCache {
         Ok(self.path.join(self.ask_io(repo, Action::OpenInbox)?.inbox))
     }
 
+    fn reserve(&self, repo: &RepoId, bytes: u64) -> io::Result<()> {
+        self.ask_io(repo, Action::Reserve(bytes)).map(drop)
+    }
+
     fn deliver(&self, repo: &RepoId) -> io::Result<Delivered> {
         Ok(self.ask_io(repo, Action::Adopt)?.delivered)
     }

@@ -1,0 +1,41 @@
+//! Tells the account of space what clients use and what they are about to download.
+
+use super::Hub;
+use crate::cache::cluster::HeldRepo;
+use crate::http::refusal::Refusal;
+use crate::layout::tree::RepoFile;
+use hyper::StatusCode;
+
+impl Hub {
+    /// Keeps a commit from being evicted. Returns `false` if that has just happened.
+    pub(super) async fn lease(&self, repo: &HeldRepo, commit: &str) -> Result<bool, Refusal> {
+        let Some(space) = &self.options.space else { return Ok(true) };
+        Ok(space.lease(&repo.id, commit).await?)
+    }
+
+    /// Makes room for a pull. `selected` has a `1` or `0` for each file of the commit, in the order of their paths.
+    pub(super) async fn reserve(
+        &self,
+        repo: &HeldRepo,
+        commit: &str,
+        selected: &[u8],
+    ) -> Result<(), Refusal> {
+        let Some(space) = &self.options.space else { return Ok(()) };
+        let Some(tree) = repo.tree(commit).await? else { return Ok(()) };
+        if selected.len() != tree.files.len() || selected.iter().any(|mark| !b"01".contains(mark)) {
+            let message = format!("send a 0 or 1 for each of the {} files", tree.files.len());
+            return Err(Refusal::new(StatusCode::BAD_REQUEST, message));
+        }
+        if !self.can_download().await {
+            return Ok(());
+        }
+        let files: Vec<&RepoFile> = tree
+            .files
+            .iter()
+            .zip(selected)
+            .filter(|(_, mark)| **mark == b'1')
+            .map(|(file, _)| file)
+            .collect();
+        space.reserve_pull(&repo.id, commit, &files).await
+    }
+}

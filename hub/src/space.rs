@@ -1,0 +1,105 @@
+//! One account of the space of a managed cache: what is in use, what is reserved, and what goes next.
+//!
+//! All of it is in the metadata, so any node can decide without asking the others. See ADR 0022.
+
+mod eviction;
+mod inventory;
+mod leases;
+pub(crate) mod ledger;
+pub(crate) mod needs;
+pub(crate) mod plan;
+pub(crate) mod report;
+pub(crate) mod reservations;
+mod shards;
+
+use crate::cache::cluster::store::Store;
+use crate::layout::repo_id::RepoId;
+use async_trait::async_trait;
+use hfcache_base::meta::Timestamp;
+use hfcache_base::seam::{Chunks, Clock, Meta};
+use hfcache_base::{InodeId, NodeId, Result};
+use hfcache_files::Files;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// What the account needs from its node.
+#[async_trait]
+pub trait SpaceHost: Send + Sync {
+    /// Whether this node may change the cache.
+    fn may_change(&self) -> bool;
+    /// Calls [`CacheSpace::lease`] on a node that may.
+    async fn lease_elsewhere(&self, repo: &RepoId, commit: &str) -> Result<()>;
+    /// The directories that standing orders name.
+    async fn ordered(&self) -> Result<BTreeSet<InodeId>>;
+    /// The directories of repositories that are open on nodes whose release takes no leases.
+    async fn open_without_lease(&self) -> Result<BTreeSet<InodeId>>;
+    /// Whether the cluster has a gateway, also if it is away.
+    async fn has_gateway(&self) -> bool;
+    /// See [`crate::Gateways::can_download`].
+    async fn can_download(&self, repo: &RepoId, commit: &str, was_downloaded: bool) -> Result<bool>;
+    /// Removes a commit unless it is pinned. It stays in the trash unless it is replaceable.
+    async fn remove(&self, repo: &RepoId, commit: &str, is_replaceable: bool) -> Result<()>;
+}
+
+pub struct SpaceOptions {
+    pub node: NodeId,
+    pub meta: Arc<dyn Meta>,
+    pub chunks: Arc<dyn Chunks>,
+    pub clock: Arc<dyn Clock>,
+    pub host: Arc<dyn SpaceHost>,
+}
+
+/// The account as one node keeps it. It does nothing while the cache is not managed.
+pub struct CacheSpace {
+    node: NodeId,
+    meta: Arc<dyn Meta>,
+    chunks: Arc<dyn Chunks>,
+    clock: Arc<dyn Clock>,
+    host: Arc<dyn SpaceHost>,
+    files: Arc<Files>,
+    store: Store,
+    leases: Mutex<leases::Leases>,
+    bookings: Mutex<reservations::Bookings>,
+    doubts: Mutex<inventory::Doubts>,
+    /// Lets only one task of this node wait for the lock of the cluster.
+    turn: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl CacheSpace {
+    /// How often to call [`CacheSpace::renew_leases`] and [`CacheSpace::renew_reservations`].
+    pub const RENEW_EVERY: Duration = Duration::from_secs(1);
+
+    /// For the cache in the directory `hub` of `root`.
+    pub fn new(files: &Files, root: InodeId, options: SpaceOptions) -> Arc<Self> {
+        let SpaceOptions { node, meta, chunks, clock, host } = options;
+        Arc::new(Self {
+            leases: Mutex::new(leases::Leases::new(clock.now())),
+            node,
+            meta,
+            chunks,
+            clock,
+            host,
+            files: files.uncached(),
+            store: Store::new(files, root),
+            bookings: Mutex::default(),
+            doubts: Mutex::default(),
+            turn: Arc::default(),
+        })
+    }
+
+    /// `None` if the work takes longer.
+    async fn within<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            done = work => Some(done),
+            () = self.clock.sleep(limit) => None,
+        }
+    }
+
+    /// Zero for a time in the future.
+    fn age(&self, time: Timestamp) -> Duration {
+        Duration::from_nanos(self.clock.wall().0.saturating_sub(time.0).max(0).unsigned_abs())
+    }
+}

@@ -1,0 +1,294 @@
+//! Frees space, for a reservation or to keep the cache at its fill level. One node at a time does so.
+
+use super::CacheSpace;
+use super::leases::EVICTING;
+use super::ledger::Ledger;
+use super::plan::{Amounts, Capacity, EvictionPlan, Inventory, Leftover, Reach, SpaceReason, Victim};
+use crate::cache::io::{CacheIo, Locked};
+use crate::layout::managed::{Evictable, ManagedSettings};
+use crate::layout::paths::{EVICTION_LOCK, RESUMABLE, RepoLock};
+use crate::layout::repo_id::RepoId;
+use crate::threads::task_failed;
+use futures::future::join_all;
+use hfcache_base::meta::{SetAttr, Usage};
+use hfcache_base::{Kind, Result};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::OwnedMutexGuard;
+
+/// How long the upstream Hub may take to say whether it has a commit.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+const CHECKS_AT_ONCE: usize = 16;
+/// How long to pass over a commit after a failure, and after the upstream Hub has said that it lacks it.
+const SKIP_FOR: Duration = Duration::from_secs(15);
+const KEEP_FOR: Duration = Duration::from_secs(600);
+/// How long an interrupted download can be continued if its space is not needed.
+const LEFTOVER_AGE_MAX: Duration = Duration::from_secs(86_400);
+
+/// The right to evict.
+pub(super) struct Turn {
+    _in_cluster: Locked,
+    _on_node: OwnedMutexGuard<()>,
+}
+
+/// A plan whose victims may go.
+pub(super) struct Approved {
+    pub(super) plan: EvictionPlan,
+    /// Those that the upstream Hub has.
+    replaceable: BTreeSet<(RepoId, String)>,
+}
+
+fn key(victim: &Victim) -> (RepoId, String) {
+    (victim.repo.clone(), victim.stock.commit.clone())
+}
+
+/// What has to go to bring the cache down to its lower level, if it is above the upper one.
+pub(super) fn excess(settings: &ManagedSettings, ledger: &Ledger) -> Amounts {
+    let excess = |of: Capacity, freeing: u64| {
+        settings.excess(of.size, of.used.saturating_add(ledger.reserved()).saturating_sub(freeing))
+    };
+    Amounts {
+        disks: excess(ledger.disks, ledger.freeing()).unwrap_or(0),
+        quota: ledger.quota.and_then(|quota| excess(quota, 0)).unwrap_or(0),
+    }
+}
+
+impl CacheSpace {
+    pub(super) async fn take_turn(&self) -> Result<Turn> {
+        let on_node = Arc::clone(&self.turn).lock_owned().await;
+        let in_cluster = self.store.lock(EVICTION_LOCK, true).await?;
+        if let Err(error) = self.renew_leases().await {
+            tracing::debug!(%error, "renew leases before eviction");
+        }
+        // Usage only shows what is in the log.
+        self.meta.recorded().await?;
+        Ok(Turn { _in_cluster: in_cluster, _on_node: on_node })
+    }
+
+    /// Evicts if the cache is above its upper level. Returns `false` if it is, and nothing can go for a while.
+    pub async fn keep_level(self: &Arc<Self>) -> Result<bool> {
+        let Some(settings) = self.settings().await? else { return Ok(true) };
+        let ledger = self.ledger().await?;
+        if excess(&settings, &ledger).most() == 0 && ledger.notes.problem.is_none() {
+            return Ok(true);
+        }
+        let turn = self.take_turn().await?;
+        // Another node may have had its turn meanwhile.
+        let Some(settings) = self.store.managed().await? else { return Ok(true) };
+        let mut ledger = self.ledger().await?;
+        let wanted = excess(&settings, &ledger);
+        if wanted.most() == 0 {
+            return self.put_problem(&mut ledger, None).await.map(|()| true);
+        }
+        let mut inventory = self.inventory(&settings, &ledger).await?;
+        let approved = self.approve(&settings, &mut inventory, wanted, Reach::Routine).await;
+        if !approved.plan.is_empty() {
+            return self.carry_out(turn, settings, approved).await.map(|()| true);
+        }
+        if !self.are_leases_current(&settings).await? {
+            return Ok(true);
+        }
+        let problem = format!(
+            "the cache is more than {}% full, and nothing can be evicted: {}",
+            settings.evict_above,
+            inventory.summary(&ledger)
+        );
+        self.put_problem(&mut ledger, Some(problem)).await?;
+        Ok(!inventory.plan(wanted, Reach::Soon).victims.is_empty())
+    }
+
+    async fn put_problem(&self, ledger: &mut Ledger, problem: Option<String>) -> Result<()> {
+        if ledger.notes.problem == problem {
+            return Ok(());
+        }
+        if let (None, Some(problem)) = (&ledger.notes.problem, &problem) {
+            tracing::warn!("{problem}; see `hfcache space`");
+        }
+        ledger.notes.problem = problem;
+        self.put_notes(ledger).await
+    }
+
+    /// Removes old unfinished files, and the claims of nodes that have failed.
+    pub async fn expire(self: &Arc<Self>) -> Result<()> {
+        let Some(settings) = self.settings().await? else { return Ok(()) };
+        let _turn = self.take_turn().await?;
+        let ledger = self.ledger().await?;
+        for name in &ledger.expired {
+            self.remove_record(ledger.file, name).await?;
+        }
+        for repo in self.inventory(&settings, &ledger).await?.repos {
+            for file in &repo.leftovers {
+                if self.age(file.modified) > LEFTOVER_AGE_MAX {
+                    self.remove_leftover(&repo.id, file).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks the upstream Hub about the commits whose turn has come, and plans again without those that must stay.
+    pub(super) async fn approve(
+        &self,
+        settings: &ManagedSettings,
+        inventory: &mut Inventory,
+        wanted: Amounts,
+        reach: Reach,
+    ) -> Approved {
+        let mut asked = BTreeSet::new();
+        let mut replaceable = BTreeSet::new();
+        let mut has_failed = false;
+        loop {
+            let plan = inventory.plan(wanted, reach);
+            let is_in_vain = reach == Reach::Urgent && plan.unmet.most() > 0;
+            if is_in_vain || plan.victims.iter().all(|victim| asked.contains(&key(victim))) {
+                return Approved { plan, replaceable };
+            }
+            // After a failure, ask ahead, so that many commits share one timeout.
+            let mut batch =
+                if has_failed { inventory.plan(Amounts::both(u64::MAX), reach) } else { plan }.victims;
+            batch.retain(|victim| !asked.contains(&key(victim)));
+            batch.truncate(CHECKS_AT_ONCE);
+            let checks = Vec::from_iter(batch.iter().map(|victim| self.is_replaceable(victim)));
+            let answers = join_all(checks).await;
+            for (victim, answer) in batch.iter().zip(answers) {
+                asked.insert(key(victim));
+                if answer == Some(true) {
+                    replaceable.insert(key(victim));
+                } else if settings.evict == Evictable::Downloads {
+                    let reason = if answer.is_some() { SpaceReason::Kept } else { SpaceReason::Skipped };
+                    has_failed |= answer.is_none();
+                    self.doubt(victim, reason);
+                    inventory.spare(victim, reason);
+                }
+            }
+        }
+    }
+
+    /// `None` without an answer.
+    async fn is_replaceable(&self, Victim { repo, stock, .. }: &Victim) -> Option<bool> {
+        if stock.is_upload || !self.host.has_gateway().await {
+            return Some(false);
+        }
+        let answer =
+            self.within(CHECK_TIMEOUT, self.host.can_download(repo, &stock.commit, stock.is_download)).await;
+        let answer = answer.unwrap_or_else(|| Err(Kind::TimedOut.into()));
+        answer
+            .inspect_err(
+                |error| tracing::info!(%repo, %error, "ask whether a commit can be downloaded again"),
+            )
+            .ok()
+    }
+
+    fn doubt(&self, victim: &Victim, reason: SpaceReason) {
+        let pause = if reason == SpaceReason::Kept { KEEP_FOR } else { SKIP_FOR };
+        self.doubts.lock().insert(key(victim), (reason, self.clock.now().after(pause)));
+    }
+
+    /// Goes on if the caller gives up, so that no commit is left half removed.
+    pub(super) async fn carry_out(
+        self: &Arc<Self>,
+        turn: Turn,
+        settings: ManagedSettings,
+        approved: Approved,
+    ) -> Result<()> {
+        let me = Arc::clone(self);
+        let task = self.files.runtime().spawn(async move {
+            let _turn = turn;
+            me.remove_all(&settings, &approved).await
+        });
+        task.await.map_err(task_failed)?
+    }
+
+    async fn remove_all(&self, settings: &ManagedSettings, approved: &Approved) -> Result<()> {
+        let Approved { plan, replaceable } = approved;
+        let mut deleted = 0;
+        for (id, file) in &plan.leftovers {
+            match self.remove_leftover(id, file).await {
+                Ok(bytes) => deleted += bytes,
+                Err(error) => tracing::warn!(repo = %id, %error, "remove an unfinished file"),
+            }
+        }
+        if plan.trash > 0 {
+            let (ids, sum) = self.meta.oldest_trash(None, Usage { bytes: plan.trash, inodes: 0 }).await?;
+            tracing::warn!(
+                entries = ids.len(),
+                bytes = sum.bytes,
+                "the cache needs room: deleting the oldest trash"
+            );
+            metrics::counter!("hfcache_trimmed_files_total").increment(sum.inodes);
+            self.meta.empty_trash(ids).await?;
+            deleted += sum.bytes;
+        }
+        let has_trash = self.meta.read_known(|view| view.trash_retention()).await? > 0;
+        for victim in &plan.victims {
+            let is_replaceable = replaceable.contains(&key(victim));
+            match self.evict(settings, victim, is_replaceable).await {
+                Ok(true) if is_replaceable || !has_trash => deleted += victim.bytes,
+                Ok(_) => {}
+                Err(error) => {
+                    tracing::warn!(repo = %victim.repo, %error, "evict a commit; going on with others");
+                    self.doubt(victim, SpaceReason::Skipped);
+                }
+            }
+        }
+        self.meta.recorded().await?;
+        // Otherwise the same space would be freed again while the disks catch up.
+        let mut ledger = self.ledger().await?;
+        ledger.notes.freeing.push((self.clock.wall(), deleted));
+        ledger.notes.problem = None;
+        self.put_notes(&ledger).await
+    }
+
+    /// Returns `false` if somebody has begun to use it.
+    async fn evict(&self, settings: &ManagedSettings, victim: &Victim, is_replaceable: bool) -> Result<bool> {
+        let Victim { repo, stock, bytes } = victim;
+        let Some(dir) = self.store.find(&repo.directory()).await? else { return Ok(false) };
+        self.put_record(dir.ino, EVICTING, &stock.commit).await?;
+        let remove = async {
+            let used = self.store.repo(repo).last_use(&stock.commit).await?;
+            let is_used = used.is_none_or(|used| self.age(used) < settings.lease());
+            if is_used || self.orders().await?.0.contains(&dir.ino) {
+                return Ok(false);
+            }
+            self.host.remove(repo, &stock.commit, is_replaceable).await?;
+            tracing::info!(target: "hfcache_audit", %repo, commits = ?BTreeSet::from([&stock.commit]), bytes, "evicted");
+            metrics::counter!("hfcache_hub_evicted_bytes_total").increment(*bytes);
+            Ok(true)
+        };
+        let removed: Result<bool> = remove.await;
+        self.remove_record(dir.ino, EVICTING).await?;
+        removed
+    }
+
+    /// Returns the bytes that this frees.
+    async fn remove_leftover(&self, id: &RepoId, file: &Leftover) -> Result<u64> {
+        let _lock = match file.name.strip_suffix(RESUMABLE) {
+            Some(etag) => match self.store.lock(&id.lock_path(RepoLock::Download(etag)), false).await {
+                Err(e) if e.kind() == Kind::WouldBlock => return Ok(0),
+                lock => Some(lock?),
+            },
+            None => None,
+        };
+        let path = id.blob_path(&file.name);
+        let Some(found) = self.store.find(&path).await? else { return Ok(0) };
+        if !self.store.remove(&path).await? {
+            return Ok(0);
+        }
+        // The trash would keep its data.
+        self.store.files.set_attr(found.ino, SetAttr { size: Some(0), ..SetAttr::default() }).await?;
+        tracing::info!(repo = %id, bytes = found.allocated, "removed an unfinished file");
+        Ok(found.allocated)
+    }
+}
+
+impl Inventory {
+    fn spare(&mut self, victim: &Victim, reason: SpaceReason) {
+        let commits =
+            self.repos.iter_mut().filter(|repo| repo.id == victim.repo).flat_map(|repo| &mut repo.commits);
+        for stock in commits.filter(|stock| stock.commit == victim.stock.commit) {
+            stock.reason = reason;
+            stock.is_free_soon = reason == SpaceReason::Skipped;
+        }
+    }
+}

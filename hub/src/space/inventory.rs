@@ -1,0 +1,231 @@
+//! Finds out what takes the space, and why each commit stays. Reads listings and counters, never single files, so
+//! that large repositories cost little.
+
+use super::CacheSpace;
+use super::ledger::{Ledger, Purpose};
+use super::plan::{CommitStock, Inventory, Leftover, RepoStock, SpaceReason};
+use crate::access::User;
+use crate::cache::cluster::HeldRepo;
+use crate::cache::cluster::entries::if_found;
+use crate::layout::etag::is_etag;
+use crate::layout::managed::{Evictable, ManagedSettings};
+use crate::layout::origin::CommitSource;
+use crate::layout::paths::{BLOBS, DAMAGED, INCOMPLETE, RESUMABLE, RepoLock, UNFINISHED};
+use crate::layout::repo_id::RepoId;
+use hfcache_base::meta::{Attr, Usage};
+use hfcache_base::seam::{Moment, View};
+use hfcache_base::{InodeId, Result};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::Duration;
+
+/// A lease that ends within this time is worth waiting for.
+pub(super) const SOON: Duration = Duration::from_secs(20);
+/// An unfinished file without a lock, such as that of an upload, is given up after this time.
+const SILENCE_MAX: Duration = Duration::from_secs(3_600);
+/// The trash may take this part of the disks at the cost of models.
+const TRASH_SHARE: u64 = 20;
+
+/// Commits that this node could not evict, with the reason, and when to try again.
+pub(super) type Doubts = BTreeMap<(RepoId, String), (SpaceReason, Moment)>;
+
+/// What applies to all repositories.
+struct Circumstances<'a> {
+    settings: &'a ManagedSettings,
+    ledger: &'a Ledger,
+    /// Directories that orders name, and all above them.
+    ordered: BTreeSet<InodeId>,
+    is_all_ordered: bool,
+    open: BTreeSet<InodeId>,
+    has_gateway: bool,
+    are_leases_current: bool,
+}
+
+/// A directory and all above it. Empty if it is gone.
+pub(super) fn ancestors(view: &dyn View, mut dir: InodeId) -> Result<Vec<InodeId>> {
+    let mut found = Vec::new();
+    while let Some(parent) = if_found(view.parent(dir))? {
+        found.push(dir);
+        if parent == dir {
+            break;
+        }
+        dir = parent;
+    }
+    Ok(found)
+}
+
+/// For each of these blobs, the indexes of the commits that have it.
+pub(super) async fn users_of(
+    repo: &HeldRepo,
+    commits: &[String],
+    blobs: &HashMap<String, Attr>,
+) -> Result<HashMap<String, Vec<usize>>> {
+    let mut users: HashMap<String, Vec<usize>> = HashMap::new();
+    for (at, commit) in commits.iter().enumerate() {
+        let etags: BTreeSet<String> = match repo.tree(commit).await? {
+            Some(tree) => tree.files.iter().map(|file| file.etag().to_owned()).collect(),
+            None => repo.snapshot(commit).await?.into_iter().filter_map(|entry| entry.etag).collect(),
+        };
+        for etag in etags.into_iter().filter(|etag| blobs.contains_key(etag)) {
+            users.entry(etag).or_default().push(at);
+        }
+    }
+    Ok(users)
+}
+
+impl CacheSpace {
+    pub(super) async fn inventory(&self, settings: &ManagedSettings, ledger: &Ledger) -> Result<Inventory> {
+        let (ordered, is_all_ordered) = self.orders().await?;
+        let all = Circumstances {
+            settings,
+            ledger,
+            ordered,
+            is_all_ordered,
+            open: self.host.open_without_lease().await?,
+            has_gateway: self.host.has_gateway().await,
+            are_leases_current: self.are_leases_current(settings).await?,
+        };
+        self.doubts.lock().retain(|_, (_, until)| self.clock.now() < *until);
+        let mut repos = Vec::new();
+        for (id, _) in self.store.repos(None).await? {
+            let Some(repo) = self.store.held(&id).await? else { continue };
+            match if_found(self.repo_stock(&repo, &all).await) {
+                Ok(stock) => repos.extend(stock),
+                Err(e) if e.kind().is_transient() => return Err(e),
+                Err(error) => tracing::warn!(repo = %id, %error, "look at a repository"),
+            }
+        }
+        let (_, trash) = self.meta.oldest_trash(None, Usage::ALL).await?;
+        Ok(Inventory { repos, trash: trash.bytes, trash_kept: ledger.disks.size / TRASH_SHARE })
+    }
+
+    /// The directories in which orders name something, and whether one names the whole cache.
+    pub(super) async fn orders(&self) -> Result<(BTreeSet<InodeId>, bool)> {
+        let hub = self.store.dir("").await?.ino;
+        let named = self.host.ordered().await?;
+        let find = |view: &dyn View| {
+            let mut dirs = BTreeSet::new();
+            for dir in &named {
+                dirs.extend(ancestors(view, *dir)?);
+            }
+            Ok((dirs, ancestors(view, hub)?.iter().any(|dir| named.contains(dir))))
+        };
+        self.meta.read_known(find).await
+    }
+
+    /// Of the repositories that a user may read, those that orders name or that have one of these directories.
+    pub async fn ordered_or_in(&self, dirs: &BTreeSet<InodeId>, user: &User) -> Result<Vec<RepoId>> {
+        let (ordered, is_all_ordered) = self.orders().await?;
+        let mut repos = self.store.as_user(Some(user)).repos(None).await?;
+        repos.retain(|(_, dir)| is_all_ordered || ordered.contains(&dir.ino) || dirs.contains(&dir.ino));
+        Ok(repos.into_iter().map(|(id, _)| id).collect())
+    }
+
+    async fn repo_stock(&self, repo: &HeldRepo, all: &Circumstances<'_>) -> Result<RepoStock> {
+        let names = Vec::from_iter(repo.commits().await?);
+        let mut commits = Vec::new();
+        for name in &names {
+            commits.push(commit_stock(repo, name).await?);
+        }
+        let blobs = repo.blob_attrs().await?;
+        // The usual case needs no list of files.
+        let is_simple = matches!(commits.as_slice(), [only] if only.is_download);
+        let mut users = if is_simple { HashMap::new() } else { users_of(repo, &names, &blobs).await? };
+        let mut shares: BTreeMap<Vec<usize>, u64> = BTreeMap::new();
+        for (name, blob) in &blobs {
+            let users =
+                if is_simple && is_etag(name) { vec![0] } else { users.remove(name).unwrap_or_default() };
+            // Earlier releases only left access times. That of shared content says nothing about one commit.
+            if let [only] = users[..] {
+                commits[only].used = commits[only].used.max(blob.atime);
+            }
+            *shares.entry(users).or_default() += blob.allocated;
+        }
+        let unfinished =
+            self.usage(&repo.id.path(UNFINISHED)).await? + self.usage(&repo.id.path(DAMAGED)).await?;
+        *shares.entry(Vec::new()).or_default() += unfinished;
+        let counted = unfinished + self.usage(&repo.id.path(BLOBS)).await?;
+        let records = self.usage(&repo.id.directory()).await?.saturating_sub(counted);
+        *shares.entry(Vec::from_iter(0..commits.len())).or_default() += records;
+        self.judge(repo, &mut commits, all).await?;
+        let leftovers = self.leftovers(repo, &blobs, all.ledger).await;
+        Ok(RepoStock { id: repo.id.clone(), commits, shares, leftovers })
+    }
+
+    async fn judge(
+        &self,
+        repo: &HeldRepo,
+        commits: &mut [CommitStock],
+        all: &Circumstances<'_>,
+    ) -> Result<()> {
+        let pins = repo.pins().await?;
+        let dir = repo.id.directory();
+        let is_ordered = all.is_all_ordered || all.ordered.contains(&repo.dir().ino);
+        // A new commit may rely on content that is there already.
+        let is_growing = all.ledger.claims.values().any(|claim| {
+            claim.dir.ends_with(&dir) && matches!(claim.purpose, Purpose::Upload | Purpose::Import)
+        });
+        let evict = all.settings.evict;
+        for stock in commits {
+            let doubt = self.doubts.lock().get(&(repo.id.clone(), stock.commit.clone())).map(|doubt| doubt.0);
+            let is_irreplaceable = !all.has_gateway || doubt == Some(SpaceReason::Kept);
+            let lease_left = all.settings.lease().saturating_sub(self.age(stock.used));
+            stock.reason = if is_ordered || pins.keep(&stock.commit) {
+                SpaceReason::Pinned
+            } else if stock.is_upload && evict < Evictable::All {
+                SpaceReason::Uploads
+            } else if evict == Evictable::Nothing || evict == Evictable::Downloads && is_irreplaceable {
+                SpaceReason::Kept
+            } else if is_growing || all.open.contains(&repo.dir().ino) {
+                SpaceReason::InUse
+            } else if !lease_left.is_zero() || !all.are_leases_current {
+                stock.is_free_soon = lease_left <= SOON;
+                SpaceReason::InUse
+            } else if doubt == Some(SpaceReason::Skipped) {
+                stock.is_free_soon = true;
+                SpaceReason::Skipped
+            } else {
+                SpaceReason::Evictable
+            };
+        }
+        Ok(())
+    }
+
+    async fn leftovers(
+        &self,
+        repo: &HeldRepo,
+        blobs: &HashMap<String, Attr>,
+        ledger: &Ledger,
+    ) -> Vec<Leftover> {
+        let dir = repo.id.directory();
+        let is_continued = ledger.claims.values().any(|claim| claim.dir == dir && claim.granted > 0);
+        let mut found = Vec::new();
+        for (name, file) in blobs {
+            let is_abandoned = match name.strip_suffix(RESUMABLE) {
+                Some(etag) => {
+                    !is_continued && !repo.io.is_locked(&repo.id.lock_path(RepoLock::Download(etag))).await
+                }
+                None => name.ends_with(INCOMPLETE) && self.age(file.mtime) > SILENCE_MAX,
+            };
+            if is_abandoned {
+                found.push(Leftover { name: name.clone(), bytes: file.allocated, modified: file.mtime });
+            }
+        }
+        found
+    }
+}
+
+async fn commit_stock(repo: &HeldRepo, commit: &str) -> Result<CommitStock> {
+    let origin = repo.origin(commit).await?;
+    let is_download =
+        origin.as_ref().is_some_and(|origin| matches!(origin.source, CommitSource::Upstream { .. }));
+    let is_upload = !is_download && repo.tree(commit).await?.is_some_and(|tree| tree.is_local());
+    Ok(CommitStock {
+        commit: commit.to_owned(),
+        reason: SpaceReason::Kept,
+        used: repo.last_use(commit).await?.unwrap_or_default(),
+        is_free_soon: false,
+        is_download,
+        is_upload,
+        owner: origin.and_then(|origin| origin.uid),
+    })
+}

@@ -1,0 +1,210 @@
+//! What all nodes know about space that is promised or about to be free. The records are extended attributes of
+//! the lock file for eviction, because those can be written when the cache is full.
+
+use super::CacheSpace;
+use super::plan::{Amounts, Capacity};
+use crate::cache::cluster::entries::if_found;
+use crate::cache::io::CacheIo;
+use crate::layout::paths::{EVICTION_LOCK, HUB, MANAGED};
+use hfcache_base::limits::{CALL_DEADLINE, GIB, MIB};
+use hfcache_base::meta::{Op, Subject, Timestamp, XattrMode};
+use hfcache_base::seam::View;
+use hfcache_base::{Error, InodeId, Kind, Result};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+pub(super) const CLAIM_PREFIX: &str = "trusted.hfcache.claim.";
+const NOTES: &str = "trusted.hfcache.eviction";
+/// A claim that its node does not renew ends after this time.
+pub(super) const CLAIM_LIFETIME: Duration = Duration::from_secs(30);
+/// How long it takes until the disks show the space of a deleted file as free.
+const FREEING_TAKES: Duration = Duration::from_secs(25);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Purpose {
+    Download,
+    /// All files that `hfcache pull` has selected.
+    Pull,
+    Import,
+    Upload,
+}
+
+/// What one node has reserved in one directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Claim {
+    /// A path in the cache.
+    pub(super) dir: String,
+    pub(super) purpose: Purpose,
+    /// Bytes that may still be written.
+    pub(super) granted: u64,
+    /// The usage of the directory when they are. So everybody sees the progress, and no byte counts twice.
+    pub(super) target: u64,
+    /// Further bytes for which room is being made, and since when.
+    pub(super) waiting: u64,
+    pub(super) since: Timestamp,
+    pub(super) renewed: Timestamp,
+}
+
+/// Only changed by the holder of the lock.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct EvictionNotes {
+    /// Bytes that were deleted a moment ago.
+    pub(super) freeing: Vec<(Timestamp, u64)>,
+    /// Bytes for which updates of branches have made room, and since when.
+    pub(super) updates: (Timestamp, u64),
+    /// Why eviction does not reach its goal.
+    pub(super) problem: Option<String>,
+}
+
+/// The account at one moment.
+pub(super) struct Ledger {
+    pub(super) file: InodeId,
+    pub(super) disks: Capacity,
+    /// The tightest one on the cache.
+    pub(super) quota: Option<Capacity>,
+    /// By the name of their attribute.
+    pub(super) claims: BTreeMap<String, Claim>,
+    pub(super) expired: Vec<String>,
+    pub(super) notes: EvictionNotes,
+}
+
+impl Ledger {
+    /// Claims on one directory are mostly for the same files, so the largest counts.
+    pub(super) fn sum(&self, bytes: impl Fn(&Claim) -> u64) -> u64 {
+        let mut dirs: BTreeMap<&str, u64> = BTreeMap::new();
+        for claim in self.claims.values() {
+            let most = dirs.entry(&claim.dir).or_default();
+            *most = bytes(claim).max(*most);
+        }
+        dirs.into_values().fold(0, u64::saturating_add)
+    }
+
+    pub(super) fn reserved(&self) -> u64 {
+        self.sum(|claim| claim.granted.saturating_add(claim.waiting))
+    }
+
+    pub(super) fn freeing(&self) -> u64 {
+        self.notes.freeing.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add)
+    }
+
+    /// The limit with less free space.
+    pub(super) fn tightest(&self) -> Capacity {
+        self.quota.filter(|quota| quota.free() <= self.disks.free()).unwrap_or(self.disks)
+    }
+
+    /// What is missing to write so many bytes now. Some space is left for lists of files, and on the disks for
+    /// writes that their figures do not show yet.
+    pub(super) fn lack(&self, bytes: u64) -> Amounts {
+        let lack = |of: Capacity, spare: u64| of.used.saturating_add(bytes).saturating_sub(of.size - spare);
+        Amounts {
+            disks: lack(self.disks, (self.disks.size / 25).min(16 * GIB)),
+            quota: self.quota.map_or(0, |quota| lack(quota, (quota.size / 500).min(64 * MIB))),
+        }
+    }
+
+    /// What has to be deleted so that all claims fit.
+    pub(super) fn shortage(&self) -> Amounts {
+        self.lack(self.reserved()).minus(Amounts { disks: self.freeing(), quota: 0 })
+    }
+}
+
+fn record<T: DeserializeOwned>(view: &dyn View, ino: InodeId, name: &str) -> Result<Option<T>> {
+    Ok(view.xattr(ino, name.as_bytes())?.and_then(|json| serde_json::from_slice(&json).ok()))
+}
+
+fn find(view: &dyn View, dir: InodeId, path: &str) -> Result<InodeId> {
+    path.split('/').try_fold(dir, |dir, name| Ok(view.lookup(dir, name.as_bytes())?.ino))
+}
+
+fn usage(view: &dyn View, hub: InodeId, path: &str) -> Result<u64> {
+    let usage = find(view, hub, path).and_then(|dir| view.usage(Subject::Tree(dir)));
+    Ok(if_found(usage)?.map_or(0, |usage| usage.bytes))
+}
+
+/// Why eviction does not reach its goal in the managed cache in `root`.
+pub fn eviction_problem(view: &dyn View, root: InodeId) -> Option<String> {
+    let hub = find(view, root, HUB).ok()?;
+    find(view, hub, MANAGED).ok()?;
+    record::<EvictionNotes>(view, find(view, hub, EVICTION_LOCK).ok()?, NOTES).ok()??.problem
+}
+
+impl CacheSpace {
+    pub(super) async fn ledger_file(&self) -> Result<InodeId> {
+        if self.store.find(EVICTION_LOCK).await?.is_none() {
+            drop(self.store.lock(EVICTION_LOCK, true).await?);
+        }
+        Ok(self.store.find(EVICTION_LOCK).await?.ok_or(Kind::NotFound)?.ino)
+    }
+
+    pub(super) async fn ledger(&self) -> Result<Ledger> {
+        let hub = self.store.dir("").await?.ino;
+        let file = self.ledger_file().await?;
+        self.chunks.refresh_space().await;
+        let space = self.chunks.space();
+        let disks = Capacity { size: space.total, used: space.total.saturating_sub(space.free) };
+        let stored = |view: &dyn View| {
+            let mut claims: Vec<(String, Option<Claim>)> = Vec::new();
+            let names = view.xattrs(file)?.into_iter().filter_map(|name| String::from_utf8(name).ok());
+            for name in names.filter(|name| name.starts_with(CLAIM_PREFIX)) {
+                claims.push((name.clone(), record(view, file, &name)?));
+            }
+            Ok((claims, record::<EvictionNotes>(view, file, NOTES)?.unwrap_or_default()))
+        };
+        let (stored, mut notes) = self.meta.read(CALL_DEADLINE, stored).await?;
+        notes.freeing.retain(|(deleted, _)| self.age(*deleted) < FREEING_TAKES);
+        // In one view, so that what a claim has written is either used or still reserved.
+        let measure = |view: &dyn View| {
+            let quota = view
+                .quotas_on(hub)?
+                .into_iter()
+                .filter(|quota| matches!(quota.subject, Subject::Tree(_)))
+                .filter_map(|quota| Some(Capacity { size: quota.limit.bytes?, used: quota.used.bytes }))
+                .min_by_key(|quota| quota.free());
+            let mut claims = BTreeMap::new();
+            let mut expired = Vec::new();
+            for (name, claim) in stored.clone() {
+                let Some(claim) = claim.filter(|claim| self.age(claim.renewed) < CLAIM_LIFETIME) else {
+                    expired.push(name);
+                    continue;
+                };
+                let granted = claim.granted.min(claim.target.saturating_sub(usage(view, hub, &claim.dir)?));
+                claims.insert(name, Claim { granted, ..claim });
+            }
+            Ok(Ledger { file, disks, quota, claims, expired, notes: notes.clone() })
+        };
+        self.meta.read_known(measure).await
+    }
+
+    /// The bytes below a path of the cache.
+    pub(super) async fn usage(&self, path: &str) -> Result<u64> {
+        let hub = self.store.dir("").await?.ino;
+        self.meta.read_known(|view| usage(view, hub, path)).await
+    }
+
+    pub(super) async fn put_notes(&self, ledger: &Ledger) -> Result<()> {
+        self.put_record(ledger.file, NOTES, &ledger.notes).await
+    }
+
+    pub(super) async fn put_record<T: Serialize + Sync>(
+        &self,
+        ino: InodeId,
+        name: &str,
+        record: &T,
+    ) -> Result<()> {
+        let value = serde_json::to_vec(record)
+            .map_err(|e| Error::new(Kind::Internal, "encode a record").with_source(e))?;
+        let op = Op::SetXattr { ino, name: name.into(), value, mode: XattrMode::Any, kill_sgid: false };
+        self.meta.commit(op).await.map(drop)
+    }
+
+    pub(super) async fn remove_record(&self, ino: InodeId, name: &str) -> Result<()> {
+        match if_found(self.meta.commit(Op::RemoveXattr { ino, name: name.into() }).await) {
+            Err(e) if e.kind() == Kind::NoData => Ok(()),
+            removed => removed.map(drop),
+        }
+    }
+}

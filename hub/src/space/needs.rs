@@ -1,0 +1,143 @@
+//! How much space a download, a pull, an import or an upload reserves, and for how long.
+
+use super::CacheSpace;
+use super::ledger::Purpose;
+use super::reservations::{Need, SpaceReservation};
+use super::shards::set_of;
+use crate::http::refusal::Refusal;
+use crate::layout::paths::{INBOXES, RESUMABLE, UNFINISHED};
+use crate::layout::repo_id::{RepoId, RepoKind};
+use crate::layout::tree::RepoFile;
+use crate::threads::run_on;
+use hfcache_base::{Error, Kind, Result};
+use hyper::StatusCode;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long the rest of a set of files stays reserved while nothing arrives.
+const BETWEEN_FILES: Duration = Duration::from_secs(10);
+/// Imports and uploads also read and hash.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// More numbered files are samples, not the shards of a model.
+const SHARDS_MAX: usize = 1_000;
+
+/// For clients of the endpoint.
+pub(crate) fn refusal_of(error: Error) -> Refusal {
+    match error.kind() {
+        Kind::Busy => Refusal::busy(error.to_string()),
+        Kind::NoSpace => Refusal::new(StatusCode::INSUFFICIENT_STORAGE, error.to_string()),
+        _ => error.into(),
+    }
+}
+
+fn inbox(uid: u32, id: &RepoId) -> String {
+    format!("{INBOXES}/{uid}/{}", id.directory())
+}
+
+impl Need {
+    fn new(repo: &RepoId, purpose: Purpose, bytes: u64) -> Self {
+        Self {
+            repo: repo.clone(),
+            commit: None,
+            dir: repo.directory(),
+            purpose,
+            key: None,
+            bytes,
+            resumes: BTreeSet::new(),
+            linger: Duration::ZERO,
+            is_background: false,
+        }
+    }
+}
+
+impl CacheSpace {
+    /// For a listed file. A job names one file at a time, so the first shard of a model reserves for all of them.
+    pub async fn reserve_download(
+        self: &Arc<Self>,
+        id: &RepoId,
+        commit: &str,
+        path: &str,
+        is_background: bool,
+    ) -> Result<SpaceReservation> {
+        if self.settings().await?.is_none() {
+            return Ok(SpaceReservation::default());
+        }
+        let tree = self.store.repo(id).tree(commit).await?.unwrap_or_default();
+        let Some(file) = tree.file(path) else { return Ok(SpaceReservation::default()) };
+        // Jobs often read a few shards of a dataset.
+        let set = if id.kind == RepoKind::Model { set_of(&tree, path) } else { None };
+        let need = match set.filter(|set| set.len() <= SHARDS_MAX) {
+            Some(set) if !self.is_pulled(id).await? => {
+                let key = Some(format!("{commit}/{}", set[0].path));
+                Need { key, linger: BETWEEN_FILES, ..self.missing(id, commit, &set).await? }
+            }
+            _ => self.missing(id, commit, &[file]).await?,
+        };
+        self.reserve(Need { is_background, ..need }).await
+    }
+
+    /// Whether somebody has said exactly which files they want.
+    async fn is_pulled(self: &Arc<Self>, id: &RepoId) -> Result<bool> {
+        let me = Arc::clone(self);
+        let ledger = run_on(self.files.runtime(), async move { me.ledger().await }).await?;
+        let dir = id.directory();
+        Ok(ledger
+            .claims
+            .values()
+            .any(|claim| claim.purpose == Purpose::Pull && claim.dir == dir && claim.granted > 0))
+    }
+
+    /// For all files of a pull. It lasts as long as they arrive.
+    pub(crate) async fn reserve_pull(
+        self: &Arc<Self>,
+        id: &RepoId,
+        commit: &str,
+        files: &[&RepoFile],
+    ) -> Result<(), Refusal> {
+        if self.settings().await?.is_none() {
+            return Ok(());
+        }
+        let need =
+            Need { purpose: Purpose::Pull, linger: BETWEEN_FILES, ..self.missing(id, commit, files).await? };
+        self.reserve(need).await.map(drop).map_err(refusal_of)
+    }
+
+    /// For what an import writes to the inbox of this user. It lasts as long as that grows.
+    pub async fn reserve_import(self: &Arc<Self>, uid: u32, id: &RepoId, bytes: u64) -> Result<()> {
+        let need = Need { dir: inbox(uid, id), linger: PAUSE_MAX, ..Need::new(id, Purpose::Import, bytes) };
+        self.reserve(need).await.map(drop)
+    }
+
+    /// For files that a client has announced. It lasts as long as they arrive.
+    pub(crate) async fn reserve_upload(self: &Arc<Self>, id: &RepoId, bytes: u64) -> Result<(), Refusal> {
+        let need = Need { linger: PAUSE_MAX, ..Need::new(id, Purpose::Upload, bytes) };
+        self.reserve(need).await.map(drop).map_err(refusal_of)
+    }
+
+    /// For turning the inbox of a user, or else the parts of an upload, into blobs. These share their data, but a
+    /// quota counts both for a moment.
+    pub async fn reserve_copy(self: &Arc<Self>, uid: Option<u32>, id: &RepoId) -> Result<SpaceReservation> {
+        let me = Arc::clone(self);
+        let from = uid.map_or_else(|| id.path(UNFINISHED), |uid| inbox(uid, id));
+        let bytes = run_on(self.files.runtime(), async move { me.usage(&from).await }).await?;
+        self.reserve(Need::new(id, Purpose::Upload, bytes)).await
+    }
+
+    /// What the repository lacks of these files.
+    async fn missing(&self, id: &RepoId, commit: &str, files: &[&RepoFile]) -> Result<Need> {
+        let repo = self.store.repo(id);
+        let mut need = Need { commit: Some(commit.to_owned()), ..Need::new(id, Purpose::Download, 0) };
+        let mut seen = BTreeSet::new();
+        for file in files {
+            if !seen.insert(file.etag()) || repo.blob(file.etag()).await?.is_some() {
+                continue;
+            }
+            let name = format!("{}{RESUMABLE}", file.etag());
+            let done = self.store.find(&id.blob_path(&name)).await?.map(|draft| draft.size);
+            need.resumes.extend(done.map(|_| name));
+            need.bytes = need.bytes.saturating_add(file.size.saturating_sub(done.unwrap_or(0)));
+        }
+        Ok(need)
+    }
+}

@@ -1,0 +1,306 @@
+//! Chooses what gives way, and says why the rest stays. Pure.
+
+use crate::layout::repo_id::RepoId;
+use crate::units;
+use hfcache_base::meta::Timestamp;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Of the disks, or of a quota.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Capacity {
+    pub(super) size: u64,
+    pub(super) used: u64,
+}
+
+impl Capacity {
+    pub(super) const fn free(self) -> u64 {
+        self.size.saturating_sub(self.used)
+    }
+}
+
+/// Bytes for each of the two limits. They differ because the trash only counts for the disks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Amounts {
+    pub(super) disks: u64,
+    pub(super) quota: u64,
+}
+
+impl Amounts {
+    pub(super) const fn both(bytes: u64) -> Self {
+        Self { disks: bytes, quota: bytes }
+    }
+
+    pub(super) const fn minus(self, other: Self) -> Self {
+        Self { disks: self.disks.saturating_sub(other.disks), quota: self.quota.saturating_sub(other.quota) }
+    }
+
+    pub(super) fn most(self) -> u64 {
+        self.disks.max(self.quota)
+    }
+}
+
+/// Why bytes are taken. If several reasons apply, the first counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SpaceReason {
+    /// By a pin, a volume, a Warmup or a standing order.
+    Pinned,
+    Uploads,
+    /// The settings forbid its eviction, usually because no gateway could download it again.
+    Kept,
+    InUse,
+    /// The upstream Hub has not said whether it has it, or its removal has failed.
+    Skipped,
+    Evictable,
+    Unfinished,
+    Reserved,
+    Trash,
+    /// Files outside of repositories.
+    Other,
+}
+
+impl SpaceReason {
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::Pinned => "pinned",
+            Self::Uploads => "uploads",
+            Self::Kept => "kept",
+            Self::InUse => "in use",
+            Self::Skipped => "skipped",
+            Self::Evictable => "evictable",
+            Self::Unfinished => "unfinished",
+            Self::Reserved => "reserved",
+            Self::Trash => "trash",
+            Self::Other => "other files",
+        }
+    }
+}
+
+pub type BytesByReason = BTreeMap<SpaceReason, u64>;
+
+pub(super) fn add(sums: &mut BytesByReason, reason: SpaceReason, bytes: u64) {
+    if bytes > 0 {
+        let sum = sums.entry(reason).or_default();
+        *sum = sum.saturating_add(bytes);
+    }
+}
+
+/// `20.0 GiB pinned, 1.5 GiB in use`, the largest first.
+pub fn reasons_text(sums: &BytesByReason) -> String {
+    let mut all = Vec::from_iter(sums);
+    all.sort_by_key(|(_, bytes)| std::cmp::Reverse(**bytes));
+    Vec::from_iter(all.iter().map(|(reason, bytes)| format!("{} {}", units::bytes(**bytes), reason.label())))
+        .join(", ")
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct CommitStock {
+    pub(super) commit: String,
+    pub(super) reason: SpaceReason,
+    pub(super) used: Timestamp,
+    /// It may become evictable within the time that a download waits.
+    pub(super) is_free_soon: bool,
+    pub(super) is_download: bool,
+    pub(super) is_upload: bool,
+    /// Who has uploaded or imported it.
+    pub(super) owner: Option<u32>,
+}
+
+/// An unfinished file that nobody continues.
+#[derive(Clone, Debug)]
+pub(super) struct Leftover {
+    pub(super) name: String,
+    pub(super) bytes: u64,
+    pub(super) modified: Timestamp,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct RepoStock {
+    pub(super) id: RepoId,
+    pub(super) commits: Vec<CommitStock>,
+    /// Bytes by the commits that need them, as indexes. Unfinished files belong to none.
+    pub(super) shares: BTreeMap<Vec<usize>, u64>,
+    pub(super) leftovers: Vec<Leftover>,
+}
+
+impl RepoStock {
+    /// Each share with its reason and its owner.
+    pub(super) fn parts(&self) -> impl Iterator<Item = (SpaceReason, Option<u32>, u64)> {
+        self.shares.iter().map(|(users, bytes)| {
+            match users.iter().map(|at| &self.commits[*at]).min_by_key(|commit| commit.reason) {
+                Some(commit) => (commit.reason, commit.owner, *bytes),
+                None => (SpaceReason::Unfinished, None, *bytes),
+            }
+        })
+    }
+
+    /// The shares of a commit that only these commits need.
+    fn frees(&self, commit: usize, gone: &BTreeSet<usize>) -> u64 {
+        let is_freed = |users: &[usize]| users.contains(&commit) && users.iter().all(|at| gone.contains(at));
+        self.shares.iter().filter(|(users, _)| is_freed(users)).map(|(_, bytes)| bytes).sum()
+    }
+}
+
+/// Everything that takes space.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Inventory {
+    pub(super) repos: Vec<RepoStock>,
+    pub(super) trash: u64,
+    /// So much of the trash outlasts models.
+    pub(super) trash_kept: u64,
+}
+
+/// How far a plan may go. Each includes those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Reach {
+    Routine,
+    /// The whole trash, because the alternative is to refuse somebody.
+    Urgent,
+    /// What may be evictable soon. Such a plan only tells whether to wait.
+    Soon,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Victim {
+    pub(super) repo: RepoId,
+    pub(super) stock: CommitStock,
+    pub(super) bytes: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct EvictionPlan {
+    pub(super) leftovers: Vec<(RepoId, Leftover)>,
+    pub(super) trash: u64,
+    /// The least recently used first.
+    pub(super) victims: Vec<Victim>,
+    /// What is still missing afterwards.
+    pub(super) unmet: Amounts,
+}
+
+impl EvictionPlan {
+    pub(super) fn is_empty(&self) -> bool {
+        self.leftovers.is_empty() && self.trash == 0 && self.victims.is_empty()
+    }
+
+    fn take_trash(&mut self, most: u64) {
+        let bytes = self.unmet.disks.min(most);
+        self.trash += bytes;
+        self.unmet.disks -= bytes;
+    }
+}
+
+impl Inventory {
+    pub(super) fn plan(&self, wanted: Amounts, reach: Reach) -> EvictionPlan {
+        let mut plan = EvictionPlan { unmet: wanted, ..EvictionPlan::default() };
+        let mut leftovers = Vec::from_iter(
+            self.repos.iter().flat_map(|repo| repo.leftovers.iter().map(move |file| (repo, file))),
+        );
+        leftovers.sort_by_key(|(_, file)| file.modified);
+        for (repo, file) in leftovers {
+            if plan.unmet.most() > 0 {
+                plan.unmet = plan.unmet.minus(Amounts::both(file.bytes));
+                plan.leftovers.push((repo.id.clone(), file.clone()));
+            }
+        }
+        plan.take_trash(self.trash.saturating_sub(self.trash_kept));
+        plan.victims = self.victims(plan.unmet.most(), reach);
+        plan.unmet = plan.unmet.minus(Amounts::both(plan.victims.iter().map(|victim| victim.bytes).sum()));
+        if reach >= Reach::Urgent {
+            plan.take_trash(self.trash - plan.trash);
+        }
+        plan
+    }
+
+    fn victims(&self, wanted: u64, reach: Reach) -> Vec<Victim> {
+        let mut candidates = Vec::new();
+        for (repo, stock) in self.repos.iter().enumerate() {
+            for (at, commit) in stock.commits.iter().enumerate() {
+                if commit.reason == SpaceReason::Evictable || reach == Reach::Soon && commit.is_free_soon {
+                    candidates.push((commit.used, repo, at));
+                }
+            }
+        }
+        candidates.sort_unstable();
+        let mut gone = vec![BTreeSet::new(); self.repos.len()];
+        let mut chosen = Vec::new();
+        let mut freed = 0;
+        for (_, repo, at) in candidates {
+            if freed >= wanted {
+                break;
+            }
+            gone[repo].insert(at);
+            let bytes = self.repos[repo].frees(at, &gone[repo]);
+            freed += bytes;
+            chosen.push((repo, at, bytes));
+        }
+        // What shares all of its content with commits that stay was chosen in vain.
+        chosen.retain(|(repo, at, _)| self.repos[*repo].frees(*at, &gone[*repo]) > 0);
+        let victim = |(repo, at, bytes): (usize, usize, u64)| {
+            let repo = &self.repos[repo];
+            Victim { repo: repo.id.clone(), stock: repo.commits[at].clone(), bytes }
+        };
+        chosen.into_iter().map(victim).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::SpaceReason::{Evictable, InUse, Pinned};
+    use super::*;
+    use crate::layout::repo_id::RepoKind;
+
+    /// Commits are named after the time of their last use.
+    fn repo(commits: &[(i64, SpaceReason)], shares: &[(&[usize], u64)]) -> RepoStock {
+        let stock = |(used, reason): &(i64, SpaceReason)| CommitStock {
+            commit: used.to_string(),
+            reason: *reason,
+            used: Timestamp(*used),
+            is_free_soon: *reason == InUse,
+            is_download: true,
+            is_upload: false,
+            owner: None,
+        };
+        RepoStock {
+            id: RepoId::new(RepoKind::Model, "a").unwrap(),
+            commits: commits.iter().map(stock).collect(),
+            shares: shares.iter().map(|(users, bytes)| (users.to_vec(), *bytes)).collect(),
+            leftovers: Vec::new(),
+        }
+    }
+
+    fn commits(plan: &EvictionPlan) -> String {
+        plan.victims.iter().map(|victim| victim.stock.commit.as_str()).collect()
+    }
+
+    #[test]
+    fn just_enough_goes_and_shared_content_counts_once() {
+        let repos = vec![
+            repo(&[(1, Evictable), (9, Pinned)], &[(&[0, 1], 500)]),
+            repo(&[(2, Evictable), (4, Evictable)], &[(&[0, 1], 100), (&[1], 5)]),
+            repo(&[(3, Evictable), (8, InUse)], &[(&[0], 10), (&[1], 50)]),
+        ];
+        let inventory = Inventory { repos, ..Inventory::default() };
+        let plan = |bytes, reach| inventory.plan(Amounts::both(bytes), reach);
+        assert_eq!(commits(&plan(10, Reach::Urgent)), "3");
+        assert_eq!(commits(&plan(11, Reach::Urgent)), "234");
+        assert_eq!(plan(165, Reach::Urgent).unmet.most(), 50);
+        assert_eq!(plan(165, Reach::Soon).unmet.most(), 0);
+    }
+
+    #[test]
+    fn leftovers_go_first_and_the_last_of_the_trash_only_instead_of_a_refusal() {
+        let mut stock = repo(&[(1, Evictable)], &[(&[0], 100)]);
+        stock.leftovers.push(Leftover { name: "x".into(), bytes: 10, modified: Timestamp(5) });
+        let inventory = Inventory { repos: vec![stock], trash: 50, trash_kept: 20 };
+        let outcome = |disks, quota, reach| {
+            let plan = inventory.plan(Amounts { disks, quota }, reach);
+            (plan.leftovers.len(), plan.trash, plan.victims.len(), plan.unmet.most())
+        };
+        assert_eq!(outcome(10, 0, Reach::Urgent), (1, 0, 0, 0));
+        assert_eq!(outcome(40, 0, Reach::Urgent), (1, 30, 0, 0));
+        assert_eq!(outcome(150, 0, Reach::Routine), (1, 30, 1, 10));
+        assert_eq!(outcome(150, 0, Reach::Urgent), (1, 40, 1, 0));
+        assert_eq!(outcome(0, 150, Reach::Urgent), (1, 0, 1, 40), "the trash does not count for a quota");
+    }
+}

@@ -1,0 +1,447 @@
+//! Grants space before the first byte is written, makes room for it, or refuses with the figures.
+
+use super::CacheSpace;
+use super::eviction::excess;
+use super::inventory::SOON;
+use super::ledger::{CLAIM_LIFETIME, CLAIM_PREFIX, Claim, Ledger, Purpose};
+use super::plan::{Amounts, Inventory, Reach, SpaceReason};
+use crate::layout::managed::ManagedSettings;
+use crate::layout::repo_id::RepoId;
+use crate::threads::run_on;
+use crate::units;
+use hfcache_base::limits::MIB;
+use hfcache_base::meta::Timestamp;
+use hfcache_base::seam::Moment;
+use hfcache_base::{Error, Kind, Result};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+/// Smaller files need no claim while they fit.
+const CLAIMED_MIN: u64 = MIB;
+/// Clients ask for several files at once. Before anything is evicted, the first waits this long for the others.
+const GATHER: Duration = Duration::from_millis(300);
+/// How long a claim outlasts its last byte, so that the commit can be added.
+const FINISH_WITHIN: Duration = Duration::from_secs(3);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// How long to wait for room that should come, before the caller is told to try again.
+const WAIT_MAX: Duration = Duration::from_secs(90);
+/// Updates of branches may displace this part of the cache in this time.
+const UPDATE_SHARE: u64 = 10;
+const UPDATE_PERIOD: Duration = Duration::from_secs(86_400);
+
+/// Space that stays reserved until this is dropped.
+#[derive(Default)]
+pub struct SpaceReservation(Arc<()>);
+
+/// A request for space.
+pub(super) struct Need {
+    pub(super) repo: RepoId,
+    /// The commit that the files are for. It counts as used.
+    pub(super) commit: Option<String>,
+    /// Where they are written.
+    pub(super) dir: String,
+    pub(super) purpose: Purpose,
+    /// Requests with the same key are for the same files.
+    pub(super) key: Option<String>,
+    pub(super) bytes: u64,
+    /// Unfinished files that it continues, and that `bytes` leaves out.
+    pub(super) resumes: BTreeSet<String>,
+    /// How long it stays reserved without a holder and without progress.
+    pub(super) linger: Duration,
+    /// Nobody waits for it.
+    pub(super) is_background: bool,
+}
+
+struct Request {
+    need: Arc<Need>,
+    holder: Weak<()>,
+    active: Moment,
+    is_granted: bool,
+    /// Files that were asked for together are refused together.
+    refusal: Option<String>,
+}
+
+/// The requests behind one claim.
+pub(super) struct Booking {
+    /// That of its attribute.
+    name: String,
+    requests: Mutex<Vec<Request>>,
+    /// Locked while it is written.
+    claim: tokio::sync::Mutex<Claim>,
+    /// One request at a time is decided.
+    queue: tokio::sync::Mutex<()>,
+}
+
+pub(super) type Bookings = BTreeMap<(String, Purpose), Arc<Booking>>;
+
+impl Booking {
+    /// The bytes of the requests that are granted, or of those that wait.
+    fn bytes(&self, are_granted: bool) -> u64 {
+        let requests = self.requests.lock();
+        let mut keys = BTreeSet::new();
+        requests
+            .iter()
+            .filter(|request| {
+                request.is_granted || request.holder.strong_count() > 0 && request.refusal.is_none()
+            })
+            .filter(|request| request.need.key.as_ref().is_none_or(|key| keys.insert(key.clone())))
+            .filter(|request| request.is_granted == are_granted)
+            .fold(0, |sum, request| sum.saturating_add(request.need.bytes))
+    }
+
+    /// The answer to a request, if that to another one includes it.
+    fn answer(&self, need: &Arc<Need>) -> Option<Result<()>> {
+        self.requests.lock().iter().find_map(|request| match &request.refusal {
+            Some(why) => {
+                Arc::ptr_eq(&request.need, need).then(|| Err(Error::new(Kind::NoSpace, why.clone())))
+            }
+            None => {
+                (request.is_granted && need.key.is_some() && request.need.key == need.key).then_some(Ok(()))
+            }
+        })
+    }
+
+    fn grant(&self, need: &Arc<Need>) {
+        for request in self.requests.lock().iter_mut() {
+            request.is_granted |= Arc::ptr_eq(&request.need, need);
+        }
+    }
+
+    fn refuse_waiting(&self, why: &str) {
+        for request in self.requests.lock().iter_mut().filter(|request| !request.is_granted) {
+            request.refusal = Some(why.to_owned());
+        }
+    }
+}
+
+enum Prospect {
+    /// Room was made, or is about to be free.
+    Coming,
+    /// Only if leases end. With the reason to give if they do not.
+    Possible(String),
+    Hopeless(String),
+}
+
+/// What a request adds to a claim. Except for a download, it names all that its directory lacks.
+fn extra(need: &Need, claim: &Claim) -> u64 {
+    match need.purpose {
+        Purpose::Pull | Purpose::Import | Purpose::Upload => need.bytes.saturating_sub(claim.granted),
+        Purpose::Download => need.bytes,
+    }
+}
+
+impl CacheSpace {
+    /// Fails with [`Kind::NoSpace`] if it cannot fit, and with [`Kind::Busy`] if it may fit later.
+    pub(super) async fn reserve(self: &Arc<Self>, need: Need) -> Result<SpaceReservation> {
+        if need.bytes == 0 || !self.host.may_change() || self.settings().await?.is_none() {
+            return Ok(SpaceReservation::default());
+        }
+        let me = Arc::clone(self);
+        run_on(self.files.runtime(), async move { me.book(Arc::new(need)).await }).await
+    }
+
+    async fn book(self: &Arc<Self>, need: Arc<Need>) -> Result<SpaceReservation> {
+        let reservation = SpaceReservation::default();
+        if need.bytes < CLAIMED_MIN && need.purpose != Purpose::Pull {
+            let ledger = self.ledger().await?;
+            if ledger.lack(ledger.sum(|claim| claim.granted).saturating_add(need.bytes)).most() == 0 {
+                return Ok(reservation);
+            }
+        }
+        let booking = self.booking(&need);
+        self.drop_ended(&booking, false, Duration::MAX);
+        booking.requests.lock().push(Request {
+            need: Arc::clone(&need),
+            holder: Arc::downgrade(&reservation.0),
+            active: self.clock.now(),
+            is_granted: false,
+            refusal: None,
+        });
+        let _first = booking.queue.lock().await;
+        match booking.answer(&need) {
+            Some(answer) => answer.map(|()| booking.grant(&need))?,
+            None => self.wait_for_room(&booking, &need).await?,
+        }
+        Ok(reservation)
+    }
+
+    fn booking(&self, need: &Need) -> Arc<Booking> {
+        let new = || {
+            let hash = blake3::hash(format!("{:?} {}", need.purpose, need.dir).as_bytes()).to_hex();
+            Arc::new(Booking {
+                name: format!("{CLAIM_PREFIX}{}.{}", self.node.0, &hash[..12]),
+                requests: Mutex::default(),
+                claim: tokio::sync::Mutex::new(Claim {
+                    dir: need.dir.clone(),
+                    purpose: need.purpose,
+                    granted: 0,
+                    target: 0,
+                    waiting: 0,
+                    since: Timestamp(0),
+                    renewed: Timestamp(0),
+                }),
+                queue: tokio::sync::Mutex::default(),
+            })
+        };
+        Arc::clone(self.bookings.lock().entry((need.dir.clone(), need.purpose)).or_insert_with(new))
+    }
+
+    async fn wait_for_room(self: &Arc<Self>, booking: &Booking, need: &Arc<Need>) -> Result<()> {
+        if need.is_background {
+            self.charge_update(booking, need).await?;
+        }
+        booking.claim.lock().await.since = self.clock.wall();
+        let began = self.clock.now();
+        let mut last_hope = began;
+        while !self.try_grant(booking, need).await? {
+            self.clock.sleep(GATHER.saturating_sub(self.clock.now().since(began))).await;
+            match self.make_room(booking, need).await? {
+                Prospect::Coming => last_hope = self.clock.now(),
+                Prospect::Possible(_) if self.clock.now().since(last_hope) <= SOON => {}
+                Prospect::Possible(why) | Prospect::Hopeless(why) => {
+                    metrics::counter!("hfcache_hub_refused_reservations_total").increment(1);
+                    booking.refuse_waiting(&why);
+                    return Err(Error::new(Kind::NoSpace, why));
+                }
+            }
+            if self.try_grant(booking, need).await? {
+                break;
+            }
+            if self.clock.now().since(began) > WAIT_MAX {
+                let why = format!("the cache is still making room for {}; see `hfcache space`", need.repo);
+                return Err(Error::new(Kind::Busy, why));
+            }
+            self.clock.sleep(RETRY_PAUSE).await;
+        }
+        Ok(())
+    }
+
+    /// Takes what was written or given up off a claim. Returns whether something was written.
+    async fn settle(&self, booking: &Booking, claim: &mut Claim) -> Result<bool> {
+        let usage = self.usage(&claim.dir).await?;
+        let left = claim.target.saturating_sub(usage);
+        let has_grown = left < claim.granted;
+        claim.granted = claim.granted.min(left).min(booking.bytes(true));
+        claim.target = usage.saturating_add(claim.granted);
+        Ok(has_grown)
+    }
+
+    async fn publish(&self, booking: &Booking, claim: &mut Claim) -> Result<()> {
+        claim.renewed = self.clock.wall();
+        match self.put_record(self.ledger_file().await?, &booking.name, &*claim).await {
+            Err(e) if e.kind() == Kind::NoSpace => {
+                Err(Error::new(Kind::Busy, "there is no room to record another reservation"))
+            }
+            published => published,
+        }
+    }
+
+    /// Needs no lock: it writes its claim and then looks again, so of two that race, at least one sees the other.
+    async fn try_grant(&self, booking: &Booking, need: &Arc<Need>) -> Result<bool> {
+        let mut claim = booking.claim.lock().await;
+        self.settle(booking, &mut claim).await?;
+        let extra = extra(need, &claim);
+        let mut larger = Claim {
+            granted: claim.granted.saturating_add(extra),
+            target: claim.target.saturating_add(extra),
+            waiting: 0,
+            ..claim.clone()
+        };
+        if !self.fits(booking, &larger).await? {
+            return Ok(false);
+        }
+        self.publish(booking, &mut larger).await?;
+        if !self.fits(booking, &larger).await? {
+            return self.publish(booking, &mut claim).await.map(|()| false);
+        }
+        *claim = larger;
+        booking.grant(need);
+        Ok(true)
+    }
+
+    /// Those who have waited longer come first, so that small requests cannot starve a large one.
+    async fn fits(&self, booking: &Booking, own: &Claim) -> Result<bool> {
+        let mut ledger = self.ledger().await?;
+        ledger.claims.remove(&booking.name);
+        let is_covered =
+            ledger.claims.values().any(|other| other.dir == own.dir && other.target >= own.target);
+        ledger.claims.insert(booking.name.clone(), own.clone());
+        let is_ahead = |claim: &Claim| !is_covered && claim.since < own.since;
+        let bytes =
+            ledger.sum(|claim| claim.granted.saturating_add(if is_ahead(claim) { claim.waiting } else { 0 }));
+        Ok(ledger.lack(bytes).most() == 0)
+    }
+
+    /// The account as if this request, and the others for the same directory, were waiting in it.
+    async fn ledger_with(&self, booking: &Booking, need: &Need) -> Result<(Ledger, u64)> {
+        let mut claim = booking.claim.lock().await;
+        self.settle(booking, &mut claim).await?;
+        let waiting = match need.purpose {
+            Purpose::Pull | Purpose::Import | Purpose::Upload => extra(need, &claim),
+            Purpose::Download => booking.bytes(false).max(need.bytes),
+        };
+        let mut ledger = self.ledger().await?;
+        ledger.claims.insert(booking.name.clone(), Claim { waiting, ..claim.clone() });
+        Ok((ledger, waiting))
+    }
+
+    async fn announce(&self, booking: &Booking, waiting: u64) -> Result<()> {
+        let mut claim = booking.claim.lock().await;
+        if std::mem::replace(&mut claim.waiting, waiting) != waiting {
+            self.publish(booking, &mut claim).await?;
+        }
+        Ok(())
+    }
+
+    /// Evicts only if that makes enough room.
+    async fn make_room(self: &Arc<Self>, booking: &Booking, need: &Need) -> Result<Prospect> {
+        if let Some(commit) = &need.commit {
+            self.note_use(&need.repo, commit);
+        }
+        let turn = self.take_turn().await?;
+        let settings = self.store.managed().await?.ok_or(Kind::Changed)?;
+        let (mut ledger, waiting) = self.ledger_with(booking, need).await?;
+        let wanted = ledger.shortage();
+        if wanted.most() == 0 {
+            return self.announce(booking, waiting).await.map(|()| Prospect::Coming);
+        }
+        let mut inventory = self.inventory(&settings, &ledger).await?;
+        inventory.keep_for(need);
+        let approved = self.approve(&settings, &mut inventory, wanted, Reach::Urgent).await;
+        let unmet = approved.plan.unmet.most();
+        if unmet == 0 {
+            self.announce(booking, waiting).await?;
+            return self.carry_out(turn, settings, approved).await.map(|()| Prospect::Coming);
+        }
+        self.announce(booking, 0).await?;
+        ledger.claims.remove(&booking.name);
+        let why = format!(
+            "the shared cache is full: {} needs {}, but there is only room for {}; {}. Choose fewer files, or see with `hfcache \
+             space` what can be unpinned or removed",
+            need.repo,
+            units::bytes(waiting),
+            units::bytes(waiting.saturating_sub(unmet)),
+            inventory.summary(&ledger),
+        );
+        Ok(prospect(&settings, &ledger, &inventory, need, wanted, why))
+    }
+
+    /// Lets an update of a branch pass if it displaces nothing, or if the budget for that has room.
+    async fn charge_update(&self, booking: &Booking, need: &Need) -> Result<()> {
+        let _turn = self.take_turn().await?;
+        let settings = self.store.managed().await?.ok_or(Kind::Changed)?;
+        let (mut ledger, waiting) = self.ledger_with(booking, need).await?;
+        if excess(&settings, &ledger).most() == 0 {
+            return Ok(());
+        }
+        if self.age(ledger.notes.updates.0) > UPDATE_PERIOD {
+            ledger.notes.updates = (self.clock.wall(), 0);
+        }
+        let left = (ledger.tightest().size / UPDATE_SHARE).saturating_sub(ledger.notes.updates.1);
+        if waiting > left {
+            let why = format!(
+                "the update needs {}, and updates may only evict {} more today; `hfcache pull {}` downloads it anyway",
+                units::bytes(waiting),
+                units::bytes(left),
+                need.repo
+            );
+            for request in booking.requests.lock().iter_mut() {
+                if request.need.is_background && !request.is_granted {
+                    request.refusal = Some(why.clone());
+                }
+            }
+            return Err(Error::new(Kind::NoSpace, why));
+        }
+        ledger.notes.updates.1 += need.bytes;
+        self.put_notes(&ledger).await
+    }
+
+    /// Returns whether a request has ended.
+    fn drop_ended(&self, booking: &Booking, has_grown: bool, linger_max: Duration) -> bool {
+        let now = self.clock.now();
+        let mut requests = booking.requests.lock();
+        let before = requests.len();
+        requests.retain_mut(|request| {
+            let is_held = request.holder.strong_count() > 0;
+            if is_held || has_grown {
+                request.active = now;
+            }
+            if let Some(commit) = request.need.commit.as_ref().filter(|_| is_held) {
+                self.note_use(&request.need.repo, commit);
+            }
+            is_held || request.is_granted && now.since(request.active) < request.need.linger.min(linger_max)
+        });
+        requests.len() < before
+    }
+
+    /// Renews the claims of this node, and gives back what nobody needs any more.
+    pub async fn renew_reservations(&self) -> Result<()> {
+        let bookings = self.bookings.lock().clone();
+        for (key, booking) in bookings {
+            let mut claim = booking.claim.lock().await;
+            let has_grown = self.settle(&booking, &mut claim).await?;
+            let linger_max = if claim.granted == 0 { FINISH_WITHIN } else { Duration::MAX };
+            let has_changed = self.drop_ended(&booking, has_grown, linger_max);
+            self.settle(&booking, &mut claim).await?;
+            claim.waiting = claim.waiting.min(booking.bytes(false));
+            let is_idle = booking.requests.lock().is_empty();
+            if is_idle {
+                self.remove_record(self.ledger_file().await?, &booking.name).await?;
+                let mut all = self.bookings.lock();
+                // The map and this loop have it. A third reference is that of a new request.
+                if Arc::strong_count(&booking) == 2 {
+                    all.remove(&key);
+                }
+            } else if has_changed || self.age(claim.renewed) > CLAIM_LIFETIME / 3 {
+                self.publish(&booking, &mut claim).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether to wait if too little can be evicted now.
+fn prospect(
+    settings: &ManagedSettings,
+    ledger: &Ledger,
+    inventory: &Inventory,
+    need: &Need,
+    wanted: Amounts,
+    why: String,
+) -> Prospect {
+    // With short leases, what others download now can soon go again.
+    let mut passing = 0;
+    if settings.lease() <= SOON {
+        let is_passing = |claim: &Claim| claim.dir != need.dir && claim.purpose <= Purpose::Pull;
+        passing = ledger
+            .sum(|claim| if is_passing(claim) { claim.granted.saturating_add(claim.waiting) } else { 0 });
+        for repo in &inventory.repos {
+            if ledger.claims.values().any(|claim| is_passing(claim) && claim.dir == repo.id.directory()) {
+                passing = passing.saturating_add(repo.shares.get(&Vec::<usize>::new()).copied().unwrap_or(0));
+            }
+        }
+    }
+    let plan = inventory.plan(wanted.minus(Amounts::both(passing)), Reach::Soon);
+    if plan.unmet.most() > 0 || need.is_background {
+        Prospect::Hopeless(why)
+    } else if passing > 0 || plan.victims.iter().any(|victim| victim.stock.reason == SpaceReason::Skipped) {
+        Prospect::Coming
+    } else {
+        Prospect::Possible(why)
+    }
+}
+
+impl Inventory {
+    /// A request cannot get room from what it builds on.
+    fn keep_for(&mut self, need: &Need) {
+        for repo in self.repos.iter_mut().filter(|repo| repo.id == need.repo) {
+            repo.leftovers.retain(|file| !need.resumes.contains(&file.name));
+            for stock in repo.commits.iter_mut().filter(|stock| Some(&stock.commit) == need.commit.as_ref()) {
+                stock.reason = stock.reason.min(SpaceReason::InUse);
+                stock.is_free_soon = false;
+            }
+        }
+    }
+}

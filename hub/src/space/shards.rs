@@ -1,0 +1,67 @@
+//! Tells by their names which files of a model are only useful together. Pure.
+
+use crate::layout::paths::split_last;
+use crate::layout::tree::{RepoFile, Tree};
+
+/// Numbers after these words tell alternatives apart, of which a job needs one.
+const ALTERNATIVES: [&str; 10] =
+    ["checkpoint", "ckpt", "epoch", "fold", "iter", "layer", "run", "seed", "step", "version"];
+
+/// What is before and after the number of a shard, and that number.
+fn split(path: &str) -> Option<((&str, &str), usize)> {
+    let name = split_last(path).1;
+    let counted = name.rfind("-of-");
+    let (stem, after) = path.split_at(path.len() - name.len() + counted.or_else(|| name.rfind('.'))?);
+    let before = stem.trim_end_matches(|c: char| c.is_ascii_digit());
+    let number = stem[before.len()..].parse().ok()?;
+    if counted.is_none() {
+        let word = before.strip_suffix(['-', '_', '.'])?.to_ascii_lowercase();
+        // As in `Q4_0` or `v1.1`.
+        if word.ends_with(|c: char| c.is_ascii_digit()) || ALTERNATIVES.iter().any(|end| word.ends_with(end))
+        {
+            return None;
+        }
+    }
+    Some(((before, after), number))
+}
+
+/// All shards of the set that this file belongs to. Their numbers begin at 0 or 1 and have no gaps.
+pub(super) fn set_of<'a>(tree: &'a Tree, path: &str) -> Option<Vec<&'a RepoFile>> {
+    let (pattern, _) = split(path)?;
+    let first = tree.files.partition_point(|file| file.path.as_str() < pattern.0);
+    let mut set = Vec::new();
+    let mut highest = 0;
+    for file in tree.files[first..].iter().take_while(|file| file.path.starts_with(pattern.0)) {
+        if let Some((_, number)) = split(&file.path).filter(|(other, _)| *other == pattern) {
+            highest = number.max(highest);
+            set.push(file);
+        }
+    }
+    (set.len() > 1 && highest <= set.len()).then_some(set)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shards_belong_together_and_alternatives_do_not() {
+        let file = |path: &str| RepoFile { path: path.into(), size: 1, oid: String::new(), sha256: None };
+        for (first, second, is_set) in [
+            ("model-00001-of-00002.safetensors", "model-00002-of-00002.safetensors", true),
+            ("q/m-Q4_0-00001-of-00002.gguf", "q/m-Q4_0-00002-of-00002.gguf", true),
+            ("consolidated.00.pth", "consolidated.01.pth", true),
+            ("shard-1.bin", "shard-2.bin", true),
+            ("model-00001-of-00002.bin", "model-00002-of-00002.safetensors", false),
+            ("a/shard-1.bin", "b/shard-2.bin", false),
+            ("m-Q4_0.gguf", "m-Q4_1.gguf", false),
+            ("epoch-1.pt", "epoch-2.pt", false),
+            ("model-v1.ckpt", "model-v2.ckpt", false),
+            ("model_224.pt", "model_384.pt", false),
+            ("1", "2", false),
+        ] {
+            let tree = Tree::of(vec![file(first), file(second)]);
+            assert_eq!(set_of(&tree, second).is_some(), is_set, "{second}");
+        }
+    }
+}

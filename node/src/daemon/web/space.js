@@ -1,0 +1,88 @@
+"use strict";
+
+/** Most rows of a table. */
+const ROWS = 25;
+
+/** For each reason its label, what it means, and the command that helps. */
+const REASONS = {
+  pinned: ["Pinned", "Pins, volumes and standing orders", "hfcache unpin"],
+  uploads: ["Uploads", "Exist nowhere else", "hfcache prune"],
+  kept: ["Kept", "Cannot be downloaded again, or eviction is off", "hfcache rm"],
+  in_use: ["In use", "Jobs use it, or did so recently"],
+  skipped: ["Skipped", "Eviction has failed, and tries again soon"],
+  evictable: ["Evictable", "Goes when the space is needed"],
+  unfinished: ["Unfinished", "Goes if nobody continues it"],
+  reserved: ["Reserved", "For transfers that are running"],
+  trash: ["Trash", "Can still be restored", "hfcache trash empty"],
+  other: ["Other files", "Outside of repositories", "hfcache du"],
+};
+
+const present = (reasons) => Object.keys(REASONS).filter((reason) => reasons[reason] > 0);
+const labels = (reasons) => present(reasons).map((reason) => REASONS[reason][0].toLowerCase()).join(", ") || "–";
+
+function duration(seconds) {
+  if (seconds === null) return "–";
+  const [length, unit] = [[86400, "day"], [3600, "hour"], [60, "minute"]].find(([least]) => seconds >= least) ?? [1, "second"];
+  return plural(Math.floor(seconds / length), unit, `${unit}s`);
+}
+
+/** A bar with one part for each reason. */
+function stack(reasons, whole) {
+  const parts = present(reasons).map((reason) => {
+    const part = create("i", reason);
+    part.style.width = `${(100 * reasons[reason]) / Math.max(whole, 1)}%`;
+    part.title = `${REASONS[reason][0]}: ${bytes(reasons[reason])}`;
+    return part;
+  });
+  return create("div", "bar", ...parts);
+}
+
+/** Fills a table, and hides its card if it has no rows. */
+function section(id, columns, rows) {
+  table(id, columns, rows.slice(0, ROWS));
+  byId(id).parentElement.hidden = rows.length === 0;
+}
+
+function showTotals({ size, free, room, is_quota: isQuota, evict_above: level, reasons, problem }) {
+  byId("problem").hidden = !problem;
+  byId("problem").textContent = problem ? `Warning: ${problem}.` : "";
+  byId("headline").textContent = `${bytes(size - free)} of ${bytes(size)} taken`;
+  byId("summary").textContent = `There is room for a download of ${bytes(room)}. The size is that of the ${isQuota ? "quota" : "disks"}.`;
+  const mark = create("span", "level quiet", `eviction above ${level}%`);
+  mark.style.width = `${level}%`;
+  byId("picture").replaceChildren(level === null ? "" : mark, stack(reasons, size));
+  table("reasons", [
+    ["Reason", "", (reason) => create("span", `key ${reason}`, REASONS[reason][0])],
+    ["Meaning", "wide words", (reason) => REASONS[reason][1]],
+    ["To free it", "wide words", (reason) => (REASONS[reason][2] ? create("code", "", REASONS[reason][2]) : "–")],
+    ["Size", "", (reason) => bytes(reasons[reason])],
+  ], present(reasons));
+}
+
+function showRows({ viewer, owners, repos, next }) {
+  const repository = ["Name", "", (row) => link({ name: row.repo })];
+  const why = ["Reason", "wide words", (row) => labels(row.reasons)];
+  const unused = ["Unused for", "wide", (row) => duration(row.unused_seconds)];
+  const size = ["Size", "", (row) => bytes(row.bytes)];
+  byId("owners-title").textContent = viewer === null ? "Owners" : "Your share";
+  const whole = (owner) => (viewer === null ? owners[0].bytes : owner.limit ?? owner.bytes);
+  const limit = ["Limit", "", (owner) => (owner.limit === null ? "–" : bytes(owner.limit))];
+  section("owners", [["Name", "", name], why, limit, ["", "", (owner) => stack(owner.reasons, whole(owner))], size], owners);
+  section("repos", [repository, why, unused, ["", "", (repo) => stack(repo.reasons, repos[0].bytes)], size], repos);
+  const what = ["Commit", "", (row) => row.commit?.slice(0, 8) ?? "unfinished file"];
+  section("next", [repository, what, unused, ["Frees", "", (row) => bytes(row.bytes)]], next);
+}
+
+async function run() {
+  const response = await fetch("/space.json", { cache: "no-store" });
+  if (!response.ok) throw new Error(await response.text());
+  const report = await response.json();
+  showTotals(report);
+  showRows(report);
+  byId("message").hidden = true;
+  byId("main").hidden = false;
+}
+
+run().catch((error) => {
+  byId("message").textContent = `No report from this node: ${error.message}`;
+});

@@ -1,0 +1,101 @@
+//! Does for the account of space what needs a whole node.
+
+use super::removal::purge;
+use crate::running::RunningNode;
+use crate::running::call::{StatusRequest, ask_for};
+use crate::running::file_use::open_repos;
+use crate::running::orders::Order;
+use async_trait::async_trait;
+use hfcache_base::seam::Health;
+use hfcache_base::{Error, InodeId, Kind, Result};
+use hfcache_files::Files;
+use hfcache_hub::{CacheSpace, Gateways, RepoId, SpaceHost, SpaceOptions};
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+/// The first cluster version in which all nodes take leases.
+const LEASES_SINCE: u8 = 10;
+const LEASE_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub struct NodeSpaceHost(Weak<RunningNode>);
+
+impl NodeSpaceHost {
+    /// Gives a node its account, once it has mounted.
+    pub fn open(node: &Arc<RunningNode>, files: &Files, root: InodeId) -> Arc<CacheSpace> {
+        let options = SpaceOptions {
+            node: node.net.me(),
+            meta: node.meta.clone(),
+            chunks: node.store.clone(),
+            clock: node.clock.clone(),
+            host: Arc::new(Self(Arc::downgrade(node))),
+        };
+        Arc::clone(node.cache_space.get_or_init(|| CacheSpace::new(files, root, options)))
+    }
+
+    fn node(&self) -> Result<Arc<RunningNode>> {
+        self.0.upgrade().ok_or_else(|| Kind::Canceled.into())
+    }
+
+    fn gateways(&self) -> Option<Arc<Gateways>> {
+        self.0.upgrade()?.hub.get()?.gateways.clone()
+    }
+}
+
+#[async_trait]
+impl SpaceHost for NodeSpaceHost {
+    fn may_change(&self) -> bool {
+        self.node().is_ok_and(|node| node.may_change_cache())
+    }
+
+    async fn lease_elsewhere(&self, repo: &RepoId, commit: &str) -> Result<()> {
+        let node = self.node()?;
+        let request =
+            StatusRequest { lease: Some((repo.clone(), commit.to_owned())), ..StatusRequest::default() };
+        let map = node.meta.map();
+        let home = node.meta.status().home;
+        let mut others = Vec::from_iter(map.nodes.keys().copied().filter(|id| map.trusts(*id)));
+        others.sort_by_key(|id| (node.net.health(*id) == Health::Suspect, Some(*id) != home));
+        for other in others {
+            match ask_for::<bool>(node.net.as_ref(), other, &request, LEASE_TIMEOUT).await {
+                Ok(_) => return Ok(()),
+                Err(error) => tracing::debug!(node = %other, %error, "ask for a lease"),
+            }
+        }
+        Err(Error::new(Kind::Busy, "no node records the use of models for this one"))
+    }
+
+    async fn ordered(&self) -> Result<BTreeSet<InodeId>> {
+        let node = self.node()?;
+        let orders = node.meta.read_known(|view| Order::all(view)).await?;
+        Ok(orders.into_iter().map(|order| order.dir).collect())
+    }
+
+    async fn open_without_lease(&self) -> Result<BTreeSet<InodeId>> {
+        let node = self.node()?;
+        if node.meta.map().version() >= LEASES_SINCE {
+            return Ok(BTreeSet::new());
+        }
+        open_repos(&node).await
+    }
+
+    async fn has_gateway(&self) -> bool {
+        let Some(gateways) = self.gateways() else { return false };
+        gateways.exist().await
+    }
+
+    async fn can_download(&self, repo: &RepoId, commit: &str, was_downloaded: bool) -> Result<bool> {
+        let gateways = self.gateways().ok_or(Kind::Unavailable)?;
+        gateways.can_download(repo, commit, was_downloaded).await
+    }
+
+    async fn remove(&self, repo: &RepoId, commit: &str, is_replaceable: bool) -> Result<()> {
+        let node = self.node()?;
+        let removed =
+            node.keeper_to_change()?.remove(None, repo, &BTreeSet::from([commit.to_owned()])).await?;
+        if is_replaceable {
+            purge(&node, &removed).await?;
+        }
+        Ok(())
+    }
+}
