@@ -26,6 +26,10 @@ mount --rbind /dev "$root/dev"
 mount -t proc proc "$root/proc"
 mount -t sysfs sysfs "$root/sys"
 mount --bind "$dir/var" "$root/var"
+# It may be on a mount of its own, which the binds above leave out.
+workspace=${0%/tests/machine/*}
+mkdir -p "$root$workspace"
+mount --bind "$workspace" "$root$workspace"
 for program in "$hfcache" "$systemctl"; do
   touch "$root/programs/${program##*/}"
   mount --bind "$program" "$root/programs/${program##*/}"
