@@ -21,7 +21,7 @@ fn libraries_load_by_name(pins: Pins) {
     let alice = site.login("alice", 1).job(pins);
     alice.refused("curl -sS $HUB", "connect");
     assert_eq!(alice.json(LOAD), wanted, "with an empty cache and a gateway");
-    alice.sees("hf download acme/sentences", "/hf/hub/models--acme--sentences/snapshots/");
+    alice.sees("hf download acme/sentences", "/hf/hub/.uid-61001/models--acme--sentences/snapshots/");
     assert_eq!(alice.stored_at_home(), "");
 
     let root = site.login("root", 0);
@@ -33,7 +33,7 @@ fn libraries_load_by_name(pins: Pins) {
     root.ok("hfcache bundle import bundle --key my.pub");
     let bob = site.login("bob", 1).job(pins);
     assert_eq!(bob.json(LOAD), wanted, "air-gapped, after a bundle");
-    bob.sees("hf download acme/sentences", "/hf/hub/models--acme--sentences/snapshots/");
+    bob.sees("hf download acme/sentences", "/hf/hub/.uid-61002/models--acme--sentences/snapshots/");
     bob.sees("hfcache ls acme/bert", "signed");
     assert_eq!(bob.stored_at_home(), "");
 }

@@ -49,8 +49,10 @@ fn each_generation_loads_from_the_mount(site: &Site) {
         alice.fetches(&format!("{repo} --file config.json"), &files[1..2]);
         assert_eq!(sent(site, name), 0, "only what is asked for is downloaded");
         let snapshot = alice.fetches(&repo, &files);
-        let commit =
-            snapshot.strip_prefix(&format!("/hf/hub/models--acme--{name}/snapshots/")).expect("the mount");
+        let commit = snapshot
+            .strip_prefix(&format!("/hf/hub/.uid-61001/models--acme--{name}/snapshots/"))
+            .expect("the mount");
+        let snapshot = snapshot.replace(".uid-61001", ".uid-61002");
         for revision in ["main", "refs/heads/main", commit, &commit[..8]] {
             assert_eq!(bob.fetches(&format!("{repo} --revision {revision}"), &files), snapshot);
         }
@@ -92,7 +94,11 @@ fn no_mistake_changes_a_model(site: &Site) {
 
     let thesis = uploaded["snapshot"].as_str().expect("a path");
     for (repo, snapshot) in [("acme/sealed", downloaded.as_str()), ("alice/thesis", thesis)] {
-        let bob = bob.after(&format!("S={snapshot}; R=${{S%/snapshots/*}}; echo mine >mine"));
+        let snapshot = &snapshot[snapshot.find("/models--").expect("a repository")..];
+        let places = format!("S=$HF_HUB_CACHE{snapshot}; R=${{S%/snapshots/*}}; echo mine >mine");
+        let bob = bob.after(&places);
+        let [in_cache, as_visitor] = ["/hf/hub", "/hf/hub/.uid-61001"]
+            .map(|cache| bob.after(&format!("HF_HUB_CACHE={cache}; {places}")));
         for mistake in [
             "echo {} >$S/model.bin",
             "echo more >>$S/model.bin",
@@ -108,13 +114,17 @@ fn no_mistake_changes_a_model(site: &Site) {
             "echo 0 >$R/refs/main",
             "mkdir -p $R/.no_exist/${S##*/}",
             "mv $R $R.old",
-            "mv $HF_HUB_CACHE /hf/old",
+            "mv /hf/hub /hf/old",
             "mkdir $HF_HUB_CACHE/models--meta-llama--planted",
             "rm -rf $HF_HUB_CACHE",
         ] {
-            let said = bob.ok(&format!("if ({mistake}) 2>&1; then echo succeeded; fi"));
-            let is_denied = said.contains("Permission denied") || said.contains("not permitted");
-            assert!(is_denied && !said.ends_with("succeeded"), "{mistake}: {said}");
+            // In his own view, some succeed for him alone.
+            bob.run(mistake);
+            for bob in [&in_cache, &as_visitor] {
+                let said = bob.ok(&format!("if ({mistake}) 2>&1; then echo succeeded; fi"));
+                let is_denied = said.contains("Permission denied") || said.contains("not permitted");
+                assert!(is_denied && !said.ends_with("succeeded"), "{mistake}: {said}");
+            }
         }
         bob.run(&format!("hf cache rm model/{repo} -y; hf download {repo} --force-download"));
         bob.refused(&format!("hfcache rm {repo} --yes"), "only root and curators");
@@ -126,6 +136,7 @@ fn no_mistake_changes_a_model(site: &Site) {
     bob.run("hfcache evict --unused-for 1s --uploads --yes; rm mine");
     assert_eq!(alice.json("python $TESTS/fetch.py alice/thesis"), uploaded);
     alice.fetches("acme/sealed", &files_of("sealed"));
+    bob.fetches("acme/sealed", &files_of("sealed"));
     alice.ok("hfcache verify acme/sealed alice/thesis");
     assert_eq!(sent(site, "sealed"), 3 << 20);
 }

@@ -69,6 +69,10 @@ fn models_load_without_a_majority() {
     restart_in_outage(cluster.node_mut(reader));
     let node = cluster.node(reader);
     checks.run("after a restart", || fetch(node, "acme/warm", &WARM));
+    checks.run("a client that writes to its cache", || {
+        let job = hf::job(node, &home, Pins::Hub0_26, "fetch.py", &["acme/warm", "--force"]);
+        hf::check_snapshot(&hf::json(job), &WARM);
+    });
     checks.run("from the holder that is left", || fetch(node, "acme/cold", &COLD));
     checks.run("through the endpoint", || {
         let client =

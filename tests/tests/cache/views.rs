@@ -12,7 +12,8 @@ const FILES: [(&str, Pattern); 3] = [
     ("model.bin", Pattern::new(2, 1_100_000)),
     ("onnx/config.json", Pattern::new(3, 80)),
 ];
-const MODELS: [&str; 9] = ["books", "crowd", "beside", "partly", "gone", "lab", "gated", "plain", "restart"];
+const MODELS: [&str; 10] =
+    ["follow", "books", "crowd", "beside", "partly", "gone", "lab", "gated", "plain", "restart"];
 const CLIENTS: [(&str, Pins); 5] = [
     ("0.20", Pins::Hub0_20),
     ("0.26", Pins::Hub0_26),
@@ -21,7 +22,6 @@ const CLIENTS: [(&str, Pins); 5] = [
     ("2", Pins::Hub2),
 ];
 const SOON: Duration = Duration::from_secs(60);
-const VIEW: &str = "export HF_HUB_CACHE=/hf/hub/.uid-$(id -u)";
 const DENIED: &str = "Permission denied";
 
 fn pull(site: &Site, args: &str) {
@@ -31,7 +31,7 @@ fn pull(site: &Site, args: &str) {
 /// A job in which `$R` is a repository, `$S` its snapshot, and `writes CASE` runs `writing_user.py`.
 fn job<'a>(site: &'a Site, user: &'static str, machine: usize, name: &str) -> Login<'a> {
     site.login(user, machine).after(&format!(
-        "eval \"$(hfcache env)\"; {VIEW}; R=$HF_HUB_CACHE/models--acme--{name}; S=$(echo $R/snapshots/*)
+        "eval \"$(hfcache env)\"; R=$HF_HUB_CACHE/models--acme--{name}; S=$(echo $R/snapshots/*)
          writes() {{ {} $TESTS/writing_user.py $1 $S; }}",
         hf::system_python()
     ))
@@ -44,7 +44,7 @@ fn finish(job: Child) {
 fn the_table_of_tools_is_true(site: &Site) {
     for (version, pins) in CLIENTS {
         let repo = format!("acme/v{version}");
-        let [alice, bob] = ["alice", "bob"].map(|user| site.login(user, 1).job(pins).after(VIEW));
+        let [alice, bob] = ["alice", "bob"].map(|user| site.login(user, 1).job(pins));
         alice.fetches(&repo, &FILES);
         bob.fetches(&repo, &FILES);
         bob.fetches(&format!("{repo} --force"), &FILES);
@@ -52,6 +52,7 @@ fn the_table_of_tools_is_true(site: &Site) {
         for user in [alice, bob] {
             assert_eq!(user.stored_at_home() + &user.ok("find $HF_ASSETS_CACHE -type f"), "", "{version}");
         }
+        hf::check_tool(&format!("| `huggingface_hub` {version} | loads | loads | loads | loads | none |"));
     }
 }
 
@@ -150,11 +151,7 @@ fn they_go_with_their_commit(site: &Site) {
 fn a_view_gives_no_access(site: &Site) {
     pull(site, "lab");
     site.hub.get("/_gate?repo=acme/gated&tokens=hf_alice");
-    site.login("alice", 1)
-        .job(Pins::Hub0_26)
-        .after(VIEW)
-        .after("export HF_TOKEN=hf_alice")
-        .fetches("acme/gated", &FILES);
+    site.login("alice", 1).job(Pins::Hub0_26).after("export HF_TOKEN=hf_alice").fetches("acme/gated", &FILES);
     job(site, "bob", 1, "lab").ok("cat $R/refs/main");
     site.login("root", 0).ok("hfcache share set /hf/hub/models--acme--lab --group lab");
     for name in ["lab", "gated"] {
@@ -164,6 +161,15 @@ fn a_view_gives_no_access(site: &Site) {
         }
         job(site, "carol", 1, name).refused(&format!("touch {repo}/planted"), DENIED);
     }
+}
+
+fn a_view_follows_the_cache_at_once(site: &Site) {
+    pull(site, "follow");
+    site.login("root", 1).ok("as_bob() { setpriv --reuid=bob --regid=bob --clear-groups \"$@\"; }
+         cd /hf/hub/models--acme--follow; V=/hf/hub/.uid-61002/${PWD##*/}
+         as_bob cat $V/refs/main $V/refs/main; chmod 700 .; as_bob test ! -e $V/refs/main; chmod 755 .
+         as_bob cat $V/refs/main $V/refs/main; mv refs/main refs/old; as_bob test ! -e $V/refs/main
+         as_bob cat $V/refs/old; hfcache rm acme/follow --yes; as_bob test ! -e $V");
 }
 
 fn a_folder_has_plain_files(site: &Site) {
@@ -196,6 +202,7 @@ const CHECKS: &[Check<Site>] = &[
     ("a_file_that_is_not_fetched_yet_cannot_be_replaced", a_file_that_is_not_fetched_yet_cannot_be_replaced),
     ("they_go_with_their_commit", they_go_with_their_commit),
     ("a_view_gives_no_access", a_view_gives_no_access),
+    ("a_view_follows_the_cache_at_once", a_view_follows_the_cache_at_once),
     ("a_folder_has_plain_files", a_folder_has_plain_files),
     ("a_job_outlives_the_process_of_its_node", a_job_outlives_the_process_of_its_node),
 ];

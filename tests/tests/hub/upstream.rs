@@ -121,7 +121,7 @@ fn branches_and_kernels_are_those_of_the_hub(site: &Site) {
     eventually("the new commit is listed", SOON, || main() != old);
 
     let kernel = bob.job(Pins::Hub2).fetches("acme/fast --type kernel", &model("new")[..1]);
-    assert!(kernel.starts_with("/hf/hub/kernels--acme--fast/"));
+    assert!(kernel.starts_with("/hf/hub/.uid-61002/kernels--acme--fast/"));
     bob.sees(&format!("curl -sf {ENDPOINT}/api/organizations/acme/overview"), "trustedKernelPublisher");
 }
 
@@ -271,6 +271,8 @@ fn llama_cpp_loads_a_model_by_name() {
         Hub::put(repos, "acme/tiny-GGUF", &[("tiny-Q8_0.gguf", Pattern::new(1, 100_000))]);
         file = repos.join("acme/tiny-GGUF/tiny-F32.gguf");
         hf::must_say(&hf::script(Pins::Gguf, "tiny_gguf.py").arg(&file).output().expect("write a model"));
+        Hub::put(repos, "acme/part-GGUF", &[("part-F16.gguf", Pattern::new(2, 100_000))]);
+        std::fs::copy(&file, repos.join("acme/part-GGUF/part-Q4_K_M.gguf")).expect("copy the model");
     };
     let Some(site) = Site::new("llama", 2, publish) else { return };
     site.start("--managed --upstream $HUB");
@@ -281,12 +283,16 @@ fn llama_cpp_loads_a_model_by_name() {
     };
     let wanted = complete(&site.login("root", 0), &format!("-m {}", file.display()));
     assert!(wanted.lines().count() > 2, "{wanted}");
-    let endpoint = site.login("alice", 1).after(&format!("export HF_ENDPOINT={ENDPOINT}"));
-    assert_eq!(complete(&endpoint, "-hf acme/tiny-GGUF:F32"), wanted);
-    let bob = site.login("bob", 1).after("eval \"$(hfcache env)\"");
+    let [alice, bob] = ["alice", "bob"].map(|user| site.login(user, 1).after("eval \"$(hfcache env)\""));
+    assert_eq!(complete(&alice, "-hf acme/tiny-GGUF:F32"), wanted);
     assert_eq!(complete(&bob, "-hf acme/tiny-GGUF:F32"), wanted);
-    assert_eq!(
-        (bob.stored_at_home().as_str(), site.hub.count("BYTES acme/tiny-GGUF/tiny-Q8_0.gguf")),
-        ("", 0)
-    );
+    assert_eq!(complete(&bob, "-hf acme/tiny-GGUF:F32 --offline"), wanted);
+    assert_eq!(site.hub.count("BYTES acme/tiny-GGUF/tiny-Q8_0.gguf"), 0);
+    // Without a tag, it takes Q4_K_M, whatever others have fetched.
+    alice.ok("hfcache pull acme/part-GGUF --include '*F16*'");
+    assert_eq!(complete(&bob, "-hf acme/part-GGUF"), wanted);
+    assert_eq!(alice.stored_at_home() + &bob.stored_at_home(), "");
+    hf::check_tool("| llama.cpp with `-hf` | loads | loads | loads | | none |");
+    let endpoint = site.login("carol", 1).after(&format!("export HF_ENDPOINT={ENDPOINT}"));
+    assert_eq!(complete(&endpoint, "-hf acme/tiny-GGUF:F32"), wanted);
 }

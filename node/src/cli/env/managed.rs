@@ -5,11 +5,15 @@ use crate::cli::prelude::*;
 use crate::data::DataDir;
 use crate::data::registry::RegisteredNode;
 use crate::handlers::space::share::DERIVED;
+use hfcache_base::views::{FIRST_INODE, view_name};
 use hfcache_hub::{HUB, mounted_url};
-use rustix::fs::{StatVfsMountFlags, statvfs};
+use rustix::fs::{Access, StatVfsMountFlags, access, statvfs};
+use rustix::io::Errno;
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt;
 
-/// Older or more specific variables, which would lead clients to another cache.
-const OTHER_CACHES: [&str; 7] = [
+/// Older or more specific variables, which would lead clients to another cache or Hub.
+const OTHER_CACHES: [&str; 9] = [
     "HUGGINGFACE_HUB_CACHE",
     "HUGGINGFACE_ASSETS_CACHE",
     "TRANSFORMERS_CACHE",
@@ -17,6 +21,8 @@ const OTHER_CACHES: [&str; 7] = [
     "PYTORCH_PRETRAINED_BERT_CACHE",
     "SENTENCE_TRANSFORMERS_HOME",
     "DIFFUSERS_CACHE",
+    "LLAMA_CACHE",
+    "MODEL_ENDPOINT",
 ];
 /// Seconds for which clients wait for a file: a week.
 const PATIENCE: &str = "604800";
@@ -29,7 +35,7 @@ pub(super) fn variables(
     has_majority: bool,
 ) -> Result<Vec<Variable>> {
     let text = |path: &Path| path.to_string_lossy().into_owned();
-    let mut all = vec![set("HF_HUB_CACHE", text(&mount.join(HUB)))];
+    let mut all = vec![set("HF_HUB_CACHE", text(&cache(mount)))];
     let is_read_only =
         !has_majority || statvfs(mount).is_ok_and(|about| about.f_flag.contains(StatVfsMountFlags::RDONLY));
     for (variable, name) in ["HF_DATASETS_CACHE", "HF_ASSETS_CACHE"].into_iter().zip(DERIVED) {
@@ -54,6 +60,17 @@ pub(super) fn variables(
     );
     all.extend(OTHER_CACHES.map(|name| (name, None)));
     Ok(all)
+}
+
+/// The user's view of the cache, unless the cluster has none yet. Root works in the cache itself.
+fn cache(mount: &Path) -> PathBuf {
+    let uid = rustix::process::geteuid();
+    let view = mount.join(HUB).join(view_name(uid.as_raw()));
+    // In a user namespace, the mount knows this user by another number, and that view is not theirs.
+    let is_own = |about: Metadata| {
+        about.ino() >= FIRST_INODE.0 && access(&view, Access::WRITE_OK) != Err(Errno::ACCESS)
+    };
+    if !uid.is_root() && view.symlink_metadata().is_ok_and(is_own) { view } else { mount.join(HUB) }
 }
 
 pub(super) fn endpoint_variables(url: String) -> Vec<Variable> {
