@@ -72,6 +72,14 @@ groups:
           summary: "the disks of {{ $labels.instance }} are nearly full, or will be within a day"
           runbook: docs/runbook.md#hfcachediskfullsoon
 
+      - alert: HfcacheEvictionBlocked
+        expr: max by (job) (hfcache_eviction_blocked) > 0
+        for: 2h
+        labels: { severity: warning }
+        annotations:
+          summary: "the cache is nearly full, and nothing can be evicted; `hfcache space` shows what holds it"
+          runbook: docs/runbook.md#hfcacheevictionblocked
+
       - alert: HfcacheWritesFail
         expr: count by (job, reason) (hfcache_writes_fail > 0)
         for: 2m

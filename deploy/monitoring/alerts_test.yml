@@ -178,3 +178,17 @@ tests:
             exp_annotations:
               summary: the certificate of the Hub endpoint on node1 expires within a week
               runbook: docs/runbook.md#hfcachecertificateexpires
+
+  - name: eviction is blocked for longer than a lease
+    interval: 1m
+    input_series:
+      - { series: 'hfcache_eviction_blocked{job="hfcache", instance="node1"}', values: "1x200" }
+    alert_rule_test:
+      - { eval_time: 90m, alertname: HfcacheEvictionBlocked }
+      - eval_time: 3h
+        alertname: HfcacheEvictionBlocked
+        exp_alerts:
+          - exp_labels: { severity: warning, job: hfcache }
+            exp_annotations:
+              summary: the cache is nearly full, and nothing can be evicted; `hfcache space` shows what holds it
+              runbook: docs/runbook.md#hfcacheevictionblocked
