@@ -52,9 +52,9 @@ impl ManagedSettings {
         Duration::from_secs((self.unused_for_seconds / 60).clamp(1, 60))
     }
 
-    /// How long a commit stays after its last recorded use.
+    /// How long a commit stays after its last recorded use, which can be two renewals before the real one.
     pub fn lease(&self) -> Duration {
-        Duration::from_secs(self.unused_for_seconds).saturating_add(self.renewal()).max(LEASE_MIN)
+        Duration::from_secs(self.unused_for_seconds).saturating_add(self.renewal() * 2).max(LEASE_MIN)
     }
 
     /// How many bytes to evict; `None` below the upper level.

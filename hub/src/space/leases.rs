@@ -20,12 +20,12 @@ use std::time::Duration;
 
 /// On the directory of a repository: the commit that is being evicted.
 pub(super) const EVICTING: &str = "trusted.hfcache.evicting";
-/// How long a request waits for its lease. A cluster that takes no changes evicts nothing either.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 const EVICTION_POLL: Duration = Duration::from_millis(100);
 const SETTINGS_AGE_MAX: Duration = Duration::from_secs(1);
 /// Files to look up in one view.
 const BATCH: usize = 256;
+/// After looking up the commits of files, wait so many times as long as that took.
+const RESTS: u32 = 20;
 
 pub(super) struct Leases {
     settings: Option<(Moment, ManagedSettings)>,
@@ -50,6 +50,7 @@ struct OpenRepo {
     files: BTreeSet<InodeId>,
     /// When their commits were last looked up, and for which files.
     checked: Option<(Moment, BTreeSet<InodeId>)>,
+    rests_until: Moment,
 }
 
 impl Leases {
@@ -96,15 +97,17 @@ impl CacheSpace {
         }
         let Some(settings) = self.settings().await? else { return Ok(true) };
         let repo = self.store.repo(id);
-        let Some(used) = repo.last_use(commit).await? else { return Ok(false) };
-        self.note_use(id, commit);
-        if self.files.is_in_outage() {
-            return Ok(true);
+        let age = repo.last_use(commit).await?.map(|used| self.age(used));
+        if age.is_some() {
+            self.note_use(id, commit);
         }
-        if self.age(used) > settings.lease() / 2
-            && let Some(Err(error)) = self.within(WRITE_TIMEOUT, self.record_use(id, commit)).await
-        {
-            tracing::debug!(repo = %id, %error, "record the use of a commit");
+        // A cluster that takes no changes evicts nothing either.
+        if age.is_some_and(|age| age > settings.lease() / 2) {
+            match self.store.files.unless_outage(self.record_use(id, commit)).await {
+                Some(Err(error)) if error.kind().is_transient() => return Err(error),
+                Some(Err(error)) => tracing::debug!(repo = %id, %error, "record the use of a commit"),
+                _ => {}
+            }
         }
         while self.is_being_evicted(id, commit).await? {
             self.clock.sleep(EVICTION_POLL).await;
@@ -113,13 +116,14 @@ impl CacheSpace {
     }
 
     async fn is_being_evicted(&self, id: &RepoId, commit: &str) -> Result<bool> {
+        if self.files.is_in_outage() {
+            return Ok(false);
+        }
         let Some(dir) = self.store.find(&id.directory()).await? else { return Ok(false) };
         let mark = if_found(self.store.files.xattr(dir.ino, EVICTING.as_bytes()).await)?.flatten();
         let marked: Option<String> = mark.and_then(|json| serde_json::from_slice(&json).ok());
         // A node that has failed leaves its mark, but not its lock.
-        Ok(marked.as_deref() == Some(commit)
-            && !self.files.is_in_outage()
-            && self.store.is_locked(EVICTION_LOCK).await)
+        Ok(marked.as_deref() == Some(commit) && self.store.is_locked(EVICTION_LOCK).await)
     }
 
     pub(super) fn note_use(&self, id: &RepoId, commit: &str) {
@@ -244,6 +248,10 @@ impl CacheSpace {
             let open = leases.repos.entry(dir).or_default();
             let is_recent = |at: &Moment| now.since(*at) < settings.renewal();
             if open.checked.as_ref().is_some_and(|(at, files)| is_recent(at) && open.files.is_subset(files)) {
+                open.files.clear();
+                return Ok(());
+            }
+            if now < open.rests_until {
                 return Ok(());
             }
             if open.files.is_empty() {
@@ -263,6 +271,7 @@ impl CacheSpace {
         let open = leases.repos.entry(dir).or_default();
         open.files.retain(|file| !files.contains(file));
         open.checked = Some((now, files));
+        open.rests_until = now.after((self.clock.now().since(now) * RESTS).min(settings.renewal()));
         Ok(())
     }
 

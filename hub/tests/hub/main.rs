@@ -4,5 +4,6 @@ mod bundle;
 mod directory;
 mod endpoint;
 mod limits;
+mod space;
 mod threads;
 mod uploads;

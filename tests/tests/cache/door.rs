@@ -168,7 +168,7 @@ fn the_rule_of_who_may_read_outlasts_the_content(site: &Site) {
     alice.ok("hfcache pull acme/ruled");
     for removal in [
         "hfcache rm acme/ruled --yes",
-        "touch -d '90 days ago' $H/$R/blobs/* $H/$R/.origins/*; hfcache evict --unused-for 80d --yes",
+        "sleep 3; touch -d '90 days ago' $H/$R/blobs/* $H/$R/.origins/*; hfcache evict --unused-for 80d --yes",
         r#"setpriv --reuid=carol --regid=carol --init-groups curl -sSf -X DELETE $E/api/repos/delete \
            -H 'Content-Type: application/json' -d '{"organization": "acme", "name": "ruled"}'"#,
     ] {
@@ -233,7 +233,7 @@ fn what_cannot_be_fetched_again_goes_to_the_trash(site: &Site) {
     comes_back("gone", "hfcache rm acme/gone --yes");
     comes_back(
         "gone",
-        "touch -d '90 days ago' $H/*--gone/blobs/* $H/*--gone/.origins/*; hfcache evict --unused-for 80d --yes",
+        "sleep 3; touch -d '90 days ago' $H/*--gone/blobs/* $H/*--gone/.origins/*; hfcache evict --unused-for 80d --yes",
     );
     site.hub.get("/_api?route=revision&kind=status502&times=1000");
     comes_back("unsure", "hfcache rm acme/unsure --yes");

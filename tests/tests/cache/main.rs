@@ -22,5 +22,6 @@ mod outage_light;
 mod owners;
 mod real_model;
 mod safeguards;
+mod space;
 mod views;
 mod volumes;

@@ -130,6 +130,8 @@ fn the_least_recently_used_download_makes_room() {
     root.ok("hfcache quota set /hf/hub --bytes 100MiB; hfcache managed set --evict-above 75 --evict-to 65");
     alice.ok("head -c 10M /dev/urandom >weights; hf upload alice/thesis weights");
     alice.ok("hfcache pull acme/m0 acme/m1 acme/m2 acme/m3 acme/m4 acme/m5; hfcache pin acme/m0");
+    // The node records these uses a moment later.
+    std::thread::sleep(Duration::from_secs(3));
     // Alice's upload is the oldest, and m5 is older than m4.
     for (days, repo) in [
         (9, "alice--thesis"),

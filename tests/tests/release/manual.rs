@@ -141,7 +141,16 @@ fn users_and_administrators_can_do_what_their_pages_say() {
     );
     one.ok(&format!("mkdir /media/usb; hfcache import --complete {}/.cache/huggingface/hub", home(false)));
     let mut checks = Checks::default();
-    for page in ["managed.md", "users.md", "security.md", "tuning.md", "slurm.md", "cache.md", "bundles.md"] {
+    for page in [
+        "managed.md",
+        "space.md",
+        "users.md",
+        "security.md",
+        "tuning.md",
+        "slurm.md",
+        "cache.md",
+        "bundles.md",
+    ] {
         checks.run(page, || world.follow(&Procedure::page(page)));
     }
     checks.run("operations.md", || world.follow(&Procedure::read("Logs")));

@@ -340,6 +340,7 @@ fn commands_print_the_documented_fields() {
             ("managed on", ""),
             ("managed set", "--evict nothing --curators 5"),
             ("managed status", ""),
+            ("space", ""),
             ("managed off", ""),
             ("log", "org/name"),
             ("prune", "org/name --keep 1 --yes"),

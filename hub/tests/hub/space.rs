@@ -1,0 +1,367 @@
+//! Leases, reservations and eviction on the simulator's machines, with real consensus, storage and files.
+//! Invariants: what is in use is never removed, and without faults no write of reserved bytes fails.
+
+use async_trait::async_trait;
+use hfcache_base::limits::MIB;
+use hfcache_base::meta::{Limit, NewNode, Op, RenameMode, Subject};
+use hfcache_base::seam::Clock;
+use hfcache_base::{InodeId, Kind, Result};
+use hfcache_files::{Caller, Files, OpenMode, WriteFlags};
+use hfcache_hub::{
+    AccountNames, CacheSpace, Keeper, ManagedSettings, RepoId, RepoKind, SpaceHost, SpaceOptions,
+};
+use hfcache_sim::clock::SimClock;
+use hfcache_sim::dice::Dice;
+use hfcache_sim::faults::freeze;
+use hfcache_sim::world::{Machine, Running, World};
+use parking_lot::Mutex;
+use serde_json::json;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
+const MODELS: u64 = 24;
+const QUOTA: u64 = 16 * MIB;
+/// Longer than any fault. A node that is away for a whole lease loses it.
+const UNUSED_FOR: u64 = 40;
+const DAY: Duration = Duration::from_secs(300);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Trouble {
+    None,
+    Faults,
+    /// A planted bug.
+    LightMembersDoNotRenew,
+}
+
+struct Simulation {
+    world: Arc<World>,
+    dice: Dice,
+    trouble: Trouble,
+    /// Stand for the gateway, which downloads each model once.
+    downloads: Vec<tokio::sync::Mutex<()>>,
+    evicted: Mutex<Vec<String>>,
+    jobs: Mutex<u64>,
+}
+
+struct NoAccounts;
+
+impl AccountNames for NoAccounts {
+    fn user_name(&self, _: u32) -> Option<String> {
+        None
+    }
+
+    fn group(&self, _: &str) -> Option<u32> {
+        None
+    }
+}
+
+fn keeper(files: &Files) -> Keeper {
+    Keeper::new(files, InodeId::ROOT, Arc::new(NoAccounts))
+}
+
+fn repo(model: u64) -> RepoId {
+    RepoId::new(RepoKind::Model, &format!("m{model}")).expect("a name")
+}
+
+struct Host(Arc<Simulation>, Keeper);
+
+#[async_trait]
+impl SpaceHost for Host {
+    fn may_change(&self) -> bool {
+        true
+    }
+
+    async fn lease_elsewhere(&self, _: &RepoId, _: &str) -> Result<()> {
+        Err(Kind::NotSupported.into())
+    }
+
+    async fn ordered(&self) -> Result<BTreeSet<InodeId>> {
+        Ok(BTreeSet::new())
+    }
+
+    async fn open_without_lease(&self) -> Result<BTreeSet<InodeId>> {
+        Ok(BTreeSet::new())
+    }
+
+    async fn has_gateway(&self) -> bool {
+        true
+    }
+
+    /// Slow, so that jobs start between the choice of a commit and its removal. For model 0, no answer comes.
+    async fn can_download(&self, id: &RepoId, _: &str, _: bool) -> Result<bool> {
+        sleep(if *id == repo(0) { DAY } else { self.0.dice.millis(1..3_000) }).await;
+        Ok(true)
+    }
+
+    async fn remove(&self, id: &RepoId, commit: &str, _: bool) -> Result<()> {
+        sleep(self.0.dice.millis(1..2_000)).await;
+        self.1.remove(None, id, &BTreeSet::from([commit.to_owned()])).await?;
+        self.0.evicted.lock().push(id.to_string());
+        Ok(())
+    }
+}
+
+/// One run of the program on a machine.
+struct Node {
+    sim: Arc<Simulation>,
+    files: Arc<Files>,
+    clock: Arc<SimClock>,
+    space: Arc<CacheSpace>,
+}
+
+impl Node {
+    fn new(sim: &Arc<Simulation>, machine: &Machine, running: &Running) -> Self {
+        let clock = Arc::new(SimClock { machine: machine.clock.clone(), power: running.power.clone() });
+        let options = SpaceOptions {
+            node: machine.id,
+            meta: running.meta.clone(),
+            chunks: running.store.clone(),
+            clock: clock.clone(),
+            host: Arc::new(Host(sim.clone(), keeper(&running.files))),
+        };
+        let space = CacheSpace::new(&running.files, InodeId::ROOT, options);
+        Self { sim: sim.clone(), files: running.files.clone(), clock, space }
+    }
+
+    async fn find(&self, path: &str) -> Result<Option<InodeId>> {
+        let mut at = InodeId::ROOT;
+        for name in path.split('/') {
+            at = match self.files.uncached().lookup(at, name.as_bytes()).await {
+                Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => return Ok(None),
+                found => found?.attr.ino,
+            };
+        }
+        Ok(Some(at))
+    }
+
+    async fn dir(&self, path: &str) -> Result<InodeId> {
+        let files = self.files.uncached();
+        let mut at = InodeId::ROOT;
+        for name in path.split('/').map(str::as_bytes) {
+            at = match files.lookup(at, name).await {
+                Ok(found) => found.attr.ino,
+                Err(_) => files.make(Caller::default(), at, name, NewNode::Directory, 0o755).await?.attr.ino,
+            };
+        }
+        Ok(at)
+    }
+
+    /// Stores a file as a gateway does.
+    async fn put(&self, path: &str, content: &[u8]) -> Result<()> {
+        let files = self.files.uncached();
+        let (dir, name) = path.rsplit_once('/').expect("a path");
+        let dir = self.dir(dir).await?;
+        let draft = format!("{name}.gateway.incomplete");
+        let mode = OpenMode { write: true, ..OpenMode::default() };
+        let (_, opened) = files.create(Caller::default(), dir, draft.as_bytes(), 0o644, mode, false).await?;
+        let written = files.write(&opened.handle, 0, content, WriteFlags::default()).await;
+        let saved = written.and(files.fsync(&opened.handle).await);
+        saved.and(files.close(&opened.handle, false).await)?;
+        files
+            .rename(Caller::default(), (dir, draft.as_bytes()), (dir, name.as_bytes()), RenameMode::Replace)
+            .await
+    }
+
+    /// Asks for a model, and downloads it if necessary. Returns the path of its blob.
+    async fn load(&self, model: u64, size: u64, is_background: bool) -> Result<String> {
+        let _once = self.sim.downloads[model as usize].lock().await;
+        let id = repo(model);
+        let dir = format!("hub/models--m{model}");
+        let hash = format!("{model:064}");
+        if !self.space.lease(&id, COMMIT).await? {
+            let origin = json!({ "source": "upstream", "url": "", "time": 0 }).to_string();
+            self.put(&format!("{dir}/.origins/{COMMIT}.json"), origin.as_bytes()).await?;
+            let file = json!({ "size": size, "blob_id": COMMIT, "lfs_sha256": hash });
+            let tree = json!({ "format_version": 1, "files": { "weights": file } }).to_string();
+            self.put(&format!("{dir}/trees/{COMMIT}.json"), tree.as_bytes()).await?;
+        }
+        let blob = format!("{dir}/blobs/{hash}");
+        if self.find(&blob).await?.is_none() {
+            let _room = self.space.reserve_download(&id, COMMIT, "weights", is_background).await?;
+            self.clock.sleep(self.sim.dice.millis(1..4_000)).await;
+            let stored = self.put(&blob, &vec![7; size as usize]).await;
+            if self.sim.trouble == Trouble::None && stored.is_err() {
+                self.sim.world.wrong(|| format!("the reserved bytes of {id} were not stored: {stored:?}"));
+            }
+            stored?;
+        }
+        Ok(blob)
+    }
+
+    /// Only asks for a model, keeps it open, or opens it from time to time.
+    async fn job(&self) -> Result<()> {
+        let dice = &self.sim.dice;
+        let model = dice.under(MODELS).min(dice.under(MODELS));
+        let path = self.load(model, MIB + model % 3 * MIB / 2, false).await?;
+        let Some(blob) = self.find(&path).await? else {
+            self.sim.world.wrong(|| format!("m{model} was removed while in use"));
+            return Ok(());
+        };
+        let kind = dice.under(6);
+        let open = || self.files.open(Caller::default(), blob, OpenMode::default());
+        let held = if kind == 0 { Some(open().await?) } else { None };
+        for _ in 0..if kind <= 1 { 20 } else { 1 } {
+            self.clock.sleep(Duration::from_secs(5)).await;
+            if self.find(&path).await.is_ok_and(|found| found != Some(blob)) {
+                self.sim.world.wrong(|| format!("m{model} was removed while in use"));
+            }
+            if kind == 1 {
+                self.files.close(&open().await?.handle, false).await?;
+            }
+        }
+        if let Some(held) = held {
+            self.files.close(&held.handle, false).await?;
+        }
+        *self.sim.jobs.lock() += 1;
+        Ok(())
+    }
+
+    /// Like a worker of a node, it goes on after errors.
+    async fn repeat<T, F: Future<Output = Result<T>>>(&self, pause: Duration, step: impl Fn() -> F) {
+        loop {
+            self.clock.sleep(pause).await;
+            let _failed = step().await;
+        }
+    }
+
+    async fn renew(&self) {
+        tokio::join!(
+            self.repeat(CacheSpace::RENEW_EVERY, || self.space.renew_leases()),
+            self.repeat(CacheSpace::RENEW_EVERY, || self.space.renew_reservations()),
+        );
+    }
+
+    async fn work(&self, is_light: bool) {
+        let upkeep = async {
+            if !is_light {
+                tokio::join!(self.renew(), self.repeat(Duration::from_secs(5), || self.space.keep_level()));
+            } else if self.sim.trouble != Trouble::LightMembersDoNotRenew {
+                self.renew().await;
+            }
+        };
+        tokio::join!(upkeep, self.repeat(Duration::from_secs(3), || self.job()));
+    }
+}
+
+async fn found(seed: u64, members: (u64, u64), trouble: Trouble) -> Node {
+    let world = World::found(seed, members, false).await.expect("found a cluster");
+    let sim = Arc::new(Simulation {
+        world,
+        dice: Dice::new(seed, "space"),
+        trouble,
+        downloads: (0..MODELS).map(|_| tokio::sync::Mutex::new(())).collect(),
+        evicted: Mutex::default(),
+        jobs: Mutex::default(),
+    });
+    let running = sim.world.machines[0].running().expect("it runs");
+    let node = Node::new(&sim, &sim.world.machines[0], &running);
+    let subject = Subject::Tree(node.dir("hub").await.expect("make the cache"));
+    let settings = ManagedSettings { unused_for_seconds: UNUSED_FOR, ..ManagedSettings::default() };
+    keeper(&node.files).put_settings(&settings).await.expect("manage the cache");
+    let limit = Limit { bytes: Some(QUOTA), inodes: None };
+    running.meta.commit(Op::SetQuota { subject, limit }).await.expect("set the quota");
+    node
+}
+
+async fn run_machine(sim: &Arc<Simulation>, machine: &Machine) {
+    loop {
+        if let Some(running) = machine.running() {
+            running.power.run(Node::new(sim, machine, &running).work(machine.id.is_light())).await;
+        }
+        sleep(Duration::from_millis(200)).await;
+    }
+}
+
+async fn strike(sim: &Simulation) {
+    let Simulation { world, dice, .. } = sim;
+    while world.elapsed() < DAY && world.first_wrong().is_none() {
+        sleep(dice.millis(5_000..20_000)).await;
+        if sim.trouble != Trouble::Faults {
+            continue;
+        }
+        let machine = dice.pick(&world.machines);
+        let time = dice.millis(500..14_000);
+        world.machines.iter().for_each(|machine| machine.is_away(time));
+        match dice.under(3) {
+            0 => freeze(machine, time),
+            1 => world.restart(machine, dice.one_in(2)),
+            _ => world.wires.isolate(machine.id, world.machines.iter().map(|other| other.id)),
+        }
+        sleep(time).await;
+        world.wires.heal();
+    }
+}
+
+/// Returns the first violation.
+fn simulate(seed: u64, trouble: Trouble) -> Option<String> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    runtime.expect("start a runtime").block_on(Box::pin(async {
+        let sim = found(seed, (3, 2), trouble).await.sim;
+        let machines = sim.world.machines.iter().map(|machine| Box::pin(run_machine(&sim, machine)));
+        tokio::select! {
+            biased;
+            () = strike(&sim) => {}
+            _ = futures::future::join_all(machines) => {}
+        }
+        let jobs = *sim.jobs.lock();
+        let evicted = sim.evicted.lock().len();
+        println!("seed {seed}: {jobs} jobs, {evicted} evictions");
+        if jobs < 10 || evicted == 0 {
+            sim.world.wrong(|| format!("too little progress: {jobs} jobs, {evicted} evictions"));
+        }
+        sim.world.first_wrong()
+    }))
+}
+
+#[test]
+fn what_is_in_use_is_never_removed() {
+    assert_eq!(simulate(1, Trouble::None), None);
+    assert_eq!(simulate(2, Trouble::Faults), None);
+}
+
+#[test]
+#[ignore = "nightly faults: simulates for some minutes"]
+fn many_seeds_remove_nothing_that_is_in_use() {
+    for seed in 3..43 {
+        assert_eq!(simulate(seed, Trouble::Faults), None, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_lease_that_is_not_renewed_is_found() {
+    let mut violations = (1..20).filter_map(|seed| simulate(seed, Trouble::LightMembersDoNotRenew));
+    assert!(violations.any(|violation| violation.contains("removed while in use")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn room_is_made_for_what_can_succeed() {
+    let node = Box::pin(found(1, (1, 0), Trouble::None)).await;
+    let evicted = || node.sim.evicted.lock().join(" ");
+    let steps = async {
+        for model in [0, 1, 2, 3, 1] {
+            node.load(model, 3 * MIB, false).await.unwrap();
+            sleep(Duration::from_secs(3)).await;
+        }
+        let refusal = node.load(4, 6 * MIB, false).await.unwrap_err().to_string();
+        assert!(refusal.contains("needs 6.0 MiB") && refusal.contains("12.0 MiB in use"), "{refusal}");
+        sleep(Duration::from_secs(2 * UNUSED_FOR)).await;
+
+        assert_eq!(node.load(5, QUOTA + 1, false).await.unwrap_err().kind(), Kind::NoSpace);
+        let refusal = node.load(4, 6 * MIB, true).await.unwrap_err().to_string();
+        assert!(refusal.contains("updates may only evict 1.6 MiB"), "{refusal}");
+        assert_eq!(evicted(), "");
+
+        node.load(4, 6 * MIB, false).await.unwrap();
+        assert_eq!(evicted(), "m2", "the Hub says nothing about m0, and m1 was used again");
+        node.load(6, 3 * MIB / 2, true).await.unwrap();
+        assert_eq!(evicted(), "m2 m3");
+        assert_eq!(node.load(7, MIB, true).await.unwrap_err().kind(), Kind::NoSpace, "the budget is spent");
+    };
+    tokio::select! {
+        () = Box::pin(steps) => {}
+        () = Box::pin(node.renew()) => unreachable!("it never ends"),
+    }
+}

@@ -1,0 +1,158 @@
+//! A cache that is always full: room comes before the download, what jobs use stays, and one report says why.
+
+use hfcache_tests::hf::{self, Hub, Pins};
+use hfcache_tests::pattern::Pattern;
+use hfcache_tests::site::Site;
+use hfcache_tests::{Checks, Cluster, eventually, http, require};
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+const SOON: Duration = Duration::from_secs(90);
+
+/// Maps a file and closes it. Python's own `mmap` would keep a descriptor. Ends with its input.
+const MAP: &str = "
+import ctypes, os, sys
+fd = os.open(sys.argv[1], os.O_RDONLY)
+assert ctypes.CDLL(None).mmap(None, ctypes.c_size_t(4096), 1, 1, fd, ctypes.c_long(0)) != -1
+os.close(fd)
+print('mapped', flush=True)
+sys.stdin.read()";
+
+fn weights(seed: u64, mebibytes: u64) -> [(&'static str, Pattern); 1] {
+    [("model.bin", Pattern::new(seed, mebibytes << 20))]
+}
+
+#[test]
+fn room_comes_first() {
+    let site = Site::new("room", 1, |repos| {
+        for (seed, name, size) in
+            [(1, "busy", 4), (2, "idle", 4), (3, "left", 22), (4, "next", 12), (5, "new", 14)]
+        {
+            Hub::put(repos, &format!("acme/{name}"), &weights(seed, size));
+        }
+        for n in 1..=9 {
+            Hub::put(
+                repos,
+                "acme/huge",
+                &[(format!("shard-{n}.bin").as_str(), Pattern::new(10 + n, 4 << 20))],
+            );
+        }
+    });
+    let Some(site) = site else { return };
+    site.start("--managed --upstream $HUB");
+    let root = site.login("root", 0);
+    let [alice, bob] = ["alice", "bob"].map(|user| site.login(user, 0).job(Pins::Hub2));
+    root.ok("hfcache quota set /hf/hub --bytes 32MiB; hfcache managed set --unused-for 1s --evict-above 99");
+    root.ok("hfcache pull acme/busy acme/idle");
+    let has = |name: &str| root.run(&format!("ls /hf/hub/*--{name}/snapshots/*/model.bin")).status.success();
+    let report = || root.json("hfcache space --json");
+    let job = alice.start(
+        "until test -e end; do head -c 1 $HF_HUB_CACHE/*--busy/snapshots/*/*; sleep 1; done >/dev/null",
+    );
+    eventually("the idle model may go", SOON, || report()["next"][0]["repo"] == "acme/idle");
+    let mut checks = Checks::default();
+
+    checks.run("what cannot fit is refused before its first byte", || {
+        bob.ok("mkdir big; echo {} >big/config.json; head -c 36M /dev/urandom >big/model.bin");
+        for command in [
+            "hf download acme/huge --max-workers 1",
+            "hfcache pull acme/huge",
+            "hfcache import big --as bob/big",
+            "hf upload bob/large big",
+        ] {
+            bob.refused(command, "needs 36.0 MiB");
+        }
+        assert_eq!(site.hub.count("BYTES acme/huge/shard-1.bin"), 0);
+        assert!(has("busy") && has("idle"));
+        root.ok("hfcache pull acme/huge --include shard-1.bin; hfcache rm acme/huge --yes");
+    });
+    checks.run("an abandoned download goes before any model", || {
+        // As a gateway leaves it when its last client has gone.
+        let hash = weights(3, 22)[0].1.sha256();
+        root.ok(&format!(
+            "curl -sSf http://127.0.0.1:8610/api/models/acme/left; cd /hf/hub/models--acme--left; mkdir -p blobs; \
+             head -c 16M /dev/urandom >blobs/{hash}.gateway.incomplete; sync blobs/*"
+        ));
+        assert_eq!(report()["reasons"]["unfinished"], 16 << 20);
+        bob.fetches("acme/next", &weights(4, 12));
+        assert!(has("busy") && has("idle") && report()["reasons"]["unfinished"].is_null());
+    });
+    checks.run("the idle model goes, not the older one that is read", || {
+        bob.fetches("acme/new", &weights(5, 14));
+        assert!(has("busy") && has("next") && !has("idle"));
+    });
+    checks.run("users see their share, and what they may read", || {
+        alice.ok("head -c 512K /dev/urandom >w.bin; hf upload alice/secret w.bin --private");
+        alice.sees("hfcache space", "Your share is 51");
+        for command in ["hfcache space --all", "curl -sSf http://127.0.0.1:8610/space.json"] {
+            alice.sees(command, "alice/secret");
+            let said = bob.ok(command);
+            assert!(said.contains("acme/busy") && !said.contains("alice"), "{said}");
+        }
+    });
+    checks.run("status and a metric say what holds the space", || {
+        root.ok("hfcache pin acme/next acme/new; hfcache managed set --evict-above 50 --evict-to 40");
+        let status = || root.ok("hfcache status || true");
+        eventually("status names the pins", SOON, || status().contains("26.0 MiB pinned"));
+        root.sees("curl -sSf http://127.0.0.1:8610/metrics", "hfcache_eviction_blocked 1");
+        root.ok("hfcache unpin acme/next acme/new");
+        eventually("it is over", SOON, || !has("new") && !status().contains("evicted"));
+    });
+    alice.ok("touch end");
+    assert!(hf::end(job).status.success(), "the job has lost its model");
+    checks.finish();
+}
+
+#[test]
+fn leases_of_all_members_count_and_none_is_asked() {
+    require!(Root);
+    let repos = tempfile::tempdir().expect("create a directory");
+    let published = repos.path().join("repos");
+    let names = ["mapped", "ordered", "open", "asked", "idle", "new"];
+    for (seed, name) in (1..).zip(names) {
+        Hub::put(&published, &format!("acme/{name}"), &weights(seed, 2));
+    }
+    let hub = Hub::start(&published);
+    let mut cluster = Cluster::start_managed("leases", 1, &hub.endpoint());
+    let reader = cluster.add_node(&["--light"]);
+    cluster.node(reader).json(&["config", "set", "mount.read_only=true"]);
+    cluster.configure(reader, &[]);
+    let frozen = cluster.add_node(&["--light"]);
+    let first = cluster.node(0);
+    let ask = |node: usize, name: &str| {
+        let path = format!("/-/mounted/acme/{name}/resolve/main/model.bin");
+        assert_eq!(http::ask(cluster.node(node).hub(), "HEAD", &path, "", b"").status, 200, "{name}");
+    };
+    let blob = |name: &str, seed: u64| {
+        cluster.path(reader, &format!("hub/models--acme--{name}/blobs/{}", weights(seed, 2)[0].1.sha256()))
+    };
+    first.json(&["managed", "set", "--unused-for", "1s", "--evict-above", "99"]);
+    first.json(&["quota", "set", first.path("hub").to_str().expect("a UTF-8 path"), "--bytes", "11MiB"]);
+    names[..4].iter().for_each(|name| ask(0, name));
+    first.json(&["warm", "acme/ordered", "--nodes", "all", "--keep"]);
+    cluster.node(reader).json(&["warm", "acme/mapped"]);
+    let mut mapper = Command::new("python3");
+    mapper.args(["-c", MAP]).arg(blob("mapped", 1)).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut mapper = mapper.spawn().expect("start Python");
+    let said = BufReader::new(mapper.stdout.take().expect("its output")).lines().next();
+    assert_eq!(said.and_then(Result::ok).as_deref(), Some("mapped"));
+    let _open = std::fs::File::open(blob("open", 3)).expect("open a blob");
+    // So that without renewals, all other leases would end before that of the idle model.
+    std::thread::sleep(Duration::from_secs(3));
+    ask(0, "idle");
+    let next = || first.json(&["space"])["next"].clone();
+    eventually("the idle model may go", SOON, || {
+        ask(reader, "asked");
+        next().to_string().contains("acme/idle")
+    });
+    assert_eq!(next().as_array().map(Vec::len), Some(1), "{}", next());
+
+    cluster.node(frozen).pause();
+    ask(0, "new");
+    cluster.node(frozen).resume();
+    for (seed, name) in (1..).zip(names) {
+        assert_eq!(blob(name, seed).exists(), name != "idle", "{name}");
+    }
+    assert!(mapper.wait().expect("end Python").success());
+}
