@@ -78,11 +78,11 @@ pub fn claim(data: &DataDir, identity: &Identity, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-pub fn examine(data: &DataDir, identity: &Identity, dirs: Vec<PathBuf>) -> Result<Examined> {
-    let unmounted = unmounted(data, &dirs)?;
+pub fn examine(data: &DataDir, identity: &Identity, dirs: &[PathBuf]) -> Result<Examined> {
+    let missing = unmounted(data, dirs)?;
     let mut examined = Examined::default();
-    for dir in dirs {
-        let problem = match unmounted.get(&dir) {
+    for dir in dirs.iter().cloned() {
+        let problem = match missing.get(&dir) {
             Some(point) => Some(format!("no disk is mounted at {}", point.display())),
             None if dir == data.path() => None,
             None => {
@@ -99,6 +99,8 @@ pub fn examine(data: &DataDir, identity: &Identity, dirs: Vec<PathBuf>) -> Resul
             None => examined.usable.push(dir),
         }
     }
+    // Again, for the directories that were just created.
+    unmounted(data, dirs)?;
     Ok(examined)
 }
 

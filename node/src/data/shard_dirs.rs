@@ -32,10 +32,7 @@ pub fn remembered(data: &DataDir) -> Result<BTreeSet<PathBuf>> {
     }
     let mounts = disks::recorded_mounts(data)?;
     let saved = Config::load_unchecked(data).map(|config| config.disk_roots(data)).unwrap_or_default();
-    Ok(saved
-        .into_iter()
-        .filter(|dir| mounts.contains_key(dir) || (dir.starts_with(data.path()) && is_disk(dir)))
-        .collect())
+    Ok(saved.into_iter().filter(|dir| mounts.contains_key(dir) || is_disk(dir)).collect())
 }
 
 /// Call this before a disk gets its first shard.
@@ -122,7 +119,7 @@ pub fn open(data: &DataDir, identity: &Identity, config: &Config) -> Result<Exam
     }
     let dirs = [config.disk_roots(data), leaving].concat();
     let before = remembered(data)?;
-    let examined = disks::examine(data, identity, dirs.clone())?;
+    let examined = disks::examine(data, identity, &dirs)?;
     let used = dirs.into_iter().filter(|dir| examined.usable.contains(dir) || before.contains(dir));
     // A node must also start on a full disk.
     if let Err(e) = write(data, &used.collect()) {
