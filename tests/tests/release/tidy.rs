@@ -427,10 +427,14 @@ fn nothing_is_left_for_later_and_words_are_ours() {
 
 #[test]
 fn every_promise_names_tests_that_exist() {
-    let page = workspace().join("docs/semantics.md");
+    fail_with(["docs/semantics.md", "docs/security.md"].into_iter().flat_map(untested_promises).collect());
+}
+
+/// Each row of a table is a promise, and its last cell names tests.
+fn untested_promises(page: &str) -> Vec<String> {
     let mut wrong = Vec::new();
     let mut rows = 0;
-    for (i, line) in text(&page).lines().enumerate() {
+    for (i, line) in text(&workspace().join(page)).lines().enumerate() {
         let cells: Vec<&str> = line.split('|').map(str::trim).collect();
         if cells.len() < 4 || cells[1].starts_with("---") || cells[1] == "promise" {
             continue;
@@ -438,7 +442,7 @@ fn every_promise_names_tests_that_exist() {
         rows += 1;
         let named: Vec<&str> = cells[3].split('`').skip(1).step_by(2).collect();
         if named.is_empty() {
-            wrong.push(format!("docs/semantics.md:{}: a promise without a test", i + 1));
+            wrong.push(format!("{page}:{}: a promise without a test", i + 1));
         }
         for test in named {
             let found = test.split_once("::").is_some_and(|(file, name)| {
@@ -446,12 +450,12 @@ fn every_promise_names_tests_that_exist() {
                 source.contains(&format!("fn {name}(")) || source.contains(&format!("run(\"{name}\""))
             });
             if !found {
-                wrong.push(format!("docs/semantics.md:{}: there is no test {test}", i + 1));
+                wrong.push(format!("{page}:{}: there is no test {test}", i + 1));
             }
         }
     }
-    assert!(rows > 5, "found too few promises in docs/semantics.md");
-    fail_with(wrong);
+    assert!(rows > 5, "found too few promises in {page}");
+    wrong
 }
 
 #[test]
