@@ -6,7 +6,7 @@ use super::body::invalid;
 use super::operations::commit_id;
 use crate::accounts;
 use crate::cache::cluster::{HeldRepo, is_only_rule};
-use crate::cache::io::{CacheIo, Locked};
+use crate::cache::io::CacheIo;
 use crate::cache::pins::require_no_pods;
 use crate::cache::remove::Departure;
 use crate::http::connection::repo_url;
@@ -89,33 +89,40 @@ impl Push<'_> {
             repo = stored;
         }
         self.authorize(&repo).await?;
-        let url = repo_url(self.head, &repo);
         let share = match wanted.settings.is_private()? {
             Some(true) => Some(self.private(&repo).await?),
             _ => None,
         };
-        let lock = self.store.repo(&repo).lock(RepoLock::Commit).await?;
         if self.store.find(&repo.directory()).await?.as_ref().is_some_and(is_only_rule) {
             // It gets the readers that it had before its removal, or that an administrator has chosen.
             self.writable(&repo).await?;
-            return self.start(lock, &repo).await;
+            return self.start(&repo).await;
         }
         let dir = match self.store.create_repo(&repo).await {
-            Err(e) if e.kind() == Kind::Exists => {
-                // Clients that accept this read the URL.
-                let answer = json!({ "error": format!("{} already exists", repo.name), "url": url });
-                return Ok(json_response(StatusCode::CONFLICT, &answer));
-            }
+            Err(e) if e.kind() == Kind::Exists => return self.exists(&repo),
             made => made?,
         };
         if let Some(share) = share {
             self.store.share(&dir, share).await?;
         }
-        self.start(lock, &repo).await
+        self.start(&repo).await
+    }
+
+    fn exists(&self, id: &RepoId) -> Answered {
+        // Clients that accept this read the URL.
+        let answer =
+            json!({ "error": format!("{} already exists", id.name), "url": repo_url(self.head, id) });
+        Ok(json_response(StatusCode::CONFLICT, &answer))
     }
 
     /// Gives a repository the first commit that it has on the Hub, so that it can be read and branched.
-    async fn start(&self, lock: Locked, id: &RepoId) -> Answered {
+    async fn start(&self, id: &RepoId) -> Answered {
+        let repo = self.store.repo(id);
+        let lock = repo.lock(RepoLock::Commit).await?;
+        if !repo.refs().await?.is_empty() {
+            // Somebody was faster.
+            return self.exists(id);
+        }
         let title = "initial commit";
         let attributes = attributes::initial(id.kind == RepoKind::Dataset).into_bytes();
         let files = vec![RepoFile::of_blob(ATTRIBUTES.into(), git_oid(&attributes), attributes.len() as u64)];

@@ -25,6 +25,8 @@ published() {
   C=$(curl -sI $HUB/acme/$1/resolve/main/config.json | grep -i ^x-repo-commit | grep -oE '[0-9a-f]{40}')
   R=models--acme--$1; S=$H/$R/snapshots/$C
 }
+# repos METHOD ACTION JSON
+repos() { curl -sSf -X $1 $E/api/repos/$2 -H 'Content-Type: application/json' -d "$3"; }
 download() { for file in config.json model.bin; do curl -sfL $HUB/acme/$1/resolve/main/$file | add $R $file; done; }
 "#;
 
@@ -166,13 +168,17 @@ fn the_rule_of_who_may_read_outlasts_the_content(site: &Site) {
     let [alice, bob] = ["alice", "bob"].map(|user| shell(site, user));
     root.ok("mkdir $H/$R; hfcache share set $H/$R --group lab");
     alice.ok("hfcache pull acme/ruled");
-    for removal in [
-        "hfcache rm acme/ruled --yes",
-        "sleep 3; touch -d '90 days ago' $H/$R/blobs/* $H/$R/.origins/*; hfcache evict --unused-for 80d --yes",
-        r#"setpriv --reuid=carol --regid=carol --init-groups curl -sSf -X DELETE $E/api/repos/delete \
-           -H 'Content-Type: application/json' -d '{"organization": "acme", "name": "ruled"}'"#,
+    let curator = shell(site, "carol");
+    for (user, removal) in [
+        (&root, "hfcache rm acme/ruled --yes"),
+        (
+            &root,
+            "touch -d '90 days ago' $H/$R/blobs/* $H/$R/.origins/*; hfcache evict --unused-for 80d --yes",
+        ),
+        (&curator, r#"repos DELETE delete '{"organization": "acme", "name": "ruled"}'"#),
     ] {
-        root.ok(&format!("{removal}; test ! -e $S"));
+        user.ok(removal);
+        root.ok("test ! -e $S");
         assert!(!root.ok("hfcache ls --quiet").contains("acme/ruled"));
         bob.refused("hfcache pull ACME/ruled", "only some users");
         alice.ok("hfcache pull acme/ruled");
@@ -184,16 +190,32 @@ fn the_rule_of_who_may_read_outlasts_the_content(site: &Site) {
 }
 
 fn a_private_upload_comes_back_private(site: &Site) {
-    let alice = shell(site, "alice").after(
-        r#"create() { curl -sSf $E/api/repos/create -H 'Content-Type: application/json' -d "{\"name\": \"draft\"$1}"; }"#,
-    );
-    alice.ok(r#"create ', "private": true'"#);
-    for back in ["hfcache trash restore $H/models--alice--draft", "create ''"] {
+    let alice = shell(site, "alice");
+    alice.ok(r#"repos POST create '{"name": "draft", "private": true}'"#);
+    for back in ["hfcache trash restore $H/models--alice--draft", r#"repos POST create '{"name": "draft"}'"#]
+    {
         alice.ok(&format!(
             "hfcache rm alice/draft --yes; {back}; cat $H/models--alice--draft/snapshots/*/.gitattributes"
         ));
         shell(site, "bob").refused("ls $H/models--alice--draft", "Permission denied");
     }
+}
+
+fn an_upload_under_way_stays_private(site: &Site) {
+    let script = r#"
+        file() { printf '{"key": "file", "value": {"path": "%s", "content": "%s"}}\n' $1 $(base64 -w 0); }
+        repos POST create '{"name": "moving", "private": true}'
+        {
+          echo '{"key": "header", "value": {"summary": "Add"}}'
+          head -c 100000 /dev/zero | file first
+          first=$H/models--alice--moving/blobs/$(head -c 100000 /dev/zero | git hash-object --stdin)
+          timeout 60 sh -c "until test -e $first; do sleep 0.1; done"
+          repos DELETE delete '{"name": "moving"}' >&2
+          repos POST create '{"name": "moving"}' >&2
+          echo unreleased | file second
+        } | curl -sS -X POST -T . $E/api/models/alice/moving/commit/main"#;
+    shell(site, "alice").sees(script, "was removed meanwhile");
+    assert_eq!(shell(site, "bob").ok("grep -rls unreleased $H || true"), "");
 }
 
 fn a_download_under_way_stays_restricted(site: &Site) {
@@ -262,6 +284,7 @@ const CHECKS: &[Check<Site>] = &[
     ("a_restore_passes_the_same_checks", a_restore_passes_the_same_checks),
     ("the_rule_of_who_may_read_outlasts_the_content", the_rule_of_who_may_read_outlasts_the_content),
     ("a_private_upload_comes_back_private", a_private_upload_comes_back_private),
+    ("an_upload_under_way_stays_private", an_upload_under_way_stays_private),
     ("a_download_under_way_stays_restricted", a_download_under_way_stays_restricted),
     ("a_removal_leaves_earlier_ones_in_the_trash", a_removal_leaves_earlier_ones_in_the_trash),
     // Last, because it leaves the Hub out of order.
