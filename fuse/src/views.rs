@@ -9,6 +9,7 @@
 //! changes   creates, renames and removes names; never published ones
 //! private   additions to snapshots: ordinary files of the cluster
 //! scratch   all other additions: in the memory of this node
+//! refs      published refs, which accept writes and drop them
 //! rules     what may be added where
 //! nodes     what the inode numbers of views stand for
 //! notices   tells the kernel about changes under these numbers, too
@@ -19,11 +20,12 @@ mod lookup;
 mod nodes;
 mod notices;
 mod private;
+mod refs;
 mod rules;
 mod scratch;
 
 use crate::export::ExportOptions;
-use crate::request::{Answer, Call, FileSystem, Opened, Reply, Request};
+use crate::request::{Answer, Call, FileSystem, Reply, Request};
 use hfcache_base::acl::{ACCESS, Acl};
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::seam::{Clock, Meta, View};
@@ -204,8 +206,10 @@ impl Views {
                 Ok(Reply::Value(list.writable_for_readers().to_bytes()))
             }
             Call::Open { flags } => self.open_ref(caller, id, &node, flags).await,
-            Call::Release { .. } => {
-                self.nodes.lock().count_open(id, -1);
+            Call::Release { handle, .. } => {
+                if let Some(used) = self.nodes.lock().ref_use(id) {
+                    used.handles.remove(&handle);
+                }
                 self.ask(caller, ino, call).await
             }
             Call::Write { data, .. } => Ok(Reply::Written(data.len() as u32)),
@@ -224,27 +228,6 @@ impl Views {
             | Call::Listxattr { .. } => self.ask(caller, ino, call).await,
             _ => Err(Kind::NotSupported.into()),
         }
-    }
-
-    /// Opens a published ref for reading, whatever the flags say: what is written to it is dropped.
-    async fn open_ref(&self, caller: Caller, id: InodeId, node: &Node, flags: u32) -> Result<Reply> {
-        let writing = (libc::O_ACCMODE | libc::O_TRUNC | libc::O_APPEND) as u32;
-        if flags & writing != 0 && caller.uid != node.owner {
-            return Err(Kind::AccessDenied.into());
-        }
-        let ino = node.backing.ino().ok_or(Kind::Stale)?;
-        let Reply::Opened(opened) = self.ask(caller, ino, Call::Open { flags: flags & !writing }).await?
-        else {
-            return Err(Kind::Internal.into());
-        };
-        self.nodes.lock().count_open(id, 1);
-        // The page cache would show the other ranks of a job an empty file, and then the dropped bytes.
-        Ok(Reply::Opened(Opened {
-            handle: opened.handle,
-            direct_io: true,
-            no_flush: true,
-            ..Opened::default()
-        }))
     }
 
     async fn acl(&self, caller: Caller, ino: InodeId) -> Result<Option<Acl>> {

@@ -69,6 +69,7 @@ def crowd():
 
     def rank(number):
         for _ in range(25):
+            assert ref.read_text() == SNAPSHOT.name
             ref.write_text("0" * 40)
             ref.with_suffix(".tmp").write_text("1" * 40)
             ref.with_suffix(".tmp").rename(ref)

@@ -58,12 +58,22 @@ struct NodeNote {
 
 versioned!(10: NodeNote);
 
+/// How the kernel uses a ref.
+#[derive(Default)]
+pub(super) struct RefUse {
+    /// For each: whether it reads through the page cache.
+    pub(super) handles: BTreeMap<u64, bool>,
+    /// Of the cached pages.
+    pub(super) version: Option<u64>,
+    pub(super) is_written: bool,
+}
+
 struct Slot {
     node: Arc<Node>,
     /// For whom it counts: everybody can look into the views of others.
     user: u32,
     used: u64,
-    opens: u32,
+    ref_use: RefUse,
 }
 
 pub(super) struct Nodes {
@@ -129,11 +139,8 @@ impl Nodes {
         (id, true)
     }
 
-    /// What is open is not forgotten.
-    pub(super) fn count_open(&mut self, id: InodeId, change: i32) {
-        if let Some(slot) = self.slots.get_mut(&id) {
-            slot.opens = slot.opens.saturating_add_signed(change);
-        }
+    pub(super) fn ref_use(&mut self, id: InodeId) -> Option<&mut RefUse> {
+        self.slots.get_mut(&id).map(|slot| &mut slot.ref_use)
     }
 
     fn note(&self, id: InodeId, node: Node) {
@@ -145,7 +152,8 @@ impl Nodes {
         if let Some(replaced) = node.backing.ino().and_then(|ino| self.ids.insert((ino, node.owner), id)) {
             self.forget(replaced);
         }
-        self.slots.insert(id, Slot { node: Arc::new(node), user, used: self.uses, opens: 0 });
+        self.slots
+            .insert(id, Slot { node: Arc::new(node), user, used: self.uses, ref_use: RefUse::default() });
     }
 
     fn forget(&mut self, id: InodeId) -> Option<Slot> {
@@ -153,10 +161,10 @@ impl Nodes {
         self.slots.remove(&id)
     }
 
-    /// Forgets the older half of the user who has the most.
+    /// Forgets the older half of the user who has the most, except open refs.
     fn make_room(&mut self) {
         let mut by_user = BTreeMap::<u32, Vec<(u64, InodeId)>>::new();
-        for (id, slot) in self.slots.iter().filter(|(_, slot)| slot.opens == 0) {
+        for (id, slot) in self.slots.iter().filter(|(_, slot)| slot.ref_use.handles.is_empty()) {
             by_user.entry(slot.user).or_default().push((slot.used, *id));
         }
         let mut most = by_user.into_values().max_by_key(Vec::len).unwrap_or_default();

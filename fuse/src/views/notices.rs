@@ -59,10 +59,19 @@ impl Notices {
         }
         let cache = Arc::clone(&self.cache);
         let invalidate = move || names.iter().for_each(|(dir, name)| cache.name_gone(*dir, name));
-        tokio::select! {
-            _ = runtime.spawn_blocking(invalidate) => {}
-            () = clock.sleep(INVALIDATE_TIMEOUT) => {}
-        }
+        wait_for(invalidate, runtime, clock).await;
+    }
+
+    pub(super) async fn drop_pages(&self, ino: InodeId, runtime: &Runtime, clock: &dyn Clock) {
+        let cache = Arc::clone(&self.cache);
+        wait_for(move || cache.data_changed(ino), runtime, clock).await;
+    }
+}
+
+async fn wait_for(invalidate: impl FnOnce() + Send + 'static, runtime: &Runtime, clock: &dyn Clock) {
+    tokio::select! {
+        _ = runtime.spawn_blocking(invalidate) => {}
+        () = clock.sleep(INVALIDATE_TIMEOUT) => {}
     }
 }
 

@@ -165,6 +165,12 @@ fn a_view_gives_no_access(site: &Site) {
 
 fn a_view_follows_the_cache_at_once(site: &Site) {
     pull(site, "follow");
+    let branch = "models--acme--follow/refs/other";
+    for text in ["old", "new"] {
+        site.login("root", 0).ok(&format!("printf {text} >/hf/hub/{branch}"));
+        let read = format!("cat $HF_HUB_CACHE/{branch} /hf/hub/{branch}");
+        assert_eq!(job(site, "bob", 1, "follow").ok(&read), text.repeat(2));
+    }
     site.login("root", 1).ok("as_bob() { setpriv --reuid=bob --regid=bob --clear-groups \"$@\"; }
          cd /hf/hub/models--acme--follow; V=/hf/hub/.uid-61002/${PWD##*/}
          as_bob cat $V/refs/main $V/refs/main; chmod 700 .; as_bob test ! -e $V/refs/main; chmod 755 .
