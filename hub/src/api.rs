@@ -29,6 +29,7 @@ use crate::http::response::{Answered, BoxError, HubBody, json_response, refused,
 use crate::http::route::{Query, Route};
 use crate::http::{admission, audit, signed_url};
 use crate::space::CacheSpace;
+use crate::threads::parse_in_place;
 use crate::upload::body::{BodyLimit, Sent};
 use crate::upload::{self, Push};
 use hfcache_base::seam::Clock;
@@ -244,7 +245,9 @@ impl Hub {
             // A mistake in the card must not keep anybody from storing a model.
             Route::ValidateYaml => {
                 let mistake = match read_form(head, sent).await {
-                    Ok(form) => upload::card::parse(form.get("content").unwrap_or_default()).err(),
+                    Ok(form) => {
+                        parse_in_place(form.get("content").unwrap_or_default(), upload::card::parse).err()
+                    }
                     Err(refusal) => Some(format!("the card was not checked: {}", refusal.message)),
                 };
                 json!({ "errors": [], "warnings": Vec::from_iter(mistake.map(|why| json!({ "message": why }))) })
@@ -262,8 +265,8 @@ async fn read_form<B: Body<Error: Into<BoxError>>>(
 ) -> Result<Query, Refusal> {
     let is_json = text(head, CONTENT_TYPE).is_some_and(|kind| kind.starts_with("application/json"));
     match sent.read_all(&BodyLimit::JSON).await {
-        Ok(body) if is_json => Query::from_json(&body),
-        Ok(body) => Query::from_form(&body),
+        Ok(body) if is_json => parse_in_place(body.as_slice(), Query::from_json),
+        Ok(body) => parse_in_place(body.as_slice(), Query::from_form),
         Err(refusal) => {
             sent.skip().await;
             Err(refusal)

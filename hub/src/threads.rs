@@ -12,7 +12,7 @@ use hfcache_base::{Error, Kind, NodeId, Result};
 use rustix::process::{Resource, getrlimit};
 use std::num::NonZero;
 use std::sync::Arc;
-use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinError, JoinSet};
 
@@ -21,6 +21,8 @@ const WORKERS_MAX: usize = 16;
 const BLOCKING_PER_WORKER: usize = 8;
 /// Most calls of nodes that wait for these threads or run on them.
 const CALLS_MAX: usize = 16_384;
+/// Parsing more bytes takes longer than other tasks should wait.
+const LONG_INPUT: usize = 8 << 10;
 
 /// All tasks end when this is dropped. It does not wait for them.
 pub struct EndpointThreads {
@@ -97,6 +99,15 @@ pub(crate) async fn compute<T: Send + 'static>(work: impl FnOnce() -> T + Send +
     let mut task = JoinSet::new();
     task.spawn_blocking(work);
     task.join_next().await.ok_or(Kind::Internal)?.map_err(task_failed)
+}
+
+/// Parses what a client has sent, while another thread takes over the tasks of this one. Unlike with
+/// [`compute`], the work cannot outlive its request, so it stays within the client's budget.
+pub(crate) fn parse_in_place<I: AsRef<[u8]>, T>(input: I, parse: impl FnOnce(I) -> T) -> T {
+    if input.as_ref().len() > LONG_INPUT && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
+        return tokio::task::block_in_place(|| parse(input));
+    }
+    parse(input)
 }
 
 pub(crate) fn task_failed(error: JoinError) -> Error {

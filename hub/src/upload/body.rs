@@ -4,6 +4,7 @@ use crate::budget::{Budget, Reservation};
 use crate::http::json::parse_json;
 use crate::http::refusal::Refusal;
 use crate::http::response::BoxError;
+use crate::threads::parse_in_place;
 use bytes::{Buf, Bytes};
 use http_body_util::BodyExt;
 use hyper::StatusCode;
@@ -118,7 +119,8 @@ impl<'a, B: Body<Error: Into<BoxError>>> Sent<'a, B> {
     /// An empty body counts as `{}`.
     pub(crate) async fn json_within<T: DeserializeOwned>(&mut self, limit: &BodyLimit) -> Result<T, Refusal> {
         let body = self.read_all(limit).await?;
-        parse_json(if body.is_empty() { b"{}" } else { &body }).map_err(Refusal::unparsed)
+        let body = if body.is_empty() { b"{}" } else { body.as_slice() };
+        parse_in_place(body, parse_json).map_err(Refusal::unparsed)
     }
 
     /// Receives the rest, because many clients only read a response after they have sent everything.

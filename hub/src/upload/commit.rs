@@ -18,6 +18,7 @@ use crate::http::route::{PATHS_MAX, Query};
 use crate::layout::etag::{Naming, git_oid};
 use crate::layout::repo_id::{RepoId, is_commit};
 use crate::layout::tree::{RepoFile, Tree};
+use crate::threads::parse_in_place;
 use crate::threads::task_failed;
 use data_encoding::BASE64;
 use hfcache_base::Kind;
@@ -274,7 +275,8 @@ impl Push<'_> {
                 None => lines.take().and_then(Lines::finish).into_iter().collect(),
             };
             for line in complete {
-                operations.push(match parse_json(&line).map_err(Refusal::unparsed)? {
+                let line = parse_in_place(line, |line| parse_json::<Line>(&line));
+                operations.push(match line.map_err(Refusal::unparsed)? {
                     Line::Header(found) => {
                         header = Some(found);
                         continue;
@@ -323,7 +325,7 @@ impl Push<'_> {
         let is_readable = |blob: &&Attr| blob.kind == FileKind::File && blob.size <= README_MAX;
         let Some(blob) = readme.filter(is_readable) else { return Ok(Value::Null) };
         let text = self.store.open(blob).await?.read_all(README_MAX).await?;
-        Ok(card::info(&String::from_utf8_lossy(&text)))
+        Ok(parse_in_place(text, |text| card::info(&String::from_utf8_lossy(&text))))
     }
 
     /// What `trees/COMMIT.json` tells about the commit itself.
