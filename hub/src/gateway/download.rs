@@ -143,6 +143,8 @@ async fn is_downloaded(
     if draft.len() > size {
         return Ok(false);
     }
+    // First, so that the saved part is not hashed at each attempt during an outage.
+    let mut pieces = Pieces::start(Arc::clone(source), draft.len()..size).await?;
     let (content, mut done) = (draft.content(), 0);
     while done < draft.len() {
         let parts = content.read(done, (draft.len() - done).min(SAVE_EVERY)).await?;
@@ -156,7 +158,6 @@ async fn is_downloaded(
         report.send_modify(|progress| (progress.done, progress.content) = (done, Some(content.clone())))
     };
     arrived(done);
-    let mut pieces = Pieces::start(Arc::clone(source), done..size).await?;
     let (mut batch, mut saved) = (Vec::new(), done);
     loop {
         pieces.next(&mut batch).await?;

@@ -105,6 +105,7 @@ fn fails(command: Command) -> String {
 #[test]
 fn ranges_go_to_one_signed_address_over_several_connections() {
     require!(Root);
+    require!(Program("nginx"));
     let mut world = World::start("signed", 1, &["large", "large-shifted", "large-expired", "large-wrong"]);
     let front = TlsFront::start(&world.hub, &world.cluster.lab().dir("nginx"));
     world.set(0, &[&format!("hub.upstream={}", front.url), &format!("hub.ca={}", front.ca.display())]);
@@ -208,6 +209,25 @@ fn jobs_outlast_gateways_and_the_majority() {
     let names = others.map(|name| format!("acme/{name}"));
     succeeds(hf::start(world.pull(&names.each_ref().map(String::as_str))));
     assert!(cut_off.count("DOWN") > 0);
+}
+
+#[test]
+#[ignore = "nightly faults: waits for longer than a session lasts"]
+fn a_download_outlasts_the_majority_and_its_gateway() {
+    require!(Root);
+    let mut world = World::start("interrupted", 3, &["large1", "large2"]);
+    // It has no vote, so the job's node runs all the while.
+    world.cluster.add_node(&["--light"]);
+    for (name, victims) in [("large1", &[1, 2][..]), ("large2", &[0])] {
+        world.hub.get("/_pace?bytes=200000");
+        let job = hf::start(world.job(name));
+        eventually("the download has begun", SOON, || world.count("BYTES", name) > 0);
+        victims.iter().for_each(|node| world.cluster.node_mut(*node).kill());
+        world.hub.get("/_pace?bytes=0");
+        sleep(Duration::from_secs(70));
+        world.cluster.start_all();
+        gets(job, &model(name));
+    }
 }
 
 fn a_small_model_passes_the_downloads_of_another_user(world: &World) {
