@@ -62,6 +62,7 @@ pub struct CacheSpace {
     store: Store,
     leases: Mutex<leases::Leases>,
     bookings: Mutex<reservations::Bookings>,
+    announced: Mutex<needs::Announced>,
     doubts: Mutex<inventory::Doubts>,
     /// Lets only one task of this node wait for the lock of the cluster.
     turn: Arc<tokio::sync::Mutex<()>>,
@@ -84,6 +85,7 @@ impl CacheSpace {
             files: files.uncached(),
             store: Store::new(files, root),
             bookings: Mutex::default(),
+            announced: Mutex::default(),
             doubts: Mutex::default(),
             turn: Arc::default(),
         })

@@ -154,7 +154,13 @@ impl<'a> Push<'a> {
     async fn admit(&self, id: &RepoId, bytes: u64) -> Result<(), Refusal> {
         self.paying(id).await.require_quota(id, Usage::of_bytes(bytes)).await?;
         let Some(space) = self.space else { return Ok(()) };
-        space.reserve_upload(id, bytes).await
+        space.announce_upload(id, bytes).await
+    }
+
+    /// Makes room for what was admitted.
+    async fn reserve(&self, id: &RepoId) -> Result<(), Refusal> {
+        let Some(space) = self.space else { return Ok(()) };
+        space.reserve_upload(id).await
     }
 
     /// Whether xorbs are removed once they are joined. Nodes from before payers could not do without them.

@@ -70,6 +70,10 @@ impl CacheSpace {
     pub async fn keep_level(self: &Arc<Self>) -> Result<bool> {
         let Some(settings) = self.settings().await? else { return Ok(true) };
         let ledger = self.ledger().await?;
+        // A node that is still alive writes its claim again.
+        for name in &ledger.expired {
+            self.remove_record(ledger.file, name).await?;
+        }
         if excess(&settings, &ledger).most() == 0 && ledger.notes.problem.is_none() {
             return Ok(true);
         }
@@ -109,14 +113,11 @@ impl CacheSpace {
         self.put_notes(ledger).await
     }
 
-    /// Removes old unfinished files, and the claims of nodes that have failed.
+    /// Removes old unfinished files.
     pub async fn expire(self: &Arc<Self>) -> Result<()> {
         let Some(settings) = self.settings().await? else { return Ok(()) };
         let _turn = self.take_turn().await?;
         let ledger = self.ledger().await?;
-        for name in &ledger.expired {
-            self.remove_record(ledger.file, name).await?;
-        }
         for repo in self.inventory(&settings, &ledger).await?.repos {
             for file in &repo.leftovers {
                 if self.age(file.modified) > LEFTOVER_AGE_MAX {

@@ -106,9 +106,9 @@ impl Ledger {
         }
     }
 
-    /// What has to be deleted so that all claims fit.
-    pub(super) fn shortage(&self) -> Amounts {
-        self.lack(self.reserved()).minus(Amounts { disks: self.freeing(), quota: 0 })
+    /// What has to be deleted so that all claims fit, and so many bytes more.
+    pub(super) fn shortage(&self, more: u64) -> Amounts {
+        self.lack(self.reserved().saturating_add(more)).minus(Amounts { disks: self.freeing(), quota: 0 })
     }
 }
 

@@ -9,9 +9,10 @@ use crate::layout::paths::{INBOXES, RESUMABLE, UNFINISHED};
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::tree::RepoFile;
 use crate::threads::run_on;
+use hfcache_base::seam::Moment;
 use hfcache_base::{Error, Kind, Result};
 use hyper::StatusCode;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +22,11 @@ const BETWEEN_FILES: Duration = Duration::from_secs(10);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// More numbered files are samples, not the shards of a model.
 const SHARDS_MAX: usize = 1_000;
+/// How long a client may take from announcing files to sending them.
+const ANNOUNCED_AGE_MAX: Duration = Duration::from_secs(3_600);
+
+/// Uploads that have not begun: when they were announced, and their bytes.
+pub(super) type Announced = BTreeMap<RepoId, (Moment, u64)>;
 
 /// For clients of the endpoint.
 pub(crate) fn refusal_of(error: Error) -> Refusal {
@@ -109,10 +115,35 @@ impl CacheSpace {
         self.reserve(need).await.map(drop)
     }
 
-    /// For files that a client has announced. It lasts as long as they arrive.
-    pub(crate) async fn reserve_upload(self: &Arc<Self>, id: &RepoId, bytes: u64) -> Result<(), Refusal> {
-        let need = Need { linger: PAUSE_MAX, ..Need::new(id, Purpose::Upload, bytes) };
-        self.reserve(need).await.map(drop).map_err(refusal_of)
+    /// Refuses files that cannot fit. An announcement alone costs others nothing.
+    pub(crate) async fn announce_upload(self: &Arc<Self>, id: &RepoId, bytes: u64) -> Result<(), Refusal> {
+        let Some(settings) = self.settings().await?.filter(|_| bytes > 0) else { return Ok(()) };
+        let me = Arc::clone(self);
+        let need = Need::new(id, Purpose::Upload, bytes);
+        run_on(self.files.runtime(), async move { me.check(&settings, &need).await })
+            .await
+            .map_err(refusal_of)?;
+        let now = self.clock.now();
+        let mut announced = self.announced.lock();
+        announced.retain(|_, (at, _)| now.since(*at) < ANNOUNCED_AGE_MAX);
+        // Clients name the same files in several requests.
+        let earlier = announced.get(id).filter(|(at, _)| now.since(*at) < BETWEEN_FILES);
+        let bytes = earlier.map_or(bytes, |(_, earlier)| bytes.max(*earlier));
+        announced.insert(id.clone(), (now, bytes));
+        Ok(())
+    }
+
+    /// For what was announced, when its first content comes. It lasts as long as more arrives.
+    pub(crate) async fn reserve_upload(self: &Arc<Self>, id: &RepoId) -> Result<(), Refusal> {
+        let announced = self.announced.lock().get(id).copied();
+        let Some((at, bytes)) = announced else { return Ok(()) };
+        let key = Some(format!("{at:?}"));
+        let need = Need { key, linger: PAUSE_MAX, ..Need::new(id, Purpose::Upload, bytes) };
+        let reserved = self.reserve(need).await.map(drop).map_err(refusal_of);
+        if !reserved.as_ref().is_err_and(Refusal::is_transient) {
+            self.announced.lock().retain(|other, (since, _)| other != id || *since != at);
+        }
+        reserved
     }
 
     /// For turning the inbox of a user, or else the parts of an upload, into blobs. These share their data, but a

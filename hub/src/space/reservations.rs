@@ -139,7 +139,26 @@ impl CacheSpace {
             return Ok(SpaceReservation::default());
         }
         let me = Arc::clone(self);
-        run_on(self.files.runtime(), async move { me.book(Arc::new(need)).await }).await
+        let why = format!("the cache is still making room for {}; see `hfcache space`", need.repo);
+        let booked = run_on(self.files.runtime(), async move { me.book(Arc::new(need)).await });
+        self.within(WAIT_MAX, Box::pin(booked)).await.unwrap_or_else(|| Err(Error::new(Kind::Busy, why)))
+    }
+
+    /// Fails if it cannot fit. Reserves and evicts nothing.
+    pub(super) async fn check(&self, settings: &ManagedSettings, need: &Need) -> Result<()> {
+        let mut ledger = self.ledger().await?;
+        ledger.claims.retain(|_, claim| claim.dir != need.dir);
+        let wanted = ledger.shortage(need.bytes);
+        if wanted.most() == 0 {
+            return Ok(());
+        }
+        let inventory = self.inventory(settings, &ledger).await?;
+        let unmet = inventory.plan(wanted, Reach::Urgent).unmet.most();
+        let why = no_room(need, need.bytes, unmet, &inventory.summary(&ledger));
+        match prospect(settings, &ledger, &inventory, need, wanted, why) {
+            Prospect::Hopeless(why) => Err(refusal(why)),
+            Prospect::Coming | Prospect::Possible(_) => Ok(()),
+        }
     }
 
     async fn book(self: &Arc<Self>, need: Arc<Need>) -> Result<SpaceReservation> {
@@ -201,17 +220,12 @@ impl CacheSpace {
                 Prospect::Coming => last_hope = self.clock.now(),
                 Prospect::Possible(_) if self.clock.now().since(last_hope) <= SOON => {}
                 Prospect::Possible(why) | Prospect::Hopeless(why) => {
-                    metrics::counter!("hfcache_hub_refused_reservations_total").increment(1);
                     booking.refuse_waiting(&why);
-                    return Err(Error::new(Kind::NoSpace, why));
+                    return Err(refusal(why));
                 }
             }
             if self.try_grant(booking, need).await? {
                 break;
-            }
-            if self.clock.now().since(began) > WAIT_MAX {
-                let why = format!("the cache is still making room for {}; see `hfcache space`", need.repo);
-                return Err(Error::new(Kind::Busy, why));
             }
             self.clock.sleep(RETRY_PAUSE).await;
         }
@@ -303,7 +317,7 @@ impl CacheSpace {
         let turn = self.take_turn().await?;
         let settings = self.store.managed().await?.ok_or(Kind::Changed)?;
         let (mut ledger, waiting) = self.ledger_with(booking, need).await?;
-        let wanted = ledger.shortage();
+        let wanted = ledger.shortage(0);
         if wanted.most() == 0 {
             return self.announce(booking, waiting).await.map(|()| Prospect::Coming);
         }
@@ -317,14 +331,7 @@ impl CacheSpace {
         }
         self.announce(booking, 0).await?;
         ledger.claims.remove(&booking.name);
-        let why = format!(
-            "the shared cache is full: {} needs {}, but there is only room for {}; {}. Choose fewer files, or see with `hfcache \
-             space` what can be unpinned or removed",
-            need.repo,
-            units::bytes(waiting),
-            units::bytes(waiting.saturating_sub(unmet)),
-            inventory.summary(&ledger),
-        );
+        let why = no_room(need, waiting, unmet, &inventory.summary(&ledger));
         Ok(prospect(&settings, &ledger, &inventory, need, wanted, why))
     }
 
@@ -400,6 +407,21 @@ impl CacheSpace {
         }
         Ok(())
     }
+}
+
+fn no_room(need: &Need, bytes: u64, unmet: u64, summary: &str) -> String {
+    format!(
+        "the shared cache is full: {} needs {}, but there is only room for {}; {summary}. Choose fewer files, \
+         or see with `hfcache space` what can be unpinned or removed",
+        need.repo,
+        units::bytes(bytes),
+        units::bytes(bytes.saturating_sub(unmet)),
+    )
+}
+
+fn refusal(why: String) -> Error {
+    metrics::counter!("hfcache_hub_refused_reservations_total").increment(1);
+    Error::new(Kind::NoSpace, why)
 }
 
 /// Whether to wait if too little can be evicted now.

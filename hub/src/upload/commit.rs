@@ -161,6 +161,7 @@ impl Push<'_> {
         sent: &mut Sent<'_, B>,
     ) -> Result<Value, Refusal> {
         let repo = self.writable(id).await?;
+        self.reserve(&repo.id).await?;
         let (header, operations) = self.read_commit(&repo.id, sent).await?;
         let lock = self.lock(&repo).await?;
         let branch = branch.strip_prefix("refs/heads/").unwrap_or(branch);

@@ -108,6 +108,7 @@ impl Push<'_> {
             return Err(Refusal::new(StatusCode::CONFLICT, message));
         }
         let repo = repo.id.clone();
+        self.reserve(&repo).await?;
         match part {
             Part::File(oid) => self.receive_file(&repo, pass.day, oid, sent).await,
             Part::Verify => self.verify(&repo, &sent.json().await?).await,

@@ -352,6 +352,8 @@ async fn room_is_made_for_what_can_succeed() {
         assert_eq!(node.load(5, QUOTA + 1, false).await.unwrap_err().kind(), Kind::NoSpace);
         let refusal = node.load(4, 6 * MIB, true).await.unwrap_err().to_string();
         assert!(refusal.contains("updates may only evict 1.6 MiB"), "{refusal}");
+        let error = node.load(8, 15 * MIB, false).await.unwrap_err();
+        assert_eq!(error.kind(), Kind::Busy, "it fits once the Hub answers: {error}");
         assert_eq!(evicted(), "");
 
         node.load(4, 6 * MIB, false).await.unwrap();

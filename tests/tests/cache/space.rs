@@ -63,6 +63,9 @@ fn room_comes_first() {
         ] {
             bob.refused(command, "needs 36.0 MiB");
         }
+        bob.ok(r#"curl -sSf http://127.0.0.1:8610/api/models/bob/large/preupload/main -H 'Content-Type: application/json' \
+            -d '{"files": [{"path": "never-sent.bin", "sample": "", "size": 27000000}]}'"#);
+        assert!(report()["reasons"]["reserved"].is_null(), "an announcement reserves nothing");
         assert_eq!(site.hub.count("BYTES acme/huge/shard-1.bin"), 0);
         assert!(has("busy") && has("idle"));
         root.ok("hfcache pull acme/huge --include shard-1.bin; hfcache rm acme/huge --yes");
