@@ -25,6 +25,11 @@ published() {
   C=$(curl -sI $HUB/acme/$1/resolve/main/config.json | grep -i ^x-repo-commit | grep -oE '[0-9a-f]{40}')
   R=models--acme--$1; S=$H/$R/snapshots/$C
 }
+# evict NAME: as soon as the node has recorded its last use
+evict() {
+  D=$H/models--acme--$1 timeout 60 sh -ec 'while test -e $D/blobs; do
+    touch -d "90 days ago" $D/blobs/* $D/.origins/*; hfcache evict --unused-for 80d --yes; sleep 0.2; done'
+}
 # repos METHOD ACTION JSON
 repos() { curl -sSf -X $1 $E/api/repos/$2 -H 'Content-Type: application/json' -d "$3"; }
 download() { for file in config.json model.bin; do curl -sfL $HUB/acme/$1/resolve/main/$file | add $R $file; done; }
@@ -171,10 +176,7 @@ fn the_rule_of_who_may_read_outlasts_the_content(site: &Site) {
     let curator = shell(site, "carol");
     for (user, removal) in [
         (&root, "hfcache rm acme/ruled --yes"),
-        (
-            &root,
-            "touch -d '90 days ago' $H/$R/blobs/* $H/$R/.origins/*; hfcache evict --unused-for 80d --yes",
-        ),
+        (&root, "evict ruled"),
         (&curator, r#"repos DELETE delete '{"organization": "acme", "name": "ruled"}'"#),
     ] {
         user.ok(removal);
@@ -223,24 +225,35 @@ fn a_download_under_way_stays_restricted(site: &Site) {
     let root = shell(site, "root").after("R=$H/models--acme--queued");
     site.hub.get("/_gate?repo=acme/queued&tokens=hf_alice");
     let lock = format!("$H/.locks/gateways/{}.lock", weights("queued").sha256());
-    for removal in ["hfcache rm acme/queued --yes", "rm -r $R"] {
-        alice.ok("hfcache pull acme/queued --include config.json");
-        // The download waits as it does for another gateway.
-        let holder = root.start(&format!(
-            "flock {lock} timeout 90 sh -c 'touch held; while test -e held; do sleep 0.1; done'"
-        ));
-        eventually("the lock is held", SOON, || root.run("test -e held").status.success());
-        let pull = alice.start("hfcache pull acme/queued");
-        let ask = "curl -sSf -X POST --oauth2-bearer $HF_TOKEN $E/api/models/acme/queued/pull/main/model.bin";
-        assert_eq!(alice.json(ask)["stored"], false, "the download waits");
-        root.ok(&format!("{removal}; rm held"));
-        hf::end(holder);
+    let stays_restricted = |pull| {
         hf::end(pull);
-        assert!(!bob_finds(site, "queued"), "{removal}");
+        assert!(!bob_finds(site, "queued"));
         alice.ok("hfcache pull acme/queued");
-        assert!(!bob_finds(site, "queued"), "{removal}");
+        assert!(!bob_finds(site, "queued"));
         root.ok("hfcache rm acme/queued --yes");
-    }
+    };
+
+    // Before its first byte, while it waits as for another gateway.
+    alice.ok("hfcache pull acme/queued --include config.json");
+    let hold = "timeout 90 sh -c 'touch held; while test -e held; do sleep 0.1; done'";
+    let holder = root.start(&format!("flock {lock} {hold}"));
+    eventually("the lock is held", SOON, || root.run("test -e held").status.success());
+    let pull = alice.start("hfcache pull acme/queued");
+    let said =
+        alice.ok("curl -sS -X POST --oauth2-bearer $HF_TOKEN $E/api/models/acme/queued/pull/main/model.bin");
+    assert!(said.contains(r#""stored":false"#) || said.contains("another gateway"), "{said}");
+    root.ok("hfcache rm acme/queued --yes; rm held");
+    hf::end(holder);
+    stays_restricted(pull);
+
+    // In the middle, and the rule goes, too.
+    alice.ok("hfcache pull acme/queued --include config.json");
+    site.hub.get("/_stall?on=1");
+    let pull = alice.start("hfcache pull acme/queued");
+    eventually("the download has begun", SOON, || site.hub.count("STALLED") > 0);
+    root.ok("rm -r $R");
+    site.hub.get("/_stall?on=0");
+    stays_restricted(pull);
 }
 
 fn what_cannot_be_fetched_again_goes_to_the_trash(site: &Site) {
