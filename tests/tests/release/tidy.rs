@@ -363,7 +363,9 @@ fn metrics_are_documented() {
     let documented: BTreeSet<&str> =
         page.lines().filter_map(|line| line.strip_prefix("| `hfcache_")?.split('`').next()).collect();
     let emitted: BTreeSet<&str> = emitted.iter().filter_map(|name| name.strip_prefix("hfcache_")).collect();
-    assert_eq!(documented, emitted, "docs/monitoring.md and the metrics in the code");
+    assert!(!emitted.is_empty());
+    let differing: Vec<_> = documented.symmetric_difference(&emitted).collect();
+    assert!(differing.is_empty(), "only in docs/monitoring.md or only in the code: {differing:?}");
 }
 
 #[test]
