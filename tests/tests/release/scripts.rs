@@ -93,7 +93,12 @@ fn fields(value: &Value, path: &str, found: &mut BTreeSet<(String, &'static str)
     let kind = match value {
         Value::Object(object) if !object.is_empty() => {
             for (name, value) in object {
-                fields(value, &if path.is_empty() { name.clone() } else { format!("{path}.{name}") }, found);
+                let name = if path == "origins" { "COMMIT" } else { name.as_str() };
+                fields(
+                    value,
+                    &if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") },
+                    found,
+                );
             }
             return;
         }
@@ -264,6 +269,7 @@ fn activity(world: &mut World, machine: &Machine) {
     world.run(machine, &[("why", "/hf/hub/models--org--large")]);
     machine.ok("hfcache warm /hf/data --keep");
     world.status_until(machine, "/nodes/0/facts/kept/0");
+    world.run(machine, &[("warm --list", "")]);
     let locked = machine.ok("flock /hf/data/file hfcache why /hf/data/file --json || true");
     fields(&serde_json::from_str(&locked).expect("JSON"), "", world.seen.entry("why".into()).or_default());
 }
@@ -341,6 +347,9 @@ fn commands_print_the_documented_fields() {
             ("managed set", "--evict nothing --curators 5"),
             ("managed status", ""),
             ("space", ""),
+            // With an option in its name, a command is only compared with the release.
+            ("env --mount /hf", ""),
+            ("env --endpoint", ""),
             ("managed off", ""),
             ("log", "org/name"),
             ("prune", "org/name --keep 1 --yes"),
@@ -384,7 +393,7 @@ fn commands_print_the_documented_fields() {
     one.ok("systemctl stop hfcache");
     world.run(&two, &[("recover", "--yes")]);
     two.ok("systemctl start hfcache");
-    world.status_until(&two, "/nodes/0/facts/unusable_disks/~1disk");
+    world.status_until(&two, "/nodes/1/facts/unusable_disks/~1disk");
     world.run(&two, &[("disk ls", ""), ("disk remove", "/disk")]);
     one.ok("systemctl start hfcache || true; cd /var/lib/hfcache; \
             until [ -e superseded.json ] && ! pgrep -x hfcache; do sleep 0.1; done");
