@@ -48,7 +48,8 @@ fn root_with<'a>(site: &'a Site, model: &str) -> Login<'a> {
 }
 
 fn bob_finds(site: &Site, model: &str) -> bool {
-    let hashes = shell(site, "bob").ok("find $H -type f -readable -exec sha256sum {} + 2>/dev/null || true");
+    let hashes =
+        shell(site, "bob").ok("find $H -type f -readable -exec sha256sum {} + 2>/dev/null | cut -c -64");
     hashes.contains(&weights(model).sha256())
 }
 
@@ -266,10 +267,7 @@ fn what_cannot_be_fetched_again_goes_to_the_trash(site: &Site) {
     };
     site.hub.get("/_hide?repo=acme/gone&tokens=nobody");
     comes_back("gone", "hfcache rm acme/gone --yes");
-    comes_back(
-        "gone",
-        "sleep 3; touch -d '90 days ago' $H/*--gone/blobs/* $H/*--gone/.origins/*; hfcache evict --unused-for 80d --yes",
-    );
+    comes_back("gone", "evict gone");
     site.hub.get("/_api?route=revision&kind=status502&times=1000");
     comes_back("unsure", "hfcache rm acme/unsure --yes");
 }
