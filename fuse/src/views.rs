@@ -52,7 +52,7 @@ pub struct ViewsOptions {
     pub notes: Arc<Notes>,
 }
 
-pub struct Views {
+pub struct UserViews {
     me: Weak<Self>,
     inner: Arc<dyn FileSystem>,
     options: ViewsOptions,
@@ -65,7 +65,7 @@ const fn is_in_view(ino: InodeId) -> bool {
     ino.0 >= FIRST_INODE.0
 }
 
-impl FileSystem for Views {
+impl FileSystem for UserViews {
     fn mounted(&self, cache: Arc<dyn FrontCache>) {
         let notices = self.notices.get_or_init(|| Arc::new(Notices::new(cache, Arc::clone(&self.nodes))));
         self.inner.mounted(notices.clone());
@@ -101,7 +101,7 @@ impl FileSystem for Views {
     }
 }
 
-impl Views {
+impl UserViews {
     /// Continues with the views of the last process, if the notes are from one.
     pub fn new(options: ViewsOptions, inner: Arc<dyn FileSystem>) -> Result<Arc<Self>> {
         let nodes = Arc::new(Mutex::new(Nodes::new(Arc::clone(&options.notes), options.clock.wall())?));

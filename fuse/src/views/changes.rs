@@ -3,7 +3,7 @@
 use super::lookup::check_length;
 use super::nodes::Node;
 use super::rules::{self, Addition};
-use super::{Views, is_in_view};
+use super::{UserViews, is_in_view};
 use crate::request::{Call, Reply};
 use hfcache_base::limits::NAME_MAX;
 use hfcache_base::meta::{FileKind, NewNode, RenameMode};
@@ -13,7 +13,7 @@ use hfcache_files::{Caller, Entry};
 use std::sync::Arc;
 use std::time::Duration;
 
-impl Views {
+impl UserViews {
     pub(super) async fn change(&self, caller: Caller, dir: &Node, call: Call) -> Result<Reply> {
         if caller.uid != dir.owner {
             return Err(Kind::AccessDenied.into());

@@ -2,7 +2,7 @@
 //! and its names are never cached, so that others can use the same path.
 
 use super::nodes::{Backing, Node};
-use super::{Views, rules};
+use super::{UserViews, rules};
 use crate::request::{Call, Reply};
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::{InodeId, Kind, Result};
@@ -16,7 +16,7 @@ const PATH_MAX: usize = 1_024;
 /// Most added names in one reply.
 const PAGE: usize = 128;
 
-impl Views {
+impl UserViews {
     /// The top of a view, if this is the directory of the cache.
     pub(super) async fn top(&self, caller: Caller, dir: InodeId, owner: u32) -> Result<Option<Entry>> {
         if self.options.meta.map().version() < SINCE_VERSION {

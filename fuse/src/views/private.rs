@@ -1,6 +1,6 @@
 //! Finds what a user has added to a snapshot. It is stored among their assets, outside of the cache.
 
-use super::Views;
+use super::UserViews;
 use super::nodes::{Backing, Node, Path};
 use crate::request::Call;
 use hfcache_base::limits::OPERATION_DEADLINE;
@@ -28,7 +28,7 @@ fn is_own(attr: &Attr, uid: u32, level: usize) -> bool {
     attr.kind == FileKind::Directory && attr.uid == uid && (level >= TOP_LEVELS || attr.mode & 0o022 == 0)
 }
 
-impl Views {
+impl UserViews {
     fn find_private(&self, view: &dyn View, dir: &Node) -> Result<Attr> {
         if let Backing::Private(ino) = dir.backing {
             return view.attr(ino);

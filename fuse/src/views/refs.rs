@@ -3,7 +3,7 @@
 //! The kernel empties its cache of a file that is opened with O_TRUNC, and other ranks would read an empty ref.
 //! So a ref is read through the page cache only until it is first opened for writing in this view.
 
-use super::Views;
+use super::UserViews;
 use super::nodes::Node;
 use crate::request::{Call, Opened, Reply};
 use hfcache_base::{InodeId, Kind, Result};
@@ -15,7 +15,7 @@ const WRITING: u32 = (libc::O_ACCMODE | libc::O_TRUNC | libc::O_APPEND) as u32;
 const READERS_TIMEOUT: Duration = Duration::from_secs(2);
 const CHECK_EVERY: Duration = Duration::from_millis(2);
 
-impl Views {
+impl UserViews {
     pub(super) async fn open_ref(
         &self,
         caller: Caller,

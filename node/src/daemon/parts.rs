@@ -48,7 +48,7 @@ use hfcache_fuse::Server;
 use hfcache_fuse::export::{Export, ExportOptions, Pace};
 use hfcache_fuse::kernel::Mount;
 use hfcache_fuse::request::FileSystem;
-use hfcache_fuse::views::{Views, ViewsOptions};
+use hfcache_fuse::views::{UserViews, ViewsOptions};
 use hfcache_hub::PublishedCache;
 use hfcache_net::identity::next_run;
 use hfcache_net::{Identity, NetConfig, Network};
@@ -476,7 +476,7 @@ impl Parts {
             clock: clock.clone(),
             notes,
         };
-        let serving: Arc<dyn FileSystem> = Views::new(views, serving)?;
+        let serving: Arc<dyn FileSystem> = UserViews::new(views, serving)?;
         let (data, mount_config) = (data.clone(), config.mount.clone());
         let mount = move || -> Result<_> {
             let _one = guard::lock(&data)?;
