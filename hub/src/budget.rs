@@ -4,7 +4,6 @@
 use crate::http::refusal::Refusal;
 use crate::slots::Uid;
 use bytes::Bytes;
-use futures::FutureExt;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -174,9 +173,14 @@ pub(crate) fn current_user() -> Uid {
 
 /// Makes work for another task count as a download of the current client.
 pub(crate) fn as_download<T>(work: impl Future<Output = T>) -> impl Future<Output = T> {
-    let Ok(budget) = CURRENT.try_with(Arc::clone) else { return work.left_future() };
-    let download = Arc::clone(&budget.downloads);
-    CURRENT.scope(budget, work).inspect(move |_| drop(download)).right_future()
+    let counted = CURRENT.try_with(|budget| (Arc::clone(budget), Arc::clone(&budget.downloads)));
+    let work = Box::pin(work);
+    async move {
+        match counted {
+            Ok((budget, _download)) => budget.run(work).await,
+            Err(_) => work.await,
+        }
+    }
 }
 
 /// How much a download should read at once. A few pieces stay in memory while its client does not read, so

@@ -17,7 +17,7 @@ use hfcache_base::{Error, Result};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// Another gateway can continue from what was saved. This is the size of a chunk.
 const SAVE_EVERY: u64 = 16 << 20;
@@ -27,6 +27,11 @@ const CLIENT_SILENCE_MAX: Duration = Duration::from_secs(3);
 /// pause in which the figures of the disks catch up.
 const FULL_RETRIES: u32 = 3;
 const FULL_PAUSE: Duration = Duration::from_secs(7);
+/// Each batch costs a write, and a call for each client. So a download with fewer bytes per second than this,
+/// which had to wait for its last batch, lets the next one grow.
+const SLOW_RATE: u64 = 32 << 10;
+const SLOW_WAIT: Duration = Duration::from_millis(5);
+const SLOW_PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Default)]
 pub(super) struct Progress {
@@ -159,8 +164,12 @@ async fn is_downloaded(
     };
     arrived(done);
     let (mut batch, mut saved) = (Vec::new(), done);
+    let began = Instant::now();
+    let resumed_at = done;
     loop {
+        let asked = Instant::now();
         pieces.next(&mut batch).await?;
+        let is_trickle = asked.elapsed() > SLOW_WAIT && (batch.len() as u64) < SLOW_RATE / 8;
         if batch.is_empty() {
             return Ok(done == size && hash.finish() == etag);
         }
@@ -172,6 +181,9 @@ async fn is_downloaded(
         if done / SAVE_EVERY > saved / SAVE_EVERY {
             content.save().await?;
             saved = done;
+        }
+        if is_trickle && done < size && done - resumed_at < began.elapsed().as_secs() * SLOW_RATE {
+            tokio::time::sleep(SLOW_PAUSE).await;
         }
     }
 }

@@ -10,6 +10,7 @@ use crate::http::mounted::Mounted;
 use crate::http::peer;
 use crate::http::table::{ConnectionSlot, ConnectionTable};
 use crate::http::tls::Tls;
+use crate::slots::Slots;
 use crate::threads::compute;
 use futures::future::ready;
 use hyper::Request;
@@ -32,6 +33,8 @@ use tokio::task::JoinSet;
 
 /// Most connections that a socket serves at a time.
 const CONNECTIONS_MAX: usize = 2_048;
+/// Users whose groups are looked up at a time. That can be slow, and must leave threads for other work.
+const LOOKUPS_MAX: usize = 4;
 /// Most bytes that a connection buffers in each direction.
 const BUFFER_MAX: usize = 128 << 10;
 /// Longest head of a request, and most headers.
@@ -75,6 +78,7 @@ pub async fn serve_tcp(
     identify: impl Fn(u32) -> Option<User> + Clone + Send + 'static,
 ) -> Infallible {
     let TcpAccess { token, url, tls, root_secret } = access;
+    let lookups = Slots::new(LOOKUPS_MAX);
     let has_token = token.is_some();
     let mut clients = Clients::new(hub, Gate::of_tcp(token.as_deref(), &url), tls);
     loop {
@@ -101,7 +105,11 @@ pub async fn serve_tcp(
         });
         let connection =
             Connection { client: Some(client.ip()), is_encrypted: clients.tls.is_some(), has_token };
-        clients.serve(stream, uid, connection, async { who.await.ok().flatten().unwrap_or_default() });
+        let lookups = lookups.clone();
+        clients.serve(stream, uid, connection, async move {
+            let _slot = lookups.acquire(uid).await;
+            who.await.ok().flatten().unwrap_or_default()
+        });
     }
 }
 
