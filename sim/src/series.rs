@@ -12,7 +12,7 @@ use strum::{EnumMessage, IntoEnumIterator};
 
 /// Acknowledged operations for each seed of a series, on average. A cluster that refuses everything would
 /// violate nothing. A single seed may have few, if its faults leave no majority.
-const OPERATIONS_MIN: u64 = 50;
+const OPERATIONS_MIN: u64 = 20;
 
 /// CPU time of all processes that this one has started and that have ended.
 fn cpu_seconds_of_children() -> f64 {

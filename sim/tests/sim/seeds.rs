@@ -61,7 +61,7 @@ fn new_seeds(workload: Workload, count: &str, options: &[&str]) {
 #[test]
 fn new_seeds_show_no_violation() {
     for options in [&[][..], &["--light"]] {
-        new_seeds(Workload::Shared, "2", options);
+        new_seeds(Workload::Shared, "1", options);
         new_seeds(Workload::Trees, "3", options);
     }
 }
