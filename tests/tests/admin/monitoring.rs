@@ -367,6 +367,8 @@ fn browser(cluster: &mut Cluster) {
     };
     shows("headline", "Healthy");
     shows("missing", "acme/wanted");
+    shows("nodes", concat!(env!("CARGO_PKG_VERSION"), " ("));
+    shows("nodes-note", &format!("Cluster version {}", hfcache_base::wire::VERSION));
     let rows = |id: &str| {
         let rows =
             format!("return [...document.querySelectorAll('#{id} tbody tr')].map((row) => row.innerText)");
