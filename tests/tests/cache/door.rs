@@ -28,7 +28,7 @@ published() {
 # evict NAME: as soon as the node has recorded its last use
 evict() {
   D=$H/models--acme--$1 timeout 60 sh -ec 'while test -e $D/blobs; do
-    touch -d "90 days ago" $D/blobs/* $D/.origins/*; hfcache evict --unused-for 80d --yes; sleep 0.2; done'
+    touch -c -d "90 days ago" $D/blobs/* $D/.origins/*; hfcache evict --unused-for 80d --yes; sleep 0.2; done'
 }
 # repos METHOD ACTION JSON
 repos() { curl -sSf -X $1 $E/api/repos/$2 -H 'Content-Type: application/json' -d "$3"; }

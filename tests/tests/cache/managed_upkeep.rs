@@ -141,7 +141,7 @@ fn the_least_recently_used_download_makes_room() {
         (5, "acme--m5"),
         (4, "acme--m4"),
     ] {
-        root.ok(&format!("cd /hf/hub/models--{repo}; touch -d '{days} days ago' blobs/* .origins/*"));
+        root.ok(&format!("cd /hf/hub/models--{repo}; touch -c -d '{days} days ago' blobs/* .origins/*"));
     }
     let open = std::fs::read_dir(site.machine(0).path("/hf/hub/models--acme--m1/blobs")).expect("list blobs");
     let _open: Vec<_> =
