@@ -88,7 +88,7 @@ def train(plan, user, start):
         sha256 = hashlib.sha256(content).hexdigest()
         pushed.append((commit, sha256))
         prune = ["hfcache", "prune", repo, "--keep", str(rules["keep"]), "--yes", "--json"]
-        pruned = json.loads(subprocess.check_output(prune))
+        pruned = json.loads(subprocess.check_output([*prune, "--cache", os.environ["HF_HUB_CACHE"]]))
         report("pushed", repo=repo, commit=commit, sha256=sha256, pruned=len(pruned["commits"]))
         for commit, sha256 in pushed[-rules["keep"] :]:
             check(hf_hub_download(repo, "model.bin", revision=commit), sha256)
