@@ -24,7 +24,8 @@ GATEWAY = 0
 STORAGE_NODES = 3
 # The storage node is frozen for longer than its session lasts, which fails calls on its own mount. So it has no users.
 FROZEN = {"storage": 2, "light": 4}
-NODE_OF_USER = [3, 1, 4, 0, 3, 4] * 2
+# Neither has the gateway: a restart fails requests to its own endpoint (docs/limits.md).
+NODE_OF_USER = [3, 1, 4] * 4
 TRAINERS = [0, 1]
 # Stands for the default of an hour.
 UNUSED_FOR = "10s"
