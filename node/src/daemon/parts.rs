@@ -462,6 +462,12 @@ impl Parts {
             Some(found) => files.resume(found.has_session).await.context("continue with open files")?,
             None => Vec::new(),
         };
+        if let Some(metadata) = &self.metadata
+            && found.as_ref().is_some_and(|found| found.has_session)
+        {
+            let handles = Vec::from_iter(open.iter().map(|handle| handle.id()));
+            metadata.member().release_flocks_except(&handles).await.context("release old locks")?;
+        }
         let server = Server::new(files.clone(), runtime, open);
         let serving: Arc<dyn FileSystem> = match export.is_plain() {
             true => server,

@@ -11,7 +11,7 @@ pub(crate) mod session;
 use crate::locks::{LocalLocks, Neighbours, Propose};
 use crate::state;
 use chunk_ids::ChunkIds;
-use hfcache_base::meta::{Lock, LockHolder, Op, Reply};
+use hfcache_base::meta::{Lock, LockHolder, LockKind, Op, Reply};
 use hfcache_base::notes::{OLD_FILES, Topic};
 use hfcache_base::seam::{ChangeSink, Clock};
 use hfcache_base::{Error, InodeId, Kind, NodeId, Notes, Result, SessionId, versioned};
@@ -204,6 +204,20 @@ impl Participant {
         let locks = state::locks_of(&self.route.query(Query::OfSession(session)).await?, session)?;
         self.route.load(locks.iter().map(|(ino, _)| *ino).collect()).await?;
         self.locks.resume(session, locks).await
+    }
+
+    /// Releases each `flock` of this session whose handle is not open. The handles of the mount outlive a process, but
+    /// those of the node itself do not, and nobody else would release their locks.
+    pub async fn release_flocks_except(&self, open: &[u64]) -> Result<()> {
+        let Some(session) = self.route.session().state().id else { return Ok(()) };
+        let locked = state::locks_of(&self.route.query(Query::OfSession(session)).await?, session)?;
+        let mut orphans = Vec::new();
+        for (ino, _) in locked {
+            orphans.extend(self.locks.held(ino).into_iter().map(|lock| (ino, lock)));
+        }
+        orphans.retain(|(_, lock)| lock.kind == LockKind::Flock && !open.contains(&lock.owner));
+        let releases = Vec::from_iter(orphans.into_iter().map(|(ino, lock)| self.locks.unlock(ino, lock)));
+        futures::future::join_all(releases).await.into_iter().collect()
     }
 
     /// Closes the session after `last`, unless the next process is to continue it.

@@ -230,6 +230,23 @@ fn a_download_outlasts_the_majority_and_its_gateway() {
     }
 }
 
+#[test]
+fn a_restarted_gateway_does_not_wait_for_its_own_old_locks() {
+    require!(Root);
+    let mut world = World::start("old-locks", 1, &["planned", "crash"]);
+    world.cluster.add_node(&["--light"]);
+    let ends: [fn(&mut node::Node); 2] = [node::Node::make_way, node::Node::kill];
+    for (name, end) in ["planned", "crash"].into_iter().zip(ends) {
+        world.hub.get("/_pace?bytes=1000");
+        let job = hf::start(world.job(name));
+        eventually("the download has begun", SOON, || world.count("BYTES", name) > 0);
+        end(world.cluster.node_mut(0));
+        world.hub.get("/_pace?bytes=0");
+        world.cluster.node_mut(0).start();
+        gets(job, &model(name));
+    }
+}
+
 fn a_small_model_passes_the_downloads_of_another_user(world: &World) {
     // The last one is so small that it arrives as soon as it is its turn.
     let content = |number| Pattern::new(number, if number == MANY { 5 } else { 60_000 });
