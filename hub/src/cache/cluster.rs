@@ -10,6 +10,7 @@ mod files;
 mod folders;
 mod gated;
 mod hashes;
+mod in_use;
 mod manage;
 mod memory;
 pub(crate) mod node_files;

@@ -6,7 +6,6 @@ use crate::cache::history::{PruneRule, Pruned};
 use crate::layout::repo_id::RepoId;
 use hfcache_base::Result;
 use hfcache_base::meta::Timestamp;
-use std::collections::BTreeSet;
 
 impl Keeper {
     pub async fn prune(
@@ -18,6 +17,7 @@ impl Keeper {
         dry_run: bool,
     ) -> Result<Pruned> {
         self.authorize(user, id).await?;
-        self.store.repo(id).prune(rule, &BTreeSet::new(), now, dry_run).await
+        let in_use = self.store.commits_in_use(id, now).await?;
+        self.store.repo(id).prune(rule, &in_use, now, dry_run).await
     }
 }

@@ -15,7 +15,7 @@ use crate::threads::run_on;
 use hfcache_base::seam::{Moment, View};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// On the directory of a repository: the commit that is being evicted.
@@ -35,6 +35,8 @@ pub(super) struct Leases {
     known: BTreeMap<(RepoId, String), Moment>,
     /// Files whose repository is not known yet.
     files: BTreeSet<InodeId>,
+    /// Files that are open for an upload, as long as that lasts.
+    ignored: BTreeMap<InodeId, Weak<()>>,
     /// When a file of a repository was last open.
     last_open: Moment,
     /// By their directory.
@@ -61,6 +63,7 @@ impl Leases {
             known: BTreeMap::new(),
             files: BTreeSet::new(),
             repos: BTreeMap::new(),
+            ignored: BTreeMap::new(),
             last_open: now,
             connected: now,
             interruption: (now, Duration::MAX),
@@ -132,6 +135,11 @@ impl CacheSpace {
         leases.known.insert((id.clone(), commit.to_owned()), self.clock.now());
     }
 
+    /// An upload that copies from an earlier commit must not keep that from being pruned.
+    pub(crate) fn ignore_file(&self, file: InodeId, upload: &Arc<()>) {
+        self.leases.lock().ignored.insert(file, Arc::downgrade(upload));
+    }
+
     /// Counts files as used that are not open, such as mappings of local copies.
     pub fn note_files(&self, files: impl IntoIterator<Item = InodeId>) {
         self.leases.lock().files.extend(files);
@@ -183,7 +191,10 @@ impl CacheSpace {
         if !self.note_connection() {
             return Ok(());
         }
-        self.note_files(self.files.take_used_files());
+        let mut used = Vec::from_iter(self.files.take_used_files());
+        self.leases.lock().ignored.retain(|_, upload| upload.strong_count() > 0);
+        used.retain(|file| !self.leases.lock().ignored.contains_key(file));
+        self.note_files(used);
         {
             let leases = self.leases.lock();
             if leases.files.is_empty() && leases.due.is_empty() && leases.repos.is_empty() {
@@ -216,6 +227,7 @@ impl CacheSpace {
     async fn renew(&self, id: &RepoId, commit: &str, settings: &ManagedSettings) -> Result<()> {
         match self.store.repo(id).last_use(commit).await? {
             Some(used) if self.age(used) >= settings.renewal() => self.record_use(id, commit).await,
+            Some(_) if self.store.is_never_used(id, commit).await? => self.record_use(id, commit).await,
             _ => Ok(()),
         }
     }

@@ -27,7 +27,7 @@ use hyper::StatusCode;
 use hyper::body::Body;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 /// Largest README.md that is read.
@@ -250,11 +250,11 @@ impl Push<'_> {
         let commit = commit_id(None, &files, &asked.message);
         self.add(lock, &repo.id, branch, &commit, Tree::new(files, about)).await?;
         self.note(&repo.id, "squashed", Some(&commit));
+        let in_use = self.store.commits_in_use(&repo.id, now()).await?;
         let squashed = self.store.repo(&repo.id);
         // Also if the client goes away, so that no commit is left in part.
-        let pruned = tokio::spawn(async move {
-            squashed.prune(PruneRule::Unreachable, &BTreeSet::new(), now(), false).await
-        });
+        let pruned =
+            tokio::spawn(async move { squashed.prune(PruneRule::Unreachable, &in_use, now(), false).await });
         pruned.await.map_err(task_failed)??;
         Ok(json!({}))
     }

@@ -11,6 +11,7 @@ use crate::http::refusal::Refusal;
 use crate::layout::etag::hex;
 use crate::layout::paths::UNFINISHED;
 use crate::layout::repo_id::RepoId;
+use crate::space::CacheSpace;
 use crate::xet::shard::{FilePart, ShardFile};
 use crate::xet::xorb::{Chunks, Hash, text};
 use futures::future::try_join_all;
@@ -68,6 +69,9 @@ struct Xorb {
 /// The xorbs that one shard refers to.
 pub(super) struct Xorbs<'a> {
     store: &'a Store,
+    space: Option<&'a Arc<CacheSpace>>,
+    /// See [`CacheSpace::ignore_file`].
+    upload: Arc<()>,
     repo: &'a RepoId,
     dir: Attr,
     open: HashMap<Hash, Arc<Xorb>>,
@@ -86,8 +90,13 @@ fn gone() -> Refusal {
 }
 
 impl<'a> Xorbs<'a> {
-    pub(super) fn new(store: &'a Store, repo: &'a RepoId, dir: Attr) -> Self {
-        Self { store, repo, dir, open: HashMap::new(), used: HashMap::new() }
+    pub(super) fn new(
+        store: &'a Store,
+        space: Option<&'a Arc<CacheSpace>>,
+        repo: &'a RepoId,
+        dir: Attr,
+    ) -> Self {
+        Self { store, space, upload: Arc::new(()), repo, dir, open: HashMap::new(), used: HashMap::new() }
     }
 
     /// Opens a xorb or an index. Returns the table of chunks at its end, and the length before that.
@@ -178,6 +187,9 @@ impl<'a> Xorbs<'a> {
         let end = start.saturating_add(bytes.end.min(entry.bytes.end) - bytes.start);
         let blob = self.store.readable(self.store.repo(self.repo).blob(&entry.blob).await?).await?;
         let blob = blob.filter(|blob| end <= blob.size).ok_or_else(gone)?;
+        if let Some(space) = self.space {
+            space.ignore_file(blob.ino, &self.upload);
+        }
         Ok((self.store.open(&blob).await?, start..end))
     }
 

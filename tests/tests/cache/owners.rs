@@ -53,9 +53,10 @@ fn deleting_makes_room(site: &Site) {
     let bob = site.login("bob", 0).job(Pins::Hub2).after("cd $HF_DATASETS_CACHE");
     let write = |name: &str| format!("dd if=/dev/urandom of={name} bs=1M count=3 conv=fsync");
     alice.ok("echo mine >notes; rm notes");
+    bob.ok("echo new >newest");
     bob.ok(&write("first"));
     bob.refused(&write("second"), "Disk quota exceeded");
-    bob.ok(&format!("echo new >newest; rm first second; sleep 0.1; rm newest; {}", write("third")));
+    bob.ok(&format!("rm first second; sleep 0.1; rm newest; {}", write("third")));
     bob.ok("hfcache trash restore newest; rm newest; : >third; hfcache trash empty --yes");
     assert_eq!(bob.json("hfcache trash ls --json")["entries"], 0);
     alice.ok("hfcache trash restore notes");
@@ -95,6 +96,14 @@ fn pruning_keeps_what_is_needed(site: &Site) {
     carol.ok(&format!("test ! -e {left_over}0; test -e {left_over}1"));
     assert_eq!(titles(&bob, "lab/run"), ["step 5", "step 1", "step 2"]);
     assert_eq!(bob.ok(&format!("python -c '{api}; print(len(api.list_repo_commits(\"lab/run\")))'")), "1");
+    site.login("root", 0).ok(&format!("rm {left_over}1"));
+
+    bob.ok(&format!("hfcache unpin lab/run; hf download lab/run model.bin --revision {}", commit(3)));
+    eventually("the use is recorded", SOON, || {
+        carol.json("hfcache prune lab/run --keep 1 --dry-run --json")["kept"][commit(3)] == "in use"
+    });
+    carol.ok(&format!("{PUSH} lab/run 1 prune squash"));
+    assert!(titles(&bob, "lab/run").contains(&"step 1".to_owned()));
     carol.ok("hfcache verify lab/run");
 }
 
