@@ -98,7 +98,10 @@ fn pruning_keeps_what_is_needed(site: &Site) {
     assert_eq!(bob.ok(&format!("python -c '{api}; print(len(api.list_repo_commits(\"lab/run\")))'")), "1");
     site.login("root", 0).ok(&format!("rm {left_over}1"));
 
-    bob.ok(&format!("hfcache unpin lab/run; hf download lab/run model.bin --revision {}", commit(3)));
+    bob.ok(&format!(
+        "hfcache unpin lab/run; sha256sum /hf/hub/models--lab--run/snapshots/{}/model.bin",
+        commit(3)
+    ));
     eventually("the use is recorded", SOON, || {
         carol.json("hfcache prune lab/run --keep 1 --dry-run --json")["kept"][commit(3)] == "in use"
     });
