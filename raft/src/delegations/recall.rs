@@ -80,8 +80,12 @@ impl Delegations {
     /// Another node needs these directories. Returns those that this one has, and records its decisions.
     pub async fn give_up(&self, dirs: &[InodeId]) -> Result<()> {
         for dir in dirs {
+            let session = self.store.delegated().session_of(*dir);
             let mut own = self.own.lock();
-            if own.held.contains_key(dir) {
+            let is_returned = own.open.returned.contains(dir) || own.recording.returned.contains(dir);
+            // The last process may have got it while it stopped. Then only the state knows.
+            let is_own = session.is_some() && session == own.session && !is_returned;
+            if is_own || own.held.contains_key(dir) {
                 own.recalled(*dir, self.clock.now());
             }
         }
