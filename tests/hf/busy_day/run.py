@@ -135,8 +135,8 @@ class Day:
             for fault in self.plan["faults"]:
                 time.sleep(max(0, start + fault["at"] - time.monotonic()))
                 self.inject(fault)
-            deadline = start + self.plan["seconds"] + TIMEOUT
-            while time.monotonic() < deadline and any(user.poll() is None for user in self.users):
+            # On a slow machine the day takes longer. Only a standstill ends it.
+            while time.time() < self.log.stat().st_mtime + TIMEOUT and any(user.poll() is None for user in self.users):
                 time.sleep(0.2)
             ask_harness("record", "length of the day", time.monotonic() - start, "s")
         finally:

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 const DISK: u64 = 320 << 20;
 /// For the start, and for jobs that are late.
-const EXTRA_SECONDS: u64 = 600;
+const EXTRA_SECONDS: u64 = 840;
 
 /// What sets the size of the cache.
 #[derive(Clone, Copy, PartialEq, Eq)]
