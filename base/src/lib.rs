@@ -26,7 +26,6 @@ pub mod retry;
 pub mod rights;
 pub mod scheme;
 pub mod seam;
-pub mod views;
 pub mod wire;
 
 pub use error::{Error, Kind, Result};

@@ -8,6 +8,7 @@ pub mod meta;
 pub mod net;
 pub mod rng;
 mod trash;
+pub mod views;
 
 pub use chunks::{Chunks, Fetched, LocalFile, LocalKey};
 pub use clock::{Clock, Moment};

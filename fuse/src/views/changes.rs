@@ -7,7 +7,7 @@ use super::{UserViews, is_in_view};
 use crate::request::{Call, Reply};
 use hfcache_base::limits::NAME_MAX;
 use hfcache_base::meta::{FileKind, NewNode, RenameMode};
-use hfcache_base::views::Listed;
+use hfcache_base::seam::views::Listed;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry};
 use std::sync::Arc;

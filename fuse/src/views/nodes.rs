@@ -2,7 +2,7 @@
 
 use hfcache_base::meta::Timestamp;
 use hfcache_base::notes::Topic;
-use hfcache_base::views::FIRST_INODE;
+use hfcache_base::seam::views::FIRST_INODE;
 use hfcache_base::{InodeId, Notes, Result, versioned};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};

@@ -6,7 +6,7 @@ use crate::request::Call;
 use hfcache_base::limits::OPERATION_DEADLINE;
 use hfcache_base::meta::{Attr, FileKind, NewNode, Timestamp};
 use hfcache_base::seam::View;
-use hfcache_base::views::{ASSETS, PRIVATE, private_name, user_directory};
+use hfcache_base::seam::views::{ASSETS, PRIVATE, private_name, user_directory};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Row};
 use std::time::Duration;

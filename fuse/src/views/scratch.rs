@@ -8,7 +8,7 @@ use bytes::Bytes;
 use hfcache_base::meta::{Attr, FileKind, Lock, LockKind, SetAttr, SetTime, Timestamp};
 use hfcache_base::notes::Topic;
 use hfcache_base::seam::Clock;
-use hfcache_base::views::FIRST_INODE;
+use hfcache_base::seam::views::FIRST_INODE;
 use hfcache_base::{InodeId, Kind, Notes, Result, versioned};
 use hfcache_files::{Caller, Data, Entry, Row};
 use serde::{Deserialize, Serialize};

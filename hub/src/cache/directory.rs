@@ -22,7 +22,7 @@ use crate::layout::repo_id::RepoId;
 use crate::layout::tree::RepoFile;
 use files::Directory;
 use hfcache_base::meta::Timestamp;
-use hfcache_base::views::outside_view;
+use hfcache_base::seam::views::outside_view;
 use intake::Inbox;
 use std::collections::BTreeSet;
 use std::io::{Error, ErrorKind, Result};

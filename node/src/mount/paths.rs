@@ -5,7 +5,7 @@ use hfcache_base::access::{READ, SEARCH, User, depends_on_acl, may};
 use hfcache_base::acl::{ACCESS, Acl};
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::seam::View;
-use hfcache_base::views::outside_view;
+use hfcache_base::seam::views::outside_view;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;

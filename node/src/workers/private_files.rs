@@ -4,7 +4,7 @@ use super::{Next, Worker};
 use crate::running::RunningNode;
 use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::meta::{Attr, DirEntry, FileKind};
-use hfcache_base::views::{ASSETS, PRIVATE, snapshot_of};
+use hfcache_base::seam::views::{ASSETS, PRIVATE, snapshot_of};
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Files};
 use std::sync::Arc;

@@ -2,12 +2,10 @@
 
 mod broadcast;
 mod bundle;
-mod busy_day;
 mod clients;
 mod commands;
 mod compile_caches;
 mod copies;
-mod door;
 mod hf_client;
 mod imports;
 mod jobs;
@@ -19,9 +17,6 @@ mod managed_crowd;
 mod managed_upkeep;
 mod outage;
 mod outage_light;
-mod owners;
 mod real_model;
 mod safeguards;
-mod space;
-mod views;
 mod volumes;

@@ -6,7 +6,7 @@ use crate::layout::paths::link_target;
 use crate::layout::repo_id::{RepoId, is_commit};
 use async_trait::async_trait;
 use hfcache_base::seam::View;
-use hfcache_base::views::{Listed, Published};
+use hfcache_base::seam::views::{Listed, Published};
 use hfcache_base::{InodeId, Result};
 use hfcache_files::Files;
 

@@ -4,7 +4,7 @@ use crate::cli::prelude::*;
 use crate::describe::describe_origin;
 use crate::handlers::diagnose::why::explain::State;
 use crate::handlers::diagnose::why::{LockReport, Report, Why};
-use hfcache_base::views::outside_view;
+use hfcache_base::seam::views::outside_view;
 use std::fmt::Write;
 
 impl Report {

@@ -5,7 +5,7 @@ use crate::cli::prelude::*;
 use crate::data::DataDir;
 use crate::data::registry::RegisteredNode;
 use crate::handlers::space::share::DERIVED;
-use hfcache_base::views::{FIRST_INODE, view_name};
+use hfcache_base::seam::views::{FIRST_INODE, view_name};
 use hfcache_hub::{HUB, mounted_url};
 use rustix::fs::{Access, StatVfsMountFlags, access, statvfs};
 use rustix::io::Errno;

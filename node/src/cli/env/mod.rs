@@ -12,7 +12,7 @@ use crate::handlers::space::share::{DERIVED, JIT};
 use anyhow::anyhow;
 use clap::ValueEnum;
 use files::Variables;
-use hfcache_base::views::outside_view;
+use hfcache_base::seam::views::outside_view;
 use hfcache_fuse::kernel::mountinfo;
 use hfcache_hub::{HUB, PlainCache};
 use reqwest::Url;

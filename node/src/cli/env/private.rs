@@ -4,7 +4,7 @@
 use super::{Variable, set};
 use crate::accounts::Database;
 use crate::cli::prelude::*;
-use hfcache_base::views::user_directory;
+use hfcache_base::seam::views::user_directory;
 use std::fs::{self, DirBuilder};
 use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
