@@ -75,8 +75,11 @@ pub fn check(data: &DataDir, config: &Config) -> Result<Vec<PathBuf>> {
     let new = Vec::from_iter(configured.iter().filter(|dir| !remembered.contains(*dir)));
     new.iter().try_for_each(|dir| check_new_disk(data, dir))?;
     let is_dropped = |dir: &PathBuf| !configured.iter().any(|other| is_same(dir, other));
-    let (mut visible, missing): (Vec<_>, Vec<_>) =
-        remembered.iter().cloned().filter(is_dropped).partition(|dir| dir == data.path() || is_disk(dir));
+    let (mut visible, missing): (Vec<_>, Vec<_>) = remembered
+        .iter()
+        .filter(|dir| is_dropped(dir))
+        .cloned()
+        .partition(|dir| dir == data.path() || is_disk(dir));
     // A disk may be mounted at another path now.
     let is_moved = |dir: &Path| {
         disks::is_marked_as_own(data, dir)

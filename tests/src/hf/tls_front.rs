@@ -27,7 +27,7 @@ impl TlsFront {
         let temporary =
             ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|of| format!("{of}_temp_path tmp;"));
         let config = format!(
-            "daemon off; master_process off; pid nginx.pid; events {{}}
+            "daemon off; master_process off; pid nginx.pid; events {{}} # tidy-allow: a directive of nginx
             http {{
               log_format short '$connection $server_protocol $uri'; access_log access.log short; {}
               server {{

@@ -112,7 +112,7 @@ fn live_view(cluster: &Cluster) {
 fn permissions(cluster: &Cluster) {
     require!(Root);
     let private = cluster.path(0, "hub/datasets--acme--secret");
-    fs::create_dir_all(&private).expect("create a repository");
+    fs::create_dir_all(private.join("refs")).expect("create a repository");
     let private = private.to_str().expect("a UTF-8 path");
     let (code, _, said) = cluster.node(0).tell(&["share", "set", private, "--group", "3000"]);
     assert_eq!(code, Some(0), "{said}");

@@ -12,9 +12,7 @@ use hfcache_base::meta::{
     Attr, Lock, LockKind, NewNode, Payer, Quota, RenameMode, SetAttr, Share, Subject, Usage, XattrMode,
 };
 use hfcache_base::{Error, InodeId, Kind, Result};
-use hfcache_files::{
-    Caller, Data, Entry, Files, Handle, OpenMode, Position, Row, StatFs, StoredBytes, WriteFlags,
-};
+use hfcache_files::{Caller, Data, Entry, Files, Handle, OpenMode, Position, Row, StoredBytes, WriteFlags};
 use std::ops::Range;
 use std::sync::Arc;
 use tokio::runtime::Handle as Runtime;
@@ -189,10 +187,6 @@ impl NodeFiles {
         } else {
             Ok(())
         }
-    }
-
-    pub(crate) async fn statfs(&self, ino: InodeId) -> Result<StatFs> {
-        self.call(async move |files| files.statfs(ino).await).await
     }
 
     pub(crate) async fn fsync_names(&self, dir: InodeId) -> Result<()> {

@@ -112,7 +112,11 @@ pub async fn missing_repos(files: &Files, root: InodeId, user: Option<&User>) ->
         let mut missing = Vec::new();
         for (name, attr) in store.entries(&wanted).await? {
             let Some(id) = RepoId::from_directory(&name) else { continue };
-            if store.find(&store.stored_name(&id).await?.directory()).await?.is_none_or(|dir| dir.size == 0) {
+            if store
+                .find(&store.stored_name(&id).await?.directory())
+                .await?
+                .is_none_or(|dir| super::is_only_rule(&dir))
+            {
                 missing.push(MissingRepo { id, users: attr.size, time: attr.mtime });
             }
         }
