@@ -1,6 +1,6 @@
 """Pushes a checkpoint for each seed, like a training run: checkpoints.py REPO MIB STEP...
 
-A step is a seed, `squash` or `prune`. Half of each checkpoint is the same, so that Xet clients refer to earlier uploads.
+A step is a seed, `squash` or `prune`. Half of each checkpoint is the same, so Xet clients refer to earlier uploads.
 """
 
 import random
@@ -24,9 +24,7 @@ def main() -> None:
             subprocess.run(["hfcache", "prune", repo, "--keep", "1", "--yes"], check=True)
         else:
             path.write_bytes(random.Random(repo).randbytes(half) + random.Random(step).randbytes(half))
-            api.upload_file(
-                path_or_fileobj=path, path_in_repo=path.name, repo_id=repo, commit_message=f"step {step}"
-            )
+            api.upload_file(path_or_fileobj=path, path_in_repo=path.name, repo_id=repo, commit_message=f"step {step}")
 
 
 if __name__ == "__main__":
