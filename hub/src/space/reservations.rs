@@ -208,10 +208,10 @@ impl CacheSpace {
     }
 
     async fn wait_for_room(self: &Arc<Self>, booking: &Booking, need: &Arc<Need>) -> Result<()> {
+        booking.claim.lock().await.since = self.clock.wall();
         if need.is_background {
             self.charge_update(booking, need).await?;
         }
-        booking.claim.lock().await.since = self.clock.wall();
         let began = self.clock.now();
         let mut last_hope = began;
         while !self.try_grant(booking, need).await? {
@@ -297,6 +297,10 @@ impl CacheSpace {
             Purpose::Download => booking.bytes(false).max(need.bytes),
         };
         let mut ledger = self.ledger().await?;
+        // Those who came later need their room later.
+        for later in ledger.claims.values_mut().filter(|other| other.since > claim.since) {
+            later.waiting = 0;
+        }
         ledger.claims.insert(booking.name.clone(), Claim { waiting, ..claim.clone() });
         Ok((ledger, waiting))
     }
@@ -329,10 +333,16 @@ impl CacheSpace {
             self.announce(booking, waiting).await?;
             return self.carry_out(turn, settings, approved).await.map(|()| Prospect::Coming);
         }
-        self.announce(booking, 0).await?;
         ledger.claims.remove(&booking.name);
         let why = no_room(need, waiting, unmet, &inventory.summary(&ledger));
-        Ok(prospect(&settings, &ledger, &inventory, need, wanted, why))
+        let prospect = prospect(&settings, &ledger, &inventory, need, wanted, why);
+        match prospect {
+            // It waits for other downloads to pass, so new ones must queue behind it.
+            Prospect::Coming if settings.lease() <= SOON => self.announce(booking, waiting).await?,
+            Prospect::Possible(_) => {}
+            Prospect::Coming | Prospect::Hopeless(_) => self.announce(booking, 0).await?,
+        }
+        Ok(prospect)
     }
 
     /// Lets an update of a branch pass if it displaces nothing, or if the budget for that has room.
