@@ -19,4 +19,5 @@ mod outage;
 mod outage_light;
 mod real_model;
 mod safeguards;
+mod sharing;
 mod volumes;
