@@ -107,7 +107,7 @@ fn jobs_have_the_variables(one: &Machine) {
     wait_until_slurm_says(one, "idle");
     in_a_managed_cache(one);
     one.ok("systemctl stop hfcache; (sleep 1; systemctl start hfcache) >/dev/null 2>&1 &");
-    assert_eq!(job(one, "ls -d $HF_HUB_CACHE"), "/hf/hub", "the prolog waits for the mount");
+    assert_eq!(job(one, "ls -d $HF_HUB_CACHE"), "/hf/hub/.uid-5", "the prolog waits for the mount");
     wait_until_slurm_says(one, "idle");
     one.ok(
         "mkdir -m 777 /run/job; (until [ -e /run/job/runs ]; do sleep 0.1; done; systemctl stop hfcache; \
