@@ -46,6 +46,12 @@ pub fn ask_as(
         && let Ok(read @ 1..) = stream.read(&mut part)
     {
         reply.extend_from_slice(&part[..read]);
+        // Like other clients, skip the interim responses before a slow one.
+        while reply.starts_with(b"HTTP/1.1 100 ")
+            && let Some(end) = end_of_head(&reply)
+        {
+            reply.drain(..end + 4);
+        }
     }
     let end = end_of_head(&reply).expect("a response has a head");
     let head = String::from_utf8_lossy(&reply[..end]).into_owned();
