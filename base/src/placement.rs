@@ -6,7 +6,7 @@
 //! its position. So each change moves at most one shard of a chunk, and every node gets its fair share of every
 //! position.
 //!
-//! Then [`spread`] takes failure domains and capacities into account.
+//! Then `spread` takes failure domains and capacities into account.
 //!
 //! The result is stored in the map, but every node computes it by itself. So a change of this algorithm needs a new cluster version.
 //! [`mix`] must never change: it assigns chunks to partitions.

@@ -287,7 +287,7 @@ pub trait Meta: Send + Sync + 'static {
 /// The ways to read what users are shown. All return only what every node shows by then.
 impl<'a> dyn Meta + 'a {
     /// Reads without sending a message. `None` if this node has no read lease, or if what was read is just being
-    /// changed: then use [`Meta::read`]. The closure is told until when the result may be cached.
+    /// changed: then use `read`. The closure is told until when the result may be cached.
     pub fn read_now<T>(&self, read: impl FnOnce(&dyn View, Moment) -> T) -> Option<T> {
         let (view, until) = self.read_local()?;
         let value = read(view.as_ref(), until);
@@ -336,7 +336,7 @@ impl<'a> dyn Meta + 'a {
         }
     }
 
-    /// Like [`read`](Self::read), for usage and the trash. Only the log keeps them, so what nodes have decided by themselves is
+    /// Like `read`, for usage and the trash. Only the log keeps them, so what nodes have decided by themselves is
     /// recorded first: users see what they have just deleted.
     pub async fn read_recorded<T>(
         &self,
