@@ -23,7 +23,8 @@ CLIENTS_ON_LIGHT=(cache::{clients,hf_client,real_model}::)
 UPGRADES=(what_the_release_has_stored a_held_upgrade_is_taken_back during_a_rolling_upgrade what_a_killed_process_has_lost)
 
 PARTS="\
-long         the tests that .ci/levels.txt keeps out of CI because of their time
+long         the tests that .ci/levels.txt keeps out of CI because of their time: the cache, clients, simulations
+long-cluster the same for administration, faults and POSIX, with the rolling upgrade
 clients      all clients of the Hub, on the mount and through the endpoint
 vllm         vLLM answers a prompt with a real model, starting from an empty cache
 llama        llama.cpp loads a model by name; needs micromamba
@@ -147,6 +148,12 @@ run() {
       build_tests
       scripts/venv.sh tests/hf/pins/libraries2.txt >/dev/null
       marked long
+      ;;
+    long-cluster)
+      HFCACHE_PREVIOUS=$(program_at "$(release)")
+      export HFCACHE_PREVIOUS
+      build_tests
+      marked long-cluster
       ;;
     clients)
       build_tests
