@@ -1,4 +1,4 @@
-//! [`crate::kv`] on redb: a single table, whose keys start with the number of the [`Table`].
+//! `kv` on redb: a single table, whose keys start with the number of the [`Table`].
 //!
 //! ```text
 //! redb table "state":   [table: u8][key …]  →  value
