@@ -3,6 +3,7 @@
 //! All of it is in the metadata, so any node can decide without asking the others. See ADR 0022.
 
 mod eviction;
+mod forecast;
 mod inventory;
 mod leases;
 pub(crate) mod ledger;
@@ -49,6 +50,8 @@ pub struct SpaceOptions {
     pub chunks: Arc<dyn Chunks>,
     pub clock: Arc<dyn Clock>,
     pub host: Arc<dyn SpaceHost>,
+    /// How long a download may wait for room.
+    pub timeout: Duration,
 }
 
 /// The account as one node keeps it. It does nothing while the cache is not managed.
@@ -58,11 +61,13 @@ pub struct CacheSpace {
     chunks: Arc<dyn Chunks>,
     clock: Arc<dyn Clock>,
     host: Arc<dyn SpaceHost>,
+    timeout: Duration,
     files: Arc<Files>,
     store: Store,
     leases: Mutex<leases::Leases>,
     bookings: Mutex<reservations::Bookings>,
     announced: Mutex<needs::Announced>,
+    fitting: Mutex<needs::FittingSplits>,
     doubts: Mutex<inventory::Doubts>,
     /// Lets only one task of this node wait for the lock of the cluster.
     turn: Arc<tokio::sync::Mutex<()>>,
@@ -74,7 +79,7 @@ impl CacheSpace {
 
     /// For the cache in the directory `hub` of `root`.
     pub fn new(files: &Files, root: InodeId, options: SpaceOptions) -> Arc<Self> {
-        let SpaceOptions { node, meta, chunks, clock, host } = options;
+        let SpaceOptions { node, meta, chunks, clock, host, timeout } = options;
         Arc::new(Self {
             leases: Mutex::new(leases::Leases::new(clock.now())),
             node,
@@ -82,10 +87,12 @@ impl CacheSpace {
             chunks,
             clock,
             host,
+            timeout,
             files: files.uncached(),
             store: Store::new(files, root),
             bookings: Mutex::default(),
             announced: Mutex::default(),
+            fitting: Mutex::default(),
             doubts: Mutex::default(),
             turn: Arc::default(),
         })

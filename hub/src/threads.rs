@@ -22,7 +22,7 @@ const BLOCKING_PER_WORKER: usize = 8;
 /// Most calls of nodes that wait for these threads or run on them.
 const CALLS_MAX: usize = 16_384;
 /// Parsing more bytes takes longer than other tasks should wait.
-const LONG_INPUT: usize = 8 << 10;
+pub(crate) const LONG_INPUT: usize = 8 << 10;
 
 /// All tasks end when this is dropped. It does not wait for them.
 pub struct EndpointThreads {

@@ -209,6 +209,7 @@ impl Store {
             every: pace.free_space,
             table: Arc::default(),
             wanted: Notify::new(),
+            used: Mutex::default(),
         });
         let scrubber =
             local.clone().map(|local| Arc::new(Scrubber::new(local, clock.clone(), scrub, scrubbed)));

@@ -1,6 +1,7 @@
 //! Frees space, for a reservation or to keep the cache at its fill level. One node at a time does so.
 
 use super::CacheSpace;
+use super::inventory::SKIP_FOR;
 use super::leases::EVICTING;
 use super::ledger::Ledger;
 use super::plan::{Amounts, Capacity, EvictionPlan, Inventory, Leftover, Reach, SpaceReason, Victim};
@@ -20,8 +21,7 @@ use tokio::sync::OwnedMutexGuard;
 /// How long the upstream Hub may take to say whether it has a commit.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECKS_AT_ONCE: usize = 16;
-/// How long to pass over a commit after a failure, and after the upstream Hub has said that it lacks it.
-const SKIP_FOR: Duration = Duration::from_secs(15);
+/// How long to pass over a commit after the upstream Hub has said that it lacks it.
 const KEEP_FOR: Duration = Duration::from_secs(600);
 /// How long an interrupted download can be continued if its space is not needed.
 const LEFTOVER_AGE_MAX: Duration = Duration::from_secs(86_400);
@@ -43,10 +43,12 @@ fn key(victim: &Victim) -> (RepoId, String) {
     (victim.repo.clone(), victim.stock.commit.clone())
 }
 
-/// What has to go to bring the cache down to its lower level, if it is above the upper one.
-pub(super) fn excess(settings: &ManagedSettings, ledger: &Ledger) -> Amounts {
+/// What has to go to bring the cache down to its lower level, if it is above the upper one with so many bytes
+/// more. Requests that wait do not count, because they may still be refused.
+pub(super) fn excess(settings: &ManagedSettings, ledger: &Ledger, more: u64) -> Amounts {
+    let coming = ledger.granted().saturating_add(more);
     let excess = |of: Capacity, freeing: u64| {
-        settings.excess(of.size, of.used.saturating_add(ledger.reserved()).saturating_sub(freeing))
+        settings.excess(of.size, of.used.saturating_add(coming).saturating_sub(freeing))
     };
     Amounts {
         disks: excess(ledger.disks, ledger.freeing()).unwrap_or(0),
@@ -74,14 +76,14 @@ impl CacheSpace {
         for name in &ledger.expired {
             self.remove_record(ledger.file, name).await?;
         }
-        if excess(&settings, &ledger).most() == 0 && ledger.notes.problem.is_none() {
+        if excess(&settings, &ledger, 0).most() == 0 && ledger.notes.problem.is_none() {
             return Ok(true);
         }
         let turn = self.take_turn().await?;
         // Another node may have had its turn meanwhile.
         let Some(settings) = self.store.managed().await? else { return Ok(true) };
         let mut ledger = self.ledger().await?;
-        let wanted = excess(&settings, &ledger);
+        let wanted = excess(&settings, &ledger, 0);
         if wanted.most() == 0 {
             return self.put_problem(&mut ledger, None).await.map(|()| true);
         }
@@ -99,7 +101,7 @@ impl CacheSpace {
             inventory.summary(&ledger)
         );
         self.put_problem(&mut ledger, Some(problem)).await?;
-        Ok(!inventory.plan(wanted, Reach::Soon).victims.is_empty())
+        Ok(!inventory.plan(wanted, Reach::Within(SKIP_FOR)).victims.is_empty())
     }
 
     async fn put_problem(&self, ledger: &mut Ledger, problem: Option<String>) -> Result<()> {
@@ -289,7 +291,7 @@ impl Inventory {
             self.repos.iter_mut().filter(|repo| repo.id == victim.repo).flat_map(|repo| &mut repo.commits);
         for stock in commits.filter(|stock| stock.commit == victim.stock.commit) {
             stock.reason = reason;
-            stock.is_free_soon = reason == SpaceReason::Skipped;
+            stock.free_in = (reason == SpaceReason::Skipped).then_some(SKIP_FOR);
         }
     }
 }

@@ -18,8 +18,8 @@ use hfcache_base::{InodeId, Result};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
-/// A lease that ends within this time is worth waiting for.
-pub(super) const SOON: Duration = Duration::from_secs(20);
+/// How long to pass over a commit after a failure.
+pub(super) const SKIP_FOR: Duration = Duration::from_secs(15);
 /// An unfinished file without a lock, such as that of an upload, is given up after this time.
 const SILENCE_MAX: Duration = Duration::from_secs(3_600);
 /// The trash may take this part of the disks at the cost of models.
@@ -178,10 +178,10 @@ impl CacheSpace {
             } else if is_growing || all.open.contains(&repo.dir().ino) {
                 SpaceReason::InUse
             } else if !lease_left.is_zero() || !all.are_leases_current {
-                stock.is_free_soon = lease_left <= SOON;
+                stock.free_in = Some(lease_left);
                 SpaceReason::InUse
             } else if doubt == Some(SpaceReason::Skipped) {
-                stock.is_free_soon = true;
+                stock.free_in = Some(SKIP_FOR);
                 SpaceReason::Skipped
             } else {
                 SpaceReason::Evictable
@@ -223,7 +223,7 @@ async fn commit_stock(repo: &HeldRepo, commit: &str) -> Result<CommitStock> {
         commit: commit.to_owned(),
         reason: SpaceReason::Kept,
         used: repo.last_use(commit).await?.unwrap_or_default(),
-        is_free_soon: false,
+        free_in: None,
         is_download,
         is_upload,
         owner: origin.and_then(|origin| origin.uid),

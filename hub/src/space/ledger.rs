@@ -6,7 +6,7 @@ use super::plan::{Amounts, Capacity};
 use crate::cache::cluster::entries::if_found;
 use crate::cache::io::CacheIo;
 use crate::layout::paths::{EVICTION_LOCK, HUB, MANAGED};
-use hfcache_base::limits::{CALL_DEADLINE, GIB, MIB};
+use hfcache_base::limits::{CALL_DEADLINE, GIB, MIB, ORPHAN_GRACE};
 use hfcache_base::meta::{Op, Subject, Timestamp, XattrMode};
 use hfcache_base::seam::View;
 use hfcache_base::{Error, InodeId, Kind, Result};
@@ -19,8 +19,12 @@ pub(super) const CLAIM_PREFIX: &str = "trusted.hfcache.claim.";
 const NOTES: &str = "trusted.hfcache.eviction";
 /// A claim that its node does not renew ends after this time.
 pub(super) const CLAIM_LIFETIME: Duration = Duration::from_secs(30);
-/// How long it takes until the disks show the space of a deleted file as free.
-const FREEING_TAKES: Duration = Duration::from_secs(25);
+/// How long it takes until the disks show the space of a deleted file as free, and how many bytes add a second.
+const FREEING_TAKES: Duration = ORPHAN_GRACE.saturating_add(Duration::from_secs(4));
+const FREED_PER_SECOND: u64 = 16 * GIB;
+/// Before this cluster version, storage nodes take so much longer.
+const PROMPT_SINCE: u8 = 10;
+const EARLIER_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -42,7 +46,7 @@ pub(super) struct Claim {
     pub(super) granted: u64,
     /// The usage of the directory when they are. So everybody sees the progress, and no byte counts twice.
     pub(super) target: u64,
-    /// Further bytes for which room is being made, and since when.
+    /// Further bytes that later requests must leave to it, and its place in the queue.
     pub(super) waiting: u64,
     pub(super) since: Timestamp,
     pub(super) renewed: Timestamp,
@@ -81,6 +85,10 @@ impl Ledger {
             *most = bytes(claim).max(*most);
         }
         dirs.into_values().fold(0, u64::saturating_add)
+    }
+
+    pub(super) fn granted(&self) -> u64 {
+        self.sum(|claim| claim.granted)
     }
 
     pub(super) fn reserved(&self) -> u64 {
@@ -155,7 +163,10 @@ impl CacheSpace {
             Ok((claims, record::<EvictionNotes>(view, file, NOTES)?.unwrap_or_default()))
         };
         let (stored, mut notes) = self.meta.read(CALL_DEADLINE, stored).await?;
-        notes.freeing.retain(|(deleted, _)| self.age(*deleted) < FREEING_TAKES);
+        let delay = if self.meta.map().version() < PROMPT_SINCE { EARLIER_DELAY } else { Duration::ZERO };
+        notes.freeing.retain(|(deleted, bytes)| {
+            self.age(*deleted) < FREEING_TAKES + delay + Duration::from_secs(bytes / FREED_PER_SECOND)
+        });
         // In one view, so that what a claim has written is either used or still reserved.
         let measure = |view: &dyn View| {
             let quota = view

@@ -1,13 +1,14 @@
 //! How much space a download, a pull, an import or an upload reserves, and for how long.
 
 use super::CacheSpace;
-use super::ledger::Purpose;
+use super::eviction::excess;
+use super::ledger::{Ledger, Purpose};
 use super::reservations::{Need, SpaceReservation};
-use super::shards::set_of;
+use super::shards::{set_of, split_of};
 use crate::http::refusal::Refusal;
 use crate::layout::paths::{INBOXES, RESUMABLE, UNFINISHED};
 use crate::layout::repo_id::{RepoId, RepoKind};
-use crate::layout::tree::RepoFile;
+use crate::layout::tree::{RepoFile, Tree};
 use crate::threads::run_on;
 use hfcache_base::seam::Moment;
 use hfcache_base::{Error, Kind, Result};
@@ -24,7 +25,12 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 const SHARDS_MAX: usize = 1_000;
 /// How long a client may take from announcing files to sending them.
 const ANNOUNCED_AGE_MAX: Duration = Duration::from_secs(3_600);
+/// Jobs may take this part of a full cache for some files of a dataset that cannot fit.
+const SAMPLE_SHARE: u64 = 20;
+const FITTING_AGE_MAX: Duration = Duration::from_secs(60);
 
+/// Splits of datasets that were found to fit, and when.
+pub(super) type FittingSplits = BTreeMap<String, Moment>;
 /// Uploads that have not begun: when they were announced, and their bytes.
 pub(super) type Announced = BTreeMap<RepoId, (Moment, u64)>;
 
@@ -39,6 +45,15 @@ pub(crate) fn refusal_of(error: Error) -> Refusal {
 
 fn inbox(uid: u32, id: &RepoId) -> String {
     format!("{INBOXES}/{uid}/{}", id.directory())
+}
+
+impl Ledger {
+    /// Whether somebody has said exactly which files they want.
+    fn is_pulled(&self, dir: &str) -> bool {
+        self.claims
+            .values()
+            .any(|claim| claim.purpose == Purpose::Pull && claim.dir == dir && claim.granted > 0)
+    }
 }
 
 impl Need {
@@ -80,18 +95,61 @@ impl CacheSpace {
             }
             _ => self.missing(id, commit, &[file]).await?,
         };
+        if id.kind == RepoKind::Dataset && need.bytes > 0 {
+            let me = Arc::clone(self);
+            let id = id.clone();
+            let commit = commit.to_owned();
+            let file = file.clone();
+            let tree = Arc::clone(&tree);
+            run_on(self.files.runtime(), async move { me.check_split(&id, commit, &tree, &file).await })
+                .await?;
+        }
         self.reserve(Need { is_background, ..need }).await
     }
 
-    /// Whether somebody has said exactly which files they want.
+    /// A job that goes on after a sample probably wants the whole split. If that cannot fit, it fails now, and not
+    /// after it has displaced everything else.
+    async fn check_split(&self, id: &RepoId, commit: String, tree: &Tree, file: &RepoFile) -> Result<()> {
+        let Some(split) = split_of(&file.path) else { return Ok(()) };
+        let Some(settings) = self.settings().await? else { return Ok(()) };
+        let dir = id.directory();
+        let pattern = format!("{}*.{}", split.0, split.1);
+        let key = format!("{dir}/{pattern}");
+        let now = self.clock.now();
+        if self.fitting.lock().get(&key).is_some_and(|at| now.since(*at) < FITTING_AGE_MAX) {
+            return Ok(());
+        }
+        let ledger = self.ledger().await?;
+        let stored = self.usage(&dir).await?;
+        let taken =
+            stored.saturating_add(ledger.sum(|claim| if claim.dir == dir { claim.granted } else { 0 }));
+        let is_sample = taken <= ledger.tightest().size / SAMPLE_SHARE;
+        if is_sample || ledger.is_pulled(&dir) || excess(&settings, &ledger, file.size).most() == 0 {
+            return Ok(());
+        }
+        let files = tree.files.iter().filter(|other| split_of(&other.path) == Some(split));
+        let whole = files.map(|file| file.size).fold(0, u64::saturating_add);
+        let rest =
+            Need { commit: Some(commit), ..Need::new(id, Purpose::Download, whole.saturating_sub(stored)) };
+        match self.check(&settings, &rest).await {
+            Err(error) if error.kind() == Kind::NoSpace => {
+                let why = format!(
+                    "{error}. That is for the rest of {pattern}; `hfcache pull --include` gets a part of it"
+                );
+                return Err(Error::new(Kind::NoSpace, why));
+            }
+            checked => checked?,
+        }
+        let mut fitting = self.fitting.lock();
+        fitting.retain(|_, at| now.since(*at) < FITTING_AGE_MAX);
+        fitting.insert(key, now);
+        Ok(())
+    }
+
     async fn is_pulled(self: &Arc<Self>, id: &RepoId) -> Result<bool> {
         let me = Arc::clone(self);
         let ledger = run_on(self.files.runtime(), async move { me.ledger().await }).await?;
-        let dir = id.directory();
-        Ok(ledger
-            .claims
-            .values()
-            .any(|claim| claim.purpose == Purpose::Pull && claim.dir == dir && claim.granted > 0))
+        Ok(ledger.is_pulled(&id.directory()))
     }
 
     /// For all files of a pull. It lasts as long as they arrive.

@@ -5,6 +5,7 @@ use crate::units;
 use hfcache_base::meta::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 /// Of the disks, or of a quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,8 +100,8 @@ pub(super) struct CommitStock {
     pub(super) commit: String,
     pub(super) reason: SpaceReason,
     pub(super) used: Timestamp,
-    /// It may become evictable within the time that a download waits.
-    pub(super) is_free_soon: bool,
+    /// When it becomes evictable, unless it is used again. `None` if time alone does not free it.
+    pub(super) free_in: Option<Duration>,
     pub(super) is_download: bool,
     pub(super) is_upload: bool,
     /// Who has uploaded or imported it.
@@ -157,8 +158,8 @@ pub(super) enum Reach {
     Routine,
     /// The whole trash, because the alternative is to refuse somebody.
     Urgent,
-    /// What may be evictable soon. Such a plan only tells whether to wait.
-    Soon,
+    /// What may be evictable after this time. Such a plan only tells whether to wait.
+    Within(Duration),
 }
 
 #[derive(Clone, Debug)]
@@ -216,7 +217,8 @@ impl Inventory {
         let mut candidates = Vec::new();
         for (repo, stock) in self.repos.iter().enumerate() {
             for (at, commit) in stock.commits.iter().enumerate() {
-                if commit.reason == SpaceReason::Evictable || reach == Reach::Soon && commit.is_free_soon {
+                let is_in_reach = commit.free_in.is_some_and(|wait| Reach::Within(wait) <= reach);
+                if commit.reason == SpaceReason::Evictable || is_in_reach {
                     candidates.push((commit.used, repo, at));
                 }
             }
@@ -256,7 +258,7 @@ mod tests {
             commit: used.to_string(),
             reason: *reason,
             used: Timestamp(*used),
-            is_free_soon: *reason == InUse,
+            free_in: (*reason == InUse).then_some(Duration::from_secs(5)),
             is_download: true,
             is_upload: false,
             owner: None,
@@ -285,7 +287,8 @@ mod tests {
         assert_eq!(commits(&plan(10, Reach::Urgent)), "3");
         assert_eq!(commits(&plan(11, Reach::Urgent)), "234");
         assert_eq!(plan(165, Reach::Urgent).unmet.most(), 50);
-        assert_eq!(plan(165, Reach::Soon).unmet.most(), 0);
+        assert_eq!(plan(165, Reach::Within(Duration::from_secs(4))).unmet.most(), 50);
+        assert_eq!(plan(165, Reach::Within(Duration::from_secs(5))).unmet.most(), 0);
     }
 
     #[test]

@@ -1,10 +1,13 @@
 //! Grants space before the first byte is written, makes room for it, or refuses with the figures.
+//!
+//! A request waits if its room can come in time, and keeps its place in the queue meanwhile. Later ones may pass it as
+//! long as it can still be served in half of that time.
 
 use super::CacheSpace;
 use super::eviction::excess;
-use super::inventory::SOON;
+use super::forecast::Forecast;
 use super::ledger::{CLAIM_LIFETIME, CLAIM_PREFIX, Claim, Ledger, Purpose};
-use super::plan::{Amounts, Inventory, Reach, SpaceReason};
+use super::plan::{Inventory, Reach, SpaceReason};
 use crate::layout::managed::ManagedSettings;
 use crate::layout::repo_id::RepoId;
 use crate::threads::run_on;
@@ -24,9 +27,14 @@ const CLAIMED_MIN: u64 = MIB;
 const GATHER: Duration = Duration::from_millis(300);
 /// How long a claim outlasts its last byte, so that the commit can be added.
 const FINISH_WITHIN: Duration = Duration::from_secs(3);
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// How long to wait for room that should come, before the caller is told to try again.
-const WAIT_MAX: Duration = Duration::from_secs(90);
+const RETRY_PAUSE_MIN: Duration = Duration::from_millis(500);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
+/// How long uploads and imports wait for leases to end. Their clients have timeouts of their own.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How much longer the eviction itself may take, before the caller is told to try again.
+const EVICTION_TIMEOUT: Duration = Duration::from_secs(60);
+/// Models that are still in use after so many leases belong to running jobs, whose end nobody knows.
+const LEASES_MAX: u32 = 2;
 /// Updates of branches may displace this part of the cache in this time.
 const UPDATE_SHARE: u64 = 10;
 const UPDATE_PERIOD: Duration = Duration::from_secs(86_400);
@@ -119,9 +127,8 @@ impl Booking {
 enum Prospect {
     /// Room was made, or is about to be free.
     Coming,
-    /// Only if leases end. With the reason to give if they do not.
-    Possible(String),
-    Hopeless(String),
+    /// Too little can be evicted now. With the reason to give for a refusal.
+    Blocked(Option<Forecast>, String),
 }
 
 /// What a request adds to a claim. Except for a download, it names all that its directory lacks.
@@ -140,32 +147,45 @@ impl CacheSpace {
         }
         let me = Arc::clone(self);
         let why = format!("the cache is still making room for {}; see `hfcache space`", need.repo);
+        let limit = self.timeout_of(&need).saturating_add(EVICTION_TIMEOUT);
         let booked = run_on(self.files.runtime(), async move { me.book(Arc::new(need)).await });
-        self.within(WAIT_MAX, Box::pin(booked)).await.unwrap_or_else(|| Err(Error::new(Kind::Busy, why)))
+        self.within(limit, Box::pin(booked)).await.unwrap_or_else(|| Err(Error::new(Kind::Busy, why)))
+    }
+
+    /// How long a request may wait for others to give up their space.
+    const fn timeout_of(&self, need: &Need) -> Duration {
+        match need.purpose {
+            _ if need.is_background => Duration::ZERO,
+            Purpose::Download | Purpose::Pull => self.timeout,
+            Purpose::Import | Purpose::Upload => SHORT_TIMEOUT,
+        }
     }
 
     /// Fails if it cannot fit. Reserves and evicts nothing.
     pub(super) async fn check(&self, settings: &ManagedSettings, need: &Need) -> Result<()> {
         let mut ledger = self.ledger().await?;
         ledger.claims.retain(|_, claim| claim.dir != need.dir);
+        ledger.claims.values_mut().for_each(|claim| claim.waiting = 0);
         let wanted = ledger.shortage(need.bytes);
         if wanted.most() == 0 {
             return Ok(());
         }
-        let inventory = self.inventory(settings, &ledger).await?;
-        let unmet = inventory.plan(wanted, Reach::Urgent).unmet.most();
-        let why = no_room(need, need.bytes, unmet, &inventory.summary(&ledger));
-        match prospect(settings, &ledger, &inventory, need, wanted, why) {
-            Prospect::Hopeless(why) => Err(refusal(why)),
-            Prospect::Coming | Prospect::Possible(_) => Ok(()),
+        let mut inventory = self.inventory(settings, &ledger).await?;
+        inventory.keep_for(need);
+        let wait =
+            inventory.forecast(&ledger, &need.dir, wanted, settings.lease()).map(|forecast| forecast.wait);
+        if wait.is_some_and(|wait| wait <= self.timeout_of(need)) {
+            return Ok(());
         }
+        let unmet = inventory.plan(wanted, Reach::Urgent).unmet.most();
+        Err(refusal(no_room(need, need.bytes, unmet, &inventory.summary(&ledger), wait)))
     }
 
     async fn book(self: &Arc<Self>, need: Arc<Need>) -> Result<SpaceReservation> {
         let reservation = SpaceReservation::default();
         if need.bytes < CLAIMED_MIN && need.purpose != Purpose::Pull {
             let ledger = self.ledger().await?;
-            if ledger.lack(ledger.sum(|claim| claim.granted).saturating_add(need.bytes)).most() == 0 {
+            if ledger.lack(ledger.granted().saturating_add(need.bytes)).most() == 0 {
                 return Ok(reservation);
             }
         }
@@ -178,10 +198,16 @@ impl CacheSpace {
             is_granted: false,
             refusal: None,
         });
+        let arrived = self.clock.now();
+        // An upload cannot wait as long as the downloads before it, and exists nowhere else.
+        let place = if need.purpose == Purpose::Upload { Timestamp(0) } else { self.clock.wall() };
         let _first = booking.queue.lock().await;
         match booking.answer(&need) {
             Some(answer) => answer.map(|()| booking.grant(&need))?,
-            None => self.wait_for_room(&booking, &need).await?,
+            None => {
+                booking.claim.lock().await.since = place;
+                self.wait_for_room(&booking, &need, arrived).await?;
+            }
         }
         Ok(reservation)
     }
@@ -207,27 +233,47 @@ impl CacheSpace {
         Arc::clone(self.bookings.lock().entry((need.dir.clone(), need.purpose)).or_insert_with(new))
     }
 
-    async fn wait_for_room(self: &Arc<Self>, booking: &Booking, need: &Arc<Need>) -> Result<()> {
-        booking.claim.lock().await.since = self.clock.wall();
+    async fn wait_for_room(
+        self: &Arc<Self>,
+        booking: &Booking,
+        need: &Arc<Need>,
+        arrived: Moment,
+    ) -> Result<()> {
         if need.is_background {
             self.charge_update(booking, need).await?;
         }
-        let began = self.clock.now();
-        let mut last_hope = began;
+        let waited = || self.clock.now().since(arrived);
+        let timeout = self.timeout_of(need);
+        // Since when only leases are in its way.
+        let mut stalled = self.clock.now();
+        let mut is_logged = false;
         while !self.try_grant(booking, need).await? {
-            self.clock.sleep(GATHER.saturating_sub(self.clock.now().since(began))).await;
-            match self.make_room(booking, need).await? {
-                Prospect::Coming => last_hope = self.clock.now(),
-                Prospect::Possible(_) if self.clock.now().since(last_hope) <= SOON => {}
-                Prospect::Possible(why) | Prospect::Hopeless(why) => {
-                    booking.refuse_waiting(&why);
-                    return Err(refusal(why));
+            self.clock.sleep(GATHER.saturating_sub(waited())).await;
+            let lease = self.settings().await?.ok_or(Kind::Changed)?.lease();
+            let stall_max = lease.saturating_mul(LEASES_MAX);
+            let due_in = (timeout.min(stall_max) / 2).saturating_sub(waited());
+            let mut pause = RETRY_PAUSE_MIN;
+            match self.make_room(booking, need, due_in, timeout.saturating_sub(waited())).await? {
+                Prospect::Coming => stalled = self.clock.now(),
+                Prospect::Blocked(forecast, why) => {
+                    if forecast.as_ref().is_some_and(|it| it.needs_skipped || it.is_behind_others) {
+                        stalled = self.clock.now();
+                    }
+                    let Some(forecast) = forecast.filter(|_| self.clock.now().since(stalled) <= stall_max)
+                    else {
+                        booking.refuse_waiting(&why);
+                        return Err(refusal(why));
+                    };
+                    if !std::mem::replace(&mut is_logged, true) {
+                        tracing::info!(repo = %need.repo, seconds = forecast.wait.as_secs(), "waiting for room");
+                    }
+                    pause = (forecast.wait / 8).clamp(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX);
                 }
             }
             if self.try_grant(booking, need).await? {
                 break;
             }
-            self.clock.sleep(RETRY_PAUSE).await;
+            self.clock.sleep(pause).await;
         }
         Ok(())
     }
@@ -313,8 +359,14 @@ impl CacheSpace {
         Ok(())
     }
 
-    /// Evicts only if that makes enough room.
-    async fn make_room(self: &Arc<Self>, booking: &Booking, need: &Need) -> Result<Prospect> {
+    /// Evicts only if that makes enough room. It should be served within `due_in`, and cannot wait beyond `time_left`.
+    async fn make_room(
+        self: &Arc<Self>,
+        booking: &Booking,
+        need: &Need,
+        due_in: Duration,
+        time_left: Duration,
+    ) -> Result<Prospect> {
         if let Some(commit) = &need.commit {
             self.note_use(&need.repo, commit);
         }
@@ -334,15 +386,17 @@ impl CacheSpace {
             return self.carry_out(turn, settings, approved).await.map(|()| Prospect::Coming);
         }
         ledger.claims.remove(&booking.name);
-        let why = no_room(need, waiting, unmet, &inventory.summary(&ledger));
-        let prospect = prospect(&settings, &ledger, &inventory, need, wanted, why);
-        match prospect {
-            // It waits for other downloads to pass, so new ones must queue behind it.
-            Prospect::Coming if settings.lease() <= SOON => self.announce(booking, waiting).await?,
-            Prospect::Possible(_) => {}
-            Prospect::Coming | Prospect::Hopeless(_) => self.announce(booking, 0).await?,
-        }
-        Ok(prospect)
+        let forecast = inventory.forecast(&ledger, &need.dir, wanted, settings.lease());
+        let wait = forecast.as_ref().map(|forecast| forecast.wait);
+        let why = no_room(need, waiting, unmet, &inventory.summary(&ledger), wait);
+        let forecast = forecast.filter(|forecast| forecast.wait < time_left);
+        // Of the room that there is now, it only holds what will not come in time anyway.
+        let held = match &forecast {
+            Some(forecast) if !forecast.needs_skipped => waiting.saturating_sub(inventory.expiring(due_in)),
+            _ => 0,
+        };
+        self.announce(booking, held).await?;
+        Ok(Prospect::Blocked(forecast, why))
     }
 
     /// Lets an update of a branch pass if it displaces nothing, or if the budget for that has room.
@@ -350,7 +404,7 @@ impl CacheSpace {
         let _turn = self.take_turn().await?;
         let settings = self.store.managed().await?.ok_or(Kind::Changed)?;
         let (mut ledger, waiting) = self.ledger_with(booking, need).await?;
-        if excess(&settings, &ledger).most() == 0 {
+        if excess(&settings, &ledger, waiting).most() == 0 {
             return Ok(());
         }
         if self.age(ledger.notes.updates.0) > UPDATE_PERIOD {
@@ -419,10 +473,13 @@ impl CacheSpace {
     }
 }
 
-fn no_room(need: &Need, bytes: u64, unmet: u64, summary: &str) -> String {
+fn no_room(need: &Need, bytes: u64, unmet: u64, summary: &str, wait: Option<Duration>) -> String {
+    let later = wait.map_or_else(String::new, |wait| {
+        format!(" It fits in {} min if jobs are done with their models.", wait.as_secs() / 60 + 1)
+    });
     format!(
-        "the shared cache is full: {} needs {}, but there is only room for {}; {summary}. Choose fewer files, \
-         or see with `hfcache space` what can be unpinned or removed",
+        "the shared cache is full: {} needs {}, but there is only room for {}; {summary}.{later} Choose \
+         fewer files, or see with `hfcache space` what can be unpinned or removed",
         need.repo,
         units::bytes(bytes),
         units::bytes(bytes.saturating_sub(unmet)),
@@ -434,37 +491,6 @@ fn refusal(why: String) -> Error {
     Error::new(Kind::NoSpace, why)
 }
 
-/// Whether to wait if too little can be evicted now.
-fn prospect(
-    settings: &ManagedSettings,
-    ledger: &Ledger,
-    inventory: &Inventory,
-    need: &Need,
-    wanted: Amounts,
-    why: String,
-) -> Prospect {
-    // With short leases, what others download now can soon go again.
-    let mut passing = 0;
-    if settings.lease() <= SOON {
-        let is_passing = |claim: &Claim| claim.dir != need.dir && claim.purpose <= Purpose::Pull;
-        passing = ledger
-            .sum(|claim| if is_passing(claim) { claim.granted.saturating_add(claim.waiting) } else { 0 });
-        for repo in &inventory.repos {
-            if ledger.claims.values().any(|claim| is_passing(claim) && claim.dir == repo.id.directory()) {
-                passing = passing.saturating_add(repo.shares.get(&Vec::<usize>::new()).copied().unwrap_or(0));
-            }
-        }
-    }
-    let plan = inventory.plan(wanted.minus(Amounts::both(passing)), Reach::Soon);
-    if plan.unmet.most() > 0 || need.is_background {
-        Prospect::Hopeless(why)
-    } else if passing > 0 || plan.victims.iter().any(|victim| victim.stock.reason == SpaceReason::Skipped) {
-        Prospect::Coming
-    } else {
-        Prospect::Possible(why)
-    }
-}
-
 impl Inventory {
     /// A request cannot get room from what it builds on.
     fn keep_for(&mut self, need: &Need) {
@@ -472,7 +498,7 @@ impl Inventory {
             repo.leftovers.retain(|file| !need.resumes.contains(&file.name));
             for stock in repo.commits.iter_mut().filter(|stock| Some(&stock.commit) == need.commit.as_ref()) {
                 stock.reason = stock.reason.min(SpaceReason::InUse);
-                stock.is_free_soon = false;
+                stock.free_in = None;
             }
         }
     }

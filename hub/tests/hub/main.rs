@@ -3,6 +3,8 @@
 mod bundle;
 mod directory;
 mod endpoint;
+#[path = "../../../sim/src/entropy.rs"]
+mod entropy;
 mod limits;
 mod space;
 mod threads;

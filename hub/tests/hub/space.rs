@@ -1,6 +1,8 @@
 //! Leases, reservations and eviction on the simulator's machines, with real consensus, storage and files.
 //! Invariants: what is in use is never removed, and without faults no write of reserved bytes fails.
 
+mod room;
+
 use async_trait::async_trait;
 use hfcache_base::limits::MIB;
 use hfcache_base::meta::{Limit, NewNode, Op, RenameMode, Subject};
@@ -8,15 +10,18 @@ use hfcache_base::seam::Clock;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Files, OpenMode, WriteFlags};
 use hfcache_hub::{
-    AccountNames, CacheSpace, Keeper, ManagedSettings, RepoId, RepoKind, SpaceHost, SpaceOptions,
+    AccountNames, CacheSpace, DOWNLOAD_TIMEOUT, Keeper, ManagedSettings, RepoId, RepoKind, SpaceHost,
+    SpaceOptions,
 };
 use hfcache_sim::clock::SimClock;
 use hfcache_sim::dice::Dice;
 use hfcache_sim::faults::freeze;
 use hfcache_sim::world::{Machine, Running, World};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeSet;
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -27,8 +32,10 @@ const QUOTA: u64 = 16 * MIB;
 /// Longer than any fault. A node that is away for a whole lease loses it.
 const UNUSED_FOR: u64 = 40;
 const DAY: Duration = Duration::from_secs(300);
+/// Tells a child process its seed and its trouble.
+const SIMULATION: &str = "HFCACHE_SPACE_SIMULATION";
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Trouble {
     None,
     Faults,
@@ -121,6 +128,7 @@ impl Node {
             chunks: running.store.clone(),
             clock: clock.clone(),
             host: Arc::new(Host(sim.clone(), keeper(&running.files))),
+            timeout: DOWNLOAD_TIMEOUT,
         };
         let space = CacheSpace::new(&running.files, InodeId::ROOT, options);
         Self { sim: sim.clone(), files: running.files.clone(), clock, space }
@@ -295,8 +303,29 @@ async fn strike(sim: &Simulation) {
     }
 }
 
-/// Returns the first violation.
-fn simulate(seed: u64, trouble: Trouble) -> Option<String> {
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Outcome {
+    violation: Option<String>,
+    jobs: u64,
+    evicted: Vec<String>,
+    /// The length of each machine's log.
+    applied: Vec<u64>,
+}
+
+/// In a process of its own, because hash maps and `select!` take their random numbers from the process.
+fn simulate(seed: u64, trouble: Trouble) -> Outcome {
+    let output = Command::new(std::env::current_exe().expect("find this program"))
+        .args(["--exact", "space::what_is_in_use_is_never_removed", "--nocapture", "--test-threads=1"])
+        .env(SIMULATION, json!([seed, trouble]).to_string())
+        .output()
+        .expect("start a simulation");
+    let said = String::from_utf8_lossy(&output.stderr);
+    println!("seed {seed}: {said}");
+    serde_json::from_str(&said).expect("an outcome")
+}
+
+fn simulate_here(seed: u64, trouble: Trouble) -> Outcome {
+    crate::entropy::set_seed(seed);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.expect("start a runtime").block_on(Box::pin(async {
         let sim = found(seed, (3, 2), trouble).await.sim;
@@ -307,63 +336,40 @@ fn simulate(seed: u64, trouble: Trouble) -> Option<String> {
             _ = futures::future::join_all(machines) => {}
         }
         let jobs = *sim.jobs.lock();
-        let evicted = sim.evicted.lock().len();
-        println!("seed {seed}: {jobs} jobs, {evicted} evictions");
-        if jobs < 10 || evicted == 0 {
-            sim.world.wrong(|| format!("too little progress: {jobs} jobs, {evicted} evictions"));
+        let evicted = sim.evicted.lock().clone();
+        if jobs < 10 || evicted.is_empty() {
+            sim.world.wrong(|| "too little progress".into());
         }
-        sim.world.first_wrong()
+        let running = sim.world.machines.iter().filter_map(|machine| machine.running());
+        let applied = running.map(|running| running.meta.status().applied).collect();
+        Outcome { violation: sim.world.first_wrong(), jobs, evicted, applied }
     }))
 }
 
 #[test]
 fn what_is_in_use_is_never_removed() {
-    assert_eq!(simulate(1, Trouble::None), None);
-    assert_eq!(simulate(2, Trouble::Faults), None);
+    if let Ok(task) = std::env::var(SIMULATION) {
+        let (seed, trouble) = serde_json::from_str(&task).unwrap();
+        return eprintln!("{}", json!(simulate_here(seed, trouble)));
+    }
+    assert_eq!(simulate(1, Trouble::None).violation, None);
+    assert_eq!(simulate(2, Trouble::Faults).violation, None);
 }
 
 #[test]
 #[ignore = "nightly faults: simulates for some minutes"]
 fn many_seeds_remove_nothing_that_is_in_use() {
     for seed in 3..15 {
-        assert_eq!(simulate(seed, Trouble::Faults), None, "seed {seed}");
+        assert_eq!(simulate(seed, Trouble::Faults).violation, None, "seed {seed}");
     }
 }
 
 #[test]
 fn a_lease_that_is_not_renewed_is_found() {
-    let mut violations = (1..20).filter_map(|seed| simulate(seed, Trouble::LightMembersDoNotRenew));
-    assert!(violations.any(|violation| violation.contains("removed while in use")));
-}
-
-#[tokio::test(start_paused = true)]
-async fn room_is_made_for_what_can_succeed() {
-    let node = Box::pin(found(1, (1, 0), Trouble::None)).await;
-    let evicted = || node.sim.evicted.lock().join(" ");
-    let steps = async {
-        for model in [0, 1, 2, 3, 1] {
-            node.load(model, 3 * MIB, false).await.unwrap();
-            sleep(Duration::from_secs(3)).await;
-        }
-        let refusal = node.load(4, 6 * MIB, false).await.unwrap_err().to_string();
-        assert!(refusal.contains("needs 6.0 MiB") && refusal.contains("12.0 MiB in use"), "{refusal}");
-        sleep(Duration::from_secs(2 * UNUSED_FOR)).await;
-
-        assert_eq!(node.load(5, QUOTA + 1, false).await.unwrap_err().kind(), Kind::NoSpace);
-        let refusal = node.load(4, 6 * MIB, true).await.unwrap_err().to_string();
-        assert!(refusal.contains("updates may only evict 1.6 MiB"), "{refusal}");
-        let error = node.load(8, 15 * MIB, false).await.unwrap_err();
-        assert_eq!(error.kind(), Kind::Busy, "it fits once the Hub answers: {error}");
-        assert_eq!(evicted(), "");
-
-        node.load(4, 6 * MIB, false).await.unwrap();
-        assert_eq!(evicted(), "m2", "the Hub says nothing about m0, and m1 was used again");
-        node.load(6, 3 * MIB / 2, true).await.unwrap();
-        assert_eq!(evicted(), "m2 m3");
-        assert_eq!(node.load(7, MIB, true).await.unwrap_err().kind(), Kind::NoSpace, "the budget is spent");
-    };
-    tokio::select! {
-        () = Box::pin(steps) => {}
-        () = Box::pin(node.renew()) => unreachable!("it never ends"),
-    }
+    let run = |seed| simulate(seed, Trouble::LightMembersDoNotRenew);
+    let is_found =
+        |outcome: &Outcome| outcome.violation.iter().any(|text| text.contains("removed while in use"));
+    let (seed, outcome) =
+        (1..20).map(|seed| (seed, run(seed))).find(|(_, outcome)| is_found(outcome)).unwrap();
+    assert_eq!(run(seed), outcome, "the same seed takes the same course");
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 /// How often to check free disk space.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// Time until unused shards are deleted; see `freed_delay` of the store.
+/// Time until unused shards are deleted, also on nodes of earlier releases.
 const TAKES_EFFECT: Duration = Duration::from_secs(8);
 /// Minimum space to keep free, but at most half of the disks. Must be enough for writes until deleting takes effect.
 const FLOOR_MIN: u64 = 512 * MIB;

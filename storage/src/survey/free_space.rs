@@ -13,6 +13,7 @@ use futures::stream::{self, StreamExt};
 use hfcache_base::limits::{CHUNK_TARGET, CONNECT_DEADLINE, PARTITION_WIDTH_MAX};
 use hfcache_base::placement::mix;
 use hfcache_base::{ClusterMap, NodeId};
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -27,6 +28,9 @@ const SOURCES: usize = 2;
 const ROUNDS: u32 = 3;
 /// Time between two rounds while nobody wants to know.
 const IDLE: Duration = Duration::from_secs(300);
+/// After files have grown or shrunk by this part of the whole space, the table may only be so old.
+const CHANGE_SHARE: u64 = 200;
+const CHANGED_AGE_MAX: Duration = Duration::from_millis(250);
 
 pub struct FreeSpace {
     pub holders: Arc<Holders>,
@@ -35,6 +39,8 @@ pub struct FreeSpace {
     pub table: Arc<FreeTable>,
     /// Somebody has asked since the last round.
     pub wanted: Notify,
+    /// The bytes of all files before the last two rounds. The disks may lag behind in the first after a change.
+    pub used: Mutex<[u64; 2]>,
 }
 
 impl FreeSpace {
@@ -45,7 +51,10 @@ impl FreeSpace {
             // This round will do for all who are waiting.
             self.table.awaited.notified().now_or_never();
             let began = clock.now();
-            self.ask(self.every).await;
+            let used = self.used_now();
+            self.ask(if self.has_changed() { CHANGED_AGE_MAX } else { self.every }).await;
+            let last = self.used.lock()[1];
+            *self.used.lock() = [last, used];
             self.table.asked.send_replace(Some(began));
             let wanted = async {
                 clock.sleep(self.every).await;
@@ -62,7 +71,20 @@ impl FreeSpace {
 
     /// Waits for a new round if the last one was a while ago.
     pub async fn refresh(&self) {
-        self.table.refresh(self.holders.clock.as_ref(), self.every * 2).await;
+        let age_max = if self.has_changed() { CHANGED_AGE_MAX } else { Duration::MAX };
+        self.table.refresh(self.holders.clock.as_ref(), age_max.min(self.every * 2)).await;
+    }
+
+    fn used_now(&self) -> u64 {
+        let totals = self.holders.namespace.get().and_then(|meta| meta.read_stale().totals());
+        totals.map_or(0, |totals| totals.bytes)
+    }
+
+    /// The size of the cluster is the sum of used and free space. It would jump if only one of them were new.
+    fn has_changed(&self) -> bool {
+        let used = self.used_now();
+        let size = used.saturating_add(self.fitting());
+        self.used.lock().iter().any(|before| before.abs_diff(used) > size / CHANGE_SHARE)
     }
 
     /// Renews the table. That of another node will do if it is not older than this.
@@ -119,6 +141,10 @@ impl FreeSpace {
     /// Bytes of data that the cluster can still store.
     pub fn left(&self) -> u64 {
         self.wanted.notify_one();
+        self.fitting()
+    }
+
+    fn fitting(&self) -> u64 {
         fitting(self.table.said.lock().values().map(|(free, _)| *free).collect())
     }
 }

@@ -489,10 +489,18 @@ impl ChangeSink for Upkeep {
         }
         let mut inbox = self.inbox.lock();
         let mut news = false;
-        for change in batch.iter().flat_map(|a| &a.changes) {
+        let changes = batch.iter().flat_map(|applied| {
+            let has_reaped = applied.changes.iter().any(|change| matches!(change, Change::Reaped(_)));
+            applied.changes.iter().map(move |change| (change, has_reaped))
+        });
+        for (change, has_reaped) in changes {
             match change {
                 Change::ChunkAdded(chunk) if inbox.added.len() < REMEMBER_MAX => {
                     inbox.added.push_back(*chunk)
+                }
+                // Nobody has such a file open, so no read has to finish.
+                Change::ChunkFreed(id) if has_reaped && inbox.freed.len() < FREED_MAX => {
+                    inbox.freed.push_front((*id, Moment::default()));
                 }
                 Change::ChunkFreed(id) if inbox.freed.len() < FREED_MAX => {
                     let due = self.holders.clock.now().after(self.pace.freed_delay);

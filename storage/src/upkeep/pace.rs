@@ -15,7 +15,7 @@ pub struct Pace {
     pub retry_max: Duration,
     /// Shards of unknown chunks are kept for at least this long.
     pub grace: Duration,
-    /// Delay before freed chunks are deleted, so that running reads can finish.
+    /// Delay before the replaced chunks of a file are deleted, so that running reads can finish.
     pub freed_delay: Duration,
     /// Most chunks repaired at once. While users read: a quarter if another failure would lose them, else one.
     pub concurrency: usize,

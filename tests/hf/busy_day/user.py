@@ -4,6 +4,7 @@ Prints events as lines of JSON. After "ready", it reads the time at which the da
 importing the client costs more than loading a small model.
 """
 
+import gc
 import hashlib
 import json
 import mmap
@@ -99,6 +100,8 @@ def main():
     plan = json.loads(Path(folder, "plan.json").read_text())
     # Imports the rest of the client.
     get_session()
+    # Otherwise the collector makes each fork copy all pages.
+    gc.freeze()
     report("ready")
     {"load": load, "train": train}[role](plan, int(user), float(input()))
 

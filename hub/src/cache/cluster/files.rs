@@ -12,7 +12,7 @@ use crate::layout::paths::{LINKS_MAX, SHARED_BLOBS, TREE_MAX, follow, split_last
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::{Tree, parse_tree};
 use crate::slots::Slots;
-use crate::threads::compute;
+use crate::threads::{LONG_INPUT, compute};
 use async_trait::async_trait;
 use futures::future::{BoxFuture, try_join_all};
 use hfcache_base::acl::ACCESS;
@@ -129,7 +129,12 @@ impl CacheIo for Store {
         }
         let Some(json) = self.read(path, TREE_MAX).await? else { return Ok(None) };
         // Parsing a large one takes longer than other tasks should wait.
-        let tree = compute(move || parse_tree(&json)).await?.map(Arc::new);
+        let tree = if json.len() > LONG_INPUT {
+            compute(move || parse_tree(&json)).await?
+        } else {
+            parse_tree(&json)
+        };
+        let tree = tree.map(Arc::new);
         tree.iter().for_each(|tree| self.files.trees.put(&file, tree));
         Ok(tree)
     }

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use hfcache_base::seam::Health;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_files::Files;
-use hfcache_hub::{CacheSpace, Gateways, RepoId, SpaceHost, SpaceOptions};
+use hfcache_hub::{CacheSpace, DOWNLOAD_TIMEOUT, Gateways, RepoId, SpaceHost, SpaceOptions};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -29,6 +29,7 @@ impl NodeSpaceHost {
             chunks: node.store.clone(),
             clock: node.clock.clone(),
             host: Arc::new(Self(Arc::downgrade(node))),
+            timeout: node.config.hub.timeout().unwrap_or(DOWNLOAD_TIMEOUT),
         };
         Arc::clone(node.cache_space.get_or_init(|| CacheSpace::new(files, root, options)))
     }

@@ -1,0 +1,62 @@
+//! When a request can have its room if too little can be evicted now, and what others must leave to it meanwhile.
+
+use super::ledger::{Claim, Ledger, Purpose};
+use super::plan::{Amounts, Inventory, Reach, SpaceReason};
+use std::time::Duration;
+
+pub(super) struct Forecast {
+    /// The shortest possible wait. It grows if models are used again.
+    pub(super) wait: Duration,
+    /// It counts on commits that were skipped, so nobody knows how long it takes.
+    pub(super) needs_skipped: bool,
+    /// Other downloads run, or come first.
+    pub(super) is_behind_others: bool,
+}
+
+impl Inventory {
+    /// `None` if no wait makes the room that a request for `dir` wants.
+    pub(super) fn forecast(
+        &self,
+        ledger: &Ledger,
+        dir: &str,
+        wanted: Amounts,
+        lease: Duration,
+    ) -> Option<Forecast> {
+        let in_transit = self.in_transit(ledger, dir);
+        let plan_after = |wait: Duration| {
+            let passed = if wait >= lease { in_transit } else { 0 };
+            self.plan(wanted.minus(Amounts::both(passed)), Reach::Within(wait))
+        };
+        let mut waits = vec![Duration::ZERO, lease];
+        waits.extend(self.repos.iter().flat_map(|repo| &repo.commits).filter_map(|stock| stock.free_in));
+        waits.sort_unstable();
+        let wait = *waits.get(waits.partition_point(|wait| plan_after(*wait).unmet.most() > 0))?;
+        let victims = plan_after(wait).victims;
+        Some(Forecast {
+            wait,
+            needs_skipped: victims.iter().any(|victim| victim.stock.reason == SpaceReason::Skipped),
+            is_behind_others: in_transit > 0,
+        })
+    }
+
+    /// The bytes whose leases end within this time.
+    pub(super) fn expiring(&self, within: Duration) -> u64 {
+        let unmet = |reach| self.plan(Amounts::both(u64::MAX), reach).unmet.most();
+        unmet(Reach::Urgent).saturating_sub(unmet(Reach::Within(within)))
+    }
+
+    /// What the downloads into other directories have reserved or begun. It can go a lease after they end.
+    fn in_transit(&self, ledger: &Ledger, dir: &str) -> u64 {
+        let is_other = |claim: &Claim| claim.dir != dir && claim.purpose <= Purpose::Pull;
+        let reserved =
+            ledger.sum(|claim| if is_other(claim) { claim.granted.saturating_add(claim.waiting) } else { 0 });
+        let is_running = |dir: &str| {
+            ledger.claims.values().any(|claim| is_other(claim) && claim.dir == dir && claim.granted > 0)
+        };
+        self.repos
+            .iter()
+            .filter(|repo| is_running(&repo.id.directory()))
+            .filter_map(|repo| repo.shares.get(&Vec::<usize>::new()).copied())
+            .fold(reserved, u64::saturating_add)
+    }
+}

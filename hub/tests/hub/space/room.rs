@@ -1,0 +1,177 @@
+//! Who gets room, who waits and who is refused, on one machine with the default lease of an hour.
+
+use super::{COMMIT, Node, QUOTA, Trouble, found, keeper};
+use hfcache_base::limits::MIB;
+use hfcache_base::meta::{SetAttr, SetTime, Timestamp};
+use hfcache_base::seam::{Chunks, Clock};
+use hfcache_base::{InodeId, Kind, Result};
+use hfcache_files::Caller;
+use hfcache_hub::{ManagedSettings, RepoId, RepoKind};
+use serde_json::json;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+impl Node {
+    fn evicted(&self) -> String {
+        self.sim.evicted.lock().join(" ")
+    }
+
+    /// Stores a model that was used so long ago that its lease ends after these seconds.
+    async fn expires_in(&self, model: u64, size: u64, seconds: i64) -> Result<()> {
+        let blob = self.load(model, size, false).await?;
+        sleep(3 * SECOND).await;
+        let age = ManagedSettings::default().lease().as_secs() as i64 - seconds;
+        let used = Some(SetTime::To(Timestamp(self.clock.wall().0 - age * 1_000_000_000)));
+        for path in [blob, format!("hub/models--m{model}/.origins/{COMMIT}.json")] {
+            let ino = self.find(&path).await?.ok_or(Kind::NotFound)?;
+            self.files.set_attr(ino, SetAttr { atime: used, mtime: used, ..SetAttr::default() }).await?;
+        }
+        Ok(())
+    }
+
+    /// Downloads a dataset with files of 1 MiB in their order, like a job.
+    async fn load_dataset(&self, name: &str, files: u64) -> Result<()> {
+        let id = RepoId::new(RepoKind::Dataset, name).expect("a name");
+        let dir = format!("hub/datasets--{name}");
+        let path = |n: u64| format!("data/train-{n:05}-of-{files:05}-{n:x}f.parquet");
+        let file = |n: u64| json!({ "size": MIB, "blob_id": COMMIT, "lfs_sha256": format!("{n:064}") });
+        let listed = serde_json::Map::from_iter((0..files).map(|n| (path(n), file(n))));
+        let tree = json!({ "format_version": 1, "files": listed }).to_string();
+        self.put(&format!("{dir}/trees/{COMMIT}.json"), tree.as_bytes()).await?;
+        for n in 0..files {
+            let _room = self.space.reserve_download(&id, COMMIT, &path(n), false).await?;
+            self.put(&format!("{dir}/blobs/{n:064}"), &vec![7; MIB as usize]).await?;
+            sleep(SECOND).await;
+        }
+        Ok(())
+    }
+}
+
+async fn with_defaults(steps: impl AsyncFnOnce(&Node)) {
+    let node = Box::pin(found(1, (1, 0), Trouble::None)).await;
+    keeper(&node.files).put_settings(&ManagedSettings::default()).await.expect("change the settings");
+    tokio::select! {
+        biased;
+        () = Box::pin(steps(&node)) => {}
+        () = Box::pin(node.renew()) => unreachable!("it never ends"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn room_is_made_for_what_can_succeed() {
+    with_defaults(async |node| {
+        for model in 0..4 {
+            node.expires_in(model, 3 * MIB, 0).await.unwrap();
+        }
+        assert_eq!(node.load(5, QUOTA + 1, false).await.unwrap_err().kind(), Kind::NoSpace);
+        let refusal = node.load(4, 6 * MIB, true).await.unwrap_err().to_string();
+        assert!(refusal.contains("updates may only evict 1.6 MiB"), "{refusal}");
+        let outcome = timeout(100 * SECOND, node.load(8, 15 * MIB, false)).await;
+        assert!(outcome.is_err(), "it fits once the Hub answers about m0: {outcome:?}");
+        assert_eq!(node.evicted(), "");
+
+        node.load(1, 3 * MIB, false).await.unwrap();
+        node.load(4, 6 * MIB, false).await.unwrap();
+        assert_eq!(node.evicted(), "m2", "the Hub says nothing about m0, and m1 was used again");
+        node.load(6, 3 * MIB / 2, true).await.unwrap();
+        assert_eq!(node.evicted(), "m2 m3");
+        assert_eq!(node.load(7, MIB, true).await.unwrap_err().kind(), Kind::NoSpace, "the budget is spent");
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn room_that_comes_too_late_is_refused_at_once() {
+    with_defaults(async |node| {
+        node.expires_in(1, 2 * MIB, 0).await.unwrap();
+        node.expires_in(2, 12 * MIB, 1_790).await.unwrap();
+        let began = Instant::now();
+        let refusal = node.load(3, 6 * MIB, false).await.unwrap_err().to_string();
+        for part in ["needs 6.0 MiB", "MiB in use", "It fits in 30 min"] {
+            assert!(refusal.contains(part), "{refusal}");
+        }
+        assert!(began.elapsed() < 2 * SECOND);
+        assert_eq!(node.evicted(), "");
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_downloads_pass_a_large_one_only_with_room_that_it_does_not_need() {
+    with_defaults(async |node| {
+        node.expires_in(1, 6 * MIB, 150).await.unwrap();
+        node.expires_in(2, 4 * MIB, 2_000).await.unwrap();
+        let began = Instant::now();
+        let large = async {
+            node.load(3, 19 * MIB / 2, false).await.unwrap();
+            began.elapsed()
+        };
+        let small = async {
+            let mut outcomes = Vec::new();
+            for model in 4..9 {
+                sleep(22 * SECOND).await;
+                let outcome = timeout(6 * SECOND, node.load(model, MIB, false)).await;
+                outcomes.push(outcome.is_ok_and(|loaded| loaded.is_ok()));
+            }
+            outcomes
+        };
+        let (waited, outcomes) = tokio::join!(Box::pin(large), Box::pin(small));
+        assert_eq!(outcomes, [true, true, false, false, false]);
+        assert!(waited > 140 * SECOND && waited < 165 * SECOND, "{waited:?}");
+        assert_eq!(node.evicted(), "m1");
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_ends_when_the_model_in_its_way_is_used_again() {
+    with_defaults(async |node| {
+        node.expires_in(1, 12 * MIB, 300).await.unwrap();
+        let mut waiting = Box::pin(node.load(2, 6 * MIB, false));
+        assert!(timeout(20 * SECOND, &mut waiting).await.is_err());
+        node.load(1, 12 * MIB, false).await.unwrap();
+        assert_eq!(timeout(10 * SECOND, waiting).await.unwrap().unwrap_err().kind(), Kind::NoSpace);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dataset_that_cannot_fit_fails_after_a_sample() {
+    with_defaults(async |node| {
+        node.expires_in(1, 6 * MIB, 0).await.unwrap();
+        node.expires_in(2, 7 * MIB, 0).await.unwrap();
+        let refusal = node.load_dataset("huge", 20).await.unwrap_err().to_string();
+        assert!(refusal.contains("needs 19.0 MiB") && refusal.contains("data/train-*.parquet"), "{refusal}");
+        assert_eq!(node.evicted(), "");
+        node.load_dataset("fits", 6).await.unwrap();
+        assert_eq!(node.evicted(), "m1");
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_size_of_the_disks_stays_while_files_come_and_go() {
+    let node = Box::pin(found(1, (1, 0), Trouble::None)).await;
+    let machine = &node.sim.world.machines[0];
+    let store = machine.running().unwrap().store;
+    machine.disk().leave_free(200 * MIB);
+    sleep(10 * SECOND).await;
+    let measure = async || {
+        sleep(SECOND / 2).await;
+        store.refresh_space().await;
+        store.space()
+    };
+    let before = measure().await;
+    let mut noise = vec![0; 16 << 20];
+    blake3::Hasher::new().finalize_xof().fill(&mut noise);
+    node.put("other/file", &noise).await.unwrap();
+    let dir = node.files.lookup(InodeId::ROOT, b"other").await.unwrap().attr.ino;
+    node.files.unlink(Caller::default(), dir, b"file").await.unwrap();
+    for _ in 0..25 {
+        let now = measure().await;
+        assert!(now.total.abs_diff(before.total) < 2 * MIB, "{before:?} became {now:?}");
+    }
+    assert!(measure().await.free.abs_diff(before.free) < 2 * MIB, "the space is back after 13 seconds");
+}
