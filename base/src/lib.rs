@@ -7,6 +7,7 @@
 pub mod access;
 pub mod acl;
 pub mod blocking;
+pub mod buffer;
 pub mod dice;
 pub mod error;
 #[doc(hidden)]

@@ -94,12 +94,10 @@ pub const STALLED_REFUSED: Duration = Duration::from_secs(300);
 /// How long a receiver may accept no data while it still replies to pings, because it may be waiting for its disks. If
 /// it stops replying, its QUIC connection is lost much sooner, and its bulk connections with it.
 pub const BULK_STALL: Duration = Duration::from_secs(8);
-/// How often one of the unused receive buffers is freed.
+/// How often some of the unused buffers are freed.
 pub const BUFFERS_SHRINK_EVERY: Duration = Duration::from_millis(500);
 /// How often to look for some after there were none.
 pub const BUFFERS_LOOK_EVERY: Duration = Duration::from_secs(5);
-/// Most memory kept for receive buffers between calls.
-pub const BUFFERS_KEPT_MAX: usize = 48 << 20;
 /// Send once this much is buffered.
 pub const BULK_GATHER: usize = limits::BULK_RECORD + 4_096;
 

@@ -6,7 +6,7 @@
 
 use crate::bounds::{self, SMALL_CALL_MAX, STREAM_WINDOW};
 use crate::frame::{Frame, Type};
-use hfcache_base::limits::{CALL_BODY_MAX, CALL_HEAD_MAX, CALLS_PER_PEER_MAX};
+use hfcache_base::limits::{CALL_BODY_MAX, CALL_HEAD_MAX, CALLS_PER_PEER_MAX, Tuning};
 use hfcache_base::seam::{Answer, ServiceId};
 use hfcache_base::{Error, Kind, Result};
 use std::sync::Arc;
@@ -26,7 +26,8 @@ pub(crate) struct Size {
 /// Heads of Raft's calls, and again of other calls about metadata.
 pub(crate) const HEADS: Size = Size { total: 64 << 20, share: CALL_HEAD_MAX };
 /// Calls of other services, and all calls with a body. A share has room for the chunks that a node writes at once.
-pub(crate) const DATA: Size = Size { total: 128 << 20, share: 100 << 20 };
+/// This is the least: see [`data_size`].
+const DATA: Size = Size { total: 128 << 20, share: 100 << 20 };
 /// What QUIC buffers for calls that wait for another pool. A share must not fill the window of a connection, or the calls that have
 /// memory could not arrive.
 const WAITING: Size = Size { total: 64 << 20, share: 12 << 20 };
@@ -37,6 +38,12 @@ const _: () = {
     assert!(DATA.share >= CALL_HEAD_MAX + CALL_BODY_MAX && DATA.total > DATA.share + CALL_HEAD_MAX);
     assert!(STREAM_WINDOW as usize <= WAITING.share && WAITING.share < bounds::CONNECTION_WINDOW as usize);
 };
+
+/// Grows with the windows of the writers, who are assumed to be tuned like this node.
+fn data_size() -> Size {
+    let total = DATA.total.max((2 * Tuning::get().in_flight) << 20);
+    Size { total, share: DATA.share + (total - DATA.total) / 4 * 3 }
+}
 
 /// The pools of a node.
 pub(crate) struct Budget {
@@ -53,7 +60,7 @@ impl Default for Budget {
         Self {
             raft: pool(HEADS),
             meta: pool(HEADS),
-            data: pool(DATA),
+            data: pool(data_size()),
             waiting: pool(WAITING),
             records: pool(RECORDS),
         }
@@ -67,7 +74,7 @@ impl Budget {
         Account {
             raft: share(&self.raft, HEADS),
             meta: share(&self.meta, HEADS),
-            data: share(&self.data, DATA),
+            data: share(&self.data, data_size()),
             waiting: share(&self.waiting, WAITING),
             records: share(&self.records, RECORDS),
             reserve: Semaphore::new(bounds::SMALL_CALLS_PER_PEER),

@@ -15,16 +15,16 @@
 //! A message is a [`crate::frame`] and its head in records of at most 256 KiB, then the body in records of exactly 256
 //! KiB except for the last, so that each can be decrypted in place.
 
-mod buffers;
 mod client;
 mod dial;
 mod lane;
 mod path;
+mod progress;
 mod server;
 pub(crate) mod stalls;
 
-pub(crate) use buffers::Buffers;
 pub(crate) use client::BulkPool;
+pub(crate) use progress::BytesReceived;
 pub(crate) use server::accept;
 
 use crate::crypto::random;

@@ -1,6 +1,7 @@
 //! The [`Net`] implementation: starts and stops everything, and routes calls.
 
-use crate::bulk::{self, Buffers};
+use crate::bounds::{BUFFERS_LOOK_EVERY, BUFFERS_SHRINK_EVERY};
+use crate::bulk::{self, BytesReceived};
 use crate::directory::Directory;
 use crate::generation::{Generation, Newer};
 use crate::gossip::{Gossip, gossip_addr};
@@ -56,7 +57,7 @@ pub struct Network {
     /// `None` on a light member.
     gossip: Option<Arc<Gossip>>,
     /// `None` without a bulk lane.
-    buffers: Option<Arc<Buffers>>,
+    received: Option<Arc<BytesReceived>>,
     tasks: Mutex<JoinSet<()>>,
 }
 
@@ -100,12 +101,12 @@ impl Network {
         let accepting = crate::quic::server(tls::server_config(&key)?, identity.node());
         let endpoint = endpoint(quic, Some(accepting), key.pkcs8())?;
         let generation = Arc::new(Generation::new(identity.generation()));
-        let buffers = bulk.is_some().then(Arc::<Buffers>::default);
+        let received = bulk.is_some().then(Arc::<BytesReceived>::default);
         let dialer = Dialer {
             endpoint: endpoint.clone(),
             key,
             generation: generation.clone(),
-            buffers: buffers.clone(),
+            received: received.clone(),
         };
         let peers = Arc::new(Peers::new(identity.node(), dialer));
         let gossip = match identity.node().is_light() {
@@ -118,16 +119,16 @@ impl Network {
         let server = Arc::new(Server::new(identity, generation, peers.clone(), services.clone()));
         let mut tasks = JoinSet::new();
         tasks.spawn(server.clone().accept(endpoint.clone()));
-        if let (Some(listener), Some(buffers)) = (bulk, buffers.clone()) {
-            tasks.spawn(bulk::accept(services.clone(), buffers.clone(), listener));
-            tasks.spawn(async move { buffers.shrink().await });
+        if let (Some(listener), Some(received)) = (bulk, received.clone()) {
+            tasks.spawn(bulk::accept(services.clone(), received, listener));
         }
+        tasks.spawn(free_unused_buffers());
         if let Some(gossip) = gossip.clone() {
             tasks.spawn(async move { gossip.follow().await });
         }
         info!(op = "listen", addr = %listen, node = %server.identity.node(), "network started");
         let tasks = Mutex::new(tasks);
-        Ok(Arc::new(Self { listen, endpoint, peers, services, server, gossip, buffers, tasks }))
+        Ok(Arc::new(Self { listen, endpoint, peers, services, server, gossip, received, tasks }))
     }
 
     /// The bound address.
@@ -218,7 +219,7 @@ impl Net for Network {
     }
 
     fn received(&self) -> u64 {
-        self.buffers.as_ref().map_or(0, |buffers| buffers.received())
+        self.received.as_ref().map_or(0, |received| received.total())
     }
 
     async fn call(&self, to: NodeId, call: Call, deadline: Duration) -> Result<Answer> {
@@ -253,5 +254,12 @@ impl Net for Network {
     fn set_members(&self, epoch: Epoch, members: Vec<Member>) {
         let left = self.peers.set_members(epoch, members);
         self.services.exclude(&left);
+    }
+}
+
+async fn free_unused_buffers() {
+    loop {
+        let has_more = hfcache_base::buffer::shrink();
+        tokio::time::sleep(if has_more { BUFFERS_SHRINK_EVERY } else { BUFFERS_LOOK_EVERY }).await;
     }
 }

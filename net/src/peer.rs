@@ -16,7 +16,7 @@
 //! so gossip tells whether a resting peer is alive, and a dead one is only tried again from time to time.
 
 use crate::bounds::{self, UNUSED};
-use crate::bulk::{Buffers, BulkPool};
+use crate::bulk::{BulkPool, BytesReceived};
 use crate::frame::Type;
 use crate::generation::Generation;
 use crate::identity::NodeKey;
@@ -45,7 +45,7 @@ pub(crate) struct Dialer {
     pub(crate) key: NodeKey,
     pub(crate) generation: Arc<Generation>,
     /// For bodies received on the bulk lane; `None` if it is disabled.
-    pub(crate) buffers: Option<Arc<Buffers>>,
+    pub(crate) received: Option<Arc<BytesReceived>>,
 }
 
 struct Link {
@@ -397,8 +397,8 @@ impl Peer {
                     debug!(op = "connect", node = %self.id, %addr, "connected");
                     reported = false;
                     self.heard();
-                    let buffers = self.dialer.buffers.clone();
-                    let bulk = buffers.map(|buffers| BulkPool::new(self.id, connection.clone(), buffers));
+                    let received = self.dialer.received.clone();
+                    let bulk = received.map(|received| BulkPool::new(self.id, connection.clone(), received));
                     self.observe(Arc::new(Link { connection, bulk })).await;
                     self.state.send_if_modified(|state| {
                         let is_lost = state.link().is_some();

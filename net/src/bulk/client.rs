@@ -1,9 +1,9 @@
 //! The calling side of the bulk lane: a few connections per peer, each with one call at a time.
 
-use super::buffers::Buffers;
 use super::dial::dial;
 use super::lane::Lane;
 use super::path::Path;
+use super::progress::BytesReceived;
 use crate::bounds::{BULK_KEEP, BULK_RETRY, PROBE_PATIENCE};
 use crate::frame::{Frame, Type, decode_error};
 use crate::quic::rpc::lost;
@@ -25,7 +25,7 @@ use tracing::warn;
 pub(crate) struct BulkPool {
     peer: NodeId,
     connection: Connection,
-    buffers: Arc<Buffers>,
+    received: Arc<BytesReceived>,
     idle: Mutex<Vec<(Instant, Lane)>>,
     slots: Semaphore,
     /// TCP is blocked. Only the lifeline keeps trying it.
@@ -45,14 +45,14 @@ impl Drop for Unanswered<'_> {
 }
 
 impl BulkPool {
-    pub(crate) fn new(peer: NodeId, connection: Connection, buffers: Arc<Buffers>) -> Self {
+    pub(crate) fn new(peer: NodeId, connection: Connection, received: Arc<BytesReceived>) -> Self {
         let path = Arc::new(Path::new(peer, connection.clone()));
         let (mut watcher, watched) = (JoinSet::new(), path.clone());
         watcher.spawn(async move { watched.watch().await });
         Self {
             peer,
             connection,
-            buffers,
+            received,
             idle: Mutex::default(),
             slots: Semaphore::new(Tuning::get().connections),
             blocked: AtomicBool::new(false),
@@ -175,7 +175,7 @@ impl BulkPool {
         let (frame, head) = lane.receive_head().await?;
         match frame.kind {
             Type::Done => {
-                let body = lane.receive_body(frame.body, &self.buffers).await?;
+                let body = lane.receive_body(frame.body, &self.received).await?;
                 Ok(Ok(Answer { head, body }))
             }
             Type::Failed => Ok(Err(decode_error(&head))),

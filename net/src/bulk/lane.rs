@@ -1,16 +1,16 @@
 //! A bulk connection after its greeting: messages in encrypted records.
 
-use super::buffers::{Buffers, SLACK};
+use super::progress::BytesReceived;
 use crate::bounds::{BULK_GATHER, BULK_STALL};
 use crate::frame::{FRAME_LEN, Frame};
 use bytes::Bytes;
+use hfcache_base::buffer::Buffer;
 use hfcache_base::limits::{BULK_IDLE, BULK_RECORD};
 use hfcache_base::{Error, Kind, Result};
 use metrics::counter;
 use ring::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use rustix::net::sockopt;
 use std::io::ErrorKind;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -268,13 +268,11 @@ impl Lane {
     }
 
     /// Reads a body of `len` bytes, decrypting each record in place.
-    pub(super) async fn receive_body(&mut self, len: usize, buffers: &Arc<Buffers>) -> Result<Bytes> {
+    pub(super) async fn receive_body(&mut self, len: usize, received: &BytesReceived) -> Result<Bytes> {
         if len == 0 {
             return Ok(Bytes::new());
         }
-        const _: () = assert!(SLACK >= TAG + LEN);
-        let mut buffer = buffers.take(len);
-        let room = buffer.room();
+        let mut buffer = Buffer::take(len + TAG + LEN);
         let mut said = self.receive_len().await?;
         let mut at = 0;
         while at < len {
@@ -285,18 +283,19 @@ impl Lane {
             let last = at + plain == len;
             // The tag and the next length temporarily occupy the space of the next record, or the slack.
             let end = at + plain + TAG + if last { 0 } else { LEN };
-            read_counting(&mut self.stream, &mut room[at..end], |n| buffers.count(n)).await?;
+            read_counting(&mut self.stream, &mut buffer[at..end], |n| received.add(n)).await?;
             if !last {
-                let next = &room[end - LEN..end];
+                let next = &buffer[end - LEN..end];
                 said = u32::from_le_bytes([next[0], next[1], next[2], next[3]]) as usize;
             }
             let nonce = self.open.nonce();
             let aad = Aad::from((plain as u32).to_le_bytes());
-            let opened = self.open.key.open_in_place(nonce, aad, &mut room[at..at + plain + TAG]);
+            let opened = self.open.key.open_in_place(nonce, aad, &mut buffer[at..at + plain + TAG]);
             opened.map_err(|_| protocol("record authentication failed"))?;
             at += plain;
         }
         counter!("hfcache_received_bytes_total", "lane" => "bulk").increment(len as u64);
+        buffer.truncate(len);
         Ok(buffer.into_bytes())
     }
 }

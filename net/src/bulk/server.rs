@@ -1,8 +1,8 @@
 //! The serving side of the bulk lane.
 
-use super::buffers::Buffers;
 use super::lane::Lane;
 use super::path::send_probe;
+use super::progress::BytesReceived;
 use super::{HELLO, MAGIC, NONCE, PROBES, WELCOME, lane_keys, nonce};
 use crate::bounds::{BULK_GREETING, BULK_SERVED_MAX, BULK_STALL, BULK_STRANGERS_MAX};
 use crate::budget::in_time;
@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
 /// Runs until the task is aborted.
-pub(crate) async fn accept(services: Arc<Services>, buffers: Arc<Buffers>, listener: TcpListener) {
+pub(crate) async fn accept(services: Arc<Services>, received: Arc<BytesReceived>, listener: TcpListener) {
     let strangers = Arc::new(Semaphore::new(BULK_STRANGERS_MAX));
     let mut lanes = JoinSet::new();
     loop {
@@ -43,12 +43,12 @@ pub(crate) async fn accept(services: Arc<Services>, buffers: Arc<Buffers>, liste
             counter!("hfcache_rejected_connections_total").increment(1);
             continue;
         };
-        let (services, buffers) = (services.clone(), buffers.clone());
+        let (services, received) = (services.clone(), received.clone());
         lanes.spawn(async move {
             let greeted = timeout(BULK_GREETING, greet(&services, stream)).await;
             drop(permit);
             match greeted.unwrap_or_else(|_| Err(Error::from(Kind::TimedOut))) {
-                Ok(member) => serve(&services, &buffers, member).await,
+                Ok(member) => serve(&services, &received, member).await,
                 Err(e) => {
                     counter!("hfcache_rejected_connections_total").increment(1);
                     debug!(op = "bulk_accept", %from, error = %e, "rejected bulk connection");
@@ -92,7 +92,7 @@ async fn greet(services: &Services, mut stream: TcpStream) -> Result<Member> {
     Ok(Member { session, probes, lane: Lane::new(stream, &seal, &open)? })
 }
 
-async fn serve(services: &Services, buffers: &Arc<Buffers>, member: Member) {
+async fn serve(services: &Services, received: &Arc<BytesReceived>, member: Member) {
     let Member { session, probes, mut lane } = member;
     let Session { node, connection, account, stalls } = &session;
     let Some(_counted) = account.lane() else {
@@ -100,7 +100,7 @@ async fn serve(services: &Services, buffers: &Arc<Buffers>, member: Member) {
     };
     let work = async {
         if probes {
-            return serve_calls(services, buffers, &session, &mut lane).await;
+            return serve_calls(services, received, &session, &mut lane).await;
         }
         if !stalls.first_use(async { drop(lane.disturbed().await) }).await {
             return Error::new(Kind::TimedOut, "no call arrives");
@@ -110,7 +110,7 @@ async fn serve(services: &Services, buffers: &Arc<Buffers>, member: Member) {
             return e;
         }
         tokio::select! {
-            e = serve_calls(services, buffers, &session, &mut lane) => e,
+            e = serve_calls(services, received, &session, &mut lane) => e,
             () = stalls.next() => Error::new(Kind::TimedOut, "another connection has stalled"),
         }
     };
@@ -132,12 +132,12 @@ async fn serve(services: &Services, buffers: &Arc<Buffers>, member: Member) {
 /// Returns why the connection has ended.
 async fn serve_calls(
     services: &Services,
-    buffers: &Arc<Buffers>,
+    received: &Arc<BytesReceived>,
     session: &Session,
     lane: &mut Lane,
 ) -> Error {
     loop {
-        if let Err(e) = serve_one(services, buffers, session, lane).await {
+        if let Err(e) = serve_one(services, received, session, lane).await {
             return e;
         }
     }
@@ -145,7 +145,7 @@ async fn serve_calls(
 
 async fn serve_one(
     services: &Services,
-    buffers: &Arc<Buffers>,
+    received: &Arc<BytesReceived>,
     session: &Session,
     lane: &mut Lane,
 ) -> Result<()> {
@@ -162,7 +162,7 @@ async fn serve_one(
     let room = account.room(&frame).await?;
     drop(record);
     let arrival = async {
-        Ok((lane.complete_head(start, frame.head).await?, lane.receive_body(frame.body, buffers).await?))
+        Ok((lane.complete_head(start, frame.head).await?, lane.receive_body(frame.body, received).await?))
     };
     let (head, body) = in_time(&frame, arrival).await?;
     let turn = account.turn().await?;

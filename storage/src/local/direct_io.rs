@@ -1,25 +1,23 @@
-//! I/O that bypasses the page cache. The kernel requires aligned memory, aligned offsets and whole blocks, so data to write is
-//! copied into a buffer that each thread keeps: copying into warm memory is several times cheaper than filling new
+//! I/O that bypasses the page cache. The kernel requires aligned memory, aligned offsets and whole blocks, so unaligned data is
+//! copied into a buffer from the pool: copying into warm memory is several times cheaper than filling new
 //! cache pages. Measured by the test `speed` in `storage/tests/storage/put_get.rs`.
 //!
 //! The kernel keeps direct and cached I/O coherent: a direct write first writes back dirty pages, and drops the cached
 //! pages it replaces. A partial block at the end is written through the cache, into its own page.
 
 use bytes::Bytes;
-use std::cell::RefCell;
+use hfcache_base::buffer::{ALIGNMENT, Buffer};
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 
 /// Alignment of memory, offsets and lengths. No disk has larger sectors.
-pub const UNIT: usize = 4_096;
+pub const UNIT: usize = ALIGNMENT;
 /// Bytes per write call: an 8 MiB shard with its header takes two.
 const BUFFER: usize = (4 << 20) + UNIT;
-
-thread_local! {
-    static BOUNCE: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
-}
+/// Shorter parts are copied even if they are aligned: that costs less than a write of their own.
+const IN_PLACE_MIN: usize = 512 << 10;
 
 /// Writes `parts` one after the other at `offset`. If it fails, some of it may have been written.
 pub fn write(file: &File, parts: &[&[u8]], offset: u64) -> io::Result<()> {
@@ -34,18 +32,14 @@ pub fn read(file: &File, offset: u64, len: usize) -> Option<Bytes> {
 /// Reads `len` bytes; fewer at the end of the file. `None` if the file system cannot do that directly.
 pub fn read_up_to(file: &File, offset: u64, len: usize) -> Option<io::Result<Bytes>> {
     let direct = reopen(file, false)?;
-    let blocks = len.next_multiple_of(UNIT);
-    let mut memory = Vec::<u8>::with_capacity(blocks + UNIT);
-    let skip = memory.as_ptr().align_offset(UNIT);
-    memory.resize(skip, 0);
-    let got = match rustix::io::pread(direct, &mut memory.spare_capacity_mut()[..blocks], offset) {
-        Ok((read, _)) => read.len(),
+    let mut buffer = Buffer::take(len.next_multiple_of(UNIT));
+    let got = match rustix::io::pread(direct, &mut buffer[..], offset) {
+        Ok(got) => got,
         Err(rustix::io::Errno::INVAL | rustix::io::Errno::INTR) => return None,
         Err(e) => return Some(Err(e.into())),
     };
-    // SAFETY: the read has initialized that many bytes of the spare capacity.
-    unsafe { memory.set_len(skip + got) };
-    Some(Ok(Bytes::from(memory).slice(skip..skip + len.min(got))))
+    buffer.truncate(len.min(got));
+    Some(Ok(buffer.into_bytes()))
 }
 
 /// The same file for direct I/O, if the file system supports that.
@@ -62,16 +56,8 @@ fn write_to(file: &File, direct: Option<File>, parts: &[&[u8]], offset: u64) -> 
     if sink.direct.is_none() {
         return parts.iter().try_for_each(|part| sink.plain(part));
     }
-    BOUNCE.with_borrow_mut(|memory| sink.bounce(parts, aligned(memory)))
-}
-
-/// The aligned part of this thread's buffer.
-fn aligned(memory: &mut Vec<u8>) -> &mut [u8] {
-    if memory.is_empty() {
-        memory.resize(BUFFER + UNIT, 0);
-    }
-    let skip = memory.as_ptr().align_offset(UNIT);
-    &mut memory[skip..skip + BUFFER]
+    let len: usize = parts.iter().map(|part| part.len()).sum();
+    sink.bounce(parts, &mut Buffer::take(len.next_multiple_of(UNIT).min(BUFFER)))
 }
 
 /// Progress of a write.
@@ -89,9 +75,17 @@ impl Sink<'_> {
     }
 
     fn bounce(&mut self, parts: &[&[u8]], buffer: &mut [u8]) -> io::Result<()> {
-        let mut filled = 0;
+        let mut filled: usize = 0;
         for part in parts {
             let mut rest = *part;
+            let is_aligned = filled.is_multiple_of(UNIT) && part.as_ptr().align_offset(UNIT) == 0;
+            if is_aligned && part.len() >= IN_PLACE_MIN {
+                self.whole(&buffer[..filled])?;
+                filled = 0;
+                let (blocks, tail) = part.split_at(part.len() / UNIT * UNIT);
+                self.whole(blocks)?;
+                rest = tail;
+            }
             while !rest.is_empty() {
                 let n = rest.len().min(buffer.len() - filled);
                 buffer[filled..filled + n].copy_from_slice(&rest[..n]);
@@ -141,7 +135,8 @@ mod tests {
     fn what_is_written_is_there_whatever_its_shape() {
         let name = format!("hfcache-direct-{}", std::process::id());
         let dirs = [std::env::temp_dir(), "/var/tmp".into(), "/dev/shm".into()];
-        let bytes: Vec<u8> = (0..BUFFER * 2 + 77_777).map(|i| (i % 251) as u8).collect();
+        let mut bytes = Buffer::take(BUFFER * 2 + 77_777);
+        bytes.iter_mut().enumerate().for_each(|(i, byte)| *byte = (i % 251) as u8);
         let shapes: [&[usize]; 7] = [
             &[],
             &[1],
