@@ -187,7 +187,9 @@ impl Wires {
         match (self.script.fault(from), self.script.fault(to)) {
             (Some(Fault::Dead), _) | (_, Some(Fault::Dead)) => return Err(refused()),
             (_, Some(Fault::Mute)) => std::future::pending().await,
-            (_, Some(Fault::Slow(delay))) => tokio::time::sleep(delay).await,
+            (Some(Fault::Distant(delay)), _) | (_, Some(Fault::Slow(delay))) => {
+                tokio::time::sleep(delay).await
+            }
             _ => {}
         }
         let power = self.power(to).ok_or_else(refused)?;
@@ -195,6 +197,9 @@ impl Wires {
         let service = self.hosts.lock().get(&to).and_then(|host| host.services.get(&call.service).cloned());
         let answer = service.ok_or_else(refused)?.serve(from, call.head, call.body.concat().into()).await;
         power.needed().await;
+        if let Some(Fault::Distant(delay)) = self.script.fault(from) {
+            tokio::time::sleep(delay).await;
+        }
         let mut answer = answer?;
         if self.script.fault(to) == Some(Fault::Flip) && !answer.body.is_empty() {
             let mut body = answer.body.to_vec();

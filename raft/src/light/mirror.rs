@@ -48,6 +48,8 @@ pub(super) struct Progress {
     pub settled: u64,
     /// The index at which everything in the cache is settled.
     pub settles_at: u64,
+    /// The cache shows all operations that had finished when the request with this number was sent.
+    pub confirmed: u64,
 }
 
 #[derive(Default)]
@@ -57,6 +59,8 @@ pub(super) struct Wishes {
     pub awaits: u64,
     /// When somebody last wanted a lease.
     pub read: Moment,
+    /// The number of the last request.
+    pub sent: u64,
 }
 
 pub(super) struct Mirror {
@@ -224,7 +228,10 @@ impl Route for Mirror {
     }
 
     async fn read_point(&self, deadline: Duration) -> Result<()> {
-        self.session.within(deadline, self.until(|| self.leased_until().is_some())).await
+        // A slow reply brings a lease that has ended, but it still serves the reads from before its request.
+        let sent = self.wishes.lock().sent;
+        let may_read = || self.leased_until().is_some() || self.progress.borrow().confirmed > sent;
+        self.session.within(deadline, self.until(may_read)).await
     }
 
     fn unsettled(&self) -> Option<u64> {

@@ -6,8 +6,9 @@ use super::evict::{Evictor, KEPT_FOR};
 use super::mirror::{Mirror, Progress};
 use crate::consensus::lease::{lengthened, shortened};
 use crate::home::calls::{
-    Attach, HomeCall, SessionNews, StatePart, StateRow, SyncRequest, Synced, WANTS_MAX, Want,
+    Answered, Attach, HomeCall, SessionNews, StatePart, StateRow, SyncRequest, Synced, WANTS_MAX, Want,
 };
+use crate::member::query::Query;
 use crate::member::route::Route;
 use crate::state::StateView;
 use futures::FutureExt;
@@ -21,12 +22,18 @@ use hfcache_base::{Error, InodeId, Kind, NodeId, Result, SessionId};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long the home may take, beyond the time that it was asked to wait.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// A home is slow if it takes this long, beyond the time that it was asked to wait.
+const SLOW_AFTER: Duration = Duration::from_secs(2);
+/// A member leaves a slow home for a replica that responds within this time.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// It leaves anyway after this time.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(6);
+/// Longer attempts would use up the session while the member asks replicas that are dead.
+const ATTACH_TIMEOUT_MAX: Duration = Duration::from_secs(4);
 /// A member looks for another home if calls fail for this long, or if its home has no quorum for that long.
 const FAILING_MAX: Duration = Duration::from_millis(500);
 const NO_QUORUM_MAX: Duration = Duration::from_secs(2);
-/// Between two rounds in which no replica responds.
+/// The mean time between two rounds in which no replica responds.
 const ATTACH_EVERY: Duration = Duration::from_millis(500);
 
 pub(super) struct Syncer {
@@ -35,7 +42,8 @@ pub(super) struct Syncer {
     seeds: Vec<NodeId>,
     version: u8,
     evictor: Evictor,
-    number: u64,
+    /// Grows while no replica responds in time.
+    attach_timeout: Duration,
     /// Inodes that the home still counts as cached.
     forgotten: Vec<InodeId>,
     /// The last request for a lease got none.
@@ -52,7 +60,7 @@ impl Syncer {
             seeds,
             version,
             evictor,
-            number: 0,
+            attach_timeout: SLOW_AFTER,
             forgotten: Vec::new(),
             was_refused: false,
             silent: None,
@@ -64,12 +72,16 @@ impl Syncer {
         loop {
             match self.find_home(false).await {
                 Ok(true) => {
+                    self.attach_timeout = SLOW_AFTER;
                     let error = self.follow().await;
                     let home = self.mirror.known.lock().home.map(|(home, _)| home);
                     self.silent = home.filter(|_| error.kind() == Kind::TimedOut);
                     tracing::info!(%error, "looking for a home");
                 }
-                Ok(false) => self.mirror.clock.sleep(ATTACH_EVERY).await,
+                Ok(false) => {
+                    let percent = 50 + (self.mirror.rng.next_u64() % 100) as u32;
+                    self.mirror.clock.sleep(ATTACH_EVERY * percent / 100).await;
+                }
                 Err(e) => return e,
             }
         }
@@ -104,7 +116,12 @@ impl Syncer {
             match self.attach(node, needs_quorum).await {
                 Ok(()) => return Ok(true),
                 Err(e) if matches!(e.kind(), Kind::Unauthorized | Kind::Version) => return Err(e),
-                Err(e) => tracing::debug!(error = %e, %node, "cannot attach"),
+                Err(e) => {
+                    tracing::debug!(error = %e, %node, "cannot attach");
+                    if e.kind() == Kind::TimedOut && !needs_quorum {
+                        self.attach_timeout = ATTACH_TIMEOUT_MAX.min(self.attach_timeout * 5 / 4);
+                    }
+                }
             }
         }
         Ok(false)
@@ -121,7 +138,7 @@ impl Syncer {
             ..self.request()
         };
         let sent = mirror.clock.now();
-        let reply: Synced = mirror.call(home, &HomeCall::Sync(request.clone()), ANSWER_WITHIN).await?;
+        let reply: Synced = mirror.call(home, &HomeCall::Sync(request.clone()), self.attach_timeout).await?;
         tracing::info!(%home, "attached");
         self.forgotten.clear();
         {
@@ -172,8 +189,8 @@ impl Syncer {
 
     fn request(&mut self) -> SyncRequest {
         let mirror = &self.mirror;
-        let (now, Progress { applied, settled, settles_at }) =
-            (mirror.clock.now(), *mirror.progress.borrow());
+        let now = mirror.clock.now();
+        let Progress { applied, settled, settles_at, .. } = *mirror.progress.borrow();
         let (ticket, lease) = {
             let known = mirror.known.lock();
             (known.home.map_or(0, |(_, ticket)| ticket), known.lease)
@@ -193,10 +210,10 @@ impl Syncer {
         };
         let unsettled = (settles_at > settled).then_some(settles_at);
         let awaited = (wishes.awaits > applied.min(settled)).then_some(wishes.awaits);
-        self.number += 1;
+        wishes.sent += 1;
         SyncRequest {
             ticket,
-            number: self.number,
+            number: wishes.sent,
             attach: None,
             applied,
             session: mirror.session.state().id,
@@ -211,12 +228,28 @@ impl Syncer {
 
     async fn send(&mut self, request: &SyncRequest) -> Result<Synced> {
         let (home, _) = self.mirror.known.lock().home.ok_or(Kind::Stale)?;
-        let reply = self
-            .mirror
-            .call(home, &HomeCall::Sync(request.clone()), request.patience + ANSWER_WITHIN)
-            .await?;
+        let call = HomeCall::Sync(request.clone());
+        let reply = tokio::select! {
+            biased;
+            reply = self.mirror.call(home, &call, request.patience + REPLY_TIMEOUT) => reply?,
+            () = self.until_another_is_faster(home, request.patience + SLOW_AFTER) => {
+                return Err(Error::new(Kind::TimedOut, "another replica responds faster"));
+            }
+        };
         self.forgotten.clear();
         Ok(reply)
+    }
+
+    /// A move costs the cache, and only adds to the load if the others are just as slow.
+    async fn until_another_is_faster(&self, home: NodeId, after: Duration) {
+        self.mirror.clock.sleep(after).await;
+        let probe = HomeCall::Query { query: Query::Common(self.mirror.net.me()), is_exact: false };
+        for node in self.candidates().into_iter().filter(|node| *node != home) {
+            if self.mirror.call::<Answered>(node, &probe, PROBE_TIMEOUT).await.is_ok() {
+                return;
+            }
+        }
+        std::future::pending().await
     }
 
     async fn sync_once(&mut self) -> Result<()> {
@@ -359,6 +392,12 @@ impl Syncer {
         known.quorum = if reply.has_quorum { Some(now) } else { None };
         self.was_refused = request.wants_lease && known.lease <= now;
         drop(known);
-        mirror.progress.send_modify(|progress| progress.applied = reply.index);
+        mirror.progress.send_modify(|progress| {
+            progress.applied = reply.index;
+            // Then the home had a lease after the request had arrived.
+            if reply.has_quorum {
+                progress.confirmed = request.number;
+            }
+        });
     }
 }

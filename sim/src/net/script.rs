@@ -19,6 +19,8 @@ pub enum Fault {
     /// It becomes mute after this many more calls with a body.
     MuteAfter(u64),
     Slow(Duration),
+    /// Its own calls, and again their replies, are delayed by this.
+    Distant(Duration),
     /// A bit flips in the body of each reply.
     Flip,
 }

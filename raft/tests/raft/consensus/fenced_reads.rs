@@ -4,16 +4,12 @@
 #![expect(clippy::unwrap_used, reason = "a test may fail")]
 
 use super::harness::{Cluster, create, lookup};
+use super::light::add_light_member;
 use futures::future::join_all;
 use hfcache_base::limits::{MIB, READ_LEASE, SESSION_LEASE};
-use hfcache_base::meta::{Op, Reply, TokenUse};
 use hfcache_base::seam::{Meta, View};
 use hfcache_base::{InodeId, Kind, NodeId, Result};
 use hfcache_raft::consensus::Keep;
-use hfcache_raft::light::{Light, LightOptions};
-use hfcache_sim::dice::Dice;
-use hfcache_sim::power::Power;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -71,20 +67,7 @@ async fn a_read_of_a_replica_fails_if_it_outlasts_the_session() {
 #[tokio::test(start_paused = true)]
 async fn a_read_of_a_light_member_fails_if_it_outlasts_the_session() {
     let cluster = cluster().await;
-    cluster.wait("the cluster version", || cluster.node(1).map().version() == cluster.version).await;
-    let join = Op::AddLight {
-        name: "light".into(),
-        addr: ([127, 0, 0, 1], 7100).into(),
-        domain: String::new(),
-        key: [100; 32],
-        token: TokenUse { id: "t".into(), secret_hash: [9; 32] },
-    };
-    let Reply::Count(id) = cluster.node(1).commit(join).await.unwrap() else { panic!("no ID") };
-    let id = NodeId(id);
-    let net = cluster.wires.plug(id, Power::default());
-    let rng = Arc::new(Dice::new(1, "light"));
-    let light = Light::start(LightOptions::new(net, cluster.clock.clone(), rng, vec![LEADER]));
-    light.member.open_session().await.unwrap();
+    let (id, light) = add_light_member(&cluster).await;
     // The reads begin with a lease, and wait for names that are not cached.
     light.read_point(DEADLINE).await.unwrap();
     cluster.wires.isolate(id, [LEADER, NodeId(2)]);

@@ -9,6 +9,7 @@ mod continues;
 mod deleted;
 mod fenced_reads;
 mod harness;
+mod light;
 mod parity;
 mod recover;
 mod restart;

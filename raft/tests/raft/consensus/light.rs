@@ -1,0 +1,69 @@
+//! A light member whose replies take longer than a lease. The time is simulated.
+
+#![expect(clippy::unwrap_used, reason = "a test may fail")]
+
+use super::harness::{Cluster, create};
+use futures::future::join_all;
+use hfcache_base::meta::{Op, Reply, TokenUse};
+use hfcache_base::seam::Meta;
+use hfcache_base::{InodeId, Kind, NodeId};
+use hfcache_raft::light::{Light, LightOptions};
+use hfcache_sim::dice::Dice;
+use hfcache_sim::net::Fault;
+use hfcache_sim::power::Power;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+pub async fn add_light_member(cluster: &Cluster) -> (NodeId, Arc<Light>) {
+    cluster.wait("the cluster version", || cluster.node(1).map().version() == cluster.version).await;
+    let join = Op::AddLight {
+        name: "light".into(),
+        addr: ([127, 0, 0, 1], 7100).into(),
+        domain: String::new(),
+        key: [100; 32],
+        token: TokenUse { id: "t".into(), secret_hash: [9; 32] },
+    };
+    let Reply::Count(id) = cluster.node(1).commit(join).await.unwrap() else { panic!("no ID") };
+    let id = NodeId(id);
+    let net = cluster.wires.plug(id, Power::default());
+    let rng = Arc::new(Dice::new(1, "light"));
+    let light = Light::start(LightOptions::new(net, cluster.clock.clone(), rng, vec![NodeId(1)]));
+    light.member.open_session().await.unwrap();
+    (id, light)
+}
+
+async fn find(meta: &dyn Meta, name: &str) -> Result<(), Kind> {
+    let found = meta.read(Duration::from_secs(25), |view| view.lookup(InodeId::ROOT, name.as_bytes())).await;
+    found.map(drop).map_err(|e| e.kind())
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_reads_see_every_finished_write_and_keep_the_home() {
+    let cluster = Cluster::founded(3).await;
+    let (id, light) = add_light_member(&cluster).await;
+    // From now on, the cache says that the names do not exist.
+    assert_eq!(find(&*light, "absent").await, Err(Kind::NotFound));
+    let home = light.status().home;
+    for round_trip in 1..=3 {
+        cluster.wires.script.inject(id.0, Fault::Distant(Duration::from_secs(round_trip) / 2));
+        // Some reads begin while a reply from before their write is on its way.
+        let write_and_read = async |step: u64| {
+            sleep(Duration::from_millis(370 * step)).await;
+            let name = format!("{round_trip}-{step}");
+            cluster.node(1).commit(create(&name)).await.unwrap();
+            assert_eq!(find(&*light, &name).await, Ok(()), "{name}");
+            assert_eq!(light.status().home, home);
+        };
+        join_all((0..30).map(write_and_read)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_leaves_a_silent_home_for_one_that_responds() {
+    let cluster = Cluster::founded(3).await;
+    let (id, light) = add_light_member(&cluster).await;
+    cluster.wires.isolate(id, light.status().home);
+    cluster.node(1).commit(create("file")).await.unwrap();
+    assert_eq!(tokio::time::timeout(Duration::from_secs(3), find(&*light, "file")).await, Ok(Ok(())));
+}
