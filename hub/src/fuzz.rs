@@ -56,7 +56,9 @@ pub fn request(bytes: &[u8]) {
     let Ok(mut request) = request.body(()) else { return };
     let _ = Mounted::take(&mut request).map(|mounted| mounted.proves("secret"));
     for gate in [Gate::of_tcp(None, "https://node1.example.org"), Gate::of_tcp(Some("secret"), "")] {
-        let _ = gate.refuse(&request, Connection::default());
+        for is_intercepted in [false, true] {
+            let _ = gate.refuse(&request, Connection { is_intercepted, ..Connection::default() }, false);
+        }
     }
     let (head, ()) = request.into_parts();
     let _ = check_size(&head);

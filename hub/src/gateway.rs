@@ -13,7 +13,7 @@ mod interest;
 pub(crate) mod message;
 pub(crate) mod pieces;
 pub(crate) mod relay;
-mod resolver;
+pub(crate) mod resolver;
 mod router;
 pub(crate) mod rules;
 pub(crate) mod service;

@@ -5,6 +5,8 @@ pub(crate) mod audit;
 pub(crate) mod body;
 pub(crate) mod connection;
 pub(crate) mod describe;
+pub(crate) mod hub_names;
+pub(crate) mod intercept;
 pub(crate) mod interim;
 pub(crate) mod json;
 pub(crate) mod mounted;

@@ -1,7 +1,9 @@
 //! Starts the Hub endpoint and the gateway.
 
 use crate::accounts::{Accounts, Database};
+use crate::data::DataDir;
 use crate::data::config::hub::{DEFAULT_LISTEN, HubConfig};
+use crate::intercept::certificate;
 use crate::socket::bind_for_all;
 use crate::units;
 use anyhow::{Context, Result};
@@ -11,11 +13,10 @@ use hfcache_base::seam::{Clock, Meta, Net, ServiceId};
 use hfcache_files::Files;
 use hfcache_fuse::export::Ids;
 use hfcache_hub::{
-    AccountNames, CacheSpace, EndpointThreads, Gateway, Gateways, Hub, HubOptions, Pages, TcpAccess, Tls,
-    User,
+    AccountNames, CacheSpace, EndpointThreads, Gateway, Gateways, Hub, HubOptions, INTERCEPT_ADDRESS, Pages,
+    TcpAccess, Tls, User,
 };
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpSocket};
@@ -60,7 +61,8 @@ pub fn expiry(expires: Timestamp, now: Timestamp) -> Option<String> {
 pub struct Endpoint {
     /// Or why there is none.
     pub url: String,
-    pub tls: Option<Arc<Tls>>,
+    /// The certificates of its listeners.
+    pub tls: Vec<Arc<Tls>>,
     /// What this node downloads for the cluster, and how it asks those that do. Both also work without an endpoint.
     pub gateway: Option<Arc<Gateway>>,
     pub gateways: Option<Arc<Gateways>>,
@@ -70,13 +72,12 @@ pub struct Endpoint {
 pub async fn start(
     config: &HubConfig,
     ids: Ids,
-    data: &Path,
-    root_secret: PathBuf,
+    data: &DataDir,
     cluster: Cluster,
     tasks: &mut JoinSet<()>,
 ) -> Result<Endpoint> {
     let threads = EndpointThreads::start()?;
-    let endpoint = serve(config, ids, data, root_secret, cluster, &threads)?;
+    let endpoint = serve(config, ids, data, cluster, &threads)?;
     tasks.spawn(async move {
         let _threads = threads;
         std::future::pending().await
@@ -88,8 +89,7 @@ pub async fn start(
 fn serve(
     config: &HubConfig,
     ids: Ids,
-    data: &Path,
-    root_secret: PathBuf,
+    data: &DataDir,
     cluster: Cluster,
     threads: &EndpointThreads,
 ) -> Result<Endpoint> {
@@ -108,7 +108,7 @@ fn serve(
     let endpoint =
         |url, tls| Endpoint { url, tls, gateway: Some(gateway), gateways: Some(Arc::clone(&gateways)) };
     let (Some(address), Some(url)) = (config.address()?, config.url()) else {
-        return Ok(endpoint("off".into(), None));
+        return Ok(endpoint("off".into(), Vec::new()));
     };
     let ids = Arc::new(ids);
     let options = HubOptions {
@@ -131,7 +131,9 @@ fn serve(
             }
         }
     });
-    for (socket, is_read_only) in [(data.join(&config.socket), false), (data.join(READERS_SOCKET), true)] {
+    for (socket, is_read_only) in
+        [(data.path().join(&config.socket), false), (data.path().join(READERS_SOCKET), true)]
+    {
         match bind_for_all(&socket) {
             Ok(listener) => {
                 let (hub, ids) = (Arc::clone(&hub), Arc::clone(&ids));
@@ -143,11 +145,30 @@ fn serve(
             Err(e) => warn!(error = %e, socket = %socket.display(), "the Hub endpoint has no Unix socket"),
         }
     }
+    let accounts = Arc::<Accounts>::default();
+    let identify = move |uid| in_cluster(&ids, &User { uid, gids: accounts.groups(uid) });
+    let serve_tcp = |listener, tls: Option<Arc<Tls>>, is_intercepted| {
+        if let Some(tls) = tls.clone() {
+            tokio::spawn(tls.watch());
+        }
+        let token = Some(config.token.clone()).filter(|token| !token.is_empty());
+        let access =
+            TcpAccess { token, url: url.clone(), tls, root_secret: data.root_secret(), is_intercepted };
+        tokio::spawn(hfcache_hub::serve_tcp(Arc::clone(&hub), listener, access, identify.clone()));
+    };
+    let mut certificates = Vec::new();
+    if config.intercept {
+        let tls = Arc::new(certificate::load(data, config)?);
+        let listener = listen(INTERCEPT_ADDRESS).context("listen for hub.intercept")?;
+        info!(address = %INTERCEPT_ADDRESS, "answering for huggingface.co and hf.co");
+        certificates.push(Arc::clone(&tls));
+        serve_tcp(listener, Some(tls), true);
+    }
     let listener = match listen(address) {
         Ok(listener) => listener,
         Err(e) if config.listen == DEFAULT_LISTEN => {
             warn!(error = %e, %address, "the Hub endpoint is not available; choose another address with hub.listen");
-            return Ok(endpoint(format!("not available: {address}: {e}"), None));
+            return Ok(endpoint(format!("not available: {address}: {e}"), certificates));
         }
         Err(e) => return Err(e).with_context(|| format!("listen on hub.listen = {address}")),
     };
@@ -155,15 +176,9 @@ fn serve(
     if config.is_exposed() {
         warn!(%address, "the Hub endpoint sends files and tokens unencrypted; set hub.certificate and hub.key");
     }
-    if let Some(tls) = tls.clone() {
-        tokio::spawn(async move { match tls.watch().await {} });
-    }
-    let token = Some(config.token.clone()).filter(|token| !token.is_empty());
-    let access = TcpAccess { token, url: url.clone(), tls: tls.clone(), root_secret };
-    let accounts = Arc::<Accounts>::default();
-    let identify = move |uid| in_cluster(&ids, &User { uid, gids: accounts.groups(uid) });
-    tokio::spawn(async move { match hfcache_hub::serve_tcp(hub, listener, access, identify).await {} });
-    Ok(endpoint(url, tls))
+    certificates.extend(tls.clone());
+    serve_tcp(listener, tls, false);
+    Ok(endpoint(url, certificates))
 }
 
 fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {

@@ -9,6 +9,7 @@
 //! daemon/    starts and stops the parts of a node in order; the web page
 //! running/   the running node, as all of the above see it
 //! mount/     the mount of a node: its directory, the paths in it, and who keeps it when the node is killed
+//! intercept/ the certificate, hosts file and trust store with which a node answers for huggingface.co
 //! data/      the data directory: its layout, configuration, permissions and disks
 //! ```
 
@@ -25,6 +26,7 @@ pub mod fuzz;
 mod handlers;
 mod health;
 mod hub;
+mod intercept;
 mod log;
 mod metrics;
 mod mount;

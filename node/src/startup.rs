@@ -4,12 +4,14 @@
 use crate::data::config::Config;
 use crate::data::config::hub::DEFAULT_LISTEN;
 use crate::data::{DataDir, disks, shard_dirs};
+use crate::intercept::certificate;
 use crate::mount::{paths, point};
 use crate::{address, log};
 use anyhow::{Context, Result, bail};
 use hfcache_base::meta::FileKind;
 use hfcache_base::seam::Meta;
 use hfcache_base::{InodeId, Kind, NodeId};
+use hfcache_hub::INTERCEPT_ADDRESS;
 use rustix::fs::{Access, access};
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -48,13 +50,18 @@ pub fn check_machine(data: &DataDir, config: &Config, occupied: Occupied<'_>) ->
     if hub.address()?.is_some() && can_read(&hub.certificate) && can_read(&hub.key) {
         hub.tls()?;
     }
+    let is_from_site = hub.intercept && !hub.has_own_authority();
+    if is_from_site && can_read(&hub.intercept_certificate) && can_read(&hub.intercept_key) {
+        certificate::load(data, hub)?;
+    }
     Ok(())
 }
 
 fn check_addresses(config: &Config, running: Option<&Config>) -> Result<()> {
     let own = running.into_iter().flat_map(|running| {
         let hub = running.hub.address().ok().flatten().map(|hub| hub.port());
-        [running.listen.port(), running.listen.port() + 1].into_iter().chain(hub)
+        let intercept = running.hub.intercept.then_some(INTERCEPT_ADDRESS.port());
+        [running.listen.port(), running.listen.port() + 1].into_iter().chain(hub).chain(intercept)
     });
     let own: Vec<u16> = own.collect();
     // If the node has the port itself, only the address can be tried.
@@ -68,6 +75,14 @@ fn check_addresses(config: &Config, running: Option<&Config>) -> Result<()> {
         })?;
     } else {
         address::check_ports(listen)?;
+    }
+    if config.hub.intercept {
+        bind(INTERCEPT_ADDRESS, own.contains(&INTERCEPT_ADDRESS.port())).with_context(|| {
+            format!(
+                "hub.intercept needs {INTERCEPT_ADDRESS}: run the node as root, and let other servers use \
+                 that port only on their own addresses"
+            )
+        })?;
     }
     // A node starts without its endpoint if the default address is in use.
     let Some(hub) = config.hub.address()?.filter(|_| config.hub.listen != DEFAULT_LISTEN) else {

@@ -50,6 +50,7 @@ pub enum Pins {
     Libraries0,
     Vllm,
     Lmdb,
+    Polars,
     /// Not a client, but `ansible-core`.
     Ansible,
     Triton,
@@ -75,6 +76,7 @@ impl Pins {
             Self::Libraries0 => "libraries0.txt",
             Self::Vllm => "vllm.txt",
             Self::Lmdb => "lmdb.txt",
+            Self::Polars => "polars.txt",
             Self::Ansible => "ansible.txt",
             Self::Triton => "triton.txt",
             Self::Olah => "olah.txt",

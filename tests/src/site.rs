@@ -77,7 +77,7 @@ impl Site {
     }
 
     /// Waits until the cluster is healthy, and all nodes know whether it has a gateway.
-    fn wait_ready(&self, has_gateway: bool) {
+    pub fn wait_ready(&self, has_gateway: bool) {
         for node in 0..self.machines.len() {
             wait::until("the cluster is ready", Duration::from_secs(120), || {
                 let root = self.login("root", node);

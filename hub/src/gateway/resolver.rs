@@ -1,9 +1,10 @@
 //! Resolves host names like the other programs of this machine. A static program cannot load the modules that /etc/nsswitch.conf
 //! names, so it asks `getent`.
 
+use crate::http::hub_names::INTERCEPT_ADDRESS;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use std::io::{Error, ErrorKind, Result};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::process::Stdio;
 use tokio::process::Command;
 
@@ -16,14 +17,38 @@ impl Resolve for LikeThisMachine {
     }
 }
 
+/// Never the address at which a node answers for the Hub, so that a gateway does not ask itself.
 async fn addresses(host: &str) -> Result<Vec<SocketAddr>> {
-    let mut getent = Command::new("getent");
-    getent.args(["--", "ahosts", host]).stdin(Stdio::null()).kill_on_drop(true);
-    let found = match getent.output().await {
-        Ok(said) => parse(&String::from_utf8_lossy(&said.stdout)),
+    let others = |all: Vec<IpAddr>| -> Vec<SocketAddr> {
+        all.into_iter().filter(|ip| *ip != INTERCEPT_ADDRESS.ip()).map(|ip| SocketAddr::new(ip, 0)).collect()
+    };
+    let mut found = others(machine_addresses(host).await?);
+    if found.is_empty() {
+        found = others(ask("getent", &["-s", "dns", "--", "ahosts", host]).await.unwrap_or_default());
+    }
+    if found.is_empty() {
+        // The name server of systemd also answers from the hosts file.
+        let args = ["query", "--synthesize=no", "--legend=no", "--", host];
+        found = others(ask("resolvectl", &args).await.unwrap_or_default());
+    }
+    if found.is_empty() {
+        let why = format!(
+            "{host} leads to this machine (hub.intercept), and DNS has no other address; check \
+             `getent -s dns ahosts {host}`, or set hub.proxy"
+        );
+        return Err(Error::new(ErrorKind::NotFound, why));
+    }
+    Ok(found)
+}
+
+/// The addresses that other programs get, in the order in which they try them.
+pub async fn machine_addresses(host: &str) -> Result<Vec<IpAddr>> {
+    let found = match ask("getent", &["--", "ahosts", host]).await {
         // Without it, there are no such modules either. The C library reads /etc/hosts and /etc/resolv.conf.
-        Err(e) if e.kind() == ErrorKind::NotFound => tokio::net::lookup_host((host, 0)).await?.collect(),
-        Err(e) => return Err(e),
+        Err(e) if e.kind() == ErrorKind::NotFound => {
+            tokio::net::lookup_host((host, 0)).await?.map(|address| address.ip()).collect()
+        }
+        found => found?,
     };
     if found.is_empty() {
         let why = format!("this machine knows no address of {host}; check `getent ahosts {host}`");
@@ -32,10 +57,14 @@ async fn addresses(host: &str) -> Result<Vec<SocketAddr>> {
     Ok(found)
 }
 
-/// Each address has a line for each kind of socket.
-fn parse(lines: &str) -> Vec<SocketAddr> {
-    let addresses = lines.lines().filter_map(|line| line.split_whitespace().next()?.parse().ok());
-    let mut found: Vec<_> = addresses.map(|ip| SocketAddr::new(ip, 0)).collect();
+async fn ask(program: &str, args: &[&str]) -> Result<Vec<IpAddr>> {
+    let output = Command::new(program).args(args).stdin(Stdio::null()).kill_on_drop(true).output().await?;
+    Ok(parse(&String::from_utf8_lossy(&output.stdout)))
+}
+
+/// `getent` repeats each address for each kind of socket.
+fn parse(output: &str) -> Vec<IpAddr> {
+    let mut found: Vec<_> = output.split_whitespace().filter_map(|word| word.parse().ok()).collect();
     found.dedup();
     found
 }
@@ -47,7 +76,7 @@ mod tests {
     #[test]
     fn each_address_counts_once() {
         let found = parse("2001:db8::1     STREAM hub\n2001:db8::1     DGRAM  \n192.0.2.1       STREAM \n");
-        assert_eq!(found, ["[2001:db8::1]:0".parse().unwrap(), "192.0.2.1:0".parse().unwrap()]);
+        assert_eq!(found, ["2001:db8::1".parse::<IpAddr>().unwrap(), "192.0.2.1".parse().unwrap()]);
     }
 
     #[tokio::test]

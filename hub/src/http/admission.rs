@@ -2,6 +2,7 @@
 
 use crate::http::audit;
 use crate::http::connection::{Connection, endpoint};
+use crate::http::intercept;
 use crate::http::refusal::Refusal;
 use crate::http::response::{HubBody, refused};
 use crate::http::signed_url::is_admitted;
@@ -57,21 +58,35 @@ impl Gate {
         token.map_or_else(|| Self::Local(name()), |token| Self::Token(digest(&SHA256, token.as_bytes())))
     }
 
-    /// The answer to a request that is not accepted.
+    /// Whether a request has the token of the endpoint.
+    pub(crate) fn finds_token<B>(&self, request: &Request<B>) -> bool {
+        matches!(self, Self::Token(token) if is_authorized(request, token))
+    }
+
+    /// The answer to a request that is not accepted. A client that `is_proven` needs no token.
     pub(crate) fn refuse<B>(
         &self,
         request: &Request<B>,
         connection: Connection,
+        is_proven: bool,
     ) -> Option<Response<HubBody>> {
         let path = request.uri().path();
         let (status, why) = match self {
+            _ if connection.is_intercepted
+                && let Some(objection) = intercept::objection(request) =>
+            {
+                objection
+            }
+            _ if is_proven => return None,
             Self::Token(token) if !is_authorized(request, token) && !is_admitted(path, token) => {
                 let why =
                     "this address needs the token in hub.token of the node's configuration (set HF_TOKEN)";
                 (StatusCode::UNAUTHORIZED, why)
             }
             Self::Local(name) => {
-                (StatusCode::FORBIDDEN, foreign(request.method(), request.headers(), name.as_deref())?)
+                let name =
+                    if connection.is_intercepted { intercept::hub_name(request) } else { name.as_deref() };
+                (StatusCode::FORBIDDEN, foreign(request.method(), request.headers(), name)?)
             }
             Self::ReadOnly if upload::Route::find(request.method(), path).is_some() => (
                 StatusCode::FORBIDDEN,

@@ -17,6 +17,8 @@ pub(crate) struct Connection {
     pub(crate) is_encrypted: bool,
     /// Clients send the token of the endpoint, and not their own.
     pub(crate) has_token: bool,
+    /// The client takes this node for the real Hub.
+    pub(crate) is_intercepted: bool,
 }
 
 impl Connection {

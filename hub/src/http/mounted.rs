@@ -27,6 +27,13 @@ impl Mounted {
         Some(mounted)
     }
 
+    /// Treats a request without the prefix like one with it.
+    pub(crate) fn assume<B>(request: &mut Request<B>) -> Self {
+        let mounted = Self(String::new());
+        request.extensions_mut().insert(mounted.clone());
+        mounted
+    }
+
     pub(crate) fn prefix(&self) -> &str {
         &self.0
     }

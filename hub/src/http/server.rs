@@ -5,6 +5,7 @@ use crate::api::Hub;
 use crate::budget::ClientId;
 use crate::http::admission::Gate;
 use crate::http::connection::Connection;
+use crate::http::intercept;
 use crate::http::interim::SharedStream;
 use crate::http::mounted::Mounted;
 use crate::http::peer;
@@ -57,6 +58,8 @@ pub struct TcpAccess {
     pub tls: Option<Arc<Tls>>,
     /// A file with a secret that only root can read.
     pub root_secret: PathBuf,
+    /// It answers for the names of the real Hub, and only reads.
+    pub is_intercepted: bool,
 }
 
 /// Who is at the other end of a connection.
@@ -77,7 +80,7 @@ pub async fn serve_tcp(
     access: TcpAccess,
     identify: impl Fn(u32) -> Option<User> + Clone + Send + 'static,
 ) -> Infallible {
-    let TcpAccess { token, url, tls, root_secret } = access;
+    let TcpAccess { token, url, tls, root_secret, is_intercepted } = access;
     let lookups = Slots::new(LOOKUPS_MAX);
     let has_token = token.is_some();
     let mut clients = Clients::new(hub, Gate::of_tcp(token.as_deref(), &url), tls);
@@ -103,8 +106,12 @@ pub async fn serve_tcp(
                 secret: secret.filter(|secret| !secret.is_empty()),
             })
         });
-        let connection =
-            Connection { client: Some(client.ip()), is_encrypted: clients.tls.is_some(), has_token };
+        let connection = Connection {
+            client: Some(client.ip()),
+            is_encrypted: clients.tls.is_some(),
+            has_token,
+            is_intercepted,
+        };
         let lookups = lookups.clone();
         clients.serve(stream, uid, connection, async move {
             let _slot = lookups.acquire(uid).await;
@@ -209,10 +216,17 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     let (stream, interim) = SharedStream::pair(stream);
     let service = service_fn(async |mut request: Request<Incoming>| {
         first_request.notify_one();
-        let mounted = Mounted::take(&mut request);
-        let is_proven =
+        let mut mounted = Mounted::take(&mut request);
+        let mut is_proven =
             mounted.as_ref().zip(peer.secret.as_ref()).is_some_and(|(url, secret)| url.proves(secret));
-        if !is_proven && let Some(refused) = gate.refuse(&request, connection) {
+        if connection.is_intercepted {
+            // These users could get the proof from `hfcache env`, but their programs cannot send it.
+            is_proven |= !peer.is_root && peer.secret.is_some() && !gate.finds_token(&request);
+            if mounted.is_none() && intercept::may_use_mount(&request) {
+                mounted = Some(Mounted::assume(&mut request));
+            }
+        }
+        if let Some(refused) = gate.refuse(&request, connection, is_proven) {
             return Ok::<_, Infallible>(refused);
         }
         request

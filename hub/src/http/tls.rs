@@ -5,9 +5,11 @@ use hfcache_base::{Error, Kind, Result};
 use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 use rustls::ServerConfig;
+use rustls::client::verify_server_name;
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::server::ParsedCertificate;
 use std::convert::Infallible;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -40,6 +42,7 @@ struct Current {
 struct Usable {
     config: Arc<ServerConfig>,
     expires: Option<Timestamp>,
+    own: CertificateDer<'static>,
 }
 
 fn read(path: &Path) -> Result<Vec<u8>> {
@@ -64,6 +67,13 @@ impl Tls {
     /// When the certificate expires; `None` if that cannot be read.
     pub fn expires(&self) -> Option<Timestamp> {
         self.current.lock().usable.expires
+    }
+
+    /// Whether the certificate has this host name.
+    pub fn is_for(&self, name: &str) -> bool {
+        let own = self.current.lock().usable.own.clone();
+        let Ok(name) = ServerName::try_from(name) else { return false };
+        ParsedCertificate::try_from(&own).and_then(|own| verify_server_name(&own, &name)).is_ok()
     }
 
     /// Uses a new certificate soon after it has replaced the old one. Never returns.
@@ -102,10 +112,10 @@ impl Tls {
 fn parse([certificate, key]: &[Vec<u8>; 2]) -> Result<Usable> {
     let chain = CertificateDer::pem_slice_iter(certificate).collect::<Result<Vec<_>, _>>();
     let chain = chain.map_err(|e| Error::new(Kind::Invalid, "parse the certificate").with_source(e))?;
-    let Some(own) = chain.first() else {
+    let Some(own) = chain.first().cloned() else {
         return Err(Error::new(Kind::Invalid, "the file for the certificate contains none"));
     };
-    let expires = expiry(own);
+    let expires = expiry(&own);
     let key = PrivateKeyDer::from_pem_slice(key);
     let key = key.map_err(|e| Error::new(Kind::Invalid, "parse the private key").with_source(e))?;
     let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
@@ -114,7 +124,7 @@ fn parse([certificate, key]: &[Vec<u8>; 2]) -> Result<Usable> {
     // Also if the key belongs to another certificate.
     let mut config = config.map_err(|e| Error::new(Kind::Invalid, "use the certificate").with_source(e))?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(Usable { config: Arc::new(config), expires })
+    Ok(Usable { config: Arc::new(config), expires, own })
 }
 
 fn expiry(certificate: &CertificateDer<'_>) -> Option<Timestamp> {

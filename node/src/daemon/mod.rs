@@ -23,13 +23,16 @@ pub mod web;
 
 use crate::data::config::Config;
 use crate::data::{DataDir, private, registry, superseded};
+use crate::intercept::certificate;
 use crate::mount::guard::{self, FoundMount};
 use crate::mount::point;
 use crate::process;
 use crate::running::stop::{End, Stop};
 use crate::startup::{self, Occupied};
+use crate::world::RealClock;
 use anyhow::{Context, Result, anyhow};
 use hfcache_base::limits::Tuning;
+use hfcache_base::seam::Clock;
 use hfcache_fuse::kernel::mount_method;
 use hfcache_net::Identity;
 use parts::Parts;
@@ -65,6 +68,7 @@ pub fn run(data: &DataDir, config: Config) -> Result<u8> {
     }
     let identity = convert::as_configured(data, &config, identity)?;
     process::raise_open_files();
+    let authority = certificate::prepare(data, &config.hub, RealClock.wall())?;
     // Before waiting for anything, because people run `hfcache status` when a node does not start.
     let registered = registry::register(&registry::RegisteredNode {
         pid: std::process::id(),
@@ -74,6 +78,8 @@ pub fn run(data: &DataDir, config: Config) -> Result<u8> {
         hub: config.hub.url(),
         mounted: config.hub.mounted_url(),
         bundle_keys: config.hub.bundle_keys.clone(),
+        intercepts: config.hub.intercept,
+        authority,
     });
     config.tuning.tuning()?.choose();
     let runtime = tokio::runtime::Builder::new_multi_thread()

@@ -286,8 +286,7 @@ impl Parts {
         if let Err(e) = data.create_root_secret(&RealRng::default()) {
             warn!(error = format!("{e:#}"), "the Hub endpoint cannot identify root");
         }
-        let endpoint =
-            hub::start(&config.hub, ids, data.path(), data.root_secret(), cluster, &mut self.tasks).await?;
+        let endpoint = hub::start(&config.hub, ids, data, cluster, &mut self.tasks).await?;
         node.hub.get_or_init(|| endpoint);
         info!(mount = %config.mount.point.display(), listen = %config.listen, "ready");
         systemd::notify(&format!("READY=1\nSTATUS=mounted at {}", config.mount.point.display()));

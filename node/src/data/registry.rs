@@ -26,6 +26,12 @@ pub struct RegisteredNode {
     /// Whose bundles to import, see `hub.bundle_keys`.
     #[serde(default)]
     pub bundle_keys: Vec<String>,
+    /// See `hub.intercept`.
+    #[serde(default)]
+    pub intercepts: bool,
+    /// The certificate of the authority that it has made for that, as PEM.
+    #[serde(default)]
+    pub authority: Option<String>,
 }
 
 /// The file of this process; removed when dropped, with its socket.
@@ -181,6 +187,8 @@ mod tests {
             hub: None,
             mounted: None,
             bundle_keys: Vec::new(),
+            intercepts: false,
+            authority: None,
         };
         write(registry.path(), &entry).unwrap();
         // An earlier run of the same node, which was killed.

@@ -27,7 +27,7 @@ fn certificate(node: &NodeStatus) -> Option<String> {
     let facts = node.facts.as_ref()?;
     let expiry = expiry(facts.certificate_expires?, facts.wall)?;
     Some(format!(
-        "{}: the certificate of its Hub endpoint {expiry}. Replace the files hub.certificate and hub.key",
+        "{}: the certificate of its Hub endpoint {expiry}. `hfcache doctor` there names the files to replace",
         node.name
     ))
 }

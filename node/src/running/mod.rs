@@ -280,7 +280,7 @@ impl RunningNode {
             metadata_differs: raft.differs,
             unusable_disks: self.store.unusable_disks(),
             hub: hub.map(|hub| hub.url.clone()).unwrap_or_default(),
-            certificate_expires: hub.and_then(|hub| hub.tls.as_ref()).and_then(|tls| tls.expires()),
+            certificate_expires: hub.and_then(|hub| hub.tls.iter().filter_map(|tls| tls.expires()).min()),
             unusable_copy_dirs: self.store.hot().broken(),
             kept: self.kept.lock().clone(),
             shards,

@@ -99,11 +99,13 @@ pub fn play_here(lab: &Lab, playbook: &str, variables: &Value, prepare: &str) ->
         .expect("write systemctl");
     fs::set_permissions(&systemctl, fs::Permissions::from_mode(0o755)).expect("chmod");
     fs::write(home.join("hosts"), "[hfcache]\nhere ansible_connection=local\n").expect("write the inventory");
+    let own_etc = binary::workspace().join("tests/machine/own-etc.sh");
     let script = format!(
-        "for dir in /usr/local/bin /etc/systemd; do [ ! -d $dir ] || mount -t tmpfs hidden $dir; done\n{prepare}\nexec \"$@\""
+        "mkdir -p etc; {own_etc:?} \"$PWD/etc\"
+         for dir in /usr/local/bin /etc/systemd; do [ ! -d $dir ] || mount -t tmpfs hidden $dir; done\n{prepare}\nexec \"$@\""
     );
     let mut command = Command::new("unshare");
-    command.args(["--mount", "--propagation", "private", "sh", "-euc", &script, "sh"]);
+    command.args(["--net", "--mount", "--propagation", "private", "sh", "-euc", &script, "sh"]);
     command.arg(Pins::Ansible.program("ansible-playbook"));
     command.arg(binary::workspace().join("deploy/ansible/playbooks").join(playbook));
     command.args(["-i", "hosts", "--limit", "here", "-e", &variables.to_string()]).current_dir(&home);
@@ -111,6 +113,21 @@ pub fn play_here(lab: &Lab, playbook: &str, variables: &Value, prepare: &str) ->
     configure(&mut command, &home);
     let (said, done) = play(command, playbook);
     (said, done["here"])
+}
+
+/// Runs a playbook with its options on a machine that has run `own-etc.sh`. Returns the number of changes.
+#[track_caller]
+pub fn play_on(machine: &Machine, playbook: &str, variables: &Value) -> u32 {
+    let program = Pins::Ansible.program("ansible-playbook");
+    let playbooks = binary::workspace().join("deploy/ansible/playbooks");
+    let mut command = machine.command(&format!(
+        "cd; printf '[hfcache]\\nhere ansible_connection=local\\n' >hosts
+         {program:?} {playbooks:?}/{playbook} -i hosts --limit here -e '{variables}'"
+    ));
+    configure(&mut command, Path::new("/var/home/root"));
+    let (said, done) = play(command, playbook);
+    assert_eq!(done["here"].failed + done["here"].unreachable, 0, "{said}");
+    done["here"].changed
 }
 
 fn configure(command: &mut Command, home: &Path) {

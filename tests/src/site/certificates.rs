@@ -39,8 +39,13 @@ impl Authority {
 
     /// A certificate for a server at this address.
     pub fn issue(&self, name: &str, address: IpAddr) -> Certificate {
+        self.issue_for(name, &format!("IP:{address}"))
+    }
+
+    /// The same for names such as `DNS:one,DNS:other`.
+    pub fn issue_for(&self, name: &str, names: &str) -> Certificate {
         let file = |extension| self.dir.join("authority").with_extension(extension).display().to_string();
-        let names = format!("subjectAltName=IP:{address}");
+        let names = format!("subjectAltName={names}");
         let end = "basicConstraints=critical,CA:FALSE";
         self.make(name, &["-CA", &file("pem"), "-CAkey", &file("key"), "-addext", &names, "-addext", end])
     }

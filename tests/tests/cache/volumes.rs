@@ -160,7 +160,8 @@ impl Plugin {
 #[track_caller]
 fn has_model(folder: &Path) {
     for (path, content) in MODEL {
-        assert!(fs::symlink_metadata(folder.join(path)).expect("stat").is_file(), "{path}");
+        let about = fs::symlink_metadata(folder.join(path)).expect("stat");
+        assert!(about.is_file() && about.nlink() == 1, "{path}: {about:?}");
         content.check(&folder.join(path)).expect("read");
     }
     assert_eq!(fs::read_dir(folder).expect("list").count(), MODEL.len());

@@ -3,6 +3,7 @@
 mod endpoint;
 mod fairness;
 mod gateway;
+mod intercept;
 mod large_files;
 mod overload;
 mod uploads;

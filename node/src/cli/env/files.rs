@@ -15,7 +15,7 @@ pub(super) enum Variables<'a> {
 pub(super) const APPTAINER: &str = "APPTAINER_BIND";
 
 /// A modulefile in Tcl, which Environment Modules and Lmod understand.
-pub(super) fn module(mount: &Path, variables: &Variables<'_>) -> String {
+pub(super) fn module(mount: &Path, variables: &Variables<'_>, for_containers: &[&Path]) -> String {
     let about = word(&format!("Shared Hugging Face cache in {}", mount.display()));
     let mut text = format!("#%Module1.0\n# From `hfcache env --module`.\nmodule-whatis {about}\n");
     match variables {
@@ -28,8 +28,10 @@ pub(super) fn module(mount: &Path, variables: &Variables<'_>) -> String {
         }
     }
     // Users may have directories of their own there.
-    let _ = write!(text, "append-path --delim , {APPTAINER} {}", word(&mount.to_string_lossy()));
-    text
+    for path in for_containers {
+        let _ = writeln!(text, "append-path --delim , {APPTAINER} {}", word(&path.to_string_lossy()));
+    }
+    text.trim_end().to_owned()
 }
 
 /// Quotes text for Tcl.
@@ -86,7 +88,7 @@ mod tests {
     fn values_are_quoted() {
         let variables = [("V", "/a \"$b\" [c]".to_owned())];
         let variables = Variables::Fixed(&variables);
-        let text = module("/hf".as_ref(), &variables);
+        let text = module("/hf".as_ref(), &variables, &[]);
         assert!(text.contains(r#"setenv V "/a \"\$b\" \[c\]""#), "{text}");
         let text = slurm("/opt/hf cache".as_ref(), "/hf".as_ref(), &variables);
         assert!(text.contains("'/opt/hf cache' status") && text.contains("sh /hf/hub"), "{text}");

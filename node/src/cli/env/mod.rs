@@ -3,18 +3,20 @@
 pub mod files;
 pub mod managed;
 pub mod private;
+mod trust;
 
 use super::prelude::*;
 use crate::data::config::{Config, absolute};
 use crate::data::registry::{self, RegisteredNode};
 use crate::handlers::diagnose::status::HasMajority;
 use crate::handlers::space::share::{DERIVED, JIT};
+use crate::intercept::system::TrustStore;
 use anyhow::anyhow;
 use clap::ValueEnum;
 use files::Variables;
 use hfcache_base::seam::views::outside_view;
 use hfcache_fuse::kernel::mountinfo;
-use hfcache_hub::{HUB, PlainCache};
+use hfcache_hub::{HUB, HUB_NAMES, PlainCache};
 use reqwest::Url;
 
 /// The syntax for setting variables.
@@ -126,9 +128,22 @@ impl Env {
             },
         };
         if self.apptainer {
-            all.push(set(files::APPTAINER, bound(mount, std::env::var(files::APPTAINER).ok())));
+            let before = std::env::var(files::APPTAINER).ok();
+            let paths = self.for_containers(mount).into_iter();
+            all.push((files::APPTAINER, paths.fold(before, |before, path| Some(bound(path, before)))));
         }
         self.print(all, trouble)
+    }
+
+    /// The node, if it answers for huggingface.co.
+    fn intercepting_node(&self) -> Option<RegisteredNode> {
+        node_at(&self.find_mount().ok()?).filter(|node| node.intercepts)
+    }
+
+    /// Containers inherit the variables, so they need the paths in them.
+    fn for_containers<'a>(&self, mount: &'a Path) -> Vec<&'a Path> {
+        let store = self.intercepting_node().map(|_| Path::new(TrustStore::of_machine().bundle));
+        std::iter::once(mount).chain(store.filter(|store| store.exists())).collect()
     }
 
     /// For a mount that works.
@@ -165,17 +180,20 @@ impl Env {
     fn print_file(&self) -> Result<u8> {
         let (mount, program) = (self.find_mount()?, std::env::current_exe().context("find this program")?);
         let fixed = shared_variables(&mount);
-        let variables =
-            if is_managed(&mount)? { Variables::Asked(&program) } else { Variables::Fixed(&fixed) };
+        let depends_on_user = is_managed(&mount)? || self.intercepting_node().is_some();
+        let variables = if depends_on_user { Variables::Asked(&program) } else { Variables::Fixed(&fixed) };
         print(match self.module {
-            true => files::module(&mount, &variables),
+            true => files::module(&mount, &variables, &self.for_containers(&mount)),
             false => files::slurm(&program, &mount, &variables),
         })
         .map(|()| 0)
     }
 
     /// Prints the variables and returns the error, if there is one.
-    fn print(&self, variables: Vec<Variable>, trouble: Option<anyhow::Error>) -> Result<u8> {
+    fn print(&self, mut variables: Vec<Variable>, trouble: Option<anyhow::Error>) -> Result<u8> {
+        if let Some(node) = self.intercepting_node() {
+            add_intercept_variables(&mut variables, &node);
+        }
         if self.json {
             let map: serde_json::Map<String, serde_json::Value> =
                 variables.into_iter().map(|(k, v)| (k.to_owned(), v.into())).collect();
@@ -284,6 +302,17 @@ fn endpoint_variables(url: String) -> Vec<Variable> {
     all.into_iter().chain(exempt).collect()
 }
 
+/// Lets programs reach the node under the names of the Hub, and trust it.
+fn add_intercept_variables(all: &mut Vec<Variable>, node: &RegisteredNode) {
+    let exempt = exempt_from_proxy(&HUB_NAMES.map(String::from), |name| {
+        let printed = all.iter().find(|(other, _)| *other == name);
+        printed.map_or_else(|| std::env::var(name).ok(), |(_, value)| value.clone())
+    });
+    all.retain(|(name, _)| !NO_PROXY.contains(name));
+    all.extend(exempt);
+    all.extend(trust::variables(node.authority.as_deref()).into_iter().map(|(name, path)| set(name, path)));
+}
+
 const NO_PROXY: [&str; 2] = ["no_proxy", "NO_PROXY"];
 
 /// Adds the endpoint to the hosts that clients reach without a proxy. Some read one of the variables, and some the other.
@@ -291,9 +320,13 @@ fn without_proxy(url: &str, variable: impl Fn(&str) -> Option<String>) -> Vec<Va
     let Some(host) = Url::parse(url).ok().and_then(|url| url.host_str().map(str::to_owned)) else {
         return Vec::new();
     };
-    let before = NO_PROXY.map(|name| variable(name).unwrap_or_default()).join(",");
     // `datasets` asks such a host about each dataset.
     let own = [host.trim_matches(['[', ']']).to_owned(), format!("datasets-server.{host}")];
+    exempt_from_proxy(&own, variable)
+}
+
+fn exempt_from_proxy(own: &[String], variable: impl Fn(&str) -> Option<String>) -> Vec<Variable> {
+    let before = NO_PROXY.map(|name| variable(name).unwrap_or_default()).join(",");
     let mut hosts: Vec<&str> = Vec::new();
     for one in before
         .split(',')
@@ -323,8 +356,8 @@ fn export(shell: Shell, name: &str, value: &str) -> String {
         Shell::Bash => format!("export {name}='{}';", value.replace('\'', "'\\''")),
         Shell::Fish => format!("set -gx {name} '{}';", value.replace('\\', "\\\\").replace('\'', "\\'")),
         Shell::Csh => format!("setenv {name} '{}';", value.replace('\'', "'\\''").replace('!', "\\!")),
-        // Unloading the module would remove the user's own hosts, too.
-        Shell::Tcl if NO_PROXY.contains(&name) => {
+        // Unloading the module would remove the user's own hosts and authorities, too.
+        Shell::Tcl if NO_PROXY.contains(&name) || trust::VARIABLES.contains(&name) => {
             format!("if {{[module-info mode load]}} {{setenv {name} {}}}", files::word(value))
         }
         Shell::Tcl => format!("setenv {name} {}", files::word(value)),

@@ -7,6 +7,7 @@ use crate::data::DataDir;
 use crate::data::config::Config;
 use crate::data::config::keys::KEYS;
 use crate::handlers::config::{CheckStart, GetOutdated, Outdated, SetLogLevel, difference, table};
+use crate::intercept::system;
 use crate::startup::{self, Occupied};
 use crate::units::list;
 use hfcache_base::Kind;
@@ -135,10 +136,18 @@ impl SetKeys {
         if self.client.json {
             return print_json(&serde_json::json!({ "changed": changed }));
         }
-        print(match changed.is_empty() {
-            true => "Nothing has changed.".into(),
-            false => format!("Changed {}. Restart the node to use it.", list(&changed)),
-        })
+        if changed.is_empty() {
+            return print("Nothing has changed.");
+        }
+        print(format!("Changed {}. Restart the node to use it.", list(&changed)))?;
+        if changed.iter().any(|key| key.starts_with("hub.intercept")) {
+            print("Then run as root:")?;
+            for step in system::steps(&data, &config.hub) {
+                print(format!("  {step}"))?;
+            }
+            print("  hfcache doctor")?;
+        }
+        Ok(())
     }
 }
 

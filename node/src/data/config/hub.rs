@@ -3,7 +3,7 @@
 use crate::units;
 use anyhow::{Context, Result, anyhow, bail};
 use hfcache_hub::bundle::BundleKey;
-use hfcache_hub::{DownloadRules, Tls, UpstreamOptions, mounted_url};
+use hfcache_hub::{DownloadRules, INTERCEPT_ADDRESS, Tls, UpstreamOptions, mounted_url};
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -22,6 +22,10 @@ pub struct HubConfig {
     pub certificate: PathBuf,
     pub key: PathBuf,
     pub url: String,
+    /// Also answer for the names of the real Hub.
+    pub intercept: bool,
+    pub intercept_certificate: PathBuf,
+    pub intercept_key: PathBuf,
     /// Makes this node a gateway.
     pub upstream: String,
     pub upstream_token: String,
@@ -49,6 +53,9 @@ impl Default for HubConfig {
             certificate: PathBuf::new(),
             key: PathBuf::new(),
             url: String::new(),
+            intercept: false,
+            intercept_certificate: PathBuf::new(),
+            intercept_key: PathBuf::new(),
             upstream: String::new(),
             upstream_token: String::new(),
             proxy: String::new(),
@@ -103,7 +110,27 @@ impl HubConfig {
                 bail!("{key} must start with http:// or https://, not {url}");
             }
         }
-        self.address().map(drop)
+        self.check_intercept(self.address()?)
+    }
+
+    fn check_intercept(&self, endpoint: Option<SocketAddr>) -> Result<()> {
+        if self.intercept_certificate.as_os_str().is_empty() != self.intercept_key.as_os_str().is_empty() {
+            bail!("hub.intercept_certificate and hub.intercept_key must be set together");
+        }
+        if !self.intercept {
+            return Ok(());
+        }
+        let endpoint = endpoint.context("hub.intercept needs the Hub endpoint; set hub.listen")?;
+        let is_everywhere = endpoint.ip().is_unspecified() && endpoint.port() == INTERCEPT_ADDRESS.port();
+        if is_everywhere || endpoint == INTERCEPT_ADDRESS {
+            bail!("hub.intercept needs {INTERCEPT_ADDRESS}; give hub.listen another address or port");
+        }
+        Ok(())
+    }
+
+    /// Whether the node makes the certificate for `intercept` itself.
+    pub fn has_own_authority(&self) -> bool {
+        self.intercept && self.intercept_certificate.as_os_str().is_empty()
     }
 
     /// How long a branch is valid before it is checked again.

@@ -46,6 +46,12 @@ pub const KEYS: &[(&str, &str, &str)] = &[
     ("hub.url", "\"\" (the address of hub.listen)",
         "URL of the endpoint that `hfcache env --endpoint` prints, such as https://NAME:8610 if the certificate has a \
          name instead of an address, or if a proxy passes on a name"),
+    ("hub.intercept", "false",
+        "whether this node also answers for huggingface.co and hf.co, for programs of this machine that \
+         ignore HF_ENDPOINT; `hfcache doctor` prints what to add to the hosts file and the trust store"),
+    ("hub.intercept_certificate", "\"\" (the node makes one)",
+        "PEM file with a certificate for both names and those that confirm it; read again when it changes"),
+    ("hub.intercept_key", "\"\" (none)", "PEM file with the private key of hub.intercept_certificate"),
     ("hub.upstream", "\"\" (none)",
         "another Hub, such as https://huggingface.co, from which this node downloads for the whole cluster what is \
          missing"),

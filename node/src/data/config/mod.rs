@@ -334,23 +334,28 @@ impl Config {
     }
 
     /// The content of the file.
+    /// It leaves out the defaults of keys that older programs refuse, so that a node can go back to one.
     pub fn to_text(&self) -> Result<String> {
-        let text = toml::to_string(self)?;
-        Ok(format!("# hfcache node; `hfcache config show` explains every key.\n{text}"))
-    }
-
-    /// Writes the file atomically. It leaves out the defaults of keys that programs with cluster version 8
-    /// refuse, so that a node can go back to one.
-    pub fn save(&self, data: &DataDir) -> Result<()> {
         let defaults = [
             "light = false\n".to_owned(),
+            "intercept = false\n".to_owned(),
+            "intercept_certificate = \"\"\nintercept_key = \"\"\n".to_owned(),
             format!("timeout = {:?}\n", HubConfig::default().timeout),
             format!("outage = {:?}\n", HubConfig::default().outage),
             format!("[copies]\n{}\n", toml::to_string(&CopiesConfig::default())?),
             format!("[tuning]\n{}\n", toml::to_string(&TuningConfig::default())?),
         ];
-        let text = defaults.iter().fold(self.to_text()?, |text, default| text.replace(default, ""));
-        data.write_atomic(&data.config(), text.as_bytes(), 0o644)
+        let full = toml::to_string(self)?;
+        let short = defaults.iter().fold(full.clone(), |text, default| text.replace(default, ""));
+        // A value could contain such a line.
+        let is_same = toml::from_str::<Self>(&short).ok() == toml::from_str::<Self>(&full).ok();
+        let text = if is_same { short } else { full };
+        Ok(format!("# hfcache node; `hfcache config show` explains every key.\n{text}"))
+    }
+
+    /// Writes the file atomically.
+    pub fn save(&self, data: &DataDir) -> Result<()> {
+        data.write_atomic(&data.config(), self.to_text()?.as_bytes(), 0o644)
     }
 
     /// The directories that have a subdirectory with shards.

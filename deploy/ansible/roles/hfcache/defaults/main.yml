@@ -16,6 +16,7 @@ hfcache_hub_listen: 127.0.0.1:8610
 hfcache_hub_token: ""
 hfcache_hub_upstream: ""
 hfcache_hub_upstream_token: ""
+hfcache_hub_intercept: false
 hfcache_settings: {}
 
 hfcache_managed: false

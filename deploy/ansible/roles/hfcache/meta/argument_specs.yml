@@ -56,6 +56,10 @@ argument_specs:
         description: Token for hfcache_hub_upstream.
         no_log: true
         default: ""
+      hfcache_hub_intercept:
+        description: Answer for huggingface.co and hf.co. Changes /etc/hosts and the trust store; false undoes that.
+        type: bool
+        default: false
       hfcache_settings:
         description: Other keys of hfcache.toml with their values, as shown by `hfcache config show`.
         type: dict

@@ -5,6 +5,11 @@
     creates: "{{ hfcache_data }}/left"
   when: not hfcache_discard | bool
 
+- name: Give back the names of the Hub
+  ansible.builtin.import_tasks: intercept.yml
+  vars:
+    hfcache_answers: false
+
 - name: Stop the node
   ansible.builtin.systemd:
     name: hfcache
@@ -59,7 +64,8 @@
       admin.sock backups disk-mounts.json disks.json drained-disks.json first-directories first-managed
       first-token.json first-trash format hfcache.toml hold hot hub.sock identity last-majority left lock
       members.json mount.lock mount.sock notes notes.next raft raft-count ran read.sock root-secret
-      scrub.json superseded.json hfcache-disk.json shards tmp {{ hfcache_disks | reject('match', '/') | join(' ') }}
+      scrub.json superseded.json intercept-authority.crt intercept-secret.pem
+      hfcache-disk.json shards tmp {{ hfcache_disks | reject('match', '/') | join(' ') }}
 
 - name: Delete the data on the disks
   ansible.builtin.command:

@@ -27,6 +27,14 @@
   ansible.builtin.import_tasks: join.yml
   when: hfcache_state == 'present'
 
+# A node with new settings only answers after its restart.
+- name: Set up the names of the Hub
+  ansible.builtin.import_tasks: intercept.yml
+  vars:
+    hfcache_answers: "{{ hfcache_intercepts }}"
+  when: hfcache_state == 'present' and not (hfcache_intercepts | bool and hfcache_outdated | bool)
+  tags: hfcache_run
+
 - name: Share directories and set quotas
   ansible.builtin.include_tasks:
     file: cluster.yml
@@ -36,7 +44,7 @@
       tags: hfcache_configure
   when:
     - hfcache_state == 'present'
-    - (hfcache_shares + hfcache_quotas) | length > 0
+    - hfcache_managed | bool or (hfcache_shares + hfcache_quotas) | length > 0
     - hfcache_found.stat.exists or not ansible_check_mode
   tags: hfcache_configure
 

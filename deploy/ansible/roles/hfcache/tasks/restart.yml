@@ -15,3 +15,9 @@
     - name: Wait until the cluster is healthy again
       ansible.builtin.command: *healthy
       changed_when: false
+
+    - name: Set up the names of the Hub
+      ansible.builtin.import_tasks: intercept.yml
+      vars:
+        hfcache_answers: true
+      when: hfcache_intercepts | bool

@@ -31,6 +31,13 @@ hfcache_toml:
   hub.upstream_token: "{{ hfcache_hub_upstream_token }}"
 hfcache_has_secrets: "{{ (hfcache_hub_token ~ hfcache_hub_upstream_token) | length > 0 }}"
 
+hfcache_intercepts: "{{ hfcache_settings.get('hub.intercept', hfcache_hub_intercept) | bool }}"
+# Directories for authorities on RHEL, SUSE and Debian, with the commands that read them.
+hfcache_trust_stores:
+  /etc/pki/ca-trust/source/anchors: update-ca-trust
+  /etc/pki/trust/anchors: update-ca-certificates
+  /usr/local/share/ca-certificates: update-ca-certificates --fresh
+
 # Whether a running node uses an old program or old settings.
 hfcache_outdated: >-
   {{ (hfcache_check.stdout | default('{}', true) | from_json).restart | default([]) | length > 0

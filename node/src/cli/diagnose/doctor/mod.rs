@@ -1,6 +1,7 @@
 //! `hfcache doctor`: checks this machine and suggests fixes.
 
 pub mod disk;
+mod intercept;
 pub mod machine;
 pub mod mtu;
 pub mod node;
@@ -125,6 +126,7 @@ fn examine(data: Option<&DataDir>) -> Vec<Finding> {
     disks.extend(config.shard_dirs(data).into_iter().map(|d| ("shards".to_owned(), d)));
     found.extend(disk::examine(&disks));
     found.push(node::endpoint(&config.hub));
+    found.extend(intercept::examine(data, &config.hub));
     found.extend(node::examine(data, &config));
     found
 }
