@@ -25,7 +25,7 @@ macro_rules! layouts {
         })*
     };
 }
-layouts!(AttrLayout: Attr, NodeLayout: Node, TotalsLayout: Totals, UsageLayout: Usage);
+layouts!(AttrLayout: Attr, NodeLayout: Node, UsageLayout: Usage);
 
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Attr")]
@@ -58,12 +58,19 @@ struct NodeLayout {
     state: NodeState,
 }
 
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "Totals")]
-struct TotalsLayout {
-    inodes: u64,
-    bytes: u64,
-    chunks: u64,
+/// `saved` is the upper half of `bytes`, for the same reason as in [`crate::meta::ChunkLengths`].
+impl Serialize for Totals {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let Self { inodes, bytes, chunks, saved } = *self;
+        (inodes, u128::from(saved) << 64 | u128::from(bytes), chunks).serialize(to)
+    }
+}
+
+impl<'de> Deserialize<'de> for Totals {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let (inodes, both, chunks) = <(u64, u128, u64)>::deserialize(from)?;
+        Ok(Self { inodes, bytes: both as u64, chunks, saved: (both >> 64) as u64 })
+    }
 }
 
 #[derive(Serialize, Deserialize)]

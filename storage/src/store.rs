@@ -399,7 +399,7 @@ impl Store {
     }
 
     fn cluster_space(&self) -> Result<Space> {
-        let used = self.holders.namespace.get()?.read_stale().totals()?.bytes;
+        let used = self.holders.namespace.get()?.read_stale().totals()?.stored();
         let free = self.free_space.left();
         Ok(Space { total: used.saturating_add(free), free })
     }

@@ -1,12 +1,72 @@
 use crate::{ChunkId, Scheme};
 use serde::{Deserialize, Serialize};
 
+/// The first cluster version with compressed chunks.
+pub const COMPRESSION_SINCE: u8 = 11;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(from = "ChunkLayout", into = "ChunkLayout")]
 pub struct ChunkRef {
     pub id: ChunkId,
     /// At most [`crate::limits::CHUNK_MAX`].
     pub len: u32,
     pub scheme: Scheme,
+    /// The length of all its data shards, if its cells are compressed. Above 0 and below `len`.
+    pub compressed: Option<u32>,
+}
+
+impl ChunkRef {
+    /// Bytes on disks, without redundancy.
+    pub fn stored_len(&self) -> u32 {
+        self.compressed.unwrap_or(self.len)
+    }
+
+    /// Bytes that compression saves.
+    pub fn saved(&self) -> u32 {
+        self.len.saturating_sub(self.stored_len())
+    }
+
+    /// The stored length of a shard. An estimate if it is compressed: only its header knows.
+    pub fn shard_len(&self, index: u8) -> u32 {
+        self.stored_share(self.scheme.shard_len(self.len, index)) as u32
+    }
+
+    fn stored_share(&self, plain: u32) -> u64 {
+        u64::from(plain) * u64::from(self.stored_len()) / u64::from(self.len.max(1))
+    }
+}
+
+/// Both lengths of a chunk as one number, the compressed one in its upper half. Numbers are encoded with a variable
+/// length, so a plain chunk is written exactly as before [`COMPRESSION_SINCE`].
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub struct ChunkLengths(u64);
+
+impl ChunkLengths {
+    pub fn new(plain: u32, compressed: Option<u32>) -> Self {
+        Self(u64::from(compressed.unwrap_or(0)) << 32 | u64::from(plain))
+    }
+
+    pub fn plain(self) -> u32 {
+        self.0 as u32
+    }
+
+    pub fn compressed(self) -> Option<u32> {
+        Some((self.0 >> 32) as u32).filter(|len| *len > 0)
+    }
+}
+
+type ChunkLayout = (ChunkId, ChunkLengths, Scheme);
+
+impl From<ChunkLayout> for ChunkRef {
+    fn from((id, lengths, scheme): ChunkLayout) -> Self {
+        Self { id, len: lengths.plain(), scheme, compressed: lengths.compressed() }
+    }
+}
+
+impl From<ChunkRef> for ChunkLayout {
+    fn from(chunk: ChunkRef) -> Self {
+        (chunk.id, ChunkLengths::new(chunk.len, chunk.compressed), chunk.scheme)
+    }
 }
 
 /// Maps file bytes `[offset, offset + len)` to chunk bytes `[chunk_offset, chunk_offset + len)`.
@@ -23,6 +83,11 @@ impl Extent {
     pub const fn end(&self) -> u64 {
         self.offset + self.len as u64
     }
+
+    /// Its share of [`ChunkRef::stored_len`].
+    pub fn stored_len(&self) -> u64 {
+        self.chunk.stored_share(self.len)
+    }
 }
 
 /// The bytes of a file: extents over inline bytes over zeros, truncated to the inode's size.
@@ -32,6 +97,13 @@ pub struct Content {
     pub inline: Vec<u8>,
     /// Sorted by offset, without overlaps. Gaps are inline bytes or holes.
     pub extents: Vec<Extent>,
+}
+
+impl Content {
+    /// Bytes after compression, without redundancy.
+    pub fn stored_len(&self) -> u64 {
+        self.inline.len() as u64 + self.extents.iter().map(Extent::stored_len).sum::<u64>()
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

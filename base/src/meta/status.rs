@@ -19,6 +19,15 @@ pub struct Totals {
     pub bytes: u64,
     /// Referenced by files.
     pub chunks: u64,
+    /// How many of `bytes` compression saves.
+    pub saved: u64,
+}
+
+impl Totals {
+    /// Bytes after compression, without redundancy.
+    pub const fn stored(&self) -> u64 {
+        self.bytes.saturating_sub(self.saved)
+    }
 }
 
 /// The Raft state of a node, for `status`.

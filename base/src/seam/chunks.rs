@@ -89,6 +89,8 @@ pub struct Fetched {
     pub data: Bytes,
     /// How many of them were on the disks of this node.
     pub from_disk: u64,
+    /// The CRC-32C of `data`, if it is known anyway.
+    pub crc: Option<u32>,
 }
 
 #[async_trait]

@@ -160,7 +160,7 @@ impl Committed {
             return Landed::Filled;
         }
         match fetch(env, cell).await {
-            Ok(Fetched { data, from_disk }) => {
+            Ok(Fetched { data, from_disk, .. }) => {
                 env.counting.fetched(self.attr.ino, from_disk, (data.len() as u64).saturating_sub(from_disk));
                 let is_kept = data.len() <= COPY_MAX as usize && self.write(env, cell, data.clone()).await;
                 if is_kept { Landed::Filled } else { Landed::Bytes(data) }

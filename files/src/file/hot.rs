@@ -110,7 +110,12 @@ mod tests {
 
     fn content(extents: &[(u64, u32, u32, u64)]) -> Content {
         let extent = |&(offset, len, chunk_offset, id)| {
-            let chunk = ChunkRef { id: ChunkId(id), len: 1_000, scheme: Scheme { data: 1, parity: 1 } };
+            let chunk = ChunkRef {
+                id: ChunkId(id),
+                len: 1_000,
+                scheme: Scheme { data: 1, parity: 1 },
+                compressed: None,
+            };
             Extent { offset, len, chunk_offset, chunk }
         };
         Content { inline: Vec::new(), extents: extents.iter().map(extent).collect() }

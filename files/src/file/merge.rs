@@ -90,7 +90,12 @@ mod tests {
     use hfcache_base::{ChunkId, Scheme};
 
     fn extent(offset: u64, len: u64) -> Extent {
-        let chunk = ChunkRef { id: ChunkId(1), len: len as u32, scheme: Scheme { data: 1, parity: 1 } };
+        let chunk = ChunkRef {
+            id: ChunkId(1),
+            len: len as u32,
+            scheme: Scheme { data: 1, parity: 1 },
+            compressed: None,
+        };
         Extent { offset, len: len as u32, chunk_offset: 0, chunk }
     }
 

@@ -63,7 +63,8 @@ mod tests {
 
     #[test]
     fn bytes_that_are_there_are_not_counted_again() {
-        let chunk = ChunkRef { id: ChunkId(1), len: 10, scheme: Scheme { data: 1, parity: 1 } };
+        let chunk =
+            ChunkRef { id: ChunkId(1), len: 10, scheme: Scheme { data: 1, parity: 1 }, compressed: None };
         let extent = |offset| Extent { offset, len: 10, chunk_offset: 0, chunk };
         let content = Content { inline: vec![0; 4], extents: vec![extent(10), extent(30)] };
         let count = |ranges: &[Range<u64>]| {

@@ -55,7 +55,8 @@ fn lock(kind: LockKind) -> Lock {
 }
 
 fn pieces() -> Vec<Piece> {
-    let chunk = ChunkRef { id: ChunkId(300), len: 1 << 24, scheme: Scheme { data: 4, parity: 2 } };
+    let chunk =
+        ChunkRef { id: ChunkId(300), len: 1 << 24, scheme: Scheme { data: 4, parity: 2 }, compressed: None };
     vec![
         Piece::Inline(b"inline".to_vec()),
         Piece::Chunk(Extent { offset: 1 << 33, len: 1 << 20, chunk_offset: 3, chunk }),
@@ -190,7 +191,12 @@ fn operations() -> Vec<Op> {
         Op::SetGossipKey(Secret([7; 32])),
         Op::Recode {
             from: ChunkId(300),
-            to: ChunkRef { id: ChunkId(301), len: 5, scheme: Scheme { data: 1, parity: 1 } },
+            to: ChunkRef {
+                id: ChunkId(301),
+                len: 5,
+                scheme: Scheme { data: 1, parity: 1 },
+                compressed: None,
+            },
             extents: vec![(ino, 5)],
         },
         Op::AddLight {

@@ -46,7 +46,12 @@ fn changes() -> Vec<Change> {
         Change::Inode { ino, data: true },
         Change::Orphaned(ino),
         Change::Reaped(ino),
-        Change::ChunkAdded(ChunkRef { id: ChunkId(300), len: 5, scheme: Scheme { data: 4, parity: 2 } }),
+        Change::ChunkAdded(ChunkRef {
+            id: ChunkId(300),
+            len: 5,
+            scheme: Scheme { data: 4, parity: 2 },
+            compressed: None,
+        }),
         Change::ChunkFreed(ChunkId(300)),
         Change::LockGranted { session, ino, lock, delegated: true },
         Change::Recall { session, ino },
@@ -109,7 +114,7 @@ fn messages_are_written_as_ever() {
         session: SessionNews::Unknown,
         leader: Some(NodeId(2)),
         is_full: false,
-        totals: Totals { inodes: 7, bytes: 8, chunks: 9 },
+        totals: Totals { inodes: 7, bytes: 8, chunks: 9, saved: 0 },
     };
     golden.writes("synced", &synced);
     let news = [

@@ -188,7 +188,7 @@ pub fn decide(txn: &mut dyn Write, session: SessionId, decision: &JournalEntry) 
     let counters: Option<Counters> = record::get(&*txn, Table::Single, key::COUNTERS)?;
     let Some(counters) = counters else { return Ok(None) };
     // The real ones lack what is not in the log yet, and must not get below 0.
-    let totals = Totals { inodes: 1 << 60, bytes: 1 << 60, chunks: 1 << 60 };
+    let totals = Totals { inodes: 1 << 60, bytes: 1 << 60, chunks: 1 << 60, saved: 1 << 60 };
     let mut transaction = Transaction::new(txn);
     let mut executor = Executor {
         txn: &mut transaction,

@@ -317,6 +317,9 @@ impl Executor<'_> {
                 }
                 continue;
             }
+            if chunk.compressed.is_some_and(|stored| stored >= chunk.len) {
+                return Err(Kind::Invalid.into());
+            }
             if chunk.id.0 == 0 || chunk.id.0 >= self.counters.next_chunk {
                 return Err(Kind::Invalid.into());
             }
@@ -401,7 +404,7 @@ impl Executor<'_> {
                 (Some(record), _) => record,
                 (None, Some(new)) => {
                     self.adopt(new)?;
-                    ChunkRecord { len: new.len, scheme: new.scheme, refs: 0 }
+                    ChunkRecord { len: new.len, compressed: new.compressed, scheme: new.scheme, refs: 0 }
                 }
                 (None, None) => return Err(super::record::damaged("extent without chunk")),
             };
@@ -410,6 +413,7 @@ impl Executor<'_> {
                 self.delete(Table::Chunk, &at)?;
                 self.counters.totals.chunks -= 1;
                 self.counters.totals.bytes -= u64::from(record.len);
+                self.counters.totals.saved -= u64::from(record.with_id(id).saved());
                 self.changed(Change::ChunkFreed(id));
             } else if by != 0 {
                 self.put(Table::Chunk, &at, &record)?;
@@ -423,6 +427,7 @@ impl Executor<'_> {
         self.spend(chunk.id)?;
         self.counters.totals.chunks += 1;
         self.counters.totals.bytes += u64::from(chunk.len);
+        self.counters.totals.saved += u64::from(chunk.saved());
         self.changed(Change::ChunkAdded(*chunk));
         Ok(())
     }
@@ -521,7 +526,7 @@ impl Executor<'_> {
             }
             record.scheme.parity = parity;
             self.put(Table::Chunk, &at, &record)?;
-            self.changed(Change::ChunkAdded(ChunkRef { id: *id, len: record.len, scheme: record.scheme }));
+            self.changed(Change::ChunkAdded(record.with_id(*id)));
             raised += 1;
         }
         Ok(Reply::Count(raised))

@@ -54,7 +54,7 @@ fn holder(session: u64, kind: LockKind) -> LockHolder {
 #[test]
 fn records_are_written_as_ever() {
     let mut golden = Golden::new(include_str!("../../tests/golden/state.txt"));
-    let totals = Totals { inodes: 7, bytes: 8, chunks: 9 };
+    let totals = Totals { inodes: 7, bytes: 8, chunks: 9, saved: 0 };
     golden.writes(
         "counters",
         &Counters {
@@ -111,7 +111,11 @@ fn records_are_written_as_ever() {
     });
     golden.writes("dentry", &InodeId(300));
     golden.writes("extent", &ExtentRecord { offset: 1 << 33, len: 2, chunk_offset: 3, chunk: ChunkId(4) });
-    golden.writes("chunk", &ChunkRecord { len: 1, scheme: Scheme { data: 4, parity: 2 }, refs: 3 });
+    let chunk = ChunkRecord { len: 1, compressed: None, scheme: Scheme { data: 4, parity: 2 }, refs: 3 };
+    golden.writes("chunk", &chunk);
+    golden.writes("chunk/compressed", &ChunkRecord { len: 9, compressed: Some(5), ..chunk });
+    let totals = Totals { saved: 4, ..totals };
+    golden.writes("counters/compressed", &Counters { totals, ..Counters::default() });
     golden.writes("orphan", &Orphan { since: Timestamp(5), holders: vec![SessionId(6), SessionId(7)] });
     let (node, nonce, opened) = (NodeId(1), u64::MAX, Timestamp(3));
     golden.writes("session", &SessionRecord { node, nonce, opened, floor: 4 });

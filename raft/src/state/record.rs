@@ -5,7 +5,9 @@ use super::key;
 use crate::kv::{Read, Table};
 use hfcache_base::error::Context as _;
 use hfcache_base::map::VERSIONS_SINCE;
-use hfcache_base::meta::{Attr, FileKind, Limit, Payer, Reply, Share, Subject, Timestamp, Totals, Usage};
+use hfcache_base::meta::{
+    Attr, ChunkLengths, ChunkRef, FileKind, Limit, Payer, Reply, Share, Subject, Timestamp, Totals, Usage,
+};
 use hfcache_base::wire::{self, Versioned};
 use hfcache_base::{
     ChunkId, ClusterMap, Error, GossipKey, InodeId, Kind, NodeId, Result, Rights, Scheme, SessionId,
@@ -42,7 +44,7 @@ impl Default for Counters {
             next_session: 1,
             next_node: 1,
             version: 1,
-            totals: Totals { inodes: 1, bytes: 0, chunks: 0 },
+            totals: Totals { inodes: 1, bytes: 0, chunks: 0, saved: 0 },
         }
     }
 }
@@ -126,11 +128,33 @@ impl ExtentRecord {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "ChunkLayout", into = "ChunkLayout")]
 pub(crate) struct ChunkRecord {
     pub len: u32,
+    pub compressed: Option<u32>,
     pub scheme: Scheme,
     /// Number of extents that reference it; never 0.
     pub refs: u64,
+}
+
+impl ChunkRecord {
+    pub fn with_id(self, id: ChunkId) -> ChunkRef {
+        ChunkRef { id, len: self.len, scheme: self.scheme, compressed: self.compressed }
+    }
+}
+
+type ChunkLayout = (ChunkLengths, Scheme, u64);
+
+impl From<ChunkLayout> for ChunkRecord {
+    fn from((lengths, scheme, refs): ChunkLayout) -> Self {
+        Self { len: lengths.plain(), compressed: lengths.compressed(), scheme, refs }
+    }
+}
+
+impl From<ChunkRecord> for ChunkLayout {
+    fn from(record: ChunkRecord) -> Self {
+        (ChunkLengths::new(record.len, record.compressed), record.scheme, record.refs)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

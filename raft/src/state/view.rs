@@ -227,14 +227,14 @@ impl<R: Read + Send> View for StateView<R> {
             .into_iter()
             .map(|(id, chunk)| {
                 let (id, chunk) = (id.ok_or_else(|| damaged("key of a chunk"))?, chunk?);
-                Ok(ChunkRef { id: ChunkId(id), len: chunk.len, scheme: chunk.scheme })
+                Ok(chunk.with_id(ChunkId(id)))
             })
             .collect()
     }
 
     fn chunk(&self, id: ChunkId) -> Result<Option<ChunkRef>> {
         let chunk: Option<ChunkRecord> = get(&self.store, Table::Chunk, &key::chunk(id))?;
-        Ok(chunk.map(|c| ChunkRef { id, len: c.len, scheme: c.scheme }))
+        Ok(chunk.map(|chunk| chunk.with_id(id)))
     }
 
     fn extents(&self, after: (InodeId, u64), limit: usize) -> Result<Vec<(InodeId, u64, ChunkId)>> {

@@ -85,7 +85,7 @@ impl Chunks for MemChunks {
         assert!(!data.is_empty() && data.len() <= hfcache_base::limits::CHUNK_TARGET as usize);
         let len = data.len() as u32;
         self.store.chunks.lock().insert(id, data);
-        Ok(ChunkRef { id, len, scheme: Scheme { data: 2, parity: 1 } })
+        Ok(ChunkRef { id, len, scheme: Scheme { data: 2, parity: 1 }, compressed: None })
     }
 
     async fn get(&self, chunk: ChunkRef, range: Range<u32>) -> Result<Fetched> {
@@ -98,7 +98,7 @@ impl Chunks for MemChunks {
         fault(&self.get_fails)?;
         let chunks = self.store.chunks.lock();
         let data = chunks.get(&chunk.id).ok_or_else(|| Error::new(Kind::NotFound, "no such chunk"))?;
-        Ok(Fetched { data: data.slice(range.start as usize..range.end as usize), from_disk: 0 })
+        Ok(Fetched { data: data.slice(range.start as usize..range.end as usize), from_disk: 0, crc: None })
     }
 
     fn is_sharing(&self) -> bool {

@@ -120,7 +120,7 @@ pub(crate) mod tests {
     }
 
     pub fn chunk(data: u8, parity: u8) -> ChunkRef {
-        ChunkRef { id: ChunkId(9), len: 3 << 20, scheme: Scheme { data, parity } }
+        ChunkRef { id: ChunkId(9), len: 3 << 20, scheme: Scheme { data, parity }, compressed: None }
     }
 
     #[test]

@@ -227,7 +227,7 @@ mod tests {
 
     fn header(len: u32, data: u8, index: u8) -> Header {
         let scheme = Scheme { data, parity: 1 };
-        let chunk = ChunkRef { id: ChunkId(0x1234_5678_9abc), len, scheme };
+        let chunk = ChunkRef { id: ChunkId(0x1234_5678_9abc), len, scheme, compressed: None };
         let key = ShardKey::at(chunk.id, scheme, index);
         let cells = scheme.shard_len(len, key.index.0).div_ceil(CELL);
         Header::new(key, chunk, (0..cells).map(|i| i * 77).collect()).unwrap()

@@ -41,7 +41,7 @@ impl Tally {
     /// A chunk for each scheme that is in use. All partitions have the same number of nodes, so it stands for the others.
     fn samples(&self) -> impl Iterator<Item = (ChunkRef, u64)> {
         let used = self.0.iter().filter(|(_, count)| *count > 0);
-        used.map(|&(scheme, count)| (ChunkRef { id: ChunkId(0), len: 0, scheme }, count))
+        used.map(|&(scheme, count)| (ChunkRef { id: ChunkId(0), len: 0, scheme, compressed: None }, count))
     }
 }
 

@@ -171,7 +171,7 @@ impl Fetcher {
             return Err(Error::new(Kind::Invalid, format!("bytes {range:?} of {chunk:?}")));
         }
         if range.is_empty() {
-            return Ok(Fetched { data: Bytes::new(), from_disk: 0 });
+            return Ok(Fetched { data: Bytes::new(), from_disk: 0, crc: None });
         }
         let cells = range.start / CELL..range.end.div_ceil(CELL);
         let permits = cells.len().min(Tuning::get().in_flight / 2) as u32;
@@ -179,7 +179,7 @@ impl Fetcher {
         let map = self.holders.map()?;
         let read = self.prepare(&map, chunk, cells.clone(), purpose);
         let fetched = match self.get_part(&map, &read, &range).await {
-            Some(data) => Fetched { data, from_disk: 0 },
+            Some(data) => Fetched { data, from_disk: 0, crc: None },
             None => self.get_cells(read, cells, &range).await?,
         };
         histogram!("hfcache_fetch_seconds").record(self.holders.clock.now().since(began));
@@ -221,7 +221,7 @@ impl Fetcher {
             from_disk += if is_here { piece.len() as u64 } else { 0 };
             pieces.push(piece);
         }
-        Ok(Fetched { data: join(pieces, range.len()), from_disk })
+        Ok(Fetched { data: join(pieces, range.len()), from_disk, crc: None })
     }
 
     /// Prepares the sources of a read.

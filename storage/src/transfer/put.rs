@@ -100,7 +100,7 @@ impl Putter {
                     self.pool.run(move || codec::encode(scheme, &data)).await?
                 }
             };
-            let chunk = ChunkRef { id, len, scheme };
+            let chunk = ChunkRef { id, len, scheme, compressed: None };
             if self.place(chunk, &shards, places(&map, id, scheme, &usable), &mut learned).await? {
                 histogram!("hfcache_put_seconds").record(self.holders.clock.now().since(began));
                 counter!("hfcache_put_bytes_total").increment(len.into());

@@ -181,7 +181,8 @@ mod tests {
                 let scope = Scope::Partitions(changed_partitions(&old, &new, me).into_iter().collect());
                 for id in (1..200).map(ChunkId).filter(|id| !scope.has(*id)) {
                     for (data, parity) in [(1, 1), (1, 3), (2, 2), (4, 2), (8, 3)] {
-                        let chunk = ChunkRef { id, len: 8 << 20, scheme: Scheme { data, parity } };
+                        let chunk =
+                            ChunkRef { id, len: 8 << 20, scheme: Scheme { data, parity }, compressed: None };
                         for have in [&[][..], &[(ShardKey::at(id, chunk.scheme, 1), true)]] {
                             assert_eq!(compare(&old, me, chunk, have), compare(&new, me, chunk, have));
                         }

@@ -21,7 +21,7 @@ async fn delete(count: usize, delay: Duration) -> Duration {
         // Nobody reads them.
         std::fs::write(cluster.dir(1).join("shards").join(key.directory()).join(key.file_name()), "x")
             .unwrap();
-        chunks.push(ChunkRef { id, len: 1, scheme });
+        chunks.push(ChunkRef { id, len: 1, scheme, compressed: None });
     }
     chunks.chunks(PER_FILE).for_each(|file| cluster.commit_all(1, file));
     let store = cluster.open(1, |options| {

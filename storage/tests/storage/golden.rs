@@ -10,7 +10,8 @@ use std::time::Duration;
 fn messages_are_written_as_ever() {
     let mut golden = Golden::new(include_str!("../golden/messages.txt"));
     let key = ShardKey { chunk: ChunkId(300), data: 2, index: ShardIndex(1) };
-    let chunk = ChunkRef { id: key.chunk, len: 3 << 20, scheme: Scheme { data: 2, parity: 1 } };
+    let chunk =
+        ChunkRef { id: key.chunk, len: 3 << 20, scheme: Scheme { data: 2, parity: 1 }, compressed: None };
     let header = Header::new(key, chunk, vec![u32::MAX]).unwrap();
     let requests = [
         Request::Put(header.clone()),

@@ -39,7 +39,7 @@ async fn fill(cluster: &mut Cluster, count: usize) -> Vec<ChunkRef> {
         let key = ShardKey::at(id, scheme, 0);
         std::fs::write(cluster.dir(1).join("shards").join(key.directory()).join(key.file_name()), "x")
             .unwrap();
-        chunks.push(ChunkRef { id, len: 1, scheme });
+        chunks.push(ChunkRef { id, len: 1, scheme, compressed: None });
     }
     chunks.chunks(100).for_each(|file| cluster.commit_all(1, file));
     chunks

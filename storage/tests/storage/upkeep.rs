@@ -286,7 +286,8 @@ async fn garbage_goes_only_when_nobody_may_still_want_it() {
     cluster.until("two more passes", |c| c.stores[&1].redundancy().passes > passes + 2).await;
     assert_eq!(count(&cluster, wanted), 3, "a live session may still commit it");
     // A committed chunk is never dropped, whoever asks for it.
-    let chunk = ChunkRef { id: wanted, len: 2 * CELL, scheme: Scheme { data: 2, parity: 1 } };
+    let chunk =
+        ChunkRef { id: wanted, len: 2 * CELL, scheme: Scheme { data: 2, parity: 1 }, compressed: None };
     cluster.commit(1, chunk);
     cluster.stores[&1].forget(wanted);
     cluster.stores[&2].forget(wanted);

@@ -39,7 +39,7 @@ async fn nonsense_is_refused() {
     let scheme = Scheme { data: 2, parity: 1 };
     let data = bytes(4, 3 << 20);
     let shards = codec::encode(scheme, &[data.into()]).unwrap();
-    let chunk = ChunkRef { id: cluster.chunk_id(1).await, len: 3 << 20, scheme };
+    let chunk = ChunkRef { id: cluster.chunk_id(1).await, len: 3 << 20, scheme, compressed: None };
     let key = ShardKey::at(chunk.id, scheme, 1);
     let good = Header::new(key, chunk, shards[1].crcs()).unwrap();
     let body = shards[1].parts().concat();
@@ -106,7 +106,7 @@ async fn a_starting_node_stores_no_shard_before_it_knows_the_writer() {
     let mut cluster = Cluster::new(3).await;
     let (id, scheme) = (cluster.chunk_id(1).await, Scheme { data: 1, parity: 1 });
     let shards = codec::encode(scheme, &[bytes(5, 20_000).into()]).unwrap();
-    let chunk = ChunkRef { id, len: 20_000, scheme };
+    let chunk = ChunkRef { id, len: 20_000, scheme, compressed: None };
     let header = Header::new(ShardKey::at(id, scheme, 0), chunk, shards[0].crcs()).unwrap();
     let put = |cluster: &Cluster, from| {
         let (net, call) =

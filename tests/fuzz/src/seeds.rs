@@ -216,7 +216,7 @@ fn shards() -> Vec<Vec<u8>> {
         .into_iter()
         .filter_map(|(data, place)| {
             let scheme = Scheme { data, parity: 1 };
-            let chunk = ChunkRef { id: ChunkId(300), len: 5_000, scheme };
+            let chunk = ChunkRef { id: ChunkId(300), len: 5_000, scheme, compressed: None };
             let header = Header::new(ShardKey::at(chunk.id, scheme, place), chunk, vec![7]).ok()?;
             Some(header.encode()[..50].to_vec())
         })

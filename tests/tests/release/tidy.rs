@@ -99,6 +99,9 @@ fn fail_with(wrong: Vec<String>) {
 /// The intended architecture: `files` says what an open file means, `fuse` and `hub` offer it to programs, and `node`
 /// connects all crates. Siblings never import each other.
 fn may_depend(from: &str, on: &str) -> bool {
+    if on == "hfcache-compress" {
+        return true;
+    }
     if on == "hfcache-galois" {
         return from == "hfcache-storage";
     }

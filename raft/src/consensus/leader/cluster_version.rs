@@ -4,7 +4,7 @@
 //! The leader records it as soon as all members can read that record (`Duties::update_versions`). Then newer operations
 //! can be proposed, and newer layouts are written.
 
-use hfcache_base::meta::Op;
+use hfcache_base::meta::{COMPRESSION_SINCE, Op, Piece};
 use hfcache_base::{ClusterMap, Result};
 
 /// Fails with [`hfcache_base::Kind::Version`] if a member could not read this operation, and would have to stop.
@@ -12,6 +12,17 @@ pub(crate) fn check(map: &ClusterMap, op: &Op) -> Result<()> {
     match op {
         // When this is applied, all members support what it needs.
         Op::UpdateVersions(supported) => Ok(ClusterMap::clone(map).update_versions(supported)?),
+        _ if has_compressed_chunk(op) => map.require(COMPRESSION_SINCE),
         _ => map.require(op.describe().1),
+    }
+}
+
+fn has_compressed_chunk(op: &Op) -> bool {
+    match op {
+        Op::Commit { pieces, .. } | Op::CommitWithAttr { pieces, .. } | Op::Append { pieces, .. } => pieces
+            .iter()
+            .any(|piece| matches!(piece, Piece::Chunk(extent) if extent.chunk.compressed.is_some())),
+        Op::Recode { to, .. } => to.compressed.is_some(),
+        _ => false,
     }
 }

@@ -16,8 +16,12 @@ async fn write(cluster: &Cluster, name: &str, chunks: u64) {
     let Reply::Entry { attr, .. } = node.commit(create(name)).await.unwrap() else { panic!() };
     let mut pieces = Vec::new();
     for offset in 0..chunks {
-        let chunk =
-            ChunkRef { id: node.chunk_id().await.unwrap(), len: 1, scheme: Scheme { data: 1, parity: 0 } };
+        let chunk = ChunkRef {
+            id: node.chunk_id().await.unwrap(),
+            len: 1,
+            scheme: Scheme { data: 1, parity: 0 },
+            compressed: None,
+        };
         pieces.push(Piece::Chunk(Extent { offset, len: 1, chunk_offset: 0, chunk }));
     }
     for some in pieces.chunks(COMMIT_PIECES_MAX) {

@@ -155,7 +155,7 @@ fn a_clone_shows_the_same_chunks() {
     world.run(session, unlink(ROOT, "b")).unwrap();
     world.now += 11 * SECOND;
     assert!(world.changes(session, Op::Reap).contains(&Change::ChunkFreed(y.id)));
-    assert_eq!(world.view().totals().unwrap(), Totals { inodes: 2, bytes: 0, chunks: 0 });
+    assert_eq!(world.view().totals().unwrap(), Totals { inodes: 2, bytes: 0, chunks: 0, saved: 0 });
 }
 
 #[test]

@@ -27,7 +27,7 @@ fn names_are_made_and_found() {
     assert_eq!((attr.nlink, attr.size, attr.mode, attr.uid, attr.gid), (2, 1, 0o644, 10, 20));
     assert_eq!(world.view().parent(dir).unwrap(), ROOT);
     assert_eq!(world.view().parent(file).unwrap_err().kind(), Kind::NotDirectory);
-    assert_eq!(world.view().totals().unwrap(), Totals { inodes: 3, bytes: 0, chunks: 0 });
+    assert_eq!(world.view().totals().unwrap(), Totals { inodes: 3, bytes: 0, chunks: 0, saved: 0 });
 }
 
 #[test]

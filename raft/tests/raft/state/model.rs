@@ -584,7 +584,7 @@ impl Run {
         let kept = view.trash(None, 1_000).unwrap().len() as u64;
         assert_eq!(view.trash_entries().unwrap(), kept);
         let inodes = (self.model.things.len() - self.model.orphans.len()) as u64;
-        let totals = Totals { inodes, bytes, chunks: listed.len() as u64 };
+        let totals = Totals { inodes, bytes, chunks: listed.len() as u64, saved: 0 };
         assert_eq!(view.totals().unwrap(), totals);
     }
 }

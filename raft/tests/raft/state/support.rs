@@ -148,7 +148,7 @@ impl World {
             have
         };
         self.next_chunk.insert(s, (at + 1, end));
-        ChunkRef { id: ChunkId(at), len, scheme: Scheme { data: 1, parity: 1 } }
+        ChunkRef { id: ChunkId(at), len, scheme: Scheme { data: 1, parity: 1 }, compressed: None }
     }
 }
 

@@ -72,7 +72,7 @@ fn nothing_is_kept_unless_the_cluster_is_told_to() {
     world.run(session, unlink(ROOT, "f")).unwrap();
     assert!(trash(&world).is_empty());
     reap(&mut world);
-    assert_eq!(world.view().totals().unwrap(), Totals { inodes: 1, bytes: 0, chunks: 0 });
+    assert_eq!(world.view().totals().unwrap(), Totals { inodes: 1, bytes: 0, chunks: 0, saved: 0 });
     let most = hfcache_base::limits::TRASH_RETENTION_MAX.as_secs();
     assert_eq!(world.run(session, Op::SetTrash { retention: most + 1 }), Err(Kind::Invalid));
     world.run(session, Op::SetTrash { retention: most }).unwrap();
@@ -112,7 +112,7 @@ fn what_loses_its_last_name_is_kept_with_its_path() {
     assert_eq!(world.view().usage(Subject::Tree(ROOT)).unwrap(), Usage { bytes: 0, inodes: 3 });
     reap(&mut world);
     assert_eq!((rows(&world, Table::Orphan), trash(&world).len()), (0, 6));
-    assert_eq!(world.view().totals().unwrap(), Totals { inodes: 3, bytes: 10, chunks: 1 });
+    assert_eq!(world.view().totals().unwrap(), Totals { inodes: 3, bytes: 10, chunks: 1, saved: 0 });
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn a_file_comes_back_as_it_was() {
     assert_eq!(world.view().attr(d).unwrap().size, 1);
     assert!(trash(&world).is_empty());
     assert_eq!(world.view().usage(Subject::Tree(d)).unwrap(), Usage { bytes: 10, inodes: 2 });
-    assert_eq!(world.view().totals().unwrap(), Totals { inodes: 3, bytes: 10, chunks: 1 });
+    assert_eq!(world.view().totals().unwrap(), Totals { inodes: 3, bytes: 10, chunks: 1, saved: 0 });
     // Deleted again, it is a new entry.
     world.run(session, unlink(d, "f")).unwrap();
     assert_eq!(world.run(session, restore(id, ROOT, "g")), Err(Kind::NotFound));
@@ -241,7 +241,7 @@ fn a_tree_comes_back_directories_first() {
     assert!(trash(&world).is_empty() && world.view().attr(b).is_err());
     assert_eq!(world.view().shares().unwrap().len(), 1);
     assert_eq!(world.view().usage(Subject::Tree(ROOT)).unwrap(), Usage { bytes: 10, inodes: 5 });
-    assert_eq!(world.view().totals().unwrap(), Totals { inodes: 5, bytes: 10, chunks: 1 });
+    assert_eq!(world.view().totals().unwrap(), Totals { inodes: 5, bytes: 10, chunks: 1, saved: 0 });
 }
 
 #[test]
@@ -283,7 +283,7 @@ fn what_was_kept_long_enough_goes_and_is_counted_no_more() {
     assert!(due(&world));
     assert_eq!(expire(&mut world), 1);
     assert_eq!(world.view().usage(Subject::User(10)).unwrap(), Usage::default());
-    assert_eq!(world.view().totals().unwrap(), Totals { inodes: 1, bytes: 0, chunks: 0 });
+    assert_eq!(world.view().totals().unwrap(), Totals { inodes: 1, bytes: 0, chunks: 0, saved: 0 });
     for table in [Table::Trash, Table::TrashOrder, Table::Orphan, Table::Xattr, Table::Extent, Table::DirName]
     {
         assert_eq!(rows(&world, table), 0, "{table:?}");
@@ -367,7 +367,7 @@ fn an_open_file_outlives_the_trash_and_the_trash_outlives_a_session() {
     assert!(world.view().attr(g).is_ok());
     world.run(session, Op::Hold { ino: g, hold: false }).unwrap();
     reap(&mut world);
-    assert_eq!(world.view().totals().unwrap(), Totals { inodes: 1, bytes: 0, chunks: 0 });
+    assert_eq!(world.view().totals().unwrap(), Totals { inodes: 1, bytes: 0, chunks: 0, saved: 0 });
     assert_eq!(rows(&world, Table::SessionItem), 0);
 }
 
