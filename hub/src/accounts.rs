@@ -1,6 +1,6 @@
 //! Names of users and groups.
 
-use crate::access::User;
+use crate::access::{NOBODY, User};
 use crate::layout::repo_id::{RepoId, RepoKind};
 use std::sync::Arc;
 
@@ -14,6 +14,10 @@ pub trait AccountNames: Send + Sync {
     fn user_name(&self, uid: u32) -> Option<String>;
 
     fn group(&self, name: &str) -> Option<u32>;
+
+    fn user(&self, _name: &str) -> Option<u32> {
+        None
+    }
 }
 
 /// Knows nobody.
@@ -54,6 +58,16 @@ pub(crate) async fn name(accounts: &Arc<dyn AccountNames>, user: Option<&User>, 
         Some(user) => valid_name(accounts, user.uid).await.unwrap_or_else(|| UNNAMED.to_owned()),
         None => UNNAMED.to_owned(),
     }
+}
+
+/// The user with this login name or namespace.
+pub(crate) async fn user_id(accounts: &Arc<dyn AccountNames>, name: &str) -> Option<u32> {
+    let number = name.strip_prefix("uid-").and_then(|number| number.parse().ok());
+    let accounts = Arc::clone(accounts);
+    let name = name.to_owned();
+    let find =
+        move || number.or_else(|| accounts.user(&name)).or_else(|| accounts.user(&name.replace(AT, "@")));
+    tokio::task::spawn_blocking(find).await.ok()?.filter(|uid| ![NOBODY, u32::MAX].contains(uid))
 }
 
 /// The group of a namespace if this user is a member.

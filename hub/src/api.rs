@@ -2,8 +2,10 @@
 
 mod files;
 mod gated;
+mod history;
 pub(crate) mod info;
 mod large;
+mod links;
 mod mounted;
 mod ollama;
 mod passed;
@@ -16,6 +18,7 @@ use crate::access::User;
 use crate::accounts::{self, AccountNames};
 use crate::budget::{Budget, Budgets, ClientId};
 use crate::cache::cluster::store::Store;
+use crate::cache::io::random_suffix;
 use crate::gateway::Gateways;
 use crate::gateway::damaged::Damaged;
 use crate::gateway::deadline::DOWNLOAD_TIMEOUT;
@@ -25,12 +28,13 @@ use crate::http::connection::{Asker, Connection};
 use crate::http::mounted::Mounted;
 use crate::http::pages::{self, Pages};
 use crate::http::refusal::Refusal;
-use crate::http::response::{Answered, BoxError, HubBody, json_response, refused, text, warn};
+use crate::http::response::{Answered, BoxError, HubBody, json_response, refused, text, value, warn};
 use crate::http::route::{Query, Route};
 use crate::http::{admission, audit, signed_url};
 use crate::space::CacheSpace;
 use crate::threads::parse_in_place;
 use crate::upload::body::{BodyLimit, Sent};
+use crate::upload::card::{self, CardFault};
 use crate::upload::{self, Push};
 use hfcache_base::seam::Clock;
 use hfcache_base::{InodeId, Result};
@@ -127,8 +131,12 @@ impl Hub {
     {
         let (head, body) = request.into_parts();
         let asker = Asker { user, head: &head };
-        let answered = self.answer_within_budget(asker, body).await;
-        if let Err(refusal) = &answered {
+        let mut answered = self.answer_within_budget(asker, body).await;
+        if let Err(refusal) = &mut answered {
+            if let Some(advice) = Box::pin(self.gate_advice(&head, refusal)).await {
+                refusal.message = advice;
+                refusal.is_shown = true;
+            }
             audit::refused(asker, refusal);
         }
         let may_pass = answered.as_ref().is_err_and(Refusal::is_transient);
@@ -139,7 +147,10 @@ impl Hub {
         if let Some(trouble) = self.options.gateways.as_ref().and_then(|gateways| gateways.trouble()) {
             warn(&mut response, "offline", &format!("{trouble}: the answer comes from this cluster"));
         }
-        tracing::debug!(method = %head.method, path = signed_url::shown(head.uri.path()), status = %response.status(), "answered");
+        // Clients print it with an error, so that the request can be found in the log.
+        let id = random_suffix().unwrap_or_default();
+        response.headers_mut().insert("x-request-id", value(&id));
+        tracing::debug!(id, method = %head.method, path = signed_url::shown(head.uri.path()), status = %response.status(), "answered");
         metrics::counter!("hfcache_hub_requests_total").increment(1);
         response
     }
@@ -173,7 +184,10 @@ impl Hub {
                 Some(pages) => pages::respond(pages.as_ref(), user, head).await,
                 None => None,
             };
-            return page.ok_or_else(Refusal::no_page);
+            return match page {
+                Some(page) => Ok(page),
+                None => self.redirect_to_catalogue(head).await,
+            };
         };
         let query = match route {
             Route::PathsInfo { .. } => read_form(head, sent).await?,
@@ -221,7 +235,13 @@ impl Hub {
             Route::Organization(name) => self.organization(asker, name).await,
             Route::Commits { repo, revision } => {
                 let (repo, commit) = self.revision(asker, repo, &revision).await?;
-                info::history(&repo, commit).await?.into()
+                history::commits(&repo, commit, &query).await?
+            }
+            Route::PullRequests { repo } => {
+                history::pull_requests(&self.repo(asker, repo).await?, &query).await?
+            }
+            Route::PullRequest { repo, number } => {
+                history::pull_request(&self.repo(asker, repo).await?, number).await?
             }
             Route::AuthCheck { repo } => self.repo(asker, repo).await.map(|_| json!({}))?,
             Route::LargeFiles { repo } => return Ok(self.large_files(&self.repo(asker, repo).await?, head)),
@@ -242,20 +262,26 @@ impl Hub {
                 "auth": { "type": "access_token", "accessToken": { "displayName": "hfcache", "role": "write" } },
             }),
             Route::Harnesses => json!({ "standardEnvVars": [], "harnesses": {} }),
-            // A mistake in the card must not keep anybody from storing a model.
-            Route::ValidateYaml => {
-                let mistake = match read_form(head, sent).await {
-                    Ok(form) => {
-                        parse_in_place(form.get("content").unwrap_or_default(), upload::card::parse).err()
-                    }
-                    Err(refusal) => Some(format!("the card was not checked: {}", refusal.message)),
-                };
-                json!({ "errors": [], "warnings": Vec::from_iter(mistake.map(|why| json!({ "message": why }))) })
-            }
+            Route::ValidateYaml => return Ok(check_card(read_form(head, sent).await)),
             Route::Telemetry => json!({}),
         };
         Ok(json_response(StatusCode::OK, &answer))
     }
+}
+
+fn check_card(form: Result<Query, Refusal>) -> Response<HubBody> {
+    let fault = match form {
+        Ok(form) => parse_in_place(form.get("content").unwrap_or_default(), card::check),
+        Err(refusal) => Some(CardFault::Warning(format!("the card was not checked: {}", refusal.message))),
+    };
+    let mut answer = json!({ "errors": [], "warnings": [] });
+    let (status, list, message) = match fault {
+        Some(CardFault::Error(message)) => (StatusCode::BAD_REQUEST, "errors", message),
+        Some(CardFault::Warning(message)) => (StatusCode::OK, "warnings", message),
+        None => return json_response(StatusCode::OK, &answer),
+    };
+    answer[list] = json!([{ "message": message }]);
+    json_response(status, &answer)
 }
 
 /// Reads a body with a form or JSON.

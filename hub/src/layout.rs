@@ -9,3 +9,4 @@ pub(crate) mod pins;
 pub(crate) mod repo_id;
 pub(crate) mod revision;
 pub(crate) mod tree;
+pub(crate) mod weights;

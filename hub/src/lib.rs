@@ -31,7 +31,7 @@ pub use api::{Hub, HubOptions, TIMEOUT_HEADER};
 pub use budget::ClientId;
 pub use cache::add::{Delivered, Unpublished};
 pub use cache::branches::Stay;
-pub use cache::cluster::catalogue::{CatalogueEntry, catalogue_entry};
+pub use cache::cluster::catalogue::{CatalogueEntry, CatalogueReader, CatalogueSummary};
 pub use cache::cluster::published::PublishedCache;
 pub use cache::cluster::stored::{
     MissingRepo, StoredRepo, hash_stored, is_in_managed_cache, is_pinned, missing_repos, repo_above,
@@ -71,6 +71,7 @@ pub use layout::paths::HUB;
 pub use layout::pins::{Pin, Pinned, PinningPod, Pins};
 pub use layout::repo_id::{RepoAt, RepoId, RepoKind};
 pub use layout::tree::RepoFile;
+pub use layout::weights::WeightSet;
 pub use managed::Keeper;
 pub use managed::convert::{Conversion, Examination};
 pub use managed::removal::RemovedCommits;

@@ -122,6 +122,7 @@ impl Keeper {
         // A removal that has found no rule would delete this one.
         let _lock = self.store.repo(id).lock_to_remove().await?;
         let repo = self.store.held(id).await?.ok_or(Kind::NotFound)?;
+        self.store.remove_gate(repo.dir()).await?;
         self.store.share(repo.dir(), Share { group }).await
     }
 }

@@ -10,7 +10,9 @@ mod lfs;
 pub(crate) mod operations;
 mod refs;
 mod repos;
+mod rewrite;
 pub(crate) mod route;
+mod settings;
 mod upkeep;
 mod xet;
 mod xorbs;
@@ -97,6 +99,13 @@ impl<'a> Push<'a> {
             Route::DeleteRepo => self.delete_repo(&sent.json().await?).await?,
             Route::MoveRepo => self.move_repo(&sent.json().await?).await?,
             Route::Settings { repo } => self.change_settings(&repo, &sent.json().await?).await?,
+            Route::AskAccess { repo } => self.ask_access(&repo).await?,
+            Route::DecideAccess { repo } => self.decide_access(&repo, &sent.json().await?).await?,
+            Route::AccessRequests { repo, status } => self.access_requests(&repo, status).await?,
+            Route::LfsFiles { repo } => self.lfs_files(&repo).await?,
+            Route::DeleteLfsFiles { repo } => self.delete_lfs_files(&repo, sent.json().await?).await?,
+            Route::OpenPullRequest { repo } => self.open_pull_request(&repo, &sent.json().await?).await?,
+            Route::Discuss => return Err(refs::no_discussions()),
             Route::MayWrite { repo } => self.writable(&repo).await.map(|_| json!({}))?,
             Route::Preupload { repo, branch } => {
                 return self.preupload(&repo, &branch, &sent.json_within(&commit::PREUPLOAD).await?).await;
@@ -122,7 +131,9 @@ impl<'a> Push<'a> {
     /// A repository that this user may read.
     async fn existing(&self, id: &RepoId) -> Result<HeldRepo, Refusal> {
         let name = self.store.as_root().stored_name(id).await?;
-        self.store.as_user(self.user).held(&name).await?.ok_or_else(|| Refusal::no_repo(id))
+        // The Hub's words. Clients add the name and what to do.
+        let missing = || Refusal { message: "Repository not found".into(), ..Refusal::no_repo(id) };
+        self.store.as_user(self.user).held(&name).await?.ok_or_else(missing)
     }
 
     /// Records a change, see [`audit::changed`].
@@ -185,6 +196,15 @@ impl<'a> Push<'a> {
         Ok(())
     }
 
+    fn addition(&self, branch: &str, commit: &str, tree: Tree) -> Addition {
+        Addition {
+            aliases: Vec::new(),
+            commits: vec![NewCommit::complete(commit, tree)],
+            refs: vec![(branch.to_owned(), commit.to_owned())],
+            origin: Origin::new(CommitSource::Upload, self.user.map(|user| user.uid), now()),
+        }
+    }
+
     /// Stores a commit and moves a branch to it. That goes on if the client goes away, so that whoever gets the lock next finds
     /// the result.
     async fn add(
@@ -195,12 +215,7 @@ impl<'a> Push<'a> {
         commit: &str,
         tree: Tree,
     ) -> Result<(), Refusal> {
-        let addition = Addition {
-            aliases: Vec::new(),
-            commits: vec![NewCommit::complete(commit, tree)],
-            refs: vec![(branch.to_owned(), commit.to_owned())],
-            origin: Origin::new(CommitSource::Upload, self.user.map(|user| user.uid), now()),
-        };
+        let addition = self.addition(branch, commit, tree);
         let repo = self.store.repo(id);
         let added = tokio::spawn(async move { repo.add(&lock, &addition).await });
         Ok(added.await.map_err(task_failed)?.map(drop)?)

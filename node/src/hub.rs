@@ -197,6 +197,10 @@ impl AccountNames for Names {
         Some(Database::Passwd.name(local)).filter(|name| *name != local.to_string())
     }
 
+    fn user(&self, name: &str) -> Option<u32> {
+        self.0.users.to_cluster(Database::Passwd.id(name).ok()?)
+    }
+
     fn group(&self, name: &str) -> Option<u32> {
         self.0.groups.to_cluster(Database::Group.id(name).ok()?)
     }

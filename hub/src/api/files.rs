@@ -63,7 +63,7 @@ impl Hub {
                 let (file, etag) = self.checked(repo, commit, path, blob, head).await?;
                 let (mut response, range) = self.describe_file(commit, &etag, file.size, head);
                 if head.method == Method::HEAD {
-                    self.offer_parts(repo, commit, &etag, file.size, head, response.headers_mut());
+                    self.offer_parts(repo, commit, &etag, file.size, head, response.headers_mut()).await;
                 }
                 if let Some(range) = range {
                     downloaded(range.start);

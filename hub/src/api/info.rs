@@ -1,10 +1,11 @@
 //! Answers questions about repositories, commits and their lists of files.
 
+use super::history::last_commits;
 use super::{DEFAULT_BRANCH, Hub};
 use crate::access::User;
 use crate::cache::cluster::HeldRepo;
 use crate::http::connection::{Asker, endpoint};
-use crate::http::describe::{date, has_tags, is_found, repository, wanted_tags};
+use crate::http::describe::{has_tags, is_found, is_private, repository, wanted_tags};
 use crate::http::mounted::Mounted;
 use crate::http::refusal::{GATED, Refusal};
 use crate::http::response::{Answered, HubBody, json_response, value, warn};
@@ -12,6 +13,7 @@ use crate::http::route::Query;
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::tree::{RepoEntry, Tree, entries_at, tree};
 use hfcache_base::Result;
+use hfcache_base::meta::Attr;
 use hyper::header::LINK;
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
@@ -22,10 +24,6 @@ use std::sync::Arc;
 const TREE_PAGE: usize = 10_000;
 /// Repositories per page.
 const REPOS_PAGE: usize = 1_000;
-/// Most commits to list, because each has a list of all its files.
-const COMMITS_MAX: usize = 100;
-/// Most characters of the title of a commit where each file repeats it.
-const TITLE_MAX: usize = 256;
 
 impl Hub {
     pub(super) async fn info(&self, asker: Asker<'_>, id: RepoId, revision: &str, query: &Query) -> Answered {
@@ -44,10 +42,12 @@ impl Hub {
         let (repo, commit) = self.revision(asker, id, revision).await?;
         let tree = self.complete_tree(&repo, &commit).await?;
         let mut info = repository(&repo.id, &repo.snapshot_dir(&commit).await?);
+        info["private"] = is_private(repo.dir()).into();
         if let (Some(info), Some(tree)) = (info.as_object_mut(), &tree) {
             info.extend(tree.about["info"].as_object().cloned().unwrap_or_default());
             info.insert("siblings".into(), siblings(tree));
         }
+        self.describe_gate(repo.dir(), &mut info).await?;
         info["sha"] = commit.into();
         // For `hfcache pull`.
         if query.is_set("behind") {
@@ -66,6 +66,14 @@ impl Hub {
             );
         }
         Ok(response)
+    }
+
+    async fn describe_gate(&self, dir: &Attr, info: &mut Value) -> Result<()> {
+        if let Some(gate) = self.store.gate(dir).await? {
+            info["gated"] = json!(gate.approval);
+            info["private"] = gate.private.into();
+        }
+        Ok(())
     }
 
     /// The files that are here are never passed off as all: clients keep a list for ever.
@@ -127,7 +135,13 @@ impl Hub {
             }
         }
         let (page, next) = page(found, query, REPOS_PAGE);
-        Ok(json_page(page.iter().map(|(repo, dir)| repository(repo, dir)).collect(), next, query, asker.head))
+        let mut described = Vec::new();
+        for (repo, dir) in &page {
+            let mut info = repository(repo, dir);
+            self.describe_gate(dir, &mut info).await?;
+            described.push(info);
+        }
+        Ok(json_page(described, next, query, asker.head))
     }
 
     async fn is_tagged(&self, user: Option<&User>, id: &RepoId, tags: &[&str]) -> Result<bool, Refusal> {
@@ -141,35 +155,6 @@ impl Hub {
     }
 }
 
-/// A commit and those before it, as far as the cache knows them.
-pub(super) async fn history(repo: &HeldRepo, commit: String) -> Result<Vec<Value>, Refusal> {
-    let mut commits = Vec::new();
-    let mut next = Some(commit);
-    while let Some(id) = next.filter(|_| commits.len() < COMMITS_MAX) {
-        let known = repo.tree(&id).await?.unwrap_or_default().about["commit"].clone();
-        let date = if known.is_null() {
-            date(repo.snapshot_dir(&id).await?.mtime).into()
-        } else {
-            known["date"].clone()
-        };
-        let text = |name: &str| known[name].as_str().unwrap_or_default();
-        let author = known["author"].as_str().map(|name| json!({ "user": name }));
-        commits.push(json!({
-            "id": id,
-            "title": text("title"),
-            "message": text("message"),
-            "authors": Vec::from_iter(author),
-            "date": date,
-        }));
-        // The history ends where it was pruned.
-        next = match known["parent"].as_str() {
-            Some(parent) => repo.commit(parent).await?,
-            None => None,
-        };
-    }
-    Ok(commits)
-}
-
 /// Describes entries, with their last commit if the client wants to know it.
 async fn describe(
     repo: &HeldRepo,
@@ -177,15 +162,11 @@ async fn describe(
     query: &Query,
     entries: &[RepoEntry<'_>],
 ) -> Result<Vec<Value>, Refusal> {
-    if !query.is_set("expand") {
-        return Ok(entries.iter().map(RepoEntry::to_json).collect());
-    }
-    let tree = repo.tree(commit).await?.unwrap_or_default();
-    let title = tree.about["commit"]["title"].as_str().unwrap_or_default();
-    let title: String = title.chars().take(TITLE_MAX).collect();
-    let last = json!({ "id": commit, "title": title, "date": date(repo.snapshot_dir(commit).await?.mtime) });
     let mut described: Vec<Value> = entries.iter().map(RepoEntry::to_json).collect();
-    described.iter_mut().for_each(|entry| entry["lastCommit"] = last.clone());
+    if query.is_set("expand") {
+        let commits = last_commits(repo, commit, entries).await?;
+        described.iter_mut().zip(commits).for_each(|(entry, last)| entry["lastCommit"] = last);
+    }
     Ok(described)
 }
 

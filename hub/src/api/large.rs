@@ -1,5 +1,6 @@
 //! Files that Python clients refuse to load over plain HTTP, because they are too large. They are told instead how to put the
-//! file together from parts, as Xet does it. All other clients, and all other files, get the file as it is.
+//! file together from parts, as Xet does it. Recent ones also get uploads back the way they have sent them.
+//! All other clients, and all other files, get the file as it is.
 
 use super::Hub;
 use super::files::changed;
@@ -7,22 +8,25 @@ use crate::cache::cluster::HeldRepo;
 use crate::cache::cluster::content::{Part, part};
 use crate::http::audit;
 use crate::http::body::Pieces;
-use crate::http::connection::{Asker, endpoint};
+use crate::http::connection::{Asker, Connection, endpoint};
+use crate::http::mounted::Mounted;
 use crate::http::refusal::Refusal;
 use crate::http::response::{Answered, HubBody, json_response, text, value};
 use crate::http::route::LargePart;
 use crate::http::signed_url::{Pass, Purpose, today, token_of};
 use crate::layout::etag::Naming;
 use crate::xet::plan::{Framer, Plan};
-use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE, HeaderMap, HeaderName, LINK, RANGE};
+use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE, HeaderMap, HeaderName, LINK, RANGE, USER_AGENT};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 
 const XET_HASH: HeaderName = HeaderName::from_static("x-xet-hash");
+/// From this version on, `huggingface_hub` requires an `hf_xet` that understands these answers.
+const XET_SINCE: (u32, u32) = (1, 28);
 
 impl Hub {
     /// Adds where a client learns how to put a large file together.
-    pub(crate) fn offer_parts(
+    pub(crate) async fn offer_parts(
         &self,
         repo: &HeldRepo,
         commit: &str,
@@ -31,7 +35,9 @@ impl Hub {
         head: &Parts,
         headers: &mut HeaderMap,
     ) {
-        if size <= self.options.plain_max || Naming::of(etag) != Naming::Sha256 {
+        let is_upload = async || matches!(repo.tree(commit).await, Ok(Some(tree)) if tree.is_local());
+        let is_offered = size > self.options.plain_max || size > 0 && can_use_xet(head) && is_upload().await;
+        if !is_offered || Naming::of(etag) != Naming::Sha256 {
             return;
         }
         let (kind, name) = (repo.id.kind.plural(), &repo.id.name);
@@ -89,6 +95,19 @@ impl Hub {
             }
         }
     }
+}
+
+/// Whether Xet is certain to work where plain HTTP does. It has connections and certificates of its own.
+fn can_use_xet(head: &Parts) -> bool {
+    let version = || {
+        let mut numbers = text(head, USER_AGENT)?.split_once("hf_hub/")?.1.split('.');
+        Some((numbers.next()?.parse::<u32>().ok()?, numbers.next()?.parse::<u32>().ok()?))
+    };
+    let connection = Connection::of(head);
+    let is_direct = connection.client.is_some()
+        && !connection.is_encrypted
+        && !head.headers.contains_key("x-forwarded-for");
+    is_direct && Mounted::of(head).is_none() && version() >= Some(XET_SINCE)
 }
 
 /// The same content as chunks of a xorb.

@@ -8,6 +8,7 @@ pub(crate) mod draft;
 pub(crate) mod entries;
 mod files;
 mod folders;
+pub(crate) mod gate;
 mod gated;
 mod hashes;
 mod in_use;

@@ -5,8 +5,9 @@ use crate::layout::etag::is_etag;
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::{BLOBS, INCOMPLETE, MANAGED, RepoLock};
 use crate::layout::pins::Pins;
-use crate::layout::repo_id::RepoId;
+use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::tree::Tree;
+use crate::layout::weights::WeightSet;
 use hfcache_base::Result;
 use hfcache_base::meta::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,6 +39,10 @@ pub struct CachedRevision {
     pub dangling: u64,
     /// The number of files that are not in the cache; `None` if nobody knows all files of this commit.
     pub missing: Option<u64>,
+    /// The number of all its files, if `missing` is exact.
+    pub listed: Option<u64>,
+    /// Of a model, whether they are in the cache or not. Empty in an outline.
+    pub weights: Vec<WeightSet>,
     /// `None` if a client has written it.
     pub origin: Option<Origin>,
     /// Whether the commit was made in a cluster, so that no other Hub has it.
@@ -82,6 +87,15 @@ pub struct Unfinished {
 /// The sizes of all different contents, by inode.
 pub(crate) fn contents<'a>(files: impl IntoIterator<Item = &'a CachedFile>) -> BTreeMap<(u64, u64), u64> {
     files.into_iter().map(|file| (file.inode, file.size)).collect()
+}
+
+/// The weights in a list of files, or else among the files that are here.
+pub(crate) fn weights(tree: Option<&Tree>, files: &[CachedFile]) -> Vec<WeightSet> {
+    let Some(tree) = tree else {
+        return WeightSet::all(files.iter().map(|file| (file.path.as_str(), file.size, true)));
+    };
+    let held: BTreeSet<&String> = files.iter().map(|file| &file.path).collect();
+    WeightSet::all(tree.files.iter().map(|file| (file.path.as_str(), file.size, held.contains(&file.path))))
 }
 
 impl CachedRevision {
@@ -177,6 +191,8 @@ impl Repo {
             revisions.push(CachedRevision {
                 files,
                 missing,
+                // Otherwise, missing directories count, too.
+                listed: Some(tree.files.len() as u64).filter(|files| *files == tree.names()),
                 ..self.revision(commit, &refs, Some(&tree)).await?
             });
         }
@@ -192,7 +208,17 @@ impl Repo {
             |tree: &Tree| tree.files.iter().filter(|file| !held.contains(file.path.as_str())).count();
         let missing = tree.as_deref().map(|tree| missing(tree) as u64);
         let dangling = (names - files.len()) as u64;
-        Ok(CachedRevision { files, dangling, missing, ..self.revision(commit, refs, tree.as_deref()).await? })
+        let listed = tree.as_ref().map(|tree| tree.files.len() as u64);
+        let weights =
+            if self.id.kind == RepoKind::Model { weights(tree.as_deref(), &files) } else { Vec::new() };
+        Ok(CachedRevision {
+            files,
+            dangling,
+            missing,
+            listed,
+            weights,
+            ..self.revision(commit, refs, tree.as_deref()).await?
+        })
     }
 
     /// Without its files.

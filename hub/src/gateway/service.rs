@@ -1,5 +1,7 @@
 //! What a node does for others, if it is a gateway.
 
+mod card;
+
 use super::behind;
 use super::commits::Commits;
 use super::download::{Trouble, link};
@@ -206,6 +208,7 @@ impl Gateway {
         if may_wait && self.is_downloaded_elsewhere(&source).await {
             return Err(Refusal::unavailable(format!("another gateway is downloading {}", file.path)));
         }
+        let upstream = Arc::clone(&source.upstream);
         let read = async {
             let fetch = self.join(source, uid).await?;
             match fetch.read(offset, max, damages).await {
@@ -228,6 +231,9 @@ impl Gateway {
         // The download may have begun for another commit with the same content.
         if matches!(reply, Reply::Stored) && !repo.has_file(&file.commit, &file.path).await? {
             link(&repo, &file).await?;
+        }
+        if matches!(reply, Reply::Stored) && !is_background {
+            self.fetch_card(upstream, repo.id, file.commit, uid);
         }
         Ok(Answer { head: wire::encode(&reply).into(), body })
     }

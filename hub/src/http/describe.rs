@@ -8,6 +8,8 @@ use std::collections::HashSet;
 
 /// Where the cache has tags, in addition to the name that clients look for.
 pub(crate) const TAGS: &str = "refs/tags/";
+/// Where it has a branch whose short name belongs to a tag.
+pub(crate) const HEADS: &str = "refs/heads/";
 
 pub(crate) fn date(time: Timestamp) -> String {
     jiff::Timestamp::from_nanosecond(time.0.into()).unwrap_or_default().to_string()
@@ -65,14 +67,16 @@ pub(crate) fn refs(refs: &[(String, String)], with_pull_requests: bool) -> Value
     let tags: HashSet<&str> = refs.iter().filter_map(|(name, _)| name.strip_prefix(TAGS)).collect();
     let of = |prefix: &str, full: &str| -> Vec<Value> {
         let shown = refs.iter().filter_map(|(name, commit)| Some((name.strip_prefix(prefix)?, commit)));
-        let shown =
-            shown.filter(|(name, _)| !name.starts_with("refs/") && (prefix == TAGS || !tags.contains(name)));
+        let shown = shown.filter(|(name, _)| {
+            !name.starts_with("refs/") && tags.contains(name) == [TAGS, HEADS].contains(&prefix)
+        });
         shown
             .map(|(name, commit)| json!({ "name": name, "ref": format!("{full}{name}"), "targetCommit": commit }))
             .collect()
     };
+    let branches = [of("", HEADS), of(HEADS, HEADS)].concat();
     let mut all = json!({
-        "branches": of("", "refs/heads/"),
+        "branches": branches,
         "converts": of("refs/convert/", "refs/convert/"),
         "tags": of(TAGS, TAGS),
     });

@@ -53,6 +53,13 @@ pub(crate) enum Route {
         repo: RepoId,
         revision: String,
     },
+    PullRequests {
+        repo: RepoId,
+    },
+    PullRequest {
+        repo: RepoId,
+        number: u64,
+    },
     AuthCheck {
         repo: RepoId,
     },
@@ -166,6 +173,9 @@ impl Route {
             }
             ["refs"] => Self::Refs { repo },
             ["commits", at] => Self::Commits { repo, revision: revision(at) },
+            // Otherwise, this is the name of a repository.
+            ["discussions"] if repo.namespace().is_some() => Self::PullRequests { repo },
+            ["discussions", number] => Self::PullRequest { repo, number: number.parse().ok()? },
             ["auth-check"] => Self::AuthCheck { repo },
             ["xet-read-token", _] => Self::LargeFiles { repo },
             _ => return None,

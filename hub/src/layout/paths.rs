@@ -30,6 +30,8 @@ pub(crate) const MANAGED: &str = ".managed";
 pub(crate) const INBOXES: &str = ".incoming";
 /// Repositories get such a name before they are removed.
 pub(crate) const REMOVED_PREFIX: &str = ".removed-";
+/// And such a name until they have their first commit.
+pub(crate) const STAGED_PREFIX: &str = ".new-";
 
 // In a repository.
 pub(crate) const REFS: &str = "refs";
@@ -41,6 +43,7 @@ pub(crate) const ABSENT: &str = ".no_exist";
 pub(crate) const FOLDERS: &str = "folders";
 pub(crate) const PINS: &str = ".pins";
 pub(crate) const ORIGINS: &str = ".origins";
+pub(crate) const PULLS: &str = ".pulls";
 /// Commits to which branches move as soon as their files are here.
 pub(crate) const UPSTREAM: &str = ".upstream";
 /// Why they do not.

@@ -30,6 +30,10 @@ impl RepoKind {
         }
     }
 
+    pub(crate) fn singular(self) -> &'static str {
+        self.plural().trim_end_matches('s')
+    }
+
     pub fn from_plural(text: &str) -> Option<Self> {
         [Self::Model, Self::Dataset, Self::Space, Self::Kernel].into_iter().find(|kind| kind.plural() == text)
     }

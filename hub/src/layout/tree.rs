@@ -240,7 +240,7 @@ impl RepoEntry<'_> {
 }
 
 /// The files below a directory (`""`: the whole repository).
-fn below<'a>(files: &'a [RepoFile], dir: &str) -> &'a [RepoFile] {
+pub(crate) fn below<'a>(files: &'a [RepoFile], dir: &str) -> &'a [RepoFile] {
     let prefix = if dir.is_empty() { String::new() } else { format!("{dir}/") };
     let rest = &files[files.partition_point(|file| file.path < prefix)..];
     &rest[..rest.partition_point(|file| file.path.starts_with(&prefix))]

@@ -2,6 +2,9 @@
 
 use serde_json::{Map, Value, json};
 
+pub(crate) const README: &str = "README.md";
+/// Largest one that is read, or fetched without a request.
+pub(crate) const README_MAX: u64 = 1 << 20;
 /// Longest description, and most tags.
 const CARD_MAX: usize = 1 << 20;
 const TAGS_MAX: usize = 1_000;
@@ -45,6 +48,37 @@ pub(crate) fn info(readme: &str) -> Value {
 pub(crate) fn license(info: &Value) -> Option<&str> {
     let tag = || info["tags"].as_array()?.iter().find_map(|tag| tag.as_str()?.strip_prefix("license:"));
     info["cardData"]["license"].as_str().or_else(tag)
+}
+
+/// The task of a model, or the first one of a dataset.
+pub(crate) fn task(info: &Value) -> Option<&str> {
+    info["pipeline_tag"].as_str().or(info["cardData"]["task_categories"][0].as_str())
+}
+
+/// What a client is told before it uploads a card.
+pub(crate) enum CardFault {
+    Error(String),
+    Warning(String),
+}
+
+/// Only what the Hub certainly refuses is an error. YAML that cannot be read here may be fine for other parsers.
+pub(crate) fn check(readme: &str) -> Option<CardFault> {
+    let card = match parse(readme) {
+        Ok(card) if card.is_empty() => {
+            return Some(CardFault::Warning(
+                "the card has no metadata, so the catalogue shows no task or licence".into(),
+            ));
+        }
+        Ok(card) => card,
+        Err(why) => return Some(CardFault::Warning(why)),
+    };
+    let expect = |name: &str, what: &str, fits: fn(&Value) -> bool| {
+        let is_wrong = card.get(name).is_some_and(|value| !value.is_null() && !fits(value));
+        is_wrong.then(|| CardFault::Error(format!("{name:?} must be {what}")))
+    };
+    expect("model-index", "an array", Value::is_array)
+        .or_else(|| expect("pipeline_tag", "a string", Value::is_string))
+        .or_else(|| expect("library_name", "a string", Value::is_string))
 }
 
 /// The YAML with which a README.md begins; empty if there is none.

@@ -2,14 +2,16 @@
 
 use super::attributes::{self, ATTRIBUTES, IGNORE_MAX, ignored, is_ignored};
 use super::body::{BodyLimit, Sent, invalid};
-use super::card;
+use super::card::{self, README, README_MAX};
 use super::operations::NOT_THERE;
 use super::operations::{Header, Line, Lines, Operation, apply, commit_id, not_uploaded};
+use super::refs::branch_ref;
 use super::{Push, now};
 use crate::cache::cluster::HeldRepo;
 use crate::cache::history::PruneRule;
+use crate::cache::pulls::pull_ref;
 use crate::http::connection::repo_url;
-use crate::http::describe::{TAGS, date};
+use crate::http::describe::{HEADS, TAGS, date};
 use crate::http::json::parse_json;
 use crate::http::refusal::NO_ENTRY;
 use crate::http::refusal::Refusal;
@@ -30,12 +32,9 @@ use serde_json::{Value, json};
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
-/// Largest README.md that is read.
-const README_MAX: u64 = 1 << 20;
 /// How many small files are stored at the same time, and which are small enough to wait for others.
 const BLOBS_AT_ONCE: usize = 64;
 const SMALL_MAX: u64 = 64 << 10;
-const PULL_REQUESTS: &str = "refs/pr/";
 /// Most changes in a commit, and its longest message.
 const OPERATIONS_MAX: usize = 100_000;
 const MESSAGE_MAX: usize = 64 << 10;
@@ -164,12 +163,13 @@ impl Push<'_> {
         self.reserve(&repo.id).await?;
         let (header, operations) = self.read_commit(&repo.id, sent).await?;
         let lock = self.lock(&repo).await?;
-        let branch = branch.strip_prefix("refs/heads/").unwrap_or(branch);
         let refs = repo.refs().await?;
+        let branch =
+            &branch.strip_prefix(HEADS).map_or_else(|| branch.to_owned(), |name| branch_ref(name, &refs));
         let parent = head(&repo.id, branch, &refs)?;
-        let query = Query::parse(self.head.uri.query().unwrap_or_default().as_bytes());
-        let pull_request = query.is_set("create_pr").then(|| next_pull_request(&refs));
-        if pull_request.is_none() {
+        let opens_pull =
+            Query::parse(self.head.uri.query().unwrap_or_default().as_bytes()).is_set("create_pr");
+        if !opens_pull {
             self.require_free(&repo, branch).await?;
         }
         // It may be abbreviated.
@@ -177,7 +177,8 @@ impl Push<'_> {
             parent.as_ref().is_some_and(|parent| named.len() >= 5 && parent.starts_with(named))
         };
         if header.parent_commit.as_ref().is_some_and(|named| !is_parent(named)) {
-            let message = format!("{branch} has changed since this commit was prepared; try again");
+            // The Hub's words, which programs look for.
+            let message = "The branch was updated since you opened this page. Please refresh and try again.";
             return Err(Refusal::new(StatusCode::PRECONDITION_FAILED, message));
         }
         let before = match &parent {
@@ -200,6 +201,10 @@ impl Push<'_> {
             }));
         }
         let Header { summary, description, .. } = header;
+        let mut pull_request = None;
+        if opens_pull {
+            pull_request = Some(self.record_pull(&lock, &repo.id, &summary, branch).await?);
+        }
         let commit = match parent {
             // There is nothing to commit, or this request was repeated.
             Some(parent) if files == before && pull_request.is_none() => parent,
@@ -210,7 +215,7 @@ impl Push<'_> {
                     "commit": self.about_commit(&summary, &description, parent.as_deref()).await,
                     "info": self.info(&files, &blobs).await?,
                 });
-                let target = pull_request.map(|number| format!("{PULL_REQUESTS}{number}"));
+                let target = pull_request.map(pull_ref);
                 self.add(
                     lock,
                     &repo.id,
@@ -321,8 +326,7 @@ impl Push<'_> {
 
     /// What README.md tells about the repository.
     async fn info(&self, files: &[RepoFile], blobs: &HashMap<String, Attr>) -> Result<Value, Refusal> {
-        let readme =
-            files.iter().find(|file| file.path == "README.md").and_then(|file| blobs.get(file.etag()));
+        let readme = files.iter().find(|file| file.path == README).and_then(|file| blobs.get(file.etag()));
         let is_readable = |blob: &&Attr| blob.kind == FileKind::File && blob.size <= README_MAX;
         let Some(blob) = readme.filter(is_readable) else { return Ok(Value::Null) };
         let text = self.store.open(blob).await?.read_all(README_MAX).await?;
@@ -363,19 +367,16 @@ fn head(repo: &RepoId, branch: &str, refs: &[(String, String)]) -> Result<Option
     let find = |name: &str| refs.iter().find(|(found, _)| found == name).map(|(_, commit)| commit.clone());
     match find(branch) {
         Some(_) if find(&format!("{TAGS}{branch}")).is_some() => {
-            Err(invalid(format!("{branch} is a tag; commits need a branch")))
+            Err(invalid(format!("{branch} is a tag; commits need a branch, such as {HEADS}{branch}")))
         }
         Some(commit) => Ok(Some(commit)),
-        None if is_commit(branch) => Err(invalid("commits need a branch")),
+        None if is_commit(branch) => Err(Refusal {
+            message: format!("{branch} is a commit; commits need a branch"),
+            ..Refusal::no_revision(repo, branch)
+        }),
         None if refs.is_empty() && branch == "main" => Ok(None),
         None => Err(Refusal::no_revision(repo, branch)),
     }
-}
-
-/// A pull request is a branch with a number.
-fn next_pull_request(refs: &[(String, String)]) -> u64 {
-    let numbers = refs.iter().filter_map(|(name, _)| name.strip_prefix(PULL_REQUESTS)?.parse::<u64>().ok());
-    numbers.max().unwrap_or(0).saturating_add(1)
 }
 
 /// All files of a commit. A repository that was only downloaded in part cannot be continued.

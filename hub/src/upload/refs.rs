@@ -1,9 +1,12 @@
-//! Creates and deletes branches and tags. Both are files below `refs`, where clients look for them; a tag is also in
-//! `refs/refs/tags`, which tells it from a branch.
+//! Creates and deletes branches, tags and pull requests. All are files below `refs`, where clients look for
+//! them; a tag is also in `refs/refs/tags`, which tells it from a branch. As in git, a name that both have
+//! means the tag; the branch is then in `refs/refs/heads`.
 
-use super::Push;
 use super::body::invalid;
-use crate::http::describe::TAGS;
+use super::{Push, now};
+use crate::cache::io::Locked;
+use crate::cache::pulls::{PullRequest, TITLE_MAX, pull_ref};
+use crate::http::describe::{HEADS, TAGS, date};
 use crate::http::refusal::Refusal;
 use crate::layout::repo_id::{RepoId, is_commit, split_path};
 use crate::threads::task_failed;
@@ -22,6 +25,36 @@ pub(crate) struct NewTag {
     tag: String,
 }
 
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct NewDiscussion {
+    title: String,
+    #[serde(default)]
+    pull_request: bool,
+}
+
+pub(super) fn no_discussions() -> Refusal {
+    invalid(
+        "hfcache has no discussions and does not merge. To accept a pull request, upload its files to the \
+         branch; to close it, delete the branch refs/pr/NUMBER",
+    )
+}
+
+fn has_tag(name: &str, refs: &[(String, String)]) -> bool {
+    refs.iter().any(|(old, _)| old.strip_prefix(TAGS) == Some(name))
+}
+
+/// Where the branch with this short name is or would be stored.
+pub(super) fn branch_ref(name: &str, refs: &[(String, String)]) -> String {
+    if has_tag(name, refs) { format!("{HEADS}{name}") } else { name.to_owned() }
+}
+
+/// With the Hub's words, which programs look for.
+fn taken(name: &str, is_tag: bool) -> Refusal {
+    let prefix = if is_tag { TAGS } else { HEADS };
+    Refusal::new(StatusCode::CONFLICT, format!("Reference {prefix}{name} already exists"))
+}
+
 /// Refuses names that no branch can have next to these.
 fn check_new(name: &str, refs: &[(String, String)]) -> Result<(), Refusal> {
     // Git has no such names.
@@ -32,7 +65,7 @@ fn check_new(name: &str, refs: &[(String, String)]) -> Result<(), Refusal> {
     let is_below = |a: &str, b: &str| a.strip_prefix(b).is_some_and(|rest| rest.starts_with('/'));
     let conflict = refs.iter().find(|(old, _)| old == name || is_below(old, name) || is_below(name, old));
     match conflict {
-        Some((old, _)) => Err(Refusal::new(StatusCode::CONFLICT, format!("Reference {old} already exists"))),
+        Some((old, _)) => Err(taken(old, has_tag(old, refs))),
         None => Ok(()),
     }
 }
@@ -60,11 +93,28 @@ impl Push<'_> {
     async fn create_ref(&self, id: &RepoId, name: &str, start: &str, is_tag: bool) -> Result<Value, Refusal> {
         let repo = self.writable(id).await?;
         let lock = self.lock(&repo).await?;
-        check_new(name, &repo.refs().await?)?;
         let commit = repo.commit(start).await?.ok_or_else(|| Refusal::no_revision(&repo.id, start))?;
-        let names: Vec<String> =
-            is_tag.then(|| format!("{TAGS}{name}")).into_iter().chain([name.to_owned()]).collect();
-        let changed = self.store.repo(&repo.id);
+        let refs = repo.refs().await?;
+        let stored = branch_ref(name, &refs);
+        if is_tag || stored == name {
+            check_new(name, &refs)?;
+        } else if refs.iter().any(|(old, _)| *old == stored) {
+            return Err(taken(name, false));
+        }
+        let names = is_tag.then(|| format!("{TAGS}{name}")).into_iter().chain([stored]).collect();
+        self.store_refs(lock, &repo.id, names, commit).await?;
+        self.note(&repo.id, "created branch or tag", Some(name));
+        Ok(json!({}))
+    }
+
+    async fn store_refs(
+        &self,
+        lock: Locked,
+        id: &RepoId,
+        names: Vec<String>,
+        commit: String,
+    ) -> Result<(), Refusal> {
+        let changed = self.store.repo(id);
         // Also if the client goes away, so that whoever gets the lock next finds the result.
         let created = tokio::spawn(async move {
             for name in &names {
@@ -72,9 +122,41 @@ impl Push<'_> {
             }
             changed.sync(names.iter().map(|name| changed.id.ref_path(name))).await
         });
-        created.await.map_err(task_failed)??;
-        self.note(&repo.id, "created branch or tag", Some(name));
-        Ok(json!({}))
+        Ok(created.await.map_err(task_failed)??)
+    }
+
+    /// Clients that upload a folder in several commits begin with this.
+    pub(super) async fn open_pull_request(
+        &self,
+        id: &RepoId,
+        wanted: &NewDiscussion,
+    ) -> Result<Value, Refusal> {
+        if !wanted.pull_request {
+            return Err(no_discussions());
+        }
+        let repo = self.writable(id).await?;
+        let lock = self.lock(&repo).await?;
+        let commit = repo.commit("main").await?.ok_or_else(|| Refusal::no_revision(&repo.id, "main"))?;
+        let number = self.record_pull(&lock, &repo.id, &wanted.title, "main").await?;
+        self.store_refs(lock, &repo.id, vec![pull_ref(number)], commit).await?;
+        self.note(&repo.id, "created branch or tag", Some(&pull_ref(number)));
+        Ok(json!({ "num": number }))
+    }
+
+    pub(super) async fn record_pull(
+        &self,
+        lock: &Locked,
+        id: &RepoId,
+        title: &str,
+        base: &str,
+    ) -> Result<u64, Refusal> {
+        let pull = PullRequest {
+            title: title.chars().take(TITLE_MAX).collect(),
+            author: self.user_name().await,
+            date: date(now()),
+            base: Some(base.trim_start_matches(HEADS).to_owned()),
+        };
+        Ok(self.store.repo(id).record_pull(lock, &pull).await?)
     }
 
     pub(super) async fn delete_branch(&self, id: &RepoId, name: &str) -> Result<Value, Refusal> {
@@ -93,14 +175,24 @@ impl Push<'_> {
         let _lock = self.lock(&repo).await?;
         self.require_free(&repo, name).await?;
         let refs = repo.refs().await?;
-        let tag = format!("{TAGS}{name}");
-        let exists = |name: &str| refs.iter().any(|(old, _)| old == name);
-        if !exists(name) || exists(&tag) != is_tag {
-            return Err(Refusal::no_revision(&repo.id, name));
+        let find = |name: &str| refs.iter().find(|(old, _)| old == name).map(|(_, commit)| commit);
+        let branch = branch_ref(name, &refs);
+        let stored = if is_tag { format!("{TAGS}{name}") } else { branch.clone() };
+        if find(&stored).is_none() {
+            let message = format!("Invalid rev id: {name}");
+            return Err(Refusal { message, ..Refusal::no_revision(&repo.id, name) });
         }
-        self.store.repo(&repo.id).remove_ref(name).await?;
+        self.require_free(&repo, &branch).await?;
+        let changed = self.store.repo(&repo.id);
+        match find(&branch) {
+            _ if !is_tag => {}
+            // The branch gets the short name.
+            Some(commit) => changed.set_ref(name, commit).await?,
+            None => changed.remove_ref(name).await?,
+        }
+        changed.remove_ref(&stored).await?;
         if is_tag {
-            self.store.repo(&repo.id).remove_ref(&tag).await?;
+            changed.remove_ref(&branch).await?;
         }
         self.note(&repo.id, "deleted branch or tag", Some(name));
         Ok(json!({}))

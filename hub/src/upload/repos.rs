@@ -1,26 +1,29 @@
-//! Creates, moves and removes repositories, and changes who may use them.
+//! Creates, moves and removes repositories.
 
 use super::Push;
 use super::attributes::{self, ATTRIBUTES};
 use super::body::invalid;
 use super::operations::commit_id;
-use crate::accounts;
+use super::settings::Settings;
+use crate::cache::add::Addition;
+use crate::cache::cluster::gate::RepoGate;
+use crate::cache::cluster::store::Store;
 use crate::cache::cluster::{HeldRepo, is_only_rule};
-use crate::cache::io::CacheIo;
+use crate::cache::io::{CacheIo, Locked, random_suffix};
 use crate::cache::pins::require_no_pods;
 use crate::cache::remove::Departure;
 use crate::http::connection::repo_url;
-use crate::http::describe::is_private;
 use crate::http::refusal::Refusal;
 use crate::http::response::{Answered, json_response};
 use crate::layout::etag::git_oid;
-use crate::layout::paths::RepoLock;
+use crate::layout::paths::{RepoLock, STAGED_PREFIX};
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::tree::RepoFile;
 use crate::layout::tree::Tree;
 use crate::managed::rights;
-use hfcache_base::Kind;
-use hfcache_base::meta::Share;
+use crate::threads::task_failed;
+use hfcache_base::meta::{Attr, FileKind, Share};
+use hfcache_base::{Kind, Result};
 use hyper::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -45,32 +48,52 @@ pub(crate) struct Move {
     kind: Option<String>,
 }
 
-#[derive(Deserialize)]
-pub(crate) struct Settings {
-    /// In newer clients.
-    visibility: Option<String>,
-    /// In older ones.
-    private: Option<bool>,
-    #[serde(default)]
-    gated: Value,
-}
-
-impl Settings {
-    /// `None` leaves it as it is.
-    fn is_private(&self) -> Result<Option<bool>, Refusal> {
-        match self.visibility.as_deref() {
-            None => Ok(self.private),
-            Some("private") => Ok(Some(true)),
-            Some("public") => Ok(Some(false)),
-            Some(other) => Err(invalid(format!("visibility must be public or private, not {other}"))),
-        }
-    }
-}
-
 pub(super) fn repo_id(kind: Option<&str>, name: &str) -> Result<RepoId, Refusal> {
     let kind = RepoKind::from_singular(kind.unwrap_or("model"));
     let kind = kind.ok_or_else(|| invalid("type must be model, dataset, space or kernel"))?;
     RepoId::new(kind, name).ok_or_else(|| invalid(format!("{name:?} is not a valid name for a repository")))
+}
+
+enum Readers {
+    Unchanged,
+    Group(Share),
+    Gate(RepoGate),
+}
+
+/// A repository with the first commit that it has on the Hub, so that it can be read and branched.
+struct NewRepo {
+    id: RepoId,
+    lock: Locked,
+    readers: Readers,
+    attributes: Vec<u8>,
+    addition: Addition,
+}
+
+impl NewRepo {
+    async fn fill(&self, store: &Store) -> Result<()> {
+        let dir = store.dir(&self.id.directory()).await?;
+        match &self.readers {
+            Readers::Unchanged => {}
+            Readers::Group(share) => store.share(&dir, *share).await?,
+            Readers::Gate(gate) => store.as_root().set_gate(&dir, gate).await?,
+        }
+        store.put_blobs(&self.id, &[(git_oid(&self.attributes), self.attributes.clone())]).await?;
+        store.repo(&self.id).add(&self.lock, &self.addition).await.map(drop)
+    }
+
+    async fn stage(&self, store: &Store) -> Result<()> {
+        let staged = format!("{STAGED_PREFIX}{}", random_suffix()?);
+        let published = async {
+            self.fill(&store.staging(&self.id, &staged)).await?;
+            store.publish_repo(&staged, &self.id).await
+        };
+        let published = published.await;
+        if published.is_err() {
+            // Otherwise, it goes after a day.
+            let _ = store.remove_all(&staged).await;
+        }
+        published
+    }
 }
 
 impl Push<'_> {
@@ -89,23 +112,20 @@ impl Push<'_> {
             repo = stored;
         }
         self.authorize(&repo).await?;
-        let share = match wanted.settings.is_private()? {
-            Some(true) => Some(self.private(&repo).await?),
-            _ => None,
-        };
-        if self.store.find(&repo.directory()).await?.as_ref().is_some_and(is_only_rule) {
-            // It gets the readers that it had before its removal, or that an administrator has chosen.
-            self.writable(&repo).await?;
-            return self.start(&repo).await;
+        // Most ranks of a job need not wait for the lock.
+        if self.store.as_root().repo(&repo).read_ref("main").await?.is_some() {
+            return self.exists(&repo);
         }
-        let dir = match self.store.create_repo(&repo).await {
-            Err(e) if e.kind() == Kind::Exists => return self.exists(&repo),
-            made => made?,
-        };
-        if let Some(share) = share {
-            self.store.share(&dir, share).await?;
+        let lock = self.store.repo(&repo).lock(RepoLock::Commit).await?;
+        let dir = self.store.find(&repo.directory()).await?.filter(|dir| dir.kind != FileKind::Symlink);
+        // The size of a directory is the number of its entries.
+        if dir.as_ref().is_some_and(|dir| dir.size > 0)
+            || !self.create(lock, &repo, dir, &wanted.settings).await?
+        {
+            return self.exists(&repo);
         }
-        self.start(&repo).await
+        self.note(&repo, "created", None);
+        Ok(json_response(StatusCode::OK, &json!({ "url": repo_url(self.head, &repo), "name": repo.name })))
     }
 
     fn exists(&self, id: &RepoId) -> Answered {
@@ -115,64 +135,46 @@ impl Push<'_> {
         Ok(json_response(StatusCode::CONFLICT, &answer))
     }
 
-    /// Gives a repository the first commit that it has on the Hub, so that it can be read and branched.
-    async fn start(&self, id: &RepoId) -> Answered {
-        let repo = self.store.repo(id);
-        let lock = repo.lock(RepoLock::Commit).await?;
-        if !repo.refs().await?.is_empty() {
-            // Somebody was faster.
-            return self.exists(id);
+    /// Builds a repository under another name, unless it has an empty directory. Returns `false` if a client
+    /// of the mount has taken the name meanwhile.
+    async fn create(
+        &self,
+        lock: Locked,
+        id: &RepoId,
+        empty: Option<Attr>,
+        settings: &Settings,
+    ) -> Result<bool, Refusal> {
+        let private = settings.is_private()?.unwrap_or(false);
+        let readers = match settings.approval(None)? {
+            // It gets those that it had before its removal, or that an administrator has chosen.
+            _ if empty.as_ref().is_some_and(is_only_rule) => Readers::Unchanged,
+            Some(approval) => Readers::Gate(self.new_gate(id, approval, private).await?),
+            None if private => Readers::Group(self.private(id).await?),
+            None => Readers::Unchanged,
+        };
+        if empty.is_some() {
+            self.writable(id).await?;
         }
         let title = "initial commit";
         let attributes = attributes::initial(id.kind == RepoKind::Dataset).into_bytes();
         let files = vec![RepoFile::of_blob(ATTRIBUTES.into(), git_oid(&attributes), attributes.len() as u64)];
-        self.store.put_blobs(id, &[(git_oid(&attributes), attributes)]).await?;
         let commit = commit_id(None, &files, title);
         let about = json!({ "commit": self.about_commit(title, "", None).await });
-        self.add(lock, id, "main", &commit, Tree::new(files, about)).await?;
-        self.note(id, "created", None);
-        Ok(json_response(StatusCode::OK, &json!({ "url": repo_url(self.head, id), "name": id.name })))
-    }
-
-    /// Who may use a private repository.
-    async fn private(&self, repo: &RepoId) -> Result<Share, Refusal> {
-        let namespace = repo.namespace().unwrap_or_default();
-        let group = match self.user {
-            Some(user) => {
-                accounts::own_group(self.accounts, user, namespace).await.or(user.gids.first().copied())
-            }
-            None => None,
-        };
-        match group {
-            Some(group) => Ok(Share { group: Some(group) }),
-            None => Err(Refusal::new(
-                StatusCode::FORBIDDEN,
-                "only users that this node can identify may have private repositories",
-            )),
+        let addition = self.addition("main", &commit, Tree::new(files, about));
+        let new = NewRepo { id: id.clone(), lock, readers, attributes, addition };
+        let store = self.store.clone();
+        // Also if the client goes away.
+        let created = tokio::spawn(async move {
+            if empty.is_some() { new.fill(&store).await } else { new.stage(&store).await }
+        });
+        match created.await.map_err(task_failed)? {
+            Err(e) if e.kind() == Kind::Exists => Ok(false),
+            created => Ok(created.map(|()| true)?),
         }
-    }
-
-    pub(super) async fn change_settings(&self, id: &RepoId, settings: &Settings) -> Result<Value, Refusal> {
-        let repo = self.writable(id).await?;
-        if !matches!(settings.gated, Value::Null | Value::Bool(false)) {
-            return Err(invalid("access requests are not supported; make the repository private instead"));
-        }
-        let share = match settings.is_private()? {
-            Some(true) => self.private(&repo.id).await?,
-            Some(false) => Share { group: None },
-            None => return Ok(json!({})),
-        };
-        if is_private(repo.dir()) != share.group.is_some() {
-            // Others would lose it.
-            self.require_unpinned(&repo).await?;
-            self.store.share(repo.dir(), share).await?;
-            self.note(&repo.id, if share.group.is_some() { "made private" } else { "made public" }, None);
-        }
-        Ok(json!({}))
     }
 
     /// The pins of pods hold against everybody, and in a managed cache the others against everybody else.
-    async fn require_unpinned(&self, repo: &HeldRepo) -> Result<(), Refusal> {
+    pub(super) async fn require_unpinned(&self, repo: &HeldRepo) -> Result<(), Refusal> {
         let pins = repo.pins().await?;
         match self.managed {
             Some(_) => {
@@ -214,9 +216,10 @@ impl Push<'_> {
         let _lock = self.lock(&repo).await?;
         self.require_unpinned(&repo).await?;
         match self.store.move_repo(&repo.id, &to).await {
-            Err(e) if e.kind() == Kind::Exists => {
-                Err(Refusal::new(StatusCode::CONFLICT, format!("{} already exists", to.name)))
-            }
+            Err(e) if e.kind() == Kind::Exists => Err(Refusal::new(
+                StatusCode::CONFLICT,
+                format!("A {} repository called {} already exists", to.kind.singular(), to.name),
+            )),
             moved => {
                 moved?;
                 self.note(&repo.id, "renamed", Some(&to.name));

@@ -1,5 +1,6 @@
 //! What a request to change something asks for, by its method and path. Pure.
 
+use crate::cache::cluster::gate::AccessStatus;
 use crate::http::route::{of_repo, parts};
 use crate::http::signed_url::{Pass, Purpose};
 use crate::layout::repo_id::{RepoId, RepoKind, is_hex};
@@ -13,6 +14,27 @@ pub(crate) enum Route {
     Settings {
         repo: RepoId,
     },
+    AskAccess {
+        repo: RepoId,
+    },
+    DecideAccess {
+        repo: RepoId,
+    },
+    AccessRequests {
+        repo: RepoId,
+        status: AccessStatus,
+    },
+    LfsFiles {
+        repo: RepoId,
+    },
+    DeleteLfsFiles {
+        repo: RepoId,
+    },
+    OpenPullRequest {
+        repo: RepoId,
+    },
+    /// Comments on a pull request, or merges or closes it.
+    Discuss,
     MayWrite {
         repo: RepoId,
     },
@@ -110,6 +132,15 @@ impl Route {
         let text = |text: &str| text.to_owned();
         Some(match (method.as_str(), rest) {
             ("PUT", ["settings"]) => Self::Settings { repo },
+            ("POST", ["user-access-request", "grant" | "handle"]) => Self::DecideAccess { repo },
+            ("GET", ["user-access-request", status]) => {
+                Self::AccessRequests { repo, status: serde_json::from_value((*status).into()).ok()? }
+            }
+            // Otherwise, this is the name of a repository.
+            ("GET", ["lfs-files"]) if repo.namespace().is_some() => Self::LfsFiles { repo },
+            ("POST", ["lfs-files", "batch"]) => Self::DeleteLfsFiles { repo },
+            ("POST", ["discussions"]) => Self::OpenPullRequest { repo },
+            ("POST", ["discussions", number, ..]) if number.parse::<u64>().is_ok() => Self::Discuss,
             ("GET", ["auth-check", "write"]) => Self::MayWrite { repo },
             ("POST", ["preupload", branch]) => Self::Preupload { repo, branch: text(branch) },
             ("POST", ["commit", branch]) => Self::Commit { repo, branch: text(branch) },
@@ -125,6 +156,9 @@ impl Route {
     }
 
     fn of_git(repo: RepoId, rest: &[&str]) -> Option<Self> {
+        if rest == ["ask-access"] {
+            return Some(Self::AskAccess { repo });
+        }
         let ["info", "lfs", "objects", "batch"] = rest else { return None };
         Some(Self::LfsBatch { repo: RepoId::new(repo.kind, repo.name.strip_suffix(".git")?)? })
     }

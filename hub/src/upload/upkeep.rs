@@ -1,10 +1,10 @@
-//! Removes what was never finished: parts of files, imports, and repositories whose removal was interrupted.
+//! Removes what was never finished: parts of files, imports, and repositories whose creation or removal was interrupted.
 
 use super::xorbs::purge_all;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
 use crate::http::signed_url::{DAY, today};
-use crate::layout::paths::{BLOBS, GATEWAY_LOCKS, INBOXES, REMOVED_PREFIX, UNFINISHED};
+use crate::layout::paths::{BLOBS, GATEWAY_LOCKS, INBOXES, REMOVED_PREFIX, STAGED_PREFIX, UNFINISHED};
 use crate::layout::repo_id::RepoId;
 use hfcache_base::Result;
 use hfcache_base::meta::FileKind;
@@ -17,7 +17,9 @@ const IMPORT_DAYS: u32 = 7;
 pub(crate) async fn clean_up(store: &Store) -> Result<()> {
     let io: &dyn CacheIo = store;
     for name in io.names("").await? {
-        if name.starts_with(REMOVED_PREFIX) {
+        if name.starts_with(REMOVED_PREFIX)
+            || name.starts_with(STAGED_PREFIX) && is_older(io, &name, DAY).await?
+        {
             io.remove_all(&name).await?;
         } else if let Some(id) = RepoId::from_directory(name.as_bytes()) {
             for day in io.names(&id.path(UNFINISHED)).await? {

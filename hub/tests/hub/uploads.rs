@@ -264,6 +264,62 @@ async fn concurrent_commits_are_all_kept() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_repository_exists_whole_or_not_at_all() {
+    let desk = Desk::new().await;
+    let rank = async |_| {
+        let (status, _) =
+            desk.ask("POST", "/api/repos/create", r#"{"name":"tiny","organization":"acme"}"#).await;
+        assert!(desk.read("main/.gitattributes").await.is_some(), "after {status}");
+        status
+    };
+    let cache = desk.node.lookup(ROOT, "hub").await.expect("find the cache").attr.ino;
+    let onlooker = async {
+        while desk.node.lookup(cache, "models--acme--tiny").await.is_err() {
+            tokio::task::yield_now().await;
+        }
+        assert!(desk.read("main/.gitattributes").await.is_some());
+    };
+    let (mut statuses, ()) = tokio::join!(futures::future::join_all((0..8).map(rank)), onlooker);
+    statuses.sort_unstable();
+    assert_eq!(statuses, [200, 409, 409, 409, 409, 409, 409, 409]);
+
+    // Another node is at work on the first, and has crashed over the second.
+    desk.node.mkdir(cache, ".new-1").await.expect("make a directory");
+    let left = desk.node.mkdir(cache, ".new-2").await.expect("make a directory");
+    let set = SetAttr { mtime: Some(SetTime::To(Timestamp(1))), ..SetAttr::default() };
+    desk.node.setattr(left, set).await.expect("make it old");
+    desk.hub.clean_up().await.expect("clean up");
+    assert!(desk.node.lookup(cache, ".new-1").await.is_ok());
+    assert!(desk.node.lookup(cache, ".new-2").await.is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_file_is_deleted_unless_it_is_pinned() {
+    let desk = Desk::new().await;
+    desk.create().await;
+    let oid = sha256(b"weights");
+    assert_eq!(desk.upload(&oid, b"weights").await, 200);
+    let old = desk.must_commit("first", &[large("model.bin", &oid, None), small("x", b"1")]).await;
+    let dir = async |parent, name| desk.node.lookup(parent, name).await.expect("find a directory").attr.ino;
+    let repo = dir(dir(ROOT, "hub").await, "models--acme--tiny").await;
+    let delete = async || {
+        let asked = json!({ "deletions": { "sha": [oid], "rewriteHistory": true } });
+        desk.ask("POST", &format!("{REPO}/lfs-files/batch"), asked.to_string()).await.0
+    };
+    assert_eq!(delete().await, 200);
+    assert!(desk.node.lookup(dir(repo, "blobs").await, &oid).await.is_err());
+    assert_eq!(desk.read(&format!("{old}/x")).await, None);
+    assert_eq!(desk.read("main/x").await, Some(b"1".to_vec()));
+
+    assert_eq!(desk.upload(&oid, b"weights").await, 200);
+    let pinned = desk.must_commit("again", &[large("model.bin", &oid, None)]).await;
+    let pins = desk.node.mkdir(repo, ".pins").await.expect("make a directory");
+    desk.node.put(pins, &pinned, b"").await;
+    assert_eq!(delete().await, 409);
+    assert_eq!(desk.read("main/model.bin").await, Some(b"weights".to_vec()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn branches_and_tags() {
     let desk = Desk::new().await;
     desk.create().await;
@@ -287,7 +343,9 @@ async fn branches_and_tags() {
     assert_eq!(desk.read("v1/x").await, Some(b"1".to_vec()));
     for (method, path, status) in [
         ("POST", "branch/old", 409),
+        ("POST", "branch/v1", 200),
         ("POST", "branch/v1", 409),
+        ("DELETE", "branch/v1", 200),
         ("POST", "branch/try", 409),
         ("DELETE", "branch/main", 403),
         ("DELETE", "branch/v1", 404),

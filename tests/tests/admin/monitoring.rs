@@ -325,7 +325,7 @@ fn catalogue(cluster: &Cluster) {
         "config.json",
         "from_pretrained(\"shown/model\")",
         "<img src=x",
-        "Complete\nyes",
+        "In the cache\nall files",
     ] {
         shows(words);
     }

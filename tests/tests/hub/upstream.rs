@@ -172,7 +172,11 @@ fn ls_takes_large_repositories_from_the_counters(site: &Site) {
     let bob = site.login("bob", 1);
     let row = || bob.ok("hfcache ls | grep acme/wide | xargs");
     bob.ok("hfcache pull acme/wide --exclude 7");
-    assert!(row().starts_with("acme/wide 2.0 MiB 1023 ") && row().ends_with(" incomplete"), "{}", row());
+    assert!(
+        row().starts_with("acme/wide 2.0 MiB 1023 ") && row().ends_with(" 1023 of 1024 files"),
+        "{}",
+        row()
+    );
     bob.ok("hfcache pull acme/wide");
     assert!(
         row().starts_with("acme/wide 2.0 MiB 1024 ") && row().ends_with(" ago main download"),

@@ -15,7 +15,7 @@ use hyper::StatusCode;
 
 /// Attribute of the directories whose lists are kept here. Others belong to uploads, or to an administrator.
 const MARK: &[u8] = b"trusted.hfcache.gated";
-const ALL: u32 = 7;
+pub(super) const ALL: u32 = 7;
 
 impl Store {
     /// Whether the other Hub decides who may use the repository in this directory.
@@ -67,7 +67,7 @@ impl Store {
     }
 
     /// Adds a user to the lists of a directory and of everything in it. What is created meanwhile inherits the entry.
-    async fn open_to(&self, top: &Attr, uid: u32) -> Result<()> {
+    pub(super) async fn open_to(&self, top: &Attr, uid: u32) -> Result<()> {
         if uid == User::SUPERUSER.uid || self.acl(top, ACCESS).await?.permissions(Tag::User(uid)).is_some() {
             return Ok(());
         }
@@ -82,6 +82,12 @@ impl Store {
         self.change_below(top, |inode| open(inode, &[DEFAULT, ACCESS])).await?;
         // Last, so that an interrupted change is repeated.
         open(top.clone(), &[ACCESS]).await
+    }
+
+    /// The users that the list of a directory names.
+    pub(super) async fn listed_users(&self, dir: &Attr) -> Result<Vec<u32>> {
+        let user = |(tag, _): &(Tag, u32)| if let Tag::User(uid) = tag { Some(*uid) } else { None };
+        Ok(self.acl(dir, ACCESS).await?.entries().iter().filter_map(user).collect())
     }
 
     async fn acl(&self, inode: &Attr, name: &[u8]) -> Result<Acl> {

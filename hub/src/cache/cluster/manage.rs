@@ -5,21 +5,23 @@ use crate::cache::io::CacheIo;
 use crate::layout::paths::REMOVED_PREFIX;
 use crate::layout::repo_id::RepoId;
 use futures::TryFutureExt;
-use hfcache_base::meta::{Attr, FileKind, NewNode, RenameMode, SetAttr, Share};
+use hfcache_base::meta::{Attr, FileKind, RenameMode, SetAttr, Share};
 use hfcache_base::{Kind, Result};
 
 const STICKY: u32 = 0o1000;
 
 impl Store {
-    /// Creates the directory of a repository. Fails with [`Kind::Exists`] if there is one.
-    pub(crate) async fn create_repo(&self, repo: &RepoId) -> Result<Attr> {
+    /// Gives a staged repository its name. Fails with [`Kind::Exists`] if that is taken.
+    pub(crate) async fn publish_repo(&self, staged: &str, repo: &RepoId) -> Result<()> {
         let name = repo.directory();
         if self.read_link(&name).await?.is_some() {
             // The old name of a repository that has moved may be used again.
             self.remove(&name).await?;
         }
-        let made = self.make(&self.dir("").await?, &name, NewNode::Directory, DIRECTORY_MODE).await?;
-        made.ok_or_else(|| Kind::Exists.into())
+        let (hub, dir) = self.find_to_change(staged).await?.ok_or(Kind::NotFound)?;
+        let from = (hub.ino, staged.as_bytes());
+        self.files.rename(self.caller(), from, (hub.ino, name.as_bytes()), RenameMode::NoReplace).await?;
+        self.files.fsync_names(dir.ino).await
     }
 
     /// Renames a repository, and leaves a link at its old name. Fails with [`Kind::Exists`] if the new name is taken.

@@ -30,12 +30,21 @@ pub(crate) struct Store {
     pub(crate) payer: Option<Payer>,
     /// The directories at the top of the cache as a task has first found them.
     seen: Option<Arc<Mutex<HashMap<String, InodeId>>>>,
+    /// The directory of a repository that is being created, and the name that it has until then.
+    staged: Option<Arc<(String, String)>>,
 }
 
 impl Store {
     /// For what the cluster does by itself.
     pub(crate) fn new(files: &Files, root: InodeId) -> Self {
-        Self { files: NodeFiles::new(files), root, user: Some(User::SUPERUSER), payer: None, seen: None }
+        Self {
+            files: NodeFiles::new(files),
+            root,
+            user: Some(User::SUPERUSER),
+            payer: None,
+            seen: None,
+            staged: None,
+        }
     }
 
     pub(crate) fn as_user(&self, user: Option<&User>) -> Self {
@@ -46,6 +55,21 @@ impl Store {
     /// have other readers.
     pub(crate) fn for_one_task(&self) -> Self {
         Self { seen: Some(Arc::default()), ..self.clone() }
+    }
+
+    /// Finds a repository in a directory of another name, where nobody else looks for it.
+    pub(crate) fn staging(&self, id: &RepoId, directory: &str) -> Self {
+        Self { staged: Some(Arc::new((id.directory(), directory.to_owned()))), ..self.clone() }
+    }
+
+    /// The names on the way to a path in the cache.
+    fn names_to<'a>(&'a self, path: &'a str) -> impl Iterator<Item = &'a str> + Send {
+        let mut names = path.split_terminator('/');
+        let top = names.next().map(|top| match self.staged.as_deref() {
+            Some((repo, staged)) if repo == top => staged.as_str(),
+            _ => top,
+        });
+        top.into_iter().chain(names)
     }
 
     /// The first directory that this task has found under a name at the top.
@@ -91,7 +115,7 @@ impl Store {
     /// What is at a path in the cache; the empty one is the cache itself. Does not follow links.
     pub(crate) async fn find(&self, path: &str) -> Result<Option<Attr>> {
         let mut at = self.files.attr(self.root).await?.attr;
-        for (depth, name) in [HUB].into_iter().chain(path.split_terminator('/')).enumerate() {
+        for (depth, name) in [HUB].into_iter().chain(self.names_to(path)).enumerate() {
             let Some(next) = self.find_in(&at, name).await? else { return Ok(None) };
             if depth == 1 {
                 self.first_seen(name, &next);
@@ -121,7 +145,7 @@ impl Store {
     /// The directory at a path in the cache. Creates what does not exist, except a repository.
     pub(crate) async fn dir(&self, path: &str) -> Result<Attr> {
         let mut at = self.find("").await?.ok_or(Kind::NotFound)?;
-        for (depth, name) in path.split_terminator('/').enumerate() {
+        for (depth, name) in self.names_to(path).enumerate() {
             let found = self.find_in(&at, name).await?;
             if depth == 0
                 && found.as_ref().is_none_or(|dir| self.first_seen(name, dir) != dir.ino)

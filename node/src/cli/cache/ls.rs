@@ -8,7 +8,9 @@ use crate::handlers::cache::copies::{LocalCopies, LocalCopy};
 use crate::units::{list, utc};
 use clap::ValueEnum;
 use hfcache_base::meta::Timestamp;
-use hfcache_hub::{CachedRepo, CachedRevision, CommitSource, Origin, PlainCache, PlainRepo, RepoAt};
+use hfcache_hub::{
+    CachedRepo, CachedRevision, CommitSource, Origin, PlainCache, PlainRepo, RepoAt, WeightSet,
+};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
@@ -24,8 +26,9 @@ enum Sort {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Content that several revisions share counts once. A revision is complete if all of its files are in the \
-    cache; if no client has stored the list of files, nobody knows. Access times are accurate to a \
+    after_help = "Content that several revisions share counts once. Jobs fetch only the files that they load, \
+    so STATE says how many files of main are here, and which formats. If it says damaged, run `hfcache verify`. \
+    Access times are accurate to a \
     day.\n\n\
     For a repository with more than 1,000 files, the table takes the size from the cluster's counters and the last use from a \
     sample, and does not show downloads. Name the repository or add --json to look at every file.\n\n\
@@ -77,6 +80,7 @@ struct ListedRevision<'a> {
     /// `null` if nobody knows.
     complete: Option<bool>,
     missing: Option<u64>,
+    weights: &'a [WeightSet],
     /// Branches that a pin keeps at this commit.
     held: Vec<&'a str>,
     /// Known in a managed cache.
@@ -173,6 +177,7 @@ fn listed_revision<'a>(
         pinned: repo.pins.keep(&revision.commit),
         complete: revision.complete(),
         missing: revision.missing,
+        weights: &revision.weights,
         held: revision.refs.iter().map(String::as_str).filter(|name| repo.pins.hold(name)).collect(),
         pinned_by: repo.pins.on(&revision.commit).filter_map(|pin| pin.owner).collect(),
         origin: revision.origin.as_ref(),
@@ -226,6 +231,21 @@ fn used(at: Option<Timestamp>) -> String {
     at.map_or_else(|| "-".into(), |at| ago(now(), at))
 }
 
+/// `2 of 5 files (safetensors)`. Jobs fetch only what they load, so that is no fault.
+fn cached_part(revision: &CachedRevision) -> Option<String> {
+    let missing = revision.missing.filter(|missing| *missing > 0)?;
+    let files = match revision.listed {
+        Some(all) => format!("{} of {}", all.saturating_sub(missing), count(all, "file", "files")),
+        None => "some files".into(),
+    };
+    if revision.weights.is_empty() {
+        return Some(files);
+    }
+    let formats = Vec::from_iter(WeightSet::cached_formats(&revision.weights));
+    let formats = if formats.is_empty() { "weights missing".into() } else { escape(&formats.join(", ")) };
+    Some(format!("{files} ({formats})"))
+}
+
 fn state(repo: &CachedRepo) -> String {
     let mut state = Vec::new();
     let pinned = repo.revisions.iter().filter(|revision| repo.pins.keep(&revision.commit)).count();
@@ -234,11 +254,11 @@ fn state(repo: &CachedRepo) -> String {
         _ if pinned == repo.revisions.len() => state.push("pinned".into()),
         _ => state.push(format!("{pinned} pinned")),
     }
-    match repo.revisions.iter().filter(|revision| revision.complete() == Some(false)).count() {
-        0 => {}
-        partial if partial == repo.revisions.len() => state.push("incomplete".into()),
-        partial => state.push(format!("{partial} incomplete")),
+    if repo.revisions.iter().any(|revision| revision.dangling > 0) {
+        state.push("damaged".into());
     }
+    let main = repo.revisions.iter().find(|revision| revision.refs.iter().any(|name| name == "main"));
+    state.extend(main.or(repo.revisions.first()).and_then(cached_part));
     if repo.downloads.iter().any(|download| download.locked) {
         state.push("downloading".into());
     }
@@ -291,8 +311,7 @@ fn print_repo(repo: &CachedRepo) -> Result<()> {
         facts.dedup();
         match (revision.dangling, revision.missing) {
             (0, Some(0)) => facts.push("complete".into()),
-            (0, Some(missing)) => facts.push(format!("{} not in the cache", count(missing, "file", "files"))),
-            (0, None) => {}
+            (0, _) => facts.extend(cached_part(revision)),
             (dangling, _) => facts.push(format!("{} without content", count(dangling, "link", "links"))),
         }
         let refs = if revision.refs.is_empty() {
@@ -305,6 +324,9 @@ fn print_repo(repo: &CachedRepo) -> Result<()> {
         revision.behind.iter().try_for_each(|why| print(format!("    {}", escape(why))))?;
         for file in &revision.files {
             print(format!("    {:>10}  {}", bytes(file.size), escape(&file.path)))?;
+        }
+        for set in revision.weights.iter().filter(|set| set.cached < set.files) {
+            print(format!("    could be fetched: {} ({})", escape(&set.pattern), bytes(set.bytes)))?;
         }
     }
     Ok(())

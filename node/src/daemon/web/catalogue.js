@@ -1,17 +1,116 @@
 "use strict";
 
-/** Most repositories to list at a time. */
+/** Repositories to add to the list at a time. */
 const ROWS = 200;
+const GIB = 2 ** 30;
+const DAY = 86_400_000;
+
+const query = new URLSearchParams(location.search);
+const time = (repo) => (repo.used ? Date.parse(repo.used) : 0);
+const age = (repo) => (Date.now() - time(repo)) / DAY;
+const day = (repo) => (repo.used ? new Date(repo.used).toLocaleDateString(undefined, { dateStyle: "medium" }) : "–");
+const number = (count) => count.toLocaleString("en");
 
 const SIZE = ["Size", "", (row) => bytes(row.bytes)];
 
-function showList(all) {
-  const words = byId("search").value.toLowerCase().split(/\s+/);
-  const found = all.filter((repo) => words.every((word) => repo.name.toLowerCase().includes(word)));
-  table("repositories", [["Name", "", link], SIZE], found.slice(0, ROWS));
-  let note = found.length > ROWS ? `${ROWS} of ${found.length.toLocaleString("en")}` : "";
+/** Filters whose choices come from the repositories: the values that one has. */
+const VALUES = {
+  kind: (repo) => [repo.kind],
+  task: (repo) => [repo.task ?? "unknown"],
+  license: (repo) => [repo.license ?? "unknown"],
+  formats: (repo) => repo.formats.flatMap((format) => [format.replace(/ \S*\d\S*$/, ""), format]),
+};
+const RANGES = {
+  size: {
+    "below 1 GiB": (repo) => repo.bytes < GIB,
+    "below 10 GiB": (repo) => repo.bytes < 10 * GIB,
+    "below 100 GiB": (repo) => repo.bytes < 100 * GIB,
+    "from 10 GiB": (repo) => repo.bytes >= 10 * GIB,
+    "from 100 GiB": (repo) => repo.bytes >= 100 * GIB,
+  },
+  used: {
+    "in 7 days": (repo) => age(repo) < 7,
+    "in 30 days": (repo) => age(repo) < 30,
+    "not in 30 days": (repo) => age(repo) >= 30,
+  },
+};
+/** What is unknown comes last. */
+const byText = (key) => (a, b) => !a[key] - !b[key] || (a[key] ?? "").localeCompare(b[key] ?? "");
+const ORDERS = {
+  name: byText("name"),
+  kind: byText("kind"),
+  task: byText("task"),
+  licence: byText("license"),
+  largest: (a, b) => b.bytes - a.bytes,
+  smallest: (a, b) => a.bytes - b.bytes,
+  "latest use": (a, b) => time(b) - time(a),
+  "oldest use": (a, b) => time(a) - time(b),
+};
+
+function offer(id, choices) {
+  const option = (choice) => new Option(choice || "any", choice, false, choice === query.get(id));
+  byId(id).replaceChildren(...choices.map(option));
+}
+
+function offerFilters(all) {
+  for (const [id, values] of Object.entries(VALUES)) {
+    offer(id, [...new Set(["", query.get(id) ?? "", ...all.flatMap(values)])].sort());
+  }
+  for (const [id, ranges] of Object.entries(RANGES)) offer(id, ["", ...Object.keys(ranges)]);
+  offer("sort", Object.keys(ORDERS));
+}
+
+function matches(repo) {
+  const text = [repo.name, repo.task, ...repo.formats].join(" ").toLowerCase();
+  return (
+    byId("search").value.toLowerCase().split(/\s+/).every((word) => text.includes(word)) &&
+    Object.entries(VALUES).every(([id, values]) => ["", ...values(repo)].includes(byId(id).value)) &&
+    Object.entries(RANGES).every(([id, ranges]) => ranges[byId(id).value]?.(repo) ?? true)
+  );
+}
+
+function showRows(all, limit) {
+  const found = all.filter(matches).sort(ORDERS[byId("sort").value]);
+  const columns = [
+    ["Name", "", (repo) => create("span", "", link(repo), create("span", "tags", repo.formats.join(", ")))],
+    ["Task", "words wide", (repo) => repo.task ?? "–"],
+    ["Licence", "words wide", (repo) => repo.license ?? "–"],
+    ["Last used", "wide", day],
+    SIZE,
+  ];
+  table("repositories", columns, found.slice(0, limit));
+  let note = plural(found.length, "repository", "repositories");
+  if (found.length > limit) note = `${number(limit)} of ${note}`;
   if (found.length === 0) note = all.length === 0 ? "There are no repositories that you may read." : "Nothing matches.";
-  byId("repositories-note").textContent = note;
+  const pending = all.filter((repo) => repo.pending).length;
+  byId("repositories-note").textContent = pending ? `${note} (still reading ${number(pending)})` : note;
+  byId("more").hidden = found.length <= limit;
+}
+
+async function showList(all) {
+  let limit = ROWS;
+  byId("search").value = query.get("search") ?? "";
+  for (const control of document.querySelectorAll("#list input, #list select")) {
+    control.addEventListener("input", () => {
+      // In the address, the choice survives the way back from a repository.
+      if (control.value) query.set(control.id, control.value);
+      else query.delete(control.id);
+      history.replaceState(null, "", `?${query}`);
+      limit = ROWS;
+      showRows(all, limit);
+    });
+  }
+  byId("more").addEventListener("click", () => {
+    limit += ROWS;
+    showRows(all, limit);
+  });
+  for (;;) {
+    offerFilters(all);
+    showRows(all, limit);
+    if (!all.some((repo) => repo.pending)) return;
+    await new Promise((done) => setTimeout(done, 500));
+    all = await load();
+  }
 }
 
 /** Fills a list of terms, without those that have no text. */
@@ -20,35 +119,128 @@ function facts(id, pairs) {
   byId(id).replaceChildren(...shown.flatMap(([term, text]) => [create("dt", "", term), create("dd", "", text)]));
 }
 
-function completeness(missing) {
-  if (missing === null) return "unknown, because there is no list of its files";
-  return missing === 0 ? "yes" : `no, ${plural(missing, "file is", "files are")} not here`;
+function cachedPart({ file_count: here, missing, dangling }) {
+  if (dangling > 0) return `damaged: ${plural(dangling, "file has", "files have")} no content. Run hfcache verify`;
+  if (missing === null) return `${plural(here, "file", "files")}; nobody has stored the list of all`;
+  if (missing === 0) return "all files";
+  return `${number(here)} of ${plural(here + missing, "file", "files")}. Jobs fetch only what they load`;
 }
 
-/** Only valid names and commits get here, so that nothing in these lines needs quoting. */
-function python({ id, kind }, { commit, refs, files }) {
+function availability({ cached, files }) {
+  if (cached === files) return create("span", "state", "here");
+  return create("span", "quiet", cached > 0 ? `${cached} of ${files} shards` : "could be fetched");
+}
+
+/** Names of repositories and commits need no quoting, but those of files do. */
+const forPython = JSON.stringify;
+const forShell = (text) => (/^[\w./-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);
+
+/** The end of a class name in transformers and peft, with the architectures and the task that need it. */
+const HEADS = [
+  ["ForImageTextToText", null, "image-text-to-text"],
+  ["ForCausalLM", /ForCausalLM$|LMHeadModel$|^CAUSAL_LM$/, "text-generation"],
+  ["ForSpeechSeq2Seq", /^WhisperForConditional/, null],
+  ["ForSeq2SeqLM", /(T5|Bart|Pegasus|M2M100)ForConditional|^MarianMT|^SEQ_2_SEQ_LM$/, "text2text-generation"],
+  ["ForSequenceClassification", /ForSequenceClassification$|^SEQ_CLS$/, "text-classification"],
+  ["ForTokenClassification", /ForTokenClassification$|^TOKEN_CLS$/, "token-classification"],
+  ["ForQuestionAnswering", /ForQuestionAnswering$|^QUESTION_ANS$/, "question-answering"],
+  ["ForMaskedLM", /ForMaskedLM$/, "fill-mask"],
+  ["ForImageClassification", /ForImageClassification$/, "image-classification"],
+];
+
+function modelHead({ architecture, task }) {
+  const exact = HEADS.find(([, pattern]) => pattern?.test(architecture));
+  return (exact ?? HEADS.find(([, , usual]) => task && usual === task))?.[0] ?? "";
+}
+
+function python(repo, { commit, refs, files, uncached }, gguf) {
+  const { id, kind } = repo;
   const args = `"${id}"${refs.includes("main") ? "" : `, revision="${commit}"`}`;
-  if (kind === "dataset") return `from datasets import load_dataset\nrows = load_dataset(${args})`;
-  const has = (path) => kind === "model" && files.some((file) => file.name === path);
-  if (has("modules.json")) return `from sentence_transformers import SentenceTransformer\nmodel = SentenceTransformer(${args})`;
-  if (has("model_index.json")) return `from diffusers import DiffusionPipeline\npipeline = DiffusionPipeline.from_pretrained(${args})`;
-  if (has("config.json")) return `from transformers import AutoModel\nmodel = AutoModel.from_pretrained(${args})`;
-  return `from huggingface_hub import snapshot_download\npath = snapshot_download(${args}${kind === "model" ? "" : `, repo_type="${kind}"`})`;
+  const call = (module, item, result, rest) => `from ${module} import ${item}\n${result} = ${item}${rest}`;
+  const download = (more) => call("huggingface_hub", "snapshot_download", "path", `(${args}${more})`);
+  const has = (path) => [...files, ...uncached].some((file) => file.name === path);
+  const pretrained = `.from_pretrained(${args})`;
+  const head = modelHead(repo);
+  if (kind === "dataset") return call("datasets", "load_dataset", "rows", `(${args})`);
+  if (kind !== "model") return download(`, repo_type="${kind}"`);
+  if (gguf?.files > 1) return `${download(`, allow_patterns=${forPython(gguf.pattern)}`)} + ${forPython(`/${gguf.first}`)}`;
+  if (gguf) return call("huggingface_hub", "hf_hub_download", "path", `(${args}, filename=${forPython(gguf.first)})`);
+  if (has("modules.json")) return call("sentence_transformers", "SentenceTransformer", "model", `(${args})`);
+  if (has("model_index.json")) return call("diffusers", "DiffusionPipeline", "pipeline", pretrained);
+  if (has("pytorch_lora_weights.safetensors")) return `# With the pipeline of its base model:\npipeline.load_lora_weights(${args})`;
+  if (has("adapter_config.json")) {
+    return call("peft", `AutoPeftModel${/Image|Speech|Masked/.test(head) ? "" : head}`, "model", pretrained);
+  }
+  if (!has("config.json")) return download("");
+  const parts = [["model", `AutoModel${head}`]];
+  if (has("preprocessor_config.json")) parts.push(["processor", "AutoProcessor"]);
+  else if (has("tokenizer_config.json") || has("tokenizer.json")) parts.push(["tokenizer", "AutoTokenizer"]);
+  const lines = parts.map(([result, item]) => `${result} = ${item}${pretrained}`);
+  return [`from transformers import ${parts.map(([, item]) => item).join(", ")}`, ...lines].join("\n");
+}
+
+function showLines(repo, revision) {
+  const isHere = (set) => set.cached === set.files;
+  const rank = (set) => 4 * isHere(set) + 2 * (set.format !== "GGUF") + (set.quantisation === "Q4_K_M");
+  const sets = revision.weights.filter((set) => !/mmproj|imatrix/.test(set.first)).sort((a, b) => rank(b) - rank(a));
+  // All other formats have the same lines.
+  const choices = [...new Set(sets.map((set) => (set.format === "GGUF" ? set : null)))];
+  const label = (set) => (set ? `${set.pattern}${isHere(set) ? "" : " (not here)"}` : "without GGUF");
+  const choice = byId("gguf");
+  choice.replaceChildren(...choices.map((set) => new Option(label(set))));
+  choice.hidden = choices.length < 2;
+  choice.oninput = () => {
+    const gguf = choices[choice.selectedIndex];
+    const lines = ['eval "$(hfcache env)" || exit 1'];
+    // llama.cpp knows no other revision.
+    if (gguf && revision.refs.includes("main")) lines.push(`llama-cli -hf ${repo.id} --hf-file ${forShell(gguf.first)}`);
+    byId("shell").textContent = lines.join("\n");
+    byId("python").textContent = python(repo, revision, gguf);
+  };
+  choice.oninput();
 }
 
 function showRevision(repo, revision) {
   facts("revision", [
     ["Commit", revision.commit],
-    ["Complete", completeness(revision.missing)],
+    ["In the cache", cachedPart(revision)],
     ["Origin", revision.origin ?? "unknown"],
     ["Pins", revision.pins.join(", ") || "none"],
-    ["Last used", revision.used && new Date(revision.used).toLocaleDateString()],
+    ["Last used", revision.used && day(revision)],
   ]);
-  byId("shell").textContent = 'eval "$(hfcache env)" || exit 1';
-  byId("python").textContent = python(repo, revision);
-  table("files", [["Name", "", name], SIZE], revision.files);
-  const { files, file_count: all } = revision;
-  byId("files-note").textContent = all > files.length ? `${files.length.toLocaleString("en")} of ${all.toLocaleString("en")}` : "";
+  const state = ["State", "", availability];
+  const format = (set) => `${set.format} ${set.quantisation ?? ""}`;
+  const weights = (set) => create("span", "", format(set), create("span", "tags", set.pattern));
+  table("weights", [["Weights", "", weights], SIZE, state], revision.weights);
+  byId("weights").hidden = revision.weights.length === 0;
+  showLines(repo, revision);
+  const rows = (files, cached) => files.map((file) => ({ ...file, files: 1, cached }));
+  const files = [...rows(revision.files, 1), ...rows(revision.uncached, 0)];
+  table("files", [["Name", "", name], SIZE, state], files);
+  const all = revision.file_count + (revision.missing ?? 0);
+  byId("files-note").textContent = all > files.length ? `${number(files.length)} of ${number(all)}` : "";
+}
+
+/** Shows headings, code and emphasis. Everything else, HTML included, stays text. */
+function showCard(markdown) {
+  const marked = (part) => (part[0] === "`" ? create("code", "", part.slice(1, -1)) : create("b", "", part.slice(2, -2)));
+  const inline = (text) => text.split(/(`[^`\n]+`|\*\*[^*\n]+\*\*)/).map((part, at) => (at % 2 ? marked(part) : part));
+  const block = (text) => {
+    if (/^#+ /.test(text)) return create("h3", "", ...inline(text.replace(/^#+ /, "")));
+    return text.startsWith("|") ? create("pre", "", text) : create("p", "", ...inline(text));
+  };
+  const prose = (text) => text.split(/\n\n|^(#+ .*)/m).map((part) => part?.trim()).filter(Boolean).map(block);
+  const body = markdown.replaceAll("\r", "").replace(/^\s*---\n[^]*?\n---(\n|$)/, "");
+  const parts = body.split(/^```.*\n?/m).flatMap((part, at) => (at % 2 ? create("pre", "", part) : prose(part)));
+  byId("card").replaceChildren(...parts);
+}
+
+/** For one that came without its card. A gateway downloads it like any other file. */
+async function fetchCard(repo, { commit }) {
+  showCard("Fetching…");
+  const response = await fetch(`/${repo.name}/resolve/${commit}/README.md`);
+  showCard(response.ok ? await response.text() : (await response.json()).error);
+  byId("fetch-card").hidden = response.ok;
 }
 
 function showRepository(repo) {
@@ -56,38 +248,50 @@ function showRepository(repo) {
   byId("title").replaceChildren(name(repo));
   facts("about", [
     ["Size", bytes(repo.bytes)],
+    ["Task", repo.task],
     ["Licence", repo.license ?? "unknown"],
+    ["Quantisation", repo.quantisation],
+    ["Adapter for", repo.base_model && link({ name: repo.base_model })],
     ["Also called", repo.aliases.join(", ")],
     ["Local copies", repo.copies.map((copy) => `${copy.name} (${bytes(copy.bytes)}, ${copy.percent}%)`).join(", ") || "on no node"],
   ]);
+  showCard(repo.card ?? "The cluster has no README.md of this repository.");
   const rank = ({ refs }) => (refs.includes("main") ? 2 : Math.min(refs.length, 1));
   const revisions = [...repo.revisions].sort((a, b) => rank(b) - rank(a));
+  if (revisions.length === 0) return;
+  const wanted = query.get("revision");
+  const named = revisions.findIndex(({ refs }) => refs.includes(wanted));
+  const index = named < 0 ? revisions.findIndex(({ commit }) => commit.startsWith(wanted ?? "")) : named;
+  if (index < 0) say(`The cluster has no revision ${wanted} of this repository.`);
   const choice = byId("revisions");
-  choice.replaceChildren(...revisions.map(({ refs, commit }) => create("option", "", refs.join(", ") || commit.slice(0, 8))));
-  choice.addEventListener("change", () => showRevision(repo, revisions[choice.selectedIndex]));
-  if (revisions.length > 0) showRevision(repo, revisions[0]);
-  byId("card").textContent = repo.card ?? "The cluster has no README.md of this repository.";
+  choice.replaceChildren(...revisions.map(({ refs, commit }) => new Option(refs.join(", ") || commit.slice(0, 8))));
+  choice.selectedIndex = Math.max(index, 0);
+  choice.onchange = () => showRevision(repo, revisions[choice.selectedIndex]);
+  choice.onchange();
+  byId("fetch-card").hidden = !revisions[0].uncached.some((file) => file.name === "README.md");
+  byId("fetch-card").onclick = () => fetchCard(repo, revisions[0]).catch(fail);
+}
+
+function say(text) {
+  byId("message").textContent = text;
+  byId("message").hidden = !text;
+}
+
+const fail = (error) => say(`No answer from this node: ${error.message}`);
+
+async function load() {
+  const response = await fetch(`/catalogue.json${location.search}`, { cache: "no-store" });
+  if (!response.ok) throw new Error(await response.text());
+  return response.json();
 }
 
 async function run() {
-  const wanted = new URLSearchParams(location.search).get("name");
-  const response = await fetch(`/catalogue.json${location.search}`, { cache: "no-store" });
-  if (!response.ok) throw new Error(await response.text());
-  const found = await response.json();
-  if (found === null) {
-    byId("message").textContent = `The cluster has no repository ${wanted} that you may read.`;
-    return;
-  }
-  if (wanted === null) {
-    byId("search").addEventListener("input", () => showList(found));
-    showList(found);
-  } else {
-    showRepository(found);
-  }
-  byId("message").hidden = true;
+  const wanted = query.get("name");
+  const found = await load();
+  if (found === null) return say(`The cluster has no repository ${wanted} that you may read.`);
+  say("");
   byId(wanted === null ? "list" : "repository").hidden = false;
+  return wanted === null ? showList(found) : showRepository(found);
 }
 
-run().catch((error) => {
-  byId("message").textContent = `No answer from this node: ${error.message}`;
-});
+run().catch(fail);

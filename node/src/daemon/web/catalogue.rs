@@ -5,28 +5,87 @@ use crate::running::RunningNode;
 use crate::running::activity::TrafficSum;
 use crate::units::{count, utc};
 use hfcache_base::meta::Subject;
-use hfcache_base::seam::View;
-use hfcache_base::{Kind, Result};
-use hfcache_hub::StoredRepo;
-use hfcache_hub::{CachedRepo, CachedRevision, CatalogueEntry, RepoAt, User, catalogue_entry, stored_repos};
+use hfcache_base::seam::{Moment, View};
+use hfcache_base::{InodeId, Kind, Result};
+use hfcache_hub::{
+    CachedRevision, CatalogueEntry, CatalogueReader, CatalogueSummary, RepoAt, StoredRepo, User, stored_repos,
+};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
+use std::collections::HashMap;
+use std::time::Duration;
+use tokio::time::timeout;
 
 /// Most files to list of a revision.
 const FILES_MAX: usize = 1_000;
+/// How long a request reads summaries. The page asks again for the others.
+const LIST_TIME: Duration = Duration::from_secs(1);
+const REPO_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a summary is valid if the size of its repository stays the same.
+const SUMMARY_FRESH: Duration = Duration::from_secs(300);
+const SUMMARIES_MAX: usize = 200_000;
 
-pub(super) async fn list(node: &RunningNode, user: Option<&User>) -> Result<Value> {
+/// By user, because each is read with their permissions.
+pub(super) type Summaries = Mutex<HashMap<(Option<u32>, InodeId), KnownSummary>>;
+
+pub(super) struct KnownSummary {
+    at: Moment,
+    bytes: u64,
+    summary: CatalogueSummary,
+}
+
+async fn reader(node: &RunningNode, user: Option<&User>) -> Result<CatalogueReader> {
+    node.look(async |files, root| Ok(CatalogueReader::new(&files, root, user))).await
+}
+
+pub(super) async fn list(node: &RunningNode, summaries: &Summaries, user: Option<&User>) -> Result<Value> {
     let repos = node.look(async |files, root| stored_repos(&files, root, user).await).await?;
-    let row = |view: &dyn View, repo: &StoredRepo| {
-        let bytes = view.usage(Subject::Tree(repo.directory)).unwrap_or_default().bytes;
-        json!({ "name": repo.id.to_string(), "bytes": bytes })
+    let size = |view: &dyn View, repo: &StoredRepo| {
+        view.usage(Subject::Tree(repo.directory)).unwrap_or_default().bytes
     };
-    node.meta.read_known(|view| Ok(repos.iter().map(|repo| row(view, repo)).collect())).await
+    let sizes: Vec<u64> =
+        node.meta.read_known(|view| Ok(repos.iter().map(|repo| size(view, repo)).collect())).await?;
+    let reader = reader(node, user).await?;
+    summaries.lock().retain(|_, known| node.clock.now().since(known.at) < SUMMARY_FRESH);
+    let began = node.clock.now();
+    let mut rows = Vec::new();
+    for (repo, bytes) in repos.iter().zip(sizes) {
+        let key = (user.map(|user| user.uid), repo.directory);
+        let mut summary = summaries
+            .lock()
+            .get(&key)
+            .filter(|known| known.bytes == bytes)
+            .map(|known| known.summary.clone());
+        if summary.is_none() && node.clock.now().since(began) < LIST_TIME {
+            // One that cannot be read is still listed.
+            let read = timeout(REPO_TIMEOUT, reader.summary(&repo.id)).await.ok().and_then(Result::ok);
+            let summary = summary.insert(read.unwrap_or_default()).clone();
+            let mut all = summaries.lock();
+            if all.len() < SUMMARIES_MAX {
+                all.insert(key, KnownSummary { at: node.clock.now(), bytes, summary });
+            }
+        }
+        let is_pending = summary.is_none();
+        let CatalogueSummary { task, license, formats, used } = summary.unwrap_or_default();
+        rows.push(json!({
+            "name": repo.id.to_string(),
+            "kind": repo.id.kind,
+            "bytes": bytes,
+            "task": task,
+            "license": license,
+            "formats": formats,
+            "used": used.map(utc),
+            "pending": is_pending,
+        }));
+    }
+    Ok(rows.into())
 }
 
 /// `null` if there is no such repository for this user.
 pub(super) async fn repository(node: &RunningNode, user: Option<&User>, name: &str) -> Result<Value> {
     let Ok(RepoAt { id, .. }) = name.parse() else { return Ok(Value::Null) };
-    let found = node.look(async |files, root| catalogue_entry(&files, root, user, &id).await).await?;
+    let found =
+        timeout(REPO_TIMEOUT, reader(node, user).await?.entry(&id)).await.map_err(|_| Kind::TimedOut)??;
     let Some(entry) = found else { return Ok(Value::Null) };
     let (map, mut copies) = (node.meta.map(), Vec::new());
     let mut light = TrafficSum::default();
@@ -46,36 +105,43 @@ pub(super) async fn repository(node: &RunningNode, user: Option<&User>, name: &s
         );
     }
     // Looking up the names of users may take long.
-    let described = tokio::task::spawn_blocking(move || describe(entry, copies)).await;
+    let described = tokio::task::spawn_blocking(move || describe(&entry, copies)).await;
     Ok(described.map_err(|_| Kind::Canceled)?)
 }
 
-fn describe(
-    CatalogueEntry { repo, aliases, card, license, .. }: CatalogueEntry,
-    copies: Vec<Value>,
-) -> Value {
+fn describe(entry: &CatalogueEntry, copies: Vec<Value>) -> Value {
+    let CatalogueEntry { repo, aliases, card, summary, .. } = entry;
     json!({
         "name": repo.id.to_string(),
         "id": repo.id.name,
         "kind": repo.id.kind,
         "bytes": repo.size(),
         "aliases": aliases.iter().map(ToString::to_string).collect::<Value>(),
-        "revisions": repo.revisions.iter().map(|of| revision(&repo, of)).collect::<Value>(),
+        "revisions": repo.revisions.iter().map(|of| revision(entry, of)).collect::<Value>(),
         "card": card,
-        "license": license,
+        "license": summary.license,
+        "task": summary.task,
+        "architecture": entry.architecture,
+        "quantisation": entry.quantisation,
+        "base_model": entry.base_model,
         "copies": copies,
     })
 }
 
-fn revision(repo: &CachedRepo, revision: &CachedRevision) -> Value {
-    let pins = repo.pins.on(&revision.commit).map(describe_pin);
+fn revision(entry: &CatalogueEntry, revision: &CachedRevision) -> Value {
+    let uncached = entry.uncached.get(&revision.commit).into_iter().flatten();
+    let uncached = uncached.map(|file| json!({ "name": file.path, "bytes": file.size }));
+    let pins = entry.repo.pins.on(&revision.commit).map(describe_pin);
     let files =
         revision.files.iter().take(FILES_MAX).map(|file| json!({ "name": file.path, "bytes": file.size }));
     json!({
         "commit": revision.commit,
         "refs": revision.refs,
         "missing": revision.missing,
-        "used": revision.files.iter().map(|file| file.accessed).max().map(utc),
+        "dangling": revision.dangling,
+        "uncached": uncached.collect::<Value>(),
+        "weights": Vec::from_iter(revision.weights.iter().take(FILES_MAX)),
+        "used": revision.accessed().map(utc),
         "origin": revision.origin.as_ref().map(describe_origin),
         "pins": pins.collect::<Value>(),
         "file_count": revision.files.len(),

@@ -22,11 +22,17 @@ pub struct Web {
     node: Arc<RunningNode>,
     collected: Mutex<Option<(Moment, Arc<Collected>)>>,
     space: Mutex<Option<(Moment, SpaceReport)>>,
+    summaries: catalogue::Summaries,
 }
 
 impl Web {
     pub fn new(node: Arc<RunningNode>) -> Arc<Self> {
-        Arc::new(Self { node, collected: Mutex::default(), space: Mutex::default() })
+        Arc::new(Self {
+            node,
+            collected: Mutex::default(),
+            space: Mutex::default(),
+            summaries: Default::default(),
+        })
     }
 
     async fn collected(&self) -> Result<Arc<Collected>> {
@@ -85,7 +91,7 @@ impl Pages for Web {
             "/catalogue.json" => {
                 let found = match request.name {
                     Some(name) => catalogue::repository(&self.node, request.user, name).await,
-                    None => catalogue::list(&self.node, request.user).await,
+                    None => catalogue::list(&self.node, &self.summaries, request.user).await,
                 };
                 let found = found.map_err(|e| NoPage::Failed(format!("read the cache: {e}")))?;
                 Page { content_type: "application/json", body: found.to_string().into() }

@@ -1,0 +1,56 @@
+//! Pull requests. Each is a branch with a number, and a record of who has opened it and why.
+
+use super::io::Locked;
+use super::repo::Repo;
+use crate::layout::paths::PULLS;
+use hfcache_base::Result;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+const PREFIX: &str = "refs/pr/";
+/// Most characters of a title, so that a list stays small.
+pub(crate) const TITLE_MAX: usize = 256;
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct PullRequest {
+    pub(crate) title: String,
+    pub(crate) author: String,
+    pub(crate) date: String,
+    /// The branch that it is meant for.
+    pub(crate) base: Option<String>,
+}
+
+pub(crate) fn pull_ref(number: u64) -> String {
+    format!("{PREFIX}{number}")
+}
+
+impl Repo {
+    /// Newest first.
+    pub(crate) async fn pull_numbers(&self) -> Result<Vec<u64>> {
+        let names = self.io.names(&self.id.ref_path(PREFIX)).await?;
+        let mut numbers: Vec<u64> = names.iter().filter_map(|name| name.parse().ok()).collect();
+        numbers.sort_unstable_by(|a, b| b.cmp(a));
+        Ok(numbers)
+    }
+
+    /// Returns its number. It exists as soon as the caller has created its branch.
+    pub(crate) async fn record_pull(&self, _: &Locked, pull: &PullRequest) -> Result<u64> {
+        let number = self.pull_numbers().await?.first().map_or(1, |last| last.saturating_add(1));
+        self.io.put(&self.pull_path(number), json!(pull).to_string().as_bytes()).await?;
+        Ok(number)
+    }
+
+    /// `None` also for one that was downloaded.
+    pub(crate) async fn pull(&self, number: u64) -> Result<Option<PullRequest>> {
+        let Some(commit) = self.read_ref(&pull_ref(number)).await? else { return Ok(None) };
+        if let Some(json) = self.record(&self.pull_path(number)).await? {
+            return Ok(serde_json::from_slice(&json).ok());
+        }
+        // Older nodes and bundles leave no record.
+        Ok(self.tree(&commit).await?.and_then(|tree| PullRequest::deserialize(&tree.about["commit"]).ok()))
+    }
+
+    fn pull_path(&self, number: u64) -> String {
+        self.id.path(&format!("{PULLS}/{number}.json"))
+    }
+}

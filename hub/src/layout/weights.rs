@@ -1,0 +1,102 @@
+//! Tells the formats and quantisations of a model from the names of its files. Pure.
+
+use super::paths::split_last;
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Formats with the endings of their files, the most usual first.
+const FORMATS: [(&str, &[&str]); 8] = [
+    ("safetensors", &["safetensors"]),
+    ("PyTorch", &["bin", "pt", "pth", "ckpt"]),
+    ("GGUF", &["gguf"]),
+    ("ONNX", &["onnx", "onnx_data"]),
+    ("TensorFlow", &["h5", "keras", "tflite"]),
+    ("Flax", &["msgpack"]),
+    ("LibTorch", &["ot"]),
+    ("Core ML", &["mlmodel"]),
+];
+/// What training leaves beside the weights.
+const TRAINING_STATE: [&str; 5] = ["training_args", "optimizer", "scheduler", "scaler", "rng_state"];
+/// A digit follows each of them.
+const QUANTISATIONS: [&str; 9] = ["Q", "IQ", "TQ", "F", "BF", "FP", "MXFP", "INT", "UINT"];
+
+/// One file of weights, or all its shards.
+#[derive(Clone, Debug, Serialize)]
+pub struct WeightSet {
+    /// The path, with `*` for the number of the shard.
+    pub pattern: String,
+    /// The path of the first shard.
+    pub first: String,
+    pub format: &'static str,
+    pub quantisation: Option<String>,
+    pub bytes: u64,
+    pub files: u64,
+    /// How many of the files are in the cache.
+    pub cached: u64,
+}
+
+impl WeightSet {
+    /// Takes path and size of each file, sorted, and whether it is in the cache.
+    pub(crate) fn all<'a>(files: impl Iterator<Item = (&'a str, u64, bool)>) -> Vec<Self> {
+        let mut sets = BTreeMap::new();
+        for (path, size, is_cached) in files {
+            let Some(format) = format(path) else { continue };
+            let set = sets.entry(pattern(path)).or_insert_with_key(|pattern| Self {
+                pattern: pattern.clone(),
+                first: path.to_owned(),
+                format,
+                quantisation: quantisation(path),
+                bytes: 0,
+                files: 0,
+                cached: 0,
+            });
+            set.bytes = set.bytes.saturating_add(size);
+            set.files += 1;
+            set.cached += u64::from(is_cached);
+        }
+        sets.into_values().collect()
+    }
+
+    /// Names those that are in the cache with all their shards, such as `GGUF Q4_K_M`.
+    pub fn cached_formats(sets: &[Self]) -> BTreeSet<String> {
+        // A projector for images is no quantisation of the model.
+        let whole = sets.iter().filter(|set| set.cached == set.files && !set.first.contains("mmproj"));
+        let label = |set: &Self| match &set.quantisation {
+            Some(quantisation) => format!("{} {quantisation}", set.format),
+            None => set.format.to_owned(),
+        };
+        whole.map(label).collect()
+    }
+}
+
+fn format(path: &str) -> Option<&'static str> {
+    let (stem, ending) = split_last(path).1.rsplit_once('.')?;
+    if TRAINING_STATE.iter().any(|name| stem.starts_with(name)) {
+        return None;
+    }
+    if ending == "bin" && stem.starts_with("openvino") {
+        return Some("OpenVINO");
+    }
+    FORMATS.iter().find(|(_, endings)| endings.contains(&ending)).map(|(format, _)| *format)
+}
+
+fn pattern(path: &str) -> String {
+    let is_digit = |c: char| c.is_ascii_digit();
+    match path.rsplit_once("-of-") {
+        Some((before, after)) if before.ends_with(is_digit) && after.starts_with(is_digit) => {
+            format!("{}*-of-{after}", before.trim_end_matches(is_digit))
+        }
+        _ => path.to_owned(),
+    }
+}
+
+fn quantisation(path: &str) -> Option<String> {
+    let is_one = |text: &&str| {
+        let mut rests = QUANTISATIONS.iter().filter_map(|start| text.strip_prefix(start));
+        rests.any(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))
+    };
+    path.to_ascii_uppercase().rsplit(['-', '.', '/']).find_map(|word| {
+        let tails = word.match_indices('_').map(|(at, _)| &word[at + 1..]);
+        [word].into_iter().chain(tails).find(is_one).map(str::to_owned)
+    })
+}

@@ -1,0 +1,179 @@
+//! How people find and load what jobs have fetched: the catalogue in a real browser, and `hfcache ls`.
+
+use hfcache_tests::hf::Hub;
+use hfcache_tests::{Browser, Check, Checks, Cluster, Lab, eventually, http, skip};
+use serde_json::json;
+use std::fs::{self, File, FileTimes};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+const SOON: Duration = Duration::from_secs(60);
+/// The files of the Hub with their content, and whether a job has fetched them.
+const FILES: [(&str, &str, &str, bool); 15] = [
+    (
+        "chat",
+        "README.md",
+        "---\nlicense: mit\npipeline_tag: text-generation\n---\n# Chatty\nIt talks.",
+        false,
+    ),
+    ("chat", "config.json", r#"{"architectures": ["LlamaForCausalLM"]}"#, true),
+    ("chat", "model.safetensors", "1", true),
+    ("chat", "onnx/model_int8.onnx", "2", false),
+    ("chat", "pytorch_model.bin", "3", false),
+    ("gguf", "README.md", "---\nlicense: apache-2.0\n---\nSmall.", false),
+    ("gguf", "Qwen3-BF16-00001-of-00002.gguf", "4", true),
+    ("gguf", "Qwen3-BF16-00002-of-00002.gguf", "5", false),
+    ("gguf", "Qwen3.Q4_K_M.gguf", "6", false),
+    ("gguf", "it's-q8_0.gguf", "7", true),
+    ("gguf", "mmproj-F16.gguf", "8", true),
+    (
+        "lora",
+        "adapter_config.json",
+        r#"{"base_model_name_or_path": "acme/chat", "task_type": "CAUSAL_LM"}"#,
+        true,
+    ),
+    ("lora", "adapter_model.safetensors", "9", true),
+    ("lora", "training_args.bin", "10", true),
+    ("seen", "README.md", "Nobody has loaded it.", false),
+];
+
+struct World {
+    browser: Browser,
+    cluster: Cluster,
+}
+
+impl World {
+    fn open(&self, path: &str, words: &[&str]) {
+        self.browser.open(&format!("http://{}{path}", self.cluster.node(0).hub()));
+        self.shows(words);
+    }
+
+    fn text(&self) -> String {
+        self.browser.run("return document.body.innerText").as_str().expect("a text").to_owned()
+    }
+
+    fn shows(&self, all: &[&str]) {
+        for words in all {
+            eventually(&format!("the page shows {words:?}"), SOON, || self.text().contains(words));
+        }
+    }
+
+    fn choose(&self, id: &str, value: &str) {
+        self.browser.run(&format!(
+            "const box = byId({id:?}); box.value = {value:?}; box.dispatchEvent(new Event('input'))"
+        ));
+    }
+
+    fn listed(&self) -> String {
+        let names = "return [...document.querySelectorAll('#repositories a')].map((a) => a.text).join(' ')";
+        self.browser.run(names).as_str().expect("a text").replace("acme/", "")
+    }
+}
+
+const CHECKS: &[Check<World>] =
+    &[("ls", ls), ("filters", filters), ("pages", pages), ("a long list", a_long_list)];
+
+#[test]
+fn people_find_what_jobs_have_fetched() {
+    let lab = Arc::new(Lab::new("catalogue"));
+    let Some(browser) = Browser::start(&lab) else {
+        skip!("chromedriver is not installed");
+    };
+    let repos = lab.dir("upstream").join("repos");
+    for (repo, path, content, _) in FILES {
+        let file = repos.join("acme").join(repo).join(path);
+        fs::create_dir_all(file.parent().expect("a directory")).expect("create a directory");
+        fs::write(file, content).expect("write a file");
+    }
+    let hub = Hub::start(&repos);
+    let mut cluster = Cluster::empty(&lab, "", None);
+    cluster.add_node(&["--upstream", &hub.endpoint()]);
+    let get = |path: &str| http::ask(cluster.node(0).hub(), "GET", path, "", b"");
+    eventually("a gateway is found", SOON, || get("/api/models/acme/seen").status == 200);
+    for (repo, path, ..) in FILES.iter().filter(|(.., is_fetched)| *is_fetched) {
+        assert_eq!(get(&format!("/acme/{repo}/resolve/main/{path}")).status, 200);
+    }
+    for repo in ["chat", "gguf"] {
+        eventually("the card follows", SOON, || {
+            String::from_utf8_lossy(&get(&format!("/catalogue.json?name=acme/{repo}")).body)
+                .contains("license: ")
+        });
+    }
+    assert_eq!(hub.count("START acme/seen/README.md"), 0);
+    let mut checks = Checks::default();
+    checks.run_each(&World { browser, cluster }, CHECKS);
+    checks.finish();
+}
+
+fn ls(world: &World) {
+    let (_, table, _) = world.cluster.node(0).tell(&["ls"]);
+    assert!(
+        table.contains("3 of 5 files (safetensors)") && table.contains("4 of 6 files (GGUF Q8_0)"),
+        "{table}"
+    );
+    let (_, one, _) = world.cluster.node(0).tell(&["ls", "acme/gguf"]);
+    assert!(one.contains("could be fetched: Qwen3.Q4_K_M.gguf"), "{one}");
+}
+
+fn filters(world: &World) {
+    let blobs = fs::read_dir(world.cluster.path(0, "hub/models--acme--gguf/blobs")).expect("list blobs");
+    let long_ago = FileTimes::new().set_accessed(SystemTime::now() - Duration::from_secs(100 * 86_400));
+    for blob in blobs {
+        File::open(blob.expect("a blob").path())
+            .and_then(|blob| blob.set_times(long_ago))
+            .expect("make it old");
+    }
+    // Looking at it is no use.
+    world.open("/acme/gguf", &["Small."]);
+    for (id, value, wanted) in [
+        ("task", "text-generation", "chat"),
+        ("license", "apache-2.0", "gguf"),
+        ("formats", "safetensors", "chat lora"),
+        ("formats", "GGUF", "gguf"),
+        ("size", "from 10 GiB", ""),
+        ("used", "in 7 days", "chat lora"),
+        ("search", "q8_0", "gguf"),
+        ("sort", "licence", "gguf chat lora seen"),
+    ] {
+        world.open("/catalogue", &["4 repositories"]);
+        eventually("all are read", SOON, || !world.text().contains("still reading"));
+        world.choose(id, value);
+        assert_eq!(world.listed(), wanted, "{id}: {value}");
+    }
+    world.choose("sort", "oldest use");
+    assert!(world.listed().starts_with("seen gguf "), "{}", world.listed());
+}
+
+fn pages(world: &World) {
+    world.open(
+        "/acme/chat",
+        &["Chatty", "3 of 5 files", "ONNX INT8", "AutoModelForCausalLM.from_pretrained(\"acme/chat\")"],
+    );
+    world.open(
+        "/acme/lora",
+        &["Adapter for\nacme/chat", "AutoPeftModelForCausalLM.from_pretrained(\"acme/lora\")"],
+    );
+    assert!(!world.text().contains("PyTorch"));
+    world.open("/acme/seen/commit/0000000", &["no revision 0000000", "Fetch the card"]);
+    world.browser.run("byId('fetch-card').click()");
+    world.shows(&["Nobody has loaded it."]);
+    world.open(
+        "/acme/gguf",
+        &[r"--hf-file 'it'\''s-q8_0.gguf'", "1 of 2 shards", "GGUF Q4_K_M", "could be fetched"],
+    );
+    world.choose("gguf", "Qwen3-BF16-*-of-00002.gguf (not here)");
+    world.shows(&["allow_patterns=\"Qwen3-BF16-*-of-00002.gguf\""]);
+    world.browser.become_phone(390);
+    assert_eq!(world.browser.run("return document.documentElement.scrollWidth"), json!(390));
+    assert_eq!(world.browser.console(), [""; 0]);
+}
+
+fn a_long_list(world: &World) {
+    for number in 0..210 {
+        fs::create_dir(world.cluster.path(0, &format!("hub/datasets--acme--{number:03}")))
+            .expect("create a directory");
+    }
+    world.open("/catalogue?kind=dataset", &["200 of 210 repositories"]);
+    world.browser.run("byId('more').click()");
+    assert!(world.listed().ends_with("datasets/208 datasets/209"));
+}
