@@ -7,12 +7,15 @@ pub(crate) mod info;
 mod large;
 mod links;
 mod mounted;
+mod notices;
 mod ollama;
 mod passed;
 mod resolve;
 mod space;
+mod unsupported;
 mod visits;
 mod waiting;
+mod wanted;
 
 use crate::access::User;
 use crate::accounts::{self, AccountNames};
@@ -23,7 +26,6 @@ use crate::gateway::Gateways;
 use crate::gateway::damaged::Damaged;
 use crate::gateway::deadline::DOWNLOAD_TIMEOUT;
 use crate::gateway::updates::Updates;
-use crate::gateway::wanted::WantedList;
 use crate::http::connection::{Asker, Connection};
 use crate::http::mounted::Mounted;
 use crate::http::pages::{self, Pages};
@@ -36,6 +38,7 @@ use crate::threads::parse_in_place;
 use crate::upload::body::{BodyLimit, Sent};
 use crate::upload::card::{self, CardFault};
 use crate::upload::{self, Push};
+use crate::wanted::recorder::Recorder;
 use hfcache_base::seam::Clock;
 use hfcache_base::{InodeId, Result};
 use hfcache_files::Files;
@@ -67,7 +70,9 @@ pub struct Hub {
     /// Whose jobs have waited in vain.
     timed_out: Visits,
     updates: Updates,
-    wanted: WantedList,
+    /// Who has asked for a list of files.
+    listings: Visits,
+    wanted: Arc<Recorder>,
 }
 
 pub struct HubOptions {
@@ -107,15 +112,18 @@ impl HubOptions {
 impl Hub {
     /// Serves the cache in the directory `hub` of `root`.
     pub fn new(files: &Files, root: InodeId, options: HubOptions) -> Arc<Self> {
+        let store = Store::new(files, root);
+        let wanted = Recorder::new(store.clone(), Arc::clone(&options.clock));
         Arc::new(Self {
-            store: Store::new(files, root),
+            store,
             options,
             budgets: Budgets::default(),
             damaged: Damaged::default(),
             visits: Visits::default(),
             timed_out: Visits::default(),
             updates: Updates::default(),
-            wanted: WantedList::default(),
+            listings: Visits::default(),
+            wanted,
         })
     }
 
@@ -129,7 +137,8 @@ impl Hub {
     where
         B: Body<Error: Into<BoxError>>,
     {
-        let (head, body) = request.into_parts();
+        let (mut head, body) = request.into_parts();
+        notices::Told::take(&mut head);
         let asker = Asker { user, head: &head };
         let mut answered = self.answer_within_budget(asker, body).await;
         if let Err(refusal) = &mut answered {
@@ -184,8 +193,8 @@ impl Hub {
                 Some(pages) => pages::respond(pages.as_ref(), user, head).await,
                 None => None,
             };
-            return match page {
-                Some(page) => Ok(page),
+            return match page.map(Ok).or_else(|| unsupported::explain(head)) {
+                Some(answered) => answered,
                 None => self.redirect_to_catalogue(head).await,
             };
         };

@@ -12,6 +12,7 @@ pub(crate) mod fetch;
 mod interest;
 pub(crate) mod message;
 pub(crate) mod pieces;
+pub(crate) mod progress;
 pub(crate) mod relay;
 pub(crate) mod resolver;
 mod router;
@@ -20,7 +21,6 @@ pub(crate) mod service;
 pub(crate) mod updates;
 pub(crate) mod upstream;
 pub(crate) mod visitor;
-pub(crate) mod wanted;
 
 use crate::cache::cluster::store::Store;
 use crate::http::refusal::{GATED, Refusal};

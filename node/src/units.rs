@@ -1,6 +1,6 @@
 //! Sizes, durations, times and counts as text: as users type them, and as they read them.
 
-pub use hfcache_hub::bytes;
+pub use hfcache_hub::{bytes, rough};
 
 use hfcache_base::meta::Timestamp;
 use std::fmt::Display;
@@ -81,16 +81,6 @@ pub fn span(seconds: u64) -> String {
     match units.into_iter().find(|(unit, _)| seconds.is_multiple_of(*unit)) {
         Some((unit, letter)) => format!("{}{letter}", seconds / unit),
         None => format!("{seconds}s"),
-    }
-}
-
-/// Formats a rough duration in seconds: `40 seconds`, `12 minutes`, `3 hours`, `2 days`.
-pub fn rough(seconds: u64) -> String {
-    match seconds {
-        0..120 => count(seconds, "second", "seconds"),
-        120..7_200 => format!("{} minutes", seconds / 60),
-        7_200..172_800 => format!("{} hours", seconds / 3_600),
-        _ => format!("{} days", seconds / 86_400),
     }
 }
 

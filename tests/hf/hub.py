@@ -113,7 +113,7 @@ class Commit:
 
 
 class Repo:
-    """A repository with its commits; the last one is `main`."""
+    """A repository with its commits; the last one is `main`, and the tags `v1`, `v2` and so on count them."""
 
     def __init__(self, root, objects, name):
         self.name, self.root, self.objects, self.commits, self.tokens = name, root, objects, [], None
@@ -129,7 +129,7 @@ class Repo:
         if revision in ("main", "refs/heads/main"):
             return self.commits[-1]
         if len(revision) < 7:
-            return None
+            return {f"v{number}": commit for number, commit in enumerate(self.commits, 1)}.get(revision)
         return next((c for c in self.commits if c.id.startswith(revision)), None)
 
     def info(self, commit):

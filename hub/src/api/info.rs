@@ -40,6 +40,7 @@ impl Hub {
             ));
         }
         let (repo, commit) = self.revision(asker, id, revision).await?;
+        self.note_listing(asker, &repo.id);
         let tree = self.complete_tree(&repo, &commit).await?;
         let mut info = repository(&repo.id, &repo.snapshot_dir(&commit).await?);
         info["private"] = is_private(repo.dir()).into();

@@ -3,6 +3,7 @@
 
 use super::Hub;
 use super::files::Located;
+use super::notices::Awaited;
 use super::waiting::Wait;
 use crate::cache::cluster::HeldRepo;
 use crate::gateway::deadline::Deadline;
@@ -14,6 +15,7 @@ use crate::http::refusal::{NO_ENTRY, Refusal};
 use crate::http::response::{Answered, HubBody, text, warn};
 use crate::layout::paths::split_last;
 use crate::layout::repo_id::{RepoId, is_commit};
+use futures::FutureExt;
 use hfcache_base::Result;
 use hyper::header::ACCEPT_ENCODING;
 use hyper::{Response, StatusCode};
@@ -35,12 +37,13 @@ impl Hub {
         revision: &str,
         path: &str,
     ) -> Answered {
-        let mut wait = Wait::new(self, asker, &id);
-        loop {
-            match self.try_head(asker, &id, revision, path, &mut wait.deadline).await {
-                Err(refusal) => wait.retry(refusal).await?,
-                answered => return answered,
-            }
+        let wait = Wait::new(self, asker, &id);
+        let awaited = Awaited { hub: self, asker, repo: &id, revision, path, fault: Arc::clone(&wait.fault) };
+        let answered = wait.run(|wait| self.try_head(asker, &id, revision, path, &mut wait.deadline).boxed());
+        tokio::select! {
+            biased;
+            answered = answered => answered,
+            Some(redirect) = awaited.redirect().boxed() => Ok(redirect),
         }
     }
 

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 
 /// What the Hub chooses without a tag.
-const DEFAULT_QUANTIZATION: &str = "Q4_K_M";
+pub(super) const DEFAULT_QUANTIZATION: &str = "Q4_K_M";
 /// Files of a repository that become layers, and their types. They are small.
 const SETTINGS: [(&str, &str); 3] = [("template", "template"), ("system", "system"), ("params", "params")];
 const SETTING_MAX: u64 = 1 << 20;

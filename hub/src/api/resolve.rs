@@ -4,7 +4,7 @@
 use super::waiting::Wait;
 use super::{DEFAULT_BRANCH, Hub};
 use crate::access::User;
-use crate::cache::cluster::HeldRepo;
+use crate::cache::cluster::{HeldRepo, is_only_rule};
 use crate::gateway::Gateways;
 use crate::gateway::message::Requester;
 use crate::http::connection::Asker;
@@ -12,6 +12,7 @@ use crate::http::mounted::Mounted;
 use crate::http::refusal::Refusal;
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::Tree;
+use futures::FutureExt;
 use hfcache_base::meta::Timestamp;
 use hyper::StatusCode;
 use std::sync::Arc;
@@ -19,13 +20,7 @@ use std::sync::Arc;
 impl Hub {
     /// A repository that this user may read.
     pub(super) async fn repo(&self, asker: Asker<'_>, id: RepoId) -> Result<HeldRepo, Refusal> {
-        let mut wait = Wait::new(self, asker, &id);
-        loop {
-            match self.try_repo(asker, &id).await {
-                Err(refusal) => wait.retry(refusal).await?,
-                found => return found,
-            }
-        }
+        Wait::new(self, asker, &id).run(|_| self.try_repo(asker, &id).boxed()).await
     }
 
     async fn try_repo(&self, asker: Asker<'_>, name: &RepoId) -> Result<HeldRepo, Refusal> {
@@ -59,13 +54,7 @@ impl Hub {
         name: RepoId,
         revision: &str,
     ) -> Result<(HeldRepo, String), Refusal> {
-        let mut wait = Wait::new(self, asker, &name);
-        loop {
-            match self.try_revision(asker, &name, revision).await {
-                Err(refusal) => wait.retry(refusal).await?,
-                found => return found,
-            }
-        }
+        Wait::new(self, asker, &name).run(|_| self.try_revision(asker, &name, revision).boxed()).await
     }
 
     /// The same, without waiting for the end of a fault.
@@ -100,9 +89,10 @@ impl Hub {
             Some(held) => {
                 let is_old = self.is_old(held.0.branch_time(revision).await?);
                 // Better an older commit than none.
-                let is_renewed = match is_mounted {
-                    true => self.update(asker, &held.0, revision, is_old).await?,
-                    false => is_old && self.resolve(asker, &id, revision, true).await.is_ok(),
+                let is_renewed = if is_mounted {
+                    self.update(asker, &held.0, revision, is_old).await?
+                } else {
+                    is_old && self.resolve(asker, &id, revision, true).await.is_ok()
                 };
                 if is_renewed { again().await? } else { held }
             }
@@ -113,7 +103,7 @@ impl Hub {
         }
         // These clients have caches of their own, and can get what the newer commit still lacks.
         match repo.pending(revision).await? {
-            Some((_, newer)) if self.can_download().await => Ok((repo, newer)),
+            Some((_, newer)) if self.is_upstream_reachable().await => Ok((repo, newer)),
             _ => Ok((repo, commit)),
         }
     }
@@ -147,15 +137,14 @@ impl Hub {
             None => self.missing(asker.user, id, revision).await?.recorded(),
         };
         if !is_held {
-            self.note_wanted(asker.user, id, revision, None);
+            self.note_request(asker, id, revision);
         }
         Err(refusal)
     }
 
     async fn missing(&self, user: Option<&User>, id: &RepoId, revision: &str) -> Result<Refusal, Refusal> {
         Ok(match self.held_repo(user, id).await? {
-            // An empty directory only says who may use the repository.
-            Some(repo) if repo.dir().size > 0 => Refusal::no_revision(id, revision),
+            Some(repo) if !is_only_rule(repo.dir()) => Refusal::no_revision(id, revision),
             _ => Refusal::no_repo(id),
         })
     }
@@ -232,13 +221,8 @@ impl Hub {
     }
 
     /// Whether a download could start now, as far as this node knows.
-    pub(super) async fn can_download(&self) -> bool {
+    pub(super) async fn is_upstream_reachable(&self) -> bool {
         let Some(gateways) = &self.options.gateways else { return false };
         !self.store.files.is_in_outage() && gateways.trouble().is_none() && gateways.any().await
-    }
-
-    /// Records that something is missing.
-    pub(super) fn note_wanted(&self, user: Option<&User>, repo: &RepoId, revision: &str, path: Option<&str>) {
-        self.wanted.note(self.store.clone(), user, repo, revision, path);
     }
 }

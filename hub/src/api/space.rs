@@ -26,7 +26,7 @@ impl Hub {
             let message = format!("send a 0 or 1 for each of the {} files", tree.files.len());
             return Err(Refusal::new(StatusCode::BAD_REQUEST, message));
         }
-        if !self.can_download().await {
+        if !self.is_upstream_reachable().await {
             return Ok(());
         }
         let files: Vec<&RepoFile> = tree

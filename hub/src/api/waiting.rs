@@ -6,7 +6,11 @@ use crate::http::connection::Asker;
 use crate::http::mounted::Mounted;
 use crate::http::refusal::Refusal;
 use crate::layout::repo_id::RepoId;
+use futures::future::BoxFuture;
+use hfcache_base::seam::Moment;
 use hyper::StatusCode;
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// For clients with a cache of their own. Most give up after 10 seconds, and ask again by themselves.
@@ -20,6 +24,9 @@ impl Hub {
     }
 }
 
+/// When an attempt has last failed, and why.
+pub(super) type LastFault = Arc<Mutex<Option<(Moment, String)>>>;
+
 pub(super) struct Wait<'a> {
     hub: &'a Hub,
     repo: &'a RepoId,
@@ -27,6 +34,7 @@ pub(super) struct Wait<'a> {
     /// Its cache is the mount, and it waits as long as the node says.
     is_job: bool,
     pub(super) deadline: Deadline,
+    pub(super) fault: LastFault,
 }
 
 impl<'a> Wait<'a> {
@@ -40,11 +48,27 @@ impl<'a> Wait<'a> {
         } else {
             hub.options.timeout
         };
-        Self { hub, repo, uid, is_job, deadline: Deadline::new(&hub.options.clock, limit) }
+        let deadline = Deadline::new(&hub.options.clock, limit);
+        Self { hub, repo, uid, is_job, deadline, fault: LastFault::default() }
+    }
+
+    /// Repeats an attempt until it succeeds, fails for good, or the time is up.
+    pub(super) async fn run<T>(
+        mut self,
+        attempt: impl for<'w> Fn(&'w mut Self) -> BoxFuture<'w, Result<T, Refusal>>,
+    ) -> Result<T, Refusal> {
+        loop {
+            let error = match attempt(&mut self).await {
+                Ok(done) => return Ok(done),
+                Err(error) => error,
+            };
+            *self.fault.lock() = Some((self.hub.options.clock.now(), error.message.clone()));
+            self.retry(error).await?;
+        }
     }
 
     /// Pauses before the next attempt, or returns what to tell the client.
-    pub(super) async fn retry(&mut self, error: Refusal) -> Result<(), Refusal> {
+    async fn retry(&mut self, error: Refusal) -> Result<(), Refusal> {
         if !self.is_job && !error.is_busy() {
             return Err(error);
         }

@@ -11,28 +11,20 @@ use crate::gateway::upstream::{Upstream, UpstreamOptions, named_in};
 use crate::http::refusal::Refusal;
 use crate::layout::etag::Naming;
 use crate::layout::origin::CommitSource;
-use crate::layout::paths::{BLOBS, INCOMPLETE, RECORD_MAX, RepoLock};
+use crate::layout::paths::{BLOBS, INCOMPLETE, RepoLock};
 use crate::layout::repo_id::{RepoAt, RepoId, RepoKind, is_commit};
 use crate::layout::tree::{RepoFile, Tree};
+use crate::wanted::choice::FileChoice;
 use futures::{StreamExt, TryStreamExt, stream};
 use hfcache_base::{Error, Kind, Result};
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{Seek, Write};
 use std::sync::Arc;
 
 const FILES_AT_ONCE: usize = 4;
-/// Endings of weights, by format. The first one that a model has is taken.
-const FORMATS: [&[&str]; 7] = [
-    &["safetensors"],
-    &["bin", "pt", "pth", "ckpt"],
-    &["gguf"],
-    &["onnx", "onnx_data"],
-    &["h5", "keras", "tflite"],
-    &["msgpack"],
-    &["ot", "mlmodel"],
-];
+const CONFIG_MAX: u64 = 4 << 20;
 
 fn failure(refusal: Refusal) -> Error {
     let advice =
@@ -57,31 +49,20 @@ pub struct Remote {
 }
 
 impl Remote {
-    /// Keeps one format of a model's weights, and returns the files of the others.
-    pub fn keep_one_format(&mut self) -> Vec<RepoFile> {
-        let format = |file: &RepoFile| {
-            let ending = file.path.rsplit_once('.').filter(|_| file.sha256.is_some())?.1;
-            FORMATS.iter().position(|endings| endings.contains(&ending))
-        };
-        let dir = |file: &RepoFile| file.path.rsplit_once('/').map_or("", |(dir, _)| dir).to_owned();
-        // Each part of a pipeline has a directory with a configuration, and needs its weights in whatever format.
-        let is_part = |of: &str| {
-            let config = format!("{of}/config.json");
-            !["onnx", "openvino", "coreml"].contains(&of) && self.tree.file(&config).is_some()
-        };
-        let mut best: BTreeMap<String, usize> = BTreeMap::new();
-        let group = |file: &RepoFile| Some(dir(file)).filter(|dir| is_part(dir)).unwrap_or_default();
-        for file in self.files.iter().filter(|_| self.at.id.kind == RepoKind::Model) {
-            if let Some(rank) = format(file) {
-                best.entry(group(file)).and_modify(|best| *best = rank.min(*best)).or_insert(rank);
-            }
-        }
-        let is_kept = |file: &RepoFile| {
-            format(file).zip(best.get(&group(file))).is_none_or(|(rank, best)| rank == *best)
-        };
-        let (kept, others) = self.files.iter().cloned().partition(is_kept);
-        self.files = kept;
-        others
+    /// Keeps the files that these requests need, and returns the others.
+    pub fn keep(&mut self, choice: &FileChoice) -> Vec<RepoFile> {
+        let kept = BTreeSet::from_iter(self.files.iter().map(|file| &file.path));
+        // Also the configurations that patterns have left out tell which parts a model has.
+        let counts = |file: &&RepoFile| kept.contains(&file.path) || file.path.ends_with("/config.json");
+        let offered = Tree::of(self.tree.files.iter().filter(counts).cloned().collect());
+        let needed =
+            BTreeSet::from_iter(choice.pick(self.at.id.kind, &offered).into_iter().map(|file| &file.path));
+        self.files.extract_if(.., |file| !needed.contains(&file.path)).collect()
+    }
+
+    /// The files that were asked for and do not exist.
+    pub fn absent(&self, choice: &FileChoice) -> Vec<String> {
+        choice.absent(&self.tree)
     }
 }
 
@@ -184,38 +165,29 @@ impl Downloader {
         Ok(fs::rename(unfinished, repo.blob(&etag))?)
     }
 
+    fn config(&self, remote: &Remote, path: &str) -> Option<Value> {
+        let blob = self.cache.repo(remote.at.id.clone()).blob(remote.tree.file(path)?.etag());
+        serde_json::from_slice(&read_small(&blob, CONFIG_MAX).ok()?).ok()
+    }
+
     /// The model that a downloaded adapter needs.
     pub fn base_model(&self, remote: &Remote) -> Option<RepoAt> {
-        let config =
-            self.cache.repo(remote.at.id.clone()).blob(remote.tree.file("adapter_config.json")?.etag());
-        let config: Value = serde_json::from_slice(&read_small(&config, RECORD_MAX).ok()?).ok()?;
+        let config = self.config(remote, "adapter_config.json")?;
         let id = RepoId::new(RepoKind::Model, config["base_model_name_or_path"].as_str()?)?;
         Some(RepoAt { id, revision: config["revision"].as_str().map(str::to_owned) })
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn one_format_of_the_weights_is_kept() {
-        for (all, left_out) in [
-            (
-                "config.json model.safetensors onnx/config.json onnx/model.onnx original/a.pth pytorch_model.bin",
-                3,
-            ),
-            ("flax_model.msgpack pytorch_model.bin tf_model.h5 tokenizer.model", 2),
-            ("2_Dense/config.json 2_Dense/pytorch_model.bin model.safetensors", 0),
-        ] {
-            let file = |path: &str| {
-                RepoFile::of_blob(path.into(), "0".repeat(if path.ends_with("json") { 40 } else { 64 }), 1)
-            };
-            let tree = Tree::of(all.split(' ').map(file).collect());
-            let at: RepoAt = "acme/model".parse().unwrap();
-            let mut remote =
-                Remote { asked: at.clone(), at, files: tree.files.clone(), commit: String::new(), tree };
-            assert_eq!(remote.keep_one_format().len(), left_out, "{all}");
+    /// The repositories from which a downloaded model loads classes, as in `org/code--module.Class`.
+    pub fn code_repos(&self, remote: &Remote) -> BTreeSet<RepoId> {
+        let repo = |class: &Value| RepoId::new(RepoKind::Model, class.as_str()?.split_once("--")?.0);
+        let mut found = BTreeSet::new();
+        for path in ["config.json", "tokenizer_config.json", "preprocessor_config.json"] {
+            let config = self.config(remote, path).unwrap_or_default();
+            for classes in config["auto_map"].as_object().into_iter().flat_map(|map| map.values()) {
+                let classes = classes.as_array().map_or(std::slice::from_ref(classes), Vec::as_slice);
+                found.extend(classes.iter().filter_map(repo));
+            }
         }
+        found
     }
 }

@@ -126,6 +126,13 @@ impl Repo {
 
     /// Says why a branch does not follow the upstream Hub, if that is so.
     pub(crate) async fn behind(&self, name: &str) -> Result<Option<String>> {
+        // Each request of a job comes here, and nearly always there is neither record.
+        if split_path(name).is_none()
+            || self.io.stat(&self.id.upstream_path(name)).await?.is_none()
+                && self.io.stat(&self.id.behind_path(name)).await?.is_none()
+        {
+            return Ok(None);
+        }
         let Some(old) = self.read_ref(name).await? else { return Ok(None) };
         let new = self.pending(name).await?.map(|(_, new)| new);
         let reason = self.obstacle(name, &old, new.as_deref()).await?.map(|obstacle| obstacle.reason);
@@ -159,8 +166,12 @@ impl Repo {
 
     /// The same, with a file that was missing at the last attempt.
     async fn awaited(&self, name: &str) -> Result<Option<((String, String), Option<String>)>> {
+        let path = self.id.upstream_path(name);
+        if split_path(name).is_none() || self.io.stat(&path).await?.is_none() {
+            return Ok(None);
+        }
         let Some(old) = self.read_ref(name).await? else { return Ok(None) };
-        let Some(record) = self.record(&self.id.upstream_path(name)).await? else { return Ok(None) };
+        let Some(record) = self.record(&path).await? else { return Ok(None) };
         let record = String::from_utf8_lossy(&record);
         let mut fields = record.splitn(3, ' ');
         let (Some(from), Some(new)) = (fields.next(), fields.next()) else { return Ok(None) };

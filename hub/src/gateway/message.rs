@@ -15,6 +15,8 @@ pub(crate) const SINCE: u8 = 5;
 pub(crate) const PREVIEW_SINCE: u8 = 9;
 /// The same for [`Request::Check`].
 pub(crate) const CHECK_SINCE: u8 = 10;
+/// The same for [`Request::Downloads`].
+pub(crate) const DOWNLOADS_SINCE: u8 = 11;
 
 /// For whom a call is made. This is its body, which older gateways ignore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -52,6 +54,8 @@ pub(crate) enum Request {
     PassOn { question: Question, token: Option<Token> },
     /// Like `Preview`, without the list of files.
     Check { repo: String, revision: String },
+    /// The body of the reply has a list of [`Running`], as JSON.
+    Downloads,
 }
 
 impl Request {
@@ -89,8 +93,16 @@ pub(crate) enum Reply {
     Damaged,
     /// What the upstream Hub says.
     Refused(RefusalMessage),
-    /// To `PassOn`.
+    /// To `PassOn` and `Downloads`.
     Answered,
+}
+
+/// A download that has begun, or that the requester waits for.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Running {
+    pub(crate) file: WantedFile,
+    pub(crate) done: u64,
+    pub(crate) is_own: bool,
 }
 
 /// A file of a commit, as its list of files describes it.
@@ -191,6 +203,7 @@ mod tests {
             },
             Request::PassOn { question: Question::Organization("a".into()), token: None },
             Request::Check { repo: "a".into(), revision: "b".into() },
+            Request::Downloads,
         ];
         golden.writes("requester", &Requester { uid: Some(7), is_background: true });
         assert!(!format!("{requests:?}").contains("hf_a"), "tokens are never logged");

@@ -44,7 +44,7 @@ pub(super) struct Router {
     net: Arc<dyn Net>,
     meta: Arc<dyn Meta>,
     clock: Arc<dyn Clock>,
-    store: Store,
+    pub(super) store: Store,
     /// Limits calls, by gateway and by whether their replies are large.
     slots: Mutex<HashMap<(NodeId, bool), Slots>>,
     /// Locked while all nodes are asked.
@@ -135,7 +135,7 @@ impl Router {
         nodes.iter().filter_map(|node| Some(format!("{} ({node})", map.nodes.get(node)?.name))).collect()
     }
 
-    fn silent(&self, nodes: &[NodeId]) -> Refusal {
+    pub(super) fn silent(&self, nodes: &[NodeId]) -> Refusal {
         Refusal::unavailable(match self.names(nodes).as_slice() {
             [] => "no node of this cluster can download files".into(),
             [one] => format!("the gateway {one} does not respond"),
@@ -200,7 +200,12 @@ impl Router {
         substitutes.insert(key.to_owned(), node);
     }
 
-    async fn call(&self, node: NodeId, requester: Requester, request: &Request) -> Result<(Reply, Bytes)> {
+    pub(super) async fn call(
+        &self,
+        node: NodeId,
+        requester: Requester,
+        request: &Request,
+    ) -> Result<(Reply, Bytes)> {
         let bulk_answer = request.bytes_max() as usize >= BULK_FROM;
         let new = || Slots::new(if bulk_answer { BULK_CALLS_MAX } else { CALLS_MAX });
         let slots = self.slots.lock().entry((node, bulk_answer)).or_insert_with(new).clone();

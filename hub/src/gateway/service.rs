@@ -7,7 +7,7 @@ use super::commits::Commits;
 use super::download::{Trouble, link};
 use super::fetch::{Download, Fetch, key};
 use super::interest::Interest;
-use super::message::{Reply, Request, Requester, WantedFile};
+use super::message::{Reply, Request, Requester, Running, WantedFile};
 use super::pieces::Source;
 use super::rules::Rules;
 use super::upstream::{Upstream, UpstreamOptions};
@@ -31,6 +31,7 @@ use hfcache_base::{Error, InodeId, Kind, NodeId, Result, wire};
 use hfcache_files::Files;
 use parking_lot::Mutex;
 use serde_json::Value;
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -44,6 +45,8 @@ const SMALL_FILE_MAX: u64 = 16 << 20;
 const DESCRIPTORS_PER_FETCH: u64 = 80;
 /// Most downloads including those that wait for their turn. One user gets at most half of what the others leave.
 const QUEUED_MAX: usize = 10_000;
+/// Most downloads in a reply.
+const LISTED_MAX: usize = 500;
 /// How long a call waits for a list of files. Longer than for a silent upstream Hub, and shorter than its deadline.
 const LIST_WAIT: Duration = Duration::from_secs(25);
 const UNLOCK_TRIES: usize = 20;
@@ -106,6 +109,20 @@ impl Gateway {
     /// What this node is downloading.
     pub fn downloads(&self) -> Vec<Download> {
         self.fetches.lock().values().map(|fetch| fetch.download()).collect()
+    }
+
+    /// Those of others count, too, because they may be shards of the same model.
+    fn running(&self, uid: Uid) -> Answer {
+        let describe = |fetch: &Arc<Fetch>| Running {
+            file: fetch.source.file.clone(),
+            done: fetch.download().done,
+            is_own: uid == Some(0) || fetch.has_user(uid),
+        };
+        let is_listed = |one: &Running| one.is_own || one.done > 0;
+        let mut running = Vec::from_iter(self.fetches.lock().values().map(describe).filter(is_listed));
+        running.sort_by_key(|one| Reverse(one.done));
+        running.truncate(LISTED_MAX);
+        Answer { body: serde_json::json!(running).to_string().into(), ..answer(&Reply::Answered) }
     }
 
     /// Many may ask for the same revision at once. The upstream Hub is asked once, and for each visitor with their token.
@@ -331,6 +348,7 @@ impl Service for Gateway {
         let found = |commit| answer(&Reply::Commit(commit));
         let answered = match request {
             Request::Hello => Ok(answer(&Reply::Hello { gateway: true })),
+            Request::Downloads => Ok(self.running(requester.unwrap_or_default().uid)),
             Request::Resolve { repo, revision } => {
                 self.resolve(upstream, repo_id(&repo)?, revision, None).await.map(found)
             }

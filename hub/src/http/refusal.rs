@@ -123,7 +123,10 @@ impl Refusal {
     }
 
     pub(crate) fn no_page() -> Self {
-        Self::new(StatusCode::NOT_FOUND, "hfcache does not serve this address")
+        Self::new(
+            StatusCode::NOT_FOUND,
+            "hfcache does not serve this address; it only stores repositories, for `hf download` and `hf upload`",
+        )
     }
 
     pub(crate) fn no_repo(repo: &RepoId) -> Self {

@@ -170,11 +170,16 @@ impl FromStr for RepoAt {
 
 /// The repository and the revision in the path of a web page, or of a git remote.
 fn split_page(path: &str) -> (&str, Option<&str>) {
-    let pages = ["/tree/", "/blob/", "/resolve/", "/commit/"].iter().filter_map(|page| path.split_once(page));
-    match pages.min_by_key(|(name, _)| name.len()) {
-        Some((name, rest)) => (name, rest.split('/').next()),
-        None => (path.trim_end_matches('/').trim_end_matches(".git"), None),
-    }
+    let page = |(at, _): (usize, &str)| {
+        let mut rest = path[at + 1..].split('/');
+        let is_page = |word: &&str| ["tree", "blob", "resolve", "commit"].contains(word);
+        rest.next().filter(is_page)?;
+        // A repository may have such a name, too.
+        Some((&path[..at], Some(rest.next().filter(|revision| !is_page(revision) || rest.next().is_none())?)))
+    };
+    path.match_indices('/')
+        .find_map(page)
+        .unwrap_or((path.trim_end_matches('/').trim_end_matches(".git"), None))
 }
 
 fn is_repo_name(name: &str) -> bool {

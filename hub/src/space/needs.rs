@@ -22,7 +22,7 @@ const BETWEEN_FILES: Duration = Duration::from_secs(10);
 /// Imports and uploads also read and hash.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// More numbered files are samples, not the shards of a model.
-const SHARDS_MAX: usize = 1_000;
+pub(crate) const SHARDS_MAX: usize = 1_000;
 /// How long a client may take from announcing files to sending them.
 const ANNOUNCED_AGE_MAX: Duration = Duration::from_secs(3_600);
 /// Jobs may take this part of a full cache for some files of a dataset that cannot fit.

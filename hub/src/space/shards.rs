@@ -26,7 +26,7 @@ fn split(path: &str) -> Option<((&str, &str), usize)> {
 }
 
 /// All shards of the set that this file belongs to. Their numbers begin at 0 or 1 and have no gaps.
-pub(super) fn set_of<'a>(tree: &'a Tree, path: &str) -> Option<Vec<&'a RepoFile>> {
+pub(crate) fn set_of<'a>(tree: &'a Tree, path: &str) -> Option<Vec<&'a RepoFile>> {
     let (pattern, _) = split(path)?;
     let first = tree.files.partition_point(|file| file.path.as_str() < pattern.0);
     let mut set = Vec::new();

@@ -16,7 +16,9 @@ pub mod terminal;
 
 use crate::log;
 use crate::mount::guard;
-use cache::{alias, evict, folder, history, import, ls, managed, pin, pull, rm, verify, wanted, warm};
+use cache::{
+    alias, downloads, evict, folder, history, import, ls, managed, pin, pull, rm, verify, wanted, warm,
+};
 use clap::{CommandFactory, Parser, Subcommand};
 use client::RequestError;
 use diagnose::{doctor, fsck, scrub, status, top, why};
@@ -59,6 +61,8 @@ enum Command {
     Ls(ls::LsCommand),
     /// Download repositories from the upstream Hub into the cache
     Pull(pull::PullCommand),
+    /// Show the progress of the downloads that your jobs wait for
+    Downloads(downloads::DownloadsCommand),
     /// Print the path of a folder with one commit as plain files
     Folder(folder::FolderCommand),
     /// Copy repositories or directories to the disks of nodes before a job starts there
@@ -198,6 +202,7 @@ impl Cli {
             Command::Token(c) => c.run(),
             Command::Ls(c) => c.run(),
             Command::Pull(c) => c.run(),
+            Command::Downloads(c) => c.run(),
             Command::Folder(c) => c.run(),
             Command::Csi(c) => c.run(),
             Command::Kubernetes(c) => c.run(),

@@ -16,7 +16,7 @@ use crate::admin::server::Handler;
 use crate::admin::{AdminRequest, Progress, Requester};
 use crate::running::RunningNode;
 use async_trait::async_trait;
-use cache::{changes, convert, copies, managed, pods, stored, usage, warm};
+use cache::{changes, convert, copies, downloads, managed, pods, stored, usage, warm};
 use diagnose::{fsck, mtu, scrub, status, why};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -154,6 +154,7 @@ impl Handler for Requests {
             entry::<trash::Retention>(),
             entry::<trash::restore::Restore>(),
             entry::<copies::GetCopies>(),
+            entry::<downloads::GetDownloads>(),
             entry::<stored::HashStored>(),
             entry::<usage::GetSpace>(),
             entry::<usage::GetReposInUse>(),

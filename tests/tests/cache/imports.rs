@@ -100,14 +100,18 @@ fn the_last_use_is_kept(site: &Site) {
 fn three_commands_cross_the_air_gap(site: &Site) {
     let (root, bob) = (root(site), site.login("bob", 0).job(Pins::Hub2));
     site.hub.get("/_move?old=old&new=acme/formats");
-    for request in
-        ["old", "acme/adapter", "acme/typo", "acme/odd --revision \"it's --all\"", "acme/fast --type kernel"]
-    {
+    for request in [
+        "old --file config.json",
+        "acme/adapter",
+        "acme/typo --file config.json",
+        "acme/odd --revision \"it's --all\"",
+        "acme/fast --type kernel",
+    ] {
         bob.refused(&format!("python $TESTS/fetch.py {request}"), "hfcache wanted");
     }
     let wanted = || root.ok("hfcache wanted --export wanted.txt >/dev/null; xargs <wanted.txt");
     eventually("all are recorded", Duration::from_secs(30), || {
-        wanted() == "acme/adapter acme/typo kernels/acme/fast old"
+        wanted() == "acme/typo hf.co/acme/adapter/tree/main kernels/acme/fast old"
     });
 
     let outside = root.after("export HF_ENDPOINT=$HUB");
@@ -123,7 +127,7 @@ fn three_commands_cross_the_air_gap(site: &Site) {
     outside.refused(&format!("{odd}; hfcache bundle create --from odd.txt -o odd"), r"\u{1b}[31m");
     root.sees("test ! -e run; hfcache bundle inspect odd", "acme/formats");
 
-    root.ok("hfcache bundle import second --unsigned");
+    root.ok("hfcache bundle import first --unsigned");
     assert_eq!(wanted(), "acme/typo");
     for name in ["old", "acme/formats", "ACME/Formats"] {
         bob.fetches(&format!("{name} --file model.safetensors"), &FILES[1..2]);

@@ -1,11 +1,13 @@
 //! The Hub endpoint and gateways.
 
+mod air_gap;
 mod catalogue;
 mod endpoint;
 mod fairness;
 mod gateway;
 mod intercept;
 mod large_files;
+mod notices;
 mod overload;
 mod owners;
 mod uploads;

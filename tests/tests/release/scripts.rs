@@ -1,7 +1,10 @@
 //! What commands print with `--json`, compared with `docs/scripts.md` and with what was released.
 
 use hfcache_tests::binary::workspace;
+use hfcache_tests::hf::Hub;
 use hfcache_tests::netns::Network;
+use hfcache_tests::pattern::Pattern;
+use hfcache_tests::site::Site;
 use hfcache_tests::{Checks, Lab, Machine, help, released, require, wait};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -274,6 +277,18 @@ fn activity(world: &mut World, machine: &Machine) {
     fields(&serde_json::from_str(&locked).expect("JSON"), "", world.seen.entry("why".into()).or_default());
 }
 
+/// Needs a cluster with a gateway.
+fn downloads(world: &mut World) {
+    let files = [("weights", Pattern::new(1, 100_000))];
+    let Some(site) = Site::new("fields", 1, |repos| Hub::put(repos, "org/slow", &files)) else { return };
+    site.start("--managed --upstream $HUB");
+    site.hub.get("/_stall?on=1");
+    let mut pull = site.login("bob", 0).start("hfcache pull org/slow");
+    world.run_until(site.machine(0), "downloads", "", &["/0"]);
+    site.hub.get("/_stall?on=0");
+    assert!(pull.wait().expect("wait for the download").success());
+}
+
 #[test]
 fn commands_print_the_documented_fields() {
     require!(Namespaces);
@@ -398,6 +413,7 @@ fn commands_print_the_documented_fields() {
     one.ok("systemctl start hfcache || true; cd /var/lib/hfcache; \
             until [ -e superseded.json ] && ! pgrep -x hfcache; do sleep 0.1; done");
     world.run(&one, &[("node rejoin", "")]);
+    downloads(&mut world);
     let mut checks = Checks::default();
     for command in world.documented.keys() {
         checks.run(command, || world.compare(command));

@@ -4,6 +4,7 @@
 
 pub mod alias;
 pub mod copies;
+pub mod downloads;
 pub mod endpoint;
 pub mod evict;
 pub mod folder;

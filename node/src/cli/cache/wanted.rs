@@ -5,9 +5,8 @@ use crate::accounts::Database;
 use crate::cli::prelude::*;
 use crate::cli::terminal::confirm;
 use hfcache_base::meta::Timestamp;
-use hfcache_hub::{RepoAt, WantedRepo, clear_wanted, read_wanted};
-use std::collections::BTreeSet;
-use std::time::SystemTime;
+use hfcache_hub::{WantedRepo, clear_wanted, read_wanted};
+use std::collections::{BTreeSet, HashMap};
 
 #[derive(Debug, Args)]
 #[command(
@@ -21,7 +20,7 @@ use std::time::SystemTime;
     hfcache wanted --clear --yes"
 )]
 pub struct WantedCommand {
-    /// Write the names of the repositories to a file, one per line
+    /// Write the revisions and files to a list for `hfcache bundle create --from`
     #[arg(long, value_name = "FILE")]
     export: Option<PathBuf>,
     /// Empty the list
@@ -40,19 +39,26 @@ struct Reported {
     repo: String,
     revision: String,
     path: Option<String>,
+    /// The client may need any file of the revision.
+    all: bool,
     uid: u32,
     /// Seconds since 1970.
     time: u64,
 }
 
-fn seconds(time: SystemTime) -> u64 {
-    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
+fn name(request: &WantedRepo) -> String {
+    request.wanted.name(&request.repo)
 }
 
-/// As other commands accept it. `main` is what everybody means without a revision.
-fn name(wanted: &WantedRepo) -> String {
-    let revision = Some(wanted.wanted.revision.clone()).filter(|revision| revision != "main");
-    RepoAt { id: wanted.repo.clone(), revision }.to_string()
+fn describe(request: &WantedRepo, user: &str) -> String {
+    let asked = Timestamp(i64::try_from(request.time).unwrap_or(0).saturating_mul(1_000_000_000));
+    let files = match (&request.wanted.path, request.wanted.all) {
+        (Some(path), true) => format!("  {path} and all other files"),
+        (Some(path), false) => format!("  {path}"),
+        (None, true) => "  all files".into(),
+        (None, false) => String::new(),
+    };
+    escape(&format!("{}{files}  by {user}, {}", name(request), ago(now(), asked)))
 }
 
 impl WantedCommand {
@@ -61,7 +67,8 @@ impl WantedCommand {
         let wanted = read_wanted(&cache).context("read the list of requests")?;
         let names: BTreeSet<String> = wanted.iter().map(name).collect();
         if let Some(file) = &self.export {
-            let text: String = names.iter().map(|name| format!("{name}\n")).collect();
+            let lines = BTreeSet::from_iter(wanted.iter().map(|request| request.wanted.line(&request.repo)));
+            let text: String = lines.into_iter().map(|line| line + "\n").collect();
             std::fs::write(file, text).with_context(|| format!("write {}", file.display()))?;
         }
         if self.options.json {
@@ -69,8 +76,9 @@ impl WantedCommand {
                 repo: wanted.repo.to_string(),
                 revision: wanted.wanted.revision.clone(),
                 path: wanted.wanted.path.clone(),
+                all: wanted.wanted.all,
                 uid: wanted.uid,
-                time: seconds(wanted.time),
+                time: wanted.time,
             };
             print_json(&wanted.iter().map(report).collect::<Vec<_>>())?;
         } else if self.options.quiet {
@@ -78,13 +86,10 @@ impl WantedCommand {
         } else if wanted.is_empty() {
             print("Nothing is missing.")?;
         } else {
+            let mut users = HashMap::new();
             for request in &wanted {
-                let asked = Timestamp(
-                    i64::try_from(seconds(request.time)).unwrap_or(0).saturating_mul(1_000_000_000),
-                );
-                let path = request.wanted.path.as_ref().map(|path| format!("  {path}")).unwrap_or_default();
-                let user = Database::Passwd.name(request.uid);
-                print(escape(&format!("{}{path}  by {user}, {}", name(request), ago(now(), asked))))?;
+                let user = users.entry(request.uid).or_insert_with(|| Database::Passwd.name(request.uid));
+                print(describe(request, user))?;
             }
         }
         if self.clear && (self.yes || confirm("Empty the list?")?) {

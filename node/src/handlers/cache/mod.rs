@@ -3,6 +3,7 @@
 pub mod changes;
 pub mod convert;
 pub mod copies;
+pub mod downloads;
 pub mod managed;
 pub mod pods;
 pub mod prune;

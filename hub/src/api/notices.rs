@@ -1,0 +1,177 @@
+//! Tells a job in its log why it waits for a file, and how far that is.
+//!
+//! Python clients print the warnings of each response, also of a redirect. So a HEAD that takes long is redirected to
+//! the same file, with a warning. The path says what the job was told so far, because some versions drop the query.
+
+use super::Hub;
+use super::waiting::LastFault;
+use crate::gateway::message::Requester;
+use crate::gateway::progress::DownloadProgress;
+use crate::http::connection::Asker;
+use crate::http::mounted::Mounted;
+use crate::http::response::{HubBody, text, value, warn};
+use crate::http::route::Route;
+use crate::layout::repo_id::RepoId;
+use crate::units::{bytes, rough};
+use crate::upload;
+use hyper::header::{ACCEPT_ENCODING, LOCATION, USER_AGENT};
+use hyper::http::request::Parts;
+use hyper::{Response, StatusCode, Uri};
+use std::time::Duration;
+
+const PREFIX: &str = "/-/told/";
+/// Clients follow 20 redirects.
+const NOTICES_MAX: usize = 16;
+const TICK: Duration = Duration::from_millis(250);
+/// Small files and faults are only worth a line after this time.
+const QUIET_TIME: Duration = Duration::from_secs(3);
+const SMALL_FILE_MAX: u64 = 1 << 20;
+/// Until the first line with the progress. It doubles with each one.
+const PROGRESS_PAUSE: Duration = Duration::from_secs(10);
+
+const SIZE: char = 's';
+const PROGRESS: char = 'p';
+const FAULT: char = 'f';
+
+/// The kinds of the notices that a client has got for this file, a letter for each.
+#[derive(Clone, Default)]
+pub(super) struct Told(String);
+
+impl Told {
+    /// Moves it from the path of a request to its extensions.
+    pub(super) fn take(head: &mut Parts) {
+        if let Some(rest) = head.uri.path().strip_prefix(PREFIX)
+            && let Some((told, path)) = rest.find('/').map(|at| rest.split_at(at))
+            // The server has admitted the request by its old path, which was none for uploads.
+            && matches!(Route::find(&head.method, path), Some(Route::File { .. }))
+&& upload::Route::find(&head.method, path).is_none()
+            && Mounted::of(head).is_some()
+            && let Ok(uri) = path.parse::<Uri>()
+        {
+            head.extensions.insert(Self(told.to_owned()));
+            head.uri = uri;
+        }
+    }
+}
+
+struct Notice {
+    kind: char,
+    /// A process prints one message for each topic, however many of its threads wait.
+    topic: String,
+    message: String,
+}
+
+/// Version 0 prints no warnings, and calls that accept compression follow no redirects.
+fn prints_notices(head: &Parts) -> bool {
+    let agent = text(head, USER_AGENT).unwrap_or_default();
+    agent.contains("; hf_hub/")
+        && !agent.contains("; hf_hub/0.")
+        && text(head, ACCEPT_ENCODING) == Some("identity")
+}
+
+/// A file that a job waits for.
+pub(super) struct Awaited<'a> {
+    pub(super) hub: &'a Hub,
+    pub(super) asker: Asker<'a>,
+    pub(super) repo: &'a RepoId,
+    pub(super) revision: &'a str,
+    pub(super) path: &'a str,
+    pub(super) fault: LastFault,
+}
+
+impl Awaited<'_> {
+    /// Returns as soon as there is something to tell, or with `None` if this client cannot be told.
+    pub(super) async fn redirect(&self) -> Option<Response<HubBody>> {
+        let head = self.asker.head;
+        let Told(told) = head.extensions.get().cloned().unwrap_or_default();
+        if !prints_notices(head) || told.len() >= NOTICES_MAX {
+            return None;
+        }
+        let Notice { kind, topic, message } = tokio::select! {
+            notice = self.size(), if !told.contains(SIZE) => notice,
+            notice = self.advance(told.matches(PROGRESS).count()), if told.contains(SIZE) => notice,
+            // The next request has a new deadline, so another fault needs progress first.
+            notice = self.stall(), if !told.trim_end_matches(SIZE).ends_with(FAULT) => notice,
+        };
+        let location = format!("{}{PREFIX}{told}{kind}{}", Mounted::of(head)?.prefix(), head.uri.path());
+        let mut response = Response::new(HubBody::Left(Default::default()));
+        *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
+        response.headers_mut().insert(LOCATION, value(&location));
+        let topic = format!("waiting-{kind}-{}-{}", self.repo, topic.replace(';', ""));
+        warn(&mut response, &topic, &format!("hfcache: {message}"));
+        Some(response)
+    }
+
+    async fn size(&self) -> Notice {
+        let mut waited = Duration::ZERO;
+        loop {
+            let pause = waited.clamp(TICK, QUIET_TIME);
+            self.hub.options.clock.sleep(pause).await;
+            waited += pause;
+            let Some(missing) = self.progress(false).await else { continue };
+            if missing.size > SMALL_FILE_MAX || waited >= QUIET_TIME {
+                let message = format!(
+                    "waiting for {} ({}) to be downloaded to this cluster; `hfcache downloads` shows the progress",
+                    missing.name(),
+                    bytes(missing.size)
+                );
+                // Of a thousand similar files, one is named.
+                return Notice { kind: SIZE, topic: missing.size.max(1).ilog2().to_string(), message };
+            }
+        }
+    }
+
+    async fn advance(&self, earlier_lines: usize) -> Notice {
+        let clock = &self.hub.options.clock;
+        // Most files arrive before the gateways need to be asked.
+        clock.sleep(QUIET_TIME).await;
+        loop {
+            let before = self.progress(true).await;
+            let start = clock.now();
+            clock.sleep(PROGRESS_PAUSE * (1 << earlier_lines) - QUIET_TIME).await;
+            let Some((before, now)) = before.zip(self.progress(true).await) else { continue };
+            if now.done <= before.done || self.recent_fault().is_some() {
+                continue;
+            }
+            let speed = (now.done - before.done) as f64 / clock.now().since(start).as_secs_f64();
+            let percent = (100.0 * now.done as f64 / now.size as f64) as u64;
+            let left = rough(((now.size - now.done) as f64 / speed).ceil() as u64);
+            let message = format!(
+                "{}: {percent}% of {}, {}/s, about {left} left",
+                now.name(),
+                bytes(now.size),
+                bytes(speed as u64)
+            );
+            return Notice { kind: PROGRESS, topic: format!("{}-{}", now.path, percent / 5), message };
+        }
+    }
+
+    async fn stall(&self) -> Notice {
+        loop {
+            self.hub.options.clock.sleep(QUIET_TIME).await;
+            if let Some(why) = self.recent_fault() {
+                let limit = rough(self.hub.options.timeout.as_secs());
+                let message = format!("waiting up to {limit} for {}, because {why}", self.repo);
+                return Notice { kind: FAULT, topic: why, message };
+            }
+        }
+    }
+
+    fn recent_fault(&self) -> Option<String> {
+        let (time, why) = self.fault.lock().clone()?;
+        (self.hub.options.clock.now().since(time) <= QUIET_TIME).then_some(why)
+    }
+
+    /// `None` unless the file is known to be missing, and the user may read it.
+    async fn progress(&self, asks_gateways: bool) -> Option<DownloadProgress> {
+        let id = self.hub.store.stored_name(self.repo).await.ok()?;
+        let (repo, commit) = self.hub.held(self.asker.user, &id, self.revision).await.ok()??;
+        if repo.has_file(&commit, self.path).await.ok()? {
+            return None;
+        }
+        let gateways = self.hub.gateways().await?;
+        let requester = Requester::of(self.asker.user);
+        let running = if asks_gateways { gateways.running(requester).await.ok()? } else { Vec::new() };
+        DownloadProgress::of(&repo, &commit, self.path, &running).await.ok()?
+    }
+}

@@ -1,0 +1,105 @@
+//! What users have asked for in vain, because no node can download it. `hfcache wanted` lists it, and a bundle
+//! brings it.
+//!
+//! The `recorder` of each node adds requests to a `record`. They cross the air gap as one `line` each. There, a
+//! `choice` tells which files the jobs will need.
+
+pub(crate) mod choice;
+pub(crate) mod line;
+pub(crate) mod record;
+pub(crate) mod recorder;
+
+use crate::cache::directory::{PlainCache, wait};
+use crate::cache::repo::Repo;
+use crate::layout::origin::CommitSource;
+use crate::layout::paths::WANTED;
+use crate::layout::repo_id::RepoId;
+use crate::layout::tree::Tree;
+use choice::{FileChoice, is_gguf};
+use record::{Record, Wanted};
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, HashMap};
+use std::io;
+use std::sync::Arc;
+
+/// What is missing, and who wants it.
+#[derive(Clone, Debug)]
+pub struct WantedRepo {
+    pub repo: RepoId,
+    pub uid: u32,
+    pub wanted: Wanted,
+    /// Seconds since 1970.
+    pub time: u64,
+}
+
+/// What the cache has of a revision.
+struct Present {
+    tree: Option<Arc<Tree>>,
+    held: BTreeSet<String>,
+    /// A gateway has brought it, and gets the other files when a job asks.
+    is_download: bool,
+}
+
+impl Present {
+    async fn of(repo: &Repo, revision: &str) -> hfcache_base::Result<Option<Self>> {
+        let Some(commit) = repo.commit(revision).await? else { return Ok(None) };
+        let source = repo.origin(&commit).await?.map(|origin| origin.source);
+        Ok(Some(Self {
+            tree: repo.tree(&commit).await?,
+            held: repo.held(&commit).await?,
+            is_download: matches!(source, Some(CommitSource::Upstream { .. })),
+        }))
+    }
+
+    /// Whether the job would get what it has asked for, and the weights or data that it asks for next.
+    fn serves(&self, repo: &RepoId, wanted: &Wanted) -> bool {
+        let path = wanted.path.as_deref();
+        let Some(tree) = &self.tree else { return path.is_some_and(|path| self.held.contains(path)) };
+        if path.is_some_and(|path| tree.file(path).is_some() && !self.held.contains(path)) {
+            return false;
+        }
+        if self.is_download {
+            return true;
+        }
+        let mut next = FileChoice::of(wanted).pick(repo.kind, tree);
+        if !wanted.all {
+            // Jobs name the quantisation that they need.
+            next.retain(|file| file.sha256.is_some() && (!is_gguf(&file.path) || path.is_some_and(is_gguf)));
+        }
+        next.iter().all(|file| self.held.contains(&file.path))
+    }
+}
+
+/// Reads the list from a cache in an ordinary directory, the newest requests first. Leaves out what is there by now.
+pub fn read_wanted(cache: &PlainCache) -> io::Result<Vec<WantedRepo>> {
+    let io = cache.io();
+    let mut found = Vec::new();
+    for directory in wait(io.names(WANTED))? {
+        let Some(id) = RepoId::from_directory(directory.as_bytes()) else { continue };
+        let repo = cache.find(&id)?.repo;
+        let mut revisions = HashMap::new();
+        for name in wait(io.names(&format!("{WANTED}/{directory}")))? {
+            let Some(uid) = name.strip_suffix(".json").and_then(|uid| uid.parse().ok()) else { continue };
+            let record = match wait(Record::read(repo.io.as_ref(), &id, uid)) {
+                // In a shared directory, anybody can put a file there.
+                Err(e) if e.kind() == io::ErrorKind::PermissionDenied => continue,
+                read => read?,
+            };
+            for (wanted, time) in record.requests {
+                // Whoever may not read the repository cannot tell what it has.
+                let look = || wait(Present::of(&repo, &wanted.revision)).unwrap_or(None);
+                let present = revisions.entry(wanted.revision.clone()).or_insert_with(look);
+                if !present.as_ref().is_some_and(|present| present.serves(&id, &wanted)) {
+                    found.push(WantedRepo { repo: id.clone(), uid, wanted, time });
+                }
+            }
+        }
+    }
+    found.sort_by_key(|wanted| Reverse(wanted.time));
+    Ok(found)
+}
+
+/// Empties the list.
+pub fn clear_wanted(cache: &PlainCache) -> io::Result<()> {
+    wait(cache.io().remove_all(WANTED))
+}

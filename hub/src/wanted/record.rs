@@ -1,0 +1,154 @@
+//! The requests of one user for one repository: `hub/.wanted/REPOSITORY/UID.json`.
+
+use crate::cache::io::CacheIo;
+use crate::layout::paths::WANTED;
+use crate::layout::repo_id::{RepoId, split_path};
+use hfcache_base::limits::NAME_MAX;
+use hfcache_base::meta::{FileKind, Timestamp};
+use hfcache_base::{Kind, Result};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+const REQUESTS_MAX: usize = 1_000;
+const PATH_MAX: usize = 1_024;
+/// Enough for the longest requests, if JSON escapes each character.
+const BYTES_MAX: u64 = 8 << 20;
+/// A repeated request only gets a new time after so many seconds.
+const RENEW_AFTER: u64 = 600;
+
+/// What a user has asked for in a repository.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Wanted {
+    pub revision: String,
+    /// `None` if the client has named no file.
+    #[serde(default)]
+    pub path: Option<String>,
+    /// The client chooses from the list of files, so it may need any of them.
+    #[serde(default)]
+    pub all: bool,
+}
+
+impl Wanted {
+    /// Whether git allows these names.
+    pub(super) fn is_valid(&self) -> bool {
+        let is_path = |path: &str, max| path.len() <= max && split_path(path).is_some();
+        is_path(&self.revision, NAME_MAX)
+            && !self.revision.contains(|c: char| c.is_control() || " ~^:?*[\\".contains(c))
+            && self.path.as_ref().is_none_or(|path| is_path(path, PATH_MAX))
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    /// Version 0.1.0 reads and writes only this one.
+    #[serde(flatten)]
+    newest: Wanted,
+    #[serde(default)]
+    requests: Vec<(Wanted, u64)>,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Record {
+    /// With their times, in seconds since 1970.
+    pub(super) requests: BTreeMap<Wanted, u64>,
+}
+
+pub(super) fn record_path(repo: &RepoId, uid: u32) -> String {
+    format!("{WANTED}/{}/{uid}.json", repo.directory())
+}
+
+fn seconds(time: Timestamp) -> u64 {
+    u64::try_from(time.0 / 1_000_000_000).unwrap_or(0)
+}
+
+impl Record {
+    /// Empty if there is none, or if it is damaged.
+    pub(super) async fn read(io: &dyn CacheIo, repo: &RepoId, uid: u32) -> Result<Self> {
+        let path = record_path(repo, uid);
+        let Some(stat) = io.stat(&path).await?.filter(|stat| stat.kind == FileKind::File) else {
+            return Ok(Self::default());
+        };
+        match io.read(&path, BYTES_MAX).await {
+            Err(e) if e.kind() == Kind::TooLarge => Ok(Self::default()),
+            json => Ok(Self::parse(&json?.unwrap_or_default(), stat.modified)),
+        }
+    }
+
+    fn parse(json: &[u8], modified: Timestamp) -> Self {
+        let Ok(Stored { newest, requests }) = serde_json::from_slice(json) else { return Self::default() };
+        let mut requests = BTreeMap::from_iter(requests.into_iter().take(REQUESTS_MAX));
+        requests.entry(newest).or_insert(seconds(modified));
+        requests.retain(|wanted, _| wanted.is_valid());
+        Self { requests }
+    }
+
+    /// `None` if it is empty.
+    pub(super) fn into_json(self) -> Option<Vec<u8>> {
+        let newest = self.requests.iter().max_by_key(|(_, time)| **time)?.0.clone();
+        serde_json::to_vec(&Stored { newest, requests: Vec::from_iter(self.requests) }).ok()
+    }
+
+    pub(super) fn has_recent(&self, wanted: &Wanted, now: Timestamp) -> bool {
+        self.requests.get(wanted).is_some_and(|time| seconds(now).abs_diff(*time) < RENEW_AFTER)
+    }
+
+    pub(super) fn add(&mut self, wanted: Wanted, now: Timestamp) {
+        self.requests.insert(wanted, seconds(now));
+        if self.requests.len() > REQUESTS_MAX {
+            self.shrink(now);
+        }
+    }
+
+    /// Asks for all of the revision with the most requests. If each has only one, the oldest goes.
+    fn shrink(&mut self, now: Timestamp) {
+        let mut counts: BTreeMap<&String, usize> = BTreeMap::new();
+        for wanted in self.requests.keys() {
+            *counts.entry(&wanted.revision).or_default() += 1;
+        }
+        if let Some((revision, 2..)) = counts.into_iter().max_by_key(|(_, count)| *count) {
+            let revision = revision.clone();
+            self.requests.retain(|wanted, _| wanted.revision != revision);
+            self.requests.insert(Wanted { revision, path: None, all: true }, seconds(now));
+        } else if let Some((oldest, _)) = self.requests.iter().min_by_key(|(_, time)| **time) {
+            let oldest = oldest.clone();
+            self.requests.remove(&oldest);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn file(revision: &str, path: &str) -> Wanted {
+        Wanted { revision: revision.into(), path: Some(path.into()), all: false }
+    }
+
+    fn at(seconds: usize) -> Timestamp {
+        Timestamp(seconds as i64 * 1_000_000_000)
+    }
+
+    #[test]
+    fn both_releases_read_what_the_other_writes() {
+        let mut record = Record::parse(br#"{"revision":"v1","path":"a"}"#, at(5));
+        record.add(file("v2", "b"), at(7));
+        let json = record.into_json().unwrap();
+        assert_eq!(serde_json::from_slice::<Wanted>(&json).unwrap(), file("v2", "b"));
+        assert_eq!(Record::parse(&json, at(9)).requests, [(file("v1", "a"), 5), (file("v2", "b"), 7)].into());
+        for damaged in ["", "{}", r#"{"revision":"../x"}"#, r#"{"revision":"a","path":"/x"}"#] {
+            assert_eq!(Record::parse(damaged.as_bytes(), at(0)), Record::default(), "{damaged}");
+        }
+    }
+
+    #[test]
+    fn a_full_record_asks_for_more_before_it_forgets() {
+        let mut record = Record::default();
+        record.add(file("v1", "a"), at(0));
+        (0..REQUESTS_MAX).for_each(|number| record.add(file("main", &number.to_string()), at(1)));
+        let whole = Wanted { revision: "main".into(), path: None, all: true };
+        assert_eq!(Vec::from_iter(record.requests.keys()), [&whole, &file("v1", "a")]);
+        (1..REQUESTS_MAX).for_each(|step| record.add(file(&format!("step{step}"), "a"), at(step)));
+        assert_eq!(record.requests.len(), REQUESTS_MAX);
+        assert!(!record.requests.contains_key(&file("v1", "a")));
+    }
+}

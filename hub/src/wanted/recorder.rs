@@ -1,0 +1,121 @@
+//! Records requests in the background. Each user has a queue, a lock and bounds of their own.
+
+use super::record::{Record, Wanted, record_path};
+use crate::cache::cluster::store::Store;
+use crate::cache::io::CacheIo;
+use crate::layout::paths::{WANTED, split_last};
+use crate::layout::repo_id::RepoId;
+use hfcache_base::seam::Clock;
+use hfcache_base::{Kind, Result};
+use parking_lot::Mutex;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Most requests of a user that wait to be written.
+const QUEUED_MAX: usize = 10_000;
+/// Most repositories with requests of one user.
+const REPOS_MAX: usize = 1_000;
+/// Between two batches of a user.
+const BATCH_PAUSE: Duration = Duration::from_millis(50);
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
+
+type Queue = BTreeSet<(RepoId, Wanted)>;
+
+pub(crate) struct Recorder {
+    store: Store,
+    clock: Arc<dyn Clock>,
+    /// A user has an entry as long as a task writes for them.
+    queues: Mutex<HashMap<u32, Queue>>,
+}
+
+impl Recorder {
+    pub(crate) fn new(store: Store, clock: Arc<dyn Clock>) -> Arc<Self> {
+        Arc::new(Self { store, clock, queues: Mutex::default() })
+    }
+
+    pub(crate) fn note(self: &Arc<Self>, uid: u32, repo: &RepoId, wanted: Wanted) {
+        if !wanted.is_valid() {
+            return;
+        }
+        let mut queues = self.queues.lock();
+        let queue = queues.entry(uid).or_insert_with(|| {
+            tokio::spawn(Arc::clone(self).drain(uid));
+            Queue::new()
+        });
+        if queue.len() < QUEUED_MAX {
+            queue.insert((repo.clone(), wanted));
+        }
+    }
+
+    async fn drain(self: Arc<Self>, uid: u32) {
+        while let Some(batch) = self.take(uid) {
+            let mut rest = batch.as_slice();
+            while let Some((repo, _)) = rest.first() {
+                let (requests, others) = rest.split_at(rest.partition_point(|(id, _)| id == repo));
+                match self.write(uid, repo, requests).await {
+                    Ok(()) => {}
+                    Err(e) if e.kind().is_transient() || e.kind().is_full() || e.kind() == Kind::Fenced => {
+                        self.clock.sleep(RETRY_PAUSE).await;
+                        continue;
+                    }
+                    Err(error) => tracing::warn!(%repo, %error, "record a request for what is missing"),
+                }
+                rest = others;
+                tokio::task::yield_now().await;
+            }
+            self.clock.sleep(BATCH_PAUSE).await;
+        }
+    }
+
+    /// Sorted by repository. `None` ends the task.
+    fn take(&self, uid: u32) -> Option<Vec<(RepoId, Wanted)>> {
+        let mut queues = self.queues.lock();
+        let queue = queues.remove(&uid).filter(|queue| !queue.is_empty())?;
+        queues.insert(uid, Queue::new());
+        Some(Vec::from_iter(queue))
+    }
+
+    async fn write(&self, uid: u32, repo: &RepoId, requests: &[(RepoId, Wanted)]) -> Result<()> {
+        let now = self.clock.wall();
+        // The ranks of a job ask for the same, and only the first one writes.
+        let has_all = |record: &Record| requests.iter().all(|(_, wanted)| record.has_recent(wanted, now));
+        if has_all(&Record::read(&self.store, repo, uid).await?) {
+            return Ok(());
+        }
+        let _lock = self.store.lock(&format!("{WANTED}/{uid}.lock"), true).await?;
+        let mut record = Record::read(&self.store, repo, uid).await?;
+        if has_all(&record) {
+            return Ok(());
+        }
+        if record.requests.is_empty() {
+            self.make_room(uid).await?;
+        }
+        for (_, wanted) in requests {
+            record.add(wanted.clone(), now);
+            tokio::task::consume_budget().await;
+        }
+        self.store.put(&record_path(repo, uid), &record.into_json().ok_or(Kind::Internal)?).await
+    }
+
+    /// Removes the oldest records of a user who has too many.
+    async fn make_room(&self, uid: u32) -> Result<()> {
+        // The size of a directory is the number of its entries.
+        if self.store.dir(WANTED).await?.size < REPOS_MAX as u64 {
+            return Ok(());
+        }
+        let mut own = Vec::new();
+        for (name, _) in self.store.list(WANTED).await? {
+            let Some(repo) = RepoId::from_directory(name.as_bytes()) else { continue };
+            let path = record_path(&repo, uid);
+            own.extend(self.store.stat(&path).await?.map(|stat| (stat.modified, path)));
+            tokio::task::consume_budget().await;
+        }
+        own.sort();
+        for (_, path) in &own[..(own.len() + 1).saturating_sub(REPOS_MAX)] {
+            self.store.remove(path).await?;
+            self.store.remove_dir(split_last(path).0).await?;
+        }
+        Ok(())
+    }
+}
