@@ -8,6 +8,10 @@
 //! `{"files": {NAME: sha256}, "links": {NAME: target}}`
 //!
 //! `hub-user upload REPO DIR` creates a repository with hf-hub 1.0 and uploads a directory.
+//!
+//! `hub-user get` is described in [`defaults`].
+
+mod defaults;
 
 use hf_hub_newer::{HFClient, RepoTypeModel};
 use hf_hub_older::api::sync::ApiBuilder;
@@ -105,6 +109,9 @@ fn upload(endpoint: &str, repo: &str, dir: &str) -> Result<()> {
 fn main() -> Result<()> {
     let mut args = std::env::args().skip(1);
     let version = args.next().ok_or("missing version: older or newer")?;
+    if version == "get" {
+        return defaults::run(args);
+    }
     if version == "upload" {
         let (repo, dir) = (args.next().ok_or("missing repository")?, args.next().ok_or("missing directory")?);
         return upload(&std::env::var("HF_ENDPOINT")?, &repo, &dir);
