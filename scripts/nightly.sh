@@ -26,6 +26,7 @@ PARTS="\
 long         the tests that .ci/levels.txt keeps out of CI because of their time: the cache, clients, simulations
 long-cluster the same for administration, faults and POSIX, with the rolling upgrade
 clients      all clients of the Hub, on the mount and through the endpoint
+tools        libraries, the crate hf-hub and transformers.js with only the one line; needs Node.js 20 with npm
 vllm         vLLM answers a prompt with a real model, starting from an empty cache
 llama        llama.cpp loads a model by name; needs micromamba
 programs     compilers and databases that share files between nodes
@@ -158,6 +159,12 @@ run() {
     clients)
       build_tests
       marked clients
+      ;;
+    tools)
+      build_tests
+      scripts/venv.sh tests/hf/pins/libraries0.txt >/dev/null
+      scripts/venv.sh tests/hf/pins/libraries2.txt >/dev/null
+      marked tools
       ;;
     programs)
       build_tests

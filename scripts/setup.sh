@@ -46,8 +46,8 @@ need_basics() {
 
 # The same, with everything that tests run.
 need_test_packages() {
-  need_basics chromium-driver curl e2fsprogs fish git iproute2 lmod make minisign nginx-light procps prometheus rpm slurm-client \
-    slurmctld slurmd strace tcsh wget zsh "$@"
+  need_basics chromium-driver curl e2fsprogs fish git iproute2 libssl-dev lmod make minisign nginx-light pkg-config \
+    procps prometheus rpm slurm-client slurmctld slurmd strace tcsh wget zsh "$@"
 }
 
 # Prints where cargo puts the program in a profile: debug or release.

@@ -6,6 +6,7 @@
 //!
 //! ```text
 //! lookup    finds and lists names: what is published first, then what the user has added
+//! repos     which repositories the top of a view lists
 //! changes   creates, renames and removes names; never published ones
 //! private   additions to snapshots: ordinary files of the cluster
 //! scratch   all other additions: in the memory of this node
@@ -21,6 +22,7 @@ mod nodes;
 mod notices;
 mod private;
 mod refs;
+mod repos;
 mod rules;
 mod scratch;
 
@@ -46,6 +48,8 @@ pub struct ViewsOptions {
     /// How the inner file system shows the tree.
     pub export: ExportOptions,
     pub published: Box<dyn Published>,
+    /// The groups of a user of this machine, which requests do not name. It may block.
+    pub groups: Arc<dyn Fn(u32) -> Vec<u32> + Send + Sync>,
     pub files: Arc<Files>,
     pub meta: Arc<dyn Meta>,
     pub clock: Arc<dyn Clock>,

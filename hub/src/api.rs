@@ -25,6 +25,7 @@ use crate::cache::io::random_suffix;
 use crate::gateway::Gateways;
 use crate::gateway::damaged::Damaged;
 use crate::gateway::deadline::DOWNLOAD_TIMEOUT;
+use crate::gateway::message::RepoList;
 use crate::gateway::updates::Updates;
 use crate::http::connection::{Asker, Connection};
 use crate::http::mounted::Mounted;
@@ -44,7 +45,7 @@ use hfcache_base::{InodeId, Result};
 use hfcache_files::Files;
 use http_body_util::BodyExt;
 use hyper::body::Body;
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, RANGE, USER_AGENT};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
 use serde_json::json;
@@ -204,7 +205,7 @@ impl Hub {
         };
         let answer = match route {
             Route::File { repo, revision, path }
-                if head.method == Method::HEAD && Mounted::of(head).is_some() =>
+                if precedes_download(head) && Mounted::of(head).is_some() =>
             {
                 return self.mounted_head(asker, repo, &revision, &path).await;
             }
@@ -244,10 +245,17 @@ impl Hub {
             Route::Organization(name) => self.organization(asker, name).await,
             Route::Commits { repo, revision } => {
                 let (repo, commit) = self.revision(asker, repo, &revision).await?;
-                history::commits(&repo, commit, &query).await?
+                match self.upstream_page(asker, &repo, RepoList::Commits(commit.clone())).await? {
+                    Some(page) => return Ok(page),
+                    None => history::commits(&repo, commit, &query).await?,
+                }
             }
             Route::PullRequests { repo } => {
-                history::pull_requests(&self.repo(asker, repo).await?, &query).await?
+                let repo = self.repo(asker, repo).await?;
+                match self.upstream_page(asker, &repo, RepoList::Discussions).await? {
+                    Some(page) => return Ok(page),
+                    None => history::pull_requests(&repo, &query).await?,
+                }
             }
             Route::PullRequest { repo, number } => {
                 history::pull_request(&self.repo(asker, repo).await?, number).await?
@@ -291,6 +299,13 @@ fn check_card(form: Result<Query, Refusal>) -> Response<HubBody> {
     };
     answer[list] = json!([{ "message": message }]);
     json_response(status, &answer)
+}
+
+/// Whether a client asks for the hash and size of a file. Before 1.0, the crate `hf-hub` does that with a GET
+/// for one byte. Other programs send such a request only to look.
+fn precedes_download(head: &Parts) -> bool {
+    let is_crate = text(head, USER_AGENT).is_some_and(|agent| agent.contains("hf-hub/0."));
+    head.method == Method::HEAD || is_crate && text(head, RANGE) == Some("bytes=0-0")
 }
 
 /// Reads a body with a form or JSON.

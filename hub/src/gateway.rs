@@ -55,6 +55,8 @@ const TROUBLE_AGE_MAX: Duration = Duration::from_secs(60);
 /// Most remembered answers.
 const ANSWERS_MAX: usize = 10_000;
 const PASSED_MAX: usize = 1_000;
+/// Larger answers are not kept.
+const PASSED_BYTES_MAX: usize = 128 << 10;
 /// A gateway waits before it answers. This only keeps a faulty one from making this node spin.
 const POLL_PAUSE: Duration = Duration::from_millis(10);
 const REGISTER_PAUSE: Duration = Duration::from_secs(1);
@@ -262,14 +264,19 @@ impl Gateways {
             .filter(|_| token.is_none());
         let known = key.as_ref().and_then(|key| self.passed.lock().get(key).cloned());
         if known.as_ref().is_some_and(|(asked, _)| self.clock.now().since(*asked) < age_max)
-            || !self.can_preview()
+            || self.router.cluster_version() < question.since()
             || known.is_some() && self.trouble().is_some()
         {
             return known.map(|(_, answer)| answer);
         }
         let request = Request::PassOn { question, token };
         let asked = briefly(self.router.ask(requester, "", &request)).await;
-        let Ok((Reply::Answered, json)) = asked else { return None };
+        let json = match asked {
+            Ok((Reply::Answered, json)) => json,
+            Err(refusal) if refusal.is_transient() => return known.map(|(_, answer)| answer),
+            _ => return None,
+        };
+        let key = key.filter(|_| json.len() <= PASSED_BYTES_MAX);
         let answer: Value = compute(move || serde_json::from_slice(&json).ok()).await.ok()??;
         let mut passed = self.passed.lock();
         if passed.len() >= PASSED_MAX {

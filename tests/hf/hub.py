@@ -11,6 +11,9 @@ without Xet. Tests control it with GET requests:
                                             first byte only, with which hf-hub 0.5 asks for size and hash; "TOKEN T" for requests
                                             with that token, and "FIRST NAME/PATH": when the first byte was sent (ms since 1970)
   /_reload?repo=NAME                        reads the directory of a repository again; changes become a new commit of `main`
+  /_ref?repo=NAME&ref=REF&from=OTHER        gives a repository a ref such as `refs/tags/v1`, `refs/pr/1` or `refs/convert/parquet`: a
+                                            commit after `main` with the files of another repository. Pull requests are those
+                                            of the bot that converts weights
   /_pace?bytes=N                            limits each download to N bytes per second; 0: no limit. With repo=NAME, only its files
   /_down?kind=K                             fails all requests, which "DOWN" counts: K is `status503` and the like, `drop` (closes the
                                             connection) or `page` (a web page with status 200). Without a kind, it works again
@@ -29,7 +32,7 @@ without Xet. Tests control it with GET requests:
                                             those that were allowed, and "LIMITED" the others
   /_move?old=NAME&new=NAME                  redirects an old name
   /_api?route=tree&kind=K&times=N&skip=M    after M requests, spoils N to that route: K is `status502` and the like, or `object`
-  /_page?entries=N                          entries on each page of a tree
+  /_page?entries=N                          entries on each page of a tree, of commits and of discussions
 
 Where the behaviour of the real Hub is described (hub-docs is the repository of its manual):
 
@@ -42,6 +45,8 @@ Where the behaviour of the real Hub is described (hub-docs is the repository of 
   old names             a redirect (hub-docs, repositories-settings.md)
   letter case           ignored (`test_create_commit_repo_id_case_insensitive` in huggingface_hub)
   pages                 `Link: <URL>; rel="next"` (`paginate` in huggingface_hub)
+  discussions           pages by `p`, with `start` and `count` (`get_repo_discussions` in huggingface_hub)
+  converted weights     title and author of the pull request (safetensors_conversion.py in transformers)
 """
 import argparse
 import hashlib
@@ -118,6 +123,7 @@ class Repo:
     def __init__(self, root, objects, name):
         self.name, self.root, self.objects, self.commits, self.tokens = name, root, objects, [], None
         self.private = False
+        self.refs = {}  # all but main, each with its history
         self.reload()
 
     def reload(self):
@@ -128,9 +134,32 @@ class Repo:
     def at(self, revision):
         if revision in ("main", "refs/heads/main"):
             return self.commits[-1]
+        for prefix in ("", "refs/heads/", "refs/tags/"):
+            if prefix + revision in self.refs:
+                return self.refs[prefix + revision][-1]
         if len(revision) < 7:
             return {f"v{number}": commit for number, commit in enumerate(self.commits, 1)}.get(revision)
-        return next((c for c in self.commits if c.id.startswith(revision)), None)
+        return next((c for line in (self.commits, *self.refs.values()) for c in line if c.id.startswith(revision)), None)
+
+    def history(self, commit):
+        line = next(line for line in (self.commits, *self.refs.values()) if commit in line)
+        about = {"title": "Upload", "message": "", "authors": [{"user": "acme"}], "date": "2026-01-01T00:00:00.000Z"}
+        return [{"id": c.id, **about} for c in line[line.index(commit) :: -1]]
+
+    def refs_below(self, prefix):
+        refs = {"refs/heads/main": self.commits, **self.refs}.items()
+        return [{"name": r.removeprefix(prefix), "ref": r, "targetCommit": line[-1].id} for r, line in refs if r.startswith(prefix)]
+
+    def discussions(self):
+        about = {
+            "title": "Adding `safetensors` variant of this model",
+            "author": {"name": "SFconvertbot"},
+            "status": "open",
+            "isPullRequest": True,
+            "createdAt": "2026-01-01T00:00:00.000Z",
+            "repo": {"name": self.name, "type": "model"},
+        }
+        return [{"num": int(ref["name"]), **about} for ref in self.refs_below("refs/pr/")]
 
     def info(self, commit):
         name = self.name.removeprefix("datasets/").removeprefix("kernels/")
@@ -245,6 +274,9 @@ class Hub(BaseHTTPRequestHandler):
         with self.lock:
             if what == "reload":
                 self.repos[query["repo"]].reload()
+            elif what == "ref":
+                repo = self.repos[query["repo"]]
+                repo.refs[query["ref"]] = [*repo.commits, self.repos[query["from"]].at("main")]
             elif what == "down":
                 Hub.down = query.get("kind")
             elif what == "pace" and "repo" in query:
@@ -337,8 +369,19 @@ class Hub(BaseHTTPRequestHandler):
                 paths = urllib.parse.parse_qs(body.decode()).get("paths", [])
             return self.json(200, [commit.entry(p) for p in paths if p in commit.files])
         if what == "refs":
-            branch = {"name": "main", "ref": "refs/heads/main", "targetCommit": commit.id}
-            return self.json(200, {"branches": [branch], "tags": [], "converts": []})
+            kinds = {"branches": "heads", "tags": "tags", "converts": "convert"}
+            if "include_prs" in query:
+                kinds["pullRequests"] = "pr"
+            return self.json(200, {kind: repo.refs_below(f"refs/{folder}/") for kind, folder in kinds.items()})
+        number = int(query.get("p", ["0"])[0])
+        start, end = number * self.page, (number + 1) * self.page
+        if what == "commits":
+            history = repo.history(commit)
+            link = f'<http://{self.headers["Host"]}{self.path.split("?")[0]}?p={number + 1}>; rel="next"'
+            return self.json(200, history[start:end], {"Link": link} if end < len(history) else {})
+        if what == "discussions":
+            found = repo.discussions()
+            return self.json(200, {"discussions": found[start:end], "start": start, "count": len(found)})
         self.refuse(404, None, "no such API: " + what)
 
     def trouble(self, full):

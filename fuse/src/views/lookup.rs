@@ -129,6 +129,9 @@ impl UserViews {
             let ends = [rows.last(), added.last().filter(|_| added.len() >= PAGE || rows.is_empty())];
             let Some(end) = ends.into_iter().flatten().map(|row| row.cookie).min() else { return Ok(rows) };
             rows.retain(|row| row.cookie <= end && !rules::is_hidden(&dir.path, row.kind));
+            if let ([], Backing::Published(hub)) = (dir.path.as_slice(), dir.backing) {
+                rows = self.usable_repos(caller, hub, rows).await?;
+            }
             for row in added.into_iter().filter(|row| row.cookie <= end) {
                 if self.published(caller, dir, &row.name).await?.is_none() {
                     rows.push(row);

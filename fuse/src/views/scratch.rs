@@ -160,6 +160,12 @@ impl Item {
         Ok(Some(match call {
             Call::Getattr => Reply::Attr(self.entry()),
             Call::Readlink => Reply::Value(self.data.clone()),
+            // The crate `hf-hub` then starts an interrupted download again. After a failed read, it gives up.
+            Call::Open { flags }
+                if self.is_dropped() && *flags as i32 & libc::O_ACCMODE == libc::O_RDONLY =>
+            {
+                return Err(Kind::NoData);
+            }
             Call::Read { .. } if self.is_dropped() => return Err(Kind::NoData),
             Call::Read { offset, size, .. } => {
                 let rest = &self.data[self.size.min(*offset) as usize..];

@@ -18,7 +18,7 @@ use crate::layout::repo_id::{RepoId, is_commit};
 use futures::FutureExt;
 use hfcache_base::Result;
 use hyper::header::ACCEPT_ENCODING;
-use hyper::{Response, StatusCode};
+use hyper::{Method, Response, StatusCode};
 use std::sync::Arc;
 
 /// How often a branch may move while one request waits.
@@ -56,7 +56,8 @@ impl Hub {
         deadline: &mut Deadline,
     ) -> Answered {
         // Downloads need the true size. Who accepts compression, like `has_file` of transformers, only asks if the file exists.
-        let only_looks = text(asker.head, ACCEPT_ENCODING).is_some_and(|codings| codings.contains("gzip"));
+        let only_looks = asker.head.method == Method::HEAD
+            && text(asker.head, ACCEPT_ENCODING).is_some_and(|codings| codings.contains("gzip"));
         let mut moves = 0;
         loop {
             let (repo, commit) = self.try_revision(asker, id, revision).await?;

@@ -70,8 +70,36 @@ impl Request {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Question {
-    Refs { repo: String, with_prs: bool },
+    Refs {
+        repo: String,
+        with_prs: bool,
+    },
     Organization(String),
+    /// The answer has the `page`, and the query for the `next` one.
+    Page {
+        repo: String,
+        list: RepoList,
+        query: String,
+    },
+}
+
+/// What the Hub lists in pages.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum RepoList {
+    /// This commit and those before it.
+    Commits(String),
+    /// With pull requests.
+    Discussions,
+}
+
+impl Question {
+    /// The first cluster version in which gateways understand it.
+    pub(crate) const fn since(&self) -> u8 {
+        match self {
+            Self::Refs { .. } | Self::Organization(_) => PREVIEW_SINCE,
+            Self::Page { .. } => 11,
+        }
+    }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -185,6 +213,7 @@ mod tests {
         let resolve = Request::Resolve { repo: "models--acme--tiny".into(), revision: "main".into() };
         let token = Token::new("hf_a").unwrap();
         let visitor = Visitor { uid: 1000, token: token.clone() };
+        let page = |list| Question::Page { repo: "a".into(), list, query: "p=1".into() };
         let requests = [
             Request::Hello,
             resolve,
@@ -202,6 +231,8 @@ mod tests {
                 token: None,
             },
             Request::PassOn { question: Question::Organization("a".into()), token: None },
+            Request::PassOn { question: page(RepoList::Commits("b".into())), token: None },
+            Request::PassOn { question: page(RepoList::Discussions), token: None },
             Request::Check { repo: "a".into(), revision: "b".into() },
             Request::Downloads,
         ];

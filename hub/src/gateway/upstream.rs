@@ -2,16 +2,16 @@
 
 pub(crate) mod content;
 mod memory;
+mod questions;
 
 use super::deadline::DOWNLOAD_TIMEOUT;
-use super::message::Question;
 use super::resolver::LikeThisMachine;
 use super::visitor::Token;
 use crate::gateway::rules::DownloadRules;
 use crate::http::refusal::Refusal;
 use crate::layout::etag::git_oid;
 use crate::layout::paths::FILES_MAX;
-use crate::layout::repo_id::{RepoId, RepoKind, is_commit, is_hex, split_path};
+use crate::layout::repo_id::{RepoId, is_commit, is_hex, split_path};
 use crate::layout::tree::{RepoFile, Tree};
 use crate::slots::{Slot, Slots, Uid};
 use crate::threads::{compute, within_descriptors};
@@ -346,23 +346,6 @@ impl Upstream {
         self.check_access(repo).await.or_else(|why| if is_unknown_route(&why) { Ok(()) } else { Err(why) })
     }
 
-    pub(crate) async fn answer(&self, question: &Question) -> Result<Value, Refusal> {
-        let url = match question {
-            Question::Refs { repo, with_prs } => {
-                let repo = RepoId::from_directory(repo.as_bytes()).ok_or_else(Refusal::no_page)?;
-                let mut url = self.api(&repo, &["refs"]);
-                url.set_query(with_prs.then_some("include_prs=1"));
-                url
-            }
-            Question::Organization(name) => {
-                RepoId::new(RepoKind::Model, name).ok_or_else(Refusal::no_page)?;
-                self.address(["api", "organizations", name, "overview"])
-            }
-        };
-        let _slot = self.describing.acquire(self.uid).await;
-        self.json(self.get(url).await?).await
-    }
-
     fn invalid_list(&self) -> Refusal {
         Refusal::bad_gateway(format!("{} sent an invalid list of files", self.host()))
     }
@@ -451,6 +434,7 @@ pub(crate) fn next_page(link: &str, current: &Url) -> Option<Url> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::layout::repo_id::RepoKind;
 
     fn upstream(url: &str) -> Upstream {
         Upstream::new(UpstreamOptions { url: url.into(), ..UpstreamOptions::default() }).unwrap()

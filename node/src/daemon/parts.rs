@@ -5,6 +5,7 @@ use super::metadata::{Metadata, is_removed_light_member};
 use super::notify::{self, UnlessOldCopy, reaches_majority};
 use super::web::Web;
 use super::{first_start, outage, systemd};
+use crate::accounts::Accounts;
 use crate::admin::{Requester, server, users};
 use crate::backups::Backups;
 use crate::data::config::{Atime, Config, SmallFiles};
@@ -473,9 +474,11 @@ impl Parts {
             false => Export::new(export.clone(), server, meta.clone()),
         };
         let published = Box::new(PublishedCache::new(&files, export.root));
+        let accounts = Accounts::default();
         let views = ViewsOptions {
             export,
             published,
+            groups: Arc::new(move |uid| accounts.groups(uid)),
             files: files.clone(),
             meta: meta.clone(),
             clock: clock.clone(),

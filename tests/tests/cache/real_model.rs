@@ -52,12 +52,17 @@ fn a_real_model_computes_the_same_as_from_a_local_disk() {
 #[ignore = "nightly vllm: installs 8 GB and downloads a model"]
 fn vllm_answers_with_an_empty_cache() {
     let cluster = Cluster::start_managed("vllm", 2, &hf::real_hub());
-    let home = cluster.lab().dir("home");
     let args = ["HuggingFaceTB/SmolLM2-135M-Instruct", "What is the capital of France?"];
-    let mut job = hf::job(cluster.node(1), &home, Pins::Vllm, "vllm_user.py", &args);
-    job.env("VLLM_CPU_KVCACHE_SPACE", "1").env("VLLM_NO_USAGE_STATS", "1");
-    let said = hf::must_say(&node::run(job, Duration::from_secs(900)).expect("vLLM ends"));
-    assert!(said.split_once("ANSWER").is_some_and(|(_, answer)| answer.contains("Paris")), "{said}");
-    assert!(cluster.path(0, "hub/models--HuggingFaceTB--SmolLM2-135M-Instruct/refs/main").exists());
-    assert!(!home.join(".cache/huggingface/hub").exists());
+    for case in ["missing", "cached", "offline"] {
+        let home = cluster.lab().dir(case);
+        let mut job = hf::job(cluster.node(1), &home, Pins::Vllm, "vllm_user.py", &args);
+        job.env("VLLM_CPU_KVCACHE_SPACE", "1").env("VLLM_NO_USAGE_STATS", "1");
+        job.envs((case == "offline").then_some(("HF_HUB_OFFLINE", "1")));
+        let said = hf::must_say(&node::run(job, Duration::from_secs(900)).expect("vLLM ends"));
+        let is_right = said.split_once("ANSWER").is_some_and(|(_, answer)| answer.contains("Paris"));
+        assert!(is_right, "{case}: {said}");
+        assert!(cluster.path(0, "hub/models--HuggingFaceTB--SmolLM2-135M-Instruct/refs/main").exists());
+        assert!(!home.join(".cache/huggingface/hub").exists(), "{case}");
+    }
+    hf::check_tool("| vLLM | loads | loads | loads | | none |");
 }

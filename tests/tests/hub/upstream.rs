@@ -290,6 +290,8 @@ fn llama_cpp_loads_a_model_by_name() {
     let [alice, bob] = ["alice", "bob"].map(|user| site.login(user, 1).after("eval \"$(hfcache env)\""));
     assert_eq!(complete(&alice, "-hf acme/tiny-GGUF:F32"), wanted);
     assert_eq!(complete(&bob, "-hf acme/tiny-GGUF:F32"), wanted);
+    // Offline, it looks into every repository that the cache lists.
+    site.login("root", 0).ok("mkdir -p /hf/hub/models--acme--closed/snapshots; chmod 700 /hf/hub/*closed");
     assert_eq!(complete(&bob, "-hf acme/tiny-GGUF:F32 --offline"), wanted);
     assert_eq!(site.hub.count("BYTES acme/tiny-GGUF/tiny-Q8_0.gguf"), 0);
     // Without a tag, it takes Q4_K_M, whatever others have fetched.

@@ -3,14 +3,19 @@
 use parking_lot::Mutex;
 use reqwest::Url;
 use reqwest::header::{HeaderMap, RETRY_AFTER};
+use serde_json::Value;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 /// The Hub's windows last five minutes.
 const PAUSE_MAX: Duration = Duration::from_secs(600);
 const ADDRESSES_MAX: usize = 4_096;
+/// The ranks of a job ask for the same pages within this time, and would use up the rate limit.
+const PAGE_AGE_MAX: Duration = Duration::from_secs(10);
+const PAGES_MAX: usize = 64;
 
 /// The Hub counts requests for files and for its API separately, and for each token.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -23,10 +28,14 @@ pub(super) struct Budget {
 /// The signed address of a file. Whoever finds it out holds the lock meanwhile.
 pub(super) type Address = Arc<tokio::sync::Mutex<Option<Url>>>;
 
+/// A page of a list. The first who needs it asks for it.
+type SharedPage = Arc<OnceCell<Value>>;
+
 #[derive(Default)]
 pub(super) struct Memory {
     pauses: Mutex<HashMap<Budget, Instant>>,
     addresses: Mutex<HashMap<(Budget, Url), Address>>,
+    pages: Mutex<HashMap<(Budget, Url), (Instant, SharedPage)>>,
 }
 
 impl Memory {
@@ -39,6 +48,16 @@ impl Memory {
         let (mut all, now) = (self.pauses.lock(), Instant::now());
         all.retain(|_, end| *end > now);
         all.insert(budget, now + pause);
+    }
+
+    pub(super) fn page(&self, budget: Budget, url: &Url) -> SharedPage {
+        let mut all = self.pages.lock();
+        all.retain(|_, (asked, _)| asked.elapsed() < PAGE_AGE_MAX);
+        if all.len() >= PAGES_MAX {
+            all.clear();
+        }
+        let (_, page) = all.entry((budget, url.clone())).or_insert_with(|| (Instant::now(), Arc::default()));
+        Arc::clone(page)
     }
 
     pub(super) fn address(&self, budget: Budget, file: &Url) -> Address {

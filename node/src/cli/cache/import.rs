@@ -6,6 +6,7 @@ use crate::cli::prelude::*;
 use crate::cli::terminal::progress_bar;
 use crate::handlers::cache::changes::Action;
 use crate::units::list;
+use hfcache_base::seam::views::outside_view;
 use hfcache_hub::{
     FoundCache, FoundRepo, ImportOptions, Imported, PlainCache, PlainImport, RepoAt, RepoId, Stay,
 };
@@ -113,8 +114,19 @@ impl ImportCommand {
         let node = managed(&to)?;
         let to = node.iter().fold(to, |to, node| to.with_inbox(Arc::new(node.clone())));
         let from = self.from.canonicalize().with_context(|| format!("open {}", self.from.display()))?;
-        if from == to.path() {
+        if outside_view(&from) == to.path() {
             bail!("{} is the cache to import into", from.display());
+        }
+        let is_published = node.is_some() && from.starts_with(to.path());
+        if is_published && from.parent().is_some_and(|dir| dir.ends_with("snapshots")) {
+            bail!(
+                "{0} is a snapshot of the cache already. To publish it with what you have added, \
+                 run `hf upload YOU/NAME {0}`",
+                from.display()
+            );
+        }
+        if is_published && outside_view(&from) != from && self.name.is_none() && self.repos.is_empty() {
+            bail!("{} is in the cache already; --as ORG/NAME imports it under another name", from.display());
         }
         if let Some(at) = self.repos.iter().chain(&self.name).find(|at| at.revision.is_some()) {
             bail!("{at}: only whole repositories can be imported; leave out @REVISION");
@@ -150,7 +162,10 @@ impl ImportCommand {
         } else {
             self.print_text(&done)?;
         }
-        if done.iter().any(|repo| !repo.refused.is_empty()) && stored::is_in_cluster(&from).unwrap_or(false) {
+        if done.iter().any(|repo| !repo.refused.is_empty())
+            && PlainCache::found_in(&from).is_some()
+            && stored::is_in_cluster(&from).unwrap_or(false)
+        {
             note(&format!(
                 "only the copies on this node may be damaged; `hfcache verify --cache {}` repairs those",
                 from.display()

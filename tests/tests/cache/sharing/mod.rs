@@ -2,6 +2,8 @@
 
 mod busy_day;
 mod door;
+mod others;
 mod owners;
 mod space;
+mod tools;
 mod views;

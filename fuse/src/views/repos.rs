@@ -1,0 +1,76 @@
+//! Which names the top of a view lists. `hf cache ls` and llama.cpp look into each of them, and fail at the
+//! first that they may not open. Lookups find the others, too.
+
+use super::UserViews;
+use crate::request::{Call, Reply};
+use futures::{StreamExt, TryStreamExt, stream};
+use hfcache_base::access::{READ, SEARCH, User, may};
+use hfcache_base::meta::{Attr, FileKind};
+use hfcache_base::{InodeId, Kind, Result};
+use hfcache_files::{Caller, Row};
+use std::future::ready;
+use std::sync::Arc;
+use tokio::sync::OnceCell;
+
+/// A light member may have to ask another node about each repository.
+const CHECKS_AT_ONCE: usize = 16;
+
+impl UserViews {
+    /// Keeps the rows of `hub` that are repositories with files which the caller may read.
+    pub(super) async fn usable_repos(
+        &self,
+        caller: Caller,
+        hub: InodeId,
+        rows: Vec<Row>,
+    ) -> Result<Vec<Row>> {
+        let user = &OnceCell::new();
+        let checked = stream::iter(rows).map(|row| async move {
+            match self.is_usable(caller, user, hub, &row.name).await {
+                Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale | Kind::Uncached) => Ok(None),
+                is_usable => is_usable.map(|is_usable| is_usable.then_some(row)),
+            }
+        });
+        checked.buffered(CHECKS_AT_ONCE).try_filter_map(|row| ready(Ok(row))).try_collect().await
+    }
+
+    async fn is_usable(
+        &self,
+        caller: Caller,
+        user: &OnceCell<User>,
+        hub: InodeId,
+        name: &[u8],
+    ) -> Result<bool> {
+        if name.starts_with(b".") {
+            return Ok(matches!(name, b"." | b".."));
+        }
+        let Some(repo) = self.repo_dir(caller, hub, name).await? else { return Ok(false) };
+        if !may(None, &repo, None, READ | SEARCH) {
+            let user = user.get_or_init(|| self.with_groups(caller)).await;
+            let acl = self.acl(caller, repo.ino).await?;
+            if !may(Some(user), &repo, acl.as_ref(), READ | SEARCH) {
+                return Ok(false);
+            }
+        }
+        Ok(self.find(caller, repo.ino, b"snapshots").await?.is_some())
+    }
+
+    /// Follows the link of another spelling.
+    async fn repo_dir(&self, caller: Caller, hub: InodeId, name: &[u8]) -> Result<Option<Attr>> {
+        let mut attr = self.entry(caller, hub, Call::Lookup { name: name.to_vec() }).await?.attr;
+        if attr.kind == FileKind::Symlink
+            && let Reply::Value(target) = self.ask(caller, attr.ino, Call::Readlink).await?
+            && !target.contains(&b'/')
+        {
+            attr = self.entry(caller, hub, Call::Lookup { name: target }).await?.attr;
+        }
+        Ok((attr.kind == FileKind::Directory).then_some(attr))
+    }
+
+    async fn with_groups(&self, caller: Caller) -> User {
+        let groups = Arc::clone(&self.options.groups);
+        let found = self.options.files.runtime().spawn_blocking(move || groups(caller.uid));
+        let mut gids = found.await.unwrap_or_default();
+        gids.push(caller.gid);
+        User { uid: caller.uid, gids }
+    }
+}

@@ -1,0 +1,192 @@
+//! Rows of the table of tools in docs/users.md. Each tool runs with the one line, and starts with an empty cache.
+
+use hfcache_tests::binary;
+use hfcache_tests::hf::{self, Hub, Pins};
+use hfcache_tests::pattern::Pattern;
+use hfcache_tests::site::{Login, Site};
+use serde_json::Value;
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+const ONE_LINE: &str = "eval \"$(hfcache env)\"";
+const OFFLINE: &str = "export HF_HUB_OFFLINE=1";
+
+fn run(command: &mut Command) {
+    hf::must_say(&command.output().expect("start a program"));
+}
+
+fn libraries_choose_as_on_the_hub(pins: Pins, transformers: u8) {
+    let Some(site) = Site::new("formats", 2, |repos| {
+        let home = repos.with_file_name("home");
+        run(hf::script(pins, "formats_user.py").arg("publish").arg(repos).env("HF_HOME", home));
+    }) else {
+        return;
+    };
+    for owner in ["empty", "partly"] {
+        site.hub.get(&format!("/_ref?repo={owner}/pickled&ref=refs/pr/1&from={owner}/converted"));
+        let data = format!("datasets/{owner}");
+        site.hub.get(&format!("/_ref?repo={data}/rows&ref=refs/convert/parquet&from={data}/converted"));
+    }
+    let get = |user: &Login<'_>, args: &str| user.json(&format!("python $TESTS/formats_user.py {args}"));
+    let wanted = get(&site.login("root", 0).outside(pins), "load empty");
+    assert_eq!(wanted["datasets"][1], "rows/train-1.parquet");
+    assert_eq!(wanted["converted branch"][0], "converted/default/train/0000.parquet");
+    site.start("--managed --upstream $HUB");
+    let [alice, bob, carol] = ["alice", "bob", "carol"].map(|user| site.login(user, 1).job(pins));
+    assert_eq!(get(&alice, "load empty"), wanted, "missing");
+    assert_eq!(get(&bob, "load empty"), wanted, "cached");
+    assert_eq!(get(&alice, "force empty"), wanted, "forced");
+    bob.ok("hfcache pull partly/bert partly/pickled --include '*.bin' --include '*.json'
+         hfcache pull partly/diffusion --include '*fp16*' --include '*.json'
+         hfcache pull datasets/partly/rows --include train-1.parquet");
+    assert_eq!(get(&alice, "load partly"), wanted, "after others have fetched other formats");
+
+    site.hub.get("/_down?kind=drop");
+    for (user, rows) in [(&bob, wanted["datasets"].clone()), (&carol, "not found".into())] {
+        let offline = get(&user.after(OFFLINE), "load empty");
+        assert_eq!(offline["transformers"], wanted["transformers"]);
+        assert_eq!(offline["diffusers"], wanted["diffusers"]);
+        assert_eq!(offline["datasets"], rows);
+    }
+    for user in [&alice, &bob, &carol] {
+        assert_eq!(user.stored_at_home() + &user.ok("find $HF_ASSETS_CACHE -type f"), "");
+    }
+    bob.sees("find $HF_DATASETS_CACHE", ".arrow");
+    hf::check_tool(&format!("| `transformers` {transformers} | loads | loads | loads | loads | none |"));
+    hf::check_tool("| `diffusers` | loads | loads | loads | loads | none |");
+    hf::check_tool("| `datasets` | loads | loads | if you have loaded it before | loads | prepared data |");
+}
+
+#[test]
+#[ignore = "nightly tools: imports torch eight times"]
+fn transformers_4_diffusers_and_datasets() {
+    libraries_choose_as_on_the_hub(Pins::Libraries0, 4);
+}
+
+#[test]
+#[ignore = "nightly tools: imports torch eight times"]
+fn transformers_5_diffusers_and_datasets() {
+    libraries_choose_as_on_the_hub(Pins::Libraries2, 5);
+}
+
+/// With tokio, the crate downloads the large one in two pieces.
+const FILES: [(&str, Pattern); 2] =
+    [("config.json", Pattern::new(1, 70)), ("onnx/model.onnx", Pattern::new(2, 10_100_000))];
+const OLD_CRATES: [&str; 4] = ["0.4", "0.4-tokio", "0.5", "0.5-tokio"];
+const NEW_CRATES: [&str; 2] = ["1.0", "1.0-snapshot"];
+const LINK: &str = "mkdir -p ~/.cache/huggingface && ln -sT $HF_HUB_CACHE ~/.cache/huggingface/hub";
+
+#[track_caller]
+fn crate_gets(user: &Login<'_>, client: &str, args: &str) {
+    let names = FILES.map(|(name, _)| name).join(" ");
+    let got = user.json(&format!("{} get {client} {args} {names}", hf::hub_user().display()));
+    let wanted: Value = FILES.iter().map(|(name, content)| (*name, content.sha256())).collect();
+    assert_eq!(got["files"], wanted, "{client} {args}");
+}
+
+/// Checks the cells of a row, with repositories of `owner`. Returns what its users have stored.
+fn crate_loads(site: &Site, clients: &[&str], owner: &str) -> String {
+    let [alice, bob, carol] = ["alice", "bob", "carol"].map(|user| site.login(user, 1).after(ONE_LINE));
+    for client in clients {
+        let repo = format!("{owner}/v{client}");
+        site.hub.get(&format!("/_ref?repo={repo}&ref=refs/pr/1&from={repo}"));
+        crate_gets(&alice, client, &repo);
+        crate_gets(&bob, client, &repo);
+        crate_gets(&bob, client, &format!("{repo} --force"));
+        crate_gets(&bob, client, &format!("{repo}@refs/pr/1"));
+        crate_gets(&bob, client, &format!("{repo}@$(cat /hf/hub/models--{owner}--v{client}/refs/main)"));
+        assert_ne!(site.hub.count(&format!("BYTES {repo}/onnx/model.onnx")), 0, "{repo} was missing");
+        site.hub.get("/_down?kind=drop");
+        crate_gets(&carol.after(OFFLINE), client, &repo);
+        site.hub.get("/_down");
+        // Else the next repository would share its files.
+        site.login("root", 0).ok(&format!("hfcache rm {repo} --yes"));
+    }
+    [alice, bob, carol].map(|user| user.stored_at_home() + &user.ok("find $HF_ASSETS_CACHE -type f")).concat()
+}
+
+#[test]
+#[ignore = "nightly tools: builds 300 crates"]
+fn the_crate_with_its_defaults() {
+    hf::hub_user();
+    let Some(site) = Site::new("crate", 2, |repos| {
+        for client in OLD_CRATES.iter().chain(&NEW_CRATES) {
+            Hub::put(repos, &format!("plain/v{client}"), &FILES);
+            Hub::put(repos, &format!("linked/v{client}"), &FILES);
+        }
+    }) else {
+        return;
+    };
+    site.start("--managed --upstream $HUB");
+    assert_eq!(crate_loads(&site, &NEW_CRATES, "plain"), "");
+    hf::check_tool("| crate `hf-hub` 1.0 | loads | loads | loads | loads | none |");
+    assert!(crate_loads(&site, &OLD_CRATES, "plain").contains(&FILES[1].1.sha256()));
+    hf::check_tool(
+        "| crate `hf-hub` 0.4 and 0.5, `from_env` | loads | loads | loads | loads | in your home |",
+    );
+
+    for user in ["alice", "bob", "carol"] {
+        site.login(user, 1).after(ONE_LINE).ok(&format!("rm -r .cache; {LINK}"));
+    }
+    assert_eq!(crate_loads(&site, &OLD_CRATES, "linked"), "");
+    hf::check_tool("| the same with the link below | loads | loads | loads | loads | none |");
+    hf::check_tool(LINK);
+
+    let bob = site.login("bob", 1).after(ONE_LINE);
+    bob.ok("hfcache pull linked/v1.0");
+    for client in OLD_CRATES {
+        crate_gets(&bob, client, "linked/v1.0 --new");
+    }
+    // What a download leaves when it is killed: the file, and eight bytes for its progress.
+    let blob = format!("$HF_HUB_CACHE/models--linked--v1.0/blobs/{}", FILES[1].1.sha256());
+    bob.ok(&format!("truncate -r {blob} -s +8 {blob}.sync.part"));
+    crate_gets(&bob, "0.4-tokio", "linked/v1.0 --force");
+    bob.ok(&format!("test ! -e {blob}.sync.part"));
+}
+
+fn install_node_modules() -> PathBuf {
+    let dir = binary::target_dirs().0.join("hfcache-tests/js");
+    fs::create_dir_all(&dir).expect("create a directory");
+    for name in ["package.json", "package-lock.json"] {
+        fs::copy(hf::sources().join("js").join(name), dir.join(name)).expect("copy the pins");
+    }
+    // The scripts would download libraries for GPUs.
+    run(Command::new("npm").args(["install", "--ignore-scripts", "--no-audit"]).current_dir(&dir));
+    dir.join("node_modules")
+}
+
+#[test]
+#[ignore = "nightly tools: installs 500 MB with npm"]
+fn transformers_js_with_its_host_set() {
+    let modules = install_node_modules();
+    let Some(site) = Site::new("js", 2, |repos| {
+        run(Command::new("node")
+            .arg(hf::sources().join("js/user.mjs"))
+            .arg("publish")
+            .arg(repos.join("acme/js")));
+    }) else {
+        return;
+    };
+    site.start("--managed --upstream $HUB");
+    let loads = |user: &Login<'_>| {
+        // The library keeps models in its own directory, so each user needs a copy of that.
+        user.ok(&format!(
+            "ln -s {} .; mkdir -p app/node_modules/@huggingface; cp $TESTS/js/user.mjs app
+             cp -r node_modules/@huggingface/transformers app/node_modules/@huggingface",
+            modules.display()
+        ));
+        assert_eq!(user.ok("node app/user.mjs load acme/js"), "[[3,5]]");
+        user.sees("find app/node_modules -name model.onnx", "acme/js");
+    };
+    let [alice, bob, carol] = ["alice", "bob", "carol"].map(|user| site.login(user, 1).after(ONE_LINE));
+    loads(&alice);
+    loads(&bob);
+    site.hub.get("/_down?kind=drop");
+    loads(&carol.after(OFFLINE));
+    assert_eq!(site.hub.count("START acme/js/onnx/model.onnx"), 1);
+    assert_eq!(bob.ok("node app/user.mjs host"), "https://huggingface.co/", "it ignores the one line");
+    hf::check_tool(
+        "| `transformers.js`, after `env.remoteHost = process.env.HF_ENDPOINT` | loads | loads | loads | | in `node_modules` |",
+    );
+}
