@@ -59,10 +59,17 @@ pub struct Client {
     pub id: usize,
 }
 
-/// A register's file that holds this value.
+/// A register's file that holds this value. The rest looks like text, like bf16 weights, or like noise.
 fn content(key: usize, value: u64) -> Vec<u8> {
-    let text = format!("{value:0DIGITS$}");
-    let mut bytes = text.repeat((SIZES[key] + value as usize % 1_000).div_ceil(text.len())).into_bytes();
+    let len = SIZES[key] + value as usize % 1_000;
+    let mut part = format!("{value:0DIGITS$}").into_bytes();
+    let noise = Dice::seeded(value).bytes(len.min(3_000) / 2 * 2);
+    match value % 3 {
+        0 => {}
+        1 => part.extend(noise.chunks(2).flat_map(|pair| [pair[0], pair[1] & 0x83 | 0x3c])),
+        _ => part.extend(noise),
+    }
+    let mut bytes = part.repeat(len.div_ceil(part.len()));
     bytes.pop();
     bytes
 }

@@ -6,7 +6,7 @@ use hfcache_base::ChunkId;
 use hfcache_base::limits::MIB;
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::Meta;
-use hfcache_storage::ShardKey;
+use hfcache_storage::{CompressOrder, ScrubOrder, ShardKey};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -24,6 +24,9 @@ pub async fn strike(world: &Arc<World>, dice: &Dice, time: Duration, pause: u64)
         tokio::time::sleep(dice.millis(100..pause)).await;
         count += 1;
         let machine = dice.pick(&world.machines).clone();
+        if dice.happens(200) {
+            start_chores(world);
+        }
         match dice.below(15) {
             0 | 1 => isolate(world, dice, &machine),
             2 => {
@@ -58,6 +61,15 @@ pub async fn strike(world: &Arc<World>, dice: &Dice, time: Duration, pause: u64)
         }
     }
     count
+}
+
+/// Makes all nodes scrub, and compress what is stored plain, so that faults hit that work, too.
+fn start_chores(world: &World) {
+    tracing::info!("scrubbing and compression begin");
+    for node in world.running().values() {
+        node.store.scrub(ScrubOrder::Start);
+        let _without_storage = node.store.compress(CompressOrder::Start);
+    }
 }
 
 /// Kills one program after the other, and starts it again at once.

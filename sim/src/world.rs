@@ -394,6 +394,8 @@ impl World {
         (options.reserve, options.hot_floor) = (64 * MIB, GIB / 4);
         options.pace = Pace { full_pass: Duration::from_secs(30), ..Pace::default() };
         (options.continues, options.storage) = (takes_over, light.is_none());
+        // So that there are chunks of both kinds, and some to compress later.
+        options.compression = machine.id.0 % 2 == 1;
         let store = Store::open(options).await?;
         if let Some(consensus) = consensus.as_ref().filter(|_| found) {
             consensus.initialize(add_node(machine.id, true)).await?;

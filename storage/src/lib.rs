@@ -9,7 +9,7 @@
 //! transfer  sends shards to their holders and back, and passes cells on between readers
 //! hot       local files with data that was read or is being written
 //! local     the shards on the disks of this node
-//! format    erasure coding, the shard file, and the redundancy of a chunk (pure)
+//! format    compression, erasure coding, the shard file, and the redundancy of a chunk (pure)
 //! ```
 
 mod format;
@@ -22,10 +22,10 @@ mod survey;
 mod transfer;
 mod upkeep;
 
-pub use format::codec;
 pub use format::codec::encode;
 pub use format::condition::{Condition, Judge, wanted};
 pub use format::shard::{HEADER_LARGE, HEADER_SMALL, Header, ShardKey};
+pub use format::{codec, compressed};
 pub use hfcache_galois::Instructions;
 pub use hot::{CopyDir, Hot, HotOptions, Standing, Worth};
 pub use local::LocalShards;
@@ -33,7 +33,9 @@ pub use local::disk::RealDisk;
 pub use local::files::ShardFiles;
 pub use local::pool::IoPool;
 pub use local::room::Room;
-pub use status::{DiskStatus, DiskUse, Effort, Redundancy, RepairWork, ScrubOrder};
+pub use status::{
+    CompressOrder, CompressProgress, DiskStatus, DiskUse, Effort, Redundancy, RepairWork, ScrubOrder,
+};
 pub use store::{Store, StoreOptions, WorthOf};
 pub use survey::census::SchemeCounts;
 pub use survey::fsck::{Findings, Held, Located, fsck, locate};

@@ -11,6 +11,33 @@ pub enum ScrubOrder {
     Resume,
 }
 
+/// What to do about data that is stored plain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum CompressOrder {
+    Start,
+    Stop,
+    /// Nothing.
+    Status,
+}
+
+/// The last pass of this process over its share of the plain chunks.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CompressProgress {
+    pub running: bool,
+    /// It was told to stop.
+    pub stopped: bool,
+    pub finished: bool,
+    /// Plain bytes that it has dealt with, of `total`.
+    pub bytes: u64,
+    pub total: u64,
+    /// Without redundancy.
+    pub saved: u64,
+    /// Chunks that stay plain because of errors, and the last of these.
+    pub failed: u64,
+    pub error: Option<String>,
+}
+
 /// Whether shards are read from and written to a disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", content = "why", rename_all = "snake_case")]

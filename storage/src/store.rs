@@ -7,7 +7,7 @@ use crate::local::pool::IoPool;
 use crate::local::probe::Prober;
 use crate::local::room::{Room, RoomMeter};
 use crate::namespace::Namespace;
-use crate::status::ScrubOrder;
+use crate::status::{CompressOrder, CompressProgress, ScrubOrder};
 use crate::status::{DiskStatus, Effort, Redundancy, RepairWork};
 use crate::survey::census::{Census, SchemeCounts};
 use crate::survey::free_space::FreeSpace;
@@ -19,6 +19,7 @@ use crate::transfer::service::ShardService;
 use crate::upkeep::Upkeep;
 use crate::upkeep::pace::Pace;
 use crate::upkeep::recode::Recoder;
+use crate::upkeep::recompress::Recompressor;
 use crate::upkeep::scrub::{ScrubProgress, Scrubber};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -52,6 +53,8 @@ pub struct StoreOptions {
     pub unusable: Vec<(PathBuf, String)>,
     /// Whether this node stores shards.
     pub storage: bool,
+    /// Whether it compresses the chunks that it writes.
+    pub compression: bool,
     pub disk: Arc<dyn Disk>,
     pub net: Arc<dyn Net>,
     pub clock: Arc<dyn Clock>,
@@ -93,6 +96,7 @@ impl StoreOptions {
             disks: Vec::new(),
             unusable: Vec::new(),
             storage: true,
+            compression: true,
             disk,
             net,
             clock,
@@ -123,6 +127,7 @@ pub struct Store {
     room: RoomMeter,
     /// `None` if this node stores no shards.
     scrubber: Option<Arc<Scrubber>>,
+    recompressor: Arc<Recompressor>,
     /// Ends after [`Upkeep::stop`].
     upkeep_task: Mutex<Option<JoinHandle<()>>>,
     /// Run until they are dropped.
@@ -190,8 +195,16 @@ impl Store {
             received: received.clone(),
             avoided: Mutex::default(),
         });
-        let fetcher = Arc::new(Fetcher::new(holders.clone(), pool.clone()));
-        let putter = Arc::new(Putter { holders: holders.clone(), pool: pool.clone() });
+        // A thread for each core, none of which ever waits for a disk.
+        let cores = Tuning::get().threads;
+        let coders = Arc::new(IoPool::new("codec", cores, cores * 32)?);
+        let fetcher = Arc::new(Fetcher::new(holders.clone(), coders.clone()));
+        let putter = Arc::new(Putter {
+            holders: holders.clone(),
+            pool: coders,
+            compression: options.compression,
+            plain_upto: Mutex::new(ChunkId(0)),
+        });
         let pass_on = PassOn { received, pool: pool.clone(), clock: clock.clone() };
         net.serve(ServiceId::Cells, Arc::new(pass_on));
         let room = RoomMeter {
@@ -235,6 +248,7 @@ impl Store {
             free_space,
             room,
             scrubber,
+            recompressor: Arc::default(),
             upkeep_task: Mutex::default(),
             tasks: Mutex::new(tasks),
         }))
@@ -262,7 +276,10 @@ impl Store {
                 upkeep: self.upkeep.clone(),
                 census: self.census.clone(),
             };
-            tasks.spawn(async move { recoder.run().await });
+            let recompressor = self.recompressor.clone();
+            tasks.spawn(async move {
+                futures::future::join(recoder.run(), recompressor.run(&recoder)).await;
+            });
             tasks.spawn(async move { scrubber.run().await });
         }
     }
@@ -316,6 +333,12 @@ impl Store {
         if let Some(scrubber) = &self.scrubber {
             scrubber.order(order);
         }
+    }
+
+    /// For this node's share of the chunks that are stored plain.
+    pub fn compress(&self, order: CompressOrder) -> Result<CompressProgress> {
+        self.local()?;
+        Ok(self.recompressor.order(order))
     }
 
     pub fn hot(&self) -> &Hot {

@@ -22,6 +22,37 @@ fn word(seed: u64, index: u64) -> u64 {
     x ^ (x >> 29)
 }
 
+#[derive(Clone, Copy, Debug)]
+pub enum Float {
+    Bf16,
+    Fp16,
+    Fp32,
+}
+
+impl Float {
+    /// `len` bytes of numbers with a bell-shaped distribution, like the weights of a model. To be quick, they
+    /// repeat after a prime number of them.
+    pub fn weights(self, seed: u64, len: usize) -> Vec<u8> {
+        let mut period = Vec::new();
+        for index in 0..20_011 {
+            let random = word(seed, index);
+            let sum: f32 = (0..4).map(|part| f32::from((random >> (16 * part)) as i16)).sum();
+            let bits = (sum * 1.234e-6).to_bits();
+            match self {
+                Self::Bf16 => period.extend(&bits.to_le_bytes()[2..]),
+                Self::Fp16 => {
+                    let magnitude = ((bits & 0x7fff_ffff) >> 13).saturating_sub(112 << 10);
+                    period.extend(((bits >> 31 << 15 | magnitude) as u16).to_le_bytes());
+                }
+                Self::Fp32 => period.extend(bits.to_le_bytes()),
+            }
+        }
+        let mut all = period.repeat(len.div_ceil(period.len()));
+        all.truncate(len);
+        all
+    }
+}
+
 impl Pattern {
     pub const fn new(seed: u64, len: u64) -> Self {
         Self { seed, len }

@@ -122,6 +122,9 @@ enum Command {
     Disk(disk::DiskCommand),
     #[command(subcommand)]
     Scrub(scrub::ScrubCommand),
+    /// Compress data that was stored without compression
+    #[command(subcommand)]
+    Compress(space::compress::CompressCommand),
     /// Watch traffic, nodes and repositories live
     Top(top::TopCommand),
     /// Recover a cluster that permanently lost its majority
@@ -229,6 +232,7 @@ impl Cli {
             Command::Why(c) => c.run(),
             Command::Fsck(c) => c.run(),
             Command::Disk(c) => c.run(),
+            Command::Compress(c) => c.run(),
             Command::Scrub(c) => c.run(),
             Command::Top(c) => c.run(),
             Command::Recover(c) => c.run(),

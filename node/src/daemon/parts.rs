@@ -131,6 +131,7 @@ impl Parts {
         let mut options =
             StoreOptions::new(data.path().into(), disk, net.clone(), clock.clone(), rng.clone());
         options.storage = config.storage;
+        options.compression = config.compression;
         // On a shared disk, Raft has priority.
         options.reserve = options.reserve.max(disk_space::reserved(RealDisk.space(data.path())?.total));
         let disks = shard_dirs::open(data, &identity, &config)?;

@@ -2,6 +2,7 @@
 
 pub mod cache;
 pub mod chunks_done;
+pub mod compress;
 pub mod config;
 pub mod diagnose;
 pub mod disk;
@@ -113,6 +114,7 @@ impl Handler for Requests {
             entry::<remove::Check>(),
             entry::<remove::Remove>(),
             entry::<rotate_key::RotateKey>(),
+            entry::<compress::Compress>(),
             entry::<scrub::Scrub>(),
             entry::<share::Set>(),
             entry::<share::Clear>(),

@@ -5,7 +5,7 @@ use super::activity::TrafficSum;
 use hfcache_base::seam::{Call, Net, ServiceId};
 use hfcache_base::{Epoch, Error, InodeId, Kind, NodeId, Result};
 use hfcache_hub::RepoId;
-use hfcache_storage::ScrubOrder;
+use hfcache_storage::{CompressOrder, ScrubOrder};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -24,6 +24,8 @@ pub struct StatusRequest {
     /// The same for whole small files.
     pub read_small: Option<Vec<InodeId>>,
     pub scrub: Option<ScrubOrder>,
+    /// Follow this order, and send [`CompressProgress`](hfcache_storage::CompressProgress).
+    pub compress: Option<CompressOrder>,
     /// Send [`FileUse`](super::file_use::FileUse) of this file.
     pub file_use: Option<InodeId>,
     /// Send the directories of the repositories with open files.

@@ -33,7 +33,7 @@ use hfcache_base::{
 use hfcache_files::Files;
 use hfcache_hub::{CacheSpace, Gateways, HUB, Keeper, eviction_problem};
 use hfcache_net::Identity;
-use hfcache_storage::{Losses, Room, Store, losses};
+use hfcache_storage::{CompressOrder, Losses, Room, Store, losses};
 use light_traffic::LightTraffic;
 use node_facts::{LeaveProgress, NodeFacts, ShardFacts, WorkerStates, ask_traffic};
 use orders::KeptFacts;
@@ -319,13 +319,16 @@ impl Service for RunningNode {
     async fn serve(&self, from: NodeId, head: Bytes, _body: Bytes) -> Result<Answer> {
         let request: StatusRequest = serde_json::from_slice(&head)
             .map_err(|e| Error::new(Kind::Protocol, "decode request").with_source(e))?;
+        let is_order =
+            request.scrub.is_some() || request.compress.is_some_and(|order| order != CompressOrder::Status);
+        if is_order && !self.meta.map().trusts(from) {
+            return Err(Error::new(Kind::Unauthorized, format!("{from} may not give orders")));
+        }
         if let Some(order) = request.scrub {
-            if !self.meta.map().trusts(from) {
-                return Err(Error::new(Kind::Unauthorized, format!("{from} may not give orders")));
-            }
             self.store.scrub(order);
         }
         let reply = match request {
+            StatusRequest { compress: Some(order), .. } => serde_json::to_vec(&self.store.compress(order)?),
             StatusRequest { read: Some(part), .. } => serde_json::to_vec(&self.read_part(part).await?),
             StatusRequest { read_small: Some(files), .. } => {
                 serde_json::to_vec(&self.read_small(&files).await?)

@@ -1,6 +1,6 @@
 //! Erasure coding of chunks. Pure. A chunk is split into cells of [`CELL`] bytes, which are striped over the `k` data
 //! shards. The `i`-th cells of all data shards form a row, and each parity shard has one cell per row, as long as the
-//! row's first (longest) cell. Shorter cells are treated as zero-padded; the padding is neither stored nor sent.
+//! row's longest cell. Shorter cells are treated as zero-padded; the padding is neither stored nor sent.
 //!
 //! ```text
 //! chunk    c0 c1 c2 c3 c4 c5 c6      k = 2, m = 1, the last cell may be short
@@ -14,6 +14,7 @@
 //! cells in place, so nothing is padded and no data cell is copied.
 
 use bytes::Bytes;
+use hfcache_base::buffer::Buffer;
 use hfcache_base::limits::{CELL, CHUNK_MAX};
 use hfcache_base::{Error, Kind, Result, Scheme};
 use hfcache_galois::Instructions;
@@ -22,10 +23,13 @@ use reed_solomon_erasure::galois_8::ReedSolomon;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+/// The bytes of a cell, in pieces.
+pub type CellParts = Vec<Bytes>;
+
 /// A cell: its bytes in pieces, and their checksum.
 #[derive(Clone, Debug)]
 pub struct Cell {
-    pub parts: Vec<Bytes>,
+    pub parts: CellParts,
     /// CRC-32C of all parts.
     pub crc: u32,
 }
@@ -56,14 +60,9 @@ impl Shard {
     }
 }
 
-/// Length of cell `row` of shard `index` of a chunk of `len` bytes; 0 if there is no such cell.
+/// Plain length of cell `row` of shard `index` of a chunk of `len` bytes; 0 if there is no such cell.
 pub fn cell_len(scheme: Scheme, len: u32, index: u8, row: u32) -> u32 {
     scheme.shard_len(len, index).saturating_sub(row.saturating_mul(CELL)).min(CELL)
-}
-
-/// Number of rows of a chunk of `len` bytes.
-pub fn rows(scheme: Scheme, len: u32) -> u32 {
-    scheme.shard_len(len, 0).div_ceil(CELL)
 }
 
 /// Splits a list of pieces without copying.
@@ -95,25 +94,51 @@ impl<'a> Cutter<'a> {
     }
 }
 
-fn checksum(parts: &[Bytes]) -> u32 {
+/// Splits a chunk into cells, which share memory with it.
+pub(crate) fn cut(data: &[Bytes]) -> Vec<CellParts> {
+    let mut cutter = Cutter::new(data);
+    (0..total_len(data).div_ceil(CELL as usize)).map(|_| cutter.cut(CELL as usize)).collect()
+}
+
+pub(crate) fn total_len<'a>(parts: impl IntoIterator<Item = &'a Bytes>) -> usize {
+    parts.into_iter().map(Bytes::len).sum()
+}
+
+/// Copies only if there are several parts.
+pub(crate) fn join(parts: &[Bytes]) -> Bytes {
+    if let [whole] = parts {
+        return whole.clone();
+    }
+    let mut all = Buffer::take(total_len(parts));
+    let mut at = 0;
+    for part in parts {
+        all[at..at + part.len()].copy_from_slice(part);
+        at += part.len();
+    }
+    all.into_bytes()
+}
+
+pub(crate) fn checksum(parts: &[Bytes]) -> u32 {
     parts.iter().fold(0, |crc, part| crc32c::crc32c_append(crc, part))
 }
 
 /// Encodes a chunk into `k + m` shards. Data cells share memory with `data`. [`Kind::Invalid`] for an empty chunk, one
 /// larger than [`CHUNK_MAX`], or an invalid scheme.
 pub fn encode(scheme: Scheme, data: &[Bytes]) -> Result<Vec<Shard>> {
-    let len: usize = data.iter().map(Bytes::len).sum();
-    let len = u32::try_from(len).unwrap_or(u32::MAX);
-    if len == 0 || len > CHUNK_MAX || scheme.data == 0 {
+    encode_cells(scheme, cut(data))
+}
+
+/// Like [`encode`], for cells of any lengths.
+pub(crate) fn encode_cells(scheme: Scheme, cells: Vec<CellParts>) -> Result<Vec<Shard>> {
+    let len = total_len(cells.iter().flatten());
+    if len == 0 || len > CHUNK_MAX as usize || scheme.data == 0 {
         return Err(Error::new(Kind::Invalid, format!("chunk of {len} bytes as {scheme}")));
     }
     let k = usize::from(scheme.data);
     let mut shards = vec![Shard::default(); k];
-    let mut cutter = Cutter::new(data);
-    for cell in 0..len.div_ceil(CELL) {
-        let parts = cutter.cut((len - cell * CELL).min(CELL) as usize);
+    for (cell, parts) in cells.into_iter().enumerate() {
         let crc = checksum(&parts);
-        shards[cell as usize % k].cells.push(Cell { parts, crc });
+        shards[cell % k].cells.push(Cell { parts, crc });
     }
     if k == 1 {
         let copy = shards[0].clone();
@@ -124,14 +149,12 @@ pub fn encode(scheme: Scheme, data: &[Bytes]) -> Result<Vec<Shard>> {
     let makers = (scheme.data..scheme.total()).map(|parity| Maker::new(scheme, parity, &given));
     let makers = makers.collect::<Result<Vec<_>>>()?;
     let mut parity = vec![Shard::default(); makers.len()];
-    for row in 0..rows(scheme, len) {
-        let parts =
-            shards.iter().map(|shard| shard.cells.get(row as usize).map_or(&[][..], |cell| &cell.parts));
+    for row in 0..shards[0].cells.len() {
+        let parts = shards.iter().map(|shard| shard.cells.get(row).map_or(&[][..], |cell| &cell.parts));
+        let longest = parts.clone().map(total_len).max().unwrap_or(0);
         let cells = parts.map(|parts| parts.iter().map(AsRef::as_ref).collect()).collect();
-        for (shard, out) in
-            parity.iter_mut().zip(make(&makers, cells, cell_len(scheme, len, 0, row) as usize))
-        {
-            shard.cells.push(Cell { crc: crc32c::crc32c(&out), parts: vec![out.into()] });
+        for (shard, out) in parity.iter_mut().zip(make(&makers, cells, longest)) {
+            shard.cells.push(Cell { crc: crc32c::crc32c(&out), parts: vec![out] });
         }
     }
     shards.append(&mut parity);
@@ -180,17 +203,17 @@ impl Maker {
 
     /// Computes a cell of `len` bytes from the cells of the same row, in the order of `given`. Shorter cells are
     /// treated as zero-padded.
-    pub fn cell(&self, cells: &[&[u8]], len: usize) -> Vec<u8> {
+    pub fn cell(&self, cells: &[&[u8]], len: usize) -> Bytes {
         let cells = cells.iter().take(self.factors.len()).map(|cell| VecDeque::from([*cell])).collect();
         make(std::slice::from_ref(self), cells, len).swap_remove(0)
     }
 }
 
 /// Computes a cell of `len` bytes for each maker, in one pass over the given cells. Those come in pieces, and may end early.
-fn make(makers: &[Maker], mut cells: Vec<VecDeque<&[u8]>>, len: usize) -> Vec<Vec<u8>> {
+fn make(makers: &[Maker], mut cells: Vec<VecDeque<&[u8]>>, len: usize) -> Vec<Bytes> {
     let factors = (0..cells.len()).map(|cell| makers.iter().map(|maker| maker.factors[cell]).collect());
     let factors: Vec<Vec<u8>> = factors.collect();
-    let mut made: Vec<_> = makers.iter().map(|_| vec![0; len]).collect();
+    let mut made: Vec<_> = makers.iter().map(|_| Buffer::take(len)).collect();
     let (mut at, instructions) = (0, Instructions::best());
     while at < len
         && let Some(step) = cells.iter().filter_map(|pieces| Some(pieces.front()?.len().min(len - at))).min()
@@ -207,7 +230,10 @@ fn make(makers: &[Maker], mut cells: Vec<VecDeque<&[u8]>>, len: usize) -> Vec<Ve
         instructions.combine(&inputs, &mut outputs);
         at += step;
     }
-    made
+    for cell in &mut made {
+        cell[at..].fill(0);
+    }
+    made.into_iter().map(Buffer::into_bytes).collect()
 }
 
 /// The code of a scheme. Cached, because creating it inverts a matrix.
@@ -279,7 +305,7 @@ mod tests {
             let given: Vec<u8> = (0..scheme.total()).filter(|i| mask & (1 << i) != 0).collect();
             for wanted in (0..scheme.total()).filter(|i| mask & (1 << i) == 0) {
                 let maker = Maker::new(scheme, wanted, &given).unwrap();
-                let row = rows(scheme, len).saturating_sub(1) as usize;
+                let row = shards[0].cells.len() - 1;
                 let from: Vec<Vec<u8>> = given.iter().map(|g| flat(&shards[usize::from(*g)], row)).collect();
                 let from: Vec<&[u8]> = from.iter().map(Vec::as_slice).collect();
                 let made = maker.cell(&from, cell_len(scheme, len, wanted, row as u32) as usize);

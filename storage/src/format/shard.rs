@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!      0  8   magic "hfshard\n"         the newline detects text-mode damage
-//!      8  2   format version (1)        first, so that later versions can change the rest
-//!     10  2   header length             512 up to COPY_MAX bytes of shard, else 4096
+//!      8  2   format version            2 if compressed, else 1; first, so that later versions can change the rest
+//!     10  2   header length             512 up to COPY_MAX plain bytes of shard, else 4096
 //!     12  1   k                         the shard's content depends on k and its index
 //!     13  1   m at the time of writing  informational: copies may be added later
 //!     14  1   shard index               0 for every copy (k = 1): copies are interchangeable
@@ -14,6 +14,7 @@
 //!     32  4   cell length (1 MiB)
 //!     36  4   number of cells n         at most 64, so the table always fits
 //!     40  4n  CRC-32C of each cell      readers only check the cells they read
+//!    ... 4n  length of each cell       only in version 2
 //!    ...      0
 //!   -4   4   CRC-32C of the header up to here
 //!    ---      cells, one after the other, to the end of the file
@@ -27,14 +28,20 @@
 //! writer that loses a holder may write the same chunk again with another scheme, and a late shard of the first attempt
 //! must not be mistaken for one of the second.
 
+use super::codec::{self, Shard};
+use super::compressed;
+use bytes::Bytes;
 use hfcache_base::limits::{CELL, CHUNK_MAX, COPY_MAX};
 use hfcache_base::meta::ChunkRef;
+use hfcache_base::planted::{Bug, planted};
 use hfcache_base::{ChunkId, ClusterMap, Error, Kind, Partition, Result, Scheme, ShardIndex};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
 const MAGIC: &[u8; 8] = b"hfshard\n";
-pub const VERSION: u16 = 1;
+/// Format versions.
+const PLAIN: u16 = 1;
+const COMPRESSED: u16 = 2;
 /// Header size of a small shard.
 pub const HEADER_SMALL: usize = 512;
 /// Header size of all other shards; reading this much is always enough.
@@ -43,7 +50,7 @@ const TABLE: usize = 40;
 /// Most cells per shard: a copy of the largest chunk.
 pub const CELLS_MAX: usize = (CHUNK_MAX / CELL) as usize;
 
-const _: () = assert!(TABLE + 4 * CELLS_MAX + 4 <= HEADER_SMALL);
+const _: () = assert!(TABLE + 8 * CELLS_MAX + 4 <= HEADER_LARGE && COPY_MAX <= CELL);
 
 /// Identifies a shard in the cluster. Copies (`k = 1`) are interchangeable and all have index 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -105,12 +112,25 @@ pub struct Header {
     pub parity: u8,
     /// Checksum of each cell.
     pub crcs: Vec<u32>,
+    /// Stored length of each cell; empty unless the chunk is compressed. Messages carry it next to the header.
+    #[serde(skip)]
+    pub lens: Vec<u32>,
 }
 
 impl Header {
     /// Creates a valid header; [`Kind::Invalid`] if the values are inconsistent.
     pub fn new(key: ShardKey, chunk: ChunkRef, crcs: Vec<u32>) -> Result<Self> {
-        let header = Self { key, chunk_len: chunk.len, parity: chunk.scheme.parity, crcs };
+        Self::with_lens(key, chunk, crcs, Vec::new())
+    }
+
+    pub fn of_shard(key: ShardKey, chunk: ChunkRef, shard: &Shard) -> Result<Self> {
+        let lens = shard.cells.iter().map(|cell| codec::total_len(&cell.parts) as u32);
+        let lens = if chunk.compressed.is_some() { lens.collect() } else { Vec::new() };
+        Self::with_lens(key, chunk, shard.crcs(), lens)
+    }
+
+    pub fn with_lens(key: ShardKey, chunk: ChunkRef, crcs: Vec<u32>, lens: Vec<u32>) -> Result<Self> {
+        let header = Self { key, chunk_len: chunk.len, parity: chunk.scheme.parity, crcs, lens };
         header.check().map_err(|why| Error::new(Kind::Invalid, format!("shard {key}: {why}")))?;
         Ok(header)
     }
@@ -127,10 +147,22 @@ impl Header {
         if self.key.index.0 >= total {
             return Err("impossible shard index");
         }
-        if self.crcs.len() != (self.shard_len() as usize).div_ceil(CELL as usize) {
+        if self.crcs.len() != (self.plain_len() as usize).div_ceil(CELL as usize) {
             return Err("wrong number of cells");
         }
+        let is_possible = |(len, row): (&u32, u32)| {
+            let most = compressed::stored_len(self.plain_cell_len(row) as usize, false);
+            (compressed::PREFIX + 1..=most).contains(&(*len as usize))
+        };
+        let is_complete = !self.is_compressed() || self.lens.len() == self.crcs.len();
+        if !is_complete || !self.lens.iter().zip(0..).all(is_possible) {
+            return Err("impossible cell lengths");
+        }
         Ok(())
+    }
+
+    pub fn is_compressed(&self) -> bool {
+        !self.lens.is_empty()
     }
 
     /// The scheme, as far as it matters for this shard.
@@ -138,12 +170,17 @@ impl Header {
         Scheme { data: self.key.data, parity: self.parity }
     }
 
+    /// As stored.
     pub fn shard_len(&self) -> u32 {
+        if self.is_compressed() { self.lens.iter().sum() } else { self.plain_len() }
+    }
+
+    fn plain_len(&self) -> u32 {
         self.scheme().shard_len(self.chunk_len, self.key.index.0)
     }
 
     pub fn header_len(&self) -> usize {
-        if self.shard_len() <= COPY_MAX { HEADER_SMALL } else { HEADER_LARGE }
+        if self.plain_len() <= COPY_MAX { HEADER_SMALL } else { HEADER_LARGE }
     }
 
     pub fn file_len(&self) -> u64 {
@@ -153,15 +190,16 @@ impl Header {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.header_len());
         out.extend_from_slice(MAGIC);
-        out.extend_from_slice(&VERSION.to_le_bytes());
+        let version = if self.is_compressed() { COMPRESSED } else { PLAIN };
+        out.extend_from_slice(&version.to_le_bytes());
         out.extend_from_slice(&(self.header_len() as u16).to_le_bytes());
         out.extend_from_slice(&[self.key.data, self.parity, self.key.index.0, 0]);
         out.extend_from_slice(&self.key.chunk.0.to_le_bytes());
         for n in [self.chunk_len, self.shard_len(), CELL, self.crcs.len() as u32] {
             out.extend_from_slice(&n.to_le_bytes());
         }
-        for crc in &self.crcs {
-            out.extend_from_slice(&crc.to_le_bytes());
+        for n in self.crcs.iter().chain(&self.lens) {
+            out.extend_from_slice(&n.to_le_bytes());
         }
         out.resize(self.header_len() - 4, 0);
         let crc = crc32c::crc32c(&out);
@@ -189,16 +227,17 @@ impl Header {
         }
         // After the checksum, so that a flipped bit counts as damage and not as a newer format.
         let version = half(8)?;
-        if version != VERSION {
+        if version != PLAIN && version != COMPRESSED {
             return Some(Err(Error::new(
                 Kind::Version,
-                format!("shard format {version}; this program supports {VERSION}"),
+                format!("shard format {version}; this program supports {COMPRESSED}"),
             )));
         }
         let count = word(36)? as usize;
         if count > CELLS_MAX || word(32)? != CELL {
             return None;
         }
+        let table = |from: usize| (from..from + count).map(|i| word(TABLE + 4 * i)).collect::<Option<_>>();
         let header = Self {
             key: ShardKey {
                 chunk: ChunkId(u64::from_le_bytes(bytes.get(16..24)?.try_into().ok()?)),
@@ -207,7 +246,8 @@ impl Header {
             },
             chunk_len: word(24)?,
             parity: *bytes.get(13)?,
-            crcs: (0..count).map(|i| word(TABLE + 4 * i)).collect::<Option<_>>()?,
+            crcs: table(0)?,
+            lens: if version == COMPRESSED { table(count)? } else { Vec::new() },
         };
         let good = header.check().is_ok()
             && header.header_len() == header_len
@@ -216,8 +256,67 @@ impl Header {
         good.then_some(Ok(header))
     }
 
+    /// As stored.
     pub fn cell_len(&self, row: u32) -> u32 {
-        crate::format::codec::cell_len(self.scheme(), self.chunk_len, self.key.index.0, row)
+        self.lens.get(row as usize).copied().unwrap_or_else(|| self.plain_cell_len(row))
+    }
+
+    fn plain_cell_len(&self, row: u32) -> u32 {
+        codec::cell_len(self.scheme(), self.chunk_len, self.key.index.0, row)
+    }
+
+    /// Where a cell begins in the file.
+    pub fn offset(&self, row: u32) -> u64 {
+        self.header_len() as u64 + (0..row).map(|row| u64::from(self.cell_len(row))).sum::<u64>()
+    }
+
+    /// Describes `data` as these cells, which must exist.
+    pub(crate) fn cells(&self, first: u32, count: u32, data: Bytes) -> Cells {
+        let rows = first as usize..(first + count) as usize;
+        let lens = self.lens.get(rows.clone()).unwrap_or_default().to_vec();
+        Cells { chunk_len: self.chunk_len, crcs: self.crcs[rows].to_vec(), lens, data }
+    }
+}
+
+/// Consecutive cells of a shard.
+pub struct Cells {
+    /// Length of the whole chunk.
+    pub chunk_len: u32,
+    /// The checksum of each cell.
+    pub crcs: Vec<u32>,
+    /// The length of each cell; empty unless they are compressed.
+    pub lens: Vec<u32>,
+    pub data: Bytes,
+}
+
+impl Cells {
+    pub fn plain(chunk_len: u32, crcs: Vec<u32>, data: Bytes) -> Self {
+        Self { chunk_len, crcs, lens: Vec::new(), data }
+    }
+
+    pub fn is_compressed(&self) -> bool {
+        !self.lens.is_empty()
+    }
+
+    /// Each cell with its checksum.
+    pub fn split(&self) -> impl Iterator<Item = (Bytes, u32)> {
+        let mut rest = self.data.clone();
+        self.crcs.iter().enumerate().map(move |(at, crc)| {
+            let len = self.lens.get(at).copied().unwrap_or(CELL) as usize;
+            (rest.split_to(len.min(rest.len())), *crc)
+        })
+    }
+
+    /// Whether the data matches the lengths and checksums.
+    pub fn are_intact(&self) -> bool {
+        let is_complete = if self.is_compressed() {
+            let len: usize = self.lens.iter().map(|len| *len as usize).sum();
+            self.lens.len() == self.crcs.len() && len == self.data.len()
+        } else {
+            self.data.len().div_ceil(CELL as usize) == self.crcs.len()
+        };
+        is_complete
+            && self.split().all(|(cell, crc)| crc32c::crc32c(&cell) == crc || planted(Bug::DamagedShard))
     }
 }
 
@@ -264,7 +363,7 @@ mod tests {
     #[test]
     fn a_later_format_is_not_called_damage() {
         let mut later = header(16_384, 1, 0).encode();
-        later[8] = 2;
+        later[8] = 3;
         let end = later.len() - 4;
         let crc = crc32c::crc32c(&later[..end]);
         later[end..].copy_from_slice(&crc.to_le_bytes());

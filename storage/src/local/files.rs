@@ -1,14 +1,15 @@
 //! Shard files on this node's disks. All functions block and must run on an [`super::pool::IoPool`].
 
+use crate::format::compressed;
 use crate::format::shard::{HEADER_LARGE, Header, ShardKey, directory_of};
 use crate::hot::Hot;
 use crate::status::DiskUse;
 use bytes::Bytes;
 use hfcache_base::error::Context;
-use hfcache_base::limits::{CELL, PARTITIONS};
+use hfcache_base::limits::PARTITIONS;
 use hfcache_base::placement::mix;
 use hfcache_base::planted::{Bug, planted};
-use hfcache_base::seam::{Disk, Space};
+use hfcache_base::seam::{Disk, DiskFile, Space};
 use hfcache_base::{Error, Kind, Partition, Result};
 use parking_lot::{Mutex, RwLock};
 use std::ffi::OsString;
@@ -399,10 +400,49 @@ impl ShardFiles {
     /// Reads and verifies `count` cells starting with `first`. [`Kind::Corrupt`] for any damage; [`Kind::Invalid`] if
     /// there are no such cells.
     pub fn read(&self, at: usize, key: ShardKey, first: u32, count: u32) -> Result<(Header, Bytes)> {
-        self.read_inner(at, key, first, count).doing(|| format!("read shard {key}"))
+        let (header, data) = self.read_unverified(at, key, first, count)?;
+        if !header.cells(first, count, data.clone()).are_intact() {
+            return Err(Error::new(Kind::Corrupt, format!("checksum mismatch in cells {first}+{count}")));
+        }
+        Ok((header, data))
     }
 
-    fn read_inner(&self, at: usize, key: ShardKey, first: u32, count: u32) -> Result<(Header, Bytes)> {
+    /// Like [`ShardFiles::read`], but leaves the checksums of the cells to the caller.
+    pub fn read_unverified(
+        &self,
+        at: usize,
+        key: ShardKey,
+        first: u32,
+        count: u32,
+    ) -> Result<(Header, Bytes)> {
+        let (file, header) = self.open_shard(at, key)?;
+        let cells = header.crcs.len() as u32;
+        if first > cells || count > cells - first {
+            return Err(Error::new(Kind::Invalid, format!("cells {first}+{count} of {cells}")));
+        }
+        let offset = header.offset(first);
+        let len = (header.offset(first + count) - offset) as usize;
+        let data = file.read_once(offset, len)?;
+        if data.len() != len {
+            return Err(Error::new(Kind::Corrupt, "short file"));
+        }
+        Ok((header, data))
+    }
+
+    /// The length of the chunk, and the checksum of the plain bytes of a data cell.
+    pub fn plain_checksum(&self, at: usize, key: ShardKey, row: u32) -> Result<(u32, u32)> {
+        let (file, header) = self.open_shard(at, key)?;
+        let crc = header.crcs.get(row as usize);
+        let crc = crc.ok_or_else(|| Error::new(Kind::Protocol, format!("no row {row}")))?;
+        if !header.is_compressed() {
+            return Ok((header.chunk_len, *crc));
+        }
+        // If it is damaged, it matches nobody's copy, and the reader asks for the cell itself.
+        let prefix = file.read_once(header.offset(row), compressed::PREFIX)?;
+        Ok((header.chunk_len, compressed::parse_prefix(&prefix)?.1))
+    }
+
+    fn open_shard(&self, at: usize, key: ShardKey) -> Result<(Box<dyn DiskFile>, Header)> {
         if self.hangs(at) {
             return Err(Error::new(Kind::Io, "its disk does not respond"));
         }
@@ -416,22 +456,7 @@ impl ShardFiles {
         if file.len()? != header.file_len() {
             return Err(Error::new(Kind::Corrupt, "wrong file length"));
         }
-        let cells = header.crcs.len() as u32;
-        if first > cells || count > cells - first {
-            return Err(Error::new(Kind::Invalid, format!("cells {first}+{count} of {cells}")));
-        }
-        let len: u32 = (first..first + count).map(|row| header.cell_len(row)).sum();
-        let offset = header.header_len() as u64 + u64::from(first) * u64::from(CELL);
-        let data = file.read_once(offset, len as usize)?;
-        if data.len() != len as usize {
-            return Err(Error::new(Kind::Corrupt, "short file"));
-        }
-        for (cell, row) in data.chunks(CELL as usize).zip(first..) {
-            if crc32c::crc32c(cell) != header.crcs[row as usize] && !planted(Bug::DamagedShard) {
-                return Err(Error::new(Kind::Corrupt, format!("checksum mismatch in cell {row}")));
-            }
-        }
-        Ok((header, data))
+        Ok((file, header))
     }
 
     /// Removes a shard. It may reappear after a crash, which is harmless. On a disk with a fault it stays, and is found

@@ -1,4 +1,4 @@
-//! The shards of this node: combines files, index and threads. Detects damage on every read.
+//! The shards of this node: combines files, index and threads. Queues damaged shards for repair.
 
 pub(crate) mod direct_io;
 pub(crate) mod disk;
@@ -9,11 +9,14 @@ pub(crate) mod pool;
 pub(crate) mod probe;
 pub(crate) mod room;
 
-use crate::format::shard::{Header, ShardKey};
+use crate::format::compressed;
+use crate::format::shard::{Cells, Header, ShardKey};
 use crate::status::{DiskStatus, DiskUse};
 use bytes::Bytes;
 use files::{Fault, ShardDisk, ShardFiles, no_disk};
 use futures::stream::{self, StreamExt};
+use hfcache_base::error::Context;
+use hfcache_base::limits::CELL;
 use hfcache_base::seam::{Clock, Moment, Space};
 use hfcache_base::{ChunkId, Error, Kind, Result};
 use index::{Entry, Index};
@@ -50,15 +53,6 @@ fn remove_file(files: &ShardFiles, index: &Index, key: ShardKey, entry: Entry) -
 
 fn abandoned() -> Error {
     Error::new(Kind::TimedOut, "a disk of this node does not respond")
-}
-
-/// Verified cells of a shard.
-pub struct Cells {
-    /// Length of the whole chunk.
-    pub chunk_len: u32,
-    /// The checksum of each cell.
-    pub crcs: Vec<u32>,
-    pub data: Bytes,
 }
 
 pub struct LocalShards {
@@ -160,16 +154,31 @@ impl LocalShards {
     #[instrument(name = "read_shard", level = "debug", skip_all, fields(shard = %key))]
     pub async fn get(&self, key: ShardKey, first: u32, count: u32) -> Result<Cells> {
         let (header, data) = self.read(key, first, count).await?;
-        let crcs = header.crcs[first as usize..(first + count) as usize].to_vec();
-        Ok(Cells { chunk_len: header.chunk_len, crcs, data })
+        Ok(header.cells(first, count, data))
     }
 
-    /// The length of the chunk, and the checksum of a cell.
+    /// Reads a cell for a node that verifies it anyway.
+    #[instrument(name = "read_shard", level = "debug", skip_all, fields(shard = %key))]
+    pub async fn get_unverified(&self, key: ShardKey, row: u32) -> Result<Cells> {
+        let (header, data) =
+            self.access(key, move |files, at| files.read_unverified(at, key, row, 1)).await?;
+        Ok(header.cells(row, 1, data))
+    }
+
+    /// The length of a chunk of which this is a copy, and the plain bytes of its first cell.
+    pub async fn first_cell(&self, key: ShardKey) -> Result<(u32, Bytes)> {
+        let cells = self.get(key, 0, 1).await?;
+        let chunk_len = cells.chunk_len;
+        if !cells.is_compressed() {
+            return Ok((chunk_len, cells.data));
+        }
+        let decompress = move || compressed::decompress(&cells.data, chunk_len.min(CELL) as usize);
+        Ok((chunk_len, self.readers.run(decompress).await?.0))
+    }
+
+    /// See [`ShardFiles::plain_checksum`].
     pub async fn checksum(&self, key: ShardKey, row: u32) -> Result<(u32, u32)> {
-        let (header, _) = self.read(key, 0, 0).await?;
-        let crc = header.crcs.get(row as usize);
-        let crc = crc.ok_or_else(|| Error::new(Kind::Protocol, format!("no row {row} in shard {key}")))?;
-        Ok((header.chunk_len, *crc))
+        self.access(key, move |files, at| files.plain_checksum(at, key, row)).await
     }
 
     /// Whether there is an intact shard with the same key but other content. A shard never changes, so no node may replace it.
@@ -189,8 +198,16 @@ impl LocalShards {
         Ok(header.shard_len())
     }
 
-    /// Damage ([`Kind::Corrupt`]) is also counted, logged and queued for repair.
     async fn read(&self, key: ShardKey, first: u32, count: u32) -> Result<(Header, Bytes)> {
+        self.access(key, move |files, at| files.read(at, key, first, count)).await
+    }
+
+    /// Runs a read on the disk of a shard. Damage ([`Kind::Corrupt`]) is also counted, logged and queued for repair.
+    async fn access<T: Send + 'static>(
+        &self,
+        key: ShardKey,
+        read: impl FnOnce(&ShardFiles, usize) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
         self.list([key.chunk]).await?;
         let entry =
             self.index.get(key).ok_or_else(|| Error::new(Kind::NotFound, format!("no shard {key} here")))?;
@@ -198,7 +215,7 @@ impl LocalShards {
         let read = tokio::select! {
             biased;
             () = self.until_hangs(entry.disk) => Err(abandoned()),
-            read = self.readers.run(move || files.read(entry.disk, key, first, count)) => read,
+            read = self.readers.run(move || read(&files, entry.disk)) => read.doing(|| format!("read shard {key}")),
         };
         read.inspect_err(|e| {
             // Removed or moved to another disk during the read, or an invalid request: no damage.

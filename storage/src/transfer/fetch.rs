@@ -8,13 +8,15 @@
 use super::arrivals::{Arrivals, Departure};
 use super::holders::{Holders, Purpose};
 use super::pass_on::CellId;
-use crate::format::codec::{self, Maker};
+use crate::format::codec::{self, CellParts, Maker};
+use crate::format::compressed;
 use crate::format::condition::wanted;
-use crate::format::shard::ShardKey;
+use crate::format::shard::{Cells, ShardKey};
 use crate::local::pool::IoPool;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
+use futures::future::try_join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
-use hfcache_base::limits::{CELL, CHUNK_MAX, HEDGE_AFTER, Tuning};
+use hfcache_base::limits::{BULK_FROM, CELL, CHUNK_MAX, HEDGE_AFTER, Tuning};
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::{Fetched, Moment};
 use hfcache_base::{ClusterMap, Error, Kind, NodeId, Result, Scheme};
@@ -25,7 +27,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tracing::instrument;
 
 /// How often to check for slow holders.
@@ -46,6 +48,16 @@ pub struct Fetcher {
     pub hedged: AtomicU64,
 }
 
+/// A cell that has arrived or was reconstructed.
+struct Arrived {
+    data: Bytes,
+    /// Of `data`, if it was checked.
+    crc: Option<u32>,
+    is_compressed: bool,
+    /// From a disk of this node.
+    is_local: bool,
+}
+
 /// One shard of the chunk being read.
 struct Source {
     purpose: Purpose,
@@ -59,7 +71,7 @@ struct Source {
     /// The node that has it.
     good: Option<NodeId>,
     flying: Vec<(NodeId, Departure)>,
-    got: BTreeMap<u32, Bytes>,
+    got: BTreeMap<u32, Arrived>,
     /// Failed or slow, so not to be relied on.
     troubled: bool,
     hedges: u32,
@@ -174,17 +186,32 @@ impl Fetcher {
             return Ok(Fetched { data: Bytes::new(), from_disk: 0, crc: None });
         }
         let cells = range.start / CELL..range.end.div_ceil(CELL);
-        let permits = cells.len().min(Tuning::get().in_flight / 2) as u32;
-        let _permit = self.permits.acquire_many(permits).await.map_err(|_| Error::from(Kind::Canceled))?;
+        let _permit = self.admit(&cells).await?;
         let map = self.holders.map()?;
         let read = self.prepare(&map, chunk, cells.clone(), purpose);
         let fetched = match self.get_part(&map, &read, &range).await {
             Some(data) => Fetched { data, from_disk: 0, crc: None },
-            None => self.get_cells(read, cells, &range).await?,
+            None => self.get_range(read, cells, &range).await?,
         };
         histogram!("hfcache_fetch_seconds").record(self.holders.clock.now().since(began));
         counter!("hfcache_fetch_bytes_total").increment(range.len() as u64);
         Ok(fetched)
+    }
+
+    /// All data cells of a chunk as they are stored. Compressing them again might give other bytes.
+    pub async fn get_stored(&self, chunk: ChunkRef) -> Result<Vec<CellParts>> {
+        let cells = 0..chunk.len.div_ceil(CELL);
+        let _permit = self.admit(&cells).await?;
+        let map = self.holders.map()?;
+        let read = self.prepare(&map, chunk, cells.clone(), Purpose::Repair);
+        let cells = self.get_cells(read, cells).await?;
+        counter!("hfcache_fetch_bytes_total").increment(chunk.len.into());
+        Ok(cells.into_iter().map(|cell| vec![cell.data]).collect())
+    }
+
+    async fn admit(&self, cells: &Range<u32>) -> Result<SemaphorePermit<'_>> {
+        let permits = cells.len().min(Tuning::get().in_flight / 2) as u32;
+        self.permits.acquire_many(permits).await.map_err(|_| Error::from(Kind::Canceled))
     }
 
     /// Asks one holder for a small file that shares its chunk with others. `None` if whole cells have to be fetched.
@@ -200,7 +227,42 @@ impl Fetcher {
         part.inspect_err(|e| tracing::debug!(shard = %key, %node, "cannot read a part: {e}")).ok()
     }
 
-    async fn get_cells(&self, mut read: Read, cells: Range<u32>, range: &Range<u32>) -> Result<Fetched> {
+    async fn get_range(&self, read: Read, cells: Range<u32>, range: &Range<u32>) -> Result<Fetched> {
+        let chunk = read.chunk;
+        let arrived = self.get_cells(read, cells.clone()).await?;
+        let plain = cells.clone().zip(arrived).map(|(number, cell)| self.decompress(chunk, number, cell));
+        let plain = try_join_all(plain).await?;
+        let crc = match plain.as_slice() {
+            [cell] if cell.data.len() == range.len() => cell.crc,
+            _ => None,
+        };
+        let mut pieces = Vec::with_capacity(cells.len());
+        let mut from_disk = 0;
+        for (number, Arrived { mut data, is_local, .. }) in cells.zip(plain) {
+            let start = number * CELL;
+            data.truncate((range.end - start) as usize);
+            let piece = data.split_off(range.start.saturating_sub(start) as usize);
+            from_disk += if is_local { piece.len() as u64 } else { 0 };
+            pieces.push(piece);
+        }
+        Ok(Fetched { data: codec::join(&pieces), from_disk, crc })
+    }
+
+    async fn decompress(&self, chunk: ChunkRef, number: u32, cell: Arrived) -> Result<Arrived> {
+        if !cell.is_compressed {
+            return Ok(cell);
+        }
+        let began = self.holders.clock.now();
+        let len = (chunk.len - number * CELL).min(CELL) as usize;
+        let job = move || compressed::decompress(&cell.data, len);
+        let plain = if len < BULK_FROM { job() } else { self.pool.run(job).await };
+        let (data, crc) =
+            plain.map_err(|e| e.context(format!("read cell {number} of chunk {}", chunk.id)))?;
+        histogram!("hfcache_decompress_seconds").record(self.holders.clock.now().since(began));
+        Ok(Arrived { data, crc: Some(crc), is_compressed: false, is_local: cell.is_local })
+    }
+
+    async fn get_cells(&self, mut read: Read, cells: Range<u32>) -> Result<Vec<Arrived>> {
         self.run(&mut read).await?;
         let k = u32::from(read.chunk.scheme.data);
         if read.sources.iter().any(|source| !source.whole()) {
@@ -208,20 +270,8 @@ impl Fetcher {
             self.reconstructed.fetch_add(1, Ordering::Relaxed);
             counter!("hfcache_fetches_reconstructed_total").increment(1);
         }
-        let mut pieces = Vec::with_capacity(cells.len());
-        let mut from_disk = 0;
-        for cell in cells {
-            let source = &mut read.sources[(cell % k) as usize];
-            let is_here = source.good == Some(self.holders.me());
-            let piece = source.got.remove(&(cell / k));
-            let mut piece = piece.ok_or_else(|| Error::new(Kind::Internal, "missing cell"))?;
-            let start = cell * CELL;
-            piece.truncate((range.end - start).min(CELL) as usize);
-            let piece = piece.split_off((range.start.max(start) - start) as usize);
-            from_disk += if is_here { piece.len() as u64 } else { 0 };
-            pieces.push(piece);
-        }
-        Ok(Fetched { data: join(pieces, range.len()), from_disk, crc: None })
+        let cells = cells.map(|cell| read.sources[(cell % k) as usize].got.remove(&(cell / k)));
+        cells.collect::<Option<_>>().ok_or_else(|| Error::new(Kind::Internal, "missing cell"))
     }
 
     /// Prepares the sources of a read.
@@ -236,8 +286,10 @@ impl Fetcher {
                 let at = u32::from(place);
                 let row = |cell: u32| (cell + k - 1).saturating_sub(at) / k;
                 let need = if at < k { row(cells.start)..row(cells.end) } else { 0..0 };
+                // Other readers pass on plain bytes, from which no compressed cell can be reconstructed.
+                let may_be_plain = chunk.compressed.is_none() || cells.len() == 1 && !need.is_empty();
                 Source {
-                    purpose,
+                    purpose: if may_be_plain { purpose } else { Purpose::Repair },
                     key,
                     target: need.clone(),
                     need,
@@ -344,20 +396,26 @@ impl Fetcher {
         let (key, purpose) = (source.key, source.purpose);
         flying.push(Box::pin(async move {
             let result = self.holders.get(node, chunk, key, rows.clone(), purpose).await;
-            (at, node, rows, result.map(|cells| cells.data))
+            (at, node, rows, result)
         }));
     }
 
-    fn landed(&self, read: &mut Read, at: usize, node: NodeId, rows: Range<u32>, result: Result<Bytes>) {
+    fn landed(&self, read: &mut Read, at: usize, node: NodeId, rows: Range<u32>, result: Result<Cells>) {
         let source = &mut read.sources[at];
         if let Some(flight) = source.flying.iter().position(|(n, _)| *n == node) {
             source.flying.swap_remove(flight);
         }
         match result {
-            Ok(mut body) => {
-                for row in rows {
-                    let len = body.len().min(CELL as usize);
-                    source.got.entry(row).or_insert(body.split_to(len));
+            Ok(cells) => {
+                let is_compressed = cells.is_compressed();
+                let is_local = node == self.holders.me();
+                for (row, (data, crc)) in rows.zip(cells.split()) {
+                    source.got.entry(row).or_insert(Arrived {
+                        data,
+                        crc: Some(crc),
+                        is_compressed,
+                        is_local,
+                    });
                 }
                 source.good = Some(node);
             }
@@ -421,7 +479,7 @@ impl Fetcher {
     }
 }
 
-type Landed = (usize, NodeId, Range<u32>, Result<Bytes>);
+type Landed = (usize, NodeId, Range<u32>, Result<Cells>);
 
 fn give_up(read: &mut Read) -> Error {
     let chunk = read.chunk.id;
@@ -464,23 +522,18 @@ fn reconstruct(mut read: Read) -> Result<Read> {
             };
             let from: Vec<&[u8]> = given
                 .iter()
-                .map(|g| read.sources[usize::from(*g)].got.get(&row).map_or(&[][..], |cell| &cell[..]))
+                .map(|g| read.sources[usize::from(*g)].got.get(&row).map_or(&[][..], |cell| &cell.data[..]))
                 .collect();
-            let cell = maker.cell(&from, codec::cell_len(scheme, read.chunk.len, wanted, row) as usize);
-            read.sources[at].got.insert(row, cell.into());
+            let is_compressed = read.chunk.compressed.is_some();
+            let data = if is_compressed {
+                let longest = from.iter().map(|cell| cell.len()).max().unwrap_or(0);
+                let number = row * u32::from(scheme.data) + u32::from(wanted);
+                compressed::trim(&maker.cell(&from, longest), number + 1 == read.chunk.len.div_ceil(CELL))?
+            } else {
+                maker.cell(&from, codec::cell_len(scheme, read.chunk.len, wanted, row) as usize)
+            };
+            read.sources[at].got.insert(row, Arrived { data, crc: None, is_compressed, is_local: false });
         }
     }
     Ok(read)
-}
-
-/// Joins all pieces into one buffer.
-fn join(mut pieces: Vec<Bytes>, len: usize) -> Bytes {
-    if pieces.len() == 1 {
-        return pieces.pop().unwrap_or_default();
-    }
-    let mut all = BytesMut::with_capacity(len);
-    for piece in pieces {
-        all.extend_from_slice(&piece);
-    }
-    all.freeze()
 }

@@ -1,10 +1,10 @@
 //! The nodes that hold shards, including this one: reads, writes and questions, and which nodes to avoid.
 
 use super::pass_on::{self, CellId, Received};
-use super::service::{LIST_MAX, Reply, Request, verify};
+use super::service::{LIST_MAX, Reply, Request};
 use crate::format::codec;
-use crate::format::shard::{Header, ShardKey};
-use crate::local::{Cells, LocalShards};
+use crate::format::shard::{Cells, Header, ShardKey};
+use crate::local::LocalShards;
 use crate::namespace::Namespace;
 use bytes::Bytes;
 use hfcache_base::limits::{BULK_FROM, CALL_DEADLINE};
@@ -29,6 +29,7 @@ const AVOID_UNKNOWN: Duration = Duration::from_secs(30);
 pub enum Purpose {
     /// For a file. Holders slow down their repairs for such readers, and send other readers to them.
     User,
+    /// To restore other cells or shards. These cells always come from a holder, as they are stored.
     Repair,
 }
 
@@ -118,7 +119,7 @@ impl Holders {
         let began = self.clock.now();
         match self.here(to) {
             Some(local) => local.put(header, parts).await?,
-            None => match self.call(to, &Request::Put(header), parts, false, wait).await?.0 {
+            None => match self.call(to, &Request::put(header), parts, false, wait).await?.0 {
                 Reply::Stored => {}
                 other => return Err(unexpected(&other)),
             },
@@ -128,7 +129,7 @@ impl Holders {
     }
 
     /// Reads and verifies consecutive cells of a shard. They arrive in one piece. [`Kind::Corrupt`] if they are
-    /// damaged.
+    /// damaged. A cell that another reader passes on is plain, even if its chunk is compressed.
     pub async fn get(
         &self,
         from: NodeId,
@@ -139,48 +140,51 @@ impl Holders {
     ) -> Result<Cells> {
         let (first, count) = (rows.start, rows.end - rows.start);
         let len = rows.map(|row| codec::cell_len(chunk.scheme, chunk.len, key.index.0, row) as usize).sum();
-        let cells = match self.here(from) {
-            Some(local) => Some(local.get(key, first, count).await?),
-            None => self.get_remote(from, key, (first, count), len >= BULK_FROM, purpose).await?,
+        let is_expected = |cells: &Cells| {
+            let has_length = match chunk.compressed {
+                Some(_) => cells.lens.len() == count as usize,
+                None => !cells.is_compressed() && cells.data.len() == len,
+            };
+            has_length && cells.chunk_len == chunk.len
         };
-        cells
-            .filter(|cells| cells.chunk_len == chunk.len && cells.data.len() == len)
-            .ok_or_else(|| Error::new(Kind::Corrupt, format!("{from} sent bad cells of shard {key}")))
-    }
-
-    /// `None` if they are damaged.
-    async fn get_remote(
-        &self,
-        from: NodeId,
-        key: ShardKey,
-        (first, count): (u32, u32),
-        bulk: bool,
-        purpose: Purpose,
-    ) -> Result<Option<Cells>> {
-        let get = Request::Get { key, first, count };
+        let bad = || Error::new(Kind::Corrupt, format!("{from} sent bad cells of shard {key}"));
+        if let Some(local) = self.here(from) {
+            return Some(local.get(key, first, count).await?).filter(is_expected).ok_or_else(bad);
+        }
+        let bulk = len >= BULK_FROM;
         let can_share =
             || purpose == Purpose::User && self.map().is_ok_and(|map| map.version() >= pass_on::SINCE);
-        let cell = CellId::of_shard(key, first).filter(|_| count == 1 && bulk && can_share());
-        let request = if cell.is_some() { Request::Share { key, row: first } } else { get.clone() };
-        let mut reply = self.call(from, &request, Vec::new(), bulk, CALL_DEADLINE).await?;
-        if let (Some(cell), (Reply::Elsewhere { node, chunk_len, crc }, _)) = (cell, &reply) {
-            self.received.expect_from_reader(cell, self.clock.now());
-            match self.get_from_reader(*node, cell).await {
-                Ok(data) if verify(&data, &[*crc]) => {
-                    counter!("hfcache_passed_on_bytes_total").increment(data.len() as u64);
-                    return Ok(Some(Cells { chunk_len: *chunk_len, crcs: vec![*crc], data }));
+        if let Some(cell) = CellId::of_shard(key, first).filter(|_| count == 1 && bulk && can_share()) {
+            let share = Request::Share { key, row: first };
+            let cells = match self.call(from, &share, Vec::new(), bulk, CALL_DEADLINE).await? {
+                (Reply::Elsewhere { node, chunk_len, crc }, _) => {
+                    let cells = self.get_passed_on(node, cell, chunk_len, crc).await;
+                    cells.filter(|cells| chunk_len == chunk.len && cells.data.len() == len)
                 }
-                Ok(_) => tracing::warn!(shard = %key, %node, "another reader sent a damaged cell"),
-                Err(e) => tracing::debug!(shard = %key, %node, "another reader did not send a cell: {e}"),
+                reply => intact_cells(reply)?.filter(is_expected),
+            };
+            if let Some(cells) = cells {
+                return Ok(cells);
             }
-            reply = self.call(from, &get, Vec::new(), bulk, CALL_DEADLINE).await?;
         }
-        match reply {
-            (Reply::Cells { chunk_len, crcs }, data) => {
-                Ok(verify(&data, &crcs).then_some(Cells { chunk_len, crcs, data }))
+        // Also after a damaged cell: now the holder checks it, and rebuilds its shard if need be.
+        let reply =
+            self.call(from, &Request::Get { key, first, count }, Vec::new(), bulk, CALL_DEADLINE).await?;
+        intact_cells(reply)?.filter(is_expected).ok_or_else(bad)
+    }
+
+    /// `None` if the other reader does not send the cell intact.
+    async fn get_passed_on(&self, node: NodeId, cell: CellId, chunk_len: u32, crc: u32) -> Option<Cells> {
+        self.received.expect_from_reader(cell, self.clock.now());
+        match self.get_from_reader(node, cell).await.map(|data| Cells::plain(chunk_len, vec![crc], data)) {
+            Ok(cells) if cells.are_intact() => {
+                counter!("hfcache_passed_on_bytes_total").increment(cells.data.len() as u64);
+                return Some(cells);
             }
-            (other, _) => Err(unexpected(&other)),
+            Ok(_) => tracing::warn!(chunk = %cell.chunk, %node, "another reader sent a damaged cell"),
+            Err(e) => tracing::debug!(chunk = %cell.chunk, %node, "another reader did not send a cell: {e}"),
         }
+        None
     }
 
     /// Reads and verifies some bytes of the first cell of a shard on another node.
@@ -192,11 +196,9 @@ impl Holders {
         wait: Duration,
     ) -> Result<Bytes> {
         let request = Request::Part { key, start: range.start, end: range.end };
-        match self.call(from, &request, Vec::new(), true, wait).await? {
-            (Reply::Cells { crcs, .. }, data) if data.len() == range.len() && verify(&data, &crcs) => {
-                Ok(data)
-            }
-            (other, _) => Err(unexpected(&other)),
+        match intact_cells(self.call(from, &request, Vec::new(), true, wait).await?)? {
+            Some(part) if !part.is_compressed() && part.data.len() == range.len() => Ok(part.data),
+            _ => Err(Error::new(Kind::Corrupt, format!("{from} sent a bad part of shard {key}"))),
         }
     }
 
@@ -264,6 +266,16 @@ impl Holders {
         }
         Ok(())
     }
+}
+
+/// `None` if they are damaged.
+fn intact_cells((reply, data): (Reply, Bytes)) -> Result<Option<Cells>> {
+    let cells = match reply {
+        Reply::Cells { chunk_len, crcs } => Cells::plain(chunk_len, crcs, data),
+        Reply::CompressedCells { chunk_len, crcs, lens } => Cells { chunk_len, crcs, lens, data },
+        other => return Err(unexpected(&other)),
+    };
+    Ok(Some(cells).filter(Cells::are_intact))
 }
 
 fn unexpected(reply: &Reply) -> Error {

@@ -6,17 +6,20 @@
 //! over with a scheme for the remaining nodes.
 
 use super::holders::Holders;
-use crate::format::codec::{self, Shard};
+use crate::format::codec::{self, CellParts, Shard};
+use crate::format::compressed;
 use crate::format::shard::{Header, ShardKey};
 use crate::local::pool::IoPool;
 use bytes::Bytes;
+use futures::future::try_join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
-use hfcache_base::limits::{CHUNK_MAX, COPY_MAX};
-use hfcache_base::meta::ChunkRef;
+use hfcache_base::limits::{BULK_FROM, CHUNK_MAX, COPY_MAX};
+use hfcache_base::meta::{COMPRESSION_SINCE, ChunkRef};
 use hfcache_base::placement::mix;
 use hfcache_base::seam::Moment;
 use hfcache_base::{ChunkId, ClusterMap, Error, Kind, NodeId, Result, Scheme};
 use metrics::{counter, histogram};
+use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,11 +35,17 @@ const DEADLINE: Duration = Duration::from_secs(10);
 const TICK: Duration = Duration::from_millis(50);
 /// Most attempts per chunk. Each failure excludes a node, so more would mean that something else is wrong.
 const ATTEMPTS_MAX: usize = 8;
+/// Cells that one thread compresses in a row. Readers wait for the same threads.
+const CELLS_PER_JOB: usize = 4;
 
 pub struct Putter {
     pub holders: Arc<Holders>,
     /// For encoding.
     pub pool: Arc<IoPool>,
+    /// Whether to compress new chunks.
+    pub compression: bool,
+    /// The highest chunk that was tried before the cluster version allowed compression.
+    pub plain_upto: Mutex<ChunkId>,
 }
 
 /// What was learned while writing a chunk.
@@ -66,12 +75,48 @@ impl Putter {
     #[instrument(level = "debug", skip_all, fields(chunk = %id))]
     pub async fn put(&self, id: ChunkId, data: Vec<Bytes>) -> Result<ChunkRef> {
         let began = self.holders.clock.now();
-        let len: usize = data.iter().map(Bytes::len).sum();
+        let len = codec::total_len(&data);
         if len == 0 || len > CHUNK_MAX as usize {
             return Err(Error::new(Kind::Invalid, format!("chunk of {len} bytes")));
         }
-        let len = len as u32;
-        let data = Arc::new(data);
+        let plain = codec::cut(&data);
+        let shrunk = if self.may_compress(id)? { self.compress(&plain).await? } else { None };
+        let chunk = self.put_cells(id, len as u32, shrunk.unwrap_or(plain)).await?;
+        histogram!("hfcache_put_seconds").record(self.holders.clock.now().since(began));
+        Ok(chunk)
+    }
+
+    /// The same for each attempt with this id, because holders may have kept shards of an earlier one.
+    fn may_compress(&self, id: ChunkId) -> Result<bool> {
+        let mut plain_upto = self.plain_upto.lock();
+        if self.holders.map()?.version() < COMPRESSION_SINCE {
+            *plain_upto = id.max(*plain_upto);
+        }
+        Ok(self.compression && id > *plain_upto)
+    }
+
+    /// `None` if the chunk is better left plain.
+    pub async fn compress(&self, plain: &[CellParts]) -> Result<Option<Vec<CellParts>>> {
+        let len = codec::total_len(plain.iter().flatten());
+        if len < compressed::CHUNK_MIN as usize {
+            return Ok(None);
+        }
+        let count = plain.len();
+        let jobs = (0..count).step_by(CELLS_PER_JOB).map(|first| {
+            let cells = plain[first..count.min(first + CELLS_PER_JOB)].to_vec();
+            let job = move || {
+                let cells = cells.iter().zip(first..);
+                Ok(Vec::from_iter(cells.map(|(cell, at)| compressed::compress(cell, at + 1 == count))))
+            };
+            async move { if len < BULK_FROM { job() } else { self.pool.run(job).await } }
+        });
+        Ok(compressed::assemble(plain, try_join_all(jobs).await?.concat()))
+    }
+
+    /// Stores the cells of a chunk of `len` plain bytes. They are compressed if they have fewer.
+    pub async fn put_cells(&self, id: ChunkId, len: u32, cells: Vec<CellParts>) -> Result<ChunkRef> {
+        let stored = codec::total_len(cells.iter().flatten()) as u32;
+        let compressed = (stored < len).then_some(stored);
         let mut learned = Learned::default();
         let mut encoded: Option<(Scheme, Vec<Shard>)> = None;
         for _ in 0..ATTEMPTS_MAX {
@@ -94,15 +139,14 @@ impl Putter {
             let shards = match encoded.take() {
                 Some((with, shards)) if with == scheme => shards,
                 // Copies only need a checksum, which is cheaper than switching threads.
-                _ if scheme.data == 1 && len <= COPY_MAX => codec::encode(scheme, &data)?,
+                _ if scheme.data == 1 && stored <= COPY_MAX => codec::encode_cells(scheme, cells.clone())?,
                 _ => {
-                    let data = data.clone();
-                    self.pool.run(move || codec::encode(scheme, &data)).await?
+                    let cells = cells.clone();
+                    self.pool.run(move || codec::encode_cells(scheme, cells)).await?
                 }
             };
-            let chunk = ChunkRef { id, len, scheme, compressed: None };
+            let chunk = ChunkRef { id, len, scheme, compressed };
             if self.place(chunk, &shards, places(&map, id, scheme, &usable), &mut learned).await? {
-                histogram!("hfcache_put_seconds").record(self.holders.clock.now().since(began));
                 counter!("hfcache_put_bytes_total").increment(len.into());
                 return Ok(chunk);
             }
@@ -132,7 +176,7 @@ impl Putter {
                     done[place] = true;
                     continue;
                 }
-                let header = Header::new(key, chunk, shards[place].crcs())?;
+                let header = Header::of_shard(key, chunk, &shards[place])?;
                 let parts = shards[place].parts();
                 sending.push(Sending { place, node, since: self.holders.clock.now(), overtaken: false });
                 let sent = self.holders.put(node, header, parts, DEADLINE);

@@ -2,14 +2,13 @@
 
 use super::free_table::FreeTable;
 use super::pass_on::{CellId, NodeInDomain, Readers};
-use crate::format::shard::{CELLS_MAX, Header, ShardKey};
-use crate::local::{Cells, LocalShards};
+use crate::format::shard::{CELLS_MAX, Cells, Header, ShardKey};
+use crate::local::LocalShards;
 use crate::namespace::Namespace;
 use crate::status::Redundancy;
 use async_trait::async_trait;
 use bytes::Bytes;
-use hfcache_base::limits::{CALL_DEADLINE, CELL};
-use hfcache_base::planted::{Bug, planted};
+use hfcache_base::limits::CALL_DEADLINE;
 use hfcache_base::seam::{Answer, Service};
 use hfcache_base::{ChunkId, Epoch, Error, Kind, NodeId, Result, versioned, wire};
 use parking_lot::Mutex;
@@ -21,6 +20,8 @@ use std::time::Duration;
 pub const LIST_MAX: usize = 4_096;
 /// How long a shard waits for a node that is starting. Nodes that start together should not write around each other.
 const START_PATIENCE: Duration = Duration::from_secs(2);
+/// The first cluster version in which a reader follows up a damaged reply to `Share` with a `Get`.
+const READERS_REPORT_SINCE: u8 = 11;
 
 versioned!(3: Request, Reply);
 
@@ -54,12 +55,22 @@ pub enum Request {
     },
     /// How much this node can still store.
     Free,
-    /// Like `Get` for one cell, but the reply may name another reader that has it.
+    /// Like `Get` for one cell, but the reply may name another reader that has it. The holder leaves
+    /// the checksum to the caller, so it only notices damage through a `Get`.
     Share { key: ShardKey, row: u32 },
     /// Read some bytes of the first cell. The checksum in the reply is that of these bytes.
     Part { key: ShardKey, start: u32, end: u32 },
     /// How much each storage node can still store. They are asked again if what is known is older than this.
     FreeOfAll { age_max: Duration },
+    /// `Put` for a shard of a compressed chunk, with its [`Header::lens`].
+    PutCompressed(Header, Vec<u32>),
+}
+
+impl Request {
+    pub fn put(mut header: Header) -> Self {
+        let lens = std::mem::take(&mut header.lens);
+        if lens.is_empty() { Self::Put(header) } else { Self::PutCompressed(header, lens) }
+    }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -81,19 +92,27 @@ pub enum Reply {
     Status(Box<Redundancy>),
     /// In bytes.
     Free(u64),
-    /// To `Share`: this node has the cell, too, or will get it soon.
+    /// To `Share`: this node has the cell, too, or will get it soon. It sends the plain bytes.
     Elsewhere {
         node: NodeId,
         chunk_len: u32,
         crc: u32,
     },
     FreeOfAll(Vec<(NodeId, u64)>),
+    /// `Cells` of a compressed chunk, with the length of each.
+    CompressedCells {
+        chunk_len: u32,
+        crcs: Vec<u32>,
+        lens: Vec<u32>,
+    },
 }
 
-/// Whether the cells match their checksums.
-pub fn verify(cells: &[u8], crcs: &[u32]) -> bool {
-    let fits = |(cell, crc): (&[u8], &u32)| crc32c::crc32c(cell) == *crc || planted(Bug::DamagedShard);
-    cells.len().div_ceil(CELL as usize) == crcs.len() && cells.chunks(CELL as usize).zip(crcs).all(fits)
+fn send(Cells { chunk_len, crcs, lens, data }: Cells) -> (Reply, Bytes) {
+    if lens.is_empty() {
+        (Reply::Cells { chunk_len, crcs }, data)
+    } else {
+        (Reply::CompressedCells { chunk_len, crcs, lens }, data)
+    }
 }
 
 pub struct ShardService {
@@ -136,32 +155,31 @@ impl ShardService {
         Ok(unused)
     }
 
-    async fn cells(&self, key: ShardKey, first: u32, count: u32) -> Result<(Reply, Bytes)> {
-        let Cells { chunk_len, crcs, data } = self.local.get(key, first, count).await?;
-        Ok((Reply::Cells { chunk_len, crcs }, data))
+    async fn put(&self, from: NodeId, header: Header, body: Bytes) -> Result<Reply> {
+        header.check().map_err(|why| Error::new(Kind::Protocol, why))?;
+        let cells = header.cells(0, header.crcs.len() as u32, body);
+        if cells.data.len() != header.shard_len() as usize || !cells.are_intact() {
+            return Err(Error::new(Kind::Protocol, "shard checksum mismatch"));
+        }
+        self.check_writer(from, header.key.chunk).await?;
+        if self.local.has_other(&header).await? {
+            let why = format!("{} is stored here with other content", header.key);
+            return Err(Error::new(Kind::Exists, why));
+        }
+        self.local.put(header, vec![cells.data]).await?;
+        Ok(Reply::Stored)
     }
 
     async fn answer(&self, from: NodeId, request: Request, body: Bytes) -> Result<(Reply, Bytes)> {
         let too_long = |n: usize| Error::new(Kind::Protocol, format!("{n} entries in one request"));
         let reply = match request {
-            Request::Put(header) => {
-                header.check().map_err(|why| Error::new(Kind::Protocol, why))?;
-                if body.len() != header.shard_len() as usize || !verify(&body, &header.crcs) {
-                    return Err(Error::new(Kind::Protocol, "shard checksum mismatch"));
-                }
-                self.check_writer(from, header.key.chunk).await?;
-                if self.local.has_other(&header).await? {
-                    let why = format!("{} is stored here with other content", header.key);
-                    return Err(Error::new(Kind::Exists, why));
-                }
-                self.local.put(header, vec![body]).await?;
-                Reply::Stored
-            }
+            Request::Put(header) => self.put(from, header, body).await?,
+            Request::PutCompressed(header, lens) => self.put(from, Header { lens, ..header }, body).await?,
             Request::Get { key, first, count } => {
                 if count as usize > CELLS_MAX {
                     return Err(too_long(count as usize));
                 }
-                return self.cells(key, first, count).await;
+                return self.local.get(key, first, count).await.map(send);
             }
             Request::Share { key, row } => {
                 self.local.note_read();
@@ -175,13 +193,18 @@ impl ShardService {
                 let (shares, now) = (usize::from(key.data), self.local.clock.now());
                 let source = CellId::of_shard(key, row)
                     .and_then(|cell| self.readers.lock().source((cell, shares), holder, reader, now));
-                let Some(node) = source else { return self.cells(key, row, 1).await };
+                let Some(node) = source else {
+                    if map.version() < READERS_REPORT_SINCE {
+                        return self.local.get(key, row, 1).await.map(send);
+                    }
+                    return self.local.get_unverified(key, row).await.map(send);
+                };
                 let (chunk_len, crc) = self.local.checksum(key, row).await?;
                 Reply::Elsewhere { node, chunk_len, crc }
             }
             Request::Part { key, start, end } => {
                 self.local.note_read();
-                let Cells { chunk_len, data, .. } = self.local.get(key, 0, 1).await?;
+                let (chunk_len, data) = self.local.first_cell(key).await?;
                 let outside =
                     || Error::new(Kind::Protocol, format!("no bytes {start}..{end} in shard {key}"));
                 let part = data.get(start as usize..end as usize).ok_or_else(outside)?;

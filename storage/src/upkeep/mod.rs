@@ -11,6 +11,7 @@ pub(crate) mod compare;
 pub(crate) mod pace;
 mod pass;
 pub(crate) mod recode;
+pub(crate) mod recompress;
 pub(crate) mod repair;
 pub(crate) mod scrub;
 
@@ -81,7 +82,7 @@ impl Missing {
     fn add(&mut self, chunk: ChunkRef, missing: Option<ShardKey>) {
         if let Some(key) = missing {
             self.shards += 1;
-            self.bytes += u64::from(chunk.scheme.shard_len(chunk.len, key.index.0));
+            self.bytes += u64::from(chunk.shard_len(key.index.0));
         }
     }
 

@@ -84,8 +84,8 @@ impl Upkeep {
             });
             for &chunk in &chunks {
                 for (key, entry) in local.index.of_chunk(chunk.id) {
-                    let len = chunk.scheme.shard_len(chunk.len, key.index.0);
-                    if key.data == chunk.scheme.data && entry.len != len {
+                    let len = chunk.shard_len(key.index.0);
+                    if key.data == chunk.scheme.data && entry.len == 0 {
                         local.index.update(key, |entry| entry.len = len);
                     }
                 }

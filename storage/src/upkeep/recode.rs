@@ -27,11 +27,11 @@ const EVERY: Duration = Duration::from_secs(5);
 /// Longest pause after some chunks could not be encoded.
 const RETRY_MAX: Duration = Duration::from_secs(600);
 /// Chunks per search for the files that use them.
-const BATCH: usize = 4_096;
+pub(super) const BATCH: usize = 4_096;
 const CONCURRENCY: usize = 8;
 
 /// Where a chunk is used: inodes and the ends of their extents, in order.
-type Uses = BTreeMap<ChunkId, (ChunkRef, Vec<(InodeId, u64)>)>;
+pub(super) type Uses = BTreeMap<ChunkId, (ChunkRef, Vec<(InodeId, u64)>)>;
 
 pub struct Recoder {
     pub holders: Arc<Holders>,
@@ -97,25 +97,14 @@ impl Recoder {
     }
 
     /// The first home of a chunk takes care of it, if the cluster lets that node replace chunks.
-    fn is_mine(&self, map: &ClusterMap, chunk: ChunkId) -> bool {
+    pub(super) fn is_mine(&self, map: &ClusterMap, chunk: ChunkId) -> bool {
         let able = |node: &&NodeId| map.trusts(**node) && self.holders.alive(**node);
         map.homes(chunk).iter().find(able) == Some(&self.holders.me())
     }
 
     /// Returns how many could be replaced.
     async fn recode_all(&self, meta: &Arc<dyn Meta>, mut chunks: Uses) -> Result<usize> {
-        let mut after = (InodeId(0), 0);
-        loop {
-            let page = meta.read_stale().extents(after, READDIR_PAGE)?;
-            let Some((ino, end, _)) = page.last() else { break };
-            after = (*ino, *end);
-            for (ino, end, chunk) in page {
-                if let Some((_, uses)) = chunks.get_mut(&chunk) {
-                    uses.push((ino, end));
-                }
-            }
-            tokio::task::yield_now().await;
-        }
+        find_uses(meta.as_ref(), &mut chunks).await?;
         let (memory, done) = (Semaphore::new(CHUNKS_KIB), AtomicUsize::new(0));
         stream::iter(chunks.into_values())
             .for_each_concurrent(CONCURRENCY, |(chunk, uses)| {
@@ -148,10 +137,37 @@ impl Recoder {
         let data = self.fetcher.get(old, 0..old.len, Purpose::Repair).await?.data;
         let id = meta.chunk_id().await?;
         let new = self.putter.put(id, vec![data]).await?;
+        self.replace(meta, old, new, uses).await
+    }
+
+    /// Makes files use the new chunk, or else gives it up.
+    pub(super) async fn replace(
+        &self,
+        meta: &dyn Meta,
+        old: ChunkRef,
+        new: ChunkRef,
+        uses: Vec<(InodeId, u64)>,
+    ) -> Result<()> {
         let replaced = meta.commit(Op::Recode { from: old.id, to: new, extents: uses }).await;
         if replaced.as_ref().is_err_and(|e| !e.kind().leaves_outcome_unknown()) {
-            self.upkeep.forget(id);
+            self.upkeep.forget(new.id);
         }
         replaced.map(drop)
     }
+}
+
+pub(super) async fn find_uses(meta: &dyn Meta, chunks: &mut Uses) -> Result<()> {
+    let mut after = (InodeId(0), 0);
+    loop {
+        let page = meta.read_stale().extents(after, READDIR_PAGE)?;
+        let Some((ino, end, _)) = page.last() else { break };
+        after = (*ino, *end);
+        for (ino, end, chunk) in page {
+            if let Some((_, uses)) = chunks.get_mut(&chunk) {
+                uses.push((ino, end));
+            }
+        }
+        tokio::task::yield_now().await;
+    }
+    Ok(())
 }

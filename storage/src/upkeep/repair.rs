@@ -5,9 +5,9 @@ use super::compare::{Difference, compare, margin};
 use super::pace::CHUNKS_KIB;
 use crate::format::codec;
 use crate::format::condition::homes;
-use crate::format::shard::{Header, ShardKey};
+use crate::format::shard::{Cells, Header, ShardKey};
+use crate::local::LocalShards;
 use crate::local::pool::IoPool;
-use crate::local::{Cells, LocalShards};
 use crate::transfer::fetch::Fetcher;
 use crate::transfer::holders::{Holders, Purpose};
 use futures::stream::{self, StreamExt};
@@ -110,7 +110,7 @@ impl Repairer {
                 let (stopped, memory, lost) = (&stopped, &memory, &lost);
                 async move {
                     let _room = memory.acquire_many((chunk.len >> 10).max(1)).await;
-                    let len = chunk.scheme.shard_len(chunk.len, key.index.0);
+                    let len = chunk.shard_len(key.index.0);
                     if stopped() || !self.local.fits(len).await {
                         return;
                     }
@@ -138,18 +138,19 @@ impl Repairer {
     async fn rebuild(&self, chunk: ChunkRef, key: ShardKey, holders: &[NodeId]) -> Result<()> {
         for node in holders {
             if let Ok(cells) = self.read_shard(*node, chunk, key).await {
-                return self.local.put(Header::new(key, chunk, cells.crcs)?, vec![cells.data]).await;
+                let header = Header::with_lens(key, chunk, cells.crcs, cells.lens)?;
+                return self.local.put(header, vec![cells.data]).await;
             }
         }
-        let data = self.fetcher.get(chunk, 0..chunk.len, Purpose::Repair).await?.data;
+        let cells = self.fetcher.get_stored(chunk).await?;
         // No parity after the missing shard is needed.
         let scheme = Scheme { parity: (key.index.0 + 1).saturating_sub(key.data), ..chunk.scheme };
-        let made = self.pool.run(move || codec::encode(scheme, &[data])).await?;
+        let made = self.pool.run(move || codec::encode_cells(scheme, cells)).await?;
         let shard = made
             .into_iter()
             .nth(usize::from(key.index.0))
             .ok_or_else(|| Error::new(Kind::Internal, format!("no shard {key}")))?;
-        self.local.put(Header::new(key, chunk, shard.crcs())?, shard.parts()).await
+        self.local.put(Header::of_shard(key, chunk, &shard)?, shard.parts()).await
     }
 
     async fn read_shard(&self, node: NodeId, chunk: ChunkRef, key: ShardKey) -> Result<Cells> {

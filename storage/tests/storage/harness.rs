@@ -250,6 +250,14 @@ impl Cluster {
         chunk
     }
 
+    /// Makes a file of these bytes, which arrive in uneven pieces.
+    pub async fn put_bytes(&self, at: u64, data: &[u8]) -> ChunkRef {
+        let pieces = data.chunks(1_700_001).map(Bytes::copy_from_slice).collect();
+        let chunk = self.stores[&at].put(self.chunk_id(at).await, pieces).await.unwrap();
+        self.commit(at, chunk);
+        chunk
+    }
+
     /// Deletes the file of a chunk.
     pub fn free(&self, id: ChunkId) {
         self.metas[&1]

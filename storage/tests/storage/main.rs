@@ -1,5 +1,6 @@
 //! Chunk stores of several nodes in one process.
 
+mod compression;
 mod deleting;
 mod disks;
 mod galois;

@@ -1,15 +1,18 @@
 //! Nodes that read the same chunk get its cells from each other.
 
 use crate::harness::{Cluster, bytes};
-use hfcache_base::InodeId;
 use hfcache_base::limits::CELL;
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::{Chunks, LocalFile, LocalKey, ServiceId};
+use hfcache_base::{InodeId, NodeId};
 use hfcache_sim::net::Fault;
+use hfcache_tests::pattern::Float;
 use std::sync::Arc;
 
+const LEN: usize = (4 << 20) + 9_000;
+
 /// Reads a chunk into a local file, as the mount does.
-async fn read(cluster: &Cluster, node: u64, chunk: ChunkRef) -> Arc<dyn LocalFile> {
+async fn read(cluster: &Cluster, node: u64, chunk: ChunkRef, data: &[u8]) -> Arc<dyn LocalFile> {
     let store = &cluster.stores[&node];
     let file = store.local(LocalKey { ino: InodeId(chunk.id.0), version: 1, print: 0 }, chunk.len.into());
     let file = file.expect("create a local file");
@@ -20,39 +23,49 @@ async fn read(cluster: &Cluster, node: u64, chunk: ChunkRef) -> Arc<dyn LocalFil
         store.arrived(chunk, &range, &file, start.into());
     }
     let all = file.read_range(&(0..chunk.len.into())).expect("read the local file");
-    assert!(all == bytes(chunk.id.0, chunk.len as usize));
+    assert!(all == data);
     file
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_third_reader_gets_the_cells_from_the_others_if_they_can_send_them() {
+    pass_on(&bytes(1, LEN)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cells_of_compressed_chunks_are_passed_on_too() {
+    pass_on(&Float::Bf16.weights(1, LEN)).await;
+}
+
+async fn pass_on(data: &[u8]) {
     let mut cluster = Cluster::new(3).await;
     for node in 4..=9 {
         cluster.start(node, false).await;
     }
     let passed_on = |cluster: &Cluster| cluster.wires.script.take_calls(ServiceId::Cells);
-    let chunk = cluster.put(1, (4 << 20) + 9_000).await;
-    let one = read(&cluster, 4, chunk).await;
-    let other = read(&cluster, 5, chunk).await;
+    let chunk = cluster.put_bytes(1, data).await;
+    let one = read(&cluster, 4, chunk, data).await;
+    let other = read(&cluster, 5, chunk, data).await;
     assert_eq!(passed_on(&cluster), 0);
-    let third = read(&cluster, 6, chunk).await;
+    let third = read(&cluster, 6, chunk, data).await;
+    assert!(cluster.wires.bytes_of(NodeId(6)) < LEN + 100_000, "cells were fetched twice");
     assert_eq!(passed_on(&cluster), 4, "all but the last cell, which is small");
     // Damaged on the way, then gone, then not there any more.
     for node in 4..=6 {
         cluster.wires.script.inject(node, Fault::Flip);
     }
-    read(&cluster, 7, chunk).await;
+    read(&cluster, 7, chunk, data).await;
     assert_eq!(passed_on(&cluster), 4);
     for node in 4..=7 {
         cluster.wires.script.inject(node, Fault::Dead);
     }
-    read(&cluster, 8, chunk).await;
+    read(&cluster, 8, chunk, data).await;
     drop((one, other, third));
     for node in 4..=8 {
         cluster.wires.script.repair(node);
         // A newer version replaces unused local files.
         let (store, key) = (&cluster.stores[&node], LocalKey { ino: InodeId(1), version: 2, print: 0 });
-        store.publish(store.stage().unwrap(), key);
+        store.publish(store.stage().expect("stage"), key);
     }
-    read(&cluster, 9, chunk).await;
+    read(&cluster, 9, chunk, data).await;
 }

@@ -56,6 +56,7 @@ pub const TARGETS: &[Target] = &[
     target("backup", "packed backups", hfcache_raft::fuzz::backup, 2 * MESSAGE),
     target("journal", "decisions that are not in the log yet", targets::journal, 2 * MESSAGE),
     target("shard", "shard files and their names", targets::shard, SHARD),
+    target("cell", "compressed cells", targets::cell, 8 * MIB),
     target("shard_message", "requests for shards, and their answers", targets::shard_message, 2 * MESSAGE),
     target("local_file", "local copies, and pages of the database", targets::local_file, 4 * MIB),
     target("volume", "volumes and rules on Kubernetes", csi::fuzz::volume, 16 * MIB),

@@ -1,6 +1,7 @@
 //! Real values for each target. The fuzzer begins with them, and the tests check that they are still read.
 
 use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
+use hfcache_base::dice::Dice;
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::{ChunkId, Scheme};
 use hfcache_hub::bundle::{BundlePlan, Chosen};
@@ -212,15 +213,28 @@ fn gossip() -> Vec<Vec<u8>> {
 }
 
 fn shards() -> Vec<Vec<u8>> {
-    [(1, 0), (2, 1)]
+    [(1, 0, vec![]), (2, 1, vec![]), (1, 0, vec![900])]
         .into_iter()
-        .filter_map(|(data, place)| {
+        .filter_map(|(data, place, lens)| {
             let scheme = Scheme { data, parity: 1 };
             let chunk = ChunkRef { id: ChunkId(300), len: 5_000, scheme, compressed: None };
-            let header = Header::new(ShardKey::at(chunk.id, scheme, place), chunk, vec![7]).ok()?;
+            let header =
+                Header::with_lens(ShardKey::at(chunk.id, scheme, place), chunk, vec![7], lens).ok()?;
             Some(header.encode()[..50].to_vec())
         })
         .collect()
+}
+
+/// Text, and floats at even and odd offsets.
+fn cells() -> Vec<Vec<u8>> {
+    let noise = Dice::seeded(1).bytes(2_100);
+    let floats: Vec<u8> = noise.iter().flat_map(|byte| [byte & 0x8f, 0x3c | byte >> 5 & 3]).collect();
+    let seed = |plain: &[u8]| {
+        let mut out = vec![0; plain.len()];
+        let len = hfcache_compress::compress(plain, &mut out)?;
+        Some([&(plain.len() as u32).to_le_bytes(), &out[..len]].concat())
+    };
+    [SHARD_MESSAGES.as_bytes(), &floats, &floats[1..]].into_iter().filter_map(seed).collect()
 }
 
 /// Requests of the kernel, by their number and arguments.
@@ -340,6 +354,7 @@ pub fn of(target: &str) -> Vec<Vec<u8>> {
         "snapshot" => vec![snapshot()],
         "backup" => vec![lz4(&snapshot())],
         "journal" => vec![pieces(golden(LOG, "journal"))],
+        "cell" => cells(),
         "shard" => shards(),
         "shard_message" => for_types(3, golden(SHARD_MESSAGES, "")),
         "kernel" => requests_of_kernel(),

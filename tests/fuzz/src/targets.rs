@@ -22,7 +22,7 @@ use hfcache_raft::kv::Memory;
 use hfcache_raft::state::StateView;
 use hfcache_storage::{
     CellId, CopyDir, HEADER_LARGE, HEADER_SMALL, Header, Hot, HotOptions, IoPool, LocalShards, Redundancy,
-    Reply, Request as ShardRequest, ShardFiles, ShardKey, ShardService,
+    Reply, Request as ShardRequest, ShardFiles, ShardKey, ShardService, compressed,
 };
 use sha2::{Digest, Sha256};
 use std::fs;
@@ -173,13 +173,35 @@ pub fn shard(bytes: &[u8]) {
     assert_eq!(ShardKey::parse(&key.directory(), &key.file_name()), Some(key));
     if read.shard_len() < CELL {
         let cells = vec![7; read.shard_len() as usize];
-        let crcs = cells.chunks(CELL as usize).map(crc32c::crc32c).collect();
+        let crcs = checksums(&read, &cells);
         let path = Path::new("/shards").join(key.directory()).join(key.file_name());
         let header = Header { crcs, ..read };
         let disk = MemoryDisk::with(&path, &[header.encode(), cells.clone()].concat());
         let files = ShardFiles::open(disk, vec!["/".into()], Vec::new(), 0, Weak::new());
         let found = files.and_then(|files| files.read(0, key, 0, header.crcs.len() as u32));
         assert_eq!(found.ok(), Some((header, cells.into())));
+    }
+}
+
+/// For the cells of a shard whose bytes are all the same.
+fn checksums(header: &Header, body: &[u8]) -> Vec<u32> {
+    (0..header.crcs.len() as u32).map(|row| crc32c::crc32c(&body[..header.cell_len(row) as usize])).collect()
+}
+
+/// A plain length, and bytes that are taken for a stored cell, for its payload, and for plain data.
+pub fn cell(bytes: &[u8]) {
+    let Some((len, rest)) = bytes.split_first_chunk() else { return };
+    let len = (u32::from_le_bytes(*len) % (CELL + 1)) as usize;
+    let _refused = compressed::decompress(&Bytes::copy_from_slice(rest), len);
+    // Buffers are reused, so nothing of their old content may remain.
+    let [first, second] = [0, 255].map(|old| {
+        let mut plain = vec![old; len];
+        hfcache_compress::decompress(rest, &mut plain).map(|()| plain)
+    });
+    assert!(first == second);
+    let plain = Bytes::from(first.unwrap_or_else(|_| rest.repeat(len / rest.len().max(1))));
+    if let Some(cell) = compressed::compress(std::slice::from_ref(&plain), len % 2 == 1) {
+        assert!(compressed::decompress(&cell, plain.len()).is_ok_and(|(read, _)| read == plain));
     }
 }
 
@@ -216,9 +238,9 @@ async fn serve(request: &[u8], body: Vec<u8>) -> Result<()> {
     };
     let body = Bytes::from(body);
     let answer = service.serve(NodeId(2), Bytes::copy_from_slice(request), body.clone()).await;
-    let answer = match (answer, hfcache_base::wire::decode(request)) {
+    let answer = match (answer, hfcache_base::wire::decode(request).ok().and_then(header_to_put)) {
         // Without a namespace, a valid shard is refused because its writer is unknown.
-        (Err(e), Ok(ShardRequest::Put(header))) if e.kind() == hfcache_base::Kind::Unavailable => {
+        (Err(e), Some(header)) if e.kind() == hfcache_base::Kind::Unavailable => {
             return local.put(header, vec![body]).await;
         }
         (answer, _) => answer?,
@@ -227,10 +249,18 @@ async fn serve(request: &[u8], body: Vec<u8>) -> Result<()> {
     Ok(())
 }
 
+fn header_to_put(request: ShardRequest) -> Option<Header> {
+    match request {
+        ShardRequest::Put(header) => Some(header),
+        ShardRequest::PutCompressed(header, lens) => Some(Header { lens, ..header }),
+        _ => None,
+    }
+}
+
 fn shard_request(bytes: &[u8]) {
     let Some(request) = value::<ShardRequest>(bytes) else { return };
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("start a runtime");
-    let ShardRequest::Put(mut header) = request else {
+    let Some(mut header) = header_to_put(request) else {
         let _ = runtime.block_on(serve(bytes, Vec::new()));
         return;
     };
@@ -239,8 +269,8 @@ fn shard_request(bytes: &[u8]) {
         return;
     }
     let body = vec![7; header.shard_len() as usize];
-    header.crcs = body.chunks(CELL as usize).map(crc32c::crc32c).collect();
-    let request = hfcache_base::wire::encode(&ShardRequest::Put(header));
+    header.crcs = checksums(&header, &body);
+    let request = hfcache_base::wire::encode(&ShardRequest::put(header));
     let stored = runtime.block_on(serve(&request, body));
     assert!(stored.is_ok(), "{stored:?}");
 }

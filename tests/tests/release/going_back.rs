@@ -1,9 +1,10 @@
-//! While a node holds the cluster version, an upgrade can be taken back.
+//! While a node holds the cluster version, an upgrade can be taken back. After that, data is compressed.
 
-use hfcache_tests::pattern::Pattern;
+use hfcache_tests::pattern::Float;
 use hfcache_tests::{Cluster, binary, eventually};
 use std::fs;
 use std::path::PathBuf;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 const SOON: Duration = Duration::from_secs(60);
@@ -22,11 +23,13 @@ fn a_held_upgrade_is_taken_back() {
     let raised = format!("cluster_version={}", hfcache_base::wire::VERSION);
     let has_risen = |cluster: &Cluster| (0..3).any(|node| cluster.node(node).log_text().contains(&raised));
     // In the metadata, as copies and erasure-coded.
-    let files =
-        |age| [100, 100_000, 3 << 20].map(|len| (format!("{age}-{len}"), Pattern::new(len + age, len)));
+    let files = |age: u64| {
+        [100_u64, 100_000, 3 << 20]
+            .map(|len| (format!("{age}-{len}"), Float::Bf16.weights(len + age, len as usize)))
+    };
     let write = |cluster: &Cluster, age| {
         for (name, content) in files(age) {
-            content.write(&cluster.path(0, &name)).expect("write");
+            fs::write(cluster.path(0, &name), content).expect("write");
         }
     };
     write(&cluster, 0);
@@ -46,14 +49,76 @@ fn a_held_upgrade_is_taken_back() {
 
     (0..3).for_each(|node| restart_with(&mut cluster, node, Some(release.clone())));
     for (name, content) in [files(0), files(1)].concat() {
-        assert!(
-            fs::read(cluster.path(2, &name)).expect("read with the release") == content.bytes(),
-            "{name}"
-        );
+        assert!(fs::read(cluster.path(2, &name)).expect("read with the release") == content, "{name}");
     }
 
     (0..3).for_each(|node| restart_with(&mut cluster, node, None));
     assert!(!has_risen(&cluster));
     cluster.node(1).json(&["node", "hold", "--release"]);
     eventually("the cluster version rises", SOON, || has_risen(&cluster));
+}
+
+/// Compares a file with its original, through an old and a new descriptor, until its input ends.
+const READER: &str = "
+import os, select, sys
+wanted = open(sys.argv[1], 'rb').read()
+kept = os.open(sys.argv[2], os.O_RDONLY)
+ended = False
+while not ended:
+    ended = select.select([sys.stdin], [], [], 0.2)[0]
+    os.posix_fadvise(kept, 0, 0, os.POSIX_FADV_DONTNEED)
+    assert os.pread(kept, len(wanted), 0) == wanted
+    assert open(sys.argv[2], 'rb').read() == wanted
+";
+
+fn shard_bytes(cluster: &Cluster) -> usize {
+    let list = |dir: PathBuf| fs::read_dir(dir).expect("list shards").flatten();
+    let partitions = (0..3).flat_map(|node| list(cluster.node(node).data().join("shards")));
+    let files = partitions.flat_map(|partition| list(partition.path()));
+    files.flat_map(|file| file.metadata()).map(|file| file.len() as usize).sum()
+}
+
+#[test]
+fn weights_of_the_release_are_compressed_under_running_readers() {
+    let Some(release) = binary::previous() else { return };
+    let mut cluster = Cluster::start_older("compress-later", 3, Some(release));
+    let weights = Float::Bf16.weights(1, 20 << 20);
+    let original = cluster.lab().dir("original").join("weights");
+    fs::write(&original, &weights).expect("write");
+    fs::write(cluster.path(0, "old"), &weights).expect("write");
+    let plain = shard_bytes(&cluster);
+    assert!(plain >= weights.len() * 3 / 2);
+    let mut python = Command::new("python3");
+    python.args(["-c", READER]).arg(&original).arg(cluster.path(1, "old"));
+    let mut reader = python.stdin(Stdio::piped()).spawn().expect("start a reader");
+
+    restart_with(&mut cluster, 0, None);
+    let (status, _, said) = cluster.node(0).tell(&["compress", "start"]);
+    assert!(status == Some(1) && said.contains("n3"), "{said}");
+    (1..3).for_each(|node| restart_with(&mut cluster, node, None));
+    let has_risen = |node| cluster.status(node)["cluster_version"] == hfcache_base::wire::VERSION;
+    eventually("the cluster version rises", SOON, || (0..3).all(has_risen));
+    cluster.wait_healthy();
+
+    let most = weights.len() * 105 / 100;
+    fs::write(cluster.path(0, "new"), &weights).expect("write");
+    assert!(shard_bytes(&cluster) <= plain + most);
+    cluster.node(2).json(&["compress", "start"]);
+    eventually("all nodes finish", SOON, || {
+        cluster
+            .node(0)
+            .tell(&["compress", "status"])
+            .1
+            .lines()
+            .filter(|row| row.ends_with("finished"))
+            .count()
+            == 3
+    });
+    eventually("the plain shards are gone", SOON, || shard_bytes(&cluster) <= 2 * most);
+    assert!(reader.wait().expect("end the reader").success());
+
+    cluster.node_mut(0).stop();
+    for name in ["old", "new"] {
+        assert!(fs::read(cluster.path(2, name)).expect("read without a holder") == weights, "{name}");
+    }
 }

@@ -106,6 +106,7 @@ impl NewNodeArgs {
             storage,
             light: false,
             disks,
+            compression: true,
             down_out: config::default_down_out(),
             scrub: config::default_scrub(),
             backup: config::default_backup(),

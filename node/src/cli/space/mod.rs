@@ -1,5 +1,6 @@
 //! Commands for what is stored: limits, sharing, the trash and backups.
 
+pub mod compress;
 pub mod limits;
 pub mod meta;
 pub mod quota;

@@ -10,6 +10,7 @@ pub const KEYS: &[(&str, &str, &str)] = &[
     ("light", "false",
         "whether this node caches metadata instead of keeping a copy of all; needs storage = false, and cannot be undone"),
     ("disks", "[] (DATA/shards)", "directories for stored data, one per disk; absolute or relative to DATA"),
+    ("compression", "true", "whether this node compresses the data that it writes; all nodes read both kinds"),
     ("down_out", "10m",
         "when a storage node has been unreachable for this long, its data is rebuilt on other nodes (30s, 10m, 2h or \
          never); the leader's value applies, so use the same on all nodes"),

@@ -38,6 +38,8 @@ pub struct Config {
     pub light: bool,
     #[serde(default)]
     pub disks: Vec<PathBuf>,
+    #[serde(default = "yes")]
+    pub compression: bool,
     #[serde(default = "default_down_out")]
     pub down_out: String,
     #[serde(default = "default_scrub")]
@@ -338,6 +340,7 @@ impl Config {
     pub fn to_text(&self) -> Result<String> {
         let defaults = [
             "light = false\n".to_owned(),
+            "compression = true\n".to_owned(),
             "intercept = false\n".to_owned(),
             "intercept_certificate = \"\"\nintercept_key = \"\"\n".to_owned(),
             format!("timeout = {:?}\n", HubConfig::default().timeout),
