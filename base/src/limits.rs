@@ -152,8 +152,6 @@ pub const CALLS_PER_PEER_MAX: usize = 1_024;
 // ---- the mount -----------------------------------------------------------------------------------
 
 pub const FUSE_IO_MAX: u32 = MIB as u32;
-/// How far to read ahead for sequential readers.
-pub const READAHEAD: u64 = 64 * MIB;
 /// Most chunks one writer has in flight to shard holders.
 pub const WRITER_CHUNKS_IN_FLIGHT: usize = 3;
 /// Largest file whose local copy is packed with others. The kernel can read larger copies by itself.

@@ -1,35 +1,34 @@
 //! Committed content of a file. Inline bytes and holes come from memory; extents from the local file, into which
 //! [`flight`] brings the missing cells.
 
+mod fill;
 mod flight;
+pub(crate) mod gaps;
 pub(crate) mod neighbours;
 pub(crate) mod prefetch;
 pub(crate) mod readahead;
+mod ready;
 pub(crate) mod unwritten;
 pub(crate) mod walks;
 pub(crate) mod write_pace;
 
 use crate::env::Env;
 use bytes::Bytes;
-use flight::{Flight, Landed};
-use futures::StreamExt;
-use futures::future::join_all;
-use futures::stream::FuturesUnordered;
-use hfcache_base::limits::CELL;
-use hfcache_base::limits::Tuning;
+use flight::{Flight, Landed, Reason};
+use hfcache_base::limits::{CELL, SMALL_COPY_MAX};
 use hfcache_base::meta::{Attr, ChunkRef, Content, Extent, FileKind, Timestamp};
 use hfcache_base::seam::{LocalFile, LocalKey};
 use hfcache_base::{Error, InodeId, Kind, Result, blocking};
 use parking_lot::Mutex;
+use ready::ReadyCells;
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
 
-/// Cells that [`Committed::keep`] fetches at a time.
-const KEPT_AT_ONCE: usize = 16;
-/// Most threads that check one copy.
-const CHECKED_AT_ONCE: usize = 8;
+/// The directory of a repository that has the content of its files.
+const BLOBS: &[u8] = b"blobs";
+const WRITABLE: u32 = 0o222;
 
 /// Shared by all holes.
 static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
@@ -61,6 +60,7 @@ pub(crate) struct Committed {
     pub(crate) content: Content,
     local: OnceLock<Option<Arc<dyn LocalFile>>>,
     flights: Mutex<HashMap<u64, Flight>>,
+    ready: ReadyCells,
     /// Cells that readers have, and the local file does not have yet.
     writing: watch::Sender<usize>,
 }
@@ -72,6 +72,7 @@ impl Committed {
             content,
             local: OnceLock::new(),
             flights: Mutex::default(),
+            ready: ReadyCells::default(),
             writing: watch::Sender::new(0),
         }
     }
@@ -134,6 +135,30 @@ impl Committed {
         self.local.get_or_init(open).as_ref()
     }
 
+    /// Whether it is large, and nobody is expected to change it.
+    pub(crate) fn is_constant(&self, env: &Env) -> bool {
+        if self.size() <= SMALL_COPY_MAX {
+            return false;
+        }
+        let view = env.meta.read_stale();
+        let is_blob = || {
+            let path = view.directory_of(self.attr.ino).and_then(|dir| view.path(dir)).unwrap_or_default();
+            path.rsplit(|byte| *byte == b'/').next() == Some(BLOBS)
+        };
+        view.attr(self.attr.ino).is_ok_and(|attr| attr.mode & WRITABLE == 0) || is_blob()
+    }
+
+    /// What the local file lacks.
+    pub(crate) fn missing_bytes(&self, env: &Env) -> u64 {
+        let Some(local) = self.local(env) else { return self.size() };
+        local.missing(0..self.size()).iter().map(|gap| gap.end - gap.start).sum()
+    }
+
+    /// At most so many of these are here, and on their way to the disk.
+    pub(crate) fn writing_bytes(&self) -> u64 {
+        *self.writing.borrow() as u64 * u64::from(CELL)
+    }
+
     fn extents(&self, range: &Range<u64>) -> &[Extent] {
         let all = &self.content.extents;
         let from = all.partition_point(|e| e.end() <= range.start);
@@ -182,21 +207,25 @@ impl Committed {
             self.plain(&known, out);
         } else {
             let local = self.local(env);
+            let mut in_memory = self.ready.near(&known);
+            in_memory.extend_from_slice(unstored);
             if let Some(local) = local
+                && in_memory.is_empty()
                 && local.missing(known.clone()).is_empty()
             {
                 // After a failure, the range is missing, and is fetched again.
-                out.push(local.read_range(&known).ok()?.into());
+                out.push(local.read_bytes(&known).ok()?);
             } else {
                 let mut at = known.start;
                 for e in extents {
                     let part = e.offset.max(known.start)..e.end().min(known.end);
                     self.plain(&(at..part.start), out);
-                    extent_now(&part, local, unstored, out)?;
+                    extent_now(&part, local, &in_memory, out)?;
                     at = part.end;
                 }
                 self.plain(&(at..known.end), out);
             }
+            self.ready.was_read(&known);
         }
         zeros(range.end - known.end, out);
         Some(())
@@ -267,45 +296,17 @@ impl Committed {
         }
         let cells = self.cells(env, &range);
         let flights: Vec<(u64, Flight)> =
-            cells.into_iter().map(|c| (c.file.start, self.flight(env, c, None))).collect();
+            cells.into_iter().map(|c| (c.file.start, self.flight(env, c, Reason::Read))).collect();
         self.lay_plain(env, &range);
         let mut unstored = Unstored::new();
         for (at, flight) in flights {
             match flight.landed().await {
                 Landed::Filled => {}
-                Landed::Bytes(bytes) => unstored.push((at, bytes)),
+                Landed::Fetched(cell) => unstored.push((at, cell.data)),
                 Landed::Failed(kind) => return Err(kind),
             }
         }
         Ok(unstored)
-    }
-
-    /// Waits until a range is in the local file, however slow its disk is.
-    pub(crate) async fn keep(self: &Arc<Self>, env: &Arc<Env>, range: Range<u64>) -> Result<()> {
-        let range = range.start..range.end.min(self.size());
-        if range.is_empty() || !self.has_extents(&range) {
-            return Ok(());
-        }
-        let local = self.local(env).ok_or_else(no_room)?;
-        if local.is_unchecked(&range) {
-            // Each part in order, so that the kernel reads ahead.
-            let parts = Tuning::get().threads.min(CHECKED_AT_ONCE) as u64;
-            let part = (range.end - range.start).div_ceil(parts).next_multiple_of(u64::from(CELL));
-            let starts = range.clone().step_by(part as usize);
-            join_all(starts.map(|at| check(local, at..range.end.min(at + part)))).await;
-        }
-        let cell = async |at: u64| {
-            let unstored = self.ensure(env, &(at..range.end.min(at + u64::from(CELL)))).await?;
-            let local = Arc::clone(local);
-            let fill = move || unstored.iter().try_for_each(|(at, bytes)| local.fill_at(bytes, *at));
-            blocking::run_in(&env.runtime, fill).await
-        };
-        let (mut cells, mut running) = (range.clone().step_by(CELL as usize), FuturesUnordered::new());
-        loop {
-            running.extend(cells.by_ref().take(KEPT_AT_ONCE - running.len()).map(&cell));
-            let Some(done) = running.next().await else { return Ok(()) };
-            done?;
-        }
     }
 
     /// Waits until the cells that readers have are in the local file, as far as they ever will be.
@@ -352,7 +353,7 @@ fn extent_now(
         if !local.missing(run.clone()).is_empty() {
             return None;
         }
-        out.push(local.read_range(&run).ok()?.into());
+        out.push(local.read_bytes(&run).ok()?);
         at = run.end;
     }
     Some(())

@@ -1,13 +1,17 @@
 //! The copies that this node has of a file: what they contain, and whether that is what the cluster has stored.
 
 use crate::Files;
+use crate::cache::Entry;
+use crate::cache::front::FrontCache;
 use crate::committed::Committed;
 use crate::committed::neighbours::keep_small;
+use crate::file::{NextOpen, OpenFile, twin_of};
 use crate::handle::Handle;
 use hfcache_base::seam::LocalFile;
 use hfcache_base::{Error, InodeId, Kind, Result, blocking};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Committed bytes as the shards have them.
 pub struct StoredBytes {
@@ -59,6 +63,33 @@ impl Files {
             Ok(StoredBytes { bytes, version: open.version(), repaired })
         };
         blocking::run_in(&self.env.runtime, compare).await
+    }
+
+    /// Leads a name to the twin of its file, if the kernel could not read the local copy otherwise.
+    pub fn choose_inode(&self, entry: &mut Entry) {
+        let Some(file) = self.table.file(entry.attr.ino) else { return };
+        match self.next_open(&file) {
+            NextOpen::Same => {}
+            NextOpen::TwinLater => entry.name_ttl = Duration::ZERO,
+            NextOpen::Twin => {
+                entry.attr.ino = twin_of(file.ino);
+                entry.name_ttl = Duration::ZERO;
+                entry.attr_ttl = Duration::ZERO;
+            }
+        }
+    }
+
+    pub(crate) fn next_open(&self, file: &OpenFile) -> NextOpen {
+        if self.cache.front().is_some_and(FrontCache::can_share) { file.next_open() } else { NextOpen::Same }
+    }
+
+    /// The kernel has changed attributes through a twin, and does not know that this concerns another inode.
+    pub async fn changed_through_twin(&self, ino: InodeId, is_resized: bool) {
+        self.cache.attr_changed(ino, true);
+        if is_resized {
+            self.pages_are_old(ino);
+            self.cache.pages_invalidated().await;
+        }
     }
 
     /// Makes the front end with caches read an open file again.

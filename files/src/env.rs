@@ -4,6 +4,7 @@ pub(crate) mod outage;
 pub(crate) mod trash;
 
 use crate::cache::pages::PageVersions;
+use crate::committed::gaps::Gaps;
 use crate::committed::prefetch::Prefetches;
 use crate::committed::unwritten::Unwritten;
 use crate::committed::walks::Walks;
@@ -58,6 +59,15 @@ pub(crate) struct Env {
     pub(crate) prefetches: Mutex<Prefetches<Wanted>>,
     /// Cells that are being written to local files.
     pub(crate) writes: Semaphore,
+    /// Those of them that have a thread.
+    pub(crate) write_threads: Semaphore,
+    /// Cells that wait in memory for their reader.
+    pub(crate) ready: Semaphore,
+    /// Cells that are being fetched for readers.
+    pub(crate) reader_fetches: AtomicUsize,
+    /// Cells that are being fetched in the background.
+    pub(crate) fills: Semaphore,
+    pub(crate) gaps: Mutex<Gaps>,
     pub(crate) write_pace: Mutex<WritePace>,
     pub(crate) unwritten: Unwritten,
     pub(crate) walks: Walks,
@@ -119,6 +129,11 @@ impl Env {
             applied: AtomicU64::new(0),
             fetches: Semaphore::new(Tuning::get().in_flight),
             writes: Semaphore::new(Tuning::get().in_flight),
+            write_threads: Semaphore::new(Tuning::get().disk_threads),
+            ready: Semaphore::new(Tuning::get().in_flight * 5 / 4),
+            reader_fetches: AtomicUsize::new(0),
+            fills: Semaphore::new(Tuning::get().in_background()),
+            gaps: Mutex::default(),
             write_pace: Mutex::default(),
             unwritten: Unwritten::default(),
             walks: Walks::default(),

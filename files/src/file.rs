@@ -18,12 +18,14 @@ mod set_id;
 mod write;
 
 pub(crate) use end::Growing;
-pub(crate) use passthrough::{CopyNote, KernelCopy, Use};
+pub(crate) use passthrough::{CopyNote, KernelCopy, NextOpen, Use, twin_of};
+pub use passthrough::{is_twin, without_twin};
 pub use ranges::Allocate;
 pub use read::Data;
 pub(crate) use write::{WriteAt, Written};
 
 use crate::committed::Committed;
+use crate::committed::readahead::Readahead;
 use crate::env::Env;
 use crate::locks::owners::LockOwners;
 use crate::unsaved::{Left, Unsaved};
@@ -55,6 +57,7 @@ pub(crate) struct OpenFile {
     /// Known to have no set-id bits; reset when the inode changes.
     no_set_id: AtomicBool,
     usage: Mutex<passthrough::Usage>,
+    readahead: Mutex<Readahead>,
     pub(crate) lock_owners: LockOwners,
 }
 
@@ -137,6 +140,7 @@ impl OpenFile {
             saving_late: AtomicBool::new(false),
             no_set_id: AtomicBool::new(false),
             usage: Mutex::default(),
+            readahead: Mutex::default(),
             lock_owners: LockOwners::default(),
         }
     }

@@ -1,10 +1,8 @@
 //! One open of a file.
 
-use crate::committed::readahead::Readahead;
 use crate::file::{OpenFile, Use};
 use crate::traffic::HandleTraffic;
 use hfcache_base::{Error, InodeId, Kind, Result, versioned};
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -21,11 +19,14 @@ pub struct OpenMode {
     pub truncate: bool,
     /// Reads do not update the access time.
     pub no_atime: bool,
+    /// Through the second inode that the kernel has for the file, see [`crate::Files::choose_inode`].
+    pub twin: bool,
 }
 
 /// A handle, for the next process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HandleNote {
+    /// As the kernel knows it, so it may be a twin.
     pub(crate) ino: InodeId,
     pub(crate) uid: u32,
     pub(crate) write: bool,
@@ -64,7 +65,6 @@ pub struct Handle {
     pub(crate) read_noted: AtomicBool,
     /// A lock was taken through it.
     pub(crate) locked: AtomicBool,
-    pub(crate) readahead: Mutex<Readahead>,
     /// Looked up by the first read or write.
     pub(crate) traffic: OnceLock<HandleTraffic>,
 }

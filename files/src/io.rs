@@ -37,7 +37,7 @@ impl Files {
             self.was_read(self.env.meta.read_stale().as_ref(), handle.file.ino);
         }
         // Clients of the endpoint say what they want, and keep it themselves.
-        let data = handle.file.read(offset, size, &handle.readahead, self.for_cache).await?;
+        let data = handle.file.read(offset, size, self.for_cache).await?;
         self.traffic_of(handle).read(data.size());
         Ok(data)
     }

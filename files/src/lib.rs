@@ -51,7 +51,7 @@ pub use committed::prefetch::turn_of;
 pub use committed::readahead::{Ahead, Readahead};
 pub use copies::StoredBytes;
 pub use env::outage::IsSealed;
-pub use file::{Allocate, Data};
+pub use file::{Allocate, Data, is_twin, without_twin};
 pub use handle::{Handle, OpenMode};
 pub use io::{Position, WriteFlags};
 pub use names::Row;

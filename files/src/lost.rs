@@ -4,6 +4,7 @@
 //! A node only loses changes between two of its processes, so all of this is kept in the notes.
 
 use crate::Files;
+use crate::file::without_twin;
 use crate::handle::{Failure, Handle, HandleNote};
 use crate::unsaved::UnsavedNote;
 use hfcache_base::notes::{Changes, Loss, OLD_FILES, Topic};
@@ -55,7 +56,7 @@ impl Files {
     pub(crate) fn fail_handles(&self, lost: &BTreeSet<InodeId>, session_has_ended: bool) -> Result<()> {
         let mut changes = Changes::default();
         for (key, handle) in self.env.notes.all::<HandleNote>(Topic::Handle)? {
-            if lost.contains(&handle.ino) {
+            if lost.contains(&without_twin(handle.ino)) {
                 fail_handle(&mut changes, &key, handle, Failure::LostChanges);
             } else if session_has_ended && handle.locked {
                 fail_handle(&mut changes, &key, handle, Failure::NotContinued);

@@ -7,14 +7,13 @@ pub(crate) mod unlinked;
 use crate::cache::Entry;
 use crate::committed::Committed;
 use crate::env::Lease;
-use crate::file::{OpenFile, Use};
+use crate::file::{NextOpen, OpenFile, Use};
 use crate::handle::{Handle, OpenMode};
 use crate::locks::owners::OF_LAST_PROCESS;
 use crate::{Caller, Files, FrontCache};
 use hfcache_base::meta::{Attr, FileKind, Lock, LockKind, NewNode, Op, Reply, SetAttr, SetTime};
 use hfcache_base::seam::View;
 use hfcache_base::{Error, InodeId, Kind, Result};
-use parking_lot::Mutex;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -73,6 +72,14 @@ impl Files {
         opening.finish().map(|(file, _)| file)
     }
 
+    /// Brings a whole file into the local copy, behind what readers wait for. [`Kind::NoSpace`] without room.
+    pub async fn fill(self: &Arc<Self>, ino: InodeId) -> Result<()> {
+        // It counts as open, so that readers find the cells that are on their way.
+        let opening = self.begin_open(ino, false).await?;
+        let committed = opening.file.as_ref().ok_or(Kind::Internal)?.committed();
+        committed.fill(&self.env, 0..committed.size()).await
+    }
+
     /// Registers an open by a handle that has failed. Its inode may not exist.
     pub(crate) fn attach_unread(&self, ino: InodeId) -> Result<Arc<OpenFile>> {
         let (committed, unlinked) = (Arc::new(Committed::unread(ino)), !self.has_name(ino));
@@ -128,10 +135,15 @@ impl Files {
     fn opened(&self, caller: Caller, file: Arc<OpenFile>, mode: OpenMode, kernel: Option<Use>) -> Opened {
         let has_copy = kernel.as_ref().is_some_and(|kernel| kernel.copy.is_some());
         // Notes which version the pages have from now on.
-        let keep_cache =
-            self.for_cache && !has_copy && self.env.pages.opened(file.ino, file.committed().version());
+        let keep_cache = self.for_cache
+            && !has_copy
+            && !mode.twin
+            && self.env.pages.opened(file.ino, file.committed().version());
         if (keep_cache || has_copy) && !mode.write && !mode.no_atime {
             self.may_be_read(file.ino);
+        }
+        if self.for_cache && !has_copy && self.next_open(&file) != NextOpen::Same {
+            self.cache.expire_names_of(file.ino);
         }
         Opened { handle: self.handle(caller, file, mode, kernel), keep_cache }
     }
@@ -155,7 +167,6 @@ impl Files {
             failure: None,
             read_noted: AtomicBool::new(mode.no_atime),
             locked: AtomicBool::new(false),
-            readahead: Mutex::default(),
             traffic: OnceLock::new(),
             kernel,
             file,
@@ -226,7 +237,8 @@ impl Files {
             Err(e) if e.kind() == Kind::Uncached => file.mark_stale(),
             Err(_) => self.last_name_removed(attr.ino),
         }
-        let kernel = if self.for_cache { Some(file.used(&self.cache.front, true, false)?) } else { None };
+        let kernel =
+            if self.for_cache { Some(file.used(&self.cache.front, false, true, false)?) } else { None };
         Ok(self.opened(caller, file, mode, kernel))
     }
 
@@ -368,7 +380,7 @@ impl Opening<'_> {
         loop {
             let waited = clock.now().since(began);
             let waits = can_share && waited < CLOSING_READER;
-            match file.used(front, mode.write || mode.truncate, waits) {
+            match file.used(front, mode.twin, mode.write || mode.truncate, waits) {
                 Err(e) if e.kind() == Kind::InUse && waited < CLOSING => {
                     clock.sleep(CLOSING_READER / 5).await;
                 }

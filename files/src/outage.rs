@@ -2,6 +2,7 @@
 
 use crate::Files;
 use crate::env::outage::{IsSealed, LOOK_EVERY};
+use crate::file::without_twin;
 use crate::handle::HandleNote;
 use hfcache_base::notes::Topic;
 use hfcache_base::{InodeId, Kind, Notes, Result};
@@ -45,10 +46,8 @@ impl Files {
 pub fn only_read_by_last_process(notes: &Notes) -> Result<Vec<InodeId>> {
     let handles = notes.all::<HandleNote>(Topic::Handle)?.into_iter();
     handles
-        .map(
-            |(_, handle)| {
-                if handle.write || handle.locked { Err(Kind::InUse.into()) } else { Ok(handle.ino) }
-            },
-        )
+        .map(|(_, handle)| {
+            if handle.write || handle.locked { Err(Kind::InUse.into()) } else { Ok(without_twin(handle.ino)) }
+        })
         .collect()
 }

@@ -10,6 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use strum::IntoStaticStr;
 
+/// Added to the flags of [`Call::Open`] by [`crate::Twins`]. The kernel never passes this one on.
+pub(crate) const OPEN_TWIN: u32 = libc::O_NOCTTY as u32;
+
 #[derive(Clone, Debug)]
 pub struct Request {
     pub caller: Caller,

@@ -1,6 +1,6 @@
 //! Turns each request into a call of `hfcache_files`.
 
-use crate::request::{Answer, Call, FileSystem, Opened, Place, Reply, Request};
+use crate::request::{Answer, Call, FileSystem, OPEN_TWIN, Opened, Place, Reply, Request};
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Allocate, Files, FrontCache, Handle, OpenMode, Position};
 use parking_lot::RwLock;
@@ -31,13 +31,11 @@ impl Handles {
         handle.filter(|handle| handle.ino() == ino).ok_or_else(|| Kind::BadHandle.into())
     }
 
-    /// `flags` are open(2)'s.
-    fn add(&self, opened: hfcache_files::Opened, flags: u32) -> Opened {
+    fn add(&self, opened: hfcache_files::Opened) -> Opened {
         let hfcache_files::Opened { handle, keep_cache } = opened;
         let (number, copy) = (handle.id(), handle.copy());
-        // The kernel would pass O_DIRECT on to the disk of the copy, which only accepts aligned reads.
-        let is_direct = copy.is_some() && flags as i32 & libc::O_DIRECT != 0;
-        let (direct_io, no_flush) = (is_direct || handle.bypasses_cache(), !handle.needs_flush());
+        let direct_io = handle.bypasses_cache();
+        let no_flush = !handle.needs_flush();
         self.0.write().insert(number, handle);
         Opened { handle: number, keep_cache, direct_io, no_flush, copy }
     }
@@ -115,17 +113,16 @@ async fn serve(files: &Arc<Files>, handles: &Handles, request: Request) -> Resul
         Call::Rename { name, new_parent, new_name, mode } => {
             files.rename(caller, (ino, &name), (new_parent, &new_name), mode).await.map(done)
         }
-        Call::Open { flags } => files
-            .open(caller, ino, open_mode(flags))
-            .await
-            .map(|opened| Reply::Opened(handles.add(opened, flags))),
+        Call::Open { flags } => {
+            files.open(caller, ino, open_mode(flags)).await.map(|opened| Reply::Opened(handles.add(opened)))
+        }
         Call::Create { name, mode, flags } => {
             let created = files.create(caller, ino, &name, mode, open_mode(flags), exclusive(flags)).await;
-            created.map(|(entry, opened)| Reply::Created(entry, handles.add(opened, flags)))
+            created.map(|(entry, opened)| Reply::Created(entry, handles.add(opened)))
         }
         Call::Tmpfile { mode, flags } => {
             let created = files.create_nameless(caller, ino, mode, open_mode(flags), exclusive(flags)).await;
-            created.map(|(entry, opened)| Reply::Created(entry, handles.add(opened, flags)))
+            created.map(|(entry, opened)| Reply::Created(entry, handles.add(opened)))
         }
         Call::Read { handle, offset, size } => {
             files.read(&*handles.get(ino, handle)?, offset, size).await.map(Reply::Data)
@@ -207,6 +204,7 @@ fn open_mode(flags: u32) -> OpenMode {
         append: flags & libc::O_APPEND != 0,
         truncate: flags & libc::O_TRUNC != 0,
         no_atime: flags & libc::O_NOATIME != 0,
+        twin: flags & OPEN_TWIN as i32 != 0,
     }
 }
 

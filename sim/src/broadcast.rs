@@ -177,7 +177,7 @@ impl Cluster {
                         "a file fits into the queue"
                     );
                 }
-                node.readahead.reached(ahead.range.end);
+                node.readahead.reached(&ahead, ahead.range.end);
             }
             self.request(number, cell, false);
         }

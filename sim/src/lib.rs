@@ -12,7 +12,7 @@
 //! ```
 //!
 //! [`mini`] is a smaller cluster, for the tests of single crates. [`broadcast`] is a much larger one that only loads a model.
-//! [`crowd`] measures what many light members cost.
+//! [`crowd`] measures what many light members cost, and [`link`] what one reader has in flight.
 
 pub mod broadcast;
 pub mod clients;
@@ -21,6 +21,7 @@ pub mod crowd;
 pub mod disk;
 pub mod faults;
 pub mod kernel;
+pub mod link;
 pub mod mini;
 pub mod net;
 pub mod ordeals;

@@ -58,6 +58,9 @@ struct Options {
     /// Show what writes and boots cost with this many light members
     #[arg(long, value_name = "MEMBERS", exclusive = true)]
     crowd: Option<u64>,
+    /// Show how well one reader uses 200 Gbit/s with a delay of 2 ms, with this `tuning.in_flight_mib`
+    #[arg(long, value_name = "MIB", exclusive = true, value_parser = clap::value_parser!(u16).range(16..=1_024))]
+    link: Option<u16>,
     /// Print what happens, at this level (error, warn, info, debug), or with a filter like `hfcache=info`
     #[arg(long, requires = "seed")]
     log: Option<String>,
@@ -74,6 +77,11 @@ fn bugs() -> impl TypedValueParser<Value = Bug> {
 
 fn main() -> Result<ExitCode> {
     let options = Options::parse();
+    if let Some(mib) = options.link {
+        let used = in_simulation(1, async move || hfcache_sim::link::measure(mib.into()).await)?;
+        println!("{}", serde_json::to_string_pretty(&used.context("a panic")??)?);
+        return Ok(ExitCode::SUCCESS);
+    }
     let good = match (options.seed, options.crowd) {
         (Some(seed), _) => one(seed, &options)?,
         (None, Some(members)) => {

@@ -14,7 +14,7 @@ pub struct Tuning {
     pub disk_threads: usize,
     /// For large bodies, to each other node.
     pub connections: usize,
-    /// Cells that readers have on their way at a time.
+    /// Cells that readers have on their way at a time. All other windows follow from it.
     pub in_flight: usize,
 }
 
@@ -24,14 +24,25 @@ impl Tuning {
         Self { threads: 256, mount_threads: 64, disk_threads: 256, connections: 32, in_flight: 1_024 };
 
     pub fn for_cores(cores: usize) -> Self {
+        let in_flight = (cores * 4).clamp(64, 256);
         Self {
             threads: cores.clamp(2, 32),
             // Handlers do not wait for the network, so many would only compete for the same locks.
             mount_threads: cores.min(6).max(cores / 4).clamp(4, 16),
             disk_threads: (cores / 2).clamp(8, 32),
-            connections: (cores / 2).clamp(8, 32),
-            in_flight: (cores * 4).clamp(64, 256),
+            connections: Self::connections_for(in_flight),
+            in_flight,
         }
+    }
+
+    /// A connection carries one cell at a time.
+    pub fn connections_for(in_flight: usize) -> usize {
+        (in_flight / 8).clamp(8, Self::MOST.connections)
+    }
+
+    /// Cells on their way to a copy that no reader waits for.
+    pub const fn in_background(self) -> usize {
+        self.in_flight / 4
     }
 
     /// Only the first call has an effect.

@@ -64,11 +64,19 @@ pub trait LocalFile: Any + Send + Sync {
         }
         Ok(buf)
     }
+    /// Like [`LocalFile::read_range`], into a buffer that is reused.
+    fn read_bytes(&self, range: &Range<u64>) -> Result<Bytes> {
+        self.read_range(range).map(Bytes::from)
+    }
     /// Writes bytes and marks them present.
     fn write_at(&self, data: &[u8], offset: u64) -> Result<()>;
     /// Like [`LocalFile::write_at`], but skips bytes that are already present, so that fetched data never overwrites
     /// newer writes.
     fn fill_at(&self, data: &[u8], offset: u64) -> Result<()>;
+    /// Like [`LocalFile::fill_at`], and takes over the checksum. `direct`: the bytes may bypass the page cache.
+    fn fill_fetched(&self, fetched: &Fetched, offset: u64, _direct: bool) -> Result<()> {
+        self.fill_at(&fetched.data, offset)
+    }
     /// Marks a range as zeros.
     fn zero(&self, range: Range<u64>) -> Result<()>;
     /// Truncates, or extends with present zeros.
@@ -128,6 +136,7 @@ pub trait Chunks: Send + Sync + 'static {
     /// Removes all local files that the last process has left and nobody has asked for.
     fn remove_left(&self) {}
     /// The bytes of this staging file are committed: turn it into the hot copy of this content.
+    /// A file that is a copy already gets this key instead of its own.
     fn publish(&self, staged: Arc<dyn LocalFile>, key: LocalKey);
     /// Disk space of the whole cluster for `statfs`, net of redundancy. May be some minutes old.
     fn space(&self) -> Space;

@@ -28,6 +28,10 @@ pub trait DiskFile: Send + Sync {
     }
     /// Writes all of `data`. If it fails, some of it may have been written.
     fn write_at(&self, data: &[u8], offset: u64) -> Result<()>;
+    /// Like [`DiskFile::write_at`], for bytes that are not read soon. They may bypass the page cache.
+    fn write_once(&self, data: &[u8], offset: u64) -> Result<()> {
+        self.write_at(data, offset)
+    }
     /// Writes `parts` one after the other to an empty file that is not read soon. Large ones may bypass the page cache.
     fn write_new(&self, parts: &[&[u8]]) -> Result<()>;
     /// Makes content and length durable. If it fails, everything written since the last sync may be lost.

@@ -214,6 +214,14 @@ impl Cache {
         }
     }
 
+    /// Makes the front end look up the names of an inode again, soon.
+    pub(crate) fn expire_names_of(&self, ino: InodeId) {
+        let names = self.names.shard(ino).lock().names.get(&ino).cloned().unwrap_or_default();
+        for (name, _) in names.into_iter().filter(|(_, until)| *until >= self.now_ms()) {
+            let _nobody_waits = self.notifier.send(Notice::Doubtful(name));
+        }
+    }
+
     /// Call this before proposing an operation of this node's front end.
     pub(crate) fn own_change(&self, op: &Op) -> OwnChange<'_> {
         let names: Vec<Name> = match op {

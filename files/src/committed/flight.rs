@@ -1,12 +1,11 @@
 //! Brings cells into the local file: each one only once, however many readers wait for it. They get the bytes from memory,
-//! and do not wait for the disk. If that cannot keep up, the copy has gaps, which later readers fill.
+//! and do not wait for the disk. If that cannot keep up, the copy has gaps, which are filled later.
 
 use super::readahead::Ahead;
 use super::unwritten::Unwritten;
 use super::{Cell, Committed};
 use crate::env::{CHUNK_DEADLINE, Env, Wanted};
-use bytes::Bytes;
-use hfcache_base::limits::{CELL, COPY_MAX};
+use hfcache_base::limits::{CELL, COPY_MAX, Tuning};
 use hfcache_base::seam::Fetched;
 use hfcache_base::{Backoff, Error, Kind, Result, blocking};
 use std::sync::atomic::Ordering;
@@ -18,6 +17,16 @@ use tokio::sync::{SemaphorePermit, watch};
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// So many readers can read ahead at full speed without a local file.
 const READERS_WITHOUT_COPY: usize = 8;
+/// How long a cell that was fetched ahead waits in memory for its reader.
+const READY_FOR: Duration = Duration::from_secs(5);
+
+/// Why a cell is fetched.
+pub(super) enum Reason {
+    Read,
+    Ahead(Prefetch),
+    /// Only for the local copy.
+    Copy,
+}
 
 /// Result of a fetch.
 #[derive(Clone)]
@@ -25,7 +34,7 @@ pub(super) enum Landed {
     /// The bytes are in the local file.
     Filled,
     /// The local file may not have them.
-    Bytes(Bytes),
+    Fetched(Fetched),
     Failed(Kind),
 }
 
@@ -38,6 +47,12 @@ impl Flight {
         let landed = self.0.wait_for(Option::is_some).await.ok().and_then(|landed| landed.clone());
         // The task may have been dropped with its runtime.
         landed.unwrap_or(Landed::Failed(Kind::Canceled))
+    }
+
+    /// Also waits until the cell is written, if it is going to be.
+    pub(super) async fn finished(mut self) -> Landed {
+        while self.0.changed().await.is_ok() {}
+        self.landed().await
     }
 }
 
@@ -53,14 +68,14 @@ impl Drop for Prefetch {
     }
 }
 
-/// What happens when it is the turn of a cell. Nothing if its reader has meanwhile jumped elsewhere or closed the file.
+/// What happens when it is the turn of a cell. Nothing if its reader has meanwhile closed the file.
 fn wanted(content: Weak<Committed>, cell: Cell, run: Weak<()>) -> Wanted {
     Box::new(move |env| {
         let prefetch = Prefetch { env: Arc::clone(env), took: None };
         if let Some(content) = content.upgrade().filter(|_| run.strong_count() > 0)
             && !content.has(env, &cell)
         {
-            content.flight(env, cell, Some(prefetch));
+            content.flight(env, cell, Reason::Ahead(prefetch));
         }
     })
 }
@@ -103,7 +118,7 @@ impl Committed {
     }
 
     /// Starts to fetch a cell, unless it is on its way.
-    pub(super) fn flight(self: &Arc<Self>, env: &Arc<Env>, cell: Cell, early: Option<Prefetch>) -> Flight {
+    pub(super) fn flight(self: &Arc<Self>, env: &Arc<Env>, cell: Cell, reason: Reason) -> Flight {
         let mut flights = self.flights.lock();
         if let Some(flight) = flights.get(&cell.file.start) {
             return flight.clone();
@@ -111,44 +126,87 @@ impl Committed {
         let (send, receive) = watch::channel(None);
         flights.insert(cell.file.start, Flight(receive.clone()));
         drop(flights);
-        let (content, env) = (Arc::clone(self), Arc::clone(env));
-        let runtime = env.runtime.clone();
-        runtime.spawn(async move {
-            let began = env.clock.now();
-            // Also removes the flight if this task is dropped or panics, so that the next reader retries.
-            let flight = Departed { content: Arc::downgrade(&content), at: cell.file.start };
-            let landed = content.land(&env, &cell).await;
-            let took = env.clock.now().since(began);
-            let make_way = || {
-                if let Some(mut early) = early {
-                    early.took = Some(took);
-                    drop(early);
-                    start_prefetches(&env);
-                }
-            };
-            let Landed::Bytes(bytes) = landed.clone() else {
-                // Who reads again after a failure must not find it here.
-                drop(flight);
-                send.send_replace(Some(landed));
-                return make_way();
-            };
-            content.writing.send_modify(|cells| *cells += 1);
-            send.send_replace(Some(landed));
-            let place = turn_to_write(&env).await;
-            make_way();
-            let mut is_kept = false;
-            if place.is_some() {
-                env.write_pace.lock().begin(env.clock.now());
-                is_kept = content.write(&env, &cell, bytes).await;
-                env.write_pace.lock().end(env.clock.now());
-            }
-            if !is_kept {
-                env.chunks.not_kept(cell.chunk, &cell.range);
-                env.unwritten.add(content.attr.ino, flight);
-            }
-            content.writing.send_modify(|cells| *cells -= 1);
-        });
+        env.runtime.spawn(Arc::clone(self).fly(Arc::clone(env), cell, reason, send));
         Flight(receive)
+    }
+
+    /// Fetches a cell, hands it to its readers, and writes it.
+    async fn fly(
+        self: Arc<Self>,
+        env: Arc<Env>,
+        cell: Cell,
+        reason: Reason,
+        send: watch::Sender<Option<Landed>>,
+    ) {
+        let at = cell.file.start;
+        // Also removes the flight if this task is dropped or panics, so that the next reader retries.
+        let flight = Departed { content: Arc::downgrade(&self), at };
+        let is_ahead = matches!(reason, Reason::Ahead(_));
+        let has_reader = !matches!(reason, Reason::Copy);
+        let began = env.clock.now();
+        env.reader_fetches.fetch_add(has_reader.into(), Ordering::Relaxed);
+        let landed = self.land(&env, &cell).await;
+        env.reader_fetches.fetch_sub(has_reader.into(), Ordering::Relaxed);
+        let took = env.clock.now().since(began);
+        let make_way = || {
+            if let Reason::Ahead(mut prefetch) = reason {
+                prefetch.took = Some(took);
+                drop(prefetch);
+                start_prefetches(&env);
+            }
+        };
+        let Landed::Fetched(fetched) = landed.clone() else {
+            // Who reads again after a failure must not find it here.
+            drop(flight);
+            send.send_replace(Some(landed));
+            return make_way();
+        };
+        let room = if is_ahead { env.ready.try_acquire().ok() } else { None };
+        let ready = room.map(|room| (room, self.ready.add(at, fetched.data.clone())));
+        let is_ready = ready.is_some();
+        self.writing.send_modify(|cells| *cells += 1);
+        send.send_replace(Some(landed));
+        let content = Arc::downgrade(&self);
+        let env = &env;
+        let write = async move {
+            let place = turn_to_write(env).await;
+            make_way();
+            let is_kept = place.is_some() && self.write_in_turn(env, &cell, fetched, is_ready).await;
+            if is_kept {
+                drop(flight);
+            } else {
+                env.chunks.not_kept(cell.chunk, &cell.range);
+                env.unwritten.add(self.attr.ino, flight);
+            }
+            if has_reader {
+                self.fill_gaps_later(env, place.is_none().then_some(cell.file));
+            }
+            self.writing.send_modify(|cells| *cells -= 1);
+            drop(send);
+        };
+        let expire = async move {
+            let Some((_room, gone)) = ready else { return };
+            tokio::select! {
+                biased;
+                _ = gone => {}
+                () = env.clock.sleep(READY_FOR) => content.upgrade().iter().for_each(|file| file.ready.remove(at)),
+            }
+        };
+        futures::future::join(write, expire).await;
+    }
+
+    /// `is_ready`: its reader gets it from memory.
+    async fn write_in_turn(&self, env: &Env, cell: &Cell, fetched: Fetched, is_ready: bool) -> bool {
+        env.write_pace.lock().begin(env.clock.now());
+        let _thread = env.write_threads.acquire().await;
+        // Fresh pages cost more than all else. They are worth it if other nodes will ask for the cell, and as a
+        // buffer for a disk that falls behind.
+        let keeps_up = env.writes.available_permits() > Tuning::get().in_flight / 4;
+        let keeps_up = std::env::var("HFCACHE_TRY_DIRECT").map_or(keeps_up, |value| value == "1");
+        let direct = is_ready && keeps_up && !env.chunks.is_sharing();
+        let is_kept = self.write(env, cell, fetched, direct).await;
+        env.write_pace.lock().end(env.clock.now());
+        is_kept
     }
 
     async fn land(&self, env: &Env, cell: &Cell) -> Landed {
@@ -160,10 +218,12 @@ impl Committed {
             return Landed::Filled;
         }
         match fetch(env, cell).await {
-            Ok(Fetched { data, from_disk, .. }) => {
-                env.counting.fetched(self.attr.ino, from_disk, (data.len() as u64).saturating_sub(from_disk));
-                let is_kept = data.len() <= COPY_MAX as usize && self.write(env, cell, data.clone()).await;
-                if is_kept { Landed::Filled } else { Landed::Bytes(data) }
+            Ok(fetched) => {
+                let len = fetched.data.len() as u64;
+                env.counting.fetched(self.attr.ino, fetched.from_disk, len.saturating_sub(fetched.from_disk));
+                let is_kept =
+                    len <= u64::from(COPY_MAX) && self.write(env, cell, fetched.clone(), false).await;
+                if is_kept { Landed::Filled } else { Landed::Fetched(fetched) }
             }
             Err(e) => {
                 tracing::warn!(ino = %self.attr.ino, chunk = %cell.chunk.id, error = %e, "read chunk");
@@ -173,10 +233,12 @@ impl Committed {
     }
 
     /// Returns whether the local file has the cell.
-    async fn write(&self, env: &Env, cell: &Cell, bytes: Bytes) -> bool {
+    async fn write(&self, env: &Env, cell: &Cell, fetched: Fetched, direct: bool) -> bool {
         let Some(local) = self.local(env) else { return false };
-        let (file, at, is_large) = (Arc::clone(local), cell.file.start, bytes.len() > COPY_MAX as usize);
-        let fill = move || file.fill_at(&bytes, at);
+        let file = Arc::clone(local);
+        let at = cell.file.start;
+        let is_large = fetched.data.len() > COPY_MAX as usize;
+        let fill = move || file.fill_fetched(&fetched, at, direct);
         // If the disk is slower than the network, the kernel makes large writes wait. That must not stop the runtime.
         let _no_room = if is_large { blocking::run(fill).await } else { fill() };
         let has_it = self.has(env, cell);

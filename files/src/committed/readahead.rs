@@ -1,39 +1,52 @@
-//! Recognises how a handle is read, and what to fetch before it is asked for. Pure.
+//! Recognises how a file is read, and what to fetch before it is asked for. Pure.
+//!
+//! The window grows with the bytes that were read in order. So a rank that reads a slice of each tensor gets
+//! little more than its slices.
 
-use hfcache_base::limits::{CELL, MIB, READAHEAD};
+use hfcache_base::limits::{CELL, MIB, Tuning};
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
-/// Reads this close to the expected offset still count as sequential: the kernel reads in parallel, and requests
-/// overtake each other.
+const CELL_BYTES: u64 = CELL as u64;
+/// Reads this close to the expected offset still count as sequential: the kernel reads in parallel, and
+/// requests overtake each other.
 const SLACK: u64 = 4 * MIB;
-/// First read-ahead window of a sequential reader.
-const WINDOW_FIRST: u64 = 2 * MIB;
+const WINDOW_MIN: u64 = 2 * MIB;
+/// A run of up to this length may be a slice, with what the kernel reads around it.
+const SLICE: u64 = 32 * MIB;
+/// Most places of a file where threads or processes read at once.
+const RUNS_MAX: usize = 64;
 
 /// Most cells that may overtake one while other nodes read along.
 const SPREAD_MAX: u64 = 384;
-/// It grows by this many cells with each one that is read.
+/// It grows by this many cells with each one that is read, if the run began at the start of the file.
 const SPREAD_GROWTH: u64 = 4;
 
-/// The access pattern of one handle.
+/// The access pattern of a file. Handles share it, because each only asks for pages that no other has read.
 #[derive(Default)]
 pub struct Readahead {
-    /// Where the reader began to read in order.
-    start: u64,
-    /// End of the furthest read.
-    next: u64,
+    /// The most recent one last.
+    runs: Vec<Run>,
     /// Start of the last read.
     last: u64,
     /// Distance between the last two reads.
     stride: u64,
     /// Number of consecutive reads at this distance.
     strides: u32,
+}
+
+/// Reads that follow each other.
+#[derive(Default)]
+struct Run {
+    start: u64,
+    /// End of the furthest read.
+    next: u64,
+    /// How many cells the reads have touched, and the last of them.
+    cells: u64,
+    last_cell: Option<u64>,
     /// Fetched or requested up to here.
     until: u64,
-    /// How far to read ahead; 0 if not sequential.
-    window: u64,
-    /// Dropped at a jump.
-    run: Option<Arc<()>>,
+    alive: Arc<()>,
 }
 
 /// What to fetch before it is asked for.
@@ -46,41 +59,71 @@ pub struct Ahead {
     pub(crate) run: Weak<()>,
 }
 
+impl Run {
+    fn add(&mut self, offset: u64, end: u64) {
+        let first = offset / CELL_BYTES;
+        let last = end.saturating_sub(1).max(offset) / CELL_BYTES;
+        self.cells += last - first + u64::from(self.last_cell != Some(first));
+        self.last_cell = Some(last);
+        self.next = self.next.max(end);
+        self.until = self.until.max(self.next);
+    }
+
+    /// Whether its reader needs most of the cells that it passes.
+    const fn is_dense(&self) -> bool {
+        self.cells * 3 >= (self.next - self.start) / CELL_BYTES * 2
+    }
+
+    fn window(&self, is_shared: bool) -> Option<Ahead> {
+        let len = self.next - self.start;
+        let beyond_slice = len.saturating_sub(SLICE);
+        let most = Tuning::get().in_flight as u64 * CELL_BYTES;
+        let window = beyond_slice.max(len / 4).clamp(WINDOW_MIN, most);
+        let cells = if is_shared { beyond_slice / CELL_BYTES } else { 0 };
+        let spread = SPREAD_MAX.min(if self.start <= SLACK { cells * SPREAD_GROWTH } else { cells / 2 });
+        // In steps of a cell, so that not every small read starts a prefetch.
+        let target = ((self.next + window) / CELL_BYTES + spread) * CELL_BYTES;
+        (target > self.until).then(|| self.ahead(self.until..target, spread))
+    }
+
+    fn ahead(&self, range: Range<u64>, spread: u64) -> Ahead {
+        Ahead { range, spread, run: Arc::downgrade(&self.alive) }
+    }
+}
+
 impl Readahead {
-    /// Records a read. `is_shared`: other nodes read along. Each of them then fetches in another order, so that each is among the first
-    /// for some cells. Otherwise the same few nodes would have to pass everything on, while the links of the last ones are idle.
+    /// Records a read. `is_shared`: other nodes read along. Each of them then fetches in another order, so
+    /// that each is among the first for some cells. Otherwise the same few nodes would have to pass everything
+    /// on, while the links of the last ones are idle.
     pub fn note(&mut self, offset: u64, end: u64, is_shared: bool) -> Option<Ahead> {
         let stride = offset.wrapping_sub(self.last);
         self.strides = if stride == self.stride { self.strides.saturating_add(1) } else { 0 };
         self.stride = stride;
         self.last = offset;
-        let near = offset <= self.next.saturating_add(SLACK) && offset.saturating_add(SLACK) >= self.next;
-        if near {
-            self.window = if self.window == 0 { WINDOW_FIRST } else { (self.window * 2).min(READAHEAD) };
-            self.next = self.next.max(end);
-            self.until = self.until.max(self.next);
-            let cells = (self.next - self.start) / u64::from(CELL);
-            let spread = if is_shared { (cells * SPREAD_GROWTH).min(SPREAD_MAX) } else { 0 };
-            let target = self.next.saturating_add(self.window + spread * u64::from(CELL));
-            // In steps of a cell, so that not every small read starts a prefetch.
-            let is_due = target >= self.until.saturating_add(u64::from(CELL));
-            return is_due.then(|| self.ahead(self.until..target, spread));
+        let known = self.runs.iter().rposition(|run| run.next.abs_diff(offset) <= SLACK);
+        let mut run = match known {
+            Some(at) => self.runs.remove(at),
+            None => Run { start: offset, ..Run::default() },
+        };
+        run.add(offset, end);
+        let ahead = if (known.is_some() || offset == 0) && run.is_dense() {
+            run.window(is_shared)
+        } else {
+            // A strided reader, of rows or tensors: prefetch one stride ahead.
+            let is_strided = self.strides >= 2 && stride < u64::MAX / 2;
+            is_strided.then(|| run.ahead(offset.saturating_add(stride)..end.saturating_add(stride), 0))
+        };
+        if self.runs.len() == RUNS_MAX {
+            self.runs.remove(0);
         }
-        (self.start, self.next, self.until) = (offset, end, end);
-        (self.window, self.run) = (0, None);
-        // A strided reader, of rows or tensors: prefetch one stride ahead.
-        let is_strided = self.strides >= 2 && stride < u64::MAX / 2;
-        is_strided.then(|| self.ahead(offset.saturating_add(stride)..end.saturating_add(stride), 0))
-    }
-
-    fn ahead(&mut self, range: Range<u64>, spread: u64) -> Ahead {
-        Ahead { range, spread, run: Arc::downgrade(self.run.get_or_insert_default()) }
+        self.runs.push(run);
+        ahead
     }
 
     /// The last [`Ahead`] was requested up to here.
-    pub fn reached(&mut self, offset: u64) {
-        if self.window > 0 {
-            self.until = offset;
+    pub fn reached(&mut self, ahead: &Ahead, offset: u64) {
+        if let Some(run) = self.runs.last_mut().filter(|run| run.until == ahead.range.start) {
+            run.until = offset;
         }
     }
 }
@@ -89,31 +132,37 @@ impl Readahead {
 mod tests {
     use super::*;
 
+    fn full_window() -> u64 {
+        Tuning::get().in_flight as u64 * MIB
+    }
+
     #[test]
     fn a_sequential_reader_gets_a_growing_window() {
         let mut r = Readahead::default();
         let mut furthest = 0;
-        for i in 0..64u64 {
-            let at = i * 128 * 1024;
-            if let Some(Ahead { range: ahead, spread: 0, .. }) = r.note(at, at + 128 * 1024, false) {
-                assert!(ahead.start >= furthest, "nothing is asked for twice");
-                assert!(ahead.end <= at + 128 * 1024 + READAHEAD);
-                furthest = ahead.end;
-                r.reached(ahead.end);
+        for at in (0..100 * MIB).step_by(128 << 10) {
+            let end = at + (128 << 10);
+            if let Some(ahead) = r.note(at, end, false) {
+                assert!(ahead.range.start >= furthest, "nothing is asked for twice");
+                assert!(ahead.range.end - end <= end.clamp(WINDOW_MIN, full_window()));
+                furthest = ahead.range.end;
+                r.reached(&ahead, furthest);
             }
         }
-        assert!(furthest >= 63 * 128 * 1024 + READAHEAD - 2 * MIB);
+        assert_eq!(furthest, 100 * MIB + full_window());
     }
 
     #[test]
-    fn a_reader_among_others_looks_further_ahead_until_it_jumps() {
+    fn a_reader_among_others_looks_further_ahead_until_its_run_is_forgotten() {
         let mut r = Readahead::default();
         let mut read = |at: u64| r.note(at * MIB, (at + 1) * MIB, true);
         let last = (0..200).filter_map(&mut read).last().unwrap();
-        assert_eq!((last.range.end, last.spread), ((200 + SPREAD_MAX) * MIB + READAHEAD, SPREAD_MAX));
-        assert!(last.run.upgrade().is_some());
-        assert!(read(5_000).is_none() && last.run.upgrade().is_none());
-        assert_eq!(read(5_001).unwrap().spread, 2 * SPREAD_GROWTH);
+        assert_eq!((last.range.end, last.spread), ((200 + SPREAD_MAX) * MIB + full_window(), SPREAD_MAX));
+        for jump in 1..=RUNS_MAX as u64 {
+            assert!(last.run.upgrade().is_some());
+            assert!(read(5_000 * jump * jump).is_none());
+        }
+        assert!(last.run.upgrade().is_none());
     }
 
     #[test]

@@ -5,11 +5,12 @@
 //! handles are closed. So this is only for files that nobody changes: blobs of the Hub cache, which are named after their content,
 //! and files without write permission. While such a file is open, it is busy, like a running program on a local disk: opening it to
 //! write fails. If another node changes it nevertheless, who has it open keeps the old content, and nobody else can open it here.
+//!
+//! Nor does the kernel take a copy while a handle uses the page cache. Later opens then go to a second inode, the *twin*.
 
 use super::OpenFile;
 use crate::cache::front::Front;
 use futures::FutureExt;
-use hfcache_base::limits::SMALL_COPY_MAX;
 use hfcache_base::meta::{Attr, Timestamp};
 use hfcache_base::notes::Topic;
 use hfcache_base::seam::LocalFile;
@@ -24,13 +25,50 @@ const CHECK_PATIENCE: Duration = Duration::from_secs(5);
 const GAPS_MAX: u64 = 64 << 20;
 /// The same for cells that an earlier reader has left to be written.
 const WRITE_PATIENCE: Duration = Duration::from_millis(200);
-/// The directory of a repository that has the content of its files.
-const BLOBS: &[u8] = b"blobs";
-const WRITABLE: u32 = 0o222;
+const EXECUTABLE: u32 = 0o111;
+/// Set in the number by which the kernel knows a twin, and in no other.
+const TWIN: u64 = 1 << 63;
 
-/// How the kernel uses a file, as long as it has any handle.
+pub(crate) const fn twin_of(ino: InodeId) -> InodeId {
+    InodeId(ino.0 | TWIN)
+}
+
+pub const fn is_twin(ino: InodeId) -> bool {
+    ino.0 & TWIN != 0
+}
+
+/// The file that an inode of the kernel stands for.
+pub const fn without_twin(ino: InodeId) -> InodeId {
+    InodeId(ino.0 & !TWIN)
+}
+
+/// Which inode the kernel should open next.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NextOpen {
+    Same,
+    /// The twin, once the copy is complete.
+    TwinLater,
+    Twin,
+}
+
+/// How the kernel uses a file.
 #[derive(Default)]
 pub(super) struct Usage {
+    first: KernelInode,
+    twin: KernelInode,
+    /// Since the first inode got its handles. The twin would not show what is written.
+    had_writer: bool,
+}
+
+impl Usage {
+    const fn inode(&mut self, twin: bool) -> &mut KernelInode {
+        if twin { &mut self.twin } else { &mut self.first }
+    }
+}
+
+/// How the kernel uses an inode, as long as it has any handle.
+#[derive(Default)]
+struct KernelInode {
     handles: usize,
     /// The copy that it reads. `None`: it uses its page cache.
     copy: Option<KernelCopy>,
@@ -65,17 +103,24 @@ versioned!(7: CopyNote);
 pub(crate) struct Use {
     file: Arc<OpenFile>,
     front: Front,
+    twin: bool,
     /// The number of the copy that the kernel reads.
     pub(crate) copy: Option<u32>,
 }
 
 impl Use {
+    pub(crate) fn ino(&self) -> InodeId {
+        self.file.kernel_ino(self.twin)
+    }
+
     /// Call this once, when the kernel has closed the handle. Not when this is dropped: the next process may continue with it.
     pub(crate) fn end(&self) {
         let mut usage = self.file.usage.lock();
-        usage.handles -= 1;
-        if usage.handles == 0
-            && let Some(KernelCopy { number, .. }) = usage.copy.take()
+        usage.inode(self.twin).handles -= 1;
+        usage.had_writer &= usage.first.handles > 0;
+        let inode = usage.inode(self.twin);
+        if inode.handles == 0
+            && let Some(KernelCopy { number, .. }) = inode.copy.take()
         {
             if let Some(front) = self.front.get() {
                 front.unshare(number);
@@ -88,41 +133,77 @@ impl Use {
 impl OpenFile {
     /// For a new handle of the kernel. Fails with [`Kind::InUse`] if it could only be used in another way than the others. With
     /// `waits`, also if the kernel could have a copy once the others are closed.
-    pub(crate) fn used(self: &Arc<Self>, front: &Front, writes: bool, waits: bool) -> Result<Use> {
+    pub(crate) fn used(
+        self: &Arc<Self>,
+        front: &Front,
+        twin: bool,
+        writes: bool,
+        waits: bool,
+    ) -> Result<Use> {
         let mut usage = self.usage.lock();
-        if usage.copy.is_some() {
-            if writes || self.is_unsaved() || !self.copy_is_current(&mut usage) {
+        if writes && usage.twin.handles > 0 {
+            return Err(Kind::InUse.into());
+        }
+        if twin && (writes || usage.had_writer) {
+            usage.had_writer = usage.first.handles > 0;
+            // The kernel looks the name up again, and gets the first inode.
+            return Err(Kind::Stale.into());
+        }
+        let inode = usage.inode(twin);
+        if inode.copy.is_some() {
+            if writes || self.is_unsaved() || !self.copy_is_current(inode, twin) {
                 return Err(Kind::InUse.into());
             }
         } else if !writes
-            && (waits || usage.handles == 0)
+            && (waits || inode.handles == 0)
             && self.is_constant()
             && let Some((version, copy)) = self.complete_copy()
         {
-            if usage.handles > 0 {
+            if inode.handles > 0 {
                 return Err(Kind::InUse.into());
             }
-            usage.copy = self.share(front, version, copy.as_ref());
-            usage.stamp = None;
-            self.copy_is_current(&mut usage);
+            inode.copy = self.share(front, twin, version, copy.as_ref());
+            inode.stamp = None;
+            self.copy_is_current(inode, twin);
         }
-        Ok(self.begin_use(&mut usage, front))
+        Ok(self.begin_use(&mut usage, front, twin, writes))
+    }
+
+    pub(crate) fn next_open(&self) -> NextOpen {
+        let usage = self.usage.lock();
+        if usage.twin.copy.is_some() {
+            return NextOpen::Twin;
+        }
+        let is_blocked = usage.first.handles > 0 && usage.first.copy.is_none() && !usage.had_writer;
+        drop(usage);
+        // In /proc, the old handles will look deleted. A running program could not find itself any more.
+        if !is_blocked || self.committed().attr.mode & EXECUTABLE != 0 || !self.is_constant() {
+            NextOpen::Same
+        } else if self.is_nearly_copied(self.committed().writing_bytes()) {
+            NextOpen::Twin
+        } else {
+            NextOpen::TwinLater
+        }
+    }
+
+    /// Whether it is worth an open's time to complete the copy, once `coming` more bytes are in it.
+    fn is_nearly_copied(&self, coming: u64) -> bool {
+        let committed = self.committed();
+        let tolerated = GAPS_MAX.min(committed.size() / 100) + coming;
+        let copy = committed.local(&self.env);
+        copy.is_some_and(|copy| copy.was_whole() || committed.missing_bytes(&self.env) <= tolerated)
     }
 
     /// Call this before [`OpenFile::used`]. The kernel checks nothing, so a copy of an earlier process is checked as a whole, and
     /// damaged parts are fetched again. So are small gaps, which would keep the kernel from reading the rest.
     pub(crate) async fn prepare_copy(&self) {
-        if !self.is_constant() {
+        if !self.is_constant() || !self.is_nearly_copied(self.committed().writing_bytes()) {
             return;
         }
         let (committed, env) = (self.committed(), Arc::clone(&self.env));
         let _slow = env.within(WRITE_PATIENCE, committed.written().map(Ok)).await;
         let all = 0..committed.size();
-        let is_worth_it = |copy: &Arc<dyn LocalFile>| {
-            let missing: u64 = copy.missing(all.clone()).iter().map(|gap| gap.end - gap.start).sum();
-            missing > 0 && (copy.was_whole() || missing <= GAPS_MAX.min(all.end / 100))
-        };
-        if committed.local(&env).is_some_and(is_worth_it) {
+        if committed.missing_bytes(&env) > 0 && self.is_nearly_copied(0) {
             let check = self.env.runtime.spawn(async move { committed.keep(&env, all).await });
             let _slow = self.env.within(CHECK_PATIENCE, check.map(Ok)).await;
         }
@@ -130,58 +211,71 @@ impl OpenFile {
 
     /// Whether the next open will use the copy, so that the pages of the mount would only take memory, and time to discard then.
     pub(crate) fn has_outgrown_pages(&self) -> bool {
-        self.usage.lock().handles == 0 && self.is_constant() && self.complete_copy().is_some()
+        self.usage.lock().first.handles == 0 && self.is_constant() && self.complete_copy().is_some()
     }
 
     /// Call this after each change of the inode, so that a later one can be told apart from it.
     pub(crate) fn follow_copy(&self) {
-        self.copy_is_current(&mut self.usage.lock());
+        let mut usage = self.usage.lock();
+        for twin in [false, true] {
+            self.copy_is_current(usage.inode(twin), twin);
+        }
+    }
+
+    /// Whether a handle uses the copy with this number.
+    pub(crate) fn is_read_from(&self, number: u32) -> bool {
+        let usage = self.usage.lock();
+        [usage.first.copy, usage.twin.copy].iter().flatten().any(|copy| copy.number == number)
     }
 
     /// Whether the kernel has a copy with the newest content. An open has waited until this node knows that. Whether the
     /// file is stale says nothing here: it only means that it may have changed.
-    fn copy_is_current(&self, usage: &mut Usage) -> bool {
-        let Some(copy) = &mut usage.copy else { return false };
+    fn copy_is_current(&self, inode: &mut KernelInode, twin: bool) -> bool {
+        let Some(copy) = &mut inode.copy else { return false };
         let Ok(attr) = self.env.meta.read_stale().attr(self.ino) else { return false };
         if attr.data_version != copy.version {
-            if usage.stamp != Some(stamp_of(&attr)) {
-                usage.stamp = None;
+            if inode.stamp != Some(stamp_of(&attr)) {
+                inode.stamp = None;
                 return false;
             }
             copy.version = attr.data_version;
-            self.note_copy(*copy);
+            self.note_copy(twin, *copy);
         }
-        usage.stamp = Some(stamp_of(&attr));
+        inode.stamp = Some(stamp_of(&attr));
         true
     }
 
-    fn begin_use(self: &Arc<Self>, usage: &mut Usage, front: &Front) -> Use {
-        usage.handles += 1;
-        let copy = usage.copy.map(|copy| copy.number);
-        Use { file: Arc::clone(self), front: Arc::clone(front), copy }
+    fn begin_use(self: &Arc<Self>, usage: &mut Usage, front: &Front, twin: bool, writes: bool) -> Use {
+        usage.had_writer |= writes;
+        let inode = usage.inode(twin);
+        inode.handles += 1;
+        let copy = inode.copy.map(|copy| copy.number);
+        Use { file: Arc::clone(self), front: Arc::clone(front), twin, copy }
     }
 
     /// For a handle of the last process, which has given the kernel this copy.
-    pub(crate) fn used_before(self: &Arc<Self>, front: &Front, copy: Option<KernelCopy>) -> Use {
+    pub(crate) fn used_before(
+        self: &Arc<Self>,
+        front: &Front,
+        twin: bool,
+        writes: bool,
+        copy: Option<KernelCopy>,
+    ) -> Use {
         let mut usage = self.usage.lock();
-        if usage.handles == 0 {
-            usage.copy = copy;
-            self.copy_is_current(&mut usage);
+        let inode = usage.inode(twin);
+        if inode.handles == 0 {
+            inode.copy = copy;
+            self.copy_is_current(inode, twin);
         }
-        self.begin_use(&mut usage, front)
+        self.begin_use(&mut usage, front, twin, writes)
     }
 
-    /// Whether nobody is expected to change it.
     fn is_constant(&self) -> bool {
-        if self.committed().size() <= SMALL_COPY_MAX {
-            return false;
-        }
-        let view = self.env.meta.read_stale();
-        let is_blob = || {
-            let path = view.directory_of(self.ino).and_then(|dir| view.path(dir)).unwrap_or_default();
-            path.rsplit(|byte| *byte == b'/').next() == Some(BLOBS)
-        };
-        view.attr(self.ino).is_ok_and(|attr| attr.mode & WRITABLE == 0) || is_blob()
+        self.committed().is_constant(&self.env)
+    }
+
+    const fn kernel_ino(&self, twin: bool) -> InodeId {
+        if twin { twin_of(self.ino) } else { self.ino }
     }
 
     /// The copy on this node with its version, if it has all bytes.
@@ -195,13 +289,17 @@ impl OpenFile {
     }
 
     /// Gives the kernel a copy.
-    fn share(&self, front: &Front, version: u64, copy: &dyn LocalFile) -> Option<KernelCopy> {
+    fn share(&self, front: &Front, twin: bool, version: u64, copy: &dyn LocalFile) -> Option<KernelCopy> {
         let copy = KernelCopy { number: front.get()?.share(copy)?, version };
-        self.note_copy(copy);
+        self.note_copy(twin, copy);
         Some(copy)
     }
 
-    fn note_copy(&self, KernelCopy { number, version }: KernelCopy) {
-        self.env.notes.put(Topic::Copy, &number.to_be_bytes(), &CopyNote { ino: self.ino, version });
+    fn note_copy(&self, twin: bool, KernelCopy { number, version }: KernelCopy) {
+        self.env.notes.put(
+            Topic::Copy,
+            &number.to_be_bytes(),
+            &CopyNote { ino: self.kernel_ino(twin), version },
+        );
     }
 }

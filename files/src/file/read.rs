@@ -1,7 +1,6 @@
 //! Reads: from the stage, from local copies, and from the shard holders.
 
 use super::OpenFile;
-use crate::committed::readahead::Readahead;
 use crate::committed::{Committed, Unstored, neighbours, zeros};
 use crate::env::{CHUNK_DEADLINE, Env};
 use crate::unsaved::{Stage, Unsaved};
@@ -9,7 +8,6 @@ use bytes::Bytes;
 use hfcache_base::limits::SMALL_COPY_MAX;
 use hfcache_base::seam::LocalFile;
 use hfcache_base::{Backoff, Error, Kind, Result};
-use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::Arc;
 use tracing::instrument;
@@ -199,14 +197,13 @@ impl OpenFile {
         self: &Arc<Self>,
         offset: u64,
         size: u32,
-        readahead: &Mutex<Readahead>,
         with_neighbours: bool,
     ) -> Result<Data> {
         if self.refresh_growth(offset.saturating_add(u64::from(size))) || self.refresh_now() {
             let plan = Plan::new(self, offset, size);
             let now = plan.read(&self.env, &[]);
             if plan.needs_committed() {
-                self.read_ahead(readahead, &plan.committed, offset, size);
+                self.read_ahead(&plan.committed, offset, size);
             }
             match now {
                 Some(Ok(data)) => return Ok(data),
@@ -220,17 +217,17 @@ impl OpenFile {
         self.read_slowly(offset, size).await
     }
 
-    fn read_ahead(&self, readahead: &Mutex<Readahead>, committed: &Arc<Committed>, offset: u64, size: u32) {
+    fn read_ahead(&self, committed: &Arc<Committed>, offset: u64, size: u32) {
         if committed.content.extents.is_empty() {
             return;
         }
-        let mut readahead = readahead.lock();
+        let mut readahead = self.readahead.lock();
         let end = offset.saturating_add(u64::from(size)).min(committed.size());
         if offset >= end {
             return;
         }
         if let Some(ahead) = readahead.note(offset, end, self.env.chunks.is_sharing()) {
-            readahead.reached(committed.prefetch(&self.env, &ahead, offset));
+            readahead.reached(&ahead, committed.prefetch(&self.env, &ahead, offset));
         }
     }
 

@@ -2,7 +2,7 @@
 //! knows them by the number of their handle.
 
 use super::Opened;
-use crate::file::{CopyNote, KernelCopy, OpenFile};
+use crate::file::{CopyNote, KernelCopy, OpenFile, Use, is_twin, without_twin};
 use crate::handle::{Failure, Handle, HandleNote};
 use crate::lost::{FailedNote, fail_handle};
 use crate::unsaved::of_last_process;
@@ -10,7 +10,6 @@ use crate::unsaved::spent_tokens;
 use crate::{Caller, Files, FrontCache};
 use hfcache_base::notes::{Changes, OLD_FILES, Topic};
 use hfcache_base::{Error, InodeId, Kind, Result};
-use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -28,7 +27,8 @@ impl Files {
         // Other front ends end with this process.
         if request != 0 {
             let Handle { uid, write, bypasses_cache, needs_flush, .. } = *handle;
-            let (ino, locked) = (handle.ino(), false);
+            let ino = handle.kernel.as_ref().map_or(handle.ino(), Use::ino);
+            let locked = false;
             let note = HandleNote { ino, uid, write, no_atime, bypasses_cache, needs_flush, locked, request };
             self.env.notes.put(Topic::Handle, &handle.id.to_be_bytes(), &note);
         }
@@ -93,7 +93,10 @@ impl Files {
         let copies: HashMap<InodeId, KernelCopy> = self.copies()?.into_iter().collect();
         let mut handles = Vec::new();
         for (key, note) in notes.all::<HandleNote>(Topic::Handle)? {
-            match self.reopen_file(Caller { uid: note.uid, ..Caller::default() }, note.ino).await {
+            match self
+                .reopen_file(Caller { uid: note.uid, ..Caller::default() }, without_twin(note.ino))
+                .await
+            {
                 Ok(file) => handles.push(self.handle_again(key, &note, file, None, &copies)?),
                 Err(e) => {
                     tracing::warn!(ino = %note.ino, error = %e, "cannot continue with an open file");
@@ -104,7 +107,7 @@ impl Files {
             }
         }
         for (key, FailedNote { handle, why }) in notes.all(Topic::FailedHandle)? {
-            let file = self.attach_unread(handle.ino)?;
+            let file = self.attach_unread(without_twin(handle.ino))?;
             handles.push(self.handle_again(key, &handle, file, Some(why), &copies)?);
         }
         Ok(handles)
@@ -121,7 +124,7 @@ impl Files {
     /// Takes back the copies of files that were closed when the last process ended.
     pub(crate) fn take_back_copies(&self, front: &dyn FrontCache) {
         for (ino, KernelCopy { number, .. }) in self.copies().unwrap_or_default() {
-            if !self.table.is_open(ino) {
+            if !self.table.file(without_twin(ino)).is_some_and(|file| file.is_read_from(number)) {
                 front.unshare(number);
                 self.env.notes.remove(Topic::Copy, &number.to_be_bytes());
             }
@@ -138,7 +141,7 @@ impl Files {
         copies: &HashMap<InodeId, KernelCopy>,
     ) -> Result<Arc<Handle>> {
         let (id, copy) = (u64::from_be_bytes(key_of(key)?), copies.get(&note.ino).copied());
-        file.lock_owners.of_last_process(&self.env.meta.locks_held(note.ino));
+        file.lock_owners.of_last_process(&self.env.meta.locks_held(file.ino));
         self.table.handle_taken(id);
         let handle = Arc::new(Handle {
             id,
@@ -147,10 +150,9 @@ impl Files {
             bypasses_cache: note.bypasses_cache,
             needs_flush: note.needs_flush,
             failure,
-            kernel: Some(file.used_before(&self.cache.front, copy)),
+            kernel: Some(file.used_before(&self.cache.front, is_twin(note.ino), note.write, copy)),
             read_noted: AtomicBool::new(note.no_atime),
             locked: AtomicBool::new(note.locked),
-            readahead: Mutex::default(),
             traffic: OnceLock::new(),
             file,
         });

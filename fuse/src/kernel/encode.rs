@@ -4,7 +4,7 @@ use super::abi::{BLKSIZE, OFFSET_MAX, Small, flag, split_time, type_bits};
 use crate::request::{Call, Opened, Reply};
 use hfcache_base::limits::NAME_MAX;
 use hfcache_base::meta::{Attr, Lock};
-use hfcache_files::{Data, Entry, Row, StatFs};
+use hfcache_files::{Data, Entry, Row, StatFs, without_twin};
 
 /// Size of a `fuse_entry_out`.
 const ENTRY: usize = 128;
@@ -110,7 +110,7 @@ fn joined(names: &[Vec<u8>]) -> Vec<u8> {
 
 fn attr_into(out: &mut Small, attr: &Attr) {
     let times = [attr.atime, attr.mtime, attr.ctime].map(split_time);
-    out.u64(attr.ino.0);
+    out.u64(without_twin(attr.ino).0);
     out.u64(attr.size);
     out.u64(attr.allocated.div_ceil(512));
     for (seconds, _) in times {

@@ -4,7 +4,7 @@ use super::abi::{MAJOR, MINOR, MINOR_MIN, REQUEST_EXTRA, Small, cap};
 use super::decode::{self, InitIn, Message};
 use super::device::Device;
 use bytes::Bytes;
-use hfcache_base::limits::FUSE_IO_MAX;
+use hfcache_base::limits::{FUSE_IO_MAX, Tuning};
 use hfcache_base::{Error, Kind, Result};
 use rustix::event::Timespec;
 use rustix::io::Errno;
@@ -15,7 +15,8 @@ use rustix::io::Errno;
 /// - `AUTO_INVAL_DATA`: pages are kept or dropped by version, on open and by notifications. A changed mtime, which our
 ///   own writes cause, must not empty the page cache.
 /// - `ASYNC_DIO`: the kernel would not drop pages that were read during a direct write (O_DIRECT with libaio or
-///   io_uring), and would show the old bytes from then on.
+///   io_uring), and would show the old bytes from then on. Dropping them before the reply could deadlock:
+///   that waits for READs, which queue behind the writes. Reads of local copies are asynchronous without it.
 /// - `EXPORT_SUPPORT`: NFS export would look up `.` and `..` by inode number.
 /// - `NO_OPEN_SUPPORT`: every open and close matters here.
 /// - `SECURITY_CTX`, `CREATE_SUPP_GROUP`: they add request extensions that nothing here needs.
@@ -50,10 +51,8 @@ const WANTED_TO_CHECK: u64 = cap::POSIX_ACL;
 /// The protocol version and the capabilities of Linux 5.10.
 const OF_5_10: (u32, u64) = (32, cap::HANDLE_KILLPRIV_V2 - 1);
 
-/// Most background requests (read-ahead, async direct I/O) in the kernel.
-const MAX_BACKGROUND: u16 = 64;
-/// From this many background requests on, the kernel throttles.
-const CONGESTION: u16 = 48;
+/// The kernel may have at least so many background requests, such as read-ahead.
+const BACKGROUND_MIN: u16 = 64;
 /// For passthrough: the files must be on a file system that is not itself stacked on another one.
 const STACK_DEPTH: u32 = 1;
 /// The kernel sends the first request during `mount`.
@@ -134,8 +133,10 @@ fn agree(offer: &InitIn, checks: bool) -> Result<(Agreed, Small)> {
     out.u32(MINOR.min(offer.minor));
     out.u32(offer.max_readahead);
     out.u32((flags & u64::from(u32::MAX)) as u32);
-    out.u16(MAX_BACKGROUND);
-    out.u16(CONGESTION);
+    let background = u16::try_from(Tuning::get().in_flight).unwrap_or(u16::MAX).max(BACKGROUND_MIN);
+    out.u16(background);
+    // From this many on, the kernel throttles.
+    out.u16(background / 4 * 3);
     out.u32(FUSE_IO_MAX);
     // Time granularity in ns.
     out.u32(1);

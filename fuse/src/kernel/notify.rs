@@ -23,8 +23,9 @@ use super::relay::Relay;
 use hfcache_base::InodeId;
 use hfcache_base::seam::LocalFile;
 use hfcache_files::FrontCache;
+use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tracing::{debug, info, warn};
@@ -94,6 +95,13 @@ impl Notifier {
     }
 }
 
+/// The kernel opens a copy with the flags of the program, and fails with EIO if they are refused.
+fn accepts_direct_io(file: BorrowedFd<'_>) -> bool {
+    let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+    let opened = rustix::fs::open(path, OFlags::DIRECT | OFlags::CLOEXEC, Mode::empty());
+    !matches!(opened, Err(Errno::INVAL))
+}
+
 impl FrontCache for Notifier {
     fn attr_changed(&self, ino: InodeId) {
         self.inval_inode(ino, ATTRIBUTES);
@@ -141,7 +149,7 @@ impl FrontCache for Notifier {
         if !self.can_share() {
             return None;
         }
-        match self.device.share(copy.as_fd()?) {
+        match self.device.share(copy.as_fd().filter(|file| accepts_direct_io(*file))?) {
             Ok(number) => Some(number),
             // The mount is gone, or there are too many open files.
             Err(Errno::NODEV | Errno::MFILE | Errno::NFILE | Errno::NOMEM) => None,

@@ -45,11 +45,11 @@ use hfcache_base::placement::mix;
 use hfcache_base::seam::{ChangeSink, Clock, Disk, Meta, Net, Rng, ServiceId};
 use hfcache_base::{Allowed, Epoch, Member, Notes, Secret};
 use hfcache_files::{Files, FilesOptions};
-use hfcache_fuse::Server;
 use hfcache_fuse::export::{Export, ExportOptions, Pace};
 use hfcache_fuse::kernel::Mount;
 use hfcache_fuse::request::FileSystem;
 use hfcache_fuse::views::{UserViews, ViewsOptions};
+use hfcache_fuse::{Server, Twins};
 use hfcache_hub::PublishedCache;
 use hfcache_net::identity::next_run;
 use hfcache_net::{Identity, NetConfig, Network};
@@ -485,7 +485,7 @@ impl Parts {
             clock: clock.clone(),
             notes,
         };
-        let serving: Arc<dyn FileSystem> = UserViews::new(views, serving)?;
+        let serving: Arc<dyn FileSystem> = Twins::new(files.clone(), UserViews::new(views, serving)?);
         let (data, mount_config) = (data.clone(), config.mount.clone());
         let mount = move || -> Result<_> {
             let _one = guard::lock(&data)?;

@@ -150,6 +150,7 @@ impl Chunks for MemChunks {
 struct Bytewise {
     bytes: Vec<u8>,
     present: IntervalSet,
+    is_stalled: bool,
 }
 
 /// A sparse file.
@@ -157,7 +158,12 @@ pub struct MemFile(Mutex<Bytewise>);
 
 impl MemFile {
     fn new(len: u64) -> Self {
-        Self(Mutex::new(Bytewise { bytes: vec![0; len as usize], present: IntervalSet::default() }))
+        Self(Mutex::new(Bytewise { bytes: vec![0; len as usize], ..Bytewise::default() }))
+    }
+
+    /// Meanwhile, threads that fill it block, as on a busy disk.
+    pub fn set_stalled(&self, is_stalled: bool) {
+        self.0.lock().is_stalled = is_stalled;
     }
 }
 
@@ -192,6 +198,9 @@ impl LocalFile for MemFile {
     }
 
     fn fill_at(&self, data: &[u8], offset: u64) -> Result<()> {
+        while self.0.lock().is_stalled {
+            std::thread::sleep(Duration::from_millis(10));
+        }
         let mut file = self.0.lock();
         let end = offset + data.len() as u64;
         assert!(end <= file.bytes.len() as u64, "fills lie inside the file");

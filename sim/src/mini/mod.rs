@@ -195,6 +195,7 @@ fn open_mode(flags: i32) -> OpenMode {
         append: flags & libc::O_APPEND != 0,
         truncate: flags & libc::O_TRUNC != 0,
         no_atime: flags & libc::O_NOATIME != 0,
+        twin: false,
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod crowd;
 mod disk;
+mod link;
 mod notes;
 mod seeds;
 mod sessions;

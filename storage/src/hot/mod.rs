@@ -2,10 +2,12 @@
 //! is needed; shards and staging files always take priority.
 
 mod packs;
+mod range_lock;
 mod shelf;
 mod small;
 mod space;
 mod sparse;
+mod sums;
 mod tend;
 mod victims;
 
@@ -15,7 +17,6 @@ pub use victims::Worth;
 use crate::status::ScrubOrder;
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::{MIB, SMALL_COPY_MAX};
-use hfcache_base::placement::mix;
 use hfcache_base::seam::{Clock, Disk, LocalFile, LocalKey, Moment};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use packs::Packs;
@@ -29,6 +30,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Once, OnceLock, Weak};
 use std::time::Duration;
+use sums::checksum;
 use tend::Chores;
 use victims::Need;
 
@@ -117,11 +119,6 @@ pub struct Hot {
     order: Mutex<Option<ScrubOrder>>,
     saving: Mutex<()>,
     myself: Weak<Self>,
-}
-
-/// Depends on the content that the bytes belong to, so that those of another copy never pass.
-fn checksum(key: LocalKey, offset: u64, bytes: &[u8]) -> u32 {
-    crc32c::crc32c_append(mix(key.print ^ mix(key.ino.0 ^ mix(offset))) as u32, bytes)
 }
 
 fn count_damage(key: LocalKey) {
@@ -306,6 +303,10 @@ impl Hot {
         {
             return open.clone();
         }
+        if let Some(old) = file.sparse.key() {
+            large.copies.remove(&old);
+            large.open.remove(&old);
+        }
         let earlier =
             large.copies.range(LocalKey { ino: key.ino, version: 0, print: 0 }..=key).map(|(old, _)| *old);
         let earlier: Vec<_> = earlier.filter(|old| *old == key || !large.is_used(old)).collect();
@@ -356,7 +357,12 @@ impl Hot {
         let staged: Arc<dyn Any + Send + Sync> = staged;
         let Ok(file) = staged.downcast::<HotFile>() else { return };
         let (key, len, home) = (self.salted(key), file.sparse.len(), self.home());
-        if len <= SMALL_COPY_MAX {
+        if file.sparse.is_copy() {
+            // Without a key it was evicted.
+            if file.sparse.key().is_some() {
+                self.keep(key, file, true);
+            }
+        } else if len <= SMALL_COPY_MAX {
             let _no_room = (len > 0).then(|| self.pack(key, &file.read_range(&(0..len))?));
         } else if home.dir.size == 0 {
             let mut moving = self.moving.lock();

@@ -2,12 +2,16 @@
 //!
 //! Nothing is synced. Instead, each block of a copy has a checksum, and counts as missing after a start until it was checked.
 
+use super::Hot;
+use super::range_lock::RangeLock;
 use super::shelf::{Shelf, number_of};
+use super::sums::mask;
 use super::victims::{Need, Worth};
-use super::{Hot, checksum};
+use bytes::Bytes;
+use hfcache_base::buffer::Buffer;
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::{FILE_SIZE_MAX, MIB};
-use hfcache_base::seam::{DiskFile, LocalFile, LocalKey};
+use hfcache_base::seam::{DiskFile, Fetched, LocalFile, LocalKey};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -27,7 +31,9 @@ pub(super) struct Sparse {
     pub number: u64,
     blocks: Mutex<Blocks>,
     /// Held during writes, so that `fill_at` sees consistent gaps. Readers never take it.
-    writing: Mutex<()>,
+    writing: RangeLock,
+    /// Held while space is counted for a write, so that parallel ones stay within the limit together.
+    counting: Mutex<()>,
     /// By the number of a block, so that threads can check different ones.
     checking: [Mutex<()>; 31],
 }
@@ -41,7 +47,7 @@ struct Blocks {
     len: u64,
     /// What this process has written or checked.
     present: IntervalSet,
-    /// By the offset of their block.
+    /// Plain CRCs, by the offset of their block.
     sums: BTreeMap<u64, u32>,
     /// The name of the file with the checksums.
     saved: Option<String>,
@@ -82,7 +88,8 @@ impl Sparse {
             shelf: shelf.clone(),
             number,
             blocks: Mutex::new(blocks),
-            writing: Mutex::new(()),
+            writing: RangeLock::default(),
+            counting: Mutex::new(()),
             checking: Default::default(),
         })
     }
@@ -110,6 +117,14 @@ impl Sparse {
 
     pub fn len(&self) -> u64 {
         self.blocks.lock().len
+    }
+
+    pub fn key(&self) -> Option<LocalKey> {
+        self.blocks.lock().key
+    }
+
+    pub fn is_copy(&self) -> bool {
+        self.blocks.lock().is_copy
     }
 
     pub fn is_dirty(&self) -> bool {
@@ -149,6 +164,15 @@ impl Sparse {
         blocks.was_whole |= bytes > 0 && bytes == blocks.len;
     }
 
+    /// The bytes of this range are about to change.
+    fn forget_sums(&self, range: &Range<u64>) {
+        let mut blocks = self.blocks.lock();
+        let starts = range.start - range.start % BLOCK..range.end;
+        if blocks.sums.extract_if(starts, |_, _| true).count() > 0 && blocks.is_copy {
+            self.recount(&mut blocks);
+        }
+    }
+
     /// Opens the file. The first time, it reads the checksums of the last process.
     pub fn open(self: &Arc<Self>, hot: &Weak<Hot>, create: bool) -> Result<Arc<HotFile>> {
         let file = self.shelf.disk.open(&self.shelf.path(&self.name()), create)?;
@@ -156,7 +180,9 @@ impl Sparse {
         if create && blocks.len > 0 {
             file.set_len(blocks.len)?;
         }
-        if let Some(name) = blocks.saved.clone().filter(|_| blocks.is_unread) {
+        if let Some(name) = blocks.saved.clone().filter(|_| blocks.is_unread)
+            && let Some(key) = blocks.key
+        {
             // The kernel takes the size from this file.
             if file.len()? != blocks.len {
                 file.set_len(blocks.len)?;
@@ -166,7 +192,9 @@ impl Sparse {
             for entry in sums.read_bytes(0, len as usize)?.as_chunks::<SUM_LEN>().0 {
                 let start = u64::from_le_bytes(std::array::from_fn(|at| entry[at]));
                 if start.is_multiple_of(BLOCK) && start < blocks.len {
-                    blocks.sums.insert(start, u32::from_le_bytes(std::array::from_fn(|at| entry[8 + at])));
+                    let stored = u32::from_le_bytes(std::array::from_fn(|at| entry[8 + at]));
+                    let sum = stored ^ mask(key, &blocks.block(start));
+                    blocks.sums.insert(start, sum);
                 }
             }
             blocks.is_unread = false;
@@ -200,22 +228,79 @@ pub struct HotFile {
 }
 
 impl HotFile {
-    /// Writes. If the disk is full, evicts copies and tries again.
-    fn write(&self, data: &[u8], offset: u64, need: Need) -> Result<()> {
-        let (hot, shelf, len) = (self.hot.upgrade(), &self.sparse.shelf, data.len() as u64);
+    /// Writes bytes and marks them present. If the disk is full, evicts copies and tries again.
+    fn write(&self, data: &[u8], offset: u64, need: Need, direct: bool) -> Result<()> {
+        let hot = self.hot.upgrade();
+        let shelf = &self.sparse.shelf;
+        let len = data.len() as u64;
+        let reserved = if need == Need::Data { 0 } else { len };
+        let counting = self.sparse.counting.lock();
         hot.iter().try_for_each(|hot| hot.charge(shelf, len, need))?;
-        let written = match self.file.write_at(data, offset) {
+        shelf.count(0, reserved);
+        drop(counting);
+        let write =
+            || if direct { self.file.write_once(data, offset) } else { self.file.write_at(data, offset) };
+        let written = match write() {
             Err(e) if e.kind() == Kind::NoSpace && hot.is_some_and(|hot| hot.evict_for(shelf, need, len)) => {
-                self.file.write_at(data, offset)
+                write()
             }
             other => other,
         };
-        written.inspect_err(|e| shelf.note(e))
+        let _counting = self.sparse.counting.lock();
+        shelf.count(reserved, 0);
+        written.inspect_err(|e| shelf.note(e))?;
+        self.mark(offset..offset + len);
+        Ok(())
+    }
+
+    /// Notes the checksums of the whole blocks in bytes that were just written. `crc` is that of all of them.
+    fn add_sums(&self, data: &[u8], offset: u64, crc: Option<u32>) {
+        let range = offset..offset + data.len() as u64;
+        let whole: Vec<_> = {
+            let blocks = self.sparse.blocks.lock();
+            // The last block of a staging file may still grow.
+            blocks
+                .within(range.clone())
+                .filter(|block| blocks.is_copy || block.end - block.start == BLOCK)
+                .collect()
+        };
+        for block in whole {
+            let sum =
+                crc.filter(|_| block == range).unwrap_or_else(|| crc32c::crc32c(part(data, offset, &block)));
+            let mut blocks = self.sparse.blocks.lock();
+            if blocks.present.contains(&block) {
+                blocks.sums.insert(block.start, sum);
+            }
+        }
+    }
+
+    fn fill(&self, data: &[u8], offset: u64, crc: Option<u32>, direct: bool) -> Result<()> {
+        let range = range_of(data, offset)?;
+        let _writing = self.sparse.writing.lock(range.clone());
+        for gap in self.missing(range.clone()) {
+            let bytes = part(data, offset, &gap);
+            let is_block = gap.start.is_multiple_of(BLOCK) && gap.end - gap.start == BLOCK;
+            self.write(bytes, gap.start, self.need(), direct && is_block)?;
+            self.add_sums(bytes, gap.start, crc.filter(|_| gap == range));
+        }
+        Ok(())
+    }
+
+    /// Takes the result of reading a range. If that has failed, the range is missing from now on.
+    fn require_all(&self, range: &Range<u64>, read: Result<Bytes>) -> Result<Bytes> {
+        let error = match read {
+            Ok(bytes) if bytes.len() as u64 == range.end - range.start => return Ok(bytes),
+            Ok(_) => Error::new(Kind::Io, "the local file is too short"),
+            Err(e) => e,
+        };
+        self.sparse.shelf.note(&error);
+        self.lose(range);
+        Err(error)
     }
 
     /// What bytes from the cluster need: in a staging file, they surround those of a writer.
     fn need(&self) -> Need {
-        if self.sparse.blocks.lock().is_copy { Need::Copy(*self.worth.lock()) } else { Need::Data }
+        if self.sparse.is_copy() { Need::Copy(*self.worth.lock()) } else { Need::Data }
     }
 
     fn mark(&self, range: Range<u64>) {
@@ -245,9 +330,9 @@ impl HotFile {
         }
     }
 
-    fn sum_on_disk(&self, key: LocalKey, block: &Range<u64>, buffer: &mut Vec<u8>) -> Result<u32> {
+    fn sum_on_disk(&self, block: &Range<u64>, buffer: &mut Vec<u8>) -> Result<u32> {
         buffer.resize((block.end - block.start).min(PIECE) as usize, 0);
-        let mut sum = checksum(key, block.start, &[]);
+        let mut sum = 0;
         for at in block.clone().step_by(PIECE as usize) {
             let piece = &mut buffer[..(block.end - at).min(PIECE) as usize];
             let got = self.file.read_at(piece, at).inspect_err(|e| self.sparse.shelf.note(e))?;
@@ -274,7 +359,7 @@ impl HotFile {
             if !again && self.sparse.blocks.lock().present.contains(&block) {
                 continue;
             }
-            if self.sum_on_disk(key, &block, &mut buffer).is_ok_and(|found| found == sum) {
+            if self.sum_on_disk(&block, &mut buffer).is_ok_and(|found| found == sum) {
                 self.sparse.blocks.lock().present.insert(block);
             } else {
                 super::count_damage(key);
@@ -296,8 +381,11 @@ impl HotFile {
         let Some(key) = key else { return Ok(()) };
         let mut buffer = Vec::new();
         for block in due {
-            let _writing = self.sparse.writing.lock();
-            let sum = self.sum_on_disk(key, &block, &mut buffer)?;
+            let _writing = self.sparse.writing.lock(block.clone());
+            if self.sparse.blocks.lock().sums.contains_key(&block.start) {
+                continue;
+            }
+            let sum = self.sum_on_disk(&block, &mut buffer)?;
             let mut blocks = self.sparse.blocks.lock();
             if blocks.present.contains(&block) {
                 blocks.sums.insert(block.start, sum);
@@ -308,7 +396,8 @@ impl HotFile {
             let (blocks, LocalKey { ino, version, print }) = (self.sparse.blocks.lock(), key);
             let mut content = Vec::with_capacity(blocks.sums.len() * SUM_LEN);
             for (start, sum) in &blocks.sums {
-                content.extend(start.to_le_bytes().into_iter().chain(sum.to_le_bytes()));
+                let stored = sum ^ mask(key, &blocks.block(*start));
+                content.extend(start.to_le_bytes().into_iter().chain(stored.to_le_bytes()));
             }
             let fields = [ino.0, version, print, blocks.len, blocks.bytes].map(|field| format!("{field:x}"));
             (format!("{}.{}.sums", self.sparse.name(), fields.join("-")), content)
@@ -325,6 +414,11 @@ impl HotFile {
 fn range_of(data: &[u8], offset: u64) -> Result<Range<u64>> {
     let end = offset.checked_add(data.len() as u64).filter(|end| *end <= FILE_SIZE_MAX);
     Ok(offset..end.ok_or_else(|| Error::from(Kind::TooLarge))?)
+}
+
+/// What lies in `range` of the bytes at `offset`.
+fn part<'a>(data: &'a [u8], offset: u64, range: &Range<u64>) -> &'a [u8] {
+    &data[(range.start - offset) as usize..(range.end - offset) as usize]
 }
 
 impl LocalFile for HotFile {
@@ -359,53 +453,42 @@ impl LocalFile for HotFile {
 
     fn read_range(&self, range: &Range<u64>) -> Result<Vec<u8>> {
         let len = (range.end - range.start) as usize;
-        let read = self.file.read_bytes(range.start, len).and_then(|bytes| match bytes.len() == len {
-            true => Ok(bytes.into()),
-            false => Err(Error::new(Kind::Io, "the local file is too short")),
-        });
-        read.inspect_err(|e| {
-            self.sparse.shelf.note(e);
-            self.lose(range);
-        })
+        self.require_all(range, self.file.read_bytes(range.start, len)).map(Vec::from)
+    }
+
+    fn read_bytes(&self, range: &Range<u64>) -> Result<Bytes> {
+        let mut buffer = Buffer::take((range.end - range.start) as usize);
+        let read = self.file.read_at(&mut buffer, range.start);
+        self.require_all(range, read.map(|got| buffer.into_bytes().slice(..got)))
     }
 
     fn write_at(&self, data: &[u8], offset: u64) -> Result<()> {
         let range = range_of(data, offset)?;
-        let _writing = self.sparse.writing.lock();
-        self.write(data, offset, Need::Data)?;
-        let mut blocks = self.sparse.blocks.lock();
-        if blocks.summed(&range).next().is_some() {
-            blocks.sums.retain(|start, _| *start >= range.end || start + BLOCK <= range.start);
-            self.sparse.recount(&mut blocks);
-        }
-        drop(blocks);
-        self.mark(range);
+        let _writing = self.sparse.writing.lock(range.clone());
+        self.sparse.forget_sums(&range);
+        self.write(data, offset, Need::Data, false)?;
+        self.add_sums(data, offset, None);
         Ok(())
     }
 
     fn fill_at(&self, data: &[u8], offset: u64) -> Result<()> {
-        let range = range_of(data, offset)?;
-        let part = |part: &Range<u64>| &data[(part.start - offset) as usize..(part.end - offset) as usize];
-        let (key, whole): (_, Vec<_>) = {
-            let blocks = self.sparse.blocks.lock();
-            (blocks.key, blocks.present.gaps(&range).into_iter().flat_map(|gap| blocks.within(gap)).collect())
-        };
-        let sum = |block: Range<u64>| Some((block.start, checksum(key?, block.start, part(&block))));
-        let sums: Vec<_> = whole.into_iter().filter_map(sum).collect();
-        let _writing = self.sparse.writing.lock();
-        for gap in self.missing(range) {
-            self.write(part(&gap), gap.start, self.need())?;
-            self.mark(gap);
-        }
-        self.sparse.blocks.lock().sums.extend(sums);
-        Ok(())
+        self.fill(data, offset, None, false)
+    }
+
+    fn fill_fetched(&self, fetched: &Fetched, offset: u64, direct: bool) -> Result<()> {
+        self.fill(&fetched.data, offset, fetched.crc, direct)
     }
 
     fn zero(&self, range: Range<u64>) -> Result<()> {
         if range.is_empty() {
             return Ok(());
         }
-        let _writing = self.sparse.writing.lock();
+        // In a copy, these are holes that its content has always had. A staging file may grow.
+        let is_copy = self.sparse.is_copy();
+        let _writing = self.sparse.writing.lock(if is_copy { range.clone() } else { 0..u64::MAX });
+        if !is_copy {
+            self.sparse.forget_sums(&range);
+        }
         let end = self.file.len()?;
         if range.end > end {
             self.file.set_len(range.end)?;
@@ -416,7 +499,7 @@ impl LocalFile for HotFile {
                 Err(e) if e.kind() == Kind::NotSupported => {
                     let zeros = vec![0u8; MIB as usize];
                     for at in inside.clone().step_by(zeros.len()) {
-                        self.write(&zeros[..(inside.end - at).min(MIB) as usize], at, self.need())?;
+                        self.write(&zeros[..(inside.end - at).min(MIB) as usize], at, self.need(), false)?;
                     }
                 }
                 other => other?,
@@ -427,7 +510,8 @@ impl LocalFile for HotFile {
     }
 
     fn set_len(&self, len: u64) -> Result<()> {
-        let _writing = self.sparse.writing.lock();
+        let _writing = self.sparse.writing.lock(0..u64::MAX);
+        self.sparse.forget_sums(&(len..u64::MAX));
         let mut blocks = self.sparse.blocks.lock();
         // Keep the lock, so that nobody reads between the two steps.
         self.file.set_len(len)?;

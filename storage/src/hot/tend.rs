@@ -114,7 +114,7 @@ impl Hot {
             let (len, copy) = (staged.sparse.len(), self.large(key, staged.sparse.len())?);
             for at in copy.missing(0..len).into_iter().flat_map(|gap| gap.step_by(BLOCK as usize)) {
                 let Some(left) = budget.checked_sub(BLOCK) else { return Ok(false) };
-                copy.fill_at(&staged.read_range(&(at..len.min(at + BLOCK)))?, at)?;
+                copy.fill_at(&staged.read_bytes(&(at..len.min(at + BLOCK)))?, at)?;
                 budget = left;
             }
             Ok(true)

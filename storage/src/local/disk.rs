@@ -60,6 +60,10 @@ impl DiskFile for RealFile {
         Ok(self.0.write_all_at(data, offset)?)
     }
 
+    fn write_once(&self, data: &[u8], offset: u64) -> Result<()> {
+        Ok(direct_io::write(&self.0, &[data], offset)?)
+    }
+
     fn write_new(&self, parts: &[&[u8]]) -> Result<()> {
         match parts.iter().map(|part| part.len()).sum::<usize>() > DIRECT_FROM {
             true => Ok(direct_io::write(&self.0, parts, 0)?),

@@ -5,7 +5,7 @@
 use crate::harness::{Cluster, FullableDisk, SharedDisk, bytes, temp_dir};
 use hfcache_base::dice::Dice;
 use hfcache_base::limits::MIB;
-use hfcache_base::seam::{Chunks, Disk, LocalFile, LocalKey};
+use hfcache_base::seam::{Chunks, Disk, Fetched, LocalFile, LocalKey};
 use hfcache_base::{InodeId, Kind};
 use hfcache_sim::SimDisk;
 use hfcache_sim::clock::SimClock;
@@ -124,6 +124,51 @@ fn a_file_behaves_like_bytes_with_a_presence() {
             }
         }
     }
+}
+
+#[test]
+fn threads_fill_a_copy_that_keeps_its_checksums_under_a_new_key() {
+    let dir = temp_dir();
+    let (hot, _) = open(&dir, 0);
+    let content = bytes(1, LARGE as usize);
+    let copy = hot.local(key(1, 0), LARGE).unwrap();
+    std::thread::scope(|scope| {
+        for (part, at) in content.chunks(MIB as usize).zip(0..) {
+            // The wrong checksum of the second block shows that it is not computed again.
+            let crc = Some(crc32c::crc32c(part) ^ u32::from(at == 1));
+            for direct in [true, false] {
+                let fetched = Fetched { data: part.to_vec().into(), from_disk: 0, crc };
+                let copy = &copy;
+                scope.spawn(move || copy.fill_fetched(&fetched, at * MIB, direct).unwrap());
+            }
+        }
+    });
+    hot.save_sums();
+    hot.publish(copy, key(1, 1));
+    hot.save_sums();
+    assert!(hot.has(key(1, 1)) && !hot.has(key(1, 0)));
+    assert_eq!((hot.usage(), files(&dir)), ((1, LARGE), 2));
+    drop(hot);
+    assert_eq!(lacks(&open(&dir, 0).0, 1, LARGE), MIB);
+}
+
+#[test]
+fn the_checksums_of_a_staging_file_follow_its_changes() {
+    let dir = temp_dir();
+    let (hot, _) = open(&dir, 0);
+    let staged = hot.stage().unwrap();
+    staged.write_at(&bytes(1, 4 * MIB as usize), 0).unwrap();
+    staged.write_at(b"other", MIB + 5).unwrap();
+    staged.zero(2 * MIB + 5..2 * MIB + 50).unwrap();
+    staged.set_len(4 * MIB - 50).unwrap();
+    staged.set_len(4 * MIB).unwrap();
+    hot.publish(staged, key(1, 1));
+    hot.save_sums();
+    drop(hot);
+    let (hot, _) = open(&dir, 0);
+    let copy = hot.local(key(1, 1), 4 * MIB).unwrap();
+    copy.check(&(0..4 * MIB));
+    assert_eq!(copy.missing(0..4 * MIB), []);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use hfcache_tests::sys::{self, Map, MapKind};
 use hfcache_tests::{Cluster, eventually};
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread;
 use std::time::Duration;
@@ -25,11 +25,12 @@ fn is_passed(cluster: &Cluster, node: usize, file: &File, content: &Pattern) -> 
     cluster.node(node).pause();
     let seen = thread::scope(|scope| {
         scope.spawn(move || {
-            let mut bytes = vec![0; SIZE as usize];
-            file.read_exact_at(&mut bytes, 0).expect("read");
+            let mut memory = Vec::new();
+            let bytes = sys::aligned(&mut memory, SIZE as usize);
+            file.read_exact_at(bytes, 0).expect("read");
             let mapped = Map::new(file, SIZE as usize, MapKind::Read).expect("map").to_vec();
             // Nobody waits if it took too long.
-            let _ = send.send((bytes, mapped));
+            let _ = send.send((bytes.to_vec(), mapped));
         });
         let seen = receive.recv_timeout(Duration::from_secs(1));
         cluster.node(node).resume();
@@ -67,7 +68,7 @@ fn files_that_nobody_changes_are_read_without_the_node() {
     for name in &names {
         content.write(&cluster.path(0, name)).expect("write");
     }
-    let read_only = std::os::unix::fs::PermissionsExt::from_mode(0o444);
+    let read_only = fs::Permissions::from_mode(0o444);
     fs::set_permissions(cluster.path(0, &names[1]), read_only).expect("chmod");
     for node in 0..2 {
         for name in &names[..2] {
@@ -141,23 +142,69 @@ fn an_open_blob_can_be_opened_again_while_other_files_change() {
     });
 }
 
+fn open_direct(cluster: &Cluster) -> File {
+    File::options().read(true).custom_flags(libc::O_DIRECT).open(cluster.path(1, BLOB)).expect("open")
+}
+
 #[test]
-fn a_blob_is_read_with_o_direct_at_any_offset() {
+fn a_blob_is_read_with_o_direct_at_any_offset_until_the_kernel_has_its_copy() {
     let _alone = alone();
     let (cluster, content) = with_blob("passthrough-direct");
-    let (held, wanted) = (open_passed(&cluster, 1, BLOB, &content), content.bytes());
-    let direct =
-        File::options().read(true).custom_flags(libc::O_DIRECT).open(cluster.path(1, BLOB)).expect("open");
-    sys::set_flags(&held, libc::O_DIRECT).expect("turn on O_DIRECT");
-    for file in [&direct, &held] {
-        for (at, len) in [(0, 4_096), (1, 1), (4_095, 70_001), (wanted.len() - 7, 7)] {
-            // The buffer is not aligned either.
-            let bytes = &mut vec![0; len + 1][1..];
-            file.read_exact_at(bytes, at as u64).unwrap_or_else(|e| panic!("read {len} bytes at {at}: {e}"));
-            assert!(bytes == &wanted[at..at + len]);
-        }
+    let wanted = content.bytes();
+    let cold = open_direct(&cluster);
+    for (at, len) in [(0, 4_096), (1, 1), (4_095, 70_001), (wanted.len() - 7, 7)] {
+        // The buffer is not aligned either.
+        let bytes = &mut vec![0; len + 1][1..];
+        cold.read_exact_at(bytes, at as u64).unwrap_or_else(|e| panic!("read {len} bytes at {at}: {e}"));
+        assert!(bytes == &wanted[at..at + len]);
     }
-    assert!(Map::new(&direct, wanted.len(), MapKind::Read).expect("map")[..] == wanted[..]);
+    drop(cold);
+    let held = open_passed(&cluster, 1, BLOB, &content);
+    sys::set_flags(&held, libc::O_DIRECT).expect("turn on O_DIRECT");
+    for file in [&open_direct(&cluster), &held] {
+        assert!(is_passed(&cluster, 1, file, &content));
+    }
+}
+
+#[test]
+fn a_handle_from_the_first_load_does_not_keep_others_off_the_copy() {
+    let _alone = alone();
+    let (mut cluster, content) = with_blob("passthrough-twin");
+    cluster.node_mut(1).prepare_starts(2);
+    let path = cluster.path(1, BLOB);
+    let first = File::open(&path).expect("open without a copy");
+    let mapped = Map::new(&first, SIZE as usize, MapKind::Read).expect("map");
+    assert!(mapped[..] == content.bytes()[..]);
+    let later = open_passed(&cluster, 1, BLOB, &content);
+
+    // Both are the same file.
+    assert_eq!(first.metadata().expect("stat").ino(), later.metadata().expect("stat").ino());
+    for (one, other, mode) in [(&later, &first, 0o640), (&first, &later, 0o600)] {
+        one.set_permissions(fs::Permissions::from_mode(mode)).expect("chmod");
+        assert_eq!(other.metadata().expect("stat").mode() & 0o777, mode);
+    }
+    first.try_lock().expect("flock");
+    assert!(later.try_lock().is_err());
+    first.unlock().expect("unlock");
+
+    for is_planned in [false, true] {
+        if is_planned {
+            cluster.node_mut(1).make_way()
+        } else {
+            cluster.node_mut(1).kill()
+        }
+        cluster.node_mut(1).start();
+        assert_eq!(fs::read_dir(cluster.path(1, "blobs")).expect("list").count(), 1);
+        assert!(is_passed(&cluster, 1, &open_direct(&cluster), &content));
+        assert!(mapped[..] == content.bytes()[..]);
+    }
+
+    // A writer gets the inode whose pages the first load has.
+    let open_to_write = || File::options().write(true).open(&path);
+    assert_eq!(open_to_write().expect_err("in use").kind(), io::ErrorKind::ExecutableFileBusy);
+    drop(later);
+    open_to_write().expect("open to write").write_all_at(b"changed", 0).expect("write");
+    assert!(mapped.starts_with(b"changed") && fs::read(&path).expect("read").starts_with(b"changed"));
 }
 
 /// The kernel reads an inode either from one copy or through its page cache, as long as any program has it open.

@@ -100,7 +100,11 @@ pub struct TuningConfig {
 impl TuningConfig {
     pub fn tuning(&self) -> Result<Tuning> {
         const { assert!(hfcache_base::limits::CELL as u64 == MIB) };
-        let usual = Tuning::for_cores(std::thread::available_parallelism().map_or(2, std::num::NonZero::get));
+        let mut usual =
+            Tuning::for_cores(std::thread::available_parallelism().map_or(2, std::num::NonZero::get));
+        if self.in_flight_mib > 0 {
+            usual.connections = Tuning::connections_for(self.in_flight_mib);
+        }
         let choose = |key: &str, value: usize, least: usize, of: fn(Tuning) -> usize| match value {
             0 => Ok(of(usual)),
             _ if (least..=of(Tuning::MOST)).contains(&value) => Ok(value),

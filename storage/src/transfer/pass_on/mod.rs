@@ -178,9 +178,9 @@ impl Service for PassOn {
         // Its checksum is compared by who asked, with the one from the holder.
         let read = move || {
             let file = found.file.upgrade().filter(|file| file.missing(found.range.clone()).is_empty());
-            file.ok_or_else(gone)?.read_range(&found.range)
+            file.ok_or_else(gone)?.read_bytes(&found.range)
         };
-        Ok(Answer { head: Bytes::new(), body: self.pool.run(read).await?.into() })
+        Ok(Answer { head: Bytes::new(), body: self.pool.run(read).await? })
     }
 }
 

@@ -1,0 +1,157 @@
+//! One program reads a cold file over a fast link with a long delay. The files, their read-ahead and the
+//! limits of [`Tuning`] are the real ones. The link is a model, and processors and disks take no time.
+
+use crate::clock::SimClock;
+use crate::mini::{ROOT, USER, World};
+use async_trait::async_trait;
+use bytes::Bytes;
+use hfcache_base::interval::IntervalSet;
+use hfcache_base::limits::{CELL, CHUNK_TARGET, GIB, Tuning};
+use hfcache_base::meta::ChunkRef;
+use hfcache_base::seam::{Chunks, Fetched, LocalFile, LocalKey, Space};
+use hfcache_base::{ChunkId, InodeId, Kind, Notes, Result};
+use hfcache_files::{Files, FilesOptions, OpenMode, Position, WriteFlags};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep_until};
+
+const GBIT: f64 = 200.0;
+const ROUND_TRIP: Duration = Duration::from_millis(2);
+const HOLDERS: usize = 3;
+const SIZE: u64 = 16 * GIB;
+/// Everything takes this many times as long, because timers have steps of a millisecond.
+const SLOW_MOTION: u32 = 10;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct LinkUse {
+    /// Requested from holders and not yet received.
+    pub most_mib_in_flight: usize,
+    pub gbit_per_second: f64,
+}
+
+struct Link {
+    /// To each holder. Each carries one cell at a time.
+    connections: [Semaphore; HOLDERS],
+    busy_until: Mutex<Instant>,
+    most_in_flight: Mutex<usize>,
+    cell: Bytes,
+}
+
+#[async_trait]
+impl Chunks for Link {
+    async fn get(&self, _: ChunkRef, range: Range<u32>) -> Result<Fetched> {
+        let _connection = self.connections[(range.start / CELL) as usize % HOLDERS].acquire().await;
+        let arrival = {
+            let idle: usize = self.connections.iter().map(Semaphore::available_permits).sum();
+            let mut most = self.most_in_flight.lock();
+            *most = (HOLDERS * Tuning::get().connections - idle).max(*most);
+            let transfer = Duration::from_secs_f64(range.len() as f64 * 8e-9 / GBIT);
+            let mut busy_until = self.busy_until.lock();
+            *busy_until =
+                (Instant::now() + ROUND_TRIP * SLOW_MOTION).max(*busy_until) + transfer * SLOW_MOTION;
+            *busy_until
+        };
+        sleep_until(arrival).await;
+        Ok(Fetched { data: self.cell.slice(..range.len()), from_disk: 0, crc: None })
+    }
+
+    fn local(&self, _: LocalKey, _: u64) -> Result<Arc<dyn LocalFile>> {
+        Ok(Arc::new(Zeros::default()))
+    }
+
+    async fn put(&self, _: ChunkId, _: Vec<Bytes>) -> Result<ChunkRef> {
+        Err(Kind::ReadOnly.into())
+    }
+
+    fn stage(&self) -> Result<Arc<dyn LocalFile>> {
+        Err(Kind::ReadOnly.into())
+    }
+
+    fn forget(&self, _: ChunkId) {}
+
+    fn publish(&self, _: Arc<dyn LocalFile>, _: LocalKey) {}
+
+    fn space(&self) -> Space {
+        Space::default()
+    }
+}
+
+/// The copy of a file of zeros, which only has to know what is present.
+#[derive(Default)]
+struct Zeros(Mutex<IntervalSet>);
+
+impl LocalFile for Zeros {
+    fn missing(&self, range: Range<u64>) -> Vec<Range<u64>> {
+        self.0.lock().gaps(&range)
+    }
+
+    fn read_at(&self, buf: &mut [u8], _: u64) -> Result<usize> {
+        buf.fill(0);
+        Ok(buf.len())
+    }
+
+    fn fill_at(&self, data: &[u8], offset: u64) -> Result<()> {
+        self.zero(offset..offset + data.len() as u64)
+    }
+
+    fn zero(&self, range: Range<u64>) -> Result<()> {
+        self.0.lock().insert(range);
+        Ok(())
+    }
+
+    fn write_at(&self, _: &[u8], _: u64) -> Result<()> {
+        Err(Kind::ReadOnly.into())
+    }
+
+    fn set_len(&self, _: u64) -> Result<()> {
+        Err(Kind::ReadOnly.into())
+    }
+}
+
+/// Makes a file that repeats one chunk.
+async fn large_file(files: &Arc<Files>) -> Result<InodeId> {
+    let mode = OpenMode { write: true, ..OpenMode::default() };
+    let handle = files.create(USER, ROOT, b"model", 0o444, mode, true).await?.1.handle;
+    files.write(&handle, 0, &vec![0; CHUNK_TARGET as usize], WriteFlags::default()).await?;
+    let at = |offset| Position { handle: &handle, offset };
+    let mut len = u64::from(CHUNK_TARGET);
+    while len < SIZE {
+        len += files.copy(USER, at(0), at(len), len).await?;
+    }
+    Ok(handle.ino())
+}
+
+/// Chooses the [`Tuning`] of this process, so it works only once. Needs a runtime whose time is paused.
+pub async fn measure(in_flight: usize) -> Result<LinkUse> {
+    Tuning { in_flight, connections: Tuning::connections_for(in_flight), ..Tuning::get() }.choose();
+    let world = World::empty();
+    let writer = world.node();
+    let ino = large_file(&writer.files).await?;
+    let began = Instant::now();
+    let link = Arc::new(Link {
+        connections: std::array::from_fn(|_| Semaphore::new(Tuning::get().connections)),
+        busy_until: Mutex::new(began),
+        most_in_flight: Mutex::new(0),
+        cell: vec![0; CELL as usize].into(),
+    });
+    let options = FilesOptions {
+        read_only: true,
+        atime: false,
+        write_back: None,
+        notes: Notes::unread(),
+        clock: SimClock::exact(),
+        runtime: tokio::runtime::Handle::current(),
+    };
+    let files = Files::new(options, world.node().meta, link.clone())?;
+    let handle = files.open(USER, ino, OpenMode::default()).await?.handle;
+    let mut bytes = 0;
+    for at in (0..SIZE).step_by(CELL as usize) {
+        bytes += files.read(&handle, at, CELL).await?.size();
+    }
+    let gbit_per_second = bytes as f64 * 8e-9 / (began.elapsed() / SLOW_MOTION).as_secs_f64();
+    Ok(LinkUse { most_mib_in_flight: *link.most_in_flight.lock(), gbit_per_second })
+}
