@@ -1,5 +1,6 @@
 """What jobs do with a cache: they read the same data again and again, also after a restart of their node."""
 
+import json
 import mmap
 import multiprocessing
 import os
@@ -7,12 +8,14 @@ import pathlib
 import random
 import time
 
-from measurements import MIB, seconds, stamp
-from systems import drop_page_cache
+from measurements import GIB, MIB, seconds, stamp
+from systems import drop_page_cache, run
 
 SAMPLES = int(os.environ.get("SAMPLES", "10000"))
 # Many more files are smaller, so that they fit on the disk.
 SIZES = range(20_000, 100_000) if SAMPLES <= 10_000 else range(5_000, 10_000)
+BLOB = f"models--acme--large/blobs/{'a' * 64}"
+BLOCKS = range(1024)
 
 
 def in_each_state(system, what, read):
@@ -33,23 +36,77 @@ def in_each_state(system, what, read):
         time.sleep(2)
 
 
-def model(system, writer, reader):
-    """Maps a blob in a Hub cache and touches every page, as safetensors does."""
-    blob, blocks = f"models--acme--large/blobs/{'a' * 64}", range(1024)
-    incomplete = pathlib.Path(writer, f"{blob}.incomplete")
+def write_model(root):
+    incomplete = pathlib.Path(root, f"{BLOB}.incomplete")
     incomplete.parent.mkdir(parents=True)
     with incomplete.open("wb") as file:
-        for number in blocks:
+        for number in BLOCKS:
             file.write(stamp(number) + os.urandom(MIB - 8))
-    incomplete.rename(f"{writer}/{blob}")
+    incomplete.rename(f"{root}/{BLOB}")
 
-    def read():
-        with open(f"{reader}/{blob}", "rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as mapped:
-            for number in blocks:
-                assert mapped[number * MIB : number * MIB + 8] == stamp(number)
-                assert len(mapped[number * MIB : (number + 1) * MIB : 4096]) == 256
 
-    yield from in_each_state(system, "model of 1 GiB", read)
+def read_model(root, blocks=BLOCKS):
+    with open(f"{root}/{BLOB}", "rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as mapped:
+        for number in blocks:
+            assert mapped[number * MIB : number * MIB + 8] == stamp(number)
+            assert len(mapped[number * MIB : (number + 1) * MIB : 4096]) == 256
+
+
+def model(system, writer, reader):
+    """Maps a blob in a Hub cache and touches every page, as safetensors does."""
+    write_model(writer)
+    yield from in_each_state(system, "model of 1 GiB", lambda: read_model(reader))
+
+
+def direct(system, writer, reader):
+    """fio reads a hot model with O_DIRECT and 32 reads in flight, while the first load still has it open."""
+    write_model(writer)
+    system.make_cold()
+    path = f"{reader}/{BLOB}"
+    options = "--name=load --readonly --rw=read --direct=1 --bs=1M --iodepth=32 --loops=4 --output-format=json"
+    with open(path, "rb"):
+        read_model(reader)
+        # Caches are completed in the background.
+        time.sleep(8)
+        os.sync()
+        for engine in ["libaio", "io_uring"]:
+            before = system.cpu_seconds()
+            report = run("fio", *options.split(), f"--ioengine={engine}", f"--filename={path}")
+            read = json.loads(report)["jobs"][0]["read"]
+            cpu = (system.cpu_seconds() - before) / read["io_bytes"] * GIB
+            yield f"O_DIRECT, {engine}", "MB/s", read["bw_bytes"] / 1e6
+            yield f"O_DIRECT, {engine}, CPU of all daemons", "s/GiB", cpu
+    yield "O_DIRECT, peak memory", "MiB", round(system.peak_bytes() / MIB)
+
+
+def slices(system, writer, reader):
+    """One rank of eight maps its part of each tensor of a cold model."""
+    write_model(writer)
+    for size in [16, 4]:
+        what = f"{size} of every {8 * size} MiB"
+        blocks = [number for number in BLOCKS if number // size % 8 == 3]
+        system.make_cold()
+        before = system.received_bytes()
+        read_model(reader, blocks)
+        # What is fetched in the background counts, too.
+        time.sleep(8)
+        yield f"{what}, received", "times", (system.received_bytes() - before) / MIB / len(blocks)
+        yield f"{what}, peak memory", "MiB", round(system.peak_bytes() / MIB)
+
+
+def reload(system, writer, reader):
+    """Loads a model, and again after a minute."""
+    write_model(writer)
+    system.make_cold()
+    yield "first load", "s", seconds(read_model, reader)
+    before = system.received_bytes()
+    time.sleep(60)
+    yield "a minute of rest, received", "MiB", round((system.received_bytes() - before) / MIB)
+    drop_page_cache()
+    before = system.received_bytes()
+    read_model(reader)
+    yield "second load, received", "MiB", round((system.received_bytes() - before) / MIB)
+    yield "both loads, peak memory", "MiB", round(system.peak_bytes() / MIB)
 
 
 def sample(root, number):
@@ -80,4 +137,4 @@ def dataset(system, writer, reader):
     yield from in_each_state(system, f"{SAMPLES:,} small files", read)
 
 
-JOBS = {group.__name__: group for group in [model, dataset]}
+JOBS = {group.__name__: group for group in [model, direct, slices, reload, dataset]}
