@@ -7,8 +7,10 @@
 //! part        tar files: layout and headers     import   adds one to a cache
 //! sums        hashes of blobs                   signature
 //! stream      input and output of parts         download gets what to pack from a Hub
+//! cells       compressed parts
 //! ```
 
+mod cells;
 mod create;
 mod download;
 mod import;

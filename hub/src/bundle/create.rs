@@ -1,5 +1,6 @@
 //! Writes bundles.
 
+use super::cells::index_size;
 use super::import::public_blobs;
 use super::manifest::{BundlePart, Manifest};
 use super::part::{
@@ -52,6 +53,8 @@ pub fn parse_blobs(text: &str) -> Result<BTreeSet<String>> {
 pub struct BundlePlan {
     survey: Survey,
     parts: Vec<Vec<PartEntry>>,
+    part_max: Option<u64>,
+    is_compressed: bool,
 }
 
 impl BundlePlan {
@@ -66,11 +69,17 @@ impl BundlePlan {
         if part_max.is_some_and(|max| max < PART_MIN) {
             return Err(Error::new(Kind::Invalid, "parts must have at least 1 MiB"));
         }
-        let survey = Survey::new(chosen, partial)?;
-        let blobs = survey.order.iter().filter(|etag| !have.contains(*etag));
-        let blobs = blobs.filter_map(|etag| Some((etag.as_str(), survey.sources.get(etag)?.size)));
-        let parts = plan_parts(blobs, part_max);
-        Ok(Self { survey, parts })
+        let mut survey = Survey::new(chosen, partial)?;
+        survey.order.retain(|etag| !have.contains(etag));
+        let parts = plan_parts(survey.blobs(), part_max);
+        Ok(Self { survey, parts, part_max, is_compressed: false })
+    }
+
+    /// Compresses the parts. Version 0.1.0 cannot read such a bundle.
+    pub fn compress(&mut self) {
+        // A part that does not shrink grows by its index.
+        self.parts = plan_parts(self.survey.blobs(), self.part_max.map(|max| max - index_size(max)));
+        self.is_compressed = true;
     }
 
     /// The size of all blobs in the bundle.
@@ -88,12 +97,16 @@ impl BundlePlan {
         create_dirs(dir).doing(|| format!("create {}", dir.display()))?;
         self.check_directory(dir)?;
         let mut left: u64 = self.parts.iter().map(|part| part_size(part)).sum();
-        let old = |number| fs::metadata(dir.join(part_name(number))).map_or(0, |found| found.len());
-        require_space(dir, left.saturating_sub((0..self.parts.len()).map(old).sum()))?;
+        let name = |number| part_name(number, self.is_compressed);
+        let old = |number| fs::metadata(dir.join(name(number))).map_or(0, |found| found.len());
+        // Nobody knows yet how much the parts will shrink.
+        if !self.is_compressed {
+            require_space(dir, left.saturating_sub((0..self.parts.len()).map(old).sum()))?;
+        }
         let mut sums = BlobSums::default();
         let mut parts = Vec::new();
         for (number, entries) in self.parts.iter().enumerate() {
-            let (name, size) = (part_name(number), part_size(entries));
+            let name = name(number);
             let path = dir.join(&name);
             let sha256 = match self.keep(&path, entries, &mut sums, progress) {
                 Some(sha256) => sha256,
@@ -102,7 +115,8 @@ impl BundlePlan {
                     written.map_err(|e| explain_full(e, dir, left)).doing(|| format!("write {name}"))?
                 }
             };
-            left -= size;
+            left -= part_size(entries);
+            let size = fs::metadata(&path)?.len();
             parts.push(BundlePart { name, size, sha256, entries: entries.clone() });
         }
         let mut repositories = self.survey.repositories;
@@ -113,7 +127,7 @@ impl BundlePlan {
         }
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         let now = date(Timestamp(now as i64 * 1_000_000_000));
-        let manifest = Manifest::new(now, repositories, parts);
+        let manifest = Manifest::new(now, repositories, parts, self.is_compressed);
         manifest.blobs()?;
         let json = manifest.to_json()?;
         // The bundle is complete when it has a manifest.
@@ -133,8 +147,8 @@ impl BundlePlan {
 
     /// Refuses a directory with another bundle, or with parts of one that would stay.
     fn check_directory(&self, dir: &Path) -> Result<()> {
-        let last = part_name(self.parts.len());
-        for name in [MANIFEST, &last] {
+        let last = part_name(self.parts.len(), self.is_compressed);
+        for name in [MANIFEST, &last, &part_name(0, !self.is_compressed)] {
             if dir.join(name).exists() {
                 let what = format!("{} already has a {name}; choose an empty directory", dir.display());
                 return Err(Error::new(Kind::Exists, what));
@@ -155,11 +169,12 @@ impl BundlePlan {
         sums: &mut BlobSums,
         progress: BundleProgress<'_>,
     ) -> Option<String> {
-        if fs::metadata(path).ok()?.len() != part_size(entries) {
+        if !self.is_compressed && fs::metadata(path).ok()?.len() != part_size(entries) {
             return None;
         }
         let mut kept = sums.clone();
-        let sha256 = check_part(path, entries, |etag| self.size(etag), &mut kept, &|_| ()).ok()?;
+        let sha256 =
+            check_part(path, entries, self.is_compressed, |etag| self.size(etag), &mut kept, &|_| ()).ok()?;
         *sums = kept;
         progress(entries.iter().map(|entry| entry.size).sum());
         Some(sha256)
@@ -173,7 +188,7 @@ impl BundlePlan {
         progress: BundleProgress<'_>,
     ) -> Result<String> {
         let temporary = path.with_added_extension("incomplete");
-        let sha256 = write_part(&temporary, |writer| {
+        let sha256 = write_part(&temporary, self.is_compressed, |writer| {
             for entry in entries {
                 let Some((etag, _)) = parse_entry_name(&entry.name) else { continue };
                 let Some(source) = self.survey.sources.get(etag) else { continue };

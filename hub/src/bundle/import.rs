@@ -1,8 +1,9 @@
 //! Adds the content of a bundle to a cache. Each blob gets its name after its content was checked, files of a commit appear
 //! when all blobs are there, and branches move last.
 
+use super::cells::CellIndex;
 use super::manifest::{BlobFacts, BundledRepo, Manifest};
-use super::part::{BLOCK, PartEntry, check_header, entry_name};
+use super::part::{BLOCK, PartEntry, check_header, entry_name, part_size};
 use super::stream::BUFFER;
 use super::sums::BlobSum;
 use super::verify::check_size;
@@ -72,6 +73,8 @@ pub struct BundleImport<'a> {
     jobs: Vec<Job<'a>>,
     refs: Vec<RefChange>,
     unpublished: Vec<(RepoId, Unpublished)>,
+    /// For compressed parts, by their numbers.
+    indexes: HashMap<usize, CellIndex>,
 }
 
 /// The blobs that all users of a cache may read, with their paths in it. Knowing the hash of another one must not be enough to get it.
@@ -148,7 +151,7 @@ impl<'a> BundleImport<'a> {
             );
             return Err(Error::new(Kind::NotFound, what));
         }
-        Ok(Self { dir, cache, manifest, repos, jobs, refs, unpublished: Vec::new() })
+        Ok(Self { dir, cache, manifest, repos, jobs, refs, unpublished: Vec::new(), indexes: HashMap::new() })
     }
 
     /// The number of blobs to add.
@@ -173,8 +176,16 @@ impl<'a> BundleImport<'a> {
     /// Continues where an interrupted import has stopped. Returns when everything is durable.
     pub fn run(&mut self, source: CommitSource, progress: BundleProgress<'_>) -> Result<()> {
         let parts: BTreeSet<usize> = self.jobs.iter().flat_map(|job| job.parts()).collect();
-        for part in parts.into_iter().filter_map(|number| self.manifest.parts.get(number)) {
+        for number in parts {
+            let Some(part) = self.manifest.parts.get(number) else { continue };
             check_size(self.dir, part)?;
+            if self.manifest.is_compressed() {
+                let file =
+                    Place::new(self.dir)?.join(&part.name).open().doing(|| format!("open {}", part.name))?;
+                let index = CellIndex::read(&file, part_size(&part.entries));
+                let advice = || format!("read {}; copy it again and repeat the import", part.name);
+                self.indexes.insert(number, index.doing(advice)?);
+            }
         }
         let root = self.cache.path();
         create_dirs(root).doing(|| format!("create {}", root.display()))?;
@@ -282,14 +293,18 @@ impl<'a> BundleImport<'a> {
                 Place::new(self.dir)?.join(&part.name).open().doing(|| format!("open {}", part.name))?;
             let name = entry_name(job.etag, (pieces.len() > 1).then_some(number));
             let mut expected = Some(PartEntry { name, size: piece.size });
-            read_range(&file, &part.name, piece.offset, BLOCK + piece.size, |data| match expected.take() {
+            let entry = |data: &[u8]| match expected.take() {
                 Some(entry) => {
                     let (header, content) = data.split_at(BLOCK as usize);
                     check_header(header, &entry)?;
                     take(content)
                 }
                 None => take(data),
-            })?;
+            };
+            match self.indexes.get(&piece.part) {
+                Some(index) => index.read_range(&file, piece.offset, BLOCK + piece.size, entry)?,
+                None => read_range(&file, &part.name, piece.offset, BLOCK + piece.size, entry)?,
+            }
         }
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! `manifest.json`: what a bundle contains, and where. Pure. The format is described in docs/formats/bundle.md.
 
+use super::cells::index_size;
 use super::part::{BLOCK, PartEntry, entry_name, parse_entry_name, part_name, part_size};
 use crate::layout::repo_id::{RepoId, RepoKind, is_commit, is_hex, split_path};
 use crate::layout::tree::{RepoFile, Tree, directories_above};
@@ -8,8 +9,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-/// Other versions are refused.
-const FORMAT_VERSION: u32 = 1;
+/// The versions of the format. They differ in their parts only. Others are refused.
+const PLAIN: u32 = 1;
+const COMPRESSED: u32 = 2;
 /// Largest manifest to read, with about a million files.
 pub(super) const MANIFEST_MAX: u64 = 256 << 20;
 /// Largest file. No manifest is long enough for two million of them, so that sums of sizes fit.
@@ -75,7 +77,7 @@ pub struct BundledFile {
     pub missing: bool,
 }
 
-/// A tar file of the bundle.
+/// A tar file of the bundle. If it is compressed, size and checksum are those of the compressed file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BundlePart {
     pub name: String,
@@ -189,9 +191,19 @@ impl BundledRepo {
 }
 
 impl Manifest {
-    pub(super) fn new(created: String, repositories: Vec<BundledRepo>, parts: Vec<BundlePart>) -> Self {
+    pub(super) fn new(
+        created: String,
+        repositories: Vec<BundledRepo>,
+        parts: Vec<BundlePart>,
+        is_compressed: bool,
+    ) -> Self {
+        let format_version = if is_compressed { COMPRESSED } else { PLAIN };
         let tool = format!("hfcache {}", env!("CARGO_PKG_VERSION"));
-        Self { format_version: FORMAT_VERSION, created, tool, repositories, parts }
+        Self { format_version, created, tool, repositories, parts }
+    }
+
+    pub const fn is_compressed(&self) -> bool {
+        self.format_version == COMPRESSED
     }
 
     /// Parses and checks a manifest. It may come from anybody.
@@ -202,10 +214,10 @@ impl Manifest {
         }
         let json = json.strip_prefix("\u{feff}".as_bytes()).unwrap_or(json);
         let version: Version = serde_json::from_slice(json).map_err(wrong)?;
-        if version.format_version != FORMAT_VERSION {
+        if ![PLAIN, COMPRESSED].contains(&version.format_version) {
             let what = format!(
-                "the bundle has format version {}, and this hfcache reads version {FORMAT_VERSION}; use another version \
-                 of hfcache",
+                "the bundle has format version {}, and this hfcache reads {PLAIN} and {COMPRESSED}; use \
+                 another version of hfcache",
                 version.format_version
             );
             return Err(Error::new(Kind::Version, what));
@@ -266,7 +278,7 @@ impl Manifest {
     fn add_pieces<'a>(&'a self, blobs: &mut Blobs<'a>) -> Result<()> {
         let mut unfinished = None;
         for (number, part) in self.parts.iter().enumerate() {
-            if part.name != part_name(number) || !is_hex(&part.sha256, 64) {
+            if part.name != part_name(number, self.is_compressed()) || !is_hex(&part.sha256, 64) {
                 return Err(wrong(format!("part {:?}", part.name)));
             }
             let mut offset = 0;
@@ -288,7 +300,13 @@ impl Manifest {
                 blob.pieces.push(Piece { part: number, offset, size: entry.size });
                 offset += BLOCK + entry.size.next_multiple_of(BLOCK);
             }
-            if part.size != part_size(&part.entries) {
+            let plain = part_size(&part.entries);
+            let sizes = if self.is_compressed() {
+                index_size(plain)..=plain + index_size(plain)
+            } else {
+                plain..=plain
+            };
+            if !sizes.contains(&part.size) {
                 return Err(wrong(format!("size of {}", part.name)));
             }
         }

@@ -19,8 +19,8 @@ pub struct PartEntry {
     pub size: u64,
 }
 
-pub(super) fn part_name(number: usize) -> String {
-    format!("part-{:04}.tar", number + 1)
+pub(super) fn part_name(number: usize, is_compressed: bool) -> String {
+    format!("part-{:04}.{}", number + 1, if is_compressed { "hfz" } else { "tar" })
 }
 
 /// `piece` counts the pieces of a blob from 0; `None` for a whole one.

@@ -1,6 +1,7 @@
 //! Reads and writes parts. A second thread does the input or output and computes the checksum of the part, while the first
 //! one checks blobs.
 
+use super::cells::{CELL, CellIndex, CellWriter, index_size};
 use crate::layout::etag::hex;
 use hfcache_base::error::Context as _;
 use hfcache_base::{Error, Kind, Result};
@@ -13,8 +14,8 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
 
-/// How much to read, write and hash at once.
-pub(super) const BUFFER: usize = 1 << 20;
+/// How much to read, write and hash at once. In a compressed part, each buffer becomes a cell.
+pub(super) const BUFFER: usize = CELL;
 /// Full buffers between the threads.
 const QUEUE: usize = 8;
 
@@ -75,20 +76,28 @@ impl PartWriter {
 }
 
 /// Creates a file, replacing an older one, and makes it durable. Returns its sha256.
-pub(super) fn write_part(path: &Path, content: impl FnOnce(&mut PartWriter) -> Result<()>) -> Result<String> {
+pub(super) fn write_part(
+    path: &Path,
+    is_compressed: bool,
+    content: impl FnOnce(&mut PartWriter) -> Result<()>,
+) -> Result<String> {
     let mut file = File::create(path)?;
     let (full, buffers) = sync_channel::<Vec<u8>>(QUEUE);
     thread::scope(|scope| {
         let output = scope.spawn(move || -> io::Result<String> {
             let mut sum = Context::new(&SHA256);
             let mut written = 0;
-            for buffer in buffers {
-                sum.update(&buffer);
-                file.write_all(&buffer)?;
+            let mut cells = CellWriter::default();
+            for plain in buffers {
+                let buffer = if is_compressed { cells.encode(&plain) } else { &plain };
+                sum.update(buffer);
+                file.write_all(buffer)?;
                 // The disk starts to write now, so that little is left for the end.
                 fadvise(&file, written, NonZeroU64::new(buffer.len() as u64), Advice::DontNeed)?;
                 written += buffer.len() as u64;
             }
+            sum.update(&cells.index);
+            file.write_all(&cells.index)?;
             file.sync_all()?;
             Ok(hex(sum.finish()))
         });
@@ -133,13 +142,30 @@ impl PartReader {
     }
 }
 
-/// Reads a file and returns its sha256. `content` must read it to its end.
-pub(super) fn read_part(path: &Path, content: impl FnOnce(&mut PartReader) -> Result<()>) -> Result<String> {
+/// Reads a file and returns its sha256. `content` must read it to its end. `plain_size` is that of the tar file in
+/// a compressed part.
+pub(super) fn read_part(
+    path: &Path,
+    plain_size: Option<u64>,
+    content: impl FnOnce(&mut PartReader) -> Result<()>,
+) -> Result<String> {
     let file = File::open(path).doing(|| format!("open {}", path.display()))?;
     let (sender, full) = sync_channel(QUEUE);
     thread::scope(|scope| {
-        let input = scope.spawn(move || -> io::Result<String> {
+        let input = scope.spawn(move || -> Result<String> {
             let mut sum = Context::new(&SHA256);
+            if let Some(plain_size) = plain_size {
+                let cells = CellIndex::read(&file, plain_size)?;
+                for number in 0..cells.count() {
+                    if sender.send(cells.cell(&file, number, |stored| sum.update(stored))?).is_err() {
+                        break;
+                    }
+                }
+                let mut index = Vec::new();
+                (&file).take(index_size(plain_size)).read_to_end(&mut index)?;
+                sum.update(&index);
+                return Ok(hex(sum.finish()));
+            }
             loop {
                 let mut buffer = Vec::with_capacity(BUFFER);
                 (&file).take(BUFFER as u64).read_to_end(&mut buffer)?;

@@ -142,6 +142,11 @@ impl Survey {
         Ok(survey)
     }
 
+    /// Names and sizes, in their order.
+    pub(super) fn blobs(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.order.iter().filter_map(|etag| Some((etag.as_str(), self.sources.get(etag)?.size)))
+    }
+
     fn add(&mut self, repo: &FoundRepo, found: &FoundCommit, partial: bool) -> Result<()> {
         let refs =
             repo.refs.iter().filter(|(_, at)| *at == found.commit).map(|(name, _)| name.clone()).collect();

@@ -1,7 +1,7 @@
 //! Checks all parts of a bundle without importing it.
 
 use super::manifest::{BundlePart, Manifest};
-use super::part::{BLOCK, END, PartEntry, check_header, parse_entry_name};
+use super::part::{BLOCK, END, PartEntry, check_header, parse_entry_name, part_size};
 use super::stream::read_part;
 use super::sums::BlobSums;
 use super::{Bundle, BundleProgress};
@@ -13,11 +13,12 @@ use std::path::Path;
 pub(super) fn check_part(
     path: &Path,
     entries: &[PartEntry],
+    is_compressed: bool,
     size: impl Fn(&str) -> u64,
     sums: &mut BlobSums,
     progress: BundleProgress<'_>,
 ) -> Result<String> {
-    read_part(path, |reader| {
+    read_part(path, is_compressed.then(|| part_size(entries)), |reader| {
         for entry in entries {
             let mut header = Vec::with_capacity(BLOCK as usize);
             reader.read(BLOCK, |data| header.extend_from_slice(data))?;
@@ -57,7 +58,8 @@ pub fn verify(bundle: &Bundle, manifest: &Manifest, progress: BundleProgress<'_>
         let checked = check_size(&bundle.dir, part).and_then(|()| {
             let size = |etag: &str| blobs.get(etag).map_or(0, |blob| blob.size);
             let path = bundle.dir.join(&part.name);
-            let sha256 = check_part(&path, &part.entries, size, &mut sums, progress)?;
+            let sha256 =
+                check_part(&path, &part.entries, manifest.is_compressed(), size, &mut sums, progress)?;
             match sha256 == part.sha256 {
                 true => Ok(()),
                 false => Err(Error::new(Kind::Corrupt, "the checksum is wrong; copy the file again")),

@@ -292,6 +292,70 @@ fn forge(dir: &Path, change: impl FnOnce(&mut Value)) {
     fs::write(path, manifest.to_string()).unwrap();
 }
 
+fn create_compressed(cache: &PlainCache, dir: &Path, part_max: Option<u64>) -> Manifest {
+    let chosen = Chosen::in_cache(cache, &[]).unwrap();
+    let mut plan = BundlePlan::new(&chosen, &BTreeSet::new(), part_max, false).unwrap();
+    plan.compress();
+    plan.write(dir, None, &|_| ()).unwrap()
+}
+
+/// One file that does not shrink, and one of 16-bit numbers with few exponents.
+fn fill_with_weights(cache: &PlainCache) {
+    let mut random = vec![0; 3 * MIB + 7];
+    blake3::Hasher::new().finalize_xof().fill(&mut random);
+    let mut weights = random.clone();
+    weights.iter_mut().skip(1).step_by(2).for_each(|high| *high = (*high & 0x81) | 0x3c);
+    let files = [("a", random), ("b", weights), ("config.json", noise(1, 600)), ("empty", Vec::new())];
+    put(&repo(cache, "acme/tiny"), OLD, &files);
+}
+
+#[test]
+fn a_compressed_bundle_brings_the_same_in_less_space() {
+    for part_max in [None, Some(MIB as u64), Some(2 * MIB as u64 + 512)] {
+        let dir = Dir::new();
+        let laptop = dir.cache("laptop");
+        let bundle = dir.at("usb");
+        fill_with_weights(&laptop);
+        assert_eq!(create(&laptop, &dir.at("plain"), part_max).format_version, 1);
+        let parts = create_compressed(&laptop, &bundle, part_max).parts;
+        assert!(parts.iter().map(|part| part.size).sum::<u64>() < 11 * MIB as u64 / 2);
+        for part in &parts {
+            assert!(part_max.is_none_or(|max| part.size <= max));
+            assert_eq!(hex(digest(&SHA256, &fs::read(bundle.join(&part.name)).unwrap())), part.sha256);
+        }
+        // An interrupted run continues.
+        let first = || bundle.join(&parts[0].name).metadata().unwrap().ino();
+        let before = first();
+        fs::remove_file(bundle.join("manifest.json")).unwrap();
+        assert_eq!(create_compressed(&laptop, &bundle, part_max).parts, parts);
+        assert_eq!(first(), before);
+
+        assert_eq!(damage(&bundle), [""; 0]);
+        import(&bundle, &dir.cache("cluster")).unwrap();
+        assert_eq!(content(&dir.cache("cluster")), content(&laptop));
+    }
+}
+
+#[test]
+fn damage_in_a_compressed_part_is_found() {
+    let dir = Dir::new();
+    let bundle = dir.at("usb");
+    fill_with_weights(&dir.cache("laptop"));
+    let part = bundle.join(&create_compressed(&dir.cache("laptop"), &bundle, None).parts[0].name);
+    let right = fs::read(&part).unwrap();
+    // The first byte, a plain cell, a compressed one, and both ends of a length in the index.
+    for at in [0, 3 * MIB / 2, 4 * MIB, right.len() - 4, right.len() - 1] {
+        let mut wrong = right.clone();
+        wrong[at] ^= 0x55;
+        fs::write(&part, wrong).unwrap();
+        assert_eq!(damage(&bundle).len(), 1, "{at}");
+        let cluster = dir.cache(&format!("cluster{at}"));
+        let error = import(&bundle, &cluster).unwrap_err();
+        assert!(error.contains("part-0001.hfz") && error.contains("copy it again"), "{at}: {error}");
+        check_nothing_wrong_is_visible(&cluster);
+    }
+}
+
 #[test]
 fn forged_manifests_are_refused() {
     let dir = Dir::new();
@@ -303,8 +367,9 @@ fn forged_manifests_are_refused() {
     type Change<'a> = &'a dyn Fn(&mut Value);
     let file =
         |manifest: &mut Value, key: &str, value: Value| manifest["repositories"][1]["files"][1][key] = value;
-    let cases: [(&str, Change<'_>); 17] = [
-        ("version", &|m| m["format_version"] = 2.into()),
+    let cases: [(&str, Change<'_>); 18] = [
+        ("version", &|m| m["format_version"] = 3.into()),
+        ("compression", &|m| m["format_version"] = 2.into()),
         ("name of a repository", &|m| m["repositories"][0]["name"] = "../../x".into()),
         ("commit", &|m| m["repositories"][0]["commit"] = "../x".into()),
         ("branch", &|m| m["repositories"][0]["refs"][0] = "../../../x".into()),

@@ -60,6 +60,9 @@ pub struct CreateBundle {
     /// Keep all files of the bundle smaller than this, such as 4GiB for FAT32
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     split: Option<u64>,
+    /// Compress the parts; bf16 weights shrink by a third. Neither tar nor hfcache 0.1.0 can read them
+    #[arg(long)]
+    compress: bool,
     /// Accept repositories of which files are missing in the cache
     #[arg(long)]
     partial: bool,
@@ -93,7 +96,11 @@ impl CreateBundle {
             .iter()
             .for_each(|file| note(&format!("skipped {file}, which does not belong to it")));
         let partial = self.partial || self.download.is_wanted();
-        let plan = BundlePlan::new(&chosen, &have, self.split.map(|size| size.saturating_sub(1)), partial)?;
+        let mut plan =
+            BundlePlan::new(&chosen, &have, self.split.map(|size| size.saturating_sub(1)), partial)?;
+        if self.compress {
+            plan.compress();
+        }
         let bar = self.output.bar(plan.bytes(), "packing")?;
         let manifest = plan.write(&self.dir, signer.as_ref(), &|n| bar.inc(n));
         bar.finish_and_clear();

@@ -27,6 +27,7 @@ pub struct Summary {
     pub created: String,
     tool: String,
     signed: bool,
+    compressed: bool,
     /// Of the files in the parts, without those that an earlier bundle has.
     bytes: u64,
     pub repositories: Vec<RepoSummary>,
@@ -109,6 +110,7 @@ impl Summary {
             created: manifest.created.clone(),
             tool: manifest.tool.clone(),
             signed,
+            compressed: manifest.is_compressed(),
             bytes: packed(manifest),
             repositories: manifest.repositories.iter().map(RepoSummary::new).collect(),
             parts: manifest.parts.iter().map(part).collect(),
@@ -117,7 +119,12 @@ impl Summary {
 
     pub fn describe_size(&self) -> String {
         let repos = count(self.repositories.len() as u64, "repository", "repositories");
-        format!("{repos}, {} in {}", bytes(self.bytes), count(self.parts.len() as u64, "part", "parts"))
+        let mut text =
+            format!("{repos}, {} in {}", bytes(self.bytes), count(self.parts.len() as u64, "part", "parts"));
+        if self.compressed {
+            text += &format!(", compressed to {}", bytes(self.parts.iter().map(|part| part.bytes).sum()));
+        }
+        text
     }
 
     fn describe(&self) -> String {
