@@ -77,6 +77,7 @@ pub use managed::Keeper;
 pub use managed::convert::{Conversion, Examination};
 pub use managed::removal::RemovedCommits;
 pub use managed::restore::RestoreCheck;
+pub use space::inventory::LEASES_SINCE;
 pub use space::ledger::eviction_problem;
 pub use space::plan::{BytesByReason, SpaceReason, reasons_text};
 pub use space::report::{NextEviction, OwnerSpace, RepoSpace, SpaceReport};

@@ -2,9 +2,10 @@
 //!
 //! All of it is in the metadata, so any node can decide without asking the others. See ADR 0022.
 
+mod compression;
 mod eviction;
 mod forecast;
-mod inventory;
+pub(crate) mod inventory;
 mod leases;
 pub(crate) mod ledger;
 pub(crate) mod needs;
@@ -68,6 +69,7 @@ pub struct CacheSpace {
     bookings: Mutex<reservations::Bookings>,
     announced: Mutex<needs::Announced>,
     fitting: Mutex<needs::FittingSplits>,
+    surveys: Mutex<inventory::Surveys>,
     doubts: Mutex<inventory::Doubts>,
     /// Lets only one task of this node wait for the lock of the cluster.
     turn: Arc<tokio::sync::Mutex<()>>,
@@ -93,6 +95,7 @@ impl CacheSpace {
             bookings: Mutex::default(),
             announced: Mutex::default(),
             fitting: Mutex::default(),
+            surveys: Mutex::default(),
             doubts: Mutex::default(),
             turn: Arc::default(),
         })

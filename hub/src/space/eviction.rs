@@ -1,6 +1,7 @@
 //! Frees space, for a reservation or to keep the cache at its fill level. One node at a time does so.
 
 use super::CacheSpace;
+use super::compression::Saving;
 use super::inventory::SKIP_FOR;
 use super::leases::EVICTING;
 use super::ledger::Ledger;
@@ -13,7 +14,7 @@ use crate::threads::task_failed;
 use futures::future::join_all;
 use hfcache_base::meta::{SetAttr, Usage};
 use hfcache_base::{Kind, Result};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
@@ -21,6 +22,7 @@ use tokio::sync::OwnedMutexGuard;
 /// How long the upstream Hub may take to say whether it has a commit.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECKS_AT_ONCE: usize = 16;
+const REPOS_AT_ONCE: usize = 8;
 /// How long to pass over a commit after the upstream Hub has said that it lacks it.
 const KEEP_FOR: Duration = Duration::from_secs(600);
 /// How long an interrupted download can be continued if its space is not needed.
@@ -37,6 +39,8 @@ pub(super) struct Approved {
     pub(super) plan: EvictionPlan,
     /// Those that the upstream Hub has.
     replaceable: BTreeSet<(RepoId, String)>,
+    /// That of the trash.
+    saving: Saving,
 }
 
 fn key(victim: &Victim) -> (RepoId, String) {
@@ -145,7 +149,7 @@ impl CacheSpace {
             let plan = inventory.plan(wanted, reach);
             let is_in_vain = reach == Reach::Urgent && plan.unmet.most() > 0;
             if is_in_vain || plan.victims.iter().all(|victim| asked.contains(&key(victim))) {
-                return Approved { plan, replaceable };
+                return Approved { plan, replaceable, saving: inventory.saving };
             }
             // After a failure, ask ahead, so that many commits share one timeout.
             let mut batch =
@@ -204,7 +208,7 @@ impl CacheSpace {
     }
 
     async fn remove_all(&self, settings: &ManagedSettings, approved: &Approved) -> Result<()> {
-        let Approved { plan, replaceable } = approved;
+        let Approved { plan, replaceable, saving } = approved;
         let mut deleted = 0;
         for (id, file) in &plan.leftovers {
             match self.remove_leftover(id, file).await {
@@ -213,7 +217,8 @@ impl CacheSpace {
             }
         }
         if plan.trash > 0 {
-            let (ids, sum) = self.meta.oldest_trash(None, Usage { bytes: plan.trash, inodes: 0 }).await?;
+            let (ids, sum) =
+                self.meta.oldest_trash(None, Usage { bytes: saving.logical(plan.trash), inodes: 0 }).await?;
             tracing::warn!(
                 entries = ids.len(),
                 bytes = sum.bytes,
@@ -221,19 +226,19 @@ impl CacheSpace {
             );
             metrics::counter!("hfcache_trimmed_files_total").increment(sum.inodes);
             self.meta.empty_trash(ids).await?;
-            deleted += sum.bytes;
+            deleted += saving.stored(sum.bytes);
         }
         let has_trash = self.meta.read_known(|view| view.trash_retention()).await? > 0;
+        // A repository has only one mark of eviction, so its commits go one after the other.
+        let mut repos: BTreeMap<&RepoId, Vec<&Victim>> = BTreeMap::new();
         for victim in &plan.victims {
-            let is_replaceable = replaceable.contains(&key(victim));
-            match self.evict(settings, victim, is_replaceable).await {
-                Ok(true) if is_replaceable || !has_trash => deleted += victim.bytes,
-                Ok(_) => {}
-                Err(error) => {
-                    tracing::warn!(repo = %victim.repo, %error, "evict a commit; going on with others");
-                    self.doubt(victim, SpaceReason::Skipped);
-                }
-            }
+            repos.entry(&victim.repo).or_default().push(victim);
+        }
+        for some in Vec::from_iter(repos.into_values()).chunks(REPOS_AT_ONCE) {
+            let evictions = Vec::from_iter(
+                some.iter().map(|victims| self.evict_each(settings, victims, replaceable, has_trash)),
+            );
+            deleted += join_all(evictions).await.into_iter().sum::<u64>();
         }
         self.meta.recorded().await?;
         // Otherwise the same space would be freed again while the disks catch up.
@@ -243,9 +248,33 @@ impl CacheSpace {
         self.put_notes(&ledger).await
     }
 
+    /// Returns the bytes that this frees on the disks.
+    async fn evict_each(
+        &self,
+        settings: &ManagedSettings,
+        victims: &[&Victim],
+        replaceable: &BTreeSet<(RepoId, String)>,
+        has_trash: bool,
+    ) -> u64 {
+        let mut deleted = 0;
+        for victim in victims {
+            let is_replaceable = replaceable.contains(&key(victim));
+            match self.evict(settings, victim, is_replaceable).await {
+                Ok(true) if is_replaceable || !has_trash => deleted += victim.frees.disks,
+                Ok(_) => {}
+                Err(error) => {
+                    tracing::warn!(repo = %victim.repo, %error, "evict a commit; going on with others");
+                    self.doubt(victim, SpaceReason::Skipped);
+                }
+            }
+        }
+        deleted
+    }
+
     /// Returns `false` if somebody has begun to use it.
     async fn evict(&self, settings: &ManagedSettings, victim: &Victim, is_replaceable: bool) -> Result<bool> {
-        let Victim { repo, stock, bytes } = victim;
+        let Victim { repo, stock, frees } = victim;
+        let bytes = frees.quota;
         let Some(dir) = self.store.find(&repo.directory()).await? else { return Ok(false) };
         self.put_record(dir.ino, EVICTING, &stock.commit).await?;
         let remove = async {
@@ -256,7 +285,7 @@ impl CacheSpace {
             }
             self.host.remove(repo, &stock.commit, is_replaceable).await?;
             tracing::info!(target: "hfcache_audit", %repo, commits = ?BTreeSet::from([&stock.commit]), bytes, "evicted");
-            metrics::counter!("hfcache_hub_evicted_bytes_total").increment(*bytes);
+            metrics::counter!("hfcache_hub_evicted_bytes_total").increment(bytes);
             Ok(true)
         };
         let removed: Result<bool> = remove.await;
@@ -264,7 +293,7 @@ impl CacheSpace {
         removed
     }
 
-    /// Returns the bytes that this frees.
+    /// Returns the bytes that this frees on the disks.
     async fn remove_leftover(&self, id: &RepoId, file: &Leftover) -> Result<u64> {
         let _lock = match file.name.strip_suffix(RESUMABLE) {
             Some(etag) => match self.store.lock(&id.lock_path(RepoLock::Download(etag)), false).await {
@@ -281,7 +310,7 @@ impl CacheSpace {
         // The trash would keep its data.
         self.store.files.set_attr(found.ino, SetAttr { size: Some(0), ..SetAttr::default() }).await?;
         tracing::info!(repo = %id, bytes = found.allocated, "removed an unfinished file");
-        Ok(found.allocated)
+        Ok(file.stored)
     }
 }
 

@@ -39,9 +39,14 @@ impl Inventory {
         })
     }
 
-    /// The bytes whose leases end within this time.
-    pub(super) fn expiring(&self, within: Duration) -> u64 {
-        let unmet = |reach| self.plan(Amounts::both(u64::MAX), reach).unmet.most();
+    /// The bytes whose leases end within this time, as the tighter limit counts them.
+    pub(super) fn expiring(&self, ledger: &Ledger, within: Duration) -> u64 {
+        let all = if ledger.is_quota() {
+            Amounts { disks: 0, quota: u64::MAX }
+        } else {
+            Amounts { disks: u64::MAX, quota: 0 }
+        };
+        let unmet = |reach| self.plan(all, reach).unmet.most();
         unmet(Reach::Urgent).saturating_sub(unmet(Reach::Within(within)))
     }
 

@@ -1,7 +1,8 @@
-//! Finds out what takes the space, and why each commit stays. Reads listings and counters, never single files, so
-//! that large repositories cost little.
+//! Finds out what takes the space, and why each commit stays. Reads listings and counters, and only a few
+//! files, so that large repositories cost little.
 
 use super::CacheSpace;
+use super::compression::Saving;
 use super::ledger::{Ledger, Purpose};
 use super::plan::{CommitStock, Inventory, Leftover, RepoStock, SpaceReason};
 use crate::access::User;
@@ -10,13 +11,14 @@ use crate::cache::cluster::entries::if_found;
 use crate::layout::etag::is_etag;
 use crate::layout::managed::{Evictable, ManagedSettings};
 use crate::layout::origin::CommitSource;
-use crate::layout::paths::{BLOBS, DAMAGED, INCOMPLETE, RESUMABLE, RepoLock, UNFINISHED};
+use crate::layout::paths::{BLOBS, DAMAGED, INCOMPLETE, PINS, RESUMABLE, RepoLock, UNFINISHED};
 use crate::layout::repo_id::RepoId;
-use hfcache_base::meta::{Attr, Usage};
+use hfcache_base::meta::{Attr, Subject, Timestamp, Usage};
 use hfcache_base::seam::{Moment, View};
-use hfcache_base::{InodeId, Result};
+use hfcache_base::{InodeId, Kind, Result};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
+use tokio::task::consume_budget;
 
 /// How long to pass over a commit after a failure.
 pub(super) const SKIP_FOR: Duration = Duration::from_secs(15);
@@ -24,6 +26,44 @@ pub(super) const SKIP_FOR: Duration = Duration::from_secs(15);
 const SILENCE_MAX: Duration = Duration::from_secs(3_600);
 /// The trash may take this part of the disks at the cost of models.
 const TRASH_SHARE: u64 = 20;
+/// Background compression changes no counter.
+const SURVEY_AGE_MAX: Duration = Duration::from_secs(300);
+/// The first cluster version in which all nodes take leases. Earlier ones only leave access times.
+pub const LEASES_SINCE: u8 = 10;
+
+/// By the directory of their repository.
+pub(super) type Surveys = BTreeMap<InodeId, RepoSurvey>;
+
+/// What was found in a repository. It is used again while no file comes or goes, because a full cache takes stock
+/// for almost every download.
+#[derive(Clone)]
+pub(super) struct RepoSurvey {
+    made: Moment,
+    usage: Usage,
+    /// For each commit, the file that records its use, and the time in it.
+    records: Vec<(InodeId, Timestamp)>,
+    has_pins: bool,
+    /// Without reasons.
+    stock: RepoStock,
+}
+
+impl RepoSurvey {
+    /// With the latest uses; `None` if anything else has changed.
+    fn updated(&self, view: &dyn View, dir: InodeId) -> Result<Option<Self>> {
+        if view.usage(Subject::Tree(dir))? != self.usage {
+            return Ok(None);
+        }
+        let mut survey = self.clone();
+        for (stock, (file, used)) in survey.stock.commits.iter_mut().zip(&self.records) {
+            let Some(now) = if_found(view.attr(*file))?.filter(|now| now.nlink > 0 && now.mtime >= *used)
+            else {
+                return Ok(None);
+            };
+            stock.used = stock.used.max(now.mtime);
+        }
+        Ok(Some(survey))
+    }
+}
 
 /// Commits that this node could not evict, with the reason, and when to try again.
 pub(super) type Doubts = BTreeMap<(RepoId, String), (SpaceReason, Moment)>;
@@ -37,6 +77,7 @@ struct Circumstances<'a> {
     is_all_ordered: bool,
     open: BTreeSet<InodeId>,
     has_gateway: bool,
+    is_any_compressed: bool,
     are_leases_current: bool,
 }
 
@@ -75,6 +116,8 @@ pub(super) async fn users_of(
 impl CacheSpace {
     pub(super) async fn inventory(&self, settings: &ManagedSettings, ledger: &Ledger) -> Result<Inventory> {
         let (ordered, is_all_ordered) = self.orders().await?;
+        let totals = self.meta.read_known(|view| view.totals()).await?;
+        let saving = Saving { saved: totals.saved, of: totals.bytes };
         let all = Circumstances {
             settings,
             ledger,
@@ -82,20 +125,27 @@ impl CacheSpace {
             is_all_ordered,
             open: self.host.open_without_lease().await?,
             has_gateway: self.host.has_gateway().await,
+            is_any_compressed: totals.saved > 0,
             are_leases_current: self.are_leases_current(settings).await?,
         };
         self.doubts.lock().retain(|_, (_, until)| self.clock.now() < *until);
         let mut repos = Vec::new();
-        for (id, _) in self.store.repos(None).await? {
-            let Some(repo) = self.store.held(&id).await? else { continue };
-            match if_found(self.repo_stock(&repo, &all).await) {
+        self.surveys.lock().retain(|_, survey| self.clock.now().since(survey.made) < SURVEY_AGE_MAX);
+        for (id, dir) in self.store.repos(None).await? {
+            consume_budget().await;
+            match if_found(self.repo_stock(&id, dir.ino, &all).await) {
                 Ok(stock) => repos.extend(stock),
                 Err(e) if e.kind().is_transient() => return Err(e),
                 Err(error) => tracing::warn!(repo = %id, %error, "look at a repository"),
             }
         }
         let (_, trash) = self.meta.oldest_trash(None, Usage::ALL).await?;
-        Ok(Inventory { repos, trash: trash.bytes, trash_kept: ledger.disks.size / TRASH_SHARE })
+        Ok(Inventory {
+            repos,
+            saving,
+            trash: saving.stored(trash.bytes),
+            trash_kept: ledger.disks.size / TRASH_SHARE,
+        })
     }
 
     /// The directories in which orders name something, and whether one names the whole cache.
@@ -120,11 +170,30 @@ impl CacheSpace {
         Ok(repos.into_iter().map(|(id, _)| id).collect())
     }
 
-    async fn repo_stock(&self, repo: &HeldRepo, all: &Circumstances<'_>) -> Result<RepoStock> {
+    async fn repo_stock(&self, id: &RepoId, dir: InodeId, all: &Circumstances<'_>) -> Result<RepoStock> {
+        let mut known = self.surveys.lock().get(&dir).filter(|survey| survey.stock.id == *id).cloned();
+        if let Some(survey) = known.take() {
+            known = self.meta.read_known(|view| survey.updated(view, dir)).await?;
+        }
+        let mut survey = match known {
+            Some(survey) => survey,
+            None => self.survey(&self.store.held(id).await?.ok_or(Kind::NotFound)?, all).await?,
+        };
+        self.judge(dir, &mut survey, all).await?;
+        Ok(survey.stock)
+    }
+
+    async fn survey(&self, repo: &HeldRepo, all: &Circumstances<'_>) -> Result<RepoSurvey> {
+        // First, so that changes during the survey outdate it.
+        let usage = self.meta.read_known(|view| view.usage(Subject::Tree(repo.dir().ino))).await?;
+        let mut records = Vec::new();
         let names = Vec::from_iter(repo.commits().await?);
         let mut commits = Vec::new();
         for name in &names {
-            commits.push(commit_stock(repo, name).await?);
+            let record = repo.use_record(name).await?;
+            let used = record.as_ref().map(|(_, stat)| stat.modified).unwrap_or_default();
+            records.extend(record.map(|(_, stat)| (InodeId(stat.inode.1), used)));
+            commits.push(commit_stock(repo, name, used).await?);
         }
         let blobs = repo.blob_attrs().await?;
         // The usual case needs no list of files.
@@ -144,38 +213,50 @@ impl CacheSpace {
             self.usage(&repo.id.path(UNFINISHED)).await? + self.usage(&repo.id.path(DAMAGED)).await?;
         *shares.entry(Vec::new()).or_default() += unfinished;
         let counted = unfinished + self.usage(&repo.id.path(BLOBS)).await?;
-        let records = self.usage(&repo.id.directory()).await?.saturating_sub(counted);
-        *shares.entry(Vec::from_iter(0..commits.len())).or_default() += records;
-        self.judge(repo, &mut commits, all).await?;
-        let leftovers = self.leftovers(repo, &blobs, all.ledger).await;
-        Ok(RepoStock { id: repo.id.clone(), commits, shares, leftovers })
+        *shares.entry(Vec::from_iter(0..commits.len())).or_default() += usage.bytes.saturating_sub(counted);
+        let mut saving = Saving::default();
+        if all.is_any_compressed {
+            let mut files = Vec::from_iter(blobs.values());
+            files.sort_unstable_by_key(|file| (file.allocated, file.ino));
+            saving = self.meta.read_known(|view| Saving::estimate(view, &files)).await?;
+        }
+        let leftovers = self.leftovers(repo, &blobs, saving, all.ledger).await;
+        // An unfinished file can be given up or completed without a change of the counters.
+        let is_settled = records.len() == commits.len() && blobs.keys().all(|name| is_etag(name));
+        let survey = RepoSurvey {
+            made: self.clock.now(),
+            usage,
+            records,
+            has_pins: self.store.find_in(repo.dir(), PINS).await?.is_some(),
+            stock: RepoStock { id: repo.id.clone(), commits, shares, leftovers, saving },
+        };
+        if is_settled && self.meta.map().version() >= LEASES_SINCE {
+            self.surveys.lock().insert(repo.dir().ino, survey.clone());
+        }
+        Ok(survey)
     }
 
-    async fn judge(
-        &self,
-        repo: &HeldRepo,
-        commits: &mut [CommitStock],
-        all: &Circumstances<'_>,
-    ) -> Result<()> {
-        let pins = repo.pins().await?;
-        let dir = repo.id.directory();
-        let is_ordered = all.is_all_ordered || all.ordered.contains(&repo.dir().ino);
+    async fn judge(&self, ino: InodeId, survey: &mut RepoSurvey, all: &Circumstances<'_>) -> Result<()> {
+        let RepoStock { id, commits, .. } = &mut survey.stock;
+        let pins = if survey.has_pins { Some(self.store.repo(id).pins().await?) } else { None };
+        let dir = id.directory();
+        let is_ordered = all.is_all_ordered || all.ordered.contains(&ino);
         // A new commit may rely on content that is there already.
         let is_growing = all.ledger.claims.values().any(|claim| {
             claim.dir.ends_with(&dir) && matches!(claim.purpose, Purpose::Upload | Purpose::Import)
         });
         let evict = all.settings.evict;
         for stock in commits {
-            let doubt = self.doubts.lock().get(&(repo.id.clone(), stock.commit.clone())).map(|doubt| doubt.0);
+            let doubt = self.doubts.lock().get(&(id.clone(), stock.commit.clone())).map(|doubt| doubt.0);
             let is_irreplaceable = !all.has_gateway || doubt == Some(SpaceReason::Kept);
             let lease_left = all.settings.lease().saturating_sub(self.age(stock.used));
-            stock.reason = if is_ordered || pins.keep(&stock.commit) {
+            stock.reason = if is_ordered || pins.as_ref().is_some_and(|pins| pins.keep(&stock.commit)) {
                 SpaceReason::Pinned
             } else if stock.is_upload && evict < Evictable::All {
                 SpaceReason::Uploads
             } else if evict == Evictable::Nothing || evict == Evictable::Downloads && is_irreplaceable {
                 SpaceReason::Kept
-            } else if is_growing || all.open.contains(&repo.dir().ino) {
+            } else if is_growing || all.open.contains(&ino) {
                 SpaceReason::InUse
             } else if !lease_left.is_zero() || !all.are_leases_current {
                 stock.free_in = Some(lease_left);
@@ -194,6 +275,7 @@ impl CacheSpace {
         &self,
         repo: &HeldRepo,
         blobs: &HashMap<String, Attr>,
+        saving: Saving,
         ledger: &Ledger,
     ) -> Vec<Leftover> {
         let dir = repo.id.directory();
@@ -207,14 +289,19 @@ impl CacheSpace {
                 None => name.ends_with(INCOMPLETE) && self.age(file.mtime) > SILENCE_MAX,
             };
             if is_abandoned {
-                found.push(Leftover { name: name.clone(), bytes: file.allocated, modified: file.mtime });
+                found.push(Leftover {
+                    name: name.clone(),
+                    bytes: file.allocated,
+                    stored: saving.stored(file.allocated),
+                    modified: file.mtime,
+                });
             }
         }
         found
     }
 }
 
-async fn commit_stock(repo: &HeldRepo, commit: &str) -> Result<CommitStock> {
+async fn commit_stock(repo: &HeldRepo, commit: &str, used: Timestamp) -> Result<CommitStock> {
     let origin = repo.origin(commit).await?;
     let is_download =
         origin.as_ref().is_some_and(|origin| matches!(origin.source, CommitSource::Upstream { .. }));
@@ -222,7 +309,7 @@ async fn commit_stock(repo: &HeldRepo, commit: &str) -> Result<CommitStock> {
     Ok(CommitStock {
         commit: commit.to_owned(),
         reason: SpaceReason::Kept,
-        used: repo.last_use(commit).await?.unwrap_or_default(),
+        used,
         free_in: None,
         is_download,
         is_upload,

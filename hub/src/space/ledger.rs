@@ -23,7 +23,7 @@ pub(super) const CLAIM_LIFETIME: Duration = Duration::from_secs(30);
 const FREEING_TAKES: Duration = ORPHAN_GRACE.saturating_add(Duration::from_secs(4));
 const FREED_PER_SECOND: u64 = 16 * GIB;
 /// Before this cluster version, storage nodes take so much longer.
-const PROMPT_SINCE: u8 = 10;
+const PROMPT_SINCE: u8 = 11;
 const EARLIER_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -102,6 +102,11 @@ impl Ledger {
     /// The limit with less free space.
     pub(super) fn tightest(&self) -> Capacity {
         self.quota.filter(|quota| quota.free() <= self.disks.free()).unwrap_or(self.disks)
+    }
+
+    /// Whether the tighter limit is a quota.
+    pub(super) fn is_quota(&self) -> bool {
+        self.quota == Some(self.tightest())
     }
 
     /// What is missing to write so many bytes now. Some space is left for lists of files, and on the disks for

@@ -1,5 +1,6 @@
 //! Chooses what gives way, and says why the rest stays. Pure.
 
+use super::compression::Saving;
 use crate::layout::repo_id::RepoId;
 use crate::units;
 use hfcache_base::meta::Timestamp;
@@ -20,7 +21,7 @@ impl Capacity {
     }
 }
 
-/// Bytes for each of the two limits. They differ because the trash only counts for the disks.
+/// Bytes for each of the two limits. Compression and the trash only count for the disks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Amounts {
     pub(super) disks: u64,
@@ -113,6 +114,7 @@ pub(super) struct CommitStock {
 pub(super) struct Leftover {
     pub(super) name: String,
     pub(super) bytes: u64,
+    pub(super) stored: u64,
     pub(super) modified: Timestamp,
 }
 
@@ -123,9 +125,15 @@ pub(super) struct RepoStock {
     /// Bytes by the commits that need them, as indexes. Unfinished files belong to none.
     pub(super) shares: BTreeMap<Vec<usize>, u64>,
     pub(super) leftovers: Vec<Leftover>,
+    pub(super) saving: Saving,
 }
 
 impl RepoStock {
+    /// What so many of its bytes take.
+    fn amounts(&self, bytes: u64) -> Amounts {
+        Amounts { disks: self.saving.stored(bytes), quota: bytes }
+    }
+
     /// Each share with its reason and its owner.
     pub(super) fn parts(&self) -> impl Iterator<Item = (SpaceReason, Option<u32>, u64)> {
         self.shares.iter().map(|(users, bytes)| {
@@ -147,6 +155,9 @@ impl RepoStock {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Inventory {
     pub(super) repos: Vec<RepoStock>,
+    /// That of all files of the cluster. It stands for that of the trash, too.
+    pub(super) saving: Saving,
+    /// As stored.
     pub(super) trash: u64,
     /// So much of the trash outlasts models.
     pub(super) trash_kept: u64,
@@ -166,7 +177,7 @@ pub(super) enum Reach {
 pub(super) struct Victim {
     pub(super) repo: RepoId,
     pub(super) stock: CommitStock,
-    pub(super) bytes: u64,
+    pub(super) frees: Amounts,
 }
 
 #[derive(Debug, Default)]
@@ -200,20 +211,20 @@ impl Inventory {
         leftovers.sort_by_key(|(_, file)| file.modified);
         for (repo, file) in leftovers {
             if plan.unmet.most() > 0 {
-                plan.unmet = plan.unmet.minus(Amounts::both(file.bytes));
+                plan.unmet = plan.unmet.minus(Amounts { disks: file.stored, quota: file.bytes });
                 plan.leftovers.push((repo.id.clone(), file.clone()));
             }
         }
         plan.take_trash(self.trash.saturating_sub(self.trash_kept));
-        plan.victims = self.victims(plan.unmet.most(), reach);
-        plan.unmet = plan.unmet.minus(Amounts::both(plan.victims.iter().map(|victim| victim.bytes).sum()));
+        plan.victims = self.victims(plan.unmet, reach);
+        plan.unmet = plan.victims.iter().fold(plan.unmet, |unmet, victim| unmet.minus(victim.frees));
         if reach >= Reach::Urgent {
             plan.take_trash(self.trash - plan.trash);
         }
         plan
     }
 
-    fn victims(&self, wanted: u64, reach: Reach) -> Vec<Victim> {
+    fn victims(&self, mut wanted: Amounts, reach: Reach) -> Vec<Victim> {
         let mut candidates = Vec::new();
         for (repo, stock) in self.repos.iter().enumerate() {
             for (at, commit) in stock.commits.iter().enumerate() {
@@ -226,21 +237,20 @@ impl Inventory {
         candidates.sort_unstable();
         let mut gone = vec![BTreeSet::new(); self.repos.len()];
         let mut chosen = Vec::new();
-        let mut freed = 0;
         for (_, repo, at) in candidates {
-            if freed >= wanted {
+            if wanted.most() == 0 {
                 break;
             }
             gone[repo].insert(at);
             let bytes = self.repos[repo].frees(at, &gone[repo]);
-            freed += bytes;
+            wanted = wanted.minus(self.repos[repo].amounts(bytes));
             chosen.push((repo, at, bytes));
         }
         // What shares all of its content with commits that stay was chosen in vain.
         chosen.retain(|(repo, at, _)| self.repos[*repo].frees(*at, &gone[*repo]) > 0);
         let victim = |(repo, at, bytes): (usize, usize, u64)| {
             let repo = &self.repos[repo];
-            Victim { repo: repo.id.clone(), stock: repo.commits[at].clone(), bytes }
+            Victim { repo: repo.id.clone(), stock: repo.commits[at].clone(), frees: repo.amounts(bytes) }
         };
         chosen.into_iter().map(victim).collect()
     }
@@ -268,6 +278,7 @@ mod tests {
             commits: commits.iter().map(stock).collect(),
             shares: shares.iter().map(|(users, bytes)| (users.to_vec(), *bytes)).collect(),
             leftovers: Vec::new(),
+            saving: Saving::default(),
         }
     }
 
@@ -294,8 +305,8 @@ mod tests {
     #[test]
     fn leftovers_go_first_and_the_last_of_the_trash_only_instead_of_a_refusal() {
         let mut stock = repo(&[(1, Evictable)], &[(&[0], 100)]);
-        stock.leftovers.push(Leftover { name: "x".into(), bytes: 10, modified: Timestamp(5) });
-        let inventory = Inventory { repos: vec![stock], trash: 50, trash_kept: 20 };
+        stock.leftovers.push(Leftover { name: "x".into(), bytes: 10, stored: 10, modified: Timestamp(5) });
+        let inventory = Inventory { repos: vec![stock], trash: 50, trash_kept: 20, ..Inventory::default() };
         let outcome = |disks, quota, reach| {
             let plan = inventory.plan(Amounts { disks, quota }, reach);
             (plan.leftovers.len(), plan.trash, plan.victims.len(), plan.unmet.most())

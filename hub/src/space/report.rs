@@ -8,7 +8,7 @@ use crate::layout::managed::Evictable;
 use crate::layout::repo_id::RepoId;
 use crate::threads::run_on;
 use crate::units;
-use hfcache_base::meta::{Subject, Timestamp, TrashId};
+use hfcache_base::meta::{Subject, Timestamp, TrashId, Usage};
 use hfcache_base::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -26,13 +26,16 @@ pub struct SpaceReport {
     pub is_quota: bool,
     pub size: u64,
     pub free: u64,
+    /// The size of all files of the cluster, and what compression leaves of it. Without redundancy.
+    pub logical: u64,
+    pub stored: u64,
     /// The largest download that would be accepted now.
     pub room: u64,
     /// Percent; `None` if eviction is off.
     pub evict_above: Option<u8>,
     /// The ordinary user whom it is for.
     pub viewer: Option<u32>,
-    /// Adds up to what is not free.
+    /// Adds up to what is not free. So these are stored bytes, unless the size is a quota.
     pub reasons: BytesByReason,
     pub trash: u64,
     /// Why eviction does not reach its goal.
@@ -48,6 +51,8 @@ pub struct SpaceReport {
 pub struct RepoSpace {
     pub repo: String,
     pub bytes: u64,
+    /// After compression. An estimate if it has many files.
+    pub stored: u64,
     pub reasons: BytesByReason,
     /// Who has uploaded or imported commits.
     pub uids: BTreeSet<u32>,
@@ -78,10 +83,12 @@ impl Inventory {
     /// What takes the space of the tighter limit.
     fn reasons(&self, ledger: &Ledger) -> BytesByReason {
         let mut sums = BytesByReason::new();
-        for (reason, _, bytes) in self.repos.iter().flat_map(|repo| repo.parts()) {
-            add(&mut sums, reason, bytes);
+        for repo in &self.repos {
+            for (reason, _, bytes) in repo.parts() {
+                add(&mut sums, reason, if ledger.is_quota() { bytes } else { repo.saving.stored(bytes) });
+            }
         }
-        if ledger.quota != Some(ledger.tightest()) {
+        if !ledger.is_quota() {
             add(&mut sums, SpaceReason::Trash, self.trash);
         }
         let other = ledger.tightest().used.saturating_sub(sums.values().sum());
@@ -143,14 +150,16 @@ impl CacheSpace {
         let limit = ledger.tightest();
         let whole = ledger.lack(ledger.reserved().saturating_add(limit.size));
         Ok(SpaceReport {
-            is_quota: ledger.quota == Some(limit),
+            is_quota: ledger.is_quota(),
             size: limit.size,
             free: limit.free().saturating_sub(ledger.reserved()),
+            logical: inventory.saving.of,
+            stored: inventory.saving.stored(inventory.saving.of),
             room: limit.size.saturating_sub(inventory.plan(whole, Reach::Urgent).unmet.most()),
             evict_above: (settings.evict != Evictable::Nothing).then_some(settings.evict_above),
             viewer: None,
             reasons: inventory.reasons(&ledger),
-            trash: inventory.trash,
+            trash: self.meta.oldest_trash(None, Usage::ALL).await?.1.bytes,
             repos: self.repos(&inventory),
             owners: self.owners(&inventory).await?,
             next: self.next(&inventory),
@@ -166,6 +175,7 @@ impl CacheSpace {
             repos.push(RepoSpace {
                 repo: stock.id.to_string(),
                 bytes: reasons.values().sum(),
+                stored: stock.saving.stored(reasons.values().sum()),
                 reasons,
                 uids: stock.commits.iter().filter_map(|commit| commit.owner).collect(),
                 unused_seconds: stock.commits.iter().map(|commit| self.age(commit.used).as_secs()).min(),
@@ -187,7 +197,7 @@ impl CacheSpace {
         let commits = plan
             .victims
             .into_iter()
-            .map(|next| row(next.repo, Some(next.stock.commit), next.bytes, next.stock.used));
+            .map(|next| row(next.repo, Some(next.stock.commit), next.frees.quota, next.stock.used));
         files.chain(commits).take(NEXT_MAX).collect()
     }
 

@@ -370,7 +370,13 @@ impl CacheSpace {
         if let Some(commit) = &need.commit {
             self.note_use(&need.repo, commit);
         }
-        let turn = self.take_turn().await?;
+        let (ledger, waiting) = self.ledger_with(booking, need).await?;
+        if ledger.shortage(0).most() == 0 {
+            return self.announce(booking, waiting).await.map(|()| Prospect::Coming);
+        }
+        // What is larger than the cache need not wait for the evictions of others to be refused.
+        let is_too_large = waiting > ledger.tightest().size;
+        let turn = if is_too_large { None } else { Some(self.take_turn().await?) };
         let settings = self.store.managed().await?.ok_or(Kind::Changed)?;
         let (mut ledger, waiting) = self.ledger_with(booking, need).await?;
         let wanted = ledger.shortage(0);
@@ -381,7 +387,7 @@ impl CacheSpace {
         inventory.keep_for(need);
         let approved = self.approve(&settings, &mut inventory, wanted, Reach::Urgent).await;
         let unmet = approved.plan.unmet.most();
-        if unmet == 0 {
+        if let Some(turn) = turn.filter(|_| unmet == 0) {
             self.announce(booking, waiting).await?;
             return self.carry_out(turn, settings, approved).await.map(|()| Prospect::Coming);
         }
@@ -392,7 +398,9 @@ impl CacheSpace {
         let forecast = forecast.filter(|forecast| forecast.wait < time_left);
         // Of the room that there is now, it only holds what will not come in time anyway.
         let held = match &forecast {
-            Some(forecast) if !forecast.needs_skipped => waiting.saturating_sub(inventory.expiring(due_in)),
+            Some(forecast) if !forecast.needs_skipped => {
+                waiting.saturating_sub(inventory.expiring(&ledger, due_in))
+            }
             _ => 0,
         };
         self.announce(booking, held).await?;

@@ -189,6 +189,7 @@ pub fn assess(seen: Seen) -> Status {
         totals: StoredTotals {
             inodes: seen.totals.inodes,
             bytes: seen.totals.bytes,
+            saved: seen.totals.saved,
             chunks: seen.totals.chunks,
             trash: seen.trash,
             capacity: seen.space.total,

@@ -228,6 +228,9 @@ pub struct StoredTotals {
     /// Files, directories and links.
     pub inodes: u64,
     pub bytes: u64,
+    /// The part of `bytes` that takes no space, because of compression.
+    #[serde(default)]
+    pub saved: u64,
     pub chunks: u64,
     /// Entries in the trash. They are included in `bytes` and `chunks`.
     #[serde(default)]

@@ -55,6 +55,13 @@ fn describe(report: &SpaceReport, rows: usize) -> String {
         if report.is_quota { "quota" } else { "disks" },
         bytes(report.room),
     )];
+    if report.stored < report.logical {
+        parts.push(format!(
+            "{} of files are stored as {}. Quotas count the full size.",
+            bytes(report.logical),
+            bytes(report.stored)
+        ));
+    }
     parts.extend(report.problem.as_ref().map(|problem| format!("Warning: {problem}.")));
     parts.push(by_reason(&report.reasons, report.size));
     let mut repos = Vec::from_iter(&report.repos);
@@ -76,9 +83,9 @@ fn describe(report: &SpaceReport, rows: usize) -> String {
     }
     let repos = repos.iter().map(|repo| {
         let unused = repo.unused_seconds.map_or_else(|| "-".into(), rough);
-        [escape(&repo.repo), bytes(repo.bytes), unused, why(&repo.reasons)]
+        [escape(&repo.repo), bytes(repo.bytes), bytes(repo.stored), unused, why(&repo.reasons)]
     });
-    parts.push(first(rows, ["REPOSITORY", ">SIZE", "UNUSED FOR", "REASON"], repos.collect()));
+    parts.push(first(rows, ["REPOSITORY", ">SIZE", ">STORED", "UNUSED FOR", "REASON"], repos.collect()));
     let next = report.next.iter().map(|next| {
         let name = match &next.commit {
             Some(commit) => format!("{}@{}", next.repo, commit.get(..8).unwrap_or(commit)),
@@ -86,7 +93,7 @@ fn describe(report: &SpaceReport, rows: usize) -> String {
         };
         [escape(&name), bytes(next.bytes), rough(next.unused_seconds)]
     });
-    parts.push(first(rows, ["NEXT TO GO", ">FREES", "UNUSED FOR"], next.collect()));
+    parts.push(first(rows, ["NEXT TO GO", ">SIZE", "UNUSED FOR"], next.collect()));
     parts.retain(|part| !part.is_empty());
     parts.join("\n\n")
 }

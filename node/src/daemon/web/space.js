@@ -43,11 +43,12 @@ function section(id, columns, rows) {
   byId(id).parentElement.hidden = rows.length === 0;
 }
 
-function showTotals({ size, free, room, is_quota: isQuota, evict_above: level, reasons, problem }) {
+function showTotals({ size, free, room, logical, stored, is_quota: isQuota, evict_above: level, reasons, problem }) {
   byId("problem").hidden = !problem;
   byId("problem").textContent = problem ? `Warning: ${problem}.` : "";
   byId("headline").textContent = `${bytes(size - free)} of ${bytes(size)} taken`;
   byId("summary").textContent = `There is room for a download of ${bytes(room)}. The size is that of the ${isQuota ? "quota" : "disks"}.`;
+  if (stored < logical) byId("summary").append(` ${bytes(logical)} of files are stored as ${bytes(stored)}.`);
   const mark = create("span", "level quiet", `eviction above ${level}%`);
   mark.style.width = `${level}%`;
   byId("picture").replaceChildren(level === null ? "" : mark, stack(reasons, size));
@@ -68,9 +69,10 @@ function showRows({ viewer, owners, repos, next }) {
   const whole = (owner) => (viewer === null ? owners[0].bytes : owner.limit ?? owner.bytes);
   const limit = ["Limit", "", (owner) => (owner.limit === null ? "–" : bytes(owner.limit))];
   section("owners", [["Name", "", name], why, limit, ["", "", (owner) => stack(owner.reasons, whole(owner))], size], owners);
-  section("repos", [repository, why, unused, ["", "", (repo) => stack(repo.reasons, repos[0].bytes)], size], repos);
+  const stored = ["Stored", "wide", (repo) => bytes(repo.stored)];
+  section("repos", [repository, why, unused, ["", "", (repo) => stack(repo.reasons, repos[0].bytes)], size, stored], repos);
   const what = ["Commit", "", (row) => row.commit?.slice(0, 8) ?? "unfinished file"];
-  section("next", [repository, what, unused, ["Frees", "", (row) => bytes(row.bytes)]], next);
+  section("next", [repository, what, unused, size], next);
 }
 
 async function run() {

@@ -65,7 +65,8 @@ function showFigures({ status, traffic, repositories }) {
   byId("stored").textContent = bytes(totals.bytes);
   const used = totals.capacity > 0 ? 1 - totals.free / totals.capacity : 0;
   fill(byId("stored-bar"), [[used, used > 0.9 ? "full" : ""]]);
-  byId("stored-note").textContent = [`${bytes(totals.free)} free`, ...(repositories ? [plural(repositories, "repository", "repositories")] : [])].join(", ");
+  const compressed = totals.saved > 0 ? [`compressed to ${bytes(totals.bytes - totals.saved)}`] : [];
+  byId("stored-note").textContent = [...compressed, `${bytes(totals.free)} free`, ...(repositories ? [plural(repositories, "repository", "repositories")] : [])].join(", ");
 
   const losses = ["None", "Any node may fail"][redundancy.tolerates] ?? `Any ${redundancy.tolerates} nodes may fail`;
   const isFull = redundancy.full || status.checking;

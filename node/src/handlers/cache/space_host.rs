@@ -9,13 +9,11 @@ use async_trait::async_trait;
 use hfcache_base::seam::Health;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_files::Files;
-use hfcache_hub::{CacheSpace, DOWNLOAD_TIMEOUT, Gateways, RepoId, SpaceHost, SpaceOptions};
+use hfcache_hub::{CacheSpace, DOWNLOAD_TIMEOUT, Gateways, LEASES_SINCE, RepoId, SpaceHost, SpaceOptions};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// The first cluster version in which all nodes take leases.
-const LEASES_SINCE: u8 = 10;
 const LEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct NodeSpaceHost(Weak<RunningNode>);

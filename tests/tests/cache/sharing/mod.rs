@@ -2,6 +2,7 @@
 
 mod busy_day;
 mod door;
+mod eviction;
 mod others;
 mod owners;
 mod space;

@@ -78,9 +78,13 @@ impl fmt::Display for Status {
             )?;
         }
         let t = &self.totals;
+        let compressed = match t.saved {
+            0 => String::new(),
+            saved => format!(", compressed to {}", bytes(t.bytes.saturating_sub(saved))),
+        };
         writeln!(
             f,
-            "stored      {} in {} files and directories; {} of {} free",
+            "stored      {} in {} files and directories{compressed}; {} of {} free",
             bytes(t.bytes),
             t.inodes,
             bytes(t.free),

@@ -1,0 +1,153 @@
+//! Eviction of compressed models, of very many files, and in a cluster with nodes of the last release.
+
+use hfcache_tests::hf::Hub;
+use hfcache_tests::pattern::Pattern;
+use hfcache_tests::{Cluster, Lab, binary, eventually, http, measure, require, sys};
+use std::fs;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+const MIB: u64 = 1 << 20;
+const SOON: Duration = Duration::from_secs(120);
+
+/// Each model has one file of so many MiB.
+fn publish(lab: &Lab, models: &[(&str, u64)]) -> PathBuf {
+    let repos = lab.dir("upstream").join("repos");
+    for (seed, (name, size)) in (1..).zip(models) {
+        Hub::put(&repos, &format!("acme/{name}"), &[("model.bin", Pattern::new(seed, size * MIB))]);
+    }
+    repos
+}
+
+fn load(cluster: &Cluster, node: usize, name: &str) {
+    let path = format!("/-/mounted/acme/{name}/resolve/main/model.bin");
+    assert_eq!(http::ask(cluster.node(node).hub(), "HEAD", &path, "", b"").status, 200, "{name}");
+}
+
+fn snapshot(cluster: &Cluster, node: usize, name: &str) -> Option<PathBuf> {
+    let snapshots = cluster.path(node, &format!("hub/models--acme--{name}/snapshots"));
+    Some(fs::read_dir(snapshots).ok()?.next()?.ok()?.path())
+}
+
+fn set_quota(cluster: &Cluster, bytes: u64) {
+    let hub = cluster.path(0, "hub");
+    cluster.node(0).json(&["quota", "set", &hub.to_string_lossy(), "--bytes", &bytes.to_string()]);
+}
+
+#[test]
+fn disks_count_stored_bytes_and_quotas_the_full_size() {
+    require!(Root);
+    let lab = Arc::new(Lab::new("evict-compressed"));
+    let repos = publish(&lab, &[("a", 20), ("b", 20), ("c", 20), ("d", 20), ("noise", 34)]);
+    for name in ["a", "b", "c", "d"] {
+        // Half of each byte is noise.
+        let path = repos.join(format!("acme/{name}/model.bin"));
+        let mut content = fs::read(&path).expect("read a model");
+        content.iter_mut().for_each(|byte| *byte = b'a' + *byte % 16);
+        fs::write(path, content).expect("write a model");
+    }
+    let hub = Hub::start(&repos);
+    let disk = lab.dir("disk");
+    // Shards leave 64 MiB free.
+    sys::mount_tmpfs(&disk, (64 + 64) * MIB).expect("mount a small disk");
+    let mut cluster = Cluster::empty(&lab, "", None);
+    cluster.add_node(&["--managed", "--upstream", &hub.endpoint(), "--disk", &disk.to_string_lossy()]);
+    let node = cluster.node(0);
+    node.json(&["managed", "set", "--unused-for", "1s", "--evict-above", "99"]);
+    let kept = || {
+        String::from_iter(
+            ["a", "b", "c", "d"].into_iter().filter(|name| snapshot(&cluster, 0, name).is_some()),
+        )
+    };
+    for name in ["a", "b", "c", "d"] {
+        load(&cluster, 0, name);
+        // The order of uses is only known to the second.
+        std::thread::sleep(Duration::from_secs(2));
+    }
+    assert_eq!(kept(), "abcd", "80 MiB fit into 64");
+    let report = node.json(&["space"]);
+    let mebibytes = |bytes: &serde_json::Value| bytes.as_u64().expect("a number") / MIB;
+    assert_eq!(mebibytes(&report["logical"]), 80, "{report}");
+    assert!((40..44).contains(&mebibytes(&report["stored"])), "{report}");
+    assert_eq!(mebibytes(&report["repos"][0]["bytes"]), 20, "{report}");
+    assert_eq!(mebibytes(&report["repos"][0]["stored"]), 10, "{report}");
+    let df = sys::space(&node.mount()).expect("statfs");
+    assert_eq!((df.total - df.available) / MIB, mebibytes(&report["stored"]));
+    assert!(node.tell(&["status"]).1.contains("compressed to 4"));
+
+    load(&cluster, 0, "noise");
+    assert_eq!(kept(), "cd", "about 14 MiB were missing, and each model frees 10");
+    set_quota(&cluster, 70 * MIB);
+    eventually("the quota counts 74 MiB", SOON, || kept() == "d");
+}
+
+#[test]
+#[ignore = "nightly faults: stores and evicts 100,000 files"]
+fn a_repository_of_many_files_makes_way() {
+    require!(Root);
+    let lab = Arc::new(Lab::with_patience("evict-many", Duration::from_secs(3_600)));
+    let hub = Hub::start(&publish(&lab, &[("many", 2), ("kept", 2), ("new", 8)]));
+    let mut cluster = Cluster::empty(&lab, "", None);
+    cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);
+    let node = cluster.node(0);
+    load(&cluster, 0, "many");
+    // Much faster than downloading them.
+    let folder = snapshot(&cluster, 0, "many").expect("a snapshot");
+    let blobs = node.path("hub/models--acme--many/blobs");
+    for file in 0..100_000 {
+        fs::write(blobs.join(format!("{file:040}")), [7; 100]).expect("write a blob");
+    }
+    for file in 0..100_000 {
+        let target = format!("../../blobs/{file:040}");
+        std::os::unix::fs::symlink(target, folder.join(file.to_string())).expect("link a blob");
+    }
+    node.json(&["managed", "set", "--unused-for", "1s", "--evict-above", "99"]);
+    eventually("it may go", SOON, || node.json(&["space"])["next"][0]["repo"] == "acme/many");
+    let size = node.json(&["space"])["repos"][0]["bytes"].as_u64().expect("a size");
+    load(&cluster, 0, "kept");
+    set_quota(&cluster, size + 9 * MIB);
+
+    let began = Instant::now();
+    let cpu = node.cpu_seconds();
+    load(&cluster, 0, "new");
+    measure::record(lab.name(), "wait for room", began.elapsed().as_secs_f64(), "s");
+    measure::record(lab.name(), "CPU time", node.cpu_seconds() - cpu, "s");
+    assert!(!blobs.exists() && snapshot(&cluster, 0, "kept").is_some());
+    eventually("its space is free", 5 * SOON, || {
+        cluster.status(0)["totals"]["bytes"].as_u64() < Some(11 * MIB)
+    });
+}
+
+#[test]
+#[ignore = "nightly upgrades: needs the released program"]
+fn eviction_spares_what_is_open_on_nodes_of_both_releases() {
+    require!(Root);
+    // The gateway is upgraded first, or last.
+    for upgraded in [0, 1] {
+        let lab = Arc::new(Lab::new(&format!("evict-mixed-{upgraded}")));
+        let hub = Hub::start(&publish(&lab, &[("open0", 2), ("open1", 2), ("idle", 6), ("new", 6)]));
+        let mut cluster = Cluster::empty(&lab, "", None);
+        cluster.add_with(binary::previous());
+        cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);
+        cluster.grow_to(3);
+        cluster.node_mut(upgraded).stop();
+        cluster.node_mut(upgraded).install(None);
+        cluster.node_mut(upgraded).start();
+        cluster.wait_healthy();
+        cluster.node(0).json(&["managed", "set", "--unused-for", "10s"]);
+        set_quota(&cluster, 14 * MIB);
+        let _open = [(0, "open0"), (1, "open1")].map(|(node, name)| {
+            load(&cluster, node, name);
+            let folder = snapshot(&cluster, node, name).expect("a snapshot");
+            fs::File::open(folder.join("model.bin")).expect("open a model")
+        });
+        load(&cluster, 2, "idle");
+        let next = || cluster.node(upgraded).json(&["space"])["next"][0]["repo"].clone();
+        eventually("the idle model may go", SOON, || next() == "acme/idle");
+        load(&cluster, 1, "new");
+        for name in ["open0", "open1", "idle", "new"] {
+            assert_eq!(snapshot(&cluster, 2, name).is_some(), name != "idle", "{name}");
+        }
+    }
+}
