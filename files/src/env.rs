@@ -10,7 +10,7 @@ use crate::committed::unwritten::Unwritten;
 use crate::committed::walks::Walks;
 use crate::committed::write_pace::WritePace;
 use crate::traffic::Counting;
-use hfcache_base::limits::Tuning;
+use hfcache_base::limits::{CELL, CHUNK_TARGET, Tuning, WRITER_CHUNKS_IN_FLIGHT};
 use hfcache_base::meta::{Attr, Op, Reply, SetAttr};
 use hfcache_base::seam::{Chunks, Clock, Meta, Moment, View};
 use hfcache_base::{ChunkId, Error, InodeId, Kind, Notes, Result};
@@ -30,8 +30,14 @@ const READ_DEADLINE: Duration = Duration::from_secs(25);
 pub(crate) const CHUNK_DEADLINE: Duration = Duration::from_secs(25);
 /// Timeout for one change of the namespace.
 pub(crate) const CHANGE_DEADLINE: Duration = Duration::from_secs(35);
-/// Chunks being stored at a time, by all writers: each is in memory with its parity.
-const PUTS_MAX: usize = 6;
+/// So many files can be stored at full speed. Each chunk in flight is in memory with its parity.
+const FAST_WRITERS: usize = 2;
+
+/// Chunks of one file that are stored at a time. With their parity, they about fill the window.
+pub(crate) fn puts_per_file() -> usize {
+    let window = Tuning::get().in_flight * CELL as usize;
+    (window * 3 / 4 / CHUNK_TARGET as usize).max(WRITER_CHUNKS_IN_FLIGHT)
+}
 
 /// Begins to fetch a cell that a reader will probably ask for.
 pub(crate) type Wanted = Box<dyn FnOnce(&Arc<Env>) + Send>;
@@ -140,7 +146,7 @@ impl Env {
             outage: Outage::default(),
             trash_searches: TrashSearches::default(),
             prefetches: Mutex::default(),
-            puts: Semaphore::new(PUTS_MAX),
+            puts: Semaphore::new(FAST_WRITERS * puts_per_file()),
         }
     }
 

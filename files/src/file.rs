@@ -5,7 +5,9 @@
 //! modules below this one change these states.
 
 mod append;
+mod coverage;
 mod end;
+mod follow;
 mod hot;
 mod link;
 mod merge;
@@ -20,16 +22,16 @@ mod write;
 pub(crate) use end::Growing;
 pub(crate) use passthrough::{CopyNote, KernelCopy, NextOpen, Use, twin_of};
 pub use passthrough::{is_twin, without_twin};
+pub(crate) use follow::Follower;
 pub use ranges::Allocate;
 pub use read::Data;
 pub(crate) use write::{WriteAt, Written};
 
 use crate::committed::Committed;
 use crate::committed::readahead::Readahead;
-use crate::env::Env;
+use crate::env::{Env, puts_per_file};
 use crate::locks::owners::LockOwners;
 use crate::unsaved::{Left, Unsaved};
-use hfcache_base::limits::WRITER_CHUNKS_IN_FLIGHT;
 use hfcache_base::meta::{Attr, Content, Timestamp};
 use hfcache_base::seam::{Moment, View};
 use hfcache_base::{InodeId, Kind, Result};
@@ -59,6 +61,7 @@ pub(crate) struct OpenFile {
     usage: Mutex<passthrough::Usage>,
     readahead: Mutex<Readahead>,
     pub(crate) lock_owners: LockOwners,
+    coverage: Mutex<coverage::Coverage>,
 }
 
 struct State {
@@ -136,12 +139,13 @@ impl OpenFile {
             }),
             commit: tokio::sync::Mutex::new(()),
             progress: Notify::new(),
-            slots: Semaphore::new(WRITER_CHUNKS_IN_FLIGHT),
+            slots: Semaphore::new(puts_per_file()),
             saving_late: AtomicBool::new(false),
             no_set_id: AtomicBool::new(false),
             usage: Mutex::default(),
             readahead: Mutex::default(),
             lock_owners: LockOwners::default(),
+            coverage: Mutex::default(),
         }
     }
 

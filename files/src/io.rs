@@ -2,6 +2,7 @@
 
 use crate::file::{Allocate, Data, WriteAt, Written};
 use crate::handle::Handle;
+use crate::loads::Load;
 use crate::traffic::HandleTraffic;
 use crate::{Caller, Files};
 use hfcache_base::limits::FILE_SIZE_MAX;
@@ -39,6 +40,9 @@ impl Files {
         // Clients of the endpoint say what they want, and keep it themselves.
         let data = handle.file.read(offset, size, self.for_cache).await?;
         self.traffic_of(handle).read(data.size());
+        if self.for_cache && handle.file.passes_half(offset..offset + data.size()) {
+            self.report_load(Load::MostlyRead(handle.ino()));
+        }
         Ok(data)
     }
 

@@ -9,6 +9,7 @@
 //! Files      names  attrs  open  io  locks       what front ends call
 //!            changes  write_back                 what happens by itself
 //! copies     makes local copies, and compares them with the shards
+//! loads      lets the Hub cache fill copies before programs read them
 //! outage     what can be read without a majority
 //! lost       how programs learn that changes were lost
 //! cache      what a front end has cached, and must be told
@@ -31,6 +32,7 @@ pub mod fuzz;
 mod golden;
 mod handle;
 mod io;
+mod loads;
 mod locks;
 mod lost;
 mod names;
@@ -54,6 +56,7 @@ pub use env::outage::IsSealed;
 pub use file::{Allocate, Data, is_twin, without_twin};
 pub use handle::{Handle, OpenMode};
 pub use io::{Position, WriteFlags};
+pub use loads::Load;
 pub use names::Row;
 pub use open::Opened;
 pub use outage::only_read_by_last_process;
@@ -70,7 +73,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle as Runtime;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, broadcast};
 
 /// How long a shutdown waits for access times to be saved.
 const READS_AT_END: Duration = Duration::from_secs(2);
@@ -127,6 +130,7 @@ pub struct Files {
     reopened: Arc<Mutex<HashMap<u64, Weak<Handle>>>>,
     /// Limits background saves.
     write_backs: Arc<Semaphore>,
+    loads: broadcast::Sender<Load>,
     /// Whether the callers are the front end with caches, see [`Files::uncached`].
     for_cache: bool,
 }
@@ -146,6 +150,7 @@ impl Files {
             reads: Arc::default(),
             reopened: Arc::default(),
             write_backs: Arc::new(Semaphore::new(write_back::AT_ONCE_MAX)),
+            loads: broadcast::Sender::new(loads::BACKLOG),
             for_cache: true,
         });
         files.env.meta.subscribe(Arc::new(changes::Sink(Arc::downgrade(&files))));
@@ -167,6 +172,7 @@ impl Files {
             reads: Arc::clone(&self.reads),
             reopened: Arc::clone(&self.reopened),
             write_backs: Arc::clone(&self.write_backs),
+            loads: self.loads.clone(),
             for_cache: false,
         })
     }

@@ -9,6 +9,7 @@ use crate::committed::Committed;
 use crate::env::Lease;
 use crate::file::{NextOpen, OpenFile, Use};
 use crate::handle::{Handle, OpenMode};
+use crate::loads::Load;
 use crate::locks::owners::OF_LAST_PROCESS;
 use crate::{Caller, Files, FrontCache};
 use hfcache_base::meta::{Attr, FileKind, Lock, LockKind, NewNode, Op, Reply, SetAttr, SetTime};
@@ -134,6 +135,9 @@ impl Files {
 
     fn opened(&self, caller: Caller, file: Arc<OpenFile>, mode: OpenMode, kernel: Option<Use>) -> Opened {
         let has_copy = kernel.as_ref().is_some_and(|kernel| kernel.copy.is_some());
+        if has_copy {
+            self.report_load(Load::OpenedCopy(file.ino));
+        }
         // Notes which version the pages have from now on.
         let keep_cache = self.for_cache
             && !has_copy
@@ -274,6 +278,13 @@ impl Files {
         } else if let Some(kind) = handle.file.take_error() {
             return Err(kind.into());
         }
+        self.fsync_names(handle.ino()).await
+    }
+
+    /// Commits the complete chunks behind a sequential writer, which need not pause meanwhile.
+    pub async fn save_chunks(&self, handle: &Handle) -> Result<()> {
+        self.report_failure(handle)?;
+        handle.file.save_windows().await?;
         self.fsync_names(handle.ino()).await
     }
 

@@ -4,8 +4,10 @@ mod notes;
 
 pub(crate) use notes::{Left, UnsavedNote, Writing, of_last_process, spent_tokens};
 
+use bytes::Bytes;
+use hfcache_base::buffer::Buffer;
 use hfcache_base::interval::IntervalSet;
-use hfcache_base::limits::{CHUNK_TARGET, COMMIT_PIECES_MAX};
+use hfcache_base::limits::{CHUNK_TARGET, COMMIT_PIECES_MAX, MIB};
 use hfcache_base::meta::{ChunkRef, Piece, Timestamp};
 use hfcache_base::seam::{Chunks, LocalFile};
 use hfcache_base::{ChunkId, InodeId, Notes, Result};
@@ -35,6 +37,21 @@ impl Stage {
             Self::Memory(bytes) => Ok(bytes[range.start as usize..range.end as usize].to_vec()),
             Self::File(file) => file.read_range(range),
         }
+    }
+
+    /// Like [`Stage::read`], but a large range goes into reused memory.
+    pub(crate) fn read_pooled(&self, range: &Range<u64>) -> Result<Bytes> {
+        let len = range.end - range.start;
+        if let Self::File(file) = self
+            && len >= MIB
+        {
+            let mut buffer = Buffer::take(len as usize);
+            if file.read_at(&mut buffer, range.start).is_ok_and(|read| read as u64 == len) {
+                return Ok(buffer.into_bytes());
+            }
+        }
+        // This also reports a failing disk.
+        self.read(range).map(Bytes::from)
     }
 }
 
@@ -339,13 +356,24 @@ impl Unsaved {
         taken.gaps(range)
     }
 
-    /// Dirty ranges that belong to no piece, in groups of at most one chunk. They are split at window boundaries; small
-    /// ones share a chunk.
-    pub(crate) fn unput(&self) -> Vec<Vec<Range<u64>>> {
+    /// The start of the last window, if the written bytes end inside it.
+    pub(crate) fn open_window(&self) -> Option<u64> {
+        let end = self.data.end();
+        (self.holes.is_empty() && !end.is_multiple_of(WINDOW)).then_some(end - end % WINDOW)
+    }
+
+    pub(crate) fn pieces_before(&self, limit: u64) -> Vec<u64> {
+        let before = self.pieces.iter().filter(|(_, piece)| piece.ranges.iter().any(|r| r.start < limit));
+        before.map(|(id, _)| *id).collect()
+    }
+
+    /// Dirty ranges before `limit` that belong to no piece, in groups of at most one chunk. They are split at
+    /// window boundaries; small ones share a chunk.
+    pub(crate) fn unput(&self, limit: u64) -> Vec<Vec<Range<u64>>> {
         let mut groups = Vec::new();
         let mut group: Vec<Range<u64>> = Vec::new();
         let mut bytes = 0;
-        for run in self.data.iter() {
+        for run in self.data.within(&(0..limit)) {
             for free in self.unowned(&run) {
                 let mut at = free.start;
                 while at < free.end {

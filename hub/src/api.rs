@@ -19,6 +19,7 @@ mod wanted;
 
 use crate::access::User;
 use crate::accounts::{self, AccountNames};
+use crate::ahead::downloads::Demands;
 use crate::budget::{Budget, Budgets, ClientId};
 use crate::cache::cluster::store::Store;
 use crate::cache::io::random_suffix;
@@ -66,6 +67,7 @@ pub struct Hub {
     options: HubOptions,
     budgets: Budgets,
     damaged: Damaged,
+    demands: Demands,
     /// Whom the upstream Hub has let into repositories that are not public.
     visits: Visits,
     /// Whose jobs have waited in vain.
@@ -120,6 +122,7 @@ impl Hub {
             options,
             budgets: Budgets::default(),
             damaged: Damaged::default(),
+            demands: Demands::new(),
             visits: Visits::default(),
             timed_out: Visits::default(),
             updates: Updates::default(),

@@ -9,7 +9,7 @@ pub(crate) mod damaged;
 pub(crate) mod deadline;
 mod download;
 pub(crate) mod fetch;
-mod interest;
+pub(crate) mod interest;
 pub(crate) mod message;
 pub(crate) mod pieces;
 pub(crate) mod progress;
@@ -35,7 +35,7 @@ use hfcache_base::seam::{Clock, Meta, Moment, Net};
 use hfcache_base::{Error, InodeId, Kind, Result, wire};
 use hfcache_files::Files;
 use hyper::StatusCode;
-use message::{CHECK_SINCE, PREVIEW_SINCE, Question, Reply, Request, Requester, WantedFile};
+use message::{AHEAD_SINCE, CHECK_SINCE, PREVIEW_SINCE, Question, Reply, Request, Requester, WantedFile};
 use parking_lot::Mutex;
 use router::Router;
 use serde_json::Value;
@@ -59,6 +59,7 @@ const PASSED_MAX: usize = 1_000;
 const PASSED_BYTES_MAX: usize = 128 << 10;
 /// A gateway waits before it answers. This only keeps a faulty one from making this node spin.
 const POLL_PAUSE: Duration = Duration::from_millis(10);
+const AHEAD_RETRY_PAUSE: Duration = Duration::from_secs(2);
 const REGISTER_PAUSE: Duration = Duration::from_secs(1);
 
 /// The commit of a revision, and when a gateway said so.
@@ -329,6 +330,26 @@ impl Gateways {
                 Arrival::Some { done, .. } => deadline.advance(done),
             }
             self.clock.sleep(POLL_PAUSE).await;
+        }
+    }
+
+    /// Whether all gateways understand [`Gateways::store_ahead`].
+    pub(crate) fn can_read_ahead(&self) -> bool {
+        self.router.cluster_version() >= AHEAD_SINCE
+    }
+
+    /// Like [`Gateways::store`], behind all files that somebody waits for. It waits out faults.
+    pub(crate) async fn store_ahead(&self, wanted: &FileRequest) -> Result<(), Refusal> {
+        let request = Request::FetchAhead { token: wanted.token.clone(), file: wanted.file.clone() };
+        loop {
+            let pause = match self.ask_part(wanted.requester, wanted.file.etag(), &request).await {
+                // Whoever needs a damaged file gets the second attempt.
+                Ok(Arrival::Stored | Arrival::Damaged) => return Ok(()),
+                Ok(Arrival::Some { .. }) => POLL_PAUSE,
+                Err(refusal) if refusal.is_transient() => AHEAD_RETRY_PAUSE,
+                Err(refusal) => return Err(refusal),
+            };
+            self.clock.sleep(pause).await;
         }
     }
 

@@ -7,6 +7,7 @@
 //! makes the changes that commands ask for.
 
 mod accounts;
+mod ahead;
 mod api;
 mod budget;
 pub mod bundle;
@@ -28,6 +29,7 @@ mod xet;
 use hfcache_base::access;
 
 pub use accounts::AccountNames;
+pub use ahead::copies::copy_next_shards;
 pub use api::{Hub, HubOptions, TIMEOUT_HEADER};
 pub use budget::ClientId;
 pub use cache::add::{Delivered, Unpublished};

@@ -105,6 +105,7 @@ fn serve(
     net.serve(ServiceId::Hub, threads.service(gateway.clone()));
     let gateways = Arc::new(Gateways::new(net, meta, Arc::clone(&clock), &files, root));
     tokio::spawn(Arc::clone(&gateways).register(!config.upstream.is_empty()));
+    tokio::spawn(hfcache_hub::copy_next_shards(&files, root, Arc::clone(&clock)));
     let endpoint =
         |url, tls| Endpoint { url, tls, gateway: Some(gateway), gateways: Some(Arc::clone(&gateways)) };
     let (Some(address), Some(url)) = (config.address()?, config.url()) else {

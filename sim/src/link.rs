@@ -1,4 +1,4 @@
-//! One program reads a cold file over a fast link with a long delay. The files, their read-ahead and the
+//! One program reads a cold file over a fast link with a long delay, and then writes one. The files and the
 //! limits of [`Tuning`] are the real ones. The link is a model, and processors and disks take no time.
 
 use crate::clock::SimClock;
@@ -9,12 +9,13 @@ use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::{CELL, CHUNK_TARGET, GIB, Tuning};
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::{Chunks, Fetched, LocalFile, LocalKey, Space};
-use hfcache_base::{ChunkId, InodeId, Kind, Notes, Result};
+use hfcache_base::{ChunkId, InodeId, Kind, Notes, Result, Scheme};
 use hfcache_files::{Files, FilesOptions, OpenMode, Position, WriteFlags};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
@@ -23,6 +24,9 @@ const GBIT: f64 = 200.0;
 const ROUND_TRIP: Duration = Duration::from_millis(2);
 const HOLDERS: usize = 3;
 const SIZE: u64 = 16 * GIB;
+const WRITTEN: u64 = 2 * GIB;
+/// Until a holder has synced a shard.
+const SYNC: Duration = Duration::from_millis(5);
 /// Everything takes this many times as long, because timers have steps of a millisecond.
 const SLOW_MOTION: u32 = 10;
 
@@ -31,6 +35,9 @@ pub struct LinkUse {
     /// Requested from holders and not yet received.
     pub most_mib_in_flight: usize,
     pub gbit_per_second: f64,
+    /// The same for the writer, with parity.
+    pub most_mib_unsynced: usize,
+    pub written_gbit_per_second: f64,
 }
 
 struct Link {
@@ -38,7 +45,23 @@ struct Link {
     connections: [Semaphore; HOLDERS],
     busy_until: Mutex<Instant>,
     most_in_flight: Mutex<usize>,
+    unsynced: AtomicUsize,
+    most_unsynced: AtomicUsize,
     cell: Bytes,
+}
+
+impl Link {
+    /// When the reply arrives to a call that moves so many bytes.
+    fn call(&self, bytes: usize) -> Instant {
+        let transfer = Duration::from_secs_f64(bytes as f64 * 8e-9 / GBIT);
+        let mut busy_until = self.busy_until.lock();
+        *busy_until = (Instant::now() + ROUND_TRIP * SLOW_MOTION).max(*busy_until) + transfer * SLOW_MOTION;
+        *busy_until
+    }
+}
+
+fn gbit_since(began: Instant, bytes: u64) -> f64 {
+    bytes as f64 * 8e-9 / (began.elapsed() / SLOW_MOTION).as_secs_f64()
 }
 
 #[async_trait]
@@ -49,11 +72,7 @@ impl Chunks for Link {
             let idle: usize = self.connections.iter().map(Semaphore::available_permits).sum();
             let mut most = self.most_in_flight.lock();
             *most = (HOLDERS * Tuning::get().connections - idle).max(*most);
-            let transfer = Duration::from_secs_f64(range.len() as f64 * 8e-9 / GBIT);
-            let mut busy_until = self.busy_until.lock();
-            *busy_until =
-                (Instant::now() + ROUND_TRIP * SLOW_MOTION).max(*busy_until) + transfer * SLOW_MOTION;
-            *busy_until
+            self.call(range.len())
         };
         sleep_until(arrival).await;
         Ok(Fetched { data: self.cell.slice(..range.len()), from_disk: 0, crc: None })
@@ -63,12 +82,19 @@ impl Chunks for Link {
         Ok(Arc::new(Zeros::default()))
     }
 
-    async fn put(&self, _: ChunkId, _: Vec<Bytes>) -> Result<ChunkRef> {
-        Err(Kind::ReadOnly.into())
+    async fn put(&self, id: ChunkId, data: Vec<Bytes>) -> Result<ChunkRef> {
+        let len: usize = data.iter().map(Bytes::len).sum();
+        let shards = len * 3 / 2;
+        // One shard goes to each holder, so all have as many connections in use.
+        let _connection = self.connections[0].acquire().await;
+        self.most_unsynced.fetch_max(self.unsynced.fetch_add(shards, Relaxed) + shards, Relaxed);
+        sleep_until(self.call(shards) + SYNC * SLOW_MOTION).await;
+        self.unsynced.fetch_sub(shards, Relaxed);
+        Ok(ChunkRef { id, len: len as u32, scheme: Scheme { data: 2, parity: 1 }, compressed: None })
     }
 
     fn stage(&self) -> Result<Arc<dyn LocalFile>> {
-        Err(Kind::ReadOnly.into())
+        Ok(Arc::new(Zeros::default()))
     }
 
     fn forget(&self, _: ChunkId) {}
@@ -103,8 +129,8 @@ impl LocalFile for Zeros {
         Ok(())
     }
 
-    fn write_at(&self, _: &[u8], _: u64) -> Result<()> {
-        Err(Kind::ReadOnly.into())
+    fn write_at(&self, data: &[u8], offset: u64) -> Result<()> {
+        self.fill_at(data, offset)
     }
 
     fn set_len(&self, _: u64) -> Result<()> {
@@ -136,10 +162,12 @@ pub async fn measure(in_flight: usize) -> Result<LinkUse> {
         connections: std::array::from_fn(|_| Semaphore::new(Tuning::get().connections)),
         busy_until: Mutex::new(began),
         most_in_flight: Mutex::new(0),
+        unsynced: AtomicUsize::new(0),
+        most_unsynced: AtomicUsize::new(0),
         cell: vec![0; CELL as usize].into(),
     });
     let options = FilesOptions {
-        read_only: true,
+        read_only: false,
         atime: false,
         write_back: None,
         notes: Notes::unread(),
@@ -152,6 +180,19 @@ pub async fn measure(in_flight: usize) -> Result<LinkUse> {
     for at in (0..SIZE).step_by(CELL as usize) {
         bytes += files.read(&handle, at, CELL).await?.size();
     }
-    let gbit_per_second = bytes as f64 * 8e-9 / (began.elapsed() / SLOW_MOTION).as_secs_f64();
-    Ok(LinkUse { most_mib_in_flight: *link.most_in_flight.lock(), gbit_per_second })
+    let gbit_per_second = gbit_since(began, bytes);
+
+    let mode = OpenMode { write: true, ..OpenMode::default() };
+    let handle = files.create(USER, ROOT, b"checkpoint", 0o644, mode, true).await?.1.handle;
+    let began = Instant::now();
+    for at in (0..WRITTEN).step_by(CELL as usize) {
+        files.write(&handle, at, &link.cell, WriteFlags::default()).await?;
+    }
+    files.fsync(&handle).await?;
+    Ok(LinkUse {
+        most_mib_in_flight: *link.most_in_flight.lock(),
+        gbit_per_second,
+        most_mib_unsynced: link.most_unsynced.load(Relaxed) >> 20,
+        written_gbit_per_second: gbit_since(began, WRITTEN * 3 / 2),
+    })
 }

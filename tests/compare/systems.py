@@ -119,9 +119,9 @@ class Cluster:
         table = run(*self.on("reader", "cat", "/proc/self/net/dev"))
         return next(int(line.split()[1]) for line in table.splitlines() if "eth0" in line)
 
-    def peak_bytes(self):
-        """The most memory that a process of the reader has had."""
-        lines = run("cat", *(f"/proc/{pid}/status" for pid in self.processes("reader"))).splitlines()
+    def peak_bytes(self, node="reader"):
+        """The most memory that a process of a node has had."""
+        lines = run("cat", *(f"/proc/{pid}/status" for pid in self.processes(node))).splitlines()
         return max(int(line.split()[1]) * 1024 for line in lines if line.startswith("VmHWM"))
 
     def cpu_seconds(self):
@@ -173,6 +173,7 @@ class Hfcache(Cluster):
     programs = [binary]
     cache = "data/hot"
     client_option = "--no-storage"
+    init_options = []
 
     def hfcache(self, node, *args):
         return run(*self.on(node, self.binary, *args, "--data", self.root / node / "data"))
@@ -181,7 +182,7 @@ class Hfcache(Cluster):
         for node, address in NODES.items():
             options = ["--mount", self.root / "mounts" / node, "--listen", f"{address}:7946", "--no-run"]
             if address == FIRST:
-                self.hfcache(node, "node", "init", *options)
+                self.hfcache(node, "node", "init", *options, *self.init_options)
             else:
                 token = self.hfcache("server1", "token", "create").strip()
                 self.hfcache(node, "node", "join", token, *options, *[self.client_option] * (node in CLIENTS))

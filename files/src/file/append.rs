@@ -75,7 +75,7 @@ impl OpenFile {
         };
         let (pieces, ids, chunks, run) = match inline {
             Some((bytes, run)) => (vec![Piece::Inline(bytes)], Vec::new(), HashSet::new(), run),
-            None => front(self.put_rest().await?)?,
+            None => front(self.put_rest(u64::MAX).await?)?,
         };
         let token = self.env.within(CHUNK_DEADLINE, self.env.meta.chunk_id()).await?;
         Ok(Some(Append { token, pieces, ids, chunks, run, mtime, version }))

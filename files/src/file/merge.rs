@@ -40,6 +40,15 @@ fn worth_it(extents: &[Extent]) -> Option<Range<u64>> {
     found
 }
 
+/// No merge changes the extents before this offset, as long as the file only grows.
+pub(super) fn settled_end(extents: &[Extent]) -> u64 {
+    let end = extents.last().map_or(0, Extent::end);
+    let stays = |extent: &&Extent| {
+        u64::from(extent.len) >= SIZES[SIZES.len() - 1] || end - extent.offset > u64::from(CHUNK_TARGET)
+    };
+    extents.iter().rfind(stays).map_or(0, Extent::end)
+}
+
 impl OpenFile {
     /// Whether bytes were written at least `age` ago and not saved yet, or chunks that this node wrote should be merged.
     pub(crate) fn wants_saving(&self, age: Duration) -> bool {
@@ -104,10 +113,12 @@ mod tests {
     fn grow(step: u64, to: u64) -> (usize, usize, u64) {
         let (mut extents, mut most, mut written) = (Vec::new(), 0, 0);
         for offset in (0..to).step_by(step as usize) {
+            let settled = settled_end(&extents);
             extents.push(extent(offset, step));
             written += step;
             if let Some(range) = worth_it(&extents) {
                 assert!(range.end - range.start <= u64::from(CHUNK_TARGET));
+                assert!(range.start >= settled);
                 extents.retain(|e| e.offset < range.start);
                 written += range.end - range.start;
                 extents.push(extent(range.start, range.end - range.start));

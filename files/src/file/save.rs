@@ -26,6 +26,8 @@ const WITH_ATTR_MAX: u64 = 1 << 20;
 
 /// What there is to save.
 struct Start {
+    /// Bytes from this offset on stay unsaved.
+    limit: Option<u64>,
     data: IntervalSet,
     holes: Vec<Range<u64>>,
     size: u64,
@@ -34,6 +36,12 @@ struct Start {
     version: u64,
     /// The whole file, if it is small enough for the inode.
     inline: Option<Vec<u8>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    All,
+    Windows,
 }
 
 /// Stored pieces, by number, with the extents that will refer to them.
@@ -68,6 +76,18 @@ impl OpenFile {
         }
     }
 
+    /// Saves up to the window that a sequential writer is filling, so that this still becomes one chunk.
+    pub(crate) async fn save_windows(self: &Arc<Self>) -> Result<()> {
+        let _one_at_a_time = self.commit.lock().await;
+        self.env.writable()?;
+        self.save_unsaved(None, Scope::Windows).await?;
+        if let Some(written) = &mut self.state.lock().written {
+            // A background save would split that window.
+            *written = self.env.clock.now();
+        }
+        Ok(())
+    }
+
     /// An error of an earlier write or save that nobody was told.
     pub(crate) fn take_error(&self) -> Option<Kind> {
         self.state.lock().error.take()
@@ -100,7 +120,7 @@ impl OpenFile {
             return Ok(None);
         }
         self.env.writable()?;
-        let saved = self.save_unsaved(set).await;
+        let saved = self.save_unsaved(set, Scope::All).await;
         if saved.is_err() {
             let mut state = self.state.lock();
             state.written = written.or(state.written);
@@ -145,7 +165,7 @@ impl OpenFile {
         unsaved.data.bytes()
     }
 
-    async fn save_unsaved(self: &Arc<Self>, set: Option<&SetAttr>) -> Result<Option<Attr>> {
+    async fn save_unsaved(self: &Arc<Self>, set: Option<&SetAttr>, scope: Scope) -> Result<Option<Attr>> {
         for tries in 0.. {
             if !self.state.lock().may_be_committed() {
                 self.refresh_unless_committing().await?;
@@ -154,14 +174,14 @@ impl OpenFile {
                 self.save_append().await?;
                 break;
             }
-            let Some(start) = self.begin_save(tries < INLINE_TRIES)? else { break };
+            let Some(start) = self.begin_save(tries < INLINE_TRIES, scope)? else { break };
             let mut saved = Saved::default();
             let result = match &start.inline {
                 Some(bytes) => self.commit_inline(&start, bytes.clone(), set, &mut saved).await,
                 None => self.commit_chunks(&start, set, &mut saved).await,
             };
             let result = result.map(|()| saved.attr.clone());
-            self.end_save(&start, saved, result.is_ok());
+            self.end_save(&start, saved, result.is_ok() && start.limit.is_none());
             match result {
                 // Others changed the bytes around the written ones: rebuild the file from its current content.
                 Err(e) if e.kind() == Kind::Changed && start.inline.is_some() => self.stale.mark(),
@@ -178,12 +198,17 @@ impl OpenFile {
     }
 
     /// Starts a save: later writes are not part of it.
-    fn begin_save(&self, may_inline: bool) -> Result<Option<Start>> {
+    fn begin_save(&self, may_inline: bool, scope: Scope) -> Result<Option<Start>> {
         let mut state = self.state.lock();
         let (committed, mtime) = (Arc::clone(&state.committed), state.mtime);
         let Some(unsaved) = state.unsaved.as_mut().filter(|u| !u.is_clean()) else { return Ok(None) };
-        let size = committed.size().max(unsaved.end);
+        let limit = unsaved.open_window().filter(|_| scope == Scope::Windows);
+        if limit.is_some_and(|limit| unsaved.data.within(&(0..limit)).is_empty()) {
+            return Ok(None);
+        }
+        let size = committed.size().max(limit.unwrap_or(unsaved.end));
         let mut start = Start {
+            limit,
             data: unsaved.data.clone(),
             holes: unsaved.holes.iter().collect(),
             size,
@@ -281,7 +306,8 @@ impl OpenFile {
         set: Option<&SetAttr>,
         saved: &mut Saved,
     ) -> Result<()> {
-        let mut pieces = self.put_rest().await?;
+        // What was written past the end since the start would be stored again by the next save.
+        let mut pieces = self.put_rest(start.limit.unwrap_or_else(|| start.data.end())).await?;
         pieces.sort_by_key(|(_, extents)| extents.first().map(|e| e.offset));
         let mut left = VecDeque::from(pieces);
         let mut holes = start.holes.as_slice();
@@ -335,18 +361,19 @@ impl OpenFile {
         }
     }
 
-    /// Stores everything not stored yet and waits for it. Returns all pieces with their extents.
-    pub(super) async fn put_rest(self: &Arc<Self>) -> Result<Stored> {
+    /// Stores everything before `limit` that is not stored yet, and waits for it. Returns the pieces with their
+    /// extents.
+    pub(super) async fn put_rest(self: &Arc<Self>, limit: u64) -> Result<Stored> {
         let mut again = true;
         loop {
             let (jobs, wanted) = {
                 let mut state = self.state.lock();
                 state.put_error = None;
                 let Some(unsaved) = state.unsaved.as_mut() else { return Ok(Vec::new()) };
-                let groups = unsaved.unput();
+                let groups = unsaved.unput(limit);
                 let ids: Vec<u64> = groups.into_iter().map(|ranges| unsaved.add_piece(ranges)).collect();
                 let jobs: Vec<PutJob> = ids.iter().filter_map(|id| PutJob::new(unsaved, *id)).collect();
-                let wanted: Vec<u64> = unsaved.pieces.keys().copied().collect();
+                let wanted = unsaved.pieces_before(limit);
                 unsaved.close_save();
                 (jobs, wanted)
             };

@@ -3,10 +3,10 @@
 
 use super::{OpenFile, State};
 use crate::env::trash::{Growth, ROUNDS_MAX};
-use crate::env::{CHUNK_DEADLINE, log_unsaved};
+use crate::env::{CHUNK_DEADLINE, log_unsaved, puts_per_file};
 use crate::unsaved::{AppendCommit, Stage, Unsaved, Writing};
 use bytes::Bytes;
-use hfcache_base::limits::{FILE_SIZE_MAX, WRITER_CHUNKS_IN_FLIGHT};
+use hfcache_base::limits::FILE_SIZE_MAX;
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::{Backoff, Kind, Result, blocking};
 use std::ops::Range;
@@ -64,7 +64,7 @@ impl State {
     fn next_jobs(&mut self) -> Vec<PutJob> {
         let mut jobs = Vec::new();
         if let Some(unsaved) = &mut self.unsaved {
-            while unsaved.putting < WRITER_CHUNKS_IN_FLIGHT {
+            while unsaved.putting < puts_per_file() {
                 let Some(id) = unsaved.next_window() else { break };
                 jobs.extend(PutJob::new(unsaved, id));
             }
@@ -199,9 +199,8 @@ impl OpenFile {
         let env = &self.env;
         let _mine = self.slots.acquire().await;
         let _all = env.puts.acquire().await;
-        let read = move || -> Result<Vec<Bytes>> {
-            job.ranges.iter().map(|r| job.stage.read(r).map(Bytes::from)).collect()
-        };
+        let read =
+            move || -> Result<Vec<Bytes>> { job.ranges.iter().map(|r| job.stage.read_pooled(r)).collect() };
         let data = blocking::run_in(&env.runtime, read).await.map_err(|e| e.context("read staging file"))?;
         let mut backoff = Backoff::new(env.clock.as_ref(), CHUNK_DEADLINE);
         let mut id = None;

@@ -2,6 +2,7 @@
 
 mod data_and_names;
 mod faults;
+mod follow;
 mod huggingface;
 mod passthrough;
 mod random;

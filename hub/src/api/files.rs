@@ -88,9 +88,14 @@ impl Hub {
             // To continue a download, clients leave the end open.
             let is_picking = text(head, RANGE).is_some_and(|asked| !asked.ends_with('-'))
                 && range.end - start < relay.wanted.file.size;
-            *response.body_mut() = HubBody::Right(
-                relay.send(range, is_picking, self.deadline(), move || damaged.add(&etag)).await?,
-            );
+            let demand = if is_picking { None } else { Some(self.demands.add(&relay).await?) };
+            let on_damage = move || {
+                // The transfer owns this closure, so the demand lasts as long.
+                drop(demand);
+                damaged.add(&etag);
+            };
+            *response.body_mut() =
+                HubBody::Right(relay.send(range, is_picking, self.deadline(), on_damage).await?);
             downloaded(start);
         }
         Ok(response)

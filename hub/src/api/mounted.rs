@@ -63,6 +63,8 @@ impl Hub {
             let (repo, commit) = self.try_revision(asker, id, revision).await?;
             match self.locate(&repo, &commit, path, asker).await {
                 Ok(Located::Upstream(relay)) if !only_looks && moves <= MOVES_MAX => {
+                    let demand = self.demands.add(&relay).await?;
+                    let copying = demand.copy(&relay.wanted.file);
                     // After a conflict, the commit was removed meanwhile, and is looked up again.
                     if let Err(why) = relay.gateways.store(&relay.wanted, deadline).await
                         && why.status != StatusCode::CONFLICT
@@ -76,12 +78,16 @@ impl Hub {
                         // Other errors would make clients wait for half a minute, and then take the file for optional.
                         return Err(if why.is_hidden() { why } else { missing.because(&why) }.shown());
                     }
+                    copying.catch_up().await;
                     moves += 1;
                 }
                 Ok(Located::Upstream(_)) if !only_looks => {
                     return Err(Refusal::not_held(&repo.id, path, false).shown());
                 }
                 Ok(located) => {
+                    if !only_looks && moves == 0 {
+                        self.demands.renew(&repo.id, &commit, path);
+                    }
                     let mut response = self.send(&repo, &commit, path, located, asker).await?;
                     self.warn_if_behind(&repo, revision, &mut response).await;
                     return Ok(response);

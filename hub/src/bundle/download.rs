@@ -142,10 +142,9 @@ impl Downloader {
             file,
             is_background: false,
         };
-        let (mut pieces, mut batch) =
-            (Pieces::start(Arc::new(source), done..size).await.map_err(failure)?, Vec::new());
+        let mut pieces = Pieces::start(Arc::new(source), done..size).await.map_err(failure)?;
         loop {
-            pieces.next(&mut batch).await.map_err(failure)?;
+            let batch = pieces.next().await.map_err(failure)?;
             if batch.is_empty() {
                 break;
             }

@@ -8,19 +8,25 @@ use crate::cache::cluster::store::Store;
 use crate::cache::io::Locked;
 use crate::cache::repo::Repo;
 use crate::http::refusal::Refusal;
-use crate::layout::etag::Naming;
+use crate::layout::etag::{BlobHash, Naming};
 use crate::layout::paths::RepoLock;
 use crate::space::CacheSpace;
 use crate::space::needs::refusal_of;
+use crate::threads::compute;
 use bytes::Bytes;
+use futures::future::try_join;
+use hfcache_base::limits::CHUNK_TARGET;
 use hfcache_base::{Error, Result};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-/// Another gateway can continue from what was saved. This is the size of a chunk.
-const SAVE_EVERY: u64 = 16 << 20;
+const CHUNK: u64 = CHUNK_TARGET as u64;
+/// Each save is an entry in the log, and makes all waiting nodes read the list of chunks.
+const SAVE_INTERVAL_MIN: Duration = Duration::from_millis(200);
+/// More bytes are worth another thread, which hashes them while they are written.
+const HASHED_IN_PLACE_MAX: usize = 128 << 10;
 /// How long a client that has the lock of a blob may write nothing. Shorter than the patience of clients.
 const CLIENT_SILENCE_MAX: Duration = Duration::from_secs(3);
 /// Files outside of the cache reserve nothing, and may take the space. How often to make room again then, and the
@@ -149,41 +155,75 @@ async fn is_downloaded(
         return Ok(false);
     }
     // First, so that the saved part is not hashed at each attempt during an outage.
-    let mut pieces = Pieces::start(Arc::clone(source), draft.len()..size).await?;
-    let (content, mut done) = (draft.content(), 0);
-    while done < draft.len() {
-        let parts = content.read(done, (draft.len() - done).min(SAVE_EVERY)).await?;
-        parts.iter().for_each(|part| hash.update(part));
-        match parts.iter().map(Bytes::len).sum::<usize>() {
-            0 => return Ok(false),
-            read => done += read as u64,
+    let pieces = Pieces::start(Arc::clone(source), draft.len()..size).await?;
+    let content = draft.content();
+    let mut hashed = 0;
+    while hashed < draft.len() {
+        let parts = content.read(hashed, (draft.len() - hashed).min(CHUNK)).await?;
+        if parts.iter().all(Bytes::is_empty) {
+            return Ok(false);
+        }
+        for part in parts {
+            hashed += part.len() as u64;
+            hash = add_to_hash(hash, part).await?;
         }
     }
-    let arrived = |done| {
-        report.send_modify(|progress| (progress.done, progress.content) = (done, Some(content.clone())))
+    report.send_modify(|progress| {
+        progress.done = hashed;
+        progress.content = Some(Arc::clone(&content));
+    });
+    let hash = tokio::select! {
+        hash = receive(pieces, draft, hash, size, report) => hash?,
+        Err(error) = save_behind(&content, report.subscribe()) => return Err(error.into()),
     };
-    arrived(done);
-    let (mut batch, mut saved) = (Vec::new(), done);
+    Ok(draft.len() == size && hash.finish() == etag)
+}
+
+/// Hashes and writes the rest of the file.
+async fn receive(
+    mut pieces: Pieces,
+    draft: &mut Draft,
+    mut hash: BlobHash,
+    size: u64,
+    report: &watch::Sender<Progress>,
+) -> Result<BlobHash, Trouble> {
     let began = Instant::now();
-    let resumed_at = done;
+    let resumed_at = draft.len();
     loop {
         let asked = Instant::now();
-        pieces.next(&mut batch).await?;
-        let is_trickle = asked.elapsed() > SLOW_WAIT && (batch.len() as u64) < SLOW_RATE / 8;
-        if batch.is_empty() {
-            return Ok(done == size && hash.finish() == etag);
+        let batch = pieces.next().await?;
+        let len = batch.len() as u64;
+        if len == 0 {
+            return Ok(hash);
         }
-        hash.update(&batch);
-        draft.append(&batch).await?;
-        done = draft.len();
-        arrived(done);
-        metrics::counter!("hfcache_hub_downloaded_bytes_total").increment(batch.len() as u64);
-        if done / SAVE_EVERY > saved / SAVE_EVERY {
-            content.save().await?;
-            saved = done;
-        }
+        let is_trickle = asked.elapsed() > SLOW_WAIT && len < SLOW_RATE / 8;
+        (hash, ()) = try_join(add_to_hash(hash, batch.clone()), draft.append_bytes(batch)).await?;
+        let done = draft.len();
+        report.send_modify(|progress| progress.done = done);
+        metrics::counter!("hfcache_hub_downloaded_bytes_total").increment(len);
         if is_trickle && done < size && done - resumed_at < began.elapsed().as_secs() * SLOW_RATE {
             tokio::time::sleep(SLOW_PAUSE).await;
         }
     }
+}
+
+async fn add_to_hash(mut hash: BlobHash, bytes: Bytes) -> Result<BlobHash> {
+    let is_small = bytes.len() <= HASHED_IN_PLACE_MAX;
+    let add = move || {
+        hash.update(&bytes);
+        hash
+    };
+    if is_small { Ok(add()) } else { compute(add).await }
+}
+
+/// Saves complete chunks while the download goes on. Waiting nodes copy them, and another gateway can continue there.
+async fn save_behind(content: &Content, mut progress: watch::Receiver<Progress>) -> Result<()> {
+    let mut saved = progress.borrow().done;
+    while progress.wait_for(|now| now.done / CHUNK > saved / CHUNK).await.is_ok() {
+        saved = progress.borrow().done;
+        let pause = tokio::time::sleep(SAVE_INTERVAL_MIN);
+        content.save_chunks().await?;
+        pause.await;
+    }
+    Ok(())
 }

@@ -15,6 +15,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use hfcache_base::Result;
 use serde::{Deserialize, Serialize};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -22,6 +23,8 @@ use tokio::time::timeout;
 
 /// How long a call waits for bytes. Shorter than the patience of clients.
 const WAIT_MAX: Duration = Duration::from_secs(4);
+/// How long read-ahead continues after a call. The node that asks has waited for its clients already.
+const AHEAD_LINGER: Duration = Duration::from_secs(2);
 
 /// A file that a gateway is downloading.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,19 +38,21 @@ pub struct Download {
 /// A download in progress. If it ends because nobody waits, the next one continues it.
 pub(crate) struct Fetch {
     pub(super) source: Arc<Source>,
-    /// Who has asked for it, in order.
+    /// Who has asked for it, in order. Empty while it is only read ahead.
     users: watch::Sender<Vec<Uid>>,
     progress: watch::Receiver<Progress>,
     interest: Interest,
 }
 
 impl Fetch {
-    /// Starts a download as soon as one of its users gets a slot. `over` is called at its end.
+    /// Starts a download as soon as one of its users gets a slot, or at once with a slot for read-ahead. `over` is
+    /// called at its end.
     pub(crate) fn start(
         store: Store,
         space: Arc<CacheSpace>,
         source: Source,
         slots: Slots,
+        ahead: Option<Slot>,
         over: impl FnOnce(&Result<(), Trouble>) + Send + 'static,
     ) -> Self {
         let (report, progress) = watch::channel(Progress::default());
@@ -57,9 +62,15 @@ impl Fetch {
         let fetch = Self { source: Arc::clone(&source), users, progress, interest: interest.clone() };
         tokio::spawn(async move {
             let in_turn = async {
-                let _slot = first_slot(&slots, asking).await;
                 let store = store.for_one_task();
-                while_listed(&store, &source, download(&store, &space, &source, &report)).await
+                let mut work =
+                    pin!(while_listed(&store, &source, download(&store, &space, &source, &report)));
+                let _slot = tokio::select! {
+                    slot = first_slot(&slots, asking) => slot,
+                    end = &mut work, if ahead.is_some() => return end,
+                };
+                drop(ahead);
+                work.await
             };
             let end = interest.run(in_turn).await;
             let WantedFile { repo, path, size, .. } = &source.file;
@@ -67,6 +78,9 @@ impl Fetch {
                 Ok(()) => tracing::info!(repo, path, bytes = size, "downloaded file"),
                 Err(Trouble::Damaged) => {
                     tracing::warn!(repo, path, "downloaded file has a wrong hash; it was removed")
+                }
+                Err(Trouble::Refused(refusal)) if !source.upstream.window.is_awaited() => {
+                    tracing::info!(repo, path, reason = refusal.message, "stopped reading ahead")
                 }
                 Err(Trouble::Refused(refusal)) => {
                     tracing::warn!(repo, path, error = refusal.message, "download file")
@@ -81,6 +95,7 @@ impl Fetch {
     pub(super) fn add_user(&self, uid: Uid) {
         if !self.has_user(uid) {
             self.users.send_modify(|users| users.push(uid));
+            self.source.upstream.window.set_awaited();
         }
     }
 
@@ -100,6 +115,16 @@ impl Fetch {
     /// Waits for bytes after `offset` and returns at most `max` of them.
     pub(crate) async fn read(&self, offset: u64, max: u32, damages: u32) -> Result<(Reply, Bytes), Refusal> {
         let _waiting = self.interest.show();
+        self.next(offset, max, damages).await
+    }
+
+    /// Keeps the download going for a node that reads ahead, and tells it the progress.
+    pub(super) async fn watch(&self, damages: u32) -> Result<(Reply, Bytes), Refusal> {
+        let _waiting = self.interest.show_with(AHEAD_LINGER);
+        self.next(0, 0, damages).await
+    }
+
+    async fn next(&self, offset: u64, max: u32, damages: u32) -> Result<(Reply, Bytes), Refusal> {
         // The last byte has to wait until the hash is checked, so that nobody takes a damaged file for complete.
         let readable = |progress: &Progress| progress.done.min(self.source.file.size.saturating_sub(1));
         let mut progress = self.progress.clone();

@@ -7,28 +7,46 @@ use hyper::StatusCode;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 
 /// How long work continues while nobody waits for it. Clients that have lost their patience try again within 8 seconds.
 const LINGER: Duration = Duration::from_secs(10);
 
-/// How many wait for some work.
+#[derive(Clone, Copy, Default)]
+struct Waiters {
+    count: usize,
+    /// Until when those who have gone may come back.
+    until: Option<Instant>,
+}
+
+/// Who waits for some work.
 #[derive(Clone, Default)]
-pub(crate) struct Interest(watch::Sender<usize>);
+pub(crate) struct Interest(watch::Sender<Waiters>);
 
 /// One of them.
-pub(crate) struct Waiting(Interest);
+pub(crate) struct Waiting {
+    interest: Interest,
+    linger: Duration,
+}
 
 impl Drop for Waiting {
     fn drop(&mut self) {
-        self.0.0.send_modify(|count| *count -= 1);
+        self.interest.0.send_modify(|waiters| {
+            waiters.count -= 1;
+            waiters.until = waiters.until.max(Some(Instant::now() + self.linger));
+        });
     }
 }
 
 impl Interest {
     pub(crate) fn show(&self) -> Waiting {
-        self.0.send_modify(|count| *count += 1);
-        Waiting(self.clone())
+        self.show_with(LINGER)
+    }
+
+    /// For one who comes back within `linger`, or never.
+    pub(crate) fn show_with(&self, linger: Duration) -> Waiting {
+        self.0.send_modify(|waiters| waiters.count += 1);
+        Waiting { interest: self.clone(), linger }
     }
 
     /// Does the work as long as somebody wants it. Also returns if it panics, so that nobody waits for it in vain.
@@ -48,8 +66,9 @@ impl Interest {
 
     async fn lost(&self) {
         let mut waiting = self.0.subscribe();
-        while waiting.wait_for(|count| *count == 0).await.is_ok()
-            && timeout(LINGER, waiting.changed()).await.is_ok()
-        {}
+        while let Ok(until) = waiting.wait_for(|now| now.count == 0).await.map(|now| now.until)
+            && timeout_at(until.unwrap_or_else(|| Instant::now() + LINGER), waiting.changed()).await.is_ok()
+        {
+        }
     }
 }

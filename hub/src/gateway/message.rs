@@ -17,6 +17,8 @@ pub(crate) const PREVIEW_SINCE: u8 = 9;
 pub(crate) const CHECK_SINCE: u8 = 10;
 /// The same for [`Request::Downloads`].
 pub(crate) const DOWNLOADS_SINCE: u8 = 11;
+/// The same for [`Request::FetchAhead`].
+pub(crate) const AHEAD_SINCE: u8 = 11;
 
 /// For whom a call is made. This is its body, which older gateways ignore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -56,6 +58,8 @@ pub(crate) enum Request {
     Check { repo: String, revision: String },
     /// The body of the reply has a list of [`Running`], as JSON.
     Downloads,
+    /// Like `Fetch` without bytes, for a file that nobody waits for yet.
+    FetchAhead { token: Option<Token>, file: WantedFile },
 }
 
 impl Request {
@@ -235,6 +239,7 @@ mod tests {
             Request::PassOn { question: page(RepoList::Discussions), token: None },
             Request::Check { repo: "a".into(), revision: "b".into() },
             Request::Downloads,
+            Request::FetchAhead { token: None, file: file() },
         ];
         golden.writes("requester", &Requester { uid: Some(7), is_background: true });
         assert!(!format!("{requests:?}").contains("hf_a"), "tokens are never logged");

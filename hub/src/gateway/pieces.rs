@@ -3,11 +3,13 @@
 use super::message::WantedFile;
 use super::upstream::Upstream;
 use super::upstream::content::Opened;
+use super::upstream::window::{PIECE_MAX, WindowShare, window_size};
 use crate::http::refusal::Refusal;
 use crate::layout::repo_id::RepoId;
 use crate::slots::Slot;
 use bytes::Bytes;
 use futures::StreamExt;
+use hfcache_base::buffer::Buffer;
 use hyper::StatusCode;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -18,10 +20,7 @@ use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Ranges downloaded at a time, per file. They are in memory until it is their turn.
-const AT_ONCE: usize = 8;
 const PIECE_MIN: u64 = 4 << 20;
-const PIECE_MAX: u64 = 8 << 20;
 /// Reads from the network that may wait for the writer, if a range has no slot for its memory.
 const BACKLOG: usize = 2;
 const PAUSE_MIN: Duration = Duration::from_millis(300);
@@ -30,8 +29,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(8);
 const WRONG_MAX: u32 = 5;
 /// How long a new download tries to connect. Its clients have no response yet.
 const CONNECT_TIME: Duration = Duration::from_millis(500);
-/// Bytes to return at a time, if there are so many.
-const BATCH: usize = 1 << 20;
+/// Batches end at multiples of this if enough has arrived. A local copy then gets their checksums without reading.
+const BATCH: u64 = 1 << 20;
 
 type Arrived = Result<Bytes, Refusal>;
 
@@ -44,12 +43,22 @@ pub(crate) struct Source {
     pub(crate) is_background: bool,
 }
 
+/// A range that was asked for. It is in memory until it is its turn.
+struct Running {
+    arrived: Receiver<Arrived>,
+    _share: WindowShare,
+    _slot: Option<Slot>,
+}
+
 pub(crate) struct Pieces {
     source: Arc<Source>,
     /// What nobody downloads yet.
     left: Range<u64>,
     piece: u64,
-    running: VecDeque<(Receiver<Arrived>, Option<Slot>)>,
+    /// Where the next batch begins, and the bytes that the last one has left for it.
+    offset: u64,
+    rest: Bytes,
+    running: VecDeque<Running>,
     tasks: JoinSet<()>,
 }
 
@@ -57,11 +66,20 @@ impl Pieces {
     /// Begins with one request, to see whether the server supports ranges.
     pub(crate) async fn start(source: Arc<Source>, range: Range<u64>) -> Result<Self, Refusal> {
         let piece = (source.file.size / 256).clamp(PIECE_MIN, PIECE_MAX);
-        let mut pieces = Self { source, left: range, piece, running: VecDeque::new(), tasks: JoinSet::new() };
+        let mut pieces = Self {
+            source,
+            offset: range.start,
+            rest: Bytes::new(),
+            left: range,
+            piece,
+            running: VecDeque::new(),
+            tasks: JoinSet::new(),
+        };
         if pieces.left.is_empty() {
             return Ok(pieces);
         }
         let first = pieces.next_range();
+        let share = pieces.source.upstream.window.acquire(first.end - first.start).await;
         let mut retries = Retries::new();
         let opened = loop {
             match pieces.source.open(&first).await {
@@ -73,7 +91,7 @@ impl Pieces {
             }
         };
         let first = if opened.is_part { first } else { pieces.left.clone() };
-        pieces.launch(first, Some(opened), None);
+        pieces.launch(first, Some(opened), share, None);
         Ok(pieces)
     }
 
@@ -81,10 +99,30 @@ impl Pieces {
         self.left.start..self.left.end.min(self.left.start + self.piece)
     }
 
-    fn launch(&mut self, range: Range<u64>, opened: Option<Opened>, slot: Option<Slot>) {
+    /// Asks for as many ranges as the window and the memory allow, and at least for one.
+    async fn launch_more(&mut self) {
+        let upstream = Arc::clone(&self.source.upstream);
+        while (self.running.len() as u64) < window_size() / self.piece && !self.left.is_empty() {
+            let range = self.next_range();
+            let share = match upstream.window.try_acquire(range.end - range.start) {
+                Some(share) => share,
+                None if self.running.is_empty() => upstream.window.acquire(range.end - range.start).await,
+                None => return,
+            };
+            // Read-ahead takes no memory from those who wait. The window bounds its own.
+            let slot = if share.is_awaited { upstream.slot_ahead() } else { None };
+            if share.is_awaited && slot.is_none() && !self.running.is_empty() {
+                return;
+            }
+            self.launch(range, None, share, slot);
+        }
+    }
+
+    fn launch(&mut self, range: Range<u64>, opened: Option<Opened>, share: WindowShare, slot: Option<Slot>) {
         self.left.start = range.end;
-        let (send, receive) = channel(if slot.is_some() { Semaphore::MAX_PERMITS } else { BACKLOG });
-        self.running.push_back((receive, slot));
+        let has_memory = opened.is_none() && (slot.is_some() || !share.is_awaited);
+        let (send, arrived) = channel(if has_memory { Semaphore::MAX_PERMITS } else { BACKLOG });
+        self.running.push_back(Running { arrived, _share: share, _slot: slot });
         let source = Arc::clone(&self.source);
         while self.tasks.try_join_next().is_some() {}
         self.tasks.spawn(async move {
@@ -95,32 +133,47 @@ impl Pieces {
         });
     }
 
-    /// Replaces `batch` by the next bytes. It is empty at the end.
-    pub(crate) async fn next(&mut self, batch: &mut Vec<u8>) -> Result<(), Refusal> {
-        batch.clear();
+    /// The next bytes. They are empty at the end.
+    pub(crate) async fn next(&mut self) -> Result<Bytes, Refusal> {
         loop {
-            while self.running.len() < AT_ONCE && !self.left.is_empty() {
-                let slot = self.source.upstream.slot_ahead();
-                if slot.is_none() && !self.running.is_empty() {
-                    break;
+            self.launch_more().await;
+            let Some(first) = self.running.front_mut() else { return Ok(Bytes::new()) };
+            if self.rest.is_empty() {
+                let Some(part) = first.arrived.recv().await else {
+                    self.running.pop_front();
+                    continue;
+                };
+                self.rest = part?;
+            }
+            let room = (BATCH - self.offset % BATCH) as usize;
+            let mut parts = Vec::new();
+            let mut len = 0;
+            while len < room && !self.rest.is_empty() {
+                let part = self.rest.split_to(self.rest.len().min(room - len));
+                len += part.len();
+                parts.push(part);
+                if self.rest.is_empty() {
+                    self.rest = first.arrived.try_recv().ok().transpose()?.unwrap_or_default();
                 }
-                self.launch(self.next_range(), None, slot);
             }
-            let Some((first, _)) = self.running.front_mut() else { return Ok(()) };
-            let Some(arrived) = first.recv().await else {
-                self.running.pop_front();
-                continue;
-            };
-            batch.extend_from_slice(&arrived?);
-            while batch.len() < BATCH
-                && let Ok(arrived) = first.try_recv()
-            {
-                batch.extend_from_slice(&arrived?);
-            }
+            self.offset += len as u64;
             self.source.upstream.set_fault(None);
-            return Ok(());
+            return Ok(join(&parts, len));
         }
     }
+}
+
+fn join(parts: &[Bytes], len: usize) -> Bytes {
+    if let [only] = parts {
+        return only.clone();
+    }
+    let mut joined = Buffer::take(len);
+    let mut at = 0;
+    for part in parts {
+        joined[at..at + part.len()].copy_from_slice(part);
+        at += part.len();
+    }
+    joined.into_bytes()
 }
 
 /// The attempts since the last progress.

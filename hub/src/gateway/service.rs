@@ -40,8 +40,10 @@ use tokio::time::timeout;
 
 /// Most downloads of large files at a time, and most of small ones.
 const FETCHES_MAX: usize = 64;
+/// The same for files that nobody waits for yet.
+const AHEAD_FETCHES_MAX: usize = 12;
 const SMALL_FILE_MAX: u64 = 16 << 20;
-/// Each needs about four. So both kinds together use at most a tenth.
+/// Each needs about four. So all kinds together use less than a sixth.
 const DESCRIPTORS_PER_FETCH: u64 = 80;
 /// Most downloads including those that wait for their turn. One user gets at most half of what the others leave.
 const QUEUED_MAX: usize = 10_000;
@@ -72,6 +74,7 @@ pub struct Gateway {
     fetches: Mutex<HashMap<String, Arc<Fetch>>>,
     large_slots: Slots,
     small_slots: Slots,
+    ahead_slots: Slots,
     resolving: Mutex<HashMap<String, (Resolving, Interest)>>,
     space: Arc<CacheSpace>,
     /// How often each blob was damaged, and when last.
@@ -90,7 +93,7 @@ impl Gateway {
         let rules = Rules::new(&upstream.as_ref().map(|options| options.rules.clone()).unwrap_or_default())?;
         let upstream = upstream.map(Upstream::new).transpose()?;
         let store = Store::new(files, root);
-        let slots = || Slots::new(within_descriptors(FETCHES_MAX, DESCRIPTORS_PER_FETCH));
+        let slots = |most| Slots::new(within_descriptors(most, DESCRIPTORS_PER_FETCH));
         Ok(Arc::new_cyclic(|me| Self {
             me: me.clone(),
             upstream,
@@ -98,8 +101,9 @@ impl Gateway {
             rules,
             store,
             fetches: Mutex::default(),
-            large_slots: slots(),
-            small_slots: slots(),
+            large_slots: slots(FETCHES_MAX),
+            small_slots: slots(FETCHES_MAX),
+            ahead_slots: slots(AHEAD_FETCHES_MAX),
             resolving: Mutex::default(),
             space,
             damaged: Mutex::default(),
@@ -214,6 +218,7 @@ impl Gateway {
     ) -> Result<Answer, Refusal> {
         let repo = file.check()?;
         let Requester { uid, is_background } = requester.unwrap_or_default();
+        let is_awaited = upstream.window.is_awaited();
         let damages = self.damaged.lock().get(&key(&repo, &file)).map_or(0, |(times, _)| *times);
         if seen.is_some_and(|seen| seen != damages) {
             return Ok(answer(&Reply::Damaged));
@@ -228,6 +233,9 @@ impl Gateway {
         let upstream = Arc::clone(&source.upstream);
         let read = async {
             let fetch = self.join(source, uid).await?;
+            if !is_awaited {
+                return fetch.watch(damages).await;
+            }
             match fetch.read(offset, max, damages).await {
                 // The budget of updates does not apply to a job, whose next call starts its own download.
                 Err(refusal) if refusal.is_full() && fetch.source.is_background && !is_background => {
@@ -240,7 +248,9 @@ impl Gateway {
             }
         };
         let read = read.await;
-        if let Err(refusal) = &read {
+        if let Err(refusal) = &read
+            && is_awaited
+        {
             behind::refused(&self.store.repo(&repo), &file, refusal).await;
         }
         let (reply, body) = read?;
@@ -249,7 +259,7 @@ impl Gateway {
         if matches!(reply, Reply::Stored) && !repo.has_file(&file.commit, &file.path).await? {
             link(&repo, &file).await?;
         }
-        if matches!(reply, Reply::Stored) && !is_background {
+        if matches!(reply, Reply::Stored) && is_awaited && !is_background {
             self.fetch_card(upstream, repo.id, file.commit, uid);
         }
         Ok(Answer { head: wire::encode(&reply).into(), body })
@@ -280,6 +290,8 @@ impl Gateway {
         if !self.fetches.lock().contains_key(&key) {
             self.rules.check(repo, &self.about(upstream, repo, &file.commit).await?, Some(&file.path))?;
         }
+        let is_awaited = upstream.window.is_awaited();
+        let mut ahead = None;
         let mut fetches = self.fetches.lock();
         if !fetches.contains_key(&key) {
             if fetches.len() + fetches.values().filter(|fetch| fetch.has_user(uid)).count() >= QUEUED_MAX {
@@ -288,6 +300,10 @@ impl Gateway {
             }
             if let Some(refusal) = self.refuse_damaged(&key, file) {
                 return Err(refusal);
+            }
+            if !is_awaited {
+                let slot = self.ahead_slots.try_acquire(uid);
+                ahead = Some(slot.ok_or_else(|| Refusal::busy("too many files are read ahead"))?);
             }
         }
         let slots = if file.size <= SMALL_FILE_MAX { &self.small_slots } else { &self.large_slots };
@@ -298,9 +314,18 @@ impl Gateway {
                     me.ended(&key, end);
                 }
             };
-            Arc::new(Fetch::start(self.store.clone(), Arc::clone(&self.space), source, slots.clone(), over))
+            Arc::new(Fetch::start(
+                self.store.clone(),
+                Arc::clone(&self.space),
+                source,
+                slots.clone(),
+                ahead,
+                over,
+            ))
         });
-        fetch.add_user(uid);
+        if is_awaited {
+            fetch.add_user(uid);
+        }
         Ok(Arc::clone(fetch))
     }
 
@@ -369,6 +394,9 @@ impl Service for Gateway {
             }
             Request::FetchWith { token, file, damages, offset, max } => {
                 self.fetch(with(Some(token)), requester, file, damages, (offset, max)).await
+            }
+            Request::FetchAhead { token, file } => {
+                self.fetch(with(token).for_read_ahead(), requester, file, None, (0, 0)).await
             }
             Request::Fetch { file, damages, offset, max } => {
                 self.fetch(upstream, requester, file, damages, (offset, max)).await

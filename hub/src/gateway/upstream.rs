@@ -3,6 +3,7 @@
 pub(crate) mod content;
 mod memory;
 mod questions;
+pub(super) mod window;
 
 use super::deadline::DOWNLOAD_TIMEOUT;
 use super::resolver::LikeThisMachine;
@@ -26,6 +27,7 @@ use reqwest::{Certificate, Client, ClientBuilder, Proxy, RequestBuilder, Respons
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
+use window::{DownloadWindow, PIECE_MAX, window_size};
 
 /// Largest response of the API.
 const JSON_MAX: usize = 64 << 20;
@@ -39,8 +41,8 @@ const CONNECT_MAX: Duration = Duration::from_secs(8);
 /// Most requests for descriptions at a time, and for lists of files. Each needs a connection, and memory for its response.
 const REQUESTS_MAX: usize = 32;
 const DESCRIPTORS_PER_REQUEST: u64 = 64;
-/// Most ranges of all files that arrive before their turn. Each needs a connection, and up to 8 MiB.
-const AHEAD_MAX: usize = 40;
+/// The ranges of all files that arrive before their turn fill at most so many windows.
+const EARLY_WINDOWS: u64 = 5;
 /// How long a download keeps its lock and its ranges while nothing arrives. Then another gateway may try.
 const RETRY_TIME: Duration = Duration::from_secs(90);
 
@@ -103,6 +105,7 @@ pub(crate) struct Upstream {
     describing: Slots,
     listing: Slots,
     ahead: Slots,
+    pub(super) window: DownloadWindow,
     memory: Arc<Memory>,
     pub(crate) retry_time: Duration,
     /// Why its download is stuck.
@@ -123,7 +126,8 @@ impl Upstream {
             uid: None,
             describing: slots(REQUESTS_MAX),
             listing: slots(REQUESTS_MAX),
-            ahead: slots(AHEAD_MAX),
+            ahead: slots((EARLY_WINDOWS * window_size() / PIECE_MAX) as usize),
+            window: DownloadWindow::new(),
             memory: Arc::default(),
             retry_time: RETRY_TIME,
             fault: Arc::default(),
@@ -133,6 +137,11 @@ impl Upstream {
     /// The same Hub, for one piece of work of a user.
     pub(crate) fn for_user(&self, uid: Uid) -> Self {
         Self { uid, fault: Arc::default(), ..self.clone() }
+    }
+
+    /// The same Hub, for a file that nobody waits for yet.
+    pub(crate) fn for_read_ahead(&self) -> Self {
+        Self { window: self.window.for_read_ahead(), ..self.clone() }
     }
 
     /// The right to keep a range in memory.

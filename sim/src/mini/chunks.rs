@@ -125,6 +125,15 @@ impl Chunks for MemChunks {
 
     fn publish(&self, staged: Arc<dyn LocalFile>, key: LocalKey) {
         self.published.fetch_add(1, Ordering::SeqCst);
+        {
+            let mut hot = self.hot.lock();
+            let is_it = |copy: &Arc<MemFile>| std::ptr::addr_eq(Arc::as_ptr(copy), Arc::as_ptr(&staged));
+            let copy = hot.extract_if(|_, copy| is_it(copy)).next();
+            if let Some((_, copy)) = copy {
+                hot.insert(key, copy);
+                return;
+            }
+        }
         // Copies the data, so that later writes to the staging file would show up as missing data.
         let mut len = 0;
         while staged.read_at(&mut [0], len).is_ok_and(|n| n == 1) {

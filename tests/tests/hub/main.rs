@@ -10,6 +10,7 @@ mod large_files;
 mod notices;
 mod overload;
 mod owners;
+mod read_ahead;
 mod uploads;
 mod upstream;
 mod waiting;

@@ -36,7 +36,7 @@ impl Content {
         Self { files: Arc::clone(files), handle }
     }
 
-    pub(crate) async fn write(&self, offset: u64, data: &[u8]) -> Result<()> {
+    pub(crate) async fn write(&self, offset: u64, data: Bytes) -> Result<()> {
         self.files.write(&self.handle, offset, data).await
     }
 
@@ -52,6 +52,11 @@ impl Content {
     /// Makes what was written durable.
     pub(crate) async fn save(&self) -> Result<()> {
         self.files.fsync(&self.handle).await
+    }
+
+    /// The same for the complete chunks, while more is appended.
+    pub(crate) async fn save_chunks(&self) -> Result<()> {
+        self.files.save_chunks(&self.handle).await
     }
 
     /// Empty at the end of the file.

@@ -6,6 +6,7 @@ use super::store::{FILE_MODE, Store};
 use crate::cache::io::random_suffix;
 use crate::layout::paths::{BLOBS, INCOMPLETE, RESUMABLE};
 use crate::layout::repo_id::RepoId;
+use bytes::Bytes;
 use hfcache_base::meta::{Attr, RenameMode, SetAttr};
 use hfcache_base::{InodeId, Result};
 use std::ops::Range;
@@ -68,7 +69,11 @@ impl Store {
 
 impl Draft {
     pub(crate) async fn append(&mut self, data: &[u8]) -> Result<()> {
-        self.content.write(self.len, data).await?;
+        self.append_bytes(Bytes::copy_from_slice(data)).await
+    }
+
+    pub(crate) async fn append_bytes(&mut self, data: Bytes) -> Result<()> {
+        self.content.write(self.len, data.clone()).await?;
         self.len += data.len() as u64;
         Ok(())
     }

@@ -5,6 +5,7 @@ use super::memory::{Hashes, Trees};
 use crate::budget::current_user;
 use crate::slots::Slots;
 use crate::threads::{run_on, task_failed};
+use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use hfcache_base::limits::PROPOSALS_IN_FLIGHT_MAX;
@@ -298,8 +299,9 @@ impl NodeFiles {
         self.call(async move |files| files.drop_pages(&file.handle).map(Ok).await).await
     }
 
-    pub(crate) async fn write(&self, file: &Arc<OpenHandle>, offset: u64, data: &[u8]) -> Result<()> {
-        let (file, data, flags) = (Arc::clone(file), data.to_vec(), WriteFlags::default());
+    pub(crate) async fn write(&self, file: &Arc<OpenHandle>, offset: u64, data: Bytes) -> Result<()> {
+        let file = Arc::clone(file);
+        let flags = WriteFlags::default();
         self.limited(&self.changes, async move |files| files.write(&file.handle, offset, &data, flags).await)
             .await
     }
@@ -307,6 +309,23 @@ impl NodeFiles {
     pub(crate) async fn fsync(&self, file: &Arc<OpenHandle>) -> Result<()> {
         let file = Arc::clone(file);
         self.limited(&self.changes, async move |files| files.fsync(&file.handle).await).await
+    }
+
+    pub(crate) async fn save_chunks(&self, file: &Arc<OpenHandle>) -> Result<()> {
+        let file = Arc::clone(file);
+        self.limited(&self.changes, async move |files| files.save_chunks(&file.handle).await).await
+    }
+
+    pub(crate) async fn follow(&self, ino: InodeId, len: u64) -> Result<()> {
+        self.call(async move |files| files.follow(ino, len).await).await
+    }
+
+    pub(crate) async fn fill(&self, ino: InodeId) -> Result<()> {
+        self.call(async move |files| files.fill(ino).await).await
+    }
+
+    pub(crate) async fn directory_path(&self, ino: InodeId) -> Result<Vec<u8>> {
+        self.call(async move |files| files.directory_path(ino).await).await
     }
 
     pub(crate) async fn copy(

@@ -1,0 +1,89 @@
+//! Lets the Hub cache fill local copies before programs read them.
+
+use crate::Files;
+use crate::file::Follower;
+use hfcache_base::{InodeId, Result};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::broadcast::Receiver;
+
+/// Most reports that wait for their receiver.
+pub(crate) const BACKLOG: usize = 256;
+/// How often to look whether a file has grown.
+const POLL_PAUSE: Duration = Duration::from_millis(25);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// So long after a file is complete, readers get its copy, however far behind that is.
+const PUBLISH_WITHIN: Duration = Duration::from_millis(500);
+
+/// What programs on this node do with a large file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Load {
+    MostlyRead(InodeId),
+    /// The kernel reads the local copy by itself, so the node will not learn how much.
+    OpenedCopy(InodeId),
+}
+
+impl Files {
+    pub fn loads(&self) -> Receiver<Load> {
+        self.loads.subscribe()
+    }
+
+    pub(crate) fn report_load(&self, load: Load) {
+        let _nobody_listens = self.loads.send(load);
+    }
+
+    /// The path of a directory that contains this file.
+    pub async fn directory_path(&self, ino: InodeId) -> Result<Vec<u8>> {
+        self.env.meta.read_known(|view| view.path(view.directory_of(ino)?)).await
+    }
+
+    /// Fills the local copy of a file while another node writes it from front to back, up to `len` bytes.
+    pub async fn follow(self: &Arc<Self>, ino: InodeId, len: u64) -> Result<()> {
+        let size = self.wait_for_size(ino, 1).await?;
+        // The staging file of a writer on this node becomes the copy.
+        if self.table.is_open(ino) {
+            return Ok(());
+        }
+        if size < len {
+            let mut follower = Follower::new(&self.env, ino, len)?;
+            let overdue = async {
+                self.wait_for_size(ino, len).await?;
+                self.env.clock.sleep(PUBLISH_WITHIN).await;
+                Result::<()>::Ok(())
+            };
+            tokio::select! {
+                biased;
+                copied = self.copy_growth(ino, &mut follower) => copied?,
+                overdue = overdue => overdue?,
+            }
+            follower.publish().await?;
+        }
+        self.fill(ino).await
+    }
+
+    async fn copy_growth(&self, ino: InodeId, follower: &mut Follower) -> Result<()> {
+        let mut seen = 0;
+        while !follower.is_complete() {
+            let size = self.wait_for_size(ino, seen + 1).await?;
+            match follower.advance().await {
+                Ok(()) => seen = size,
+                Err(e) if e.kind().is_transient() => self.env.clock.sleep(RETRY_PAUSE).await,
+                Err(e) => return Err(e),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the committed size of a file as soon as it is at least `wanted`.
+    async fn wait_for_size(&self, ino: InodeId, wanted: u64) -> Result<u64> {
+        loop {
+            let pause = match self.env.view(|view, _| view.attr(ino)).await {
+                Ok(attr) if attr.size >= wanted => return Ok(attr.size),
+                Ok(_) => POLL_PAUSE,
+                Err(e) if e.kind().is_transient() => RETRY_PAUSE,
+                Err(e) => return Err(e),
+            };
+            self.env.clock.sleep(pause).await;
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! Copies the next shards of a model to this node while a loader works on one. It watches the mount, because most
+//! loaders ask no Hub between two shards.
+
+use super::sets::shards_of;
+use crate::cache::cluster::store::Store;
+use crate::cache::repo::Repo;
+use crate::layout::repo_id::{RepoId, RepoKind};
+use crate::layout::tree::{RepoFile, Tree};
+use hfcache_base::seam::{Clock, Moment};
+use hfcache_base::{InodeId, Result};
+use hfcache_files::{Files, Load};
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::broadcast::error::RecvError;
+use tokio::task::JoinSet;
+
+/// A job that ends, or a rank that only needs some shards, leaves at most so many unread.
+const SHARDS_AHEAD: usize = 2;
+const TASKS_MAX: usize = 32;
+/// How long a loader may take to get to a shard that was copied for it.
+const EXPECTED_FOR: Duration = Duration::from_secs(600);
+
+struct NextShards {
+    store: Store,
+    clock: Arc<dyn Clock>,
+    /// Shards that were copied for a loader which has not got there yet, and since when.
+    expected: Mutex<HashMap<InodeId, Moment>>,
+}
+
+/// Runs until it is dropped. `root` is the directory that contains the cache.
+pub fn copy_next_shards(
+    files: &Files,
+    root: InodeId,
+    clock: Arc<dyn Clock>,
+) -> impl Future<Output = ()> + use<> {
+    let mut loads = files.loads();
+    let next = Arc::new(NextShards { store: Store::new(files, root), clock, expected: Mutex::default() });
+    async move {
+        let mut tasks = JoinSet::new();
+        loop {
+            let reached = match loads.recv().await {
+                Ok(load) => next.reached(load),
+                Err(RecvError::Lagged(_)) => continue,
+                Err(RecvError::Closed) => return,
+            };
+            while tasks.try_join_next().is_some() {}
+            let Some(ino) = reached.filter(|_| tasks.len() < TASKS_MAX) else { continue };
+            let next = Arc::clone(&next);
+            tasks.spawn(async move {
+                if let Err(error) = next.copy_after(ino).await {
+                    tracing::debug!(%ino, %error, "copy the next shards");
+                }
+            });
+        }
+    }
+}
+
+impl NextShards {
+    /// The file that a loader has got to. An open alone may be for the header, so it only continues a load.
+    fn reached(&self, load: Load) -> Option<InodeId> {
+        let (Load::MostlyRead(ino) | Load::OpenedCopy(ino)) = load;
+        let now = self.clock.now();
+        let mut expected = self.expected.lock();
+        expected.retain(|_, since| now.since(*since) < EXPECTED_FOR);
+        (expected.remove(&ino).is_some() || load == Load::MostlyRead(ino)).then_some(ino)
+    }
+
+    async fn copy_after(&self, ino: InodeId) -> Result<()> {
+        let mut shards = self.shards_after(ino).await?;
+        shards.retain(|shard| self.expected.lock().insert(*shard, self.clock.now()).is_none());
+        for shard in shards {
+            self.store.files.fill(shard).await?;
+        }
+        Ok(())
+    }
+
+    async fn shards_after(&self, ino: InodeId) -> Result<Vec<InodeId>> {
+        let dir = self.store.files.directory_path(ino).await?;
+        let id = dir.split(|byte| *byte == b'/').find_map(RepoId::from_directory);
+        let Some(id) = id.filter(|id| id.kind == RepoKind::Model) else { return Ok(Vec::new()) };
+        let repo = self.store.repo(&id);
+        let size = self.store.files.attr(ino).await?.attr.size;
+        // Commits may share a shard. The branch is the best guess.
+        let main = repo.commit("main").await?;
+        let mut commits = Vec::from_iter(repo.commits().await?);
+        commits.sort_by_key(|commit| Some(commit) != main.as_ref());
+        for commit in commits {
+            let tree = files_of(&repo, &commit).await?;
+            for file in tree.files.iter().filter(|file| file.size == size) {
+                if self.blob(&id, file).await? != Some(ino) {
+                    continue;
+                }
+                let set = shards_of(&id, &tree, &file.path).unwrap_or_default();
+                let at = set.iter().position(|shard| shard.path == file.path).unwrap_or(0);
+                let mut next = Vec::new();
+                for shard in set.iter().skip(at + 1).take(SHARDS_AHEAD) {
+                    next.extend(self.blob(&id, shard).await?);
+                }
+                return Ok(next);
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    async fn blob(&self, id: &RepoId, file: &RepoFile) -> Result<Option<InodeId>> {
+        Ok(self.store.repo(id).blob(file.etag()).await?.map(|blob| InodeId(blob.inode.1)))
+    }
+}
+
+/// Older clients store no list of files.
+async fn files_of(repo: &Repo, commit: &str) -> Result<Arc<Tree>> {
+    if let Some(tree) = repo.tree(commit).await? {
+        return Ok(tree);
+    }
+    let entries = repo.snapshot(commit).await?.into_iter();
+    let files = entries
+        .filter_map(|entry| Some(RepoFile::of_blob(entry.path, entry.etag?, entry.content?.stat.size)));
+    Ok(Arc::new(Tree::of(files.collect())))
+}

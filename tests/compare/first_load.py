@@ -1,0 +1,141 @@
+#!/usr/bin/env python3
+"""Times a job that names a model which nobody has yet, and reads all of it. See docs/benchmarks.md.
+
+Needs root, a Python with huggingface_hub, and olah-cli for the row `unlimited`. HFCACHE_BIN is the hfcache to
+measure, by default the one in PATH.
+"""
+
+import argparse
+import collections
+import contextlib
+import mmap
+import os
+import pathlib
+import shutil
+import signal
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+
+from measurements import MIB, stamp
+from origin import SHARDS, publish
+from systems import LightHfcache, run, wait_for
+
+OUTSIDE = "10.77.0.1"
+HUB = f"{OUTSIDE}:8001"
+CDN = f"{OUTSIDE}:8002"
+OLAH = f"{OUTSIDE}:8090"
+
+# 0 is no limit.
+Row = collections.namedtuple("Row", "rival link_mbit connection_mbit client")
+ROWS = {
+    "gigabit": Row("direct", 1000, 0, "snapshot"),
+    "unlimited": Row("olah", 0, 0, "snapshot"),
+    "one-by-one": Row("direct", 0, 200, "files"),
+}
+
+
+def job(client, repo):
+    """Prints the seconds until it has touched every page of the weights."""
+    from huggingface_hub import hf_hub_download, snapshot_download
+
+    began = time.monotonic()
+    snapshot = snapshot_download(repo) if client == "snapshot" else None
+    for name in SHARDS:
+        path = f"{snapshot}/{name}" if snapshot else hf_hub_download(repo, name)
+        with open(path, "rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as mapped:
+            for number, start in enumerate(range(0, len(mapped), MIB)):
+                assert mapped[start : start + 8] == stamp(number)
+                assert len(mapped[start : start + MIB : 4096]) == 256
+    print(time.monotonic() - began)
+
+
+class Site(LightHfcache):
+    """A managed cache whose first node is the gateway. The Hub and olah are in the network of the switch."""
+
+    init_options = ["--managed", "--upstream", f"http://{HUB}"]
+
+    def start_hub(self, row):
+        run(*self.on("switch", "ip", "address", "add", f"{OUTSIDE}/24", "dev", "bridge0"))
+        run(*self.on("switch", "ip", "link", "set", "lo", "up"))
+        shape = self.on("switch", "tc", "qdisc", "add", "dev", "bridge0", "root")
+        if row.link_mbit:
+            run(*shape, "tbf", "rate", f"{row.link_mbit}mbit", "burst", "1mb", "latency", "50ms")
+        origin = pathlib.Path(__file__).resolve().with_name("origin.py")
+        self.serve(HUB, sys.executable, origin, self.root / "models", HUB, CDN, str(row.connection_mbit))
+        if row.rival == "olah":
+            upstream = ["--hf-scheme=http", f"--hf-netloc={HUB}", f"--hf-lfs-netloc={CDN}"]
+            mirror = [f"--host={OUTSIDE}", f"--mirror-netloc={OLAH}", f"--mirror-lfs-netloc={OLAH}"]
+            self.serve(OLAH, "env", "-C", self.root, f"HOME={self.root}", "olah-cli", *upstream, *mirror)
+
+    def serve(self, address, *command):
+        self.spawn("switch", *command)
+        wait_for(f"a server at {address}", lambda: address in run(*self.on("switch", "ss", "-ltn")))
+
+    def stop(self):
+        for pid in self.processes("switch"):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        super().stop()
+
+    def time_job(self, system, client, repo):
+        if system == "hfcache":
+            settings = run(*self.on("reader", self.binary, "env", "--mount", self.reader))
+        else:
+            settings = f"export HF_ENDPOINT=http://{OLAH if system == 'olah' else HUB}"
+        command = ["sh", "-c", f'{settings}\nexec "$0" "$@"', sys.executable, __file__, "--job", client, repo]
+        with tempfile.TemporaryDirectory(dir=self.root) as home:
+            variables = {"PATH": os.environ["PATH"], "HOME": home, "HF_HUB_DISABLE_PROGRESS_BARS": "1"}
+            os.sync()
+            return float(subprocess.check_output(self.on("reader", *command), env=variables))
+
+
+def measure(site, row, arguments):
+    """Returns the cells of a row. Both systems get the same new model in each round."""
+    times = {"hfcache": [], row.rival: []}
+    for number in range(arguments.rounds):
+        repo = f"acme/model{number}"
+        publish(site.root / "models" / repo, arguments.mib)
+        for system, seconds in times.items():
+            seconds.append(site.time_job(system, row.client, repo))
+            print(f"{system}: {seconds[-1]:.2f} s", file=sys.stderr)
+            # Background work of one system must not count for the other.
+            time.sleep(2)
+        shutil.rmtree(site.root / "models")
+    ours, theirs = map(statistics.median, times.values())
+    peaks = [f"{site.peak_bytes(node) // MIB} MiB" for node in ["server1", "reader"]]
+    return [f"{ours:.2f} s", f"{row.rival}: {theirs:.2f} s", f"{ours / theirs:.2f}", *peaks]
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--rows", nargs="+", choices=ROWS, default=list(ROWS))
+    parser.add_argument("--rounds", type=int, default=3, help="the table shows their median (default: 3)")
+    parser.add_argument("--mib", type=int, default=1024, help="the size of the model (default: 1024)")
+    parser.add_argument("--dir", default="/var/tmp", help="where all nodes keep their data (default: /var/tmp)")
+    parser.add_argument("--job", nargs=2, help=argparse.SUPPRESS)
+    arguments = parser.parse_args()
+    if arguments.job:
+        return job(*arguments.job)
+    if os.geteuid():
+        parser.error("network namespaces need root")
+    for program in [Site.binary, *["olah-cli"] * ("unlimited" in arguments.rows)]:
+        if not shutil.which(program):
+            parser.error(f"{program} is not installed: see docs/benchmarks.md")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    print("| row | hfcache | compared with | ratio | peak memory of the gateway | of the job's node |")
+    print("|---" * 6 + "|")
+    for name in arguments.rows:
+        site = Site(pathlib.Path(tempfile.mkdtemp(dir=arguments.dir)))
+        try:
+            site.start()
+            site.start_hub(ROWS[name])
+            print("|", " | ".join([name, *measure(site, ROWS[name], arguments)]), "|", flush=True)
+        finally:
+            site.stop()
+
+
+if __name__ == "__main__":
+    main()

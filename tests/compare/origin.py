@@ -1,0 +1,110 @@
+"""A Hub for the models in a directory that needs next to no CPU time. Like the real one, it redirects for content.
+
+origin.py DIRECTORY HOST:PORT CONTENT_HOST:PORT MBIT_PER_CONNECTION
+"""
+
+import hashlib
+import json
+import os
+import pathlib
+import socket
+import sys
+import threading
+import urllib.parse
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+from measurements import MIB, stamp
+
+SO_MAX_PACING_RATE = 47
+SHARDS = [f"model-{number:05}-of-00004.safetensors" for number in range(1, 5)]
+
+
+def publish(folder, mebibytes):
+    """Writes a new model. Each MiB of a shard begins with its number."""
+    folder.mkdir(parents=True)
+    entries = []
+    for name in SHARDS:
+        sha256 = hashlib.sha256()
+        with open(folder / name, "wb") as shard:
+            for number in range(mebibytes // len(SHARDS)):
+                block = stamp(number) + os.urandom(MIB - 8)
+                sha256.update(block)
+                shard.write(block)
+            lfs = {"oid": sha256.hexdigest(), "size": shard.tell(), "pointerSize": 134}
+        entries.append({"type": "file", "path": name, "size": lfs["size"], "oid": lfs["oid"][:40], "lfs": lfs})
+    (folder / "tree.json").write_text(json.dumps(entries))
+
+
+class Origin(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+
+    def respond(self):
+        posted = self.rfile.read(int(self.headers["Content-Length"] or 0)).decode()
+        status, headers, value = self.route(posted)
+        body = b"" if value is None else json.dumps(value).encode()
+        self.send_response(status)
+        for header in (headers | {"Content-Type": "application/json", "Content-Length": len(body)}).items():
+            self.send_header(*header)
+        self.end_headers()
+        self.wfile.write(b"" if self.command == "HEAD" else body)
+
+    do_GET = do_HEAD = do_POST = respond
+
+    def route(self, posted):
+        names = urllib.parse.urlsplit(self.path).path.removeprefix("/api/models").strip("/").split("/")
+        repo = "/".join(names[:2])
+        tree = pathlib.Path(sys.argv[1], repo, "tree.json")
+        if not tree.exists():
+            return 404, {"X-Error-Code": "RepoNotFound"}, None
+        entries = {entry["path"]: entry for entry in json.loads(tree.read_text())}
+        commit = hashlib.sha1(tree.read_bytes()).hexdigest()
+        match names[2:]:
+            case [] | ["revision", _]:
+                return 200, {}, {"id": repo, "sha": commit, "siblings": [{"rfilename": path} for path in entries]}
+            case ["tree", _]:
+                return 200, {}, list(entries.values())
+            case ["paths-info", _]:
+                return 200, {}, [entry for path, entry in entries.items() if path in posted]
+            case ["resolve", _, path] if path in entries:
+                lfs = entries[path]["lfs"]
+                linked = {"X-Linked-Etag": f'"{lfs["oid"]}"', "X-Linked-Size": lfs["size"]}
+                location = f"http://{sys.argv[3]}/{repo}/{path}"
+                return 302, linked | {"X-Repo-Commit": commit, "Location": location}, None
+        return 404, {"X-Error-Code": "EntryNotFound", "X-Repo-Commit": commit}, None
+
+
+class Content(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+
+    def respond(self):
+        if mbit := int(sys.argv[4]):
+            self.connection.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, mbit * 125_000)
+        path = pathlib.Path(sys.argv[1] + self.path)
+        size = path.stat().st_size
+        first, last = self.headers.get("Range", "0-").removeprefix("bytes=").split("-")
+        part = range(size)[int(first) : int(last or size) + 1]
+        self.send_response(206 if "Range" in self.headers else 200)
+        if "Range" in self.headers:
+            self.send_header("Content-Range", f"bytes {part[0]}-{part[-1]}/{size}")
+        self.send_header("Content-Length", len(part))
+        self.end_headers()
+        if self.command == "GET":
+            with open(path, "rb") as file:
+                self.connection.sendfile(file, part.start, len(part))
+
+    do_GET = do_HEAD = respond
+
+
+class Server(ThreadingHTTPServer):
+    request_queue_size = 256
+
+    def __init__(self, address, handler):
+        host, port = address.split(":")
+        super().__init__((host, int(port)), handler)
+
+
+if __name__ == "__main__":
+    threading.Thread(target=Server(sys.argv[3], Content).serve_forever).start()
+    Server(sys.argv[2], Origin).serve_forever()
