@@ -4,8 +4,9 @@ use super::io::Locked;
 use super::repo::{Repo, require_path};
 use crate::layout::branch::{Obstacle, needed};
 use crate::layout::paths::{RepoLock, TREE_MAX, UPSTREAM};
-use crate::layout::repo_id::{is_commit, split_path};
+use crate::layout::repo_id::{RepoKind, is_commit, split_path};
 use crate::layout::tree::{RepoFile, directories_above};
+use crate::upload::card::README;
 use hfcache_base::Result;
 use hfcache_base::meta::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -77,7 +78,13 @@ impl Repo {
         let Some(tree) = self.tree(new).await? else { return Ok(Vec::new()) };
         let (before, held) = (self.tree(old).await?, self.held(new).await?);
         let refused = self.obstacle(name, old, Some(new)).await?.unwrap_or_default().refused;
-        let needed = needed(before.as_deref(), &self.held(old).await?, &tree, &refused);
+        let mut used = self.held(old).await?;
+        // Unless somebody has wanted the whole model, its card is only here for the catalogue.
+        if self.id.kind == RepoKind::Model && before.as_ref().is_some_and(|all| used.len() < all.files.len())
+        {
+            used.remove(README);
+        }
+        let needed = needed(before.as_deref(), &used, &tree, &refused);
         Ok(needed.into_iter().filter(|file| !held.contains(&file.path)).cloned().collect())
     }
 

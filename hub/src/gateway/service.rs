@@ -32,7 +32,7 @@ use hfcache_files::Files;
 use parking_lot::Mutex;
 use serde_json::Value;
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -77,6 +77,8 @@ pub struct Gateway {
     ahead_slots: Slots,
     resolving: Mutex<HashMap<String, (Resolving, Interest)>>,
     space: Arc<CacheSpace>,
+    /// The snapshots whose card was asked for.
+    cards: Mutex<HashSet<InodeId>>,
     /// How often each blob was damaged, and when last.
     damaged: Mutex<HashMap<String, (u32, Instant)>>,
 }
@@ -105,6 +107,7 @@ impl Gateway {
             small_slots: slots(FETCHES_MAX),
             ahead_slots: slots(AHEAD_FETCHES_MAX),
             resolving: Mutex::default(),
+            cards: Mutex::default(),
             space,
             damaged: Mutex::default(),
         }))
@@ -259,8 +262,8 @@ impl Gateway {
         if matches!(reply, Reply::Stored) && !repo.has_file(&file.commit, &file.path).await? {
             link(&repo, &file).await?;
         }
-        if matches!(reply, Reply::Stored) && is_awaited && !is_background {
-            self.fetch_card(upstream, repo.id, file.commit, uid);
+        if matches!(reply, Reply::Stored) && is_awaited {
+            self.fetch_card(&upstream, repo.id, file.commit);
         }
         Ok(Answer { head: wire::encode(&reply).into(), body })
     }

@@ -4,21 +4,37 @@ use super::paths::split_last;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Formats with the endings of their files, the most usual first.
-const FORMATS: [(&str, &[&str]); 8] = [
-    ("safetensors", &["safetensors"]),
-    ("PyTorch", &["bin", "pt", "pth", "ckpt"]),
-    ("GGUF", &["gguf"]),
-    ("ONNX", &["onnx", "onnx_data"]),
-    ("TensorFlow", &["h5", "keras", "tflite"]),
-    ("Flax", &["msgpack"]),
-    ("LibTorch", &["ot"]),
-    ("Core ML", &["mlmodel"]),
-];
 /// What training leaves beside the weights.
 const TRAINING_STATE: [&str; 5] = ["training_args", "optimizer", "scheduler", "scaler", "rng_state"];
 /// A digit follows each of them.
 const QUANTISATIONS: [&str; 9] = ["Q", "IQ", "TQ", "F", "BF", "FP", "MXFP", "INT", "UINT"];
+
+/// Formats of weights. Loaders take the first one that a model has.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Format {
+    Safetensors,
+    Torch,
+    Gguf,
+    Onnx,
+    Keras,
+    Flax,
+    Other,
+}
+
+impl Format {
+    pub(crate) fn of(path: &str) -> Option<Self> {
+        Some(match path.rsplit_once('.')?.1 {
+            "safetensors" => Self::Safetensors,
+            "bin" | "pt" | "pth" | "ckpt" => Self::Torch,
+            "gguf" => Self::Gguf,
+            "onnx" | "onnx_data" => Self::Onnx,
+            "h5" | "keras" | "tflite" => Self::Keras,
+            "msgpack" => Self::Flax,
+            "ot" | "mlmodel" => Self::Other,
+            _ => return None,
+        })
+    }
+}
 
 /// One file of weights, or all its shards.
 #[derive(Clone, Debug, Serialize)]
@@ -40,7 +56,7 @@ impl WeightSet {
     pub(crate) fn all<'a>(files: impl Iterator<Item = (&'a str, u64, bool)>) -> Vec<Self> {
         let mut sets = BTreeMap::new();
         for (path, size, is_cached) in files {
-            let Some(format) = format(path) else { continue };
+            let Some(format) = format_name(path) else { continue };
             let set = sets.entry(pattern(path)).or_insert_with_key(|pattern| Self {
                 pattern: pattern.clone(),
                 first: path.to_owned(),
@@ -69,15 +85,19 @@ impl WeightSet {
     }
 }
 
-fn format(path: &str) -> Option<&'static str> {
-    let (stem, ending) = split_last(path).1.rsplit_once('.')?;
-    if TRAINING_STATE.iter().any(|name| stem.starts_with(name)) {
-        return None;
-    }
-    if ending == "bin" && stem.starts_with("openvino") {
-        return Some("OpenVINO");
-    }
-    FORMATS.iter().find(|(_, endings)| endings.contains(&ending)).map(|(format, _)| *format)
+fn format_name(path: &str) -> Option<&'static str> {
+    let name = split_last(path).1;
+    Some(match Format::of(path)? {
+        _ if TRAINING_STATE.iter().any(|state| name.starts_with(state)) => return None,
+        Format::Safetensors => "safetensors",
+        Format::Torch if name.starts_with("openvino") => "OpenVINO",
+        Format::Torch => "PyTorch",
+        Format::Gguf => "GGUF",
+        Format::Onnx => "ONNX",
+        Format::Keras => "TensorFlow",
+        Format::Flax => "Flax",
+        Format::Other => "other",
+    })
 }
 
 fn pattern(path: &str) -> String {

@@ -4,6 +4,7 @@ use super::record::Wanted;
 use crate::layout::paths::split_last;
 use crate::layout::repo_id::RepoKind;
 use crate::layout::tree::{RepoFile, Tree};
+use crate::layout::weights::Format;
 use crate::space::shards::set_of;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,36 +13,11 @@ const DATASET_MAX: u64 = 10 << 30;
 /// Files that are so many times smaller than the weights are no other format of them, but a part of the model.
 const MINOR: u64 = 10;
 
-/// Formats of weights. Loaders take the first one that a model has.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Format {
-    Safetensors,
-    Torch,
-    Gguf,
-    Onnx,
-    Keras,
-    Flax,
-    Other,
-}
-
 fn ending(path: &str) -> &str {
     path.rsplit_once('.').map_or("", |(_, ending)| ending)
 }
 
 impl Format {
-    fn of(path: &str) -> Option<Self> {
-        Some(match ending(path) {
-            "safetensors" => Self::Safetensors,
-            "bin" | "pt" | "pth" | "ckpt" => Self::Torch,
-            "gguf" => Self::Gguf,
-            "onnx" | "onnx_data" => Self::Onnx,
-            "h5" | "keras" | "tflite" => Self::Keras,
-            "msgpack" => Self::Flax,
-            "ot" | "mlmodel" => Self::Other,
-            _ => return None,
-        })
-    }
-
     /// The one that a job loads if it asks for this file.
     fn implied_by(path: &str) -> Option<Self> {
         Self::of(path.trim_end_matches(".index.json")).or(path.starts_with("onnx/").then_some(Self::Onnx))

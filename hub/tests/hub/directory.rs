@@ -261,6 +261,21 @@ fn removing_a_revision_keeps_what_others_need() {
 }
 
 #[test]
+fn a_branch_waits_for_a_card_only_if_the_whole_model_was_here() {
+    for (cached, wanted) in [(&FILES[1..], NEW), (&FILES[..], OLD)] {
+        let scratch = Scratch::new();
+        let from = scratch.repo("from");
+        download(&from, NEW, &FILES[..2]);
+        store_tree(&from, NEW, &[FILES[0], FILES[1], ("README.md", "new")]);
+        let to = scratch.repo("to");
+        download(&to, OLD, cached);
+        store_tree(&to, OLD, &FILES);
+        import(&from, &to, true);
+        assert_eq!(fs::read_to_string(to.dir().join("refs/main")).unwrap(), wanted);
+    }
+}
+
+#[test]
 fn nothing_is_left_of_a_repository_that_is_refused() {
     let scratch = Scratch::new();
     let (from, to) = (scratch.repo("from"), scratch.repo("to"));

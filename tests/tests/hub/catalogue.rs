@@ -9,11 +9,11 @@ use std::time::{Duration, SystemTime};
 
 const SOON: Duration = Duration::from_secs(60);
 /// The files of the Hub with their content, and whether a job has fetched them.
-const FILES: [(&str, &str, &str, bool); 15] = [
+const FILES: [(&str, &str, &str, bool); 16] = [
     (
         "chat",
         "README.md",
-        "---\nlicense: mit\npipeline_tag: text-generation\n---\n# Chatty\nIt talks.",
+        "---\nlicense: mit\npipeline_tag: text-generation\n---\n# Chatty\nIt [talks](https://example.org).",
         false,
     ),
     ("chat", "config.json", r#"{"architectures": ["LlamaForCausalLM"]}"#, true),
@@ -32,6 +32,7 @@ const FILES: [(&str, &str, &str, bool); 15] = [
         r#"{"base_model_name_or_path": "acme/chat", "task_type": "CAUSAL_LM"}"#,
         true,
     ),
+    ("lora", "README.md", "The Hub does not send it.", false),
     ("lora", "adapter_model.safetensors", "9", true),
     ("lora", "training_args.bin", "10", true),
     ("seen", "README.md", "Nobody has loaded it.", false),
@@ -86,8 +87,10 @@ fn people_find_what_jobs_have_fetched() {
         fs::write(file, content).expect("write a file");
     }
     let hub = Hub::start(&repos);
+    hub.get("/_trouble?file=acme/lora/README.md&kind=status404&times=9");
     let mut cluster = Cluster::empty(&lab, "", None);
     cluster.add_node(&["--upstream", &hub.endpoint()]);
+    cluster.wait_healthy();
     let get = |path: &str| http::ask(cluster.node(0).hub(), "GET", path, "", b"");
     eventually("a gateway is found", SOON, || get("/api/models/acme/seen").status == 200);
     for (repo, path, ..) in FILES.iter().filter(|(.., is_fetched)| *is_fetched) {
@@ -103,6 +106,7 @@ fn people_find_what_jobs_have_fetched() {
     let mut checks = Checks::default();
     checks.run_each(&World { browser, cluster }, CHECKS);
     checks.finish();
+    assert_eq!(hub.count("RESOLVE acme/lora/README.md"), 1, "a card that fails is not asked for again");
 }
 
 fn ls(world: &World) {
@@ -147,7 +151,7 @@ fn filters(world: &World) {
 fn pages(world: &World) {
     world.open(
         "/acme/chat",
-        &["Chatty", "3 of 5 files", "ONNX INT8", "AutoModelForCausalLM.from_pretrained(\"acme/chat\")"],
+        &["It talks.", "3 of 5 files", "ONNX INT8", "AutoModelForCausalLM.from_pretrained(\"acme/chat\")"],
     );
     world.open(
         "/acme/lora",

@@ -130,6 +130,13 @@ async fn describe(store: &Store, name: &RepoId) -> Result<Option<CatalogueEntry>
     }
     let commit = shown_commit(&held).await?;
     let commit = commit.as_deref();
+    // A branch does not wait for its new card.
+    let mut card = text(&held, commit, README).await?;
+    for revision in &repo.revisions {
+        if card.is_none() {
+            card = text(&held, Some(&revision.commit), README).await?;
+        }
+    }
     let config = configuration(&held, commit, "config.json").await?;
     let adapter = configuration(&held, commit, "adapter_config.json").await?;
     let aliases = <dyn CacheIo>::aliases(store).await?.into_iter().filter(|(_, of)| *of == held.id);
@@ -139,7 +146,7 @@ async fn describe(store: &Store, name: &RepoId) -> Result<Option<CatalogueEntry>
         directory: held.dir().ino,
         aliases,
         summary: summarize(&held, commit).await?,
-        card: text(&held, commit, README).await?,
+        card,
         architecture: word(config["architectures"][0].as_str().or(adapter["task_type"].as_str())),
         quantisation: word(config["quantization_config"]["quant_method"].as_str()),
         base_model: word(adapter["base_model_name_or_path"].as_str()),

@@ -6,35 +6,43 @@ use crate::gateway::pieces::Source;
 use crate::gateway::upstream::Upstream;
 use crate::http::refusal::Refusal;
 use crate::layout::repo_id::{RepoId, RepoKind};
-use crate::slots::Uid;
 use crate::upload::card::{README, README_MAX};
+use hfcache_base::InodeId;
 use std::sync::Arc;
+
+/// Most snapshots to remember.
+const ASKED_MAX: usize = 100_000;
 
 impl Gateway {
     /// Call this when a file of the commit is stored: offline clients would take a snapshot with nothing but
     /// the card for the model. Nobody waits for it.
-    pub(super) fn fetch_card(&self, upstream: Arc<Upstream>, id: RepoId, commit: String, uid: Uid) {
+    pub(super) fn fetch_card(&self, upstream: &Upstream, id: RepoId, commit: String) {
         let Some(me) = self.me.upgrade().filter(|_| id.kind == RepoKind::Model) else { return };
+        // It counts for the share of no user.
+        let upstream = Arc::new(upstream.for_user(None));
         tokio::spawn(async move {
-            if let Err(refusal) = me.start_card(upstream, &id, &commit, uid).await {
+            if let Err(refusal) = me.start_card(upstream, &id, &commit).await {
                 tracing::debug!(repo = %id, error = refusal.message, "fetch a model card");
             }
         });
     }
 
-    async fn start_card(
-        &self,
-        upstream: Arc<Upstream>,
-        id: &RepoId,
-        commit: &str,
-        uid: Uid,
-    ) -> Result<(), Refusal> {
+    fn is_first_attempt(&self, snapshot: InodeId) -> bool {
+        let mut asked = self.cards.lock();
+        if asked.len() >= ASKED_MAX {
+            asked.clear();
+        }
+        asked.insert(snapshot)
+    }
+
+    async fn start_card(&self, upstream: Arc<Upstream>, id: &RepoId, commit: &str) -> Result<(), Refusal> {
         let repo = self.store.repo(id);
         let tree = repo.tree(commit).await?.unwrap_or_default();
         let Some(card) = tree.file(README).filter(|card| card.size <= README_MAX) else { return Ok(()) };
-        if !repo.has_file(commit, README).await? {
+        let Some(snapshot) = self.store.find(&id.snapshot_path(commit)).await? else { return Ok(()) };
+        if self.is_first_attempt(snapshot.ino) && !repo.has_file(commit, README).await? {
             let file = WantedFile::new(id, commit, card);
-            self.join(Source { upstream, repo: id.clone(), file, is_background: true }, uid).await?;
+            self.join(Source { upstream, repo: id.clone(), file, is_background: true }, None).await?;
         }
         Ok(())
     }

@@ -221,10 +221,19 @@ function showRevision(repo, revision) {
   byId("files-note").textContent = all > files.length ? `${number(files.length)} of ${number(all)}` : "";
 }
 
-/** Shows headings, code and emphasis. Everything else, HTML included, stays text. */
+/** Code, emphasis or a link. */
+const INLINE = /(`[^`\n]+`|\*\*[^*\n]+\*\*|\[[^[\]\n]+\]\(https?:\/\/[^\s()]+\))/;
+
+function marked(part) {
+  if (part[0] === "`") return create("code", "", part.slice(1, -1));
+  if (part[0] === "*") return create("b", "", part.slice(2, -2));
+  const [text, href] = part.slice(1, -1).split("](");
+  return Object.assign(create("a", "", text), { href });
+}
+
+/** Shows the usual parts of Markdown. Everything else, HTML included, stays text. */
 function showCard(markdown) {
-  const marked = (part) => (part[0] === "`" ? create("code", "", part.slice(1, -1)) : create("b", "", part.slice(2, -2)));
-  const inline = (text) => text.split(/(`[^`\n]+`|\*\*[^*\n]+\*\*)/).map((part, at) => (at % 2 ? marked(part) : part));
+  const inline = (text) => text.split(INLINE).map((part, at) => (at % 2 ? marked(part) : part));
   const block = (text) => {
     if (/^#+ /.test(text)) return create("h3", "", ...inline(text.replace(/^#+ /, "")));
     return text.startsWith("|") ? create("pre", "", text) : create("p", "", ...inline(text));
