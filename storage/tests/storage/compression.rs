@@ -127,8 +127,8 @@ async fn any_shard_may_be_lost_and_is_rebuilt_as_it_was() {
             fs::remove_file(&file).unwrap();
             check_all(&cluster, 4, chunk, &data).await;
             cluster.start(node, true).await;
-            cluster.until("it is rebuilt", |_| fs::read(&file).is_ok_and(|now| now == original)).await;
-            cluster.settle().await;
+            cluster.until("it is rebuilt", |c| c.stores[&node].redundancy().rebuilt == 1).await;
+            assert!(fs::read(&file).unwrap() == original, "shard {index} of {chunk:?}");
         }
         // A new process has forgotten which holders have failed.
         cluster.kill(4).await;
