@@ -4,10 +4,8 @@ mod notes;
 
 pub(crate) use notes::{Left, UnsavedNote, Writing, of_last_process, spent_tokens};
 
-use bytes::Bytes;
-use hfcache_base::buffer::Buffer;
 use hfcache_base::interval::IntervalSet;
-use hfcache_base::limits::{CHUNK_TARGET, COMMIT_PIECES_MAX, MIB};
+use hfcache_base::limits::{CHUNK_TARGET, COMMIT_PIECES_MAX};
 use hfcache_base::meta::{ChunkRef, Piece, Timestamp};
 use hfcache_base::seam::{Chunks, LocalFile};
 use hfcache_base::{ChunkId, InodeId, Notes, Result};
@@ -37,21 +35,6 @@ impl Stage {
             Self::Memory(bytes) => Ok(bytes[range.start as usize..range.end as usize].to_vec()),
             Self::File(file) => file.read_range(range),
         }
-    }
-
-    /// Like [`Stage::read`], but a large range goes into reused memory.
-    pub(crate) fn read_pooled(&self, range: &Range<u64>) -> Result<Bytes> {
-        let len = range.end - range.start;
-        if let Self::File(file) = self
-            && len >= MIB
-        {
-            let mut buffer = Buffer::take(len as usize);
-            if file.read_at(&mut buffer, range.start).is_ok_and(|read| read as u64 == len) {
-                return Ok(buffer.into_bytes());
-            }
-        }
-        // This also reports a failing disk.
-        self.read(range).map(Bytes::from)
     }
 }
 

@@ -6,7 +6,7 @@ use crate::env::trash::{Growth, ROUNDS_MAX};
 use crate::env::{CHUNK_DEADLINE, log_unsaved, puts_per_file};
 use crate::unsaved::{AppendCommit, Stage, Unsaved, Writing};
 use bytes::Bytes;
-use hfcache_base::limits::FILE_SIZE_MAX;
+use hfcache_base::limits::{FILE_SIZE_MAX, MIB};
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::{Backoff, Kind, Result, blocking};
 use std::ops::Range;
@@ -50,6 +50,14 @@ impl PutJob {
     pub(super) fn new(unsaved: &Unsaved, id: u64) -> Option<Self> {
         let ranges = unsaved.pieces.get(&id)?.ranges.clone();
         Some(Self { id, stage: unsaved.stage.clone(), ranges })
+    }
+
+    fn read(&self, range: &Range<u64>) -> Result<Bytes> {
+        match &self.stage {
+            // A piece may have hundreds of small ranges, and reused buffers are large.
+            Stage::File(file) if range.end - range.start >= MIB => file.read_bytes(range),
+            stage => stage.read(range).map(Bytes::from),
+        }
     }
 
     /// For bytes that belong to no piece.
@@ -199,8 +207,7 @@ impl OpenFile {
         let env = &self.env;
         let _mine = self.slots.acquire().await;
         let _all = env.puts.acquire().await;
-        let read =
-            move || -> Result<Vec<Bytes>> { job.ranges.iter().map(|r| job.stage.read_pooled(r)).collect() };
+        let read = move || -> Result<Vec<Bytes>> { job.ranges.iter().map(|r| job.read(r)).collect() };
         let data = blocking::run_in(&env.runtime, read).await.map_err(|e| e.context("read staging file"))?;
         let mut backoff = Backoff::new(env.clock.as_ref(), CHUNK_DEADLINE);
         let mut id = None;

@@ -4,6 +4,7 @@ use hfcache_base::limits::{CHUNK_TARGET, KIB, MIB};
 use hfcache_base::seam::Meta;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::Load;
+use hfcache_sim::clock::SimClock;
 use hfcache_sim::mini::{Node, ROOT, World, noise};
 use std::ops::Range;
 use std::sync::Arc;
@@ -27,7 +28,10 @@ struct Download {
 impl Download {
     async fn new() -> Self {
         let world = World::empty();
-        let writer = world.node_that_writes_back(1);
+        let writer = world.node_where(1, |options| {
+            options.write_back = Some(Duration::from_secs(5));
+            options.clock = SimClock::exact();
+        });
         let (attr, handle) = writer.create(ROOT, "model", libc::O_WRONLY).await.expect("create");
         let mut bytes = noise(1, 100_003).repeat(400);
         bytes.truncate(LEN as usize);

@@ -202,13 +202,10 @@ fn read_ahead_keeps_to_rules_and_windows_and_ends_with_its_client() {
     });
 
     let hub = world.cluster.node(0).path("hub").display().to_string();
-    world.cluster.node(0).call_ok(&["quota", "set", &hub, "--bytes", "100MiB"]);
-    // The claim of the last attempt would still count.
-    eventually("nothing is reserved", SOON, || {
-        world.node().json(&["space"])["reasons"]["reserved"].is_null()
-    });
+    world.cluster.node(0).json(&["quota", "set", &hub, "--bytes", "100MiB"]);
     let before = world.counts("START", "wide");
-    assert!(!hf::end(world.job("wide", 2)).status.success());
+    let refused = hf::end(world.job("wide", 2));
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("the shared cache is full"), "{refused:?}");
     assert_eq!(world.counts("START", "wide"), before, "the set does not fit");
     assert_eq!(world.counts("START", "denied"), [1, 1, 1, 1, 0]);
 }
