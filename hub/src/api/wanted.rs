@@ -56,7 +56,7 @@ impl Hub {
 
     /// Records that a commit lacks a file, or its list of files.
     pub(super) fn note_wanted(&self, user: Option<&User>, repo: &RepoId, commit: &str, path: Option<&str>) {
-        // Such a client stops at its first failure. But hardly anybody wants all quantisations.
+        // Such a client stops at its first failure. Whether it wants all quantisations shows in the record.
         let all = self.listings.is_recent(repo, uid(user), LISTING_AGE_MAX) && !path.is_some_and(is_gguf);
         let wanted = Wanted { revision: commit.to_owned(), path: path.map(str::to_owned), all };
         self.wanted.note(uid(user), repo, wanted);

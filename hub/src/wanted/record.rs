@@ -2,12 +2,13 @@
 
 use crate::cache::io::CacheIo;
 use crate::layout::paths::WANTED;
-use crate::layout::repo_id::{RepoId, split_path};
+use crate::layout::repo_id::{RepoId, is_commit, split_path};
+use crate::layout::weights::Format;
 use hfcache_base::limits::NAME_MAX;
 use hfcache_base::meta::{FileKind, Timestamp};
 use hfcache_base::{Kind, Result};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 const REQUESTS_MAX: usize = 1_000;
 const PATH_MAX: usize = 1_024;
@@ -15,6 +16,9 @@ const PATH_MAX: usize = 1_024;
 const BYTES_MAX: u64 = 8 << 20;
 /// A repeated request only gets a new time after so many seconds.
 const RENEW_AFTER: u64 = 600;
+/// A download of a snapshot asks for about eight files at once before it gives up.
+const BURST_FILES: usize = 6;
+const BURST_SECONDS: u64 = 10;
 
 /// What a user has asked for in a repository.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -93,10 +97,32 @@ impl Record {
     }
 
     pub(super) fn add(&mut self, wanted: Wanted, now: Timestamp) {
+        let revision = wanted.revision.clone();
         self.requests.insert(wanted, seconds(now));
-        if self.requests.len() > REQUESTS_MAX {
+        if is_commit(&revision) && self.has_burst(&revision, now) {
+            self.requests.insert(Wanted { revision, path: None, all: true }, seconds(now));
+        }
+        while self.requests.len() > REQUESTS_MAX {
             self.shrink(now);
         }
+    }
+
+    /// Whether many weights have just been asked for that are not the shards of one model.
+    fn has_burst(&self, commit: &str, now: Timestamp) -> bool {
+        let mut files = 0;
+        let mut models = BTreeSet::new();
+        for (wanted, time) in &self.requests {
+            if wanted.revision == commit
+                && seconds(now).abs_diff(*time) <= BURST_SECONDS
+                && let Some(path) = wanted.path.as_deref()
+                && let Some(format) = Format::of(path)
+            {
+                let numbered = path.split("-of-").next().unwrap_or(path);
+                models.insert((format, numbered.trim_end_matches(|c: char| c.is_ascii_digit())));
+                files += 1;
+            }
+        }
+        files >= BURST_FILES && models.len() > 1
     }
 
     /// Asks for all of the revision with the most requests. If each has only one, the oldest goes.
@@ -137,6 +163,20 @@ mod tests {
         assert_eq!(Record::parse(&json, at(9)).requests, [(file("v1", "a"), 5), (file("v2", "b"), 7)].into());
         for damaged in ["", "{}", r#"{"revision":"../x"}"#, r#"{"revision":"a","path":"/x"}"#] {
             assert_eq!(Record::parse(damaged.as_bytes(), at(0)), Record::default(), "{damaged}");
+        }
+    }
+
+    #[test]
+    fn many_quantisations_at_once_stand_for_the_snapshot() {
+        for (name, pause, is_all) in
+            [("QN.gguf", 0, true), ("QN.gguf", 60, false), ("Q8-N-of-9.gguf", 0, false)]
+        {
+            let mut record = Record::default();
+            for number in 1..9 {
+                record
+                    .add(file(&"0".repeat(40), &name.replace('N', &number.to_string())), at(number * pause));
+            }
+            assert_eq!(record.requests.keys().any(|wanted| wanted.all), is_all, "{name} {pause}");
         }
     }
 

@@ -86,7 +86,15 @@ fn one_bundle_brings_each_revision_and_quantisation() {
 #[test]
 #[ignore = "nightly clients: starts many clients"]
 fn one_bundle_serves_whatever_jobs_ask_for_next() {
-    let repos = ["acme/whole", "acme/formats", "acme/part", "acme/pinned", "datasets/acme/rows"];
+    let repos = [
+        "acme/whole",
+        "acme/formats",
+        "acme/part",
+        "acme/pinned",
+        "acme/many",
+        "acme/fixed",
+        "datasets/acme/rows",
+    ];
     let Some(site) = site("next-files", 1, &repos) else { return };
     let alice = site.login("alice", 0).job(Pins::Hub2);
     let bob = site.login("bob", 0).job(Pins::Hub0);
@@ -110,6 +118,19 @@ fn one_bundle_serves_whatever_jobs_ask_for_next() {
         (&alice, "acme/formats".to_owned(), FILES),
     ];
     one_trip(&site, &jobs, &["model.safetensors", "acme/formats/tree"], "");
+
+    // These end long before they have asked for each quantisation, and the second one asks for no list.
+    let names = Vec::from_iter((10..40).map(|bits| format!("m-Q{bits}_K.gguf")));
+    let mut files = FILES.to_vec();
+    files.extend(names.iter().zip(100..).map(|(name, seed)| (name.as_str(), Pattern::new(seed, 70_000))));
+    for repo in ["acme/many", "acme/fixed"] {
+        site.hub.commit(repo, &files);
+    }
+    site.login("root", 0).ok("HF_ENDPOINT=$HUB hfcache bundle create acme/many acme/fixed --download \
+                              --exclude '*_K.gguf' --all-formats -o some; hfcache bundle import some --unsigned");
+    let fixed = format!("acme/fixed --revision {}", bob.ok("cat /hf/hub/models--acme--fixed/refs/main"));
+    let jobs = [(&alice, "acme/many".to_owned(), files.as_slice()), (&alice, fixed, files.as_slice())];
+    one_trip(&site, &jobs, &["acme/many/tree", "acme/fixed/tree"], "");
 }
 
 #[test]

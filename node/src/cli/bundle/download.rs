@@ -76,6 +76,11 @@ impl Requests {
                 Err(why) => done.fail(format!("line {number} of {}: {why}", list.display())),
             }
         }
+        anyhow::ensure!(
+            !self.todo.is_empty(),
+            "{} names no repository, so there is nothing to pack",
+            list.display()
+        );
         Ok(())
     }
 }
