@@ -29,7 +29,7 @@ mount --bind "$dir/var" "$root/var"
 # It may be on a mount of its own, which the binds above leave out.
 workspace=${0%/tests/machine/*}
 mkdir -p "$root$workspace"
-mount --bind "$workspace" "$root$workspace"
+mount --rbind "$workspace" "$root$workspace"
 for program in "$hfcache" "$systemctl"; do
   touch "$root/programs/${program##*/}"
   mount --bind "$program" "$root/programs/${program##*/}"
