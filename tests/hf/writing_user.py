@@ -79,10 +79,10 @@ def crowd():
             assert (SNAPSHOT / "model.bin").read_bytes() == published
             with (SNAPSHOT / ".lock").open("a") as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX)
-                derived = SNAPSHOT / "adapter_config.json"
-                if not derived.exists():
-                    derived.write_text(ME)
-                assert derived.read_text() == ME
+                for derived in SNAPSHOT / "adapter_config.json", SNAPSHOT / "modeling.py":
+                    if not derived.exists():
+                        derived.write_text(ME)
+                    assert derived.read_text() == ME
 
     with ThreadPoolExecutor(3) as ranks:
         list(ranks.map(rank, range(3)))
@@ -95,6 +95,7 @@ def bystander():
         assert (REPO / "refs/main").read_text() == SNAPSHOT.name
         assert (SNAPSHOT / "model.bin").read_bytes() == published
         assert not (SNAPSHOT / "adapter_config.json").exists()
+        assert not (SNAPSHOT / "modeling.py").exists()
         assert sorted(os.listdir(SNAPSHOT)) == ["config.json", "model.bin", "onnx"]
         if Path(ME, "end").exists():
             return

@@ -55,7 +55,7 @@ fn vllm_answers_with_an_empty_cache() {
     let args = ["HuggingFaceTB/SmolLM2-135M-Instruct", "What is the capital of France?"];
     for case in ["missing", "cached", "offline"] {
         let home = cluster.lab().dir(case);
-        let mut job = hf::job(cluster.node(1), &home, Pins::Vllm, "vllm_user.py", &args);
+        let mut job = hf::job(cluster.node(1), &home, Pins::Vllm, "tools/vllm_user.py", &args);
         job.env("VLLM_CPU_KVCACHE_SPACE", "1").env("VLLM_NO_USAGE_STATS", "1");
         job.envs((case == "offline").then_some(("HF_HUB_OFFLINE", "1")));
         let said = hf::must_say(&node::run(job, Duration::from_secs(900)).expect("vLLM ends"));

@@ -30,7 +30,7 @@ fn refs_commits_and_pull_requests_are_those_of_the_hub(site: &Site) {
         site.hub.get(&format!("/_ref?repo=acme/refs&ref={name}&from=source/{number}"));
     }
     site.hub.get("/_page?entries=1");
-    let ask = format!("python $TESTS/revisions_user.py acme/refs {FILE}");
+    let ask = format!("python $TESTS/tools/revisions_user.py acme/refs {FILE}");
     let wanted = site.login("carol", 0).outside(Pins::Hub2).json(&ask);
     assert_eq!(wanted["refs/pr/2"]["commits"][1], wanted["main"]["target"]);
     assert_eq!(wanted["discussions"][1][0], "refs/pr/2");

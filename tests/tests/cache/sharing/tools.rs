@@ -19,7 +19,7 @@ fn run(command: &mut Command) {
 fn libraries_choose_as_on_the_hub(pins: Pins, transformers: u8) {
     let Some(site) = Site::new("formats", 2, |repos| {
         let home = repos.with_file_name("home");
-        run(hf::script(pins, "formats_user.py").arg("publish").arg(repos).env("HF_HOME", home));
+        run(hf::script(pins, "tools/formats_user.py").arg("publish").arg(repos).env("HF_HOME", home));
     }) else {
         return;
     };
@@ -28,7 +28,8 @@ fn libraries_choose_as_on_the_hub(pins: Pins, transformers: u8) {
         let data = format!("datasets/{owner}");
         site.hub.get(&format!("/_ref?repo={data}/rows&ref=refs/convert/parquet&from={data}/converted"));
     }
-    let get = |user: &Login<'_>, args: &str| user.json(&format!("python $TESTS/formats_user.py {args}"));
+    let get =
+        |user: &Login<'_>, args: &str| user.json(&format!("python $TESTS/tools/formats_user.py {args}"));
     let wanted = get(&site.login("root", 0).outside(pins), "load empty");
     assert_eq!(wanted["datasets"][1], "rows/train-1.parquet");
     assert_eq!(wanted["converted branch"][0], "converted/default/train/0000.parquet");
