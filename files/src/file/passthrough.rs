@@ -28,6 +28,8 @@ const WRITE_PATIENCE: Duration = Duration::from_millis(200);
 const EXECUTABLE: u32 = 0o111;
 /// Set in the number by which the kernel knows a twin, and in no other.
 const TWIN: u64 = 1 << 63;
+/// The cluster version from which no node can go back to a release that does not know such numbers.
+const TWINS_SINCE: u8 = 11;
 
 pub(crate) const fn twin_of(ino: InodeId) -> InodeId {
     InodeId(ino.0 | TWIN)
@@ -176,8 +178,11 @@ impl OpenFile {
         }
         let is_blocked = usage.first.handles > 0 && usage.first.copy.is_none() && !usage.had_writer;
         drop(usage);
+        if !is_blocked || !self.is_constant() || self.env.meta.map().version() < TWINS_SINCE {
+            return NextOpen::Same;
+        }
         // In /proc, the old handles will look deleted. A running program could not find itself any more.
-        if !is_blocked || self.committed().attr.mode & EXECUTABLE != 0 || !self.is_constant() {
+        if self.committed().attr.mode & EXECUTABLE != 0 {
             NextOpen::Same
         } else if self.is_nearly_copied(self.committed().writing_bytes()) {
             NextOpen::Twin
