@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use ready::ReadyCells;
 use std::collections::HashMap;
 use std::ops::Range;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
 
@@ -63,6 +64,8 @@ pub(crate) struct Committed {
     ready: ReadyCells,
     /// Cells that readers have, and the local file does not have yet.
     writing: watch::Sender<usize>,
+    /// Some cells were written straight to the disk.
+    pub(crate) skipped_page_cache: AtomicBool,
 }
 
 impl Committed {
@@ -74,6 +77,7 @@ impl Committed {
             flights: Mutex::default(),
             ready: ReadyCells::default(),
             writing: watch::Sender::new(0),
+            skipped_page_cache: AtomicBool::new(false),
         }
     }
 

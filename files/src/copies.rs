@@ -7,11 +7,16 @@ use crate::committed::Committed;
 use crate::committed::neighbours::keep_small;
 use crate::file::{NextOpen, OpenFile, twin_of};
 use crate::handle::Handle;
+use hfcache_base::limits::MIB;
 use hfcache_base::seam::LocalFile;
 use hfcache_base::{Error, InodeId, Kind, Result, blocking};
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
+
+/// How long paging in waits for a load to go on with its next file.
+const PAGE_IN_PAUSE: Duration = Duration::from_millis(200);
 
 /// Committed bytes as the shards have them.
 pub struct StoredBytes {
@@ -89,6 +94,40 @@ impl Files {
         if is_resized {
             self.pages_are_old(ino);
             self.cache.pages_invalidated().await;
+        }
+    }
+
+    /// A load has ended, and its pages are dropped. The next one should find the copy in memory instead.
+    pub(crate) fn page_in_soon(self: &Arc<Self>, committed: &Committed) {
+        if committed.skipped_page_cache.swap(false, Ordering::Relaxed)
+            && let Some(copy) = committed.local(&self.env)
+        {
+            let copy = Arc::downgrade(copy);
+            self.env.runtime.spawn(Arc::clone(self).page_in(committed.attr.ino, copy, committed.size()));
+        }
+    }
+
+    /// Gives way to readers, and ends if the file is opened again, or its copy is closed or evicted.
+    async fn page_in(self: Arc<Self>, ino: InodeId, copy: Weak<dyn LocalFile>, size: u64) {
+        let env = &self.env;
+        env.clock.sleep(PAGE_IN_PAUSE).await;
+        let _turn = env.page_ins.acquire().await;
+        let mut at = 0;
+        while at < size
+            && copy.strong_count() > 0
+            && !self.table.is_open(ino)
+            && !env.session.over.load(Ordering::Relaxed)
+        {
+            if env.reader_fetches.load(Ordering::Relaxed) > 0 {
+                env.clock.sleep(PAGE_IN_PAUSE).await;
+                continue;
+            }
+            let Some(copy) = copy.upgrade() else { return };
+            let part = at..size.min(at + MIB);
+            at = part.end;
+            if blocking::run(move || copy.read_bytes(&part)).await.is_err() {
+                return;
+            }
         }
     }
 

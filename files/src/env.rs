@@ -74,6 +74,8 @@ pub(crate) struct Env {
     /// Cells that are being fetched in the background.
     pub(crate) fills: Semaphore,
     pub(crate) gaps: Mutex<Gaps>,
+    /// Copies that are being read into the page cache.
+    pub(crate) page_ins: Semaphore,
     pub(crate) write_pace: Mutex<WritePace>,
     pub(crate) unwritten: Unwritten,
     pub(crate) walks: Walks,
@@ -140,6 +142,7 @@ impl Env {
             reader_fetches: AtomicUsize::new(0),
             fills: Semaphore::new(Tuning::get().in_background()),
             gaps: Mutex::default(),
+            page_ins: Semaphore::new(1),
             write_pace: Mutex::default(),
             unwritten: Unwritten::default(),
             walks: Walks::default(),

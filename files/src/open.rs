@@ -331,6 +331,7 @@ impl Files {
         let used_pages = handle.kernel.as_ref().is_some_and(|kernel| kernel.copy.is_none()) && !handle.write;
         if used_pages && self.cache.front().is_some_and(FrontCache::can_share) && file.has_outgrown_pages() {
             self.pages_are_old(ino);
+            self.page_in_soon(&file.committed());
         }
         self.forget_handle(handle);
         drop(closing);

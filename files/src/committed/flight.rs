@@ -202,8 +202,8 @@ impl Committed {
         // Fresh pages cost more than all else. They are worth it if other nodes will ask for the cell, and as a
         // buffer for a disk that falls behind.
         let keeps_up = env.writes.available_permits() > Tuning::get().in_flight / 4;
-        let keeps_up = std::env::var("HFCACHE_TRY_DIRECT").map_or(keeps_up, |value| value == "1");
         let direct = is_ready && keeps_up && !env.chunks.is_sharing();
+        self.skipped_page_cache.fetch_or(direct, Ordering::Relaxed);
         let is_kept = self.write(env, cell, fetched, direct).await;
         env.write_pace.lock().end(env.clock.now());
         is_kept

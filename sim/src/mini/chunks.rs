@@ -160,6 +160,7 @@ struct Bytewise {
     bytes: Vec<u8>,
     present: IntervalSet,
     is_stalled: bool,
+    bytes_read: u64,
 }
 
 /// A sparse file.
@@ -168,6 +169,10 @@ pub struct MemFile(Mutex<Bytewise>);
 impl MemFile {
     fn new(len: u64) -> Self {
         Self(Mutex::new(Bytewise { bytes: vec![0; len as usize], ..Bytewise::default() }))
+    }
+
+    pub fn bytes_read(&self) -> u64 {
+        self.0.lock().bytes_read
     }
 
     /// Meanwhile, threads that fill it block, as on a busy disk.
@@ -182,7 +187,7 @@ impl LocalFile for MemFile {
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize> {
-        let file = self.0.lock();
+        let mut file = self.0.lock();
         let end = (offset + buf.len() as u64).min(file.bytes.len() as u64);
         if offset >= end {
             return Ok(0);
@@ -192,6 +197,7 @@ impl LocalFile for MemFile {
         }
         let n = (end - offset) as usize;
         buf[..n].copy_from_slice(&file.bytes[offset as usize..end as usize]);
+        file.bytes_read += end - offset;
         Ok(n)
     }
 
