@@ -24,7 +24,7 @@ pub async fn strike(world: &Arc<World>, dice: &Dice, time: Duration, pause: u64)
         tokio::time::sleep(dice.millis(100..pause)).await;
         count += 1;
         let machine = dice.pick(&world.machines).clone();
-        if dice.happens(200) {
+        if dice.happens(400) {
             start_chores(world);
         }
         match dice.below(15) {
@@ -64,7 +64,7 @@ pub async fn strike(world: &Arc<World>, dice: &Dice, time: Duration, pause: u64)
 }
 
 /// Makes all nodes scrub, and compress what is stored plain, so that faults hit that work, too.
-fn start_chores(world: &World) {
+pub fn start_chores(world: &World) {
     tracing::info!("scrubbing and compression begin");
     for node in world.running().values() {
         node.store.scrub(ScrubOrder::Start);

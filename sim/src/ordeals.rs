@@ -2,7 +2,7 @@
 
 use crate::clients;
 use crate::dice::Dice;
-use crate::faults::freeze;
+use crate::faults::{freeze, start_chores};
 use crate::world::{Machine, Running, World};
 use hfcache_base::limits::OPERATION_DEADLINE;
 use hfcache_base::meta::Op;
@@ -16,6 +16,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const DAY: i64 = 86_400;
 
 pub async fn strike(world: &Arc<World>, dice: &Dice) {
+    start_chores(world);
     wrong_clock(world).await;
     match world.replicas() {
         [] | [_] => {}
