@@ -2,6 +2,7 @@
 //! limits of [`Tuning`] are the real ones. The link is a model, and processors and disks take no time.
 
 use crate::clock::SimClock;
+use crate::mini::chunks::Store;
 use crate::mini::{ROOT, USER, World};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -48,6 +49,7 @@ struct Link {
     unsynced: AtomicUsize,
     most_unsynced: AtomicUsize,
     cell: Bytes,
+    store: Arc<Store>,
 }
 
 impl Link {
@@ -90,6 +92,8 @@ impl Chunks for Link {
         self.most_unsynced.fetch_max(self.unsynced.fetch_add(shards, Relaxed) + shards, Relaxed);
         sleep_until(self.call(shards) + SYNC * SLOW_MOTION).await;
         self.unsynced.fetch_sub(shards, Relaxed);
+        // The metadata only takes chunks that exist.
+        self.store.chunks.lock().insert(id, Bytes::new());
         Ok(ChunkRef { id, len: len as u32, scheme: Scheme { data: 2, parity: 1 }, compressed: None })
     }
 
@@ -164,6 +168,7 @@ pub async fn measure(in_flight: usize) -> Result<LinkUse> {
         most_in_flight: Mutex::new(0),
         unsynced: AtomicUsize::new(0),
         most_unsynced: AtomicUsize::new(0),
+        store: Arc::clone(&world.store),
         cell: vec![0; CELL as usize].into(),
     });
     let options = FilesOptions {

@@ -79,7 +79,7 @@ impl Pieces {
             return Ok(pieces);
         }
         let first = pieces.next_range();
-        let share = pieces.source.upstream.window.acquire(first.end - first.start).await;
+        let share = pieces.source.upstream.window.acquire().await;
         let mut retries = Retries::new();
         let opened = loop {
             match pieces.source.open(&first).await {
@@ -102,11 +102,10 @@ impl Pieces {
     /// Asks for as many ranges as the window and the memory allow, and at least for one.
     async fn launch_more(&mut self) {
         let upstream = Arc::clone(&self.source.upstream);
-        while (self.running.len() as u64) < window_size() / self.piece && !self.left.is_empty() {
-            let range = self.next_range();
-            let share = match upstream.window.try_acquire(range.end - range.start) {
+        while self.running.len() < window_size() && !self.left.is_empty() {
+            let share = match upstream.window.try_acquire() {
                 Some(share) => share,
-                None if self.running.is_empty() => upstream.window.acquire(range.end - range.start).await,
+                None if self.running.is_empty() => upstream.window.acquire().await,
                 None => return,
             };
             // Read-ahead takes no memory from those who wait. The window bounds its own.
@@ -114,7 +113,7 @@ impl Pieces {
             if share.is_awaited && slot.is_none() && !self.running.is_empty() {
                 return;
             }
-            self.launch(range, None, share, slot);
+            self.launch(self.next_range(), None, share, slot);
         }
     }
 

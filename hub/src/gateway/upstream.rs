@@ -27,7 +27,7 @@ use reqwest::{Certificate, Client, ClientBuilder, Proxy, RequestBuilder, Respons
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
-use window::{DownloadWindow, PIECE_MAX, window_size};
+use window::{DownloadWindow, window_size};
 
 /// Largest response of the API.
 const JSON_MAX: usize = 64 << 20;
@@ -42,7 +42,7 @@ const CONNECT_MAX: Duration = Duration::from_secs(8);
 const REQUESTS_MAX: usize = 32;
 const DESCRIPTORS_PER_REQUEST: u64 = 64;
 /// The ranges of all files that arrive before their turn fill at most so many windows.
-const EARLY_WINDOWS: u64 = 5;
+const EARLY_WINDOWS: usize = 5;
 /// How long a download keeps its lock and its ranges while nothing arrives. Then another gateway may try.
 const RETRY_TIME: Duration = Duration::from_secs(90);
 
@@ -126,7 +126,7 @@ impl Upstream {
             uid: None,
             describing: slots(REQUESTS_MAX),
             listing: slots(REQUESTS_MAX),
-            ahead: slots((EARLY_WINDOWS * window_size() / PIECE_MAX) as usize),
+            ahead: slots(EARLY_WINDOWS * window_size()),
             window: DownloadWindow::new(),
             memory: Arc::default(),
             retry_time: RETRY_TIME,

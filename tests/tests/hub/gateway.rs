@@ -395,6 +395,11 @@ fn a_range_far_ahead_does_not_wait_for_the_download() {
 #[test]
 fn another_gateway_takes_over() {
     let mut world = World::start("takeover", &["acme/slow"], &[("huge.bin", HUGE)]);
+    for gateway in [0, 1] {
+        // The default depends on the machine.
+        world.cluster.node(gateway).json(&["config", "set", "tuning.in_flight_mib=64"]);
+        world.cluster.configure(gateway, &[]);
+    }
     world.hub.get("/_pace?bytes=4000000");
     let address = world.cluster.node(2).hub();
     let client =
@@ -403,6 +408,13 @@ fn another_gateway_takes_over() {
     eventually("half of the file has arrived", Duration::from_secs(60), || {
         world.sent("acme/slow/huge.bin") > half
     });
+    // A download does not wait for its saves, so on a busy machine these are behind.
+    world.hub.get("/_stall?on=1");
+    let draft = format!("hub/models--acme--slow/blobs/{}.gateway.incomplete", HUGE.sha256());
+    eventually("the complete chunks are saved", Duration::from_secs(60), || {
+        let saved = std::fs::metadata(world.cluster.node(2).path(&draft)).map_or(0, |file| file.len());
+        world.sent("acme/slow/huge.bin") < saved + (46 << 20)
+    });
     let downloaded = |node: usize| -> u64 {
         let (_, metrics, _) = world.cluster.node(node).tell(&["status", "--metrics"]);
         let line = metrics.lines().find_map(|line| line.strip_prefix("hfcache_hub_downloaded_bytes_total "));
@@ -410,6 +422,7 @@ fn another_gateway_takes_over() {
     };
     let gateway = if downloaded(0) > downloaded(1) { 0 } else { 1 };
     world.cluster.node_mut(gateway).kill();
+    world.hub.get("/_stall?on=0");
     world.hub.get("/_pace?bytes=0");
     let reply = client.join().expect("the client finishes");
     assert_eq!((reply.status, sha256(&reply.body)), (200, HUGE.sha256()));

@@ -18,7 +18,7 @@ fn content(model: &str, number: u64) -> Pattern {
     let seed = model.bytes().fold(number, |seed, byte| seed.wrapping_mul(31).wrapping_add(byte.into()));
     let size = match (model, number) {
         ("growing", 1) => 20 * MIB,
-        ("wide", 1) => 160 * MIB,
+        ("wide", 1) => 80 * MIB,
         ("wide", _) => 8 * MIB,
         ("cached", _) => 2 * MIB,
         _ => 70_000,
@@ -178,14 +178,14 @@ fn read_ahead_keeps_to_rules_and_windows_and_ends_with_its_client() {
     require!(Root);
     let mut world = World::start("ahead-limits", &["wide", "denied"]);
     world.hub.get("/_stall?on=1");
-    // Ranges have 4 MiB. The file that is asked for gets a window, and the next three at most a quarter of one.
-    for (window, connections) in [(64, 16 + 4), (128, 32 + 6)] {
+    // The file that is asked for gets a window, and the next three a quarter of one.
+    for (window, connections) in [(64, 8 + 2), (128, 16 + 4)] {
         world.cluster.node(0).json(&["config", "set", &format!("tuning.in_flight_mib={window}")]);
         world.cluster.configure(0, &[]);
         let job = world.job("wide", 1);
         eventually("the window is full", SOON, || world.hub.count("STALLED") >= connections);
         // Read-ahead may have begun while the window was still empty.
-        assert!(world.hub.count("STALLED") <= window / 4 + 6);
+        assert!(world.hub.count("STALLED") <= window / 8 + 6);
         kill(job);
         eventually("the downloads end", SOON, || {
             world.node().json(&["top"])["downloads"] == serde_json::json!([])

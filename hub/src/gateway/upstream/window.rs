@@ -1,6 +1,6 @@
 //! Divides the link to the upstream Hub between the files that somebody waits for and those that are read ahead.
 //!
-//! Each of the former may have a whole window of bytes in flight. All of the latter share what those leave of one
+//! Each of the former may have a whole window of ranges in flight. All of the latter share what those leave of one
 //! window, and at least a quarter of it: that is a fifth of a full link, and a gain if each connection is limited.
 
 use hfcache_base::limits::{MIB, Tuning};
@@ -9,19 +9,20 @@ use tokio::sync::watch;
 /// The largest range that is asked for.
 pub(crate) const PIECE_MAX: u64 = 8 * MIB;
 
-pub(crate) fn window_size() -> u64 {
-    (Tuning::get().in_flight as u64 * MIB).max(4 * PIECE_MAX)
+/// In ranges, each of which has a connection.
+pub(crate) fn window_size() -> usize {
+    (Tuning::get().in_flight / (PIECE_MAX / MIB) as usize).max(4)
 }
 
-/// Bytes that were asked for and are not written yet.
+/// Ranges that were asked for and are not written yet.
 #[derive(Default)]
 struct InFlight {
-    awaited: u64,
-    ahead: u64,
+    awaited: usize,
+    ahead: usize,
 }
 
 impl InFlight {
-    const fn of(&mut self, is_awaited: bool) -> &mut u64 {
+    const fn of(&mut self, is_awaited: bool) -> &mut usize {
         if is_awaited { &mut self.awaited } else { &mut self.ahead }
     }
 }
@@ -36,13 +37,12 @@ pub(crate) struct DownloadWindow {
 /// Counts as in flight until it is dropped.
 pub(crate) struct WindowShare {
     in_flight: watch::Sender<InFlight>,
-    bytes: u64,
     pub(crate) is_awaited: bool,
 }
 
 impl Drop for WindowShare {
     fn drop(&mut self) {
-        self.in_flight.send_modify(|in_flight| *in_flight.of(self.is_awaited) -= self.bytes);
+        self.in_flight.send_modify(|in_flight| *in_flight.of(self.is_awaited) -= 1);
     }
 }
 
@@ -64,24 +64,24 @@ impl DownloadWindow {
     }
 
     /// Only fails for read-ahead.
-    pub(crate) fn try_acquire(&self, bytes: u64) -> Option<WindowShare> {
+    pub(crate) fn try_acquire(&self) -> Option<WindowShare> {
         let is_awaited = self.is_awaited();
         let is_granted = self.in_flight.send_if_modified(|in_flight| {
             let spare = window_size().saturating_sub(in_flight.awaited).max(window_size() / 4);
-            let fits = is_awaited || in_flight.ahead + bytes <= spare;
+            let fits = is_awaited || in_flight.ahead < spare;
             if fits {
-                *in_flight.of(is_awaited) += bytes;
+                *in_flight.of(is_awaited) += 1;
             }
             fits
         });
-        is_granted.then(|| WindowShare { in_flight: self.in_flight.clone(), bytes, is_awaited })
+        is_granted.then(|| WindowShare { in_flight: self.in_flight.clone(), is_awaited })
     }
 
-    pub(crate) async fn acquire(&self, bytes: u64) -> WindowShare {
+    pub(crate) async fn acquire(&self) -> WindowShare {
         let mut in_flight = self.in_flight.subscribe();
         let mut is_awaited = self.is_awaited.subscribe();
         loop {
-            if let Some(share) = self.try_acquire(bytes) {
+            if let Some(share) = self.try_acquire() {
                 return share;
             }
             // Neither fails, because `self` has their senders.
@@ -99,14 +99,14 @@ mod tests {
     use futures::FutureExt;
 
     fn take_all(window: &DownloadWindow) -> Vec<WindowShare> {
-        std::iter::from_fn(|| window.try_acquire(window_size() / 8)).collect()
+        std::iter::from_fn(|| window.try_acquire()).collect()
     }
 
     #[test]
     fn read_ahead_gets_what_the_others_leave() {
         let window = DownloadWindow::new();
         for (awaited, ahead) in [(0, 8), (3, 5), (8, 2), (40, 2)] {
-            let _awaited = window.try_acquire(window_size() / 8 * awaited).unwrap();
+            let _awaited = Vec::from_iter((0..awaited).map(|_| window.try_acquire().unwrap()));
             assert_eq!(take_all(&window.for_read_ahead()).len(), ahead);
         }
     }
@@ -116,7 +116,7 @@ mod tests {
         let window = DownloadWindow::new();
         let mut held = take_all(&window.for_read_ahead());
         let files = [window.for_read_ahead(), window.for_read_ahead()];
-        let [mut first, mut second] = files.each_ref().map(|file| file.acquire(1).boxed());
+        let [mut first, mut second] = files.each_ref().map(|file| file.acquire().boxed());
         assert!((&mut first).now_or_never().is_none());
         files[0].set_awaited();
         assert!(first.now_or_never().is_some());
