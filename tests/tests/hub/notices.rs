@@ -89,5 +89,5 @@ fn logs_and_the_command_show_the_progress_on_any_node() {
     for words in [NAME, "[#", " left", "Your downloads have ended"] {
         assert!(shown.contains(words), "no {words:?} in: {shown}");
     }
-    assert_eq!(site.hub.count("RESOLVE acme/large/m-1-of-2.bin"), 1, "notices do not disturb the download");
+    assert_eq!(site.hub.count("BYTES acme/large/m-1-of-2.bin"), 30 << 20, "no notice restarts the download");
 }
