@@ -162,7 +162,9 @@ impl Hub {
         }
         // Clients print it with an error, so that the request can be found in the log.
         let id = random_suffix().unwrap_or_default();
-        response.headers_mut().insert("x-request-id", value(&id));
+        if response.status() >= StatusCode::BAD_REQUEST {
+            response.headers_mut().insert("x-request-id", value(&id));
+        }
         tracing::debug!(id, method = %head.method, path = signed_url::shown(head.uri.path()), status = %response.status(), "answered");
         metrics::counter!("hfcache_hub_requests_total").increment(1);
         response

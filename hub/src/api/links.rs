@@ -30,7 +30,7 @@ fn page_at(path: &str) -> Option<(RepoId, Option<String>)> {
 impl Hub {
     pub(super) async fn redirect_to_catalogue(&self, head: &Parts) -> Answered {
         let page = page_at(head.uri.path()).filter(|_| matches!(head.method, Method::GET | Method::HEAD));
-        let (id, revision) = page.ok_or_else(Refusal::no_page)?;
+        let (id, revision) = page.filter(|_| self.options.pages.is_some()).ok_or_else(Refusal::no_page)?;
         self.store.held(&self.store.stored_name(&id).await?).await?.ok_or_else(Refusal::no_page)?;
         let mut query = form_urlencoded::Serializer::new(String::new());
         query.append_pair("name", &id.to_string());
