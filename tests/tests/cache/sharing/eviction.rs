@@ -4,6 +4,7 @@ use hfcache_tests::hf::Hub;
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::{Cluster, Lab, binary, eventually, http, measure, require, sys};
 use std::fs;
+use std::net::TcpStream;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,6 +22,7 @@ fn publish(lab: &Lab, models: &[(&str, u64)]) -> PathBuf {
 }
 
 fn load(cluster: &Cluster, node: usize, name: &str) {
+    eventually("the endpoint listens", SOON, || TcpStream::connect(cluster.node(node).hub()).is_ok());
     let path = format!("/-/mounted/acme/{name}/resolve/main/model.bin");
     assert_eq!(http::ask(cluster.node(node).hub(), "HEAD", &path, "", b"").status, 200, "{name}");
 }
@@ -49,10 +51,20 @@ fn disks_count_stored_bytes_and_quotas_the_full_size() {
     }
     let hub = Hub::start(&repos);
     let disk = lab.dir("disk");
-    // Shards leave 64 MiB free.
-    sys::mount_tmpfs(&disk, (64 + 64) * MIB).expect("mount a small disk");
+    let data = lab.dir("data");
+    for dir in [&disk, &data] {
+        sys::mount_tmpfs(dir, 320 * MIB).expect("mount a small disk");
+    }
     let mut cluster = Cluster::empty(&lab, "", None);
-    cluster.add_node(&["--managed", "--upstream", &hub.endpoint(), "--disk", &disk.to_string_lossy()]);
+    let shards = disk.join("shards");
+    fs::create_dir(&shards).expect("create a directory");
+    let options = ["--managed", "--upstream", &hub.endpoint(), "--disk", &shards.to_string_lossy()];
+    cluster.add_node_at(Some(data.join("node")), &options);
+    cluster.wait_healthy();
+    let size = || sys::space(&cluster.node(0).mount()).expect("statfs").total;
+    eventually("the disk is measured", SOON, || size() > 64 * MIB);
+    fs::write(disk.join("filler"), vec![0; (size() - 64 * MIB) as usize]).expect("fill the disk");
+    eventually("the disk is small", SOON, || size() < 65 * MIB);
     let node = cluster.node(0);
     node.json(&["managed", "set", "--unused-for", "1s", "--evict-above", "99"]);
     let kept = || {
