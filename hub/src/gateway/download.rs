@@ -29,9 +29,9 @@ const SAVE_INTERVAL_MIN: Duration = Duration::from_millis(200);
 const HASHED_IN_PLACE_MAX: usize = 128 << 10;
 /// How long a client that has the lock of a blob may write nothing. Shorter than the patience of clients.
 const CLIENT_SILENCE_MAX: Duration = Duration::from_secs(3);
-/// Files outside of the cache reserve nothing, and may take the space. How often to make room again then, and the
-/// pause in which the figures of the disks catch up.
-const FULL_RETRIES: u32 = 3;
+/// Staging files and files outside of the cache reserve nothing, and may take the space. How often to try again then
+/// without getting further, and the pause in which eviction catches up.
+const FULL_RETRIES: u32 = 6;
 const FULL_PAUSE: Duration = Duration::from_secs(7);
 /// Each batch costs a write, and a call for each client. So a download with fewer bytes per second than this,
 /// which had to wait for its last batch, lets the next one grow.
@@ -75,14 +75,18 @@ pub(super) async fn download(
 ) -> Result<(), Trouble> {
     let WantedFile { commit, path, .. } = &source.file;
     let mut retries = if space.settings().await?.is_some() { FULL_RETRIES } else { 0 };
+    let mut furthest = 0;
     loop {
         let reserved = space.reserve_download(&source.repo, commit, path, source.is_background).await;
         let _room = reserved.map_err(refusal_of)?;
         match store_file(store, source, report).await {
-            Err(Trouble::Refused(refusal)) if refusal.is_full() && retries > 0 => retries -= 1,
+            Err(Trouble::Refused(refusal)) if refusal.is_full() && retries > 0 => {}
             stored => return stored,
         }
-        // What could not be saved goes with the last handle.
+        let done = report.borrow().done;
+        retries = if done > furthest { FULL_RETRIES } else { retries - 1 };
+        furthest = furthest.max(done);
+        // The staging file goes with the last handle, and so does what could not be saved.
         report.send_modify(|progress| progress.content = None);
         tokio::time::sleep(FULL_PAUSE).await;
     }

@@ -22,6 +22,8 @@ pub(super) const CLAIM_LIFETIME: Duration = Duration::from_secs(30);
 /// How long it takes until the disks show the space of a deleted file as free, and how many bytes add a second.
 const FREEING_TAKES: Duration = ORPHAN_GRACE.saturating_add(Duration::from_secs(4));
 const FREED_PER_SECOND: u64 = 16 * GIB;
+/// Disks that stay smaller for longer have really shrunk.
+const DIP_MAX: Duration = Duration::from_secs(30);
 /// Before this cluster version, storage nodes take so much longer.
 const PROMPT_SINCE: u8 = 11;
 const EARLIER_DELAY: Duration = Duration::from_secs(10);
@@ -68,6 +70,8 @@ pub(super) struct EvictionNotes {
 pub(super) struct Ledger {
     pub(super) file: InodeId,
     pub(super) disks: Capacity,
+    /// How much larger they were a moment ago.
+    dip: u64,
     /// The tightest one on the cache.
     pub(super) quota: Option<Capacity>,
     /// By the name of their attribute.
@@ -95,7 +99,12 @@ impl Ledger {
         self.sum(|claim| claim.granted.saturating_add(claim.waiting))
     }
 
+    /// What the disks get back without eviction. A transfer has a staging file and shards before its claim shrinks.
     pub(super) fn freeing(&self) -> u64 {
+        self.deleted().saturating_add(self.dip.min(self.granted().saturating_mul(2)))
+    }
+
+    pub(super) fn deleted(&self) -> u64 {
         self.notes.freeing.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add)
     }
 
@@ -159,6 +168,7 @@ impl CacheSpace {
         self.chunks.refresh_space().await;
         let space = self.chunks.space();
         let disks = Capacity { size: space.total, used: space.total.saturating_sub(space.free) };
+        let dip = self.dip(disks.size);
         let stored = |view: &dyn View| {
             let mut claims: Vec<(String, Option<Claim>)> = Vec::new();
             let names = view.xattrs(file)?.into_iter().filter_map(|name| String::from_utf8(name).ok());
@@ -190,9 +200,18 @@ impl CacheSpace {
                 let granted = claim.granted.min(claim.target.saturating_sub(usage(view, hub, &claim.dir)?));
                 claims.insert(name, Claim { granted, ..claim });
             }
-            Ok(Ledger { file, disks, quota, claims, expired, notes: notes.clone() })
+            Ok(Ledger { file, disks, dip, quota, claims, expired, notes: notes.clone() })
         };
         self.meta.read_known(measure).await
+    }
+
+    fn dip(&self, size: u64) -> u64 {
+        let now = self.clock.now();
+        let mut peak = self.peak.lock();
+        if size >= peak.0 || now.since(peak.1) > DIP_MAX {
+            *peak = (size, now);
+        }
+        peak.0 - size
     }
 
     /// The bytes below a path of the cache.

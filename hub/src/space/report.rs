@@ -92,7 +92,10 @@ impl Inventory {
             add(&mut sums, SpaceReason::Trash, self.trash);
         }
         let other = ledger.tightest().used.saturating_sub(sums.values().sum());
-        add(&mut sums, SpaceReason::Other, other);
+        // What was just evicted stays on the disks for some seconds.
+        let leaving = if ledger.is_quota() { 0 } else { ledger.deleted().min(other) };
+        add(&mut sums, SpaceReason::Evictable, leaving);
+        add(&mut sums, SpaceReason::Other, other - leaving);
         add(&mut sums, SpaceReason::Reserved, ledger.reserved());
         sums
     }

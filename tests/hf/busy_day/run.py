@@ -12,6 +12,7 @@ import signal
 import statistics
 import subprocess
 import sys
+import threading
 import time
 import urllib.request
 from pathlib import Path
@@ -37,6 +38,19 @@ TIMEOUT = 240
 def ask_harness(*words):
     print(*words, sep="\t", flush=True)
     input()
+
+
+def give_way_to_metadata(data):
+    """Shrinks the filler as the metadata grows, so that the cache stays as large as the ideal one."""
+    filler = data.with_name("filler")
+    files = [filler, *data.glob("raft/*.redb")]
+    planned = sum(file.stat().st_blocks for file in files)
+    while True:
+        time.sleep(2)
+        size = 512 * max(1, planned - sum(file.stat().st_blocks for file in files[1:]))
+        with open(filler, "r+b") as file:
+            file.truncate(size)
+            os.posix_fallocate(file.fileno(), 0, size)
 
 
 class Day:
@@ -66,8 +80,10 @@ class Day:
         """Fills the disks until the cache has the planned size. Three nodes store half of each file each."""
         excess = shutil.disk_usage(self.mounts[GATEWAY]).total - self.plan["cache"]
         for node in self.site["nodes"][:STORAGE_NODES]:
-            with open(Path(node["data"]).with_name("filler"), "wb") as file:
+            data = Path(node["data"])
+            with open(data.with_name("filler"), "wb") as file:
                 os.posix_fallocate(file.fileno(), 0, excess // 2)
+            threading.Thread(target=give_way_to_metadata, args=[data], daemon=True).start()
 
     def set_up(self):
         """All that the administrator does."""
