@@ -292,9 +292,11 @@ fn downloads(world: &mut World) {
 #[test]
 fn commands_print_the_documented_fields() {
     require!(Namespaces);
+    let mut world = World { documented: documented(), seen: BTreeMap::new() };
+    // First, because only one lab exists at a time.
+    downloads(&mut world);
     let (lab, mut network) = (Lab::new("scripts"), Network::new("f"));
     let [one, two, light] = ["node1", "node2", "light"].map(|name| Machine::new(&lab, &mut network, name));
-    let mut world = World { documented: documented(), seen: BTreeMap::new() };
     let usual = "--data /var/lib/hfcache --mount /hf --no-run";
     world.run(&one, &[("node init", usual)]);
     one.ok("systemctl start hfcache");
@@ -416,7 +418,6 @@ fn commands_print_the_documented_fields() {
     one.ok("systemctl start hfcache || true; cd /var/lib/hfcache; \
             until [ -e superseded.json ] && ! pgrep -x hfcache; do sleep 0.1; done");
     world.run(&one, &[("node rejoin", "")]);
-    downloads(&mut world);
     let mut checks = Checks::default();
     for command in world.documented.keys() {
         checks.run(command, || world.compare(command));
