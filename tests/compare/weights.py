@@ -20,12 +20,13 @@ from systems import LightHfcache, run
 
 MIB = 1 << 20
 LINK_MBIT = 400
+KINDS = ["bf16", "fp32", "random"]
 DECODE = ["cargo", "run", "-q", "--release", "-p", "hfcache-compress", "--example", "decode"]
 MANIFEST = pathlib.Path(__file__).resolve().parents[2] / "Cargo.toml"
 
 
-def shard_bytes(system):
-    return sum(path.stat().st_blocks * 512 for path in system.root.glob("server*/data/shards/*/*"))
+def shards(system):
+    return set(system.root.glob("server*/data/shards/*/*"))
 
 
 def write(path, data):
@@ -55,42 +56,55 @@ def slow_link(system):
     run(*qdisc, "delete", "dev", "reader", "root")
 
 
-def write_and_load(system, kind, name, data):
+def write_and_load(system, data):
     """The reader has not seen the file, and holders read past their page cache, so the load is cold."""
     os.sync()
-    stored = shard_bytes(system)
+    old = shards(system)
     cpu = system.cpu_seconds()
-    yield "write, s", write(system.writer / name, data)
+    yield "write, s", write(system.writer / "file", data)
     os.sync()
-    yield "cold load, s", load(system.reader / name, data)
+    yield "cold load, s", load(system.reader / "file", data)
     yield "CPU of all nodes for both, s", system.cpu_seconds() - cpu
-    yield "on the disks / size", (shard_bytes(system) - stored) / len(data)
-    if kind == "bf16":
-        write(system.writer / f"{name}-slow", data)
-        with slow_link(system):
-            seconds = load(system.reader / f"{name}-slow", data)
-        yield f"cold load at {LINK_MBIT} Mbit/s / (size / link speed)", seconds * LINK_MBIT * 1e6 / 8 / len(data)
+    yield "on the disks / size", sum(path.stat().st_blocks * 512 for path in shards(system) - old) / len(data)
+    (system.writer / "file").unlink()
+
+
+def load_slowly(system, data):
+    write(system.writer / "slow", data)
+    os.sync()
+    with slow_link(system):
+        return load(system.reader / "slow", data) * LINK_MBIT * 1e6 / 8 / len(data)
 
 
 def cluster(arguments):
     with contextlib.ExitStack() as cleanup:
         root = pathlib.Path(cleanup.enter_context(tempfile.TemporaryDirectory(dir=arguments.dir))).resolve()
         systems = {name: LightHfcache(root / name) for name in ["on", "off"]}
+        plain = systems["off"]
+        plain.binary = arguments.older or plain.binary
         for system in systems.values():
             cleanup.callback(system.stop)
             system.start()
-        systems["off"].stop_node("writer")
-        systems["off"].hfcache("writer", "config", "set", "compression=false")
-        systems["off"].mount("writer")
-        for kind, path in [("bf16", arguments.bf16), ("fp32", arguments.fp32), ("random", None)]:
-            data = path.read_bytes() if path else os.urandom(256 * MIB)
+        if not arguments.older:
+            plain.stop_node("writer")
+            plain.hfcache("writer", "config", "set", "compression=false")
+            plain.mount("writer")
+        for kind in arguments.kinds:
+            data = os.urandom(256 * MIB) if kind == "random" else getattr(arguments, kind).read_bytes()
+            if kind == "bf16":
+                for name, system in systems.items():
+                    yield f"bf16: cold load at {LINK_MBIT} Mbit/s / (size / speed)", name, load_slowly(system, data)
             for number in range(arguments.rounds):
-                for name in sorted(systems, reverse=number % 2 == 1):
-                    for what, value in write_and_load(systems[name], kind, f"{kind}-{number}", data):
+                for name in sorted(systems, reverse=number % 2 == 0):
+                    for what, value in write_and_load(systems[name], data):
                         yield f"{kind}: {what}", name, value
 
 
 def with_zipnn(data, dtype):
+    import torch
+
+    # Newer versions lack it. ZipNN only decorates functions for lossy compression with it.
+    vars(torch.jit).setdefault("script", lambda function: function)
     from zipnn import ZipNN
 
     # It needs whole numbers from the first byte on, so it gets the file without its header.
@@ -132,6 +146,8 @@ def main():
     parser.add_argument("fp32", type=pathlib.Path, help="another one")
     parser.add_argument("--rounds", type=int, default=3, help="the table shows their median (default: 3)")
     parser.add_argument("--dir", default="/var/tmp", help="where all nodes keep their data (default: /var/tmp)")
+    parser.add_argument("--kinds", nargs="+", choices=KINDS, default=KINDS, help="the data for the clusters")
+    parser.add_argument("--older", help="an hfcache without compression, for the second cluster")
     parser.add_argument("--decode", type=pathlib.Path, help="the example of hfcache-compress, if it is built")
     arguments = parser.parse_args()
     rows = collections.defaultdict(lambda: collections.defaultdict(list))
