@@ -63,7 +63,7 @@ async fn tasks_that_spin_for_ever_leave_the_node_alone() {
     let threads = EndpointThreads::start().expect("start the threads");
     let dir = node.lookup(ROOT, "hub").await.expect("find the cache").attr.ino;
 
-    // The endpoint is in the middle of a change.
+    // The endpoint is in the middle of its first change, which makes the directory for locks.
     node.meta.commit_takes_ms.store(1_000, SeqCst);
     let commits = node.meta.commits.load(SeqCst);
     let create = request("POST", "/api/repos/create", r#"{"name":"tiny","organization":"acme"}"#);
@@ -84,7 +84,7 @@ async fn tasks_that_spin_for_ever_leave_the_node_alone() {
 
     let work = async {
         assert!(timeout(Duration::from_millis(50), call()).await.is_err(), "callers can give up");
-        while node.lookup(dir, "models--acme--tiny").await.is_err() {
+        while node.lookup(dir, ".locks").await.is_err() {
             sleep(Duration::from_millis(5)).await;
         }
         let file = node.put(dir, "file", &noise(1, 3 << 20)).await;
