@@ -60,6 +60,11 @@ const PASSED_BYTES_MAX: usize = 128 << 10;
 /// A gateway waits before it answers. This only keeps a faulty one from making this node spin.
 const POLL_PAUSE: Duration = Duration::from_millis(10);
 const AHEAD_RETRY_PAUSE: Duration = Duration::from_secs(2);
+/// Before this cluster version, a gateway only evicts after a download has found the cache full. How often to ask it
+/// again, and the pause.
+const RESERVES_SINCE: u8 = 10;
+const FULL_RETRIES: u32 = 20;
+const FULL_PAUSE: Duration = Duration::from_secs(2);
 const REGISTER_PAUSE: Duration = Duration::from_secs(1);
 
 /// The commit of a revision, and when a gateway said so.
@@ -322,8 +327,15 @@ impl Gateways {
         wanted: &FileRequest,
         deadline: &mut Deadline,
     ) -> Result<(), Refusal> {
+        let mut retries = if self.router.cluster_version() < RESERVES_SINCE { FULL_RETRIES } else { 0 };
         loop {
-            match self.fetch(wanted, None, 0, 0).await? {
+            let arrival = self.fetch(wanted, None, 0, 0).await;
+            if retries > 0 && arrival.as_ref().is_err_and(Refusal::is_full) {
+                retries -= 1;
+                self.clock.sleep(FULL_PAUSE).await;
+                continue;
+            }
+            match arrival? {
                 Arrival::Stored => return Ok(()),
                 // A gateway refuses a file that is damaged again.
                 Arrival::Damaged => {}
