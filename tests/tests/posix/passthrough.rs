@@ -20,6 +20,10 @@ fn alone() -> MutexGuard<'static, ()> {
 
 /// Whether an open file can be read and mapped while the process of its node is stopped.
 fn is_passed(cluster: &Cluster, node: usize, file: &File, content: &Pattern) -> bool {
+    is_passed_within(cluster, node, file, content, Duration::from_secs(1))
+}
+
+fn is_passed_within(cluster: &Cluster, node: usize, file: &File, content: &Pattern, limit: Duration) -> bool {
     sys::drop_cached(file).expect("drop cached pages");
     let (send, receive) = mpsc::channel();
     cluster.node(node).pause();
@@ -32,7 +36,7 @@ fn is_passed(cluster: &Cluster, node: usize, file: &File, content: &Pattern) -> 
             // Nobody waits if it took too long.
             let _ = send.send((bytes.to_vec(), mapped));
         });
-        let seen = receive.recv_timeout(Duration::from_secs(1));
+        let seen = receive.recv_timeout(limit);
         cluster.node(node).resume();
         seen
     });
@@ -162,7 +166,8 @@ fn a_blob_is_read_with_o_direct_at_any_offset_until_the_kernel_has_its_copy() {
     let held = open_passed(&cluster, 1, BLOB, &content);
     sys::set_flags(&held, libc::O_DIRECT).expect("turn on O_DIRECT");
     for file in [&open_direct(&cluster), &held] {
-        assert!(is_passed(&cluster, 1, file, &content));
+        // Direct reads wait for a disk that other tests use, too. The node is stopped all the time.
+        assert!(is_passed_within(&cluster, 1, file, &content, Duration::from_secs(5)));
     }
 }
 
