@@ -15,7 +15,8 @@ use crate::slots::Slots;
 use crate::threads::compute;
 use futures::future::ready;
 use hyper::Request;
-use hyper::body::Incoming;
+use hyper::body::{Body, Incoming};
+use hyper::header::{CONNECTION, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Version};
@@ -226,7 +227,11 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
                 mounted = Some(Mounted::assume(&mut request));
             }
         }
-        if let Some(refused) = gate.refuse(&request, connection, is_proven) {
+        if let Some(mut refused) = gate.refuse(&request, connection, is_proven) {
+            // An unread body can end the connection, so the client must not send its next request there.
+            if !request.body().is_end_stream() {
+                refused.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
             return Ok::<_, Infallible>(refused);
         }
         request
