@@ -20,9 +20,9 @@ mod set_id;
 mod write;
 
 pub(crate) use end::Growing;
+pub(crate) use follow::Follower;
 pub(crate) use passthrough::{CopyNote, KernelCopy, NextOpen, Use, twin_of};
 pub use passthrough::{is_twin, without_twin};
-pub(crate) use follow::Follower;
 pub use ranges::Allocate;
 pub use read::Data;
 pub(crate) use write::{WriteAt, Written};
