@@ -296,8 +296,11 @@ mod tests {
 
     #[test]
     fn what_is_no_list_is_refused() {
-        let (owner, group, other) = ((1, 7, NO_ID), (4, 5, NO_ID), (0x20, 5, NO_ID));
-        let (user, mask) = ((2, 7, 1), (0x10, 7, NO_ID));
+        let owner = (1, 7, NO_ID);
+        let group = (4, 5, NO_ID);
+        let other = (0x20, 5, NO_ID);
+        let user = (2, 7, 1);
+        let mask = (0x10, 7, NO_ID);
         for bad in [
             vec![owner],
             vec![owner, group],

@@ -15,7 +15,8 @@ impl IntervalSet {
         if range.is_empty() {
             return;
         }
-        let (mut start, mut end) = (range.start, range.end);
+        let mut start = range.start;
+        let mut end = range.end;
         // Merge everything that overlaps or touches.
         while let Some((&s, &e)) = self.ranges.range(..=end).next_back() {
             if e < start {
@@ -127,7 +128,8 @@ mod tests {
             let mut set = IntervalSet::default();
             let mut model = [false; 64];
             for step in 0..60 {
-                let (a, b) = (draw.under(65), draw.under(65));
+                let a = draw.under(65);
+                let b = draw.under(65);
                 let range = a.min(b)..a.max(b);
                 let add = draw.under(2) == 0;
                 if add {
@@ -167,11 +169,13 @@ mod tests {
     #[test]
     fn behaves_like_a_set_of_numbers() {
         for seed in 0..300u64 {
-            let (mut set, mut model) = (IntervalSet::default(), [false; 64]);
+            let mut set = IntervalSet::default();
+            let mut model = [false; 64];
             let mut x = seed;
             for _ in 0..60 {
                 x = crate::placement::mix(x);
-                let (a, b) = ((x % 64) as usize, ((x >> 8) % 65) as usize);
+                let a = (x % 64) as usize;
+                let b = ((x >> 8) % 65) as usize;
                 let range = a.min(b)..b.max(a);
                 let add = x >> 20 & 3 != 0;
                 model[range.clone()].fill(add);
@@ -182,7 +186,8 @@ mod tests {
                     set.remove(wide)
                 }
                 assert_eq!(set.bytes(), model.iter().filter(|p| **p).count() as u64);
-                let (from, to) = ((x >> 30) % 64, (x >> 36) % 65);
+                let from = (x >> 30) % 64;
+                let to = (x >> 36) % 65;
                 let (inside, until) = set.at(from);
                 let change = (from as usize..64).find(|n| model[*n] != model[from as usize]);
                 let never = if inside { 64 } else { u64::MAX };

@@ -280,7 +280,8 @@ impl Notes {
         };
         let mut bytes = vec![0; file.len()?.min(READ_MAX) as usize];
         let len = file.read_at(&mut bytes, 0)?;
-        let (mut rest, mut book) = (&bytes[..len], Book::default());
+        let mut rest = &bytes[..len];
+        let mut book = Book::default();
         while let Some((record, more)) = records::split(rest) {
             book.apply(record).ok_or_else(|| Error::new(Kind::Corrupt, "malformed notes"))?;
             rest = more;
@@ -289,7 +290,8 @@ impl Notes {
     }
 
     fn with(disk: &Arc<dyn Disk>, path: &Path, inherited: Option<Book>) -> Result<Arc<Self>> {
-        let (are_inherited, book) = (inherited.is_some(), inherited.unwrap_or_default());
+        let are_inherited = inherited.is_some();
+        let book = inherited.unwrap_or_default();
         let copy = Copy::create(disk, path, &book)
             .map_err(|e| e.context(format!("write notes to {}", path.display())))?;
         Ok(Arc::new(Self { book: Mutex::new((book, Some(copy))), are_inherited }))

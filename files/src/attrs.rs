@@ -116,10 +116,8 @@ impl Files {
     /// Attributes to return: they include unsaved writes and reads, and expire with the lease. So does the name they
     /// were found by, if it may be cached.
     pub(crate) fn entry(&self, mut attr: Attr, lease: &Lease, name: Option<FoundName<'_>>) -> Entry {
-        let (attr_ttl, name_ttl) = match self.for_cache {
-            true => self.cache.lifetimes(attr.ino, lease, name),
-            false => Default::default(),
-        };
+        let (attr_ttl, name_ttl) =
+            if self.for_cache { self.cache.lifetimes(attr.ino, lease, name) } else { Default::default() };
         if let Some(file) = self.table.file(attr.ino) {
             file.overlay(&mut attr);
         }

@@ -154,7 +154,8 @@ impl Files {
 
     /// Notes which changes are this node's own, and whether its session was lost.
     pub(crate) fn check_session(&self) {
-        let (session, status) = (&self.env.session, self.env.meta.status());
+        let session = &self.env.session;
+        let status = self.env.meta.status();
         self.env.outage.check(status.leased);
         let id = status.session.map_or(0, |s| s.0);
         let before = session.id.swap(id, Ordering::Relaxed);

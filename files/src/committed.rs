@@ -244,7 +244,8 @@ impl Committed {
         let mut cells: Vec<Cell> = Vec::new();
         for gap in missing {
             for e in self.extents(&gap) {
-                let (from, to) = (gap.start.max(e.offset), gap.end.min(e.end()));
+                let from = gap.start.max(e.offset);
+                let to = gap.end.min(e.end());
                 let in_chunk = |at: u64| e.chunk_offset + (at - e.offset) as u32;
                 let shown = e.chunk_offset..e.chunk_offset + e.len;
                 for index in in_chunk(from) / CELL..=(in_chunk(to) - 1) / CELL {

@@ -59,7 +59,8 @@ impl Files {
         let compare = move || {
             let mut parts = Vec::new();
             stored.read_now(&env, &range, &fetched, &mut parts).ok_or(Kind::Internal)?;
-            let (bytes, mut repaired) = (parts.concat(), false);
+            let bytes = parts.concat();
+            let mut repaired = false;
             // The next open may get another copy than this one has.
             let next = Committed::new(open.attr.clone(), open.content.clone());
             for copy in [open.local(&env), next.local(&env)].into_iter().flatten() {
@@ -140,7 +141,8 @@ impl Files {
 
 /// Returns whether the copy had wrong bytes.
 fn repair(copy: &dyn LocalFile, range: Range<u64>, right: &[u8]) -> Result<bool> {
-    let (mut at, mut is_damaged) = (range.start, false);
+    let mut at = range.start;
+    let mut is_damaged = false;
     for gap in copy.missing(range.clone()).into_iter().chain(std::iter::once(range.end..range.end)) {
         let wanted = &right[(at - range.start) as usize..(gap.start - range.start) as usize];
         if !copy.read_range(&(at..gap.start)).is_ok_and(|found| found == wanted) {

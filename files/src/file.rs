@@ -316,7 +316,8 @@ mod tests {
         let stale = Stale::default();
         assert_eq!(stale.due(), None);
         stale.mark();
-        let (one, two) = (stale.due().unwrap(), stale.due().unwrap());
+        let one = stale.due().unwrap();
+        let two = stale.due().unwrap();
         stale.mark();
         stale.refreshed(one);
         assert!(stale.due().is_some(), "changed again since");

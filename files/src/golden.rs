@@ -12,7 +12,9 @@ use hfcache_base::{ChunkId, InodeId};
 #[test]
 fn notes_are_written_as_ever() {
     let mut golden = Golden::new(include_str!("../tests/golden/notes.txt"));
-    let (start, end, time) = (300, 1 << 33, Timestamp(1 << 60));
+    let start = 300;
+    let end = 1 << 33;
+    let time = Timestamp(1 << 60);
     let bytes = Some(vec![1, 2].into());
     let notes = [
         UnsavedNote::Wrote { start, end, bytes, append: true, time },

@@ -83,7 +83,8 @@ impl Files {
 
     /// Registers an open by a handle that has failed. Its inode may not exist.
     pub(crate) fn attach_unread(&self, ino: InodeId) -> Result<Arc<OpenFile>> {
-        let (committed, unlinked) = (Arc::new(Committed::unread(ino)), !self.has_name(ino));
+        let committed = Arc::new(Committed::unread(ino));
+        let unlinked = !self.has_name(ino);
         let file = self.attach(Found { committed, unlinked, seen: self.env.seen() })?;
         file.mark_stale();
         Ok(file)
@@ -297,7 +298,8 @@ impl Files {
 
     /// Call this once when the last descriptor is closed. Releases the handle's `flock`, if `flocked`.
     pub async fn close(self: &Arc<Self>, handle: &Handle, flocked: bool) -> Result<()> {
-        let (ino, file) = (handle.file.ino, &handle.file);
+        let ino = handle.file.ino;
+        let file = &handle.file;
         let closing = Closing { files: self, file };
         if let Some(kernel) = &handle.kernel {
             kernel.end();
@@ -383,7 +385,8 @@ impl Opening<'_> {
     /// Decides how the kernel uses the new handle.
     async fn used(&self, mode: OpenMode) -> Result<Use> {
         let Some(file) = &self.file else { return Err(Kind::Internal.into()) };
-        let (clock, front) = (&self.files.env.clock, &self.files.cache.front);
+        let clock = &self.files.env.clock;
+        let front = &self.files.cache.front;
         let can_share = front.get().is_some_and(|front| front.can_share());
         if can_share && !mode.write {
             file.prepare_copy().await;

@@ -99,7 +99,8 @@ pub(crate) struct HandleTraffic {
 
 impl Counting {
     pub(crate) fn new(meta: Arc<dyn Meta>) -> Self {
-        let (directories, users) = (Tallies::default(), Tallies::default());
+        let directories = Tallies::default();
+        let users = Tallies::default();
         Self { meta, directories, users, clock: AtomicU64::new(0) }
     }
 

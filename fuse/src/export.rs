@@ -125,7 +125,8 @@ impl Export {
                 request.call = call;
             }
         }
-        let (dir, caller) = (request.ino, request.caller);
+        let dir = request.ino;
+        let caller = request.caller;
         let opens = if let Call::Create { flags, .. } = request.call { Some(flags) } else { None };
         let acl = matches!(&request.call, Call::Getxattr { name, .. } if is_acl(name));
         let reply = self.inner.serve(request).await?;

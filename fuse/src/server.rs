@@ -33,7 +33,8 @@ impl Handles {
 
     fn add(&self, opened: hfcache_files::Opened) -> Opened {
         let hfcache_files::Opened { handle, keep_cache } = opened;
-        let (number, copy) = (handle.id(), handle.copy());
+        let number = handle.id();
+        let copy = handle.copy();
         let direct_io = handle.bypasses_cache();
         let no_flush = !handle.needs_flush();
         self.0.write().insert(number, handle);
@@ -55,7 +56,8 @@ impl FileSystem for Server {
     }
 
     fn serve(&self, request: Request) -> Answer {
-        let (files, handles) = (Arc::clone(&self.files), Arc::clone(&self.handles));
+        let files = Arc::clone(&self.files);
+        let handles = Arc::clone(&self.handles);
         Box::pin(async move { serve(&files, &handles, request).await })
     }
 
@@ -154,7 +156,8 @@ async fn serve(files: &Arc<Files>, handles: &Handles, request: Request) -> Resul
             len,
             ..
         } => {
-            let (from, to) = (handles.get(ino, handle)?, handles.get(to_ino, to_handle)?);
+            let from = handles.get(ino, handle)?;
+            let to = handles.get(to_ino, to_handle)?;
             let from = Position { handle: &from, offset };
             let to = Position { handle: &to, offset: to_offset };
             files.copy(caller, from, to, len).await.map(Reply::Copied)
@@ -226,7 +229,8 @@ mod tests {
     #[test]
     fn modes_of_fallocate() {
         let how = |mode: i32| allocate(mode as u32).map_err(|e| e.kind());
-        let (keep, punch) = (libc::FALLOC_FL_KEEP_SIZE, libc::FALLOC_FL_PUNCH_HOLE);
+        let keep = libc::FALLOC_FL_KEEP_SIZE;
+        let punch = libc::FALLOC_FL_PUNCH_HOLE;
         assert_eq!(how(0), Ok(Allocate { keep_size: false, zero: false }));
         assert_eq!(how(keep), Ok(Allocate { keep_size: true, zero: false }));
         assert_eq!(how(keep | punch), Ok(Allocate { keep_size: true, zero: true }));

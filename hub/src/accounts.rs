@@ -72,7 +72,8 @@ pub(crate) async fn user_id(accounts: &Arc<dyn AccountNames>, name: &str) -> Opt
 
 /// The group of a namespace if this user is a member.
 pub(crate) async fn own_group(accounts: &Arc<dyn AccountNames>, user: &User, namespace: &str) -> Option<u32> {
-    let (accounts, name) = (Arc::clone(accounts), namespace.to_owned());
+    let accounts = Arc::clone(accounts);
+    let name = namespace.to_owned();
     let with_domain = name.rsplit_once(AT).map(|(name, domain)| format!("{name}@{domain}"));
     let group = move || accounts.group(&name).or_else(|| accounts.group(&with_domain?));
     let group = tokio::task::spawn_blocking(group).await.ok().flatten();

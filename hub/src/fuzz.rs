@@ -191,7 +191,8 @@ pub fn record(text: &str) {
 /// Many chunks of files, as Xet clients send them.
 pub fn xorb(bytes: &[u8]) {
     let unpack = |size: usize| {
-        let (mut unpacker, mut content) = (xorb::Unpacker::default(), Vec::new());
+        let mut unpacker = xorb::Unpacker::default();
+        let mut content = Vec::new();
         bytes.chunks(size).try_for_each(|piece| unpacker.push(piece, &mut content)).ok()?;
         Some((unpacker.finish().ok()?, content))
     };

@@ -78,7 +78,8 @@ impl Keeper {
 
     /// Where the commits of a repository have come from, as far as that is known.
     pub async fn origins(&self, id: &RepoId) -> Result<Vec<(String, Origin)>> {
-        let (repo, mut found) = (self.store.repo(id), Vec::new());
+        let repo = self.store.repo(id);
+        let mut found = Vec::new();
         for commit in repo.commits().await? {
             found.extend(repo.origin(&commit).await?.map(|origin| (commit, origin)));
         }

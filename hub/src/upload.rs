@@ -71,7 +71,8 @@ impl<'a> Push<'a> {
         space: Option<&'a Arc<CacheSpace>>,
         asker: Asker<'a>,
     ) -> Result<Self, Refusal> {
-        let (Asker { user, head }, managed) = (asker, store.managed().await?);
+        let Asker { user, head } = asker;
+        let managed = store.managed().await?;
         let store = if managed.is_some() { store.as_root() } else { store.as_user(user) };
         Ok(Self { accounts, space, user, head, managed, store: store.for_one_task() })
     }
@@ -157,7 +158,8 @@ impl<'a> Push<'a> {
 
     /// Stores the blobs of a repository, so that they count for this user.
     async fn paying(&self, id: &RepoId) -> Store {
-        let (Some(settings), Some(user)) = (&self.managed, self.user) else { return self.store.clone() };
+        let Some(settings) = &self.managed else { return self.store.clone() };
+        let Some(user) = self.user else { return self.store.clone() };
         self.store.paid_by(rights::payer(settings, self.accounts, user, id).await)
     }
 

@@ -62,7 +62,8 @@ fn missed(operations: &[Operation]) -> Option<String> {
         *called = latest;
     }
     operations.iter().find_map(|o| {
-        let (Ask::Read, Outcome::Ok(value)) = (o.ask, o.outcome) else { return None };
+        let Ask::Read = o.ask else { return None };
+        let Outcome::Ok(value) = o.outcome else { return None };
         let Some(&(called, done)) = writes.get(&value) else {
             return Some(format!("{value} was read at {} but never written", o.answered));
         };
@@ -96,7 +97,8 @@ fn register(operations: &[Operation]) -> Option<String> {
         }
     }
     for o in operations {
-        let (Ask::Read, Outcome::Ok(value)) = (o.ask, o.outcome) else { continue };
+        let Ask::Read = o.ask else { continue };
+        let Outcome::Ok(value) = o.outcome else { continue };
         let Some(zone) = zones.get_mut(&value) else {
             return Some(format!("{value} was read at {} but never written", o.answered));
         };
@@ -223,7 +225,8 @@ mod tests {
     #[test]
     fn small_histories_are_judged_as_by_trying_all_orders() {
         let random = Dice::seeded(5);
-        let (mut good, mut bad) = (0, 0);
+        let mut good = 0;
+        let mut bad = 0;
         for _ in 0..20_000 {
             let mut history = vec![write(0, 0, 1)];
             for value in 1..=2 + random.below(5) as u64 {

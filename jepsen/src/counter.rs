@@ -171,7 +171,8 @@ pub fn judge(done: &[Increment], unknown: u64, last: u64) -> Option<String> {
     let mut done = done.to_vec();
     done.sort_by_key(|i| (i.value, i.from));
     for pair in done.windows(2) {
-        let (one, two) = (pair[0], pair[1]);
+        let one = pair[0];
+        let two = pair[1];
         if one.value == two.value {
             return Some(format!("{} was counted twice", one.value));
         }

@@ -34,7 +34,8 @@ fn cpu() -> f64 {
 async fn pair(bulk: bool) -> Result<[Arc<Network>; 2]> {
     let one = Identity::new_cluster()?;
     let key = NodeKey::generate()?;
-    let (cluster, gossip_key) = (one.cluster(), one.gossip_secret());
+    let cluster = one.cluster();
+    let gossip_key = one.gossip_secret();
     let grant = JoinGrant {
         cluster,
         generation: 1,
@@ -61,7 +62,8 @@ async fn run(net: &Arc<Network>, calls: usize, at_once: usize, make: impl Fn() -
         if running.len() == at_once {
             futures::StreamExt::next(&mut running).await.transpose()?;
         }
-        let (net, call) = (net.clone(), make());
+        let net = net.clone();
+        let call = make();
         running.push(async move { net.call(NodeId(2), call, LONG).await });
     }
     while let Some(answer) = futures::StreamExt::next(&mut running).await {
@@ -95,9 +97,11 @@ async fn main() -> Result<()> {
                     call
                 };
                 run(&nodes[0], at_once, at_once, make).await?;
-                let (began, before) = (Instant::now(), cpu());
+                let began = Instant::now();
+                let before = cpu();
                 run(&nodes[0], calls, at_once, make).await?;
-                let (took, used) = (began.elapsed().as_secs_f64(), cpu() - before);
+                let took = began.elapsed().as_secs_f64();
+                let used = cpu() - before;
                 let bytes = (calls as u64 * size) as f64;
                 let what = format!("{lane}, {way} {} MiB, {at_once} at once", size / MIB);
                 println!(
@@ -115,10 +119,14 @@ async fn main() -> Result<()> {
     let make = || Call::new(ServiceId::Shards, 0u32.to_le_bytes().to_vec());
     for at_once in [1, 16] {
         run(&nodes[0], 500, at_once, make).await?;
-        let (calls, began, before) = (10_000, Instant::now(), cpu());
+        let calls = 10_000;
+        let began = Instant::now();
+        let before = cpu();
         run(&nodes[0], calls, at_once, make).await?;
-        let (took, used) = (began.elapsed().as_secs_f64(), cpu() - before);
-        let (each, cost) = (took / calls as f64 * 1e6, used / calls as f64 * 1e6);
+        let took = began.elapsed().as_secs_f64();
+        let used = cpu() - before;
+        let each = took / calls as f64 * 1e6;
+        let cost = used / calls as f64 * 1e6;
         println!("small calls, {at_once} at once: {each:.0} us each, {cost:.0} us CPU, both ends");
     }
     Ok(())

@@ -61,7 +61,8 @@ pub(crate) fn session_key(connection: &Connection) -> Result<SessionKey> {
 
 /// Keys of one TCP connection: from the dialer, to the dialer.
 fn lane_keys(connection: &Connection, nonces: &[u8; 2 * NONCE]) -> Result<([u8; 16], [u8; 16])> {
-    let (mut from, mut to) = ([0; 16], [0; 16]);
+    let mut from = [0; 16];
+    let mut to = [0; 16];
     export(connection, &mut from, "EXPORTER-hfcache-bulk-dialer-1", nonces)?;
     export(connection, &mut to, "EXPORTER-hfcache-bulk-server-1", nonces)?;
     Ok((from, to))

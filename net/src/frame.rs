@@ -87,7 +87,8 @@ impl Frame {
             129 => Type::Failed,
             other => return Err(Error::new(Kind::Protocol, format!("frame type {other}"))),
         };
-        let (head, body) = (number(8) as usize, number(12) as usize);
+        let head = number(8) as usize;
+        let body = number(12) as usize;
         let (head_max, body_max) = match kind {
             Type::Call(_) | Type::Done => (CALL_HEAD_MAX, CALL_BODY_MAX),
             Type::Join => (JOIN_MAX, 0),
@@ -143,9 +144,10 @@ versioned!(3: Failure);
 /// The reply to a request: its frame, head and body.
 pub(crate) fn reply(answer: Result<Answer>) -> (Frame, Bytes, Bytes) {
     let answer = answer.and_then(|answer| {
-        match answer.head.len() > CALL_HEAD_MAX || answer.body.len() > CALL_BODY_MAX {
-            true => Err(Error::new(Kind::Protocol, "reply is too large")),
-            false => Ok(answer),
+        if answer.head.len() > CALL_HEAD_MAX || answer.body.len() > CALL_BODY_MAX {
+            Err(Error::new(Kind::Protocol, "reply is too large"))
+        } else {
+            Ok(answer)
         }
     });
     let (kind, head, body) = match answer {

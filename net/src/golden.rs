@@ -17,9 +17,11 @@ fn member(id: u64, addr: &str) -> Member {
 #[test]
 fn messages_are_written_as_ever() {
     let mut golden = Golden::new(include_str!("../tests/golden/messages.txt"));
-    let (name, domain) = ("node2".to_owned(), "rack".to_owned());
+    let name = "node2".to_owned();
+    let domain = "rack".to_owned();
     let request = JoinRequest { name, listen: "10.0.0.2:7000".parse().unwrap(), domain, storage: true };
-    let (cluster, token_id) = (ClusterId([7; 16]), "ab12".to_owned());
+    let cluster = ClusterId([7; 16]);
+    let token_id = "ab12".to_owned();
     let v3 = MessageV3 { cluster, token_id, secret: [8; 32], request };
     let mut message = Message { v3, version: 3 };
     golden.reads("join", &message);
@@ -32,7 +34,9 @@ fn messages_are_written_as_ever() {
     let members = vec![member(1, "10.0.0.1:7000"), member(2, "[fd00::2]:7000")];
     let mut known = Members::default();
     known.replace(Epoch(300), &members);
-    let (node, gossip_key, epoch) = (NodeId(2), [9; 32], Epoch(300));
+    let node = NodeId(2);
+    let gossip_key = [9; 32];
+    let epoch = Epoch(300);
     golden.writes("grant", &JoinGrant { cluster, generation: 3, node, gossip_key, epoch, members });
     golden.writes("who", &WhoReply(known.introduce(&[2; 32])));
     golden.writes("who-unknown", &WhoReply(known.introduce(&[3; 32])));
@@ -55,7 +59,9 @@ fn identities_and_tokens_of_older_versions_are_read() {
 
     let seed = |addr: &str, key| Seed { addr: addr.parse().unwrap(), key: [key; 32] };
     let seeds = vec![seed("10.0.0.1:7000", 1), seed("[fd00::2]:7000", 2)];
-    let (cluster, id, expires) = (ClusterId([7; 16]), "ab12".to_owned(), Timestamp(1 << 60));
+    let cluster = ClusterId([7; 16]);
+    let id = "ab12".to_owned();
+    let expires = Timestamp(1 << 60);
     let token = JoinToken { cluster, id, secret: [8; 32], seeds, expires };
     let text = include_str!("../tests/golden/token-2.txt").trim_end();
     assert_eq!((text.parse().ok(), text), (Some(token.clone()), token.to_string().as_str()));

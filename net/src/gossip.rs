@@ -56,7 +56,8 @@ impl Gossip {
         advertise: SocketAddr,
         run: u64,
     ) -> Result<Self> {
-        let (cluster, me) = (identity.cluster(), identity.node());
+        let cluster = identity.cluster();
+        let me = identity.node();
         let listen = gossip_addr(listen)?;
         let socket = bind_udp("gossip/UDP", listen)?;
         let socket = UdpSocket::from_std(socket).map_err(|e| bind_failed("gossip/UDP", listen, e))?;

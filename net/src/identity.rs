@@ -96,7 +96,8 @@ const CLUSTER_FILE_VERSION: u32 = 2;
 impl Identity {
     /// Creates a new cluster with this node as its first.
     pub fn new_cluster() -> Result<Self> {
-        let (cluster, key) = (ClusterId::random()?, NodeKey::generate()?);
+        let cluster = ClusterId::random()?;
+        let key = NodeKey::generate()?;
         let gossip_keys = Arc::new(GossipKeys::new(random()?));
         Ok(Self { cluster, generation: FIRST_GENERATION, node: NodeId(1), key, gossip_keys })
     }

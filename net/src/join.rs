@@ -153,7 +153,8 @@ pub async fn request_light_join(
     key: &NodeKey,
 ) -> Result<JoinGrant> {
     let message = wire::encode(&MessageV9 { v4: message(token, request), is_light: true });
-    let ([first, jitter, ..], end) = (key.hash(), Instant::now() + LIGHT_JOIN_PATIENCE);
+    let [first, jitter, ..] = key.hash();
+    let end = Instant::now() + LIGHT_JOIN_PATIENCE;
     loop {
         match ask_seeds(token, &message, key, first.into()).await {
             Err(e) if e.kind() == Kind::Unavailable && Instant::now() < end => {
@@ -165,7 +166,9 @@ pub async fn request_light_join(
 }
 
 fn message(token: &JoinToken, request: &JoinRequest) -> Message {
-    let (cluster, token_id, request) = (token.cluster, token.id.clone(), request.clone());
+    let cluster = token.cluster;
+    let token_id = token.id.clone();
+    let request = request.clone();
     Message { v3: MessageV3 { cluster, token_id, secret: token.secret, request }, version: wire::VERSION }
 }
 

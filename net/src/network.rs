@@ -88,9 +88,10 @@ impl Network {
         let quic = bind_udp("QUIC/UDP", config.listen)?;
         let listen = quic.local_addr().map_err(|e| bind_failed("QUIC/UDP", config.listen, e))?;
         gossip_addr(listen)?;
-        let bulk = match config.bulk {
-            true => Some(TcpListener::bind(listen).await.map_err(|e| bind_failed("bulk/TCP", listen, e))?),
-            false => None,
+        let bulk = if config.bulk {
+            Some(TcpListener::bind(listen).await.map_err(|e| bind_failed("bulk/TCP", listen, e))?)
+        } else {
+            None
         };
         let advertise = config.advertise.unwrap_or(listen);
         if advertise.ip().is_unspecified() {
@@ -109,11 +110,10 @@ impl Network {
             received: received.clone(),
         };
         let peers = Arc::new(Peers::new(identity.node(), dialer));
-        let gossip = match identity.node().is_light() {
-            true => None,
-            false => {
-                Some(Arc::new(Gossip::start(&identity, peers.clone(), listen, advertise, config.run).await?))
-            }
+        let gossip = if identity.node().is_light() {
+            None
+        } else {
+            Some(Arc::new(Gossip::start(&identity, peers.clone(), listen, advertise, config.run).await?))
         };
         let services = Arc::new(Services::default());
         let server = Arc::new(Server::new(identity, generation, peers.clone(), services.clone()));
@@ -223,7 +223,8 @@ impl Net for Network {
     }
 
     async fn call(&self, to: NodeId, call: Call, deadline: Duration) -> Result<Answer> {
-        let (service, began) = (call.service, Instant::now());
+        let service = call.service;
+        let began = Instant::now();
         let answer = self.call_member(to, call, deadline).await;
         histogram!("hfcache_call_seconds", "service" => service.name()).record(began.elapsed());
         answer.map_err(|e| {

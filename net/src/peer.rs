@@ -479,25 +479,27 @@ impl Peer {
             if !urgent && (!is_busy || silent < PING_EVERY) {
                 continue;
             }
-            let patience = match urgent {
-                true => bounds::LIFELINE_PATIENCE,
+            let patience = if urgent {
+                bounds::LIFELINE_PATIENCE
+            } else {
                 // Before the first call after a pause, its silence meant nothing.
-                false => SUSPECT_AFTER.saturating_sub(silent.min(PING_EVERY * 2)),
+                SUSPECT_AFTER.saturating_sub(silent.min(PING_EVERY * 2))
             };
             let mut ping = std::pin::pin!(rpc::ping(connection));
             let answer = tokio::select! {
-                biased;
-                answer = &mut ping => answer,
-                () = sleep(patience) => {
-                    debug!(op = "ping", node = %self.id, urgent, "no reply; peer is suspect");
-                    self.state.send_replace(State::Suspect(link.clone()));
-                    match urgent {
-                        true => Err(Error::from(Kind::TimedOut)),
-                        // QUIC resends the ping, or closes the connection after its idle timeout.
-                        false => ping.await,
-                    }
-                }
-            };
+                            biased;
+                            answer = &mut ping => answer,
+                            () = sleep(patience) => {
+                                debug!(op = "ping", node = %self.id, urgent, "no reply; peer is suspect");
+                                self.state.send_replace(State::Suspect(link.clone()));
+                                if urgent {
+            Err(Error::from(Kind::TimedOut))
+            } else {
+            // QUIC resends the ping, or closes the connection after its idle timeout.
+            ping.await
+            }
+                            }
+                        };
             if let Err(e) = answer {
                 debug!(op = "ping", node = %self.id, error = %e, "connection lost");
                 connection.close(code::REPLACED, b"no answer");

@@ -53,7 +53,8 @@ impl Peers {
         if directory.known(Whom::Id(node)).is_none() {
             directory.ask(Whom::Id(node)).await;
         }
-        let (member, mut peers) = (directory.known(Whom::Id(node))?, self.peers.write());
+        let member = directory.known(Whom::Id(node))?;
+        let mut peers = self.peers.write();
         for (_, unused) in peers.extract_if(NodeId::FIRST_LIGHT.., |_, peer| peer.is_dispensable()) {
             unused.close(b"not needed");
         }

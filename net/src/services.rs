@@ -75,7 +75,8 @@ impl Services {
             let (_, oldest) = caller.connections.remove(0);
             oldest.connection.close(code::REPLACED, b"too many connections");
         }
-        let (connection, account) = (connection.clone(), caller.account.clone());
+        let connection = connection.clone();
+        let account = caller.account.clone();
         caller.connections.push((key, Session { node, connection, account, stalls: Arc::default() }));
         caller.account.clone()
     }

@@ -87,7 +87,8 @@ impl Getent {
         // `--`, because a name may look like an option.
         command.args(["--", database, key]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut child = command.spawn().context("run getent; use the numeric ID instead")?;
-        let (mut output, (send, said)) = (child.stdout.take().context("read from getent")?, mpsc::channel());
+        let mut output = child.stdout.take().context("read from getent")?;
+        let (send, said) = mpsc::channel();
         let reading = std::thread::Builder::new().spawn(move || {
             let mut text = Vec::new();
             let _too_late = send.send(output.read_to_end(&mut text).map(|_| text));
@@ -107,8 +108,8 @@ impl Getent {
     fn groups(&self, uid: u32) -> Result<Option<Vec<u32>>> {
         let Some(user) = self.ask("passwd", &uid.to_string())? else { return Ok(None) };
         let mut fields = user.split(':');
-        let (name, primary) =
-            (fields.next().unwrap_or_default(), fields.nth(2).and_then(|gid| gid.parse().ok()));
+        let name = fields.next().unwrap_or_default();
+        let primary = fields.nth(2).and_then(|gid| gid.parse().ok());
         let primary: u32 = primary.context("getent returned an invalid entry")?;
         let line = self.ask("initgroups", name)?.context("getent returned no groups")?;
         // The name may have spaces.
@@ -186,7 +187,8 @@ mod tests {
     /// The groups of this user, if `getent initgroups` runs these commands.
     fn groups_with(initgroups: &str) -> Vec<u32> {
         let dir = tempfile::tempdir().unwrap();
-        let (program, user) = (dir.path().join("getent"), "alice 2@example.org:*:7:4711::/:/bin/sh");
+        let program = dir.path().join("getent");
+        let user = "alice 2@example.org:*:7:4711::/:/bin/sh";
         let script = format!("#!/bin/sh\nif [ $2 = passwd ]; then echo '{user}'; else {initgroups}; fi");
         // Written by another process: a child of another test could inherit the descriptor, which would make the file busy.
         let write = ["-c", "printf %s \"$1\" >$0; chmod +x $0", program.to_str().unwrap(), &script];

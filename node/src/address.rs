@@ -136,9 +136,13 @@ pub(crate) fn connected(routes: &str) -> Vec<(String, Ipv4Addr)> {
     let parse = |line: &str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let number = |i: usize| u32::from_str_radix(fields.get(i)?, 16).ok();
-        let (to, gateway, flags, mask) = (number(1)?, number(2)?, number(3)?, number(7)?);
+        let to = number(1)?;
+        let gateway = number(2)?;
+        let flags = number(3)?;
+        let mask = number(7)?;
         // In network byte order, but printed as a native integer.
-        let (to, mask) = (u32::from_be_bytes(to.to_ne_bytes()), u32::from_be_bytes(mask.to_ne_bytes()));
+        let to = u32::from_be_bytes(to.to_ne_bytes());
+        let mask = u32::from_be_bytes(mask.to_ne_bytes());
         let neighbour = Ipv4Addr::from(if mask == u32::MAX { to } else { to.saturating_add(1) });
         let other = neighbour.is_link_local() || neighbour.is_multicast() || neighbour.is_loopback();
         let direct = flags & UP != 0 && gateway == 0 && mask != 0 && !other;
@@ -205,10 +209,14 @@ mod tests {
     #[test]
     fn networks_without_a_gateway_are_found() {
         let route = |interface: &str, to, gateway, flags: &str, mask| {
-            let (to, gateway, mask) = (number(to), number(gateway), number(mask));
+            let to = number(to);
+            let gateway = number(gateway);
+            let mask = number(mask);
             format!("{interface}\t{to}\t{gateway}\t{flags}\t0\t0\t0\t{mask}\t0\t0\t0\n")
         };
-        let (none, wide, narrow) = ([0; 4], [255, 255, 255, 0], [255; 4]);
+        let none = [0; 4];
+        let wide = [255, 255, 255, 0];
+        let narrow = [255; 4];
         let text = [
             "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n"
                 .to_owned(),
@@ -250,7 +258,8 @@ mod tests {
         let judged = ["eth0", "br0", "tun0", "docker0", "eth1"].map(judge);
         let wanted = [Likely::Very, Likely::Very, Likely::Perhaps, Likely::Hardly, Likely::Hardly];
         assert_eq!(judged, wanted);
-        let (cable, docker) = (network("br0", "10.0.0.1"), network("docker0", "172.17.0.1"));
+        let cable = network("br0", "10.0.0.1");
+        let docker = network("docker0", "172.17.0.1");
         let tunnel = network("tun0", "10.7.0.1");
         assert_eq!(likely(vec![docker.clone(), tunnel.clone(), cable.clone()], judge), [cable]);
         assert_eq!(likely(vec![docker.clone(), tunnel.clone()], judge), [tunnel]);

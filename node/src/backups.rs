@@ -96,7 +96,8 @@ impl Backups {
     /// Notes that other nodes save the backups, and deletes those that no newer ones will push out.
     pub async fn leave_to(&self, others: Writers) -> Result<()> {
         *self.others.lock() = Some(others);
-        let (dir, busy) = (self.dir.clone(), self.reserve().await);
+        let dir = self.dir.clone();
+        let busy = self.reserve().await;
         blocking::run(move || {
             let _busy = busy;
             let is_old = |file: &BackupFile| file.written.elapsed().is_ok_and(|age| age > DAY * DAYS);
@@ -107,7 +108,9 @@ impl Backups {
 
     /// Writes a backup of the newest state, and deletes old ones.
     pub async fn write(&self) -> Result<BackupFile> {
-        let (dir, consensus, busy) = (self.dir.clone(), self.consensus.clone(), self.reserve().await);
+        let dir = self.dir.clone();
+        let consensus = self.consensus.clone();
+        let busy = self.reserve().await;
         let applied = consensus.status().applied;
         blocking::run(move || {
             let _busy = busy;
@@ -138,7 +141,8 @@ impl Backups {
         before: Timestamp,
         progress: impl Fn(u64) + Send + 'static,
     ) -> Result<OpenBackup> {
-        let (dir, busy) = (self.dir.clone(), self.reserve().await);
+        let dir = self.dir.clone();
+        let busy = self.reserve().await;
         let others = self.others.lock().clone();
         blocking::run(move || {
             others.map_or(Ok(()), |others| require_recent(&list(&dir)?, before, &others))?;
@@ -197,7 +201,8 @@ fn open(path: &Path) -> Result<File> {
 }
 
 fn require_space(dir: &Path, wanted: u64) -> Result<()> {
-    let (free, wanted) = (RealDisk.space(dir)?.free, LEAVE_FREE + wanted);
+    let free = RealDisk.space(dir)?.free;
+    let wanted = LEAVE_FREE + wanted;
     if free >= wanted {
         return Ok(());
     }
@@ -238,7 +243,8 @@ fn write(dir: &Path, consensus: &Consensus) -> Result<BackupFile> {
     require_space(dir, list(dir)?.last().map_or(0, |file| file.bytes))?;
     let state = CurrentState::new(consensus);
     let time = state.time()?;
-    let (new, path) = (dir.join(UNFINISHED), dir.join(name(time)));
+    let new = dir.join(UNFINISHED);
+    let path = dir.join(name(time));
     let save = || -> Result<u64> {
         let file = File::create(&new).doing(|| format!("create {}", new.display()))?;
         state.write(&file)?;
@@ -260,8 +266,11 @@ fn write(dir: &Path, consensus: &Consensus) -> Result<BackupFile> {
 fn surplus(files: &[BackupFile], bytes_max: u64) -> Vec<&BackupFile> {
     let Some(newest) = files.last() else { return Vec::new() };
     let day = |file: &BackupFile| file.time.0.div_euclid(DAY.as_nanos() as i64);
-    let (recent, oldest) = (earlier(newest.time, DAY), earlier(newest.time, DAY * DAYS));
-    let (mut bytes, mut last_kept, mut surplus) = (0, None, Vec::new());
+    let recent = earlier(newest.time, DAY);
+    let oldest = earlier(newest.time, DAY * DAYS);
+    let mut bytes = 0;
+    let mut last_kept = None;
+    let mut surplus = Vec::new();
     for file in files.iter().rev() {
         bytes += file.bytes;
         let is_wanted = file.time > recent || (file.time > oldest && last_kept != Some(day(file)));
@@ -280,7 +289,8 @@ mod tests {
     use super::*;
 
     fn at(hours: i64) -> BackupFile {
-        let (time, written) = (Timestamp(hours * 3_600_000_000_000), SystemTime::UNIX_EPOCH);
+        let time = Timestamp(hours * 3_600_000_000_000);
+        let written = SystemTime::UNIX_EPOCH;
         BackupFile { time, path: PathBuf::new(), bytes: 10, written }
     }
 

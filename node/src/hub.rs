@@ -137,7 +137,8 @@ fn serve(
     {
         match bind_for_all(&socket) {
             Ok(listener) => {
-                let (hub, ids) = (Arc::clone(&hub), Arc::clone(&ids));
+                let hub = Arc::clone(&hub);
+                let ids = Arc::clone(&ids);
                 let identify = move |user| in_cluster(&ids, &user);
                 tokio::spawn(async move {
                     match hfcache_hub::serve_unix(hub, listener, is_read_only, identify).await {}

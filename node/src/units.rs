@@ -15,7 +15,8 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     }
     let text = text.trim();
     let split = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
-    let (number, unit) = (text[..split].trim(), text[split..].trim().to_ascii_lowercase());
+    let number = text[..split].trim();
+    let unit = text[split..].trim().to_ascii_lowercase();
     let (base, power) = match unit.as_str() {
         "" | "b" => (1_u128, 0),
         _ => {

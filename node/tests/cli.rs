@@ -209,7 +209,8 @@ fn what_would_fail_at_the_start_is_said_before_it() {
 fn a_bad_token_is_refused_with_words() {
     let dir = Dir::new();
     let join = |token: &str| {
-        let (data, mnt) = (dir.at("data"), dir.at("mnt"));
+        let data = dir.at("data");
+        let mnt = dir.at("mnt");
         let out = hfcache(&[
             "node",
             "join",

@@ -249,7 +249,8 @@ pub fn backup(bytes: &[u8]) {
 /// A small cluster with some files: session 1 on node 1, and session 2 on node 2.
 fn start() -> Memory {
     let mut state = Memory::new();
-    let (id, secret_hash) = ("ab12".to_owned(), [7; 32]);
+    let id = "ab12".to_owned();
+    let secret_hash = [7; 32];
     let token = Token { id: id.clone(), secret_hash, expires: Timestamp(i64::MAX), uses: 9, revoked: false };
     let add = |n: u8, token| Op::AddNode {
         name: format!("node{n}"),

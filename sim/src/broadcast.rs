@@ -153,7 +153,8 @@ impl Cluster {
 
     /// The program reads as far as it can.
     fn read(&mut self, number: usize) {
-        let (per_file, bytes) = (self.load.cells, |cells: usize| cells as u64 * u64::from(CELL));
+        let per_file = self.load.cells;
+        let bytes = |cells: usize| cells as u64 * u64::from(CELL);
         loop {
             let node = &mut self.nodes[number];
             while node.read < node.asked && node.cells[node.read] == State::Here {
@@ -225,10 +226,12 @@ impl Cluster {
     /// Each node sends at most one cell, and receives at most one.
     fn transfer(&mut self, order: &[usize]) {
         let mut is_receiving = vec![false; self.load.nodes];
-        let (mut leaving, mut entering) = (vec![0; self.racks.len()], vec![0; self.racks.len()]);
+        let mut leaving = vec![0; self.racks.len()];
+        let mut entering = vec![0; self.racks.len()];
         let mut sent = Vec::new();
         for &number in order {
-            let (node, from) = (&self.nodes[number], self.rack_of(number));
+            let node = &self.nodes[number];
+            let from = self.rack_of(number);
             let has_link = |to| from == to || leaving[from] < RACK_LINK && entering[to] < RACK_LINK;
             let can_send = |&Request { reader, cell, .. }: &Request| {
                 !is_receiving[reader] && node.cells[cell] == State::Here && has_link(self.rack_of(reader))

@@ -132,11 +132,13 @@ async fn write_value(node: &Running, key: usize, value: u64, temporary: &str) ->
     if key != IN_DIRECTORY {
         return write_file(node, ROOT, temporary, &content(key, value)).await;
     }
-    let (caller, name) = (Caller::default(), format!("d{value}").into_bytes());
+    let caller = Caller::default();
+    let name = format!("d{value}").into_bytes();
     let dir = node.files.make(caller, ROOT, &name, NewNode::Directory, 0o755).await?.attr.ino;
     write_file(node, dir, "neighbour", &content(0, value)).await?;
     write_file(node, dir, "new", &content(key, value)).await?;
-    let (from, to) = ((dir, b"new".as_slice()), (dir, VALUE.as_bytes()));
+    let from = (dir, b"new".as_slice());
+    let to = (dir, VALUE.as_bytes());
     node.files.rename(caller, from, to, RenameMode::Replace).await?;
     node.files.make(caller, ROOT, temporary.as_bytes(), NewNode::Symlink(name), 0o777).await.map(drop)
 }
@@ -164,7 +166,8 @@ pub async fn prepare(node: &Running, notes: &Notes) -> Result<()> {
     for key in 0..REGISTERS {
         let value = notes.next.fetch_add(1, Ordering::Relaxed);
         write_value(node, key, value, &format!("r{key}")).await?;
-        let (ask, outcome) = (Ask::Write(value), Outcome::Ok(value));
+        let ask = Ask::Write(value);
+        let outcome = Outcome::Ok(value);
         let made = Operation { client: 0, key, ask, outcome, called: 0, answered: 1 };
         notes.operations.lock().push(made);
     }
@@ -221,14 +224,16 @@ impl Client {
     }
 
     async fn write_register(&self, node: &Running, key: usize) -> bool {
-        let (called, value) = (self.now(), self.notes.next.fetch_add(1, Ordering::Relaxed));
+        let called = self.now();
+        let value = self.notes.next.fetch_add(1, Ordering::Relaxed);
         let temporary = format!("t{value}");
         let made = node.power.run(write_value(node, key, value, &temporary)).await;
         self.knows(&temporary, &made);
         if !matches!(made, Some(Ok(()))) {
             return self.record(key, Ask::Write(value), Outcome::Fail, called);
         }
-        let (from, to) = ((ROOT, temporary.as_bytes()), format!("r{key}"));
+        let from = (ROOT, temporary.as_bytes());
+        let to = format!("r{key}");
         let renamed = async {
             node.files.rename(Caller::default(), from, (ROOT, to.as_bytes()), RenameMode::Replace).await?;
             // Else it may be lost with the machine.
@@ -372,7 +377,8 @@ impl Client {
     async fn mark(&self, node: &Running) -> bool {
         self.check_mark(node, self.id).await;
         let next = self.notes.next.fetch_add(1, Ordering::Relaxed);
-        let (name, value) = (format!("user.{}", self.id), format!("{next:0DIGITS$}"));
+        let name = format!("user.{}", self.id);
+        let value = format!("{next:0DIGITS$}");
         let set = async {
             node.files.set_xattr(ROOT, name.as_bytes(), value.as_bytes(), XattrMode::Any, false).await?;
             node.files.fsync_names(ROOT).await

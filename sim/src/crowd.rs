@@ -57,7 +57,8 @@ async fn load(node: &Running) -> Result<Vec<u8>> {
 }
 
 async fn messages_in_window(world: &World, work: impl Future<Output = Result<()>>) -> Result<f64> {
-    let (before, end) = (world.wires.messages(), Instant::now() + WINDOW);
+    let before = world.wires.messages();
+    let end = Instant::now() + WINDOW;
     work.await?;
     sleep_until(end).await;
     Ok((world.wires.messages() - before) as f64)
@@ -102,8 +103,10 @@ pub async fn measure(members: u64) -> Result<Costs> {
         let (id, node) = world.boot(number).await?;
         load(&node).await.map(|_| world.wires.bytes_of(id))
     };
-    let (epoch, boots) = (writer.meta.map().epoch, members / 4);
-    let (bytes_per_boot, began) = (boot(0).await?, Instant::now());
+    let epoch = writer.meta.map().epoch;
+    let boots = members / 4;
+    let bytes_per_boot = boot(0).await?;
+    let began = Instant::now();
     try_join_all((1..=boots).map(boot)).await?;
     Ok(Costs {
         members,

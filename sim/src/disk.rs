@@ -141,7 +141,8 @@ impl File {
 fn pieces(offset: u64, len: usize) -> impl Iterator<Item = (u64, Range<usize>, Range<usize>)> {
     let mut done = 0;
     std::iter::from_fn(move || {
-        let (at, start) = ((offset + done as u64) / PAGE, ((offset + done as u64) % PAGE) as usize);
+        let at = (offset + done as u64) / PAGE;
+        let start = ((offset + done as u64) % PAGE) as usize;
         let size = (len - done).min(PAGE as usize - start);
         let part = done..done + size;
         done += size;

@@ -74,7 +74,8 @@ pub fn start_chores(world: &World) {
 
 /// Kills one program after the other, and starts it again at once.
 pub async fn kill(world: &Arc<World>, dice: &Dice, time: Duration, loses_journals: bool) -> usize {
-    let (end, mut count) = (world.elapsed() + time, 0);
+    let end = world.elapsed() + time;
+    let mut count = 0;
     while world.elapsed() < end {
         tokio::time::sleep(dice.millis(100..3_000)).await;
         if world.running().len() == world.machines.len() {
@@ -156,7 +157,8 @@ fn crash(world: &Arc<World>, machine: &Arc<Machine>, dice: &Dice, power: bool) {
     if !power && world.keeps_mounts && dice.happens(400) {
         lose_journal(machine);
     }
-    let (world, machine) = (world.clone(), machine.clone());
+    let world = world.clone();
+    let machine = machine.clone();
     tokio::spawn(async move {
         tokio::time::sleep(back).await;
         if !world.repaired.load(Ordering::Relaxed) || !machine.is_on() {
@@ -211,7 +213,8 @@ pub fn freeze(machine: &Machine, time: Duration) {
 
 fn fill_the_disk(machine: &Machine, dice: &Dice) {
     note(machine, "its disk is full");
-    let (disk, time) = (machine.disk(), dice.millis(100..10_000));
+    let disk = machine.disk();
+    let time = dice.millis(100..10_000);
     disk.leave_free(dice.within(0..100) * MIB);
     tokio::spawn(async move {
         tokio::time::sleep(time).await;
@@ -221,7 +224,8 @@ fn fill_the_disk(machine: &Machine, dice: &Dice) {
 
 fn fail_the_disk(machine: &Machine, dice: &Dice) {
     note(machine, "its disk fails");
-    let (disk, time) = (machine.disk(), dice.millis(100..10_000));
+    let disk = machine.disk();
+    let time = dice.millis(100..10_000);
     disk.set_failing(true);
     tokio::spawn(async move {
         tokio::time::sleep(time).await;

@@ -229,7 +229,9 @@ impl Drop for Serving {
         if self.task.is_finished() {
             return;
         }
-        let (task, wires, (from, to)) = (self.task.clone(), self.wires.clone(), self.link);
+        let task = self.task.clone();
+        let wires = self.wires.clone();
+        let (from, to) = self.link;
         tokio::spawn(async move {
             // Without a connection, it is noticed after a while.
             let _lost = tokio::time::timeout(CALL_DEADLINE, wires.travel(from, to)).await;
@@ -243,7 +245,8 @@ impl Drop for Serving {
 
 impl SimNet {
     async fn exchange(&self, to: NodeId, call: Call) -> Result<Answer> {
-        let (wires, link) = (self.wires.clone(), (self.me, to));
+        let wires = self.wires.clone();
+        let link = (self.me, to);
         let held = wires.script.depart(to, &call);
         let is_held = held.is_some();
         let served = tokio::spawn(async move {

@@ -142,9 +142,10 @@ async fn work_in_trees(world: &Arc<World>, dice: &Dice, plan: Plan) -> (usize, u
     let (trees, mut clients) = Trees::start(world, plan.seed);
     let only_kills = dice.happens(if world.keeps_mounts { 300 } else { 150 });
     let loses_journals = only_kills && world.keeps_mounts && dice.happens(500);
-    let faults = match only_kills {
-        true => faults::kill(world, dice, plan.trouble, loses_journals).await,
-        false => faults::strike(world, dice, plan.trouble, 4_000).await,
+    let faults = if only_kills {
+        faults::kill(world, dice, plan.trouble, loses_journals).await
+    } else {
+        faults::strike(world, dice, plan.trouble, 4_000).await
     };
     faults::repair(world);
     trees.stop();
@@ -292,7 +293,8 @@ async fn judge(world: &World, notes: &Notes, client: &Client) {
         return world.wrong(|| why);
     }
     for node in running.values() {
-        let (count, log) = (client.read(node, "counter").await, client.read(node, "log").await);
+        let count = client.read(node, "counter").await;
+        let log = client.read(node, "log").await;
         let (Some(count), Some(log)) = (count.as_deref().and_then(clients::number), log) else {
             return world
                 .wrong(|| "the counter or the log cannot be read after the end of all faults".into());

@@ -107,8 +107,10 @@ impl Series {
             }
             Ok(())
         })?;
-        let (seeds, simulated) = (seeds.into_inner(), simulated.into_inner() as f64);
-        let (hours, speed) = (simulated / 3_600.0, simulated / cpu_seconds_of_children().max(1.0));
+        let seeds = seeds.into_inner();
+        let simulated = simulated.into_inner() as f64;
+        let hours = simulated / 3_600.0;
+        let speed = simulated / cpu_seconds_of_children().max(1.0);
         println!("{seeds} seeds, {hours:.1} simulated hours, {speed:.1} for each hour of CPU time");
         if found.into_inner() {
             return Ok(false);
@@ -125,7 +127,8 @@ impl Series {
 
     /// Plants each known bug and prints, as a table, how soon it is found. Fails if one is not found with `count` seeds.
     pub fn find_planted(&self, from: u64, count: u64) -> Result<()> {
-        let (next, missed) = (AtomicU64::new(0), AtomicBool::new(false));
+        let next = AtomicU64::new(0);
+        let missed = AtomicBool::new(false);
         println!("| `--plant` | bug | seeds | simulated seconds | found |\n|---|---|---|---|---|");
         self.in_parallel(|| {
             while let Some(bug) = Bug::iter().nth(next.fetch_add(1, Ordering::Relaxed) as usize) {
@@ -137,7 +140,9 @@ impl Series {
                     | Bug::SkippedDirectory => Workload::Trees,
                     _ => Workload::Shared,
                 };
-                let (mut seeds, mut simulated, mut wrong) = (0, 0, None);
+                let mut seeds = 0;
+                let mut simulated = 0;
+                let mut wrong = None;
                 while wrong.is_none() && seeds < count {
                     let report = self.simulate(workload, from + seeds, Some(bug))?;
                     (seeds, simulated) = (seeds + 1, simulated + report.simulated.as_secs());

@@ -128,8 +128,8 @@ impl Trees {
 
     async fn hold(self: Arc<Self>, dice: Dice) {
         while self.goes_on() {
-            let (machine, number) =
-                (dice.pick(&self.world.machines), self.next.fetch_add(1, Ordering::Relaxed));
+            let machine = dice.pick(&self.world.machines);
+            let number = self.next.fetch_add(1, Ordering::Relaxed);
             if let Some(node) = machine.running()
                 && let Some(Ok(holder)) = node.power.run(Holder::open(machine, &node, &dice, number)).await
             {
@@ -146,8 +146,10 @@ impl Trees {
         while self.goes_on() {
             sleep(dice.millis(0..1_000)).await;
             let tree = self.recent(&dice).filter(|tree| tree.node != machine.id && dice.happens(eagerness));
-            let (Some(tree), Some(node)) = (tree, machine.running()) else { continue };
-            let (looks, reads) = (*dice.pick(&[1, 5, 100]), *dice.pick(&[0, 300]));
+            let Some(tree) = tree else { continue };
+            let Some(node) = machine.running() else { continue };
+            let looks = *dice.pick(&[1, 5, 100]);
+            let reads = *dice.pick(&[0, 300]);
             let mut name = dice.below(NAMES);
             for _ in (0..looks).take_while(|_| self.goes_on()) {
                 let from = tree.history.lock().answered();

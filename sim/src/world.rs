@@ -111,7 +111,8 @@ impl Machine {
 
     /// What is on its disk.
     pub fn shards(&self) -> Result<Vec<ShardKey>> {
-        let (disk, nobody) = (Arc::new(self.disk()), std::sync::Weak::new());
+        let disk = Arc::new(self.disk());
+        let nobody = std::sync::Weak::new();
         let files = ShardFiles::open(disk, vec![DATA.into()], Vec::new(), 0, nobody)?;
         Ok(files.scan_one(0)?.shards.into_iter().map(|(key, _)| key).collect())
     }
@@ -225,7 +226,8 @@ pub(crate) fn add_node(id: NodeId, storage: bool) -> Op {
 impl World {
     /// Founds a cluster of so many replicas and light members, and waits until all are ready.
     pub async fn found(seed: u64, (nodes, light): (u64, u64), keeps_mounts: bool) -> Result<Arc<Self>> {
-        let (start, dice) = (Instant::now(), Dice::new(seed, "world"));
+        let start = Instant::now();
+        let dice = Dice::new(seed, "world");
         let machine = |id| Machine::new(id, seed, start, dice.within(0..2_001) as i64 - 1_000);
         // Light members get the next numbers.
         let light = (nodes + 1..=nodes + light).map(|n| NodeId::FIRST_LIGHT.0 + n);
@@ -272,7 +274,8 @@ impl World {
     async fn admit(&self, number: u64) -> Result<NodeId> {
         let mut key = [0xff; 32];
         key[..8].copy_from_slice(&number.to_le_bytes());
-        let (name, addr) = (format!("light{number}"), (std::net::Ipv4Addr::from(number as u32), 7946).into());
+        let name = format!("light{number}");
+        let addr = (std::net::Ipv4Addr::from(number as u32), 7946).into();
         let token = TokenUse { id: token().id, secret_hash: token().secret_hash };
         let through =
             self.replicas()[number as usize % self.replicas().len()].running().ok_or(Kind::Unavailable)?;
@@ -312,7 +315,8 @@ impl World {
             *machine.lost_power.lock() = Some(self.elapsed());
         }
         let turn = machine.starts.fetch_add(1, Ordering::Relaxed) + 1;
-        let (world, machine) = (self.clone(), machine.clone());
+        let world = self.clone();
+        let machine = machine.clone();
         tokio::spawn(async move {
             let mut lost_power = lost_power;
             // Unless somebody else has started it meanwhile.
@@ -371,7 +375,8 @@ impl World {
         }
         let takes_over = machine.has_mount.load(Ordering::Relaxed);
         let notes = self.notes(disk.clone(), takes_over)?;
-        let (mut consensus, mut light) = (None, None);
+        let mut consensus = None;
+        let mut light = None;
         let (meta, member): (Arc<dyn Meta>, Participant) = if machine.id.is_light() {
             let seeds = self.replicas().iter().map(|replica| replica.id).collect();
             let options = LightOptions::new(net.clone(), clock.clone(), rng.clone(), seeds);
@@ -441,7 +446,9 @@ impl World {
 
     /// Restarts the program when it gives up, like a service manager.
     fn watch(self: &Arc<Self>, machine: &Arc<Machine>, power: &Power, member: &Participant) {
-        let (world, machine, power) = (self.clone(), machine.clone(), power.clone());
+        let world = self.clone();
+        let machine = machine.clone();
+        let power = power.clone();
         let mut failure = member.failure();
         tokio::spawn(async move {
             let failed = async { failure.wait_for(Option::is_some).await.ok()?.clone() };

@@ -147,7 +147,8 @@ fn standing(
         let Ok(dir) = view.directory_of(ino) else {
             return (!view.is_incomplete()).then_some(Standing { dir: InodeId::ROOT, worth: Worth::Deleted });
         };
-        let (now, mut known) = (clock.now(), known.lock());
+        let now = clock.now();
+        let mut known = known.lock();
         if now.since(known.0) >= WORTH_AGE_MAX {
             *known = (now, BTreeMap::new());
         }
@@ -169,10 +170,12 @@ impl Store {
             options;
         let pool = Arc::new(IoPool::new("read", threads, threads * 32)?);
         let writers = Arc::new(IoPool::new("write", threads, threads * 32)?);
-        let (readers, shards_clock) = (pool.clone(), clock.clone());
+        let readers = pool.clone();
+        let shards_clock = clock.clone();
         let home = CopyDir { path: dir.join("hot"), size: hot_size, keep_free: hot_floor };
         let hot = HotOptions { home, others: copy_dirs, reserve: 2 * reserve, salt, scrub, continues };
-        let (staging_disk, staging) = (disk.clone(), (dir.clone(), hot.reserve));
+        let staging_disk = disk.clone();
+        let staging = (dir.clone(), hot.reserve);
         let open = move || {
             let hot = Hot::open(&disk, shards_clock.clone(), hot)?;
             if !storage {
@@ -234,7 +237,8 @@ impl Store {
             tasks.spawn(async move { prober.run().await });
             let status = upkeep.clone();
             let status = Box::new(move || status.redundancy());
-            let (readers, free) = (Mutex::default(), free_space.table.clone());
+            let readers = Mutex::default();
+            let free = free_space.table.clone();
             let service = ShardService { me: net.me(), local, namespace, readers, free, status };
             net.serve(ServiceId::Shards, Arc::new(service));
         }
@@ -265,7 +269,8 @@ impl Store {
         meta.subscribe(self.upkeep.clone());
         let upkeep = self.upkeep.clone();
         *self.upkeep_task.lock() = Some(tokio::spawn(async move { upkeep.run().await }));
-        let (free_space, scrubber) = (self.free_space.clone(), self.scrubber.clone());
+        let free_space = self.free_space.clone();
+        let scrubber = self.scrubber.clone();
         let mut tasks = self.tasks.lock();
         tasks.spawn(async move { free_space.run().await });
         if let Some(scrubber) = scrubber {

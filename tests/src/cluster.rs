@@ -256,7 +256,8 @@ impl Cluster {
     /// CPU time that each node uses during `time`, in milliseconds per second.
     pub fn cpu_during(&self, time: Duration) -> Vec<f64> {
         let used = || self.nodes.iter().map(Node::cpu_seconds);
-        let (before, start) = (used().collect::<Vec<_>>(), Instant::now());
+        let before = used().collect::<Vec<_>>();
+        let start = Instant::now();
         std::thread::sleep(time);
         let seconds = start.elapsed().as_secs_f64();
         used().zip(before).map(|(after, before)| (after - before) * 1e3 / seconds).collect()

@@ -77,7 +77,9 @@ impl World {
             }
         }
         drop(actors);
-        let (first, second, native) = (tree::of(&dirs[0]), tree::of(&dirs[1]), tree::of(&dirs[2]));
+        let first = tree::of(&dirs[0]);
+        let second = tree::of(&dirs[1]);
+        let native = tree::of(&dirs[2]);
         let mut why = String::new();
         for (name, seen) in [("the first node", &first), ("the second node", &second)] {
             for line in tree::difference(seen, &native) {
@@ -89,7 +91,8 @@ impl World {
 
     /// Removes all steps that are not needed to reproduce a difference.
     pub fn shrink(&self, steps: Vec<Step>, difference: Difference) -> (Vec<Step>, Difference) {
-        let (mut steps, mut difference) = (steps, difference);
+        let mut steps = steps;
+        let mut difference = difference;
         steps.truncate(difference.after + 1);
         let mut part = steps.len() / 2;
         let mut tries = 0;

@@ -274,7 +274,8 @@ pub fn end(child: Child) -> Output {
 
 /// The output of a program, which must have succeeded.
 pub fn must_say(output: &Output) -> String {
-    let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let out = String::from_utf8_lossy(&output.stdout);
+    let err = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "a client failed: {}\n{out}{err}", output.status);
     out.into_owned()
 }

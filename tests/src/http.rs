@@ -40,7 +40,8 @@ pub fn ask_as(
     body: &[u8],
 ) -> Reply {
     let mut stream = send(address, host, method, path, &format!("Connection: close\r\n{headers}"), body);
-    let (mut reply, mut part) = (Vec::new(), [0; 64 << 10]);
+    let mut reply = Vec::new();
+    let mut part = [0; 64 << 10];
     // Some servers keep the connection open. Others break it if they cannot send the whole body.
     while !is_complete(&reply)
         && let Ok(read @ 1..) = stream.read(&mut part)

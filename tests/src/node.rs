@@ -203,8 +203,10 @@ impl Node {
 
     /// Creates a cluster with this node, without starting it.
     pub fn init(&self, extra: &[&str]) {
-        let (listen, hub) = (self.addr.to_string(), self.hub().to_string());
-        let (data, mount) = (self.data_arg(), self.mount());
+        let listen = self.addr.to_string();
+        let hub = self.hub().to_string();
+        let data = self.data_arg();
+        let mount = self.mount();
         let mount = mount.to_str().expect("a UTF-8 path");
         let mut args =
             vec!["node", "init", "--data", &data, "--mount", mount, "--listen", &listen, "--no-run"];
@@ -223,8 +225,10 @@ impl Node {
 
     /// Joins a cluster without starting the node.
     pub fn join(&self, token: &str, extra: &[&str]) -> Output {
-        let (listen, hub) = (self.addr.to_string(), self.hub().to_string());
-        let (data, mount) = (self.data_arg(), self.mount());
+        let listen = self.addr.to_string();
+        let hub = self.hub().to_string();
+        let data = self.data_arg();
+        let mount = self.mount();
         let mount = mount.to_str().expect("a UTF-8 path");
         let mut args =
             vec!["node", "join", token, "--data", &data, "--mount", mount, "--listen", &listen, "--no-run"];
@@ -240,7 +244,9 @@ impl Node {
     /// Joins a cluster, continues as the node in the same process, and waits until its mount responds. `with` can pass
     /// the token other than as an argument.
     pub fn join_and_run(&mut self, token: &[&str], with: impl FnOnce(&mut Command)) {
-        let (data, mount, listen) = (self.data_arg(), self.mount(), self.addr.to_string());
+        let data = self.data_arg();
+        let mount = self.mount();
+        let listen = self.addr.to_string();
         let mount = mount.to_str().expect("a UTF-8 path");
         let join =
             [&["node", "join"], token, &["--data", &data, "--mount", mount, "--listen", &listen]].concat();

@@ -63,7 +63,10 @@ impl Pattern {
         let skip = (offset % 8) as usize;
         // Tests are not optimised, so the work for each word counts.
         let mut words = vec![[0; 8]; (skip + buf.len()).div_ceil(8)];
-        let (mut at, first, count, all) = (0, offset / 8, words.len(), &mut words[..]);
+        let mut at = 0;
+        let first = offset / 8;
+        let count = words.len();
+        let all = &mut words[..];
         while at < count {
             all[at] = word(self.seed, first + at as u64).to_le_bytes();
             at += 1;
@@ -114,7 +117,8 @@ impl Pattern {
     pub fn check(&self, path: &Path) -> io::Result<Duration> {
         let mut longest = Longest::default();
         let mut file = longest.time(|| File::open(path))?;
-        let (mut buf, mut want) = (vec![0; STEP], vec![0; STEP]);
+        let mut buf = vec![0; STEP];
+        let mut want = vec![0; STEP];
         let mut at = 0;
         loop {
             let n = longest.time(|| file.read(&mut buf))?;

@@ -43,7 +43,8 @@ impl Site {
     /// Machines without nodes. `publish` fills the directory of the Hub. `None` if this user cannot create machines.
     pub fn new(name: &str, size: usize, publish: impl FnOnce(&Path)) -> Option<Self> {
         require!(Namespaces);
-        let (lab, mut network) = (Lab::new(name), Network::new("s"));
+        let lab = Lab::new(name);
+        let mut network = Network::new("s");
         let machines: Vec<Machine> =
             (1..=size).map(|number| Machine::new(&lab, &mut network, &format!("node{number}"))).collect();
         for machine in &machines {
@@ -144,7 +145,8 @@ impl Login<'_> {
     }
 
     fn wrap(&self, script: &str) -> String {
-        let (user, script) = (self.user, format!("{}\n{script}", self.profile).replace('\'', "'\\''"));
+        let user = self.user;
+        let script = format!("{}\n{script}", self.profile).replace('\'', "'\\''");
         format!(
             "cd /var/home/{user}; exec setpriv --reuid={user} --regid={user} --init-groups \
              env -i HOME=$PWD PATH=$PATH NO_COLOR=1 sh -euc '{script}'"

@@ -185,7 +185,8 @@ pub fn inodes(path: &Path) -> io::Result<(u64, u64)> {
 
 /// Renames with flags (`RENAME_NOREPLACE`, `RENAME_EXCHANGE`).
 pub fn rename_with(from: &Path, to: &Path, flags: u32) -> io::Result<()> {
-    let (from, to) = (path_arg(from)?, path_arg(to)?);
+    let from = path_arg(from)?;
+    let to = path_arg(to)?;
     // SAFETY: both strings outlive the call.
     check(unsafe { libc::renameat2(libc::AT_FDCWD, from.as_ptr(), libc::AT_FDCWD, to.as_ptr(), flags) })
 }
@@ -224,7 +225,8 @@ pub fn fallocate(file: &File, mode: i32, from: i64, len: i64) -> io::Result<()> 
 
 /// One call of copy_file_range. Returns how much was copied.
 pub fn copy_range(from: &File, at: i64, to: &File, to_at: i64, len: usize) -> io::Result<usize> {
-    let (mut at, mut to_at) = (at, to_at);
+    let mut at = at;
+    let mut to_at = to_at;
     // SAFETY: both offsets outlive the call.
     let n = unsafe { libc::copy_file_range(from.as_raw_fd(), &mut at, to.as_raw_fd(), &mut to_at, len, 0) };
     usize::try_from(n).map_err(|_| io::Error::last_os_error())

@@ -93,7 +93,8 @@ pub fn names(dir: &Path) -> Vec<String> {
 /// Compares the attributes that must be the same on all nodes.
 #[track_caller]
 pub fn same_stat(a: &Path, b: &Path) {
-    let (x, y) = (stat(a), stat(b));
+    let x = stat(a);
+    let y = stat(b);
     let of = |m: &fs::Metadata| {
         let times = [(m.mtime(), m.mtime_nsec()), (m.ctime(), m.ctime_nsec())];
         (m.ino(), m.mode(), m.nlink(), m.uid(), m.gid(), m.size(), times)

@@ -36,7 +36,8 @@ impl Share {
 
     /// Applies the policy; returns whether anything changed.
     pub fn open(self, attr: &mut Attr) -> bool {
-        let (mode, gid) = (self.mode(attr.kind, attr.mode), self.gid(attr.gid));
+        let mode = self.mode(attr.kind, attr.mode);
+        let gid = self.gid(attr.gid);
         let changed = (mode, gid) != (attr.mode, attr.gid);
         (attr.mode, attr.gid) = (mode, gid);
         changed
@@ -49,7 +50,8 @@ mod tests {
 
     #[test]
     fn what_the_owner_may_all_may_or_the_group() {
-        let (all, group) = (Share { group: None }, Share { group: Some(7) });
+        let all = Share { group: None };
+        let group = Share { group: Some(7) };
         for (kind, mode, for_all, for_group) in [
             (FileKind::File, 0o600, 0o666, 0o660),
             (FileKind::File, 0o644, 0o666, 0o660),

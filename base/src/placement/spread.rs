@@ -24,7 +24,8 @@ pub struct StorageNode {
 /// Improves a table that has these nodes.
 pub fn spread(table: &mut [Vec<NodeId>], places: &[StorageNode]) {
     let holders = |len| usize::from(Scheme::choose(places.len(), len).total());
-    let (small, large) = (holders(1), holders(CHUNK_MAX));
+    let small = holders(1);
+    let large = holders(CHUNK_MAX);
     let index: BTreeMap<NodeId, usize> =
         places.iter().enumerate().map(|(i, place)| (place.node, i)).collect();
     let mut rows: Vec<Vec<usize>> =
@@ -86,9 +87,10 @@ impl Balance {
             let there = in_domain(*new);
             for (at, old) in first.iter().enumerate() {
                 // By how much it separates nodes of the same domain.
-                let separates = match self.domains[*old] == self.domains[*new] {
-                    true => Some(0),
-                    false => counts[at].checked_sub(there + 1),
+                let separates = if self.domains[*old] == self.domains[*new] {
+                    Some(0)
+                } else {
+                    counts[at].checked_sub(there + 1)
                 };
                 let Some(separates) = separates.filter(|s| *s > 0 || self.evens_out(*old, *new)) else {
                     continue;

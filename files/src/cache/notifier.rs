@@ -67,7 +67,8 @@ impl Notifier {
         let (send, notices) = mpsc::channel(NOTICES_MAX);
         let notices = Arc::new(Mutex::new(notices));
         for _ in 0..THREADS {
-            let (front, notices) = (Arc::clone(front), Arc::clone(&notices));
+            let front = Arc::clone(front);
+            let notices = Arc::clone(&notices);
             blocking::start("notify", async move {
                 let next = async || notices.lock().await.recv().await;
                 while let Some::<(Notice, oneshot::Sender<()>)>((notice, sent)) = next().await {

@@ -40,7 +40,9 @@ impl StaleQueue {
     pub(super) fn start(front: &Front, table: &Arc<Table>) -> Result<Self> {
         let (send, receive) = channel(NOTICES_MAX);
         let state = Arc::<Pending>::default();
-        let (front, table, pending) = (Arc::clone(front), Arc::clone(table), Arc::clone(&state));
+        let front = Arc::clone(front);
+        let table = Arc::clone(table);
+        let pending = Arc::clone(&state);
         blocking::start("invalidate", async move { invalidate(receive, &front, &table, &pending).await })?;
         Ok(Self { send, state })
     }

@@ -58,7 +58,8 @@ pub(crate) async fn keep_small(env: &Arc<Env>, files: &[InodeId]) -> Result<()> 
                     .push((Arc::clone(&file), cell));
             }
         }
-        let (mut groups, mut running) = (by_cell.into_values(), FuturesUnordered::new());
+        let mut groups = by_cell.into_values();
+        let mut running = FuturesUnordered::new();
         loop {
             running.extend(
                 groups.by_ref().take(REQUESTS_AT_ONCE - running.len()).map(|parts| keep_together(env, parts)),
@@ -84,12 +85,14 @@ fn wanted(env: &Env, view: &dyn View, files: &[InodeId]) -> Vec<Arc<Committed>> 
 /// Fetches parts of one cell of a chunk with one request.
 async fn keep_together(env: &Arc<Env>, parts: Vec<(Arc<Committed>, Cell)>) -> Result<()> {
     let ranges = parts.iter().map(|(_, cell)| cell.range.clone());
-    let (Some((first, cell)), Some(range)) =
-        (parts.first(), ranges.reduce(|a, b| a.start.min(b.start)..a.end.max(b.end)))
-    else {
+    let Some((first, cell)) = parts.first() else {
         return Ok(());
     };
-    let (start, all) = (range.start, Cell { file: 0..0, chunk: cell.chunk, range });
+    let Some(range) = ranges.reduce(|a, b| a.start.min(b.start)..a.end.max(b.end)) else {
+        return Ok(());
+    };
+    let start = range.start;
+    let all = Cell { file: 0..0, chunk: cell.chunk, range };
     let fetched = fetch(env, &all).await?;
     env.counting.fetched(
         first.attr.ino,

@@ -86,7 +86,8 @@ mod tests {
             (0..count).for_each(|_| all.end(Some(took)));
             count
         };
-        let (fast, slow) = (SLOW / 2, SLOW * 2);
+        let fast = SLOW / 2;
+        let slow = SLOW * 2;
         let counts = [fast, fast, fast, slow, fast, fast].map(&mut round);
         assert_eq!(counts, [FEWEST, FEWEST * 2, FEWEST * 4, most(), FEWEST, FEWEST * 2]);
     }
@@ -98,7 +99,8 @@ mod tests {
             Vec::from_iter(std::iter::from_fn(|| all.begin().inspect(|_| all.end(None))))
         };
         assert_eq!(order(0, 1), Vec::from_iter(0..QUEUE_MAX as u64));
-        let (one, other) = (order(100, 1), order(100, 2));
+        let one = order(100, 1);
+        let other = order(100, 2);
         assert!(one.iter().zip(&other).filter(|(a, b)| a == b).count() < QUEUE_MAX / 10);
         assert!(one.len() == QUEUE_MAX && one.iter().zip(0..).all(|(cell, at)| cell.abs_diff(at) <= 100));
     }

@@ -42,7 +42,8 @@ mod tests {
 
     #[test]
     fn a_disk_is_slow_until_it_has_caught_up() {
-        let (mut pace, mut now) = (WritePace::default(), Moment(Duration::from_secs(100)));
+        let mut pace = WritePace::default();
+        let mut now = Moment(Duration::from_secs(100));
         pace.begin(now);
         let mut is_slow_after = |cells, millis| {
             for _ in 0..cells {

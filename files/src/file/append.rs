@@ -183,7 +183,10 @@ type Front = (Vec<Piece>, Vec<u64>, HashSet<ChunkId>, Range<u64>);
 fn front(mut stored: Stored) -> Result<Front> {
     stored.sort_by_key(|(_, extents)| extents.first().map(|e| e.offset));
     let start = stored.first().and_then(|(_, extents)| extents.first()).map_or(0, |e| e.offset);
-    let (mut pieces, mut ids, mut chunks, mut end) = (Vec::new(), Vec::new(), HashSet::new(), start);
+    let mut pieces = Vec::new();
+    let mut ids = Vec::new();
+    let mut chunks = HashSet::new();
+    let mut end = start;
     for (id, extents) in stored {
         if pieces.len() + extents.len() > COMMIT_PIECES_MAX {
             break;

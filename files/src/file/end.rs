@@ -69,8 +69,9 @@ impl OpenFile {
         if !PAGES.into_iter().any(fills_first) {
             return None;
         }
-        let ((hold, released), (holding, is_held), file) =
-            (oneshot::channel(), oneshot::channel(), Arc::clone(self));
+        let (hold, released) = oneshot::channel();
+        let (holding, is_held) = oneshot::channel();
+        let file = Arc::clone(self);
         self.env.runtime.spawn(async move {
             let _no_save = file.commit.lock().await;
             let _canceled = holding.send(());

@@ -23,7 +23,8 @@ fn worth_it(extents: &[Extent]) -> Option<Range<u64>> {
     let mut found = None;
     let mut smaller = 0;
     for size in SIZES {
-        let (mut start, mut count) = (end, 0);
+        let mut start = end;
+        let mut count = 0;
         for extent in extents.iter().rev() {
             let len = u64::from(extent.len);
             if extent.end() != start || len >= size || end - extent.offset > u64::from(CHUNK_TARGET) {
@@ -111,7 +112,9 @@ mod tests {
     /// Saves a file each time it has grown by `step`. Returns the final and the highest number of extents, and how many
     /// bytes were written per byte of the file.
     fn grow(step: u64, to: u64) -> (usize, usize, u64) {
-        let (mut extents, mut most, mut written) = (Vec::new(), 0, 0);
+        let mut extents = Vec::new();
+        let mut most = 0;
+        let mut written = 0;
         for offset in (0..to).step_by(step as usize) {
             let settled = settled_end(&extents);
             extents.push(extent(offset, step));

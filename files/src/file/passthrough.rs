@@ -205,7 +205,8 @@ impl OpenFile {
         if !self.is_constant() || !self.is_nearly_copied(self.committed().writing_bytes()) {
             return;
         }
-        let (committed, env) = (self.committed(), Arc::clone(&self.env));
+        let committed = self.committed();
+        let env = Arc::clone(&self.env);
         let _slow = env.within(WRITE_PATIENCE, committed.written().map(Ok)).await;
         let all = 0..committed.size();
         if committed.missing_bytes(&env) > 0 && self.is_nearly_copied(0) {

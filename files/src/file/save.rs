@@ -200,7 +200,8 @@ impl OpenFile {
     /// Starts a save: later writes are not part of it.
     fn begin_save(&self, may_inline: bool, scope: Scope) -> Result<Option<Start>> {
         let mut state = self.state.lock();
-        let (committed, mtime) = (Arc::clone(&state.committed), state.mtime);
+        let committed = Arc::clone(&state.committed);
+        let mtime = state.mtime;
         let Some(unsaved) = state.unsaved.as_mut().filter(|u| !u.is_clean()) else { return Ok(None) };
         let limit = unsaved.open_window().filter(|_| scope == Scope::Windows);
         if limit.is_some_and(|limit| unsaved.data.within(&(0..limit)).is_empty()) {

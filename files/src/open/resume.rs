@@ -140,7 +140,8 @@ impl Files {
         failure: Option<Failure>,
         copies: &HashMap<InodeId, KernelCopy>,
     ) -> Result<Arc<Handle>> {
-        let (id, copy) = (u64::from_be_bytes(key_of(key)?), copies.get(&note.ino).copied());
+        let id = u64::from_be_bytes(key_of(key)?);
+        let copy = copies.get(&note.ino).copied();
         file.lock_owners.of_last_process(&self.env.meta.locks_held(file.ino));
         self.table.handle_taken(id);
         let handle = Arc::new(Handle {

@@ -76,8 +76,8 @@ impl UnsavedNotes {
     /// Bytes were written. `only_here`: those that are only in memory.
     pub(super) fn wrote(&mut self, range: &Range<u64>, only_here: Option<&[u8]>, how: Writing) {
         let mut changes = Changes::default();
-        let (Range { start, end }, bytes) =
-            (range.clone(), only_here.map(|bytes| ByteBuf::from(bytes.to_vec())));
+        let Range { start, end } = range.clone();
+        let bytes = only_here.map(|bytes| ByteBuf::from(bytes.to_vec()));
         let Writing { append, time, request } = how;
         self.add(&mut changes, &UnsavedNote::Wrote { start, end, bytes, append, time });
         if append && request != 0 {
@@ -191,7 +191,10 @@ fn restore(
     let mut unsaved = Unsaved::new(notes, ino);
     // What is complete is stored by the next save. Looking for it here could take long if a note is wrong.
     unsaved.eager = false;
-    let (mut memory, mut staged, mut last, mut appending) = (Vec::new(), None, Timestamp(0), None);
+    let mut memory = Vec::new();
+    let mut staged = None;
+    let mut last = Timestamp(0);
+    let mut appending = None;
     let mut needs_file = false;
     for note in left {
         match note {

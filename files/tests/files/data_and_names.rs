@@ -17,7 +17,8 @@ async fn extents(node: &Node, ino: hfcache_base::InodeId) -> usize {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_closed_here_is_read_there() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     for len in [0, 1, 100, INLINE_MAX, INLINE_MAX + 1, 300_000, CHUNK_TARGET as usize + 77] {
         let name = format!("f{len}");
         let data = noise(len as u64, len);
@@ -35,7 +36,8 @@ async fn what_is_closed_here_is_read_there() {
 #[tokio::test(flavor = "multi_thread")]
 async fn traffic_counts_for_the_directory_and_the_user() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let dir = a.mkdir(ROOT, "d").await.expect("mkdir");
     let data = noise(1, 3 << 20);
     let size = data.len() as u64;
@@ -56,7 +58,8 @@ async fn traffic_counts_for_the_directory_and_the_user() {
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_lease_everything_still_works() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     a.meta.leased.store(false, Ordering::SeqCst);
     let data = noise(1, 3 << 20);
     a.put(ROOT, "f", &data).await;
@@ -74,7 +77,8 @@ async fn without_a_lease_everything_still_works() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_not_settled_is_told_when_it_is_and_never_kept() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let ino = a.put(ROOT, "f", b"old").await;
     let link = a.symlink(ROOT, "l", "target").await.expect("symlink");
     let h = b.open(ino, libc::O_RDONLY).await.expect("open").handle;
@@ -111,7 +115,8 @@ async fn what_is_not_settled_is_told_when_it_is_and_never_kept() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_kernel_is_told_of_each_name_it_keeps_and_of_no_other() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let told = |node: &Node| std::mem::take(&mut *node.told.names.lock());
     let kept = async |node: &Node, name| !node.lookup(ROOT, name).await.expect("lookup").name_ttl.is_zero();
     for node in [&a, &b] {
@@ -141,7 +146,8 @@ async fn the_kernel_is_told_of_each_name_it_keeps_and_of_no_other() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_name_that_was_moved_here_is_known_by_its_new_one() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     b.told.keeps_names.store(true, Ordering::SeqCst);
     a.put(ROOT, "f", b"1").await;
     assert!(!b.lookup(ROOT, "f").await.expect("lookup").name_ttl.is_zero());
@@ -165,7 +171,8 @@ async fn the_kernel_asks_for_attributes_that_are_changed_here_as_soon_as_others_
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_reads_its_own_unflushed_writes() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let old = noise(1, 2_000_000);
     let ino = a.put(ROOT, "f", &old).await;
     let h = a.open(ino, libc::O_RDWR).await.expect("open").handle;
@@ -195,7 +202,8 @@ async fn a_node_reads_its_own_unflushed_writes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn sizes_grow_and_shrink_under_a_writer() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let (attr, h) = a.create(ROOT, "f", RW).await.expect("create");
     let ino = attr.ino;
     let data = noise(3, 5_000_000);
@@ -226,7 +234,8 @@ async fn sizes_grow_and_shrink_under_a_writer() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_overwritten_window_is_put_again() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let (attr, h) = a.create(ROOT, "f", RW).await.expect("create");
     let mut data = noise(4, 3 * CHUNK_TARGET as usize + 5);
     a.write_all(attr.ino, h, &data).await;
@@ -249,7 +258,8 @@ async fn an_overwritten_window_is_put_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn holes_are_punched_and_ranges_zeroed() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let mut data = noise(5, 2_000_000);
     let ino = a.put(ROOT, "f", &data).await;
     let h = a.open(ino, libc::O_RDWR).await.expect("open").handle;
@@ -276,7 +286,8 @@ async fn holes_are_punched_and_ranges_zeroed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn mtime_is_the_last_write_or_what_was_set_after_it() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let (attr, h) = a.create(ROOT, "f", RW).await.expect("create");
     let ino = attr.ino;
     a.write(ino, h, 0, &noise(1, 9000)).await.expect("write");
@@ -298,7 +309,8 @@ async fn mtime_is_the_last_write_or_what_was_set_after_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_file_without_a_name_lives_while_it_is_open() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let data = noise(8, 200_000);
     let ino = a.put(ROOT, "f", &data).await;
     let ha = a.open(ino, libc::O_RDWR).await.expect("open").handle;
@@ -333,7 +345,8 @@ async fn a_file_that_is_not_open_is_not_kept_for_ever() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replaced_file_lives_while_it_is_open() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let old = noise(8, 100_000);
     let ino = a.put(ROOT, "f", &old).await;
     let h = a.open(ino, libc::O_RDONLY).await.expect("open").handle;
@@ -349,7 +362,8 @@ async fn a_replaced_file_lives_while_it_is_open() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_open_reader_follows_a_remote_change() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let ino = a.put(ROOT, "f", &noise(1, 100_000)).await;
     assert!(b.get(ROOT, "f").await.is_ok());
     let hb = b.open(ino, libc::O_RDONLY).await.expect("open");
@@ -369,7 +383,8 @@ async fn an_open_reader_follows_a_remote_change() {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_fetch_per_cell_and_reading_ahead() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let data = noise(11, 40 << 20);
     let ino = a.put(ROOT, "f", &data).await;
     b.chunks.get_delay_ms.store(5, Ordering::SeqCst);
@@ -396,7 +411,8 @@ async fn one_fetch_per_cell_and_reading_ahead() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_local_disk_costs_speed_and_nothing_else() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     b.chunks.no_local.store(true, Ordering::SeqCst);
     let data = noise(12, 3 << 20);
     a.put(ROOT, "f", &data).await;
@@ -406,13 +422,15 @@ async fn a_full_local_disk_costs_speed_and_nothing_else() {
 #[tokio::test(flavor = "multi_thread")]
 async fn two_writers_on_one_node_share_the_file() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let (attr, h1) = a.create(ROOT, "f", RW).await.expect("create");
     let ino = attr.ino;
     let h2 = a.open(ino, libc::O_RDWR).await.expect("open").handle;
     let data = noise(13, 6 << 20);
     let part = |h, from: usize| {
-        let (a, data) = (&a, &data);
+        let a = &a;
+        let data = &data;
         async move {
             for at in (from..data.len()).step_by(2 << 16) {
                 let end = (at + (1 << 16)).min(data.len());
@@ -479,7 +497,8 @@ async fn directories_are_listed_in_pages() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_only_mount_refuses_every_change() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node_with(true, 1));
+    let a = world.node();
+    let b = world.node_with(true, 1);
     let ino = a.put(ROOT, "f", b"data").await;
     assert_eq!(b.get(ROOT, "f").await, Ok(b"data".to_vec()));
     assert_eq!(b.open(ino, libc::O_RDWR).await.err(), Some(libc::EROFS));
@@ -493,7 +512,8 @@ async fn a_read_only_mount_refuses_every_change() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reader_without_a_page_cache_does_not_vouch_for_the_pages_of_the_mount() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let ino = a.put(ROOT, "f", b"old").await;
     let opened = b.open(ino, libc::O_RDONLY).await.expect("open");
     b.close(ino, opened.handle).await.expect("close");
@@ -511,12 +531,13 @@ async fn a_reader_without_a_page_cache_does_not_vouch_for_the_pages_of_the_mount
 #[tokio::test(flavor = "multi_thread")]
 async fn the_kernel_is_told_what_a_front_end_without_caches_changes() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     b.told.keeps_names.store(true, Ordering::SeqCst);
     let dir = a.mkdir(ROOT, "d").await.expect("mkdir");
     let old = a.put(dir, "f", b"old").await;
-    let (names, attrs) =
-        (|| std::mem::take(&mut *b.told.names.lock()), || std::mem::take(&mut *b.told.attrs.lock()));
+    let names = || std::mem::take(&mut *b.told.names.lock());
+    let attrs = || std::mem::take(&mut *b.told.attrs.lock());
     assert!(!b.lookup(dir, "f").await.expect("lookup").name_ttl.is_zero());
     b.getattr(dir).await.expect("getattr");
     let opened = b.open(old, libc::O_RDONLY).await.expect("open");
@@ -545,7 +566,8 @@ async fn the_kernel_is_told_what_a_front_end_without_caches_changes() {
 async fn the_access_times_of_many_files_are_few_commits() {
     let world = World::empty();
     // It writes them every 100 ms.
-    let (a, b) = (world.node(), world.node_where(20, |options| options.atime = true));
+    let a = world.node();
+    let b = world.node_where(20, |options| options.atime = true);
     for n in 0..300 {
         a.put(ROOT, &n.to_string(), b"x").await;
     }

@@ -22,7 +22,8 @@ async fn fresh(node: &Node, data: &[u8]) -> (InodeId, u64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_dies_under_a_read_or_a_write_is_not_noticed() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     *a.chunks.put_fails.lock() = (3, Some(Kind::Unavailable));
     let data = noise(1, 5 << 20);
     let (ino, h) = fresh(&a, &data).await;
@@ -34,7 +35,8 @@ async fn a_node_that_dies_under_a_read_or_a_write_is_not_noticed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_cannot_be_put_is_an_error_and_stays_for_a_retry() {
     let world = World::empty();
-    let (a, b) = (world.node_with(false, 200), world.node());
+    let a = world.node_with(false, 200);
+    let b = world.node();
     *a.chunks.put_fails.lock() = (usize::MAX, Some(Kind::Unavailable));
     let data = noise(2, 300_000);
     let (ino, h) = fresh(&a, &data).await;
@@ -71,7 +73,8 @@ async fn a_full_cluster_is_told_to_the_writer() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_commit_whose_answer_is_lost_loses_nothing() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let mut data = noise(4, 2 * CHUNK_TARGET as usize);
     let (ino, h) = fresh(&a, &data).await;
     a.meta.lose_answers.store(1, Ordering::SeqCst);
@@ -88,7 +91,8 @@ async fn a_commit_whose_answer_is_lost_loses_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_append_whose_answer_is_lost_takes_effect_once() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     for len in [100, 100_000] {
         let (ino, h) = fresh(&a, b"").await;
         let record = noise(14, len);
@@ -104,7 +108,8 @@ async fn an_append_whose_answer_is_lost_takes_effect_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_refused_commit_is_an_error_and_stays_for_a_retry() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     for len in [100, 100_000] {
         let data = noise(5, len);
         let (ino, h) = fresh(&a, &data).await;
@@ -120,7 +125,8 @@ async fn a_refused_commit_is_an_error_and_stays_for_a_retry() {
 #[tokio::test(flavor = "multi_thread")]
 async fn bytes_that_cannot_be_had_are_an_error_in_the_end() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node_with(false, 200));
+    let a = world.node();
+    let b = world.node_with(false, 200);
     a.put(ROOT, "f", &noise(6, 100_000)).await;
     *b.chunks.get_fails.lock() = (usize::MAX, Some(Kind::Unavailable));
     assert_eq!(b.get(ROOT, "f").await, Err(libc::EIO));
@@ -133,7 +139,8 @@ async fn bytes_that_cannot_be_had_are_an_error_in_the_end() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_writer_that_is_too_fast_waits_for_the_holders() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     a.chunks.put_delay_ms.store(30, Ordering::SeqCst);
     let data = noise(7, 12 * CHUNK_TARGET as usize);
     let (ino, h) = fresh(&a, &data).await;
@@ -198,7 +205,8 @@ async fn a_reader_waits_until_its_node_is_connected_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_saves_and_says_what_it_could_not() {
     let world = World::empty();
-    let (a, b) = (world.node_with(false, 200), world.node());
+    let a = world.node_with(false, 200);
+    let b = world.node();
     let data = noise(9, 100_000);
     let (ino, _) = fresh(&a, &data).await;
     *a.chunks.put_fails.lock() = (usize::MAX, Some(Kind::Unavailable));
@@ -212,7 +220,8 @@ async fn shutdown_saves_and_says_what_it_could_not() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_flush_is_several_commits() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let mut data = noise(10, 4 << 20);
     let ino = a.put(ROOT, "f", &data).await;
     let h = a.open(ino, libc::O_RDWR).await.expect("open").handle;
@@ -231,7 +240,8 @@ async fn a_large_flush_is_several_commits() {
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_during_a_flush_are_not_lost() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     a.chunks.put_delay_ms.store(20, Ordering::SeqCst);
     let mut data = noise(11, 20 << 20);
     let (ino, h) = fresh(&a, &data).await;
@@ -274,7 +284,8 @@ async fn a_reader_never_falls_back_behind_a_flush() {
 #[tokio::test(flavor = "multi_thread")]
 async fn half_a_flush_is_finished_by_the_next() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let mut data = noise(13, 4 << 20);
     let ino = a.put(ROOT, "f", &data).await;
     let h = a.open(ino, libc::O_RDWR).await.expect("open").handle;
@@ -298,9 +309,11 @@ async fn what_an_ended_session_has_not_saved_is_not_saved_by_a_later_process() {
         let world = World::empty();
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::default());
         let notes = Notes::new(&disk, Path::new("/notes")).expect("make notes");
-        let (last, other) = (world.node_where(1, |options| options.notes = notes.clone()), world.node());
+        let last = world.node_where(1, |options| options.notes = notes.clone());
+        let other = world.node();
         // As from a mount: other files end with their process.
-        let (caller, mode) = (Caller { request: 1, ..USER }, OpenMode { write: true, ..OpenMode::default() });
+        let caller = Caller { request: 1, ..USER };
+        let mode = OpenMode { write: true, ..OpenMode::default() };
         let created = last.files.create(caller, ROOT, b"f", 0o644, mode, true).await.expect("create");
         let flags = WriteFlags { request: 2, ..WriteFlags::default() };
         last.files.write(&created.1.handle, 0, b"not saved", flags).await.expect("write");
@@ -322,14 +335,16 @@ async fn what_an_ended_session_has_not_saved_is_not_saved_by_a_later_process() {
 async fn with_open_file(world: &World, disk: &Arc<dyn Disk>) -> (Node, Arc<Handle>) {
     let notes = Notes::new(disk, Path::new("/notes")).expect("make notes");
     let node = world.node_where(1, |options| options.notes = notes);
-    let (caller, mode) = (Caller { request: 1, ..USER }, OpenMode { write: true, ..OpenMode::default() });
+    let caller = Caller { request: 1, ..USER };
+    let mode = OpenMode { write: true, ..OpenMode::default() };
     let handle = node.files.create(caller, ROOT, b"f", 0o644, mode, true).await.expect("create").1.handle;
     (node, handle)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_handle_fails_for_good_if_its_staging_file_is_gone() {
-    let (world, disk): (_, Arc<dyn Disk>) = (World::empty(), Arc::new(SimDisk::default()));
+    let world = World::empty();
+    let disk: Arc<dyn Disk> = Arc::new(SimDisk::default());
     let (last, handle) = with_open_file(&world, &disk).await;
     // Too much for the notes, and staging files of this cluster end with their process.
     last.files.write(&handle, 0, &noise(1, 1 << 20), WriteFlags::default()).await.expect("write");
@@ -352,7 +367,8 @@ async fn a_handle_fails_for_good_if_its_staging_file_is_gone() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_write_is_accepted_that_the_next_process_would_miss() {
-    let (world, platter) = (World::empty(), SimDisk::default());
+    let world = World::empty();
+    let platter = SimDisk::default();
     let (node, handle) = with_open_file(&world, &(Arc::new(platter.clone()) as Arc<dyn Disk>)).await;
     let write =
         async || node.files.write(&handle, 0, b"x", WriteFlags::default()).await.map_err(|e| e.errno());

@@ -14,7 +14,8 @@ fn mode(mode: u32) -> SetAttr {
 #[tokio::test(flavor = "multi_thread")]
 async fn python_filelock_excludes_between_nodes() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let flags = libc::O_RDWR | libc::O_CREAT | libc::O_EXCL;
     let (attr, ha) = a.create(ROOT, "x.lock", flags).await.expect("create lock file");
     let ino = attr.ino;
@@ -40,7 +41,8 @@ async fn python_filelock_excludes_between_nodes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_blocking_flock_waits_and_can_be_interrupted() {
     let world = World::empty();
-    let (a, b) = (world.node(), Arc::new(world.node()));
+    let a = world.node();
+    let b = Arc::new(world.node());
     let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC;
     let (attr, _) = a.create(ROOT, "x.lock", flags).await.expect("create");
     let ino = attr.ino;
@@ -69,7 +71,8 @@ async fn a_blocking_flock_waits_and_can_be_interrupted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unlocking_saves_what_was_written_under_the_lock() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let ino = a.put(ROOT, "db", &noise(1, 10_000)).await;
     let ha = a.open(ino, libc::O_RDWR).await.expect("open").handle;
     let hb = b.open(ino, libc::O_RDWR).await.expect("open").handle;
@@ -102,7 +105,8 @@ async fn download(node: &Node, blobs: InodeId, etag: &str, data: &[u8]) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_downloaded_snapshot_is_there_on_every_node() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let repo = a.mkdir(ROOT, "models--org--m").await.expect("mkdir");
     assert_eq!(a.mkdir(ROOT, "models--org--m").await, Err(libc::EEXIST));
     let blobs = a.mkdir(repo, "blobs").await.expect("mkdir");
@@ -136,7 +140,8 @@ async fn a_downloaded_snapshot_is_there_on_every_node() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_symlink_replaces_an_open_blob() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let data = noise(2, 70_000);
     let ino = a.put(ROOT, "blob", &data).await;
     let h = b.open(ino, libc::O_RDONLY).await.expect("open").handle;
@@ -151,10 +156,12 @@ async fn a_symlink_replaces_an_open_blob() {
 #[tokio::test(flavor = "multi_thread")]
 async fn safetensors_saves_into_a_file_of_its_final_size() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let flags = libc::O_RDWR | libc::O_CREAT | libc::O_EXCL;
     let (entry, opened) = a.create_mode(ROOT, ".tmpAbC123", flags, 0o600).await.expect("create");
-    let (ino, h) = (entry.attr.ino, opened.handle);
+    let ino = entry.attr.ino;
+    let h = opened.handle;
     let data = noise(3, 20_000_001);
     assert_eq!(a.truncate(ino, data.len() as u64).await.expect("ftruncate").size, data.len() as u64);
     a.write_all(ino, h, &data).await;
@@ -170,7 +177,8 @@ async fn safetensors_saves_into_a_file_of_its_final_size() {
 #[tokio::test(flavor = "multi_thread")]
 async fn parallel_positional_writes_fill_a_sparse_file() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let (attr, h) = a.create(ROOT, "x.incomplete", libc::O_RDWR | libc::O_CREAT).await.expect("create");
     let ino = attr.ino;
     let data = noise(4, 50 << 20);
@@ -179,7 +187,8 @@ async fn parallel_positional_writes_fill_a_sparse_file() {
     order.sort_by_key(|i| (i * 31) % 47);
     for group in order.chunks(8) {
         let writes = group.iter().map(|i| {
-            let (from, to) = (i * piece, ((i + 1) * piece).min(data.len()));
+            let from = i * piece;
+            let to = ((i + 1) * piece).min(data.len());
             a.write(ino, h, from as u64, &data[from..to])
         });
         for done in futures::future::join_all(writes).await {
@@ -218,7 +227,8 @@ async fn appends_in_turns_are_all_there() {
 #[tokio::test(flavor = "multi_thread")]
 async fn arrow_files_are_built_in_a_directory_that_is_renamed() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let dir = a.mkdir(ROOT, "set.incomplete").await.expect("mkdir");
     let (attr, h) = a.create(dir, "train.arrow", libc::O_RDWR | libc::O_CREAT).await.expect("create");
     let data = noise(5, 2_000_000);
@@ -228,7 +238,8 @@ async fn arrow_files_are_built_in_a_directory_that_is_renamed() {
     a.close(attr.ino, h).await.expect("close");
     let there = b.lookup(ROOT, "set").await.expect("lookup").attr.ino;
     assert!(b.get(there, "train.arrow").await == Ok(data));
-    let (ma, mb) = (a.getattr(attr.ino).await.expect("stat"), b.getattr(attr.ino).await.expect("stat"));
+    let ma = a.getattr(attr.ino).await.expect("stat");
+    let mb = b.getattr(attr.ino).await.expect("stat");
     assert_eq!((ma.mtime, ma.size), (mb.mtime, mb.size));
     assert_eq!(b.setattr(attr.ino, mode(0o644)).await.expect("chmod").mtime, ma.mtime);
     let now = SetAttr { atime: Some(SetTime::Now), mtime: Some(SetTime::Now), ..SetAttr::default() };
@@ -240,14 +251,16 @@ async fn arrow_files_are_built_in_a_directory_that_is_renamed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn parallel_page_faults_are_all_answered() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let data = noise(6, 30 << 20);
     let ino = a.put(ROOT, "f", &data).await;
     b.chunks.get_delay_ms.store(20, Ordering::SeqCst);
     let h = b.open(ino, libc::O_RDONLY).await.expect("open").handle;
     let faults = (0..400usize).map(|i| {
         let at = (i * 7_919 * 4096) % (data.len() - 4096);
-        let (b, data) = (&b, &data);
+        let b = &b;
+        let data = &data;
         async move {
             assert!(b.read(ino, h, at as u64, 4096).await.expect("fault") == data[at..at + 4096]);
         }

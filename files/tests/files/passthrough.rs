@@ -48,7 +48,8 @@ async fn a_copy_is_passed_once_and_taken_back_with_the_last_handle() {
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_passed_that_is_incomplete_open_otherwise_or_writable() {
     let world = World::empty();
-    let (node, other) = (world.node(), world.node());
+    let node = world.node();
+    let other = world.node();
     for node in [&node, &other] {
         node.told.passes.store(true, Ordering::SeqCst);
     }
@@ -69,7 +70,8 @@ async fn nothing_is_passed_that_is_incomplete_open_otherwise_or_writable() {
 
 /// A node whose kernel reads a file by itself, and another node.
 async fn with_copy(world: &World) -> (Node, Node, InodeId) {
-    let (node, other) = (world.node_with(false, 20), world.node());
+    let node = world.node_with(false, 20);
+    let other = world.node();
     node.told.passes.store(true, Ordering::SeqCst);
     let ino = read_only_file(&node, "f").await;
     assert_eq!(open(&node, ino, libc::O_RDONLY).await.1, Some(1));

@@ -55,7 +55,8 @@ async fn run(seed: u64, steps: u64) {
                 assert_eq!(attr.size, size, "{what}");
             }
             45..52 => {
-                let (offset, len) = (dice.within(0..span), 1 + dice.within(0..span / 3));
+                let offset = dice.within(0..span);
+                let len = 1 + dice.within(0..span / 3);
                 let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
                 node.fallocate(ino, handle, offset, len, mode).await.expect(&what);
                 let end = ((offset + len) as usize).min(model.len());

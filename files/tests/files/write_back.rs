@@ -37,7 +37,8 @@ fn extents(node: &Node, ino: InodeId) -> usize {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_written_is_seen_elsewhere_while_the_file_stays_open() {
     let world = World::empty();
-    let (a, b) = (world.node_that_writes_back(FAST), world.node());
+    let a = world.node_that_writes_back(FAST);
+    let b = world.node();
     for append in [0, libc::O_APPEND] {
         let name = format!("log{append}");
         let (attr, h) = a.create(ROOT, &name, RW | append).await.expect("create");
@@ -63,7 +64,8 @@ async fn what_is_written_is_seen_elsewhere_while_the_file_stays_open() {
 #[tokio::test(flavor = "multi_thread")]
 async fn without_it_only_closing_saves() {
     let world = World::empty();
-    let (a, b) = (world.node_with(false, FAST), world.node());
+    let a = world.node_with(false, FAST);
+    let b = world.node();
     let (attr, h) = a.create(ROOT, "f", RW).await.expect("create");
     a.write(attr.ino, h, 0, b"later").await.expect("write");
     tokio::time::sleep(Duration::from_millis(300)).await;
@@ -76,7 +78,8 @@ async fn without_it_only_closing_saves() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_that_grows_for_long_ends_in_few_chunks() {
     let world = World::empty();
-    let (a, b) = (world.node_that_writes_back(FAST), world.node());
+    let a = world.node_that_writes_back(FAST);
+    let b = world.node();
     for append in [0, libc::O_APPEND] {
         let name = format!("log{append}");
         let (attr, h) = a.create(ROOT, &name, RW | append).await.expect("create");
@@ -101,7 +104,8 @@ async fn a_log_that_grows_for_long_ends_in_few_chunks() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_file_is_saved_on_the_way_and_stays_here() {
     let world = World::empty();
-    let (a, b) = (world.node_that_writes_back(200), world.node());
+    let a = world.node_that_writes_back(200);
+    let b = world.node();
     let (attr, h) = a.create(ROOT, "f", RW).await.expect("create");
     let all = noise(1, 5 * CHUNK_TARGET as usize + 12_345);
     for (i, part) in all.chunks(1 << 20).enumerate() {
@@ -118,7 +122,8 @@ async fn a_large_file_is_saved_on_the_way_and_stays_here() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_another_node_changes_is_seen_where_the_file_stays_open_for_writing() {
     let world = World::empty();
-    let (a, b) = (world.node_that_writes_back(FAST), world.node());
+    let a = world.node_that_writes_back(FAST);
+    let b = world.node();
     let mut all = noise(1, 100_000);
     let (attr, h) = a.create(ROOT, "f", RW).await.expect("create");
     a.write(attr.ino, h, 0, &all).await.expect("write");
@@ -143,7 +148,8 @@ async fn what_another_node_changes_is_seen_where_the_file_stays_open_for_writing
 #[tokio::test(flavor = "multi_thread")]
 async fn no_room_is_told_to_the_writer_and_tried_again() {
     let world = World::empty();
-    let (a, b) = (world.node_that_writes_back(FAST), world.node());
+    let a = world.node_that_writes_back(FAST);
+    let b = world.node();
     let data = noise(1, 10_000);
     *a.chunks.put_fails.lock() = (usize::MAX, Some(Kind::NoSpace));
     let (attr, h) = a.create(ROOT, "f", RW).await.expect("create");
@@ -165,7 +171,8 @@ async fn no_room_is_told_to_the_writer_and_tried_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_file_that_is_removed_meanwhile_is_nobodys_error() {
     let world = World::empty();
-    let (a, b) = (world.node_that_writes_back(FAST), world.node());
+    let a = world.node_that_writes_back(FAST);
+    let b = world.node();
     let (attr, h) = a.create(ROOT, "f", RW).await.expect("create");
     a.write(attr.ino, h, 0, b"before").await.expect("write");
     b.unlink(ROOT, "f").await.expect("unlink");
@@ -178,7 +185,8 @@ async fn a_file_that_is_removed_meanwhile_is_nobodys_error() {
 #[tokio::test(flavor = "multi_thread")]
 async fn attributes_take_unsaved_bytes_with_them() {
     let world = World::empty();
-    let (a, b) = (world.node_that_writes_back(1), world.node());
+    let a = world.node_that_writes_back(1);
+    let b = world.node();
     let day = Timestamp(1_600_000_000_000_000_000);
     let set = SetAttr { mode: Some(0o600), mtime: Some(SetTime::To(day)), ..SetAttr::default() };
     for (name, len) in [("inline", 100), ("chunk", 20_000)] {

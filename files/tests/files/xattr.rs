@@ -32,7 +32,8 @@ fn told(node: &Node, ino: hfcache_base::InodeId) -> usize {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_set_here_is_there() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let ino = a.put(ROOT, "f", b"x").await;
     assert_eq!(a.setxattr(ino, "user.a", b"1", XattrMode::Create).await, Ok(()));
     assert_eq!(b.getxattr(ino, "user.a").await, Ok(b"1".to_vec()));
@@ -66,13 +67,15 @@ async fn what_is_set_here_is_there() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_kernel_forgets_a_list_that_changes() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let ino = a.put(ROOT, "f", b"x").await;
     let access = std::str::from_utf8(acl::ACCESS).expect("text");
     for round in 0..3 {
         a.getattr(ino).await.expect("getattr");
         b.getattr(ino).await.expect("getattr");
-        let (here, there) = (told(&a, ino), told(&b, ino));
+        let here = told(&a, ino);
+        let there = told(&b, ino);
         match round {
             0 => assert_eq!(a.setxattr(ino, access, &list(4, 4), ANY).await, Ok(())),
             1 => {
@@ -91,7 +94,8 @@ async fn the_kernel_forgets_a_list_that_changes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn names_are_looked_up_again_when_an_owner_changes() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     for node in [&a, &b] {
         node.told.keeps_names.store(true, Ordering::SeqCst);
     }
@@ -106,7 +110,8 @@ async fn names_are_looked_up_again_when_an_owner_changes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_writer_takes_set_id_bits_away() {
     let world = World::empty();
-    let (a, b) = (world.node(), world.node());
+    let a = world.node();
+    let b = world.node();
     let ino = a.put(ROOT, "f", b"program").await;
     let chmod = |mode| SetAttr { mode: Some(mode), ..SetAttr::default() };
     let mode = async |node: &Node| node.getattr(ino).await.expect("getattr").mode;

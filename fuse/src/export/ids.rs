@@ -88,7 +88,8 @@ const NOBODY_AND_GROUP: Who = Who { uid: NOBODY, gid: NOBODY };
 
 impl Default for Ids {
     fn default() -> Self {
-        let (users, groups) = (IdMap::default(), IdMap::default());
+        let users = IdMap::default();
+        let groups = IdMap::default();
         Self { squash: Squash::None, anon: NOBODY_AND_GROUP, users, groups, within: None }
     }
 }
@@ -232,8 +233,8 @@ mod tests {
 
     #[test]
     fn ids_of_lists_go_both_ways() {
-        let (here, there) =
-            (with(&[(2, 6, 1001), (2, 4, 7), (8, 1, 100)]), with(&[(2, 6, 5001), (2, 4, 7), (8, 1, 5100)]));
+        let here = with(&[(2, 6, 1001), (2, 4, 7), (8, 1, 100)]);
+        let there = with(&[(2, 6, 5001), (2, 4, 7), (8, 1, 5100)]);
         assert_eq!(ids().stored_acl(&here), Ok(there.clone()));
         assert_eq!(ids().shown_acl(&there), Ok(here));
     }

@@ -59,7 +59,8 @@ pub(super) fn check(view: &dyn View, who: Who, request: &Request) -> Result<Opti
             may_set_xattr(&attr, who, XattrSpace::of(name)?)?;
             // The kernel assumes that the caller may keep it.
             let kill_sgid = *kill_sgid || who.uid != 0 && who.gid != attr.gid;
-            let (name, value) = (name.clone(), value.clone());
+            let name = name.clone();
+            let value = value.clone();
             return Ok(Some(Call::Setxattr { name, value, mode: *mode, kill_sgid }));
         }
         _ => {}
@@ -252,7 +253,8 @@ mod tests {
 
     #[test]
     fn the_sticky_bit_keeps_what_is_others() {
-        let (plain, sticky) = (attr(FileKind::Directory, 0o777), attr(FileKind::Directory, 0o1777));
+        let plain = attr(FileKind::Directory, 0o777);
+        let sticky = attr(FileKind::Directory, 0o1777);
         let theirs = Attr { uid: 8, ..file(0o666) };
         assert_eq!(may_remove(&plain, &theirs, OTHER), Ok(()));
         assert_eq!(may_remove(&sticky, &theirs, OTHER), Err(Kind::NotPermitted));
@@ -307,7 +309,9 @@ mod tests {
     #[test]
     fn attributes_need_the_rights_of_the_mode() {
         let mut attr = Attr { gid: 9, ..file(0o640) };
-        let (owner, member, other) = (Who { uid: 1, gid: 1 }, Who { uid: 2, gid: 9 }, Who { uid: 3, gid: 3 });
+        let owner = Who { uid: 1, gid: 1 };
+        let member = Who { uid: 2, gid: 9 };
+        let other = Who { uid: 3, gid: 3 };
         let get = |who, space| may_get_xattr(&attr, who, space).err();
         assert_eq!((get(owner, XattrSpace::User), get(member, XattrSpace::User)), (None, None));
         assert_eq!(get(other, XattrSpace::User), Some(Kind::AccessDenied));

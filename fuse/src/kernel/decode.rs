@@ -134,7 +134,8 @@ fn call(
             Call::Make { name, node: NewNode::Symlink(body.text()?.to_vec()), mode: 0o777 }
         }
         op::MKNOD => {
-            let (mode, rdev) = (body.u32()?, body.u32()?);
+            let mode = body.u32()?;
+            let rdev = body.u32()?;
             umask(body)?;
             body.u32()?;
             Call::Make { name: name(body)?, node: special(mode, rdev)?, mode: mode & 0o7777 }
@@ -151,14 +152,16 @@ fn call(
         op::LINK => Call::Link { target: InodeId(body.u64()?), name: name(body)? },
         op::OPEN => Call::Open { flags: body.u32()? },
         op::CREATE => {
-            let (flags, mode) = (body.u32()?, body.u32()? & 0o7777);
+            let flags = body.u32()?;
+            let mode = body.u32()? & 0o7777;
             umask(body)?;
             body.u32()?;
             Call::Create { name: name(body)?, mode, flags }
         }
         op::TMPFILE => {
             // The name in the request is a placeholder.
-            let (flags, mode) = (body.u32()?, body.u32()? & 0o7777);
+            let flags = body.u32()?;
+            let mode = body.u32()? & 0o7777;
             umask(body)?;
             Call::Tmpfile { mode, flags }
         }
@@ -182,7 +185,8 @@ fn call(
             Call::Fallocate { handle: body.u64()?, offset: body.u64()?, len: body.u64()?, mode: body.u32()? }
         }
         op::LSEEK => {
-            let (handle, offset) = (body.u64()?, body.u64()?);
+            let handle = body.u64()?;
+            let offset = body.u64()?;
             let data = match i32::try_from(body.u32()?) {
                 Ok(libc::SEEK_DATA) => true,
                 Ok(libc::SEEK_HOLE) => false,
@@ -236,11 +240,16 @@ fn setattr(body: &mut Reader<'_>) -> Result<Call, Malformed> {
     let handle = body.u64()?;
     let size = body.u64()?;
     let _lock_owner = body.u64()?;
-    let (atime, mtime, _ctime) = (body.u64()?, body.u64()?, body.u64()?);
-    let (atime_nanos, mtime_nanos, _ctime_nanos) = (body.u32()?, body.u32()?, body.u32()?);
+    let atime = body.u64()?;
+    let mtime = body.u64()?;
+    let _ctime = body.u64()?;
+    let atime_nanos = body.u32()?;
+    let mtime_nanos = body.u32()?;
+    let _ctime_nanos = body.u32()?;
     let mode = body.u32()?;
     body.u32()?;
-    let (uid, gid) = (body.u32()?, body.u32()?);
+    let uid = body.u32()?;
+    let gid = body.u32()?;
     let has = |bit: u32| valid & bit != 0;
     let time = |bit: u32, now: u32, seconds: u64, nanos: u32| {
         if has(now) { Some(SetTime::Now) } else { has(bit).then(|| SetTime::To(join_time(seconds, nanos))) }
@@ -302,7 +311,8 @@ fn write(body: &mut Reader<'_>, whole: &Bytes, request: u64) -> Result<Call, Mal
 }
 
 fn copy(body: &mut Reader<'_>, wide: bool) -> Result<Call, Unserved> {
-    let (handle, offset) = (body.u64()?, body.u64()?);
+    let handle = body.u64()?;
+    let offset = body.u64()?;
     let to = Place { ino: InodeId(body.u64()?), handle: body.u64()?, offset: body.u64()? };
     let len = body.u64()?.min(if wide { u64::MAX } else { u64::from(u32::MAX) });
     // No flags are defined.
@@ -347,7 +357,8 @@ fn setxattr(body: &mut Reader<'_>, extended: bool) -> Result<Call, Unserved> {
 fn lock(body: &mut Reader<'_>) -> Result<(u64, Lock, i32), Malformed> {
     let handle = body.u64()?;
     let owner = body.u64()?;
-    let (start, end) = (body.u64()?, body.u64()?);
+    let start = body.u64()?;
+    let end = body.u64()?;
     let kind = i32::try_from(body.u32()?).map_err(|_| Malformed)?;
     let pid = body.u32()?;
     let flock = body.u32()? & flag::LK_FLOCK != 0;
@@ -368,7 +379,8 @@ fn lock(body: &mut Reader<'_>) -> Result<(u64, Lock, i32), Malformed> {
 }
 
 fn init(body: &mut Reader<'_>) -> Result<InitIn, Malformed> {
-    let (major, minor) = (body.u32()?, body.u32()?);
+    let major = body.u32()?;
+    let minor = body.u32()?;
     let max_readahead = body.u32()?;
     let low = u64::from(body.u32()?);
     // Before 7.36 nothing follows the first flags, and without INIT_EXT it has no meaning.

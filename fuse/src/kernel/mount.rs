@@ -161,7 +161,9 @@ impl Mount {
         if let Err(error) = raise_readahead(&number, options.readahead_kib) {
             info!(%error, "using the kernel's default readahead");
         }
-        let (minor, flags, by_helper) = (agreed.kernel_minor, agreed.flags, needs_helper());
+        let minor = agreed.kernel_minor;
+        let flags = agreed.flags;
+        let by_helper = needs_helper();
         let terms = Terms { minor, flags, device: number, by_helper, has_anchor };
         Self::serve(point, terms, (kept, queues), Vec::new(), options, fs)
     }
@@ -176,7 +178,8 @@ impl Mount {
     ) -> Result<Self> {
         let agreed = Agreed { kernel_minor: terms.minor, flags: terms.flags };
         let first = queues.first().map(Arc::clone).ok_or_else(|| Error::from(Kind::NoDevice))?;
-        let (threads, notifier) = (options.threads(), Arc::new(Notifier::new(first, agreed)));
+        let threads = options.threads();
+        let notifier = Arc::new(Notifier::new(first, agreed));
         info!(
             point = %point.display(),
             protocol = agreed.kernel_minor,
@@ -351,7 +354,8 @@ fn mount(point: &Path, options: &MountOptions) -> Result<Device> {
         return mount_by_helper(point, options);
     }
     let device = Device::open(&options.device)?;
-    let (uid, gid) = (rustix::process::getuid().as_raw(), rustix::process::getgid().as_raw());
+    let uid = rustix::process::getuid().as_raw();
+    let gid = rustix::process::getgid().as_raw();
     let mut data = format!(
         "fd={},rootmode=40000,user_id={uid},group_id={gid},max_read={FUSE_IO_MAX}",
         device.as_fd().as_raw_fd()

@@ -68,7 +68,9 @@ mod tests {
             br"36 35 0:52 / /mnt/a\040b\134 rw,nosuid shared:1 master:2 - fuse.hfcache hfcache rw,user_id=0";
         let mount = parse(line).unwrap();
         assert_eq!(mount.point, Path::new("/mnt/a b\\"));
-        let (device, kind, source) = (mount.device.as_str(), mount.kind.as_str(), mount.source.as_str());
+        let device = mount.device.as_str();
+        let kind = mount.kind.as_str();
+        let source = mount.source.as_str();
         assert_eq!((device, kind, source), ("0:52", "fuse.hfcache", "hfcache"));
         assert_eq!(parse(b"36 35 0:52 / / rw - ext4 x rw").unwrap().kind, "ext4");
         assert_eq!(parse(b""), None);

@@ -96,7 +96,8 @@ mod tests {
     /// Asks a helper to extend inode 7 to 4,097 bytes.
     fn extend_with(helper: impl FnOnce(&OwnedFd) + Send) -> Option<Result<(), Errno>> {
         let (mut ours, mut theirs) = sockets().unwrap();
-        let (ours, theirs) = (ours.pop().unwrap(), theirs.pop().unwrap());
+        let ours = ours.pop().unwrap();
+        let theirs = theirs.pop().unwrap();
         std::thread::scope(|scope| {
             scope.spawn(move || helper(&theirs));
             Relay(Mutex::new(vec![ours])).extend(InodeId(7), 4097)

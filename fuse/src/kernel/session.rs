@@ -137,7 +137,8 @@ impl Session {
     /// Answers what can be answered soon, and leaves the rest to another process. Returns what the kernel will not repeat.
     pub(super) fn leave(&self, limit: Duration) -> Vec<Unanswered> {
         self.leaving.store(true, Ordering::SeqCst);
-        let (began, mut workers) = (Instant::now(), self.workers.lock());
+        let began = Instant::now();
+        let mut workers = self.workers.lock();
         // A thread that went on waiting could read a request just before this process ends.
         while !workers.is_empty() && began.elapsed() < limit {
             workers.iter().for_each(wake);
@@ -269,7 +270,8 @@ impl Channel {
         let name = request.call.name();
         let span = debug_span!("request", call = name, ino = %request.ino, unique);
         let _inside = span.enter();
-        let (layout, began) = (Layout::of(&request.call), Instant::now());
+        let layout = Layout::of(&request.call);
+        let began = Instant::now();
         let once = request.call.takes_effect_once().then_some(request.caller.request);
         let answer = Answer { channel: Arc::clone(self), unique, once, layout, name, began, sent: false };
         let interruptible = request.call.is_interruptible();
@@ -384,7 +386,8 @@ struct Answer {
 
 impl Answer {
     fn send(mut self, result: Result<Reply>) {
-        let (channel, unique) = (&self.channel, self.unique);
+        let channel = &self.channel;
+        let unique = self.unique;
         match result.map(|reply| encode(reply, self.layout)) {
             Ok(Encoded::Small(out)) => channel.answer(unique, &[out.as_slice()]),
             Ok(Encoded::Bytes(bytes)) => channel.answer(unique, &[&bytes]),

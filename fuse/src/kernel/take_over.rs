@@ -92,7 +92,8 @@ pub(super) fn unpack(packed: &mut Vec<OwnedFd>) -> Result<Vec<Unanswered>> {
     let Some(mut file) = packed.pop().map(File::from) else { return Ok(Vec::new()) };
     let mut all = Vec::new();
     file.rewind().and_then(|()| file.read_to_end(&mut all))?;
-    let (mut rest, mut requests) = (all.as_slice(), Vec::new());
+    let mut rest = all.as_slice();
+    let mut requests = Vec::new();
     while let Some((&queue, after)) = rest.split_first() {
         // A message begins with its length.
         let len = after.first_chunk().map(|len| u32::from_ne_bytes(*len) as usize);

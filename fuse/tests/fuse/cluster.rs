@@ -54,7 +54,8 @@ fn mount(world: &World, name: &str) -> Option<Mounted> {
 async fn with_mounts(name: &'static str, test: impl FnOnce(&Path, &Path) + Send + 'static) {
     let world = World::empty();
     let Some(mounted) = mount(&world, name) else { return };
-    let (a, b) = (mounted.points[0].clone(), mounted.points[1].clone());
+    let a = mounted.points[0].clone();
+    let b = mounted.points[1].clone();
     let done = tokio::task::spawn_blocking(move || test(&a, &b)).await;
     for mount in &mounted.mounts {
         mount.unmount().expect("unmount");
@@ -78,8 +79,8 @@ async fn what_one_mount_closes_the_other_reads() {
             fs::write(a.join("f"), &data).expect("write");
             assert!(fs::read(b.join("f")).expect("read") == data, "{len}");
             assert!(fs::read(a.join("f")).expect("read") == data, "{len}");
-            let (ma, mb) =
-                (fs::metadata(a.join("f")).expect("stat"), fs::metadata(b.join("f")).expect("stat"));
+            let ma = fs::metadata(a.join("f")).expect("stat");
+            let mb = fs::metadata(b.join("f")).expect("stat");
             assert_eq!((ma.len(), ma.mtime_nsec(), ma.mtime()), (mb.len(), mb.mtime_nsec(), mb.mtime()));
         }
         for round in 0..200 {
@@ -96,7 +97,8 @@ async fn what_one_mount_closes_the_other_reads() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn tools_see_a_file_system() {
     with_mounts("tools", |a, b| {
-        let (a, b) = (a.display(), b.display());
+        let a = a.display();
+        let b = b.display();
         run(&format!("mkdir -p {a}/m/blobs {a}/m/snapshots/c; ls -la {b}/m"));
         run(&format!("head -c 3000000 /dev/urandom > {a}/m/blobs/e; touch -d @1234567.123456789 {a}/m/blobs/e"));
         run(&format!("cp -p {a}/m/blobs/e {b}/m/copy; cmp {a}/m/copy {b}/m/blobs/e"));

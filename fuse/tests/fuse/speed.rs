@@ -56,7 +56,8 @@ fn daemon_cpu() -> f64 {
 }
 
 fn measure(what: &str, unit: &str, amount: f64, run: impl FnOnce()) {
-    let (cpu, start) = (daemon_cpu(), Instant::now());
+    let cpu = daemon_cpu();
+    let start = Instant::now();
     run();
     let seconds = start.elapsed().as_secs_f64();
     let cpu = daemon_cpu() - cpu;
@@ -95,7 +96,8 @@ fn speed() {
     fs::remove_file(&backing).unwrap();
     assert!(world.fs.local.set(Arc::new(Local(file))).is_ok());
     let big = world.path("big");
-    let (mib, gib) = (1_024, 1.0);
+    let mib = 1_024;
+    let gib = 1.0;
     let mut buf = vec![1; 1 << 20];
     for round in ["first (allocates)", "again"] {
         measure(&format!("write 1 MiB, {round}"), "GiB", gib, || {

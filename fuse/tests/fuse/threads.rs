@@ -19,7 +19,8 @@ fn a_stream_that_gets_stuck_keeps_nobody_waiting() {
         let guard = world.fs.hold.lock();
         // The kernel looks up a name once for all waiters, so each one is in its own directory.
         for number in 1..4 {
-            let (dir, held) = (world.path(&number.to_string()), &world.fs.held);
+            let dir = world.path(&number.to_string());
+            let held = &world.fs.held;
             fs::create_dir(&dir).unwrap();
             scope.spawn(move || {
                 stream();

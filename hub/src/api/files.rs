@@ -73,7 +73,8 @@ impl Hub {
                 return Ok(response);
             }
         };
-        let (etag, commit) = (relay.wanted.file.etag().to_owned(), relay.wanted.file.commit.clone());
+        let etag = relay.wanted.file.etag().to_owned();
+        let commit = relay.wanted.file.commit.clone();
         let (mut response, range) = self.describe_file(&commit, &etag, relay.wanted.file.size, head);
         if head.method == Method::HEAD && relay.wanted.file.size > self.options.plain_max {
             // Clients check no parts, so they get them from a complete file only.
@@ -84,7 +85,8 @@ impl Hub {
             );
         }
         if let Some(range) = range {
-            let (start, damaged) = (range.start, self.damaged.clone());
+            let start = range.start;
+            let damaged = self.damaged.clone();
             // To continue a download, clients leave the end open.
             let is_picking = text(head, RANGE).is_some_and(|asked| !asked.ends_with('-'))
                 && range.end - start < relay.wanted.file.size;
@@ -110,7 +112,8 @@ impl Hub {
         blob: Blob,
         head: &Parts,
     ) -> Result<(Attr, String), Refusal> {
-        let (files, file) = (&self.store.files, self.saved(blob.attr).await?);
+        let files = &self.store.files;
+        let file = self.saved(blob.attr).await?;
         let tree = repo.tree(commit).await?;
         let listed = tree.as_ref().and_then(|tree| tree.file(path));
         let Some(etag) = listed.map(|listed| listed.etag().to_owned()).or(blob.etag) else {

@@ -128,7 +128,8 @@ impl Hub {
     }
 
     pub(super) async fn search(&self, asker: Asker<'_>, kind: RepoKind, query: &Query) -> Answered {
-        let (tags, mut found) = (wanted_tags(query), Vec::new());
+        let tags = wanted_tags(query);
+        let mut found = Vec::new();
         for (repo, dir) in self.store.as_user(asker.user).repos(Some(kind)).await? {
             if is_found(&repo, query) && (tags.is_empty() || self.is_tagged(asker.user, &repo, &tags).await?)
             {

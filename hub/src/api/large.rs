@@ -40,7 +40,8 @@ impl Hub {
         if !is_offered || Naming::of(etag) != Naming::Sha256 {
             return;
         }
-        let (kind, name) = (repo.id.kind.plural(), &repo.id.name);
+        let kind = repo.id.kind.plural();
+        let name = &repo.id.name;
         let url = format!("{}/api/{kind}/{name}/xet-read-token/{commit}", endpoint(head));
         headers.insert(XET_HASH, value(etag));
         headers.insert(LINK, value(&format!("<{url}>; rel=\"xet-auth\"")));

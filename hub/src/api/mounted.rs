@@ -142,7 +142,8 @@ impl Hub {
             if *name != repo.id && self.store.dir("").await?.size < NAMES_MAX {
                 self.store.repo(&repo.id).add_alias(name).await?;
             }
-            let (cluster, path) = (self.store.repo(&repo.id), repo.id.ref_path(revision));
+            let cluster = self.store.repo(&repo.id);
+            let path = repo.id.ref_path(revision);
             if is_commit(revision) || cluster.io.stat(&path).await?.is_some() {
                 return Ok(());
             }

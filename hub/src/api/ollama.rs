@@ -25,7 +25,8 @@ const SETTING_MAX: u64 = 1 << 20;
 
 /// Whether the name of a GGUF file ends with this quantization, or is this name.
 fn is_named(file: &RepoFile, tag: &str) -> bool {
-    let (name, tag) = (split_last(&file.path).1.to_lowercase(), tag.to_lowercase());
+    let name = split_last(&file.path).1.to_lowercase();
+    let tag = tag.to_lowercase();
     let before = name.trim_end_matches(".gguf").strip_suffix(tag.trim_end_matches(".gguf"));
     before.is_some_and(|before| before.is_empty() || before.ends_with(['-', '.', '_']))
 }

@@ -157,7 +157,8 @@ impl Hub {
         revision: &str,
     ) -> Result<(String, Arc<Tree>), Refusal> {
         let id = &self.store.stored_name(id).await?;
-        let (mut held, mut is_unlisted) = (None, false);
+        let mut held = None;
+        let mut is_unlisted = false;
         // The upstream Hub may admit somebody who has no access here yet.
         if let Ok(Some((repo, commit))) = self.held(asker.user, id, revision).await {
             match repo.tree(&commit).await? {

@@ -36,9 +36,10 @@ pub fn blobs_of(cache: &PlainCache) -> Result<BTreeSet<String>> {
 
 /// Parses a list of blobs, one per line.
 pub fn parse_blobs(text: &str) -> Result<BTreeSet<String>> {
-    let blob = |(number, line): (usize, &str)| match is_hex(line, 40) || is_hex(line, 64) {
-        true => Ok(line.to_owned()),
-        false => {
+    let blob = |(number, line): (usize, &str)| {
+        if is_hex(line, 40) || is_hex(line, 64) {
+            Ok(line.to_owned())
+        } else {
             let what = format!(
                 "line {} is not the name of a blob; use a list from `hfcache bundle have`",
                 number + 1

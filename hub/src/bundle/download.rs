@@ -127,7 +127,8 @@ impl Downloader {
     }
 
     async fn store(&self, repo: &PlainRepo, file: WantedFile, progress: &dyn Fn(u64)) -> Result<()> {
-        let (etag, size) = (file.etag().to_owned(), file.size);
+        let etag = file.etag().to_owned();
+        let size = file.size;
         if repo.repo.blob(&etag).await?.is_some_and(|blob| blob.size == size) {
             progress(size);
             return Ok(());

@@ -109,8 +109,12 @@ impl<'a> BundleImport<'a> {
         update_refs: bool,
     ) -> Result<Self> {
         let blobs = manifest.blobs()?;
-        let (mut repos, mut jobs, mut refs) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut seen, mut absent, mut elsewhere) = (HashSet::new(), Vec::new(), None);
+        let mut repos = Vec::new();
+        let mut jobs = Vec::new();
+        let mut refs = Vec::new();
+        let mut seen = HashSet::new();
+        let mut absent = Vec::new();
+        let mut elsewhere = None;
         for bundled in &manifest.repositories {
             let repo = cache.find(&bundled.id()?)?;
             futures::executor::block_on(repo.repo.admit(&new_commit(bundled)))?;
@@ -136,7 +140,9 @@ impl<'a> BundleImport<'a> {
             }
             let old: BTreeMap<String, String> = repo.refs()?.into_iter().collect();
             for name in bundled.refs.iter().filter(|name| old.get(*name) != Some(&bundled.commit)) {
-                let (repository, name, new) = (repo.id.to_string(), name.clone(), bundled.commit.clone());
+                let repository = repo.id.to_string();
+                let name = name.clone();
+                let new = bundled.commit.clone();
                 let old = old.get(&name).cloned();
                 let kept = old.is_some() && !update_refs;
                 refs.push(RefChange { repository, name, old, new, kept, reason: None });
@@ -320,9 +326,12 @@ impl Job<'_> {
 /// Works on several items at a time, and starts no more after an error.
 fn until_error<T: Sync>(threads: usize, items: &[T], work: impl Fn(&T) -> Result<()> + Sync) -> Result<()> {
     let failed = AtomicBool::new(false);
-    let done = each_on(threads, items, |item| match failed.load(Ordering::Relaxed) {
-        true => Ok(()),
-        false => work(item).inspect_err(|_| failed.store(true, Ordering::Relaxed)),
+    let done = each_on(threads, items, |item| {
+        if failed.load(Ordering::Relaxed) {
+            Ok(())
+        } else {
+            work(item).inspect_err(|_| failed.store(true, Ordering::Relaxed))
+        }
     });
     done.into_iter().collect()
 }

@@ -86,7 +86,8 @@ pub(super) fn plan<'a>(
     let mut used = 0;
     for (etag, size) in blobs {
         let is_divided = size > room(0).unwrap_or(0);
-        let (mut left, mut piece) = (size, 0);
+        let mut left = size;
+        let mut piece = 0;
         loop {
             let fits = |room: &u64| if is_divided { *room > 0 } else { *room >= left };
             if room(used).filter(fits).is_none() {
@@ -122,7 +123,9 @@ mod tests {
 
     #[test]
     fn parts_stay_below_their_size() {
-        let (a, b, c) = ("a".repeat(40), "b".repeat(64), "c".repeat(40));
+        let a = "a".repeat(40);
+        let b = "b".repeat(64);
+        let c = "c".repeat(40);
         let blobs = [(a.as_str(), 1000), (b.as_str(), 9000), (c.as_str(), 0)];
         let one = plan(blobs, None);
         let whole = [a.as_str(), &b, &c].map(|etag| format!("blobs/{etag}"));

@@ -91,9 +91,10 @@ impl Bundle {
         if let Some(key) = keys.iter().find(|key| is_by(key)) {
             return Ok(key.clone());
         }
-        match keys.iter().any(|key| key.0.keynum() == signature.keynum()) {
-            true => refused("the manifest was changed after it was signed"),
-            false => refused("the bundle is signed by another key"),
+        if keys.iter().any(|key| key.0.keynum() == signature.keynum()) {
+            refused("the manifest was changed after it was signed")
+        } else {
+            refused("the bundle is signed by another key")
         }
     }
 }

@@ -27,9 +27,10 @@ fn canceled() -> Error {
 fn read_some(source: &mut impl Read, size: usize, buffer: &mut Vec<u8>) -> Result<()> {
     let before = buffer.len();
     source.take(size as u64).read_to_end(buffer)?;
-    match buffer.len() - before == size {
-        true => Ok(()),
-        false => Err(Error::new(Kind::Changed, "the file is shorter than expected")),
+    if buffer.len() - before == size {
+        Ok(())
+    } else {
+        Err(Error::new(Kind::Changed, "the file is shorter than expected"))
     }
 }
 

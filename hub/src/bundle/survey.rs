@@ -104,9 +104,10 @@ fn resolve(repo: &FoundRepo, at: &RepoAt) -> Result<String> {
         .or_else(|| commits().find(|commit| *commit == revision));
     commit.or_else(|| find_commit(revision, commits())).map(str::to_owned).ok_or_else(|| {
         let known: Vec<&str> = repo.refs.iter().map(|(name, _)| name.as_str()).chain(commits()).collect();
-        not_found(match known.is_empty() {
-            true => format!("{} is not in the cache", at.id),
-            false => format!("{} has no revision {revision} here; choose one of {}", at.id, known.join(", ")),
+        not_found(if known.is_empty() {
+            format!("{} is not in the cache", at.id)
+        } else {
+            format!("{} has no revision {revision} here; choose one of {}", at.id, known.join(", "))
         })
     })
 }

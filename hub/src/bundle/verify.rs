@@ -60,9 +60,10 @@ pub fn verify(bundle: &Bundle, manifest: &Manifest, progress: BundleProgress<'_>
             let path = bundle.dir.join(&part.name);
             let sha256 =
                 check_part(&path, &part.entries, manifest.is_compressed(), size, &mut sums, progress)?;
-            match sha256 == part.sha256 {
-                true => Ok(()),
-                false => Err(Error::new(Kind::Corrupt, "the checksum is wrong; copy the file again")),
+            if sha256 == part.sha256 {
+                Ok(())
+            } else {
+                Err(Error::new(Kind::Corrupt, "the checksum is wrong; copy the file again"))
             }
         });
         if let Err(error) = checked {

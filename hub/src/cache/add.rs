@@ -230,7 +230,8 @@ impl Repo {
     /// Makes a blob, which must be complete and checked, a file of a commit.
     pub(crate) async fn link(&self, commit: &str, path: &str, etag: &str) -> Result<()> {
         require_path(path)?;
-        let (link, target) = (self.id.file_path(commit, path), link_target(path, etag));
+        let link = self.id.file_path(commit, path);
+        let target = link_target(path, etag);
         if self.io.symlink(&link, &target).await? || self.io.read_link(&link).await?.as_ref() == Some(&target)
         {
             return Ok(());

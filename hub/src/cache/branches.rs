@@ -76,7 +76,8 @@ impl Repo {
     /// The files that keep a branch from moving between two commits. None if nobody knows the files of the new one.
     pub(crate) async fn lacking(&self, name: &str, old: &str, new: &str) -> Result<Vec<RepoFile>> {
         let Some(tree) = self.tree(new).await? else { return Ok(Vec::new()) };
-        let (before, held) = (self.tree(old).await?, self.held(new).await?);
+        let before = self.tree(old).await?;
+        let held = self.held(new).await?;
         let refused = self.obstacle(name, old, Some(new)).await?.unwrap_or_default().refused;
         let mut used = self.held(old).await?;
         // Unless somebody has wanted the whole model, its card is only here for the catalogue.
@@ -181,7 +182,8 @@ impl Repo {
         let Some(record) = self.record(&path).await? else { return Ok(None) };
         let record = String::from_utf8_lossy(&record);
         let mut fields = record.splitn(3, ' ');
-        let (Some(from), Some(new)) = (fields.next(), fields.next()) else { return Ok(None) };
+        let Some(from) = fields.next() else { return Ok(None) };
+        let Some(new) = fields.next() else { return Ok(None) };
         let may_move = from == old
             && is_commit(new)
             && self.tree(new).await?.is_some()

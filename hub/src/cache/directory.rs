@@ -73,7 +73,8 @@ impl PlainCache {
 
     /// All repositories, sorted by directory.
     pub fn repos(&self) -> Result<Vec<PlainRepo>> {
-        let (names, aliases) = (wait(self.io().names(""))?, self.aliases()?);
+        let names = wait(self.io().names(""))?;
+        let aliases = self.aliases()?;
         let aliases: BTreeSet<RepoId> = aliases.into_iter().map(|(alias, _)| alias).collect();
         Ok(names
             .iter()
@@ -91,7 +92,8 @@ impl PlainCache {
 
     /// Returns whether there was one.
     pub fn remove_alias(&self, alias: &RepoId) -> Result<bool> {
-        let (io, name) = (self.io(), alias.directory());
+        let io = self.io();
+        let name = alias.directory();
         Ok(wait(io.read_link(&name))?.is_some() && wait(io.remove(&name))?)
     }
 
@@ -102,7 +104,8 @@ impl PlainCache {
 
     /// A repository, whether it exists or not.
     pub fn repo(&self, id: RepoId) -> PlainRepo {
-        let (dir, repo) = (self.path().join(id.directory()), Repo { id: id.clone(), io: self.io() });
+        let dir = self.path().join(id.directory());
+        let repo = Repo { id: id.clone(), io: self.io() };
         PlainRepo { id, dir, cache: self.clone(), repo }
     }
 }

@@ -85,9 +85,10 @@ impl Check {
             defect: defect.clone(),
             blob: blob.clone(),
         };
-        match names.is_empty() {
-            true => vec![file(None, format!("{BLOBS}/{etag}"))],
-            false => names.into_iter().map(|(commit, path)| file(Some(commit), path)).collect(),
+        if names.is_empty() {
+            vec![file(None, format!("{BLOBS}/{etag}"))]
+        } else {
+            names.into_iter().map(|(commit, path)| file(Some(commit), path)).collect()
         }
     }
 }
@@ -103,7 +104,8 @@ impl Repo {
             listed_in: None,
             names: Vec::new(),
         };
-        let (mut found, mut blobs) = (Inspection::default(), BTreeMap::new());
+        let mut found = Inspection::default();
+        let mut blobs = BTreeMap::new();
         if only.is_none() {
             for etag in self.blobs().await? {
                 if let Some(stat) = self.blob(&etag).await? {
@@ -130,7 +132,8 @@ impl Repo {
                 .map(|file| (file.path.as_str(), file.etag()))
                 .collect();
             for SnapshotEntry { path, etag, content } in self.snapshot(&commit).await? {
-                let (wanted, name) = (expected.remove(path.as_str()), (commit.clone(), path.clone()));
+                let wanted = expected.remove(path.as_str());
+                let name = (commit.clone(), path.clone());
                 if content.is_some() && wanted.is_none() && tree.is_some() {
                     found.extra.push(defective(&path, Defect::Extra));
                 }

@@ -82,7 +82,8 @@ impl dyn CacheIo + '_ {
 
     /// All files and links below a directory, sorted, with their paths in it.
     pub(crate) async fn names_below(&self, dir: &str) -> Result<Vec<String>> {
-        let (mut found, mut todo) = (Vec::new(), vec![String::new()]);
+        let mut found = Vec::new();
+        let mut todo = vec![String::new()];
         while let Some(prefix) = todo.pop() {
             for (name, kind) in self.list(format!("{dir}/{prefix}").trim_matches('/')).await? {
                 match kind {

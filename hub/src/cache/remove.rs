@@ -36,7 +36,8 @@ impl Repo {
         for commit in commits {
             self.unpin(Some(commit), |_| true).await?;
             // First, so that nobody finds half of it, and the trash gets each file under the name of its blob.
-            let (folder, draft) = (self.id.folder_path(commit), self.id.folder_draft_path(commit));
+            let folder = self.id.folder_path(commit);
+            let draft = self.id.folder_draft_path(commit);
             self.io.remove_all(&draft).await?;
             self.io.rename(&folder, &draft).await?;
             self.io.remove_all(&draft).await?;

@@ -164,18 +164,21 @@ impl CachedRepo {
 
 impl Repo {
     pub(crate) async fn scan(&self) -> Result<CachedRepo> {
-        let (refs, mut revisions) = (self.refs().await?, Vec::new());
+        let refs = self.refs().await?;
+        let mut revisions = Vec::new();
         for commit in self.commits().await? {
             revisions.push(self.scan_commit(commit, &refs).await?);
         }
-        let (pins, downloads) = (self.pins().await?, self.downloads().await?);
+        let pins = self.pins().await?;
+        let downloads = self.downloads().await?;
         Ok(CachedRepo { id: self.id.clone(), revisions, pins, downloads })
     }
 
     /// Like [`Repo::scan`], with a sample of the files and no downloads. `names_in` counts the files and directories below a
     /// snapshot.
     pub(crate) async fn outline(&self, names_in: impl Fn(&str) -> Option<u64>) -> Result<CachedRepo> {
-        let (refs, mut revisions) = (self.refs().await?, Vec::new());
+        let refs = self.refs().await?;
+        let mut revisions = Vec::new();
         for commit in self.commits().await? {
             let Some((tree, names)) =
                 self.tree(&commit).await?.zip(names_in(&self.id.snapshot_path(&commit)))
@@ -200,7 +203,8 @@ impl Repo {
     }
 
     async fn scan_commit(&self, commit: String, refs: &[(String, String)]) -> Result<CachedRevision> {
-        let (entries, tree) = (self.snapshot(&commit).await?, self.tree(&commit).await?);
+        let entries = self.snapshot(&commit).await?;
+        let tree = self.tree(&commit).await?;
         let names = entries.len();
         let files: Vec<CachedFile> = entries.into_iter().filter_map(CachedFile::of).collect();
         let held: BTreeSet<&str> = files.iter().map(|file| file.path.as_str()).collect();

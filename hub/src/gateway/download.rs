@@ -97,7 +97,8 @@ async fn store_file(
     source: &Arc<Source>,
     report: &watch::Sender<Progress>,
 ) -> Result<(), Trouble> {
-    let (repo, etag) = (store.repo(&source.repo), source.file.etag());
+    let repo = store.repo(&source.repo);
+    let etag = source.file.etag();
     if repo.blob(etag).await?.is_none() {
         let _lock = repo.lock(RepoLock::Download(etag)).await?;
         let _of_clients = match store.managed().await? {

@@ -106,10 +106,11 @@ impl Relay {
             } else if sender.send(Ok(next)).await.is_err() || range.is_empty() {
                 return Ok(());
             }
-            let next = match is_far(&range) {
+            let next = if is_far(&range) {
                 // Asks for a byte that is there, only to keep the download going.
-                true => self.next(&(0..1), done, Some(damages)).await.map(Arrival::without_bytes),
-                false => self.next(&range, done, Some(damages)).await,
+                self.next(&(0..1), done, Some(damages)).await.map(Arrival::without_bytes)
+            } else {
+                self.next(&range, done, Some(damages)).await
             };
             arrival = match next {
                 Ok(arrival) => arrival,
@@ -123,7 +124,8 @@ impl Relay {
 
     /// Sends from the file, which is in the cache now.
     async fn send_stored(&self, sender: &Sender, range: Range<u64>) -> Result<()> {
-        let (store, etag) = (&self.store, self.wanted.file.etag());
+        let store = &self.store;
+        let etag = self.wanted.file.etag();
         let blob = store.readable(store.repo(&self.wanted.file.check()?).blob(etag).await?).await?;
         let blob = blob.ok_or_else(|| Error::new(Kind::NotFound, "the file was removed"))?;
         // A client of the mount may have stored it.

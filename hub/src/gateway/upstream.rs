@@ -308,7 +308,8 @@ impl Upstream {
 
     async fn json(&self, response: Response) -> Result<Value, Refusal> {
         let invalid = || Refusal::bad_gateway(format!("{} sent an invalid response", self.host()));
-        let (mut body, mut stream) = (Vec::new(), response.bytes_stream());
+        let mut body = Vec::new();
+        let mut stream = response.bytes_stream();
         while let Some(part) = stream.next().await {
             body.extend_from_slice(&part.map_err(|e| self.unreachable(e))?);
             if body.len() > JSON_MAX {
@@ -477,7 +478,8 @@ mod tests {
         let entry =
             |path: &str, oid: &str, lfs: Value| json!({ "path": path, "size": 5, "oid": oid, "lfs": lfs });
         let parse = |entry: Value| file_of(&entry, &entry["path"], &entry["oid"], &entry["lfs"]["oid"]);
-        let (git, sha256) = ("a".repeat(40), "b".repeat(64));
+        let git = "a".repeat(40);
+        let sha256 = "b".repeat(64);
         assert_eq!(parse(entry("x/y", &git, Value::Null)).unwrap().sha256, None);
         assert_eq!(parse(entry("x", &git, json!({ "oid": sha256 }))).unwrap().sha256, Some(sha256));
         assert_eq!(parse(entry("../x", &git, Value::Null)), None);

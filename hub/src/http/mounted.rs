@@ -21,7 +21,8 @@ impl Mounted {
         let whole = request.uri().path_and_query()?.as_str();
         let after = whole.strip_prefix(PREFIX).filter(|after| after.starts_with(['/', '-']))?;
         let (prefix, rest) = whole.split_at(PREFIX.len() + after.find('/')?);
-        let (mounted, rest) = (Self(prefix.to_owned()), rest.parse::<Uri>().ok()?);
+        let mounted = Self(prefix.to_owned());
+        let rest = rest.parse::<Uri>().ok()?;
         *request.uri_mut() = rest;
         request.extensions_mut().insert(mounted.clone());
         Some(mounted)

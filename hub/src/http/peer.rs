@@ -110,7 +110,9 @@ fn ask_owner(local: SocketAddr, remote: SocketAddr) -> Result<Option<u32>> {
         return Err(ErrorKind::NotFound.into());
     }
     let number = |at: usize| u32::from_ne_bytes(std::array::from_fn(|byte| reply[HEADER + at + byte]));
-    let (state, uid, inode) = (reply[HEADER + 1], number(64), number(68));
+    let state = reply[HEADER + 1];
+    let uid = number(64);
+    let inode = number(68);
     Ok((state == ESTABLISHED && inode != 0).then_some(uid))
 }
 

@@ -83,7 +83,10 @@ impl Pass {
 
     pub(crate) fn parse(purpose: Purpose, text: &str) -> Option<Self> {
         let mut parts = text.rsplitn(4, '.');
-        let (signature, day, dir, directory) = (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
+        let signature = parts.next()?;
+        let day = parts.next()?;
+        let dir = parts.next()?;
+        let directory = parts.next()?;
         let (signature, epoch) = match signature.split_once('-') {
             Some((signature, epoch)) => (signature, Some(epoch.parse().ok()?)),
             None => (signature, None),
@@ -180,7 +183,8 @@ mod tests {
         let url = issued(Purpose::Upload, today());
         assert_eq!(url, issued(Purpose::Upload, today()));
         let path = url.strip_prefix("http://node7:8610").unwrap();
-        let (token, other) = (digest(&SHA256, b"hf_a"), digest(&SHA256, b"hf_b"));
+        let token = digest(&SHA256, b"hf_a");
+        let other = digest(&SHA256, b"hf_b");
         assert!(is_admitted(path, &token) && is_admitted(&format!("{path}/v1/shards"), &token));
         assert!(!is_admitted(path, &other) && !is_admitted(&path.replace("tiny", "huge"), &token));
         assert!(!is_admitted("/api/uploads/", &token) && !is_admitted("/api/models", &token));

@@ -83,7 +83,8 @@ mod tests {
             ("a.bin", "a.bin", "a1.bin x.bin x.pt", "a1.bin x.bin", "it is a part of the weights"),
             ("a.bin", "a.bin", "x.pt", "x.pt", "there are no other weights"),
         ] {
-            let (held, new) = (held.split_whitespace().map(str::to_owned).collect(), tree(new));
+            let held = held.split_whitespace().map(str::to_owned).collect();
+            let new = tree(new);
             let found: Vec<&str> =
                 needed(Some(&tree(old)), &held, &new, &["x", "x.bin", "x.pt"].map(String::from).into())
                     .iter()

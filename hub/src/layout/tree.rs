@@ -319,9 +319,11 @@ mod tests {
 
     #[test]
     fn a_directory_has_another_id_when_a_file_in_it_changes() {
-        let (before, mut after) = (files(), files());
+        let before = files();
+        let mut after = files();
         after[1].oid = git_oid(b"new");
-        let (before, after) = (directories(&before), directories(&after));
+        let before = directories(&before);
+        let after = directories(&after);
         assert!(before["data"] != after["data"] && before["data/a"] != after["data/a"]);
         assert!(before["data"].len() == 40);
     }

@@ -120,7 +120,8 @@ impl Conversion<'_> {
 
     /// From the shards, because the copy on this node may be damaged.
     async fn hash(&self, check: &Check) -> Result<String> {
-        let (files, naming) = (&self.store.files, Naming::of(&check.etag));
+        let files = &self.store.files;
+        let naming = Naming::of(&check.etag);
         let file = files.attr(InodeId(check.stat.inode.1)).await?.attr;
         let key = (file.ino, file.data_version, naming);
         if let Some(known) = self.hashes.lock().get(&key) {
@@ -139,7 +140,8 @@ impl Conversion<'_> {
         for (id, _) in self.store.repos(None).await? {
             self.record_owners(&self.store.repo(&id)).await?;
         }
-        let (mut todo, mut removed) = (vec![(String::new(), self.store.dir("").await?)], Vec::new());
+        let mut todo = vec![(String::new(), self.store.dir("").await?)];
+        let mut removed = Vec::new();
         while let Some((path, dir)) = todo.pop() {
             if shared.contains(&dir.ino) {
                 self.store.files.set_share(dir.ino, None).await?;

@@ -43,7 +43,8 @@ pub(super) fn initial(is_dataset: bool) -> String {
 pub(super) fn large_files(attributes: &str) -> Result<Gitignore, Refusal> {
     let rule = |line: &str| {
         let mut words = line.split_whitespace();
-        let (pattern, filter) = (words.next()?, words.rfind(|word| word.contains("filter"))?);
+        let pattern = words.next()?;
+        let filter = words.rfind(|word| word.contains("filter"))?;
         Some(format!("{}{pattern}\n", if filter == "filter=lfs" { "" } else { "!" }))
     };
     ignored(&attributes.lines().filter_map(rule).collect::<String>())

@@ -189,15 +189,18 @@ impl Push<'_> {
         let size_of =
             |sha256: &str| blobs.get(sha256).filter(|attr| attr.kind == FileKind::File).map(|attr| attr.size);
         let unprocessable = |why| Refusal::new(StatusCode::UNPROCESSABLE_ENTITY, why);
-        let files =
-            apply(before.clone(), &operations, size_of).map_err(|why| match why.ends_with(NOT_THERE) {
-                true => Refusal { code: Some(NO_ENTRY), ..Refusal::new(StatusCode::NOT_FOUND, why) },
-                false => unprocessable(why),
-            })?;
+        let files = apply(before.clone(), &operations, size_of).map_err(|why| {
+            if why.ends_with(NOT_THERE) {
+                Refusal { code: Some(NO_ENTRY), ..Refusal::new(StatusCode::NOT_FOUND, why) }
+            } else {
+                unprocessable(why)
+            }
+        })?;
         if let Some(missing) = files.iter().find(|file| !blobs.contains_key(file.etag())) {
-            return Err(unprocessable(match before.contains(missing) {
-                true => never_downloaded(&missing.path, &repo.id),
-                false => not_uploaded(&missing.path),
+            return Err(unprocessable(if before.contains(missing) {
+                never_downloaded(&missing.path, &repo.id)
+            } else {
+                not_uploaded(&missing.path)
             }));
         }
         let Header { summary, description, .. } = header;
@@ -272,7 +275,8 @@ impl Push<'_> {
     ) -> Result<(Header, Vec<Operation>), Refusal> {
         sent.begin(&COMMIT).await?;
         let mut names = 0;
-        let (mut header, mut operations) = (None, Vec::new());
+        let mut header = None;
+        let mut operations = Vec::new();
         let mut small = Vec::new();
         let mut lines = Some(Lines::default());
         while let Some(open) = &mut lines {
@@ -293,7 +297,8 @@ impl Push<'_> {
                         let content = content.ok_or_else(|| {
                             invalid(format!("the content of {} is not in base64", file.path))
                         })?;
-                        let (oid, size) = (git_oid(&content), content.len() as u64);
+                        let oid = git_oid(&content);
+                        let size = content.len() as u64;
                         small.push((oid.clone(), content));
                         if small.len() >= BLOBS_AT_ONCE || size > SMALL_MAX {
                             self.paying(repo).await.put_blobs(repo, &small).await?;

@@ -210,7 +210,8 @@ impl Push<'_> {
 
     pub(super) async fn move_repo(&self, wanted: &Move) -> Result<Value, Refusal> {
         let kind = wanted.kind.as_deref();
-        let (from, to) = (repo_id(kind, &wanted.from_repo)?, repo_id(kind, &wanted.to_repo)?);
+        let from = repo_id(kind, &wanted.from_repo)?;
+        let to = repo_id(kind, &wanted.to_repo)?;
         let repo = self.writable(&from).await?;
         self.authorize(&to).await?;
         let _lock = self.lock(&repo).await?;

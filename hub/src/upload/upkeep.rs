@@ -40,7 +40,8 @@ pub(crate) async fn clean_up(store: &Store) -> Result<()> {
     for user in io.names(INBOXES).await? {
         for name in io.names(&format!("{INBOXES}/{user}")).await?.iter().filter(|name| !name.starts_with('.'))
         {
-            let (path, age) = (format!("{INBOXES}/{user}/{name}"), IMPORT_DAYS * DAY);
+            let path = format!("{INBOXES}/{user}/{name}");
+            let age = IMPORT_DAYS * DAY;
             if is_older(io, &path, age).await? && is_older(io, &format!("{path}/{BLOBS}"), age).await? {
                 io.remove_all(&path).await?;
             }

@@ -44,7 +44,8 @@ impl Push<'_> {
         self.limit_xorbs(repo, &xorbs).await?;
         sent.begin(&XORB).await?;
         let mut draft = self.store.draft(&xorbs, hash).await?;
-        let (mut unpacker, mut content) = (Unpacker::default(), Vec::new());
+        let mut unpacker = Unpacker::default();
+        let mut content = Vec::new();
         while let Some(piece) = sent.next().await? {
             for packed in piece.chunks(PACKED_PIECE) {
                 unpacker.push(packed, &mut content).map_err(invalid)?;

@@ -36,17 +36,20 @@ impl Plan<'_> {
 
     /// Tells how to put a part of the file together. `url` is where a xorb is. `None` if the part is too large.
     pub(crate) fn describe(&self, part: &Range<u64>, url: impl Fn(u64) -> String) -> Option<Value> {
-        let (first, last) = (part.start / CHUNK, part.end.div_ceil(CHUNK));
+        let first = part.start / CHUNK;
+        let last = part.end.div_ceil(CHUNK);
         let xorbs = first / CHUNKS_OF_XORB..last.div_ceil(CHUNKS_OF_XORB);
         if xorbs.end - xorbs.start > XORBS_MAX {
             return None;
         }
-        let (mut terms, mut places) = (Vec::new(), Map::new());
+        let mut terms = Vec::new();
+        let mut places = Map::new();
         for xorb in xorbs {
             let before = xorb * CHUNKS_OF_XORB;
             let chunks = first.max(before) - before..last.min(before + CHUNKS_OF_XORB) - before;
             let bytes = self.bytes(xorb, &chunks);
-            let (hash, count) = (self.hash(xorb), chunks.end - chunks.start);
+            let hash = self.hash(xorb);
+            let count = chunks.end - chunks.start;
             let range = json!({ "start": chunks.start, "end": chunks.end });
             let len = bytes.end - bytes.start - count * HEADER;
             terms.push(json!({ "hash": hash, "unpacked_length": len, "range": range }));
@@ -136,7 +139,8 @@ mod tests {
             let framed = content.chunks(300_001).flat_map(|piece| framer.push(Bytes::copy_from_slice(piece)));
             let framed = framed.collect::<Vec<_>>().concat();
             assert_eq!(framed.len() as u64, bytes.end - bytes.start);
-            let (mut rest, before) = (framed.as_slice(), all.len());
+            let mut rest = framed.as_slice();
+            let before = all.len();
             while let Some((header, following)) = rest.split_first_chunk::<8>() {
                 let len = u32::from_le_bytes([header[1], header[2], header[3], 0]) as usize;
                 assert_eq!((header[0], header[4], &header[1..4]), (0, 0, &header[5..]));

@@ -48,7 +48,8 @@ pub(crate) fn text(hash: &Hash) -> String {
 /// The hash of chunks with these hashes and lengths.
 fn tree_hash(mut nodes: Vec<(Hash, u64)>) -> Hash {
     while nodes.len() > 1 {
-        let (mut above, mut rest) = (Vec::new(), nodes.as_slice());
+        let mut above = Vec::new();
+        let mut rest = nodes.as_slice();
         while !rest.is_empty() {
             let ends = |(hash, _): &(Hash, u64)| words(hash)[3].is_multiple_of(BRANCHES);
             let most = rest.len().min(BRANCHES_MAX);
@@ -90,7 +91,8 @@ impl Unpacker {
             }
             let [version, packed @ .., compression, a, b, c] = *header;
             let number = |[a, b, c]: [u8; 3]| u32::from_le_bytes([a, b, c, 0]) as usize;
-            let (packed, len) = (number(packed), number([a, b, c]));
+            let packed = number(packed);
+            let len = number([a, b, c]);
             if version != 0 || len > CHUNK_MAX || packed > 2 * CHUNK_MAX {
                 return Err("a chunk of the xorb is damaged or of an unknown version");
             }
@@ -205,7 +207,8 @@ mod tests {
     }
 
     fn unpacked(xorb: &[u8], piece: usize) -> Result<(String, Vec<u8>, Chunks), &'static str> {
-        let (mut unpacker, mut content) = (Unpacker::default(), Vec::new());
+        let mut unpacker = Unpacker::default();
+        let mut content = Vec::new();
         for piece in xorb.chunks(piece) {
             unpacker.push(piece, &mut content)?;
         }

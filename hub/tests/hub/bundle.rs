@@ -69,7 +69,8 @@ fn put(repo: &PlainRepo, commit: &str, files: &[(&str, Vec<u8>)]) {
     let mut tree = BTreeMap::new();
     for (path, content) in files {
         let sha256 = hex(digest(&SHA256, content));
-        let (size, is_lfs) = (content.len(), content.len() > 64 << 10);
+        let size = content.len();
+        let is_lfs = content.len() > 64 << 10;
         let pointer =
             format!("version https://git-lfs.github.com/spec/v1\noid sha256:{sha256}\nsize {size}\n");
         let oid = git_oid(if is_lfs { pointer.as_bytes() } else { content });
@@ -149,9 +150,10 @@ fn tree(dir: &Path) -> BTreeMap<PathBuf, (u64, i64, Vec<u8>)> {
                 todo.push(path);
                 continue;
             }
-            let content = match about.is_symlink() {
-                true => fs::read_link(&path).unwrap().into_os_string().into_encoded_bytes(),
-                false => fs::read(&path).unwrap(),
+            let content = if about.is_symlink() {
+                fs::read_link(&path).unwrap().into_os_string().into_encoded_bytes()
+            } else {
+                fs::read(&path).unwrap()
             };
             found.insert(path, (about.ino(), about.mtime_nsec(), content));
         }
@@ -189,7 +191,9 @@ fn check_nothing_wrong_is_visible(cache: &PlainCache) {
 #[test]
 fn a_bundle_brings_everything_to_another_cache() {
     let dir = Dir::new();
-    let (laptop, cluster, bundle) = (dir.cache("laptop"), dir.cache("cluster"), dir.at("usb"));
+    let laptop = dir.cache("laptop");
+    let cluster = dir.cache("cluster");
+    let bundle = dir.at("usb");
     fill(&laptop);
     let manifest = create(&laptop, &bundle, None);
     let entries: Vec<usize> = manifest.parts.iter().map(|part| part.entries.len()).collect();
@@ -220,7 +224,9 @@ fn a_bundle_brings_everything_to_another_cache() {
 #[test]
 fn standard_tools_read_the_parts() {
     let dir = Dir::new();
-    let (laptop, bundle, out) = (dir.cache("laptop"), dir.at("usb"), dir.at("out"));
+    let laptop = dir.cache("laptop");
+    let bundle = dir.at("usb");
+    let out = dir.at("out");
     fill(&laptop);
     let max = 2 * MIB as u64;
     let manifest = create(&laptop, &bundle, Some(max));
@@ -245,7 +251,8 @@ fn standard_tools_read_the_parts() {
 #[test]
 fn damaged_parts_are_refused() {
     let dir = Dir::new();
-    let (laptop, bundle) = (dir.cache("laptop"), dir.at("usb"));
+    let laptop = dir.cache("laptop");
+    let bundle = dir.at("usb");
     fill(&laptop);
     let manifest = create(&laptop, &bundle, Some(4 * MIB as u64));
     let part = bundle.join(&manifest.parts[1].name);
@@ -359,7 +366,8 @@ fn damage_in_a_compressed_part_is_found() {
 #[test]
 fn forged_manifests_are_refused() {
     let dir = Dir::new();
-    let (laptop, bundle) = (dir.cache("laptop"), dir.at("usb"));
+    let laptop = dir.cache("laptop");
+    let bundle = dir.at("usb");
     fill(&laptop);
     create(&laptop, &bundle, None);
     let right = fs::read(bundle.join("manifest.json")).unwrap();
@@ -412,7 +420,8 @@ fn forged_manifests_are_refused() {
 #[test]
 fn an_interrupted_bundle_is_continued() {
     let dir = Dir::new();
-    let (laptop, bundle) = (dir.cache("laptop"), dir.at("usb"));
+    let laptop = dir.cache("laptop");
+    let bundle = dir.at("usb");
     fill(&laptop);
     let max = Some(2 * MIB as u64);
     let whole = create(&laptop, &bundle, max);
@@ -435,7 +444,8 @@ fn an_interrupted_bundle_is_continued() {
 #[test]
 fn damaged_and_incomplete_caches_are_noticed() {
     let dir = Dir::new();
-    let (laptop, bundle) = (dir.cache("laptop"), dir.at("usb"));
+    let laptop = dir.cache("laptop");
+    let bundle = dir.at("usb");
     fill(&laptop);
     let tiny = repo(&laptop, "acme/tiny");
     fs::remove_file(tiny.dir().join("snapshots").join(OLD).join("pytorch_model.bin")).unwrap();
@@ -459,7 +469,8 @@ fn damaged_and_incomplete_caches_are_noticed() {
 #[test]
 fn a_second_bundle_has_only_what_is_new() {
     let dir = Dir::new();
-    let (laptop, cluster) = (dir.cache("laptop"), dir.cache("cluster"));
+    let laptop = dir.cache("laptop");
+    let cluster = dir.cache("cluster");
     fill(&laptop);
     let first = create(&laptop, &dir.at("first"), None);
     import(&dir.at("first"), &cluster).unwrap();
@@ -487,7 +498,8 @@ fn a_second_bundle_has_only_what_is_new() {
 #[test]
 fn links_in_the_cache_lead_nowhere_else() {
     let dir = Dir::new();
-    let (laptop, cluster) = (dir.cache("laptop"), dir.cache("cluster"));
+    let laptop = dir.cache("laptop");
+    let cluster = dir.cache("cluster");
     fill(&laptop);
     create(&laptop, &dir.at("usb"), None);
     // Somebody has put a link where a client stores a file.
@@ -503,7 +515,8 @@ fn links_in_the_cache_lead_nowhere_else() {
 #[test]
 fn minisign_accepts_our_signatures_and_we_accept_its() {
     let dir = Dir::new();
-    let (laptop, bundle) = (dir.cache("laptop"), dir.at("usb"));
+    let laptop = dir.cache("laptop");
+    let bundle = dir.at("usb");
     fill(&laptop);
     let (secret, key) = generate_key().unwrap();
     let signer = BundleSigner::new(&secret).unwrap();

@@ -58,10 +58,12 @@ fn download(repo: &PlainRepo, commit: &str, files: &[(&str, &str)]) {
 /// Newer clients also store the list of all files.
 fn store_tree(repo: &PlainRepo, commit: &str, files: &[(&str, &str)]) {
     let file = |(path, content): &(&str, &str)| {
-        let (size, git) = (content.len(), git(content));
-        let lfs = match path.ends_with(".bin") {
-            true => format!(r#","lfs_sha256":"{}","lfs_size":{size},"xet_hash":"x""#, sha256(content)),
-            false => String::new(),
+        let size = content.len();
+        let git = git(content);
+        let lfs = if path.ends_with(".bin") {
+            format!(r#","lfs_sha256":"{}","lfs_size":{size},"xet_hash":"x""#, sha256(content))
+        } else {
+            String::new()
         };
         format!(r#""{path}":{{"size":{size},"blob_id":"{git}"{lfs}}}"#)
     };
@@ -178,7 +180,8 @@ fn content_that_was_stored_again_is_not_taken_away() {
 #[test]
 fn an_import_copies_what_is_right_and_absent() {
     let scratch = Scratch::new();
-    let (from, to) = (scratch.repo("from"), scratch.repo("to"));
+    let from = scratch.repo("from");
+    let to = scratch.repo("to");
     download(&from, OLD, &FILES);
     download(&from, NEW, &[("config.json", "{}"), ("bad.bin", "right")]);
     from.set_ref("v1", OLD).unwrap();
@@ -212,7 +215,8 @@ fn an_import_copies_what_is_right_and_absent() {
 #[test]
 fn old_and_unusual_layouts_are_imported() {
     let scratch = Scratch::new();
-    let (from, to) = (scratch.repo("from"), scratch.repo("to"));
+    let from = scratch.repo("from");
+    let to = scratch.repo("to");
     download(&from, OLD, &FILES);
     let snapshot = from.dir().join("snapshots").join(OLD);
     // Old clients wrote absolute links, and this cache was at another place then.
@@ -278,7 +282,8 @@ fn a_branch_waits_for_a_card_only_if_the_whole_model_was_here() {
 #[test]
 fn nothing_is_left_of_a_repository_that_is_refused() {
     let scratch = Scratch::new();
-    let (from, to) = (scratch.repo("from"), scratch.repo("to"));
+    let from = scratch.repo("from");
+    let to = scratch.repo("to");
     download(&from, NEW, &[("a.bin", "right")]);
     store_tree(&from, NEW, &[("a.bin", "right")]);
     write(&from.blob(&sha256("right")), "wrong");
@@ -290,7 +295,8 @@ fn nothing_is_left_of_a_repository_that_is_refused() {
 #[test]
 fn links_lead_nobody_out_of_a_repository() {
     let scratch = Scratch::new();
-    let (repo, to) = (scratch.repo("cache"), scratch.repo("to"));
+    let repo = scratch.repo("cache");
+    let to = scratch.repo("to");
     let outside = scratch.0.path().join("outside");
     write(&outside.join("secret"), "secret");
     symlink("nowhere", outside.join("link")).unwrap();

@@ -185,7 +185,8 @@ async fn a_file_has_the_headers_of_the_hub() {
 #[tokio::test(flavor = "multi_thread")]
 async fn parts_of_a_file_and_files_that_are_known() {
     let shelf = Shelf::new().await;
-    let (all, size) = (weights(), 3 << 20);
+    let all = weights();
+    let size = 3 << 20;
     for (range, from, to) in
         [("bytes=0-0", 0, 1), ("bytes=1048570-2000000", 1_048_570, 2_000_001), ("bytes=-5", size - 5, size)]
     {
@@ -241,7 +242,8 @@ async fn revisions_are_branches_tags_pull_requests_and_commits() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_missing_is_refused_so_that_clients_draw_the_right_conclusion() {
     let shelf = Shelf::new().await;
-    let (none, some) = (|code: &str| (404, Some(code.to_owned()), None), Some(COMMIT.to_owned()));
+    let none = |code: &str| (404, Some(code.to_owned()), None);
+    let some = Some(COMMIT.to_owned());
     assert_eq!(shelf.refused(None, "/acme/gone/resolve/main/x").await, none("RepoNotFound"));
     assert_eq!(shelf.refused(None, "/api/datasets/acme/tiny").await, none("RepoNotFound"));
     assert_eq!(shelf.refused(None, "/acme/tiny/resolve/gone/x").await, none("RevisionNotFound"));

@@ -71,7 +71,8 @@ async fn tasks_that_spin_for_ever_leave_the_node_alone() {
     until("the change begins", || node.meta.commits.load(SeqCst) > commits).await;
     node.meta.commit_takes_ms.store(0, SeqCst);
 
-    let (spinner, workers) = (Arc::<Spinner>::default(), threads.handle().metrics().num_workers());
+    let spinner = Arc::<Spinner>::default();
+    let workers = threads.handle().metrics().num_workers();
     let service = threads.service(spinner.clone());
     let call = || {
         let service = Arc::clone(&service);
@@ -103,8 +104,9 @@ async fn clients_leave_cells_for_the_mount_and_their_files_are_closed() {
     const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
     const CLIENTS: usize = 100;
     let (world, node, hub) = endpoint().await;
-    let (writer, mut dir, mut files) =
-        (world.node(), node.lookup(ROOT, "hub").await.expect("find").attr.ino, Vec::new());
+    let writer = world.node();
+    let mut dir = node.lookup(ROOT, "hub").await.expect("find").attr.ino;
+    let mut files = Vec::new();
     for name in ["models--acme--tiny", "snapshots", COMMIT] {
         dir = writer.mkdir(dir, name).await.expect("make a directory");
     }
@@ -124,7 +126,8 @@ async fn clients_leave_cells_for_the_mount_and_their_files_are_closed() {
 
     // The holders do not answer these.
     node.chunks.get_delay_ms.store(10_000_000, SeqCst);
-    let (gets, mut clients) = (node.chunks.gets.load(SeqCst), JoinSet::new());
+    let gets = node.chunks.gets.load(SeqCst);
+    let mut clients = JoinSet::new();
     for number in 1..CLIENTS {
         clients.spawn(read(number));
     }

@@ -167,7 +167,9 @@ async fn files_of_all_sizes_are_committed_and_read() {
     let commits = desk.must("GET", &format!("{REPO}/commits/main"), json!({})).await;
     let seen: Vec<_> =
         commits.as_array().expect("a list").iter().map(|commit| (&commit["id"], &commit["title"])).collect();
-    let (second, first, empty) = (json!(second), json!(first), json!(empty));
+    let second = json!(second);
+    let first = json!(first);
+    let empty = json!(empty);
     assert_eq!(
         seen,
         [(&second, &json!("second")), (&first, &json!("first")), (&empty, &json!("initial commit"))]
@@ -180,7 +182,8 @@ async fn large_files_are_copied_to_another_repository() {
     let desk = Desk::new().await;
     desk.create().await;
     let weights = noise(3, 3 << 20);
-    let (oid, unknown) = (sha256(&weights), "5".repeat(64));
+    let oid = sha256(&weights);
+    let unknown = "5".repeat(64);
     assert_eq!(desk.upload(&oid, &weights).await, 200);
     desk.must_commit("first", &[large("model.bin", &oid, None), small("config.json", b"{}")]).await;
     let paths = json!({ "paths": ["model.bin", "config.json"] }).to_string();
@@ -222,7 +225,8 @@ async fn a_refused_commit_changes_nothing() {
     let desk = Desk::new().await;
     desk.create().await;
     let head = desk.must_commit("first", &[small("x", b"1")]).await;
-    let (unknown, content) = ("5".repeat(64), noise(2, 70_000));
+    let unknown = "5".repeat(64);
+    let content = noise(2, 70_000);
     assert_eq!(desk.upload(&unknown, &content).await, 400, "another hash");
     let oid = sha256(&content);
     assert_eq!(desk.upload(&oid, &content).await, 200);
@@ -333,7 +337,8 @@ async fn branches_and_tags() {
         let all = refs[kind].as_array().expect("a list").iter();
         all.map(|one| (one["name"].clone(), one["targetCommit"].clone())).collect::<Vec<_>>()
     };
-    let (first, second) = (json!(first), json!(second));
+    let first = json!(first);
+    let second = json!(second);
     let branches = [(json!("main"), second), (json!("old"), first.clone()), (json!("try/a"), first.clone())];
     assert_eq!(named("branches"), branches);
     assert_eq!(
@@ -470,7 +475,8 @@ async fn files_in_parts_are_joined() {
     let token = desk.must("GET", &format!("{REPO}/xet-write-token/main"), json!({})).await;
     let url = token["casUrl"].as_str().expect("an address").to_owned();
     assert!(url.starts_with("http://node7:8610/api/uploads/models--acme--tiny."), "{url}");
-    let (xorb, shards) = (format!("{url}{XORB}"), format!("{url}/v1/shards"));
+    let xorb = format!("{url}{XORB}");
+    let shards = format!("{url}/v1/shards");
     let grants = xorb.replace("/xorbs/", "/xorb-grants/");
     // Clients then send the bytes here; after any other answer they would lose them.
     assert_eq!(desk.ask("POST", &grants, "{}").await.0, 404);

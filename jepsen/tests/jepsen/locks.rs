@@ -50,7 +50,8 @@ fn a_counter_under_a_lock_counts_under_faults() {
     let dirs: Vec<PathBuf> = (0..nodes).map(|n| cluster.path(n, "counter")).collect();
     counter::make(&dirs[0]).expect("create the counter");
     let mut clients: Vec<Child> = dirs.iter().map(|dir| start_clients(dir, &random)).collect();
-    let (mut done, mut unknown) = (Vec::new(), 0);
+    let mut done = Vec::new();
+    let mut unknown = 0;
     let listeners: Vec<_> = clients
         .iter_mut()
         .map(|child| {

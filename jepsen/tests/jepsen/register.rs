@@ -37,7 +37,9 @@ fn names_are_linearizable_under_faults() {
     }
     let mut clients: Vec<Box<dyn FnOnce() + Send>> = Vec::new();
     for client in 0..nodes * CLIENTS_PER_NODE {
-        let (run, dir, restarts) = (&run, &dirs[client % nodes], &restarts[client % nodes]);
+        let run = &run;
+        let dir = &dirs[client % nodes];
+        let restarts = &restarts[client % nodes];
         let random = Dice::seeded(random.below(1 << 30) as u64);
         clients.push(Box::new(move || register::client(client, dir, run, restarts, random)));
     }

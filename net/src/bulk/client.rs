@@ -47,7 +47,8 @@ impl Drop for Unanswered<'_> {
 impl BulkPool {
     pub(crate) fn new(peer: NodeId, connection: Connection, received: Arc<BytesReceived>) -> Self {
         let path = Arc::new(Path::new(peer, connection.clone()));
-        let (mut watcher, watched) = (JoinSet::new(), path.clone());
+        let mut watcher = JoinSet::new();
+        let watched = path.clone();
         watcher.spawn(async move { watched.watch().await });
         Self {
             peer,

@@ -94,7 +94,8 @@ async fn read_counting(stream: &mut TcpStream, buf: &mut [u8], count: impl Fn(us
 
 impl Lane {
     pub(super) fn new(stream: TcpStream, seal: &[u8; 16], open: &[u8; 16]) -> Result<Self> {
-        let (seal, open) = (Direction::new(seal)?, Direction::new(open)?);
+        let seal = Direction::new(seal)?;
+        let open = Direction::new(open)?;
         Ok(Self { stream, seal, open, out: vec![0; SKEW] })
     }
 

@@ -73,7 +73,8 @@ impl Path {
 
     /// Probes the path and records the result.
     pub(super) async fn check(&self) -> Option<MtuFault> {
-        let (node, addr) = (self.peer, self.connection.remote_address());
+        let node = self.peer;
+        let addr = self.connection.remote_address();
         let verdict = probe(&self.connection).await.unwrap_or_else(|e| {
             // The peer is gone or TCP is blocked. Calls find that out by themselves.
             debug!(op = "probe", %node, error = %e, "cannot probe the path");

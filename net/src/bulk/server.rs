@@ -43,7 +43,8 @@ pub(crate) async fn accept(services: Arc<Services>, received: Arc<BytesReceived>
             counter!("hfcache_rejected_connections_total").increment(1);
             continue;
         };
-        let (services, received) = (services.clone(), received.clone());
+        let services = services.clone();
+        let received = received.clone();
         lanes.spawn(async move {
             let greeted = timeout(BULK_GREETING, greet(&services, stream)).await;
             drop(permit);

@@ -204,7 +204,8 @@ mod tests {
 
     #[test]
     fn a_datagram_is_opened_once_in_any_order() {
-        let (mut one, mut two) = (sealer(1, 1), sealer(2, 1));
+        let mut one = sealer(1, 1);
+        let mut two = sealer(2, 1);
         let mut sent: Vec<_> = (0..200u32).map(|n| one.seal(&n.to_le_bytes()).unwrap()).collect();
         sent.swap(3, 60);
         for datagram in &sent {
@@ -222,7 +223,8 @@ mod tests {
     #[test]
     fn an_older_run_is_refused_after_a_newer_one() {
         let mut two = sealer(2, 1);
-        let (mut old, mut new) = (sealer(1, 5), sealer(1, 6));
+        let mut old = sealer(1, 5);
+        let mut new = sealer(1, 6);
         assert!(two.open(&old.seal(b"a").unwrap()).is_some());
         let late = old.seal(b"b").unwrap();
         assert!(two.open(&new.seal(b"c").unwrap()).is_some());
@@ -251,7 +253,8 @@ mod tests {
 
     #[test]
     fn a_new_key_is_used_at_once_and_the_old_one_accepted_for_a_while() {
-        let (ours, theirs) = (keys(1), keys(1));
+        let ours = keys(1);
+        let theirs = keys(1);
         let mut one = Sealer::new(ours.clone(), CLUSTER, NodeId(1), 1).unwrap();
         let mut two = Sealer::new(theirs.clone(), CLUSTER, NodeId(2), 1).unwrap();
         let first = one.seal(b"a").unwrap();

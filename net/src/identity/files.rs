@@ -76,7 +76,8 @@ pub(crate) fn write_file(dir: &Path, kind: FileKind, content: &[u8]) -> Result<(
 }
 
 fn replace(dir: &Path, name: &str, mode: u32, content: &[u8]) -> Result<()> {
-    let (path, new) = (dir.join(name), dir.join(format!(".{name}.new")));
+    let path = dir.join(name);
+    let new = dir.join(format!(".{name}.new"));
     let write = || {
         // A leftover of an interrupted write may have another mode.
         let _ = fs::remove_file(&new);

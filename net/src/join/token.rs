@@ -67,7 +67,8 @@ impl JoinToken {
 
     /// The token as stored by the cluster, which admits up to `uses` nodes.
     pub fn record(&self, uses: u32) -> Token {
-        let (id, secret_hash) = (self.id.clone(), self.secret_hash());
+        let id = self.id.clone();
+        let secret_hash = self.secret_hash();
         Token { id, secret_hash, expires: self.expires, uses, revoked: false }
     }
 
@@ -152,9 +153,10 @@ impl FromStr for JoinToken {
         // Editors add a byte order mark, and mail programs break long lines.
         let text: String = text.chars().filter(|c| !c.is_whitespace() && *c != '\u{feff}').collect();
         let body = text.strip_prefix(PREFIX).ok_or_else(|| {
-            bad(match text.starts_with("hfc") && text.contains('.') {
-                true => "it is for another version; use the same hfcache on both nodes",
-                false => "it does not start with \"hfc2.\"; copy the whole line that `hfcache token create` printed",
+            bad(if text.starts_with("hfc") && text.contains('.') {
+                "it is for another version; use the same hfcache on both nodes"
+            } else {
+                "it does not start with \"hfc2.\"; copy the whole line that `hfcache token create` printed"
             })
         })?;
         if text.len() > TOKEN_TEXT_MAX {

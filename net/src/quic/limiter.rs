@@ -51,7 +51,8 @@ mod tests {
     #[test]
     fn attempts_of_one_address_are_limited_and_come_back() {
         let limiter = Limiter::default();
-        let (one, two) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
+        let one = IpAddr::from([10, 0, 0, 1]);
+        let two = IpAddr::from([10, 0, 0, 2]);
         let now = Instant::now();
         for _ in 0..JOIN_BURST {
             assert!(limiter.admit(one, now));

@@ -100,7 +100,8 @@ async fn refused(connection: &Connection, bytes: &[u8]) -> Kind {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stranger_may_only_join() {
     let target = target().await;
-    let (key, member) = (NodeKey::generate().unwrap(), NodeKey::generate().unwrap());
+    let key = NodeKey::generate().unwrap();
+    let member = NodeKey::generate().unwrap();
     target.admit(&[&member]);
     let stranger = target.dial(&key, Purpose::Join).await;
     let ping = Frame { kind: Type::Ping, deadline: Duration::ZERO, head: 0, body: 0 }.encode();
@@ -253,7 +254,8 @@ async fn ask(member: &Connection, service: ServiceId, head: usize) -> Result<Ans
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn heads_are_held_within_a_budget() {
     const HEAD: usize = 4 << 20;
-    let (target, held) = (target().await, Arc::new(Hold::default()));
+    let target = target().await;
+    let held = Arc::new(Hold::default());
     target.node.serve(ServiceId::Meta, held.clone());
     target.node.serve(ServiceId::Raft, target.served.clone());
     let mut streams = Vec::new();

@@ -147,7 +147,8 @@ impl Server {
             if stream.0.id().index() == u64::from(bounds::STREAMS_AT_FIRST / 2) {
                 connection.set_max_concurrent_bi_streams(bounds::STREAMS_PER_PEER_MAX.into());
             }
-            let (server, account) = (self.clone(), account.clone());
+            let server = self.clone();
+            let account = account.clone();
             tokio::spawn(async move { server.serve_request(node, &account, Stream::new(stream)).await });
         }
         self.services.disconnected(node, session);

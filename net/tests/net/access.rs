@@ -285,12 +285,11 @@ async fn an_older_generation_learns_of_the_newer_and_gets_no_word_in() {
             // The recovered cluster has already removed the old node.
             new.set_members(Epoch(1), vec![member(&new)]);
         }
-        match dialer_is_older {
-            true => old.set_members(Epoch(1), vec![member(&old), member(&new)]),
-            false => {
-                admit(&old, &new);
-                new.set_members(Epoch(1), vec![member(&old), member(&new)]);
-            }
+        if dialer_is_older {
+            old.set_members(Epoch(1), vec![member(&old), member(&new)])
+        } else {
+            admit(&old, &new);
+            new.set_members(Epoch(1), vec![member(&old), member(&new)]);
         }
         let mut newer = old.newer();
         let met = tokio::time::timeout(LONG, newer.wait_for(Option::is_some)).await.unwrap().unwrap();

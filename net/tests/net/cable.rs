@@ -70,7 +70,9 @@ async fn carry_tcp(
 ) {
     loop {
         let (mut near, _) = tcp.accept().await.unwrap();
-        let (cut, connections, mut broken) = (cut.clone(), connections.clone(), broken.clone());
+        let cut = cut.clone();
+        let connections = connections.clone();
+        let mut broken = broken.clone();
         tokio::spawn(async move {
             let mut far = TcpStream::connect(target).await.unwrap();
             connections.fetch_add(1, Ordering::SeqCst);

@@ -43,9 +43,10 @@ impl Recorder for Counts {
 
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
         let labels: Vec<&str> = key.labels().map(|label| label.value()).collect();
-        let name = match labels.is_empty() {
-            true => key.name().to_owned(),
-            false => format!("{}{{{}}}", key.name(), labels.join(",")),
+        let name = if labels.is_empty() {
+            key.name().to_owned()
+        } else {
+            format!("{}{{{}}}", key.name(), labels.join(","))
         };
         Counter::from_arc(self.0.lock().entry(name).or_default().clone())
     }

@@ -47,7 +47,8 @@ async fn light(first: &Identity, number: u64) -> Arc<Network> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_idle_member_neither_pings_its_home_nor_leaves_it_over_a_short_silence() {
     let home = cluster(1, true).await.remove(0);
-    let (idle, cable) = (light(home.identity(), 0).await, Cable::to(home.listen()).await);
+    let idle = light(home.identity(), 0).await;
+    let cable = Cable::to(home.listen()).await;
     idle.set_members(Epoch(1), vec![member_at(home.identity(), cable.at)]);
     look_up(&home, &idle, Duration::ZERO);
     let news = echo(&home);
@@ -77,7 +78,8 @@ async fn an_idle_member_neither_pings_its_home_nor_leaves_it_over_a_short_silenc
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_connect_in_one_attempt_although_a_home_is_slow() {
     let first = Identity::new_cluster().unwrap();
-    let (reader, source) = (light(&first, 0).await, light(&first, 1).await);
+    let reader = light(&first, 0).await;
+    let source = light(&first, 1).await;
     look_up(&reader, &source, Duration::ZERO);
     let slow = look_up(&source, &reader, CONNECT_DEADLINE * 3 / 2);
     echo(&source);

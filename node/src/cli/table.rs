@@ -7,11 +7,9 @@ pub fn table<const N: usize>(head: [&str; N], rows: impl IntoIterator<Item = [St
     let widths: [usize; N] =
         std::array::from_fn(|at| rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0));
     let line = |row: &[String; N]| {
-        let cells =
-            row.iter().zip(widths).zip(head).map(|((cell, width), title)| match title.starts_with('>') {
-                true => format!("{cell:>width$}  "),
-                false => format!("{cell:<width$}  "),
-            });
+        let cells = row.iter().zip(widths).zip(head).map(|((cell, width), title)| {
+            if title.starts_with('>') { format!("{cell:>width$}  ") } else { format!("{cell:<width$}  ") }
+        });
         cells.collect::<String>().trim_end().to_owned()
     };
     rows.iter().map(line).collect::<Vec<_>>().join("\n")

@@ -51,7 +51,8 @@ impl Directory for LightMembers {
             return;
         };
         if let Ok(Some(member)) = meta.read_known(|view| find(view, whom)).await {
-            let (now, mut told) = (self.clock.now(), told.lock());
+            let now = self.clock.now();
+            let mut told = told.lock();
             if told.1.is_empty() || now.since(told.0) >= BELIEVED_FOR {
                 *told = (now, BTreeMap::new());
             }

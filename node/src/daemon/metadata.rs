@@ -136,7 +136,8 @@ impl Metadata {
 
     /// Reports to the log and systemd. Only returns if this is a light member that was removed.
     async fn tell_what_is_missing(&self, data: &DataDir, net: &dyn Net) -> anyhow::Error {
-        let (meta, mut told) = (self.meta(), String::new());
+        let meta = self.meta();
+        let mut told = String::new();
         loop {
             tokio::time::sleep(TELL_EVERY).await;
             let raft = meta.status();

@@ -58,14 +58,17 @@ pub async fn report(node: Arc<RunningNode>) {
 }
 
 fn describe(node: &RunningNode) -> String {
-    let (me, map, raft) = (node.net.me(), node.meta.map(), node.meta.status());
+    let me = node.net.me();
+    let map = node.meta.map();
+    let raft = node.meta.status();
     if me.is_light() {
-        return match raft.leased {
-            true => format!("healthy: light member, mounted at {}", node.config.mount.point.display()),
-            false => format!(
+        return if raft.leased {
+            format!("healthy: light member, mounted at {}", node.config.mount.point.display())
+        } else {
+            format!(
                 "files cannot be opened: {}",
                 quorum::no_home(&raft, &FirstMembers::addresses(&node.data))
-            ),
+            )
         };
     }
     let health = |id| if id == me { Health::Up } else { node.net.health(id) };

@@ -19,8 +19,9 @@ const PATIENCE_WITH_MOUNT: Duration = Duration::from_secs(12);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub fn is_sealed(node: &RunningNode, root: InodeId) -> IsSealed {
-    let (clock, last, most) =
-        (node.clock.clone(), node.last_majority.clone(), node.config.outage().ok().flatten());
+    let clock = node.clock.clone();
+    let last = node.last_majority.clone();
+    let most = node.config.outage().ok().flatten();
     Box::new(move |view, ino, name| {
         most.is_some_and(|most| clock.wall() < later(Timestamp(last.load(Relaxed)), most))
             && is_in_managed_cache(view, root, ino, name)
@@ -38,7 +39,8 @@ pub async fn is_time_to_mount(
     let root_to_serve = |view: &dyn View| {
         let root = look_up(view, &node.paths.subdir)?.ino;
         // Other open files would be lost, while they may survive the wait.
-        let (is_sealed, open) = (is_sealed(node, root), only_read_by_last_process(notes)?);
+        let is_sealed = is_sealed(node, root);
+        let open = only_read_by_last_process(notes)?;
         Ok(open.iter().chain([&root]).all(|ino| is_sealed(view, *ino, None)).then_some(root))
     };
     // A light member needs a replica for this, which may boot later.

@@ -194,7 +194,8 @@ impl Parts {
         net.serve(ServiceId::Status, Arc::new(UnlessOldCopy(metadata.clone(), node.clone())));
         self.serve_users(&node)?;
         let requests = Requests { node: node.clone(), caller: Requester::Owner };
-        let (socket, requests) = (server::bind(data.path())?, Arc::new(requests));
+        let socket = server::bind(data.path())?;
+        let requests = Arc::new(requests);
         self.tasks.spawn(async move {
             if let Err(e) = server::serve(socket, requests).await {
                 warn!(error = format!("{e:#}"), "serve admin socket");
@@ -282,7 +283,10 @@ impl Parts {
         node.root.get_or_init(|| root);
         let ids = config.mount.ids()?.limited_to(meta.map().rights_of(net.me()).users);
         let files = self.mount(node, ExportOptions { root, ids: ids.clone() }, left, is_starting).await?;
-        let (net, meta, clock, pages) = (net.clone(), meta.clone(), clock.clone(), Web::new(node.clone()));
+        let net = net.clone();
+        let meta = meta.clone();
+        let clock = clock.clone();
+        let pages = Web::new(node.clone());
         let space = NodeSpaceHost::open(node, &files, root);
         let cluster = hub::Cluster { files: files.clone(), root, net, meta, clock, space, pages };
         if let Err(e) = data.create_root_secret(&RealRng::default()) {
@@ -307,7 +311,8 @@ impl Parts {
     /// Answers other users of this machine, if the node is registered where they can see it.
     fn serve_users(&mut self, node: &Arc<RunningNode>) -> Result<()> {
         let Some(path) = registry::socket(node.data.path()) else { return Ok(()) };
-        let (node, ids) = (node.clone(), node.config.mount.ids()?);
+        let ids = node.config.mount.ids()?;
+        let node = node.clone();
         let handler = move |user| {
             let anonymous = || User { uid: ids.anon.uid, gids: vec![ids.anon.gid] };
             let user = hub::in_cluster(&ids, &user).unwrap_or_else(anonymous);
@@ -331,7 +336,9 @@ impl Parts {
 
     /// Stops this node when it meets a newer generation of its cluster.
     fn watch_generation(&mut self, network: &Network, data: &DataDir, stop: &Stop) {
-        let (mut newer, data, stop) = (network.newer(), data.clone(), stop.clone());
+        let mut newer = network.newer();
+        let data = data.clone();
+        let stop = stop.clone();
         self.tasks.spawn(async move {
             let Ok(Some(newer)) = newer.wait_for(Option::is_some).await.map(|newer| *newer) else { return };
             stop.broken(superseded::note_superseded(&data, newer));
@@ -358,7 +365,10 @@ impl Parts {
                 sink.map.notify_one();
             }
         });
-        let (meta, net, data, stop) = (meta.clone(), net.clone(), data.clone(), stop.clone());
+        let meta = meta.clone();
+        let net = net.clone();
+        let data = data.clone();
+        let stop = stop.clone();
         self.tasks.spawn(async move {
             let mut known: Vec<Member> = Vec::new();
             loop {
@@ -404,8 +414,12 @@ impl Parts {
     /// cluster. Until then, the mount stays and returns errors, because otherwise programs would write to the empty
     /// directory below.
     fn watch_metadata(&mut self, metadata: &Metadata, net: &Arc<dyn Net>, data: &DataDir, stop: &Stop) {
-        let (mut failure, meta) = (metadata.member().failure(), metadata.meta());
-        let (net, data, stop, tree) = (net.clone(), data.clone(), stop.clone(), self.tree.clone());
+        let mut failure = metadata.member().failure();
+        let meta = metadata.meta();
+        let net = net.clone();
+        let data = data.clone();
+        let stop = stop.clone();
+        let tree = self.tree.clone();
         self.tasks.spawn(async move {
             let Ok(failure) = failure.wait_for(Option::is_some).await.map(|f| f.clone()) else { return };
             match failure {
@@ -470,10 +484,8 @@ impl Parts {
             metadata.member().release_flocks_except(&handles).await.context("release old locks")?;
         }
         let server = Server::new(files.clone(), runtime, open);
-        let serving: Arc<dyn FileSystem> = match export.is_plain() {
-            true => server,
-            false => Export::new(export.clone(), server, meta.clone()),
-        };
+        let serving: Arc<dyn FileSystem> =
+            if export.is_plain() { server } else { Export::new(export.clone(), server, meta.clone()) };
         let published = Box::new(PublishedCache::new(&files, export.root));
         let accounts = Accounts::default();
         let views = ViewsOptions {
@@ -486,7 +498,8 @@ impl Parts {
             notes,
         };
         let serving: Arc<dyn FileSystem> = Twins::new(files.clone(), UserViews::new(views, serving)?);
-        let (data, mount_config) = (data.clone(), config.mount.clone());
+        let data = data.clone();
+        let mount_config = config.mount.clone();
         let mount = move || -> Result<_> {
             let _one = guard::lock(&data)?;
             if let Some(FoundMount { orphan, guard, .. }) = found {
@@ -511,7 +524,9 @@ impl Parts {
             });
             Ok((Arc::new(mount), guard.ok()))
         };
-        let (tree, mounting, mounted) = (self.tree.clone(), self.tree.mounting().await, files.clone());
+        let tree = self.tree.clone();
+        let mounting = self.tree.mounting().await;
+        let mounted = files.clone();
         let start = move || -> Result<_> {
             let (mount, guard) = mount()?;
             mounted.forget_pages();
@@ -522,7 +537,9 @@ impl Parts {
             Ok(ended)
         };
         let mut ended = tokio::task::spawn_blocking(start).await.context("mount")??;
-        let (tree, stop, point) = (self.tree.clone(), stop.clone(), config.mount.point.clone());
+        let tree = self.tree.clone();
+        let stop = stop.clone();
+        let point = config.mount.point.clone();
         self.tasks.spawn(async move {
             // An error means that the sender is gone. Either way, the mount is not served any more.
             let _ = ended.wait_for(|over| *over).await;

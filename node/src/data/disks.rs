@@ -58,7 +58,8 @@ pub fn create(data: &DataDir, dir: &Path) -> Result<()> {
 
 /// Marks a disk as one of this node. Fails if it has data of another cluster.
 pub fn claim(data: &DataDir, identity: &Identity, dir: &Path) -> Result<()> {
-    let (file, shown) = (dir.join(MARKER), dir.display());
+    let file = dir.join(MARKER);
+    let shown = dir.display();
     let me = Owner::of(identity);
     let owner: Option<Owner> = json_file::read(&file, "delete it if the disk belongs to this node")?;
     if let Some(other) = owner.as_ref().filter(|owner| owner.cluster != me.cluster)
@@ -183,7 +184,8 @@ mod tests {
     #[test]
     fn a_disk_with_data_of_another_cluster_is_refused() {
         let dir = TempDir::new().unwrap();
-        let (data, disk) = (DataDir::new(dir.path()), dir.path().join("disk"));
+        let data = DataDir::new(dir.path());
+        let disk = dir.path().join("disk");
         let [one, other] = [1, 2].map(|_| Identity::new_cluster().unwrap());
         std::fs::create_dir_all(disk.join("shards")).unwrap();
         claim(&data, &one, &disk).unwrap();

@@ -45,9 +45,10 @@ pub fn ask_to_join(data: &DataDir, config: &Config, token: &JoinToken, key: Node
     let Config { name, listen, domain, storage, .. } = config.clone();
     let request = JoinRequest { name, listen, domain, storage };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let grant = match config.light {
-        true => runtime.block_on(request_light_join(token, &request, &key))?,
-        false => runtime.block_on(request_join(token, &request, &key))?,
+    let grant = if config.light {
+        runtime.block_on(request_light_join(token, &request, &key))?
+    } else {
+        runtime.block_on(request_join(token, &request, &key))?
     };
     let identity = Identity::from_grant(&grant, key);
     FirstMembers { epoch: grant.epoch, members: grant.members }.save(data)?;

@@ -95,7 +95,8 @@ mod tests {
     #[test]
     fn directories_are_closed_and_those_above_are_not() {
         let dir = TempDir::new().unwrap();
-        let (above, own) = (dir.path().join("above"), dir.path().join("above/own"));
+        let own = dir.path().join("above/own");
+        let above = dir.path().join("above");
         make(&own).unwrap();
         assert_eq!(mode(&own), PRIVATE);
         assert_ne!(mode(&above), PRIVATE);

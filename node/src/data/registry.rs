@@ -177,7 +177,8 @@ mod tests {
 
     #[test]
     fn only_nodes_that_hold_their_directory_are_running() {
-        let (dir, registry) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        let dir = TempDir::new().unwrap();
+        let registry = TempDir::new().unwrap();
         let pid = std::process::id();
         let entry = RegisteredNode {
             pid,

@@ -19,7 +19,8 @@ impl Superseded {
     }
 
     fn explain(self, data: &DataDir) -> String {
-        let (Self { generation, by }, dir) = (self, data.path().display());
+        let Self { generation, by } = self;
+        let dir = data.path().display();
         format!(
             "the cluster lost its majority and was recovered without this node: {by} belongs to generation \
              {generation}, this node to an older one.\n\

@@ -29,7 +29,8 @@ fn find(disks: Vec<DiskStatus>, dir: &Path) -> Result<DiskStatus> {
 
 /// Changes `disks` in `hfcache.toml`.
 fn configure(node: &RunningNode, change: impl FnOnce(&mut Vec<PathBuf>)) -> anyhow::Result<Vec<PathBuf>> {
-    let (mut config, data) = (Config::load(&node.data)?, node.data.path());
+    let mut config = Config::load(&node.data)?;
+    let data = node.data.path();
     if config.disks.is_empty() {
         config.disks.push(data.into());
     }
@@ -86,7 +87,9 @@ impl AdminRequest for Add {
 
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<DiskStatus> {
         let mut used = node.disks.lock().await;
-        let (others, dir, this) = (node.store.disks().await?, self.dir.clone(), Arc::clone(node));
+        let others = node.store.disks().await?;
+        let dir = self.dir.clone();
+        let this = Arc::clone(node);
         let checked = tokio::task::spawn_blocking(move || self.check(&this, &others)).await;
         checked.map_err(|e| Error::new(Kind::Internal, "check the disk").with_source(e))?.map_err(invalid)?;
         progress.during(node.store.add_disk(dir.clone())).await?;
@@ -163,7 +166,8 @@ impl AdminRequest for Remove {
 
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<DiskStatus> {
         let mut used = node.disks.lock().await;
-        let (disk, dir) = (removable(node, &self.dir).await?, self.dir.display());
+        let disk = removable(node, &self.dir).await?;
+        let dir = self.dir.display();
         if disk.shards > 0 && !self.force {
             return refuse(format!(
                 "{dir} still has {}. Move its data first: hfcache disk drain {dir}\nIf the disk is broken, use --force to rebuild its data from \

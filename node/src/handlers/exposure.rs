@@ -40,7 +40,8 @@ pub fn check_directories(
     now: &dyn View,
     to: Destination,
 ) -> Result<()> {
-    let (mut old, mut new) = (was_in, to.directory);
+    let mut old = was_in;
+    let mut new = to.directory;
     for level in 0..to.levels {
         if old == new {
             break;
@@ -69,7 +70,8 @@ pub fn check_directories(
 
 /// Whether anybody may do more with the entries of the directory `is` than with those of `was`.
 fn admits_more(then: &dyn View, was: &Attr, now: &dyn View, is: &Attr) -> Result<bool> {
-    let (old_acl, new_acl) = (then.xattr(was.ino, ACCESS)?, now.xattr(is.ino, ACCESS)?);
+    let old_acl = then.xattr(was.ino, ACCESS)?;
+    let new_acl = now.xattr(is.ino, ACCESS)?;
     let was_open = |bits| was.mode & (bits | STICKY) == bits && old_acl.is_none();
     if was_open(0o777) {
         return Ok(false);
@@ -85,7 +87,8 @@ fn admits_more(then: &dyn View, was: &Attr, now: &dyn View, is: &Attr) -> Result
 
 /// The rights (`rwx`) that somebody other than the owner has on `is`, but not on `was`.
 fn gained(was: &Attr, is: &Attr) -> u32 {
-    let (group, others) = (was.mode >> 3 & 7, was.mode & 7);
+    let group = was.mode >> 3 & 7;
+    let others = was.mode & 7;
     let had = if is.gid == was.gid { group << 3 | others } else { (group & others) * 0o11 };
     let new = is.mode & 0o077 & !had;
     new >> 3 | new & 7

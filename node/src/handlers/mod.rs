@@ -58,7 +58,8 @@ async fn run<R: AdminRequest>(request: Value, from: &Requests, progress: &Progre
 
 /// Says where a command works that this node may not execute.
 fn explain(node: &RunningNode, e: Error) -> Error {
-    let (map, me) = (node.meta.map(), node.net.me());
+    let map = node.meta.map();
+    let me = node.net.me();
     if e.kind() != Kind::NotPermitted || map.trusts(me) {
         return e;
     }

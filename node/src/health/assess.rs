@@ -77,10 +77,11 @@ pub fn assess(seen: Seen) -> Status {
             State::Down => {
                 let silent = node.silent_seconds.map(|s| format!(" for {}", rough(s)));
                 let silent = format!("{} has not responded{}", node.name, silent.unwrap_or_default());
-                problems.push(match seen.quorum {
-                    true => format!("{silent}. If it is gone for good, run: hfcache node remove {}", name()),
+                problems.push(if seen.quorum {
+                    format!("{silent}. If it is gone for good, run: hfcache node remove {}", name())
+                } else {
                     // Removing a node needs a quorum.
-                    false => silent,
+                    silent
                 });
             }
             State::Joined => problems.push(format!(
@@ -148,7 +149,8 @@ pub fn assess(seen: Seen) -> Status {
             .push(format!("{chunks} less redundancy until the missing nodes are back, or others are added"));
     }
     if redundancy.unchecked_nodes > 0 && !is_planned {
-        let (one, many) = ("node is still checking its data", "nodes are still checking their data");
+        let one = "node is still checking its data";
+        let many = "nodes are still checking their data";
         problems.push(count(redundancy.unchecked_nodes, one, many));
     }
     let own = seen.facts.get(&seen.me).cloned().unwrap_or_default();

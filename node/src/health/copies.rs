@@ -9,9 +9,10 @@ pub fn problems(nodes: &[NodeStatus], leader: Option<NodeId>) -> Vec<String> {
     let compared = others.filter_map(|node| Some((node, node.facts.as_ref()?.metadata_differs)));
     let (different, same): (Vec<_>, Vec<_>) = compared.partition(|(_, differs)| *differs);
     let is_leader_wrong = different.len() > same.len().max(1);
-    let wrong: Vec<&NodeStatus> = match is_leader_wrong {
-        true => nodes.iter().filter(|node| Some(node.id) == leader).collect(),
-        false => different.into_iter().map(|(node, _)| node).collect(),
+    let wrong: Vec<&NodeStatus> = if is_leader_wrong {
+        nodes.iter().filter(|node| Some(node.id) == leader).collect()
+    } else {
+        different.into_iter().map(|(node, _)| node).collect()
     };
     let tell = |node: &NodeStatus| {
         let name = &node.name;

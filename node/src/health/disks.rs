@@ -34,14 +34,16 @@ pub fn problem(node: &NodeStatus, has_room: bool) -> Option<String> {
 pub fn broken(node: &NodeStatus) -> Vec<String> {
     let disks = node.facts.iter().flat_map(|facts| &facts.unusable_disks);
     let describe = |(dir, why): (&PathBuf, &String)| {
-        let (name, dir) = (&node.name, dir.display());
+        let name = &node.name;
+        let dir = dir.display();
         format!(
             "{name}: cannot use {dir}: {why}. Mount it or a new disk there and run on {name}: hfcache disk add {dir} (or, without it: hfcache \
              disk remove {dir})"
         )
     };
     let stranded = node.shards().filter(|shards| shards.no_disk).map(|shards| {
-        let (name, missing) = (&node.name, count(shards.missing, "shard", "shards"));
+        let name = &node.name;
+        let missing = count(shards.missing, "shard", "shards");
         format!(
             "{name} has no usable disk, so {missing} cannot be rebuilt there. Give it a disk, or use the other nodes: hfcache node \
              drain {name}"

@@ -46,7 +46,9 @@ mod tests {
         let mut map = ClusterMap::default();
         for (id, domain) in (1..).map(NodeId).zip(domains) {
             let addr = format!("10.0.0.{}:7946", id.0).parse().unwrap();
-            let (key, name, domain) = ([0; 32], format!("node{}", id.0), (*domain).to_owned());
+            let key = [0; 32];
+            let name = format!("node{}", id.0);
+            let domain = (*domain).to_owned();
             let node =
                 Node { id, key, name, addr, domain, storage: true, capacity: 1, state: NodeState::Active };
             map.nodes.insert(id, node);

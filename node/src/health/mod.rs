@@ -77,7 +77,9 @@ async fn ask_home(node: &RunningNode) -> Result<Status> {
 
 /// Collects facts from all members and assesses them. Fails only if this node's own state is damaged.
 async fn gather(node: &Arc<RunningNode>) -> Result<Status> {
-    let (me, map, net) = (node.net.me(), node.meta.map(), node.net.as_ref());
+    let me = node.net.me();
+    let map = node.meta.map();
+    let net = node.net.as_ref();
     // Before waiting for nodes that do not respond, so that it is comparable with the clocks of the others.
     let wall = node.clock.wall();
     let others = map.nodes.keys().copied().filter(|n| *n != me);

@@ -39,7 +39,8 @@ pub fn problems(nodes: &[NodeStatus], me: NodeId, has_room: bool, quotas: &[Cach
         problems.push(format!("writes fail on {}: free space on the disk of its data directory", node.name));
     }
     for CacheQuota { path, quota } in quotas {
-        let (Some(used), path) = (used_up(quota), escape(path)) else { continue };
+        let Some(used) = used_up(quota) else { continue };
+        let path = escape(path);
         problems.push(format!(
             "writes fail: the quota of {path} is used up ({used}), so nobody can download. {EVICT}, or raise it with `hfcache \
              quota set {path}`"

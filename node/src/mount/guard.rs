@@ -381,7 +381,8 @@ fn is_let_go(
 ) -> bool {
     let process = socket_peercred(node).map(|peer| peer.pid.as_raw_nonzero().get());
     let _ = node.set_read_timeout(Some(LOOK_AT_PROCESS));
-    let (mut said, mut was_stuck) = ([0], false);
+    let mut said = [0];
+    let mut was_stuck = false;
     loop {
         match read(node, &mut said) {
             Ok((0, _)) => return false,

@@ -28,7 +28,8 @@ impl MountPaths {
     /// Translates a path on this machine to one from the root of the tree. Fails outside the mount.
     pub fn names(&self, path: &Path) -> Result<Vec<Vec<u8>>> {
         let outside = || {
-            let (path, mount) = (path.display(), self.mount.display());
+            let path = path.display();
+            let mount = self.mount.display();
             Error::new(Kind::Invalid, format!("{path} is not in this node's mount, {mount}"))
         };
         let below = path.strip_prefix(&self.mount).map_err(|_| outside())?;
@@ -95,9 +96,10 @@ impl MountPaths {
 
 /// Fails if the user may not do all of `want` with an inode.
 pub fn require(view: &dyn View, user: &User, attr: &Attr, want: u32) -> Result<()> {
-    let acl = match depends_on_acl(Some(user), attr) {
-        true => view.xattr(attr.ino, ACCESS)?.map(|value| Acl::parse(&value)).transpose()?.flatten(),
-        false => None,
+    let acl = if depends_on_acl(Some(user), attr) {
+        view.xattr(attr.ino, ACCESS)?.map(|value| Acl::parse(&value)).transpose()?.flatten()
+    } else {
+        None
     };
     if may(Some(user), attr, acl.as_ref(), want) { Ok(()) } else { Err(Kind::AccessDenied.into()) }
 }

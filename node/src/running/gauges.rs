@@ -23,7 +23,9 @@ impl RunningNode {
         gauge!("hfcache_cache_quota_used_ratio").set(on_cache().map(used_ratio).fold(0.0, f64::max));
         let is_used_up = on_cache().any(|quota| used_up(quota).is_some());
         gauge!("hfcache_writes_fail", "reason" => "quota").set(gauge_if(is_used_up));
-        let (mut directories, mut users, mut groups) = (0, 0, 0);
+        let mut directories = 0;
+        let mut users = 0;
+        let mut groups = 0;
         for quota in self.meta.read_stale().quotas()?.iter().filter(|quota| used_up(quota).is_some()) {
             match quota.subject {
                 Subject::Tree(_) => directories += 1,
@@ -43,7 +45,8 @@ impl RunningNode {
         }
         gauge!("hfcache_eviction_blocked").set(gauge_if(self.eviction_problem().is_some()));
         let map = self.meta.map();
-        let (wall, planned) = (self.clock.wall(), self.meta.read_stale().maintenance().unwrap_or_default());
+        let wall = self.clock.wall();
+        let planned = self.meta.read_stale().maintenance().unwrap_or_default();
         let is_planned = |id| planned.get(&id).is_some_and(|until| *until > wall);
         let others = map.nodes.values().filter(|n| n.id != self.net.me() && !is_planned(n.id));
         let silent = others.filter(|n| n.state != NodeState::Joined && self.net.health(n.id) != Health::Up);

@@ -230,7 +230,8 @@ impl RunningNode {
 
     /// What this node reports to the others.
     pub fn facts(&self) -> NodeFacts {
-        let (raft, hub) = (self.meta.status(), self.hub.get());
+        let raft = self.meta.status();
+        let hub = self.hub.get();
         let room = *self.space.lock();
         let shards = self.config.storage.then(|| {
             let r = self.store.redundancy();
@@ -308,7 +309,8 @@ impl RunningNode {
         answers: bool,
         progress: &(dyn Fn(u64) + Send + Sync),
     ) -> Result<Losses> {
-        let (map, view) = (self.meta.map(), || self.meta.read_stale());
+        let map = self.meta.map();
+        let view = || self.meta.read_stale();
         losses(self.net.as_ref(), &map, &view, node, answers, progress).await
     }
 }

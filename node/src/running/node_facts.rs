@@ -243,7 +243,10 @@ mod tests {
             let repair = RepairFacts { seconds_left, ..RepairFacts::default() };
             ShardFacts { missing, repair, ..ShardFacts::default() }
         };
-        let (done, fast, slow, new) = (node(0, None), node(3, Some(9)), node(3, Some(80)), node(3, None));
+        let done = node(0, None);
+        let fast = node(3, Some(9));
+        let slow = node(3, Some(80));
+        let new = node(3, None);
         let full = ShardFacts { full: true, ..new.clone() };
         assert_eq!(repair_seconds_left([&done, &fast, &slow, &full]), Some(80));
         assert_eq!(repair_seconds_left([&fast, &new]), None);

@@ -67,11 +67,13 @@ impl Order {
 
     /// Stores or removes it.
     pub fn op(&self) -> Op {
-        let (ino, name, value) =
-            (InodeId::ROOT, attribute(self.dir), serde_json::to_vec(&self.nodes).unwrap_or_default());
-        match self.nodes.is_empty() {
-            true => Op::RemoveXattr { ino, name },
-            false => Op::SetXattr { ino, name, value, mode: XattrMode::Any, kill_sgid: false },
+        let ino = InodeId::ROOT;
+        let name = attribute(self.dir);
+        let value = serde_json::to_vec(&self.nodes).unwrap_or_default();
+        if self.nodes.is_empty() {
+            Op::RemoveXattr { ino, name }
+        } else {
+            Op::SetXattr { ino, name, value, mode: XattrMode::Any, kill_sgid: false }
         }
     }
 }

@@ -70,7 +70,8 @@ mod tests {
     #[test]
     fn a_quota_is_used_up_when_no_download_fits() {
         let told = |bytes, inodes, used| {
-            let (limit, used) = (Limit { bytes, inodes }, Usage { bytes: used, inodes: used });
+            let limit = Limit { bytes, inodes };
+            let used = Usage { bytes: used, inodes: used };
             used_up(&Quota { subject: Subject::User(1), limit, used })
         };
         assert!(

@@ -127,7 +127,8 @@ impl RunningNode {
     }
 
     pub(super) async fn read_part(&self, part: FilePart) -> Result<HasRead> {
-        let (files, read) = (self.mounted()?, part.len.min(PART_MAX));
+        let files = self.mounted()?;
+        let read = part.len.min(PART_MAX);
         let opened = match files.open(Caller::default(), part.ino, OpenMode::default()).await {
             Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => return Ok(HasRead { read: 0 }),
             opened => opened?,

@@ -44,10 +44,14 @@ impl RepairSpeed {
     }
 
     pub fn estimate(&self) -> RepairFacts {
-        let (Some((start, before)), Some((end, now))) = (self.0.front(), self.0.back()) else {
+        let Some((start, before)) = self.0.front() else {
             return RepairFacts::default();
         };
-        let (missing_bytes, time) = (now.missing_bytes, end.since(*start));
+        let Some((end, now)) = self.0.back() else {
+            return RepairFacts::default();
+        };
+        let missing_bytes = now.missing_bytes;
+        let time = end.since(*start);
         if time < ENOUGH {
             return RepairFacts { missing_bytes, ..RepairFacts::default() };
         }
@@ -73,8 +77,11 @@ mod tests {
     /// Rebuilds shards one after the other, at the usual pace each in 8 ms and at 100 MiB/s. After 30 seconds, others are lost,
     /// too. Returns when each estimate was made, the estimate, and how long it really took from there.
     fn rebuild(mut shards: Vec<u64>, others: &[u64], pace: Pace) -> Vec<(f64, Option<u64>, f64)> {
-        let (mut speed, mut estimates, mut time) = (RepairSpeed::default(), Vec::new(), 0.0);
-        let (mut work, mut next) = (RepairWork::default(), 0);
+        let mut speed = RepairSpeed::default();
+        let mut estimates = Vec::new();
+        let mut time = 0.0;
+        let mut work = RepairWork::default();
+        let mut next = 0;
         for step in 0.. {
             let clock = f64::from(step) / 100.0;
             if step == 3_000 {

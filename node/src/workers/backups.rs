@@ -39,8 +39,10 @@ fn is_able(facts: &NodeFacts) -> bool {
 impl WriteBackups {
     /// The names of the nodes that save backups; `None` if this is one of them.
     async fn others(&self) -> Option<Vec<String>> {
-        let (map, net) = (self.node.meta.map(), self.node.net.as_ref());
-        let (mut asked, mut unable) = (BTreeSet::new(), BTreeSet::<NodeId>::new());
+        let map = self.node.meta.map();
+        let net = self.node.net.as_ref();
+        let mut asked = BTreeSet::new();
+        let mut unable = BTreeSet::<NodeId>::new();
         loop {
             let chosen = choose(map.storage_nodes().filter(|node| !unable.contains(&node.id)));
             if chosen.len() < WRITERS || chosen.iter().any(|node| node.id == net.me()) {

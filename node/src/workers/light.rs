@@ -26,7 +26,8 @@ impl Worker for TellHome {
     const NAME: &str = "tell-home";
 
     async fn step(&mut self) -> Result<Next> {
-        let (node, per_second) = (&self.node, self.node.activity.now());
+        let node = &self.node;
+        let per_second = self.node.activity.now();
         let is_known = |(told, at): (Flow, Moment)| {
             told == per_second && per_second == Flow::default() && node.clock.now().since(at) < IDLE_EVERY
         };

@@ -47,7 +47,8 @@ pub trait Worker: Send + 'static {
 pub async fn run<W: Worker>(mut worker: W, clock: Arc<dyn Clock>, states: WorkerStates) {
     let show =
         |state, error| states.lock().insert(W::NAME, WorkerFacts { name: W::NAME.into(), state, error });
-    let (mut next, mut failure) = (Next::After(worker.delay()), None);
+    let mut next = Next::After(worker.delay());
+    let mut failure = None;
     loop {
         show(WorkerState::Waiting, failure.clone());
         match next {

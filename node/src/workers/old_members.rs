@@ -27,7 +27,8 @@ impl Worker for RemoveOldMembers {
     }
 
     async fn step(&mut self) -> Result<Next> {
-        let (map, mut result) = (self.meta.map(), Ok(Next::Done));
+        let map = self.meta.map();
+        let mut result = Ok(Next::Done);
         for node in map.nodes.get(&self.net.me()).map(|me| old_memberships(&map, me)).unwrap_or_default() {
             if let Err(e) = replace(self.meta.as_ref(), self.net.as_ref(), &node).await {
                 result = Err(e.context("cannot remove the old membership of this machine yet"));

@@ -79,7 +79,8 @@ impl TrimTrash {
     /// be freed yet anyway.
     fn find_oldest(&self, wanted: u64) -> Result<Vec<TrashId>> {
         let ripe = earlier(self.clock.wall(), ORPHAN_GRACE);
-        let (mut ids, mut bytes): (Vec<TrashId>, u64) = (Vec::new(), 0);
+        let mut ids: Vec<TrashId> = Vec::new();
+        let mut bytes: u64 = 0;
         let view = self.meta.read_stale();
         while bytes < wanted && ids.len() < ENTRIES_MAX {
             let page = view.trash(ids.last().copied(), PAGE)?;
@@ -134,7 +135,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_full_disk_costs_files_in_the_trash() {
         let world = World::found(1, (3, 0), false).await.unwrap();
-        let (machine, clock) = (&world.machines[0], SimClock::exact());
+        let machine = &world.machines[0];
+        let clock = SimClock::exact();
         let Running { meta: consensus, store, files, .. } = machine.running().unwrap();
         consensus.commit(Op::SetTrash { retention: 86_400 }).await.unwrap();
         let write = OpenMode { write: true, ..OpenMode::default() };
@@ -143,8 +145,8 @@ mod tests {
         files.write(&opened.handle, 0, &vec![1; 1 << 20], WriteFlags::default()).await.unwrap();
         files.fsync(&opened.handle).await.unwrap();
         files.unlink(Caller::default(), InodeId::ROOT, b"old").await.unwrap();
-        let (worker, states) =
-            (TrimTrash::new(consensus.clone(), store, clock.clone()), WorkerStates::default());
+        let worker = TrimTrash::new(consensus.clone(), store, clock.clone());
+        let states = WorkerStates::default();
         tokio::spawn(run(worker, clock.clone(), states.clone()));
 
         clock.sleep(ORPHAN_GRACE * 2).await;

@@ -75,15 +75,19 @@ impl KeepWarm {
     /// Also returns how long it took to find out what is missing.
     async fn keep(&self, dir: InodeId) -> (Duration, Result<()>) {
         let RunningNode { meta, net, store, clock, .. } = self.node.as_ref();
-        let (began, mut missing, mut bytes, mut of) = (clock.now(), Vec::new(), 0, 0);
+        let began = clock.now();
+        let mut missing = Vec::new();
+        let mut bytes = 0;
+        let mut of = 0;
         let look = |ino, size| {
             let content = meta.read_stale().content(ino);
             of += size;
-            match content.is_ok_and(|(attr, content)| {
+            if content.is_ok_and(|(attr, content)| {
                 !content.extents.is_empty() && !store.has_copy(LocalKey::of(&attr, &content))
             }) {
-                true => add(&mut missing, ino, size),
-                false => bytes += size,
+                add(&mut missing, ino, size)
+            } else {
+                bytes += size;
             }
         };
         let walked = walk(meta.as_ref(), dir, look).await;

@@ -84,7 +84,9 @@ impl Worker for NoteMajority {
     async fn step(&mut self) -> Result<Next> {
         let RunningNode { meta, clock, data, last_majority, .. } = self.node.as_ref();
         if meta.status().leased {
-            let (now, wall, data) = (clock.now(), clock.wall().0, data.clone());
+            let now = clock.now();
+            let wall = clock.wall().0;
+            let data = data.clone();
             last_majority.store(wall, Relaxed);
             if self.saved.is_none_or(|saved| now.since(saved) >= SAVE_MAJORITY_EVERY) {
                 self.saved = Some(now);
@@ -119,7 +121,8 @@ impl Worker for SaveScrub {
     async fn step(&mut self) -> Result<Next> {
         let now = self.node.store.scrubbed();
         if let Some(progress) = now.filter(|_| now != self.saved) {
-            let (text, data) = (serde_json::to_vec(&progress).unwrap_or_default(), self.node.data.clone());
+            let text = serde_json::to_vec(&progress).unwrap_or_default();
+            let data = self.node.data.clone();
             save(data.scrubbed(), data, text).await?;
             self.saved = now;
         }

@@ -73,7 +73,9 @@ fn decision() -> JournalEntry {
 }
 
 fn operations() -> Vec<Op> {
-    let (ino, parent, dir) = (InodeId(300), InodeId(1), InodeId(3));
+    let ino = InodeId(300);
+    let parent = InodeId(1);
+    let dir = InodeId(3);
     let create = |node| Op::Create {
         parent,
         name: name(),
@@ -110,7 +112,8 @@ fn operations() -> Vec<Op> {
         capacity: Some(1 << 40),
         state,
     };
-    let (id, secret_hash) = ("ab12".to_owned(), [7; 32]);
+    let id = "ab12".to_owned();
+    let secret_hash = [7; 32];
     let expires = Timestamp(1 << 60);
     let token = Token { id: id.clone(), secret_hash, expires, uses: 3, revoked: false };
     let rights = Rights { allowed: Allowed::Mount, users: Some(UserRange { first: 1_000, last: 59_999 }) };
@@ -232,7 +235,8 @@ fn the_log_is_written_as_ever() {
     let decision = wire::encode(&decision()).into();
     golden.writes("journal-decision", &Numbered { number: 300, decision });
     golden.writes("note-session", &SessionNote { session: SessionId(300), nonce: u64::MAX, restarts: 3 });
-    let (held, early) = (vec![lock(LockKind::Posix)], Some(lock(LockKind::Flock)));
+    let held = vec![lock(LockKind::Posix)];
+    let early = Some(lock(LockKind::Flock));
     golden.writes("note-lock", &LockNote { held, early });
     let requests = [RequestNote::Proposed(1 << 40), RequestNote::Decided(300), RequestNote::Done];
     golden.variants("note-request", requests, |note| note);
@@ -278,10 +282,13 @@ fn messages_are_written_as_ever() {
     golden.variants("transfer-refusal", refusals, |refusal| TransferReply(Err(refusal)));
     golden.writes("snapshot-reply", &SnapshotReply(Some(vote().into())));
     golden.writes("snapshot-reply-later", &SnapshotReply(None));
-    let (vote, last, voters) = (Some(vote().into()), Some(log_id(4).into()), vec![[1, 2].into()]);
+    let vote = Some(vote().into());
+    let last = Some(log_id(4).into());
+    let voters = vec![[1, 2].into()];
     golden.writes("testimony", &Testimony { known: 300, vote, last, voters, is_sound: true });
 
-    let (session, wall) = (Some(SessionId(5)), Timestamp(1 << 60));
+    let session = Some(SessionId(5));
+    let wall = Timestamp(1 << 60);
     let command = Command { session: SessionId(1), sequence: 300, acknowledged: 2, op: Op::Reap };
     let calls = [
         MetaCall::Propose(Batch::new(vec![command])),
@@ -310,7 +317,8 @@ fn messages_are_written_as_ever() {
     golden.writes("done", &());
 
     let holder = |session, kind| LockHolder { session: SessionId(session), lock: lock(kind) };
-    let (holder, next) = (holder(1, LockKind::Flock), holder(2, LockKind::Flock));
+    let next = holder(2, LockKind::Flock);
+    let holder = holder(1, LockKind::Flock);
     golden.writes("recall", &Recall(vec![InodeId(300)]));
     golden.writes("lock-released", &UntilReleased { ino: InodeId(300), holder, next });
     golden.writes("lock-released-reply", &true);

@@ -84,8 +84,11 @@ impl OpenOptions {
         clock: Arc<dyn Clock>,
         rng: Arc<dyn Rng>,
     ) -> Self {
-        let (log_keep, down_out) = (Keep::default(), Some(DOWN_OUT));
-        let (version, holds_version, notes) = (wire::VERSION, Arc::new(|| false), Notes::unread());
+        let log_keep = Keep::default();
+        let down_out = Some(DOWN_OUT);
+        let version = wire::VERSION;
+        let holds_version = Arc::new(|| false);
+        let notes = Notes::unread();
         Self {
             dir,
             me,
@@ -154,7 +157,9 @@ impl Consensus {
     /// Opens a node's files and starts it. A new node then waits to be added by a leader, or for
     /// [`Consensus::initialize`]. [`Kind::Busy`] if another process has the files open.
     pub async fn open(options: OpenOptions) -> Result<Arc<Self>> {
-        let (dir, disk, keep) = (options.dir.clone(), options.disk.clone(), options.log_keep);
+        let dir = options.dir.clone();
+        let disk = options.disk.clone();
+        let keep = options.log_keep;
         let count_file = options.count_file.clone().map(|path| CountFile(disk.clone(), path));
         let noted = count_file.clone();
         let (log, store, snapshots, noted) = blocking::run(move || {
@@ -237,11 +242,14 @@ impl Consensus {
         });
         let silent_until =
             if had_state { clock.now().after(lengthened(VOTE_LEASE)) } else { Moment::default() };
-        let (raft, store, leader) = (this.raft.clone(), this.store.clone(), this.leader.clone());
+        let raft = this.raft.clone();
+        let store = this.store.clone();
+        let leader = this.leader.clone();
         let receiver = Receiver::new(raft, snapshots, clock.clone(), silent_until, store, leader, witnesses);
         net.serve(ServiceId::Raft, Arc::new(receiver));
         net.serve(ServiceId::Meta, this.leader.clone());
-        let (locks, store) = (this.member.locks.clone(), this.store.clone());
+        let locks = this.member.locks.clone();
+        let store = this.store.clone();
         net.serve(ServiceId::Locks, Arc::new(LockService { locks, store }));
         net.serve(ServiceId::Recall, this.delegations.clone());
         net.serve(ServiceId::Home, this.home.clone());
@@ -250,8 +258,9 @@ impl Consensus {
         let keep_log_below = move |bytes| short_log.keep_at_most(bytes);
         let watch = this.store.disk_space().clone().watch(keep_log_below, clock.clone());
         let trim = trim::run(this.raft.clone(), log, clock.clone());
-        let (holds, version, failure) =
-            (options.holds_version.clone(), options.version, this.member.failure.clone());
+        let holds = options.holds_version.clone();
+        let version = options.version;
+        let failure = this.member.failure.clone();
         // A replica answers for the light members that it serves.
         let supports = this
             .follower
@@ -290,7 +299,9 @@ impl Consensus {
         tasks.push(tokio::spawn(self.member.proposer.clone().run(proposals)));
         tasks.push(tokio::spawn(self.delegations.clone().run()));
         tasks.push(tokio::spawn(duties.run()));
-        let (raft, clock, store) = (self.raft.clone(), self.clock.clone(), self.store.clone());
+        let raft = self.raft.clone();
+        let clock = self.clock.clone();
+        let store = self.store.clone();
         let reaper = Reaper::new(raft.clone(), store.clone(), clock.clone(), self.leader.clone());
         tasks.push(tokio::spawn(reaper.run()));
         tasks.push(tokio::spawn(flush_often(store, clock.clone(), self.member.failure.clone())));
@@ -301,8 +312,9 @@ impl Consensus {
         tasks.push(tokio::spawn(watch_raft(raft.clone(), self.member.failure.clone())));
         tasks.push(tokio::spawn(self.member.clone().watch_session()));
         tasks.push(tokio::spawn(self.home.clone().renew_sessions()));
-        let (witnesses, file, failure) =
-            (self.witnesses.clone(), self.count_file.clone(), self.member.failure.clone());
+        let witnesses = self.witnesses.clone();
+        let file = self.count_file.clone();
+        let failure = self.member.failure.clone();
         let had_state = self.had_state;
         tasks.push(tokio::spawn(async move {
             if had_state {

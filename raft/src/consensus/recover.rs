@@ -91,9 +91,11 @@ impl Survivor {
         let (applied, _) = store::position(&self.store.reader())?;
         let end = log.last_log_id.next_index().max(applied.next_index());
         let at = LogId::new(vote.leader_id.to_committed(), end);
-        let (from, rows) = (applied.next_index(), &self.log);
+        let from = applied.next_index();
+        let rows = &self.log;
         let write = |writer: &mut dyn Write| {
-            let (mut next, mut seen) = (from, Vec::new());
+            let mut next = from;
+            let mut seen = Vec::new();
             while next < end {
                 let entries = rows.read(next, end, READ_BYTES)?;
                 if entries.first().is_none_or(|first| first.log_id.index != next) {

@@ -103,7 +103,8 @@ impl Delegations {
     /// A directory and those below it, in the order in which programs visit them.
     fn tree(&self, top: InodeId) -> Result<Vec<InodeId>> {
         let view = StateView::new(self.store.reader());
-        let (mut found, mut open) = (Vec::new(), vec![top]);
+        let mut found = Vec::new();
+        let mut open = vec![top];
         while let Some(dir) = open.pop().filter(|_| found.len() < ASK_MAX) {
             found.push(dir);
             // Without subdirectories, only its entry and `.` refer to it.

@@ -260,7 +260,8 @@ impl Delegations {
         let mut after = Overlay::new(state);
         let decided = state::decide(&mut after, session, &decision)?;
         let Some(decided) = decided.filter(|_| !self.store.is_broken()) else { return Ok(Attempt::Log) };
-        let (reply, changes) = (decided.reply.map_err(Error::from), decided.changes);
+        let reply = decided.reply.map_err(Error::from);
+        let changes = decided.changes;
         if reply.is_err() || after.rows.is_empty() {
             return Ok(Attempt::Done(reply));
         }

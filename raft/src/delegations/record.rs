@@ -27,7 +27,8 @@ impl Delegations {
         loop {
             self.due().await;
             let Some(journal) = self.close_journal() else { continue };
-            let (session, count) = (journal.session, journal.decisions.len() as u64);
+            let session = journal.session;
+            let count = journal.decisions.len() as u64;
             let recorded = self.record(journal).await.inspect_err(|e| match count {
                 0 => tracing::info!(%session, error = %e, "cannot return delegated directories"),
                 _ => tracing::error!(%session, error = %e, "the last {count} changes are not in the log"),

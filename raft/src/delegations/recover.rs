@@ -38,7 +38,8 @@ impl Delegations {
 
     /// Notes what the decisions in a journal concern, unless the last process has. Earlier versions do not.
     fn complete_notes(&self, left: &Left) -> Result<()> {
-        let (state, view) = (self.store.reader(), StateView::new(self.store.reader()));
+        let state = self.store.reader();
+        let view = StateView::new(self.store.reader());
         let done = state::journaled(&state, left.session)?.unwrap_or_default();
         for (number, decision) in (left.first..=u64::MAX).zip(&left.decisions) {
             if number >= done
@@ -62,7 +63,8 @@ impl Delegations {
             return Ok(());
         };
         decisions.drain(..decisions.len().min(done.saturating_sub(first) as usize));
-        let (count, mut first) = (decisions.len(), first.max(done));
+        let count = decisions.len();
+        let mut first = first.max(done);
         let mut journals: Vec<Journal> = Vec::new();
         for part in decisions.chunks(JOURNAL_MAX) {
             journals.push(Journal { session, first, decisions: part.to_vec(), returned: Vec::new() });

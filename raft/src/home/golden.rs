@@ -38,7 +38,10 @@ fn queries() -> Vec<Query> {
 }
 
 fn changes() -> Vec<Change> {
-    let (ino, parent, dir, session) = (INO, InodeId(1), InodeId(3), SESSION);
+    let ino = INO;
+    let parent = InodeId(1);
+    let dir = InodeId(3);
+    let session = SESSION;
     let lock =
         Lock { kind: LockKind::Posix, owner: 7, exclusive: true, start: 10, end: u64::MAX, pid: 4_000 };
     vec![

@@ -256,9 +256,11 @@ impl Guests {
 
     /// The sessions of those that were heard since the last call, and two that have a lease. Drops those that have gone.
     pub(super) fn to_renew(&self) -> (Vec<GuestSession>, Vec<NodeId>) {
-        let (now, mut table) = (self.clock.now(), self.table.lock());
+        let now = self.clock.now();
+        let mut table = self.table.lock();
         table.guests.retain(|_, guest| now.since(guest.heard.borrow().at) < SESSION_LEASE);
-        let (mut sessions, mut readers) = (Vec::new(), Vec::new());
+        let mut sessions = Vec::new();
+        let mut readers = Vec::new();
         for ((node, _), guest) in &mut table.guests {
             if let Some(session) = guest.session.filter(|_| !guest.is_forwarded) {
                 guest.is_forwarded = true;
@@ -312,7 +314,8 @@ impl Guests {
 
     /// Resolves when each of these members has applied an index, or has lost its lease.
     fn confirmed(&self, index: u64, readers: Vec<(watch::Receiver<Heard>, Moment)>) -> Option<Wait> {
-        let (clock, quarantine) = (self.clock.clone(), self.quarantine);
+        let clock = self.clock.clone();
+        let quarantine = self.quarantine;
         if readers.is_empty() && clock.now() >= quarantine {
             return None;
         }
@@ -340,17 +343,19 @@ impl RowSink for Guests {
         if guests.is_empty() {
             return Ok(self.confirmed(index, Vec::new()));
         }
-        let (inodes, now) = (parts::changed_inodes(before, rows, applied)?, self.clock.now());
+        let inodes = parts::changed_inodes(before, rows, applied)?;
+        let now = self.clock.now();
         // Without a lease, a member hears of other changes with its next renewal.
         let is_urgent = |change: &&Change| {
             let is_name = matches!(change, Change::Entry { .. } | Change::Inode { data: false, .. });
             !is_name && !matches!(change, Change::ChunkAdded(_) | Change::ChunkFreed(_))
         };
         let urgent: Vec<&Change> = applied.iter().flat_map(|one| &one.changes).filter(is_urgent).collect();
-        let (mut written, mut readers) = (None, Vec::new());
+        let mut written = None;
+        let mut readers = Vec::new();
         for ((node, _), guest) in guests {
-            let (has_any, is_urgent) =
-                (guest.has_any(&inodes), urgent.iter().any(|change| guest.is_told(*node, change)));
+            let has_any = guest.has_any(&inodes);
+            let is_urgent = urgent.iter().any(|change| guest.is_told(*node, change));
             if has_any && guest.lease > now {
                 readers.push((guest.heard.subscribe(), guest.lease));
             }

@@ -53,7 +53,8 @@ impl Home {
     }
 
     async fn admit(&self, node: NodeId, Attach { version, needs_quorum }: Attach) -> Result<()> {
-        let (store, me) = (&self.follower.store, self.follower.me);
+        let store = &self.follower.store;
+        let me = self.follower.me;
         // A member that was just converted still has its old id on a replica that is behind.
         if !node.is_light() || !store.map().trusts(me) || needs_quorum && !self.follower.is_leased() {
             return Err(Error::new(Kind::Unavailable, "this node cannot be a home now"));
@@ -74,7 +75,9 @@ impl Home {
 
     async fn sync(&self, from: NodeId, request: SyncRequest) -> Result<Synced> {
         let Follower { store, clock, .. } = self.follower.as_ref();
-        let (id, arrived, settling) = ((from, request.ticket), clock.now(), store.settling());
+        let id = (from, request.ticket);
+        let arrived = clock.now();
+        let settling = store.settling();
         if request.wants.len() > WANTS_MAX {
             return Err(Error::new(Kind::Protocol, "too many parts in one request"));
         }
@@ -109,7 +112,8 @@ impl Home {
         if !reply.fetched.is_empty() || !reply.changed.is_empty() {
             reply.settles_at = settling.newest().unwrap_or(0).min(reply.index);
         }
-        let (leader, is_full) = (self.follower.known_leader().ok(), store.disk_space().is_closed());
+        let leader = self.follower.known_leader().ok();
+        let is_full = store.disk_space().is_closed();
         Ok(Synced { settled: settling.index(), has_quorum: lease.is_some(), leader, is_full, ..reply })
     }
 
@@ -127,7 +131,8 @@ impl Home {
                 () = self.heard.notified() => {}
                 () = clock.sleep(SESSION_LEASE), if !self.guests.is_empty() => {}
             }
-            let ((sessions, readers), asked) = (self.guests.to_renew(), clock.now());
+            let (sessions, readers) = self.guests.to_renew();
+            let asked = clock.now();
             if sessions.is_empty() {
                 continue;
             }
@@ -167,7 +172,8 @@ fn in_body<T: Versioned>(value: &T) -> Result<Answer> {
 #[async_trait]
 impl Service for Home {
     async fn serve(&self, from: NodeId, head: Bytes, _body: Bytes) -> Result<Answer> {
-        let (store, follower) = (&self.follower.store, &self.follower);
+        let store = &self.follower.store;
+        let follower = &self.follower;
         match wire::decode(&head)? {
             HomeCall::Sync(request) => in_body(&self.sync(from, request).await?),
             HomeCall::Leave(ticket) => {

@@ -99,10 +99,12 @@ impl Reading<'_> {
         }
         self.with_ancestors(dir)?;
         // Halves the range around the hash until its entries fit.
-        let (mut mask, mut rows) = (LAST_HASH, Vec::new());
+        let mut mask = LAST_HASH;
+        let mut rows = Vec::new();
         loop {
             let most = if mask > u64::from(u8::MAX) { ENTRIES_MAX } else { usize::MAX };
-            let (from, to) = (key::dentries(dir, hash & !mask), key::dentries(dir, (hash | mask) + 1));
+            let from = key::dentries(dir, hash & !mask);
+            let to = key::dentries(dir, (hash | mask) + 1);
             self.state.scan(Table::Dentry, Included(&from), Excluded(&to), &mut |key, value| {
                 rows.push(StateRow::new(Table::Dentry, key, Some(value)));
                 rows.len() <= most

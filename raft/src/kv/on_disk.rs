@@ -271,7 +271,8 @@ mod tests {
 
     #[test]
     fn the_checksum_follows_every_change() {
-        let (db, mut expected) = (memory(), 0u64);
+        let db = memory();
+        let mut expected = 0u64;
         for round in 0..50u8 {
             let txn = db.begin_write().unwrap();
             {

@@ -161,13 +161,16 @@ mod tests {
             for key in 0..16 {
                 assert_eq!(over.get(Table::Inode, &[key]).unwrap(), plain.get(Table::Inode, &[key]).unwrap());
             }
-            let (a, b, most) = ([below(16) as u8], [below(16) as u8], 1 + below(20) as usize);
+            let a = [below(16) as u8];
+            let b = [below(16) as u8];
+            let most = 1 + below(20) as usize;
             let bounds = |n: u64, key| match n {
                 0 => Bound::Unbounded,
                 1 => Bound::Included(key),
                 _ => Bound::Excluded(key),
             };
-            let (from, to) = (bounds(below(3), a.as_slice()), bounds(below(3), b.as_slice()));
+            let from = bounds(below(3), a.as_slice());
+            let to = bounds(below(3), b.as_slice());
             let scan = |store: &dyn Read| {
                 let mut seen = Vec::new();
                 let mut visit = |key: &[u8], value: &[u8]| {

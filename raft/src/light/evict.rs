@@ -35,7 +35,8 @@ impl Mirror {
 impl Evictor {
     /// Drops what has just been `changed` without being used, and what does not fit. Returns the inodes that are gone.
     pub fn evict(&mut self, mirror: &Mirror, changed: impl Iterator<Item = InodeId>) -> Vec<InodeId> {
-        let (now, before) = (mirror.clock.now(), mirror.cache());
+        let now = mirror.clock.now();
+        let before = mirror.cache();
         let used = |id: PartId| before.parts_with(id).map(|(_, held)| held.used()).max();
         let is_old = |id: &PartId, age| used(*id).is_some_and(|used| now.since(used) >= age);
         let mut unwanted: Vec<PartId> =
@@ -56,7 +57,8 @@ impl Evictor {
         if unwanted.is_empty() && spare.is_empty() {
             return Vec::new();
         }
-        let (in_use, mut after) = (mirror.in_use(&before), before.clone());
+        let in_use = mirror.in_use(&before);
+        let mut after = before.clone();
         unwanted.retain(|id| !in_use.contains(&id.0));
         unwanted.iter().for_each(|id| after.remove(*id));
         for (_, id) in spare {

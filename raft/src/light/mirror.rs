@@ -78,8 +78,8 @@ pub(super) struct Mirror {
 
 impl Mirror {
     pub fn new(net: Arc<dyn Net>, clock: Arc<dyn Clock>, rng: Arc<dyn Rng>) -> Self {
-        let (session, wishes) =
-            (OwnSession::new(clock.clone()), Wishes { read: clock.now(), ..Wishes::default() });
+        let session = OwnSession::new(clock.clone());
+        let wishes = Wishes { read: clock.now(), ..Wishes::default() };
         let (known, progress, wished, sinks) = Default::default();
         Self { net, clock, rng, session, known, progress, wishes: Mutex::new(wishes), wished, sinks }
     }
@@ -103,7 +103,9 @@ impl Mirror {
 
     /// Has these parts fetched. Returns whether any is missing.
     pub fn want(&self, wants: &[Want]) -> bool {
-        let (cache, mut wishes, mut is_missing) = (self.cache(), self.wishes.lock(), false);
+        let cache = self.cache();
+        let mut wishes = self.wishes.lock();
+        let mut is_missing = false;
         for want in wants.iter().filter(|want| !cache.has(**want)) {
             is_missing = true;
             if wishes.wants.len() < WANTS_MAX && wishes.wants.insert(*want) {
@@ -158,9 +160,11 @@ impl Mirror {
 
     /// Calls whoever is the home, until there is a reply.
     pub async fn ask<T: Versioned>(&self, call: &HomeCall, deadline: Duration) -> Result<T> {
-        let (end, mut tries) = (self.clock.now().after(deadline), 0);
+        let end = self.clock.now().after(deadline);
+        let mut tries = 0;
         loop {
-            let (home, left) = (self.known.lock().home, end.since(self.clock.now()));
+            let home = self.known.lock().home;
+            let left = end.since(self.clock.now());
             let answer = match home {
                 Some((home, _)) => self.call(home, call, left.min(CALL_DEADLINE)).await,
                 None => Err(Error::new(Kind::Unavailable, "no storage node responds")),

@@ -96,7 +96,8 @@ impl Light {
     /// Starts to look for a home.
     pub fn start(options: LightOptions) -> Arc<Self> {
         let LightOptions { net, clock, rng, notes, seeds, cache_bytes, version } = options;
-        let (me, mirror) = (net.me(), Arc::new(Mirror::new(net, clock.clone(), rng)));
+        let me = net.me();
+        let mirror = Arc::new(Mirror::new(net, clock.clone(), rng));
         let (proposer, proposals) =
             Proposer::new(mirror.clone(), clock, Arc::new(RequestNotes::new(notes.clone())));
         let locks = Arc::new(ThroughLog(proposer.clone()));
@@ -107,8 +108,8 @@ impl Light {
             (locks.clone(), locks),
         );
         mirror.sinks.write().push(member.sink());
-        let (syncer, failure) =
-            (Syncer::new(mirror.clone(), seeds, version, cache_bytes), member.failure.clone());
+        let syncer = Syncer::new(mirror.clone(), seeds, version, cache_bytes);
+        let failure = member.failure.clone();
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
             let why = syncer.run().await;
@@ -153,7 +154,8 @@ impl Light {
     }
 
     async fn propose(&self, request: u64, op: Op) -> Result<Reply> {
-        let (clock, end) = (&self.mirror.clock, self.mirror.clock.now().after(OPERATION_DEADLINE));
+        let clock = &self.mirror.clock;
+        let end = self.mirror.clock.now().after(OPERATION_DEADLINE);
         while clock.now() < end {
             match self.member.proposer.commit_for(request, op.clone()).await {
                 Err(e) if e.kind() == Kind::Delegated => {
@@ -272,7 +274,8 @@ impl Meta for Light {
     }
 
     fn status(&self) -> RaftStatus {
-        let (now, session) = (self.mirror.clock.now(), self.mirror.session.live().ok());
+        let now = self.mirror.clock.now();
+        let session = self.mirror.session.live().ok();
         let applied = self.mirror.progress.borrow().applied;
         let known = self.mirror.known.lock();
         let has_quorum = known.quorum.is_some_and(|at| now.since(at) < IDLE_RENEW + READ_LEASE);

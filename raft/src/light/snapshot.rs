@@ -36,7 +36,8 @@ impl Snapshot {
 
     /// Uses the part that has a row of this inode.
     fn look(&self, ino: InodeId, table: Table, key: &[u8]) -> Result<PartId> {
-        let (want, mut looked) = (want_for(ino, table, key), self.looked.lock());
+        let want = want_for(ino, table, key);
+        let mut looked = self.looked.lock();
         let Some((id, held)) = self.cache.find(want) else {
             looked.missing.push(want);
             return Err(Kind::Uncached.into());

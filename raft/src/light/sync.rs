@@ -89,7 +89,8 @@ impl Syncer {
 
     /// Each member has its own order, so that they spread evenly, also when a home is lost.
     fn candidates(&self) -> Vec<NodeId> {
-        let (map, net) = (self.mirror.map(), &self.mirror.net);
+        let map = self.mirror.map();
+        let net = &self.mirror.net;
         let mut nodes: Vec<NodeId> = map.nodes.keys().copied().filter(|node| map.trusts(*node)).collect();
         if nodes.is_empty() {
             nodes.clone_from(&self.seeds);
@@ -156,7 +157,9 @@ impl Syncer {
     /// Returns why this home will not do any more.
     async fn follow(&mut self) -> Error {
         let mirror = self.mirror.clone();
-        let (mut answered, mut had_quorum, mut tries) = (mirror.clock.now(), mirror.clock.now(), 0);
+        let mut answered = mirror.clock.now();
+        let mut had_quorum = mirror.clock.now();
+        let mut tries = 0;
         loop {
             match self.sync_once().await {
                 Ok(()) => (answered, tries) = (mirror.clock.now(), 0),
@@ -255,7 +258,8 @@ impl Syncer {
     async fn sync_once(&mut self) -> Result<()> {
         let mirror = self.mirror.clone();
         let (request, sent, mut reply) = loop {
-            let (request, sent) = (self.request(), mirror.clock.now());
+            let request = self.request();
+            let sent = mirror.clock.now();
             tokio::select! {
                 biased;
                 reply = self.send(&request) => break (request.clone(), sent, reply?),
@@ -284,7 +288,8 @@ impl Syncer {
         let mirror = self.mirror.clone();
         let waits: Vec<_> =
             mirror.sinks.read().clone().iter().filter_map(|sink| sink.announced(applied)).collect();
-        let (mut announced, mut has_fetched) = (join_all(waits), false);
+        let mut announced = join_all(waits);
+        let mut has_fetched = false;
         loop {
             let wanted = async {
                 while mirror.wishes.lock().wants.is_empty() {
@@ -310,7 +315,8 @@ impl Syncer {
 
     /// Makes a reply visible. Returns the inodes that are new here.
     fn install(&self, mut cache: Cache, request: &SyncRequest, reply: &Synced) -> Result<Vec<InodeId>> {
-        let (mirror, now) = (&self.mirror, self.mirror.clock.now());
+        let mirror = &self.mirror;
+        let now = self.mirror.clock.now();
         reply.changed.iter().for_each(|part| cache.change(part));
         // What nobody has asked for may go at once.
         let is_new = |part: &&StatePart| {
@@ -346,8 +352,8 @@ impl Syncer {
         let sinks = self.mirror.sinks.read().clone();
         let mut missed = Vec::new();
         if !new.is_empty() {
-            let (cache, mut used) =
-                (self.mirror.cache(), Vec::from_iter(sinks.iter().flat_map(|sink| sink.in_use())));
+            let cache = self.mirror.cache();
+            let mut used = Vec::from_iter(sinks.iter().flat_map(|sink| sink.in_use()));
             used.sort_unstable();
             for ino in new.iter().copied().filter(|ino| used.binary_search(ino).is_ok()) {
                 missed.push(Change::Inode { ino, data: true });
@@ -386,7 +392,8 @@ impl Syncer {
             SessionNews::RenewedAfter(time) => mirror.session.renewed(sent.after(shortened(time))),
             SessionNews::Ended => mirror.session.lost(),
         }
-        let (now, mut known) = (mirror.clock.now(), mirror.known.lock());
+        let now = mirror.clock.now();
+        let mut known = mirror.known.lock();
         known.lease =
             known.lease.max(reply.lease.map_or(Moment::default(), |lease| sent.after(shortened(lease))));
         known.quorum = if reply.has_quorum { Some(now) } else { None };

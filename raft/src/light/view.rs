@@ -33,7 +33,8 @@ pub(super) struct LightView {
 
 impl LightView {
     pub fn boxed(mirror: Arc<Mirror>, answers: Answers) -> Box<dyn View> {
-        let (snapshot, (unanswered, recalls)) = (mirror.snapshot(), Default::default());
+        let snapshot = mirror.snapshot();
+        let (unanswered, recalls) = Default::default();
         Box::new(Self { mirror, snapshot, answers, unanswered, recalls })
     }
 
@@ -50,7 +51,8 @@ impl LightView {
     /// Reads something about an inode from the cache.
     fn cached<T>(&self, ino: InodeId, read: impl FnOnce(StateView<&Snapshot>) -> Result<T>) -> Result<T> {
         let missing = || self.snapshot.looked.lock().missing.len();
-        let (before, value) = (missing(), read(self.state()));
+        let before = missing();
+        let value = read(self.state());
         // The state takes a missing row for damage.
         let value = if missing() > before { Err(Kind::Uncached.into()) } else { value };
         self.recalls.borrow_mut().extend(self.delegated_home(ino));
@@ -112,9 +114,10 @@ impl View for LightView {
         if !self.is_incomplete() {
             return None;
         }
-        let (missing, queries) =
-            (std::mem::take(&mut self.snapshot.looked.lock().missing), self.unanswered.take());
-        let (mirror, mut answers) = (self.mirror.clone(), self.answers.clone());
+        let missing = std::mem::take(&mut self.snapshot.looked.lock().missing);
+        let queries = self.unanswered.take();
+        let mirror = self.mirror.clone();
+        let mut answers = self.answers.clone();
         // Without a lease, the reader has not asked for the newest state.
         let is_exact = mirror.known.lock().lease > mirror.clock.now();
         Some(Box::pin(async move {
@@ -177,8 +180,8 @@ impl View for LightView {
     fn trash(&self, after: Option<TrashId>, limit: usize) -> Result<Vec<Trashed>> {
         let mut all: Vec<Trashed> = Vec::new();
         loop {
-            let (after, most) =
-                (all.last().map(|last| last.id).or(after), (limit - all.len()).min(TRASH_PAGE_MAX));
+            let after = all.last().map(|last| last.id).or(after);
+            let most = (limit - all.len()).min(TRASH_PAGE_MAX);
             let page = self.asked(Query::Trash(after, most), |state| state.trash(after, most))?;
             let is_last = page.len() < most || all.len() + most == limit;
             all.extend(page);

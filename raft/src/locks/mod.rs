@@ -122,7 +122,8 @@ impl LocalLocks {
         notes: Arc<Notes>,
     ) -> Self {
         let table = LockTable::new(LockNotes::new(notes));
-        let (table, changed) = (Mutex::new(table), Notify::new());
+        let table = Mutex::new(table);
+        let changed = Notify::new();
         Self(Arc::new(Inner { propose, replica, neighbours, clock, runtime, table, changed }))
     }
 
@@ -321,7 +322,9 @@ impl Pending {
 impl Drop for Pending {
     fn drop(&mut self) {
         let Some(mut told) = self.told.take() else { return };
-        let (id, ino, lock) = (self.id, self.ino, self.lock);
+        let id = self.id;
+        let ino = self.ino;
+        let lock = self.lock;
         self.inner.table.lock().undoing.insert(id, (ino, lock.kind, lock.owner));
         told.close();
         match told.try_recv() {
@@ -349,7 +352,9 @@ impl Inner {
                 }
                 if !*delegated {
                     if !early && !table.tell_granted(*ino, lock, Told::Granted) {
-                        let (inner, ino, lock) = (self.clone(), *ino, *lock);
+                        let inner = self.clone();
+                        let ino = *ino;
+                        let lock = *lock;
                         self.runtime.spawn(async move { inner.give_up(ino, lock).await });
                     }
                 } else if table.entries.contains_key(ino) {
@@ -392,7 +397,8 @@ impl Inner {
         }
         let left = entry.turn.since(self.clock.now());
         if !left.is_zero() {
-            let (inner, used) = (self.clone(), entry.used);
+            let inner = self.clone();
+            let used = entry.used;
             self.runtime.spawn(async move {
                 inner.clock.sleep(left.min(PAUSE)).await;
                 let mut table = inner.table.lock();

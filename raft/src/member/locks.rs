@@ -28,7 +28,8 @@ impl Replica for LockReplica {
     }
 
     async fn renewed(&self) -> Result<()> {
-        let (session, mut tries) = (self.0.session(), 0);
+        let session = self.0.session();
+        let mut tries = 0;
         while !session.state().lost {
             if session.is_renewed_within(READ_LEASE) {
                 return Ok(());

@@ -90,9 +90,11 @@ impl Participant {
         notes: Arc<Notes>,
         for_locks: (Arc<dyn Propose>, Arc<dyn Neighbours>),
     ) -> Self {
-        let (route, clock, requests) =
-            (proposer.route.clone(), proposer.clock.clone(), proposer.requests.clone());
-        let (replica, runtime) = (Arc::new(LockReplica(route.clone())), tokio::runtime::Handle::current());
+        let route = proposer.route.clone();
+        let clock = proposer.clock.clone();
+        let requests = proposer.requests.clone();
+        let replica = Arc::new(LockReplica(route.clone()));
+        let runtime = tokio::runtime::Handle::current();
         let locks = LocalLocks::new(for_locks.0, replica, for_locks.1, clock.clone(), runtime, notes.clone());
         Self {
             me,

@@ -159,7 +159,8 @@ impl Proposer {
         self.route.admit(&op)?;
         let permit = self.permits.clone().acquire_owned().await.map_err(|_| Error::from(Kind::Canceled))?;
         let session = self.route.session().live()?;
-        let (asked, name) = (self.clock.now(), op.describe().0);
+        let asked = self.clock.now();
+        let name = op.describe().0;
         let (reply, answer) = oneshot::channel();
         let sequence = {
             // Number and queue in one step, so that a dropped call cannot leave a number without a proposal.
@@ -193,7 +194,8 @@ impl Proposer {
 
     /// Waits until every command that was proposed so far is applied here, or never will be.
     pub async fn drain(&self) -> Result<()> {
-        let (last, mut tries) = (self.sequences.lock().last, 0);
+        let last = self.sequences.lock().last;
+        let mut tries = 0;
         while self.sequences.lock().first_open().is_some_and(|first| first <= last) {
             self.route.session().live()?;
             self.route.pause(tries).await;
@@ -415,7 +417,9 @@ mod tests {
     fn only_numbers_below_every_outstanding_one_are_acknowledged() {
         let mut sequences = Sequences::default();
         assert_eq!(sequences.acknowledged(), 1);
-        let (one, two, three) = (sequences.next(), sequences.next(), sequences.next());
+        let one = sequences.next();
+        let two = sequences.next();
+        let three = sequences.next();
         assert_eq!((one, two, three), (1, 2, 3));
         sequences.outstanding.remove(&two);
         assert_eq!(sequences.acknowledged(), 1);

@@ -202,7 +202,8 @@ impl Executor<'_> {
 
     fn plan_absence(&mut self, node: NodeId, until: Option<Timestamp>) -> Result<()> {
         let before: Option<Maintenance> = self.get(Table::Single, key::MAINTENANCE)?;
-        let (was_empty, mut planned) = (before.is_none(), before.unwrap_or_default());
+        let was_empty = before.is_none();
+        let mut planned = before.unwrap_or_default();
         planned.0.remove(&node);
         planned.0.extend(until.map(|until| (node, until)));
         match planned.0.is_empty() {
@@ -230,7 +231,8 @@ impl Executor<'_> {
 
     pub fn update_versions(&mut self, supported: &BTreeMap<NodeId, u8>) -> Step {
         let mut map = map(&*self.txn)?;
-        let (before, spreads) = (map.versions.clone(), map.spreads());
+        let before = map.versions.clone();
+        let spreads = map.spreads();
         map.update_versions(supported)?;
         if map.spreads() != spreads {
             map.rebalance();

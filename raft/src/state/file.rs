@@ -204,7 +204,8 @@ impl Executor<'_> {
     /// Writes inline bytes, after zeros if the existing ones are too short.
     pub fn put_inline(&mut self, inode: &mut Inode, offset: u64, bytes: &[u8]) {
         let Body::File { inline } = &mut inode.body else { return };
-        let (from, to) = (offset as usize, offset as usize + bytes.len());
+        let from = offset as usize;
+        let to = offset as usize + bytes.len();
         let before = inline.len();
         if before < to {
             inline.resize(to, 0);
@@ -264,7 +265,8 @@ impl Executor<'_> {
             self.put_inline(&mut target, to.1, inline);
         }
         for extent in extents {
-            let (start, stop) = (extent.offset.max(wanted.start), extent.end().min(wanted.end));
+            let start = extent.offset.max(wanted.start);
+            let stop = extent.end().min(wanted.end);
             let cut = (start - extent.offset) as u32;
             let part = ExtentRecord {
                 offset: place(start),
@@ -275,7 +277,8 @@ impl Executor<'_> {
             self.add_extent(&mut target, part, &mut delta)?;
         }
         self.count_refs(delta)?;
-        let (size, now) = (target.attr.size.max(end), self.now());
+        let size = target.attr.size.max(end);
+        let now = self.now();
         self.written(&mut target, size, Some(now), true)?;
         Ok(Reply::Count(wanted.end - wanted.start))
     }
@@ -347,14 +350,16 @@ impl Executor<'_> {
             }
             if old.end() > range.end {
                 let cut = (range.end - old.offset) as u32;
-                let (len, chunk_offset) = (old.len - cut, old.chunk_offset + cut);
+                let len = old.len - cut;
+                let chunk_offset = old.chunk_offset + cut;
                 let rest = ExtentRecord { offset: range.end, len, chunk_offset, ..old };
                 self.add_extent(inode, rest, delta)?;
             }
         }
         let Body::File { inline } = &mut inode.body else { return Ok(()) };
         let held = inline.len() as u64;
-        let (from, to) = (range.start.min(held) as usize, range.end.min(held) as usize);
+        let from = range.start.min(held) as usize;
+        let to = range.end.min(held) as usize;
         if from < to {
             let before = inline.len();
             if to == before {
@@ -597,7 +602,8 @@ fn check_pieces(pieces: &[Piece], size: u64, inline_max: usize) -> Result<u64, K
     if size > FILE_SIZE_MAX {
         return Err(Kind::TooLarge);
     }
-    let (mut last, mut end) = (0, size);
+    let mut last = 0;
+    let mut end = size;
     for piece in pieces {
         let (offset, len) = match piece {
             Piece::Inline(bytes) => {

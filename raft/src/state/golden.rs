@@ -117,7 +117,9 @@ fn records_are_written_as_ever() {
     let totals = Totals { saved: 4, ..totals };
     golden.writes("counters/compressed", &Counters { totals, ..Counters::default() });
     golden.writes("orphan", &Orphan { since: Timestamp(5), holders: vec![SessionId(6), SessionId(7)] });
-    let (node, nonce, opened) = (NodeId(1), u64::MAX, Timestamp(3));
+    let node = NodeId(1);
+    let nonce = u64::MAX;
+    let opened = Timestamp(3);
     golden.writes("session", &SessionRecord { node, nonce, opened, floor: 4 });
     let locks = LockRecord { delegated: Some(SessionId(5)), recalled: true, queue: Queue::default() };
     golden.writes("lock-delegated", &locks);

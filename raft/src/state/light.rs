@@ -71,7 +71,8 @@ impl Executor<'_> {
         }
         self.remove_node(id)?;
         let member = Member { id, addr: node.addr, key: node.key };
-        let (name, domain) = (node.name.clone(), node.domain.clone());
+        let name = node.name.clone();
+        let domain = node.domain.clone();
         self.admit_light(LightMember { member, name, domain, rights: map.rights_of(id) })
     }
 

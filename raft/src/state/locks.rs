@@ -58,7 +58,8 @@ impl Executor<'_> {
         if after == before {
             return Ok(out);
         }
-        let (old, new) = (before.sessions(), after.sessions());
+        let old = before.sessions();
+        let new = after.sessions();
         for session in old.symmetric_difference(&new) {
             self.set_item(*session, ino, Item::Lock, new.contains(session))?;
         }

@@ -18,7 +18,8 @@ impl Executor<'_> {
         let dir = self.directory(parent)?;
         let inherits = dir.attr.mode & SET_GID != 0;
         let (mode, lists) = self.new_mode(&dir, FileKind::File, mode, umask)?;
-        let (ino, now) = (self.next_inode(), self.now());
+        let ino = self.next_inode();
+        let now = self.now();
         let attr = Attr {
             ino,
             kind: FileKind::File,

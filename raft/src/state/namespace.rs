@@ -263,7 +263,8 @@ impl Executor<'_> {
     }
 
     pub fn rename(&mut self, ask: &Rename<'_>) -> Step {
-        let ((parent, name), (new_parent, new_name)) = (ask.from, ask.to);
+        let (parent, name) = ask.from;
+        let (new_parent, new_name) = ask.to;
         self.directory(parent)?;
         let new_dir = self.directory(new_parent)?;
         check_name(name)?;
@@ -309,7 +310,8 @@ impl Executor<'_> {
 
     /// Performs a rename after all checks. Replaces `target`, if any, which is a directory exactly if `ino` is.
     fn move_name(&mut self, ask: &Rename<'_>, ino: InodeId, is_dir: bool, target: Option<InodeId>) -> Step {
-        let ((parent, name), (new_parent, new_name)) = (ask.from, ask.to);
+        let (parent, name) = ask.from;
+        let (new_parent, new_name) = ask.to;
         self.drop_name(parent, name)?;
         self.put_name(new_parent, new_name, ino)?;
         self.changed(Change::Entry { parent: new_parent, name: new_name.to_vec() });
@@ -320,7 +322,8 @@ impl Executor<'_> {
             self.name_directory(ino, new_name)?;
         }
         self.edit_home(ino, parent, new_parent, ask.uid)?;
-        let (dirs, fresh) = (i32::from(is_dir), target.is_none());
+        let dirs = i32::from(is_dir);
+        let fresh = target.is_none();
         if parent == new_parent {
             self.edit_directory(parent, if fresh { 0 } else { -1 }, if fresh { 0 } else { -dirs })?;
         } else {
@@ -331,7 +334,8 @@ impl Executor<'_> {
     }
 
     fn exchange(&mut self, ask: &Rename<'_>, one: (InodeId, bool), other: (InodeId, bool)) -> Step {
-        let ((parent, name), (new_parent, new_name)) = (ask.from, ask.to);
+        let (parent, name) = ask.from;
+        let (new_parent, new_name) = ask.to;
         self.put_name(parent, name, other.0)?;
         self.put_name(new_parent, new_name, one.0)?;
         for ((ino, is_dir), name) in [(other, name), (one, new_name)] {

@@ -88,9 +88,10 @@ impl Executor<'_> {
     /// Fails if the node of this session may not do this. The leader checks what is proposed without a session.
     pub fn check_rights(&self, op: &Op) -> Step<()> {
         let Some(node) = owner_of(&*self.txn, self.session)? else { return Ok(()) };
-        let rights = match node.is_light() {
-            true => Some(super::light::member(&*self.txn, node)?.ok_or(Kind::Fenced)?.rights),
-            false => self.get::<Rights>(Table::Single, &key::rights(node))?,
+        let rights = if node.is_light() {
+            Some(super::light::member(&*self.txn, node)?.ok_or(Kind::Fenced)?.rights)
+        } else {
+            self.get::<Rights>(Table::Single, &key::rights(node))?
         };
         let Some(rights) = rights else { return Ok(()) };
         if let Op::RemoveNode(old) = op
@@ -110,7 +111,8 @@ impl Executor<'_> {
     /// removes the old one.
     fn replaces(&self, me: NodeId, old: NodeId) -> Result<bool> {
         let map = map(&*self.txn)?;
-        let (Some(now), Some(before)) = (map.nodes.get(&me), map.nodes.get(&old)) else { return Ok(false) };
+        let Some(now) = map.nodes.get(&me) else { return Ok(false) };
+        let Some(before) = map.nodes.get(&old) else { return Ok(false) };
         let is_same = old < me && before.name == now.name && before.addr == now.addr;
         let is_no_gain = map.rights_of(old).allowed <= map.rights_of(me).allowed;
         Ok(is_same && is_no_gain && self.sessions_of(old)?.is_empty())

@@ -86,7 +86,10 @@ pub(crate) struct NextReap {
 
 /// `None` if a `Reap` at this time would find nothing.
 pub(crate) fn next_reap(store: &dyn Read, now: Timestamp) -> Result<Option<NextReap>> {
-    let (mut newest, mut due, mut last, mut failed) = (Timestamp(i64::MIN), 0, None, Ok(()));
+    let mut newest = Timestamp(i64::MIN);
+    let mut due = 0;
+    let mut last = None;
+    let mut failed = Ok(());
     store.scan(Table::Orphan, Unbounded, Unbounded, &mut |at, value| {
         let orphan = match decode::<Orphan>(Table::Orphan, value) {
             Ok(orphan) => orphan,
@@ -182,7 +185,8 @@ impl Executor<'_> {
         })?;
         let mut sessions = Vec::new();
         for (id, record) in found {
-            let (id, record) = (id.ok_or_else(|| record::damaged("key of a session"))?, record?);
+            let id = id.ok_or_else(|| record::damaged("key of a session"))?;
+            let record = record?;
             if record.node == node {
                 sessions.push((SessionId(id), record));
             }

@@ -186,7 +186,8 @@ impl Executor<'_> {
     }
 
     fn restore_directory(&mut self, old: Inode, parent: InodeId, name: &[u8]) -> Step {
-        let (gone, ino) = (old.attr.ino, self.next_inode());
+        let gone = old.attr.ino;
+        let ino = self.next_inode();
         self.counters.totals.inodes += 1;
         let mut inode = Inode { home: parent, body: Body::Directory { tree: Usage::default() }, ..old };
         inode.attr.ino = ino;

@@ -195,7 +195,8 @@ impl<R: Read + Send> View for StateView<R> {
             Body::Symlink { .. } | Body::Special => return Err(Kind::Invalid.into()),
         };
         let mut found = Vec::new();
-        let (from, to) = (key::extent(ino, 0), key::extent(ino, u64::MAX));
+        let from = key::extent(ino, 0);
+        let to = key::extent(ino, u64::MAX);
         self.store.scan(Table::Extent, Included(&from), Included(&to), &mut |_, value| {
             found.push(decode::<ExtentRecord>(Table::Extent, value));
             true
@@ -226,7 +227,8 @@ impl<R: Read + Send> View for StateView<R> {
         found
             .into_iter()
             .map(|(id, chunk)| {
-                let (id, chunk) = (id.ok_or_else(|| damaged("key of a chunk"))?, chunk?);
+                let id = id.ok_or_else(|| damaged("key of a chunk"))?;
+                let chunk = chunk?;
                 Ok(chunk.with_id(ChunkId(id)))
             })
             .collect()
@@ -250,7 +252,8 @@ impl<R: Read + Send> View for StateView<R> {
         found
             .into_iter()
             .map(|(ino, extent)| {
-                let (ino, extent) = (ino.ok_or_else(|| damaged("key of an extent"))?, extent?);
+                let ino = ino.ok_or_else(|| damaged("key of an extent"))?;
+                let extent = extent?;
                 Ok((InodeId(ino), extent.end(), extent.chunk))
             })
             .collect()

@@ -78,7 +78,8 @@ impl Cluster {
 
     /// How many nodes keep this inode although it has no name.
     pub fn holders(&self, ino: InodeId) -> usize {
-        let (view, locks) = (self.view(), self.locks.lock());
+        let view = self.view();
+        let locks = self.locks.lock();
         locks.keys().filter(|id| view.kept_for(**id).expect("list what is kept").contains(&ino)).count()
     }
 
@@ -201,7 +202,8 @@ impl NodeMeta {
         };
         let wire = Arc::new(Wire { cluster: cluster.clone(), session });
         let runtime = tokio::runtime::Handle::current();
-        let (here, there) = (wire.clone(), cluster.clone());
+        let here = wire.clone();
+        let there = cluster.clone();
         let locks = LocalLocks::new(here, wire, there, clock.clone(), runtime, Notes::unread());
         locks.set_session(Some(session));
         cluster.locks.lock().insert(session, locks.clone());

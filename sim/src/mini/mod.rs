@@ -229,7 +229,8 @@ impl Node {
     }
 
     fn opened(&self, opened: hfcache_files::Opened) -> Opened {
-        let (handle, needs_flush) = (opened.handle.id(), opened.handle.needs_flush());
+        let handle = opened.handle.id();
+        let needs_flush = opened.handle.needs_flush();
         self.handles.lock().insert(handle, opened.handle);
         Opened { handle, keep_cache: opened.keep_cache, needs_flush }
     }
@@ -392,7 +393,8 @@ impl Node {
     }
 
     pub async fn rename(&self, from: (InodeId, &str), to: (InodeId, &str)) -> Answer<()> {
-        let (from, to) = ((from.0, from.1.as_bytes()), (to.0, to.1.as_bytes()));
+        let from = (from.0, from.1.as_bytes());
+        let to = (to.0, to.1.as_bytes());
         errno(self.files.rename(USER, from, to, RenameMode::Replace).await)
     }
 

@@ -140,7 +140,9 @@ mod tests {
 
     #[test]
     fn what_was_synced_or_seen_lasts_and_nothing_old_is_seen() {
-        let (mut synced, mut seen, mut old) = (history(), history(), history());
+        let mut synced = history();
+        let mut seen = history();
+        let mut old = history();
         synced.sync();
         seen.saw(modes(&[1, 1, 1]), 0);
         old.saw(modes(&[0]), 1);

@@ -71,14 +71,17 @@ pub struct Holder<'a> {
 impl<'a> Holder<'a> {
     /// `number` must be unique, and not 0.
     pub async fn open(machine: &'a Machine, node: &Running, dice: &'a Dice, number: usize) -> Result<Self> {
-        let (files, caller, name) = (&node.files, Caller::default(), number.to_string());
+        let files = &node.files;
+        let caller = Caller::default();
+        let name = number.to_string();
         let dir =
             files.make(caller, InodeId::ROOT, name.as_bytes(), NewNode::Directory, 0o755).await?.attr.ino;
         let ino = files.make(caller, dir, FILE, NewNode::File, 0o644).await?.attr.ino;
         // Only requests of the kernel have numbers, and only their handles outlive a process.
         let caller = Caller { request: number as u64, ..caller };
         let handle = files.open(caller, ino, OpenMode { write: true, ..OpenMode::default() }).await?.handle;
-        let (node, synced) = (node.clone(), Synced { dir, size: 0, names: Vec::new() });
+        let node = node.clone();
+        let synced = Synced { dir, size: 0, names: Vec::new() };
         Ok(Self {
             machine,
             dice,
@@ -94,7 +97,8 @@ impl<'a> Holder<'a> {
 
     pub async fn work(mut self, goes_on: impl Fn() -> bool) -> Synced {
         let dice = self.dice;
-        let (most, pause) = (*dice.pick(&[10, 10, 3_000]), *dice.pick(&[50, 200]));
+        let most = *dice.pick(&[10, 10, 3_000]);
+        let pause = *dice.pick(&[50, 200]);
         // Unsaved bytes fail a handle anyway. So some programs happen to write nothing while their node is cut off.
         let is_idle_when_cut_off = dice.happens(700);
         while goes_on() && self.is_usable() && self.size < SIZE_MAX as usize / 2 && !dice.happens(3) {
@@ -137,7 +141,8 @@ impl<'a> Holder<'a> {
     }
 
     async fn write(&mut self, len: usize, needs_session: bool) {
-        let (at, bytes) = (self.size as u64, bytes(self.size..self.size + len));
+        let at = self.size as u64;
+        let bytes = bytes(self.size..self.size + len);
         let write = async move |node: &Running, handle: &Handle| {
             if needs_session && node.meta.status().session.is_none() {
                 return Err(Kind::Canceled.into());
@@ -155,7 +160,8 @@ impl<'a> Holder<'a> {
     }
 
     async fn add_name(&mut self) {
-        let (dir, name) = (self.synced.dir, self.next_name.to_string());
+        let dir = self.synced.dir;
+        let name = self.next_name.to_string();
         self.next_name += 1;
         let text = name.clone().into_bytes();
         let make = async move |node: &Running, _: &Handle| {
@@ -175,7 +181,8 @@ impl<'a> Holder<'a> {
     }
 
     async fn sync_directory(&mut self) {
-        let (dir, names) = (self.synced.dir, std::mem::take(&mut self.names));
+        let dir = self.synced.dir;
+        let names = std::mem::take(&mut self.names);
         if self.call(async move |node, _| node.files.fsync_names(dir).await).await {
             self.synced.names.extend(names);
         }

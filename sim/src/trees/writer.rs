@@ -35,11 +35,14 @@ impl<'a> Writer<'a> {
 
     /// After an error, the state of the tree is unknown.
     pub async fn act(&mut self) -> Result<()> {
-        let (name, other) = (self.dice.below(NAMES), self.dice.below(NAMES));
+        let name = self.dice.below(NAMES);
+        let other = self.dice.below(NAMES);
         let number = self.names[name];
         let Some(mut file) = self.files.remove(&number) else { return self.create(name).await };
-        let (files, caller) = (&self.node.files, Caller::default());
-        let ((dir, text), (other_dir, other_text)) = (self.tree.name(name), self.tree.name(other));
+        let files = &self.node.files;
+        let caller = Caller::default();
+        let (dir, text) = self.tree.name(name);
+        let (other_dir, other_text) = self.tree.name(other);
         match self.dice.below(20) {
             0..4 if self.writes => self.write(number, &mut file).await?,
             4 if self.writes => {
@@ -86,8 +89,10 @@ impl<'a> Writer<'a> {
     }
 
     async fn create(&mut self, name: usize) -> Result<()> {
-        let (number, (dir, text)) = (self.files.len() as u32 + 1, self.tree.name(name));
-        let (node, caller) = (self.node, Caller { uid: number, ..Caller::default() });
+        let number = self.files.len() as u32 + 1;
+        let (dir, text) = self.tree.name(name);
+        let node = self.node;
+        let caller = Caller { uid: number, ..Caller::default() };
         let create = node.files.create(caller, dir, &text, 0, OpenMode::default(), true);
         let (entry, opened) = self.step(vec![(Fact::Name(name), number)], create).await?;
         close(node, &opened.handle).await?;

@@ -11,7 +11,8 @@ fn costs(members: u64) -> Costs {
 }
 
 fn costs_as_much_as_with_20(members: u64) {
-    let (few, many) = (costs(20), costs(members));
+    let few = costs(20);
+    let many = costs(members);
     println!("{few:#?}\n{many:#?}");
     assert!(many.messages_per_write < few.messages_per_write * 1.1);
     assert!(many.bytes_per_boot < few.bytes_per_boot * 11 / 10);

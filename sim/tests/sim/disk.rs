@@ -12,7 +12,8 @@ use std::path::Path;
 const PAGE: u64 = 4_096;
 
 fn put(disk: &SimDisk, path: &str, bytes: &[u8], sync: bool) {
-    let (path, temporary) = (Path::new(path), Path::new("/tmp"));
+    let path = Path::new(path);
+    let temporary = Path::new("/tmp");
     let file = disk.open(temporary, true).expect("create");
     file.write_new(&[bytes]).expect("write");
     if sync {
@@ -33,9 +34,11 @@ fn get(disk: &SimDisk, path: &str) -> Option<Vec<u8>> {
 
 #[test]
 fn a_power_failure_takes_only_what_was_not_synced() {
-    let (mut lost, mut torn) = (0, 0);
+    let mut lost = 0;
+    let mut torn = 0;
     for seed in 0..100 {
-        let (disk, dice) = (SimDisk::default(), Dice::new(seed, "test"));
+        let disk = SimDisk::default();
+        let dice = Dice::new(seed, "test");
         put(&disk, "/synced", &[1; 10_000], true);
         put(&disk, "/replaced", &[2; 5_000], true);
         put(&disk, "/replaced", &[3; 9_000], true);

@@ -62,10 +62,12 @@ fn compare(set: Instructions, k: usize, m: usize) {
         (0..k).map(|input| (0..m).map(|output| factor(input, output)).collect()).collect();
     let by_output: Vec<u8> = (0..m * k).map(|at| factor(at % k, at / k)).collect();
     let inputs: Vec<(&[u8], &[u8])> = by_input.iter().zip(&data).map(|(by, of)| (&by[..], &of[..])).collect();
-    let (mut ours, mut theirs) = (vec![vec![0; CELL]; m], vec![vec![0; CELL]; m]);
+    let mut ours = vec![vec![0; CELL]; m];
+    let mut theirs = vec![vec![0; CELL]; m];
     let from: Vec<_> = data.iter().map(Vec::as_ptr).collect();
     let to: Vec<_> = theirs.iter_mut().map(Vec::as_mut_ptr).collect();
-    let (mut tables, encode) = (vec![0; 32 * k * m], counterpart(set));
+    let mut tables = vec![0; 32 * k * m];
+    let encode = counterpart(set);
     // SAFETY: there are k * m factors, and 32 bytes for each.
     unsafe { ec_init_tables(k as i32, m as i32, by_output.as_ptr(), tables.as_mut_ptr()) };
     let mut outputs: Vec<_> = ours.iter_mut().map(Vec::as_mut_slice).collect();

@@ -27,7 +27,8 @@ pub unsafe fn combine_with<L: Lanes, const N: usize>(
     outputs: &mut [&mut [u8]; N],
     from: usize,
 ) -> usize {
-    let (len, width) = (outputs[0].len(), size_of::<L>());
+    let len = outputs[0].len();
+    let width = size_of::<L>();
     let mut lengths =
         inputs.iter().map(|(_, bytes)| bytes.len()).chain(outputs.iter().map(|bytes| bytes.len()));
     assert!(lengths.all(|other| other == len), "inputs and outputs differ in length");

@@ -16,7 +16,8 @@ static TABLES: [Table; 256] = {
     let mut tables = [[[0; 16]; 2]; 256];
     let mut at = 0;
     while at < 256 * 16 {
-        let (factor, half) = (at / 16, at % 16);
+        let factor = at / 16;
+        let half = at % 16;
         tables[factor][0][half] = multiply(factor as u8, half as u8);
         tables[factor][1][half] = multiply(factor as u8, (half as u8) << 4);
         at += 1;
@@ -25,7 +26,8 @@ static TABLES: [Table; 256] = {
 };
 
 const fn multiply(a: u8, mut b: u8) -> u8 {
-    let (mut a, mut product) = (a as u16, 0);
+    let mut a = a as u16;
+    let mut product = 0;
     while b != 0 {
         product ^= a * (b & 1) as u16;
         a = (a << 1) ^ (POLYNOMIAL * (a >> 7));

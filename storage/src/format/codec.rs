@@ -170,7 +170,8 @@ pub struct Maker {
 impl Maker {
     /// Prepares to compute shard `wanted` from the shards `given`, which must be `k` different ones.
     pub fn new(scheme: Scheme, wanted: u8, given: &[u8]) -> Result<Self> {
-        let (k, total) = (usize::from(scheme.data), usize::from(scheme.total()));
+        let k = usize::from(scheme.data);
+        let total = usize::from(scheme.total());
         let distinct = given.iter().collect::<std::collections::BTreeSet<_>>().len();
         if given.len() != k
             || distinct != k
@@ -214,7 +215,8 @@ fn make(makers: &[Maker], mut cells: Vec<VecDeque<&[u8]>>, len: usize) -> Vec<By
     let factors = (0..cells.len()).map(|cell| makers.iter().map(|maker| maker.factors[cell]).collect());
     let factors: Vec<Vec<u8>> = factors.collect();
     let mut made: Vec<_> = makers.iter().map(|_| Buffer::take(len)).collect();
-    let (mut at, instructions) = (0, Instructions::best());
+    let mut at = 0;
+    let instructions = Instructions::best();
     while at < len
         && let Some(step) = cells.iter().filter_map(|pieces| Some(pieces.front()?.len().min(len - at))).min()
     {
@@ -267,7 +269,9 @@ mod tests {
     /// Splits into uneven pieces that cross cell boundaries.
     fn pieces(data: &[u8], seed: u64) -> Vec<Bytes> {
         let whole = Bytes::copy_from_slice(data);
-        let (mut at, mut x, mut out) = (0, seed, Vec::new());
+        let mut at = 0;
+        let mut x = seed;
+        let mut out = Vec::new();
         while at < whole.len() {
             x = hfcache_base::placement::mix(x);
             let n = (1 + x as usize % (CELL as usize * 3 / 2)).min(whole.len() - at);
@@ -333,7 +337,8 @@ mod tests {
     #[test]
     fn parity_is_that_of_the_crate() {
         for (k, m) in [(2, 1), (4, 2), (5, 4), (8, 3)] {
-            let (scheme, cell) = (Scheme { data: k, parity: m }, CELL as usize);
+            let scheme = Scheme { data: k, parity: m };
+            let cell = CELL as usize;
             let data = bytes(usize::from(k) * cell - 77, 9);
             let shards = encode(scheme, &pieces(&data, 4)).unwrap();
             // Each column of bytes is a code word of its own. The crate is slow, so only the last ones are compared.

@@ -151,8 +151,10 @@ pub(crate) mod tests {
             ((2, 1), (2, 0), Condition::Fragile),
             ((2, 1), (2, 1), Condition::Fragile),
         ] {
-            let (map, chunk) = (map(nodes, out), chunk(data, parity));
-            let (judge, all) = (Judge::new(&map), homes(&map, chunk));
+            let map = map(nodes, out);
+            let chunk = chunk(data, parity);
+            let judge = Judge::new(&map);
+            let all = homes(&map, chunk);
             let what = format!("{data}+{parity} on {nodes} and {out}");
             assert_eq!(judge.condition(chunk, None), condition, "{what}");
             assert_eq!(judge.condition(chunk, Some(&all)), condition, "{what}");

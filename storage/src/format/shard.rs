@@ -79,7 +79,9 @@ impl ShardKey {
     /// Parses the name of a file in directory `dir`; `None` if it is not a shard.
     pub fn parse(dir: &str, name: &str) -> Option<Self> {
         let mut parts = name.split('.');
-        let (chunk, data, index) = (parts.next()?, parts.next()?, parts.next()?);
+        let chunk = parts.next()?;
+        let data = parts.next()?;
+        let index = parts.next()?;
         let key = Self {
             chunk: ChunkId(u64::from_str_radix(chunk, 16).ok()?),
             data: u8::from_str_radix(data, 16).ok()?,
@@ -373,7 +375,8 @@ mod tests {
     #[test]
     fn names_are_read_back_and_nothing_else_is() {
         let key = ShardKey { chunk: ChunkId(77), data: 2, index: ShardIndex(1) };
-        let (dir, name) = (key.directory(), key.file_name());
+        let dir = key.directory();
+        let name = key.file_name();
         assert_eq!(ShardKey::parse(&dir, &name), Some(key));
         for bad in ["", "x", "..", "lost+found", "4d.2.1", "000000000000004D.2.1", "000000000000004d.0.0"] {
             assert_eq!(ShardKey::parse(&dir, bad), None, "{bad}");

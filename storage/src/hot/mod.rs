@@ -173,8 +173,10 @@ impl Hot {
 
     /// Returns the names that belong to no copy.
     fn find_copies(&self, shelf: &Arc<Shelf>) -> Result<BTreeSet<String>> {
-        let (names, used) = (shelf.list()?, self.clock.now());
-        let (mut rest, mut large) = (BTreeSet::from_iter(names.iter().cloned()), self.large.lock());
+        let names = shelf.list()?;
+        let used = self.clock.now();
+        let mut rest = BTreeSet::from_iter(names.iter().cloned());
+        let mut large = self.large.lock();
         shelf.measure()?;
         for name in BTreeSet::from_iter(names) {
             let Some(number) = number_of(&name).filter(|number| *number < u64::MAX / 2) else { continue };
@@ -356,7 +358,9 @@ impl Hot {
     pub fn publish(&self, staged: Arc<dyn LocalFile>, key: LocalKey) {
         let staged: Arc<dyn Any + Send + Sync> = staged;
         let Ok(file) = staged.downcast::<HotFile>() else { return };
-        let (key, len, home) = (self.salted(key), file.sparse.len(), self.home());
+        let key = self.salted(key);
+        let len = file.sparse.len();
+        let home = self.home();
         if file.sparse.is_copy() {
             // Without a key it was evicted.
             if file.sparse.key().is_some() {

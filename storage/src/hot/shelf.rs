@@ -132,8 +132,8 @@ impl Shelf {
     /// Takes the result of a test. Returns whether the disk works.
     pub fn tested(&self, result: Result<()>) -> bool {
         let why = result.err().filter(|e| !e.kind().is_full()).map(|e| e.to_string());
-        let (before, dir) =
-            (std::mem::replace(&mut *self.broken.lock(), why.clone()), self.dir.path.display());
+        let before = std::mem::replace(&mut *self.broken.lock(), why.clone());
+        let dir = self.dir.path.display();
         match (before, &why) {
             (None, Some(error)) => {
                 tracing::warn!(%dir, error, "cannot keep local copies there; reads are slower")

@@ -85,7 +85,8 @@ impl Hot {
 
     /// The copies on a shelf, each with one of its files and the time since its last use. The oldest first.
     pub(super) fn places(&self, shelf: &Arc<Shelf>) -> Vec<(Place, InodeId, Duration)> {
-        let (now, mut found) = (self.clock.now(), Vec::new());
+        let now = self.clock.now();
+        let mut found = Vec::new();
         for (key, copy) in
             self.large.lock().copies.iter().filter(|(_, copy)| Arc::ptr_eq(&copy.sparse.shelf, shelf))
         {

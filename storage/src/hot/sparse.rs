@@ -100,7 +100,8 @@ impl Sparse {
         let fields: Vec<u64> =
             fields.map(|field| u64::from_str_radix(field, 16).ok()).collect::<Option<_>>()?;
         let [ino, version, print, len, bytes] = fields[..] else { return None };
-        let (key, saved) = (LocalKey { ino: InodeId(ino), version, print }, Some(name.to_owned()));
+        let key = LocalKey { ino: InodeId(ino), version, print };
+        let saved = Some(name.to_owned());
         let number = number_of(name).filter(|_| bytes <= len && len <= FILE_SIZE_MAX)?;
         let blocks =
             Blocks { key: Some(key), is_copy: true, len, saved, is_unread: true, bytes, ..Blocks::default() };
@@ -211,7 +212,8 @@ impl Sparse {
 
 impl Drop for Sparse {
     fn drop(&mut self) {
-        let (name, blocks) = (self.name(), self.blocks.get_mut());
+        let name = self.name();
+        let blocks = self.blocks.get_mut();
         if blocks.key.is_none() && !self.shelf.leaves_files.load(std::sync::atomic::Ordering::Relaxed) {
             blocks.saved.iter().chain([&name]).for_each(|name| self.shelf.remove(name));
         }
@@ -393,7 +395,8 @@ impl HotFile {
             *budget = budget.saturating_sub(BLOCK);
         }
         let (name, content) = {
-            let (blocks, LocalKey { ino, version, print }) = (self.sparse.blocks.lock(), key);
+            let blocks = self.sparse.blocks.lock();
+            let LocalKey { ino, version, print } = key;
             let mut content = Vec::with_capacity(blocks.sums.len() * SUM_LEN);
             for (start, sum) in &blocks.sums {
                 let stored = sum ^ mask(key, &blocks.block(*start));

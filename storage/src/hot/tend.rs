@@ -78,7 +78,8 @@ impl Hot {
 
     /// Lets the next process use the copies.
     pub fn save_sums(&self) {
-        let (_one, mut budget) = (self.saving.lock(), SUMS_BUDGET);
+        let _one = self.saving.lock();
+        let mut budget = SUMS_BUDGET;
         let dirty: Vec<Arc<HotFile>> =
             self.large.lock().open.values().filter(|file| file.sparse.is_dirty()).cloned().collect();
         for file in dirty {
@@ -90,8 +91,10 @@ impl Hot {
 
     /// Closes the descriptors of copies that nobody has used for some time, and removes those that have stayed empty.
     pub(super) fn close_unused(&self, idle: Duration) {
-        let (now, mut large) = (self.clock.now(), self.large.lock());
-        let (mut closed, mut empty) = (Vec::new(), Vec::new());
+        let now = self.clock.now();
+        let mut large = self.large.lock();
+        let mut closed = Vec::new();
+        let mut empty = Vec::new();
         for key in Vec::from_iter(large.open.keys().copied()) {
             let is_used = large.is_used(&key);
             let Some(copy) = large.copies.get_mut(&key) else { continue };
@@ -111,7 +114,8 @@ impl Hot {
     fn move_staged(&self) {
         let mut budget = MOVE_BUDGET;
         let mut step = |staged: &HotFile, key: LocalKey| -> Result<bool> {
-            let (len, copy) = (staged.sparse.len(), self.large(key, staged.sparse.len())?);
+            let len = staged.sparse.len();
+            let copy = self.large(key, staged.sparse.len())?;
             for at in copy.missing(0..len).into_iter().flat_map(|gap| gap.step_by(BLOCK as usize)) {
                 let Some(left) = budget.checked_sub(BLOCK) else { return Ok(false) };
                 copy.fill_at(&staged.read_bytes(&(at..len.min(at + BLOCK)))?, at)?;
@@ -134,7 +138,8 @@ impl Hot {
     }
 
     fn scrub(&self, chores: &mut Chores) {
-        let (now, order) = (self.clock.now(), self.order.lock().take());
+        let now = self.clock.now();
+        let order = self.order.lock().take();
         chores.is_paused = order.map_or(chores.is_paused, |order| order == ScrubOrder::Pause);
         let is_due = chores.scrub_every.is_some_and(|every| now.since(chores.scrubbed) >= every);
         if order == Some(ScrubOrder::Start) || is_due && chores.unscrubbed.is_empty() {

@@ -166,9 +166,10 @@ mod tests {
                     parts.push(&bytes[at..at + n]);
                     at += n;
                 }
-                match refused {
-                    true => write_to(&file, None, &parts, offset).unwrap(),
-                    false => write(&file, &parts, offset).unwrap(),
+                if refused {
+                    write_to(&file, None, &parts, offset).unwrap()
+                } else {
+                    write(&file, &parts, offset).unwrap()
                 }
                 let mut want = vec![9; 10_000];
                 want.resize((offset as usize + at).max(10_000), 0);

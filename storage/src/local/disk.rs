@@ -65,9 +65,10 @@ impl DiskFile for RealFile {
     }
 
     fn write_new(&self, parts: &[&[u8]]) -> Result<()> {
-        match parts.iter().map(|part| part.len()).sum::<usize>() > DIRECT_FROM {
-            true => Ok(direct_io::write(&self.0, parts, 0)?),
-            false => self.write_at(&parts.concat(), 0),
+        if parts.iter().map(|part| part.len()).sum::<usize>() > DIRECT_FROM {
+            Ok(direct_io::write(&self.0, parts, 0)?)
+        } else {
+            self.write_at(&parts.concat(), 0)
         }
     }
 

@@ -149,7 +149,8 @@ impl ShardFiles {
         reserve: u64,
         hot: Weak<Hot>,
     ) -> Result<Self> {
-        let (mut disks, count) = (Vec::new(), roots.len() + unusable.len());
+        let mut disks = Vec::new();
+        let count = roots.len() + unusable.len();
         for root in roots {
             let unusable = match prepare(disk.as_ref(), &root) {
                 Err(e) if count == 1 => return Err(e),
@@ -367,7 +368,9 @@ impl ShardFiles {
     }
 
     fn write_to(&self, at: usize, header: &Header, parts: &[Bytes]) -> Result<()> {
-        let (dir, path, root) = (self.dir(at, header.key), self.path(at, header.key), &self.at(at).root);
+        let dir = self.dir(at, header.key);
+        let path = self.path(at, header.key);
+        let root = &self.at(at).root;
         let nonce = self.nonce.fetch_add(1, Ordering::Relaxed);
         let temporary = root.join("tmp").join(format!("{}.{nonce:x}", header.key.file_name()));
         let written = self.fill(&temporary, header, parts).and_then(|()| {

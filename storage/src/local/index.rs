@@ -90,7 +90,8 @@ impl State {
 
     /// Returns the previous entry.
     fn set(&mut self, key: ShardKey, entry: Entry) -> Option<Entry> {
-        let ((partition, found), slot) = (self.find(key), Slot::new(key, entry));
+        let (partition, found) = self.find(key);
+        let slot = Slot::new(key, entry);
         self.count(entry, 1);
         let slots = &mut self.partitions[partition];
         match found {
@@ -192,7 +193,8 @@ impl Index {
 
     /// Up to `limit` intact shards after `after`, of chunks up to and including `upto`, in order.
     pub fn page(&self, after: Option<ShardKey>, upto: ChunkId, limit: usize) -> Vec<(ShardKey, Entry)> {
-        let (after, state) = (after.unwrap_or(first_of(ChunkId(0))), self.0.read());
+        let after = after.unwrap_or(first_of(ChunkId(0)));
+        let state = self.0.read();
         let intact = |slots| {
             within(slots, after, last_of(upto)).iter().map(Slot::pair).filter(|(_, entry)| !entry.damaged)
         };
@@ -291,7 +293,8 @@ mod tests {
 
     #[test]
     fn a_shard_takes_less_than_30_bytes_and_all_are_found_in_order() {
-        let (index, count) = (Index::default(), 20_000);
+        let index = Index::default();
+        let count = 20_000;
         for chunk in (1..=count).rev() {
             index.insert(key(chunk, 0), Entry { disk: chunk as usize % 2, ..entry(1) });
         }

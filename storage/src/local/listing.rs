@@ -126,11 +126,13 @@ impl LocalShards {
 
     async fn list_partition(&self, partition: Partition) -> Result<()> {
         let list = async || {
-            let (files, index) = (self.files.clone(), self.index.clone());
+            let files = self.files.clone();
+            let index = self.index.clone();
             let scan = self.look(move || files.scan_partition(partition)).await?;
             // Not in the job, which goes on if its caller gives up: it could add shards that were removed since.
             scan.failed.iter().for_each(|disk| index.fail_disk(*disk));
-            let (strangers, extra) = (scan.strangers, add_found(&index, scan, self.clock.now(), false));
+            let strangers = scan.strangers;
+            let extra = add_found(&index, scan, self.clock.now(), false);
             if !extra.is_empty() {
                 let files = self.files.clone();
                 let remove = move || {

@@ -127,7 +127,9 @@ impl LocalShards {
     #[instrument(name = "store_shard", level = "debug", skip_all, fields(shard = %header.key))]
     pub async fn put(&self, header: Header, parts: Vec<Bytes>) -> Result<()> {
         self.list([header.key.chunk]).await?;
-        let (files, index, since) = (self.files.clone(), self.index.clone(), self.clock.now());
+        let files = self.files.clone();
+        let index = self.index.clone();
+        let since = self.clock.now();
         self.change(move || {
             let disk = files.write(&header, &parts)?;
             // On the same thread as the write, so that a file is indexed even if the caller gives up.
@@ -255,7 +257,8 @@ impl LocalShards {
         if error.kind() != Kind::NotFound {
             return self.check(key).await.map(drop);
         }
-        let (files, index) = (self.files.clone(), self.index.clone());
+        let files = self.files.clone();
+        let index = self.index.clone();
         let find = move || {
             let known = index.on_disk(at, None, usize::MAX).into_iter();
             let mut gone: BTreeMap<_, _> = known.filter_map(|key| Some((key, index.get(key)?))).collect();
@@ -281,9 +284,12 @@ impl LocalShards {
         fault: Option<Fault>,
     ) -> Result<()> {
         self.until_listed().await;
-        let (files, index, now) = (self.files.clone(), self.index.clone(), self.clock.now());
+        let files = self.files.clone();
+        let index = self.index.clone();
+        let now = self.clock.now();
         self.change(move || {
-            let (scan, mut is_back) = (files.scan_one(at)?, false);
+            let scan = files.scan_one(at)?;
+            let mut is_back = false;
             let trust = || {
                 is_back = index.trust_disk(at);
                 disk.set_fault(fault);
@@ -305,7 +311,8 @@ impl LocalShards {
     pub async fn remove(&self, keys: &[ShardKey]) -> Result<()> {
         let batches: Vec<Vec<ShardKey>> = keys.chunks(REMOVALS).map(<[_]>::to_vec).collect();
         let jobs = stream::iter(batches).map(|keys| {
-            let (files, index) = (self.files.clone(), self.index.clone());
+            let files = self.files.clone();
+            let index = self.index.clone();
             self.change(move || {
                 let mut result = Ok(());
                 for key in keys {
@@ -343,7 +350,8 @@ impl LocalShards {
             keys.iter().filter_map(|key| Some((*key, self.index.remove(*key)?))).collect()
         };
         for (key, entry) in taken {
-            let (files, index) = (self.files.clone(), self.index.clone());
+            let files = self.files.clone();
+            let index = self.index.clone();
             self.change(move || remove_file(&files, &index, key, entry)).await?;
         }
         Ok(())
@@ -352,7 +360,8 @@ impl LocalShards {
     /// All disks that were not removed.
     pub async fn disks(&self) -> Result<Vec<DiskStatus>> {
         self.until_listed().await;
-        let (files, index) = (self.files.clone(), self.index.clone());
+        let files = self.files.clone();
+        let index = self.index.clone();
         self.readers
             .run(move || {
                 let held = index.by_disk();
@@ -383,7 +392,9 @@ impl LocalShards {
     /// Starts to use a disk, with the shards that it has.
     pub async fn add_disk(&self, root: PathBuf) -> Result<()> {
         self.until_listed().await;
-        let (files, index, now) = (self.files.clone(), self.index.clone(), self.clock.now());
+        let files = self.files.clone();
+        let index = self.index.clone();
+        let now = self.clock.now();
         self.change(move || {
             if files.disks().contains(&(root.clone(), DiskUse::Normal)) {
                 return Ok(());
@@ -414,14 +425,16 @@ impl LocalShards {
     /// Moves all shards of a disk that takes no new ones.
     pub(crate) async fn move_all(&self, at: usize, progress: impl Fn(u64)) -> Result<()> {
         self.until_listed().await;
-        let (mut after, mut moved) = (None, 0);
+        let mut after = None;
+        let mut moved = 0;
         loop {
             let keys = self.index.on_disk(at, after, MOVES);
             let Some(last) = keys.last() else {
                 // What was written while this began is left, and damaged shards, which are rebuilt elsewhere.
-                match self.index.on_disk(at, None, 1).is_empty() {
-                    true => return Ok(()),
-                    false => after = None,
+                if self.index.on_disk(at, None, 1).is_empty() {
+                    return Ok(());
+                } else {
+                    after = None;
                 }
                 progress(moved);
                 self.clock.sleep(REST).await;

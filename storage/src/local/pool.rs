@@ -51,7 +51,8 @@ impl IoPool {
         let mut threads = self.threads.lock();
         let generation = self.queue.generation.load(Ordering::Relaxed) + 1;
         let start = |n| {
-            let (queue, slots) = (self.queue.clone(), self.slots.clone());
+            let queue = self.queue.clone();
+            let slots = self.slots.clone();
             std::thread::Builder::new().name(format!("{}-{n}", self.name)).spawn(move || {
                 // Each thread has a slot for its job, so stuck ones take nothing from the queue.
                 slots.add_permits(1);

@@ -100,7 +100,8 @@ impl Watch<'_> {
 
     /// Ends when the disk is removed or replaced.
     async fn run(mut self) {
-        let (mut reading, mut writing) = (None, None);
+        let mut reading = None;
+        let mut writing = None;
         while self.files().while_used(self.at, &self.disk, || ()) {
             let done = match self.probe(&mut reading, &mut writing).await {
                 Ok(fault) => self.act(fault).await,
@@ -139,8 +140,9 @@ impl Watch<'_> {
         }
 
         if writing.is_none() {
-            let (disk, root, marker) =
-                (self.files().disk.clone(), self.disk.root.clone(), self.marker.clone());
+            let disk = self.files().disk.clone();
+            let root = self.disk.root.clone();
+            let marker = self.marker.clone();
             *writing =
                 Some(Running::start(move || write(disk.as_ref(), &root, &marker, has_marker, has_shard))?);
         }
@@ -167,12 +169,18 @@ impl Watch<'_> {
         let index = &self.prober.local.index;
         let next = |after| index.on_disk(self.at, after, 1).pop();
         self.last = next(self.last).or_else(|| next(None));
-        let (files, at, key) = (self.files().clone(), self.at, self.last);
-        let (path, marker) = (self.disk.root.join(PROBE), self.is_marked.then(|| self.marker.clone()));
+        let files = self.files().clone();
+        let at = self.at;
+        let key = self.last;
+        let path = self.disk.root.join(PROBE);
+        let marker = self.is_marked.then(|| self.marker.clone());
         Running::start(move || {
-            let compare = |marker: Arc<[u8]>| match files.disk.read_uncached(&path, BLOCK)? == *marker {
-                true => Ok(()),
-                false => Err(Error::from(Kind::NotFound)),
+            let compare = |marker: Arc<[u8]>| {
+                if files.disk.read_uncached(&path, BLOCK)? == *marker {
+                    Ok(())
+                } else {
+                    Err(Error::from(Kind::NotFound))
+                }
             };
             let read = |key| (key, files.disk.read_uncached(&files.path(at, key), BLOCK).map(drop));
             Read { marker: marker.map(compare), shard: key.map(read) }
@@ -257,7 +265,8 @@ impl Watch<'_> {
 
 /// Replaces the marker with a new file, as a shard would be written.
 fn write(disk: &dyn Disk, root: &Path, marker: &[u8], has_marker: bool, has_shard: bool) -> Result<()> {
-    let (path, dir) = (root.join(PROBE), root.join("tmp"));
+    let path = root.join(PROBE);
+    let dir = root.join("tmp");
     // Only where a shard proves that the disk is there, never in an empty mount point.
     if has_shard && !has_marker {
         disk.create_dir(&dir)?;

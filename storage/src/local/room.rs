@@ -65,7 +65,9 @@ pub(crate) struct RoomMeter {
 
 impl RoomMeter {
     pub async fn measure(&self) -> Result<Room> {
-        let (disk, hot, (dir, floor)) = (self.disk.clone(), self.hot.clone(), self.staging.clone());
+        let disk = self.disk.clone();
+        let hot = self.hot.clone();
+        let (dir, floor) = self.staging.clone();
         let staging = self.pool.run(move || {
             let Space { total, free } = disk.space(&dir)?;
             Ok(Space { total, free: free.saturating_add(hot.evictable(&dir)).saturating_sub(floor) })
@@ -75,7 +77,8 @@ impl RoomMeter {
         if let Some(local) = &self.local {
             (room.shards, room.no_disk) = (local.space().await?, !local.files.has_writable());
         }
-        let ([of_shards, of_staging], now) = (&mut *self.shortages.lock(), self.clock.now());
+        let [of_shards, of_staging] = &mut *self.shortages.lock();
+        let now = self.clock.now();
         let local = self.local.as_ref().filter(|_| !room.no_disk);
         room.shards_full =
             local.is_some_and(|local| of_shards.lasts(local.files.refusals(), room.shards, now));

@@ -66,7 +66,8 @@ impl Counted {
     /// Counts one run. Returns whether there was any.
     fn count_next(&mut self, meta: &dyn Meta) -> Result<bool> {
         let Some(run) = self.stale.from.or(self.stale.runs.first().copied()) else { return Ok(false) };
-        let (view, mut tally) = (meta.read_stale(), Tally::default());
+        let view = meta.read_stale();
+        let mut tally = Tally::default();
         let mut after = ChunkId((run * RUN).saturating_sub(1));
         // The next run that has chunks.
         let next = loop {
@@ -122,7 +123,8 @@ impl Census {
 
     /// As of the last update.
     pub fn counts(&self, map: &ClusterMap) -> SchemeCounts {
-        let (judge, mut counts) = (Judge::new(map), SchemeCounts::default());
+        let judge = Judge::new(map);
+        let mut counts = SchemeCounts::default();
         for (chunk, count) in self.counted.lock().all.samples() {
             counts.widest = counts.widest.max(wanted(map, chunk).total());
             match judge.condition(chunk, None) {
@@ -142,8 +144,8 @@ impl Census {
 
     /// The runs with chunks of certain schemes, as of the last update.
     pub fn runs_with(&self, is_wanted: impl Fn(&ChunkRef) -> bool) -> Vec<RangeInclusive<u64>> {
-        let (counted, has) =
-            (self.counted.lock(), |tally: &Tally| tally.samples().any(|(chunk, _)| is_wanted(&chunk)));
+        let counted = self.counted.lock();
+        let has = |tally: &Tally| tally.samples().any(|(chunk, _)| is_wanted(&chunk));
         if !has(&counted.all) {
             return Vec::new();
         }

@@ -119,7 +119,8 @@ impl FreeSpace {
 
     /// Those of these storage nodes whose table this node may copy, best first.
     fn sources(&self, map: &ClusterMap, nodes: &[NodeId]) -> Vec<NodeId> {
-        let (me, mut sources) = (self.holders.me(), nodes.to_vec());
+        let me = self.holders.me();
+        let mut sources = nodes.to_vec();
         if map.version() < TABLE_SINCE {
             sources.clear();
         } else if self.holders.local.is_none() {
@@ -153,7 +154,9 @@ impl FreeSpace {
 /// are used, as long as they are enough for the promised redundancy.
 fn fitting(mut free: Vec<u64>) -> u64 {
     free.sort_unstable();
-    let (live, mut data, mut filled) = (free.len(), 0u64, 0);
+    let live = free.len();
+    let mut data = 0u64;
+    let mut filled = 0;
     for (full, free) in free.into_iter().enumerate() {
         let Some(scheme) = scheme_for(live, live - full, CHUNK_TARGET) else { break };
         let raw = (free - filled).saturating_mul((live - full) as u64);

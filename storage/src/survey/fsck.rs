@@ -32,7 +32,8 @@ pub async fn fsck(
     view: &Views<'_>,
     progress: &(dyn Fn(u64) + Send + Sync),
 ) -> Result<(Findings, Vec<InodeId>)> {
-    let (judge, (answering, unheard)) = (Judge::new(map), ask_around(net, map).await);
+    let judge = Judge::new(map);
+    let (answering, unheard) = ask_around(net, map).await;
     let mut findings = Findings { unheard, ..Findings::default() };
     let mut lost = BTreeSet::new();
     let condition = |chunk: ChunkRef, found: &Found| judge.condition(chunk, Some(found.of(chunk.id)));
@@ -101,7 +102,8 @@ pub async fn locate(
     map: &ClusterMap,
     chunks: &BTreeMap<ChunkId, ChunkRef>,
 ) -> Result<Located> {
-    let (judge, (answering, unheard)) = (Judge::new(map), ask_around(net, map).await);
+    let judge = Judge::new(map);
+    let (answering, unheard) = ask_around(net, map).await;
     let ids: Vec<ChunkId> = chunks.keys().copied().collect();
     let found = find_some(net, &answering, &ids).await?;
     let mut located = Located { unheard, ..Located::default() };

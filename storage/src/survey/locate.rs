@@ -114,7 +114,8 @@ async fn list(net: &dyn Net, node: NodeId, after: ChunkId, upto: ChunkId) -> Res
         let Reply::List(page) = wire::decode(&answer.head)? else {
             return Err(Error::new(Kind::Protocol, format!("{node} sent an invalid reply")));
         };
-        let (full, grows) = (page.len() >= LIST_MAX, page.first().is_none_or(|(first, _)| *first > after));
+        let full = page.len() >= LIST_MAX;
+        let grows = page.first().is_none_or(|(first, _)| *first > after);
         if !grows {
             return Err(Error::new(Kind::Protocol, format!("{node} lists its shards out of order")));
         }

@@ -46,7 +46,8 @@ pub struct Without {
 
 impl Without {
     pub fn new(map: &ClusterMap, node: NodeId, answering: BTreeSet<NodeId>) -> Self {
-        let (before, mut map) = (map.clone(), map.clone());
+        let before = map.clone();
+        let mut map = map.clone();
         if map.nodes.remove(&node).is_some_and(|n| n.takes_shards()) {
             map.rebuild();
         }
@@ -55,8 +56,8 @@ impl Without {
 
     /// Judges a chunk by the shards that were found.
     pub fn judge(&self, chunk: ChunkRef, found: &[(NodeId, ShardKey)]) -> Left {
-        let (data, total) =
-            (usize::from(chunk.scheme.data), usize::from(wanted(&self.before, chunk).total()));
+        let data = usize::from(chunk.scheme.data);
+        let total = usize::from(wanted(&self.before, chunk).total());
         let now = pieces(chunk, found.iter().copied());
         let stays = pieces(chunk, found.iter().copied().filter(|(node, _)| *node != self.node));
         let mut after = stays.clone();
@@ -153,10 +154,13 @@ pub async fn serve_stopped(
     roots: Vec<PathBuf>,
 ) -> Result<()> {
     let files = ShardFiles::open(disk, roots, Vec::new(), 0, Weak::new())?;
-    let (readers, writers) = (IoPool::new("read", 1, 8)?, IoPool::new("write", 1, 8)?);
+    let readers = IoPool::new("read", 1, 8)?;
+    let writers = IoPool::new("write", 1, 8)?;
     let local = Arc::new(LocalShards::new(files, Arc::new(readers), Arc::new(writers), clock));
     local.list_all().await;
-    let (me, readers, status) = (net.me(), Default::default(), Box::new(Redundancy::default));
+    let me = net.me();
+    let readers = Default::default();
+    let status = Box::new(Redundancy::default);
     let service =
         ShardService { me, local, namespace: Arc::default(), readers, free: Arc::default(), status };
     net.serve(ServiceId::Shards, Arc::new(service));
@@ -165,7 +169,8 @@ pub async fn serve_stopped(
 
 /// The files that have any of these chunks.
 pub(crate) fn files_with(view: &Views<'_>, chunks: &BTreeSet<ChunkId>) -> Result<Vec<InodeId>> {
-    let (mut files, mut after) = (Vec::new(), (InodeId(0), 0));
+    let mut files = Vec::new();
+    let mut after = (InodeId(0), 0);
     while !chunks.is_empty() {
         let page = view().extents(after, PAGE)?;
         for (ino, end, chunk) in &page {
@@ -225,8 +230,10 @@ mod tests {
 
     #[test]
     fn shards_are_counted_where_they_are_and_only_if_they_fit() {
-        let (map, chunk) = (map(4, 0), chunk(2, 1));
-        let (dead, rest) = (map.homes(chunk.id)[0], &map.homes(chunk.id)[1..]);
+        let map = map(4, 0);
+        let chunk = chunk(2, 1);
+        let dead = map.homes(chunk.id)[0];
+        let rest = &map.homes(chunk.id)[1..];
         let without = Without::new(&map, dead, rest.iter().copied().collect());
         let shard = |place| ShardKey::at(chunk.id, chunk.scheme, place);
         // Handed off: all shards on a node that should have one of them.

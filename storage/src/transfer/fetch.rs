@@ -148,7 +148,8 @@ impl Read {
                 let cells =
                     self.chunk.scheme.shard_len(self.chunk.len, self.sources[at].key.index.0).div_ceil(CELL);
                 let source = &mut self.sources[at];
-                let (from, to) = (rows.start, rows.end.min(cells));
+                let from = rows.start;
+                let to = rows.end.min(cells);
                 source.target = if source.target.is_empty() {
                     from..to
                 } else {
@@ -323,10 +324,13 @@ impl Fetcher {
         let is_home = order.contains(&me);
         order.extend(map.homes(chunk.id));
         order.extend(map.nodes.values().filter(|n| n.storage).map(|n| n.id));
-        let is_likely_here = self.holders.local.as_ref().and_then(|local| match local.knows(chunk.id) {
-            // A damaged copy may still have intact cells.
-            true => local.index.get(key).map(|entry| !entry.damaged),
-            false => Some(is_home),
+        let is_likely_here = self.holders.local.as_ref().and_then(|local| {
+            if local.knows(chunk.id) {
+                // A damaged copy may still have intact cells.
+                local.index.get(key).map(|entry| !entry.damaged)
+            } else {
+                Some(is_home)
+            }
         });
         let mut seen = std::collections::BTreeSet::from([me]);
         order.retain(|n| seen.insert(*n));
@@ -393,7 +397,8 @@ impl Fetcher {
         let Some(rows) = source.lacks() else { return };
         let ahead = Tuning::get().in_flight - self.permits.available_permits();
         source.flying.push((node, self.arrivals.lock().depart(now, ahead)));
-        let (key, purpose) = (source.key, source.purpose);
+        let key = source.key;
+        let purpose = source.purpose;
         flying.push(Box::pin(async move {
             let result = self.holders.get(node, chunk, key, rows.clone(), purpose).await;
             (at, node, rows, result)

@@ -23,7 +23,8 @@ pub struct FreeTable {
 impl FreeTable {
     /// Waits for a new round if the last one is older than this. Nodes that do not answer must not delay the caller.
     pub async fn refresh(&self, clock: &dyn Clock, age_max: Duration) {
-        let (now, mut asked) = (clock.now(), self.asked.subscribe());
+        let now = clock.now();
+        let mut asked = self.asked.subscribe();
         let is_fresh = |began: &Option<Moment>| began.is_some_and(|began| began.after(age_max) >= now);
         if !is_fresh(&asked.borrow()) {
             self.awaited.notify_one();

@@ -138,7 +138,8 @@ impl Holders {
         rows: Range<u32>,
         purpose: Purpose,
     ) -> Result<Cells> {
-        let (first, count) = (rows.start, rows.end - rows.start);
+        let first = rows.start;
+        let count = rows.end - rows.start;
         let len = rows.map(|row| codec::cell_len(chunk.scheme, chunk.len, key.index.0, row) as usize).sum();
         let is_expected = |cells: &Cells| {
             let has_length = match chunk.compressed {

@@ -128,7 +128,8 @@ impl Putter {
                 .collect();
             let usable: Vec<NodeId> = live.iter().copied().filter(|n| !learned.full.contains(n)).collect();
             let Some(scheme) = scheme_for(live.len(), usable.len(), len) else {
-                let (full, live) = (learned.full.len(), live.len());
+                let full = learned.full.len();
+                let live = live.len();
                 let why = format!("no space for chunk {id}: {full} of {live} live nodes are full");
                 return Err(Error::new(Kind::NoSpace, why));
             };

@@ -190,7 +190,8 @@ impl ShardService {
                 let domain_of = |node| map.nodes.get(&node).map_or(of_light, |node| node.domain.as_str());
                 let [holder, reader] =
                     [self.me, from].map(|node| NodeInDomain { node, domain: domain_of(node) });
-                let (shares, now) = (usize::from(key.data), self.local.clock.now());
+                let shares = usize::from(key.data);
+                let now = self.local.clock.now();
                 let source = CellId::of_shard(key, row)
                     .and_then(|cell| self.readers.lock().source((cell, shares), holder, reader, now));
                 let Some(node) = source else {

@@ -66,7 +66,8 @@ mod tests {
 
     #[test]
     fn each_place_wants_its_shard() {
-        let (map, chunk) = (map(&[3, 1, 2]), chunk(2, 1));
+        let map = map(&[3, 1, 2]);
+        let chunk = chunk(2, 1);
         for (node, index) in [(3, 0), (1, 1), (2, 2)] {
             let v = compare(&map, NodeId(node), chunk, &[]);
             assert_eq!(v.missing, Some(key(2, index)));
@@ -79,7 +80,8 @@ mod tests {
 
     #[test]
     fn what_is_elsewhere_at_home_is_surplus() {
-        let (map, chunk) = (map(&[3, 1, 2]), chunk(2, 1));
+        let map = map(&[3, 1, 2]);
+        let chunk = chunk(2, 1);
         let v = compare(&map, NodeId(4), chunk, &[(key(2, 1), true)]);
         assert_eq!((v.missing, v.surplus), (None, vec![key(2, 1)]));
         let v = compare(&map, NodeId(1), chunk, &[(key(2, 1), true), (key(2, 0), true), (key(1, 0), true)]);
@@ -88,7 +90,8 @@ mod tests {
 
     #[test]
     fn copies_are_interchangeable() {
-        let (map, chunk) = (map(&[3, 1, 2]), chunk(1, 1));
+        let map = map(&[3, 1, 2]);
+        let chunk = chunk(1, 1);
         assert!(compare(&map, NodeId(1), chunk, &[(key(1, 0), true)]).is_fine());
         assert!(compare(&map, NodeId(3), chunk, &[(key(1, 0), true)]).is_fine());
         assert_eq!(compare(&map, NodeId(2), chunk, &[(key(1, 0), true)]).surplus, vec![key(1, 0)]);
@@ -96,7 +99,8 @@ mod tests {
 
     #[test]
     fn a_shard_without_a_home_is_kept() {
-        let (map, chunk) = (map(&[3, 1, 2]), chunk(2, 2));
+        let map = map(&[3, 1, 2]);
+        let chunk = chunk(2, 2);
         assert!(compare(&map, NodeId(1), chunk, &[(key(2, 1), true), (key(2, 3), true)]).is_fine());
     }
 

@@ -333,9 +333,10 @@ impl Upkeep {
             inbox.follow(meta.map(), self.holders.me());
             (inbox.map.epoch, std::mem::take(&mut inbox.full_pass), std::mem::take(&mut inbox.changed))
         };
-        let scope = match asked {
-            true => Some(Scope::All),
-            false => (!changed.is_empty()).then_some(Scope::Partitions(changed)),
+        let scope = if asked {
+            Some(Scope::All)
+        } else {
+            (!changed.is_empty()).then_some(Scope::Partitions(changed))
         };
         if let Some(scope) = scope {
             let done = self.pass(repairer, &*meta, round, &scope).await;
@@ -380,7 +381,8 @@ impl Upkeep {
     /// Handles chunks that were added or damaged since the last round.
     fn news(&self, repairer: &Repairer, meta: &dyn Meta, round: &mut Round) -> Result<()> {
         let map = meta.map();
-        let (before, now) = (round.todo.len(), self.holders.clock.now());
+        let before = round.todo.len();
+        let now = self.holders.clock.now();
         let added = std::mem::take(&mut self.inbox.lock().added);
         for chunk in added {
             if !repairer.compare(&map, chunk).is_fine() {
@@ -432,14 +434,17 @@ impl Upkeep {
     async fn work(&self, repairer: &Repairer, meta: &dyn Meta, round: &mut Round) -> Result<bool> {
         let order = repairer.by_urgency(&meta.map(), round.todo.values().copied().collect()).await;
         let mut progress = false;
-        let (mut missing, mut lost, mut surplus) = (Missing::default(), 0, 0);
+        let mut missing = Missing::default();
+        let mut lost = 0;
+        let mut surplus = 0;
         for batch in order.chunks(BATCH) {
             if self.stopped() {
                 return Ok(progress);
             }
             // A long repair must not keep the space of deleted files, which it may need.
             self.free(repairer, meta).await?;
-            let (began, is_read) = (self.holders.clock.now(), repairer.local.is_read());
+            let began = self.holders.clock.now();
+            let is_read = repairer.local.is_read();
             // They may have been freed or given more copies in the meantime.
             let mut chunks = Vec::with_capacity(batch.len());
             {

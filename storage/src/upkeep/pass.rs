@@ -56,10 +56,13 @@ impl Upkeep {
         round: &mut Round,
         scope: &Scope,
     ) -> Result<()> {
-        let (local, is_slice) = (&repairer.local, *scope == Scope::Slice);
+        let local = &repairer.local;
+        let is_slice = *scope == Scope::Slice;
         // An unknown chunk is only garbage if the state is at least as new as this moment.
-        let (is_current, began) = (meta.read_point(CALL_DEADLINE).await.is_ok(), self.holders.clock.now());
-        let (map, mut missing) = (meta.map(), Missing::new(self.rebuilt()));
+        let is_current = meta.read_point(CALL_DEADLINE).await.is_ok();
+        let began = self.holders.clock.now();
+        let map = meta.map();
+        let mut missing = Missing::new(self.rebuilt());
         let (mut after, mut left) =
             if is_slice { (round.sliced, self.pace.slice) } else { (ChunkId(0), usize::MAX) };
         let mut undeleted = Ok(());
@@ -140,9 +143,12 @@ impl Upkeep {
         keys: &[ShardKey],
         is_current: bool,
     ) -> Result<Vec<ShardKey>> {
-        let (view, now, mut garbage) = (meta.read_stale(), self.holders.clock.now(), Vec::new());
+        let view = meta.read_stale();
+        let now = self.holders.clock.now();
+        let mut garbage = Vec::new();
         for &key in keys {
-            let (Some(entry), None) = (local.index.get(key), view.chunk(key.chunk)?) else { continue };
+            let Some(entry) = local.index.get(key) else { continue };
+            let None = view.chunk(key.chunk)? else { continue };
             // A damaged shard is of no use to anybody, and counts as missing while it is here.
             let is_due = entry.damaged || now.since(entry.since) >= self.pace.grace;
             if is_current && is_due && view.chunk_session(key.chunk)?.is_none() {
@@ -174,7 +180,8 @@ mod tests {
     fn nothing_changes_for_a_node_in_the_other_partitions() {
         for (nodes, out) in [(2, 0), (4, 0), (3, 1), (10, 1), (12, 0), (14, 0)] {
             for state in [NodeState::Out, NodeState::Leaving, NodeState::Active] {
-                let (old, me) = (map(nodes, out), NodeId(1));
+                let old = map(nodes, out);
+                let me = NodeId(1);
                 let mut new = old.clone();
                 new.nodes.get_mut(&NodeId(nodes + out)).unwrap().state = state;
                 new.rebuild();

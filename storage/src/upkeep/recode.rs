@@ -44,7 +44,8 @@ pub struct Recoder {
 impl Recoder {
     /// Runs forever.
     pub async fn run(&self) {
-        let (mut checked, mut pause) = (None, EVERY);
+        let mut checked = None;
+        let mut pause = EVERY;
         loop {
             self.holders.clock.sleep(pause).await;
             pause = match self.check(&mut checked).await {
@@ -71,7 +72,9 @@ impl Recoder {
         let is_outdated = |chunk: &ChunkRef| {
             matches!(judge.condition(*chunk, None), Condition::Fragile | Condition::Outdated)
         };
-        let (mut found, mut done, mut batch) = (0, 0, Uses::new());
+        let mut found = 0;
+        let mut done = 0;
+        let mut batch = Uses::new();
         let mut runs = self.census.runs_with(is_outdated).into_iter().peekable();
         while let Some(ids) = runs.next() {
             let page =
@@ -105,10 +108,12 @@ impl Recoder {
     /// Returns how many could be replaced.
     async fn recode_all(&self, meta: &Arc<dyn Meta>, mut chunks: Uses) -> Result<usize> {
         find_uses(meta.as_ref(), &mut chunks).await?;
-        let (memory, done) = (Semaphore::new(CHUNKS_KIB), AtomicUsize::new(0));
+        let memory = Semaphore::new(CHUNKS_KIB);
+        let done = AtomicUsize::new(0);
         stream::iter(chunks.into_values())
             .for_each_concurrent(CONCURRENCY, |(chunk, uses)| {
-                let (memory, done) = (&memory, &done);
+                let memory = &memory;
+                let done = &done;
                 async move {
                     let _room = memory.acquire_many((chunk.len >> 10).max(1)).await;
                     let began = self.holders.clock.now();

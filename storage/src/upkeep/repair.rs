@@ -102,12 +102,16 @@ impl Repairer {
         let keys: Vec<ShardKey> = missing.iter().map(|(_, key)| *key).collect();
         let others = map.nodes.values().filter(|n| n.storage && n.id != me && self.holders.alive(n.id));
         let found = self.locate(others.map(|n| (n.id, keys.clone())).collect(), None).await;
-        let (count, before) = (missing.len(), self.rebuilt.load(Ordering::Relaxed));
-        let (memory, lost) = (Semaphore::new(CHUNKS_KIB), AtomicU64::new(0));
+        let count = missing.len();
+        let before = self.rebuilt.load(Ordering::Relaxed);
+        let memory = Semaphore::new(CHUNKS_KIB);
+        let lost = AtomicU64::new(0);
         stream::iter(missing)
             .for_each_concurrent(at_once.max(1), |(chunk, key)| {
                 let holders = found.get(&key).map_or(&[][..], Vec::as_slice);
-                let (stopped, memory, lost) = (&stopped, &memory, &lost);
+                let stopped = &stopped;
+                let memory = &memory;
+                let lost = &lost;
                 async move {
                     let _room = memory.acquire_many((chunk.len >> 10).max(1)).await;
                     let len = chunk.shard_len(key.index.0);
@@ -171,7 +175,8 @@ impl Repairer {
 
     /// Deletes shards of these chunks that are not needed here.
     pub async fn prune(&self, meta: &dyn Meta, chunks: &[ChunkRef]) {
-        let (map, me) = (meta.map(), self.holders.me());
+        let map = meta.map();
+        let me = self.holders.me();
         let mut ask: HashMap<NodeId, Vec<ShardKey>> = HashMap::new();
         let mut surplus = Vec::new();
         for chunk in chunks {

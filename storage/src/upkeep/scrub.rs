@@ -43,7 +43,8 @@ impl ScrubProgress {
     }
 
     fn begin(&mut self, now: i64, hurry: bool) {
-        let (ended, paused) = (self.ended, self.paused && !hurry);
+        let ended = self.ended;
+        let paused = self.paused && !hurry;
         // Later than the last one, even if the clock was set back.
         *self = Self { begun: now.max(ended + 1), ended, hurry, paused, ..Self::default() };
     }

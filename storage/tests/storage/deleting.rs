@@ -14,7 +14,8 @@ const PER_FILE: usize = 250;
 async fn delete(count: usize, delay: Duration) -> Duration {
     let mut cluster = Cluster::new(1).await;
     cluster.kill(1).await;
-    let (scheme, mut chunks) = (Scheme { data: 1, parity: 0 }, Vec::new());
+    let scheme = Scheme { data: 1, parity: 0 };
+    let mut chunks = Vec::new();
     for _ in 0..count {
         let id = cluster.chunk_id(1).await;
         let key = ShardKey::at(id, scheme, 0);

@@ -107,7 +107,8 @@ struct World {
 
 impl World {
     async fn new(disks: &[&str]) -> Self {
-        let (mut cluster, rack) = (Cluster::new(2).await, Arc::new(Rack::default()));
+        let mut cluster = Cluster::new(2).await;
+        let rack = Arc::new(Rack::default());
         let open = cluster.open(3, |options| {
             (options.disk, options.disks) = (rack.clone(), disks.iter().map(PathBuf::from).collect());
             options.pace.probe = Duration::from_millis(300);
@@ -269,7 +270,8 @@ async fn a_disk_that_hangs_is_rebuilt_although_it_has_blocked_all_threads() {
     world.rack.set(Trouble::Hangs);
     // The store has two threads of each kind.
     for _ in 0..2 {
-        let (reader, writer) = (world.store.clone(), world.store.clone());
+        let reader = world.store.clone();
+        let writer = world.store.clone();
         tokio::spawn(async move { reader.capacity().await });
         tokio::spawn(async move { writer.add_disk(Path::new(ONE).join("more")).await });
     }

@@ -10,7 +10,9 @@ fn all_instructions_give_the_sum_of_the_products() {
         println!("{}", set.name());
         for round in 0..300 {
             // Inputs of any alignment, lengths around those of vectors, and every factor.
-            let (k, m, len) = (round % 9, 1 + round % 7, round * 5 % 701);
+            let k = round % 9;
+            let m = 1 + round % 7;
+            let len = round * 5 % 701;
             let input = |at| (&bytes[round + at * 7..][..m], &bytes[1 + at * 33..][..len]);
             let inputs: Vec<_> = (0..k).map(input).collect();
             let mut outputs = vec![vec![0xaa; len]; m];

@@ -132,7 +132,8 @@ impl Cluster {
     pub async fn within(dir: TempDir, nodes: u64) -> Self {
         let grace = Duration::from_millis(100);
         let (metas, stores, disks) = Default::default();
-        let (wires, state) = (Wires::reliable(), Arc::new(meta::Cluster::new(None)));
+        let wires = Wires::reliable();
+        let state = Arc::new(meta::Cluster::new(None));
         let mut cluster = Self { wires, state, metas, stores, disks, grace, version: wire::VERSION, dir };
         for node in 1..=nodes {
             cluster.join(node).await;
@@ -224,7 +225,8 @@ impl Cluster {
 
     /// The same for several chunks of one length. The file belongs to the first one.
     pub fn commit_all(&self, at: u64, chunks: &[ChunkRef]) {
-        let (parent, name) = (InodeId::ROOT, chunks[0].id.to_string().into_bytes());
+        let parent = InodeId::ROOT;
+        let name = chunks[0].id.to_string().into_bytes();
         let create = Op::Create {
             parent,
             name,
@@ -240,7 +242,8 @@ impl Cluster {
         let piece = |(n, chunk): (u64, &ChunkRef)| {
             Piece::Chunk(Extent { offset: n * u64::from(len), len, chunk_offset: 0, chunk: *chunk })
         };
-        let (pieces, size) = ((0..).zip(chunks).map(piece).collect(), chunks.len() as u64 * u64::from(len));
+        let pieces = (0..).zip(chunks).map(piece).collect();
+        let size = chunks.len() as u64 * u64::from(len);
         self.metas[&at].apply(Op::Commit { ino: attr.ino, pieces, size, mtime: None, base: None }).unwrap();
     }
 

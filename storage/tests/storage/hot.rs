@@ -41,7 +41,8 @@ fn open(dir: &TempDir, reserve: u64) -> (Arc<Hot>, Arc<FullableDisk>) {
 }
 
 fn on(disk: &SimDisk, options: HotOptions) -> (Arc<Hot>, Arc<SimClock>) {
-    let (disk, clock): (Arc<dyn Disk>, _) = (Arc::new(disk.clone()), SimClock::exact());
+    let disk: Arc<dyn Disk> = Arc::new(disk.clone());
+    let clock = SimClock::exact();
     (Hot::open(&disk, clock.clone(), options).unwrap(), clock)
 }
 
@@ -59,7 +60,8 @@ fn fill(hot: &Hot, ino: u64, len: u64) -> bool {
 
 /// Does what a later reader does. What the copy has must be right. Returns how much it lacks.
 fn lacks(hot: &Hot, ino: u64, len: u64) -> u64 {
-    let (copy, content) = (hot.local(key(ino, 1), len).unwrap(), bytes(ino, len as usize));
+    let copy = hot.local(key(ino, 1), len).unwrap();
+    let content = bytes(ino, len as usize);
     copy.check(&(0..len));
     let blocks = (0..len).step_by(MIB as usize).map(|at| at..len.min(at + MIB));
     let (there, lacking): (Vec<_>, Vec<_>) = blocks.partition(|block| copy.missing(block.clone()).is_empty());
@@ -82,7 +84,8 @@ fn a_file_behaves_like_bytes_with_a_presence() {
         let mut x = seed;
         for step in 0..80u64 {
             x = hfcache_base::placement::mix(x);
-            let (at, len) = ((x % 9_000) as usize, (x >> 16) as usize % 3_000);
+            let at = (x % 9_000) as usize;
+            let len = (x >> 16) as usize % 3_000;
             let data = bytes(step, len);
             let end = at + len;
             let kind = x >> 40 & 7;
@@ -176,7 +179,8 @@ fn staged_files_become_hot_copies() {
     let dir = temp_dir();
     let (hot, _) = open(&dir, 0);
     assert!(fill(&hot, 1, LARGE));
-    let (staged, new): (Arc<dyn LocalFile>, _) = (hot.stage().unwrap(), bytes(9, LARGE as usize));
+    let staged: Arc<dyn LocalFile> = hot.stage().unwrap();
+    let new = bytes(9, LARGE as usize);
     staged.write_at(&new, 0).unwrap();
     hot.publish(staged.clone(), key(1, 2));
     // The earlier version was deleted, because nobody held it.
@@ -322,7 +326,8 @@ fn a_dataset_that_is_too_large_gets_hits_in_proportion_and_leaves_models_alone()
     rank(&hot, 1, Worth::Model);
     assert!(fill(&hot, 0, LARGE));
     clock.skip(Duration::from_hours(30));
-    let (dice, mut order) = (Dice::new(1, "order"), Vec::from_iter(1..=2_000));
+    let dice = Dice::new(1, "order");
+    let mut order = Vec::from_iter(1..=2_000);
     for epoch in 0..4 {
         order.sort_by_cached_key(|_| dice.number());
         let mut hits = 0;
@@ -343,7 +348,8 @@ fn a_dataset_that_is_too_large_gets_hits_in_proportion_and_leaves_models_alone()
 
 #[test]
 fn pinned_copies_make_room_for_data_but_not_for_other_copies() {
-    let (disk, part) = (SimDisk::default(), vec![1; MIB as usize]);
+    let disk = SimDisk::default();
+    let part = vec![1; MIB as usize];
     let mut options = HotOptions { reserve: 20 * MIB, ..options("/hot", u64::MAX) };
     options.home.keep_free = 40 * MIB;
     let (hot, clock) = on(&disk, options);

@@ -64,7 +64,8 @@ async fn pass_on(data: &[u8]) {
     for node in 4..=8 {
         cluster.wires.script.repair(node);
         // A newer version replaces unused local files.
-        let (store, key) = (&cluster.stores[&node], LocalKey { ino: InodeId(1), version: 2, print: 0 });
+        let store = &cluster.stores[&node];
+        let key = LocalKey { ino: InodeId(1), version: 2, print: 0 };
         store.publish(store.stage().expect("stage"), key);
     }
     read(&cluster, 9, chunk, data).await;

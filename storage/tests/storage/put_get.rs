@@ -23,7 +23,8 @@ async fn every_range_on_every_node() {
                 for (a, b) in
                     [(0, 0), (0, 1), (len / 3, len / 2), (len - 1, len), (MIB - 1, MIB + 1), (MIB, 2 * MIB)]
                 {
-                    let (a, b) = (a.min(len), b.min(len));
+                    let a = a.min(len);
+                    let b = b.min(len);
                     let got = cluster.stores[&at].get(chunk, a as u32..b as u32).await.unwrap().data;
                     assert!(got == all[a..b], "{chunk:?} {a}..{b} on {at}");
                 }
@@ -218,7 +219,8 @@ async fn speed() {
         [11, 12].map(|at: usize| fields[at].parse::<u64>().unwrap() as f64 / 100.0)
     };
     let report = |what: &str, bytes: usize, began: std::time::Instant, before: [f64; 2]| {
-        let (wall, gib) = (began.elapsed().as_secs_f64(), bytes as f64 / (1u64 << 30) as f64);
+        let wall = began.elapsed().as_secs_f64();
+        let gib = bytes as f64 / (1u64 << 30) as f64;
         let spent = cpu();
         println!(
             "{what:28} {:6.2} GB/s {:6.2} user + {:.2} system CPU-s/GiB",
@@ -229,7 +231,8 @@ async fn speed() {
     };
     for (k, m) in [(2, 1), (4, 2), (8, 3)] {
         let data = [bytes::Bytes::from(bytes(1, 16 * MIB))];
-        let (began, before) = (std::time::Instant::now(), cpu());
+        let began = std::time::Instant::now();
+        let before = cpu();
         for _ in 0..64 {
             hfcache_storage::encode(Scheme { data: k, parity: m }, &data).unwrap();
         }
@@ -237,7 +240,8 @@ async fn speed() {
     }
     let cluster = Cluster::new(3).await;
     let data = crate::harness::pieces(1, 16 * MIB);
-    let (began, before) = (std::time::Instant::now(), cpu());
+    let began = std::time::Instant::now();
+    let before = cpu();
     let mut chunks = Vec::new();
     for _ in 0..32 {
         let chunk = cluster.stores[&1].put(cluster.chunk_id(1).await, data.clone()).await.unwrap();
@@ -245,13 +249,15 @@ async fn speed() {
         chunks.push(chunk);
     }
     report("put 2+1, all three nodes", 32 * 16 * MIB, began, before);
-    let (began, before) = (std::time::Instant::now(), cpu());
+    let began = std::time::Instant::now();
+    let before = cpu();
     for chunk in &chunks {
         cluster.stores[&1].get(*chunk, 0..chunk.len).await.unwrap();
     }
     report("get 2+1, both ends", 32 * 16 * MIB, began, before);
     cluster.wires.script.inject(2, Fault::Dead);
-    let (began, before) = (std::time::Instant::now(), cpu());
+    let began = std::time::Instant::now();
+    let before = cpu();
     for chunk in &chunks {
         cluster.stores[&1].get(*chunk, 0..chunk.len).await.unwrap();
     }

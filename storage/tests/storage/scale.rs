@@ -33,7 +33,8 @@ async fn until_idle(cluster: &Cluster) {
 /// Gives node 1 so many chunks in files of 100, while it is stopped. Nobody can read them.
 async fn fill(cluster: &mut Cluster, count: usize) -> Vec<ChunkRef> {
     cluster.kill(1).await;
-    let (scheme, mut chunks) = (Scheme { data: 1, parity: 0 }, Vec::new());
+    let scheme = Scheme { data: 1, parity: 0 };
+    let mut chunks = Vec::new();
     for _ in 0..count {
         let id = cluster.chunk_id(1).await;
         let key = ShardKey::at(id, scheme, 0);
@@ -82,7 +83,8 @@ async fn a_change_of_the_map_only_concerns_the_partitions_that_move() {
 
 #[tokio::test(start_paused = true)]
 async fn an_idle_node_checks_a_slice_at_a_time_and_finds_all_garbage_in_the_end() {
-    let (mut cluster, every) = (Cluster::new(1).await, Duration::from_secs(10));
+    let mut cluster = Cluster::new(1).await;
+    let every = Duration::from_secs(10);
     cluster.start(2, false).await;
     let chunks = fill(&mut cluster, 3_500).await;
     cluster.free(chunks[3_400].id);
@@ -94,7 +96,8 @@ async fn an_idle_node_checks_a_slice_at_a_time_and_finds_all_garbage_in_the_end(
     sleep(every / 2).await;
     let mut seen = Vec::new();
     for _ in 0..5 {
-        let (store, has_orphan) = (&cluster.stores[&1], !cluster.files(1, orphan.id.0).is_empty());
+        let store = &cluster.stores[&1];
+        let has_orphan = !cluster.files(1, orphan.id.0).is_empty();
         seen.push((store.effort().read, store.redundancy().passes, store.redundancy().shards, has_orphan));
         sleep(every).await;
     }
@@ -114,7 +117,8 @@ async fn schemes_are_only_counted_again_near_chunks_that_have_changed() {
     let mut cluster = Cluster::new(1).await;
     let chunks = fill(&mut cluster, 5_000).await;
     // It is not attached, so nothing counts in the background.
-    let (store, meta) = (cluster.open(1, |_| ()).await, cluster.meta(1));
+    let store = cluster.open(1, |_| ()).await;
+    let meta = cluster.meta(1);
     let count = async || {
         let before = store.effort().counted;
         (store.schemes(meta.as_ref()).await.unwrap(), store.effort().counted - before)
@@ -155,7 +159,8 @@ async fn a_node_serves_its_shards_before_it_has_listed_them() {
     let release = Release(cluster.disks[&1].clone());
     release.0.lists_slowly.store(true, Ordering::Relaxed);
     cluster.start(1, true).await;
-    let (store, net) = (&cluster.stores[&1], cluster.net(2));
+    let store = &cluster.stores[&1];
+    let net = cluster.net(2);
     let ask = async |request: Request| -> Result<Reply> {
         let call = Call::new(ServiceId::Shards, wire::encode(&request));
         wire::decode(&net.call(NodeId(1), call, HOUR).await?.head)

@@ -87,7 +87,9 @@ async fn nodes_come_and_go_and_everything_stays_readable() {
     }
     let stop = Arc::new(AtomicBool::new(false));
     let reader = tokio::spawn({
-        let (store, chunks, stop) = (cluster.stores[&3].clone(), chunks.clone(), stop.clone());
+        let store = cluster.stores[&3].clone();
+        let chunks = chunks.clone();
+        let stop = stop.clone();
         async move {
             let mut reads = 0;
             while !stop.load(Ordering::Relaxed) {
@@ -275,7 +277,9 @@ async fn garbage_goes_only_when_nobody_may_still_want_it() {
     let mut cluster = Cluster::new(3).await;
     cluster.start(4, false).await;
     let store = async |at| cluster.store(at, 2 * MIB).await.unwrap().id;
-    let (wanted, orphan, forgotten) = (store(1).await, store(4).await, store(1).await);
+    let wanted = store(1).await;
+    let orphan = store(4).await;
+    let forgotten = store(1).await;
     let count = |c: &Cluster, id: ChunkId| (1..=3).map(|n| c.files(n, id.0).len()).sum::<usize>();
     cluster.stores[&1].forget(forgotten);
     cluster.until("forgotten chunks go at once", |c| count(c, forgotten) == 0).await;
@@ -439,6 +443,7 @@ async fn chunks_that_lost_two_copies_are_rebuilt_before_those_that_lost_one() {
         |ids: &[ChunkId]| ids.iter().filter(|id| copies_on(&cluster, &[7, 8], **id) == 2).count();
     let (early, late) = chunks.split_at(chunks.len() / 2);
     // Several are written at a time, so the order is not exact.
-    let (early, late) = (endangered(early), endangered(late));
+    let early = endangered(early);
+    let late = endangered(late);
     assert!(early >= 10 && late * 5 <= early, "{early} in the first half, {late} in the second");
 }

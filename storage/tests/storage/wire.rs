@@ -104,13 +104,14 @@ async fn no_node_can_replace_data_by_other_data() {
 #[tokio::test(start_paused = true)]
 async fn a_starting_node_stores_no_shard_before_it_knows_the_writer() {
     let mut cluster = Cluster::new(3).await;
-    let (id, scheme) = (cluster.chunk_id(1).await, Scheme { data: 1, parity: 1 });
+    let id = cluster.chunk_id(1).await;
+    let scheme = Scheme { data: 1, parity: 1 };
     let shards = codec::encode(scheme, &[bytes(5, 20_000).into()]).unwrap();
     let chunk = ChunkRef { id, len: 20_000, scheme, compressed: None };
     let header = Header::new(ShardKey::at(id, scheme, 0), chunk, shards[0].crcs()).unwrap();
     let put = |cluster: &Cluster, from| {
-        let (net, call) =
-            (cluster.net(from), call(&Request::Put(header.clone()), shards[0].parts().concat()));
+        let net = cluster.net(from);
+        let call = call(&Request::Put(header.clone()), shards[0].parts().concat());
         tokio::spawn(async move { net.call(NodeId(2), call, WAIT).await.map(drop).map_err(|e| e.kind()) })
     };
     cluster.kill(2).await;
@@ -120,7 +121,8 @@ async fn a_starting_node_stores_no_shard_before_it_knows_the_writer() {
     }
     assert!(cluster.files(2, id.0).is_empty());
     // What arrives just before it is ready is judged then.
-    let (other, writer) = (put(&cluster, 3), put(&cluster, 1));
+    let other = put(&cluster, 3);
+    let writer = put(&cluster, 1);
     tokio::time::sleep(Duration::from_millis(500)).await;
     cluster.attach(2, starting, true);
     assert_eq!((other.await.unwrap(), writer.await.unwrap()), (Err(Kind::Unauthorized), Ok(())));

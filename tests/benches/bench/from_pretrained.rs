@@ -16,7 +16,8 @@ fn seconds(command: Command) -> f64 {
 
 pub fn run() {
     let cluster = Cluster::start_managed("from-pretrained", 3, &hf::real_hub());
-    let (home, scratch) = (cluster.lab().dir("home"), cluster.lab().dir("local"));
+    let home = cluster.lab().dir("home");
+    let scratch = cluster.lab().dir("local");
     let local = Client::at(Pins::Torch, &hf::real_hub(), &scratch.join("hub"), &scratch);
     for model in MODELS {
         let managed = || seconds(hf::job(cluster.node(2), &home, Pins::Torch, "timed_user.py", &[model]));

@@ -20,13 +20,15 @@ fn percentile(values: &mut [f64], percent: usize) -> f64 {
 }
 
 fn report(what: &str, millis: &mut [f64]) {
-    let (median, p99) = (percentile(millis, 50), percentile(millis, 99));
+    let median = percentile(millis, 50);
+    let p99 = percentile(millis, 99);
     println!("{what}: median {median:.2} ms, p99 {p99:.2} ms, {} calls", millis.len());
 }
 
 /// The CPU time of nodes that have had time to become quiet.
 fn idle() {
-    let (mut cluster, time) = (Cluster::start("idle", 3), Duration::from_secs(20));
+    let mut cluster = Cluster::start("idle", 3);
+    let time = Duration::from_secs(20);
     let client = cluster.add_node(&["--no-storage"]);
     cluster.wait_healthy();
     std::thread::sleep(time);

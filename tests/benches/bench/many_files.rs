@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 pub fn run(large: u64) {
     let lab = Arc::new(Lab::with_patience("many-files", Duration::from_secs(7_200)));
-    let (repos, sizes) = (lab.dir("upstream").join("repos"), [1_000, large]);
+    let repos = lab.dir("upstream").join("repos");
+    let sizes = [1_000, large];
     for files in sizes {
         for file in 0..files {
             let path = format!("{}/{file}.json", file / 1_000);

@@ -94,7 +94,8 @@ fn lose(cluster: &mut Cluster, node: usize) -> f64 {
 
 /// Removes a lost node. Returns the seconds in which the others restore its data.
 fn rebuild(cluster: &Cluster, node: usize) -> f64 {
-    let (data, id) = (cluster.node(0).data_arg(), format!("n{}", node + 1));
+    let data = cluster.node(0).data_arg();
+    let id = format!("n{}", node + 1);
     eventually("the node is removed", Duration::from_secs(60), || {
         cluster.node(0).call(&["node", "remove", &id, "--yes", "--data", &data]).status.success()
     });

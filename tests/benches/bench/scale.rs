@@ -59,7 +59,8 @@ fn restart(cluster: &mut Cluster) -> Figures {
 }
 
 fn idle(cluster: &mut Cluster) -> Figures {
-    let (cpu, node) = (cluster.cpu_during(IDLE)[0], cluster.node(0));
+    let cpu = cluster.cpu_during(IDLE)[0];
+    let node = cluster.node(0);
     let status = node.proc("status");
     let kib =
         status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next()?.parse().ok());
@@ -93,7 +94,8 @@ const STEPS: &[fn(&mut Cluster) -> Figures] = &[restart, idle, light_member];
 pub fn run(counts: [u64; 2]) {
     assert!(SAMPLE < counts[0] && counts[0] <= counts[1], "the smaller number of files comes first");
     let lab = Arc::new(Lab::with_patience("scale", VERY_LONG));
-    let (mut cluster, mut written) = (Cluster::start_in(&lab, "", 1), 0);
+    let mut cluster = Cluster::start_in(&lab, "", 1);
+    let mut written = 0;
     // The first one could be due while the node should be idle.
     cluster.configure(0, &[("backup", "\"off\"")]);
     let [few, many] = counts.map(|count| {

@@ -84,7 +84,8 @@ fn compare(input: &Path, places: [&Path; 2]) {
 
 /// Another node looks at the last of some files that were just written.
 fn look(here: &Path, there: &Path, files: usize) {
-    let (mut first, mut second) = (Vec::new(), Vec::new());
+    let mut first = Vec::new();
+    let mut second = Vec::new();
     for round in 0..20 {
         let dir = format!("look-{files}-{round}");
         fs::create_dir(here.join(&dir)).expect("create a directory");
@@ -102,7 +103,8 @@ fn look(here: &Path, there: &Path, files: usize) {
 /// Another node looks at one old file after the other, and at the directory that an archive is extracted in.
 fn watch(input: &Path, here: &Path, there: &Path) {
     fs::create_dir(here.join("watched")).expect("create a directory");
-    let (mut beside, mut top) = (Vec::new(), Vec::new());
+    let mut beside = Vec::new();
+    let mut top = Vec::new();
     thread::scope(|scope| {
         let tar = scope.spawn(|| shell(EXTRACT, input, &here.join("watched")));
         for file in (0..FILES).cycle().take_while(|_| !tar.is_finished()) {

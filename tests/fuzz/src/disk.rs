@@ -74,7 +74,8 @@ impl DiskFile for File {
     }
 
     fn write_at(&self, data: &[u8], offset: u64) -> Result<()> {
-        let (mut content, start) = (self.0.lock(), offset as usize);
+        let mut content = self.0.lock();
+        let start = offset as usize;
         let len = content.len().max(start + data.len());
         content.resize(len, 0);
         content[start..start + data.len()].copy_from_slice(data);

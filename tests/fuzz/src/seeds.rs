@@ -148,7 +148,8 @@ fn bundle() -> Vec<u8> {
     let write = || {
         let cache = PlainCache::new(dir.join("cache"));
         let id = RepoId::new(RepoKind::Model, "a/b").ok_or(hfcache_base::Kind::Invalid)?;
-        let (repo, commit) = (cache.repo(id), "0".repeat(40));
+        let repo = cache.repo(id);
+        let commit = "0".repeat(40);
         // The id of an empty file.
         let etag = "e69de29bb2d1d6434b8b29ae775ad8c2e48c5391";
         std::fs::create_dir_all(repo.dir().join("blobs"))?;
@@ -161,8 +162,8 @@ fn bundle() -> Vec<u8> {
             None,
             &|_| (),
         )?;
-        let (manifest, part) =
-            (std::fs::read(out.join("manifest.json"))?, std::fs::read(out.join("part-0001.tar"))?);
+        let manifest = std::fs::read(out.join("manifest.json"))?;
+        let part = std::fs::read(out.join("part-0001.tar"))?;
         Ok::<_, hfcache_base::Error>([manifest, vec![0], part].concat())
     };
     let written = write();

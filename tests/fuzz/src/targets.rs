@@ -227,7 +227,9 @@ async fn serve(request: &[u8], body: Vec<u8>) -> Result<()> {
     let files = ShardFiles::open(disk, vec!["/".into()], Vec::new(), 0, Weak::new())?;
     let pool = Arc::new(IoPool::new("fuzz", 1, 1)?);
     let local = Arc::new(LocalShards::new(files, pool.clone(), pool, Arc::new(NoClock)));
-    let (namespace, readers, status) = (Arc::default(), Default::default(), Box::new(Redundancy::default));
+    let namespace = Arc::default();
+    let readers = Default::default();
+    let status = Box::new(Redundancy::default);
     let service = ShardService {
         me: NodeId(1),
         local: local.clone(),
@@ -337,11 +339,13 @@ pub fn kernel(bytes: &[u8]) {
 /// The manifest, and after a zero byte the first part.
 pub fn bundle(bytes: &[u8]) {
     let mut files = bytes.splitn(2, |byte| *byte == 0);
-    let (json, part) = (files.next().unwrap_or_default(), files.next().unwrap_or_default());
+    let json = files.next().unwrap_or_default();
+    let part = files.next().unwrap_or_default();
     let Ok(manifest) = Manifest::parse(json) else { return };
     let _ = manifest.blob_names();
     let outside = Scratch::new();
-    let (dir, cache) = (Scratch::new(), PlainCache::new(outside.0.path().join("cache")));
+    let dir = Scratch::new();
+    let cache = PlainCache::new(outside.0.path().join("cache"));
     dir.write("manifest.json", json);
     dir.write("part-0001.tar", part);
     let damage = Bundle::open(dir.0.path()).and_then(|bundle| verify(&bundle, &manifest, &|_| ()));

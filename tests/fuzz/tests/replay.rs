@@ -11,7 +11,8 @@ const SIZE_MAX: usize = 300 << 10;
 
 #[test]
 fn saved_inputs_and_real_values_are_read_or_refused() {
-    let (mut wrong, mut size) = (Vec::new(), 0);
+    let mut wrong = Vec::new();
+    let mut size = 0;
     for target in TARGETS {
         let mut inputs: Vec<(String, Vec<u8>)> = (0..)
             .zip(seeds::of(target.name))

@@ -35,15 +35,18 @@ pub fn fallocate(file: &File, what: Space, at: u64, len: u64) -> io::Result<()> 
         Space::Zero => libc::FALLOC_FL_ZERO_RANGE,
         Space::ZeroKeep => libc::FALLOC_FL_ZERO_RANGE | libc::FALLOC_FL_KEEP_SIZE,
     };
-    let (at, len) = (offset(at)?, offset(len)?);
+    let at = offset(at)?;
+    let len = offset(len)?;
     // SAFETY: no memory is passed; the descriptor is open.
     check(unsafe { libc::fallocate(file.as_raw_fd(), mode, at, len) }.into()).map(|_| ())
 }
 
 /// One call of copy_file_range. Returns how much was copied.
 pub fn copy_range(from: &File, from_at: u64, to: &File, to_at: u64, len: usize) -> io::Result<usize> {
-    let (mut from_at, mut to_at) = (offset(from_at)?, offset(to_at)?);
-    let (from, to) = (from.as_raw_fd(), to.as_raw_fd());
+    let mut from_at = offset(from_at)?;
+    let mut to_at = offset(to_at)?;
+    let from = from.as_raw_fd();
+    let to = to.as_raw_fd();
     // SAFETY: both offsets outlive the call; the descriptors are open.
     let copied = unsafe { libc::copy_file_range(from, &mut from_at, to, &mut to_at, len, 0) };
     check(copied as i64).map(|n| n as usize)

@@ -172,7 +172,8 @@ impl Exerciser<'_> {
         let at = self.random.under(self.size_max);
         let span = [16, 5_000, SPAN][self.random.under(3) as usize];
         let len = (self.random.under(span) + 1).min(self.size_max - at);
-        let (at, len) = (self.align(at), self.align(len + SECTOR - 1));
+        let at = self.align(at);
+        let len = self.align(len + SECTOR - 1);
         (at, if self.plan.direct { len } else { len.min(self.size_max - at) })
     }
 
@@ -192,7 +193,8 @@ impl Exerciser<'_> {
     }
 
     fn zero(&mut self, at: u64, len: u64) {
-        let (from, to) = (at.min(self.size()) as usize, (at + len).min(self.size()) as usize);
+        let from = at.min(self.size()) as usize;
+        let to = (at + len).min(self.size()) as usize;
         self.model[from..to].fill(0);
     }
 

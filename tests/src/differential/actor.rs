@@ -45,7 +45,8 @@ impl Actor {
 
     /// The results of an operation on the mount and on ext4.
     pub(super) fn does(&self, op: &Op) -> (Answer, Answer) {
-        let (ask, told) = (self.ask.as_ref().expect("running"), self.told.as_ref().expect("running"));
+        let ask = self.ask.as_ref().expect("running");
+        let told = self.told.as_ref().expect("running");
         ask.send(op.clone()).expect("the user's thread is running");
         match told.recv_timeout(PATIENCE) {
             Ok(answers) => answers,

@@ -138,7 +138,8 @@ impl Step {
                 // At least one ID: the kernel handles `chown(-1, -1)` itself, and ignores set-id bits on FUSE.
                 let one = |random: &Dice| random.one(&[0, 4_711, 4_712, 4_000]);
                 let (user, group) = random.one(&[(true, false), (false, true), (true, true)]);
-                let (uid, gid) = (one(random), one(random));
+                let uid = one(random);
+                let gid = one(random);
                 Op::Chown { path: path(random), uid: user.then_some(uid), gid: group.then_some(gid) }
             }
             86..88 => {

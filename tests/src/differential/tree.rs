@@ -44,7 +44,10 @@ fn kind(found: &fs::Metadata) -> &'static str {
 /// The attributes of an inode, except for its times.
 pub(super) fn described(found: &fs::Metadata) -> String {
     let size = if found.is_dir() { 0 } else { found.size() };
-    let (mode, links, uid, gid) = (found.mode() & 0o7777, found.nlink(), found.uid(), found.gid());
+    let mode = found.mode() & 0o7777;
+    let links = found.nlink();
+    let uid = found.uid();
+    let gid = found.gid();
     format!("{} {mode:04o} {links} {uid}:{gid} {size}", kind(found))
 }
 

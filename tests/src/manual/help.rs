@@ -6,7 +6,8 @@ use std::process::Command;
 
 /// The help of each command, such as `node init`. That of the program itself has an empty name.
 pub fn all() -> BTreeMap<String, String> {
-    let (mut found, mut todo) = (BTreeMap::new(), vec![String::new()]);
+    let mut found = BTreeMap::new();
+    let mut todo = vec![String::new()];
     while let Some(command) = todo.pop() {
         let output = Command::new(hfcache()).args(command.split_whitespace()).arg("--help").output();
         let help = String::from_utf8(output.expect("run hfcache").stdout).expect("the help is text");

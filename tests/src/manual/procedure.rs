@@ -87,10 +87,8 @@ impl Procedure {
         };
         // Pages without names are about any machine.
         let any = [machines[0].0.to_owned()];
-        let named = |place: &Place| match place.machines.is_empty() {
-            true => any.to_vec(),
-            false => place.machines.clone(),
-        };
+        let named =
+            |place: &Place| if place.machines.is_empty() { any.to_vec() } else { place.machines.clone() };
         for step in &self.steps {
             match step {
                 Step::Run(place, script) => {
@@ -129,9 +127,10 @@ fn run(machine: &Machine, alice: bool, script: &str) -> String {
     );
     let what = format!("{}: {script}", machine.name());
     let home = home(alice);
-    let (user, owner) = match alice {
-        true => (format!("setpriv --reuid={ALICES_ID} --regid={ALICES_ID} --clear-groups"), ALICES_ID),
-        false => (String::new(), 0),
+    let (user, owner) = if alice {
+        (format!("setpriv --reuid={ALICES_ID} --regid={ALICES_ID} --clear-groups"), ALICES_ID)
+    } else {
+        (String::new(), 0)
     };
     machine.ok(&format!("mkdir -p {home}; chown {owner} {home}"));
     // The next block continues with the same variables.
@@ -161,7 +160,8 @@ fn run(machine: &Machine, alice: bool, script: &str) -> String {
 fn shows(machine: &Machine, lines: &[String]) {
     wait::until(&format!("the status of {} is as documented", machine.name()), PATIENCE, || {
         let output = machine.sh("hfcache status");
-        let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        let out = String::from_utf8_lossy(&output.stdout);
+        let err = String::from_utf8_lossy(&output.stderr);
         let shown = format!("{out}{err}");
         match lines.iter().find(|line| !shown.lines().any(|seen| matches(seen, line))) {
             None => Ok(()),
@@ -173,7 +173,8 @@ fn shows(machine: &Machine, lines: &[String]) {
 /// Whether a line is as described, with `…` for any text.
 fn matches(seen: &str, line: &str) -> bool {
     let plain = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let (seen, line) = (plain(seen), plain(line));
+    let seen = plain(seen);
+    let line = plain(line);
     let mut rest = seen.as_str();
     for part in line.split('…') {
         match rest.find(part) {
@@ -200,7 +201,8 @@ impl Place {
 
 fn parse(text: &str) -> Vec<Step> {
     let mut steps = Vec::new();
-    let (mut place, mut paragraph) = (Place::default(), String::new());
+    let mut place = Place::default();
+    let mut paragraph = String::new();
     let mut lines = text.lines().peekable();
     while let Some(line) = lines.next() {
         let Some(kind) = line.strip_prefix("```") else {

@@ -49,7 +49,8 @@ impl Debian {
     pub fn get() -> Self {
         let tests = binary::target_dirs().0.join("hfcache-tests");
         let base = tests.join(format!("debian-{RELEASE}"));
-        let (root, key) = (base.join("root"), base.join("key"));
+        let root = base.join("root");
+        let key = base.join("key");
         fs::create_dir_all(&base).expect("create a directory for Debian");
         let guard = File::create(base.join("lock")).expect("create the lock of Debian");
         guard.lock().expect("wait for Debian");

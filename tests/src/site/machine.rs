@@ -170,7 +170,8 @@ impl Machine {
     #[track_caller]
     pub fn ok(&self, script: &str) -> String {
         let output = self.sh(script);
-        let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        let out = String::from_utf8_lossy(&output.stdout);
+        let err = String::from_utf8_lossy(&output.stderr);
         assert!(
             output.status.success(),
             "{}: {script}: {}\n{out}{err}\n{}",
@@ -185,7 +186,8 @@ impl Machine {
     #[track_caller]
     pub fn fails(&self, script: &str) -> String {
         let output = self.sh(script);
-        let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        let out = String::from_utf8_lossy(&output.stdout);
+        let err = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success(), "{}: {script} succeeded: {out}{err}", self.name);
         format!("{out}{err}")
     }

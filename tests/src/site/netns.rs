@@ -80,7 +80,8 @@ impl Network {
 
     /// Adds and connects a namespace for a node. Returns its address.
     pub fn add(&mut self) -> IpAddr {
-        let (node, switch) = (self.nodes, self.switch());
+        let node = self.nodes;
+        let switch = self.switch();
         self.nodes += 1;
         let name = self.namespace(node);
         let address = format!("{SUBNET}.{}", usize::from(FIRST) + node);
@@ -130,7 +131,9 @@ impl Network {
     /// Drops the packets to a node that are larger than this. Those from it still pass.
     pub fn set_mtu_towards(&self, address: IpAddr, mtu: u32) {
         // A token bucket drops what is larger than its burst. The frame has 14 bytes more than the packet.
-        let (switch, port, burst) = (self.switch(), Self::index(address), mtu + 14);
+        let switch = self.switch();
+        let port = Self::index(address);
+        let burst = mtu + 14;
         run(
             "tc",
             &format!("-n {switch} qdisc replace dev n{port} root tbf rate 1gbit burst {burst} limit 32mb"),

@@ -52,7 +52,8 @@ impl Listing {
             libc::syscall(libc::SYS_getdents64, self.dir.as_raw_fd(), self.buf.as_mut_ptr(), self.buf.len())
         };
         let got = usize::try_from(got).map_err(|_| io::Error::last_os_error())?;
-        let (mut rows, mut rest) = (Vec::new(), &self.buf[..got]);
+        let mut rows = Vec::new();
+        let mut rest = &self.buf[..got];
         while rest.len() > HEAD {
             let number = |at: usize| u64::from_ne_bytes(rest[at..at + 8].try_into().expect("eight bytes"));
             let len = usize::from(u16::from_ne_bytes([rest[16], rest[17]]));

@@ -69,7 +69,8 @@ fn a_join_token_stays_hidden_and_admits_as_many_nodes_as_it_was_made_for() {
 
     // Simulates a lost reply to the third node: it joins again with the same key and gets the same reply.
     let key = |dir: &str| cluster.lab().dir(dir).join("data/identity");
-    let (from, to) = (key("third"), key("again"));
+    let from = key("third");
+    let to = key("again");
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&to).expect("create a directory");
     fs::copy(from.join("node.key"), to.join("node.key")).expect("copy the key");
     let again = join(&mut cluster, "again", &["-"], &token);
@@ -240,7 +241,8 @@ fn members_know_each_other_after_an_absence_and_removed_ones_stay_out() {
 
     // The last node leaves, then comes back with all it had: its key, the gossip key, and a map that includes it.
     cluster.node_mut(3).stop();
-    let (data, kept) = (cluster.node(3).data().to_owned(), cluster.lab().root().join("kept"));
+    let data = cluster.node(3).data().to_owned();
+    let kept = cluster.lab().root().join("kept");
     let copy = |from: &Path, to: &Path| {
         let copied = Command::new("cp").arg("-a").args([from, to]).status().expect("run cp");
         assert!(copied.success());

@@ -64,9 +64,10 @@ impl World {
 
     /// Creates a directory, or a file that contains its name and owner.
     fn make(&self, name: &str, owner: u32, mode: u32) {
-        match name.ends_with('/') {
-            true => fs::create_dir(self.path(name)).expect("mkdir"),
-            false => write(&self.path(name), format!("{name} of {owner}").as_bytes()),
+        if name.ends_with('/') {
+            fs::create_dir(self.path(name)).expect("mkdir")
+        } else {
+            write(&self.path(name), format!("{name} of {owner}").as_bytes())
         }
         self.give(name, owner, mode);
     }
@@ -326,7 +327,8 @@ fn what_was_replaced_keeps_its_owner(w: &World) {
 }
 
 fn acls_are_restored_with_the_mode(w: &World) {
-    let (for_bob, hidden) = ("u::rw u:1002:rw g::- m::rw o::-", "u::rw u:1002:rw g::r m::- o::-");
+    let for_bob = "u::rw u:1002:rw g::- m::rw o::-";
+    let hidden = "u::rw u:1002:rw g::r m::- o::-";
     w.make("acl/", ALICE, 0o755);
     for name in ["acl/with", "acl/without", "acl/deleted"] {
         w.make(name, ALICE, 0o640);

@@ -37,7 +37,8 @@ fn run_refused(node: &Node, any_of: &[&str]) {
 fn still_works(cluster: &Cluster, name: &str) {
     for (i, len) in [100, 3 << 20].into_iter().enumerate() {
         let pattern = Pattern::new(len, len);
-        let (to, from) = (i % cluster.len(), (i + 1) % cluster.len());
+        let to = i % cluster.len();
+        let from = (i + 1) % cluster.len();
         pattern.write(&cluster.path(to, &format!("{name}{len}"))).expect("write");
         pattern.check(&cluster.path(from, &format!("{name}{len}"))).expect("read");
     }

@@ -49,9 +49,12 @@ fn problem(cluster: &Cluster, node: usize, what: &str) -> Value {
 
 /// Waits until all three commands say that redundancy is full, or all say that it is not. Returns the report of `fsck`.
 fn all_agree(cluster: &Cluster, is_full: bool) -> Value {
-    let (node, hub) = (cluster.node(0), cluster.path(0, "hub"));
+    let node = cluster.node(0);
+    let hub = cluster.path(0, "hub");
     wait::until("status, fsck and why agree", SOON, || {
-        let (status, fsck, why) = (cluster.status(0), node.json(&["fsck"]), node.json(&["why", text(&hub)]));
+        let status = cluster.status(0);
+        let fsck = node.json(&["fsck"]);
+        let why = node.json(&["why", text(&hub)]);
         let redundancy = &status["redundancy"];
         let agree = redundancy["full"] == is_full
             && (fsck["incomplete_chunks"] == 0) == is_full
@@ -117,7 +120,8 @@ fn a_disk_that_dies_is_noticed_and_rebuilt_while_nobody_uses_it() {
 #[test]
 fn a_replaced_node_leaves_no_surplus() {
     let mut cluster = Cluster::start("replaced", 3);
-    let (large, small) = (write(&cluster, 6, 2 * MIB), write(&cluster, 6, 200_000));
+    let large = write(&cluster, 6, 2 * MIB);
+    let small = write(&cluster, 6, 200_000);
     let stored = |cluster: &Cluster| {
         let all: Vec<u64> = (0..3).flat_map(|node| shards(cluster.node(node).data())).collect();
         (all.len(), all.iter().sum::<u64>())
@@ -206,7 +210,9 @@ fn status_says_that_writes_fail_on_full_disks() {
 fn only_a_quota_on_the_cache_is_a_problem_of_the_cluster() {
     const FAIL: &str = r#"hfcache_writes_fail{reason="quota"}"#;
     let cluster = Cluster::start("cache-quota", 1);
-    let (node, hub, own) = (cluster.node(0), cluster.path(0, "hub"), cluster.path(0, "hub/models--a--b"));
+    let node = cluster.node(0);
+    let own = cluster.path(0, "hub/models--a--b");
+    let hub = cluster.path(0, "hub");
     write(&cluster, 1, 2 * MIB);
     fs::create_dir(&own).expect("create a directory");
     node.json(&["quota", "set", text(&own), "--bytes", "0"]);

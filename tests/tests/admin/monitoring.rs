@@ -94,7 +94,8 @@ fn live_view(cluster: &Cluster) {
         terminal.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("start a terminal");
     let mut keys = terminal.stdin.take().expect("the keyboard");
     let mut screen = terminal.stdout.take().expect("the screen");
-    let (mut shown, mut more) = (Vec::new(), [0; 4_096]);
+    let mut shown = Vec::new();
+    let mut more = [0; 4_096];
     while !String::from_utf8_lossy(&shown).contains("acme/tiny") {
         let count = screen.read(&mut more).expect("read the screen");
         assert!(count > 0, "{}", String::from_utf8_lossy(&shown));
@@ -227,7 +228,8 @@ fn the_dashboard_is_complete() {
     let dashboard = dashboard();
     let variables: BTreeSet<&str> =
         list(&dashboard["templating"], "list").iter().map(|variable| text(variable, "name")).collect();
-    let (mut ids, mut places) = (BTreeSet::new(), BTreeSet::new());
+    let mut ids = BTreeSet::new();
+    let mut places = BTreeSet::new();
     for panel in list(&dashboard, "panels") {
         let title = text(panel, "title");
         assert!(ids.insert(panel["id"].as_u64().expect("an ID")), "{title}: another panel has this ID");
@@ -299,7 +301,8 @@ fn catalogue(cluster: &Cluster) {
     let Some(browser) = Browser::start(cluster.lab()) else {
         skip!("chromedriver is not installed");
     };
-    let (folder, node) = (cluster.lab().dir("folder"), cluster.node(0));
+    let folder = cluster.lab().dir("folder");
+    let node = cluster.node(0);
     let card = "---\nlicense: mit\n---\n<img src=x onerror=\"window.isHacked = true\"> A good model.";
     std::fs::write(folder.join("README.md"), card).expect("write a card");
     std::fs::write(folder.join("config.json"), "{}").expect("write a configuration");

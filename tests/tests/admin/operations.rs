@@ -17,7 +17,8 @@ impl World {
     /// if machines can't be simulated here.
     fn new(name: &str, nodes: usize, spare: usize, sizes: &[u64]) -> Option<Self> {
         require!(Namespaces);
-        let (lab, mut network) = (Lab::new(name), Network::new("o"));
+        let lab = Lab::new(name);
+        let mut network = Network::new("o");
         let machine = |n| Machine::new(&lab, &mut network, &format!("node{n}"));
         let machines: Vec<Machine> = (1..=nodes + spare).map(machine).collect();
         machines[0]
@@ -46,7 +47,8 @@ impl World {
     fn write(&mut self, sizes: &[u64]) {
         for len in sizes {
             let seed = self.files.len() as u64 + 1;
-            let (file, pattern) = (format!("/hf/hub/f{seed}"), Pattern::new(seed, *len));
+            let file = format!("/hf/hub/f{seed}");
+            let pattern = Pattern::new(seed, *len);
             pattern.write(&self.machines[0].path(&file)).expect("write");
             self.files.push((file, pattern));
         }
@@ -79,7 +81,8 @@ fn a_node_is_dead() {
 #[test]
 fn a_disk_is_dead() {
     let Some(world) = World::new("dead-disk", 2, 1, &[]) else { return };
-    let (mut world, three) = (world, 2);
+    let mut world = world;
+    let three = 2;
     let token = world.machines[0].ok("hfcache token create");
     world.machines[three].ok(&format!(
         "for disk in /disk1 /disk2; do mkdir $disk; mount -t tmpfs -o mode=700 disk $disk; done; echo {token} | \

@@ -114,7 +114,8 @@ fn two_writers_share_what_is_left(w: &World, two: &Two) {
         file.write_all_at(&part, 0).expect("write");
         file
     };
-    let (first, second) = (open(&two.a, "first"), open(&two.b, "second"));
+    let first = open(&two.a, "first");
+    let second = open(&two.b, "second");
     first.sync_all().expect("the first fits");
     assert_eq!(errno(second.sync_all()), libc::EDQUOT);
     drop((first, second));
@@ -123,7 +124,8 @@ fn two_writers_share_what_is_left(w: &World, two: &Two) {
 }
 
 fn inodes_renames_and_links(w: &World, two: &Two) {
-    let (q, out) = (two.a.join("q"), two.a.join("out"));
+    let q = two.a.join("q");
+    let out = two.a.join("out");
     fs::create_dir(&q).expect("mkdir");
     fs::create_dir(&out).expect("mkdir");
     w.json(1, &["quota", "set", text(&two.b.join("q")), "--bytes", "64KiB", "--inodes", "3"]);

@@ -33,7 +33,8 @@ impl World {
 
     /// A new directory on both nodes, open to all users.
     fn dir(&self, name: &str) -> (PathBuf, PathBuf) {
-        let (a, b) = (self.cluster.path(0, name), self.cluster.path(1, name));
+        let a = self.cluster.path(0, name);
+        let b = self.cluster.path(1, name);
         fs::create_dir(&a).expect("mkdir");
         fs::set_permissions(&a, fs::Permissions::from_mode(0o777)).expect("chmod");
         (a, b)

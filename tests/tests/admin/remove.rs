@@ -108,7 +108,8 @@ fn a_dead_node_is_replaced_and_removed() {
     // Redundancy is restored: any node may fail, old or new.
     for (gone, seed) in [(1, 10), (0, 20)] {
         cluster.node_mut(gone).kill();
-        let (reader, writer) = ((gone + 1) % 3, (gone + 2) % 3);
+        let reader = (gone + 1) % 3;
+        let writer = (gone + 2) % 3;
         check(&cluster, reader, &first);
         let more = files(seed);
         write(&cluster, writer, &more);

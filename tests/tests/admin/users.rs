@@ -181,7 +181,8 @@ fn gated_group(world: &mut World) {
     let (a, b) = world.dir("gate", ALICE, 0o755);
     world.call(0, &["share", "set", text(&a)]);
     ALICE.does(&a, "mkdir gated; echo weights >gated/early");
-    let (gated_a, gated_b) = (a.join("gated"), b.join("gated"));
+    let gated_a = a.join("gated");
+    let gated_b = b.join("gated");
     let said = world.call(0, &["share", "set", text(&gated_a), "--group", "3000"]);
     assert!(said.contains("group 3000") && said.contains("1 of 1"), "{said}");
     ALICE.does(&gated_a, "echo more >late; chmod 666 late; chgrp 1001 late; mkdir -m 777 d; touch d/f");

@@ -102,7 +102,8 @@ fn a_full_disk_is_reported_with_what_is_missing() {
     let [laptop, usb, small] = ["laptop", "usb", "small"].map(|name| dir.join(name));
     put_model(&laptop, Pattern::new(2, 20 << 20));
     let create = |to: &Path| {
-        let (laptop, to) = (text(&laptop).to_owned(), text(to).to_owned());
+        let laptop = text(&laptop).to_owned();
+        let to = text(to).to_owned();
         ["create", "--all", "--cache", &laptop, "-o", &to].map(str::to_owned)
     };
     fs::create_dir(&small).expect("create a mount point");
@@ -130,7 +131,8 @@ fn model() -> Vec<(&'static str, Pattern)> {
 
 /// A cache on a laptop, filled by real clients of two generations from a Hub that is gone then.
 fn laptop(scratch: &Path) -> PathBuf {
-    let (repos, cache) = (scratch.join("repos"), scratch.join("laptop"));
+    let repos = scratch.join("repos");
+    let cache = scratch.join("laptop");
     Hub::put(&repos, MODEL, &model());
     Hub::put(&repos, &format!("datasets/{DATA}"), &[("data/train.csv", Pattern::new(4, 5_000))]);
     let hub = Hub::start(&repos);

@@ -124,7 +124,8 @@ impl Users {
     /// All files in the cache as seen by a node, except locks: inode, size and mtime.
     fn cached(&self, node: usize) -> BTreeMap<PathBuf, (u64, u64, i64, i64)> {
         let root = self.mounts[node].join("home");
-        let (mut found, mut todo) = (BTreeMap::new(), vec![root.clone()]);
+        let mut found = BTreeMap::new();
+        let mut todo = vec![root.clone()];
         while let Some(dir) = todo.pop() {
             for entry in fs::read_dir(&dir).expect("list the cache") {
                 let path = entry.expect("list the cache").path();
@@ -389,7 +390,8 @@ impl Crates {
 
 fn a_crates_download_serves_all_nodes(crates: &Crates) {
     for (which, version) in VERSIONS.iter().enumerate() {
-        let (repo, files) = (FIRST[which], model(100 + 10 * which as u64));
+        let repo = FIRST[which];
+        let files = model(100 + 10 * which as u64);
         hf::check_snapshot(&crates.json(0, version, repo, &[]), &files);
         assert_eq!(crates.sent(repo, &files), [1; 4], "{version}");
         // The same on the other nodes, online and offline, with the other version, and with Python.
@@ -417,7 +419,8 @@ fn a_download_of_python_is_found_by_crates(crates: &Crates) {
 
 fn crates_on_two_nodes_at_once_are_both_right(crates: &Crates) {
     for (which, version) in VERSIONS.iter().enumerate() {
-        let (repo, files) = (AT_ONCE[which], model(120 + 10 * which as u64));
+        let repo = AT_ONCE[which];
+        let files = model(120 + 10 * which as u64);
         let start = crates.scratch.join(format!("start-{version}"));
         let more = ["--start", start.to_str().expect("a UTF-8 path")];
         let children = [0, 1].map(|node| hf::start(crates.command(node, version, repo, &more)));

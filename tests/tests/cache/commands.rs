@@ -37,7 +37,8 @@ impl Clients {
         for (repo, _, seed) in REPOS {
             Hub::put(&repos, repo, &files(seed));
         }
-        let (cache, home) = (scratch.join("cache"), scratch.join("home"));
+        let cache = scratch.join("cache");
+        let home = scratch.join("home");
         let clients = Self { hub: Hub::start(&repos), cache, home };
         for (repo, pins, seed) in REPOS {
             hf::check_snapshot(&clients.with(pins, &clients.cache).fetch(&[repo]), &files(seed));

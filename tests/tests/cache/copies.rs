@@ -68,7 +68,8 @@ fn nothing_is_fetched_again_unless_it_is_damaged() {
     let mut cluster = start("copies");
     let size = write_samples(&cluster.path(0, "data"), SAMPLES) + MODEL.len;
     MODEL.write(&cluster.path(0, "model.safetensors")).expect("write the model");
-    let (model, data) = (cluster.path(READER, "model.safetensors"), cluster.path(READER, "data"));
+    let model = cluster.path(READER, "model.safetensors");
+    let data = cluster.path(READER, "data");
     let job = |cluster: &Cluster| {
         fetched_by(cluster.node(READER), || {
             read(&model, MODEL);
@@ -92,7 +93,8 @@ fn nothing_is_fetched_again_unless_it_is_damaged() {
     cluster.node_mut(READER).start();
     assert_eq!(job(&cluster), MIB + sample(7).len, "after a crash");
 
-    let (node, damaged) = (cluster.node(READER), "hfcache_damaged_copies_total");
+    let node = cluster.node(READER);
+    let damaged = "hfcache_damaged_copies_total";
     assert_eq!(node.metric(damaged) as u64, 2);
     damage(node);
     node.json(&["scrub", "start"]);
@@ -101,7 +103,8 @@ fn nothing_is_fetched_again_unless_it_is_damaged() {
 
     // New content must not come from the old copy, whether the node has seen the change or not.
     cluster.node_mut(READER).stop();
-    let (new_model, new_sample) = (Pattern::new(2, MODEL.len), Pattern::new(3, sample(7).len));
+    let new_model = Pattern::new(2, MODEL.len);
+    let new_sample = Pattern::new(3, sample(7).len);
     for (path, content) in
         [(PathBuf::from("model.safetensors"), new_model), (place(Path::new("data"), 7), new_sample)]
     {
@@ -116,7 +119,8 @@ fn nothing_is_fetched_again_unless_it_is_damaged() {
 #[test]
 fn the_neighbours_of_small_files_arrive_ahead() {
     let cluster = start("neighbours");
-    let (node, size) = (cluster.node(READER), write_samples(&cluster.path(0, "data"), 100));
+    let node = cluster.node(READER);
+    let size = write_samples(&cluster.path(0, "data"), 100);
     let data = node.path("data");
     for number in [41, 3, 77] {
         read(&place(&data, number), sample(number));
@@ -135,8 +139,8 @@ fn administrators_choose_the_disks_and_a_dead_one_only_costs_speed() {
     cluster.node(READER).json(&["config", "set", &format!("copies.dirs={dirs}")]);
     cluster.node_mut(READER).stop();
     cluster.node_mut(READER).start();
-    let (node, models) =
-        (cluster.node(READER), (0..12).map(|seed| (format!("{seed}.bin"), Pattern::new(seed, 8 * MIB))));
+    let node = cluster.node(READER);
+    let models = (0..12).map(|seed| (format!("{seed}.bin"), Pattern::new(seed, 8 * MIB)));
     for (name, content) in models.clone() {
         content.write(&cluster.path(0, &name)).expect("write a model");
     }
@@ -178,7 +182,8 @@ fn shares(node: &Node) -> Vec<Value> {
 
 #[test]
 fn warm_takes_directories_and_standing_orders() {
-    let (mut cluster, mut checks) = (start("warm-orders"), Checks::default());
+    let mut cluster = start("warm-orders");
+    let mut checks = Checks::default();
     let size = ["once", "kept"].map(|dir| {
         let size = write_samples(&cluster.path(0, dir), 150);
         MODEL.write(&cluster.path(0, &format!("{dir}/model.bin"))).expect("write the model");
@@ -191,14 +196,16 @@ fn warm_takes_directories_and_standing_orders() {
         });
         assert_eq!(fetched, 0);
     };
-    let (once, kept) = (cluster.path(0, "once"), cluster.path(0, "kept"));
+    let once = cluster.path(0, "once");
+    let kept = cluster.path(0, "kept");
     checks.run("once", || {
         let warmed = cluster.node(0).json(&["warm", text(&once), "--nodes", cluster.node(READER).name()]);
         assert_eq!((&warmed[0]["bytes"], &warmed[0]["error"]), (&json!(size), &Value::Null));
         has_all(cluster.node(READER), "once");
     });
     checks.run("wrong input", || {
-        let (absent, file) = (once.join("absent"), once.join("model.bin"));
+        let absent = once.join("absent");
+        let file = once.join("model.bin");
         for args in [&["warm", text(&absent)][..], &["warm", "/etc"], &["warm", text(&file), "--keep"]] {
             let (status, _, why) = cluster.node(0).tell(args);
             assert!(status == Some(1) && why.contains(args[1]), "{args:?}: {why}");
@@ -210,7 +217,8 @@ fn warm_takes_directories_and_standing_orders() {
         eventually("all nodes have it", SOON, || shares(cluster.node(0)) == [100; 3]);
         has_all(cluster.node(new), "kept");
 
-        let (node, later) = (cluster.node(new), Pattern::new(5, 3 * MIB));
+        let node = cluster.node(new);
+        let later = Pattern::new(5, 3 * MIB);
         let before = node.metric("hfcache_hot_bytes") as u64;
         later.write(&kept.join("later.bin")).expect("write a file");
         eventually("a later file arrives", SOON, || {

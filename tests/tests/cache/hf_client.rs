@@ -193,7 +193,8 @@ fn one_file_on_all_nodes_at_once(world: &World) {
 }
 
 fn a_new_revision_is_seen_whole(world: &World) {
-    let (a, b) = (world.on(0, Pins::Hub2), world.on(1, Pins::Hub2));
+    let a = world.on(0, Pins::Hub2);
+    let b = world.on(1, Pins::Hub2);
     let before = a.fetch(&[MOVING]);
     let refs = world.at(1, MOVING, "refs/main");
     let read = |path: &Path| fs::read_to_string(path).unwrap_or_else(|why| panic!("refs/main: {why}"));
@@ -233,10 +234,12 @@ fn a_new_revision_is_seen_whole(world: &World) {
 
 fn a_killed_download_is_finished_elsewhere(world: &World) {
     let files = small(50);
-    let (a, b) = (world.on(0, Pins::Hub2), world.on(1, Pins::Hub2));
+    let a = world.on(0, Pins::Hub2);
+    let b = world.on(1, Pins::Hub2);
     world.hub.get("/_pace?bytes=2000000");
     let killed = a.start_fetch(&[KILLED]);
-    let (big, vocab) = (format!("BYTES {KILLED}/model.safetensors"), format!("GET {KILLED}/vocab.txt"));
+    let big = format!("BYTES {KILLED}/model.safetensors");
+    let vocab = format!("GET {KILLED}/vocab.txt");
     eventually("the download is half done", Duration::from_secs(60), || {
         world.hub.count(&big) > 2 << 20 && world.hub.count(&vocab) == 1
     });
@@ -302,7 +305,8 @@ fn blobs_replaced_from_two_nodes_stay_whole(world: &World) {
 }
 
 fn the_command_line_lists_verifies_and_removes(world: &World) {
-    let (a, b) = (world.on(0, Pins::Hub2), world.on(1, Pins::Hub2));
+    let a = world.on(0, Pins::Hub2);
+    let b = world.on(1, Pins::Hub2);
     a.fetch(&[LISTED]);
     let id = format!("model/{LISTED}");
     let listed = |client: &Client| {

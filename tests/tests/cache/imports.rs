@@ -98,7 +98,8 @@ fn the_last_use_is_kept(site: &Site) {
 }
 
 fn three_commands_cross_the_air_gap(site: &Site) {
-    let (root, bob) = (root(site), site.login("bob", 0).job(Pins::Hub2));
+    let root = root(site);
+    let bob = site.login("bob", 0).job(Pins::Hub2);
     site.hub.get("/_move?old=old&new=acme/formats");
     for request in [
         "old --file config.json",

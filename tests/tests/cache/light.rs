@@ -62,7 +62,8 @@ fn light_members_share_files_and_outlive_their_home() {
     checks.run("what one has closed, all others read at once", || {
         fs::create_dir(cluster.path(a, "dir")).expect("mkdir");
         for (round, (from, to)) in [(a, b), (b, 0), (0, a), (b, a)].into_iter().cycle().take(12).enumerate() {
-            let (name, pattern) = (format!("dir/{round}"), Pattern::new(round as u64, 50 << round));
+            let name = format!("dir/{round}");
+            let pattern = Pattern::new(round as u64, 50 << round);
             assert!(!cluster.path(to, &name).exists());
             for name in [name.as_str(), "dir/again"] {
                 write(&cluster.path(from, name), &pattern.bytes());
@@ -72,7 +73,8 @@ fn light_members_share_files_and_outlive_their_home() {
         }
     });
     checks.run("commands", || {
-        let (node, dir) = (cluster.node(a), cluster.path(a, "dir"));
+        let node = cluster.node(a);
+        let dir = cluster.path(a, "dir");
         let dir = dir.to_str().expect("a UTF-8 path");
         for args in [&["why", dir][..], &["top", "--once"], &["trash", "ls"], &["quota", "ls"], &["doctor"]] {
             let (code, out, err) = node.tell(args);
@@ -109,7 +111,8 @@ fn light_members_come_and_go_without_an_administrator() {
     let mut cluster = Cluster::empty(&Arc::new(Lab::new("light-boot")), "", None);
     cluster.grow_to(1);
     write(&cluster.path(0, "file"), b"data");
-    let (token, before) = (cluster.node(0).token(&["--uses", "100"]), settled_epoch(&cluster));
+    let token = cluster.node(0).token(&["--uses", "100"]);
+    let before = settled_epoch(&cluster);
     let [diskless, other] = NAMES.map(|name| cluster.add_node_with(&token, &["--light", "--name", name]));
 
     cluster.node_mut(other).stop();

@@ -37,7 +37,8 @@ fn many_light_members_read_a_model_and_then_cost_little() {
     }
     let files = MODEL.map(|(name, pattern)| (format!("models/one/{name}"), pattern));
     files.iter().for_each(|(name, pattern)| _ = pattern.write(&cluster.path(0, name)).expect("write"));
-    let (alone, before) = (median_write(cluster.node(0), "output/alone"), epoch(&cluster));
+    let alone = median_write(cluster.node(0), "output/alone");
+    let before = epoch(&cluster);
 
     let token = cluster.node(0).token(&["--uses", &members.to_string()]);
     let all = Vec::from_iter((0..members).map(|_| cluster.add_node_with(&token, &["--light"])));

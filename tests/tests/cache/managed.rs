@@ -15,7 +15,8 @@ const SOON: Duration = Duration::from_secs(60);
 
 /// Each seed gives other weights. Some files are empty, and some the same as others.
 fn model(seed: u64) -> [(&'static str, Pattern); 6] {
-    let (weights, empty) = (Pattern::new(100 + seed, 3 << 20), Pattern::new(0, 0));
+    let weights = Pattern::new(100 + seed, 3 << 20);
+    let empty = Pattern::new(0, 0);
     [
         ("README.md", CARD),
         ("config.json", CONFIG),
@@ -44,8 +45,10 @@ fn sent(site: &Site, name: &str) -> u64 {
 
 fn each_generation_loads_from_the_mount(site: &Site) {
     for (pins, name) in GENERATIONS.into_iter().zip(MODELS) {
-        let (repo, files) = (format!("acme/{name}"), files_of(name));
-        let (alice, bob) = (site.login("alice", 1).job(pins), site.login("bob", 2).job(pins));
+        let repo = format!("acme/{name}");
+        let files = files_of(name);
+        let alice = site.login("alice", 1).job(pins);
+        let bob = site.login("bob", 2).job(pins);
         alice.fetches(&format!("{repo} --file config.json"), &files[1..2]);
         assert_eq!(sent(site, name), 0, "only what is asked for is downloaded");
         let snapshot = alice.fetches(&repo, &files);
@@ -80,7 +83,8 @@ fn proxies_and_older_variables_do_not_matter(site: &Site) {
 }
 
 fn no_mistake_changes_a_model(site: &Site) {
-    let (alice, bob) = (site.login("alice", 1).job(Pins::Hub2), site.login("bob", 2).job(Pins::Hub2));
+    let alice = site.login("alice", 1).job(Pins::Hub2);
+    let bob = site.login("bob", 2).job(Pins::Hub2);
     alice.ok("mkdir thesis; head -c 200000 /dev/urandom >thesis/model.bin; hf upload alice/thesis thesis");
     alice.ok("hfcache pin alice/thesis");
     let uploaded = alice.json("python $TESTS/fetch.py alice/thesis");
@@ -190,7 +194,8 @@ fn main_of(site: &Site, name: &str) -> String {
 }
 
 fn a_branch_always_loads(site: &Site) {
-    let (job, mut files) = (site.login("bob", 2).job(Pins::Hub1), files_of("moving"));
+    let job = site.login("bob", 2).job(Pins::Hub1);
+    let mut files = files_of("moving");
     job.fetches("acme/moving", &files);
     let old = main_of(site, "moving");
     files[0].1 = Pattern::new(4, 91);
@@ -207,7 +212,8 @@ fn a_branch_always_loads(site: &Site) {
 }
 
 fn a_pin_holds_a_branch_and_a_dry_run_changes_nothing(site: &Site) {
-    let (root, job) = (site.login("root", 1), site.login("bob", 2).job(Pins::Hub2));
+    let root = site.login("root", 1);
+    let job = site.login("bob", 2).job(Pins::Hub2);
     job.sees("hfcache pull acme/dry --dry-run; test ! -e /hf/hub/models--acme--dry", "3.0 MiB");
     job.ok("hfcache pull acme/dry acme/held");
     job.refused("hfcache pin acme/held --hold", "only root and curators");
@@ -233,7 +239,8 @@ fn a_pin_holds_a_branch_and_a_dry_run_changes_nothing(site: &Site) {
 }
 
 fn the_same_content_is_stored_once_and_stays_private(site: &Site) {
-    let (alice, bob) = (site.login("alice", 1).job(Pins::Hub2), site.login("bob", 2).job(Pins::Hub2));
+    let alice = site.login("alice", 1).job(Pins::Hub2);
+    let bob = site.login("bob", 2).job(Pins::Hub2);
     let chunks = || site.login("root", 2).json("hfcache status --json")["totals"]["chunks"].as_u64();
     alice.fetches("acme/g2", &files_of("g2"));
     let before = chunks();
@@ -261,7 +268,8 @@ const ROWS: &str =
     "python -c 'import datasets; print(datasets.load_dataset(\"acme/rows\", split=\"train\")[0])'";
 
 fn prepared_datasets_are_as_private_as_their_source(site: &Site) {
-    let (root, alice) = (site.login("root", 0), site.login("alice", 1).job(Pins::Data));
+    let root = site.login("root", 0);
+    let alice = site.login("alice", 1).job(Pins::Data);
     root.ok("hfcache pull datasets/acme/rows; hfcache share set /hf/hub/datasets--acme--rows --group lab");
     alice.sees(ROWS, "restricted");
     let bob = site.login("bob", 1).job(Pins::Data);
@@ -322,7 +330,8 @@ fn the_crate_hf_hub_loads_from_the_mount() {
     };
     let Some(site) = Site::new("managed-rust", 1, publish) else { return };
     site.start("--managed --upstream $HUB");
-    let (bob, program) = (site.login("bob", 0).after("eval \"$(hfcache env)\""), hf::hub_user().display());
+    let bob = site.login("bob", 0).after("eval \"$(hfcache env)\"");
+    let program = hf::hub_user().display();
     for (version, option) in [("older", ""), ("newer", "--offline")] {
         // Both would write before they ask for a missing file.
         bob.ok(&format!("hfcache pull acme/{version}"));

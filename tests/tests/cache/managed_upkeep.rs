@@ -31,9 +31,12 @@ fn cached(site: &Site) -> String {
 fn a_shared_directory_is_converted_and_back() {
     let Some(site) = site("convert") else { return };
     site.start("--upstream $HUB");
-    let (root, alice, bob) = (site.login("root", 0), site.login("alice", 0), site.login("bob", 0));
+    let root = site.login("root", 0);
+    let alice = site.login("alice", 0);
+    let bob = site.login("bob", 0);
     let direct = alice.job(Pins::Hub2).after("export HF_ENDPOINT=$HUB");
-    let (good, changed) = (direct.fetches("acme/m0", &model(0)), direct.fetches("acme/m1", &model(1)));
+    let good = direct.fetches("acme/m0", &model(0));
+    let changed = direct.fetches("acme/m1", &model(1));
     let mut checks = Checks::default();
     checks.run("a client on the mount may ask the gateway", || {
         bob.job(Pins::Hub1).after("eval \"$(hfcache env --endpoint)\"").fetches("acme/m2", &model(2));
@@ -84,7 +87,8 @@ fn a_shared_directory_is_converted_and_back() {
 fn without_a_gateway_jobs_fail_at_once_and_say_what_to_do() {
     let Some(site) = site("air-gapped") else { return };
     site.start("--managed");
-    let (root, bob) = (site.login("root", 0), site.login("bob", 0));
+    let root = site.login("root", 0);
+    let bob = site.login("bob", 0);
     for pins in [Pins::Hub0, Pins::Hub1, Pins::Hub2] {
         // Each would wait and try again after most other answers.
         let said =
@@ -126,7 +130,8 @@ fn without_a_gateway_jobs_fail_at_once_and_say_what_to_do() {
 fn the_least_recently_used_download_makes_room() {
     let Some(site) = site("eviction") else { return };
     site.start("--managed --upstream $HUB");
-    let (root, alice) = (site.login("root", 0), site.login("alice", 0).job(Pins::Hub2));
+    let root = site.login("root", 0);
+    let alice = site.login("alice", 0).job(Pins::Hub2);
     root.ok("hfcache quota set /hf/hub --bytes 100MiB; hfcache managed set --evict-above 75 --evict-to 65");
     alice.ok("head -c 10M /dev/urandom >weights; hf upload alice/thesis weights");
     alice.ok("hfcache pull acme/m0 acme/m1 acme/m2 acme/m3 acme/m4 acme/m5; hfcache pin acme/m0");

@@ -17,7 +17,8 @@ fn load(client: &Client) -> Value {
 fn a_real_model_computes_the_same_as_from_a_local_disk() {
     let mut cluster = Cluster::start("real-model", 3);
     let scratch = cluster.lab().dir("client");
-    let (home, local) = (scratch.join("home"), scratch.join("local"));
+    let home = scratch.join("home");
+    let local = scratch.join("local");
     let hub = hf::real_hub();
     let client = |endpoint: &str, cache| Client::at(Pins::Torch, endpoint, cache, &home);
 
@@ -31,7 +32,8 @@ fn a_real_model_computes_the_same_as_from_a_local_disk() {
 
     let mut checks = Checks::default();
     checks.run("from the mount", || assert!(load(&client(&hub, &second).offline()) == wanted));
-    let (endpoint, own) = (format!("http://{}", cluster.node(2).hub()), scratch.join("own"));
+    let endpoint = format!("http://{}", cluster.node(2).hub());
+    let own = scratch.join("own");
     checks.run("from the endpoint", || assert!(load(&client(&endpoint, &own)) == wanted));
     checks.run("through a gateway", || {
         drop(cluster);

@@ -68,7 +68,8 @@ fn a_damaged_local_copy_is_repaired_and_nothing_is_removed() {
     let cluster = Cluster::start("verify", 2);
     let written = write_repo(&cluster.path(0, "hub"), "tiny", &FILES);
     File::open(&written).and_then(|dir| dir.sync_all()).expect("sync");
-    let (node, repo) = (cluster.node(1), cluster.path(1, "hub/models--acme--tiny"));
+    let node = cluster.node(1);
+    let repo = cluster.path(1, "hub/models--acme--tiny");
     let [closed, open, small, short] = FILES.map(|(path, _)| in_snapshot(&repo, path));
     damage(node, &closed, 100_000, b"oops");
     let (pack, start) = node.copy_of(&small);
@@ -119,8 +120,10 @@ fn a_damaged_local_copy_is_repaired_and_nothing_is_removed() {
 fn an_import_survives_the_loss_of_its_machine() {
     let mut cluster = Cluster::start("imports", 3);
     let victim = (cluster.leader() + 1) % 3;
-    let (source, bundle) = (cluster.lab().dir("source"), cluster.lab().root().join("bundle"));
-    let (cache, files) = (cluster.path(victim, "hub"), &FILES[2..]);
+    let source = cluster.lab().dir("source");
+    let bundle = cluster.lab().root().join("bundle");
+    let cache = cluster.path(victim, "hub");
+    let files = &FILES[2..];
     for name in ["copied", "bundled"] {
         write_repo(&source, name, files);
     }
@@ -158,10 +161,13 @@ fn an_import_survives_the_loss_of_its_machine() {
 #[test]
 fn a_configuration_that_cannot_start_is_refused() {
     let mut cluster = Cluster::start("config", 1);
-    let (dir, ip) = (cluster.lab().dir("files"), cluster.node(0).addr().ip());
-    let (absent, nonsense) = (dir.join("absent"), dir.join("nonsense"));
+    let dir = cluster.lab().dir("files");
+    let ip = cluster.node(0).addr().ip();
+    let absent = dir.join("absent");
+    let nonsense = dir.join("nonsense");
     fs::write(&nonsense, "nonsense").expect("write a file");
-    let (absent, nonsense) = (text(&absent), text(&nonsense));
+    let absent = text(&absent);
+    let nonsense = text(&nonsense);
     let listener = TcpListener::bind((ip, 0)).expect("listen");
     let taken = listener.local_addr().expect("an address");
     let upstream = format!("hub.upstream=http://{taken}");

@@ -46,7 +46,8 @@ const MULTI_NODE_MULTI_WRITER: u8 = 5;
 
 /// A field with a string or a message.
 fn field(number: u8, content: impl AsRef<[u8]>) -> Vec<u8> {
-    let (content, mut encoded) = (content.as_ref(), vec![number << 3 | 2]);
+    let content = content.as_ref();
+    let mut encoded = vec![number << 3 | 2];
     let mut len = content.len();
     while len > 127 {
         encoded.push(len as u8 | 128);
@@ -128,7 +129,8 @@ impl Plugin {
 
     /// `pod` is `NAMESPACE/NAME`. The ID of the volume is its attributes.
     fn request(&self, pod: &str, attributes: &str, mode: u8) -> Vec<u8> {
-        let (target, (namespace, name)) = (self.target(pod), pod.split_once('/').expect("a pod"));
+        let target = self.target(pod);
+        let (namespace, name) = pod.split_once('/').expect("a pod");
         fs::create_dir_all(target.parent().expect("a directory")).expect("mkdir");
         let added = "csi.storage.k8s.io/pod";
         let context =
@@ -212,7 +214,8 @@ fn calls_follow_the_specification(plugin: &Plugin) {
 }
 
 fn rules_hold(cluster: &Cluster, plugin: &Plugin, hub: &Hub) {
-    let (read, write) = (MULTI_NODE_READER_ONLY, MULTI_NODE_MULTI_WRITER);
+    let read = MULTI_NODE_READER_ONLY;
+    let write = MULTI_NODE_MULTI_WRITER;
     for dir in ["data/open", "data/closed/inner"] {
         fs::create_dir_all(cluster.path(0, dir)).expect("mkdir");
     }
@@ -258,10 +261,12 @@ fn pods_get_their_volumes() {
     for repo in ["acme/model", "acme/folder", "acme/gated"] {
         Hub::put(&lab.dir("repos"), repo, &MODEL);
     }
-    let (hub, mut cluster) = (Hub::start(&lab.dir("repos")), Cluster::empty(&lab, "", None));
+    let hub = Hub::start(&lab.dir("repos"));
+    let mut cluster = Cluster::empty(&lab, "", None);
     cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);
     cluster.add_node(&["--light"]);
-    let (mut plugin, mut checks) = (Plugin::start(cluster.node(1), &lab.dir("kubelet")), Checks::default());
+    let mut plugin = Plugin::start(cluster.node(1), &lab.dir("kubelet"));
+    let mut checks = Checks::default();
     checks.run("folders", || folders(&cluster, &hub));
     checks.run("calls follow the specification", || calls_follow_the_specification(&plugin));
     checks.run("rules hold", || rules_hold(&cluster, &plugin, &hub));

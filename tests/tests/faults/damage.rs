@@ -276,7 +276,8 @@ fn one_scrub_repairs_ten_thousand_flipped_bits() {
     for _ in 0..10_000 {
         let (shard, _) = &good[random.under(good.len() as u64) as usize];
         let file = File::options().read(true).write(true).open(shard).expect("open a shard");
-        let (at, mut byte) = (random.under(file.metadata().expect("stat").len()), [0]);
+        let at = random.under(file.metadata().expect("stat").len());
+        let mut byte = [0];
         file.read_exact_at(&mut byte, at).expect("read");
         file.write_all_at(&[byte[0] ^ 1 << random.under(8)], at).expect("flip a bit");
     }
@@ -285,7 +286,8 @@ fn one_scrub_repairs_ten_thousand_flipped_bits() {
     println!("  {} of {} shards are damaged", damaged(), good.len());
     thread::scope(|scope| {
         for node in [1, 2] {
-            let (cluster, files) = (&cluster, &files);
+            let cluster = &cluster;
+            let files = &files;
             scope.spawn(move || {
                 for (i, file) in files.iter().enumerate() {
                     file.check(&path(cluster, node, i)).expect("no wrong byte is ever returned");

@@ -32,11 +32,15 @@ fn fill(disk: &Path, name: &str, left: u64) {
 /// Creates small files with large attributes on all nodes at once, and continues after errors. Returns how many were
 /// created and how many were refused.
 fn small_files(cluster: &Cluster, files: u64, limit: Duration) -> (u64, u64) {
-    let (next, made, refused) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
+    let next = AtomicU64::new(0);
+    let made = AtomicU64::new(0);
+    let refused = AtomicU64::new(0);
     let start = Instant::now();
     thread::scope(|scope| {
         for lane in 0..12 {
-            let (next, made, refused) = (&next, &made, &refused);
+            let next = &next;
+            let made = &made;
+            let refused = &refused;
             scope.spawn(move || {
                 while start.elapsed() < limit {
                     let n = next.fetch_add(1, Ordering::Relaxed);

@@ -82,7 +82,8 @@ fn a_restart_reads_no_more_with_more_files_and_still_notices_damage() {
         (0..state.len()).filter(|at| state[*at] == b'f' && state[*at..].starts_with(text)).collect();
     places.into_iter().for_each(|at| state[at] = b'F');
     fs::write(&path, state).expect("damage the state");
-    let (first, second) = (failure(node), failure(node));
+    let first = failure(node);
+    let second = failure(node);
     for said in [&first, &second] {
         assert!(said.contains("state.redb is damaged") && said.contains("join the cluster again"), "{said}");
     }
@@ -128,7 +129,8 @@ fn copy(from: &Path, to: &Path) {
 fn a_voter_with_an_old_data_directory_is_not_counted_until_it_has_caught_up() {
     let mut cluster = Cluster::start("old-disk", 3);
     cluster.wait_healthy();
-    let (data, old) = (cluster.node(1).data().to_owned(), cluster.lab().root().join("old"));
+    let data = cluster.node(1).data().to_owned();
+    let old = cluster.lab().root().join("old");
     cluster.node_mut(1).stop();
     copy(&data, &old);
     cluster.node_mut(1).start();
@@ -165,7 +167,8 @@ fn a_voter_with_an_old_data_directory_is_not_counted_until_it_has_caught_up() {
 #[test]
 fn a_single_node_with_an_old_raft_directory_stops_until_it_is_recovered() {
     let mut cluster = Cluster::start("old-raft", 1);
-    let (raft, old) = (cluster.node(0).data().join("raft"), cluster.lab().root().join("old"));
+    let raft = cluster.node(0).data().join("raft");
+    let old = cluster.lab().root().join("old");
     let node = cluster.node_mut(0);
     fs::write(node.path("before"), "kept").expect("write");
     node.stop();

@@ -47,7 +47,8 @@ impl Program {
         fs::create_dir(&path).expect("mkdir");
         let [out, synced, closed] =
             ["out", "synced", "closed"].map(|name| File::create(path.join(name)).expect(name));
-        let (dir, reader) = (File::open(&path).expect("open"), File::open(path.join("out")).expect("open"));
+        let dir = File::open(&path).expect("open");
+        let reader = File::open(path.join("out")).expect("open");
         synced.write_all_at(b"safe", 0).and_then(|()| synced.sync_all()).expect("write and sync");
         out.write_all_at(&[b'x'; 100], 0).and_then(|()| flush(&out)).expect("write and flush");
         closed.write_all_at(b"closed", 0).and_then(|()| sys::close(closed)).expect("write and close");

@@ -224,8 +224,9 @@ fn change_names(dir: PathBuf, stop: Arc<AtomicBool>) -> thread::JoinHandle<u64> 
     thread::spawn(move || {
         let mut n = 0;
         while !stop.load(Ordering::Relaxed) {
-            let (file, moved, sub) =
-                (dir.join(format!("f{n}")), dir.join(format!("m{n}")), dir.join(format!("d{n}")));
+            let file = dir.join(format!("f{n}"));
+            let moved = dir.join(format!("m{n}"));
+            let sub = dir.join(format!("d{n}"));
             File::create_new(&file).and_then(|mut file| file.write_all(b"x")).expect("create a file");
             fs::rename(&file, &moved).expect("rename it");
             fs::create_dir(&sub).expect("make a directory");
@@ -257,13 +258,16 @@ fn under_kills(name: &str, kills: u64) {
     let mut cluster = Cluster::start_in(&lab, "", 3);
     cluster.node_mut(1).prepare_starts(kills as usize);
     let stop = Arc::new(AtomicBool::new(false));
-    let (in_log, alone) = (cluster.path(1, "in-log"), cluster.path(1, "alone"));
+    let in_log = cluster.path(1, "in-log");
+    let alone = cluster.path(1, "alone");
     fs::create_dir(&in_log).expect("mkdir");
     fs::create_dir(&alone).expect("mkdir");
     let changing: Vec<_> =
         [in_log, alone].into_iter().map(|dir| change_names(dir, Arc::clone(&stop))).collect();
     let appending = append_lines(cluster.path(1, "log"), Arc::clone(&stop));
-    let (fsx, at, seed) = (Fsx::new(&lab.dir("scratch")), cluster.path(1, ""), seed());
+    let fsx = Fsx::new(&lab.dir("scratch"));
+    let at = cluster.path(1, "");
+    let seed = seed();
     let over = Arc::clone(&stop);
     let checking = thread::spawn(move || {
         let mut round = 0;
@@ -304,7 +308,8 @@ fn nothing_fails_during_fifty_kills() {
 /// Reads a file that is already open, again and again.
 fn read_again(file: File, pattern: Pattern, stop: Arc<AtomicBool>) -> thread::JoinHandle<u64> {
     thread::spawn(move || {
-        let (wanted, mut rounds) = (pattern.bytes(), 0);
+        let wanted = pattern.bytes();
+        let mut rounds = 0;
         let mut bytes = vec![0; wanted.len()];
         while !stop.load(Ordering::Relaxed) {
             // Otherwise the kernel would have all of it.
@@ -333,7 +338,8 @@ fn restarts_need_nothing_that_linux_5_10_lacks() {
     let (_, doctor, _) = cluster.node(1).tell(&["doctor"]);
     assert!(doctor.contains("this kernel cannot repeat requests"), "{doctor}");
     cluster.node_mut(1).prepare_starts(7);
-    let (stop, pattern) = (Arc::new(AtomicBool::new(false)), Pattern::new(5, 2 << 20));
+    let stop = Arc::new(AtomicBool::new(false));
+    let pattern = Pattern::new(5, 2 << 20);
     pattern.write(&cluster.path(0, "model")).expect("write");
     let held = File::create(cluster.path(0, "held")).expect("create");
     held.lock().expect("flock");
@@ -405,7 +411,8 @@ fn rolling_upgrade(older: Option<PathBuf>, raises_version: bool) {
         cluster.node_mut(node).install(None);
         cluster.node_mut(node).prepare_starts(1);
     }
-    let (mut locks, mut programs) = (Vec::new(), Vec::new());
+    let mut locks = Vec::new();
+    let mut programs = Vec::new();
     for node in 0..5 {
         let model = File::open(cluster.path(node, "model")).expect("open");
         let reading = read_again(model, pattern, Arc::clone(&stop));
@@ -432,7 +439,8 @@ fn rolling_upgrade(older: Option<PathBuf>, raises_version: bool) {
     }
     stop.store(true, Ordering::Relaxed);
     for (node, (reading, appending)) in programs.into_iter().enumerate() {
-        let (rounds, lines) = (reading.join().expect("reading"), appending.join().expect("appending"));
+        let rounds = reading.join().expect("reading");
+        let lines = appending.join().expect("appending");
         println!("  node {node}: read {rounds} times, appended {lines} lines");
         let log =
             fs::read_to_string(cluster.path((node + 1) % 5, &format!("log{node}"))).expect("read the log");

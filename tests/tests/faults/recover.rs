@@ -68,7 +68,8 @@ fn the_second_of_two_nodes_goes_on_without_the_first() {
 #[test]
 fn an_old_member_is_refused_and_rejoins_with_its_data() {
     let mut cluster = Cluster::start("recover-three", 3);
-    let (small, large) = (files(&[700, 4_000]), files(&[0, 0, 3_000_000, 9 << 20]).split_off(2));
+    let small = files(&[700, 4_000]);
+    let large = files(&[0, 0, 3_000_000, 9 << 20]).split_off(2);
     write(&cluster, 0, &small);
     write(&cluster, 1, &large);
     cluster.wait_healthy();

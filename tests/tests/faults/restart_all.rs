@@ -17,13 +17,15 @@ fn everything_acknowledged_survives_the_death_of_all() {
     let mut cluster = Cluster::start("restart-all", 3);
     let mut acknowledged: Vec<Written> = Vec::new();
     for round in 0..2u64 {
-        let (stop, enough) = (AtomicBool::new(false), Mutex::new(0usize));
+        let stop = AtomicBool::new(false);
+        let enough = Mutex::new(0usize);
         let dirs: Vec<_> = (0..3).map(|n| (n, cluster.path(n, &format!("r{round}n{n}")))).collect();
         let killed = thread::scope(|scope| {
             let writers: Vec<_> = dirs
                 .iter()
                 .map(|(n, dir)| {
-                    let (stop, enough) = (&stop, &enough);
+                    let stop = &stop;
+                    let enough = &enough;
                     scope.spawn(move || {
                         let mut done: Vec<Written> = Vec::new();
                         fs::create_dir(dir).expect("create a writer's directory");

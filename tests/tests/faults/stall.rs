@@ -28,7 +28,8 @@ fn size() -> u64 {
 fn read_along(path: &Path, pattern: Pattern, progress: &AtomicU64) -> Duration {
     let mut longest = Longest::default();
     let mut file = longest.time(|| File::open(path)).unwrap_or_else(|why| panic!("open: {why}"));
-    let (mut buf, mut want) = (vec![0; STEP], vec![0; STEP]);
+    let mut buf = vec![0; STEP];
+    let mut want = vec![0; STEP];
     let mut at = 0;
     loop {
         let n = longest.time(|| file.read(&mut buf)).unwrap_or_else(|why| panic!("read at {at}: {why}"));
@@ -51,16 +52,19 @@ enum Fault {
 }
 
 fn round(cluster: &mut Cluster, number: u64, fault: Fault, victim: usize, role: &str) {
-    let (reader, writer) = ((victim + 1) % 3, (victim + 2) % 3);
+    let reader = (victim + 1) % 3;
+    let writer = (victim + 2) % 3;
     let name = format!("{fault:?} of the {role}").to_lowercase();
     let old = Pattern::new(number, size());
     let new = Pattern::new(number + 100, size());
-    let (old_name, new_name) = (format!("old{number}"), format!("new{number}"));
+    let old_name = format!("old{number}");
+    let new_name = format!("new{number}");
     old.write(&cluster.path(writer, &old_name)).expect("write the file to read");
     let progress = AtomicU64::new(0);
     let start = Instant::now();
     let (read, written) = thread::scope(|scope| {
-        let (from, to) = (cluster.path(reader, &old_name), cluster.path(writer, &new_name));
+        let from = cluster.path(reader, &old_name);
+        let to = cluster.path(writer, &new_name);
         let progress = &progress;
         let read = scope.spawn(move || read_along(&from, old, progress));
         let write = scope.spawn(move || new.write(&to).unwrap_or_else(|why| panic!("write: {why}")));
@@ -126,7 +130,8 @@ fn any_node_may_go_while_a_gibibyte_is_read_and_written() {
 fn a_frozen_node_does_not_stop_the_others() {
     let cluster = Cluster::start("frozen", 3);
     let victim = cluster.leader();
-    let (a, b) = ((victim + 1) % 3, (victim + 2) % 3);
+    let a = (victim + 1) % 3;
+    let b = (victim + 2) % 3;
     let pattern = Pattern::new(1, 200 << 20);
     pattern.write(&cluster.path(a, "before")).expect("write");
     cluster.node(victim).pause();

@@ -65,7 +65,8 @@ fn files(cluster: &Cluster) {
         let head = ask(cluster, node, "HEAD", path, "");
         let mut headers = head.headers;
         assert!(headers.remove("date").is_some());
-        let (etag, size) = (format!("\"{sha256}\""), LARGE.len.to_string());
+        let etag = format!("\"{sha256}\"");
+        let size = LARGE.len.to_string();
         let wanted = [
             ("accept-ranges", "bytes"),
             ("connection", "close"),
@@ -155,7 +156,8 @@ fn encryption(cluster: &mut Cluster) {
     let [used, renewed] = ["used", "renewed"].map(|name| authority.issue(name, address.ip()));
     let [certificate, key] = [&used.certificate, &used.key].map(|path| format!("{path:?}"));
     cluster.configure(2, &[("certificate", &certificate), ("key", &key)]);
-    let (node, url) = (cluster.node(2), format!("https://{address}"));
+    let node = cluster.node(2);
+    let url = format!("https://{address}");
     assert_eq!(node.json(&["env", "--endpoint"])["HF_ENDPOINT"], url);
     // The certificate is valid for two days.
     let (_, said, _) = node.tell(&["status"]);
@@ -300,7 +302,8 @@ fn clients_need_nothing_but_the_endpoint() {
     hf::must_say(&hf::end(hf::start(make)));
     // Somebody downloads everything through the mount of the first node. Then that Hub is gone.
     let hub = Hub::start(&repos);
-    let (cache, home) = (cluster.path(0, "hub"), scratch.join("home"));
+    let cache = cluster.path(0, "hub");
+    let home = scratch.join("home");
     let [old, new] = [Pins::Hub0, Pins::Newest].map(|pins| Client::new(pins, &hub, &cache, &home));
     old.fetch(&[BY_OLD]);
     old.fetch(&["acme/lines", "--type", "dataset"]);

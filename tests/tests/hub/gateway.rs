@@ -141,7 +141,8 @@ fn many_clients_wait_no_longer_than_one(world: &World) {
         });
         began.elapsed().as_secs_f64()
     };
-    let (one, many) = (time("acme/moving", 1), time("acme/many", 12));
+    let one = time("acme/moving", 1);
+    let many = time("acme/many", 12);
     println!("one client: {one:.2} s, 12 clients: {many:.2} s, ratio {:.2}", many / one);
     world.hub.get("/_pace?bytes=0");
 }

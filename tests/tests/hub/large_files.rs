@@ -76,7 +76,8 @@ fn unreliable(server: SocketAddr) -> SocketAddr {
             let client = client.expect("accept a client");
             let server = TcpStream::connect(server).expect("connect to the endpoint");
             let twin = |stream: &TcpStream| stream.try_clone().expect("clone a socket");
-            let (mut from, mut to) = (twin(&client), twin(&server));
+            let mut from = twin(&client);
+            let mut to = twin(&server);
             thread::spawn(move || {
                 let _ = std::io::copy(&mut from, &mut to);
                 let _ = to.shutdown(Shutdown::Write);
@@ -89,7 +90,8 @@ fn unreliable(server: SocketAddr) -> SocketAddr {
 }
 
 fn pass_on(mut server: TcpStream, mut client: TcpStream, left: &AtomicU32) {
-    let (mut buffer, mut passed) = (vec![0; 64 << 10], 0);
+    let mut buffer = vec![0; 64 << 10];
+    let mut passed = 0;
     while let Ok(read @ 1..) = server.read(&mut buffer) {
         passed += read as u64;
         let breaks = |left: u32| left.checked_sub(1);
@@ -116,7 +118,8 @@ const FETCH: [&str; 3] = ["acme/huge", "--http-max", "1048576"];
 /// Also if connections break, with and without TLS.
 #[tokio::test(flavor = "multi_thread")]
 async fn python_clients_load_files_that_are_too_large_for_plain_http() {
-    let (scratch, model) = (tempfile::tempdir().expect("create a directory"), Model::new().await);
+    let scratch = tempfile::tempdir().expect("create a directory");
+    let model = Model::new().await;
     let home = scratch.path();
     let authority = Authority::new(home);
     let made = authority.issue("server", Ipv4Addr::LOCALHOST.into());
@@ -140,7 +143,8 @@ async fn python_clients_load_files_that_are_too_large_for_plain_http() {
 /// Otherwise, the test above would prove nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_refuse_them_over_plain_http() {
-    let (scratch, model) = (tempfile::tempdir().expect("create a directory"), Model::new().await);
+    let scratch = tempfile::tempdir().expect("create a directory");
+    let model = Model::new().await;
     let home = scratch.path();
     let address = model.serve(u64::MAX, TcpAccess::default()).await;
     let client = client(Pins::Newest, &format!("http://{address}"), home);

@@ -95,7 +95,8 @@ impl World {
     fn becomes_idle(&self) {
         wait::until("the nodes are idle", PATIENCE, || {
             let endpoints = || [0, 1].map(|node| endpoint_time(self.cluster.node(node)));
-            let (before, used) = (endpoints(), self.cluster.cpu_during(Duration::from_secs(1)));
+            let before = endpoints();
+            let used = self.cluster.cpu_during(Duration::from_secs(1));
             let is_idle = before == endpoints() && used.iter().all(|ms| *ms < 150.0);
             is_idle.then_some(()).ok_or(format!("they use {used:?} ms per second"))
         });
@@ -182,7 +183,8 @@ fn clients_cannot_take_all_file_descriptors() {
     let mut clients = Vec::from_iter((0..LIMIT).map(|_| client(node.hub(), "/api/models")));
     assert_eq!(status(&mut clients[0]), "200");
     for number in 0..20 {
-        let (content, file) = (Pattern::new(number, SIZE), node.path(&format!("file{number}")));
+        let content = Pattern::new(number, SIZE);
+        let file = node.path(&format!("file{number}"));
         content.write(&file).and_then(|_| content.check(&file)).expect("use the mount");
     }
     // Each gets its turn when those before have left.

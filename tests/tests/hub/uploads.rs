@@ -235,7 +235,8 @@ fn everything_that_a_client_can_do(world: &World) {
 
 fn clients_of_four_generations(world: &World) {
     for pins in [Pins::Newest, Pins::Hub2, Pins::Hub1, Pins::Hub0] {
-        let (name, repo) = (format!("{pins:?}"), format!("acme/by-{pins:?}"));
+        let name = format!("{pins:?}");
+        let repo = format!("acme/by-{pins:?}");
         hf::json(world.client(0, pins, &name).script("push_user.py", &["upload", &repo, world.files()]));
         world.check(&repo, &name);
     }
@@ -243,7 +244,8 @@ fn clients_of_four_generations(world: &World) {
 
 fn clients_without_xet(world: &World) {
     for pins in [Pins::Newest, Pins::Hub0] {
-        let (name, repo) = (format!("lfs-{pins:?}"), format!("acme/lfs-{pins:?}"));
+        let name = format!("lfs-{pins:?}");
+        let repo = format!("acme/lfs-{pins:?}");
         let client = world.client(2, pins, &name).with_env("HF_HUB_DISABLE_XET", "1");
         hf::json(client.script("push_user.py", &["upload", &repo, world.files()]));
         world.check(&repo, &name);

@@ -29,7 +29,9 @@ fn model(name: &str) -> [(&'static str, Pattern); 3] {
 fn only_those_with_access_get_it(site: &Site, name: &str, control: &str) {
     let allow = |tokens: &str| site.hub.get(&format!("/_{control}?repo=acme/{name}&tokens={tokens}"));
     let job = |user| site.login(user, 1).job(Pins::Hub2).after(&format!("export HF_TOKEN=hf_{user}"));
-    let (alice, bob, repo) = (job("alice"), job("bob"), format!("acme/{name}"));
+    let alice = job("alice");
+    let bob = job("bob");
+    let repo = format!("acme/{name}");
     let fetch = format!("python $TESTS/fetch.py {repo}");
     allow("hf_alice,hf_bob");
     allow("hf_alice");
@@ -156,7 +158,8 @@ fn a_branch_moves_with_the_last_of_many_files(site: &Site) {
     let bob = site.login("bob", 1);
     let main = || bob.ok("cat /hf/hub/models--acme--shards/refs/main");
     bob.ok("hfcache pull acme/shards");
-    let (old, names) = (main(), ["1", "2", "3", "4", "5"]);
+    let old = main();
+    let names = ["1", "2", "3", "4", "5"];
     site.hub
         .commit("acme/shards", &names.map(|name| (name, Pattern::new(500 + name.as_bytes()[0] as u64, 9))));
     let newest = || bob.json(&format!("curl -sf {ENDPOINT}/api/models/acme/shards"))["sha"].clone();
@@ -250,7 +253,8 @@ fn large_files_arrive_with_ten_requests_a_minute() {
 fn a_mirror_can_be_the_upstream() {
     let files = model("new");
     let Some(site) = Site::new("olah", 2, |repos| Hub::put(repos, "acme/new", &files)) else { return };
-    let (root, mirror) = (site.login("root", 0).using(Pins::Olah), "127.0.0.1:8090");
+    let root = site.login("root", 0).using(Pins::Olah);
+    let mirror = "127.0.0.1:8090";
     let mut olah = root.start(&format!(
         "exec >olah.log 2>&1 olah-cli --host 127.0.0.1 --port 8090 --mirror-netloc {mirror} --mirror-lfs-netloc {mirror} \
          --hf-scheme http --hf-netloc ${{HUB#http://}} --hf-lfs-netloc ${{HUB#http://}}"

@@ -77,7 +77,8 @@ fn appends_are_whole_as_on_linux_5_10() {
     }
     let path = cluster.path(0, "followed");
     let mut log = File::options().append(true).create(true).open(&path).expect("open");
-    let (mut follower, mut seen) = (File::open(&path).expect("open"), Vec::new());
+    let mut follower = File::open(&path).expect("open");
+    let mut seen = Vec::new();
     for number in 0..50 {
         log.write_all(&record(0, number, 300)).expect("append");
         follower.read_to_end(&mut seen).expect("read on");
@@ -156,7 +157,8 @@ fn append_from_two_nodes(two: &Two) {
 /// Appended data can be read back at once through the same descriptor and on the same node, whatever its offset.
 fn append_is_read_back(two: &Two) {
     let (a, b) = two.both("log");
-    let (mut here, mut there) = (appender(&a), appender(&b));
+    let mut here = appender(&a);
+    let mut there = appender(&b);
     let mut want = Vec::new();
     for i in 0..12u64 {
         let text = record(1, i, 10 + 800 * i as usize);
@@ -520,7 +522,8 @@ fn growth_under_a_reader(two: &Two) {
                     }
                 }
             });
-            let (mut page, mut at) = ([0; 4096], 0);
+            let mut page = [0; 4096];
+            let mut at = 0;
             loop {
                 let is_complete = writer.is_finished();
                 let got = follower.read_at(&mut page, at).expect("read");
@@ -542,7 +545,8 @@ fn nothing_behind_the_end(two: &Two) {
     const PAGE: [u8; 4096] = [b'x'; 4096];
     let (a, b) = two.both("log");
     write(&a, b"x");
-    let (mut log, follower) = (appender(&a), File::open(b).expect("open"));
+    let mut log = appender(&a);
+    let follower = File::open(b).expect("open");
     thread::scope(|scope| {
         let writer = scope.spawn(move || {
             for _ in 0..200 {
@@ -550,7 +554,8 @@ fn nothing_behind_the_end(two: &Two) {
                 log.sync_all().expect("sync");
             }
         });
-        let (mut byte, mut at) = ([0], 1);
+        let mut byte = [0];
+        let mut at = 1;
         while !writer.is_finished() {
             if follower.read_at(&mut byte, at).expect("read") == 1 {
                 assert_eq!(byte, *b"x", "at {at}");

@@ -55,7 +55,8 @@ fn stress_ng() {
     let places = Places::new("stress-ng", Some(Duration::from_secs(1200 + 120 * seconds)));
     let messages = Messages::now();
     let suite = StressNg::find();
-    let (ext4, mount) = (places.ext4("suite"), places.mount("suite"));
+    let ext4 = places.ext4("suite");
+    let mount = places.mount("suite");
     let (native, mount): (verdict::Outcomes, verdict::Outcomes) = never_silent(|| {
         thread::scope(|scope| {
             let native = scope.spawn(|| suite.run_all(&ext4, 1));

@@ -82,7 +82,8 @@ fn what_is_closed_survives_the_program_and_what_is_synced_the_machine() {
 fn others_wait_for_a_directory_of_a_dead_node_and_then_go_on() {
     let mut cluster = Cluster::start("delegations-dead", 3);
     let victim = (cluster.leader() + 1) % 3;
-    let (dir, other) = (cluster.path(victim, "d"), cluster.path((victim + 1) % 3, "d"));
+    let dir = cluster.path(victim, "d");
+    let other = cluster.path((victim + 1) % 3, "d");
     fs::create_dir(&dir).expect("mkdir");
     fs::create_dir(dir.join("sub")).expect("mkdir");
     for n in 0..100 {
@@ -117,7 +118,8 @@ fn others_wait_for_a_directory_of_a_dead_node_and_then_go_on() {
 #[test]
 fn a_busy_node_gets_an_existing_directory_unless_others_use_it() {
     let mut cluster = Cluster::start("delegations-busy", 3);
-    let (dir, other) = (cluster.path(0, "d"), cluster.path(1, "d"));
+    let dir = cluster.path(0, "d");
+    let other = cluster.path(1, "d");
     fs::create_dir(&dir).expect("mkdir");
     let name = |n: u64| dir.join(format!("f{n}"));
     for n in 0..200 {
@@ -156,7 +158,8 @@ fn a_busy_node_gets_an_existing_directory_unless_others_use_it() {
 #[test]
 fn the_kernel_looks_up_directories_only_once_where_its_node_works() {
     let mut cluster = Cluster::start("delegations-names", 3);
-    let (here, there) = (cluster.path(0, "top"), cluster.path(1, "top"));
+    let here = cluster.path(0, "top");
+    let there = cluster.path(1, "top");
     fs::create_dir_all(here.join("a/b")).expect("mkdir");
     File::open(&here).and_then(|dir| dir.sync_all()).expect("fsync of a directory");
     let lookups = |cluster: &Cluster| -> u64 {
@@ -174,7 +177,8 @@ fn the_kernel_looks_up_directories_only_once_where_its_node_works() {
 
     // Another node can change these names all the same.
     for round in 0..10 {
-        let (old, new) = (format!("a{}", "a".repeat(round)), format!("a{}", "a".repeat(round + 1)));
+        let old = format!("a{}", "a".repeat(round));
+        let new = format!("a{}", "a".repeat(round + 1));
         assert!(here.join(&old).join("b/f1").exists());
         fs::rename(there.join(&old), there.join(&new)).expect("rename on another node");
         assert!(!here.join(&old).exists() && here.join(&new).join("b/f1").exists());
@@ -189,7 +193,8 @@ fn the_kernel_looks_up_directories_only_once_where_its_node_works() {
 fn an_old_tree_is_deleted_with_few_log_entries() {
     const DIRS: usize = 400;
     let mut cluster = Cluster::start("delegations-tree", 3);
-    let (tree, other) = (cluster.path(0, "top/tree"), cluster.path(1, "top/tree"));
+    let other = cluster.path(1, "top/tree");
+    let tree = cluster.path(0, "top/tree");
     for dir in 0..DIRS {
         let dir = tree.join(format!("{}/{dir}", dir % 20));
         fs::create_dir_all(&dir).expect("mkdir");
@@ -213,7 +218,8 @@ fn an_old_tree_is_deleted_with_few_log_entries() {
 #[test]
 fn small_files_can_be_written_again_before_they_are_recorded() {
     let mut cluster = Cluster::start("delegations-again", 3);
-    let (dir, other) = (cluster.path(0, "d"), cluster.path(1, "d"));
+    let dir = cluster.path(0, "d");
+    let other = cluster.path(1, "d");
     fs::create_dir(&dir).expect("mkdir");
     let version = |n: u64, round: u64| Pattern::new(2 * n + round, 3_000 + 500 * n);
     for n in 0..20 {
@@ -233,7 +239,8 @@ fn small_files_can_be_written_again_before_they_are_recorded() {
 fn other_kernels_show_nothing_old_of_a_directory_that_was_just_delegated() {
     let mut cluster = Cluster::start("delegations-cached", 3);
     for round in 0..5 {
-        let (dir, other) = (cluster.path(0, &format!("d{round}")), cluster.path(1, &format!("d{round}")));
+        let dir = cluster.path(0, &format!("d{round}"));
+        let other = cluster.path(1, &format!("d{round}"));
         // On a third node, so that the other kernel may cache the names, and the first node has no reason to leave them alone.
         let third = cluster.path(2, &format!("d{round}"));
         fs::create_dir(&third).expect("mkdir");

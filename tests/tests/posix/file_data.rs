@@ -141,7 +141,8 @@ fn big_file(two: &Two) {
     for i in 0..300u64 {
         let at = if i % 3 == 0 { (i % 9) * (16 << 20) } else { i * 524_287 };
         let at = at.saturating_sub(700).min(pattern.len - 2_000);
-        let (mut got, mut want) = (vec![0; 2_000], vec![0; 2_000]);
+        let mut got = vec![0; 2_000];
+        let mut want = vec![0; 2_000];
         file.read_exact_at(&mut got, at).expect("read somewhere");
         pattern.fill(at, &mut want);
         assert!(got == want, "bytes at {at}");
@@ -226,7 +227,8 @@ fn map_read(two: &Two) {
         // Threads fault in distant pages at once, like many ranks do.
         thread::scope(|scope| {
             for part in 0..8 {
-                let (map, want) = (&map[..], &want[..]);
+                let map = &map[..];
+                let want = &want[..];
                 scope.spawn(move || {
                     for page in (part..want.len() / 4_096).step_by(8) {
                         let at = page * 4_096;

@@ -13,7 +13,8 @@ pub fn holes_are_found(two: &Two) {
     let (a, b) = two.both("sparse");
     let file = File::create_new(&a).expect("create");
     file.set_len(64 << 20).expect("grow");
-    let (one, two_) = (4 << 20, 40 << 20);
+    let one = 4 << 20;
+    let two_ = 40 << 20;
     for at in [one, two_] {
         file.write_all_at(&[7; 1 << 20], at as u64).expect("write");
     }
@@ -107,7 +108,8 @@ pub fn zero_range(two: &Two) {
 /// Makes zeros in a file and in `want`, and compares them here and on another node.
 fn zero(mut file: &File, mode: i32, (from, len): (i64, i64), want: &mut [u8], elsewhere: &Path) {
     sys::fallocate(file, mode, from, len).expect("zero");
-    let (from, end) = ((from as usize).min(want.len()), ((from + len) as usize).min(want.len()));
+    let end = ((from + len) as usize).min(want.len());
+    let from = (from as usize).min(want.len());
     want[from..end].fill(0);
     let mut seen = Vec::new();
     file.seek(SeekFrom::Start(0)).expect("seek");

@@ -63,7 +63,8 @@ fn a_large_directory_is_listed_with_stable_cookies_on_every_node() {
     cluster.wait_healthy();
     measure::record("large-dir", "a node joins and is healthy after", start.elapsed().as_secs_f64(), "s");
     let there = cluster.path(other, "large");
-    let (before, rows) = (listed(&made, "listed, first node"), listed(&there, "listed, new node"));
+    let before = listed(&made, "listed, first node");
+    let rows = listed(&there, "listed, new node");
     assert_eq!(rows.len() as u64, names);
     assert!(before == rows, "the same names, inodes and cookies, in the same order, on both");
     assert_eq!(fs::metadata(&there).expect("stat").len(), names);

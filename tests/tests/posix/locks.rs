@@ -38,7 +38,8 @@ impl Three {
 
 /// One process on each of two nodes, with the same new file open as `f`.
 fn two(three: &Three, name: &str) -> (Agent, Agent) {
-    let (mut a, mut b) = (agent(), agent());
+    let mut a = agent();
+    let mut b = agent();
     a.ok(&format!("open f {} create", three.path(0, name).display()));
     b.ok(&format!("open f {} create", three.path(1, name).display()));
     (a, b)
@@ -340,7 +341,8 @@ fn contended_polls(three: &Three, name: &str) {
     let start = Instant::now();
     thread::scope(|scope| {
         for node in [1, 2, 1, 2] {
-            let (polls, path) = (&polls, three.path(node, name));
+            let polls = &polls;
+            let path = three.path(node, name);
             scope.spawn(move || {
                 for _ in 0..250 {
                     let file = File::options().read(true).write(true).open(&path).expect("open");
@@ -394,7 +396,8 @@ fn counter_under_lock(three: &Three, name: &str) {
 }
 
 fn many_locks(three: &Three, name: &str) {
-    let (mut a, mut b) = (agent(), agent());
+    let mut a = agent();
+    let mut b = agent();
     for i in 0..200 {
         a.ok(&format!("open f{i} {} create", three.path(0, &format!("{name}{i}")).display()));
         a.ok(&format!("flock f{i} ex nb"));
@@ -434,7 +437,8 @@ fn holder_node_killed(cluster: &mut Cluster, three: &Three) {
 fn leader_killed(cluster: &mut Cluster, three: &Three) {
     let leader = cluster.leader();
     let [holder, other] = [1, 2].map(|i| (leader + i) % 3);
-    let (mut a, mut b) = (agent(), agent());
+    let mut a = agent();
+    let mut b = agent();
     a.ok(&format!("open f {} create", three.path(holder, "leader").display()));
     b.ok(&format!("open f {} create", three.path(other, "leader").display()));
     a.ok("flock f ex");

@@ -42,7 +42,8 @@ impl Bench {
 
     /// Does something with all files, which may cost `most` log entries for each.
     fn step(&mut self, what: &str, most: f64, work: impl FnOnce()) {
-        let (before, start) = (self.applied(), Instant::now());
+        let before = self.applied();
+        let start = Instant::now();
         work();
         let seconds = start.elapsed().as_secs_f64();
         let each = (self.applied() - before) as f64 / self.files as f64;
@@ -91,7 +92,8 @@ fn install_packages(dir: &Path, files: u64) {
 
 /// What `huggingface_hub` does for each file of a snapshot.
 fn download(repo: &Path, files: u64) {
-    let (blobs, snapshot) = (repo.join("blobs"), repo.join("snapshots/main"));
+    let blobs = repo.join("blobs");
+    let snapshot = repo.join("snapshots/main");
     fs::create_dir_all(&blobs).expect("mkdir");
     fs::create_dir_all(&snapshot).expect("mkdir");
     for n in 0..files {
@@ -106,7 +108,8 @@ fn download(repo: &Path, files: u64) {
 fn small_files_cost_few_log_entries() {
     let files = setting("HFCACHE_SMALL_FILES", 50);
     let cluster = Cluster::start("log-entries", 3);
-    let (local, mount) = (cluster.lab().dir("source"), cluster.path(0, "files"));
+    let local = cluster.lab().dir("source");
+    let mount = cluster.path(0, "files");
     fs::create_dir(&mount).expect("mkdir");
     let shared = cluster.path(0, "hub");
     let mut bench = Bench { cluster, files, too_many: Vec::new() };

@@ -121,7 +121,8 @@ fn rename_directory(two: &Two) {
 }
 
 fn rename_flags(two: &Two) {
-    let ((x_a, x_b), (y_a, y_b)) = (two.both("x"), two.both("y"));
+    let (x_a, x_b) = two.both("x");
+    let (y_a, y_b) = two.both("y");
     write(&x_a, b"x");
     write(&y_a, b"y");
     assert_eq!(errno(sys::rename_with(&x_a, &y_a, libc::RENAME_NOREPLACE)), libc::EEXIST);
@@ -157,10 +158,14 @@ fn never_stale(two: &Two) {
     write(&a, b"0");
     symlink("0", two.a.join("link")).expect("symlink");
     thread::scope(|scope| {
-        let (written, looks, a, is_enough) = (&written, &looks, &a, &is_enough);
+        let written = &written;
+        let looks = &looks;
+        let a = &a;
+        let is_enough = &is_enough;
         scope.spawn(move || {
             for i in 1.. {
-                let (part, link) = (two.a.join("part"), two.a.join("link.part"));
+                let part = two.a.join("part");
+                let link = two.a.join("link.part");
                 write(&part, i.to_string().as_bytes());
                 symlink(i.to_string(), &link).expect("symlink");
                 File::create_new(two.a.join(format!("name{i}"))).expect("create");
@@ -295,7 +300,8 @@ fn symlinks(two: &Two) {
 }
 
 fn hard_links(two: &Two) {
-    let ((a, _), (link_a, link_b)) = (two.both("f"), two.both("g"));
+    let (a, _) = two.both("f");
+    let (link_a, link_b) = two.both("g");
     write(&a, b"one file");
     fs::hard_link(&a, &link_a).expect("link");
     assert_eq!((stat(&link_b).nlink(), stat(&link_b).ino()), (2, stat(&a).ino()));

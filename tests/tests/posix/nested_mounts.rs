@@ -64,7 +64,8 @@ fn change(place: &Place, dir: &str, round: u32) {
     let tops = [&place.here, &place.there];
     for (n, top) in tops.into_iter().enumerate() {
         for part in ["", dir] {
-            let (new, old) = (format!("new-{n}-{round}"), Path::new(part).join(format!("old-{n}")));
+            let new = format!("new-{n}-{round}");
+            let old = Path::new(part).join(format!("old-{n}"));
             let new = top.join(part).join(new);
             fs::write(&new, "x").expect("write");
             fs::rename(&new, top.join(&old)).expect("rename");

@@ -100,9 +100,10 @@ fn files_that_nobody_changes_are_read_without_the_node() {
     // The next process knows what the kernel has open, however the last one has ended.
     for is_planned in [false, true] {
         let file = open_passed(&cluster, 1, &names[0], &newer);
-        match is_planned {
-            true => cluster.node_mut(1).make_way(),
-            false => cluster.node_mut(1).kill(),
+        if is_planned {
+            cluster.node_mut(1).make_way()
+        } else {
+            cluster.node_mut(1).kill()
         }
         let mut bytes = vec![0; SIZE as usize];
         sys::drop_cached(&file).expect("drop cached pages");
@@ -121,7 +122,8 @@ const BLOB: &str = "blobs/blob";
 
 /// A cluster of two nodes with a blob. The second one has no vote.
 fn with_blob(name: &str) -> (Cluster, Pattern) {
-    let (cluster, content) = (Cluster::start(name, 2), Pattern::new(1, SIZE));
+    let cluster = Cluster::start(name, 2);
+    let content = Pattern::new(1, SIZE);
     fs::create_dir(cluster.path(0, "blobs")).expect("mkdir");
     content.write(&cluster.path(0, BLOB)).expect("write");
     (cluster, content)

@@ -44,7 +44,8 @@ fn once_after_a_change(two: &Two) {
     let (a, b) = two.both("f");
     for round in 0..3u8 {
         write(&a, &vec![round; 100_000]);
-        let (before, changed) = (atime(&b), others(&b));
+        let before = atime(&b);
+        let changed = others(&b);
         assert!(before <= changed[1], "round {round}");
         assert_eq!(read(&b), vec![round; 100_000]);
         let first = atime(&b);
@@ -87,7 +88,8 @@ fn directories_and_links(two: &Two) {
     fs::create_dir(&a).expect("mkdir");
     write(&a.join("f"), b"");
     symlink("f", a.join("link")).expect("symlink");
-    let (dir, link) = (atime(&b), atime(&b.join("link")));
+    let dir = atime(&b);
+    let link = atime(&b.join("link"));
     assert_eq!(two::names(&b), ["f", "link"]);
     assert_eq!(fs::read_link(b.join("link")).expect("readlink"), Path::new("f"));
     assert!(atime(&b) > dir && atime(&b.join("link")) > link);

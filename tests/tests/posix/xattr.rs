@@ -402,7 +402,8 @@ fn decides_on_every_node(two: &Two) {
     let (a, b) = two.both("f");
     write(&a, b"for some\n");
     chmod(&a, 0o640);
-    let (open, shut) = (acl("u::rw u:1002:r g::- m::r o::-"), acl("u::rw u:1002:- g::r m::r o::-"));
+    let open = acl("u::rw u:1002:r g::- m::r o::-");
+    let shut = acl("u::rw u:1002:- g::r m::r o::-");
     for round in 0..12 {
         // The other node has just used the old permissions.
         set(&a, ACCESS, &open);
@@ -491,7 +492,8 @@ fn copied(two: &Two) {
     let (from, from_b) = two.both("from");
     fs::create_dir(&from).expect("mkdir");
     write(&from.join("f"), b"bytes");
-    let (list, default) = (acl("u::rw u:1002:r g::r m::r o::-"), acl("u::rwx u:1002:rx g::rx m::rx o::-"));
+    let list = acl("u::rw u:1002:r g::r m::r o::-");
+    let default = acl("u::rwx u:1002:rx g::rx m::rx o::-");
     set(&from.join("f"), ACCESS, &list);
     set(&from.join("f"), "user.note", b"kept");
     set(&from, DEFAULT, &default);

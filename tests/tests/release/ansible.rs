@@ -59,7 +59,8 @@ impl World {
 #[ignore = "nightly hosts: boots three hosts with their own Debian"]
 fn a_cluster_is_run_with_ansible() {
     require!(Debian);
-    let (lab, mut network) = (Lab::with_patience("ansible", debian::PATIENCE), Network::new("a"));
+    let lab = Lab::with_patience("ansible", debian::PATIENCE);
+    let mut network = Network::new("a");
     let (_, release) = release(&lab);
     let hosts: Vec<Machine> =
         (1..=3).map(|n| Machine::with_debian(&lab, &mut network, &format!("node{n}"))).collect();
@@ -83,9 +84,13 @@ fn a_cluster_is_run_with_ansible() {
 fn removing_a_host_deletes_nothing_through_a_mount() {
     require!(Root);
     let mut cluster = Cluster::start("ansible-mounts", 1);
-    let (lab, mount) = (cluster.lab().clone(), cluster.node(0).mount());
-    let (data, disk, other) = (lab.dir("data (1)"), lab.dir("disk"), lab.dir("other"));
-    let (below_data, below_disk) = (data.join("backups"), disk.join("shards/more"));
+    let lab = cluster.lab().clone();
+    let mount = cluster.node(0).mount();
+    let data = lab.dir("data (1)");
+    let disk = lab.dir("disk");
+    let other = lab.dir("other");
+    let below_data = data.join("backups");
+    let below_disk = disk.join("shards/more");
     for dir in [&below_data, &below_disk] {
         fs::create_dir_all(dir).expect("mkdir");
     }
@@ -126,13 +131,15 @@ fn all_variables_are_described() {
         let path = binary::workspace().join("deploy/ansible/roles/hfcache").join(file);
         fs::read_to_string(path).expect("read a file of the role")
     };
-    let (defaults, specs) = (read("defaults/main.yml"), read("meta/argument_specs.yml"));
+    let defaults = read("defaults/main.yml");
+    let specs = read("meta/argument_specs.yml");
     let defaults: BTreeMap<&str, &str> = defaults
         .lines()
         .filter(|line| line.starts_with("hfcache_"))
         .filter_map(|line| line.split_once(": "))
         .collect();
-    let (mut described, mut name) = (BTreeMap::new(), "");
+    let mut described = BTreeMap::new();
+    let mut name = "";
     for line in specs.lines() {
         let text = line.trim_start();
         match (line.len() - text.len(), text.strip_prefix("default: ")) {

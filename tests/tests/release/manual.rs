@@ -24,7 +24,8 @@ impl World {
     /// `None` if machines can't be simulated here.
     fn new(name: &str, machines: usize, start: fn(&Lab, &mut Network, &str) -> Machine) -> Option<Self> {
         require!(Namespaces);
-        let (lab, mut network) = (Lab::new(name), Network::new("d"));
+        let lab = Lab::new(name);
+        let mut network = Network::new("d");
         let machine = |n| start(&lab, &mut network, &format!("node{n}"));
         let machines: Vec<Machine> = (1..=machines).map(machine).collect();
         for machine in &machines {

@@ -61,7 +61,8 @@ fn fill(machine: &Machine) {
 
 /// Everything about a tree that has to be kept, except for the times of reads.
 fn describe(root: &Path) -> BTreeMap<PathBuf, String> {
-    let (mut found, mut todo) = (BTreeMap::new(), vec![PathBuf::new()]);
+    let mut found = BTreeMap::new();
+    let mut todo = vec![PathBuf::new()];
     while let Some(name) = todo.pop() {
         let path = root.join(&name);
         let is = fs::symlink_metadata(&path).expect("stat");
@@ -100,7 +101,8 @@ fn settings(machine: &Machine) -> Vec<Vec<String>> {
 fn a_cluster_with_data_format_2_is_migrated() {
     require!(Namespaces);
     let old = std::env::var_os("HFCACHE_FORMAT_2").expect("HFCACHE_FORMAT_2 names the old program");
-    let (lab, mut network) = (Lab::new("migration"), Network::new("m"));
+    let lab = Lab::new("migration");
+    let mut network = Network::new("m");
     let machines = ["node1", "node2"].map(|name| Machine::new(&lab, &mut network, name));
     let [one, two] = &machines;
     let follow = |heading: &str| Procedure::section(PAGE, heading).follow(&[("node1", one), ("node2", two)]);
@@ -113,7 +115,8 @@ fn a_cluster_with_data_format_2_is_migrated() {
     two.ok(&format!("hfcache node join {token} {DATA} --mount /hf --no-run; systemctl start hfcache"));
     eventually("the old cluster is healthy", SOON, || one.sh("hfcache status").status.success());
     fill(one);
-    let (tree, limits) = (describe(&two.path("/hf/")), settings(one));
+    let tree = describe(&two.path("/hf/"));
+    let limits = settings(one);
     let counts: Vec<usize> = limits.iter().map(Vec::len).collect();
     assert_eq!((tree.len(), counts), (22, vec![3, 4, 2, 1]), "{tree:#?}\n{limits:#?}");
     // On the same node, because it records its reads late.

@@ -85,7 +85,8 @@ fn whole_life(world: &World, host: &Machine, kind: &Kind) {
 #[ignore = "nightly hosts: boots hosts with their own Debian"]
 fn packages_leave_only_data() {
     require!(Debian);
-    let (lab, mut network) = (Lab::with_patience("packages", debian::PATIENCE), Network::new("p"));
+    let lab = Lab::with_patience("packages", debian::PATIENCE);
+    let mut network = Network::new("p");
     let world = World { packages: release(&lab).0, page: Page::read("docs/packages.md") };
     for (name, kind) in [("deb", &DEB), ("rpm", &RPM), ("archive", &ARCHIVE)] {
         whole_life(&world, &world.host(&lab, &mut network, name, kind), kind);
@@ -106,7 +107,8 @@ fn boot_again(world: &World, host: &mut Machine) {
 #[ignore = "nightly hosts: boots hosts with their own Debian"]
 fn hosts_can_boot_from_an_image() {
     require!(Debian);
-    let (lab, mut network) = (Lab::with_patience("image", debian::PATIENCE), Network::new("i"));
+    let lab = Lab::with_patience("image", debian::PATIENCE);
+    let mut network = Network::new("i");
     let world = World { packages: release(&lab).0, page: Page::read("docs/packages.md") };
 
     // This host keeps its data disk.
@@ -143,7 +145,8 @@ fn hosts_can_boot_from_an_image() {
 #[ignore = "nightly hosts: boots hosts with their own Debian"]
 fn systemd_watches_nodes() {
     require!(Debian);
-    let (lab, mut network) = (Lab::with_patience("watchdog", debian::PATIENCE), Network::new("w"));
+    let lab = Lab::with_patience("watchdog", debian::PATIENCE);
+    let mut network = Network::new("w");
     let world = World { packages: release(&lab).0, page: Page::read("docs/packages.md") };
     let [first, second] = ["first", "second"].map(|name| world.host(&lab, &mut network, name, &DEB));
     for host in [&first, &second] {

@@ -70,7 +70,8 @@ POST /api/uploads/models--org--model.1.1.00/v1/shards"#;
 /// Writes `org/model` into a cache, like a client.
 fn put_repository(cache: &Path, kind: &str) {
     let repo = cache.join(format!("{kind}s--org--model"));
-    let (snapshot, blob) = (repo.join("snapshots").join(COMMIT), WEIGHTS.sha256());
+    let snapshot = repo.join("snapshots").join(COMMIT);
+    let blob = WEIGHTS.sha256();
     for dir in [repo.join("refs"), repo.join("blobs"), repo.join("trees"), snapshot.join("dir")] {
         fs::create_dir_all(dir).expect("create a directory of the cache");
     }
@@ -182,7 +183,8 @@ fn what_the_release_has_stored_opens_whole() {
         let found = fs::metadata(path).expect("stat");
         (found.mode(), found.uid(), found.gid(), found.mtime(), found.mtime_nsec())
     };
-    let (set, had) = (settings(&cluster), files.each_ref().map(|(name, _)| attributes(&old.path(name))));
+    let set = settings(&cluster);
+    let had = files.each_ref().map(|(name, _)| attributes(&old.path(name)));
 
     cluster.stop_all();
     (0..3).for_each(|node| cluster.node_mut(node).install(None));

@@ -79,9 +79,10 @@ fn documented() -> Fields {
         } else if ["command", "status"].contains(&first) {
             of_table.clear();
         } else {
-            let (commands, fields) = match of_table.is_empty() {
-                true => (quoted(first).map(str::to_owned).collect(), rest),
-                false => (of_table.clone(), first),
+            let (commands, fields) = if of_table.is_empty() {
+                (quoted(first).map(str::to_owned).collect(), rest)
+            } else {
+                (of_table.clone(), first)
             };
             for command in commands {
                 found.entry(command).or_default().extend(quoted(fields).map(str::to_owned));
@@ -295,7 +296,8 @@ fn commands_print_the_documented_fields() {
     let mut world = World { documented: documented(), seen: BTreeMap::new() };
     // First, because only one lab exists at a time.
     downloads(&mut world);
-    let (lab, mut network) = (Lab::new("scripts"), Network::new("f"));
+    let lab = Lab::new("scripts");
+    let mut network = Network::new("f");
     let [one, two, light] = ["node1", "node2", "light"].map(|name| Machine::new(&lab, &mut network, name));
     let usual = "--data /var/lib/hfcache --mount /hf --no-run";
     world.run(&one, &[("node init", usual)]);

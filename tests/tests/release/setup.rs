@@ -89,7 +89,8 @@ fn a_wrong_address_is_refused_before_anything_is_made(world: &mut World) {
 }
 
 fn a_node_joins_where_it_reaches_the_others(world: &mut World) {
-    let (one, two) = (&world.one, &world.two);
+    let one = &world.one;
+    let two = &world.two;
     let members = || status(one)["nodes"].as_array().map_or(0, Vec::len);
     refused(two, &format!("{} --listen 10.88.0.99:7946", world.join), &["not an address of this machine"]);
     refused(two, &format!("{} --listen 127.0.0.1:7946", world.join), &["cannot reach 127.0.0.1"]);
@@ -105,7 +106,8 @@ fn a_node_joins_where_it_reaches_the_others(world: &mut World) {
 }
 
 fn a_second_user_can_use_what_the_first_one_has_downloaded(world: &mut World) {
-    let (one, two) = (&world.one, &world.two);
+    let one = &world.one;
+    let two = &world.two;
     for cache in ["hub", "datasets", "assets"] {
         one.ok(&format!(
             "{ALICE} sh -euc 'umask 077; mkdir -p /hf/{cache}/repo/blobs; echo bytes >/hf/{cache}/repo/blobs/b'"
@@ -151,7 +153,8 @@ fn processes_have_the_name_of_the_program(world: &mut World) {
 
 /// While other nodes are away, a node reports which ones it is waiting for.
 fn a_node_that_waits_for_a_quorum_says_for_whom(world: &mut World) {
-    let (one, two) = (&world.one, &world.two);
+    let one = &world.one;
+    let two = &world.two;
     one.ok("systemctl stop hfcache");
     two.ok("systemctl stop hfcache");
     let systemd = two.var().join("notify");

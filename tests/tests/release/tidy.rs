@@ -38,7 +38,8 @@ fn files(extensions: &[&str]) -> Vec<PathBuf> {
     let mut todo = vec![workspace().to_owned()];
     while let Some(dir) = todo.pop() {
         for entry in fs::read_dir(&dir).expect("list a directory").map(|e| e.expect("list a directory")) {
-            let (path, name) = (entry.path(), entry.file_name());
+            let path = entry.path();
+            let name = entry.file_name();
             let name = name.to_string_lossy();
             if entry.file_type().expect("get the type of an entry").is_dir() {
                 if name != "target" && name != "__pycache__" && (!name.starts_with('.') || name == ".ci") {
@@ -173,7 +174,8 @@ fn paths(source: &str) -> Vec<String> {
     let mut found: Vec<String> =
         code.split(|c: char| !c.is_alphanumeric() && !"_:".contains(c)).map(str::to_owned).collect();
     for tree in code.split("use ").skip(1).filter_map(|rest| rest.split(';').next()) {
-        let (mut prefixes, mut path) = (vec![String::new()], String::new());
+        let mut prefixes = vec![String::new()];
+        let mut path = String::new();
         for c in tree.chars().filter(|c| !c.is_whitespace()) {
             match c {
                 '{' => prefixes.push(path.clone()),
@@ -226,7 +228,8 @@ fn imports(modules: &BTreeMap<String, String>) -> Imports<'_> {
 /// Sets of modules that import each other, directly or through others.
 fn cycles<'a>(imports: &Imports<'a>) -> BTreeSet<BTreeSet<&'a str>> {
     let reach = |from: &&'a str| {
-        let (mut seen, mut todo) = (BTreeSet::new(), vec![*from]);
+        let mut seen = BTreeSet::new();
+        let mut todo = vec![*from];
         while let Some(module) = todo.pop() {
             todo.extend(imports.get(module).into_iter().flatten().filter(|next| seen.insert(**next)));
         }
@@ -283,7 +286,8 @@ fn there_are_no_import_cycles() {
 
 #[test]
 fn only_the_command_line_imports_the_command_line() {
-    let (modules, is_cli) = (modules("node"), |module: &str| module == "cli" || is_below(module, "cli"));
+    let modules = modules("node");
+    let is_cli = |module: &str| module == "cli" || is_below(module, "cli");
     let imports = imports(&modules);
     assert!(imports["cli::diagnose::status"].contains("cli::client"));
     let outside = imports.iter().filter(|(from, _)| !is_cli(from));
@@ -315,7 +319,8 @@ fn import_cycles_would_be_found() {
         let modules = files.iter().map(|(module, source)| ((*module).into(), (*source).into())).collect();
         forbidden_cycles(&imports(&modules)).len()
     };
-    let (a, b) = (("a", "use crate::{b::{self, X}, c};"), ("b", "fn f() { super::a::g() }"));
+    let a = ("a", "use crate::{b::{self, X}, c};");
+    let b = ("b", "fn f() { super::a::g() }");
     assert_eq!(found(&[a, b, ("c", "")]), 1);
     assert_eq!(found(&[a, ("b", "// super::a\nuse crate::c::a;")]), 0);
     // A module and its children may import each other, but not through other modules.

@@ -432,9 +432,10 @@ impl Memory {
             Call::Seek { offset, data, .. } => {
                 // There are no holes, except past the end of a file.
                 let size = tree.node(ino)?.attr.size;
-                match offset < size {
-                    true => Ok(Reply::Offset(if data { offset } else { size })),
-                    false => Err(Kind::NoDevice.into()),
+                if offset < size {
+                    Ok(Reply::Offset(if data { offset } else { size }))
+                } else {
+                    Err(Kind::NoDevice.into())
                 }
             }
             Call::Opendir { .. } => Ok(Reply::Opened(Opened { handle: ino.0, ..Opened::default() })),

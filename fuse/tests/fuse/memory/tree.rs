@@ -39,7 +39,8 @@ impl Tree {
             ctime: now,
             data_version: 1,
         };
-        let (names, xattrs) = (BTreeMap::new(), BTreeMap::new());
+        let names = BTreeMap::new();
+        let xattrs = BTreeMap::new();
         let node = Node { attr, data: Vec::new(), names, locks: Vec::new(), xattrs };
         self.nodes.entry(ino).insert_entry(node).into_mut()
     }

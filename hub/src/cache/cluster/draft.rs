@@ -103,14 +103,16 @@ impl Draft {
     /// Makes the file durable and gives it its name, replacing an older file.
     pub(crate) async fn publish(self) -> Result<()> {
         self.content.save().await?;
-        let (dir, name) = (self.dir, self.name.clone());
+        let dir = self.dir;
+        let name = self.name.clone();
         self.rename(dir, &name).await
     }
 
     /// Gives a file that was saved its name.
     pub(super) async fn rename(mut self, dir: InodeId, name: &str) -> Result<()> {
         let Some(temporary) = &self.temporary else { return Ok(()) };
-        let (from, to) = ((self.dir, temporary.as_bytes()), (dir, name.as_bytes()));
+        let from = (self.dir, temporary.as_bytes());
+        let to = (dir, name.as_bytes());
         self.store.files.rename(self.store.caller(), from, to, RenameMode::Replace).await?;
         self.temporary = None;
         Ok(())
@@ -120,7 +122,9 @@ impl Draft {
 impl Drop for Draft {
     fn drop(&mut self) {
         let Some(temporary) = self.temporary.take().filter(|_| !self.is_kept) else { return };
-        let (files, caller, dir) = (Arc::clone(&self.store.files), self.store.caller(), self.dir);
+        let files = Arc::clone(&self.store.files);
+        let caller = self.store.caller();
+        let dir = self.dir;
         let ino = self.content.ino();
         self.store.files.runtime().spawn(async move {
             // A rename that was given up may still have happened, so the file is only emptied once it has no name.

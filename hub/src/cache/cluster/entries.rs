@@ -18,9 +18,10 @@ pub(crate) fn if_found<T>(result: Result<T>) -> Result<Option<T>> {
 }
 
 pub(super) async fn require(files: &NodeFiles, user: Option<&User>, attr: &Attr, want: u32) -> Result<()> {
-    let acl = match depends_on_acl(user, attr) {
-        true => files.xattr(attr.ino, ACCESS).await?.map(|value| Acl::parse(&value)).transpose()?.flatten(),
-        false => None,
+    let acl = if depends_on_acl(user, attr) {
+        files.xattr(attr.ino, ACCESS).await?.map(|value| Acl::parse(&value)).transpose()?.flatten()
+    } else {
+        None
     };
     if may(user, attr, acl.as_ref(), want) { Ok(()) } else { Err(Kind::AccessDenied.into()) }
 }
@@ -28,7 +29,8 @@ pub(super) async fn require(files: &NodeFiles, user: Option<&User>, attr: &Attr,
 /// Lists a directory with attributes.
 pub(super) async fn list(files: &NodeFiles, user: Option<&User>, dir: &Attr) -> Result<Vec<(Vec<u8>, Attr)>> {
     require(files, user, dir, READ | SEARCH).await?;
-    let (mut found, mut cookie) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut cookie = 0;
     loop {
         let page = files.readdir(dir.ino, cookie, READDIR_PAGE).await?;
         let Some(last) = page.last() else { return Ok(found) };

@@ -76,7 +76,8 @@ impl CacheIo for Store {
     /// Links must stay in their repository, or lead to the shared blobs.
     async fn file_behind(&self, path: &str) -> Result<Option<(PathBuf, Stat)>> {
         let top = |path: &str| path.split('/').next().unwrap_or_default().to_owned();
-        let (own, mut path) = (top(path), path.to_owned());
+        let own = top(path);
+        let mut path = path.to_owned();
         for _ in 0..=LINKS_MAX {
             let Some(attr) = self.find(&path).await? else { break };
             if attr.kind != FileKind::Symlink {

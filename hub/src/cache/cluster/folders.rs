@@ -13,7 +13,8 @@ use hfcache_base::{Error, InodeId, Kind, Result};
 impl Store {
     /// Makes the folder of a commit, or mends it. It appears with all files or not at all. Changes nothing if it is right.
     pub(crate) async fn make_folder(&self, id: &RepoId, commit: &str) -> Result<()> {
-        let (repo, folder) = (self.repo(id), id.folder_path(commit));
+        let repo = self.repo(id);
+        let folder = id.folder_path(commit);
         let tree = repo.tree(commit).await?.ok_or_else(|| {
             let why = format!("nobody knows all files of {id}@{commit}; import it again with --complete");
             Error::new(Kind::NotFound, why)
@@ -48,13 +49,15 @@ impl Store {
         for file in files {
             require_path(&file.path)?;
             let content = repo.entry(commit, file.path.clone()).await?.content.ok_or_else(|| {
-                let (id, path) = (&repo.id, &file.path);
+                let id = &repo.id;
+                let path = &file.path;
                 Error::new(
                     Kind::NotFound,
                     format!("{path} of {id} is not in the cache; run `hfcache pull {id}@{commit}`"),
                 )
             })?;
-            let (path, blob) = (format!("{dir}/{}", file.path), InodeId(content.stat.inode.1));
+            let path = format!("{dir}/{}", file.path);
+            let blob = InodeId(content.stat.inode.1);
             if self.find(&path).await?.is_none_or(|linked| linked.ino != blob) {
                 found.push((path, blob));
             }

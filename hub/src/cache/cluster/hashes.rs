@@ -68,7 +68,9 @@ impl NodeFiles {
             return Ok(hash);
         }
         let hashing = self.hashes.get_or_start(file, naming, || {
-            let (files, file, wanted) = (Arc::clone(self), file.clone(), wanted.map(str::to_owned));
+            let files = Arc::clone(self);
+            let file = file.clone();
+            let wanted = wanted.map(str::to_owned);
             let user = current_user();
             let task = tokio::spawn(async move {
                 let _place = HASHING.acquire(user).await;

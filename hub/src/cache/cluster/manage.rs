@@ -26,7 +26,8 @@ impl Store {
 
     /// Renames a repository, and leaves a link at its old name. Fails with [`Kind::Exists`] if the new name is taken.
     pub(crate) async fn move_repo(&self, from: &RepoId, to: &RepoId) -> Result<()> {
-        let (old, new) = (from.directory(), to.directory());
+        let old = from.directory();
+        let new = to.directory();
         let (hub, _) = self.require_removal(&old).await?;
         if self.read_link(&new).await?.as_ref() == Some(&old) {
             // It gets an old name back.

@@ -67,7 +67,8 @@ impl Hashes {
 
     /// Forgets a hash if it is at least this old.
     pub(super) fn forget(&self, file: &Attr, naming: Naming, age: Duration) {
-        let (mut all, key) = (self.0.lock(), (version(file), naming));
+        let mut all = self.0.lock();
+        let key = (version(file), naming);
         if all.get(&key).is_some_and(|(since, _)| since.elapsed() >= age) {
             all.remove(&key);
         }

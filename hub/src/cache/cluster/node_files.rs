@@ -47,7 +47,8 @@ impl OpenHandle {
 
 impl Drop for OpenHandle {
     fn drop(&mut self) {
-        let (files, handle) = (Arc::clone(&self.files), Arc::clone(&self.handle));
+        let files = Arc::clone(&self.files);
+        let handle = Arc::clone(&self.handle);
         self.files.runtime().spawn(async move {
             if let Err(error) = files.close(&handle, true).await {
                 tracing::debug!(ino = %handle.ino(), error = %error, "close file");
@@ -195,7 +196,8 @@ impl NodeFiles {
     }
 
     pub(crate) async fn set_xattr(&self, ino: InodeId, name: &[u8], value: &[u8]) -> Result<()> {
-        let (name, value) = (name.to_vec(), value.to_vec());
+        let name = name.to_vec();
+        let value = value.to_vec();
         let set =
             async move |files: Arc<Files>| files.set_xattr(ino, &name, &value, XattrMode::Any, false).await;
         self.limited(&self.changes, set).await
@@ -268,7 +270,8 @@ impl NodeFiles {
         permissions: u32,
         exclusive: bool,
     ) -> Result<(Attr, Arc<OpenHandle>)> {
-        let (name, mode) = (name.to_vec(), OpenMode { write: true, ..OpenMode::default() });
+        let name = name.to_vec();
+        let mode = OpenMode { write: true, ..OpenMode::default() };
         let create = async move |files: Arc<Files>| {
             let (entry, opened) = files.create(caller, dir, &name, permissions, mode, exclusive).await?;
             Ok((entry.attr, Arc::new(OpenHandle { files, handle: opened.handle })))
@@ -335,7 +338,8 @@ impl NodeFiles {
         to: &Arc<OpenHandle>,
         offset: u64,
     ) -> Result<u64> {
-        let (from, to) = (Arc::clone(from), Arc::clone(to));
+        let from = Arc::clone(from);
+        let to = Arc::clone(to);
         let copy = async move |files: Arc<Files>| {
             let source = Position { handle: &from.handle, offset: range.start };
             let target = Position { handle: &to.handle, offset };
@@ -346,7 +350,8 @@ impl NodeFiles {
 
     /// Takes an exclusive `flock`.
     pub(crate) async fn lock(&self, file: &Arc<OpenHandle>, wait: bool) -> Result<()> {
-        let (file, lock) = (Arc::clone(file), flock(file.handle.id()));
+        let lock = flock(file.handle.id());
+        let file = Arc::clone(file);
         self.call(async move |files| files.lock(file.ino(), Some(&file.handle), lock, wait).await).await
     }
 

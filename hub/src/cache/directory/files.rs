@@ -245,9 +245,12 @@ impl CacheIo for Directory {
     }
 
     async fn remove_all(&self, path: &str) -> Result<()> {
-        let remove = |path: &Path| match fs::symlink_metadata(path)?.is_dir() {
-            true => fs::remove_dir_all(path),
-            false => fs::remove_file(path),
+        let remove = |path: &Path| {
+            if fs::symlink_metadata(path)?.is_dir() {
+                fs::remove_dir_all(path)
+            } else {
+                fs::remove_file(path)
+            }
         };
         Ok(self.change(path, remove).map(drop)?)
     }

@@ -33,7 +33,8 @@ pub(crate) fn open(path: &Path) -> Result<File> {
 
 /// Fails if the file has more than `max` bytes.
 pub(crate) fn read_small(path: &Path, max: u64) -> Result<Vec<u8>> {
-    let (file, mut content) = (open(path)?, Vec::new());
+    let file = open(path)?;
+    let mut content = Vec::new();
     if file.metadata()?.size() > max || file.take(max + 1).read_to_end(&mut content)? as u64 > max {
         return Err(ErrorKind::FileTooLarge.into());
     }
@@ -50,7 +51,8 @@ pub(crate) fn require_inside(file: &File, dir: &Path) -> Result<()> {
 fn read(file: &File, naming: Naming, mut write: impl FnMut(&[u8]) -> Result<()>) -> Result<String> {
     let size = file.metadata()?.size();
     let mut hash = naming.hash(size);
-    let (mut buffer, mut left) = (vec![0; PIECE], size);
+    let mut buffer = vec![0; PIECE];
+    let mut left = size;
     loop {
         let read = match (&*file).read(&mut buffer) {
             Err(e) if e.kind() == ErrorKind::Interrupted => continue,
@@ -107,7 +109,8 @@ mod tests {
     fn content_gets_the_name_that_the_hub_gives_it() {
         let temporary = tempfile::tempdir().unwrap();
         let dir = temporary.path().to_owned();
-        let (from, to) = (dir.join("from"), dir.join("to"));
+        let from = dir.join("from");
+        let to = dir.join("to");
         fs::write(&from, "hello").unwrap();
         for (naming, etag) in [(Naming::Git, GIT), (Naming::Sha256, SHA)] {
             assert_eq!(Naming::of(etag), naming);

@@ -89,7 +89,8 @@ pub struct PlainImport {
 impl PlainImport {
     /// Finds out what is in the source and not yet in the target. Fails if the source has no files.
     pub fn plan(mut from: FoundRepo, to: &PlainRepo) -> Result<Self> {
-        let (mut sources, mut files) = (Vec::new(), Vec::new());
+        let mut sources = Vec::new();
+        let mut files = Vec::new();
         // Several files can have the same content. It is known by its hash, or else by its inode.
         let mut known: BTreeMap<std::result::Result<String, (u64, u64)>, usize> = BTreeMap::new();
         for found in &mut from.commits {
@@ -274,10 +275,13 @@ impl PlainImport {
             progress(*size);
             return Ok((etag, false));
         }
-        intake.store(&etag, |file| match copy(&from, file, Naming::of(&etag), progress)? == etag {
-            // Eviction goes by the last use in the other cache.
-            true => file.set_times(FileTimes::new().set_accessed(*accessed)),
-            false => Err(invalid("the content is damaged")),
+        intake.store(&etag, |file| {
+            if copy(&from, file, Naming::of(&etag), progress)? == etag {
+                // Eviction goes by the last use in the other cache.
+                file.set_times(FileTimes::new().set_accessed(*accessed))
+            } else {
+                Err(invalid("the content is damaged"))
+            }
         })?;
         Ok((etag, true))
     }

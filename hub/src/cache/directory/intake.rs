@@ -42,7 +42,8 @@ impl Intake {
             Some(inbox) => PlainCache::new(inbox.open(&target.id)?).repo(target.id.clone()),
             None => target.clone(),
         };
-        let (id, io) = (&staging.id, &staging.repo.io);
+        let id = &staging.id;
+        let io = &staging.repo.io;
         let lock = wait(io.lock(&id.lock_path(RepoLock::Import), false)).map_err(|e| match e.kind() {
             ErrorKind::WouldBlock => {
                 let busy =

@@ -25,7 +25,8 @@ pub(crate) fn each_on<T: Sync, R: Send>(
     let (sender, results) = channel();
     thread::scope(|scope| {
         for sender in vec![sender; threads] {
-            let (next, work) = (&next, &work);
+            let next = &next;
+            let work = &work;
             scope.spawn(move || {
                 loop {
                     let index = next.fetch_add(1, Ordering::Relaxed);

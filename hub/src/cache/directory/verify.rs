@@ -60,7 +60,8 @@ impl Shards {
 
     /// Why the list of files of a commit cannot be trusted.
     fn doubt(&mut self, repo: &PlainRepo, commit: &str) -> Option<Defect> {
-        let (path, naming) = (repo.cache.path().join(repo.id.tree_path(commit)), Naming::Sha256);
+        let path = repo.cache.path().join(repo.id.tree_path(commit));
+        let naming = Naming::Sha256;
         let read = open(&path).and_then(|file| hash(&file, naming, &|_| ()));
         let error = self.confirm(&path, naming, read).err()?;
         Some(Defect::Unreadable(format!("it differs from trees/{commit}.json, which may be wrong: {error}")))
@@ -119,7 +120,8 @@ impl Verification {
             file.defect = doubt(&file.commit).unwrap_or_else(|| file.defect.clone());
         }
         for check in found.checks {
-            let (path, if_other) = (repo.cache.path().join(&check.place), doubt(&check.listed_in));
+            let path = repo.cache.path().join(&check.place);
+            let if_other = doubt(&check.listed_in);
             self.checks.push((check, path, if_other.unwrap_or(Defect::Damaged)));
         }
         self.defective.extend(found.defective);

@@ -45,7 +45,8 @@ impl Memory {
     }
 
     pub(super) fn start_pause(&self, budget: Budget, pause: Duration) {
-        let (mut all, now) = (self.pauses.lock(), Instant::now());
+        let mut all = self.pauses.lock();
+        let now = Instant::now();
         all.retain(|_, end| *end > now);
         all.insert(budget, now + pause);
     }

@@ -86,7 +86,8 @@ struct Created {
 impl CreateBundle {
     pub fn run(self) -> Result<u8> {
         let key = self.sign.as_deref().map(|path| read_text(path, KEY_MAX)).transpose()?;
-        let (signer, have) = (key.as_deref().map(BundleSigner::new).transpose()?, self.left_out()?);
+        let signer = key.as_deref().map(BundleSigner::new).transpose()?;
+        let have = self.left_out()?;
         let (mut chosen, failed) = self.choose()?;
         if self.complete {
             chosen.assume_complete();

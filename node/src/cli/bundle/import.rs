@@ -52,7 +52,8 @@ struct Imported<'a> {
 /// `main of org/model: 0123abcd → 4567cdef`.
 fn describe(change: &RefChange) -> String {
     let short = |commit: &str| commit.chars().take(8).collect::<String>();
-    let (name, new) = (format!("{} of {}", change.name, change.repository), short(&change.new));
+    let name = format!("{} of {}", change.name, change.repository);
+    let new = short(&change.new);
     let Some(old) = change.old.as_deref().map(short) else { return format!("{name}: {new} (new)") };
     match change.reason {
         Some(why) => format!("{name}: stays at {old}, because {}", describe_stay(why)),

@@ -209,7 +209,8 @@ pub async fn select(
     for file in
         about["siblings"].as_array().context("the cluster does not know its files, and no gateway can ask")?
     {
-        let (Some(path), Some(size)) = (file["rfilename"].as_str(), file["size"].as_u64()) else { continue };
+        let Some(path) = file["rfilename"].as_str() else { continue };
+        let Some(size) = file["size"].as_u64() else { continue };
         files.push((path.to_owned(), size));
     }
     files.sort();

@@ -29,7 +29,8 @@ pub struct FolderCommand {
 
 impl FolderCommand {
     pub fn run(self) -> Result<u8> {
-        let (node, at) = (self.node.running()?, &self.repo);
+        let node = self.node.running()?;
+        let at = &self.repo;
         let endpoint = HubEndpoint::of(&node)?;
         let commit = tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
             let all =
@@ -44,11 +45,10 @@ impl FolderCommand {
         let make = ChangeRepo { repo: repo.clone(), action: Action::MakeFolder(commit.clone()), user: None };
         Client { data: Some(node.data), json: false }.ask(make)?;
         let path = cache.path().join(repo.folder_path(&commit));
-        match self.json {
-            true => {
-                print_json(&serde_json::json!({ "repo": repo.to_string(), "commit": commit, "path": path }))
-            }
-            false => print(path.display()),
+        if self.json {
+            print_json(&serde_json::json!({ "repo": repo.to_string(), "commit": commit, "path": path }))
+        } else {
+            print(path.display())
         }
         .map(|()| 0)
     }

@@ -131,7 +131,8 @@ impl ImportCommand {
         if let Some(at) = self.repos.iter().chain(&self.name).find(|at| at.revision.is_some()) {
             bail!("{at}: only whole repositories can be imported; leave out @REVISION");
         }
-        let (mut done, mut plans) = (Vec::new(), Vec::new());
+        let mut done = Vec::new();
+        let mut plans = Vec::new();
         for (id, found) in self.find(&self.from, &to)? {
             let plan = found.and_then(|mut found| {
                 let target = to.find(&id)?;

@@ -100,16 +100,18 @@ struct ListedContent<'a> {
 impl LsCommand {
     pub fn run(self) -> Result<u8> {
         let cache = self.options.open()?;
-        let (selected, detailed) = (select(&cache, &self.repos)?, !self.repos.is_empty());
+        let selected = select(&cache, &self.repos)?;
+        let detailed = !self.repos.is_empty();
         if self.options.quiet && !detailed && self.sort == Sort::Name {
             let is_listed =
                 |repo: &&PlainRepo| is_readable(repo) || !scan(std::slice::from_ref(repo)).is_empty();
             let names: BTreeSet<_> = selected.iter().filter(is_listed).map(|repo| &repo.id).collect();
             return names.into_iter().try_for_each(print).map(|()| 0);
         }
-        let mut repos = match detailed || self.options.json {
-            true => scan(&selected).into_iter().map(Summary::from).collect(),
-            false => summarize(&cache, &selected),
+        let mut repos = if detailed || self.options.json {
+            scan(&selected).into_iter().map(Summary::from).collect()
+        } else {
+            summarize(&cache, &selected)
         };
         for at in self.repos.iter().filter(|at| at.revision.is_some()) {
             self.narrow(&cache, &mut repos, at)?;
@@ -132,11 +134,10 @@ impl LsCommand {
         }
         if self.options.quiet {
             for Summary { repo, .. } in &repos {
-                match detailed {
-                    true => {
-                        repo.revisions.iter().try_for_each(|of| print(format!("{}@{}", repo.id, of.commit)))
-                    }
-                    false => print(&repo.id),
+                if detailed {
+                    repo.revisions.iter().try_for_each(|of| print(format!("{}@{}", repo.id, of.commit)))
+                } else {
+                    print(&repo.id)
                 }?;
             }
             return Ok(0);

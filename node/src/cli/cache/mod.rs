@@ -138,7 +138,8 @@ impl Patterns {
     /// Whether a file is wanted.
     pub fn matcher(&self) -> Result<impl Fn(&str) -> bool + use<>> {
         let [include, exclude] = [&self.include, &self.exclude].map(|patterns| set(patterns));
-        let (include, exclude) = (include?, exclude?);
+        let include = include?;
+        let exclude = exclude?;
         Ok(move |path: &str| (include.is_empty() || include.is_match(path)) && !exclude.is_match(path))
     }
 }

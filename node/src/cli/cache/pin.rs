@@ -77,12 +77,10 @@ impl UnpinCommand {
                 bail!("{at} is not pinned");
             }
             // In a managed cache, the others may be those of other users.
-            match node.is_none() && repo.pins()?.all() {
-                true => bail!(
-                    "all revisions of {0} are pinned; `hfcache unpin {0}` removes all of its pins",
-                    at.id
-                ),
-                false => Ok(()),
+            if node.is_none() && repo.pins()?.all() {
+                bail!("all revisions of {0} are pinned; `hfcache unpin {0}` removes all of its pins", at.id)
+            } else {
+                Ok(())
             }
         })
     }

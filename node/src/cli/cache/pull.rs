@@ -86,9 +86,10 @@ impl PullCommand {
         if self.dry_run {
             return self.print_plan(&selections);
         }
-        let bar = match self.quiet || self.json {
-            true => ProgressBar::hidden(),
-            false => progress_bar(selections.iter().map(Selection::bytes).sum(), "downloading")?,
+        let bar = if self.quiet || self.json {
+            ProgressBar::hidden()
+        } else {
+            progress_bar(selections.iter().map(Selection::bytes).sum(), "downloading")?
         };
         let mut pulled = Vec::new();
         for selection in &selections {
@@ -122,12 +123,10 @@ impl PullCommand {
                     .try_for_each(|(path, size)| print(escape(&format!("{:>10}  {path}", bytes(*size)))))?;
             }
         }
-        match self.json {
-            true => print_json(&selections.iter().map(Pulled::of).collect::<Vec<_>>())?,
-            false => note(&format!(
-                "would download up to {}",
-                bytes(selections.iter().map(Selection::bytes).sum())
-            )),
+        if self.json {
+            print_json(&selections.iter().map(Pulled::of).collect::<Vec<_>>())?
+        } else {
+            note(&format!("would download up to {}", bytes(selections.iter().map(Selection::bytes).sum())))
         }
         Ok(0)
     }

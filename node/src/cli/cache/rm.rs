@@ -63,12 +63,11 @@ impl Removal {
 
     fn describe(&self) -> String {
         let id = &self.repo.id;
-        let what = match self.all() {
-            true => id.to_string(),
-            false => {
-                let names: Vec<String> = self.commits.iter().map(|commit| super::short(id, commit)).collect();
-                names.join("  ")
-            }
+        let what = if self.all() {
+            id.to_string()
+        } else {
+            let names: Vec<String> = self.commits.iter().map(|commit| super::short(id, commit)).collect();
+            names.join("  ")
         };
         let pinned = self.commits.iter().any(|commit| self.repo.pins.keep(commit));
         format!("{:>10}  {what}{}", bytes(self.bytes()), if pinned { "  (pinned)" } else { "" })
@@ -101,7 +100,8 @@ pub fn remove(
     }
     let bar = ProgressBar::new_spinner();
     bar.enable_steady_tick(Duration::from_millis(100));
-    let (mut done, mut in_trash) = (Vec::new(), Vec::new());
+    let mut done = Vec::new();
+    let mut in_trash = Vec::new();
     for removal in removals {
         bar.set_message(format!("removing {}", removal.repo.id));
         let Removal { repo: CachedRepo { id, .. }, commits } = removal;

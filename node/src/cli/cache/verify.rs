@@ -102,9 +102,10 @@ impl VerifyCommand {
             }
             only.sort();
             only.dedup();
-            let added = match named.iter().all(|at| at.revision.is_some()) && !named.is_empty() {
-                true => only.iter().try_for_each(|commit| verification.add(&repo, Some(commit))),
-                false => verification.add(&repo, None),
+            let added = if named.iter().all(|at| at.revision.is_some()) && !named.is_empty() {
+                only.iter().try_for_each(|commit| verification.add(&repo, Some(commit)))
+            } else {
+                verification.add(&repo, None)
             };
             added.unwrap_or_else(|e| note(&format!("left out {}: {e}", repo.id)));
         }
@@ -112,10 +113,7 @@ impl VerifyCommand {
     }
 
     fn take_away(&self, cache: &PlainCache, file: &DefectiveFile) -> bool {
-        let taken = match self.remove {
-            true => cache.repo(file.repo.clone()).take_away(file),
-            false => Ok(false),
-        };
+        let taken = if self.remove { cache.repo(file.repo.clone()).take_away(file) } else { Ok(false) };
         taken.unwrap_or_else(|e| {
             note(&format!("cannot remove {}/{}: {e}", place(file), file.path));
             false

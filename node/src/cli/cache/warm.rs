@@ -113,7 +113,9 @@ impl WarmCommand {
 
     /// Of repositories, it has the files that this user may read, each once.
     fn request(&self) -> Result<Warm> {
-        let (is_wanted, mut files, mut paths) = (self.patterns.matcher()?, BTreeMap::new(), Vec::new());
+        let is_wanted = self.patterns.matcher()?;
+        let mut files = BTreeMap::new();
+        let mut paths = Vec::new();
         for target in &self.targets {
             match target {
                 Target::Path(_) if self.patterns.is_given() => {

@@ -31,7 +31,8 @@ pub(super) struct Manifest(Vec<(PathBuf, (u64, [u8; 32]))>);
 
 impl Manifest {
     pub(super) fn of(root: &Path, step: &Step<'_>) -> Result<Self> {
-        let (mut list, mut seen) = (Vec::new(), HashSet::new());
+        let mut list = Vec::new();
+        let mut seen = HashSet::new();
         for repo in PlainCache::new(root).repos()? {
             for commit in repo.commits()? {
                 let snapshot = Path::new(&repo.id.directory()).join("snapshots").join(&commit);

@@ -115,7 +115,8 @@ impl Cluster {
 
     /// `is_complete` says that the cache has all files of its commits.
     pub(super) fn import(&self, node: usize, from: &Path, is_complete: bool) -> Result<()> {
-        let (from, hub) = (from.to_string_lossy(), self.hub(node));
+        let from = from.to_string_lossy();
+        let hub = self.hub(node);
         let hub = hub.to_string_lossy();
         let args = ["import", &from, "--cache", &hub].into_iter().chain(is_complete.then_some("--complete"));
         self.command(&args.collect::<Vec<_>>(), None).map(drop)
@@ -133,11 +134,14 @@ impl Cluster {
     }
 
     fn make(&self, node: usize, verb: &str, token: Option<&str>) -> Result<()> {
-        let (data, mount) = (self.data(node), self.mount(node));
+        let data = self.data(node);
+        let mount = self.mount(node);
         fs::create_dir_all(&mount).with_context(|| format!("create {}", mount.display()))?;
-        let (listen, http) = (self.listen[node].to_string(), self.http[node].to_string());
+        let listen = self.listen[node].to_string();
+        let http = self.http[node].to_string();
         let name = format!("node{}", node + 1);
-        let (data, mount) = (data.path().to_string_lossy(), mount.to_string_lossy());
+        let data = data.path().to_string_lossy();
+        let mount = mount.to_string_lossy();
         let mut args = vec!["node", verb];
         args.extend(["--data", &data, "--mount", &mount, "--listen", &listen, "--http", &http]);
         args.extend(["--name", &name, "--no-run"]);

@@ -32,7 +32,8 @@ pub(super) fn upload_and_download(cluster: &Cluster, show: &Show, cache: &Path) 
         Some(repo) => repo.dir().join("snapshots").join(repo.commits()?.concat()),
         None => bail!("{} has no repository", cache.display()),
     };
-    let (source, target) = (files.to_string_lossy(), cluster.dir().join("downloaded"));
+    let source = files.to_string_lossy();
+    let target = cluster.dir().join("downloaded");
     let step = show.step("upload the model to node 1 with `hf upload`, as if it were the Hugging Face Hub");
     hf(0, &["upload", &repo, &source])?;
     step.done("");

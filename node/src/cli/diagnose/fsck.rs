@@ -69,11 +69,10 @@ fn describe(found: &Findings, files: &[UnreadableFile]) -> String {
     }
     if !found.unheard.is_empty() {
         let nodes = list(&found.unheard);
-        lines.push(match files.is_empty() {
-            true => format!("Unreachable: {nodes}."),
-            false => {
-                format!("Unreachable: {nodes}. Start these nodes first: they may have the missing data.")
-            }
+        lines.push(if files.is_empty() {
+            format!("Unreachable: {nodes}.")
+        } else {
+            format!("Unreachable: {nodes}. Start these nodes first: they may have the missing data.")
         });
     } else if !files.is_empty() {
         lines.push(

@@ -39,7 +39,8 @@ fn mount(client: &Client) -> Result<(String, Option<String>), String> {
     };
     // A mount that hangs must not block this command.
     let (send, result) = channel();
-    let (path, shown) = (facts.mount.clone(), facts.mount.display().to_string());
+    let path = facts.mount.clone();
+    let shown = facts.mount.display().to_string();
     std::thread::spawn(move || send.send(statfs(&path).map(|found| found.f_type as u64)));
     match result.recv_timeout(PATIENCE) {
         Ok(Ok(FUSE)) => Ok((shown, warning)),
@@ -57,10 +58,7 @@ fn judge(facts: &NodeFacts) -> Result<(), String> {
     if let Some(seconds) = lost {
         return Err(format!("no quorum for {}; `hfcache status` shows what to do", rough(seconds)));
     }
-    match facts.mounted && facts.session.is_some() {
-        true => Ok(()),
-        false => Err("the node is starting".into()),
-    }
+    if facts.mounted && facts.session.is_some() { Ok(()) } else { Err("the node is starting".into()) }
 }
 
 #[cfg(test)]

@@ -36,7 +36,8 @@ impl Report {
             );
         }
         for lock in &self.locks {
-            let (LockReport { kind, exclusive, pid, .. }, node) = (lock, lock.holder());
+            let LockReport { kind, exclusive, pid, .. } = lock;
+            let node = lock.holder();
             let how = if *exclusive { "exclusively" } else { "for reading" };
             let _ = write!(text, "\nlocked {how} ({kind}) by process {pid} on {node}");
         }

@@ -45,7 +45,8 @@ pub(super) fn word(text: &str) -> String {
 
 /// A script for Prolog, TaskProlog and Epilog in `slurm.conf`. Slurm runs them without `PATH`.
 pub(super) fn slurm(program: &Path, mount: &Path, variables: &Variables<'_>) -> String {
-    let (program, hub) = (quote(program), quote(&mount.join("hub")));
+    let program = quote(program);
+    let hub = quote(&mount.join("hub"));
     // Slurm takes the rest of the line as it is.
     let exports = match variables {
         Variables::Fixed(all) => {

@@ -178,13 +178,15 @@ impl Env {
     }
 
     fn print_file(&self) -> Result<u8> {
-        let (mount, program) = (self.find_mount()?, std::env::current_exe().context("find this program")?);
+        let mount = self.find_mount()?;
+        let program = std::env::current_exe().context("find this program")?;
         let fixed = shared_variables(&mount);
         let depends_on_user = is_managed(&mount)? || self.intercepting_node().is_some();
         let variables = if depends_on_user { Variables::Asked(&program) } else { Variables::Fixed(&fixed) };
-        print(match self.module {
-            true => files::module(&mount, &variables, &self.for_containers(&mount)),
-            false => files::slurm(&program, &mount, &variables),
+        print(if self.module {
+            files::module(&mount, &variables, &self.for_containers(&mount))
+        } else {
+            files::slurm(&program, &mount, &variables)
         })
         .map(|()| 0)
     }

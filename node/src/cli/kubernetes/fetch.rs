@@ -70,7 +70,8 @@ impl<T: Clone + Send + Sync + 'static> Jobs<T> {
             let job = all.entry(key.clone()).or_insert_with(|| {
                 let bar = ProgressBar::hidden();
                 let task = tokio::spawn(start(bar.clone()));
-                let (abort, result) = (task.abort_handle(), task.map(|ended| ended.map_err(failed)?));
+                let abort = task.abort_handle();
+                let result = task.map(|ended| ended.map_err(failed)?);
                 Job { result: result.boxed().shared(), bar, task: abort, asked: Instant::now() }
             });
             job.asked = Instant::now();
@@ -121,7 +122,8 @@ impl Fetches {
 
     /// Copies a directory to the disk of this machine. Without the copy, pods are only slower, so a failure is no error.
     pub async fn warm(&self, path: &TreePath, patience: Duration) -> Result<(), Status> {
-        let (node, paths) = (self.node.clone(), vec![path.below(&self.node.mount()?.there)]);
+        let node = self.node.clone();
+        let paths = vec![path.below(&self.node.mount()?.there)];
         let warm = async move |bar: ProgressBar| {
             bar.set_message("copying to the disk of this machine");
             let request = Warm { files: Vec::new(), paths: paths.clone(), nodes: Vec::new(), user: None };

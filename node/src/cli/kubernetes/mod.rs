@@ -71,7 +71,8 @@ fn in_container(log: &LogOptions, task: impl Future<Output = Result<()>>) -> Res
 
 /// Ends at the first SIGTERM or SIGINT from now on.
 fn stopped() -> Result<impl Future<Output = ()>> {
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     Ok(async move {
         tokio::select! {
             _ = terminate.recv() => {}

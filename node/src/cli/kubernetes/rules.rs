@@ -59,7 +59,8 @@ impl Permissions {
             let paths = |paths: &[String]| -> Result<Vec<TreePath>> {
                 paths.iter().map(|path| path.replace(NAMESPACE, namespace).parse()).collect()
             };
-            let (read, write) = (paths(&rule.read)?, paths(&rule.write)?);
+            let read = paths(&rule.read)?;
+            let write = paths(&rule.write)?;
             if matches(&rule.namespaces, namespace) {
                 all.repos.extend(rule.repos);
                 all.private.extend(rule.private);

@@ -73,9 +73,10 @@ pub struct VolumeSource {
 impl VolumeSource {
     pub fn parse(attributes: &BTreeMap<String, String>) -> Result<Self, Status> {
         let invalid = |why: String| Status::invalid_argument(why);
-        let known: &[&str] = match attributes.contains_key("repo") {
-            true => &["repo", "revision", "warm"],
-            false => &["path", "create", "warm"],
+        let known: &[&str] = if attributes.contains_key("repo") {
+            &["repo", "revision", "warm"]
+        } else {
+            &["path", "create", "warm"]
         };
         if let Some(other) = attributes.keys().find(|key| !known.contains(&key.as_str())) {
             return Err(invalid(format!(

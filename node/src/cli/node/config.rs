@@ -155,7 +155,8 @@ impl SetKeys {
 pub fn set(table: &mut Table, assignment: &str) -> anyhow::Result<()> {
     // Not the value, because it may be secret.
     let (name, text) = assignment.split_once('=').context("changes must have the form KEY=VALUE")?;
-    let (name, text) = (name.trim(), text.trim());
+    let name = name.trim();
+    let text = text.trim();
     let known = match name.split_once('.') {
         Some((section, key)) => {
             table.get_mut(section).and_then(Value::as_table_mut).and_then(|t| t.get_mut(key))

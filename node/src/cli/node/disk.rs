@@ -85,7 +85,8 @@ fn drain(dir: PathBuf, client: &Client) -> anyhow::Result<u8> {
 }
 
 fn removed(disk: &DiskStatus, dry_run: bool) -> String {
-    let (dir, would) = (disk.dir.display(), if dry_run { "would be" } else { "is" });
+    let dir = disk.dir.display();
+    let would = if dry_run { "would be" } else { "is" };
     match disk.shards {
         0 => format!("{dir} {would} no longer used."),
         shards => {

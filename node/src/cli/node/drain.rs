@@ -26,9 +26,12 @@ pub struct DrainCommand {
 impl DrainCommand {
     pub fn run(self) -> anyhow::Result<u8> {
         let Self { node, dry_run, client } = self;
-        client.show(Drain { node: node.clone(), dry_run }, |plan| match dry_run {
-            true => plan.describe("Draining"),
-            false => format!("{node} is being drained. `hfcache status` shows the progress."),
+        client.show(Drain { node: node.clone(), dry_run }, |plan| {
+            if dry_run {
+                plan.describe("Draining")
+            } else {
+                format!("{node} is being drained. `hfcache status` shows the progress.")
+            }
         })
     }
 }

@@ -176,11 +176,13 @@ impl NewNodeArgs {
 
 impl Init {
     pub fn run(self) -> Result<u8> {
-        let (data, config) = (self.node.data_dir()?, self.node.config(true, address::for_first)?);
+        let data = self.node.data_dir()?;
+        let config = self.node.config(true, address::for_first)?;
         let trash = self.trash.unwrap_or(if self.managed { convert::TRASH } else { 0 });
         let (cluster, node, token) = create(&data, &config, trash, self.uses, self.managed)?;
         // `echo` is a shell builtin, so the token does not show up in the process list.
-        let (dir, mount) = (quote(&self.node.data), quote(&self.node.mount));
+        let dir = quote(&self.node.data);
+        let mount = quote(&self.node.mount);
         let join = format!("echo {token} | hfcache node join - --data {dir} --mount {mount}");
         if self.node.json {
             print_json(

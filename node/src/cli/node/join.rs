@@ -72,7 +72,8 @@ impl TokenArgs {
 
 /// Reads lines until they are a token, because it may be wrapped. On a terminal, only one.
 fn read_token(from: impl Read, is_typed: bool) -> std::io::Result<String> {
-    let (mut text, mut from) = (String::new(), BufReader::new(from.take(2 * TOKEN_TEXT_MAX as u64)));
+    let mut text = String::new();
+    let mut from = BufReader::new(from.take(2 * TOKEN_TEXT_MAX as u64));
     while from.read_line(&mut text)? > 0 && !is_typed && text.parse::<JoinToken>().is_err() {}
     Ok(text)
 }
@@ -85,7 +86,8 @@ impl Join {
         let config = self.node.config(!self.no_storage && !self.light, || address::for_joining(&seeds))?;
         let config = Config { light: self.light, ..config };
         let identity = join(&data, &config, &token)?;
-        let (cluster, node) = (identity.cluster().to_string(), identity.node());
+        let cluster = identity.cluster().to_string();
+        let node = identity.node();
         if self.node.json {
             print_json(&serde_json::json!({ "cluster": cluster, "node": node }))?;
         } else {

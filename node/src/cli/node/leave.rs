@@ -23,7 +23,8 @@ impl LeavePlan {
         let remaining = count(self.remaining, "storage node", "storage nodes");
         let mut text = format!("{}{what} would move {} to {remaining}.", self.skipped(), self.moved());
         if self.storage {
-            let (now, after) = (&self.scheme_now, &self.scheme_after);
+            let now = &self.scheme_now;
+            let after = &self.scheme_after;
             text += &format!("\nNew data would be stored as {after} instead of {now}.");
         }
         match (&self.refusal, &self.objection) {

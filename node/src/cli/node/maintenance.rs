@@ -20,7 +20,8 @@ impl PlannedAbsence {
                 bytes(self.unavailable_bytes)
             ),
         });
-        let (left, all) = (self.voters_left, self.voters);
+        let left = self.voters_left;
+        let all = self.voters;
         if left * 2 <= all {
             let why = match all {
                 1 => "it is the only voter. With three nodes, any of them can be away".to_owned(),

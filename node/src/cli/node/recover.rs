@@ -232,7 +232,8 @@ impl Recovery {
     }
 
     async fn look(&self, network: &Network) -> Result<RecoveryPlan> {
-        let (map, me) = (self.survivor.map(), self.identity.node());
+        let map = self.survivor.map();
+        let me = self.identity.node();
         network.set_members(map.epoch, map.members());
         let clock: Arc<dyn Clock> = Arc::new(RealClock);
         if self.config.storage {
@@ -295,7 +296,8 @@ impl Recovery {
 
     /// Makes this node the only voter of a new generation. Can be repeated after an error.
     async fn carry_out(self) -> Result<()> {
-        let (node, generation) = (self.identity.node(), self.identity.generation() + 1);
+        let node = self.identity.node();
+        let generation = self.identity.generation() + 1;
         // This first: if the next step fails, this node is a voter without a majority, which is harmless.
         self.identity.in_generation(generation).save(&self.data.identity())?;
         self.survivor.recover(node).await.context("make this node the only voter")

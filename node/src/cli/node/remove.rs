@@ -60,7 +60,9 @@ impl RemoveCommand {
 
 fn report(plan: &RemovalPlan) -> String {
     let silent = plan.silent_seconds.map(|s| format!(" for {}", rough(s))).unwrap_or_default();
-    let (name, id, addr) = (&plan.name, plan.node, plan.addr);
+    let name = &plan.name;
+    let id = plan.node;
+    let addr = plan.addr;
     let mut lines = vec![format!("{name} ({id}, {addr}) has not responded{silent}.")];
     let Losses { lost_chunks, lost_bytes, lost_files, reduced_chunks, rebuilt_chunks, unheard, .. } =
         &plan.losses;

@@ -57,7 +57,8 @@ impl TokenCommand {
     pub fn run(self) -> anyhow::Result<u8> {
         match self {
             Self::Create { ttl, uses, allow, rights, client } => {
-                let (ttl_seconds, rights) = (ttl.as_secs(), rights.rights(&allow)?);
+                let ttl_seconds = ttl.as_secs();
+                let rights = rights.rights(&allow)?;
                 client.show(Create { ttl_seconds, uses, rights }, |created| created.token)
             }
             Self::List(client) => client.show(List {}, listing),

@@ -103,7 +103,8 @@ impl QuotaCommand {
     pub fn run(self) -> anyhow::Result<u8> {
         match self {
             Self::Set { target, bytes, inodes, dry_run, client } => {
-                let (bytes, inodes) = (bytes.unwrap_or_default(), inodes.unwrap_or_default());
+                let bytes = bytes.unwrap_or_default();
+                let inodes = inodes.unwrap_or_default();
                 client.show(Set { target: target.target()?, bytes, inodes, dry_run }, |set| {
                     match (dry_run, set.changed) {
                         (false, _) => listing(vec![set.quota]),
@@ -113,7 +114,8 @@ impl QuotaCommand {
                 })
             }
             Self::Clear { target, client } => {
-                let (target, none) = (target.target()?, LimitChange::Remove);
+                let target = target.target()?;
+                let none = LimitChange::Remove;
                 let set = Set { target, bytes: none, inodes: none, dry_run: false };
                 client.show(set, |set| listing(vec![set.quota]))
             }

@@ -98,7 +98,8 @@ impl RateCommand {
                 client.show(Set { owner: owner.owner()?, read, write, ops }, |rate| listing(vec![rate]))
             }
             Self::Clear { owner, client } => {
-                let (owner, none) = (owner.owner()?, LimitChange::Remove);
+                let owner = owner.owner()?;
+                let none = LimitChange::Remove;
                 client.show(Set { owner, read: none, write: none, ops: none }, |rate| listing(vec![rate]))
             }
             Self::Get { owner, client } => {

@@ -55,7 +55,8 @@ impl ShareCommand {
             Self::Set { path, group, keep, dry_run, client } => {
                 let group = group.as_deref().map(|g| Database::Group.id(g)).transpose()?;
                 let path = resolve(&path)?;
-                let (shown, with) = (path.display().to_string(), shared_with(group));
+                let shown = path.display().to_string();
+                let with = shared_with(group);
                 client.show(Set { path, group, keep, dry_run }, |Changed { seen, opened, is_read_only }| {
                     match (dry_run, keep) {
                         (true, _) if is_read_only => format!("{shown} would be readable for {with}."),

@@ -87,7 +87,8 @@ pub(super) async fn repository(node: &RunningNode, user: Option<&User>, name: &s
     let found =
         timeout(REPO_TIMEOUT, reader(node, user).await?.entry(&id)).await.map_err(|_| Kind::TimedOut)??;
     let Some(entry) = found else { return Ok(Value::Null) };
-    let (map, mut copies) = (node.meta.map(), Vec::new());
+    let map = node.meta.map();
+    let mut copies = Vec::new();
     let mut light = TrafficSum::default();
     for (member, traffic) in node.traffic_of(&map).await {
         light.add(&traffic.light);
@@ -98,8 +99,8 @@ pub(super) async fn repository(node: &RunningNode, user: Option<&User>, name: &s
         }
     }
     if let Some((place, nodes @ 1..)) = light.places.get(&entry.directory) {
-        let (name, bytes) =
-            (format!("{}, on average", count(*nodes, "light member", "light members")), place.hot / nodes);
+        let name = format!("{}, on average", count(*nodes, "light member", "light members"));
+        let bytes = place.hot / nodes;
         copies.push(
             json!({ "name": name, "bytes": bytes, "percent": node.share_of(place.directory, bytes).await }),
         );

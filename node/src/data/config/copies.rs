@@ -134,7 +134,8 @@ mod tests {
 
     #[test]
     fn defaults_leave_a_tenth_free_and_take_little_memory() {
-        let ((home, others), (total, _)) = (places(&[], AUTO).unwrap(), disk_of(Path::new("/dev/shm")));
+        let (home, others) = places(&[], AUTO).unwrap();
+        let (total, _) = disk_of(Path::new("/dev/shm"));
         assert!(others.is_empty() && (1..=GIB).contains(&home.size), "{home:?}");
         assert_eq!(home.keep_free, total / 100 * 10);
     }

@@ -157,11 +157,10 @@ impl HubConfig {
     pub fn upstream(&self) -> Result<Option<UpstreamOptions>> {
         let given = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
         let Some(url) = given(&self.upstream) else { return Ok(None) };
-        let ca = match self.ca.as_os_str().is_empty() {
-            true => Vec::new(),
-            false => {
-                std::fs::read(&self.ca).with_context(|| format!("read hub.ca = {}", self.ca.display()))?
-            }
+        let ca = if self.ca.as_os_str().is_empty() {
+            Vec::new()
+        } else {
+            std::fs::read(&self.ca).with_context(|| format!("read hub.ca = {}", self.ca.display()))?
         };
         Ok(Some(UpstreamOptions {
             url,

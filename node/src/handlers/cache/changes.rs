@@ -67,7 +67,8 @@ impl AdminRequest for ChangeRepo {
 
 impl ChangeRepo {
     async fn change(self, node: &RunningNode) -> Result<CacheChanged> {
-        let (keeper, repo) = (node.keeper_to_change()?, &self.repo);
+        let keeper = node.keeper_to_change()?;
+        let repo = &self.repo;
         let user = &self.user.clone().unwrap_or(User::SUPERUSER);
         let mut outcome = CacheChanged::default();
         match self.action {

@@ -94,8 +94,8 @@ impl Converted {
             bytes(self.bytes)
         ));
         if self.defects > 0 {
-            let (wrong, done) =
-                (count(self.defects, "file is", "files are"), if self.dry_run { "would be" } else { "was" });
+            let wrong = count(self.defects, "file is", "files are");
+            let done = if self.dry_run { "would be" } else { "was" };
             lines.push(format!(
                 "{wrong} wrong. Damaged content {done} moved to `.damaged` in its repository."
             ));
@@ -118,9 +118,10 @@ impl Converted {
         if self.turned_on_trash {
             lines.push(format!("The trash now keeps deleted files for {}.", span(TRASH)));
         }
-        lines.push(match self.dry_run {
-            true => "Nothing was changed.".into(),
-            false => format!("The cache is managed. {NEW_ENVIRONMENT}"),
+        lines.push(if self.dry_run {
+            "Nothing was changed.".into()
+        } else {
+            format!("The cache is managed. {NEW_ENVIRONMENT}")
         });
         lines
     }
@@ -143,7 +144,8 @@ fn top(node: &RunningNode, view: &dyn View, name: &str) -> Result<Attr> {
 fn check_above(node: &RunningNode, view: &dyn View, shared: &HashSet<InodeId>) -> Result<()> {
     for depth in 0..=node.paths.subdir.len() {
         let names = &node.paths.subdir[..depth];
-        let (dir, shown) = (look_up(view, names)?, node.paths.describe(&names.join(&b'/')));
+        let dir = look_up(view, names)?;
+        let shown = node.paths.describe(&names.join(&b'/'));
         if shared.contains(&dir.ino) || dir.uid != 0 || dir.mode & 0o022 != 0 && dir.mode & STICKY == 0 {
             let why = format!(
                 "users could replace the cache through {shown}; stop sharing that (`hfcache share clear`), give it to root, and \
@@ -171,7 +173,8 @@ impl AdminRequest for TurnOn {
 
 impl TurnOn {
     async fn convert(self, node: &RunningNode, progress: &Progress) -> Result<Converted> {
-        let (meta, keeper) = (node.meta.as_ref(), node.keeper_to_change()?);
+        let meta = node.meta.as_ref();
+        let keeper = node.keeper_to_change()?;
         meta.map().require(SINCE)?;
         let look = |view: &dyn View| {
             let shared: HashSet<InodeId> = view.shares()?.into_iter().map(|(dir, _)| dir).collect();

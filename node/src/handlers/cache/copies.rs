@@ -38,7 +38,8 @@ impl AdminRequest for GetCopies {
         let user = self.user.unwrap_or(User::SUPERUSER);
         let repos = node.look(async |files, root| stored_repos(&files, root, Some(&user)).await).await?;
         let repos: HashMap<InodeId, _> = repos.into_iter().map(|repo| (repo.directory, repo.id)).collect();
-        let (map, mut found) = (node.map_with_light_members(true).await?, LocalCopies::new());
+        let map = node.map_with_light_members(true).await?;
+        let mut found = LocalCopies::new();
         for (id, traffic) in node.traffic_of(&map).await {
             let Some(member) = map.nodes.get(&id) else { continue };
             for place in traffic.places.into_iter().filter(|place| place.hot > 0) {

@@ -83,9 +83,10 @@ impl AdminRequest for Warm {
     }
 
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<Vec<WarmedNode>> {
-        let mut members = match self.nodes.is_empty() {
-            true => BTreeMap::new(),
-            false => members(&node.map_with_light_members(false).await?, &self.nodes)?,
+        let mut members = if self.nodes.is_empty() {
+            BTreeMap::new()
+        } else {
+            members(&node.map_with_light_members(false).await?, &self.nodes)?
         };
         if self.nodes.is_empty() {
             members.insert(node.net.me(), node.config.name.clone());
@@ -115,7 +116,8 @@ impl AdminRequest for Warm {
                 return Err(Error::new(Kind::TooLarge, why));
             }
         }
-        let (all, parts) = (AtomicU64::new(0), parts.as_slice());
+        let all = AtomicU64::new(0);
+        let parts = parts.as_slice();
         let of = parts.iter().map(Part::bytes).sum::<u64>().saturating_mul(members.len() as u64);
         let one = async |(id, name): (NodeId, String)| {
             let own = AtomicU64::new(0);
@@ -206,7 +208,8 @@ impl AdminRequest for Orders {
                     error: kept.and_then(|kept| kept.error.clone()),
                 }
             });
-            let (path, nodes) = (node.paths.describe(&view.path(order.dir).ok()?), keeping.collect());
+            let path = node.paths.describe(&view.path(order.dir).ok()?);
+            let nodes = keeping.collect();
             Some(ListedOrder { path, patterns: order.nodes, nodes })
         };
         let all = |view: &dyn View| {
@@ -217,7 +220,8 @@ impl AdminRequest for Orders {
 }
 
 fn order(node: &RunningNode, view: &dyn View, path: &Path, nodes: &[String]) -> Result<Order> {
-    let (dir, shown) = (node.paths.find_for(view, path, None)?, path.display());
+    let dir = node.paths.find_for(view, path, None)?;
+    let shown = path.display();
     if dir.kind != FileKind::Directory {
         return Err(Error::new(
             Kind::NotDirectory,

@@ -32,7 +32,8 @@ impl AdminRequest for Fsck {
         node.meta.catch_up(QUORUM_DEADLINE).await.map_err(|e| e.context("check the files"))?;
         let total = node.meta.read_stale().totals()?.chunks;
         let tell = |chunks| progress.try_send(ChunksDone { chunks, total });
-        let (map, view) = (node.meta.map(), || node.meta.read_stale());
+        let map = node.meta.map();
+        let view = || node.meta.read_stale();
         let (findings, files) = progress.during(fsck(node.net.as_ref(), &map, &view, &tell)).await?;
         for (directory, files) in by_directory(node.meta.as_ref(), files)? {
             for some in name(node, directory, &files)?.chunks(LINE) {
@@ -67,7 +68,8 @@ fn name(node: &RunningNode, directory: InodeId, files: &BTreeSet<InodeId>) -> Re
         path => path?,
     };
     let repo = path.split(|b| *b == b'/').find_map(RepoId::from_directory).map(|repo| repo.to_string());
-    let (mut after, mut named) = (0, Vec::new());
+    let mut after = 0;
+    let mut named = Vec::new();
     loop {
         let rows = node.meta.read_stale().readdir(directory, after, READDIR_PAGE)?;
         let Some(last) = rows.last() else { return Ok(named) };

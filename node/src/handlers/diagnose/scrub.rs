@@ -45,7 +45,8 @@ impl AdminRequest for Scrub {
         if let Some(order) = self.order {
             tracing::info!(?order, "scrub");
         }
-        let (map, net) = (node.meta.map(), node.net.as_ref());
+        let map = node.meta.map();
+        let net = node.net.as_ref();
         // Nodes reply with their facts after they have followed the order.
         let request = &StatusRequest { scrub: self.order, ..StatusRequest::default() };
         let asked = map.storage_nodes().map(|member| async move {

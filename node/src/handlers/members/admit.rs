@@ -11,7 +11,8 @@ use hfcache_net::{JoinAdmit, JoinAsk, JoinHandler, JoinRequest};
 impl JoinHandler for RunningNode {
     async fn join(&self, ask: JoinAsk) -> Result<JoinAdmit> {
         self.meta.map().admit(ask.version)?;
-        let (JoinRequest { name, listen: addr, domain, storage }, key) = (ask.request, ask.key);
+        let JoinRequest { name, listen: addr, domain, storage } = ask.request;
+        let key = ask.key;
         let known = self.meta.map().nodes.values().find(|node| node.key == key).map(|node| node.id);
         let op = match known {
             _ if !ask.is_light => {

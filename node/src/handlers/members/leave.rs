@@ -60,7 +60,8 @@ fn plan(map: &ClusterMap, node: NodeId, widest: u8, shards: u64, bytes: u64) -> 
     let remaining = taking.iter().filter(|n| **n != node).count();
     // Counts this node even if it is already leaving, to compare with the redundancy before that.
     let with = remaining + usize::from(storage);
-    let (before, after) = (Scheme::choose(with, CHUNK_TARGET), Scheme::choose(remaining, CHUNK_TARGET));
+    let before = Scheme::choose(with, CHUNK_TARGET);
+    let after = Scheme::choose(remaining, CHUNK_TARGET);
     let objection = if !storage {
         None
     } else if remaining == 0 {
@@ -99,9 +100,10 @@ fn refusal(votes: bool, others: usize, losses: &Losses) -> Option<String> {
         return Some("no other node is reachable, so the cluster would lose its quorum".into());
     }
     (losses.lost_chunks > 0).then(|| {
-        let why = match losses.unheard.is_empty() {
-            true => "too few storage nodes would be left".to_owned(),
-            false => format!("{} is down, and too few storage nodes would be left", list(&losses.unheard)),
+        let why = if losses.unheard.is_empty() {
+            "too few storage nodes would be left".to_owned()
+        } else {
+            format!("{} is down, and too few storage nodes would be left", list(&losses.unheard))
         };
         format!(
             "{} ({}) would become unreadable: {why}. Add a node first",
@@ -117,7 +119,8 @@ impl AdminRequest for Leave {
 
     /// Continues when the client disconnects, so that the node does not get stuck half-way.
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<LeavePlan> {
-        let (node, progress) = (node.clone(), progress.clone());
+        let node = node.clone();
+        let progress = progress.clone();
         let work = tokio::spawn(async move { leave(&node, self, &progress).await });
         work.await.map_err(|e| Error::new(Kind::Internal, "leave the cluster").with_source(e))?
     }
@@ -187,7 +190,8 @@ async fn depart(node: &RunningNode) -> Result<()> {
 
 /// Determines the consequences if `leaving` leaves or is drained, including what the other nodes actually hold.
 pub async fn consider(node: &Arc<RunningNode>, leaving: NodeId, progress: &Progress) -> Result<LeavePlan> {
-    let (me, map) = (node.net.me(), node.meta.map());
+    let me = node.net.me();
+    let map = node.meta.map();
     let others = map.nodes.keys().copied().filter(|n| *n != me);
     let mut facts = ask_all(node.net.as_ref(), others, FACTS_DEADLINE).await;
     facts.insert(me, Ok(node.facts()));
@@ -207,8 +211,10 @@ pub async fn consider(node: &Arc<RunningNode>, leaving: NodeId, progress: &Progr
 /// rebuilt elsewhere once they are out of the placement.
 async fn wait_until_dispensable(node: &RunningNode, storage: bool, progress: &Progress) -> Result<()> {
     let me = node.net.me();
-    let (mut now, mut held_up) = (LeaveProgress::default(), 0);
-    let (mut checked, mut safe): (Option<Instant>, bool) = (None, !storage);
+    let mut now = LeaveProgress::default();
+    let mut held_up = 0;
+    let mut checked: Option<Instant> = None;
+    let mut safe: bool = !storage;
     loop {
         refuse_canceled(node)?;
         let most = now.most;
@@ -235,11 +241,10 @@ async fn wait_until_dispensable(node: &RunningNode, storage: bool, progress: &Pr
 }
 
 fn refuse_canceled(node: &RunningNode) -> Result<()> {
-    match node.leaving.canceled.load(Ordering::Acquire) {
-        true => {
-            Err(Error::new(Kind::Canceled, "cancelled by `hfcache node leave --cancel`: this node stays"))
-        }
-        false => Ok(()),
+    if node.leaving.canceled.load(Ordering::Acquire) {
+        Err(Error::new(Kind::Canceled, "cancelled by `hfcache node leave --cancel`: this node stays"))
+    } else {
+        Ok(())
     }
 }
 
@@ -248,7 +253,8 @@ async fn ask_others(node: &RunningNode) -> LeaveProgress {
     let others = map.storage_nodes().map(|n| n.id).filter(|n| *n != node.net.me());
     let facts = ask_all(node.net.as_ref(), others, FACTS_DEADLINE).await;
     let all_up = facts.values().all(|facts| facts.is_ok());
-    let (mut now, mut busy) = (LeaveProgress::default(), Vec::new());
+    let mut now = LeaveProgress::default();
+    let mut busy = Vec::new();
     for (other, facts) in facts {
         let Some(shards) = facts.ok().and_then(|f| f.shards) else {
             now.down.push(other);
@@ -302,12 +308,14 @@ impl AdminRequest for Cancel {
 /// Whether the cluster has removed this node. The leader may stop sending the log before this node has applied the removal, so it
 /// also asks the others.
 async fn was_removed(node: &RunningNode) -> bool {
-    let (until, me) = (Instant::now() + REMOVAL_PATIENCE, node.net.me());
+    let until = Instant::now() + REMOVAL_PATIENCE;
+    let me = node.net.me();
     loop {
         let map = node.meta.map();
-        let is_gone = match me.is_light() {
-            true => map.nodes.keys().any(|other| node.net.health(*other) == Health::Refuses),
-            false => !map.nodes.contains_key(&me),
+        let is_gone = if me.is_light() {
+            map.nodes.keys().any(|other| node.net.health(*other) == Health::Refuses)
+        } else {
+            !map.nodes.contains_key(&me)
         };
         if is_gone {
             return true;

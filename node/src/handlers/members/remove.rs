@@ -40,10 +40,7 @@ impl AdminRequest for Check {
         let node = find_gone(this, &self.node).await?;
         let total = this.meta.read_stale().totals()?.chunks;
         let tell = |chunks| progress.try_send(ChunksDone { chunks, total });
-        let losses = match node.storage {
-            true => this.losses(node.id, false, &tell).await?,
-            false => Losses::default(),
-        };
+        let losses = if node.storage { this.losses(node.id, false, &tell).await? } else { Losses::default() };
         Ok(RemovalPlan {
             node: node.id,
             silent_seconds: this.net.silence(node.id).map(|d| d.as_secs()),
@@ -87,7 +84,8 @@ async fn find_gone(this: &RunningNode, text: &str) -> Result<Node> {
 }
 
 pub async fn check_gone(meta: &dyn Meta, net: &dyn Net, node: &Node) -> Result<()> {
-    let (id, name) = (node.id, &node.name);
+    let id = node.id;
+    let name = &node.name;
     let busy = |message| Err(Error::new(Kind::Busy, message));
     if id == net.me() {
         return busy(format!("{name} is this node: run `hfcache node leave` instead"));

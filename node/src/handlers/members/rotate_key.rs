@@ -24,7 +24,8 @@ impl AdminRequest for RotateKey {
     type Reply = RotatedKey;
 
     async fn handle(self, this: &Arc<RunningNode>, _: &Progress) -> Result<RotatedKey> {
-        let (node, dir) = (this.net.me(), this.data.identity());
+        let node = this.net.me();
+        let dir = this.data.identity();
         let running: BTreeSet<NodeId> = this.meta.read_stale().sessions()?.iter().map(|s| s.node).collect();
         let map = this.meta.map();
         let away = map.nodes.values().filter(|n| !running.contains(&n.id));

@@ -32,10 +32,12 @@ impl AdminRequest for Create {
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<CreatedToken> {
         let expires = later(node.clock.wall(), Duration::from_secs(self.ttl_seconds));
         let token = JoinToken::new(node.identity.cluster(), seeds(node), expires)?;
-        let (record, rights) = (token.record(self.uses), self.rights);
-        let create = match rights == Rights::default() {
-            true => Op::CreateToken(record),
-            false => Op::CreateLimitedToken { token: record, rights },
+        let record = token.record(self.uses);
+        let rights = self.rights;
+        let create = if rights == Rights::default() {
+            Op::CreateToken(record)
+        } else {
+            Op::CreateLimitedToken { token: record, rights }
         };
         node.meta.commit(create).await.map_err(|e| e.context("create token"))?;
         tracing::info!(token = %token.id, uses = self.uses, "created join token");
@@ -46,7 +48,9 @@ impl AdminRequest for Create {
 /// Any member can admit nodes, but the new ones have to trust it. Prefers this one, then the leader, then storage nodes, which
 /// are usually up.
 fn seeds(node: &RunningNode) -> Vec<Seed> {
-    let (me, leader, map) = (node.net.me(), node.meta.status().leader, node.meta.map());
+    let me = node.net.me();
+    let leader = node.meta.status().leader;
+    let map = node.meta.map();
     let mut nodes: Vec<_> = map.nodes.values().filter(|n| map.trusts(n.id)).collect();
     nodes.sort_by_key(|n| (n.id != me, Some(n.id) != leader, !n.takes_shards(), n.id));
     nodes.into_iter().take(SEEDS).map(|n| Seed { addr: n.addr, key: n.key }).collect()
@@ -88,7 +92,9 @@ fn describe(rights: Rights, token: Token, now: Timestamp) -> ListedToken {
         _ => "valid",
     };
     let users = rights.users.map(|users| users.to_string());
-    let (uses, expires, allowed) = (token.uses, utc(token.expires), rights.allowed);
+    let uses = token.uses;
+    let expires = utc(token.expires);
+    let allowed = rights.allowed;
     ListedToken { id: token.id, state: state.into(), uses, expires, allowed, users }
 }
 
@@ -125,7 +131,9 @@ mod tests {
 
     #[test]
     fn the_state_of_a_token_is_told_and_its_secret_never() {
-        let (id, secret_hash, expires) = ("ab".into(), [7; 32], Timestamp(10));
+        let id = "ab".into();
+        let secret_hash = [7; 32];
+        let expires = Timestamp(10);
         let mut token = Token { id, secret_hash, expires, uses: 2, revoked: false };
         let told = |token: &Token, now| {
             serde_json::to_value(describe(Rights::default(), token.clone(), Timestamp(now))).unwrap()

@@ -123,7 +123,8 @@ pub fn has_permissions(now: &dyn View, then: &dyn View, ino: InodeId) -> Result<
 /// Gives an inode the owner, mode and ACLs of `was`. They belong together: with an ACL, the group bits are its mask.
 pub async fn set_permissions(meta: &dyn Meta, then: &LoadedBackup, was: &Attr, ino: InodeId) -> Result<()> {
     for name in acls(was.kind) {
-        let (value, name) = (then.view().xattr(was.ino, name)?, name.to_vec());
+        let value = then.view().xattr(was.ino, name)?;
+        let name = name.to_vec();
         let op = match value {
             Some(value) => Op::SetXattr { ino, name, value, mode: XattrMode::Any, kill_sgid: false },
             // A new inode may have inherited one.

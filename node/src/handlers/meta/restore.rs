@@ -68,7 +68,8 @@ impl AdminRequest for Restore {
     type Reply = Restored;
 
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<Restored> {
-        let (meta, paths) = (node.meta.as_ref(), &node.paths);
+        let meta = node.meta.as_ref();
+        let paths = &node.paths;
         let from = tree_path(paths, &self.path)?;
         let to = self.to.map(|to| tree_path(paths, &to)).transpose()?;
         if from.is_empty() && to.is_some() {
@@ -93,7 +94,9 @@ impl AdminRequest for Restore {
             ..Restored::default()
         };
         let shares = backup.content.view().shares()?.into_iter().collect();
-        let (permissions, dry_run, later) = (self.permissions, self.dry_run, Vec::new());
+        let permissions = self.permissions;
+        let dry_run = self.dry_run;
+        let later = Vec::new();
         let mut work = Work {
             meta,
             paths,
@@ -262,13 +265,15 @@ impl Work<'_> {
     /// Restores one entry if it is missing. Returns it if it is a directory with more to compare.
     async fn entry(&mut self, dir: &Pair, name: &[u8], was: Attr) -> Result<Option<Pair>> {
         let path = join(&dir.path, name);
-        let (then, is_directory) = (was.ino, was.kind == FileKind::Directory);
+        let then = was.ino;
+        let is_directory = was.kind == FileKind::Directory;
         let now = match self.judge(&path, dir, was)? {
             Fate::Skip => return Ok(None),
             Fate::Exists(now) => Some((now.kind, Some(now.ino))),
             Fate::Restore(source, attr) => {
                 let item = Item { target: self.target(&path), parent: dir.now, source, attr };
-                let (kind, restored) = (item.attr.kind, self.restore(&item).await);
+                let kind = item.attr.kind;
+                let restored = self.restore(&item).await;
                 self.count(&item, restored).await?.map(|ino| (kind, ino))
             }
         };
@@ -280,7 +285,8 @@ impl Work<'_> {
 
     /// Restores what is missing in a directory. Returns its subdirectories.
     async fn directory(&mut self, dir: &Pair) -> Result<Vec<Pair>> {
-        let (mut after, mut inside) = (0, Vec::new());
+        let mut after = 0;
+        let mut inside = Vec::new();
         loop {
             let rows = self.backup.content.view().readdir(dir.then, after, READDIR_PAGE)?;
             let Some(last) = rows.last() else { return Ok(inside) };
@@ -302,7 +308,8 @@ impl Work<'_> {
 
     fn judge(&mut self, path: &[u8], dir: &Pair, was: Attr) -> Result<Fate> {
         let view = self.meta.read_stale();
-        let (target, parent) = (self.target(path), dir.now);
+        let target = self.target(path);
+        let parent = dir.now;
         if let Some(parent) = parent {
             match view.lookup(parent, split(&target).1) {
                 Ok(now) => {
@@ -392,8 +399,10 @@ impl Work<'_> {
     /// Fails if restoring an entry would open it to other users.
     fn check_exposure(&self, item: &Item) -> Result<()> {
         let Some(directory) = item.parent else { return Ok(()) };
-        let (now, then) = (self.meta.read_stale(), self.backup.content.view());
-        let (now, attr) = (now.as_ref(), &item.attr);
+        let now = self.meta.read_stale();
+        let then = self.backup.content.view();
+        let now = now.as_ref();
+        let attr = &item.attr;
         let levels = levels(&item.target, self.to.as_deref());
         let to = Destination { directory, levels, is_restored: self.made.contains(&directory) };
         match item.source {

@@ -93,12 +93,13 @@ impl AdminRequest for Get {
             Target::Owner(Subject::Group(gid)) => user.gids.contains(&gid),
             Target::Owner(Subject::Tree(_)) => false,
         };
-        match is_own {
-            true => Ok(Self { user: Some(user.clone()), ..self }),
-            false => Err(Error::new(
+        if is_own {
+            Ok(Self { user: Some(user.clone()), ..self })
+        } else {
+            Err(Error::new(
                 Kind::NotPermitted,
                 "only root may see the usage of other users and groups; choose yourself, or a directory",
-            )),
+            ))
         }
     }
 

@@ -57,7 +57,8 @@ impl AdminRequest for Set {
 
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<Changed> {
         let Self { path, group, keep, dry_run } = self;
-        let (meta, share) = (node.meta.as_ref(), Share { group });
+        let meta = node.meta.as_ref();
+        let share = Share { group };
         let dir = meta.read(QUORUM_DEADLINE, |view| node.paths.find(view, &path)).await?;
         if dir.kind != FileKind::Directory {
             return Err(not_a_directory(&path));

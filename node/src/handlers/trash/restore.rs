@@ -76,7 +76,10 @@ impl AdminRequest for Restore {
     }
 
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<Restored> {
-        let (meta, paths, dry_run, user) = (node.meta.as_ref(), &node.paths, self.dry_run, self.user);
+        let meta = node.meta.as_ref();
+        let paths = &node.paths;
+        let dry_run = self.dry_run;
+        let user = self.user;
         if user.is_some() && node.config.mount.read_only {
             return Err(Error::new(Kind::ReadOnly, "the mount of this node is read-only; use another node"));
         }
@@ -97,7 +100,9 @@ impl AdminRequest for Restore {
         }
         let (dirs, mut rest): (Vec<_>, Vec<_>) =
             newest.into_values().partition(|t| t.attr.kind == FileKind::Directory);
-        let (known, made, done) = (HashMap::new(), HashSet::new(), Restored::default());
+        let known = HashMap::new();
+        let made = HashSet::new();
+        let done = Restored::default();
         let check = node.keeper()?.restore_check().await?;
         let mut work = Restoring { check, meta, paths, user, from, to, dry_run, progress, known, made, done };
         // Sorted by path, so each directory comes before its contents.
@@ -246,7 +251,8 @@ impl Restoring<'_> {
     /// Like [`Self::place`], for an entry at this path. Fails if that would open it to other users.
     async fn place_for(&mut self, entry: &Trashed, path: &[u8]) -> Result<Option<InodeId>, Kind> {
         let Some(directory) = self.place(split(path).0).await? else { return Ok(None) };
-        let (levels, is_restored) = (levels(path, self.to.as_deref()), self.made.contains(&directory));
+        let levels = levels(path, self.to.as_deref());
+        let is_restored = self.made.contains(&directory);
         let check = |view: &dyn View| {
             let to = Destination { directory, levels, is_restored };
             check_directories(view, view.directory_of(entry.id.ino)?, &entry.attr, view, to)
@@ -315,11 +321,14 @@ impl Restoring<'_> {
         let mut tries = Vec::new();
         for entry in entries {
             let path = self.target(&entry.path);
-            let (parent, name) = (self.place_for(entry, &path).await, split(&path).1.to_vec());
+            let parent = self.place_for(entry, &path).await;
+            let name = split(&path).1.to_vec();
             if parent.is_ok() && self.is_refused(entry, &path).await? {
                 continue;
             }
-            let (meta, id, dry_run) = (self.meta, entry.id, self.dry_run);
+            let meta = self.meta;
+            let id = entry.id;
+            let dry_run = self.dry_run;
             tries.push(async move {
                 let tried = match parent {
                     Err(kind) => Err(kind.into()),

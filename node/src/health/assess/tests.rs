@@ -9,7 +9,10 @@ fn seen(storage: u64, mount_only: u64) -> Seen {
         let state = if i <= storage { NodeState::Active } else { NodeState::Joined };
         let addr = format!("10.0.0.{i}:7946").parse().unwrap();
         let name = format!("node{i}");
-        let (key, domain, storage, capacity) = ([0; 32], String::new(), i <= storage, 1 << 40);
+        let key = [0; 32];
+        let domain = String::new();
+        let storage = i <= storage;
+        let capacity = 1 << 40;
         let node = Node { id, key, name, addr, domain, storage, capacity, state };
         map.nodes.insert(id, node);
     }

@@ -142,7 +142,8 @@ impl Duties {
 
     async fn update_states(&self) -> Result<()> {
         let running = self.view().sessions()?.into_iter().map(|s| s.node).collect();
-        let (expected_away, now) = (self.view().maintenance()?, self.leader.time());
+        let expected_away = self.view().maintenance()?;
+        let now = self.leader.time();
         let mut silent = self.down_out.map(|after| self.leader.silent(after)).unwrap_or_default();
         silent.retain(|id| expected_away.get(id).is_none_or(|until| *until <= now));
         for (id, state) in new_states(&self.store.map(), &running, &silent) {
@@ -219,7 +220,8 @@ impl Duties {
 
     /// Records which cluster versions the members support.
     async fn update_versions(&self) -> Result<()> {
-        let (map, mut supported) = (self.store.map(), self.leader.supported());
+        let map = self.store.map();
+        let mut supported = self.leader.supported();
         supported.retain(|id, version| map.nodes.contains_key(id) && map.versions.get(id) != Some(version));
         let op = Op::UpdateVersions(supported.clone());
         // Impossible until the last member with a program that cannot read this was upgraded.

@@ -89,7 +89,8 @@ impl Leader {
         vote_lease: Duration,
         voters: watch::Sender<BTreeSet<NodeId>>,
     ) -> Self {
-        let ((moved, _), me) = (watch::channel(()), net.me());
+        let (moved, _) = watch::channel(());
+        let me = net.me();
         Self {
             me,
             net,
@@ -145,7 +146,8 @@ impl Leader {
             if let Ok(state) = StateView::new(self.store.reader()).time() {
                 self.time.lock().advance(state, now);
             }
-            let (sessions, silence) = (Sessions::default(), Silence::default());
+            let sessions = Sessions::default();
+            let silence = Silence::default();
             let (seen, supported, homes) = Default::default();
             Term { term, grants, sessions, seen, silence, supported, homes }
         });
@@ -318,9 +320,12 @@ impl Leader {
 
     /// Rejects nodes that are not members. Only a leader can be sure, so this reads the latest state if necessary.
     async fn check_member(&self, node: NodeId) -> Result<()> {
-        let member = || match node.is_light() {
-            true => matches!(StateView::new(self.store.reader()).light_member(node), Ok(Some(_))),
-            false => self.store.map().nodes.contains_key(&node),
+        let member = || {
+            if node.is_light() {
+                matches!(StateView::new(self.store.reader()).light_member(node), Ok(Some(_)))
+            } else {
+                self.store.map().nodes.contains_key(&node)
+            }
         };
         if !member() {
             let index = self.read_index().await?;

@@ -93,7 +93,8 @@ impl Reaper {
         }
         // A new leader may not have applied everything yet.
         self.store.wait_applied(self.leader.read_index().await?).await;
-        let (reader, now) = (self.store.reader(), self.leader.time());
+        let reader = self.store.reader();
+        let now = self.leader.time();
         let Some(next) = blocking::run(move || state::next_reap(&reader, now)).await? else {
             return Ok(false);
         };

@@ -443,7 +443,8 @@ mod tests {
 
     #[test]
     fn sessions_expire_when_silent_and_cannot_come_back() {
-        let (one, two) = (SessionId(1), SessionId(2));
+        let one = SessionId(1);
+        let two = SessionId(2);
         let mut sessions = Sessions::default();
         assert_eq!(sessions.renew(one, at(0)), None);
         sessions.reconcile(&[one, two].into(), at(0));
@@ -457,7 +458,8 @@ mod tests {
 
     #[test]
     fn a_session_needs_time_to_catch_up_after_a_silence() {
-        let (session, mut sessions) = (SessionId(1), Sessions::default());
+        let session = SessionId(1);
+        let mut sessions = Sessions::default();
         sessions.reconcile(&[session].into(), at(0));
         assert_eq!(sessions.reacted(session), None, "a new leader has not heard of it");
         let renewals = [(1_000, 5, None), (3_000, 6, None), (5_000, 7, Some(5)), (7_000, 8, Some(6))];

@@ -347,7 +347,9 @@ mod tests {
             dice = hfcache_base::placement::mix(dice);
             dice % n
         };
-        let (mut u, mut history, mut settled) = (Unsettled::default(), Vec::new(), 0);
+        let mut u = Unsettled::default();
+        let mut history = Vec::new();
+        let mut settled = 0;
         for index in 1..3_000 {
             let ino = InodeId(next(20));
             u.changed(index, &batch(vec![inode(ino)]));

@@ -217,7 +217,8 @@ impl DiskSpace {
         self.spent.store(free + ballast < reserved(total) / 4, Ordering::Relaxed);
         self.short.store(short, Ordering::Relaxed);
         if short && !was_short {
-            let (dir, free) = (self.dir.display(), free / MIB);
+            let dir = self.dir.display();
+            let free = free / MIB;
             tracing::warn!(%dir, free_mib = free, "the disk is full; delete files or free up space on this disk");
         } else if was_short && !short {
             tracing::info!(dir = %self.dir.display(), "the disk has free space again");

@@ -98,7 +98,8 @@ pub(crate) fn apply_entry(
             let mut replies = Vec::with_capacity(commands.len());
             for command in commands.iter() {
                 let Command { session, sequence, op, .. } = command;
-                let (index, op) = (entry.log_id.index, op.describe().0);
+                let index = entry.log_id.index;
+                let op = op.describe().0;
                 let _span = tracing::debug_span!("apply", index, %session, sequence, op).entered();
                 let outcome = state::apply(writer, *now, command)?;
                 replies.push(outcome.reply);

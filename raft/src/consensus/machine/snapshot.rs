@@ -166,7 +166,8 @@ impl Encoder {
         if self.is_done {
             return Ok(None);
         }
-        let (mut piece, after) = (std::mem::take(&mut self.head), self.after.take());
+        let mut piece = std::mem::take(&mut self.head);
+        let after = self.after.take();
         self.reader.all_after(after.as_deref(), |key, value| {
             self.pairs += 1;
             for part in [&length(key)?[..], &length(value)?, key, value] {

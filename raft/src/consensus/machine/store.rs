@@ -354,7 +354,9 @@ impl Store {
             // Otherwise what was read from the old state would count as good.
             return Err(Error::new(Kind::Io, "the state could not be written"));
         }
-        let (next, path, dir) = (self.dir.join(NEXT), self.dir.join(STATE_FILE), self.dir.clone());
+        let next = self.dir.join(NEXT);
+        let path = self.dir.join(STATE_FILE);
+        let dir = self.dir.clone();
         let files = self.files.clone();
         let (db, file) = blocking::run(move || {
             files.remove(&next)?;

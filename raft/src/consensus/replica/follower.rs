@@ -76,7 +76,8 @@ impl Follower {
         let session = OwnSession::new(clock.clone());
         let (current, _) = watch::channel(None);
         let held = Mutex::new(HeldLeases::default());
-        let (report, differs) = (Notify::new(), AtomicBool::new(false));
+        let report = Notify::new();
+        let differs = AtomicBool::new(false);
         let read = Mutex::new(clock.now());
         let this = Self {
             me,
@@ -204,7 +205,8 @@ impl Follower {
             match self.read_index_once().await {
                 Ok(index) => {
                     tries = 0;
-                    let (store, waiting) = (self.store.clone(), std::mem::take(&mut waiting));
+                    let store = self.store.clone();
+                    let waiting = std::mem::take(&mut waiting);
                     if store.applied_index() >= index {
                         answer(waiting);
                         continue;
@@ -326,7 +328,8 @@ impl Follower {
         let mut applied = self.store.applied();
         let mut telling: Option<BoxFuture<'static, Result<()>>> = None;
         let mut asking: Option<BoxFuture<'static, Result<Option<u64>>>> = None;
-        let (mut tells, mut asks) = (0, 0);
+        let mut tells = 0;
+        let mut asks = 0;
         let mut due = true;
         loop {
             let index = *applied.borrow_and_update();
@@ -389,7 +392,8 @@ impl Follower {
                             tracing::debug!(error = %e, "cannot get settled index");
                             // The leader may have missed the applied index too.
                             due = true;
-                            let (this, tries) = (self.clone(), asks);
+                            let this = self.clone();
+                            let tries = asks;
                             asks += 1;
                             asking = Some(async move { this.pause(tries).await; Ok(None) }.boxed());
                         }

@@ -155,7 +155,8 @@ impl Witnesses {
 
     /// Answers a node that tells its count, or 0 if it only asks.
     pub fn testify(&self, raft: &Raft, of: NodeId, count: u64) -> Testimony {
-        let (map, mut known) = (self.store.map(), 0);
+        let map = self.store.map();
+        let mut known = 0;
         self.log.change_witness_record(|record| {
             known = record.others.get(&of.0).copied().unwrap_or(0);
             if count > known {
@@ -164,7 +165,9 @@ impl Witnesses {
             }
         });
         let (vote, last) = self.log.newest();
-        let (vote, last, is_sound) = (vote.map(Into::into), last.map(Into::into), !self.has_forgotten());
+        let vote = vote.map(Into::into);
+        let last = last.map(Into::into);
+        let is_sound = !self.has_forgotten();
         Testimony { known, vote, last, voters: voters(raft), is_sound }
     }
 
@@ -275,7 +278,8 @@ impl Witnesses {
 
     /// Keeps the witnesses informed, and catches up if this node has forgotten something. Only returns if that is impossible.
     pub async fn run(&self, raft: &Raft, file: Option<&CountFile>) -> String {
-        let (mut noted, mut hopeless) = (None, 0);
+        let mut noted = None;
+        let mut hopeless = 0;
         loop {
             raft.runtime_config().elect(!self.has_forgotten());
             if self.has_forgotten() {
@@ -330,7 +334,8 @@ impl Witnesses {
     async fn catch_up(&self, raft: &Raft) -> Result<bool> {
         // It has to know that after a restart, too, before it accepts anything.
         self.log.checkpoint().await?;
-        let (floor, (vote, last)) = (self.known.lock().floor, self.log.newest());
+        let floor = self.known.lock().floor;
+        let (vote, last) = self.log.newest();
         if floor.is_some_and(|floor| floor.allows_vote(vote) && last >= floor.last) {
             {
                 let mut known = self.known.lock();

@@ -200,7 +200,8 @@ impl Sender {
     /// Waits until it is this node's turn, and it agrees to take a snapshot.
     async fn wait_for_turn(&mut self, vote: Vote, meta: &SnapshotMeta) -> Option<OwnedSemaphorePermit> {
         let clock = self.network.clock.clone();
-        let (mut next, mut is_reported) = (clock.now().after(self.offer.pause), false);
+        let mut next = clock.now().after(self.offer.pause);
+        let mut is_reported = false;
         loop {
             if !self.is_up() {
                 // What failed before it went away does not count against it when it returns.
@@ -220,12 +221,14 @@ impl Sender {
     /// Sends all pieces of a snapshot. Returns the id of the transfer.
     async fn send_pieces(&mut self, vote: Vote, snapshot: StateSnapshot) -> Result<u64> {
         let Image::Live(reader) = snapshot.snapshot else { return Err(no_image()) };
-        let (mut encoder, disk) = (Encoder::new(reader, &snapshot.meta)?, self.network.disk.clone());
+        let mut encoder = Encoder::new(reader, &snapshot.meta)?;
+        let disk = self.network.disk.clone();
         let free;
         (self.offer.size, free, encoder) =
             blocking::run(move || Ok((encoder.size()?, disk.free()?, encoder))).await?;
         tracing::info!(to = %self.to, bytes = self.offer.size, at = ?snapshot.meta.last_log_id, "sending snapshot");
-        let (id, mut offset) = (self.announce(vote, &snapshot.meta).await?, 0);
+        let id = self.announce(vote, &snapshot.meta).await?;
+        let mut offset = 0;
         loop {
             let disk = self.network.disk.clone();
             let (piece, left, back) =

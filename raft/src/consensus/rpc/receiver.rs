@@ -149,7 +149,8 @@ impl Receiver {
                     let (done, running) = watch::channel(None);
                     incoming.installing = Some(running.clone());
                     let raft = self.raft.clone();
-                    let (vote, meta) = (incoming.vote, incoming.meta.clone());
+                    let vote = incoming.vote;
+                    let meta = incoming.meta.clone();
                     // In its own task, because the caller may time out and ask again.
                     tokio::spawn(async move {
                         let snapshot = StateSnapshot { meta, snapshot: Image::File(temp) };
@@ -216,7 +217,8 @@ impl Service for Receiver {
                 Ok(reply(&TransferReply::from(done)))
             }
             RaftCall::SnapshotStart { id, vote, meta, len } => {
-                let (vote, meta) = (vote.into(), meta.into());
+                let vote = vote.into();
+                let meta = meta.into();
                 self.check_sender(from, &vote)?;
                 self.witnesses.may_follow(from, vote).await?;
                 self.store.disk_space().check_snapshot(len)?;

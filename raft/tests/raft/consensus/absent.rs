@@ -52,7 +52,9 @@ async fn two_snapshots_are_sent_at_a_time_and_take_no_space_on_the_leader() {
         let Reply::Entry { attr, .. } = leader.commit(create(&format!("f{n}"))).await.unwrap() else {
             panic!()
         };
-        let (name, value, mode) = (b"user.large".to_vec(), vec![n; 60 << 10], XattrMode::Any);
+        let name = b"user.large".to_vec();
+        let value = vec![n; 60 << 10];
+        let mode = XattrMode::Any;
         leader.commit(Op::SetXattr { ino: attr.ino, name, value, mode, kill_sgid: false }).await.unwrap();
     }
     sleep(Duration::from_secs(2)).await;
@@ -61,7 +63,8 @@ async fn two_snapshots_are_sent_at_a_time_and_take_no_space_on_the_leader() {
         cluster.wires.script.inject(n, Fault::Slow(Duration::from_millis(100)));
         cluster.open(n).await;
     }
-    let (last, mut most) = (leader.applied_index(), 0);
+    let last = leader.applied_index();
+    let mut most = 0;
     for _ in 0..1_000 {
         let arriving = (2..=6).flat_map(|n| snapshot_files(&mut cluster, n)).filter(|len| *len < 3 * MIB);
         most = most.max(arriving.count());

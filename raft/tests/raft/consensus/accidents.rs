@@ -83,7 +83,8 @@ async fn a_lock_that_is_released_during_a_long_interruption_is_free_afterwards()
     let leader = cluster.leader().unwrap();
     let others: Vec<_> =
         cluster.nodes.iter().filter(|(id, _)| **id != leader).map(|(_, n)| n.clone()).collect();
-    let (holder, next) = (others[0].clone(), others[1].clone());
+    let holder = others[0].clone();
+    let next = others[1].clone();
     let Reply::Entry { attr, .. } = holder.commit(create("f")).await.unwrap() else { panic!() };
     holder.lock(attr.ino, flock(1), false).await.unwrap();
     // From now on, the state knows this lock, so the holder has to ask for its release.
@@ -157,7 +158,8 @@ async fn with_a_late_command() -> Cluster {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_reported_as_failed_does_not_happen_later() {
     let cluster = with_a_late_command().await;
-    let (leader, other) = (cluster.node(1).clone(), cluster.node(2).clone());
+    let leader = cluster.node(1).clone();
+    let other = cluster.node(2).clone();
     // The caller retries until it works, then creates a new file.
     cluster.wait("a session that holds", || other.status().session.is_some()).await;
     other.commit(unlink("f")).await.unwrap();

@@ -65,7 +65,8 @@ async fn the_leader_may_die_in_the_middle_of_a_thousand_creates() {
     let mut tasks = Vec::new();
     for (w, (_, node)) in writers.into_iter().enumerate() {
         for lane in 0..10 {
-            let (node, done) = (node.clone(), done.clone());
+            let node = node.clone();
+            let done = done.clone();
             tasks.push(tokio::spawn(async move {
                 let mut acknowledged = Vec::new();
                 for n in 0..50 {
@@ -158,7 +159,9 @@ async fn large_entries_do_not_make_the_log_grow_without_end() {
     let node = cluster.node(1).clone();
     let Reply::Entry { attr, .. } = node.commit(create("f")).await.unwrap() else { panic!("no file") };
     for n in 0..100u8 {
-        let (name, value, mode) = (b"user.large".to_vec(), vec![n; 60 << 10], XattrMode::Any);
+        let name = b"user.large".to_vec();
+        let value = vec![n; 60 << 10];
+        let mode = XattrMode::Any;
         node.commit(Op::SetXattr { ino: attr.ino, name, value, mode, kill_sgid: false }).await.unwrap();
     }
     let len = cluster.read(1, "log.redb").len();

@@ -63,7 +63,8 @@ async fn the_trash_is_emptied_without_waiting_for_rounds() {
 #[tokio::test(start_paused = true)]
 async fn a_file_is_kept_for_a_node_that_responds_but_has_not_seen_the_deletion() {
     let cluster = Cluster::founded(2).await;
-    let (leader, behind) = (cluster.node(1), cluster.node(2));
+    let leader = cluster.node(1);
+    let behind = cluster.node(2);
     let Reply::Entry { attr, .. } = behind.commit(create("f")).await.unwrap() else { panic!() };
     cluster.wires.script.hold(ServiceId::Raft, NodeId(2));
     leader.commit(unlink("f")).await.unwrap();

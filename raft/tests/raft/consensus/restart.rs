@@ -24,7 +24,9 @@ async fn stopped_node() -> (Cluster, Vec<InodeId>) {
         let Reply::Entry { attr, .. } = node.commit(create(&format!("f{n}"))).await.unwrap() else {
             panic!()
         };
-        let (name, value, mode) = (b"user.n".to_vec(), vec![n; VALUE], XattrMode::Any);
+        let name = b"user.n".to_vec();
+        let value = vec![n; VALUE];
+        let mode = XattrMode::Any;
         node.commit(Op::SetXattr { ino: attr.ino, name, value, mode, kill_sgid: false }).await.unwrap();
         files.push(attr.ino);
     }
@@ -39,7 +41,8 @@ async fn stopped_node() -> (Cluster, Vec<InodeId>) {
 
 /// Flips a bit in each copy of the attribute of a file.
 fn damage(cluster: &mut Cluster, name: &str, n: u8) {
-    let (mut bytes, mut run) = (cluster.read(1, name), 0);
+    let mut bytes = cluster.read(1, name);
+    let mut run = 0;
     for byte in &mut bytes {
         run = if *byte == n { run + 1 } else { 0 };
         *byte ^= u8::from(run == VALUE / 2);

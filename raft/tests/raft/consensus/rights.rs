@@ -45,7 +45,8 @@ async fn a_node_cannot_use_the_session_of_another_or_speak_for_the_cluster() {
         let call = Call::new(ServiceId::Meta, wire::encode(&call));
         wire::decode(&net.call(leader, call, CALL_DEADLINE).await?.head)
     };
-    let (own, other) = (cluster.node(4).status().session.unwrap(), cluster.node(1).status().session.unwrap());
+    let own = cluster.node(4).status().session.unwrap();
+    let other = cluster.node(1).status().session.unwrap();
     let refused = async |session, op| propose(session, op).await.unwrap_err().kind();
     assert_eq!(refused(other, create("forged")).await, Kind::Unauthorized);
     assert_eq!(refused(SessionId(0), Op::CloseSessions(vec![other])).await, Kind::Unauthorized);

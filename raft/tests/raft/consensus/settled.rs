@@ -18,7 +18,8 @@ async fn three() -> (Cluster, [Arc<Consensus>; 3], NodeId) {
     cluster.wait_leased().await;
     let leader = cluster.leader().unwrap();
     let mut others = cluster.nodes.keys().copied().filter(|id| *id != leader);
-    let (quick, slow) = (others.next().unwrap(), others.next().unwrap());
+    let quick = others.next().unwrap();
+    let slow = others.next().unwrap();
     let nodes = [leader, quick, slow].map(|id| cluster.nodes[&id].clone());
     (cluster, nodes, slow)
 }
@@ -38,7 +39,8 @@ async fn a_change_is_told_by_no_node_before_all_show_it() {
         let name = format!("new{n}");
         cluster.wires.script.hold(ServiceId::Raft, slow_id);
         let writer = tokio::spawn({
-            let (leader, name) = (leader.clone(), name.clone());
+            let leader = leader.clone();
+            let name = name.clone();
             async move { leader.commit(create(&name)).await }
         });
         cluster.wait("the quick node", || shows(&quick, &name)).await;

@@ -20,7 +20,8 @@ fn restore(dump: &str, cluster: &mut Cluster, n: u64) {
     let dir = temporary.path().to_owned();
     let files = ["state.redb", "log.redb"];
     let [state, log] = files.map(|name| Database::create(dir.join(name)).unwrap());
-    let (to_state, to_log) = (state.begin_write().unwrap(), log.begin_write().unwrap());
+    let to_state = state.begin_write().unwrap();
+    let to_log = log.begin_write().unwrap();
     {
         let mut rows = to_state.open_table(TableDefinition::<&[u8], &[u8]>::new("state")).unwrap();
         let mut meta = to_log.open_table(TableDefinition::<&str, &[u8]>::new("meta")).unwrap();

@@ -46,7 +46,8 @@ fn an_append_goes_to_the_end_whoever_was_there_before() {
     let big = vec![7; INLINE_MAX];
     let op = append(&mut world, session, f, inline(&big), big.len() as u64);
     assert_eq!(world.run(session, op), Err(Kind::Changed));
-    let (one, two) = (world.chunk(session, 5_000), world.chunk(other, 100));
+    let one = world.chunk(session, 5_000);
+    let two = world.chunk(other, 100);
     let op = append(&mut world, session, f, vec![piece(one, 0, 0, 5_000)], 5_000);
     world.run(session, op).unwrap();
     let op = append(&mut world, other, f, vec![piece(two, 0, 0, 50), piece(two, 60, 50, 50)], 110);
@@ -79,7 +80,8 @@ fn an_append_takes_effect_once_under_its_token() {
 #[test]
 fn an_append_says_what_is_wrong() {
     let (mut world, session) = World::new();
-    let (f, dir) = (world.file(session, ROOT, "f"), world.dir(session, ROOT, "d"));
+    let f = world.file(session, ROOT, "f");
+    let dir = world.dir(session, ROOT, "d");
     let l = world.make(session, ROOT, "l", NewNode::Symlink(b"t".to_vec()));
     let chunk = world.chunk(session, 100);
     for (ino, pieces, len, kind) in [
@@ -123,8 +125,10 @@ fn a_commit_made_from_other_content_is_refused() {
 #[test]
 fn a_clone_shows_the_same_chunks() {
     let (mut world, session) = World::new();
-    let (a, b) = (world.file(session, ROOT, "a"), world.file(session, ROOT, "b"));
-    let (x, y) = (world.chunk(session, 1_000), world.chunk(session, 1_000));
+    let a = world.file(session, ROOT, "a");
+    let b = world.file(session, ROOT, "b");
+    let x = world.chunk(session, 1_000);
+    let y = world.chunk(session, 1_000);
     world.run(session, commit(a, vec![piece(x, 0, 0, 1_000), piece(y, 2_000, 0, 1_000)], 4_000)).unwrap();
     let clone = |from, from_offset, to, to_offset, len| Op::Clone { from, from_offset, to, to_offset, len };
     // Unaligned, across a hole, beyond the end of the target.
@@ -162,7 +166,8 @@ fn a_clone_shows_the_same_chunks() {
 fn a_chunk_is_replaced_everywhere_or_nowhere() {
     let (mut world, session) = World::new();
     let files = ["a", "b"].map(|name| world.file(session, ROOT, name));
-    let (old, new) = (world.chunk(session, 1_000), world.chunk(session, 1_000));
+    let old = world.chunk(session, 1_000);
+    let new = world.chunk(session, 1_000);
     world
         .run(session, commit(files[0], vec![piece(old, 0, 0, 400), piece(old, 500, 500, 500)], 1_000))
         .unwrap();
@@ -195,7 +200,8 @@ fn a_chunk_is_replaced_everywhere_or_nowhere() {
 #[test]
 fn a_clone_copies_inline_bytes_only_into_an_inode() {
     let (mut world, session) = World::new();
-    let (a, b) = (world.file(session, ROOT, "a"), world.file(session, ROOT, "b"));
+    let a = world.file(session, ROOT, "a");
+    let b = world.file(session, ROOT, "b");
     world.run(session, commit(a, inline(b"0123456789"), 10)).unwrap();
     let clone = |to_offset| Op::Clone { from: a, from_offset: 2, to: b, to_offset, len: 5 };
     assert_eq!(world.run(session, clone(3)), Ok(Reply::Count(5)));
@@ -208,7 +214,8 @@ fn a_clone_copies_inline_bytes_only_into_an_inode() {
 #[test]
 fn a_clone_of_many_extents_is_cut() {
     let (mut world, session) = World::new();
-    let (a, b) = (world.file(session, ROOT, "a"), world.file(session, ROOT, "b"));
+    let a = world.file(session, ROOT, "a");
+    let b = world.file(session, ROOT, "b");
     let x = world.chunk(session, 1);
     for part in 0..(CLONE_EXTENTS_MAX as u64 + 10).div_ceil(200) {
         let pieces = (0..200).map(|i| piece(x, (part * 200 + i) * 2, 0, 1)).collect();
@@ -319,7 +326,9 @@ fn a_large_directory_is_listed_whole_while_it_changes() {
         hfcache_raft::state::apply(&mut world.store, Timestamp(world.now), &command).unwrap().reply.unwrap();
     }
     assert_eq!(world.view().attr(ROOT).unwrap().size, count);
-    let (mut seen, mut after, mut pages) = (0, 0, 0);
+    let mut seen = 0;
+    let mut after = 0;
+    let mut pages = 0;
     loop {
         let page = world.view().readdir(ROOT, after, READDIR_PAGE).unwrap();
         assert!(page.len() <= READDIR_PAGE + 8, "a page is bounded: {}", page.len());

@@ -163,8 +163,9 @@ fn a_node_that_comes_back_records_its_last_decisions_unless_somebody_needed_the_
 fn a_session_may_ask_for_directories_that_nobody_else_has() {
     let (mut w, a) = World::new();
     let b = w.join(2);
-    let (free, theirs, file) =
-        (w.dir(b, ROOT, "free"), delegated(&mut w, b, ROOT, "theirs"), w.file(b, ROOT, "file"));
+    let free = w.dir(b, ROOT, "free");
+    let theirs = delegated(&mut w, b, ROOT, "theirs");
+    let file = w.file(b, ROOT, "file");
     let gone = w.dir(b, ROOT, "gone");
     w.run(b, rmdir(ROOT, "gone")).unwrap();
     let asked = Op::DelegateDirectories(vec![free, theirs, file, gone, InodeId(9_999)]);
@@ -185,8 +186,8 @@ fn quotas_and_moves_of_directories_are_left_to_the_log() {
     let (mut w, a) = World::new();
     let dir = delegated(&mut w, a, ROOT, "d");
     let mut own = Borrower::new(&w, a);
-    let (one, two) =
-        (own.make(w.now, dir, "1", NewNode::Directory), own.make(w.now, dir, "2", NewNode::Directory));
+    let one = own.make(w.now, dir, "1", NewNode::Directory);
+    let two = own.make(w.now, dir, "2", NewNode::Directory);
     assert!(own.decide(w.now, rename(dir, "1", two, "1", RenameMode::Replace)).is_none());
     assert!(own.decide(w.now, rename(dir, "1", dir, "3", RenameMode::Replace)).is_some());
     assert!(own.decide(w.now, create(one, "f", NewNode::File)).is_some());
@@ -202,7 +203,8 @@ fn quotas_and_moves_of_directories_are_left_to_the_log() {
 
 fn any_op(dice: &Dice, w: &mut World, s: SessionId, dirs: &[InodeId], files: &[InodeId]) -> Op {
     let dir = || dirs[dice.under(dirs.len() as u64) as usize];
-    let (parent, other) = (dir(), dir());
+    let parent = dir();
+    let other = dir();
     let name = format!("n{}", dice.under(6));
     let new_name = format!("n{}", dice.under(6));
     let file = files.get(dice.under(files.len().max(1) as u64) as usize).copied().unwrap_or(parent);
@@ -294,7 +296,8 @@ fn the_log_repeats_every_decision_with_the_same_result() {
             own.store_bytes(&mut w);
             let op = own.journal(vec![]);
             assert_eq!(w.run(CLUSTER, op), Ok(Reply::Count(0)), "seed {seed}, round {round}");
-            let (mut told, mut logged) = (Vec::new(), Vec::new());
+            let mut told = Vec::new();
+            let mut logged = Vec::new();
             tree(&StateView::new(&own.own), &own.stored, ROOT, "", &mut told);
             tree(&w.view(), &own.stored, ROOT, "", &mut logged);
             assert_eq!(told, logged, "seed {seed}, round {round}");

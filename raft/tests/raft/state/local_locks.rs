@@ -209,7 +209,8 @@ impl Cluster {
                 expired: AtomicBool::new(false),
             });
             let here = tokio::runtime::Handle::current();
-            let (wires_here, ticks) = (wires.clone(), Arc::new(Ticks::default()));
+            let wires_here = wires.clone();
+            let ticks = Arc::new(Ticks::default());
             let locks = LocalLocks::new(node.clone(), node.clone(), wires_here, ticks, here, Notes::unread());
             wires.nodes.lock().unwrap().insert(session, locks.clone());
             locks.set_session(Some(session));
@@ -455,7 +456,8 @@ async fn alone_at_a_file_a_node_asks_once() {
     assert_eq!(other.proposals.load(Ordering::Relaxed), asked);
 
     // A waiter gets it once it is released.
-    let (waits, locks2) = (there.clone(), locks.clone());
+    let waits = there.clone();
+    let locks2 = locks.clone();
     let waiter = tokio::spawn(async move { waits.lock(ino, flock(9, true), true).await });
     pause(500).await;
     assert_ne!(locks2.unlock_local(ino, flock(1, true)), Unlocked::Here);
@@ -469,7 +471,8 @@ async fn alone_at_a_file_a_node_asks_once() {
 async fn a_lost_session_has_no_locks_and_others_go_on() {
     let cluster = Cluster::new(2, false, 9);
     let ino = cluster.files[0];
-    let ((node, locks), (_, there)) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let (node, locks) = &cluster.nodes[0];
+    let (_, there) = &cluster.nodes[1];
     locks.lock(ino, flock(1, true), true).await.unwrap();
     there.lock(cluster.files[1], flock(5, true), true).await.unwrap();
     let mine = locks.clone();
@@ -490,7 +493,8 @@ async fn a_lost_session_has_no_locks_and_others_go_on() {
 async fn a_recall_waits_for_a_moment_without_locks() {
     let cluster = Cluster::new(2, true, 3);
     let ino = cluster.files[0];
-    let ((node, locks), (other, there)) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let (node, locks) = &cluster.nodes[0];
+    let (other, there) = &cluster.nodes[1];
     locks.lock(ino, flock(1, true), false).await.unwrap();
     let waits = there.clone();
     let waiter = tokio::spawn(async move { waits.lock(ino, flock(5, true), true).await });
@@ -513,7 +517,8 @@ async fn a_recall_waits_for_a_moment_without_locks() {
 async fn one_thread_unlocks_while_another_waits_for_the_same_range() {
     let cluster = Cluster::new(2, false, 4);
     let ino = cluster.files[0];
-    let ((node, locks), (_, there)) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let (node, locks) = &cluster.nodes[0];
+    let (_, there) = &cluster.nodes[1];
     locks.lock(ino, posix(1, false, 0, 9), true).await.unwrap();
     there.lock(ino, posix(2, false, 0, 9), true).await.unwrap();
     let upgrades = locks.clone();
@@ -537,7 +542,8 @@ async fn one_thread_unlocks_while_another_waits_for_the_same_range() {
 async fn an_interrupted_wait_leaves_what_was_held() {
     let cluster = Cluster::new(2, true, 8);
     let ino = cluster.files[0];
-    let ((node, locks), (_, there)) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let (node, locks) = &cluster.nodes[0];
+    let (_, there) = &cluster.nodes[1];
     locks.lock(ino, posix(1, false, 0, 9), true).await.unwrap();
     there.lock(ino, posix(2, false, 0, 9), true).await.unwrap();
     tokio::select! {
@@ -560,7 +566,8 @@ async fn an_interrupted_wait_leaves_what_was_held() {
 #[tokio::test]
 async fn a_grant_that_arrives_after_the_end_of_the_session_is_not_passed_on() {
     let cluster = Cluster::new(1, true, 9);
-    let (ino, (node, locks)) = (cluster.files[0], cluster.nodes[0].clone());
+    let ino = cluster.files[0];
+    let (node, locks) = cluster.nodes[0].clone();
     node.paused.store(true, Ordering::SeqCst);
     let request = tokio::spawn(async move { locks.lock(ino, flock(1, true), false).await });
     pause(500).await;

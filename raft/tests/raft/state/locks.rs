@@ -50,7 +50,8 @@ struct Run {
 
 impl Run {
     fn any_lock(&mut self) -> Lock {
-        let (owner, exclusive) = (1 + self.dice.under(2), self.dice.one_in(2));
+        let owner = 1 + self.dice.under(2);
+        let exclusive = self.dice.one_in(2);
         if self.dice.one_in(3) {
             return flock(owner, exclusive);
         }
@@ -77,7 +78,8 @@ impl Run {
     }
 
     fn do_lock(&mut self, session: SessionId) {
-        let (ask, wait) = (self.any_lock(), self.dice.one_in(2));
+        let ask = self.any_lock();
+        let wait = self.dice.one_in(2);
         let held_before = self.record().queue.held.clone();
         let outcome = self.world.outcome(session, lock(self.ino, ask, wait));
         let flock = ask.kind == LockKind::Flock;
@@ -204,7 +206,9 @@ fn locks_are_what_a_map_of_bytes_says() {
         let (mut world, one) = World::new();
         let sessions = vec![one, world.join(2), world.join(3)];
         let ino = world.file(one, ROOT, "f");
-        let (bytes, local, dice) = (Bytes::new(), None, Dice::seeded(seed << 32));
+        let bytes = Bytes::new();
+        let local = None;
+        let dice = Dice::seeded(seed << 32);
         let mut run = Run { world, ino, sessions, bytes, local, dice };
         for _ in 0..200 {
             let session = run.sessions[run.dice.under(3) as usize];

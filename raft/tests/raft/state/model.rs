@@ -146,7 +146,8 @@ impl Model {
 
     /// The path of a name, if its directory still has one.
     fn path(&self, dir: u64, name: &str) -> Option<String> {
-        let (mut path, mut at) = (name.to_owned(), dir);
+        let mut path = name.to_owned();
+        let mut at = dir;
         while at != 1 {
             let above = self.find_parent(at);
             let Body::Dir(names) = &self.things.get(&above)?.body else { return None };
@@ -367,10 +368,13 @@ impl Run {
     }
 
     fn step(&mut self) {
-        let (parent, name) = (self.place(), self.name());
-        let (other, new_name) = (self.place(), self.name());
+        let parent = self.place();
+        let name = self.name();
+        let other = self.place();
+        let new_name = self.name();
         let ino = self.any_inode();
-        let (dir, id) = (InodeId(parent), InodeId(ino));
+        let dir = InodeId(parent);
+        let id = InodeId(ino);
         let kind = self.dice.under(if self.trash { 32 } else { 26 });
         let kept = self.world.view().trash(None, 1_000).unwrap();
         let op = match kind {
@@ -414,8 +418,10 @@ impl Run {
                 Op::Append { ino: id, token, pieces, len, mtime: None }
             }
             23..=24 => {
-                let (from_offset, to_offset) = (self.dice.under(100), self.dice.under(100));
-                let (to, len) = (InodeId(self.any_inode()), 1 + self.dice.under(60));
+                let from_offset = self.dice.under(100);
+                let to_offset = self.dice.under(100);
+                let to = InodeId(self.any_inode());
+                let len = 1 + self.dice.under(60);
                 Op::Clone { from: id, from_offset, to, to_offset, len }
             }
             _ => {
@@ -528,7 +534,8 @@ impl Run {
     /// Compares the whole state with the model.
     fn compare(&mut self) {
         let view = self.world.view();
-        let (mut inline, mut refs) = (0, BTreeSet::new());
+        let mut inline = 0;
+        let mut refs = BTreeSet::new();
         for (ino, thing) in &self.model.things {
             let id = InodeId(*ino);
             let attr = view.attr(id).unwrap();
@@ -630,7 +637,8 @@ fn a_directory_is_listed_page_by_page_without_gaps() {
         w.file(s, ROOT, std::str::from_utf8(name).unwrap());
     }
     for limit in [1, 2, 7, 100, 1_000] {
-        let (mut seen, mut after) = (BTreeSet::new(), 0);
+        let mut seen = BTreeSet::new();
+        let mut after = 0;
         loop {
             let page = w.view().readdir(ROOT, after, limit).unwrap();
             let Some(last) = page.last() else { break };

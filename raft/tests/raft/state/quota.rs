@@ -76,7 +76,8 @@ fn inodes_of_a_tree() {
 #[test]
 fn renames_into_a_limited_tree() {
     let (mut world, session) = World::new();
-    let (a, b) = (world.dir(session, ROOT, "a"), world.dir(session, ROOT, "b"));
+    let a = world.dir(session, ROOT, "a");
+    let b = world.dir(session, ROOT, "b");
     let d = world.dir(session, b, "d");
     let file = world.file(session, d, "f");
     write(&mut world, session, file, 0, 60).unwrap();
@@ -250,7 +251,8 @@ fn a_quota_refuses_exactly_what_goes_past_it() {
             let dir = dirs[dice.under(dirs.len() as u64) as usize];
             let other = dirs[dice.under(dirs.len() as u64) as usize];
             let ino = inodes[dice.under(inodes.len() as u64) as usize];
-            let (name, new_name) = (format!("n{}", dice.under(4)), format!("n{}", dice.under(4)));
+            let name = format!("n{}", dice.under(4));
+            let new_name = format!("n{}", dice.under(4));
             let kind = dice.under(20);
             let op = match kind {
                 0..=2 => create(dir, &name, NewNode::File),

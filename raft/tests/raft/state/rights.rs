@@ -15,7 +15,8 @@ fn rights(allowed: Allowed, users: Option<&str>) -> Rights {
 
 /// Adds node `n` with a token for these rights, and opens its session.
 fn join(world: &mut World, n: u8, rights: Rights) -> SessionId {
-    let (id, secret_hash) = (format!("only {rights}"), [7; 32]);
+    let id = format!("only {rights}");
+    let secret_hash = [7; 32];
     let token = Token { id: id.clone(), secret_hash, expires: Timestamp(i64::MAX), uses: 9, revoked: false };
     world.run(CLUSTER, Op::CreateLimitedToken { token, rights }).unwrap();
     let mut add = add_node(n, Some(TokenUse { id, secret_hash }));
@@ -72,7 +73,9 @@ fn a_node_that_is_limited_to_some_users_can_do_what_one_of_them_could() {
     let (mut world, root) = World::new();
     let limited = join(&mut world, 2, rights(Allowed::Mount, Some("1000-1999")));
     let mut make = |parent, name: &str, node: NewNode, (mode, uid, gid)| {
-        let (name, umask, exclusive) = (name.as_bytes().to_vec(), 0, true);
+        let name = name.as_bytes().to_vec();
+        let umask = 0;
+        let exclusive = true;
         let op = Op::Create { parent, name, node, mode, umask, uid, gid, exclusive };
         let Reply::Entry { attr, .. } = world.run(root, op).unwrap() else { panic!() };
         attr.ino

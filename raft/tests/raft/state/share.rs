@@ -171,7 +171,8 @@ fn what_its_owner_moves_in_is_opened() {
 #[test]
 fn a_policy_goes_with_its_directory() {
     let (mut world, session) = World::new();
-    let (a, b) = (world.dir(session, ROOT, "a"), world.dir(session, ROOT, "b"));
+    let a = world.dir(session, ROOT, "a");
+    let b = world.dir(session, ROOT, "b");
     let hub = world.dir(session, a, "hub");
     world.run(session, share(hub, None)).unwrap();
     world.run(session, moved(a, "hub", b, RenameMode::Replace, OWNER)).unwrap();

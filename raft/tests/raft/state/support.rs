@@ -42,7 +42,8 @@ impl World {
     pub fn join(&mut self, n: u8) -> SessionId {
         let token = (n > 1).then(|| TokenUse { id: "t".into(), secret_hash: [7; 32] });
         if n == 2 {
-            let (id, secret_hash) = ("t".to_owned(), [7; 32]);
+            let id = "t".to_owned();
+            let secret_hash = [7; 32];
             let token =
                 Token { id, secret_hash, expires: Timestamp(i64::MAX), uses: u32::MAX, revoked: false };
             self.run(SessionId(0), Op::CreateToken(token)).unwrap();
@@ -181,7 +182,8 @@ pub fn link(ino: InodeId, parent: InodeId, name: &str) -> Op {
 }
 
 pub fn rename(parent: InodeId, name: &str, new_parent: InodeId, new_name: &str, mode: RenameMode) -> Op {
-    let (name, new_name) = (name.as_bytes().to_vec(), new_name.as_bytes().to_vec());
+    let name = name.as_bytes().to_vec();
+    let new_name = new_name.as_bytes().to_vec();
     Op::Rename { parent, name, new_parent, new_name, mode, hold: false, uid: 10 }
 }
 

@@ -125,7 +125,8 @@ fn what_never_had_a_name_and_what_is_too_deep_is_not_kept() {
     let Reply::Entry { attr, .. } = made.unwrap() else { panic!() };
     world.run(session, Op::Hold { ino: attr.ino, hold: false }).unwrap();
     let name = "d".repeat(255);
-    let (mut dir, mut depth) = (ROOT, 0);
+    let mut dir = ROOT;
+    let mut depth = 0;
     while depth + 256 <= TRASH_PATH_MAX {
         dir = world.dir(session, dir, &name);
         depth += 256;

@@ -62,7 +62,8 @@ fn a_directory_counts_itself_and_all_below() {
 #[test]
 fn a_shared_chunk_counts_for_each_file_that_shows_it() {
     let (mut world, session) = World::new();
-    let (file, g) = (world.file(session, ROOT, "f"), world.file(session, ROOT, "g"));
+    let file = world.file(session, ROOT, "f");
+    let g = world.file(session, ROOT, "g");
     let chunk = world.chunk(session, 100);
     world.run(session, commit(file, vec![piece(chunk, 0, 0, 100)], 0)).unwrap();
     world.run(session, commit(g, vec![piece(chunk, 0, 10, 60)], 0)).unwrap();
@@ -73,7 +74,8 @@ fn a_shared_chunk_counts_for_each_file_that_shows_it() {
 #[test]
 fn a_rename_moves_what_is_below() {
     let (mut world, session) = World::new();
-    let (a, b) = (world.dir(session, ROOT, "a"), world.dir(session, ROOT, "b"));
+    let a = world.dir(session, ROOT, "a");
+    let b = world.dir(session, ROOT, "b");
     let d = world.dir(session, a, "d");
     let e = world.dir(session, d, "e");
     filled(&mut world, session, e, "f", 50);

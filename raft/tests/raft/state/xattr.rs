@@ -217,7 +217,8 @@ fn mode_and_list_are_one() {
         assert_eq!((mode(&world, file), get(&world, file, acl::ACCESS)), (0o644, None));
     }
     world.run(session, chmod(0o2755)).unwrap();
-    let (name, value) = (acl::ACCESS.to_vec(), for_user(7, 7, 7, 7, 7));
+    let name = acl::ACCESS.to_vec();
+    let value = for_user(7, 7, 7, 7, 7);
     world.run(session, Op::SetXattr { ino: file, name, value, mode: ANY, kill_sgid: true }).unwrap();
     assert_eq!(mode(&world, file), 0o777);
     // A chmod without an ACL does not report an ACL change.

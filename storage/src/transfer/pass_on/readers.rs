@@ -197,7 +197,8 @@ mod tests {
 
     #[test]
     fn a_reader_gets_its_cells_from_few_others_in_whatever_order_they_ask() {
-        let (mut readers, mut pairs) = (Readers::default(), std::collections::BTreeSet::new());
+        let mut readers = Readers::default();
+        let mut pairs = std::collections::BTreeSet::new();
         let mut order = Vec::from_iter(1..=1_000);
         for number in 0..300 {
             order.sort_by_cached_key(|node| mix(u64::from(number) << 32 | node));

@@ -40,7 +40,8 @@ fn retry<T>(mut read: impl FnMut() -> std::io::Result<T>) -> std::io::Result<T> 
 
 fn sha256(path: &Path) -> Result<String> {
     let mut file = retry(|| File::open(path))?;
-    let (mut digest, mut buf) = (Sha256::new(), vec![0; 1 << 20]);
+    let mut digest = Sha256::new();
+    let mut buf = vec![0; 1 << 20];
     loop {
         match file.read(&mut buf)? {
             0 => return Ok(digest.finalize().iter().map(|byte| format!("{byte:02x}")).collect()),
@@ -113,7 +114,8 @@ fn main() -> Result<()> {
         return defaults::run(args);
     }
     if version == "upload" {
-        let (repo, dir) = (args.next().ok_or("missing repository")?, args.next().ok_or("missing directory")?);
+        let repo = args.next().ok_or("missing repository")?;
+        let dir = args.next().ok_or("missing directory")?;
         return upload(&std::env::var("HF_ENDPOINT")?, &repo, &dir);
     }
     let mut user = User {
@@ -136,7 +138,8 @@ fn main() -> Result<()> {
         "newer" => user.newer()?,
         other => return Err(format!("unknown version {other}").into()),
     };
-    let (mut files, mut links) = (Map::new(), Map::new());
+    let mut files = Map::new();
+    let mut links = Map::new();
     for (name, path) in user.names.iter().zip(found) {
         links.insert(name.clone(), json!(retry(|| fs::read_link(&path))?));
         files.insert(name.clone(), json!(sha256(&path)?));

@@ -41,9 +41,10 @@ pub(super) fn read(repo: &mut FoundRepo) -> Result<()> {
     let mut renamed = BTreeMap::new();
     for name in snapshots.iter().filter(|name| commit_of_entry(name).is_none() && !is_stray(name)) {
         let snapshot = dir.join(SNAPSHOTS).join(name);
-        match snapshot.is_dir() {
-            true => drop(renamed.insert(name.as_bytes(), folder::read(repo, &snapshot)?)),
-            false => repo.skipped.push(format!("{SNAPSHOTS}/{name}")),
+        if snapshot.is_dir() {
+            drop(renamed.insert(name.as_bytes(), folder::read(repo, &snapshot)?))
+        } else {
+            repo.skipped.push(format!("{SNAPSHOTS}/{name}"))
         }
     }
     for name in dir.join(REFS).names_below()?.into_iter().filter(|name| !is_stray(name)) {

@@ -23,7 +23,8 @@ const NOTE_MAX: u64 = 1_024;
 fn note(dir: &Place, path: &str) -> Option<(String, String)> {
     let text = dir.join(format!("{NOTES}/download/{path}.metadata")).read(NOTE_MAX).ok()?;
     let mut lines = std::str::from_utf8(&text).ok()?.lines().map(str::trim);
-    let (commit, etag) = (lines.next()?, lines.next()?);
+    let commit = lines.next()?;
+    let etag = lines.next()?;
     (is_commit(commit) && is_etag(etag)).then(|| (commit.to_owned(), etag.to_owned()))
 }
 

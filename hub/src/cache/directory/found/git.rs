@@ -64,8 +64,8 @@ pub(super) fn read(repo: &mut FoundRepo) -> Result<()> {
     let dir = repo.place.clone();
     let commit = Some(line(&dir, &["rev-parse", "HEAD"])?).filter(|commit| is_commit(commit));
     let commit = commit.ok_or_else(|| invalid("git names no commit"))?;
-    let (mut found, mut files) =
-        (FoundCommit { commit: commit.clone(), ..FoundCommit::default() }, Vec::new());
+    let mut found = FoundCommit { commit: commit.clone(), ..FoundCommit::default() };
+    let mut files = Vec::new();
     for entry in
         git(&dir, &["ls-tree", "-rlz", &commit])?.split(|byte| *byte == 0).filter(|entry| !entry.is_empty())
     {

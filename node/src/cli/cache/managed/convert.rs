@@ -13,9 +13,10 @@ pub fn turn_on(dry_run: bool, client: &Client) -> anyhow::Result<u8> {
         bar.set_position(done);
     })?;
     let converted: Converted = parse(reply.clone())?;
-    match client.json {
-        true => print_json(&reply)?,
-        false => converted.describe().iter().try_for_each(|line| print(escape(line)))?,
+    if client.json {
+        print_json(&reply)?
+    } else {
+        converted.describe().iter().try_for_each(|line| print(escape(line)))?
     }
     let unreadable = Defect::Unreadable(String::new()).name();
     Ok(converted.defective.iter().any(|file| file.defect == unreadable).into())

@@ -33,7 +33,8 @@ fn one(what: &str, path: &Path) -> Vec<Finding> {
         Err(e) => return vec![Finding::fail(what, format!("{shown}: {e}"), "choose another directory")],
     };
     let size = stat.f_bsize.unsigned_abs();
-    let (free, total) = (stat.f_bavail.saturating_mul(size), stat.f_blocks.saturating_mul(size));
+    let free = stat.f_bavail.saturating_mul(size);
+    let total = stat.f_blocks.saturating_mul(size);
     let (name, fitness) = file_system(stat.f_type as u64);
     let found = format!("{shown}: {} free of {}, {name}", bytes(free), bytes(total));
     let mut all = vec![match fitness {

@@ -23,7 +23,8 @@ pub(super) fn examine() -> Vec<Finding> {
 }
 
 fn offered() -> anyhow::Result<Features> {
-    let (point, runtime) = (tempfile::tempdir()?, tokio::runtime::Builder::new_current_thread().build()?);
+    let point = tempfile::tempdir()?;
+    let runtime = tokio::runtime::Builder::new_current_thread().build()?;
     let options = crate::mount::default_options(point.path(), runtime.handle().clone());
     Ok(probe(&MountOptions { allow_other: false, ..options })?)
 }
@@ -51,21 +52,23 @@ fn kernel() -> Vec<Finding> {
 
 /// Says what each missing feature costs.
 fn features(offered: Features, is_root: bool) -> [Finding; 5] {
-    let feature = |check, is_there, can: &str, since: &str, cost: &str| match is_there {
-        true => Finding::ok(check, format!("this kernel can {can}")),
-        false => Finding::warn(check, format!("this kernel cannot {can} (Linux {since} can)"), cost),
+    let feature = |check, is_there, can: &str, since: &str, cost: &str| {
+        if is_there {
+            Finding::ok(check, format!("this kernel can {can}"))
+        } else {
+            Finding::warn(check, format!("this kernel cannot {can} (Linux {since} can)"), cost)
+        }
     };
     let slower = "models are read through the node and take twice the page cache";
     [
-        match offered.passthrough && !is_root {
-            true => Finding::warn(
+        if offered.passthrough && !is_root {
+            Finding::warn(
                 "passthrough",
                 "this kernel can read local copies by itself, but only for root",
                 format!("run hfcache as root; otherwise, {slower}"),
-            ),
-            false => {
-                feature("passthrough", offered.passthrough, "read local copies by itself", "6.9", slower)
-            }
+            )
+        } else {
+            feature("passthrough", offered.passthrough, "read local copies by itself", "6.9", slower)
         },
         feature(
             "name cache",

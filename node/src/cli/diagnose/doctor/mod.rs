@@ -98,9 +98,10 @@ fn examine(data: Option<&DataDir>) -> Vec<Finding> {
     let mut found = machine::examine();
     let Some(data) = data else {
         // The documented default for root. Other users probably use a directory below the current one.
-        let place = match rustix::process::geteuid().is_root() {
-            true => USUAL.into(),
-            false => std::env::current_dir().unwrap_or_else(|_| "/".into()),
+        let place = if rustix::process::geteuid().is_root() {
+            USUAL.into()
+        } else {
+            std::env::current_dir().unwrap_or_else(|_| "/".into())
         };
         found.extend(disk::examine(&[("disk".into(), place)]));
         found.push(node::default_ports());

@@ -76,7 +76,9 @@ fn updates(data: DataDir) -> Receiver<Result<Overview, String>> {
 }
 
 fn watch(mut overview: Overview, updates: &Receiver<Result<Overview, String>>) -> Result<u8> {
-    let (mut screen, mut names, mut trouble) = (Screen::open()?, Names::default(), None);
+    let mut screen = Screen::open()?;
+    let mut names = Names::default();
+    let mut trouble = None;
     loop {
         let mut lines = draw(&overview, &mut names, screen.size());
         if let (Some(trouble), Some(line)) = (&trouble, lines.first_mut()) {

@@ -30,7 +30,8 @@ impl Api {
     pub fn of_this_pod() -> Result<Self> {
         let variable =
             |name| std::env::var(name).context("this command only runs in a pod of the Helm chart");
-        let (host, port) = (variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?);
+        let host = variable("KUBERNETES_SERVICE_HOST")?;
+        let port = variable("KUBERNETES_SERVICE_PORT")?;
         let host = if host.contains(':') { format!("[{host}]") } else { host };
         let authorities = Certificate::from_pem_bundle(account("ca.crt")?.as_bytes())?;
         let client = http_client().tls_certs_only(authorities).no_proxy().timeout(PATIENCE).build()?;

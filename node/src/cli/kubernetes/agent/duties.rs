@@ -15,7 +15,8 @@ use std::time::Duration;
 const EVERY: Duration = Duration::from_secs(5);
 
 pub async fn run(api: Api, node: LocalNode, name: String, rules: PathBuf) {
-    let (mut members, mut warmups) = (Members::default(), Warmups::new(node.clone(), rules));
+    let mut members = Members::default();
+    let mut warmups = Warmups::new(node.clone(), rules);
     let mut errors = BTreeMap::new();
     let mut note = |duty: &'static str, result: Result<()>| {
         let error = result.err().map(|e| format!("{e:#}"));
@@ -45,7 +46,8 @@ pub async fn run(api: Api, node: LocalNode, name: String, rules: PathBuf) {
 /// Says that there is a cluster, and that this member belongs to the chart.
 async fn sign_in(api: &Api, node: &LocalNode, name: &str) -> Result<()> {
     let identity = Identity::load(&node.data.identity())?;
-    let (cluster, member) = (identity.cluster().to_string(), secrets::member(identity.node()));
+    let cluster = identity.cluster().to_string();
+    let member = secrets::member(identity.node());
     let mut secret = JoinSecret::read(api, secrets::STORAGE).await?;
     match secret.get(secrets::CLUSTER) {
         Some(other) if other != cluster => {

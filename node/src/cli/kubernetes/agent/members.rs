@@ -36,7 +36,8 @@ pub async fn renew_tokens(api: &Api, node: &LocalNode, status: &Status) -> Resul
         }
         let new =
             node.ask(Create { ttl_seconds: 2 * RENEW_AFTER.as_secs(), uses: USES_MAX, rights }).await?.token;
-        let (old, time) = (secret.get(secrets::TOKEN), now.0.to_string());
+        let old = secret.get(secrets::TOKEN);
+        let time = now.0.to_string();
         let values = [
             (secrets::CLUSTER, &status.cluster),
             (secrets::TOKEN, &new),
@@ -71,8 +72,8 @@ impl Members {
             .iter()
             .filter(|member| member.silent_seconds.is_some_and(|seconds| seconds >= SILENCE_SECONDS))
         {
-            let (mut secret, key) =
-                (JoinSecret::read(api, secrets::STORAGE).await?, secrets::member(silent.id));
+            let mut secret = JoinSecret::read(api, secrets::STORAGE).await?;
+            let key = secrets::member(silent.id);
             let Some(machine) = secret.get(&key) else { continue };
             let has_successor = all.iter().any(|other| other.id > silent.id && other.name == silent.name);
             if !has_successor && api.machines("").await?.contains(&machine) {

@@ -62,7 +62,9 @@ impl Agent {
     async fn serve(&self) -> Result<()> {
         // A pod with wrong settings must not stop one that works.
         self.setup.config(None)?;
-        let (api, mut stopped, mut is_new) = (Api::of_this_pod()?, pin!(stopped()?), true);
+        let api = Api::of_this_pod()?;
+        let mut stopped = pin!(stopped()?);
+        let mut is_new = true;
         self.setup.check_disks(&api).await?;
         loop {
             let turn = tokio::select! {
@@ -112,13 +114,15 @@ impl Agent {
 
     /// Only returns with an error. The process is in `node` while it runs.
     async fn keep_running(&self, api: &Api, node: &mut Option<Child>) -> Result<()> {
-        let (data, mut failures) = (DataDir::new(&self.setup.data), 0);
+        let data = DataDir::new(&self.setup.data);
+        let mut failures = 0;
         while failures < FAILURES_MAX {
             let config = self.setup.prepare(api, failures > 0).await?;
             let mut command = Command::new("/proc/self/exe");
             command.arg0("hfcache").args(["node", "run", "--data"]).arg(data.path());
             command.env(KEEPER_VARIABLE, keeper::socket(&self.setup.mount)).env_remove(SETTINGS_VARIABLE);
-            let (child, began) = (node.insert(command.spawn().context("start the node")?), Instant::now());
+            let child = node.insert(command.spawn().context("start the node")?);
+            let began = Instant::now();
             let mut duties = JoinSet::new();
             if !self.setup.light {
                 let local = LocalNode { data: data.clone(), root: "/".into() };

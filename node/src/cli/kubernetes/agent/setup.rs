@@ -122,7 +122,8 @@ impl Setup {
                 return config.save(&data).map(|()| config);
             }
         }
-        let (began, mut said) = (Instant::now(), String::new());
+        let began = Instant::now();
+        let mut said = String::new();
         loop {
             match self.enter(api, &data, began).await {
                 Ok(config) => return Ok(config),
@@ -160,7 +161,8 @@ impl Setup {
             }
             let token: JoinToken =
                 secret.get(secrets::TOKEN).context("the cluster has no token yet")?.parse()?;
-            let (data, joining) = (data.clone(), config.clone());
+            let data = data.clone();
+            let joining = config.clone();
             blocking(move || join::join(&data, &joining, &token)).await?;
             info!(cluster, "joined");
             return Ok(config);

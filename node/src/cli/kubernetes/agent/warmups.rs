@@ -100,7 +100,8 @@ impl Warmups {
         let orders = self.order(&mut wishes).await?;
         let mut is_settled = true;
         for (warmup, wish) in all.iter().zip(&wishes) {
-            let (status, Metadata { namespace, name, .. }) = (status(wish, &orders), &warmup.metadata);
+            let status = status(wish, &orders);
+            let Metadata { namespace, name, .. } = &warmup.metadata;
             is_settled &= matches!(status.phase, Phase::Ready | Phase::Failed);
             if status != warmup.status {
                 let path = format!("{API}/namespaces/{namespace}/warmups/{name}/status");
@@ -112,7 +113,8 @@ impl Warmups {
     }
 
     async fn wish(&mut self, api: &Api, Warmup { metadata, spec, .. }: &Warmup) -> Result<Wish, Status> {
-        let (permissions, mount) = (Permissions::of(&self.rules, &metadata.namespace)?, self.node.mount()?);
+        let permissions = Permissions::of(&self.rules, &metadata.namespace)?;
+        let mount = self.node.mount()?;
         // It is downloaded again if the directory is gone.
         let earlier = self.downloaded.remove(metadata);
         let (path, allowed) = match (VolumeSource::parse(&spec.attributes)?.content, earlier) {
@@ -127,7 +129,8 @@ impl Warmups {
                 (TreePath::in_cache(&fetched.repo.directory()), usize::MAX)
             }
         };
-        let (dir, opened) = (path.below(&mount.there).display().to_string(), path.clone());
+        let dir = path.below(&mount.there).display().to_string();
+        let opened = path.clone();
         blocking(move || mount.open(&opened, allowed, false)).await?;
         self.downloaded.insert(metadata.clone(), path);
         let labels: Vec<String> = spec.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();

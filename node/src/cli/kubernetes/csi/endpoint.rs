@@ -53,8 +53,13 @@ pub async fn serve(listener: TcpListener, node: LocalNode, records: Records) {
 }
 
 async fn pass_on(stream: TcpStream, node: LocalNode, records: Records) {
-    let (Ok(from), Ok(to), Ok(())) = (stream.peer_addr(), stream.local_addr(), stream.set_nodelay(true))
-    else {
+    let Ok(from) = stream.peer_addr() else {
+        return;
+    };
+    let Ok(to) = stream.local_addr() else {
+        return;
+    };
+    let Ok(()) = stream.set_nodelay(true) else {
         return;
     };
     let last_byte = match from.ip() {
@@ -81,9 +86,10 @@ async fn pass_on(stream: TcpStream, node: LocalNode, records: Records) {
 
 /// The node may refuse an upload without reading it. The client still has to get that answer.
 async fn relay(mut client: TcpStream, mut hub: tokio::net::UnixStream) {
-    let ((from_client, mut to_client), (from_hub, mut to_hub)) = (client.split(), hub.split());
-    let (mut from_client, mut from_hub) =
-        (BufReader::with_capacity(BUFFER, from_client), BufReader::with_capacity(BUFFER, from_hub));
+    let (from_client, mut to_client) = client.split();
+    let (from_hub, mut to_hub) = hub.split();
+    let mut from_client = BufReader::with_capacity(BUFFER, from_client);
+    let mut from_hub = BufReader::with_capacity(BUFFER, from_hub);
     let requests = async {
         let _refused = copy_buf(&mut from_client, &mut to_hub).await;
         let _gone = (to_hub.shutdown().await, copy_buf(&mut from_client, &mut sink()).await);
@@ -123,8 +129,8 @@ fn identify(records: &Records, from: SocketAddr, to: SocketAddr) -> Option<PodCl
 fn has_connection(process: &Path, from: SocketAddr, to: SocketAddr) -> bool {
     let find = |table| socket_in(&read_to_string(process.join(table)).ok()?, from, to);
     let Some((_, inode)) = ["net/tcp", "net/tcp6"].into_iter().find_map(find) else { return false };
-    let (socket, mut open) =
-        (format!("socket:[{inode}]"), read_dir(process.join("fd")).into_iter().flatten().flatten());
+    let socket = format!("socket:[{inode}]");
+    let mut open = read_dir(process.join("fd")).into_iter().flatten().flatten();
     open.any(|file| read_link(file.path()).is_ok_and(|target| target.as_os_str() == socket.as_str()))
 }
 
@@ -141,9 +147,10 @@ pub(super) fn user_in(status: &str) -> Option<User> {
 fn connect_as(PodClient { user, may_write }: &PodClient, node: &LocalNode) -> Result<UnixStream> {
     let (_dir, path) = node.hub_socket(!may_write)?;
     let writable = may_write.then(|| node.mount().ok()).flatten();
-    let (uid, groups) =
-        (Uid::from_raw(user.uid), Vec::from_iter(user.gids.iter().copied().map(Gid::from_raw)));
-    let (gid, began) = (*groups.first().context("the user has no group")?, Instant::now());
+    let uid = Uid::from_raw(user.uid);
+    let groups = Vec::from_iter(user.gids.iter().copied().map(Gid::from_raw));
+    let gid = *groups.first().context("the user has no group")?;
+    let began = Instant::now();
     // Changing the user keeps the capabilities, to get through the private directory of the socket.
     set_capabilities_secure_bits(CapabilitiesSecureBits::NO_SETUID_FIXUP)?;
     set_thread_groups(&groups)?;
@@ -174,7 +181,8 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let to = listener.local_addr().unwrap();
         let stream = std::net::TcpStream::connect(to).unwrap();
-        let (from, parent) = (stream.local_addr().unwrap(), std::os::unix::process::parent_id());
+        let from = stream.local_addr().unwrap();
+        let parent = std::os::unix::process::parent_id();
         assert!(has_connection(Path::new("/proc/self"), from, to));
         assert!(!has_connection(Path::new(&format!("/proc/{parent}")), from, to));
         let status = "Name:\tUid: 0\nUid:\t1\t2\t3\t4\nGid:\t5\t6\t7\t8\nGroups:\t9 10 \n";

@@ -41,7 +41,8 @@ pub async fn serve(listener: UnixListener, volumes: Arc<Volumes>) {
 }
 
 async fn answer(volumes: Arc<Volumes>, request: Request<Incoming>) -> Response<Body> {
-    let (name, path) = (DRIVER.to_owned(), request.uri().path().to_owned());
+    let name = DRIVER.to_owned();
+    let path = request.uri().path().to_owned();
     match path.as_str() {
         "/pluginregistration.Registration/GetInfo" => reply(
             request,
@@ -49,9 +50,10 @@ async fn answer(volumes: Arc<Volumes>, request: Request<Incoming>) -> Response<B
         ),
         "/pluginregistration.Registration/NotifyRegistrationStatus" => {
             call(request, |status: RegistrationStatus| {
-                match status.plugin_registered {
-                    true => tracing::info!("registered with the kubelet"),
-                    false => tracing::error!(error = status.error, "the kubelet has refused this plugin"),
+                if status.plugin_registered {
+                    tracing::info!("registered with the kubelet")
+                } else {
+                    tracing::error!(error = status.error, "the kubelet has refused this plugin")
                 }
                 std::future::ready(Ok(Empty {}))
             })

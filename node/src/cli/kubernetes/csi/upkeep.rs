@@ -37,9 +37,11 @@ pub async fn run(volumes: Arc<Volumes>) {
 /// Forgets the volumes of pods that are gone. If the node has made a new mount, mounts the others again, so that their containers
 /// work when they restart.
 fn mend_mounts(volumes: &Volumes) -> Result<()> {
-    let (mount, mounted) = (volumes.node.mount().ok(), mountinfo::mounts()?);
+    let mount = volumes.node.mount().ok();
+    let mounted = mountinfo::mounts()?;
     for record in volumes.records.all()? {
-        let (target, pod) = (&record.asked.target, &record.asked.pod);
+        let target = &record.asked.target;
+        let pod = &record.asked.pod;
         let is_gone = target.parent().is_some_and(|dir| dir.try_exists().is_ok_and(|exists| !exists));
         let old = mounted.iter().rfind(|old| old.point == *target && old.kind == mount_point::TYPE);
         let newer = mount.as_ref().filter(|mount| old.is_some_and(|old| old.device != mount.device));

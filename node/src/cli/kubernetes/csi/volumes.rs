@@ -80,7 +80,8 @@ impl Volumes {
         let asked = parse(&request, &self.machine)?;
         let _turn = self.turn(&asked.target)?;
         let published = self.try_publish(&asked, request.secrets.get(TOKEN)).await;
-        let (pod, attributes) = (&asked.pod, &asked.attributes);
+        let pod = &asked.pod;
+        let attributes = &asked.attributes;
         match &published {
             Ok(()) => {
                 tracing::info!(target: "hfcache_audit", %pod, ?attributes, asked.is_read_only, "published")
@@ -116,7 +117,8 @@ impl Volumes {
             }
         };
         let open = async || {
-            let (mount, path) = (mount.clone(), path.clone());
+            let mount = mount.clone();
+            let path = path.clone();
             blocking(move || mount.open(&path, allowed, create)).await
         };
         if warm {
@@ -130,7 +132,9 @@ impl Volumes {
             if let Some((repo, _)) = &record.commit {
                 self.pin(Some(repo)).await.map_err(failed)?;
             }
-            let (dir, staging, record) = (open().await?, self.records.place(&asked.target), record.clone());
+            let dir = open().await?;
+            let staging = self.records.place(&asked.target);
+            let record = record.clone();
             blocking(move || mounts::bind(&dir, &staging, &record)).await.map_err(failed)
         };
         let mounted = mount.await;
@@ -209,9 +213,10 @@ impl Volumes {
 }
 
 fn target(volume_id: &str, path: &str) -> Result<PathBuf, Status> {
-    match volume_id.is_empty() || !path.starts_with('/') {
-        true => Err(Status::invalid_argument("volume_id and an absolute target_path are required")),
-        false => Ok(path.into()),
+    if volume_id.is_empty() || !path.starts_with('/') {
+        Err(Status::invalid_argument("volume_id and an absolute target_path are required"))
+    } else {
+        Ok(path.into())
     }
 }
 

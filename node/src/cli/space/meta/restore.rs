@@ -39,9 +39,10 @@ pub fn restore(request: Restore, client: &Client) -> anyhow::Result<u8> {
     let mut failures: Vec<Value> = Vec::new();
     let reply = client.ask_json(request, |progress| {
         if let Ok(Failed { path, why }) = parse(progress.clone()) {
-            match client.json {
-                true => failures.push(progress),
-                false => bar.suspend(|| eprintln!("hfcache: {}: {why}", escape(&path))),
+            if client.json {
+                failures.push(progress)
+            } else {
+                bar.suspend(|| eprintln!("hfcache: {}: {why}", escape(&path)))
             }
         } else if let Ok(Restored { files, .. }) = parse(progress) {
             bar.set_message(format!("restored {}", count(files, "file", "files")));

@@ -125,7 +125,8 @@ impl TrashCommand {
         match self {
             Self::Ls { path, client } => list(resolve(path)?, &client),
             Self::Restore { path, to, dry_run, client } => {
-                let (path, to) = (resolve_parent(&path)?, resolve(to)?);
+                let path = resolve_parent(&path)?;
+                let to = resolve(to)?;
                 restore::restore(trash::restore::Restore { path, to, dry_run, user: None }, &client)
             }
             Self::Empty { path, older_than, dry_run, yes: _, client } => {
@@ -161,9 +162,10 @@ fn list(path: Option<PathBuf>, client: &Client) -> anyhow::Result<u8> {
     let mut result = Ok(());
     let mut reply = client.ask_json(List { path, user: None }, |page| {
         if result.is_ok() {
-            result = match client.json {
-                true => parse(page).map(|rows: Vec<Value>| all.extend(rows)),
-                false => print_page(page, &mut names),
+            result = if client.json {
+                parse(page).map(|rows: Vec<Value>| all.extend(rows))
+            } else {
+                print_page(page, &mut names)
             };
         }
     })?;

@@ -25,19 +25,21 @@ pub fn explain(report: &Report, me: NodeId, has_quorum: bool) -> (State, String)
     let away = list(report.nodes.iter().filter(|node| !node.answers).map(|node| &node.name));
     if report.unreadable_chunks > 0 {
         let chunks = format!("{} of {}", report.unreadable_chunks, count(report.chunks, "chunk", "chunks"));
-        let why = match away.is_empty() {
-            true => format!(
+        let why = if away.is_empty() {
+            format!(
                 "Data is lost: {chunks} cannot be read from any node. Unless `hfcache status` names a disk that can be mounted \
                  again, delete it and download it again."
-            ),
-            false => format!(
+            )
+        } else {
+            format!(
                 "Data is unavailable: {chunks} cannot be read while {away} cannot be reached. Start these nodes."
-            ),
+            )
         };
         return (State::Unavailable, why);
     }
     if let Some(lock) = report.locks.iter().find(|lock| lock.exclusive) {
-        let (pid, node) = (lock.pid, lock.holder());
+        let pid = lock.pid;
+        let node = lock.holder();
         let why = format!("Process {pid} on {node} has locked it, so other programs that lock it wait.");
         return (State::Locked, why);
     }
@@ -48,13 +50,12 @@ pub fn explain(report: &Report, me: NodeId, has_quorum: bool) -> (State, String)
                 format!("It can be read, but redundancy is reduced for {chunks}. `hfcache status` says why.");
             return (State::Fine, why);
         }
-        let why = match away.is_empty() {
-            true => {
-                format!("It can be read, but slower than usual: missing data of {chunks} has to be rebuilt.")
-            }
-            false => format!(
+        let why = if away.is_empty() {
+            format!("It can be read, but slower than usual: missing data of {chunks} has to be rebuilt.")
+        } else {
+            format!(
                 "It can be read, but slower than usual: {away} cannot be reached, which has data of {chunks}."
-            ),
+            )
         };
         return (State::Slow, why);
     }

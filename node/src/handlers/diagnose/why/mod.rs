@@ -228,9 +228,10 @@ async fn origins(node: &RunningNode, asked: &[Vec<u8>], found: &[Vec<u8>]) -> BT
     let Some([hub, directory, ..]) = found.strip_prefix(node.paths.subdir.as_slice()) else {
         return BTreeMap::new();
     };
-    let (Some(id), Ok(keeper)) =
-        (RepoId::from_directory(directory).filter(|_| hub == HUB.as_bytes()), node.keeper())
-    else {
+    let Some(id) = RepoId::from_directory(directory).filter(|_| hub == HUB.as_bytes()) else {
+        return BTreeMap::new();
+    };
+    let Ok(keeper) = node.keeper() else {
         return BTreeMap::new();
     };
     let all = keeper.origins(&id).await.unwrap_or_default();
@@ -248,7 +249,9 @@ fn follow(
     user: Option<&User>,
 ) -> Result<(Vec<Vec<u8>>, Attr)> {
     let root = view.attr(InodeId::ROOT)?;
-    let (mut todo, mut done, mut links) = (names, Vec::<(Vec<u8>, Attr)>::new(), 0);
+    let mut todo = names;
+    let mut done = Vec::<(Vec<u8>, Attr)>::new();
+    let mut links = 0;
     todo.reverse();
     while let Some(name) = todo.pop() {
         match name.as_slice() {

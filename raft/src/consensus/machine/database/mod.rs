@@ -124,7 +124,8 @@ impl DatabaseFile {
 
     /// Checks all pages that nobody reads, a while after the start. Fails as soon as anybody finds damage.
     pub async fn check_rest(self: Arc<Self>, clock: &dyn Clock) -> Result<()> {
-        let (mut damage, mut pause) = (self.damage.subscribe(), CHECK_AFTER);
+        let mut damage = self.damage.subscribe();
+        let mut pause = CHECK_AFTER;
         loop {
             tokio::select! {
                 _ = damage.wait_for(Option::is_some) => {}

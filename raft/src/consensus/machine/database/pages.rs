@@ -77,7 +77,9 @@ impl UncheckedPages {
         if flags & TWO_PHASE == 0 || !is_whole || slot[0] != FORMAT || field(0)? != PAGE {
             return None;
         }
-        let (head, full, last) = (field(1)? * PAGE, field(2)? * PAGE, field(4)? * PAGE);
+        let head = field(1)? * PAGE;
+        let full = field(2)? * PAGE;
+        let last = field(4)? * PAGE;
         let rest = if last == 0 { 0 } else { head + last };
         let len = field(3)?.saturating_mul(head + full).saturating_add(PAGE + rest);
         let mut this = Self { region: (head + full, head), ..Self::default() };
@@ -92,8 +94,10 @@ impl UncheckedPages {
 
     fn expect(&mut self, page: [u8; 8], checksum: [u8; 16], tree: Tree) {
         let page = u64::from_le_bytes(page);
-        let (order, region) = (page >> 59, page >> 20 & 0xf_ffff);
-        let (index, len) = (page & 0xf_ffff >> order, PAGE << order);
+        let order = page >> 59;
+        let region = page >> 20 & 0xf_ffff;
+        let index = page & 0xf_ffff >> order;
+        let len = PAGE << order;
         let offset = region.saturating_mul(self.region.0).saturating_add(PAGE + self.region.1 + index * len);
         self.by_offset.insert(offset, Page { len, checksum: u128::from_le_bytes(checksum), tree });
         self.order.push(offset);
@@ -127,7 +131,8 @@ impl UncheckedPages {
         match *read.first()? {
             BRANCH => {
                 let keys = usize::from(u16::from_le_bytes(bytes(read, 2)?));
-                let (pages, end) = (8 + 16 * (keys + 1), 8 + 24 * (keys + 1));
+                let pages = 8 + 16 * (keys + 1);
+                let end = 8 + 24 * (keys + 1);
                 check(match key {
                     Some(width) => end + width as usize * keys,
                     None => number(read, end + 4 * keys.checked_sub(1)?)?,
