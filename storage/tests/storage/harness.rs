@@ -29,6 +29,8 @@ pub struct FullableDisk {
     pub left: Mutex<Option<u64>>,
     /// Listing the shards of the first partition does not return.
     pub lists_slowly: AtomicBool,
+    /// The names that files got, in order. Their timestamps are too coarse to tell that.
+    pub named: Mutex<Vec<PathBuf>>,
 }
 
 struct FullableFile(Box<dyn DiskFile>, Arc<FullableDisk>);
@@ -76,6 +78,7 @@ impl Disk for SharedDisk {
         RealDisk.open_alone(path)
     }
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
+        self.0.named.lock().push(to.to_owned());
         RealDisk.rename(from, to)
     }
     fn remove(&self, path: &Path) -> Result<()> {

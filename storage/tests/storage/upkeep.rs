@@ -434,16 +434,22 @@ async fn chunks_that_lost_two_copies_are_rebuilt_before_those_that_lost_one() {
         cluster.state.run(Op::UpdateNode { id: NodeId(lost), addr: None, capacity: None, state });
     }
     chunks.retain(|id| cluster.state.map().homes(*id)[..3].contains(&NodeId(1)));
-    cluster.start(1, true).await;
+    // One at a time, so that they end in the order in which they begin.
+    let store = cluster.open(1, |options| options.pace.concurrency = 1).await;
+    cluster.attach(1, store, true);
     let is_done = |cluster: &Cluster| chunks.iter().all(|id| copies_on(cluster, &[1], *id) == 1);
     cluster.until("node 1 has its copies", is_done).await;
 
-    chunks.sort_by_cached_key(|id| file_of(&cluster, 1, id.0).metadata().unwrap().modified().unwrap());
-    let endangered =
-        |ids: &[ChunkId]| ids.iter().filter(|id| copies_on(&cluster, &[7, 8], **id) == 2).count();
-    let (early, late) = chunks.split_at(chunks.len() / 2);
-    // Several are written at a time, so the order is not exact.
-    let early = endangered(early);
-    let late = endangered(late);
-    assert!(early >= 10 && late * 5 <= early, "{early} in the first half, {late} in the second");
+    let named = cluster.disks[&1].named.lock().clone();
+    chunks.sort_by_cached_key(|id| {
+        let file = file_of(&cluster, 1, id.0);
+        named.iter().position(|name| *name == file).unwrap()
+    });
+    let lost = Vec::from_iter(chunks.iter().map(|id| copies_on(&cluster, &[7, 8], *id)));
+    let endangered = lost.iter().take_while(|copies| **copies == 2).count();
+    let others = &lost[endangered..];
+    assert!(
+        endangered >= 10 && others.len() >= 10 && !others.contains(&2),
+        "lost copies, in order: {lost:?}"
+    );
 }
