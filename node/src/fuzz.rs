@@ -4,6 +4,7 @@ use crate::admin::server;
 use crate::data::config::Config;
 use crate::data::members::FirstMembers;
 use crate::data::registry::RegisteredNode;
+pub use crate::kubernetes::csi::fuzz::volume;
 use crate::{address, metrics, typed, units};
 use hfcache_base::meta::Timestamp;
 use jiff::tz::TimeZone;

@@ -1,12 +1,10 @@
-//! Client side of the admin socket.
+//! The options with which a command chooses its node, and how it prints the replies.
 
 use super::terminal::{print, print_json};
-use crate::admin::{
-    AdminRequest, ErrorReply, LINE_MAX, ReplyContent, ReplyLine, RequestLine, SOCKET, VERSION,
-};
+use crate::admin::AdminRequest;
+use crate::client::admin::{REPLY_TIMEOUT, RequestError, ask, parse};
 use crate::data::DataDir;
 use crate::data::registry::{self, RegisteredNode};
-use crate::socket::short_path;
 use anyhow::{Context, Result};
 use clap::Args;
 use clap::builder::{PathBufValueParser, TypedValueParser};
@@ -14,14 +12,7 @@ use hfcache_hub::HUB;
 use indicatif::ProgressBar;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use std::fmt;
-use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
-use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::time::Duration;
-
-/// How long a command waits for the next line from the node.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Options of all commands that ask a running node.
 #[derive(Clone, Debug, Args)]
@@ -92,7 +83,7 @@ impl Client {
         progress: impl FnMut(Value),
     ) -> Result<Value, RequestError> {
         let data = self.data_dir().map_err(|e| RequestError::Unreachable(format!("{e:#}")))?;
-        ask(&data, request, PATIENCE, progress)
+        ask(&data, request, REPLY_TIMEOUT, progress)
     }
 
     /// Sends a request and prints the reply, formatted by `text` unless JSON is wanted.
@@ -116,102 +107,4 @@ impl Client {
     pub fn print<T: DeserializeOwned>(&self, reply: Value, text: impl FnOnce(T) -> String) -> Result<()> {
         if self.json { print_json(&reply) } else { print(text(parse(reply)?)) }
     }
-}
-
-/// Parses the reply to a request.
-pub fn parse<T: DeserializeOwned>(reply: Value) -> Result<T> {
-    serde_json::from_value(reply).context("parse the node's reply")
-}
-
-/// Why a request failed.
-#[derive(Debug)]
-pub enum RequestError {
-    /// There was no valid reply.
-    Unreachable(String),
-    /// The node replied with an error.
-    Refused(ErrorReply),
-}
-
-impl fmt::Display for RequestError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unreachable(why) => f.write_str(why),
-            Self::Refused(reply) => f.write_str(&reply.message),
-        }
-    }
-}
-
-impl std::error::Error for RequestError {}
-
-/// Sends a request to the node of a data directory. `patience` is the timeout for each line of the reply.
-pub fn ask<R: AdminRequest>(
-    data: &DataDir,
-    request: R,
-    patience: Duration,
-    mut progress: impl FnMut(Value),
-) -> Result<Value, RequestError> {
-    let mut stream = connect(data)?;
-    let shown = data.path().display();
-    let lost = |e: std::io::Error| {
-        RequestError::Unreachable(match e.kind() {
-            ErrorKind::WouldBlock | ErrorKind::TimedOut => {
-                format!("the node in {shown} did not respond in time")
-            }
-            _ => format!("the node in {shown} closed the connection: {e}"),
-        })
-    };
-    stream.set_read_timeout(Some(patience)).map_err(lost)?;
-    stream.set_write_timeout(Some(patience)).map_err(lost)?;
-    let text = serde_json::to_string(&RequestLine { v: VERSION, op: R::OP, request })
-        .map_err(|e| RequestError::Unreachable(format!("encode request: {e}")))?;
-    match stream.write_all(format!("{text}\n").as_bytes()) {
-        // The node has refused this connection and says why.
-        Err(e) if e.kind() == ErrorKind::BrokenPipe => {}
-        sent => sent.map_err(lost)?,
-    }
-    let mut lines = BufReader::new(stream);
-    loop {
-        let mut line = Vec::new();
-        let read = lines.by_ref().take(LINE_MAX as u64 + 1).read_until(b'\n', &mut line).map_err(lost)?;
-        if read == 0 || line.last() != Some(&b'\n') {
-            return Err(lost(ErrorKind::UnexpectedEof.into()));
-        }
-        let reply: ReplyLine = serde_json::from_slice(&line)
-            .map_err(|e| RequestError::Unreachable(format!("the node sent an invalid reply: {e}")))?;
-        if reply.v != VERSION {
-            return Err(RequestError::Unreachable(format!(
-                "the node uses version {} of the admin protocol, but this command uses version {VERSION}. Run the same \
-                 hfcache version as the node",
-                reply.v
-            )));
-        }
-        match reply.content {
-            ReplyContent::Progress(value) => progress(value),
-            ReplyContent::Ok(value) => return Ok(value),
-            ReplyContent::Error(reply) => return Err(RequestError::Refused(reply)),
-        }
-    }
-}
-
-/// Connects to the node's own socket, or for users without access to the one for everybody.
-fn connect(data: &DataDir) -> Result<UnixStream, RequestError> {
-    let own = short_path(data.path(), SOCKET).and_then(|(_dir, path)| UnixStream::connect(path));
-    let shown = data.path().display();
-    let denied = |e: &std::io::Error| e.kind() == ErrorKind::PermissionDenied;
-    let why = match own {
-        Ok(stream) => return Ok(stream),
-        Err(e) if denied(&e) => match registry::socket(data.path()).map(UnixStream::connect) {
-            Some(Ok(stream)) => return Ok(stream),
-            Some(Err(e)) => format!("the node in {shown} is starting or stopping: {e}"),
-            None => format!(
-                "the node in {shown} is not running, or belongs to another user: run this command as that user or as root"
-            ),
-        },
-        Err(e) => match data.holder() {
-            Some(pid) => format!("the node in {shown} (process {pid}) is starting or stopping: {e}"),
-            None if !data.holds_node() => format!("there is no node in {shown}"),
-            None => format!("the node in {shown} is not running; start it: hfcache node run --data {shown}"),
-        },
-    };
-    Err(RequestError::Unreachable(why))
 }

@@ -14,13 +14,13 @@ pub mod space;
 mod table;
 pub mod terminal;
 
+use crate::client::admin::RequestError;
 use crate::log;
 use crate::mount::guard;
 use cache::{
     alias, downloads, evict, folder, history, import, ls, managed, pin, pull, rm, verify, wanted, warm,
 };
 use clap::{CommandFactory, Parser, Subcommand};
-use client::RequestError;
 use diagnose::{doctor, fsck, scrub, status, top, why};
 use node::{
     allow, config, disk, drain, hold, init, join, leave, maintenance, recover, remove, rotate_key, run, token,
@@ -139,7 +139,7 @@ enum Command {
     #[command(subcommand)]
     Config(config::ConfigCommand),
     /// Give pods of Kubernetes their volumes
-    Csi(kubernetes::csi::CsiCommand),
+    Csi(crate::kubernetes::csi::CsiCommand),
     /// Run the other containers of the Helm chart
     #[command(subcommand, hide = true)]
     Kubernetes(kubernetes::KubernetesCommand),

@@ -76,6 +76,11 @@ fn mark(point: &Path, immutable: bool) {
     }
 }
 
+/// As in the mount table.
+pub fn device_name(device: u64) -> String {
+    format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -16,7 +16,6 @@ pub mod seeds;
 mod targets;
 
 use hfcache_base::limits::{CELL, KIB, MIB};
-use hfcache_node::cli::kubernetes::csi;
 use std::path::{Path, PathBuf};
 
 /// Something that reads bytes from outside.
@@ -59,7 +58,7 @@ pub const TARGETS: &[Target] = &[
     target("cell", "compressed cells", targets::cell, 8 * MIB),
     target("shard_message", "requests for shards, and their answers", targets::shard_message, 2 * MESSAGE),
     target("local_file", "local copies, and pages of the database", targets::local_file, 4 * MIB),
-    target("volume", "volumes and rules on Kubernetes", csi::fuzz::volume, 16 * MIB),
+    target("volume", "volumes and rules on Kubernetes", hfcache_node::fuzz::volume, 16 * MIB),
     target("kernel", "requests of the kernel", targets::kernel, 64 * KIB),
     target("request", "heads of HTTP requests", hfcache_hub::fuzz::request, MIB),
     target("form", "questions as forms and JSON, and model cards", hfcache_hub::fuzz::form, 2 * MIB),

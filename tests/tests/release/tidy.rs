@@ -289,7 +289,7 @@ fn only_the_command_line_imports_the_command_line() {
     let modules = modules("node");
     let is_cli = |module: &str| module == "cli" || is_below(module, "cli");
     let imports = imports(&modules);
-    assert!(imports["cli::diagnose::status"].contains("cli::client"));
+    assert!(imports["cli::diagnose::status"].contains("client::admin"));
     let outside = imports.iter().filter(|(from, _)| !is_cli(from));
     let edges = outside.flat_map(|(from, to)| to.iter().map(move |to| (from, to)));
     fail_with(

@@ -1,7 +1,7 @@
 //! `hfcache downloads`.
 
-use crate::cli::client::RequestError;
 use crate::cli::prelude::*;
+use crate::client::admin::RequestError;
 use crate::handlers::cache::downloads::GetDownloads;
 use crate::units::rough;
 use hfcache_hub::DownloadProgress;

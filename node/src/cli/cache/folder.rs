@@ -1,9 +1,10 @@
 //! `hfcache folder`.
 
-use super::endpoint::{HubEndpoint, select};
+use super::own_token;
 use crate::cli::client::NodeChoice;
 use crate::cli::prelude::*;
 use crate::cli::terminal::progress_bar;
+use crate::client::endpoint::{HubEndpoint, select};
 use crate::handlers::cache::changes::{Action, ChangeRepo};
 use hfcache_hub::{HUB, PlainCache, RepoAt};
 
@@ -31,7 +32,8 @@ impl FolderCommand {
     pub fn run(self) -> Result<u8> {
         let node = self.node.running()?;
         let at = &self.repo;
-        let endpoint = HubEndpoint::of(&node)?;
+        let mut endpoint = HubEndpoint::of(&node, own_token())?;
+        endpoint.on_wait = note;
         let commit = tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
             let all =
                 select(&endpoint, at, &|_| true, false).await.with_context(|| format!("look up {at}"))?;

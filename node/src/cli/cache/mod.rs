@@ -5,7 +5,6 @@
 pub mod alias;
 pub mod copies;
 pub mod downloads;
-pub mod endpoint;
 pub mod evict;
 pub mod folder;
 pub mod history;

@@ -1,10 +1,10 @@
 //! `hfcache pull`.
 
-use super::Patterns;
-use super::endpoint::{HubEndpoint, Selection, select};
+use super::{Patterns, own_token};
 use crate::cli::client::NodeChoice;
 use crate::cli::prelude::*;
 use crate::cli::terminal::progress_bar;
+use crate::client::endpoint::{HubEndpoint, Selection, select};
 use hfcache_hub::RepoAt;
 use indicatif::ProgressBar;
 use reqwest::Url;
@@ -73,9 +73,10 @@ impl PullCommand {
 
     async fn pull(self) -> Result<u8> {
         let mut endpoint = match &self.endpoint {
-            Some(url) => HubEndpoint::at(url.clone())?,
-            None => HubEndpoint::of(&self.node.running()?)?,
+            Some(url) => HubEndpoint::at(url.clone(), own_token())?,
+            None => HubEndpoint::of(&self.node.running()?, own_token())?,
         };
+        endpoint.on_wait = note;
         endpoint.outlasts_outages = !self.dry_run;
         let is_wanted = self.patterns.matcher()?;
         let mut selections = Vec::new();

@@ -3,15 +3,10 @@
 use super::node_of;
 use crate::cli::prelude::*;
 use crate::handlers::cache::stored::HashStored;
+use crate::mount::point::device_name;
 use hfcache_fuse::kernel::{mount_point, mountinfo};
 use hfcache_hub::StoredHash;
-use rustix::fs::{major, minor};
 use std::os::unix::fs::MetadataExt;
-
-/// As in the mount table.
-pub fn device_name(device: u64) -> String {
-    format!("{}:{}", major(device), minor(device))
-}
 
 /// Whether a file is in the mount of any node.
 pub fn is_in_cluster(path: &Path) -> anyhow::Result<bool> {

@@ -1,6 +1,6 @@
 //! Starts and stops the nodes of the demo.
 
-use crate::cli::client;
+use crate::client::admin;
 use crate::data::DataDir;
 use crate::handlers::diagnose::status::GetStatus;
 use crate::health::report::Status;
@@ -199,7 +199,7 @@ impl Cluster {
     }
 
     fn status(&self, node: usize) -> Result<Status> {
-        client::parse(client::ask(&self.data(node), GetStatus {}, Duration::from_secs(5), |_| ())?)
+        admin::parse(admin::ask(&self.data(node), GetStatus {}, Duration::from_secs(5), |_| ())?)
     }
 
     /// Waits until node 1 reports a healthy cluster with this many members.

@@ -1,7 +1,8 @@
 //! `hfcache status --nhc`: whether jobs on this machine can use the mount, for health checks of batch systems. Asks no other
 //! node, so it responds at once even without a quorum.
 
-use crate::cli::client::{Client, ask, parse};
+use crate::cli::client::Client;
+use crate::client::admin::{ask, parse};
 use crate::handlers::diagnose::status::GetFacts;
 use crate::running::node_facts::NodeFacts;
 use crate::units::rough;

@@ -1,7 +1,8 @@
 //! The environment for a managed cache: clients read the mount, and ask the node for what is missing.
 
-use super::{Variable, private, set};
+use super::{Variable, set};
 use crate::cli::prelude::*;
+use crate::client::user_dirs;
 use crate::data::DataDir;
 use crate::data::registry::RegisteredNode;
 use crate::handlers::space::share::DERIVED;
@@ -41,7 +42,7 @@ pub(super) fn variables(
     for (variable, name) in ["HF_DATASETS_CACHE", "HF_ASSETS_CACHE"].into_iter().zip(DERIVED) {
         all.push((
             variable,
-            if is_read_only { None } else { Some(text(&private::directory(mount, name, group)?)) },
+            if is_read_only { None } else { Some(text(&user_dirs::directory(mount, name, group)?)) },
         ));
     }
     match node.and_then(endpoint) {

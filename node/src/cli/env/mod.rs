@@ -1,11 +1,12 @@
 //! `hfcache env`.
 
 pub mod files;
+mod jit;
 pub mod managed;
-pub mod private;
 mod trust;
 
 use super::prelude::*;
+use crate::client::user_dirs;
 use crate::data::config::{Config, absolute};
 use crate::data::registry::{self, RegisteredNode};
 use crate::handlers::diagnose::status::HasMajority;
@@ -172,7 +173,7 @@ impl Env {
 
     fn with_jit(&self, mount: &Path, mut all: Vec<Variable>) -> Result<Vec<Variable>> {
         if let Some(group) = &self.jit {
-            all.extend(private::jit_variables(&private::directory(mount, JIT, group.as_deref())?));
+            all.extend(jit::jit_variables(&user_dirs::directory(mount, JIT, group.as_deref())?));
         }
         Ok(all)
     }

@@ -1,19 +1,20 @@
 //! `hfcache config`: shows, changes and checks the configuration, and changes the log level of a running node.
 
 use crate::admin::ErrorReply;
-use crate::cli::client::RequestError;
 use crate::cli::prelude::*;
+use crate::client::admin::RequestError;
 use crate::data::DataDir;
 use crate::data::config::Config;
 use crate::data::config::keys::KEYS;
 use crate::handlers::config::{CheckStart, GetOutdated, Outdated, SetLogLevel, difference, table};
 use crate::intercept::system;
+use crate::setup::settings::set;
 use crate::startup::{self, Occupied};
 use crate::units::list;
 use hfcache_base::Kind;
 use hfcache_fuse::kernel::{mount_point, mountinfo};
 use std::io::Read;
-use toml::{Table, Value};
+use toml::Value;
 
 /// Maximum size of what `config set` reads from standard input.
 const INPUT_MAX: u64 = 1 << 20;
@@ -151,28 +152,6 @@ impl SetKeys {
     }
 }
 
-/// Sets one key. `table` has all keys.
-pub fn set(table: &mut Table, assignment: &str) -> anyhow::Result<()> {
-    // Not the value, because it may be secret.
-    let (name, text) = assignment.split_once('=').context("changes must have the form KEY=VALUE")?;
-    let name = name.trim();
-    let text = text.trim();
-    let known = match name.split_once('.') {
-        Some((section, key)) => {
-            table.get_mut(section).and_then(Value::as_table_mut).and_then(|t| t.get_mut(key))
-        }
-        None => table.get_mut(name).filter(|value| !value.is_table()),
-    };
-    let Some(value) = known else {
-        bail!("there is no key {name:?}; `hfcache config show` lists all keys");
-    };
-    *value = match value {
-        Value::String(_) if !text.starts_with(['"', '\'']) => Value::String(text.into()),
-        _ => text.parse().ok().with_context(|| format!("the value of {name} is not valid TOML"))?,
-    };
-    Ok(())
-}
-
 /// Fails if the node could not start with `config`. `saved` is what its file says.
 fn check_start(client: &Client, data: &DataDir, saved: &Config, config: &Config) -> anyhow::Result<()> {
     // The node knows best: it has its cluster, and may see other files than this command.
@@ -217,31 +196,4 @@ fn check(client: &Client, file_only: bool) -> anyhow::Result<u8> {
         print(format!("Changed since the node was started: {}. Restart it.", list(&outdated.restart)))?;
     }
     Ok(u8::from(!outdated.restart.is_empty()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn keys_are_set_with_the_type_they_have() {
-        let text = "name = \"a\"\nlisten = \"10.0.0.1:7946\"\n[mount]\npoint = \"/mnt/hf\"\n";
-        let old = table(&Config::parse(text).unwrap()).unwrap();
-        let mut new = old.clone();
-        for good in [
-            "name=5",
-            "mount.read_only = true",
-            "disks=[\"/a\"]",
-            "hub.token=\"a=b\"",
-            "mount.atime=relatime",
-        ] {
-            set(&mut new, good).unwrap();
-        }
-        assert_eq!(difference(&old, &new), ["name", "disks", "mount.read_only", "hub.token"]);
-        let config = Config::parse(&toml::to_string(&new).unwrap()).unwrap();
-        assert_eq!((config.name.as_str(), config.hub.token.as_str()), ("5", "a=b"));
-        for bad in ["name", "mount=1", "nonsense=1", "mount.nonsense=1", "mount.read_only=perhaps"] {
-            assert!(set(&mut new, bad).is_err(), "{bad}");
-        }
-    }
 }

@@ -3,24 +3,16 @@
 use super::token;
 use crate::cli::prelude::*;
 use crate::cli::space::trash;
+use crate::data::DataDir;
 use crate::data::config::hub::{self, HubConfig};
 use crate::data::config::{self, Config};
-use crate::data::{DataDir, Lock, disks, private};
 use crate::handlers::cache::convert;
 use crate::log::LogOptions;
-use crate::mount::point;
-use crate::units::{later, quote};
-use crate::world::RealClock;
+use crate::setup::init::create;
+use crate::units::quote;
 use crate::{address, process};
-use hfcache_base::NodeId;
-use hfcache_base::seam::Clock;
 use hfcache_fuse::kernel::fusermount::user_allow_other;
-use hfcache_net::{Identity, JoinToken, Seed};
 use std::net::SocketAddr;
-use std::time::Duration;
-
-/// Lifetime of the token that is printed.
-const TOKEN_TTL: Duration = Duration::from_secs(24 * 3_600);
 
 #[derive(Debug, Args)]
 #[command(after_help = "Prints the join command for other nodes, then runs in the foreground.\n\n\
@@ -128,35 +120,6 @@ impl NewNodeArgs {
         Ok(DataDir::new(config::absolute(&self.data)?))
     }
 
-    /// Creates and locks the directories of a new node, so that problems show up before anything else is created.
-    pub fn create_directories(data: &DataDir, config: &Config) -> Result<Lock> {
-        address::check_ports(config.listen)?;
-        data.create()?;
-        let lock = data.lock()?;
-        data.refuse_node()?;
-        point::create(&config.mount.point)?;
-        if config.mount.point.starts_with(data.path()) || data.path().starts_with(&config.mount.point) {
-            bail!(
-                "the mount point {} and the data directory {} must not contain each other",
-                config.mount.point.display(),
-                data.path().display()
-            );
-        }
-        for dir in config.disk_roots(data) {
-            disks::create(data, &dir).context("create shard directory")?;
-        }
-        private::start();
-        Ok(lock)
-    }
-
-    /// Marks the node as complete. Until then, the command can be repeated.
-    pub fn finish(data: &DataDir, config: &Config) -> Result<()> {
-        config.save(data)?;
-        data.finish()?;
-        point::protect(&config.mount.point);
-        Ok(())
-    }
-
     /// Replaces this process with `hfcache node run`, unless the node should only be created.
     pub fn run(&self, data: &DataDir) -> Result<u8> {
         if self.no_run {
@@ -212,42 +175,4 @@ impl Init {
         }
         self.node.run(&data)
     }
-}
-
-/// Creates a cluster with one node, a trash retention of `trash` seconds and a join token for `uses` nodes.
-pub fn create(
-    data: &DataDir,
-    config: &Config,
-    trash: u64,
-    uses: u32,
-    is_managed: bool,
-) -> Result<(String, NodeId, String)> {
-    data.refuse_node()?;
-    if Identity::exists(&data.identity()) && !data.first_token().exists() {
-        bail!(
-            "{} has the keys of a node that did not finish joining.\n\
-             Repeat `hfcache node join`, or delete the directory to create a new cluster.",
-            data.path().display()
-        );
-    }
-    let _lock = NewNodeArgs::create_directories(data, config)?;
-    let identity = Identity::new_cluster()?;
-    let expires = later(RealClock.wall(), TOKEN_TTL);
-    let seed = Seed { addr: config.listen, key: identity.key().hash() };
-    let token = JoinToken::new(identity.cluster(), vec![seed], expires)?;
-    // The cluster is not running yet. These files are for its first start.
-    data.write_atomic(&data.first_token(), &serde_json::to_vec(&token.record(uses))?, 0o600)?;
-    if trash > 0 {
-        data.write_atomic(&data.first_trash(), format!("{trash}\n").as_bytes(), 0o644)?;
-    }
-    match is_managed {
-        true => data.write_atomic(&data.first_managed(), b"sealed at the first start\n", 0o644)?,
-        // From an earlier attempt.
-        false if data.first_managed().exists() => data.remove(&data.first_managed())?,
-        false => {}
-    }
-    data.write_atomic(&data.first_directories(), b"made at the first start\n", 0o644)?;
-    identity.save(&data.identity())?;
-    NewNodeArgs::finish(data, config)?;
-    Ok((identity.cluster().to_string(), identity.node(), token.to_string()))
 }

@@ -3,11 +3,9 @@
 use super::allow::{RightsArgs, words};
 use crate::cli::prelude::*;
 use crate::handlers::members::token::{Create, List, ListedToken, Revoke};
+use crate::setup::USES_MAX;
 use crate::units::parse_span;
 use std::time::Duration;
-
-/// Maximum number of joins per token. A machine without a disk needs one for each boot.
-pub const USES_MAX: u32 = 1_000_000;
 
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {

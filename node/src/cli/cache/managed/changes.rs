@@ -1,6 +1,7 @@
 //! Asks the node to change a managed cache, to which commands may not write.
 
-use crate::cli::client::{Client, RequestError};
+use crate::cli::client::Client;
+use crate::client::admin::RequestError;
 use crate::handlers::cache::changes::{Action, CacheChanged, ChangeRepo};
 use hfcache_hub::{Delivered, Inbox, RepoId};
 use std::io;

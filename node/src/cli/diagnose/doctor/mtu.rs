@@ -1,19 +1,19 @@
 //! Reports whether large packets get from this node to the others, and back.
 
 use super::Finding;
-use crate::cli::client::{self, RequestError};
+use crate::client::admin::{self, RequestError};
 use crate::data::DataDir;
 use crate::handlers::diagnose::mtu::CheckMtu;
 use hfcache_base::seam::MtuFault;
 use std::time::Duration;
 
 pub(super) fn examine(data: &DataDir) -> Vec<Finding> {
-    let reply = match client::ask(data, CheckMtu {}, Duration::from_secs(15), |_| ()) {
+    let reply = match admin::ask(data, CheckMtu {}, Duration::from_secs(15), |_| ()) {
         // The caller is an ordinary user, or the node runs an older version.
         Err(RequestError::Refused(_)) => return Vec::new(),
         reply => reply.map_err(anyhow::Error::from),
     };
-    match reply.and_then(client::parse::<Vec<(String, MtuFault)>>) {
+    match reply.and_then(admin::parse::<Vec<(String, MtuFault)>>) {
         Ok(faults) if faults.is_empty() => vec![Finding::ok("mtu", "no large packets were lost")],
         Ok(faults) => faults.iter().map(|(name, fault)| describe(name, *fault)).collect(),
         Err(e) => vec![Finding::warn("mtu", format!("not checked: {e:#}"), "check the log of the node")],

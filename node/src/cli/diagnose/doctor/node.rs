@@ -2,7 +2,7 @@
 
 use super::{Finding, Level, mtu};
 use crate::address::{self, DEFAULT_PORT};
-use crate::cli::client;
+use crate::client::admin;
 use crate::data::DataDir;
 use crate::data::config::Config;
 use crate::data::config::hub::HubConfig;
@@ -73,8 +73,8 @@ pub(super) fn examine(data: &DataDir, config: &Config) -> Vec<Finding> {
             ),
         ];
     }
-    let reply = client::ask(data, GetStatus {}, Duration::from_secs(15), |_| ());
-    match reply.map_err(anyhow::Error::from).and_then(client::parse::<Status>) {
+    let reply = admin::ask(data, GetStatus {}, Duration::from_secs(15), |_| ());
+    match reply.map_err(anyhow::Error::from).and_then(admin::parse::<Status>) {
         Ok(status) => [judge(&status), mtu::examine(data)].concat(),
         Err(e) => vec![Finding::fail("node", format!("{e:#}"), "check its log; if it hangs, restart it")],
     }

@@ -3,8 +3,8 @@
 mod text;
 
 use super::nhc;
-use crate::cli::client::RequestError;
 use crate::cli::prelude::*;
+use crate::client::admin::RequestError;
 use crate::handlers::diagnose::status::{GetMetrics, GetStatus};
 use crate::health::report::Status;
 use crate::units::parse_span;

@@ -3,8 +3,8 @@
 pub mod draw;
 pub mod screen;
 
-use crate::cli::client::{RequestError, ask};
 use crate::cli::prelude::*;
+use crate::client::admin::{RequestError, ask};
 use crate::data::DataDir;
 use crate::handlers::diagnose::status::GetOverview;
 use crate::health::overview::Overview;

@@ -6,11 +6,11 @@ use super::messages::{
 };
 use super::mounts;
 use super::records::{Asked, Records, VolumeRecord};
-use crate::cli::kubernetes::fetch::Fetches;
-use crate::cli::kubernetes::local::{LocalNode, blocking};
-use crate::cli::kubernetes::rules::Permissions;
-use crate::cli::kubernetes::source::{VolumeContent, VolumeSource, failed};
 use crate::handlers::cache::pods::SetPodPins;
+use crate::kubernetes::fetch::Fetches;
+use crate::kubernetes::local::{LocalNode, blocking};
+use crate::kubernetes::rules::Permissions;
+use crate::kubernetes::source::{VolumeContent, VolumeSource, failed};
 use hfcache_fuse::kernel::mountinfo;
 use hfcache_hub::{PinningPod, RepoAt, RepoId};
 use parking_lot::Mutex;

@@ -3,7 +3,7 @@
 use super::local::{LocalNode, blocking};
 use super::rules::Permissions;
 use super::source::{TreePath, failed};
-use crate::cli::cache::endpoint::{EndpointRefusal, HubEndpoint, select};
+use crate::client::endpoint::{EndpointRefusal, HubEndpoint, select};
 use crate::handlers::cache::changes::{Action, ChangeRepo};
 use crate::handlers::cache::warm::{Warm, WarmProgress};
 use crate::units::bytes;

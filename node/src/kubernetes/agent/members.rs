@@ -2,12 +2,12 @@
 
 use super::api::Api;
 use super::secrets::{self, JoinSecret};
-use crate::cli::kubernetes::local::LocalNode;
-use crate::cli::node::token::USES_MAX;
 use crate::handlers::cache::pods::{GetPinningMachines, SetPodPins};
 use crate::handlers::members::remove::{Check, Remove};
 use crate::handlers::members::token::{Create, Revoke};
 use crate::health::report::{NodeStatus, Status};
+use crate::kubernetes::local::LocalNode;
+use crate::setup::USES_MAX;
 use crate::units::{count, later, list};
 use crate::world::RealClock;
 use anyhow::{Result, bail};

@@ -6,7 +6,7 @@ use super::messages::{
     NodeServiceCapability, PluginInfo, ProbeResponse, RegistrationStatus, Rpc,
 };
 use super::volumes::Volumes;
-use crate::cli::kubernetes::source::failed;
+use crate::kubernetes::source::failed;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use hyper::body::Incoming;

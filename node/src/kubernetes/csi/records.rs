@@ -1,7 +1,7 @@
 //! The volumes of this machine, one file each, for the next plugin and for after a reboot.
 
-use crate::cli::kubernetes::source::TreePath;
 use crate::data::DataDir;
+use crate::kubernetes::source::TreePath;
 use anyhow::{Context, Result};
 use data_encoding::HEXLOWER;
 use hfcache_hub::{PinningPod, RepoId};

@@ -1,28 +1,13 @@
 //! Directories for what must not come from other users, or reach them: compiled kernels, prepared datasets and assets. Each user
 //! has one that nobody else can write to; a group shares one only if an administrator has set it up.
 
-use super::{Variable, set};
 use crate::accounts::Database;
-use crate::cli::prelude::*;
+use anyhow::{Context, Result, bail};
 use hfcache_base::seam::views::user_directory;
 use std::fs::{self, DirBuilder};
 use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
-
-/// Variables of Triton, PyTorch, vLLM, DeepGEMM, FlashInfer and TileLang.
-const VARIABLES: [(&str, &str); 7] = [
-    ("TRITON_CACHE_DIR", "triton"),
-    ("TORCHINDUCTOR_CACHE_DIR", "inductor"),
-    ("TORCH_EXTENSIONS_DIR", "torch_extensions"),
-    ("VLLM_CACHE_ROOT", "vllm"),
-    ("DG_JIT_CACHE_DIR", "deep_gemm"),
-    ("FLASHINFER_WORKSPACE_BASE", "flashinfer"),
-    ("TILELANG_CACHE_DIR", "tilelang"),
-];
-
-pub(super) fn jit_variables(dir: &Path) -> impl Iterator<Item = Variable> {
-    VARIABLES.into_iter().map(|(name, sub)| set(name, dir.join(sub).to_string_lossy()))
-}
+use std::path::{Path, PathBuf};
 
 /// The directory of this user, which is created if necessary, or that of a group.
 pub fn directory(mount: &Path, name: &str, group: Option<&str>) -> Result<PathBuf> {
@@ -87,7 +72,6 @@ mod tests {
             (directory(&mount, JIT, None).unwrap(), dir.metadata().unwrap().mode() & 0o777),
             (dir.clone(), 0o700)
         );
-        assert!(jit_variables(&dir).all(|(_, value)| value.unwrap().starts_with(mount.to_str().unwrap())));
         fs::set_permissions(&dir, Permissions::from_mode(0o777)).unwrap();
         assert!(directory(&mount, JIT, None).is_err());
         assert!(directory(&mount, JIT, Some("0")).unwrap_err().to_string().contains("share set"));

@@ -2,7 +2,7 @@
 
 use super::mounts;
 use super::volumes::Volumes;
-use crate::cli::kubernetes::local::blocking;
+use crate::kubernetes::local::blocking;
 use anyhow::Result;
 use hfcache_fuse::kernel::{mount_point, mountinfo};
 use std::sync::Arc;

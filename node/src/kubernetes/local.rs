@@ -2,18 +2,20 @@
 
 use super::source::{TreePath, failed};
 use crate::admin::AdminRequest;
-use crate::cli::cache::stored::device_name;
-use crate::cli::prelude::*;
+use crate::client::admin::{REPLY_TIMEOUT, ask, parse};
 use crate::data::DataDir;
 use crate::data::config::Config;
 use crate::handlers::diagnose::status::HasMajority;
 use crate::hub::READERS_SOCKET;
+use crate::mount::point::device_name;
 use crate::socket::short_path;
+use anyhow::{Context, Result, bail};
 use hfcache_fuse::kernel::{mount_point, mountinfo};
 use rustix::fs::{Mode, OFlags, fstat, mkdirat, open, openat};
 use rustix::io::Errno;
 use serde_json::Value;
 use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
 use tonic::Status;
 
 #[derive(Clone, Debug)]
@@ -51,8 +53,8 @@ impl LocalNode {
         request: R,
         progress: impl FnMut(Value) + Send + 'static,
     ) -> Result<R::Reply> {
-        let client = Client { data: Some(self.data.path().to_owned()), json: false };
-        blocking(move || parse(client.ask_json(request, progress)?)).await
+        let data = self.data.clone();
+        blocking(move || parse(ask(&data, request, REPLY_TIMEOUT, progress)?)).await
     }
 
     pub async fn has_majority(&self) -> Result<bool> {

@@ -10,15 +10,17 @@ mod warmups;
 
 use super::local::LocalNode;
 use super::{in_container, stopped};
-use crate::cli::prelude::*;
 use crate::data::DataDir;
 use crate::log::LogOptions;
 use crate::mount::guard::KEEPER_VARIABLE;
 use crate::mount::keeper;
+use anyhow::{Context, Result, bail};
 use api::Api;
+use clap::Args;
 use rustix::process::{Pid, Signal, kill_process};
 use setup::{SETTINGS_VARIABLE, Setup};
 use std::fs::{File, TryLockError};
+use std::path::PathBuf;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 use tokio::net::{UnixListener, UnixStream};

@@ -3,17 +3,19 @@
 use super::api::Api;
 use super::secrets::{self, JoinSecret};
 use crate::address::DEFAULT_PORT;
-use crate::cli::kubernetes::local::blocking;
-use crate::cli::node::{config::set, init, join};
-use crate::cli::prelude::*;
 use crate::data::config::Config;
 use crate::data::{DataDir, contents, disks, shard_dirs};
 use crate::handlers::cache::convert::TRASH;
 use crate::handlers::config::table as table_of;
+use crate::kubernetes::local::blocking;
+use crate::setup::{init, join, settings::set};
+use anyhow::{Context, Result, bail};
+use clap::Args;
 use hfcache_hub::PinningPod;
 use hfcache_net::{Identity, JoinToken};
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tracing::{info, warn};
 

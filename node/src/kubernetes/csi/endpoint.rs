@@ -3,9 +3,9 @@
 
 use super::http;
 use super::records::Records;
-use crate::cli::env::private;
-use crate::cli::kubernetes::local::{LocalNode, blocking};
+use crate::client::user_dirs;
 use crate::handlers::space::share::DERIVED;
+use crate::kubernetes::local::{LocalNode, blocking};
 use anyhow::{Context, Result};
 use hfcache_hub::{User, socket_in};
 use hyper::StatusCode;
@@ -164,7 +164,7 @@ fn connect_as(PodClient { user, may_write }: &PodClient, node: &LocalNode) -> Re
     };
     if let Some(mount) = writable.filter(|_| PREPARED.lock().insert(user.uid)) {
         // As `hfcache env` does. Clients would create them for everybody to read.
-        for error in DERIVED.iter().filter_map(|name| private::directory(&mount.here, name, None).err()) {
+        for error in DERIVED.iter().filter_map(|name| user_dirs::directory(&mount.here, name, None).err()) {
             tracing::warn!(uid = user.uid, error = format!("{error:#}"), "create the directories of a user");
         }
     }

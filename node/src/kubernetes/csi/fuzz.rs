@@ -3,8 +3,8 @@
 use super::messages::NodePublishVolumeRequest;
 use super::records::VolumeRecord;
 use super::{endpoint, volumes};
-use crate::cli::kubernetes::rules::Permissions;
-use crate::cli::kubernetes::source::{VolumeContent, VolumeSource};
+use crate::kubernetes::rules::Permissions;
+use crate::kubernetes::source::{VolumeContent, VolumeSource};
 use prost::Message;
 use std::path::{Component, Path};
 

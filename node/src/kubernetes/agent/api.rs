@@ -1,12 +1,13 @@
 //! The few calls to the API of Kubernetes.
 
-use crate::cli::prelude::*;
+use anyhow::{Context, Result, bail};
 use hfcache_hub::{PinningPod, http_client};
 use reqwest::header::{ACCEPT, CONTENT_TYPE};
 use reqwest::{Certificate, Method, RequestBuilder, Url};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 /// The files of the pod's service account.

@@ -1,15 +1,16 @@
 //! Turns Warmup objects into standing orders, and shows in their status how far these are.
 
 use super::api::Api;
-use crate::cli::kubernetes::fetch::Fetches;
-use crate::cli::kubernetes::local::{LocalNode, blocking};
-use crate::cli::kubernetes::rules::Permissions;
-use crate::cli::kubernetes::source::{TreePath, VolumeContent, VolumeSource, failed};
-use crate::cli::prelude::*;
 use crate::handlers::cache::warm::{ListedOrder, Orders};
-use serde::Deserialize;
+use crate::kubernetes::fetch::Fetches;
+use crate::kubernetes::local::{LocalNode, blocking};
+use crate::kubernetes::rules::Permissions;
+use crate::kubernetes::source::{TreePath, VolumeContent, VolumeSource, failed};
+use anyhow::Result;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tonic::{Code, Status};
 

@@ -1,7 +1,7 @@
 //! The ports of the plugin.
 
-use crate::cli::kubernetes::local::LocalNode;
 use crate::handlers::diagnose::status::GetMetrics;
+use crate::kubernetes::local::LocalNode;
 use anyhow::{Context, Result};
 use hfcache_hub::{ClientId, ConnectionTable};
 use hyper::server::conn::http1;

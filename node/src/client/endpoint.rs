@@ -1,8 +1,7 @@
 //! Asks the Hub endpoint of a node to get a commit into the cache.
 
-use super::own_token;
-use crate::cli::prelude::*;
 use crate::data::registry::RegisteredNode;
+use anyhow::{Context, Result, bail};
 use futures::{StreamExt, TryStreamExt, stream};
 use hfcache_hub::{DOWNLOAD_TIMEOUT, RepoAt, RepoKind, TIMEOUT_HEADER, http_client};
 use indicatif::ProgressBar;
@@ -10,6 +9,7 @@ use parking_lot::Mutex;
 use reqwest::{Client, Method, StatusCode, Url};
 use serde_json::Value;
 use std::fmt;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// Files downloaded at a time. A gateway downloads several ranges of each.
@@ -24,6 +24,8 @@ pub struct HubEndpoint {
     token: Option<String>,
     /// Whether to wait for an upstream Hub, a gateway or a node that is away, and not only for one that is busy.
     pub outlasts_outages: bool,
+    /// Is told why the client waits.
+    pub on_wait: fn(&str),
     waiting: Mutex<Waiting>,
 }
 
@@ -54,19 +56,26 @@ impl std::error::Error for EndpointRefusal {}
 
 impl HubEndpoint {
     fn new(client: Client, url: Url, token: Option<String>) -> Self {
-        Self { client, url, token, outlasts_outages: false, waiting: Mutex::default() }
+        Self {
+            client,
+            url,
+            token,
+            outlasts_outages: false,
+            on_wait: |why| tracing::info!("{why}"),
+            waiting: Mutex::default(),
+        }
     }
 
-    pub fn at(url: Url) -> Result<Self> {
-        Ok(Self::new(http_client().no_proxy().build()?, url, own_token()))
+    pub fn at(url: Url, token: Option<String>) -> Result<Self> {
+        Ok(Self::new(http_client().no_proxy().build()?, url, token))
     }
 
-    pub fn of(node: &RegisteredNode) -> Result<Self> {
+    pub fn of(node: &RegisteredNode, token: Option<String>) -> Result<Self> {
         let url = node
             .hub
             .as_ref()
             .context("the Hub endpoint of this node is off; see hub.listen in `hfcache config show`")?;
-        Self::at(url.parse().context("the node has no valid endpoint")?)
+        Self::at(url.parse().context("the node has no valid endpoint")?, token)
     }
 
     pub fn at_socket(path: &Path, token: Option<String>) -> Result<Self> {
@@ -129,7 +138,7 @@ impl HubEndpoint {
         let mut waiting = self.waiting.lock();
         let Some(limit) = waiting.limit else { return false };
         if waiting.since.is_none() && waiting.reason != reason {
-            note(&format!("waiting, because {reason}"));
+            (self.on_wait)(&format!("waiting, because {reason}"));
             waiting.reason = reason.to_owned();
         }
         waiting.since.get_or_insert_with(Instant::now).elapsed() < limit

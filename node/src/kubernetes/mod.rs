@@ -1,0 +1,44 @@
+//! What runs in the pods of the Helm chart. All of it is a client of the node, like a command.
+//!
+//! ```text
+//! csi/     the plugin that gives pods their volumes and their Hub endpoint
+//! agent/   creates or joins the cluster, and keeps the node running
+//! rules    which namespaces may use what
+//! source   what a volume shows
+//! fetch    downloads and warms that in the background
+//! local    the node on this machine
+//! ```
+
+pub mod agent;
+pub mod csi;
+mod fetch;
+mod local;
+mod rules;
+mod source;
+
+use crate::data::config::LogConfig;
+use crate::log::LogOptions;
+use anyhow::Result;
+use tokio::signal::unix::{SignalKind, signal};
+
+/// Runs the main task of a container.
+pub fn in_container(log: &LogOptions, task: impl Future<Output = Result<()>>) -> Result<u8> {
+    log.start(&LogConfig::default())?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    let result = runtime.block_on(task);
+    // Threads may be waiting for the mount.
+    runtime.shutdown_background();
+    result.map(|()| 0)
+}
+
+/// Ends at the first SIGTERM or SIGINT from now on.
+pub fn stopped() -> Result<impl Future<Output = ()>> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    Ok(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    })
+}
