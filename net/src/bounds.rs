@@ -59,8 +59,6 @@ pub const MESSAGE_MAX: usize = 4 << 10;
 pub const SMALL_CALL_MAX: usize = 16 << 10;
 /// The size of that reserve.
 pub const SMALL_CALLS_PER_PEER: usize = 256 << 10;
-/// Most bytes of larger replies that wait to be sent to one member.
-pub const REPLIES_PER_PEER_MAX: usize = 256 << 20;
 /// A head that makes no progress over QUIC for this long loses its memory.
 pub const HEAD_STALL: Duration = Duration::from_secs(3);
 /// Bytes per second at which a call must arrive, after [`BULK_STALL`].
@@ -75,7 +73,7 @@ pub const BULK_KEEP: Duration = Duration::from_secs(30);
 pub const BULK_RETRY: Duration = Duration::from_secs(10);
 /// If the idle TCP connection to a peer breaks, the peer has to reply to a ping within this time.
 pub const LIFELINE_PATIENCE: Duration = Duration::from_millis(250);
-/// Timeout for the greeting on a bulk connection.
+/// Timeout for the greeting on a bulk connection. A dialer waits longer for a peer that is busy.
 pub const BULK_GREETING: Duration = Duration::from_millis(1_000);
 /// Most bulk connections that are not authenticated yet.
 pub const BULK_STRANGERS_MAX: usize = 128;

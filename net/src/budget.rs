@@ -33,6 +33,10 @@ const DATA: Size = Size { total: 128 << 20, share: 100 << 20 };
 const WAITING: Size = Size { total: 64 << 20, share: 12 << 20 };
 /// First records on the bulk lane, which have to be read to learn what a call needs.
 const RECORDS: Size = Size { total: 16 << 20, share: 2 << 20 };
+/// Larger replies that wait to be sent.
+const REPLIES: Size = Size { total: 1 << 30, share: 256 << 20 };
+/// Not bytes, but reads of shards, from their start until their reply is sent. Most are for one cell.
+const READS: Size = Size { total: 256, share: Tuning::MOST.connections };
 
 const _: () = {
     assert!(DATA.share >= CALL_HEAD_MAX + CALL_BODY_MAX && DATA.total > DATA.share + CALL_HEAD_MAX);
@@ -52,6 +56,8 @@ pub(crate) struct Budget {
     data: Arc<Semaphore>,
     waiting: Arc<Semaphore>,
     records: Arc<Semaphore>,
+    replies: Arc<Semaphore>,
+    reads: Arc<Semaphore>,
 }
 
 impl Default for Budget {
@@ -63,6 +69,8 @@ impl Default for Budget {
             data: pool(data_size()),
             waiting: pool(WAITING),
             records: pool(RECORDS),
+            replies: pool(REPLIES),
+            reads: pool(READS),
         }
     }
 }
@@ -78,7 +86,8 @@ impl Budget {
             waiting: share(&self.waiting, WAITING),
             records: share(&self.records, RECORDS),
             reserve: Semaphore::new(bounds::SMALL_CALLS_PER_PEER),
-            replies: Semaphore::new(bounds::REPLIES_PER_PEER_MAX),
+            replies: share(&self.replies, REPLIES),
+            reads: share(&self.reads, READS),
             calls: Semaphore::new(CALLS_PER_PEER_MAX),
             lanes: Semaphore::new(bounds::BULK_SERVED_PER_PEER_MAX),
         }
@@ -121,7 +130,8 @@ pub(crate) struct Account {
     waiting: Share,
     records: Share,
     reserve: Semaphore,
-    replies: Semaphore,
+    replies: Share,
+    reads: Share,
     calls: Semaphore,
     lanes: Semaphore,
 }
@@ -177,20 +187,30 @@ impl Account {
         acquire(&self.calls, 1).await
     }
 
+    /// Waits until a read of shards may begin, and calls `queued` if that is not at once. First come, first
+    /// served: a member cannot have more than its share in the queue.
+    pub(crate) async fn turn_to_read(&self, queued: impl FnOnce()) -> Result<Room<'_>> {
+        if let Some(turn) = self.reads.try_take(1) {
+            return Ok(turn);
+        }
+        queued();
+        self.reads.take(1).await
+    }
+
     /// `None` if the member has too many bulk connections.
     pub(crate) fn lane(&self) -> Option<SemaphorePermit<'_>> {
         self.lanes.try_acquire().ok()
     }
 
     /// Counts a reply until it is sent. Replaces it by an error if the member does not read its replies.
-    pub(crate) fn reply(&self, answer: Result<Answer>) -> (Result<Answer>, Option<SemaphorePermit<'_>>) {
+    pub(crate) fn reply(&self, answer: Result<Answer>) -> (Result<Answer>, Option<Room<'_>>) {
         let bytes = answer.as_ref().map_or(0, |answer| answer.head.len() + answer.body.len());
         if bytes <= SMALL_CALL_MAX {
             return (answer, None);
         }
-        match self.replies.try_acquire_many(u32::try_from(bytes).unwrap_or(u32::MAX)) {
-            Ok(unsent) => (answer, Some(unsent)),
-            Err(_) => (Err(Error::new(Kind::Unavailable, "too many replies wait to be sent")), None),
+        match self.replies.try_take(bytes.min(REPLIES.total)) {
+            Some(unsent) => (answer, Some(unsent)),
+            None => (Err(Error::new(Kind::Unavailable, "too many replies wait to be sent")), None),
         }
     }
 }
@@ -202,4 +222,32 @@ pub(crate) async fn in_time<T>(frame: &Frame, arrival: impl Future<Output = Resu
     timeout(limit, arrival)
         .await
         .unwrap_or_else(|_| Err(Error::new(Kind::TimedOut, "the call arrives too slowly")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt;
+
+    #[test]
+    fn reads_are_bounded_and_a_greedy_member_delays_no_other() {
+        let budget = Budget::default();
+        let greedy = Vec::from_iter((0..READS.total / READS.share).map(|_| budget.account()));
+        let modest = budget.account();
+        let mut running = Vec::new();
+        let mut waiting = Vec::new();
+        for account in greedy.iter().cycle().take(READS.total * 10) {
+            let mut turn = Box::pin(account.turn_to_read(|| ()));
+            match turn.as_mut().now_or_never() {
+                Some(turn) => running.push(turn.unwrap()),
+                None => waiting.push(turn),
+            }
+        }
+        assert_eq!(running.len(), READS.total);
+        let mut last = Box::pin(modest.turn_to_read(|| ()));
+        assert!(last.as_mut().now_or_never().is_none());
+        running.pop();
+        assert!(waiting.iter_mut().all(|turn| turn.now_or_never().is_none()));
+        assert!(last.now_or_never().is_some());
+    }
 }

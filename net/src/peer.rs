@@ -9,8 +9,8 @@
 //!   Down: keeps trying --ok--> Up
 //! ```
 //!
-//! Calls only wait while connecting, for at most one attempt. To a suspect or dead peer they fail immediately, so that
-//! the caller can use another one.
+//! Calls only wait while connecting, for at most one attempt. To a dead peer they fail immediately. A suspect
+//! one may only be busy, so it gets its calls, which fail if the connection is lost.
 //!
 //! In a large cluster, most nodes have nothing to say to each other. Pings between all of them would keep every machine busy,
 //! so gossip tells whether a resting peer is alive, and a dead one is only tried again from time to time.
@@ -275,8 +275,7 @@ impl Peer {
         let connecting = state.wait_for(|state| !matches!(state, State::Connecting));
         let why = match timeout(CONNECT_DEADLINE, connecting).await {
             Ok(Ok(state)) => match &*state {
-                State::Up(link) => return Ok(link.clone()),
-                State::Suspect(_) => "is not responding",
+                State::Up(link) | State::Suspect(link) => return Ok(link.clone()),
                 State::Connecting | State::Down | State::Resting => "is unreachable",
             },
             _ => "did not connect in time",
@@ -486,20 +485,16 @@ impl Peer {
                 SUSPECT_AFTER.saturating_sub(silent.min(PING_EVERY * 2))
             };
             let mut ping = std::pin::pin!(rpc::ping(connection));
-            let answer = tokio::select! {
-                            biased;
-                            answer = &mut ping => answer,
-                            () = sleep(patience) => {
-                                debug!(op = "ping", node = %self.id, urgent, "no reply; peer is suspect");
-                                self.state.send_replace(State::Suspect(link.clone()));
-                                if urgent {
-            Err(Error::from(Kind::TimedOut))
-            } else {
-            // QUIC resends the ping, or closes the connection after its idle timeout.
-            ping.await
-            }
-                            }
-                        };
+            let answer = match timeout(patience, &mut ping).await {
+                Ok(answer) => answer,
+                Err(_) if urgent => Err(Error::from(Kind::TimedOut)),
+                Err(_) => {
+                    debug!(op = "ping", node = %self.id, "no reply; peer is suspect");
+                    self.state.send_replace(State::Suspect(link.clone()));
+                    // QUIC resends the ping, or closes the connection after its idle timeout.
+                    ping.await
+                }
+            };
             if let Err(e) = answer {
                 debug!(op = "ping", node = %self.id, error = %e, "connection lost");
                 connection.close(code::REPLACED, b"no answer");

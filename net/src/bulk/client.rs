@@ -1,12 +1,12 @@
 //! The calling side of the bulk lane: a few connections per peer, each with one call at a time.
 
-use super::dial::dial;
+use super::dial::{greet, open};
 use super::lane::Lane;
 use super::path::Path;
 use super::progress::BytesReceived;
 use crate::bounds::{BULK_KEEP, BULK_RETRY, PROBE_PATIENCE};
 use crate::frame::{Frame, Type, decode_error};
-use crate::quic::rpc::lost;
+use crate::quic::rpc::{lost, ping};
 use hfcache_base::limits::Tuning;
 use hfcache_base::seam::{Answer, Call, MtuFault};
 use hfcache_base::{Error, Kind, NodeId, Result};
@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
-use tracing::warn;
+use tracing::{debug, warn};
 
 /// Tied to one QUIC connection, whose keys it uses.
 pub(crate) struct BulkPool {
@@ -184,19 +184,34 @@ impl BulkPool {
         }
     }
 
-    /// Opens a connection. `None` if TCP is blocked.
+    /// Opens a connection. `None` if TCP is blocked, or the peer takes no more.
     async fn connect(&self) -> Option<Lane> {
-        let error = match dial(&self.connection).await {
-            Ok((lane, _)) => return Some(lane),
-            Err(e) => e,
+        let stream = match open(&self.connection).await {
+            Ok(stream) => stream,
+            Err(error) => {
+                self.note_blocked(&error).await;
+                return None;
+            }
         };
-        if self.connection.close_reason().is_none() && !self.blocked.swap(true, Ordering::Relaxed) {
+        match greet(&self.connection, stream).await {
+            Ok((lane, _)) => Some(lane),
+            Err(error) => {
+                debug!(op = "bulk_connect", node = %self.peer, %error, "the node is busy; using QUIC");
+                // Not every call should wait that long.
+                self.blocked.fetch_or(error.kind() == Kind::TimedOut, Ordering::Relaxed);
+                None
+            }
+        }
+    }
+
+    async fn note_blocked(&self, error: &Error) {
+        // A node that has just died refuses connections, too.
+        if ping(&self.connection).await.is_ok() && !self.blocked.swap(true, Ordering::Relaxed) {
             counter!("hfcache_bulk_blocked_total").increment(1);
             warn!(
                 op = "bulk_connect", node = %self.peer, addr = %self.connection.remote_address(), error = %error,
                 "cannot reach the node over TCP; large transfers use QUIC and more CPU. Check the firewall"
             );
         }
-        None
     }
 }

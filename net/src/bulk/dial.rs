@@ -3,19 +3,45 @@
 use super::lane::Lane;
 use super::{HELLO, MAGIC, NONCE, PROBES, WELCOME, lane_keys, nonce, session_key};
 use crate::bounds::BULK_GREETING;
+use crate::quic::rpc::ping;
 use hfcache_base::{Error, Kind, Result};
 use quinn::Connection;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep};
 
 /// Returns the connection, and whether the peer knows probes.
 pub(super) async fn dial(connection: &Connection) -> Result<(Lane, bool)> {
-    timeout(BULK_GREETING, greet(connection)).await.unwrap_or_else(|_| Err(Error::from(Kind::TimedOut)))
+    greet(connection, open(connection).await?).await
 }
 
-async fn greet(connection: &Connection) -> Result<(Lane, bool)> {
-    let mut stream = TcpStream::connect(connection.remote_address()).await.map_err(Error::io)?;
+/// The peer's kernel answers this, however busy its program is.
+pub(super) async fn open(connection: &Connection) -> Result<TcpStream> {
+    let connect = async { TcpStream::connect(connection.remote_address()).await.map_err(Error::io) };
+    unless_overtaken(connection, connect).await
+}
+
+pub(super) async fn greet(connection: &Connection, stream: TcpStream) -> Result<(Lane, bool)> {
+    unless_overtaken(connection, exchange_greetings(connection, stream)).await
+}
+
+/// Times out only if the peer responds much sooner over QUIC. Otherwise one of the two nodes is just busy.
+async fn unless_overtaken<T>(connection: &Connection, work: impl Future<Output = Result<T>>) -> Result<T> {
+    let overtaken = async {
+        sleep(BULK_GREETING / 2).await;
+        let began = Instant::now();
+        ping(connection).await?;
+        sleep(BULK_GREETING / 2 + began.elapsed() * 4).await;
+        Err(Kind::TimedOut.into())
+    };
+    tokio::select! {
+        biased;
+        done = work => done,
+        failed = overtaken => failed,
+    }
+}
+
+async fn exchange_greetings(connection: &Connection, mut stream: TcpStream) -> Result<(Lane, bool)> {
     stream.set_nodelay(true).map_err(Error::io)?;
     let mut nonces = [0; 2 * NONCE];
     nonces[..NONCE].copy_from_slice(&nonce()?);
@@ -31,5 +57,6 @@ async fn greet(connection: &Connection) -> Result<(Lane, bool)> {
     }
     nonces[NONCE..].copy_from_slice(&welcome[4..]);
     let (seal, open) = lane_keys(connection, &nonces)?;
-    Ok((Lane::new(stream, &seal, &open)?, welcome[4..].starts_with(PROBES)))
+    let probes = welcome[4..].starts_with(PROBES);
+    Ok((Lane::new(stream, &seal, &open, probes)?, probes))
 }

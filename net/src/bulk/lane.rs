@@ -50,6 +50,8 @@ pub(super) struct Lane {
     open: Direction,
     /// Encrypted records to be sent, after [`SKEW`].
     out: Vec<u8>,
+    /// How long a message may stall while it arrives.
+    idle: Duration,
 }
 
 fn broken(e: std::io::Error) -> Error {
@@ -70,16 +72,21 @@ fn idle() -> Error {
     Error::new(Kind::TimedOut, "bulk connection stalled")
 }
 
-/// Fills `buf`. Fails if no data arrives for [`BULK_IDLE`].
-async fn read_exact(stream: &mut TcpStream, buf: &mut [u8]) -> Result<()> {
-    read_counting(stream, buf, |_| {}).await
+/// Fills `buf`. Fails if no data arrives for `limit`.
+async fn read_exact(stream: &mut TcpStream, limit: Duration, buf: &mut [u8]) -> Result<()> {
+    read_counting(stream, limit, buf, |_| {}).await
 }
 
 /// Reports each number of bytes that has arrived.
-async fn read_counting(stream: &mut TcpStream, buf: &mut [u8], count: impl Fn(usize)) -> Result<()> {
+async fn read_counting(
+    stream: &mut TcpStream,
+    limit: Duration,
+    buf: &mut [u8],
+    count: impl Fn(usize),
+) -> Result<()> {
     let mut at = 0;
     while at < buf.len() {
-        match timeout(BULK_IDLE, stream.read(&mut buf[at..])).await {
+        match timeout(limit, stream.read(&mut buf[at..])).await {
             Ok(Ok(0)) => return Err(broken(ErrorKind::UnexpectedEof.into())),
             Ok(Ok(n)) => {
                 count(n);
@@ -93,10 +100,17 @@ async fn read_counting(stream: &mut TcpStream, buf: &mut [u8], count: impl Fn(us
 }
 
 impl Lane {
-    pub(super) fn new(stream: TcpStream, seal: &[u8; 16], open: &[u8; 16]) -> Result<Self> {
+    /// `is_probed`: probes find out if packets are lost, so a stall only means that the sender is busy.
+    pub(super) fn new(stream: TcpStream, seal: &[u8; 16], open: &[u8; 16], is_probed: bool) -> Result<Self> {
         let seal = Direction::new(seal)?;
         let open = Direction::new(open)?;
-        Ok(Self { stream, seal, open, out: vec![0; SKEW] })
+        let idle = if is_probed { BULK_STALL } else { BULK_IDLE };
+        Ok(Self { stream, seal, open, out: vec![0; SKEW], idle })
+    }
+
+    /// For a connection that waits among thousands.
+    pub(super) fn free_buffer(&mut self) {
+        self.out.shrink_to_fit();
     }
 
     /// The size of the packets that this machine sends.
@@ -218,7 +232,7 @@ impl Lane {
             0 => return Err(broken(ErrorKind::UnexpectedEof.into())),
             got => got,
         };
-        read_exact(&mut self.stream, &mut len[got..]).await?;
+        read_exact(&mut self.stream, self.idle, &mut len[got..]).await?;
         record_len(u32::from_le_bytes(len) as usize)
     }
 
@@ -252,7 +266,7 @@ impl Lane {
 
     async fn receive_len(&mut self) -> Result<usize> {
         let mut len = [0; LEN];
-        read_exact(&mut self.stream, &mut len).await?;
+        read_exact(&mut self.stream, self.idle, &mut len).await?;
         Ok(u32::from_le_bytes(len) as usize)
     }
 
@@ -260,7 +274,7 @@ impl Lane {
     async fn receive_sealed(&mut self, len: usize, to: &mut Vec<u8>) -> Result<()> {
         let at = to.len();
         to.resize(at + len + TAG, 0);
-        read_exact(&mut self.stream, &mut to[at..]).await?;
+        read_exact(&mut self.stream, self.idle, &mut to[at..]).await?;
         let nonce = self.open.nonce();
         let opened = self.open.key.open_in_place(nonce, Aad::from((len as u32).to_le_bytes()), &mut to[at..]);
         opened.map_err(|_| protocol("record authentication failed"))?;
@@ -284,7 +298,7 @@ impl Lane {
             let last = at + plain == len;
             // The tag and the next length temporarily occupy the space of the next record, or the slack.
             let end = at + plain + TAG + if last { 0 } else { LEN };
-            read_counting(&mut self.stream, &mut buffer[at..end], |n| received.add(n)).await?;
+            read_counting(&mut self.stream, self.idle, &mut buffer[at..end], |n| received.add(n)).await?;
             if !last {
                 let next = &buffer[end - LEN..end];
                 said = u32::from_le_bytes([next[0], next[1], next[2], next[3]]) as usize;

@@ -13,8 +13,11 @@ use metrics::counter;
 use quinn::Connection;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
+
+/// So many greetings in a row have to overtake a probe. On a busy machine, one may by chance.
+const GREETINGS: u32 = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
@@ -63,8 +66,11 @@ impl Path {
     /// Probes at first, after each doubt, and from time to time while packets are lost. Never returns.
     pub(super) async fn watch(&self) {
         loop {
+            let began = Instant::now();
             let is_narrow = self.check().await.is_some();
-            sleep(if is_narrow { BULK_RETRY } else { PROBE_PAUSE }).await;
+            // All transfers of a busy peer are slow. Probes must not add much to its load.
+            let pause = (began.elapsed() * 10).clamp(PROBE_PAUSE, BULK_RETRY);
+            sleep(if is_narrow { BULK_RETRY } else { pause }).await;
             if !is_narrow {
                 self.doubt.notified().await;
             }
@@ -118,11 +124,14 @@ async fn probe(connection: &Connection) -> Result<Verdict> {
             Err(e) => Err(e),
         }
     };
-    // A peer that is only busy would not answer a later greeting before the probe.
+    // A peer that is only busy would not answer later greetings before the probe.
     let overtaken = async {
         sleep(PROBE_PATIENCE).await;
-        dial(connection).await?;
-        sleep(PROBE_PATIENCE / 2).await;
+        for _ in 0..GREETINGS {
+            let began = Instant::now();
+            dial(connection).await?;
+            sleep(PROBE_PATIENCE / 2 / GREETINGS + began.elapsed()).await;
+        }
         Ok(Verdict::Narrow(mtu))
     };
     let verdict = tokio::select! {

@@ -9,6 +9,7 @@ use crate::budget::in_time;
 use crate::frame::{Type, reply};
 use crate::services::{Services, Session, SessionKey};
 use hfcache_base::limits::BULK_IDLE;
+use hfcache_base::seam::ServiceId;
 use hfcache_base::{Error, Kind, Result};
 use metrics::counter;
 use std::sync::Arc;
@@ -90,7 +91,7 @@ async fn greet(services: &Services, mut stream: TcpStream) -> Result<Member> {
     welcome[4..].copy_from_slice(&nonces[NONCE..]);
     stream.write_all(&welcome).await.map_err(Error::io)?;
     let (open, seal) = lane_keys(&session.connection, &nonces)?;
-    Ok(Member { session, probes, lane: Lane::new(stream, &seal, &open)? })
+    Ok(Member { session, probes, lane: Lane::new(stream, &seal, &open, probes)? })
 }
 
 async fn serve(services: &Services, received: &Arc<BytesReceived>, member: Member) {
@@ -166,6 +167,11 @@ async fn serve_one(
         Ok((lane.complete_head(start, frame.head).await?, lane.receive_body(frame.body, received).await?))
     };
     let (head, body) = in_time(&frame, arrival).await?;
+    let is_read = service == ServiceId::Shards && body.is_empty();
+    let _reading = if is_read { Some(account.turn_to_read(|| lane.free_buffer()).await?) } else { None };
+    if is_read && !lane.is_quiet() {
+        return Err(Error::new(Kind::Unavailable, "the caller is gone"));
+    }
     let turn = account.turn().await?;
     let answer = tokio::select! {
         biased;

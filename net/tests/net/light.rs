@@ -90,3 +90,23 @@ async fn members_connect_in_one_attempt_although_a_home_is_slow() {
     assert_eq!(slow.asked.load(Ordering::SeqCst), 1);
     reader.call(source.me(), shards(b"e"), LONG).await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_call_to_a_suspect_node_waits_for_it() {
+    let holder = cluster(1, true).await.remove(0);
+    let reader = light(holder.identity(), 0).await;
+    let cable = Cable::to(holder.listen()).await;
+    reader.set_members(Epoch(1), vec![member_at(holder.identity(), cable.at)]);
+    look_up(&holder, &reader, Duration::ZERO);
+    echo(&holder);
+    call_again(&reader, holder.me(), &shards(b"e")).await;
+
+    cable.cut.store(true, Ordering::SeqCst);
+    let call = || reader.call(holder.me(), shards(b"e"), LONG);
+    let later = async {
+        until("it is suspect", || async { reader.health(holder.me()) == Health::Suspect }).await;
+        cable.cut.store(false, Ordering::SeqCst);
+        call().await
+    };
+    tokio::try_join!(call(), later).unwrap();
+}

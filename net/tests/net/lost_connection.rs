@@ -49,7 +49,7 @@ async fn calls_fail_when_the_cable_is_cut_and_go_on_when_it_is_back() {
     until("both calls are served", || async { echo.running.load(Ordering::SeqCst) == 2 }).await;
     cable.cut.store(true, Ordering::SeqCst);
     until("the peer is suspect", || async { one.health(NodeId(2)) == Health::Suspect }).await;
-    // New calls fail immediately, and those in progress end long before their deadline.
+    // New calls, and those in progress, end long before their deadline.
     let e = one.call(NodeId(2), shards(b"e"), LONG).await.unwrap_err();
     assert_eq!(e.kind(), Kind::Unavailable, "{e}");
     for call in running {
