@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 versioned!(9: HomeCall, Synced, Answered);
+versioned!(11: Moved);
 
 /// Most parts to ask for in one call.
 pub(crate) const WANTS_MAX: usize = 16_384;
@@ -34,12 +35,28 @@ pub enum HomeCall {
     CatchUp,
     /// From the leader. Returns once the members that have cached one of these inodes have responded, or have lost their leases.
     Probe { inodes: BTreeSet<InodeId>, except: NodeId },
+    /// A `Sync` that attaches with a cache. Returns [`Moved`]. Since cluster version 11.
+    Move(SyncRequest, CachedInodes),
+}
+
+/// A member has parts of these inodes, as they were at this index.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct CachedInodes {
+    pub index: u64,
+    pub inodes: Vec<InodeId>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Moved {
+    /// The member has to drop these before it applies the rest.
+    pub outdated: Vec<InodeId>,
+    pub synced: Synced,
 }
 
 /// Confirms changes, asks for new ones and for parts of the state, and renews lease and session. A member has one at a time.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct SyncRequest {
-    /// Stands for the content of its cache. It chooses a new one whenever it starts with an empty cache.
+    /// Stands for the content of its cache. It chooses a new one whenever it attaches.
     pub ticket: u64,
     /// Grows with each request, so that late ones are refused.
     pub number: u64,

@@ -1,6 +1,9 @@
 //! The messages between light members and their homes, as they are on the wire.
 
-use super::calls::{Answered, Attach, HomeCall, SessionNews, StatePart, StateRow, SyncRequest, Synced, Want};
+use super::calls::{
+    Answered, Attach, CachedInodes, HomeCall, Moved, SessionNews, StatePart, StateRow, SyncRequest, Synced,
+    Want,
+};
 use crate::kv::Table;
 use crate::member::query::Query;
 use hfcache_base::golden::Golden;
@@ -90,7 +93,8 @@ fn messages_are_written_as_ever() {
         awaits: Some(301),
     };
     let calls = [
-        HomeCall::Sync(request),
+        HomeCall::Sync(request.clone()),
+        HomeCall::Move(request, CachedInodes { index: 5, inodes: vec![INO] }),
         HomeCall::Leave(u64::MAX),
         HomeCall::Query { query: Query::Sessions, is_exact: true },
         HomeCall::Recall([INO].into()),
@@ -120,6 +124,7 @@ fn messages_are_written_as_ever() {
         totals: Totals { inodes: 7, bytes: 8, chunks: 9, saved: 0 },
     };
     golden.writes("synced", &synced);
+    golden.writes("moved", &Moved { outdated: vec![INO], synced: Synced::default() });
     let news = [
         SessionNews::Unknown,
         SessionNews::RenewedBefore(TIME),

@@ -1,6 +1,7 @@
 //! The light members of this replica: what each has cached, what it has not been told yet, and until when it may read.
 
-use super::calls::{SessionNews, StatePart, StateRow, SyncRequest, Synced};
+use super::calls::{CachedInodes, SessionNews, StatePart, StateRow, SyncRequest, Synced, Want};
+use super::history::RecentChanges;
 use super::parts::{self, Written};
 use crate::consensus::machine::store::RowSink;
 use crate::consensus::rpc::calls::GuestSession;
@@ -115,6 +116,8 @@ struct Register {
     now: (Reader, u64),
     before: (Reader, u64),
     guests: BTreeMap<GuestId, Guest>,
+    /// `None` while the cluster has had no light members.
+    recent: Option<RecentChanges>,
     is_closed: bool,
 }
 
@@ -150,8 +153,14 @@ impl Guests {
         let has_members = record::has_prefix(&state, Table::Light, &[])?;
         let quarantine = if has_members { clock.now().after(READ_LEASE) } else { Moment::default() };
         let now = (state, index);
-        let table =
-            Mutex::new(Register { before: now.clone(), now, guests: BTreeMap::new(), is_closed: false });
+        let recent = has_members.then(|| RecentChanges::after(index));
+        let table = Mutex::new(Register {
+            before: now.clone(),
+            now,
+            guests: BTreeMap::new(),
+            recent,
+            is_closed: false,
+        });
         Ok(Arc::new(Self { clock, quarantine, table }))
     }
 
@@ -190,6 +199,27 @@ impl Guests {
         }
         guest.is_forwarded = false;
         Ok(guest.due.is_empty().then(|| guest.news.subscribe()))
+    }
+
+    /// Counts what a new member brings along as cached, and no longer as wanted. Returns what is outdated.
+    pub(super) fn adopt(
+        &self,
+        id: GuestId,
+        cached: CachedInodes,
+        wants: &mut Vec<Want>,
+    ) -> Result<Vec<InodeId>> {
+        let CachedInodes { index, inodes } = cached;
+        if inodes.len() > INODES_MAX {
+            return Ok(inodes);
+        }
+        let mut table = self.table.lock();
+        let recent = table.recent.as_ref().filter(|_| index <= table.now.1);
+        let is_unchanged = |ino: &InodeId| recent.is_some_and(|recent| recent.is_unchanged(*ino, index));
+        let (kept, outdated): (Vec<_>, Vec<_>) = inodes.into_iter().partition(is_unchanged);
+        let guest = table.guest(id)?;
+        guest.inodes = HashSet::from_iter(kept);
+        wants.retain(|want| !matches!(want, Want::Inode(ino) if guest.inodes.contains(ino)));
+        Ok(outdated)
     }
 
     /// The news for a request that has `arrived`, what it wants, and a lease until this moment.
@@ -339,11 +369,12 @@ impl RowSink for Guests {
     fn written(&self, state: Reader, index: u64, rows: &Rows, applied: &[Applied]) -> Result<Option<Wait>> {
         let mut table = self.table.lock();
         table.before = std::mem::replace(&mut table.now, (state, index));
-        let Register { now: (after, _), before: (before, _), guests, .. } = &mut *table;
-        if guests.is_empty() {
+        let Register { now: (after, _), before: (before, _), guests, recent, .. } = &mut *table;
+        if recent.is_none() && guests.is_empty() && !record::has_prefix(after, Table::Light, &[])? {
             return Ok(self.confirmed(index, Vec::new()));
         }
         let inodes = parts::changed_inodes(before, rows, applied)?;
+        recent.get_or_insert_with(|| RecentChanges::after(index)).add(index, &inodes);
         let now = self.clock.now();
         // Without a lease, a member hears of other changes with its next renewal.
         let is_urgent = |change: &&Change| {
@@ -374,6 +405,7 @@ impl RowSink for Guests {
             }
             guest.due.push_back(written.clone());
             guest.due_bytes += written.bytes;
+            let is_urgent = is_urgent || guest.has_any(&written.revoked);
             if is_urgent || guest.lease > now || guest.due_bytes > DUE_BYTES_MAX / 2 {
                 guest.news.send_replace(());
             }
@@ -385,6 +417,7 @@ impl RowSink for Guests {
         let mut table = self.table.lock();
         table.now = (state, index);
         table.before = table.now.clone();
+        table.recent = None;
         table.guests.values_mut().for_each(Guest::void);
         self.confirmed(
             u64::MAX,

@@ -8,6 +8,7 @@ pub(crate) mod calls;
 #[cfg(test)]
 mod golden;
 mod guests;
+mod history;
 pub(crate) mod parts;
 
 pub(crate) use guests::Guests;
@@ -21,9 +22,9 @@ use crate::member::route::Route;
 use crate::state::{self, StateView};
 use async_trait::async_trait;
 use bytes::Bytes;
-use calls::{Answered, Attach, HomeCall, StateRow, SyncRequest, Synced, WANTS_MAX};
+use calls::{Answered, Attach, CachedInodes, HomeCall, Moved, StateRow, SyncRequest, Synced, WANTS_MAX};
 use hfcache_base::limits::{
-    CALL_BODY_MAX, CALL_DEADLINE, IDLE_RENEW, LEASE_RENEW, READ_LEASE, SESSION_LEASE,
+    CALL_BODY_MAX, CALL_DEADLINE, IDLE_RENEW, LEASE_RENEW, READ_LEASE, SESSION_LEASE, Tuning,
 };
 use hfcache_base::planted::{Bug, planted};
 use hfcache_base::seam::{Answer, Service, View};
@@ -31,7 +32,7 @@ use hfcache_base::wire::{self, Versioned};
 use hfcache_base::{Error, InodeId, Kind, NodeId, Result};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
 pub(crate) struct Home {
     pub guests: Arc<Guests>,
@@ -40,6 +41,8 @@ pub(crate) struct Home {
     delegations: Arc<Delegations>,
     /// There is something to tell the leader.
     heard: Notify,
+    /// See [`Home::turn_to_fetch`].
+    fetches: Semaphore,
 }
 
 impl Home {
@@ -49,7 +52,14 @@ impl Home {
         leader: Arc<Leader>,
         delegations: Arc<Delegations>,
     ) -> Self {
-        Self { guests, follower, leader, delegations, heard: Notify::new() }
+        let fetches = Semaphore::new(Tuning::get().threads.div_ceil(2));
+        Self { guests, follower, leader, delegations, heard: Notify::new(), fetches }
+    }
+
+    /// Members fetch in the order in which they ask, on half of the threads. So a crowd delays neither Raft nor
+    /// renewals. Each has one request at a time, and its reply takes no memory while it waits.
+    async fn turn_to_fetch(&self) -> Option<SemaphorePermit<'_>> {
+        self.fetches.acquire().await.ok()
     }
 
     async fn admit(&self, node: NodeId, Attach { version, needs_quorum }: Attach) -> Result<()> {
@@ -73,7 +83,12 @@ impl Home {
         Ok(())
     }
 
-    async fn sync(&self, from: NodeId, request: SyncRequest) -> Result<Synced> {
+    async fn sync(
+        &self,
+        from: NodeId,
+        mut request: SyncRequest,
+        cached: Option<CachedInodes>,
+    ) -> Result<Moved> {
         let Follower { store, clock, .. } = self.follower.as_ref();
         let id = (from, request.ticket);
         let arrived = clock.now();
@@ -85,6 +100,10 @@ impl Home {
             self.admit(from, attach).await?;
         }
         let news = self.guests.arrive(id, &request)?;
+        let outdated = match cached {
+            Some(cached) => self.guests.adopt(id, cached, &mut request.wants)?,
+            None => Vec::new(),
+        };
         self.heard.notify_one();
         if let Some(mut news) = news.filter(|_| !request.patience.is_zero()) {
             let awaited = async {
@@ -98,6 +117,7 @@ impl Home {
                 () = clock.sleep(request.patience.min(IDLE_RENEW)) => {}
             }
         }
+        let _turn = if request.wants.is_empty() { None } else { self.turn_to_fetch().await };
         let mut lease = self.follower.leased_until();
         if planted(Bug::LongLease) {
             lease = Some(clock.now().after(READ_LEASE));
@@ -114,7 +134,9 @@ impl Home {
         }
         let leader = self.follower.known_leader().ok();
         let is_full = store.disk_space().is_closed();
-        Ok(Synced { settled: settling.index(), has_quorum: lease.is_some(), leader, is_full, ..reply })
+        let synced =
+            Synced { settled: settling.index(), has_quorum: lease.is_some(), leader, is_full, ..reply };
+        Ok(Moved { outdated, synced })
     }
 
     async fn recall(&self, dirs: BTreeSet<InodeId>) -> Result<u64> {
@@ -175,7 +197,8 @@ impl Service for Home {
         let store = &self.follower.store;
         let follower = &self.follower;
         match wire::decode(&head)? {
-            HomeCall::Sync(request) => in_body(&self.sync(from, request).await?),
+            HomeCall::Sync(request) => in_body(&self.sync(from, request, None).await?.synced),
+            HomeCall::Move(request, cached) => in_body(&self.sync(from, request, Some(cached)).await?),
             HomeCall::Leave(ticket) => {
                 self.guests.leave((from, ticket));
                 in_body(&())

@@ -172,6 +172,8 @@ pub(super) struct Written {
     pub index: u64,
     pub rows: BTreeMap<InodeId, Vec<StateRow>>,
     pub applied: Vec<Applied>,
+    /// Inodes that have lost an entry or a permission. Members read published content without a lease.
+    pub revoked: BTreeSet<InodeId>,
     pub bytes: usize,
 }
 
@@ -183,10 +185,21 @@ impl Written {
         inodes: &BTreeSet<InodeId>,
     ) -> Result<Self> {
         let mut rows: BTreeMap<InodeId, Vec<StateRow>> = BTreeMap::new();
+        let mut revoked = BTreeSet::new();
         for (table, key, value) in written.iter() {
             let Some(ino) = inode_of(table, key).filter(|ino| inodes.contains(ino)) else { continue };
             let of_inode = rows.entry(ino).or_default();
             of_inode.push(StateRow::new(table, key, value.map(AsRef::as_ref)));
+            let mode = |state: &dyn Read| {
+                record::get::<_, InodeHead>(state, table, key)
+                    .map(|head| head.map_or(0, |head| head.attr.mode))
+            };
+            let is_revoked = match table {
+                Table::Dentry => value.is_none(),
+                Table::Inode => mode(before)? & !mode(after)? != 0,
+                _ => false,
+            };
+            revoked.extend(is_revoked.then_some(ino));
             if table == Table::Extent {
                 for extent in before.get(table, key)?.iter().chain(value) {
                     of_inode.push(chunk_row(after, chunk_of(extent)?)?);
@@ -196,6 +209,6 @@ impl Written {
         let changes = applied.iter().map(|one| one.changes.len()).sum::<usize>() * size_of::<Change>();
         let bytes =
             changes + rows.values().flatten().map(|row| size_of::<StateRow>() + row.bytes()).sum::<usize>();
-        Ok(Self { index, rows, applied: applied.to_vec(), bytes })
+        Ok(Self { index, rows, applied: applied.to_vec(), revoked, bytes })
     }
 }

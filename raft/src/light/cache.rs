@@ -84,6 +84,13 @@ impl Cache {
         self.parts.iter()
     }
 
+    /// All of which a part is here.
+    pub fn inodes(&self) -> Vec<InodeId> {
+        let mut inodes = Vec::from_iter(self.parts.keys().map(|(ino, _)| *ino));
+        inodes.dedup();
+        inodes
+    }
+
     /// The parts that go with this one: an inode takes its entries along.
     pub fn parts_with(&self, (ino, last): PartId) -> impl Iterator<Item = (&PartId, &Held)> {
         self.parts.range((ino, last)..=(ino, if last == 0 { u64::MAX } else { last }))

@@ -166,7 +166,12 @@ impl Mirror {
             let home = self.known.lock().home;
             let left = end.since(self.clock.now());
             let answer = match home {
-                Some((home, _)) => self.call(home, call, left.min(CALL_DEADLINE)).await,
+                // To ask a slow home again would only add to its load.
+                Some((node, _)) => tokio::select! {
+                    biased;
+                    answer = self.call(node, call, left.min(OPERATION_DEADLINE)) => answer,
+                    () = self.until(|| self.known.lock().home != home) => Err(Kind::Unavailable.into()),
+                },
                 None => Err(Error::new(Kind::Unavailable, "no storage node responds")),
             };
             match answer {

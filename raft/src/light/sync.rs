@@ -6,7 +6,8 @@ use super::evict::{Evictor, KEPT_FOR};
 use super::mirror::{Mirror, Progress};
 use crate::consensus::lease::{lengthened, shortened};
 use crate::home::calls::{
-    Answered, Attach, HomeCall, SessionNews, StatePart, StateRow, SyncRequest, Synced, WANTS_MAX, Want,
+    Answered, Attach, CachedInodes, HomeCall, Moved, SessionNews, StatePart, StateRow, SyncRequest, Synced,
+    WANTS_MAX, Want,
 };
 use crate::member::query::Query;
 use crate::member::route::Route;
@@ -35,6 +36,8 @@ const FAILING_MAX: Duration = Duration::from_millis(500);
 const NO_QUORUM_MAX: Duration = Duration::from_secs(2);
 /// The mean time between two rounds in which no replica responds.
 const ATTACH_EVERY: Duration = Duration::from_millis(500);
+/// The first cluster version in which a member keeps its cache when it moves.
+const MOVES_SINCE: u8 = 11;
 
 pub(super) struct Syncer {
     mirror: Arc<Mirror>,
@@ -46,8 +49,8 @@ pub(super) struct Syncer {
     attach_timeout: Duration,
     /// Inodes that the home still counts as cached.
     forgotten: Vec<InodeId>,
-    /// The last request for a lease got none.
-    was_refused: bool,
+    /// So many requests for a lease in a row got none.
+    refused: u32,
     /// The last home, if it has stopped responding.
     silent: Option<NodeId>,
 }
@@ -62,7 +65,7 @@ impl Syncer {
             evictor,
             attach_timeout: SLOW_AFTER,
             forgotten: Vec::new(),
-            was_refused: false,
+            refused: 0,
             silent: None,
         }
     }
@@ -139,19 +142,41 @@ impl Syncer {
             ..self.request()
         };
         let sent = mirror.clock.now();
-        let reply: Synced = mirror.call(home, &HomeCall::Sync(request.clone()), self.attach_timeout).await?;
+        let (cache, reply) = self.send_first(home, &request).await?;
         tracing::info!(%home, "attached");
-        self.forgotten.clear();
         {
             let mut known = mirror.known.lock();
             (known.home, known.lease) = (Some((home, request.ticket)), Moment::default());
         }
-        self.install(Cache::default(), &request, &reply)?;
+        self.install(cache, &request, &reply)?;
         let sinks = mirror.sinks.read().clone();
         sinks.iter().for_each(|sink| sink.replaced());
         self.finish(&request, &reply, sent).await;
         mirror.want(&Vec::from_iter(mirror.in_use(&mirror.cache()).into_iter().map(Want::Inode)));
         Ok(())
+    }
+
+    /// Also returns what is still valid of the cache.
+    async fn send_first(&mut self, home: NodeId, request: &SyncRequest) -> Result<(Cache, Synced)> {
+        let mirror = &self.mirror;
+        let mut cache = mirror.cache();
+        if mirror.map().version() < MOVES_SINCE || cache.bytes() == 0 {
+            let reply = mirror.call(home, &HomeCall::Sync(request.clone()), self.attach_timeout).await?;
+            self.forgotten.clear();
+            return Ok((Cache::default(), reply));
+        }
+        let cached = CachedInodes { index: mirror.known.lock().index, inodes: cache.inodes() };
+        let call = HomeCall::Move(request.clone(), cached);
+        let Moved { outdated, synced } = mirror.call(home, &call, self.attach_timeout).await?;
+        self.forgotten.clear();
+        if outdated.len() == cache.inodes().len() {
+            return Ok((Cache::default(), synced));
+        }
+        for ino in outdated {
+            cache.remove((ino, 0));
+            tokio::task::coop::consume_budget().await;
+        }
+        Ok((cache, synced))
     }
 
     /// Returns why this home will not do any more.
@@ -206,7 +231,7 @@ impl Syncer {
         let wants_lease = now.since(wishes.read) < IDLE_AFTER;
         let patience = match wants_lease {
             _ if !wishes.wants.is_empty() => Duration::ZERO,
-            true if self.was_refused => LEASE_RENEW / 4,
+            true if self.refused > 0 => LEASE_RENEW / 4 * self.refused.min(4),
             true if lease <= now => Duration::ZERO,
             true => LEASE_RENEW,
             false => IDLE_RENEW,
@@ -243,7 +268,7 @@ impl Syncer {
         Ok(reply)
     }
 
-    /// A move costs the cache, and only adds to the load if the others are just as slow.
+    /// A move only adds to the load if the others are just as slow.
     async fn until_another_is_faster(&self, home: NodeId, after: Duration) {
         self.mirror.clock.sleep(after).await;
         let probe = HomeCall::Query { query: Query::Common(self.mirror.net.me()), is_exact: false };
@@ -397,7 +422,8 @@ impl Syncer {
         known.lease =
             known.lease.max(reply.lease.map_or(Moment::default(), |lease| sent.after(shortened(lease))));
         known.quorum = if reply.has_quorum { Some(now) } else { None };
-        self.was_refused = request.wants_lease && known.lease <= now;
+        let is_refused = request.wants_lease && known.lease <= now;
+        self.refused = if is_refused { self.refused.saturating_add(1) } else { 0 };
         drop(known);
         mirror.progress.send_modify(|progress| {
             progress.applied = reply.index;

@@ -4,7 +4,7 @@
 
 use super::harness::{Cluster, create};
 use futures::future::join_all;
-use hfcache_base::meta::{Op, Reply, TokenUse};
+use hfcache_base::meta::{Op, Reply, SetAttr, TokenUse};
 use hfcache_base::seam::Meta;
 use hfcache_base::{InodeId, Kind, NodeId};
 use hfcache_raft::light::{Light, LightOptions};
@@ -66,4 +66,29 @@ async fn a_member_leaves_a_silent_home_for_one_that_responds() {
     cluster.wires.isolate(id, light.status().home);
     cluster.node(1).commit(create("file")).await.unwrap();
     assert_eq!(tokio::time::timeout(Duration::from_secs(3), find(&*light, "file")).await, Ok(Ok(())));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_moves_keeps_what_has_not_changed() {
+    let cluster = Cluster::founded(3).await;
+    let (id, light) = add_light_member(&cluster).await;
+    let mut inodes = Vec::new();
+    for name in ["kept", "changed"] {
+        cluster.node(1).commit(create(name)).await.unwrap();
+        find(&*light, name).await.unwrap();
+        inodes.push(light.read_stale().lookup(InodeId::ROOT, name.as_bytes()).unwrap().ino);
+    }
+    let chmod = |ino| Op::SetAttr { ino, set: SetAttr { mode: Some(0o400), ..SetAttr::default() } };
+    let cached_mode = |ino| light.read_stale().attr(ino).map(|attr| attr.mode & 0o777).map_err(|e| e.kind());
+    let home = light.status().home;
+    cluster.wires.isolate(id, home);
+    cluster.node(1).commit(chmod(inodes[1])).await.unwrap();
+    cluster.wait("the move", || light.status().home != home).await;
+    assert!(cached_mode(inodes[0]).is_ok_and(|mode| mode != 0o400));
+    assert_eq!(cached_mode(inodes[1]), Err(Kind::Uncached));
+
+    // The new replica knows what the member has brought along.
+    cluster.node(1).commit(chmod(inodes[0])).await.unwrap();
+    light.read_point(Duration::from_secs(25)).await.unwrap();
+    assert_eq!(cached_mode(inodes[0]), Ok(0o400));
 }
