@@ -61,6 +61,8 @@ pub enum Topic {
     ViewNode = 11,
     /// The bookkeeping of clients in these views, by its inode number.
     Scratch = 12,
+    /// Inodes that the kernel may cache for minutes, with their names.
+    Immutable = 13,
 }
 
 /// A key of [`Topic::Session`]: the notes of open files are from an earlier session, which has ended.

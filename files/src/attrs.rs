@@ -8,6 +8,7 @@ use crate::cache::{Entry, FoundName};
 use crate::env::Lease;
 use hfcache_base::limits::FILE_SIZE_MAX;
 use hfcache_base::meta::{Attr, Op, Quota, SetAttr, Share, Subject};
+use hfcache_base::seam::View;
 use hfcache_base::{InodeId, Kind, Result};
 
 /// How long a light member waits for the quotas. Health checks use `statfs`, so it must not hang.
@@ -26,7 +27,8 @@ pub struct StatFs {
 
 impl Files {
     pub async fn attr(&self, ino: InodeId) -> Result<Entry> {
-        self.env.view_of(ino, None, |view, lease| Ok(self.entry(view.attr(ino)?, &lease, None))).await
+        let read = |view: &dyn View, lease| Ok(self.lasting_entry(view, view.attr(ino)?, &lease, None));
+        self.view_for_load(ino, None, read).await
     }
 
     pub async fn set_attr(&self, ino: InodeId, set: SetAttr) -> Result<Entry> {
@@ -77,7 +79,7 @@ impl Files {
     }
 
     pub async fn readlink(&self, ino: InodeId) -> Result<Vec<u8>> {
-        let target = self.env.view_of(ino, None, |view, _| {
+        let target = self.view_for_load(ino, None, |view, _| {
             let target = view.readlink(ino)?;
             self.was_read(view, ino);
             Ok(target)

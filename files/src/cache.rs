@@ -5,6 +5,7 @@
 mod attrs;
 pub(crate) mod front;
 mod growth;
+pub(crate) mod immutable;
 mod names;
 mod notifier;
 pub(crate) mod pages;
@@ -56,6 +57,7 @@ pub(crate) struct Cache {
     pub(crate) front: Front,
     attrs: attrs::CachedAttrs,
     names: names::CachedNames,
+    immutable: immutable::Immutable,
     growth: growth::Growth,
     notifier: notifier::Notifier,
     stale: stale::StaleQueue,
@@ -68,6 +70,7 @@ impl Cache {
             env: Arc::clone(env),
             attrs: attrs::CachedAttrs::default(),
             names: names::CachedNames::default(),
+            immutable: immutable::Immutable::default(),
             growth: growth::Growth::default(),
             notifier: notifier::Notifier::start(&front)?,
             stale: stale::StaleQueue::start(&front, table)?,

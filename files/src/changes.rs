@@ -42,6 +42,7 @@ impl ChangeSink for Sink {
         if let Some(files) = self.0.upgrade() {
             files.cache.state_replaced();
             files.env.count_change();
+            files.cache.release_immutable(files.cache.immutable_inodes());
             files.everything_is_stale();
             let nameless = files
                 .table
@@ -53,7 +54,8 @@ impl ChangeSink for Sink {
     }
 
     fn in_use(&self) -> Vec<InodeId> {
-        self.0.upgrade().map(|files| files.open_files()).unwrap_or_default()
+        let Some(files) = self.0.upgrade() else { return Vec::new() };
+        [files.open_files(), files.cache.immutable_inodes()].concat()
     }
 }
 
@@ -73,6 +75,7 @@ impl Files {
     fn applied(self: &Arc<Self>, batch: &[Applied]) {
         self.env.count_change();
         self.cache.changes_applied();
+        self.cache.check_immutable(batch);
         let own = self.env.session.id.load(Ordering::Relaxed);
         // A front end learns of its own attribute changes from the reply, but other nodes may show them earlier. Between
         // processes of a single node, its own ordering is enough.
@@ -177,5 +180,8 @@ impl Files {
 /// Watches this node's session.
 pub(crate) fn start(files: &Arc<Files>) {
     files.check_session();
-    files.every(SESSION_EVERY, |files| async move { files.check_session() });
+    files.every(SESSION_EVERY, |files| async move {
+        files.check_session();
+        files.cache.sweep_immutable();
+    });
 }

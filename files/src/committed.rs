@@ -44,6 +44,7 @@ pub(crate) fn zeros(len: u64, out: &mut Vec<Bytes>) {
 }
 
 /// The part of a chunk's cell that an extent uses.
+#[derive(Clone)]
 struct Cell {
     /// Position in the file.
     file: Range<u64>,

@@ -1,6 +1,7 @@
 //! What all files of this node share: the cluster, the clock, and limits.
 
 pub(crate) mod outage;
+pub(crate) mod overload;
 pub(crate) mod trash;
 
 use crate::cache::pages::PageVersions;
@@ -15,6 +16,7 @@ use hfcache_base::meta::{Attr, Op, Reply, SetAttr};
 use hfcache_base::seam::{Chunks, Clock, Meta, Moment, View};
 use hfcache_base::{ChunkId, Error, InodeId, Kind, Notes, Result};
 use outage::Outage;
+use overload::OVERLOAD_MAX;
 use parking_lot::Mutex;
 use std::future::Future;
 use std::sync::Arc;
@@ -193,9 +195,18 @@ impl Env {
         }
         self.require_started()?;
         let seen = self.seen();
+        let is_light = self.meta.status().home.is_some();
+        let deadline = if is_light { OVERLOAD_MAX } else { READ_DEADLINE };
         // Not cacheable: a lease may have expired by the time the caller gets the result.
-        let read = self.meta.read(READ_DEADLINE, |view| read(view, Lease { until: None, seen }));
-        self.within(READ_DEADLINE, read).await
+        let read = self.meta.read(deadline, |view| read(view, Lease { until: None, seen }));
+        tokio::select! {
+            biased;
+            result = read => result,
+            () = self.timeout_unless(READ_DEADLINE, || self.has_slow_replica()) => {
+                let kind = if self.is_fenced() { Kind::Fenced } else { Kind::TimedOut };
+                Err(Error::new(kind, "the cluster does not respond"))
+            }
+        }
     }
 
     /// Changes the namespace.

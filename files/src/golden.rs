@@ -1,5 +1,6 @@
 //! Checks that notes for the next process are written as ever: it may have another version.
 
+use crate::cache::immutable::ImmutableNote;
 use crate::file::CopyNote;
 use crate::handle::{Failure, HandleNote};
 use crate::lost::FailedNote;
@@ -39,5 +40,7 @@ fn notes_are_written_as_ever() {
     let failures = [Failure::LostChanges, Failure::NotContinued];
     golden.variants("failed", failures, |why| FailedNote { handle: handle.clone(), why });
     golden.variants("loss", [Loss::New, Loss::Unreported], |loss| loss);
+    golden
+        .writes("immutable", &ImmutableNote { ino: InodeId(300), names: vec![(InodeId(5), b"a".to_vec())] });
     golden.finish();
 }

@@ -46,6 +46,7 @@ mod write_back;
 pub use attrs::StatFs;
 pub use cache::Entry;
 pub use cache::front::FrontCache;
+pub use cache::immutable::IsImmutable;
 #[doc(hidden)]
 pub use committed::prefetch::Prefetches;
 pub use committed::prefetch::turn_of;

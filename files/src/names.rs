@@ -30,7 +30,7 @@ impl Files {
         if name.len() > NAME_MAX {
             return Err(Kind::NameTooLong.into());
         }
-        let found = self.env.view_of(parent, Some(name), |view, lease| {
+        let found = self.view_for_load(parent, Some(name), |view, lease| {
             let (attr, name) = match name {
                 b"." => (view.attr(parent)?, None),
                 b".." => (view.attr(view.parent(parent)?)?, None),
@@ -40,7 +40,7 @@ impl Files {
                     (attr, Some(name))
                 }
             };
-            Ok(self.entry(attr, &lease, name))
+            Ok(self.lasting_entry(view, attr, &lease, name))
         });
         found.await
     }

@@ -93,7 +93,7 @@ impl Files {
     async fn begin_open(self: &Arc<Self>, ino: InodeId, writes: bool) -> Result<Opening<'_>> {
         let find = |view: &dyn View, lease| self.find(view, ino, lease);
         let found =
-            if writes { self.env.view(find).await? } else { self.env.view_of(ino, None, find).await? };
+            if writes { self.env.view(find).await? } else { self.view_for_load(ino, None, find).await? };
         Ok(Opening { files: self, file: Some(self.attach(found)?), kernel: None })
     }
 

@@ -138,14 +138,20 @@ impl Export {
 
     /// Reads the state from which a request will be answered. An outage may begin while it waits.
     async fn read_for<T>(&self, request: &Request, read: impl Fn(&dyn View) -> Result<T>) -> Result<T> {
-        for _ in 0..OPERATION_DEADLINE.as_secs() {
+        // A light member with a slow replica needs several round trips for one attempt.
+        let gets_replies = || self.meta.status().home_has_quorum;
+        let mut seconds = 0;
+        while seconds < OPERATION_DEADLINE.as_secs() {
             if self.inner.is_served_in_outage(request) {
                 return self.meta.read_known(&read).await;
             }
-            match self.meta.read(Duration::from_secs(1), &read).await {
+            let attempt = if gets_replies() { 10 } else { 1 };
+            match self.meta.read(Duration::from_secs(attempt), &read).await {
+                Err(e) if e.kind() == Kind::Fenced && attempt > 1 => {}
                 Err(e) if matches!(e.kind(), Kind::Unavailable | Kind::TimedOut) => {}
                 other => return other,
             }
+            seconds += if gets_replies() { 1 } else { attempt };
         }
         Err(Kind::Unavailable.into())
     }

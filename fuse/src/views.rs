@@ -201,7 +201,7 @@ impl UserViews {
                 let mut entry =
                     self.entry(caller, ino, if is_private { call } else { Call::Getattr }).await?;
                 self.show(caller, &node, &mut entry.attr).await?;
-                entry.attr.ino = id;
+                self.renumber(&mut entry, id);
                 Ok(Reply::Attr(entry))
             }
             _ if is_private => self.ask(caller, ino, call).await,

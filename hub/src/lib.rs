@@ -37,8 +37,8 @@ pub use cache::branches::Stay;
 pub use cache::cluster::catalogue::{CatalogueEntry, CatalogueReader, CatalogueSummary};
 pub use cache::cluster::published::PublishedCache;
 pub use cache::cluster::stored::{
-    MissingRepo, StoredRepo, hash_stored, is_in_managed_cache, is_pinned, missing_repos, repo_above,
-    stored_repos,
+    MissingRepo, StoredRepo, hash_stored, is_immutable, is_in_managed_cache, is_pinned, missing_repos,
+    repo_above, stored_repos,
 };
 pub use cache::directory::found::{FoundCache, FoundRepo};
 pub use cache::directory::import::{ImportOptions, Imported, PlainImport, Refused};

@@ -7,7 +7,7 @@ use hfcache_base::seam::Moment;
 use hfcache_base::{ChunkId, NodeId};
 use hfcache_files::{Prefetches, Readahead};
 use hfcache_storage::{CellId, NodeInDomain, PATIENCE, Readers, SHARING};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::time::Duration;
 
@@ -44,12 +44,14 @@ pub struct Outcome {
     pub entered: f64,
     /// How often a reader gave up waiting for another one.
     pub timeouts: usize,
+    /// Calls to holders, for each reader and chunk.
+    pub calls: f64,
 }
 
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { time, sent, entered, timeouts } = self;
-        write!(f, "{time:.2} times size ÷ link speed; ")?;
+        let Self { time, sent, entered, timeouts, calls } = self;
+        write!(f, "{time:.2} times size ÷ link speed; {calls:.2} calls to holders for a chunk; ")?;
         write!(f, "a node sent up to {sent:.2} copies, {entered:.2} entered a rack; {timeouts} timeouts")
     }
 }
@@ -77,6 +79,8 @@ struct Node {
     asked: usize,
     readahead: Readahead,
     prefetches: Prefetches<usize>,
+    /// The chunks that it reads whole, with their sources once it has asked for them.
+    whole: BTreeMap<usize, Option<Vec<Option<NodeId>>>>,
     /// When it last had to do with another reader.
     shared: Option<u32>,
     /// Who waits for its cells.
@@ -93,6 +97,7 @@ struct Cluster {
     /// How many cells have entered each rack.
     entered: Vec<usize>,
     timeouts: usize,
+    calls: usize,
 }
 
 impl Load {
@@ -118,6 +123,7 @@ impl Load {
             racks: (0..racks).map(|rack| format!("rack{rack}")).collect(),
             entered: vec![0; racks],
             timeouts: 0,
+            calls: 0,
         };
         while cluster.nodes[self.holders..].iter().any(|node| node.read < self.size()) {
             cluster.tick();
@@ -128,6 +134,7 @@ impl Load {
             sent: copies(cluster.nodes.iter().map(|node| node.sent).max()),
             entered: copies(cluster.entered.iter().copied().max()),
             timeouts: cluster.timeouts,
+            calls: copies(Some(cluster.calls * CHUNK)) / (self.nodes - self.holders) as f64,
         }
     }
 }
@@ -172,13 +179,23 @@ impl Cluster {
             let is_shared = node.shared.is_some_and(|last| TICK * (self.now - last) < SHARING);
             if let Some(ahead) = node.readahead.note(bytes(cell - file), bytes(cell - file + 1), is_shared) {
                 let cell_at = |offset: u64| file + per_file.min((offset / u64::from(CELL)) as usize);
-                for cell in cell_at(ahead.range.start)..cell_at(ahead.range.end) {
-                    assert!(
-                        node.prefetches.add(cell, ahead.spread, number as u64),
-                        "a file fits into the queue"
-                    );
+                let start = cell_at(ahead.range.start);
+                let mut end = cell_at(ahead.range.end);
+                if ahead.spread > 0 {
+                    end = end.next_multiple_of(CHUNK).min(file + per_file);
                 }
-                node.readahead.reached(&ahead, ahead.range.end);
+                for cell in start..end {
+                    let is_queued = if node.whole.contains_key(&(cell / CHUNK)) {
+                        node.prefetches.add_next(cell)
+                    } else {
+                        node.prefetches.add(cell, ahead.spread, number as u64)
+                    };
+                    assert!(is_queued, "a file fits into the queue");
+                    if ahead.spread > 0 && cell % CHUNK == 0 && cell + CHUNK <= end {
+                        node.whole.insert(cell / CHUNK, None);
+                    }
+                }
+                node.readahead.reached(&ahead, ahead.range.end.max(bytes(end - file)));
             }
             self.request(number, cell, false);
         }
@@ -198,18 +215,35 @@ impl Cluster {
             return false;
         }
         self.nodes[reader].cells[cell] = State::Requested;
-        let holder = self.load.holder(cell);
-        let id = CellId { chunk: ChunkId((cell / CHUNK) as u64), number: (cell % CHUNK) as u32 };
-        let racks = [holder, reader].map(|node| (node, self.rack_of(node)));
-        let [from, to] =
-            racks.map(|(node, rack)| NodeInDomain { node: NodeId(node as u64), domain: &self.racks[rack] });
-        let other = self.holders[holder].source((id, SHARES), from, to, Moment(TICK * self.now));
-        let source = other.map_or(holder, |node| node.0 as usize);
+        let other = self.source(reader, cell);
+        let source = other.map_or(self.load.holder(cell), |node| node.0 as usize);
         if other.is_some() {
             (self.nodes[reader].shared, self.nodes[source].shared) = (Some(self.now), Some(self.now));
         }
         self.nodes[source].queue.push_back(Request { reader, cell, since: self.now, is_prefetch });
         true
+    }
+
+    /// `None`: the holder.
+    fn source(&mut self, reader: usize, cell: usize) -> Option<NodeId> {
+        let id = CellId { chunk: ChunkId((cell / CHUNK) as u64), number: (cell % CHUNK) as u32 };
+        let now = Moment(TICK * self.now);
+        let racks = &self.racks;
+        let placed =
+            |node: usize| NodeInDomain { node: NodeId(node as u64), domain: &racks[node % racks.len()] };
+        if let Some(sources) = self.nodes[reader].whole.get_mut(&(cell / CHUNK)) {
+            let first = self.load.holder(cell / CHUNK * CHUNK);
+            let sources = sources.get_or_insert_with(|| {
+                self.calls += 1;
+                self.holders[first].sources((id.chunk, SHARES), placed(first), placed(reader), now)
+            });
+            if let Some(source) = sources[cell % sources.len()] {
+                return Some(source);
+            }
+        }
+        self.calls += 1;
+        let holder = self.load.holder(cell);
+        self.holders[holder].source((id, SHARES), placed(holder), placed(reader), now)
     }
 
     /// Who has waited too long for this node asks the holder.
@@ -267,6 +301,7 @@ mod tests {
         for holders in [8, 50] {
             let outcome = Load { nodes: 200, holders, files: 1, cells: 2_048 }.simulate();
             assert!(outcome.time < 1.3 && outcome.entered < 1.1, "{holders} holders: {outcome}");
+            assert!(outcome.calls < 2.0, "{holders} holders: {outcome}");
         }
     }
 }

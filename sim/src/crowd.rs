@@ -2,8 +2,9 @@
 
 use crate::clients::{read_file, write_file};
 use crate::faults::freeze;
+use crate::net::Fault;
 use crate::world::{Running, World};
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use hfcache_base::meta::NewNode;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::Caller;
@@ -124,4 +125,68 @@ pub async fn measure(members: u64) -> Result<Costs> {
         seconds_of_concerned_write: concerned,
         seconds_of_other_writes: elsewhere,
     })
+}
+
+/// What became of a job on members that have just booted.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Storm {
+    pub seconds_to_boot: f64,
+    /// Members that have another replica in the end.
+    pub moved: usize,
+    pub reads: usize,
+    pub failed_reads: Vec<String>,
+    /// For the part of the load in which they lose their replicas.
+    pub seconds_of_disturbed_load: f64,
+}
+
+/// Large enough to be passed on.
+fn shard(number: u8) -> Vec<u8> {
+    vec![number; 70_000]
+}
+
+async fn check_shard(node: &Running, number: u8) -> Result<()> {
+    let dir = node.files.lookup(InodeId::ROOT, number.to_string().as_bytes()).await?.attr.ino;
+    if read_file(node, dir, "weights").await? == shard(number) { Ok(()) } else { Err(Kind::Corrupt.into()) }
+}
+
+/// All members boot at once, and load a model. In the middle, the leader dies, and each member is cut off from
+/// its replica. In the end, some have round trips of 1 to 3 s.
+pub async fn storm(members: u64) -> Result<Storm> {
+    let world: Arc<World> = World::found(1, (REPLICAS, 0), false).await?;
+    sleep(CALM).await;
+    let writer = world.replicas()[0].running().ok_or(Kind::Unavailable)?;
+    for number in 0..4 {
+        let dir = make_directory(&writer, &number.to_string()).await?;
+        write_file(&writer, dir, "weights", &shard(number)).await?;
+    }
+    let reader = world.replicas()[1].running().ok_or(Kind::Unavailable)?;
+    // This ends the delegations of the writer.
+    try_join_all((0..4).map(|number| check_shard(&reader, number))).await?;
+    let began = Instant::now();
+    let all = try_join_all((0..members).map(|number| world.boot(number))).await?;
+    let seconds_to_boot = began.elapsed().as_secs_f64();
+    let read_on_all = |number| join_all(all.iter().map(move |(_, node)| check_shard(node, number)));
+    let mut reads = read_on_all(0).await;
+
+    let homes = Vec::from_iter(all.iter().map(|(_, node)| node.meta.status().home));
+    let leader = writer.meta.status().leader;
+    let faults = async {
+        // The first requests have their replies then.
+        sleep(Duration::from_millis(5)).await;
+        world.replicas().iter().filter(|replica| Some(replica.id) == leader).for_each(|leader| leader.kill());
+        all.iter().zip(&homes).for_each(|((id, _), home)| world.wires.isolate(*id, *home));
+    };
+    let began = Instant::now();
+    reads.extend(tokio::join!(read_on_all(1), faults).0);
+    reads.extend(read_on_all(2).await);
+    let seconds_of_disturbed_load = began.elapsed().as_secs_f64();
+    let moved = all.iter().zip(&homes).filter(|((_, node), home)| node.meta.status().home != **home).count();
+
+    for ((id, _), round_trip) in all.iter().step_by(10).zip((1..=3).cycle()) {
+        world.wires.script.inject(id.0, Fault::Distant(Duration::from_secs(round_trip) / 2));
+    }
+    reads.extend(read_on_all(3).await);
+    let failed = reads.iter().filter_map(|read| read.as_ref().err().map(ToString::to_string));
+    let failed_reads = failed.chain(world.first_wrong()).collect();
+    Ok(Storm { seconds_to_boot, moved, reads: reads.len(), failed_reads, seconds_of_disturbed_load })
 }

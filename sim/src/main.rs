@@ -58,6 +58,9 @@ struct Options {
     /// Show what writes and boots cost with this many light members
     #[arg(long, value_name = "MEMBERS", exclusive = true)]
     crowd: Option<u64>,
+    /// Boot this many light members at once, and take their replicas away while they load a model
+    #[arg(long, value_name = "MEMBERS", exclusive = true)]
+    storm: Option<u64>,
     /// Show how well one reader and one writer use 200 Gbit/s with a delay of 2 ms, with this `tuning.in_flight_mib`
     #[arg(long, value_name = "MIB", exclusive = true, value_parser = clap::value_parser!(u16).range(16..=1_024))]
     link: Option<u16>,
@@ -80,6 +83,12 @@ fn main() -> Result<ExitCode> {
     if let Some(mib) = options.link {
         let used = in_simulation(1, async move || hfcache_sim::link::measure(mib.into()).await)?;
         println!("{}", serde_json::to_string_pretty(&used.context("a panic")??)?);
+        return Ok(ExitCode::SUCCESS);
+    }
+    if let Some(members) = options.storm {
+        let storm = in_simulation(1, async move || crowd::storm(members).await)?.context("a panic")??;
+        println!("{}", serde_json::to_string_pretty(&storm)?);
+        ensure!(storm.failed_reads.is_empty(), "reads have failed: {:?}", storm.failed_reads.first());
         return Ok(ExitCode::SUCCESS);
     }
     let good = match (options.seed, options.crowd) {

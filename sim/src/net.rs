@@ -247,7 +247,7 @@ impl SimNet {
     async fn exchange(&self, to: NodeId, call: Call) -> Result<Answer> {
         let wires = self.wires.clone();
         let link = (self.me, to);
-        let held = wires.script.depart(to, &call);
+        let held = wires.script.depart(link, &call);
         let is_held = held.is_some();
         let served = tokio::spawn(async move {
             if let Some(mut released) = held {

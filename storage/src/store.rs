@@ -197,6 +197,7 @@ impl Store {
             local: local.clone(),
             received: received.clone(),
             avoided: Mutex::default(),
+            queued: Mutex::default(),
         });
         // A thread for each core, none of which ever waits for a disk.
         let cores = Tuning::get().threads;
@@ -445,7 +446,19 @@ impl Chunks for Store {
         }
         self.holders.received.expect(chunk, &range);
         let got = self.fetcher.get(chunk, range.clone(), Purpose::User).await;
-        got.inspect_err(|_| self.holders.received.failed(chunk, &range))
+        match &got {
+            Ok(fetched) => self.holders.received.verified(chunk, &range, fetched),
+            Err(_) => self.holders.received.failed(chunk, &range),
+        }
+        got
+    }
+
+    fn expect_whole(&self, chunk: ChunkRef) {
+        self.holders.received.plans.add(chunk.id);
+    }
+
+    fn is_overloaded(&self) -> bool {
+        self.holders.is_overloaded()
     }
 
     fn arrived(&self, chunk: ChunkRef, range: &Range<u32>, file: &Arc<dyn LocalFile>, at: u64) {

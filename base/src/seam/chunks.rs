@@ -118,6 +118,12 @@ pub trait Chunks: Send + Sync + 'static {
     fn is_sharing(&self) -> bool {
         false
     }
+    /// All cells of this chunk will be fetched, one right after the other.
+    fn expect_whole(&self, _chunk: ChunkRef) {}
+    /// Whether reads are waiting for holders that are slow, but alive.
+    fn is_overloaded(&self) -> bool {
+        false
+    }
     /// This stored chunk will never become part of a file: its shards can be deleted.
     fn forget(&self, id: ChunkId);
     /// Opens or creates the local file for this content. Once nobody holds it any more, it is a hot copy that can be

@@ -7,7 +7,7 @@
 //! delegated to it: others have to ask for these first.
 
 use super::notifier::{Name, Notice, Sent, all_sent};
-use super::{Cache, FoundName};
+use super::{Cache, FoundName, LATE, TTL_MAX};
 use hfcache_base::meta::{Applied, Change, FileKind, Op, RenameMode};
 use hfcache_base::placement::mix;
 use hfcache_base::seam::Wait;
@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 /// How long names in a directory stay uncacheable after this node changed it. Longer than the lifetime of any cached
-/// name.
+/// name that is not immutable.
 const REST_MS: u64 = 10_000;
 /// Most names that may be cached.
 const NAMES_MAX: usize = 1 << 17;
@@ -126,11 +126,15 @@ impl CachedNames {
         &self.changed_here[mix(dir.0) as usize % SLOTS]
     }
 
+    pub(super) fn is_changed_here(&self, dir: InodeId, now: u64) -> bool {
+        self.changes_here(dir).load(Ordering::SeqCst) > now
+    }
+
     /// Registers a name of an inode as cached; returns whether it may be cached. Check [`CachedNames::is_changing`]
     /// afterwards: a change sets that flag before it looks for cached names, so one side always sees the other.
     pub(super) fn add(&self, ino: InodeId, found: FoundName<'_>, until: u64, now: u64) -> bool {
         let FoundName { dir, name, is_own } = found;
-        if !is_own && self.changes_here(dir).load(Ordering::SeqCst) > now {
+        if !is_own && self.is_changed_here(dir, now) {
             return false;
         }
         if !self.shard(ino).lock().add(ino, (dir, name.to_vec()), until, now) {
@@ -175,6 +179,8 @@ pub(crate) struct OwnChange<'a> {
     dirs: Vec<InodeId>,
     /// It may take effect although the front end sees an error, or does not wait any more.
     outcome_unknown: bool,
+    /// One of the names was immutable. On a rename, the kernel gives its lifetime to the other one.
+    was_immutable: bool,
 }
 
 impl OwnChange<'_> {
@@ -189,6 +195,8 @@ impl Drop for OwnChange<'_> {
         for name in &self.names {
             if self.outcome_unknown {
                 let _nobody_waits = self.cache.notifier.send(Notice::Gone(name.clone()));
+            } else if self.was_immutable {
+                let _nobody_waits = self.cache.notifier.send(Notice::Doubtful(name.clone()));
             }
             let mut own = self.cache.names.own.lock();
             if let Some(count) = own.get_mut(name) {
@@ -217,7 +225,9 @@ impl Cache {
     /// Makes the front end look up the names of an inode again, soon.
     pub(crate) fn expire_names_of(&self, ino: InodeId) {
         let names = self.names.shard(ino).lock().names.get(&ino).cloned().unwrap_or_default();
-        for (name, _) in names.into_iter().filter(|(_, until)| *until >= self.now_ms()) {
+        let names = names.into_iter().filter(|(_, until)| *until >= self.now_ms()).map(|(name, _)| name);
+        let keeps_names = self.front().is_some_and(super::FrontCache::keeps_names);
+        for name in names.chain(self.immutable_names(ino)).filter(|_| keeps_names) {
             let _nobody_waits = self.notifier.send(Notice::Doubtful(name));
         }
     }
@@ -243,10 +253,12 @@ impl Cache {
             dirs.push(*ino);
         }
         self.cache_no_names_in(&dirs);
+        let mut was_immutable = false;
         for name in &names {
+            was_immutable |= self.release_name(name);
             *self.names.own.lock().entry(name.clone()).or_default() += 1;
         }
-        OwnChange { cache: self, names, dirs, outcome_unknown: true }
+        OwnChange { cache: self, names, dirs, outcome_unknown: true, was_immutable }
     }
 
     fn renames(&self, from: (InodeId, &[u8]), to: (InodeId, &[u8]), mode: RenameMode) {
@@ -284,6 +296,13 @@ impl Cache {
         let state = self.env.meta.read_stale();
         for (session, change) in changes() {
             let remote = session != own || own == 0;
+            if let Change::Entry { parent, name } = change {
+                let name = (*parent, name.clone());
+                if self.release_name(&name) {
+                    // If the kernel holds the lock for longer, the cluster must not wait for minutes.
+                    tell(Notice::Gone(name), now + (TTL_MAX + LATE).as_millis() as u64);
+                }
+            }
             match change {
                 Change::Entry { parent, name } if self.names.hint((*parent, name), now) => {
                     let name = (*parent, name.clone());

@@ -17,7 +17,7 @@ const NOTICES_MAX: usize = 1 << 14;
 const THREADS: usize = 4;
 
 /// Directory and name.
-pub(super) type Name = (InodeId, Vec<u8>);
+pub(crate) type Name = (InodeId, Vec<u8>);
 
 pub(super) enum Notice {
     Grown(Growing),

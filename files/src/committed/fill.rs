@@ -1,10 +1,10 @@
 //! Fills local copies without a reader: on request, and where readers have left gaps.
 
-use super::flight::{Landed, Reason};
+use super::flight::{Landed, Reason, announce_whole};
 use super::gaps::Version;
 use super::{Cell, Committed, check, no_room};
 use crate::env::Env;
-use futures::StreamExt;
+use futures::TryStreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use hfcache_base::interval::IntervalSet;
@@ -49,15 +49,19 @@ impl Committed {
         }
         self.lay_plain(env, &range);
         let at_once = Tuning::get().in_background();
-        let mut cells = self.cells(env, &range).into_iter();
+        let cells = self.cells(env, &range);
+        let chunks = Vec::from_iter(cells.chunk_by(|a, b| a.chunk.id == b.chunk.id));
         let mut running = FuturesUnordered::new();
-        loop {
-            for cell in cells.by_ref().take(at_once - running.len()) {
-                running.push(self.copy_cell(env, cell, yields));
+        for cells in chunks {
+            announce_whole(env, cells);
+            for cell in cells {
+                if running.len() >= at_once {
+                    running.try_next().await?;
+                }
+                running.push(self.copy_cell(env, cell.clone(), yields));
             }
-            let Some(done) = running.next().await else { return Ok(()) };
-            done?;
         }
+        running.try_collect().await
     }
 
     async fn copy_cell(self: &Arc<Self>, env: &Arc<Env>, cell: Cell, yields: bool) -> Result<()> {

@@ -4,6 +4,7 @@
 use super::readahead::Ahead;
 use super::unwritten::Unwritten;
 use super::{Cell, Committed};
+use crate::env::overload::OVERLOAD_MAX;
 use crate::env::{CHUNK_DEADLINE, Env, Wanted};
 use hfcache_base::limits::{CELL, COPY_MAX, Tuning};
 use hfcache_base::seam::Fetched;
@@ -80,6 +81,16 @@ fn wanted(content: Weak<Committed>, cell: Cell, run: Weak<()>) -> Wanted {
     })
 }
 
+/// Tells the store if these cells of one chunk are all of it. Returns whether they are.
+pub(super) fn announce_whole(env: &Env, cells: &[Cell]) -> bool {
+    let [first, _, ..] = cells else { return false };
+    let is_whole = cells.iter().map(|cell| cell.range.len()).sum::<usize>() == first.chunk.len as usize;
+    if is_whole {
+        env.chunks.expect_whole(first.chunk);
+    }
+    is_whole
+}
+
 /// Starts the prefetches for which there is room.
 fn start_prefetches(env: &Arc<Env>) {
     loop {
@@ -96,6 +107,10 @@ impl Committed {
     /// Fetches what is missing of a range as soon as there is room, for a reader at `offset`. Returns up to where that will happen.
     pub(crate) fn prefetch(self: &Arc<Self>, env: &Arc<Env>, ahead: &Ahead, offset: u64) -> u64 {
         let mut end = ahead.range.end.min(self.size());
+        if ahead.spread > 0 && end > 0 {
+            // Among other readers, a whole chunk costs a holder one call.
+            end = self.extents(&(end - 1..end)).last().map_or(end, |extent| extent.end().min(self.size()));
+        }
         if self.local(env).is_none() || env.unwritten.has_cells_of(self.attr.ino) {
             end = end.min(offset + (Unwritten::most() / READERS_WITHOUT_COPY) as u64 * u64::from(CELL));
         }
@@ -105,12 +120,20 @@ impl Committed {
         }
         let seed = env.session.id.load(Ordering::Relaxed);
         let mut reached = range.end;
-        for cell in self.cells(env, &range) {
-            let start = cell.file.start;
-            let wanted = wanted(Arc::downgrade(self), cell, ahead.run.clone());
-            if !env.prefetches.lock().add(wanted, ahead.spread, seed) {
-                reached = start.max(range.start);
-                break;
+        'queue: for cells in self.cells(env, &range).chunk_by(|a, b| a.chunk.id == b.chunk.id) {
+            let is_whole = ahead.spread > 0 && announce_whole(env, cells);
+            let mut queue = env.prefetches.lock();
+            for (number, cell) in cells.iter().enumerate() {
+                let wanted = wanted(Arc::downgrade(self), cell.clone(), ahead.run.clone());
+                let is_queued = if is_whole && number > 0 {
+                    queue.add_next(wanted)
+                } else {
+                    queue.add(wanted, ahead.spread, seed)
+                };
+                if !is_queued {
+                    reached = cell.file.start.max(range.start);
+                    break 'queue;
+                }
             }
         }
         start_prefetches(env);
@@ -279,9 +302,15 @@ impl Drop for Departed {
 
 /// Fetches a cell, retrying transient errors: a holder may die meanwhile.
 pub(super) async fn fetch(env: &Env, cell: &Cell) -> Result<Fetched> {
-    let mut backoff = Backoff::new(env.clock.as_ref(), CHUNK_DEADLINE);
+    let mut backoff = Backoff::new(env.clock.as_ref(), OVERLOAD_MAX);
+    let mut timeout = std::pin::pin!(env.timeout_unless(CHUNK_DEADLINE, || env.chunks.is_overloaded()));
+    let mut last = None;
     loop {
-        let got = env.within(backoff.left(), env.chunks.get(cell.chunk, cell.range.clone())).await;
+        let got = tokio::select! {
+            biased;
+            () = &mut timeout => return Err(last.unwrap_or_else(|| Error::new(Kind::TimedOut, "timed out"))),
+            got = env.chunks.get(cell.chunk, cell.range.clone()) => got,
+        };
         let error = match got {
             Ok(fetched) if fetched.data.len() == cell.range.len() => return Ok(fetched),
             Ok(Fetched { data, .. }) => {
@@ -292,5 +321,6 @@ pub(super) async fn fetch(env: &Env, cell: &Cell) -> Result<Fetched> {
         if !backoff.again(&error).await {
             return Err(error);
         }
+        last = Some(error);
     }
 }

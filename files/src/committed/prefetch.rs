@@ -27,23 +27,31 @@ pub struct Prefetches<T> {
     flying: usize,
     /// How many cells were added so far.
     added: u64,
+    /// The turn of the last one.
+    turn: u64,
     /// By their turn, then by when they were added.
     queue: BTreeMap<(u64, u64), T>,
 }
 
 impl<T> Default for Prefetches<T> {
     fn default() -> Self {
-        Self { limit: FEWEST, flying: 0, added: 0, queue: BTreeMap::new() }
+        Self { limit: FEWEST, flying: 0, added: 0, turn: 0, queue: BTreeMap::new() }
     }
 }
 
 impl<T> Prefetches<T> {
     /// Queues a cell, unless too many wait. For `spread` and `seed`, see [`turn_of`].
     pub fn add(&mut self, cell: T, spread: u64, seed: u64) -> bool {
+        self.turn = turn_of(self.added + 1, spread, seed);
+        self.add_next(cell)
+    }
+
+    /// Queues a cell right behind the last one.
+    pub fn add_next(&mut self, cell: T) -> bool {
         let has_room = self.queue.len() < QUEUE_MAX;
         if has_room {
             self.added += 1;
-            self.queue.insert((turn_of(self.added, spread, seed), self.added), cell);
+            self.queue.insert((self.turn, self.added), cell);
         }
         has_room
     }

@@ -27,6 +27,11 @@ impl Outage {
         self.checks.store(if has_lease { 0 } else { (self.checks.load(Relaxed) + 1).min(CHECKS) }, Relaxed);
     }
 
+    /// As of the last check.
+    pub(crate) fn has_begun(&self) -> bool {
+        self.is_starting() || self.checks.load(Relaxed) >= CHECKS
+    }
+
     pub(crate) fn is_starting(&self) -> bool {
         self.is_starting.load(Relaxed)
     }
@@ -55,7 +60,7 @@ impl Env {
             .filter(|_| !view.is_incomplete())
     }
 
-    fn may_serve(&self, view: &dyn View, ino: InodeId, name: Option<&[u8]>) -> bool {
+    pub(crate) fn may_serve(&self, view: &dyn View, ino: InodeId, name: Option<&[u8]>) -> bool {
         // The latter: the state of this node is broken.
         self.outage.is_sealed.get().is_some_and(|is_sealed| is_sealed(view, ino, name))
             && view.settles_at() != Some(u64::MAX)

@@ -182,6 +182,7 @@ impl Files {
     /// Drops the kernel's pages of all open files. Some may have changed while no process was there.
     pub fn forget_pages(&self) {
         self.cache.all_pages_changed();
+        self.cache.sweep_immutable();
     }
 
     /// This request was answered, so it will not be repeated.

@@ -377,3 +377,18 @@ async fn no_write_is_accepted_that_the_next_process_would_miss() {
     platter.set_failing(false);
     assert_eq!(write().await, Ok(()));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_waits_for_slow_holders_but_not_for_dead_ones() {
+    let world = World::empty();
+    let data = noise(1, 300_000);
+    world.node().put(ROOT, "f", &data).await;
+    for is_overloaded in [false, true] {
+        let reader = world.node_with(false, 25);
+        reader.chunks.is_overloaded.store(is_overloaded, Ordering::SeqCst);
+        // With the pauses between them, these take 40 s on the node's clock.
+        *reader.chunks.get_fails.lock() = (85, Some(Kind::TimedOut));
+        let expected = if is_overloaded { Ok(data.clone()) } else { Err(libc::EIO) };
+        assert!(reader.get(ROOT, "f").await == expected, "overloaded: {is_overloaded}");
+    }
+}

@@ -4,6 +4,7 @@
 use super::nodes::{Backing, Node};
 use super::{UserViews, rules};
 use crate::request::{Call, Reply};
+use hfcache_base::limits::READ_LEASE;
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Row};
@@ -85,12 +86,22 @@ impl UserViews {
         check_length(&node.path)?;
         self.show(caller, &node, &mut entry.attr).await?;
         let (id, is_new) = self.nodes.lock().number(caller.uid, node);
-        entry.attr.ino = id;
+        self.renumber(&mut entry, id);
         if is_new {
             // Until now, no invalidation was repeated for this number.
             entry.attr_ttl = Duration::ZERO;
         }
         Ok(entry)
+    }
+
+    /// In a view, not even an immutable directory has lasting attributes: its owner can add to it, and its
+    /// number may be forgotten.
+    pub(super) fn renumber(&self, entry: &mut Entry, id: InodeId) {
+        entry.attr.ino = id;
+        if entry.attr_ttl > READ_LEASE {
+            let lease = self.options.meta.read_local().map(|(_, until)| until);
+            entry.attr_ttl = lease.unwrap_or_default().since(self.options.clock.now()).min(READ_LEASE);
+        }
     }
 
     /// Makes the kernel let the owner of the view write to what they may read. Nobody may read more.

@@ -467,6 +467,7 @@ impl Parts {
         };
         let files = Files::new(options, meta.clone(), store.clone())?;
         files.serve_in_outages(outage::is_sealed(node, export.root), is_starting);
+        files.cache_immutable(export.root, hfcache_hub::is_immutable)?;
         first_start::set_up_managed(&files, data).await?;
         let mut options = crate::mount::default_options(&config.mount.point, runtime.clone());
         options.allow_other = config.mount.allow_other;

@@ -35,6 +35,7 @@ pub struct MemChunks {
     pub putting_most: AtomicUsize,
     pub no_local: AtomicBool,
     pub is_sharing: AtomicBool,
+    pub is_overloaded: AtomicBool,
     pub published: AtomicUsize,
     pub cells: Mutex<HashMap<(ChunkId, u32), usize>>,
 }
@@ -54,6 +55,7 @@ impl MemChunks {
             putting_most: AtomicUsize::new(0),
             no_local: AtomicBool::new(false),
             is_sharing: AtomicBool::new(false),
+            is_overloaded: AtomicBool::new(false),
             published: AtomicUsize::new(0),
             cells: Mutex::default(),
         }
@@ -99,6 +101,10 @@ impl Chunks for MemChunks {
         let chunks = self.store.chunks.lock();
         let data = chunks.get(&chunk.id).ok_or_else(|| Error::new(Kind::NotFound, "no such chunk"))?;
         Ok(Fetched { data: data.slice(range.start as usize..range.end as usize), from_disk: 0, crc: None })
+    }
+
+    fn is_overloaded(&self) -> bool {
+        self.is_overloaded.load(Ordering::SeqCst)
     }
 
     fn is_sharing(&self) -> bool {

@@ -32,6 +32,7 @@ pub struct Script {
     held: Mutex<Vec<(ServiceId, NodeId)>>,
     released: watch::Sender<()>,
     calls: Mutex<HashMap<(ServiceId, NodeId), u64>>,
+    calls_by: Mutex<HashMap<(ServiceId, NodeId), u64>>,
     /// Bytes in the bodies of all calls.
     pub bodies: AtomicU64,
 }
@@ -64,6 +65,10 @@ impl Script {
         self.calls.lock().get(&(service, to)).copied().unwrap_or_default()
     }
 
+    pub fn calls_by(&self, service: ServiceId, from: NodeId) -> u64 {
+        self.calls_by.lock().get(&(service, from)).copied().unwrap_or_default()
+    }
+
     /// The number of calls of a service to all nodes since this was last asked.
     pub fn take_calls(&self, service: ServiceId) -> u64 {
         self.calls.lock().extract_if(|(of, _), _| *of == service).map(|(_, calls)| calls).sum()
@@ -79,7 +84,8 @@ impl Script {
     }
 
     /// Counts a call. If it is held, returns what releases it.
-    pub(super) fn depart(&self, to: NodeId, call: &Call) -> Option<watch::Receiver<()>> {
+    pub(super) fn depart(&self, (from, to): (NodeId, NodeId), call: &Call) -> Option<watch::Receiver<()>> {
+        *self.calls_by.lock().entry((call.service, from)).or_default() += 1;
         *self.calls.lock().entry((call.service, to)).or_default() += 1;
         self.bodies.fetch_add(call.body_len() as u64, Ordering::Relaxed);
         if let Some(Fault::MuteAfter(left)) = self.fault(to).filter(|_| call.body_len() > 0) {

@@ -2,15 +2,21 @@
 
 use hfcache_base::limits::{CELL, HEDGE_AFTER};
 use hfcache_base::seam::Moment;
+use std::time::Duration;
 
 /// Something is late if this many cells more than expected have arrived before it.
 const TOLERANCE: u64 = 32;
+/// For how long the time that cells have taken says something about the next ones.
+const MEMORY: Duration = Duration::from_secs(10);
 
 /// How many bytes have arrived from other nodes, and when that last changed.
 #[derive(Debug, Default)]
 pub struct Arrivals {
     bytes: u64,
     changed: Moment,
+    /// How long cells have taken lately, and when the last one arrived.
+    usual: Duration,
+    landed: Moment,
 }
 
 /// The moment when a cell was requested.
@@ -30,6 +36,16 @@ impl Arrivals {
         }
     }
 
+    pub fn land(&mut self, cell: Departure, now: Moment) {
+        self.usual = (self.usual(now) * 3 + now.since(cell.since)) / 4;
+        self.landed = now;
+    }
+
+    /// A cell that takes about this long has no slow holder: all are. To ask more of them would make it worse.
+    pub fn usual(&self, now: Moment) -> Duration {
+        if now.since(self.landed) < MEMORY { self.usual } else { Duration::ZERO }
+    }
+
     pub fn depart(&self, now: Moment, ahead: usize) -> Departure {
         Departure { since: now, bytes: self.bytes, ahead: ahead as u64 }
     }
@@ -44,7 +60,6 @@ impl Arrivals {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
 
     const fn at(ms: u64) -> Moment {
         Moment(Duration::from_millis(ms))

@@ -408,7 +408,10 @@ impl Fetcher {
     fn landed(&self, read: &mut Read, at: usize, node: NodeId, rows: Range<u32>, result: Result<Cells>) {
         let source = &mut read.sources[at];
         if let Some(flight) = source.flying.iter().position(|(n, _)| *n == node) {
-            source.flying.swap_remove(flight);
+            let (_, departure) = source.flying.swap_remove(flight);
+            if result.is_ok() && node != self.holders.me() {
+                self.arrivals.lock().land(departure, self.holders.clock.now());
+            }
         }
         match result {
             Ok(cells) => {
@@ -455,6 +458,9 @@ impl Fetcher {
             let flights = source.flying.iter().map(|(_, departure)| *departure);
             let Some(newest) = flights.max_by_key(|departure| departure.since) else { continue };
             let waited = now.since(newest.since);
+            if waited < arrivals.usual(now) * 2 {
+                continue;
+            }
             let dead = source.flying.iter().all(|(node, _)| !self.holders.alive(*node));
             // Each further hedge waits longer, so that a slow network is not flooded.
             let due = if copies { HEDGE_AFTER } else { HEDGE_AFTER * (source.hedges + 1) };
@@ -497,7 +503,10 @@ fn give_up(read: &mut Read) -> Error {
         (Kind::Corrupt, "too few shards left")
     };
     let error = Error::new(kind, format!("read chunk {chunk} ({}): {what}", read.chunk.scheme));
-    tracing::error!(%chunk, scheme = %read.chunk.scheme, "{what}");
+    // Callers try again after the other error, and report it if they give up.
+    if kind == Kind::Corrupt {
+        tracing::error!(%chunk, scheme = %read.chunk.scheme, "{what}");
+    }
     match read.last.take() {
         Some(last) => error.with_source(last),
         None => error,

@@ -1,15 +1,15 @@
 //! The nodes that hold shards, including this one: reads, writes and questions, and which nodes to avoid.
 
-use super::pass_on::{self, CellId, Received};
+use super::pass_on::{self, CellId, Received, plans};
 use super::service::{LIST_MAX, Reply, Request};
 use crate::format::codec;
-use crate::format::shard::{Cells, Header, ShardKey};
+use crate::format::shard::{CELLS_MAX, Cells, Header, ShardKey};
 use crate::local::LocalShards;
 use crate::namespace::Namespace;
 use bytes::Bytes;
 use hfcache_base::limits::{BULK_FROM, CALL_DEADLINE};
 use hfcache_base::meta::{ChunkRef, SharedMap};
-use hfcache_base::seam::{Call, Clock, Health, Moment, Net, ServiceId};
+use hfcache_base::seam::{Answer, Call, Clock, Health, Moment, Net, ServiceId};
 use hfcache_base::{ChunkId, Epoch, Error, Kind, NodeId, Result, wire};
 use metrics::{counter, histogram};
 use parking_lot::Mutex;
@@ -23,6 +23,11 @@ use tracing::instrument;
 const AVOID: Duration = Duration::from_secs(2);
 /// The same for a node that has never been seen.
 const AVOID_UNKNOWN: Duration = Duration::from_secs(30);
+/// How long a read may wait in the queue of a holder that is alive. To ask again would cost its place.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(120);
+/// How often such a read checks that the holder is alive, which it is if it was heard this recently.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+const HEARD_WITHIN: Duration = Duration::from_secs(3);
 
 /// Why cells are read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +46,8 @@ pub struct Holders {
     pub local: Option<Arc<LocalShards>>,
     pub received: Arc<Received>,
     pub avoided: Mutex<HashMap<NodeId, Moment>>,
+    /// When a read was last seen to wait for a holder that is alive.
+    pub queued: Mutex<Option<Moment>>,
 }
 
 impl Holders {
@@ -113,6 +120,34 @@ impl Holders {
         }
     }
 
+    /// See [`hfcache_base::seam::Chunks::is_overloaded`].
+    pub fn is_overloaded(&self) -> bool {
+        self.queued.lock().is_some_and(|at| self.clock.now().since(at) < CHECK_EVERY * 2)
+    }
+
+    /// Waits for a holder that is slow, but not for one that is silent.
+    async fn read(&self, from: NodeId, request: &Request, bulk: bool) -> Result<(Reply, Bytes)> {
+        let began = self.clock.now();
+        let is_silent = async {
+            loop {
+                self.clock.sleep(CHECK_EVERY).await;
+                let now = self.clock.now();
+                let silence = self.net.silence(from).unwrap_or(Duration::MAX);
+                if silence < HEARD_WITHIN {
+                    *self.queued.lock() = Some(now);
+                } else if silence.min(now.since(began)) >= CALL_DEADLINE {
+                    self.avoided.lock().insert(from, now);
+                    return Error::new(Kind::TimedOut, format!("{from} does not respond"));
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            reply = self.call(from, request, Vec::new(), bulk, QUEUE_TIMEOUT) => reply,
+            error = is_silent => Err(error),
+        }
+    }
+
     /// Stores a shard on a node. Returns once it is synced there.
     #[instrument(name = "write_shard", level = "debug", skip_all, fields(shard = %header.key, node = %to))]
     pub async fn put(&self, to: NodeId, header: Header, parts: Vec<Bytes>, wait: Duration) -> Result<()> {
@@ -156,11 +191,16 @@ impl Holders {
         let can_share =
             || purpose == Purpose::User && self.map().is_ok_and(|map| map.version() >= pass_on::SINCE);
         if let Some(cell) = CellId::of_shard(key, first).filter(|_| count == 1 && bulk && can_share()) {
-            let share = Request::Share { key, row: first };
-            let cells = match self.call(from, &share, Vec::new(), bulk, CALL_DEADLINE).await? {
+            let has_length = |cells: &Cells| cells.data.len() == len;
+            if let Some(node) = self.planned_source(chunk, cell).await
+                && let Some(cells) = self.get_passed_on(node, cell, chunk.len, None).await.filter(has_length)
+            {
+                return Ok(cells);
+            }
+            let cells = match self.read(from, &Request::Share { key, row: first }, bulk).await? {
                 (Reply::Elsewhere { node, chunk_len, crc }, _) => {
-                    let cells = self.get_passed_on(node, cell, chunk_len, crc).await;
-                    cells.filter(|cells| chunk_len == chunk.len && cells.data.len() == len)
+                    let cells = self.get_passed_on(node, cell, chunk_len, Some(crc)).await;
+                    cells.filter(|cells| chunk_len == chunk.len && has_length(cells))
                 }
                 reply => intact_cells(reply)?.filter(is_expected),
             };
@@ -169,15 +209,45 @@ impl Holders {
             }
         }
         // Also after a damaged cell: now the holder checks it, and rebuilds its shard if need be.
-        let reply =
-            self.call(from, &Request::Get { key, first, count }, Vec::new(), bulk, CALL_DEADLINE).await?;
+        let reply = self.read(from, &Request::Get { key, first, count }, bulk).await?;
         intact_cells(reply)?.filter(is_expected).ok_or_else(bad)
     }
 
-    /// `None` if the other reader does not send the cell intact.
-    async fn get_passed_on(&self, node: NodeId, cell: CellId, chunk_len: u32, crc: u32) -> Option<Cells> {
+    /// The reader that has this cell, if others read along and this node reads the whole chunk.
+    async fn planned_source(&self, chunk: ChunkRef, cell: CellId) -> Option<NodeId> {
+        if !self.received.is_sharing(self.clock.now()) {
+            return None;
+        }
+        let plan = self.received.plans.take(cell)?;
+        let sources = plan.get_or_init(async || self.ask_for_sources(chunk).await.unwrap_or_default()).await;
+        sources[(cell.number as usize).checked_rem(sources.len())?]
+    }
+
+    async fn ask_for_sources(&self, chunk: ChunkRef) -> Option<Vec<Option<NodeId>>> {
+        let map = self.map().ok().filter(|map| map.version() >= plans::SINCE)?;
+        let holder = map.homes(chunk.id).iter().copied().find(|node| self.alive(*node))?;
+        self.received.promise(chunk, self.clock.now());
+        let request = Request::Sources { chunk: chunk.id, data: chunk.scheme.data };
+        match self.call(holder, &request, Vec::new(), false, CALL_DEADLINE).await.ok()?.0 {
+            Reply::Sources(sources) if sources.len() <= CELLS_MAX => Some(sources),
+            _ => None,
+        }
+    }
+
+    /// `None` if the other reader does not send the cell intact. `crc` is from the holder.
+    async fn get_passed_on(
+        &self,
+        node: NodeId,
+        cell: CellId,
+        chunk_len: u32,
+        crc: Option<u32>,
+    ) -> Option<Cells> {
         self.received.expect_from_reader(cell, self.clock.now());
-        match self.get_from_reader(node, cell).await.map(|data| Cells::plain(chunk_len, vec![crc], data)) {
+        let with_checksum = |Answer { head, body }| {
+            let crc = crc.or(head.first_chunk().copied().map(u32::from_le_bytes)).ok_or(Kind::Protocol)?;
+            Ok(Cells::plain(chunk_len, vec![crc], body))
+        };
+        match self.get_from_reader(node, cell).await.and_then(with_checksum) {
             Ok(cells) if cells.are_intact() => {
                 counter!("hfcache_passed_on_bytes_total").increment(cells.data.len() as u64);
                 return Some(cells);
@@ -204,12 +274,12 @@ impl Holders {
     }
 
     /// Gets a cell from a node that has read it, too.
-    async fn get_from_reader(&self, node: NodeId, cell: CellId) -> Result<Bytes> {
+    async fn get_from_reader(&self, node: NodeId, cell: CellId) -> Result<Answer> {
         if !self.alive(node) {
             return Err(Kind::Unavailable.into());
         }
         let call = Call { bulk_answer: true, ..Call::new(ServiceId::Cells, wire::encode(&cell)) };
-        Ok(self.net.call(node, call, CALL_DEADLINE).await?.body)
+        self.net.call(node, call, CALL_DEADLINE).await
     }
 
     /// Which of these shards a node has. Pass an epoch if shards will be deleted based on the reply: then only a node

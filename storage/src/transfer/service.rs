@@ -20,6 +20,8 @@ use std::time::Duration;
 pub const LIST_MAX: usize = 4_096;
 /// How long a shard waits for a node that is starting. Nodes that start together should not write around each other.
 const START_PATIENCE: Duration = Duration::from_secs(2);
+/// Readers wait long for a node that is alive, but should not for a disk that hangs.
+const DISK_TIMEOUT: Duration = Duration::from_secs(15);
 /// The first cluster version in which a reader follows up a damaged reply to `Share` with a `Get`.
 const READERS_REPORT_SINCE: u8 = 11;
 
@@ -64,6 +66,8 @@ pub enum Request {
     FreeOfAll { age_max: Duration },
     /// `Put` for a shard of a compressed chunk, with its [`Header::lens`].
     PutCompressed(Header, Vec<u32>),
+    /// The caller reads all of a chunk with so many data shards. Which other readers have its cells?
+    Sources { chunk: ChunkId, data: u8 },
 }
 
 impl Request {
@@ -105,6 +109,8 @@ pub enum Reply {
         crcs: Vec<u32>,
         lens: Vec<u32>,
     },
+    /// The cells take turns among these. `None`: ask with `Share`.
+    Sources(Vec<Option<NodeId>>),
 }
 
 fn send(Cells { chunk_len, crcs, lens, data }: Cells) -> (Reply, Bytes) {
@@ -170,6 +176,23 @@ impl ShardService {
         Ok(Reply::Stored)
     }
 
+    /// Calls `choose` with this node and a reader.
+    fn with_domains<T>(
+        &self,
+        reader: NodeId,
+        choose: impl FnOnce(NodeInDomain<'_>, NodeInDomain<'_>) -> T,
+    ) -> T {
+        let meta = self.namespace.get().ok();
+        let map = meta.as_ref().map(|meta| meta.map()).unwrap_or_default();
+        let light = meta
+            .filter(|_| reader.is_light())
+            .and_then(|meta| meta.read_stale().light_member(reader).ok()?);
+        let of_light = light.as_ref().map_or("", |light| light.domain.as_str());
+        let domain_of = |node| map.nodes.get(&node).map_or(of_light, |node| node.domain.as_str());
+        let [holder, reader] = [self.me, reader].map(|node| NodeInDomain { node, domain: domain_of(node) });
+        choose(holder, reader)
+    }
+
     async fn answer(&self, from: NodeId, request: Request, body: Bytes) -> Result<(Reply, Bytes)> {
         let too_long = |n: usize| Error::new(Kind::Protocol, format!("{n} entries in one request"));
         let reply = match request {
@@ -184,16 +207,10 @@ impl ShardService {
             Request::Share { key, row } => {
                 self.local.note_read();
                 let map = self.namespace.get().map(|meta| meta.map()).unwrap_or_default();
-                let meta = self.namespace.get().ok().filter(|_| from.is_light());
-                let light = meta.and_then(|meta| meta.read_stale().light_member(from).ok()?);
-                let of_light = light.as_ref().map_or("", |light| light.domain.as_str());
-                let domain_of = |node| map.nodes.get(&node).map_or(of_light, |node| node.domain.as_str());
-                let [holder, reader] =
-                    [self.me, from].map(|node| NodeInDomain { node, domain: domain_of(node) });
-                let shares = usize::from(key.data);
-                let now = self.local.clock.now();
-                let source = CellId::of_shard(key, row)
-                    .and_then(|cell| self.readers.lock().source((cell, shares), holder, reader, now));
+                let source = self.with_domains(from, |holder, reader| {
+                    let cell = (CellId::of_shard(key, row)?, key.data.into());
+                    self.readers.lock().source(cell, holder, reader, self.local.clock.now())
+                });
                 let Some(node) = source else {
                     if map.version() < READERS_REPORT_SINCE {
                         return self.local.get(key, row, 1).await.map(send);
@@ -203,6 +220,9 @@ impl ShardService {
                 let (chunk_len, crc) = self.local.checksum(key, row).await?;
                 Reply::Elsewhere { node, chunk_len, crc }
             }
+            Request::Sources { chunk, data } => Reply::Sources(self.with_domains(from, |holder, reader| {
+                self.readers.lock().sources((chunk, data.into()), holder, reader, self.local.clock.now())
+            })),
             Request::Part { key, start, end } => {
                 self.local.note_read();
                 let (chunk_len, data) = self.local.first_cell(key).await?;
@@ -252,7 +272,14 @@ impl ShardService {
 impl Service for ShardService {
     async fn serve(&self, from: NodeId, head: Bytes, body: Bytes) -> Result<Answer> {
         let request = wire::decode(&head).map_err(|e| e.context(format!("read request from {from}")))?;
-        let (reply, body) = self.answer(from, request, body).await?;
+        let is_read = matches!(request, Request::Get { .. } | Request::Share { .. });
+        let (reply, body) = tokio::select! {
+            biased;
+            answer = self.answer(from, request, body) => answer?,
+            () = self.local.clock.sleep(DISK_TIMEOUT), if is_read => {
+                return Err(Error::new(Kind::TimedOut, "the disk does not respond"));
+            }
+        };
         Ok(Answer { head: wire::encode(&reply).into(), body })
     }
 }

@@ -26,6 +26,7 @@ fn messages_are_written_as_ever() {
         Request::Part { key, start: 5, end: 7 },
         Request::FreeOfAll { age_max: Duration::from_secs(3) },
         Request::put(Header { lens: vec![4_096], ..header }),
+        Request::Sources { chunk: key.chunk, data: 2 },
     ];
     golden.variants("request", requests, |request| request);
     let status = Redundancy {
@@ -54,6 +55,7 @@ fn messages_are_written_as_ever() {
         Reply::Elsewhere { node: NodeId(300), chunk_len: 3 << 20, crc: u32::MAX },
         Reply::FreeOfAll(vec![(NodeId(300), 1 << 40)]),
         Reply::CompressedCells { chunk_len: 3 << 20, crcs: vec![1], lens: vec![4_096] },
+        Reply::Sources(vec![None, Some(NodeId(300))]),
     ];
     golden.variants("reply", replies, |reply| reply);
     golden.writes("cell", &CellId { chunk: ChunkId(300), number: 7 });

@@ -1,7 +1,7 @@
 //! Nodes that read the same chunk get its cells from each other.
 
 use crate::harness::{Cluster, bytes};
-use hfcache_base::limits::CELL;
+use hfcache_base::limits::{CALL_DEADLINE, CELL};
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::{Chunks, LocalFile, LocalKey, ServiceId};
 use hfcache_base::{InodeId, NodeId};
@@ -69,4 +69,40 @@ async fn pass_on(data: &[u8]) {
         store.publish(store.stage().expect("stage"), key);
     }
     read(&cluster, 9, chunk, data).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_call_names_the_sources_of_a_whole_chunk() {
+    let mut cluster = Cluster::new(3).await;
+    for node in 4..=9 {
+        cluster.start(node, false).await;
+    }
+    let data = bytes(2, 8 << 20);
+    let head = &data[..CELL as usize];
+    let first = cluster.put_bytes(1, head).await;
+    let chunk = cluster.put_bytes(1, &data).await;
+    let script = &cluster.wires.script;
+    let mut files = vec![read(&cluster, 4, first, head).await, read(&cluster, 5, first, head).await];
+    let mut load = async |node| {
+        // So it notices that others read along.
+        files.push(read(&cluster, node, first, head).await);
+        cluster.stores[&node].expect_whole(chunk);
+        let before = script.calls_by(ServiceId::Shards, NodeId(node));
+        files.push(read(&cluster, node, chunk, &data).await);
+        script.calls_by(ServiceId::Shards, NodeId(node)) - before
+    };
+    assert!(load(6).await > 8 && load(7).await > 8, "the first readers get the cells from the holders");
+    assert_eq!(load(8).await, 1);
+    (6..=8).for_each(|node| script.inject(node, Fault::Flip));
+    assert!(load(9).await > 8, "damaged cells come from the holders");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reader_keeps_its_place_at_holders_that_are_slow() {
+    let mut cluster = Cluster::new(3).await;
+    cluster.start(4, false).await;
+    let data = bytes(3, 100_000);
+    let chunk = cluster.put_bytes(1, &data).await;
+    cluster.wires.script.inject(4, Fault::Distant(CALL_DEADLINE * 3 / 5));
+    read(&cluster, 4, chunk, &data).await;
 }

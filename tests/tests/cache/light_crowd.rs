@@ -2,10 +2,11 @@
 
 use crate::light::{MODEL, SOON, counts, epoch};
 use hfcache_tests::conformance::setting;
+use hfcache_tests::pattern::Pattern;
 use hfcache_tests::two::{read, write};
 use hfcache_tests::{Cluster, Lab, Node, eventually, measure};
 use std::fs::{self, File};
-use std::sync::Arc;
+use std::sync::{Arc, Barrier};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -23,6 +24,8 @@ fn median_write(node: &Node, name: &str) -> f64 {
     times[times.len() / 2].as_secs_f64() * 1e3
 }
 
+const ROUNDS: u64 = 3;
+
 /// `HFCACHE_LIGHT_MEMBERS` changes their number.
 #[test]
 #[ignore = "nightly light: starts 200 light members"]
@@ -35,29 +38,39 @@ fn many_light_members_read_a_model_and_then_cost_little() {
     for dir in ["models", "models/one", "output"] {
         fs::create_dir(cluster.path(0, dir)).expect("mkdir");
     }
-    let files = MODEL.map(|(name, pattern)| (format!("models/one/{name}"), pattern));
-    files.iter().for_each(|(name, pattern)| _ = pattern.write(&cluster.path(0, name)).expect("write"));
+    // Another one for each round, so that no member has a copy.
+    let models = Vec::from_iter((0..ROUNDS).map(|round| {
+        MODEL.map(|(name, file)| (format!("models/one/{round}-{name}"), Pattern::new(round, file.len)))
+    }));
+    for (name, pattern) in models.iter().flatten() {
+        pattern.write(&cluster.path(0, name)).expect("write");
+    }
     let alone = median_write(cluster.node(0), "output/alone");
     let before = epoch(&cluster);
 
     let token = cluster.node(0).token(&["--uses", &members.to_string()]);
     let all = Vec::from_iter((0..members).map(|_| cluster.add_node_with(&token, &["--light"])));
-    let began = Instant::now();
-    // With many more at a time, threads wait for seconds until they get a processor, which is longer than leases last.
-    for some in all.chunks(20 * thread::available_parallelism().map_or(1, usize::from)) {
+    for files in &models {
+        let start = Barrier::new(members);
+        let began = Instant::now();
         thread::scope(|scope| {
-            for node in some.iter().map(|member| cluster.node(*member)) {
+            for node in all.iter().map(|member| cluster.node(*member)) {
                 scope.spawn(|| {
+                    start.wait();
                     files.iter().for_each(|(name, file)| _ = file.check(&node.path(name)).expect("read"))
                 });
             }
         });
+        record("all read the model", began.elapsed().as_secs_f64(), "s");
     }
-    record("all read the model", began.elapsed().as_secs_f64(), "s");
+    for blame in ["hfcache_bulk_blocked_total", "hfcache_bulk_stalled_total"] {
+        let count: f64 = all.iter().map(|node| cluster.node(*node).metric(blame)).sum();
+        assert!(count == 0.0, "the network is blamed for the load: {blame} is {count}");
+    }
     let passed_on: f64 =
         all.iter().map(|node| cluster.node(*node).metric("hfcache_passed_on_bytes_total")).sum();
     assert!(passed_on > 0.0, "no member got anything from another one");
-    record("passed on", 100.0 * passed_on / (members as f64 * MODEL[2].1.len as f64), "%");
+    record("passed on", 100.0 * passed_on / (members as f64 * (ROUNDS * MODEL[2].1.len) as f64), "%");
     counts(&cluster, members as u64, 0);
     assert_eq!(epoch(&cluster), before);
 

@@ -4,16 +4,19 @@ use super::outage::restart_in_outage;
 use hfcache_tests::hf::Hub;
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::{Checks, Cluster, Node, eventually, http, require};
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::time::{Duration, Instant};
 
 const SOON: Duration = Duration::from_secs(90);
 const SIZE: usize = 2 << 20;
+const LOOKUPS: &str = r#"hfcache_request_seconds_count{call="lookup"}"#;
 /// Longer than a starting node waits for a majority, and then for a replica.
 const BOOT_GAP: Duration = Duration::from_secs(11);
 
 /// With one attempt, because not all clients try again.
 fn serves(node: &Node) {
-    let commit = std::fs::read(node.path("hub/models--acme--warm/refs/main")).expect("read the branch");
+    let commit = fs::read(node.path("hub/models--acme--warm/refs/main")).expect("read the branch");
     assert_eq!(commit.len(), 40);
     let reply = http::ask(node.hub(), "GET", "/acme/warm/resolve/main/model.bin", "", b"");
     assert_eq!((reply.status, reply.body.len()), (200, SIZE));
@@ -73,4 +76,51 @@ fn a_light_member_stays_in_service() {
     restart_in_outage(cluster.node_mut(light));
     checks.run("it boots after the replica, and squashes root", || serves(cluster.node(light)));
     checks.finish();
+}
+
+/// The kernel keeps published names for minutes, which is longer than this test waits.
+#[test]
+fn published_content_is_cached_until_it_changes() {
+    require!(Root);
+    let repos = tempfile::tempdir().expect("create a directory");
+    let published = repos.path().join("repos");
+    let names = ["removed", "private", "renamed", "missed"];
+    let files = names.map(|name| (name, Pattern::new(name.bytes().map(u64::from).sum(), 9_000)));
+    Hub::put(&published, "acme/warm", &files);
+    let hub = Hub::start(&published);
+    let mut cluster = Cluster::start_managed("published", 1, &hub.endpoint());
+    let light = cluster.add_node(&["--light"]);
+    let mount = cluster.node(0).mount();
+    cluster.node(0).call_ok(&["pull", "acme/warm", "--mount", mount.to_str().expect("a UTF-8 path")]);
+    let commit = fs::read_to_string(cluster.path(0, "hub/models--acme--warm/refs/main")).expect("read");
+    let snapshot = format!("models--acme--warm/snapshots/{commit}");
+    let [there, here] = [0, light].map(|node| cluster.path(node, "hub").join(&snapshot));
+    let in_view = cluster.path(light, "hub/.uid-0").join(&snapshot);
+    let load = |name: &str| [&here, &in_view].map(|dir| fs::read(dir.join(name)).is_ok());
+    let is_gone = |name: &str| [&here, &in_view].iter().all(|dir| dir.join(name).symlink_metadata().is_err());
+
+    let lookups = || cluster.node(light).metric(LOOKUPS);
+    eventually("only the name of the cache is looked up again", SOON, || {
+        assert_eq!(names.map(load), [[true; 2]; 4]);
+        // Other names have expired by then.
+        std::thread::sleep(Duration::from_secs(1));
+        let before = lookups();
+        fs::read(here.join("removed")).expect("read");
+        before > 0.0 && lookups() - before <= 1.0
+    });
+    fs::remove_file(there.join("removed")).expect("remove");
+    eventually("a removal shows", SOON, || is_gone("removed"));
+    fs::set_permissions(there.join("private"), Permissions::from_mode(0o400)).expect("chmod");
+    eventually("a mode shows", SOON, || {
+        here.join("private").metadata().is_ok_and(|it| it.mode() & 0o44 == 0)
+    });
+    fs::rename(here.join("renamed"), here.join("other")).expect("rename");
+    std::thread::sleep(Duration::from_secs(2));
+    fs::remove_file(there.join("other")).expect("remove");
+    eventually("both names are gone", SOON, || is_gone("renamed") && is_gone("other"));
+
+    cluster.node_mut(light).kill();
+    fs::remove_file(there.join("missed")).expect("remove");
+    cluster.node_mut(light).spawn();
+    eventually("the next process tells the kernel", SOON, || here.exists() && is_gone("missed"));
 }

@@ -7,9 +7,9 @@ use crate::access::User;
 use crate::cache::directory::verify::StoredHash;
 use crate::layout::etag::Naming;
 use crate::layout::managed::is_sealed;
-use crate::layout::paths::{HUB, MANAGED};
+use crate::layout::paths::{BLOBS, FOLDERS, HUB, MANAGED, SNAPSHOTS};
 use crate::layout::paths::{PINS, WANTED};
-use crate::layout::repo_id::RepoId;
+use crate::layout::repo_id::{RepoId, is_commit};
 use crate::threads::compute;
 use hfcache_base::meta::{Attr, FileKind, Timestamp};
 use hfcache_base::seam::View;
@@ -66,6 +66,24 @@ pub fn is_in_managed_cache(view: &dyn View, root: InodeId, ino: InodeId, name: O
         Ok(dir == hub.ino)
     };
     find().unwrap_or(false)
+}
+
+/// Whether this is published content that everybody may read, or a directory on the way there. See
+/// [`hfcache_files::IsImmutable`].
+pub fn is_immutable(path: &[u8], attr: &Attr) -> bool {
+    let Ok(path) = std::str::from_utf8(path) else { return false };
+    let is_directory = attr.kind == FileKind::Directory;
+    let is_public = attr.mode & 0o004 != 0 && (!is_directory || attr.mode & 0o001 != 0);
+    let is_published = match Vec::from_iter(path.split('/').skip(1))[..] {
+        [] => return is_public,
+        [HUB] | [HUB, _, BLOBS | SNAPSHOTS | FOLDERS] => is_directory,
+        [HUB, repo] => is_directory && RepoId::from_directory(repo.as_bytes()).is_some(),
+        // Downloads in progress have a suffix.
+        [HUB, _, BLOBS, name] => name.bytes().all(|byte| byte.is_ascii_hexdigit()),
+        [HUB, _, SNAPSHOTS | FOLDERS, commit, ..] => is_commit(commit),
+        _ => false,
+    };
+    is_published && attr.nlink > 0 && (attr.kind == FileKind::Symlink || is_public && attr.mode & 0o022 == 0)
 }
 
 /// Hashes a file as its shards have it. Afterwards, this node returns the same bytes, whatever its local copy and the page cache

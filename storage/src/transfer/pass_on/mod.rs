@@ -7,8 +7,9 @@
 //! ```
 //!
 //! So the readers of a cell form a tree, which [`Readers`] builds. Each cell has another one. It enters each failure domain, such as a rack,
-//! only once.
+//! only once. A reader of a whole chunk asks once for the sources of all its cells, see [`plans`].
 
+pub(crate) mod plans;
 pub(crate) mod readers;
 
 pub use readers::{NodeInDomain, Readers};
@@ -19,7 +20,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use hfcache_base::limits::{BULK_FROM, CELL};
 use hfcache_base::meta::ChunkRef;
-use hfcache_base::seam::{Answer, Clock, LocalFile, Moment, Service};
+use hfcache_base::seam::{Answer, Clock, Fetched, LocalFile, Moment, Service};
 use hfcache_base::{ChunkId, Error, Kind, NodeId, Result, versioned, wire};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -67,6 +68,7 @@ impl CellId {
 /// On a reader: the cells in its local files.
 #[derive(Default)]
 pub struct Received {
+    pub plans: plans::ChunkPlans,
     cells: Mutex<Cells>,
     changed: Notify,
     /// When a cell was last passed on to this node, or by it.
@@ -80,11 +82,28 @@ struct Cells {
     order: VecDeque<CellId>,
 }
 
+impl Cells {
+    fn insert(&mut self, cell: CellId, state: State) {
+        if self.known.insert(cell, state).is_none() {
+            self.order.push_back(cell);
+        }
+        if self.order.len() > CELLS_MAX
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.known.remove(&oldest);
+        }
+    }
+}
+
 enum State {
+    /// At this time, a holder was told that this node reads the whole chunk.
+    Promised(Moment),
     /// On its way from the holder, as far as is known.
     Requested,
     /// The holder has named another reader.
     PassedOn,
+    /// On its way to the disk, with its checksum.
+    Verified(u32),
     Here(InFile),
 }
 
@@ -92,6 +111,8 @@ enum State {
 struct InFile {
     file: Weak<dyn LocalFile>,
     range: Range<u64>,
+    /// From when it arrived, so that damage of the file shows.
+    crc: Option<u32>,
 }
 
 impl Received {
@@ -115,14 +136,23 @@ impl Received {
     /// A range of a chunk is about to be fetched.
     pub fn expect(&self, chunk: ChunkRef, range: &Range<u32>) {
         let Some(cell) = CellId::of_range(chunk, range) else { return };
+        self.cells.lock().insert(cell, State::Requested);
+    }
+
+    /// Others may ask for the cells of this chunk before this node has requested them.
+    pub fn promise(&self, chunk: ChunkRef, now: Moment) {
         let mut cells = self.cells.lock();
-        if cells.known.insert(cell, State::Requested).is_none() {
-            cells.order.push_back(cell);
+        for cell in (0..chunk.len.div_ceil(CELL)).map(|number| CellId { chunk: chunk.id, number }) {
+            if !cells.known.contains_key(&cell) {
+                cells.insert(cell, State::Promised(now));
+            }
         }
-        if cells.order.len() > CELLS_MAX
-            && let Some(oldest) = cells.order.pop_front()
-        {
-            cells.known.remove(&oldest);
+    }
+
+    pub fn verified(&self, chunk: ChunkRef, range: &Range<u32>, fetched: &Fetched) {
+        if let Some(cell) = CellId::of_range(chunk, range) {
+            let crc = fetched.crc.unwrap_or_else(|| crc32c::crc32c(&fetched.data));
+            self.cells.lock().insert(cell, State::Verified(crc));
         }
     }
 
@@ -139,19 +169,24 @@ impl Received {
         if let Some(cell) = CellId::of_range(chunk, range)
             && let Some(known) = self.cells.lock().known.get_mut(&cell)
         {
-            *known = State::Here(InFile { file: Arc::downgrade(file), range: at..at + range.len() as u64 });
+            let crc = if let State::Verified(crc) = known { Some(*crc) } else { None };
+            let range = at..at + range.len() as u64;
+            *known = State::Here(InFile { file: Arc::downgrade(file), range, crc });
         }
         self.changed.notify_waiters();
     }
 
     /// Waits for a cell that is on its way.
-    async fn find(&self, cell: CellId) -> Option<InFile> {
+    async fn find(&self, cell: CellId, now: Moment) -> Option<InFile> {
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
-            if let State::Here(found) = self.cells.lock().known.get(&cell)? {
-                return Some(found.clone());
+            match self.cells.lock().known.get(&cell)? {
+                State::Here(found) => return Some(found.clone()),
+                // The program has stopped reading.
+                State::Promised(at) if now.since(*at) >= PATIENCE => return None,
+                _ => {}
             }
             changed.await;
         }
@@ -172,15 +207,16 @@ impl Service for PassOn {
         *self.received.shared.lock() = Some(self.clock.now());
         let gone = || Error::new(Kind::NotFound, "this cell is not here");
         let found = tokio::select! {
-            found = self.received.find(cell) => found.ok_or_else(gone)?,
+            found = self.received.find(cell, self.clock.now()) => found.ok_or_else(gone)?,
             () = self.clock.sleep(PATIENCE) => return Err(gone()),
         };
-        // Its checksum is compared by who asked, with the one from the holder.
+        // The caller compares the bytes with this checksum, unless it has one from the holder.
+        let head = Bytes::from_iter(found.crc.into_iter().flat_map(u32::to_le_bytes));
         let read = move || {
             let file = found.file.upgrade().filter(|file| file.missing(found.range.clone()).is_empty());
             file.ok_or_else(gone)?.read_bytes(&found.range)
         };
-        Ok(Answer { head: Bytes::new(), body: self.pool.run(read).await? })
+        Ok(Answer { head, body: self.pool.run(read).await? })
     }
 }
 

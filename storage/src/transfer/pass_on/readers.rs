@@ -6,15 +6,17 @@
 //! The readers of a domain have a fixed order, and each gets cells from its neighbours. So it needs few connections, however many read.
 
 use super::CellId;
-use hfcache_base::NodeId;
 use hfcache_base::placement::mix;
 use hfcache_base::seam::Moment;
+use hfcache_base::{ChunkId, NodeId};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
 /// To how many nodes a reader passes a cell on, unless no other one can.
 const FAN_OUT: u32 = 2;
+/// The cells of a chunk take turns among so many sources. With one, half of the links would be idle.
+const STRIPES: u32 = 16;
 /// Most readers to choose from.
 const NEIGHBOURS: usize = 48;
 /// How long to remember who has read a cell.
@@ -127,6 +129,19 @@ impl Readers {
         source
     }
 
+    /// Like [`Readers::source`], for a node that wants a whole chunk. Its cells take turns among the results.
+    pub fn sources(
+        &mut self,
+        (chunk, shares): (ChunkId, usize),
+        holder: NodeInDomain<'_>,
+        reader: NodeInDomain<'_>,
+        now: Moment,
+    ) -> Vec<Option<NodeId>> {
+        // Trees of their own: a node without a source here goes on to ask for single cells.
+        let stripes = (0..STRIPES).map(|stripe| CellId { chunk, number: u32::MAX - stripe });
+        stripes.map(|stripe| self.source((stripe, shares), holder, reader, now)).collect()
+    }
+
     /// Numbers for a node and its domain, which are faster to compare and to look up.
     fn numbers(&mut self, NodeInDomain { node, domain }: NodeInDomain<'_>) -> (usize, usize) {
         let number = *self.nodes.entry(node).or_insert(self.loads.len());
@@ -163,7 +178,6 @@ impl Readers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hfcache_base::ChunkId;
 
     fn ask(readers: &mut Readers, number: u32, node: u64, domain: &str, now: Moment) -> Option<NodeId> {
         let cell = CellId { chunk: ChunkId(7), number };

@@ -1,0 +1,31 @@
+//! A read fails if the cluster is dead, but not if it is only slow.
+
+use super::Env;
+use std::time::Duration;
+
+/// No read waits longer than this, whatever the reason.
+pub(crate) const OVERLOAD_MAX: Duration = Duration::from_secs(600);
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// For so long after its end, a cluster may still seem to be slow.
+const NOTICED_WITHIN: Duration = Duration::from_secs(5);
+
+impl Env {
+    /// Returns when the cluster has not seemed `is_slow` for `limit`.
+    pub(crate) async fn timeout_unless(&self, limit: Duration, is_slow: impl Fn() -> bool) {
+        let mut now = self.clock.now();
+        let latest = now.after(OVERLOAD_MAX);
+        let mut end = now.after(limit);
+        while now < end {
+            self.clock.sleep(CHECK_EVERY.min(end.since(now))).await;
+            now = self.clock.now();
+            if is_slow() {
+                end = now.after(limit.saturating_sub(NOTICED_WITHIN)).max(end).min(latest);
+            }
+        }
+    }
+
+    /// Whether this is a light member that gets replies, but too late for a lease.
+    pub(super) fn has_slow_replica(&self) -> bool {
+        self.meta.status().home_has_quorum && self.meta.read_local().is_none()
+    }
+}
