@@ -29,7 +29,7 @@ pub fn previous() -> Option<PathBuf> {
 /// The older `hfcache` that a variable names. The scripts that run the tests build it from the history.
 pub fn older(variable: &str) -> Option<PathBuf> {
     let Some(path) = std::env::var_os(variable).map(PathBuf::from) else {
-        skip!("{variable} names no older program; see docs/testing.md");
+        skip!("{variable} names no older program; see docs/dev/testing.md");
     };
     assert!(path.is_file(), "{variable} is not a file: {}", path.display());
     Some(path)

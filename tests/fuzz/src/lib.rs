@@ -8,7 +8,7 @@
 //! seeds    real values to begin with               disk    files without a disk
 //! ```
 //!
-//! `tests/replay.rs` repeats all saved inputs; `main.rs` finds new ones with libFuzzer (docs/testing.md).
+//! `tests/replay.rs` repeats all saved inputs; `main.rs` finds new ones with libFuzzer (docs/dev/testing.md).
 
 mod disk;
 mod memory;

@@ -162,7 +162,7 @@ fn users_and_administrators_can_do_what_their_pages_say() {
 fn pages() -> BTreeSet<PathBuf> {
     let docs = workspace().join("docs");
     let mut found = BTreeSet::new();
-    for dir in [docs.clone(), docs.join("formats"), docs.join("adr")] {
+    for dir in [docs.clone(), docs.join("dev"), docs.join("formats"), docs.join("adr")] {
         for entry in fs::read_dir(dir).expect("list the pages") {
             let path = entry.expect("list the pages").path();
             if path.extension().is_some_and(|e| e == "md") && !path.ends_with("SUMMARY.md") {
