@@ -2,6 +2,8 @@
 
 use crate::acl::{Acl, Tag};
 use crate::meta::Attr;
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt;
 
 pub use crate::rights::NOBODY;
 
@@ -24,13 +26,39 @@ impl User {
     pub const SUPERUSER: Self = Self { uid: 0, gids: Vec::new() };
 }
 
+/// The attributes of an inode that decide who may use it.
+#[derive(Clone, Copy, Debug)]
+pub struct Ownership {
+    pub mode: u32,
+    pub uid: u32,
+    pub gid: u32,
+}
+
+impl From<&Attr> for Ownership {
+    fn from(attr: &Attr) -> Self {
+        Self { mode: attr.mode, uid: attr.uid, gid: attr.gid }
+    }
+}
+
+impl From<&Metadata> for Ownership {
+    fn from(file: &Metadata) -> Self {
+        Self { mode: file.mode() & 0o7777, uid: file.uid(), gid: file.gid() }
+    }
+}
+
+/// Whether only some users may read this directory.
+pub fn is_private(dir: impl Into<Ownership>) -> bool {
+    !may(None, dir, None, READ | SEARCH)
+}
+
 /// Whether an ACL could change the result of [`may`].
 pub fn depends_on_acl(user: Option<&User>, attr: &Attr) -> bool {
     user.is_some_and(|user| user.uid != 0 && user.uid != attr.uid) && attr.mode & 0o070 != 0
 }
 
 /// Whether the user may do all of `want` with an inode.
-pub fn may(user: Option<&User>, attr: &Attr, acl: Option<&Acl>, want: u32) -> bool {
+pub fn may(user: Option<&User>, attr: impl Into<Ownership>, acl: Option<&Acl>, want: u32) -> bool {
+    let attr = attr.into();
     let allows = |permissions: u32| permissions & want == want;
     let Some(user) = user else { return allows(attr.mode) };
     if user.uid == 0 {

@@ -218,58 +218,49 @@ impl Acl {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn raw(entries: &[(u16, u16, u32)]) -> Vec<u8> {
-        let mut out = 2u32.to_le_bytes().to_vec();
-        for (tag, permissions, id) in entries {
-            out.extend_from_slice(&tag.to_le_bytes());
-            out.extend_from_slice(&permissions.to_le_bytes());
-            out.extend_from_slice(&id.to_le_bytes());
-        }
-        out
-    }
+    use crate::testing::raw_acl;
 
     const LONG: [(u16, u16, u32); 6] =
         [(1, 7, NO_ID), (2, 6, 1_000), (4, 5, NO_ID), (8, 4, 50), (0x10, 6, NO_ID), (0x20, 1, NO_ID)];
 
     #[test]
     fn a_list_survives_and_shows_its_mask_as_the_group() {
-        let acl = Acl::parse(&raw(&LONG)).unwrap().unwrap();
-        assert_eq!(acl.to_bytes(), raw(&LONG));
+        let acl = Acl::parse(&raw_acl(&LONG)).unwrap().unwrap();
+        assert_eq!(acl.to_bytes(), raw_acl(&LONG));
         assert_eq!(acl.mode(), 0o761);
         assert!(!acl.is_mode());
-        let short = Acl::parse(&raw(&[(1, 6, NO_ID), (4, 4, 7), (0x20, 0, NO_ID)])).unwrap().unwrap();
+        let short = Acl::parse(&raw_acl(&[(1, 6, NO_ID), (4, 4, 7), (0x20, 0, NO_ID)])).unwrap().unwrap();
         assert!(short.is_mode());
         assert_eq!(short.mode(), 0o640);
-        assert_eq!(Acl::parse(&raw(&[])), Ok(None));
+        assert_eq!(Acl::parse(&raw_acl(&[])), Ok(None));
     }
 
     #[test]
     fn chmod_changes_the_mask_and_leaves_the_group() {
-        let mut acl = Acl::parse(&raw(&LONG)).unwrap().unwrap();
+        let mut acl = Acl::parse(&raw_acl(&LONG)).unwrap().unwrap();
         acl.set_mode(0o100_742);
         assert_eq!(acl.mode(), 0o742);
         assert_eq!(acl.permissions(Tag::OwningGroup), Some(5));
-        let mut short = Acl::parse(&raw(&[(1, 6, 0), (4, 4, 0), (0x20, 0, 0)])).unwrap().unwrap();
+        let mut short = Acl::parse(&raw_acl(&[(1, 6, 0), (4, 4, 0), (0x20, 0, 0)])).unwrap().unwrap();
         short.set_mode(0o751);
         assert_eq!((short.mode(), short.is_mode()), (0o751, true));
     }
 
     #[test]
     fn a_new_entry_gets_what_both_list_and_bits_allow() {
-        let list = Acl::parse(&raw(&LONG)).unwrap().unwrap();
+        let list = Acl::parse(&raw_acl(&LONG)).unwrap().unwrap();
         let access = list.inherit(0o666);
         assert_eq!(access.mode(), 0o660);
         assert_eq!(access.permissions(Tag::User(1_000)), Some(6));
         assert_eq!(access.permissions(Tag::OwningGroup), Some(5));
-        let short = Acl::parse(&raw(&[(1, 7, 0), (4, 5, 0), (0x20, 5, 0)])).unwrap().unwrap();
+        let short = Acl::parse(&raw_acl(&[(1, 7, 0), (4, 5, 0), (0x20, 5, 0)])).unwrap().unwrap();
         let access = short.inherit(0o666);
         assert_eq!((access.mode(), access.is_mode()), (0o644, true));
     }
 
     #[test]
     fn other_numbers_leave_a_valid_list() {
-        let acl = Acl::parse(&raw(&LONG)).unwrap().unwrap();
+        let acl = Acl::parse(&raw_acl(&LONG)).unwrap().unwrap();
         let other = acl.translated(|tag| match tag {
             Tag::User(id) => Some(Tag::User(id + 1)),
             Tag::Group(_) => None,
@@ -316,9 +307,9 @@ mod tests {
             vec![(1, 8, NO_ID), group, other],
             vec![(1, 0x107, NO_ID), group, other],
         ] {
-            assert_eq!(Acl::parse(&raw(&bad)), Err(Kind::Invalid), "{bad:?}");
+            assert_eq!(Acl::parse(&raw_acl(&bad)), Err(Kind::Invalid), "{bad:?}");
         }
-        let good = raw(&[owner, group, other]);
+        let good = raw_acl(&[owner, group, other]);
         for cut in 0..good.len() {
             // A list cut at an entry boundary is still invalid, except for the empty one, which means no list.
             assert_ne!(Acl::parse(&good[..cut]).ok().flatten().map(|a| a.to_bytes()), Some(good.clone()));
@@ -330,6 +321,6 @@ mod tests {
         let mut many = vec![owner];
         many.extend((0..ACL_ENTRIES_MAX as u32).map(|id| (2, 7, id)));
         many.extend([group, mask, other]);
-        assert_eq!(Acl::parse(&raw(&many)), Err(Kind::ValueTooLong));
+        assert_eq!(Acl::parse(&raw_acl(&many)), Err(Kind::ValueTooLong));
     }
 }

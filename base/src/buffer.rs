@@ -38,6 +38,20 @@ impl Buffer {
     }
 }
 
+/// The parts in one piece. Copies them unless there is only one.
+pub fn join(parts: &[Bytes]) -> Bytes {
+    if let [whole] = parts {
+        return whole.clone();
+    }
+    let mut all = Buffer::take(parts.iter().map(Bytes::len).sum());
+    let mut at = 0;
+    for part in parts {
+        all[at..at + part.len()].copy_from_slice(part);
+        at += part.len();
+    }
+    all.into_bytes()
+}
+
 /// Frees a part of the unused buffers, so that an idle node keeps none. Returns whether some are left.
 pub fn shrink() -> bool {
     POOL.shrink()

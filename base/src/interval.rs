@@ -1,100 +1,53 @@
 //! Sets of byte ranges: which parts of a file are present, dirty or being fetched. Pure.
 
-use std::collections::BTreeMap;
+use rangemap::RangeSet;
 use std::ops::Range;
 
-/// Stored as disjoint ranges that never touch.
+/// Disjoint ranges that never touch. Unlike [`RangeSet`], it accepts empty ranges everywhere.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IntervalSet {
-    /// Start → end.
-    ranges: BTreeMap<u64, u64>,
+    ranges: RangeSet<u64>,
 }
 
 impl IntervalSet {
     pub fn insert(&mut self, range: Range<u64>) {
-        if range.is_empty() {
-            return;
+        if !range.is_empty() {
+            self.ranges.insert(range);
         }
-        let mut start = range.start;
-        let mut end = range.end;
-        // Merge everything that overlaps or touches.
-        while let Some((&s, &e)) = self.ranges.range(..=end).next_back() {
-            if e < start {
-                break;
-            }
-            start = start.min(s);
-            end = end.max(e);
-            self.ranges.remove(&s);
-        }
-        self.ranges.insert(start, end);
     }
 
     pub fn remove(&mut self, range: Range<u64>) {
-        if range.is_empty() {
-            return;
-        }
-        while let Some((&s, &e)) = self.ranges.range(..range.end).next_back() {
-            if e <= range.start {
-                break;
-            }
-            self.ranges.remove(&s);
-            if s < range.start {
-                self.ranges.insert(s, range.start);
-            }
-            if e > range.end {
-                self.ranges.insert(range.end, e);
-            }
+        if !range.is_empty() {
+            self.ranges.remove(range);
         }
     }
 
     pub fn contains(&self, range: &Range<u64>) -> bool {
-        range.is_empty()
-            || self.ranges.range(..=range.start).next_back().is_some_and(|(_, &e)| e >= range.end)
+        range.is_empty() || self.ranges.get(&range.start).is_some_and(|found| found.end >= range.end)
     }
 
     /// The parts of `range` in the set, in order.
     pub fn within(&self, range: &Range<u64>) -> Vec<Range<u64>> {
-        if range.is_empty() {
-            return Vec::new();
-        }
-        let mut found: Vec<_> = self
-            .ranges
-            .range(..range.end)
-            .rev()
-            .take_while(|&(_, &e)| e > range.start)
-            .map(|(&s, &e)| s.max(range.start)..e.min(range.end))
-            .collect();
-        found.reverse();
-        found
+        self.ranges.overlapping(range).map(|r| r.start.max(range.start)..r.end.min(range.end)).collect()
     }
 
     /// The parts of `range` not in the set, in order.
     pub fn gaps(&self, range: &Range<u64>) -> Vec<Range<u64>> {
-        let mut gaps = Vec::new();
-        let mut at = range.start;
-        for r in self.within(range) {
-            if r.start > at {
-                gaps.push(at..r.start);
-            }
-            at = r.end;
-        }
-        if at < range.end {
-            gaps.push(at..range.end);
-        }
-        gaps
+        self.ranges.gaps(range).collect()
     }
 
     /// Whether the byte at `at` is in the set, and the next offset where that changes.
     pub fn at(&self, at: u64) -> (bool, u64) {
-        match self.ranges.range(..=at).next_back() {
-            Some((_, &end)) if end > at => (true, end),
-            _ => (false, self.ranges.range(at..).next().map_or(u64::MAX, |(&start, _)| start)),
+        match self.ranges.overlapping(at..u64::MAX).next() {
+            Some(found) if found.start <= at => (true, found.end),
+            Some(next) => (false, next.start),
+            None => (false, u64::MAX),
         }
     }
 
     /// In order.
     pub fn iter(&self) -> impl Iterator<Item = Range<u64>> + '_ {
-        self.ranges.iter().map(|(&s, &e)| s..e)
+        self.ranges.iter().cloned()
     }
 
     pub fn subtract(&mut self, other: &Self) {
@@ -105,7 +58,7 @@ impl IntervalSet {
 
     /// End of the last range; 0 if empty.
     pub fn end(&self) -> u64 {
-        self.ranges.values().next_back().copied().unwrap_or(0)
+        self.ranges.last().map_or(0, |last| last.end)
     }
 
     pub fn bytes(&self) -> u64 {
@@ -200,7 +153,7 @@ mod tests {
                 assert!(gaps.windows(2).all(|w| w[0].end < w[1].start));
                 // Touching ranges must have been merged.
                 let ranges: Vec<_> = set.ranges.iter().collect();
-                assert!(ranges.windows(2).all(|w| w[0].1 < w[1].0));
+                assert!(ranges.windows(2).all(|w| w[0].end < w[1].start));
             }
         }
     }

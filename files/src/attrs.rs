@@ -1,6 +1,7 @@
 //! Attributes, including the size of files being written, and free space.
 
 pub(crate) mod atime;
+mod payers;
 pub(crate) mod xattrs;
 
 use crate::Files;

@@ -1,8 +1,10 @@
 //! Reading and writing through handles.
 
+pub(crate) mod loads;
+
 use crate::file::{Allocate, Data, WriteAt, Written};
 use crate::handle::Handle;
-use crate::loads::Load;
+use crate::io::loads::Load;
 use crate::traffic::HandleTraffic;
 use crate::{Caller, Files};
 use hfcache_base::limits::FILE_SIZE_MAX;

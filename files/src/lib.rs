@@ -9,7 +9,6 @@
 //! Files      names  attrs  open  io  locks       what front ends call
 //!            changes  write_back                 what happens by itself
 //! copies     makes local copies, and compares them with the shards
-//! loads      lets the Hub cache fill copies before programs read them
 //! outage     what can be read without a majority
 //! lost       how programs learn that changes were lost
 //! cache      what a front end has cached, and must be told
@@ -32,13 +31,11 @@ pub mod fuzz;
 mod golden;
 mod handle;
 mod io;
-mod loads;
 mod locks;
 mod lost;
 mod names;
 mod open;
 mod outage;
-mod payers;
 mod traffic;
 mod unsaved;
 mod write_back;
@@ -56,8 +53,8 @@ pub use copies::StoredBytes;
 pub use env::outage::IsSealed;
 pub use file::{Allocate, Data, is_twin, without_twin};
 pub use handle::{Handle, OpenMode};
+pub use io::loads::Load;
 pub use io::{Position, WriteFlags};
-pub use loads::Load;
 pub use names::Row;
 pub use open::Opened;
 pub use outage::only_read_by_last_process;
@@ -151,7 +148,7 @@ impl Files {
             reads: Arc::default(),
             reopened: Arc::default(),
             write_backs: Arc::new(Semaphore::new(write_back::AT_ONCE_MAX)),
-            loads: broadcast::Sender::new(loads::BACKLOG),
+            loads: broadcast::Sender::new(io::loads::BACKLOG),
             for_cache: true,
         });
         files.env.meta.subscribe(Arc::new(changes::Sink(Arc::downgrade(&files))));

@@ -9,7 +9,7 @@ use crate::committed::Committed;
 use crate::env::Lease;
 use crate::file::{NextOpen, OpenFile, Use};
 use crate::handle::{Handle, OpenMode};
-use crate::loads::Load;
+use crate::io::loads::Load;
 use crate::locks::owners::OF_LAST_PROCESS;
 use crate::{Caller, Files, FrontCache};
 use hfcache_base::meta::{Attr, FileKind, Lock, LockKind, NewNode, Op, Reply, SetAttr, SetTime};

@@ -1,7 +1,7 @@
 //! Names of users and groups.
 
-use crate::access::{NOBODY, User};
 use crate::layout::repo_id::{RepoId, RepoKind};
+use hfcache_base::access::{NOBODY, User};
 use std::sync::Arc;
 
 /// Who has no name that can be part of a repository's.

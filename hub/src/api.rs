@@ -17,7 +17,6 @@ mod visits;
 mod waiting;
 mod wanted;
 
-use crate::access::User;
 use crate::accounts::{self, AccountNames};
 use crate::ahead::downloads::Demands;
 use crate::budget::{Budget, Budgets, ClientId};
@@ -34,13 +33,14 @@ use crate::http::pages::{self, Pages};
 use crate::http::refusal::Refusal;
 use crate::http::response::{Answered, BoxError, HubBody, json_response, refused, text, value, warn};
 use crate::http::route::{Query, Route};
-use crate::http::{admission, audit, signed_url};
+use crate::http::{audit, limits, signed_url};
+use crate::layout::card::{self, CardFault};
 use crate::space::CacheSpace;
 use crate::threads::parse_in_place;
 use crate::upload::body::{BodyLimit, Sent};
-use crate::upload::card::{self, CardFault};
 use crate::upload::{self, Push};
 use crate::wanted::recorder::Recorder;
+use hfcache_base::access::User;
 use hfcache_base::seam::Clock;
 use hfcache_base::{InodeId, Result};
 use hfcache_files::Files;
@@ -174,7 +174,7 @@ impl Hub {
     where
         B: Body<Error: Into<BoxError>>,
     {
-        admission::check_size(asker.head)?;
+        limits::check_size(asker.head)?;
         let client = ClientId::new(asker.user.map(|user| user.uid), Connection::of(asker.head).client);
         let budget = self.budgets.of(client);
         let body = pin!(body);

@@ -1,7 +1,6 @@
 //! What all requests of one client may use together: memory, and the threads of the endpoint. A task knows
 //! for whom it works, so that queues at any depth can let users take turns.
 
-use crate::http::refusal::Refusal;
 use crate::slots::Uid;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -90,6 +89,10 @@ pub(crate) struct Budget {
     downloads: Arc<()>,
 }
 
+/// A client has used up its memory for now. The text tells it what to do.
+#[derive(Debug)]
+pub(crate) struct OverBudget(pub(crate) &'static str);
+
 /// Memory for a request, until this is dropped.
 pub(crate) struct Reservation {
     _own: OwnedSemaphorePermit,
@@ -135,7 +138,7 @@ impl Budget {
     }
 
     /// Waits for memory. A request reserves only once, so that no two wait for each other.
-    pub(crate) async fn reserve(&self, bytes: usize) -> Result<Reservation, Refusal> {
+    pub(crate) async fn reserve(&self, bytes: usize) -> Result<Reservation, OverBudget> {
         let bytes = bytes.min(REQUESTS_MAX);
         let shared = if bytes > LARGE_REQUEST { bytes } else { 0 };
         let reserve = async {
@@ -145,17 +148,17 @@ impl Budget {
             })
         };
         let reserved = tokio::time::timeout(MEMORY_TIMEOUT, reserve).await.ok().flatten();
-        reserved.ok_or_else(|| Refusal::busy("too many large requests are under way; send fewer at a time"))
+        reserved.ok_or(OverBudget("too many large requests are under way; send fewer at a time"))
     }
 
     /// Counts the body of a response until it has been sent.
-    pub(crate) fn hold(self: &Arc<Self>, body: Bytes) -> Result<Bytes, Refusal> {
+    pub(crate) fn hold(self: &Arc<Self>, body: Bytes) -> Result<Bytes, OverBudget> {
         if body.len() <= LARGE_RESPONSE {
             return Ok(body);
         }
         let memory = Arc::clone(&self.responses).try_acquire_many_owned(body.len().min(RESPONSES_MAX) as u32);
         let memory = memory.map_err(|_| {
-            Refusal::busy(
+            OverBudget(
                 "your programs have not read their earlier responses yet; send fewer requests at a time",
             )
         })?;

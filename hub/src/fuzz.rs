@@ -3,19 +3,19 @@
 
 use crate::api::info::page;
 use crate::bundle::{Bundle, BundleKey};
-use crate::cache::cluster::content::{Part, part};
 use crate::gateway::message::{Reply, Request as Call};
 use crate::gateway::upstream::content::part_len;
 use crate::gateway::upstream::{file_of, next_page};
-use crate::http::admission::{Gate, check_size};
 use crate::http::connection::Connection;
+use crate::http::content::{Part, part};
 use crate::http::describe::{has_tags, is_found, wanted_tags};
 use crate::http::json::parse_json;
+use crate::http::limits::check_size;
 use crate::http::mounted::Mounted;
-use crate::http::peer::socket_in;
 use crate::http::refusal::Refusal;
 use crate::http::response::{refused, text};
 use crate::http::route::{LargePart, Query, Route};
+use crate::layout::card;
 use crate::layout::managed::ManagedSettings;
 use crate::layout::origin::Origin;
 use crate::layout::pins::Pin;
@@ -25,9 +25,10 @@ use crate::layout::tree::{
     RepoFile, Tree, directories_above, entries_at, lfs_pointer, parse_lfs_pointer, parse_tree, tree,
     tree_file,
 };
+use crate::server::admission::Gate;
+use crate::server::peer::socket_in;
 use crate::upload;
 use crate::upload::attributes::{ignored, is_ignored};
-use crate::upload::card;
 use crate::upload::commit::Preupload;
 use crate::upload::operations::{Line, Lines, Operation, apply};
 use crate::xet::plan::Plan;

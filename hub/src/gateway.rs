@@ -20,10 +20,10 @@ pub(crate) mod rules;
 pub(crate) mod service;
 pub(crate) mod updates;
 pub(crate) mod upstream;
-pub(crate) mod visitor;
 
 use crate::cache::cluster::store::Store;
 use crate::http::refusal::{GATED, Refusal};
+use crate::http::visitor::{Token, Visitor};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::{Tree, parse_tree};
 use crate::threads::compute;
@@ -42,7 +42,6 @@ use serde_json::Value;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
-use visitor::{Token, Visitor};
 
 /// How long to wait for the upstream Hub if the cluster has an answer of its own. Most clients wait for 10 seconds.
 const OPTIONAL_WAIT: Duration = Duration::from_secs(5);

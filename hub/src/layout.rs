@@ -1,6 +1,7 @@
 //! Names, paths and formats of the cache, and the rules for them. Pure.
 
 pub(crate) mod branch;
+pub(crate) mod card;
 pub(crate) mod etag;
 pub(crate) mod managed;
 pub(crate) mod origin;

@@ -2,9 +2,20 @@
 //! they work with `HF_ENDPOINT` alone, without a mount and without internet access. It reads through [`hfcache_files`],
 //! never through the node's own mount.
 //!
-//! A request comes in through `http`. `api` answers it from the `cache`, whose names and formats are in `layout`, and asks a
-//! `gateway` for what is missing. Requests that change something go to `upload`. In a `managed` cache, the node also
-//! makes the changes that commands ask for.
+//! Each module imports only those that follow it:
+//!
+//! ```text
+//! server                  sockets, TLS, and who may connect
+//! api  upload  bundle     requests that read, requests that change, and archives for offline sites
+//! ahead                   fetches what a job will ask for next
+//! managed                 changes that the node makes for commands
+//! gateway                 downloads what is missing
+//! wanted  space           what could not be downloaded; reservations and eviction
+//! http                    requests, responses and errors
+//! cache                   reads and changes repositories
+//! xet  accounts  layout   names and formats
+//! budget  slots  threads  units
+//! ```
 
 mod accounts;
 mod ahead;
@@ -18,6 +29,7 @@ mod gateway;
 mod http;
 mod layout;
 mod managed;
+mod server;
 mod slots;
 mod space;
 mod threads;
@@ -25,8 +37,6 @@ mod units;
 mod upload;
 mod wanted;
 mod xet;
-
-use hfcache_base::access;
 
 pub use accounts::AccountNames;
 pub use ahead::copies::copy_next_shards;
@@ -62,11 +72,7 @@ pub use http::hub_names::{HUB_NAMES, INTERCEPT_ADDRESS};
 pub use http::json::parse_json;
 pub use http::mounted::mounted_url;
 pub use http::pages::{NoPage, Page, PageRequest, Pages};
-pub use http::peer::{of_unix as user_of_connection, socket_in};
 pub use http::response::HubBody;
-pub use http::server::{TcpAccess, serve_tcp, serve_unix};
-pub use http::table::{ConnectionSlot, ConnectionTable};
-pub use http::tls::Tls;
 pub use layout::etag::git_oid;
 pub use layout::managed::{Evictable, ManagedSettings};
 pub use layout::origin::{CommitSource, Origin};
@@ -79,6 +85,10 @@ pub use managed::Keeper;
 pub use managed::convert::{Conversion, Examination};
 pub use managed::removal::RemovedCommits;
 pub use managed::restore::RestoreCheck;
+pub use server::peer::{of_unix as user_of_connection, socket_in};
+pub use server::table::{ConnectionSlot, ConnectionTable};
+pub use server::tls::Tls;
+pub use server::{TcpAccess, serve_tcp, serve_unix};
 pub use space::inventory::LEASES_SINCE;
 pub use space::ledger::eviction_problem;
 pub use space::plan::{BytesByReason, SpaceReason, reasons_text};

@@ -9,7 +9,6 @@ pub(crate) mod restore;
 pub(crate) mod rights;
 mod volumes;
 
-use crate::access::User;
 use crate::accounts::AccountNames;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
@@ -18,6 +17,7 @@ use crate::layout::origin::Origin;
 use crate::layout::paths::{EVICTION_LOCK, MANAGED};
 use crate::layout::pins::{Pin, Pinned};
 use crate::layout::repo_id::RepoId;
+use hfcache_base::access::User;
 use hfcache_base::meta::Share;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_files::Files;

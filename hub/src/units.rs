@@ -1,5 +1,7 @@
 //! Sizes and times in messages.
 
+use hfcache_base::meta::Timestamp;
+
 /// Formats a size in binary units.
 pub fn bytes(n: u64) -> String {
     const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
@@ -18,5 +20,21 @@ pub fn rough(seconds: u64) -> String {
         120..7_200 => format!("{} minutes", seconds / 60),
         7_200..172_800 => format!("{} hours", seconds / 3_600),
         _ => format!("{} days", seconds / 86_400),
+    }
+}
+
+/// Formats a time as the Hub does.
+pub(crate) fn date(time: Timestamp) -> String {
+    jiff::Timestamp::from_nanosecond(time.0.into()).unwrap_or_default().to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dates_are_those_of_the_hub() {
+        assert_eq!(date(Timestamp(1_767_225_600_500_000_000)), "2026-01-01T00:00:00.5Z");
+        assert_eq!(date(Timestamp(0)), "1970-01-01T00:00:00Z");
     }
 }

@@ -3,7 +3,6 @@
 
 pub(crate) mod attributes;
 pub(crate) mod body;
-pub(crate) mod card;
 pub(crate) mod commit;
 mod copy;
 mod lfs;
@@ -20,7 +19,6 @@ mod xorbs;
 pub(crate) use route::Route;
 pub(crate) use upkeep::clean_up;
 
-use crate::access::User;
 use crate::accounts::{self, AccountNames};
 use crate::cache::add::{Addition, NewCommit};
 use crate::cache::cluster::HeldRepo;
@@ -39,6 +37,7 @@ use crate::managed::rights;
 use crate::space::CacheSpace;
 use crate::threads::task_failed;
 use body::Sent;
+use hfcache_base::access::User;
 use hfcache_base::meta::{Timestamp, Usage};
 use hyper::StatusCode;
 use hyper::body::Body;

@@ -1,6 +1,8 @@
 //! Runs several checks on one cluster, because starting a cluster takes longer than most checks. All of them run, even
 //! if some fail; the test then fails at the end and lists the failures.
 
+pub mod two;
+
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;

@@ -1,6 +1,8 @@
 //! The environment of one test: its directory, a lock that makes cluster tests take turns, and a watchdog.
 
-use crate::{janitor, mounts, sys};
+pub mod janitor;
+
+use crate::{mounts, sys};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -166,6 +166,7 @@ impl Ids {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use hfcache_base::testing::raw_acl;
 
     #[test]
     fn maps_go_both_ways_and_nobody_slips_in_as_another() {
@@ -206,21 +207,11 @@ mod tests {
         assert!(!ids.is_plain() && Ids::default().is_plain());
     }
 
-    fn list(entries: &[(u16, u16, u32)]) -> Vec<u8> {
-        let mut out = 2u32.to_le_bytes().to_vec();
-        for (tag, permissions, id) in entries {
-            out.extend_from_slice(&tag.to_le_bytes());
-            out.extend_from_slice(&permissions.to_le_bytes());
-            out.extend_from_slice(&id.to_le_bytes());
-        }
-        out
-    }
-
     fn with(named: &[(u16, u16, u32)]) -> Vec<u8> {
         const NONE: u32 = u32::MAX;
         let (users, groups): (Vec<_>, Vec<_>) = named.iter().partition(|(tag, ..)| *tag == 2);
         let head = std::iter::once((1, 7, NONE)).chain(users).chain([(4, 5, NONE)]).chain(groups);
-        list(&head.chain([(0x10, 7, NONE), (0x20, 0, NONE)]).collect::<Vec<_>>())
+        raw_acl(&head.chain([(0x10, 7, NONE), (0x20, 0, NONE)]).collect::<Vec<_>>())
     }
 
     fn ids() -> Ids {
@@ -247,7 +238,7 @@ mod tests {
         // And the local 5001 is not the cluster's.
         assert_eq!(ids().stored_acl(&with(&[(2, 6, 5001)])), Err(Kind::Invalid));
         assert_eq!(ids().stored_acl(&with(&[(8, 6, 5100)])), Err(Kind::Invalid));
-        let none = list(&[]);
+        let none = raw_acl(&[]);
         assert_eq!(ids().stored_acl(&none), Ok(none.clone()));
         assert_eq!(ids().shown_acl(b"\x02"), Err(Kind::Invalid));
     }

@@ -1,18 +1,19 @@
 //! Answers requests for files: from the cache, or while a gateway downloads them.
 
 use super::Hub;
-use crate::cache::cluster::content::{Content, Part, part};
+use crate::cache::cluster::content::Content;
 use crate::cache::cluster::{Blob, HeldRepo};
 use crate::gateway::message::{Requester, WantedFile};
 use crate::gateway::relay::Relay;
 use crate::gateway::{Arrival, FileRequest};
 use crate::http::audit;
 use crate::http::connection::Asker;
-use crate::http::describe::is_private;
+use crate::http::content::{Part, part};
 use crate::http::mounted::Mounted;
 use crate::http::refusal::Refusal;
 use crate::http::response::{Answered, HubBody, LINKED_ETAG, LINKED_SIZE, REPO_COMMIT, text, value, warn};
 use crate::layout::etag::Naming;
+use hfcache_base::access::is_private;
 use hfcache_base::meta::Attr;
 use hyper::header::{
     ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderValue, IF_NONE_MATCH, IF_RANGE,

@@ -3,10 +3,10 @@
 
 use super::Hub;
 use crate::gateway::briefly;
-use crate::gateway::visitor::Visitor;
 use crate::http::connection::Asker;
 use crate::http::mounted::Mounted;
 use crate::http::refusal::Refusal;
+use crate::http::visitor::Visitor;
 use crate::layout::repo_id::RepoId;
 
 impl Hub {

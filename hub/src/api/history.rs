@@ -2,11 +2,11 @@
 
 use crate::cache::cluster::HeldRepo;
 use crate::cache::pulls::{PullRequest, TITLE_MAX};
-use crate::http::describe::date;
 use crate::http::refusal::Refusal;
 use crate::http::route::Query;
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::{RepoEntry, Tree, below};
+use crate::units::date;
 use hyper::StatusCode;
 use serde_json::{Value, json};
 use std::sync::Arc;

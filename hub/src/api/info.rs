@@ -2,10 +2,9 @@
 
 use super::history::last_commits;
 use super::{DEFAULT_BRANCH, Hub};
-use crate::access::User;
 use crate::cache::cluster::HeldRepo;
 use crate::http::connection::{Asker, endpoint};
-use crate::http::describe::{has_tags, is_found, is_private, repository, wanted_tags};
+use crate::http::describe::{has_tags, is_found, repository, wanted_tags};
 use crate::http::mounted::Mounted;
 use crate::http::refusal::{GATED, Refusal};
 use crate::http::response::{Answered, HubBody, json_response, value, warn};
@@ -13,6 +12,7 @@ use crate::http::route::Query;
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::tree::{RepoEntry, Tree, entries_at, tree};
 use hfcache_base::Result;
+use hfcache_base::access::{User, is_private};
 use hfcache_base::meta::Attr;
 use hyper::header::LINK;
 use hyper::http::request::Parts;

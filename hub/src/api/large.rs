@@ -5,10 +5,10 @@
 use super::Hub;
 use super::files::changed;
 use crate::cache::cluster::HeldRepo;
-use crate::cache::cluster::content::{Part, part};
 use crate::http::audit;
 use crate::http::body::Pieces;
 use crate::http::connection::{Asker, Connection, endpoint};
+use crate::http::content::{Part, part};
 use crate::http::mounted::Mounted;
 use crate::http::refusal::Refusal;
 use crate::http::response::{Answered, HubBody, json_response, text, value};

@@ -3,7 +3,6 @@
 
 use super::waiting::Wait;
 use super::{DEFAULT_BRANCH, Hub};
-use crate::access::User;
 use crate::cache::cluster::{HeldRepo, is_only_rule};
 use crate::gateway::Gateways;
 use crate::gateway::message::Requester;
@@ -13,6 +12,7 @@ use crate::http::refusal::Refusal;
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::Tree;
 use futures::FutureExt;
+use hfcache_base::access::User;
 use hfcache_base::meta::Timestamp;
 use hyper::StatusCode;
 use std::sync::Arc;

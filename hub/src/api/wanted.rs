@@ -2,13 +2,13 @@
 
 use super::Hub;
 use super::ollama::DEFAULT_QUANTIZATION;
-use crate::access::{NOBODY, User};
 use crate::http::connection::Asker;
 use crate::http::response::text;
 use crate::http::route::Route;
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::wanted::choice::is_gguf;
 use crate::wanted::record::Wanted;
+use hfcache_base::access::{NOBODY, User};
 use hyper::header::USER_AGENT;
 use std::time::Duration;
 

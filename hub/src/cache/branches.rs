@@ -3,10 +3,10 @@
 use super::io::Locked;
 use super::repo::{Repo, require_path};
 use crate::layout::branch::{Obstacle, needed};
+use crate::layout::card::README;
 use crate::layout::paths::{RepoLock, TREE_MAX, UPSTREAM};
 use crate::layout::repo_id::{RepoKind, is_commit, split_path};
 use crate::layout::tree::{RepoFile, directories_above};
-use crate::upload::card::README;
 use hfcache_base::Result;
 use hfcache_base::meta::Timestamp;
 use serde::{Deserialize, Serialize};

@@ -9,7 +9,7 @@ pub(crate) mod entries;
 mod files;
 mod folders;
 pub(crate) mod gate;
-mod gated;
+pub(crate) mod gated;
 mod hashes;
 mod in_use;
 mod manage;
@@ -22,11 +22,10 @@ pub(crate) mod stored;
 
 use super::io::{CacheIo, Stat};
 use super::repo::Repo;
-use crate::access::{READ, SEARCH};
-use crate::http::describe::is_private;
 use crate::layout::paths::{BLOBS, LINKS_MAX};
 use crate::layout::repo_id::{RepoId, RepoKind};
 use entries::if_found;
+use hfcache_base::access::{READ, SEARCH, is_private};
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::{InodeId, Result};
 use std::collections::HashMap;
@@ -49,7 +48,7 @@ pub(crate) struct Blob {
 }
 
 /// Whether the directory of a repository has nothing but the rule of who may read it.
-pub(crate) const fn is_only_rule(dir: &Attr) -> bool {
+pub(crate) fn is_only_rule(dir: &Attr) -> bool {
     // The size of a directory is the number of its entries.
     dir.size == 0 && is_private(dir)
 }

@@ -4,10 +4,10 @@ use super::message::WantedFile;
 use super::rules::Rules;
 use crate::cache::cluster::store::Store;
 use crate::cache::repo::Repo;
-use crate::http::describe::is_private;
 use crate::http::refusal::{GATED, Refusal};
 use crate::layout::repo_id::RepoId;
 use hfcache_base::Result;
+use hfcache_base::access::is_private;
 use hyper::StatusCode;
 
 /// After the upstream Hub was asked about a branch.

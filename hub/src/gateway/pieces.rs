@@ -9,7 +9,7 @@ use crate::layout::repo_id::RepoId;
 use crate::slots::Slot;
 use bytes::Bytes;
 use futures::StreamExt;
-use hfcache_base::buffer::Buffer;
+use hfcache_base::buffer::join;
 use hyper::StatusCode;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -157,22 +157,9 @@ impl Pieces {
             }
             self.offset += len as u64;
             self.source.upstream.set_fault(None);
-            return Ok(join(&parts, len));
+            return Ok(join(&parts));
         }
     }
-}
-
-fn join(parts: &[Bytes], len: usize) -> Bytes {
-    if let [only] = parts {
-        return only.clone();
-    }
-    let mut joined = Buffer::take(len);
-    let mut at = 0;
-    for part in parts {
-        joined[at..at + part.len()].copy_from_slice(part);
-        at += part.len();
-    }
-    joined.into_bytes()
 }
 
 /// The attempts since the last progress.

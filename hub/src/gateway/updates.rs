@@ -2,10 +2,10 @@
 
 use super::deadline::Deadline;
 use super::message::{Requester, WantedFile};
-use super::visitor::Visitor;
 use super::{FileRequest, Gateways};
 use crate::cache::repo::Repo;
 use crate::http::refusal::Refusal;
+use crate::http::visitor::Visitor;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use std::collections::HashMap;

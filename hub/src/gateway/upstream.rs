@@ -7,9 +7,9 @@ pub(super) mod window;
 
 use super::deadline::DOWNLOAD_TIMEOUT;
 use super::resolver::LikeThisMachine;
-use super::visitor::Token;
 use crate::gateway::rules::DownloadRules;
 use crate::http::refusal::Refusal;
+use crate::http::visitor::Token;
 use crate::layout::etag::git_oid;
 use crate::layout::paths::FILES_MAX;
 use crate::layout::repo_id::{RepoId, is_commit, is_hex, split_path};

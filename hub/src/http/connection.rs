@@ -1,10 +1,10 @@
 //! Who sends a request, over which connection.
 
-use crate::access::User;
-use crate::gateway::visitor::{Token, Visitor};
 use crate::http::mounted::Mounted;
 use crate::http::response::text;
+use crate::http::visitor::{Token, Visitor};
 use crate::layout::repo_id::RepoId;
+use hfcache_base::access::User;
 use hyper::header::{AUTHORIZATION, HOST};
 use hyper::http::request::Parts;
 use std::net::IpAddr;

@@ -2,7 +2,9 @@
 
 use crate::http::route::Query;
 use crate::layout::repo_id::{RepoId, RepoKind};
-use hfcache_base::meta::{Attr, Timestamp};
+use crate::units::date;
+use hfcache_base::access::is_private;
+use hfcache_base::meta::Attr;
 use serde_json::{Value, json};
 use std::collections::HashSet;
 
@@ -10,15 +12,6 @@ use std::collections::HashSet;
 pub(crate) const TAGS: &str = "refs/tags/";
 /// Where it has a branch whose short name belongs to a tag.
 pub(crate) const HEADS: &str = "refs/heads/";
-
-pub(crate) fn date(time: Timestamp) -> String {
-    jiff::Timestamp::from_nanosecond(time.0.into()).unwrap_or_default().to_string()
-}
-
-/// Whether only some users may read this directory.
-pub(crate) const fn is_private(dir: &Attr) -> bool {
-    dir.mode & 0o005 != 0o005
-}
 
 /// A repository whose newest known change is that of a directory. The cache knows no likes, downloads or tags.
 pub(crate) fn repository(repo: &RepoId, dir: &Attr) -> Value {
@@ -89,12 +82,6 @@ pub(crate) fn refs(refs: &[(String, String)], with_pull_requests: bool) -> Value
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn dates_are_those_of_the_hub() {
-        assert_eq!(date(Timestamp(1_767_225_600_500_000_000)), "2026-01-01T00:00:00.5Z");
-        assert_eq!(date(Timestamp(0)), "1970-01-01T00:00:00Z");
-    }
 
     #[test]
     fn a_search_looks_at_names() {

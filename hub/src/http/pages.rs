@@ -1,10 +1,10 @@
 //! Pages for people and programs that are no clients of the Hub, at addresses that these never use, such as `/`.
 
-use crate::access::User;
 use crate::http::response::HubBody;
 use crate::http::route::Query;
 use async_trait::async_trait;
 use bytes::Bytes;
+use hfcache_base::access::User;
 use hyper::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, REFERRER_POLICY,
     X_CONTENT_TYPE_OPTIONS, X_FRAME_OPTIONS,

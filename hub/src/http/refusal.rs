@@ -1,5 +1,8 @@
 //! Errors as clients of the Hub understand them: they act on `X-Error-Code` and show `X-Error-Message`.
 
+use crate::budget::OverBudget;
+use crate::cache::cluster::gated::AdmitError;
+use crate::layout::card::README;
 use crate::layout::repo_id::RepoId;
 use hfcache_base::{Error, Kind};
 use hyper::StatusCode;
@@ -24,8 +27,6 @@ pub(crate) struct Refusal {
     /// Also send the message as a warning, because many programs hide errors or replace their text.
     pub(crate) is_shown: bool,
 }
-
-const README: &str = "README.md";
 
 /// What clients act on.
 const CODES: [&str; 5] = ["RepoNotFound", "RevisionNotFound", NO_ENTRY, GATED, "EgressLimitReached"];
@@ -209,6 +210,32 @@ impl From<Error> for Refusal {
                 tracing::warn!(error = %error, "answer a client of the Hub endpoint");
                 Self::new(StatusCode::INTERNAL_SERVER_ERROR, format!("read the cache: {error}"))
             }
+        }
+    }
+}
+
+impl From<OverBudget> for Refusal {
+    fn from(OverBudget(advice): OverBudget) -> Self {
+        Self::busy(advice)
+    }
+}
+
+impl From<AdmitError> for Refusal {
+    fn from(error: AdmitError) -> Self {
+        match error {
+            AdmitError::WasPublic(repo) => {
+                let message = format!(
+                    "{repo} was public and is restricted now. Everybody can still use what is in this \
+                     cluster. To get new versions for those with access, an administrator must remove it \
+                     first: hfcache rm {repo}"
+                );
+                Self::new(StatusCode::FORBIDDEN, message)
+            }
+            AdmitError::TooManyShares => Self::new(
+                StatusCode::INSUFFICIENT_STORAGE,
+                "the cluster has too many directories with rules for sharing; see `hfcache share ls`",
+            ),
+            AdmitError::Other(error) => error.into(),
         }
     }
 }

@@ -2,7 +2,6 @@
 //! shares its data, and then the copy is hashed.
 
 use super::{Keeper, rights};
-use crate::access::User;
 use crate::cache::add::{Addition, Delivered, Unpublished};
 use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
@@ -16,6 +15,7 @@ use crate::layout::repo_id::RepoId;
 use crate::layout::tree::folder_commit;
 use crate::threads::compute;
 use futures::{StreamExt, TryStreamExt, stream};
+use hfcache_base::access::User;
 use hfcache_base::meta::{FileKind, NewNode, SetAttr, SetTime, Timestamp, Usage};
 use hfcache_base::{Error, Kind, Result};
 use std::time::Duration;

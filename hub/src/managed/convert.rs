@@ -7,7 +7,6 @@ use crate::cache::cluster::stored::hash_shards;
 use crate::cache::inspect::{Check, Defect, DefectiveFile};
 use crate::cache::io::CacheIo;
 use crate::cache::repo::Repo;
-use crate::http::describe::is_private;
 use crate::layout::etag::{Naming, is_etag};
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::{
@@ -18,6 +17,7 @@ use crate::layout::repo_id::RepoId;
 use crate::layout::tree::tree_file;
 use futures::future::try_join_all;
 use futures::{StreamExt, stream};
+use hfcache_base::access::is_private;
 use hfcache_base::acl::ACCESS;
 use hfcache_base::limits::SHARES_MAX;
 use hfcache_base::meta::{Attr, FileKind, SetAttr, Share};

@@ -1,10 +1,10 @@
 //! Prunes the history of a repository for a user.
 
 use super::Keeper;
-use crate::access::User;
 use crate::cache::history::{PruneRule, Pruned};
 use crate::layout::repo_id::RepoId;
 use hfcache_base::Result;
+use hfcache_base::access::User;
 use hfcache_base::meta::Timestamp;
 
 impl Keeper {

@@ -1,12 +1,12 @@
 //! Removes commits from a managed cache, and tells which entries of the trash that has made.
 
 use super::{Keeper, rights};
-use crate::access::User;
 use crate::cache::cluster::entries::if_found;
 use crate::cache::remove::Departure;
 use crate::cache::scan::CachedRepo;
 use crate::layout::paths::DAMAGED;
 use crate::layout::repo_id::RepoId;
+use hfcache_base::access::User;
 use hfcache_base::meta::FileKind;
 use hfcache_base::{InodeId, Result};
 use std::collections::{BTreeSet, HashSet};

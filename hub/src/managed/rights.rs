@@ -1,11 +1,11 @@
 //! Who may change which repository of a managed cache.
 
-use crate::access::{NOBODY, User};
 use crate::accounts::{self, AccountNames};
 use crate::cache::pins::require_no_pods;
 use crate::layout::managed::ManagedSettings;
 use crate::layout::pins::Pin;
 use crate::layout::repo_id::RepoId;
+use hfcache_base::access::{NOBODY, User};
 use hfcache_base::meta::Payer;
 use hfcache_base::{Error, Kind, Result};
 use std::sync::Arc;

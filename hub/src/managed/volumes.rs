@@ -1,9 +1,9 @@
 //! What containers need of a cache, managed or not: commits as folders, and that these stay while pods use them.
 
 use super::Keeper;
-use crate::access::User;
 use crate::layout::pins::{Pin, Pinned, PinningPod};
 use crate::layout::repo_id::{RepoId, is_commit};
+use hfcache_base::access::User;
 use hfcache_base::{Error, Kind, Result};
 use std::collections::BTreeSet;
 

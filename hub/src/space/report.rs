@@ -3,11 +3,11 @@
 use super::CacheSpace;
 use super::ledger::Ledger;
 use super::plan::{Amounts, BytesByReason, Inventory, Reach, SpaceReason, add, reasons_text};
-use crate::access::User;
 use crate::layout::managed::Evictable;
 use crate::layout::repo_id::RepoId;
 use crate::threads::run_on;
 use crate::units;
+use hfcache_base::access::User;
 use hfcache_base::meta::{Subject, Timestamp, TrashId, Usage};
 use hfcache_base::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};

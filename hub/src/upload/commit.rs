@@ -2,7 +2,6 @@
 
 use super::attributes::{self, ATTRIBUTES, IGNORE_MAX, ignored, is_ignored};
 use super::body::{BodyLimit, Sent, invalid};
-use super::card::{self, README, README_MAX};
 use super::operations::NOT_THERE;
 use super::operations::{Header, Line, Lines, Operation, apply, commit_id, not_uploaded};
 use super::refs::branch_ref;
@@ -11,17 +10,19 @@ use crate::cache::cluster::HeldRepo;
 use crate::cache::history::PruneRule;
 use crate::cache::pulls::pull_ref;
 use crate::http::connection::repo_url;
-use crate::http::describe::{HEADS, TAGS, date};
+use crate::http::describe::{HEADS, TAGS};
 use crate::http::json::parse_json;
 use crate::http::refusal::NO_ENTRY;
 use crate::http::refusal::Refusal;
 use crate::http::response::{Answered, BoxError, json_response, warn};
 use crate::http::route::{PATHS_MAX, Query};
+use crate::layout::card::{self, README, README_MAX};
 use crate::layout::etag::{Naming, git_oid};
 use crate::layout::repo_id::{RepoId, is_commit};
 use crate::layout::tree::{RepoFile, Tree};
 use crate::threads::parse_in_place;
 use crate::threads::task_failed;
+use crate::units::date;
 use data_encoding::BASE64;
 use hfcache_base::Kind;
 use hfcache_base::meta::{Attr, FileKind, Usage};

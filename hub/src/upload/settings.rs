@@ -2,15 +2,15 @@
 
 use super::body::invalid;
 use super::{Push, now};
-use crate::access::NOBODY;
 use crate::accounts;
 use crate::cache::cluster::HeldRepo;
 use crate::cache::cluster::gate::{AccessStatus, Approval, RepoGate};
 use crate::cache::io::Locked;
-use crate::http::describe::{date, is_private};
 use crate::http::refusal::Refusal;
 use crate::layout::repo_id::RepoId;
 use crate::threads::task_failed;
+use crate::units::date;
+use hfcache_base::access::{NOBODY, is_private};
 use hfcache_base::meta::{Share, Timestamp};
 use hyper::StatusCode;
 use serde::Deserialize;

@@ -104,20 +104,6 @@ pub(crate) fn total_len<'a>(parts: impl IntoIterator<Item = &'a Bytes>) -> usize
     parts.into_iter().map(Bytes::len).sum()
 }
 
-/// Copies only if there are several parts.
-pub(crate) fn join(parts: &[Bytes]) -> Bytes {
-    if let [whole] = parts {
-        return whole.clone();
-    }
-    let mut all = Buffer::take(total_len(parts));
-    let mut at = 0;
-    for part in parts {
-        all[at..at + part.len()].copy_from_slice(part);
-        at += part.len();
-    }
-    all.into_bytes()
-}
-
 pub(crate) fn checksum(parts: &[Bytes]) -> u32 {
     parts.iter().fold(0, |crc, part| crc32c::crc32c_append(crc, part))
 }

@@ -8,9 +8,9 @@
 //!        zeros up to a multiple of 4 KiB, for direct reads; not in the last cell of a chunk
 //! ```
 
-use super::codec::{CellParts, checksum, join, total_len};
+use super::codec::{CellParts, checksum, total_len};
 use bytes::Bytes;
-use hfcache_base::buffer::Buffer;
+use hfcache_base::buffer::{Buffer, join};
 use hfcache_base::planted::{Bug, planted};
 use hfcache_base::{Error, Kind, Result};
 

@@ -19,7 +19,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use hfcache_base::limits::{BULK_FROM, CELL, CHUNK_MAX, HEDGE_AFTER, Tuning};
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::{Fetched, Moment};
-use hfcache_base::{ClusterMap, Error, Kind, NodeId, Result, Scheme};
+use hfcache_base::{ClusterMap, Error, Kind, NodeId, Result, Scheme, buffer};
 use metrics::{counter, histogram};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
@@ -246,7 +246,7 @@ impl Fetcher {
             from_disk += if is_local { piece.len() as u64 } else { 0 };
             pieces.push(piece);
         }
-        Ok(Fetched { data: codec::join(&pieces), from_disk, crc })
+        Ok(Fetched { data: buffer::join(&pieces), from_disk, crc })
     }
 
     async fn decompress(&self, chunk: ChunkRef, number: u32, cell: Arrived) -> Result<Arrived> {

@@ -2,14 +2,14 @@
 
 use super::HeldRepo;
 use super::store::Store;
-use crate::access::User;
 use crate::cache::io::CacheIo;
 use crate::cache::scan::{CachedFile, CachedRepo, weights};
+use crate::layout::card::{self, README};
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::tree::RepoFile;
 use crate::layout::weights::WeightSet;
 use crate::threads::parse_in_place;
-use crate::upload::card::{self, README};
+use hfcache_base::access::User;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Files};

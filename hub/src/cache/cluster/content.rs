@@ -1,11 +1,9 @@
-//! Open files: reading, writing, and sending them to clients.
+//! Reads and writes open files.
 
 use super::node_files::{NodeFiles, OpenHandle};
-use crate::access::{NOBODY, User};
-use crate::budget::piece_size;
-use crate::http::body::{Pieces, Sender};
 use crate::threads::compute;
 use bytes::Bytes;
+use hfcache_base::access::{NOBODY, User};
 use hfcache_base::meta::Attr;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_files::{Caller, Data};
@@ -13,7 +11,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// Bytes per read. One piece is read while the previous one is being sent.
-const PIECE: u64 = 512 << 10;
+pub(crate) const PIECE: u64 = 512 << 10;
 
 /// An open file. Closed when dropped, so that a client may go away at any time; this also releases its lock.
 pub(crate) struct Content {
@@ -104,82 +102,8 @@ impl Content {
         }
     }
 
-    /// The body of a response with this range of this version of the file. If reading fails, the connection breaks, and the
-    /// client can continue from there.
-    pub(crate) fn send(self, version: Attr, range: Range<u64>) -> Pieces {
-        Pieces::produce(async move |sender| {
-            let sent = self.send_to(&sender, &version, range).await;
-            sent.inspect_err(|error| tracing::warn!(ino = %self.handle.ino(), %error, "send file"))
-        })
-    }
-
-    /// Sends a range. Ends early if the client goes away.
-    pub(crate) async fn send_to(&self, sender: &Sender, version: &Attr, mut range: Range<u64>) -> Result<()> {
-        while !range.is_empty() {
-            let parts = self.read(range.start, piece_size(PIECE).min(range.end - range.start)).await?;
-            self.files.require_unchanged(version).await?;
-            if parts.is_empty() {
-                return Err(Error::new(Kind::Changed, "the file became shorter"));
-            }
-            for part in parts {
-                let len = part.len() as u64;
-                if sender.send(Ok(part)).await.is_err() {
-                    return Ok(());
-                }
-                range.start += len;
-                metrics::counter!("hfcache_hub_sent_bytes_total").increment(len);
-            }
-        }
-        Ok(())
-    }
-}
-
-/// The part of a file that a `Range` header asks for.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Part {
-    /// Also for headers that are invalid or ask for several ranges, which may be ignored.
-    Whole,
-    Range(Range<u64>),
-    /// There is no such part.
-    Outside,
-}
-
-pub(crate) fn part(header: Option<&str>, size: u64) -> Part {
-    let bounds = header.and_then(|header| header.strip_prefix("bytes=")?.trim().split_once('-'));
-    let Some((first, last)) = bounds else { return Part::Whole };
-    let range = match (first.parse::<u64>(), last.parse::<u64>()) {
-        (Ok(first), Ok(last)) if first <= last => first..size.min(last.saturating_add(1)),
-        (Ok(first), Err(_)) if last.is_empty() => first..size,
-        (Err(_), Ok(last)) if first.is_empty() => size.saturating_sub(last)..size,
-        _ => return Part::Whole,
-    };
-    if range.is_empty() { Part::Outside } else { Part::Range(range) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn one_range_is_served() {
-        for (header, wanted) in [
-            ("bytes=0-0", Part::Range(0..1)),
-            ("bytes=10-", Part::Range(10..100)),
-            ("bytes=90-1000", Part::Range(90..100)),
-            ("bytes=-30", Part::Range(70..100)),
-            ("bytes=-1000", Part::Range(0..100)),
-            ("bytes=0-18446744073709551615", Part::Range(0..100)),
-            ("bytes=100-", Part::Outside),
-            ("bytes=100-200", Part::Outside),
-            ("bytes=-0", Part::Outside),
-            ("bytes=5-4", Part::Whole),
-            ("bytes=0-1,5-6", Part::Whole),
-            ("bytes=-", Part::Whole),
-            ("bytes=a-b", Part::Whole),
-            ("lines=1-2", Part::Whole),
-        ] {
-            assert_eq!(part(Some(header), 100), wanted, "{header}");
-        }
-        assert_eq!((part(None, 100), part(Some("bytes=0-"), 0)), (Part::Whole, Part::Outside));
+    /// Fails if the file no longer has this version.
+    pub(crate) async fn require_unchanged(&self, version: &Attr) -> Result<()> {
+        self.files.require_unchanged(version).await
     }
 }

@@ -1,8 +1,8 @@
 //! Looks up and lists files and directories with the permissions of a user.
 
 use super::node_files::NodeFiles;
-use crate::access::{READ, SEARCH, User, depends_on_acl, may};
 use crate::layout::paths::FILES_MAX;
+use hfcache_base::access::{READ, SEARCH, User, depends_on_acl, may};
 use hfcache_base::acl::{ACCESS, Acl};
 use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::meta::Attr;

@@ -3,7 +3,6 @@
 use super::content::Content;
 use super::entries::if_found;
 use super::store::{AT_ONCE, FILE_MODE, Store};
-use crate::access::{READ, WRITE};
 use crate::budget::current_user;
 use crate::cache::io::{CacheIo, Locked, Stat};
 use crate::cache::repo::{Repo, managed_settings};
@@ -15,6 +14,7 @@ use crate::slots::Slots;
 use crate::threads::{LONG_INPUT, compute};
 use async_trait::async_trait;
 use futures::future::{BoxFuture, try_join_all};
+use hfcache_base::access::{READ, WRITE};
 use hfcache_base::acl::ACCESS;
 use hfcache_base::meta::{Attr, FileKind, NewNode, RenameMode, SetAttr, SetTime, Timestamp};
 use hfcache_base::{Kind, Result};

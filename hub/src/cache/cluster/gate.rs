@@ -3,7 +3,7 @@
 
 use super::gated::ALL;
 use super::store::Store;
-use crate::http::describe::is_private;
+use hfcache_base::access::is_private;
 use hfcache_base::acl::{ACCESS, Acl};
 use hfcache_base::meta::{Attr, Share};
 use hfcache_base::{Error, Kind, Result};

@@ -3,19 +3,30 @@
 
 use super::entries::if_found;
 use super::store::Store;
-use crate::access::User;
-use crate::http::describe::is_private;
-use crate::http::refusal::Refusal;
 use crate::layout::paths::RepoLock;
 use crate::layout::repo_id::RepoId;
+use hfcache_base::access::{User, is_private};
 use hfcache_base::acl::{ACCESS, Acl, DEFAULT, Tag};
 use hfcache_base::meta::{Attr, FileKind, Share};
-use hfcache_base::{Kind, Result};
-use hyper::StatusCode;
+use hfcache_base::{Error, Kind, Result};
 
 /// Attribute of the directories whose lists are kept here. Others belong to uploads, or to an administrator.
 const MARK: &[u8] = b"trusted.hfcache.gated";
 pub(super) const ALL: u32 = 7;
+
+/// Why a user could not be let into a repository.
+pub(crate) enum AdmitError {
+    /// The cache has it from a time when everybody could read it.
+    WasPublic(RepoId),
+    TooManyShares,
+    Other(Error),
+}
+
+impl From<Error> for AdmitError {
+    fn from(error: Error) -> Self {
+        Self::Other(error)
+    }
+}
 
 impl Store {
     /// Whether the other Hub decides who may use the repository in this directory.
@@ -24,7 +35,7 @@ impl Store {
     }
 
     /// Lets a user use a repository to which the other Hub gives them access. The first one creates it.
-    pub(crate) async fn admit(&self, repo: &RepoId, uid: u32) -> Result<(), Refusal> {
+    pub(crate) async fn admit(&self, repo: &RepoId, uid: u32) -> Result<(), AdmitError> {
         let _lock = self.repo(repo).lock(RepoLock::Commit).await?;
         let dir = self.ensure_repo(repo).await?;
         let is_open = !is_private(&dir);
@@ -34,22 +45,14 @@ impl Store {
                 return Ok(());
             }
             if !self.entries(&dir).await?.is_empty() {
-                let message = format!(
-                    "{repo} was public and is restricted now. Everybody can still use what is in this cluster. To get new \
-                     versions for those with access, an administrator must remove it first: hfcache rm {repo}"
-                );
-                return Err(Refusal::new(StatusCode::FORBIDDEN, message));
+                return Err(AdmitError::WasPublic(repo.clone()));
             }
             self.files.set_xattr(dir.ino, MARK, b"1").await?;
         }
         if is_open {
             let closed = self.share(&dir, Share { group: Some(0) }).await;
             closed.map_err(|e| match e.kind() {
-                Kind::NoSpace => {
-                    let message =
-                        "the cluster has too many directories with rules for sharing; see `hfcache share ls`";
-                    Refusal::new(StatusCode::INSUFFICIENT_STORAGE, message)
-                }
+                Kind::NoSpace => AdmitError::TooManyShares,
                 _ => e.into(),
             })?;
         }

@@ -3,9 +3,9 @@
 use super::content::Content;
 use super::entries::{if_found, list, require};
 use super::node_files::NodeFiles;
-use crate::access::{NOBODY, READ, SEARCH, User, WRITE};
 use crate::layout::paths::{HUB, split_last};
 use crate::layout::repo_id::RepoId;
+use hfcache_base::access::{NOBODY, READ, SEARCH, User, WRITE};
 use hfcache_base::meta::{Attr, FileKind, NewNode, Payer};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_files::{Caller, Files};

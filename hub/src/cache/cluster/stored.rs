@@ -3,7 +3,6 @@
 
 use super::node_files::NodeFiles;
 use super::store::Store;
-use crate::access::User;
 use crate::cache::directory::verify::StoredHash;
 use crate::layout::etag::Naming;
 use crate::layout::managed::is_sealed;
@@ -11,6 +10,7 @@ use crate::layout::paths::{BLOBS, FOLDERS, HUB, MANAGED, SNAPSHOTS};
 use crate::layout::paths::{PINS, WANTED};
 use crate::layout::repo_id::{RepoId, is_commit};
 use crate::threads::compute;
+use hfcache_base::access::User;
 use hfcache_base::meta::{Attr, FileKind, Timestamp};
 use hfcache_base::seam::View;
 use hfcache_base::{Error, InodeId, Kind, Result};

@@ -6,12 +6,10 @@
 
 use super::hashing::open;
 use super::invalid;
-use crate::access::{NOBODY, READ, SEARCH, User, may};
 use crate::layout::paths::{FILES_MAX, TREE_MAX};
 use crate::layout::tree::{Tree, parse_tree};
-use hfcache_base::InodeId;
+use hfcache_base::access::{NOBODY, READ, SEARCH, User, may};
 use hfcache_base::acl::{ACCESS, Acl};
-use hfcache_base::meta::{Attr, FileKind, Timestamp};
 use parking_lot::Mutex;
 use rustix::fs::{CWD, Mode, OFlags, openat, readlinkat};
 use rustix::io::Errno;
@@ -98,7 +96,7 @@ impl Walk {
         for uid in self.owners.iter().filter(|uid| **uid != self.about.uid()) {
             let acl = read_acl(&self.handle())?.map(|value| Acl::parse(&value)).transpose();
             let acl = acl.map_err(|_| invalid("invalid access control list"))?.flatten();
-            if !may(Some(&user(*uid)), &self.attr(), acl.as_ref(), want) {
+            if !may(Some(&user(*uid)), &self.about, acl.as_ref(), want) {
                 let who = match *uid {
                     NOBODY => "not all users may read".to_owned(),
                     uid => format!("user {uid}, who owns the source or a link in it, may not read"),
@@ -108,25 +106,6 @@ impl Walk {
             }
         }
         Ok(())
-    }
-
-    /// As far as permissions depend on it.
-    fn attr(&self) -> Attr {
-        Attr {
-            mode: self.about.mode() & 0o777,
-            uid: self.about.uid(),
-            gid: self.about.gid(),
-            ino: InodeId(0),
-            kind: FileKind::File,
-            nlink: 1,
-            rdev: 0,
-            size: 0,
-            allocated: 0,
-            atime: Timestamp(0),
-            mtime: Timestamp(0),
-            ctime: Timestamp(0),
-            data_version: 0,
-        }
     }
 
     /// `source` is the directory that was typed, once it is found.

@@ -5,8 +5,8 @@ use crate::gateway::message::WantedFile;
 use crate::gateway::pieces::Source;
 use crate::gateway::upstream::Upstream;
 use crate::http::refusal::Refusal;
+use crate::layout::card::{README, README_MAX};
 use crate::layout::repo_id::{RepoId, RepoKind};
-use crate::upload::card::{README, README_MAX};
 use hfcache_base::InodeId;
 use std::sync::Arc;
 

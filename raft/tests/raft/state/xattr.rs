@@ -7,6 +7,7 @@ use hfcache_base::acl;
 use hfcache_base::limits::*;
 use hfcache_base::meta::*;
 use hfcache_base::seam::View as _;
+use hfcache_base::testing::raw_acl;
 use hfcache_base::{InodeId, Kind, SessionId};
 use hfcache_raft::kv::Table;
 
@@ -33,27 +34,16 @@ fn rows(world: &World) -> usize {
     world.store.iter().filter(|(table, ..)| *table == Table::Xattr).count()
 }
 
-/// A list of (tag, permissions, id) in the kernel's format.
-fn list(entries: &[(u16, u16, u32)]) -> Vec<u8> {
-    let mut out = 2u32.to_le_bytes().to_vec();
-    for (tag, permissions, id) in entries {
-        out.extend_from_slice(&tag.to_le_bytes());
-        out.extend_from_slice(&permissions.to_le_bytes());
-        out.extend_from_slice(&id.to_le_bytes());
-    }
-    out
-}
-
 const NONE: u32 = u32::MAX;
 
 /// Owner, one user, group, mask, others.
 fn for_user(owner: u16, user: u16, group: u16, mask: u16, other: u16) -> Vec<u8> {
     let named = (2, user, 1_000);
-    list(&[(1, owner, NONE), named, (4, group, NONE), (0x10, mask, NONE), (0x20, other, NONE)])
+    raw_acl(&[(1, owner, NONE), named, (4, group, NONE), (0x10, mask, NONE), (0x20, other, NONE)])
 }
 
 fn plain(owner: u16, group: u16, other: u16) -> Vec<u8> {
-    list(&[(1, owner, NONE), (4, group, NONE), (0x20, other, NONE)])
+    raw_acl(&[(1, owner, NONE), (4, group, NONE), (0x20, other, NONE)])
 }
 
 fn make(parent: InodeId, name: &str, node: NewNode, mode: u32, umask: u32) -> Op {
@@ -148,8 +138,11 @@ fn what_cannot_be_is_refused() {
         (set(file, acl::ACCESS, b"", ANY), Kind::Invalid),
         (set(file, acl::ACCESS, &[2, 0, 0, 0, 1], ANY), Kind::Invalid),
         (set(file, acl::ACCESS, &[1, 0, 0, 0], ANY), Kind::NotSupported),
-        (set(dir, acl::DEFAULT, &list(&[(1, 7, NONE)]), ANY), Kind::Invalid),
-        (set(dir, acl::DEFAULT, &list(&[(1, 7, NONE), (4, 9, NONE), (0x20, 7, NONE)]), ANY), Kind::Invalid),
+        (set(dir, acl::DEFAULT, &raw_acl(&[(1, 7, NONE)]), ANY), Kind::Invalid),
+        (
+            set(dir, acl::DEFAULT, &raw_acl(&[(1, 7, NONE), (4, 9, NONE), (0x20, 7, NONE)]), ANY),
+            Kind::Invalid,
+        ),
     ] {
         assert_eq!(world.run(session, op.clone()), Err(kind), "{op:?}");
     }
@@ -211,7 +204,7 @@ fn mode_and_list_are_one() {
     world.run(session, set(file, acl::ACCESS, &plain(6, 4, 0), ANY)).unwrap();
     assert_eq!((mode(&world, file), get(&world, file, acl::ACCESS), rows(&world)), (0o640, None, 0));
     // Removed, or replaced by an empty list: the mode stays.
-    for gone in [remove(file, acl::ACCESS), set(file, acl::ACCESS, &list(&[]), ANY)] {
+    for gone in [remove(file, acl::ACCESS), set(file, acl::ACCESS, &raw_acl(&[]), ANY)] {
         world.run(session, set(file, acl::ACCESS, &for_user(6, 6, 6, 4, 4), ANY)).unwrap();
         world.run(session, gone).unwrap();
         assert_eq!((mode(&world, file), get(&world, file, acl::ACCESS)), (0o644, None));

@@ -1,11 +1,11 @@
 //! A git clone. Git knows the commit and the hashes of all files, also of those in LFS.
 
 use super::{Content, FoundCommit, FoundRepo};
-use crate::access::NOBODY;
 use crate::cache::directory::invalid;
 use crate::cache::directory::place::Place;
 use crate::layout::repo_id::{RepoAt, RepoId, is_commit, is_hex, split_path};
 use crate::layout::tree::{RepoFile, Tree, parse_lfs_pointer};
+use hfcache_base::access::NOBODY;
 use std::io::{Error, Result};
 use std::ops::Range;
 use std::process::{Command, Stdio};

@@ -1,19 +1,21 @@
 //! Accepts connections on TCP and Unix sockets.
 
-use crate::access::User;
+pub(crate) mod admission;
+mod intercept;
+mod interim;
+pub(crate) mod peer;
+pub(crate) mod table;
+pub(crate) mod tls;
+
 use crate::api::Hub;
 use crate::budget::ClientId;
-use crate::http::admission::Gate;
 use crate::http::connection::Connection;
-use crate::http::intercept;
-use crate::http::interim::SharedStream;
 use crate::http::mounted::Mounted;
-use crate::http::peer;
-use crate::http::table::{ConnectionSlot, ConnectionTable};
-use crate::http::tls::Tls;
 use crate::slots::Slots;
 use crate::threads::compute;
+use admission::Gate;
 use futures::future::ready;
+use hfcache_base::access::User;
 use hyper::Request;
 use hyper::body::{Body, Incoming};
 use hyper::header::{CONNECTION, HeaderValue};
@@ -21,6 +23,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Version};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use interim::SharedStream;
 use std::convert::Infallible;
 use std::io::Result;
 use std::os::fd::AsFd;
@@ -28,6 +31,8 @@ use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
+use table::{ConnectionSlot, ConnectionTable};
+use tls::Tls;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::Notify;

@@ -1,7 +1,7 @@
 //! Who is at the other end of a connection, and whether they are still there.
 
-use crate::access::User;
 use crate::threads::compute;
+use hfcache_base::access::User;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, netlink, socket_with};
 use std::fs::File;
 use std::io::{Error, ErrorKind, Read, Result, Write};

@@ -1,15 +1,14 @@
 //! Which requests a socket accepts at all, whatever they ask for.
 
 use crate::http::audit;
-use crate::http::connection::{Connection, endpoint};
-use crate::http::intercept;
+use crate::http::connection::Connection;
 use crate::http::refusal::Refusal;
 use crate::http::response::{HubBody, refused};
 use crate::http::signed_url::is_admitted;
+use crate::server::intercept;
 use crate::upload;
 use data_encoding::BASE64;
 use hyper::header::{AUTHORIZATION, HOST, HeaderMap, HeaderName, HeaderValue, ORIGIN, WWW_AUTHENTICATE};
-use hyper::http::request::Parts;
 use hyper::http::uri::Authority;
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use ring::digest::{Digest, SHA256, digest};
@@ -17,28 +16,6 @@ use std::net::IpAddr;
 
 /// Browsers tell here whether a request comes from a page of the same server.
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
-
-/// Enough for the longest path of a file, with every byte encoded.
-const URL_MAX: usize = 16 << 10;
-const PARAMETERS_MAX: usize = 256;
-/// Longest address of the endpoint, and longest token. Responses repeat them for each file.
-const ENDPOINT_MAX: usize = 512;
-const TOKEN_MAX: usize = 4 << 10;
-
-/// Refuses a head that would take much more memory than it has bytes.
-pub(crate) fn check_size(head: &Parts) -> Result<(), Refusal> {
-    let query = head.uri.query().unwrap_or_default();
-    if head.uri.path().len() + query.len() > URL_MAX || query.split('&').count() > PARAMETERS_MAX {
-        let why = format!("a URL can have at most {URL_MAX} bytes and {PARAMETERS_MAX} parameters");
-        return Err(Refusal::new(StatusCode::URI_TOO_LONG, why));
-    }
-    let token = head.headers.get(AUTHORIZATION).map_or(0, HeaderValue::len);
-    if endpoint(head).len() > ENDPOINT_MAX || token > TOKEN_MAX {
-        let why = format!("HF_ENDPOINT can have at most {ENDPOINT_MAX} bytes, and HF_TOKEN {TOKEN_MAX}");
-        return Err(Refusal::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, why));
-    }
-    Ok(())
-}
 
 /// What protects a socket.
 pub(crate) enum Gate {
