@@ -52,9 +52,13 @@ pub(crate) fn numbered(uid: u32) -> String {
 }
 
 /// The name of a user, below which clients create repositories.
-pub(crate) async fn name(accounts: &Arc<dyn AccountNames>, user: Option<&User>, is_managed: bool) -> String {
+pub(crate) async fn name(
+    accounts: &Arc<dyn AccountNames>,
+    user: Option<&User>,
+    has_namespaces: bool,
+) -> String {
     match user {
-        Some(user) if is_managed => namespace(accounts, user.uid).await,
+        Some(user) if has_namespaces => namespace(accounts, user.uid).await,
         Some(user) => valid_name(accounts, user.uid).await.unwrap_or_else(|| UNNAMED.to_owned()),
         None => UNNAMED.to_owned(),
     }

@@ -161,9 +161,10 @@ impl Hub {
             warn(&mut response, "offline", &format!("{trouble}: the answer comes from this cluster"));
         }
         // Clients print it with an error, so that the request can be found in the log.
-        let id = random_suffix().unwrap_or_default();
-        if response.status() >= StatusCode::BAD_REQUEST {
-            response.headers_mut().insert("x-request-id", value(&id));
+        let is_error = response.status() >= StatusCode::BAD_REQUEST;
+        let id = is_error.then(|| random_suffix().unwrap_or_default());
+        if let Some(id) = &id {
+            response.headers_mut().insert("x-request-id", value(id));
         }
         tracing::debug!(id, method = %head.method, path = signed_url::shown(head.uri.path()), status = %response.status(), "answered");
         metrics::counter!("hfcache_hub_requests_total").increment(1);
@@ -278,7 +279,7 @@ impl Hub {
             Route::WhoAmI => json!({
                 "type": "user",
                 "id": "hfcache",
-                "name": accounts::name(&self.options.accounts, user, self.store.managed().await?.is_some()).await,
+                "name": self.user_name(user).await?,
                 "fullname": "hfcache",
                 "orgs": [],
                 "auth": { "type": "access_token", "accessToken": { "displayName": "hfcache", "role": "write" } },
@@ -288,6 +289,11 @@ impl Hub {
             Route::Telemetry => json!({}),
         };
         Ok(json_response(StatusCode::OK, &answer))
+    }
+
+    async fn user_name(&self, user: Option<&User>) -> Result<String> {
+        let policy = self.store.policy().await?;
+        Ok(accounts::name(&self.options.accounts, user, policy.has_namespaces()).await)
     }
 }
 

@@ -13,6 +13,7 @@ pub(crate) mod io;
 mod last_use;
 mod names;
 pub(crate) mod pins;
+pub(crate) mod policy;
 pub(crate) mod pulls;
 mod readers;
 pub(crate) mod remove;

@@ -19,7 +19,7 @@ use crate::layout::card;
 use crate::layout::managed::ManagedSettings;
 use crate::layout::origin::Origin;
 use crate::layout::pins::Pin;
-use crate::layout::repo_id::{RepoId, RepoKind, split_path};
+use crate::layout::repo_id::{RepoAt, RepoId, RepoKind, split_path};
 use crate::layout::revision::parse_ref;
 use crate::layout::tree::{
     RepoFile, Tree, directories_above, entries_at, lfs_pointer, parse_lfs_pointer, parse_tree, tree,
@@ -246,7 +246,7 @@ pub fn signature(text: &str) {
 
 /// Names of repositories as users write them.
 pub fn repository(text: &str) {
-    if let Ok(at) = text.parse::<crate::RepoAt>() {
+    if let Ok(at) = text.parse::<RepoAt>() {
         assert_eq!(at.to_string().parse(), Ok(at.clone()));
         assert_eq!(RepoId::from_directory(at.id.directory().as_bytes()), Some(at.id));
     }

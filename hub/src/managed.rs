@@ -37,7 +37,7 @@ impl Keeper {
 
     /// `None` if the cache is not managed.
     pub async fn settings(&self) -> Result<Option<ManagedSettings>> {
-        self.store.managed().await
+        Ok(self.store.policy().await?.settings())
     }
 
     /// Makes a sealed cache a managed one.

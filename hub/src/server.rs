@@ -3,6 +3,7 @@
 pub(crate) mod admission;
 mod intercept;
 mod interim;
+mod keep_alive;
 pub(crate) mod peer;
 pub(crate) mod table;
 pub(crate) mod tls;
@@ -17,13 +18,12 @@ use admission::Gate;
 use futures::future::ready;
 use hfcache_base::access::User;
 use hyper::Request;
-use hyper::body::{Body, Incoming};
-use hyper::header::{CONNECTION, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Version};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use interim::SharedStream;
+use keep_alive::{TrackedBody, close_if_unread};
 use std::convert::Infallible;
 use std::io::Result;
 use std::os::fd::AsFd;
@@ -220,7 +220,7 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
 ) {
     let first_request = Notify::new();
     let (stream, interim) = SharedStream::pair(stream);
-    let service = service_fn(async |mut request: Request<Incoming>| {
+    let answer = async |mut request: Request<TrackedBody>| {
         first_request.notify_one();
         let mut mounted = Mounted::take(&mut request);
         let mut is_proven =
@@ -232,12 +232,8 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
                 mounted = Some(Mounted::assume(&mut request));
             }
         }
-        if let Some(mut refused) = gate.refuse(&request, connection, is_proven) {
-            // An unread body can end the connection, so the client must not send its next request there.
-            if !request.body().is_end_stream() {
-                refused.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-            }
-            return Ok::<_, Infallible>(refused);
+        if let Some(refused) = gate.refuse(&request, connection, is_proven) {
+            return refused;
         }
         request
             .extensions_mut()
@@ -246,8 +242,9 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
             && request.version() == Version::HTTP_11
             && matches!(*request.method(), Method::HEAD | Method::GET);
         let response = hub.answer(peer.user.as_ref().filter(|_| !peer.is_root || is_proven), request);
-        Ok(if may_wait { interim.keep_waiting(response).await } else { response.await })
-    });
+        if may_wait { interim.keep_waiting(response).await } else { response.await }
+    };
+    let service = service_fn(async |request| Ok::<_, Infallible>(close_if_unread(request, &answer).await));
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_MAX)

@@ -12,7 +12,6 @@ pub(crate) mod needs;
 pub(crate) mod plan;
 pub(crate) mod report;
 pub(crate) mod reservations;
-pub(crate) mod shards;
 
 use crate::cache::cluster::store::Store;
 use crate::layout::repo_id::RepoId;

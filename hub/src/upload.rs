@@ -24,11 +24,11 @@ use crate::cache::add::{Addition, NewCommit};
 use crate::cache::cluster::HeldRepo;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::Locked;
+use crate::cache::policy::CachePolicy;
 use crate::http::audit;
 use crate::http::connection::Asker;
 use crate::http::refusal::{GATED, Refusal};
 use crate::http::response::{Answered, BoxError, json_response};
-use crate::layout::managed::ManagedSettings;
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::RepoLock;
 use crate::layout::repo_id::RepoId;
@@ -52,9 +52,8 @@ pub(crate) struct Push<'a> {
     space: Option<&'a Arc<CacheSpace>>,
     user: Option<&'a User>,
     head: &'a Parts,
-    /// `None` if the cache is a shared directory.
-    managed: Option<ManagedSettings>,
-    /// Makes the changes: as the user, or in a managed cache as root.
+    policy: CachePolicy,
+    /// Makes the changes, as [`CachePolicy::writer`].
     store: Store,
 }
 
@@ -71,9 +70,9 @@ impl<'a> Push<'a> {
         asker: Asker<'a>,
     ) -> Result<Self, Refusal> {
         let Asker { user, head } = asker;
-        let managed = store.managed().await?;
-        let store = if managed.is_some() { store.as_root() } else { store.as_user(user) };
-        Ok(Self { accounts, space, user, head, managed, store: store.for_one_task() })
+        let policy = store.policy().await?;
+        let store = store.as_user(policy.writer(user));
+        Ok(Self { accounts, space, user, head, policy, store: store.for_one_task() })
     }
 
     pub(crate) async fn answer<B: Body<Error: Into<BoxError>>>(
@@ -151,13 +150,13 @@ impl<'a> Push<'a> {
 
     /// In a shared directory, only permissions count.
     async fn authorize(&self, id: &RepoId) -> Result<(), Refusal> {
-        let Some(settings) = &self.managed else { return Ok(()) };
+        let Some(settings) = &self.policy.settings() else { return Ok(()) };
         Ok(rights::authorize(settings, self.accounts, self.user, id).await?)
     }
 
     /// Stores the blobs of a repository, so that they count for this user.
     async fn paying(&self, id: &RepoId) -> Store {
-        let Some(settings) = &self.managed else { return self.store.clone() };
+        let Some(settings) = &self.policy.settings() else { return self.store.clone() };
         let Some(user) = self.user else { return self.store.clone() };
         self.store.paid_by(rights::payer(settings, self.accounts, user, id).await)
     }
@@ -177,11 +176,11 @@ impl<'a> Push<'a> {
 
     /// Whether xorbs are removed once they are joined. Nodes from before payers could not do without them.
     fn releases_xorbs(&self) -> bool {
-        self.managed.is_some() && self.store.files.has_payers()
+        self.policy.releases_xorbs() && self.store.files.has_payers()
     }
 
     async fn user_name(&self) -> String {
-        accounts::name(self.accounts, self.user, self.managed.is_some()).await
+        accounts::name(self.accounts, self.user, self.policy.has_namespaces()).await
     }
 
     /// Waits until nobody else changes the commits and branches of this repository, on any node.

@@ -75,8 +75,10 @@ impl Demands {
     pub(crate) async fn add(&self, relay: &Relay) -> Result<Demand> {
         let group = self.group(relay).await?;
         let demand = Demand { _waiting: group.interest.show(), group: Arc::clone(&group) };
-        // Only a managed cache reserves space, and evicts what nobody needed after all.
-        if group.files.len() > 1 && relay.gateways.can_read_ahead() && relay.store.managed().await?.is_some()
+        // Otherwise nothing would evict what nobody needed after all.
+        if group.files.len() > 1
+            && relay.gateways.can_read_ahead()
+            && relay.store.policy().await?.reserves_space()
         {
             let rest = Arc::clone(&group).download_rest(Arc::clone(&relay.gateways), relay.wanted.clone());
             group.start(Task::DownloadRest, rest);

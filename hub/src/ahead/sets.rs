@@ -2,9 +2,9 @@
 
 use crate::layout::paths::split_last;
 use crate::layout::repo_id::{RepoId, RepoKind};
+use crate::layout::shards::set_of;
 use crate::layout::tree::{RepoFile, Tree};
 use crate::space::needs::SHARDS_MAX;
-use crate::space::shards::set_of;
 
 /// All shards of the set of this file, in the order of their numbers. A download reserves space for the same ones.
 /// Numbers alone are too weak a reason to download, so the names must count the shards, or there must be an index.

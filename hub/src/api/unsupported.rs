@@ -50,7 +50,7 @@ fn refuse_git(id: &RepoId, is_push: bool) -> Response<HubBody> {
     let name = &id.name;
     let kind = match id.kind {
         RepoKind::Model => String::new(),
-        other => format!(" --repo-type {}", other.plural().trim_end_matches('s')),
+        other => format!(" --repo-type {}", other.singular()),
     };
     let advice = if is_push {
         format!("To upload this directory:\n  hf upload {name} .{kind}")

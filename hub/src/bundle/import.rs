@@ -353,7 +353,8 @@ fn read_range(
             _ => Error::io(e).context(format!("read {name}")),
         })?;
         take(data)?;
-        (offset, size) = (offset + now, size - now);
+        offset += now;
+        size -= now;
     }
     Ok(())
 }

@@ -100,7 +100,8 @@ pub(super) fn plan<'a>(
                 part.push(PartEntry { name, size: now });
             }
             used += BLOCK + now.next_multiple_of(BLOCK);
-            (left, piece) = (left - now, piece + 1);
+            left -= now;
+            piece += 1;
             if left == 0 {
                 break;
             }

@@ -125,7 +125,8 @@ impl PartReader {
     pub(super) fn next(&mut self, max: u64) -> Result<&[u8]> {
         if self.at == self.buffer.len() {
             let ended = |_| Error::new(Kind::Corrupt, "the file is too short");
-            (self.buffer, self.at) = (self.full.recv().map_err(ended)?, 0);
+            self.buffer = self.full.recv().map_err(ended)?;
+            self.at = 0;
         }
         let start = self.at;
         self.at = (self.buffer.len() as u64).min(start as u64 + max) as usize;

@@ -138,7 +138,7 @@ impl HeldRepo {
         // Earlier releases have let imports add files.
         if entry.content.is_some()
             && self.tree(commit).await?.is_some_and(|list| list.file(path).is_none())
-            && self.store.managed().await?.is_some()
+            && !self.store.policy().await?.allows_unlisted_files()
         {
             return Ok(None);
         }

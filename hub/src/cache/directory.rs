@@ -13,8 +13,9 @@ pub(crate) mod verify;
 use super::history::{LoggedCommit, PruneRule, Pruned};
 use super::inspect::DefectiveFile;
 use super::io::CacheIo;
+use super::policy::CachePolicy;
 use super::remove::Departure;
-use super::repo::{Repo, managed_settings};
+use super::repo::Repo;
 use super::scan::{CachedFile, CachedRepo};
 use crate::layout::managed::ManagedSettings;
 use crate::layout::pins::{Pin, Pinned, Pins};
@@ -68,7 +69,11 @@ impl PlainCache {
 
     /// `None` if the cache is not managed.
     pub fn managed(&self) -> Result<Option<ManagedSettings>> {
-        wait(managed_settings(self.files.as_ref()))
+        Ok(self.policy()?.settings())
+    }
+
+    fn policy(&self) -> Result<CachePolicy> {
+        wait(CachePolicy::read(self.files.as_ref()))
     }
 
     /// All repositories, sorted by directory.

@@ -1,7 +1,7 @@
 //! Lists the commits of a repository by time, and removes old ones that nothing refers to.
 
-use super::remove::Departure;
-use super::repo::{Repo, managed_settings};
+use super::policy::CachePolicy;
+use super::repo::Repo;
 use super::scan::{CachedRepo, contents};
 use hfcache_base::Result;
 use hfcache_base::meta::Timestamp;
@@ -160,9 +160,8 @@ impl Repo {
             self.io.remove(&self.id.blob_path(etag)).await?;
         }
         if !pruned.commits.is_empty() || !uncommitted.is_empty() {
-            let is_managed = managed_settings(self.io.as_ref()).await?.is_some();
-            let how = if is_managed { Departure::InPlace } else { Departure::AtOnce };
-            self.remove(&lock, &pruned.commits, how).await?;
+            let policy = CachePolicy::read(self.io.as_ref()).await?;
+            self.remove(&lock, &pruned.commits, policy.removal()).await?;
         }
         Ok(pruned)
     }

@@ -1,7 +1,8 @@
 //! Finds out which content of a repository has to be hashed, and what is wrong without that. Moves damaged content away.
 
 use super::io::{Stat, random_suffix};
-use super::repo::{Repo, SnapshotEntry, managed_settings};
+use super::policy::CachePolicy;
+use super::repo::{Repo, SnapshotEntry};
 use crate::layout::paths::{BLOBS, DAMAGED, split_last};
 use crate::layout::repo_id::RepoId;
 use hfcache_base::Result;
@@ -194,7 +195,7 @@ impl Repo {
     /// their content.
     pub(crate) async fn take_away_unlisted(&self, commit: &str) -> Result<()> {
         let Some(list) = self.tree(commit).await? else { return Ok(()) };
-        let is_managed = managed_settings(self.io.as_ref()).await?.is_some();
+        let policy = CachePolicy::read(self.io.as_ref()).await?;
         for SnapshotEntry { path, etag, .. } in self.snapshot(commit).await? {
             let listed = list.file(&path).map(|file| file.etag());
             let name = self.id.file_path(commit, &path);
@@ -203,8 +204,7 @@ impl Repo {
                     self.io.symlink(&self.damaged_path(&path)?, &format!("../{BLOBS}/{etag}")).await?;
                     self.io.remove(&name).await?;
                 }
-                // In a shared directory, programs may store files beside a model.
-                None if listed.is_none() && is_managed => self.move_away(&name).await?,
+                None if listed.is_none() && !policy.allows_unlisted_files() => self.move_away(&name).await?,
                 _ => continue,
             }
             self.io.remove(&format!("{}/{path}", self.id.folder_path(commit))).await?;

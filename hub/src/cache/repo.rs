@@ -2,9 +2,8 @@
 
 use super::io::{CacheIo, Locked, Stat};
 use crate::layout::etag::is_etag;
-use crate::layout::managed::{ManagedSettings, is_sealed};
 use crate::layout::origin::Origin;
-use crate::layout::paths::{BLOBS, MANAGED, RECORD_MAX, REFS, RepoLock, SNAPSHOTS, TREES, split_last};
+use crate::layout::paths::{BLOBS, RECORD_MAX, REFS, RepoLock, SNAPSHOTS, TREES, split_last};
 use crate::layout::repo_id::{RepoId, is_commit, is_short_commit, split_path};
 use crate::layout::revision::{commit_of_entry, find_commit, is_ref, parse_ref, ref_names};
 use crate::layout::tree::Tree;
@@ -36,16 +35,6 @@ pub(crate) struct EntryContent {
     /// With all links resolved.
     pub(crate) resolved: PathBuf,
     pub(crate) stat: Stat,
-}
-
-/// `None` if the cache is not managed.
-pub(crate) async fn managed_settings(io: &dyn CacheIo) -> Result<Option<ManagedSettings>> {
-    let (Some(dir), Some(file)) = (io.stat("").await?, io.stat(MANAGED).await?) else { return Ok(None) };
-    if !is_sealed(dir.uid, dir.mode, file.uid) {
-        return Ok(None);
-    }
-    let damaged = |e| Error::new(Kind::Corrupt, format!("parse {MANAGED} in the cache")).with_source(e);
-    io.read(MANAGED, RECORD_MAX).await?.map(|json| serde_json::from_slice(&json).map_err(damaged)).transpose()
 }
 
 /// Fails unless this is safe as a path below a directory.

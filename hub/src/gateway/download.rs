@@ -74,7 +74,7 @@ pub(super) async fn download(
     report: &watch::Sender<Progress>,
 ) -> Result<(), Trouble> {
     let WantedFile { commit, path, .. } = &source.file;
-    let mut retries = if space.settings().await?.is_some() { FULL_RETRIES } else { 0 };
+    let mut retries = if space.policy().await?.reserves_space() { FULL_RETRIES } else { 0 };
     let mut furthest = 0;
     loop {
         let reserved = space.reserve_download(&source.repo, commit, path, source.is_background).await;
@@ -101,10 +101,8 @@ async fn store_file(
     let etag = source.file.etag();
     if repo.blob(etag).await?.is_none() {
         let _lock = repo.lock(RepoLock::Download(etag)).await?;
-        let _of_clients = match store.managed().await? {
-            Some(_) => None,
-            None => wait_for_client(&repo, etag).await?,
-        };
+        let _of_clients =
+            if store.policy().await?.users_write() { wait_for_client(&repo, etag).await? } else { None };
         // A list of files proves nothing, so content is only taken from where everybody may read it.
         if repo.blob(etag).await?.is_none() && !store.copy_twin(&store.as_user(None), &repo.id, etag).await? {
             let mut draft = store.resume(&repo.id, etag).await?;

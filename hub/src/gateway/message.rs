@@ -19,6 +19,8 @@ pub(crate) const CHECK_SINCE: u8 = 10;
 pub(crate) const DOWNLOADS_SINCE: u8 = 11;
 /// The same for [`Request::FetchAhead`].
 pub(crate) const AHEAD_SINCE: u8 = 11;
+/// The first cluster version in which gateways understand [`Question::Page`].
+const PAGE_SINCE: u8 = 11;
 
 /// For whom a call is made. This is its body, which older gateways ignore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -101,7 +103,7 @@ impl Question {
     pub(crate) const fn since(&self) -> u8 {
         match self {
             Self::Refs { .. } | Self::Organization(_) => PREVIEW_SINCE,
-            Self::Page { .. } => 11,
+            Self::Page { .. } => PAGE_SINCE,
         }
     }
 }

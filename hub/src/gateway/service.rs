@@ -217,7 +217,8 @@ impl Gateway {
         requester: Option<Requester>,
         file: WantedFile,
         seen: Option<u32>,
-        (offset, max): (u64, u32),
+        offset: u64,
+        max: u32,
     ) -> Result<Answer, Refusal> {
         let repo = file.check()?;
         let Requester { uid, is_background } = requester.unwrap_or_default();
@@ -349,7 +350,8 @@ impl Gateway {
         if let Err(Trouble::Damaged) = end {
             let mut damaged = self.damaged.lock();
             let (times, last) = damaged.entry(key.to_owned()).or_insert((0, Instant::now()));
-            (*times, *last) = (*times + 1, Instant::now());
+            *times += 1;
+            *last = Instant::now();
         }
     }
 }
@@ -396,13 +398,13 @@ impl Service for Gateway {
                 body.map(|body| Answer { body, ..answer(&Reply::Answered) })
             }
             Request::FetchWith { token, file, damages, offset, max } => {
-                self.fetch(with(Some(token)), requester, file, damages, (offset, max)).await
+                self.fetch(with(Some(token)), requester, file, damages, offset, max).await
             }
             Request::FetchAhead { token, file } => {
-                self.fetch(with(token).for_read_ahead(), requester, file, None, (0, 0)).await
+                self.fetch(with(token).for_read_ahead(), requester, file, None, 0, 0).await
             }
             Request::Fetch { file, damages, offset, max } => {
-                self.fetch(upstream, requester, file, damages, (offset, max)).await
+                self.fetch(upstream, requester, file, damages, offset, max).await
             }
         };
         Ok(answered.unwrap_or_else(|refusal| answer(&Reply::Refused(refusal.into()))))

@@ -1,6 +1,7 @@
 //! Tells the formats and quantisations of a model from the names of its files. Pure.
 
 use super::paths::split_last;
+use super::shards;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -57,7 +58,8 @@ impl WeightSet {
         let mut sets = BTreeMap::new();
         for (path, size, is_cached) in files {
             let Some(format) = format_name(path) else { continue };
-            let set = sets.entry(pattern(path)).or_insert_with_key(|pattern| Self {
+            let pattern = shards::pattern(path).unwrap_or_else(|| path.to_owned());
+            let set = sets.entry(pattern).or_insert_with_key(|pattern| Self {
                 pattern: pattern.clone(),
                 first: path.to_owned(),
                 format,
@@ -98,16 +100,6 @@ fn format_name(path: &str) -> Option<&'static str> {
         Format::Flax => "Flax",
         Format::Other => "other",
     })
-}
-
-fn pattern(path: &str) -> String {
-    let is_digit = |c: char| c.is_ascii_digit();
-    match path.rsplit_once("-of-") {
-        Some((before, after)) if before.ends_with(is_digit) && after.starts_with(is_digit) => {
-            format!("{}*-of-{after}", before.trim_end_matches(is_digit))
-        }
-        _ => path.to_owned(),
-    }
 }
 
 fn quantisation(path: &str) -> Option<String> {

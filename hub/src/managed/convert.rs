@@ -103,7 +103,8 @@ impl Conversion<'_> {
                 stream::iter(inspection.checks).map(|check| async { (self.hash(&check).await, check) });
             let mut checks = checks.buffer_unordered(HASHES_AT_ONCE);
             while let Some((hash, check)) = checks.next().await {
-                (found.files, found.bytes) = (found.files + 1, found.bytes + check.stat.size);
+                found.files += 1;
+                found.bytes += check.stat.size;
                 match if_found(hash) {
                     Ok(hash) if hash.as_ref().is_none_or(|hash| *hash == check.etag) => {}
                     Ok(_) => found.defective.extend(check.files(&Defect::Damaged)),

@@ -23,7 +23,8 @@ pub struct RestoreCheck {
 impl Keeper {
     /// `None` if the cache is not managed.
     pub async fn restore_check(&self) -> Result<Option<RestoreCheck>> {
-        Ok(self.settings().await?.map(|_| RestoreCheck { store: self.store.clone(), door: None }))
+        let policy = self.store.policy().await?;
+        Ok(policy.checks_restores().then(|| RestoreCheck { store: self.store.clone(), door: None }))
     }
 }
 

@@ -14,8 +14,8 @@ impl Keeper {
             return Err(Error::new(Kind::Invalid, format!("{commit:?} is no commit")));
         }
         self.require_visible(user, id).await?;
-        let maker = if self.settings().await?.is_some() { &User::SUPERUSER } else { user };
-        self.store.as_user(Some(maker)).make_folder(id, commit).await
+        let writer = self.store.policy().await?.writer(Some(user));
+        self.store.as_user(writer).make_folder(id, commit).await
     }
 
     /// Says which commits the pods of a machine use: of one repository, or of all.

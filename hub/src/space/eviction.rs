@@ -85,7 +85,7 @@ impl CacheSpace {
         }
         let turn = self.take_turn().await?;
         // Another node may have had its turn meanwhile.
-        let Some(settings) = self.store.managed().await? else { return Ok(true) };
+        let Some(settings) = self.store.policy().await?.settings() else { return Ok(true) };
         let mut ledger = self.ledger().await?;
         let wanted = excess(&settings, &ledger, 0);
         if wanted.most() == 0 {

@@ -8,6 +8,7 @@ use super::inventory::{ancestors, users_of};
 use crate::cache::cluster::HeldRepo;
 use crate::cache::cluster::entries::if_found;
 use crate::cache::io::CacheIo;
+use crate::cache::policy::CachePolicy;
 use crate::layout::managed::{LEASE_MIN, ManagedSettings};
 use crate::layout::paths::{BLOBS, EVICTION_LOCK, FOLDERS, MANAGED, SNAPSHOTS};
 use crate::layout::repo_id::{RepoId, is_commit};
@@ -83,14 +84,19 @@ fn repo_of(view: &dyn View, hub: InodeId, file: InodeId) -> Result<Option<InodeI
 impl CacheSpace {
     /// The settings as they were a moment ago; `None` if the cache is not managed.
     pub async fn settings(&self) -> Result<Option<ManagedSettings>> {
+        Ok(self.policy().await?.settings())
+    }
+
+    /// The policy as it was a moment ago.
+    pub(crate) async fn policy(&self) -> Result<CachePolicy> {
         let now = self.clock.now();
         let known = self.leases.lock().settings.clone();
         if let Some((_, settings)) = known.filter(|(read, _)| now.since(*read) < SETTINGS_AGE_MAX) {
-            return Ok(Some(settings));
+            return Ok(CachePolicy::Managed(settings));
         }
-        let settings = self.store.managed().await?;
-        self.leases.lock().settings = settings.clone().map(|settings| (now, settings));
-        Ok(settings)
+        let policy = self.store.policy().await?;
+        self.leases.lock().settings = policy.settings().map(|settings| (now, settings));
+        Ok(policy)
     }
 
     /// Keeps a commit that somebody asks for. Returns `false` if it was evicted just now: look it up again.

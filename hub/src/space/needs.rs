@@ -4,10 +4,10 @@ use super::CacheSpace;
 use super::eviction::excess;
 use super::ledger::{Ledger, Purpose};
 use super::reservations::{Need, SpaceReservation};
-use super::shards::{set_of, split_of};
 use crate::http::refusal::Refusal;
 use crate::layout::paths::{INBOXES, RESUMABLE, UNFINISHED};
 use crate::layout::repo_id::{RepoId, RepoKind};
+use crate::layout::shards::{set_of, split_of};
 use crate::layout::tree::{RepoFile, Tree};
 use crate::threads::run_on;
 use hfcache_base::seam::Moment;
@@ -81,7 +81,7 @@ impl CacheSpace {
         path: &str,
         is_background: bool,
     ) -> Result<SpaceReservation> {
-        if self.settings().await?.is_none() {
+        if !self.policy().await?.reserves_space() {
             return Ok(SpaceReservation::default());
         }
         let tree = self.store.repo(id).tree(commit).await?.unwrap_or_default();
@@ -159,7 +159,7 @@ impl CacheSpace {
         commit: &str,
         files: &[&RepoFile],
     ) -> Result<(), Refusal> {
-        if self.settings().await?.is_none() {
+        if !self.policy().await?.reserves_space() {
             return Ok(());
         }
         let need =

@@ -146,7 +146,8 @@ impl CacheSpace {
     async fn make_report(&self) -> Result<SpaceReport> {
         let unmanaged =
             "the cache is not managed; `hfcache du` and `hfcache ls --sort size` show what is in it";
-        let settings = self.store.managed().await?.ok_or_else(|| Error::new(Kind::Invalid, unmanaged))?;
+        let settings =
+            self.store.policy().await?.settings().ok_or_else(|| Error::new(Kind::Invalid, unmanaged))?;
         self.meta.recorded().await?;
         let ledger = self.ledger().await?;
         let inventory = self.inventory(&settings, &ledger).await?;

@@ -142,7 +142,7 @@ fn extra(need: &Need, claim: &Claim) -> u64 {
 impl CacheSpace {
     /// Fails with [`Kind::NoSpace`] if it cannot fit, and with [`Kind::Busy`] if it may fit later.
     pub(super) async fn reserve(self: &Arc<Self>, need: Need) -> Result<SpaceReservation> {
-        if need.bytes == 0 || !self.host.may_change() || self.settings().await?.is_none() {
+        if need.bytes == 0 || !self.host.may_change() || !self.policy().await?.reserves_space() {
             return Ok(SpaceReservation::default());
         }
         let me = Arc::clone(self);
@@ -377,7 +377,7 @@ impl CacheSpace {
         // What is larger than the cache need not wait for the evictions of others to be refused.
         let is_too_large = waiting > ledger.tightest().size;
         let turn = if is_too_large { None } else { Some(self.take_turn().await?) };
-        let settings = self.store.managed().await?.ok_or(Kind::Changed)?;
+        let settings = self.store.policy().await?.settings().ok_or(Kind::Changed)?;
         let (mut ledger, waiting) = self.ledger_with(booking, need).await?;
         let wanted = ledger.shortage(0);
         if wanted.most() == 0 {
@@ -410,7 +410,7 @@ impl CacheSpace {
     /// Lets an update of a branch pass if it displaces nothing, or if the budget for that has room.
     async fn charge_update(&self, booking: &Booking, need: &Need) -> Result<()> {
         let _turn = self.take_turn().await?;
-        let settings = self.store.managed().await?.ok_or(Kind::Changed)?;
+        let settings = self.store.policy().await?.settings().ok_or(Kind::Changed)?;
         let (mut ledger, waiting) = self.ledger_with(booking, need).await?;
         if excess(&settings, &ledger, waiting).most() == 0 {
             return Ok(());

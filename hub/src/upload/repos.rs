@@ -176,11 +176,10 @@ impl Push<'_> {
     /// The pins of pods hold against everybody, and in a managed cache the others against everybody else.
     pub(super) async fn require_unpinned(&self, repo: &HeldRepo) -> Result<(), Refusal> {
         let pins = repo.pins().await?;
-        match self.managed {
-            Some(_) => {
-                rights::require_unpinned(self.accounts, self.user, &repo.id, pins.iter().collect()).await?
-            }
-            None => require_no_pods(&repo.id, pins.iter())?,
+        if self.policy.enforces_user_pins() {
+            rights::require_unpinned(self.accounts, self.user, &repo.id, pins.iter().collect()).await?;
+        } else {
+            require_no_pods(&repo.id, pins.iter())?;
         }
         Ok(())
     }
@@ -196,7 +195,7 @@ impl Push<'_> {
         for commit in &commits {
             is_upload &= removed.tree(commit).await?.is_some_and(|tree| tree.is_local());
         }
-        if self.managed.is_none() && (is_upload || !removed.is_restricted().await?) {
+        if self.policy.removal() == Departure::AtOnce && (is_upload || !removed.is_restricted().await?) {
             self.store.remove_repo(&repo.id).await?;
         } else {
             removed.remove(&lock, &commits, Departure::InPlace).await?;

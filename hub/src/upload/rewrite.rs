@@ -91,7 +91,7 @@ impl Push<'_> {
             return Ok(json!({}));
         }
         let changed = self.store.repo(&repo.id);
-        let how = if self.managed.is_some() { Departure::InPlace } else { Departure::AtOnce };
+        let how = self.policy.removal();
         // Also if the client goes away, so that no commit is left in part.
         let rewritten =
             tokio::spawn(async move { rewrite(&changed, &lock, &affected, &deletions, how).await });

@@ -97,7 +97,7 @@ impl Push<'_> {
     async fn own_gate(&self, repo: &HeldRepo) -> Result<Option<RepoGate>, Refusal> {
         let Some(gate) = self.store.gate(repo.dir()).await? else { return Ok(None) };
         let user = self.user.ok_or_else(unidentified)?;
-        if self.managed.is_none() && !gate.owners.contains(&user.uid) && !user.gids.contains(&gate.group) {
+        if self.policy.users_write() && !gate.owners.contains(&user.uid) && !user.gids.contains(&gate.group) {
             return Err(forbidden(format!("only the owners of {} decide who may read it", repo.id)));
         }
         Ok(Some(gate))

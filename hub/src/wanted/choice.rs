@@ -3,9 +3,9 @@
 use super::record::Wanted;
 use crate::layout::paths::split_last;
 use crate::layout::repo_id::RepoKind;
+use crate::layout::shards::set_of;
 use crate::layout::tree::{RepoFile, Tree};
 use crate::layout::weights::Format;
-use crate::space::shards::set_of;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Of a larger dataset, a request for one file does not bring all.

@@ -64,7 +64,8 @@ pub(crate) fn parse(shard: &[u8]) -> Option<Vec<ShardFile>> {
         let mut sha256 = None;
         if flags & HAS_SHA256 != 0 {
             let (found, others) = following.split_first()?;
-            (sha256, following) = (Some(text(&entry(found).hash)), others);
+            sha256 = Some(text(&entry(found).hash));
+            following = others;
         }
         files.push(ShardFile { parts: joined(parts.iter().map(part)), sha256 });
         rest = following;

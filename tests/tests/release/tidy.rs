@@ -19,6 +19,11 @@ const EXCEPTION: &str = "tidy-allow:";
 const OURS: &str = "hfcache";
 /// Crates without import cycles between their files. Only add to this list.
 const ACYCLIC: [&str; 8] = ["base", "files", "fuse", "hub", "net", "node", "raft", "storage"];
+/// Crates whose folders import each other in circles. Only remove from this list.
+const FOLDER_CYCLES: [&str; 4] = ["files", "net", "raft", "storage"];
+/// The modules of `hub`, from the top. Each imports only those after it.
+const HUB_LAYERS: &str = "fuzz server api upload bundle ahead managed gateway wanted space http cache xet \
+                          accounts layout budget slots threads units";
 /// Names that public types of several crates share, and why.
 const SHARED_NAMES: [(&str, &str); 6] = [
     (
@@ -282,6 +287,61 @@ fn there_are_no_import_cycles() {
         }
     }
     fail_with(wrong);
+}
+
+/// The folder or file in `src` that a module belongs to.
+fn folder(module: &str) -> &str {
+    module.split("::").next().unwrap_or_default()
+}
+
+/// Sets of folders that import each other, even if no two of their files do.
+fn folder_cycles<'a>(imports: &Imports<'a>) -> BTreeSet<BTreeSet<&'a str>> {
+    let mut folders = Imports::new();
+    for (from, to) in imports.iter().filter(|(from, _)| !from.is_empty()) {
+        folders.entry(folder(from)).or_default().extend(to.iter().map(|to| folder(to)));
+    }
+    cycles(&folders)
+}
+
+/// Imports from a higher layer or through the root of the crate, and modules without a layer.
+fn upward_imports(imports: &Imports<'_>, layers: &str) -> Vec<String> {
+    let depth = |module: &str| layers.split(' ').position(|layer| layer == folder(module));
+    let mut wrong = Vec::new();
+    for (from, to) in imports.iter().filter(|(from, _)| !from.is_empty()) {
+        if depth(from).is_none() {
+            wrong.push(format!("{from} is in no layer"));
+        }
+        let above = to.iter().filter(|to| depth(to) < depth(from));
+        wrong.extend(above.map(|to| format!("{from} imports from crate::{to}, which is above it")));
+    }
+    wrong
+}
+
+#[test]
+fn folders_do_not_import_each_other() {
+    let mut wrong = Vec::new();
+    for name in ACYCLIC.into_iter().filter(|name| !FOLDER_CYCLES.contains(name)) {
+        for cycle in folder_cycles(&imports(&modules(name))) {
+            wrong.push(format!("{name}: these folders import each other: {cycle:?}"));
+        }
+    }
+    fail_with(wrong);
+}
+
+#[test]
+fn the_folders_of_hub_import_downwards() {
+    fail_with(upward_imports(&imports(&modules("hub")), HUB_LAYERS));
+}
+
+#[test]
+fn wrong_imports_between_folders_would_be_found() {
+    let mut imports = Imports::from([("a::x", ["a::y", "b::x"].into()), ("b::x", [].into())]);
+    assert!(folder_cycles(&imports).is_empty() && upward_imports(&imports, "a b").is_empty());
+    assert_eq!(upward_imports(&imports, "b"), ["a::x is in no layer"]);
+    imports.insert("b::y", ["a::y", ""].into());
+    assert!(forbidden_cycles(&imports).is_empty());
+    assert_eq!(folder_cycles(&imports).len(), 1);
+    assert_eq!(upward_imports(&imports, "a b").len(), 2);
 }
 
 #[test]

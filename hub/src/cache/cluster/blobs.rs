@@ -47,7 +47,7 @@ impl Store {
 
     /// Takes a blob from another repository that `reader` may read. Returns whether there was one.
     pub(crate) async fn copy_twin(&self, reader: &Self, repo: &RepoId, etag: &str) -> Result<bool> {
-        if self.managed().await?.is_none() {
+        if !self.policy().await?.deduplicates() {
             return Ok(false);
         }
         for (_, dir) in reader.repos(None).await? {

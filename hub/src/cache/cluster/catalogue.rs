@@ -110,7 +110,7 @@ async fn summarize(held: &HeldRepo, commit: Option<&str>) -> Result<CatalogueSum
         formats = WeightSet::cached_formats(&weights(tree.as_deref(), &files));
     }
     let mut used = held.blob_attrs().await?.values().map(|blob| blob.atime).max();
-    if held.store.managed().await?.is_some() {
+    if held.store.policy().await?.records_use() {
         for commit in held.commits().await? {
             used = used.max(held.last_use(&commit).await?);
         }

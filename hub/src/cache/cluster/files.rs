@@ -5,8 +5,8 @@ use super::entries::if_found;
 use super::store::{AT_ONCE, FILE_MODE, Store};
 use crate::budget::current_user;
 use crate::cache::io::{CacheIo, Locked, Stat};
-use crate::cache::repo::{Repo, managed_settings};
-use crate::layout::managed::ManagedSettings;
+use crate::cache::policy::CachePolicy;
+use crate::cache::repo::Repo;
 use crate::layout::paths::{LINKS_MAX, SHARED_BLOBS, TREE_MAX, follow, split_last};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::{Tree, parse_tree};
@@ -38,9 +38,8 @@ impl Store {
         Repo { id: id.clone(), io: Arc::new(self.clone()) }
     }
 
-    /// `None` if the cache is not managed.
-    pub(crate) async fn managed(&self) -> Result<Option<ManagedSettings>> {
-        managed_settings(&self.as_root()).await
+    pub(crate) async fn policy(&self) -> Result<CachePolicy> {
+        CachePolicy::read(&self.as_root()).await
     }
 
     /// For a commit that was used elsewhere before: lets the access times of its files say when.

@@ -68,7 +68,7 @@ impl Store {
             self.remove_gate(dir).await?;
         }
         let dir = &self.files.attr(dir.ino).await?.attr;
-        let is_sealed = self.managed().await?.is_some();
+        let is_sealed = !self.policy().await?.users_write();
         // Nobody has more access than the record says: they lose it before, and get it afterwards.
         let listed = self.listed_users(dir).await?;
         for uid in listed.iter().filter(|uid| !gate.admits(**uid)) {

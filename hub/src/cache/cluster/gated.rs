@@ -74,7 +74,7 @@ impl Store {
         if uid == User::SUPERUSER.uid || self.acl(top, ACCESS).await?.permissions(Tag::User(uid)).is_some() {
             return Ok(());
         }
-        let is_sealed = self.managed().await?.is_some();
+        let is_sealed = !self.policy().await?.users_write();
         let open = |inode: Attr, lists: &'static [&'static [u8]]| async move {
             for name in lists.iter().filter(|name| **name == ACCESS || inode.kind == FileKind::Directory) {
                 self.change_acl(&inode, name, uid, Some(ALL), is_sealed).await?;

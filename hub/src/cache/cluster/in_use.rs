@@ -16,7 +16,7 @@ impl Store {
     /// Empty unless the cache is managed.
     pub(crate) async fn commits_in_use(&self, id: &RepoId, now: Timestamp) -> Result<BTreeSet<String>> {
         let mut in_use = BTreeSet::new();
-        let Some(settings) = self.managed().await? else { return Ok(in_use) };
+        let Some(settings) = self.policy().await?.settings() else { return Ok(in_use) };
         let lease = i64::try_from(settings.lease().as_nanos()).unwrap_or(i64::MAX);
         let repo = self.repo(id);
         for commit in repo.commits().await? {

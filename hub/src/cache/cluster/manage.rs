@@ -33,8 +33,9 @@ impl Store {
             // It gets an old name back.
             self.remove(&new).await?;
         }
-        let names = ((hub.ino, old.as_bytes()), (hub.ino, new.as_bytes()));
-        self.files.rename(self.caller(), names.0, names.1, RenameMode::NoReplace).await?;
+        let source = (hub.ino, old.as_bytes());
+        let target = (hub.ino, new.as_bytes());
+        self.files.rename(self.caller(), source, target, RenameMode::NoReplace).await?;
         self.symlink(&old, &new).await?;
         self.make_dir(&to.locks_path()).await
     }
@@ -65,7 +66,7 @@ impl Store {
             let set = SetAttr { mode: Some(mode), gid, ..SetAttr::default() };
             self.files.set_attr(attr.ino, set).map_ok(drop)
         };
-        if self.managed().await?.is_none() {
+        if self.policy().await?.users_write() {
             self.files.set_share(dir.ino, Some(share)).await?;
             return self
                 .change_below(dir, |attr| set(&attr, share.mode(attr.kind, attr.mode), share.group))

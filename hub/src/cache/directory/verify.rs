@@ -69,7 +69,11 @@ impl Shards {
 }
 
 /// Content to hash, where it is, and what it means if it has another hash.
-type Planned = (Check, PathBuf, Defect);
+struct Planned {
+    check: Check,
+    path: PathBuf,
+    if_other: Defect,
+}
 
 /// What has to be read, and what is known without reading.
 #[derive(Default)]
@@ -111,7 +115,7 @@ impl Verification {
         }
         let doubt = |commit: &Option<String>| doubts.get(commit.as_ref()?).cloned();
         let mut found = wait(repo.repo.inspect(only))?;
-        if repo.cache.managed()?.is_some() {
+        if !repo.cache.policy()?.allows_unlisted_files() {
             found.defective.append(&mut found.extra);
         }
         for file in
@@ -122,7 +126,7 @@ impl Verification {
         for check in found.checks {
             let path = repo.cache.path().join(&check.place);
             let if_other = doubt(&check.listed_in);
-            self.checks.push((check, path, if_other.unwrap_or(Defect::Damaged)));
+            self.checks.push(Planned { check, path, if_other: if_other.unwrap_or(Defect::Damaged) });
         }
         self.defective.extend(found.defective);
         self.unknown += found.unknown;
@@ -131,16 +135,17 @@ impl Verification {
 
     /// How much there is to read.
     pub fn bytes(&self) -> u64 {
-        self.checks.iter().map(|(check, ..)| check.stat.size).sum()
+        self.checks.iter().map(|planned| planned.check.stat.size).sum()
     }
 
     /// Reads everything, several files at a time. `progress` gets the number of bytes of each piece.
     pub fn run(mut self, progress: &(dyn Fn(u64) + Sync)) -> Verified {
-        let hashes =
-            each(&self.checks, |(check, path, _)| hash(&open(path)?, Naming::of(&check.etag), progress));
+        let hashes = each(&self.checks, |Planned { check, path, .. }| {
+            hash(&open(path)?, Naming::of(&check.etag), progress)
+        });
         let mut verified =
             Verified { unknown: self.unknown, defective: self.defective, ..Verified::default() };
-        for ((check, path, if_other), found) in self.checks.into_iter().zip(hashes) {
+        for (Planned { check, path, if_other }, found) in self.checks.into_iter().zip(hashes) {
             let found = match found {
                 Ok(etag) if etag == check.etag => Ok(etag),
                 other => self.shards.confirm(&path, Naming::of(&check.etag), other),

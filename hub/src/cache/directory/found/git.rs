@@ -78,7 +78,8 @@ pub(super) fn read(repo: &mut FoundRepo) -> Result<()> {
         if POINTER_SIZES.contains(&file.size)
             && let Some((sha256, size)) = parse_lfs_pointer(&git(&dir, &["cat-file", "blob", &file.oid])?)
         {
-            (file.sha256, file.size) = (Some(sha256), size);
+            file.sha256 = Some(sha256);
+            file.size = size;
         }
         found.files.push((file.path.clone(), content(&dir, &file)));
         files.push(file);

@@ -3,17 +3,25 @@
 use crate::layout::paths::split_last;
 use crate::layout::tree::{RepoFile, Tree};
 
+/// Between the number of a shard and their count.
+const OF: &str = "-of-";
 /// Numbers after these words tell alternatives apart, of which a job needs one.
 const ALTERNATIVES: [&str; 10] =
     ["checkpoint", "ckpt", "epoch", "fold", "iter", "layer", "run", "seed", "step", "version"];
 
-/// What is before and after the number of a shard, and that number.
+/// What is before and after the number that ends at this position, and that number.
+fn split_at_number(path: &str, end: usize) -> Option<((&str, &str), usize)> {
+    let (stem, after) = path.split_at(end);
+    let before = stem.trim_end_matches(|c: char| c.is_ascii_digit());
+    Some(((before, after), stem[before.len()..].parse().ok()?))
+}
+
+/// The same for the number of a shard.
 fn split(path: &str) -> Option<((&str, &str), usize)> {
     let name = split_last(path).1;
-    let counted = name.rfind("-of-");
-    let (stem, after) = path.split_at(path.len() - name.len() + counted.or_else(|| name.rfind('.'))?);
-    let before = stem.trim_end_matches(|c: char| c.is_ascii_digit());
-    let number = stem[before.len()..].parse().ok()?;
+    let counted = name.rfind(OF);
+    let end = path.len() - name.len() + counted.or_else(|| name.rfind('.'))?;
+    let ((before, after), number) = split_at_number(path, end)?;
     if counted.is_none() {
         let word = before.strip_suffix(['-', '_', '.'])?.to_ascii_lowercase();
         // As in `Q4_0` or `v1.1`.
@@ -23,6 +31,13 @@ fn split(path: &str) -> Option<((&str, &str), usize)> {
         }
     }
     Some(((before, after), number))
+}
+
+/// A path such as `model-1-of-2.bin`, with `*` for the number of the shard.
+pub(super) fn pattern(path: &str) -> Option<String> {
+    let ((before, after), _) = split_at_number(path, path.rfind(OF)?)?;
+    let has_count = after[OF.len()..].starts_with(|c: char| c.is_ascii_digit());
+    has_count.then(|| format!("{before}*{after}"))
 }
 
 /// All shards of the set that this file belongs to. Their numbers begin at 0 or 1 and have no gaps.
@@ -42,7 +57,7 @@ pub(crate) fn set_of<'a>(tree: &'a Tree, path: &str) -> Option<Vec<&'a RepoFile>
 
 /// What the files of one split of a dataset have in common: their path up to the first digit of the name, and their
 /// extension.
-pub(super) fn split_of(path: &str) -> Option<(&str, &str)> {
+pub(crate) fn split_of(path: &str) -> Option<(&str, &str)> {
     let name = split_last(path).1;
     let (stem, extension) = name.rsplit_once('.')?;
     let number = stem.find(|c: char| c.is_ascii_digit())?;
