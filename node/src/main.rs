@@ -1,6 +1,5 @@
 //! The `hfcache` binary. Everything else is in the library.
 
-use clap::Parser;
 use hfcache_node::cli::Cli;
 use std::process::ExitCode;
 
@@ -9,5 +8,5 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     hfcache_node::version::set_commit(option_env!("HFCACHE_COMMIT").or(hfcache_commit::commit!()));
-    Cli::parse().run()
+    Cli::from_args().run()
 }

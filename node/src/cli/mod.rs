@@ -6,6 +6,7 @@ pub mod client;
 pub mod demo;
 pub mod diagnose;
 pub mod env;
+mod help;
 pub mod kubernetes;
 pub mod manual;
 pub mod node;
@@ -20,7 +21,7 @@ use crate::mount::guard;
 use cache::{
     alias, downloads, evict, folder, history, import, ls, managed, pin, pull, rm, verify, wanted, warm,
 };
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use diagnose::{doctor, fsck, scrub, status, top, why};
 use node::{
     allow, config, disk, drain, hold, init, join, leave, maintenance, recover, remove, rotate_key, run, token,
@@ -37,7 +38,8 @@ use std::process::ExitCode;
                   erasure-coded across the nodes' disks and survives the loss of a node.",
     arg_required_else_help = true,
     max_term_width = 110,
-    after_help = "Exit status: 0 success, 1 failure, 2 wrong usage, 3 the node on this machine cannot be reached.\n\n\
+    after_help = "`hfcache help COMMAND` explains a command.\n\n\
+        Exit status: 0 success, 1 failure, 2 wrong usage, 3 the node on this machine cannot be reached.\n\n\
         EXAMPLES:\n  \
         hfcache demo                              try a three-node cluster on this machine\n  \
         hfcache node init --managed --data DIR --mount /hf\n  \
@@ -65,7 +67,7 @@ enum Command {
     Downloads(downloads::DownloadsCommand),
     /// Print the path of a folder with one commit as plain files
     Folder(folder::FolderCommand),
-    /// Copy repositories or directories to the disks of nodes before a job starts there
+    /// Copy repositories or directories to nodes before a job starts
     Warm(warm::WarmCommand),
     /// List what users asked for and the cluster does not have
     Wanted(wanted::WantedCommand),
@@ -89,7 +91,7 @@ enum Command {
     Space(space::report::SpaceCommand),
     /// Free space by removing the least recently used revisions
     Evict(evict::EvictCommand),
-    /// Let the cluster own the cache, so that nobody changes a model by accident
+    /// Let the cluster own the cache, so no model changes by accident
     #[command(subcommand)]
     Managed(managed::ManagedCommand),
     /// Share directories between users
@@ -186,6 +188,13 @@ enum NodeCommand {
 const UNREACHABLE: u8 = 3;
 
 impl Cli {
+    /// Parses the arguments of this process. Exits if they are wrong, or ask for help.
+    pub fn from_args() -> Self {
+        let mut program = help::with_groups(Self::command());
+        let mut matches = program.get_matches_mut();
+        Self::from_arg_matches_mut(&mut matches).unwrap_or_else(|e| e.format(&mut program).exit())
+    }
+
     /// Runs the command and returns its exit status.
     pub fn run(self) -> ExitCode {
         let result = match self.command {

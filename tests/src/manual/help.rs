@@ -19,8 +19,9 @@ pub fn all() -> BTreeMap<String, String> {
 
 /// The commands that a help lists.
 pub fn subcommands(help: &str) -> impl Iterator<Item = &str> {
-    let listed = help.split_once("\nCommands:\n").map_or("", |(_, rest)| rest);
-    let lines = listed.lines().take_while(|line| !line.is_empty());
+    // They are between the usage and the arguments or options, under one heading or several.
+    let sections = help.split("\n\n").skip_while(|section| !section.starts_with("Usage:")).skip(1);
+    let lines = sections.flat_map(str::lines).take_while(|line| !["Arguments:", "Options:"].contains(line));
     // Continued lines are indented further.
     let names = lines.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     names.filter(|name| !name.is_empty() && *name != "help")
