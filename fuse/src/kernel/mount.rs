@@ -3,7 +3,6 @@
 use super::abi::cap;
 use super::device::Device;
 use super::features::Features;
-use super::init::Agreed;
 use super::mount_point::{TYPE, abort, detach, is_mounted, prepare};
 use super::notify::Notifier;
 use super::session::Session;
@@ -132,7 +131,7 @@ impl Mount {
             repeat_requests(first)?;
             kept.clone()
         };
-        let mount = Self::serve(&point, orphan.terms, (kept, queues), requests, options, fs)?;
+        let mount = Self::serve(&point, orphan.terms, kept, queues, requests, options, fs)?;
         mount.relay_through(orphan.relay);
         Ok(mount)
     }
@@ -165,18 +164,19 @@ impl Mount {
         let flags = agreed.flags;
         let by_helper = needs_helper();
         let terms = Terms { minor, flags, device: number, by_helper, has_anchor };
-        Self::serve(point, terms, (kept, queues), Vec::new(), options, fs)
+        Self::serve(point, terms, kept, queues, Vec::new(), options, fs)
     }
 
     fn serve(
         point: &Path,
         terms: Terms,
-        (kept, queues): (Vec<Arc<Device>>, Vec<Arc<Device>>),
+        kept: Vec<Arc<Device>>,
+        queues: Vec<Arc<Device>>,
         unanswered: Vec<Unanswered>,
         options: &MountOptions,
         fs: Arc<dyn FileSystem>,
     ) -> Result<Self> {
-        let agreed = Agreed { kernel_minor: terms.minor, flags: terms.flags };
+        let agreed = terms.agreed();
         let first = queues.first().map(Arc::clone).ok_or_else(|| Error::from(Kind::NoDevice))?;
         let threads = options.threads();
         let notifier = Arc::new(Notifier::new(first, agreed));

@@ -6,6 +6,7 @@
 
 use super::abi::{cap, notice};
 use super::device::Device;
+use super::init::Agreed;
 use super::mount_point::{is_mounted, resolve};
 use bytes::Bytes;
 use hfcache_base::{Error, Kind, Result};
@@ -34,6 +35,10 @@ impl Terms {
     /// Whether another process can continue.
     pub const fn can_be_taken_over(&self) -> bool {
         self.has_anchor || self.flags & cap::HAS_RESEND != 0
+    }
+
+    pub(super) const fn agreed(&self) -> Agreed {
+        Agreed { kernel_minor: self.minor, flags: self.flags }
     }
 
     pub fn device(&self) -> &str {

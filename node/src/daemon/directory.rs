@@ -1,5 +1,6 @@
 //! Tells the network which light members there are.
 
+use crate::running::metadata::Metadata;
 use async_trait::async_trait;
 use hfcache_base::limits::CONNECT_DEADLINE;
 use hfcache_base::seam::{Clock, Meta, Moment, View};
@@ -29,8 +30,9 @@ fn find(view: &dyn View, whom: Whom) -> Result<Option<Member>> {
 }
 
 impl LightMembers {
-    pub fn new(meta: &Arc<dyn Meta>, clock: Arc<dyn Clock>, is_light: bool) -> Arc<Self> {
-        Arc::new(Self { meta: Arc::downgrade(meta), clock, told: is_light.then(Mutex::default) })
+    pub fn new(metadata: &Metadata, clock: Arc<dyn Clock>) -> Arc<Self> {
+        let told = metadata.is_light().then(Mutex::default);
+        Arc::new(Self { meta: Arc::downgrade(&metadata.meta()), clock, told })
     }
 }
 

@@ -1,16 +1,17 @@
-//! The metadata of a node, which is a replica or a light member, and how it waits for its cluster.
+//! Opens the metadata of a node, and waits for its cluster.
 
 use super::systemd;
 use crate::data::DataDir;
 use crate::data::config::Config;
 use crate::data::members::FirstMembers;
 use crate::health::quorum;
+use crate::running::metadata::Metadata;
 use anyhow::{Context, Result, bail};
 use hfcache_base::seam::{Clock, Health, Meta, Net, Rng};
 use hfcache_base::{Epoch, Kind, Notes};
 use hfcache_raft::consensus::{Consensus, OpenOptions};
 use hfcache_raft::light::{Light, LightOptions};
-use hfcache_raft::member::{OpenedSession, Participant};
+use hfcache_raft::member::OpenedSession;
 use hfcache_storage::RealDisk;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,17 +22,13 @@ const QUORUM_PATIENCE: Duration = Duration::from_secs(5);
 /// How often to check whether there is news to report while waiting for the cluster.
 const TELL_EVERY: Duration = Duration::from_secs(2);
 
-#[derive(Clone)]
-pub enum Metadata {
-    Replica(Arc<Consensus>),
-    Light(Arc<Light>),
-}
-
 impl Metadata {
     pub async fn open(
         data: &DataDir,
         config: &Config,
-        (net, clock, rng): (Arc<dyn Net>, Arc<dyn Clock>, Arc<dyn Rng>),
+        net: Arc<dyn Net>,
+        clock: Arc<dyn Clock>,
+        rng: Arc<dyn Rng>,
         notes: Arc<Notes>,
     ) -> Result<Self> {
         if config.light {
@@ -58,32 +55,6 @@ impl Metadata {
         })?;
         data.note_ran()?;
         Ok(Self::Replica(consensus))
-    }
-
-    pub fn meta(&self) -> Arc<dyn Meta> {
-        match self {
-            Self::Replica(consensus) => consensus.clone(),
-            Self::Light(light) => light.clone(),
-        }
-    }
-
-    pub fn member(&self) -> &Participant {
-        match self {
-            Self::Replica(consensus) => &consensus.member,
-            Self::Light(light) => &light.member,
-        }
-    }
-
-    pub const fn replica(&self) -> Option<&Arc<Consensus>> {
-        match self {
-            Self::Replica(consensus) => Some(consensus),
-            Self::Light(_) => None,
-        }
-    }
-
-    /// See [`Consensus::old_copy`].
-    pub fn old_copy(&self) -> Option<String> {
-        self.replica()?.old_copy()
     }
 
     /// Lets the members from the time of joining call until the map is as new. Returns their epoch.
@@ -143,8 +114,8 @@ impl Metadata {
             let raft = meta.status();
             let missing = match self.old_copy() {
                 Some(waiting) => waiting,
-                None if is_removed_light_member(data, net) => return anyhow::anyhow!(quorum::REMOVED),
-                None if net.me().is_light() => quorum::no_home(&raft, &FirstMembers::addresses(data)),
+                None if self.is_removed_light_member(data, net) => return anyhow::anyhow!(quorum::REMOVED),
+                None if self.is_light() => quorum::no_home(&raft, &FirstMembers::addresses(data)),
                 None if raft.voters.is_empty() => quorum::unheard(&FirstMembers::addresses(data)),
                 None => quorum::missing(&raft, &meta.map(), |node| net.health(node)),
             };
@@ -156,20 +127,12 @@ impl Metadata {
         }
     }
 
-    pub async fn shutdown(&self, keeps_session: bool) -> hfcache_base::Result<()> {
-        match self {
-            Self::Replica(consensus) => return consensus.shutdown(keeps_session).await,
-            Self::Light(light) => light.shutdown(keeps_session).await,
+    /// Whether this is a light member that most replicas refuse.
+    pub fn is_removed_light_member(&self, data: &DataDir, net: &dyn Net) -> bool {
+        if !self.is_light() {
+            return false;
         }
-        Ok(())
+        let homes = FirstMembers::load(data).unwrap_or_default().members;
+        homes.iter().filter(|home| net.health(home.id) == Health::Refuses).count() * 2 > homes.len()
     }
-}
-
-/// Whether this is a light member that most replicas refuse.
-pub fn is_removed_light_member(data: &DataDir, net: &dyn Net) -> bool {
-    if !net.me().is_light() {
-        return false;
-    }
-    let homes = FirstMembers::load(data).unwrap_or_default().members;
-    homes.iter().filter(|home| net.health(home.id) == Health::Refuses).count() * 2 > homes.len()
 }

@@ -1,7 +1,6 @@
 //! Tells systemd how the node is, for `systemctl status`. Only uses what this node knows: asking all others, as
 //! `hfcache status` does, would be too much for a line that is updated all the time.
 
-use super::metadata::Metadata;
 use super::systemd;
 use crate::data::members::FirstMembers;
 use crate::health::{self, quorum};
@@ -27,19 +26,19 @@ pub fn reaches_majority(meta: &dyn Meta, net: &dyn Net, me: NodeId) -> bool {
 
 /// Tells other nodes the status of this one, except while it runs from an old copy of its metadata. Then neither `status` nor
 /// `recover` may count it as a voter that is up.
-pub struct UnlessOldCopy(pub Metadata, pub Arc<RunningNode>);
+pub struct UnlessOldCopy(pub Arc<RunningNode>);
 
 #[async_trait]
 impl Service for UnlessOldCopy {
     async fn serve(&self, from: NodeId, head: Bytes, body: Bytes) -> Result<Answer> {
-        match self.0.old_copy() {
+        match self.0.metadata.old_copy() {
             Some(waiting) => Err(Error::new(Kind::Unavailable, waiting)),
             None if serde_json::from_slice(&head).is_ok_and(|request: StatusRequest| request.status) => {
-                let status = serde_json::to_vec(&health::collect(&self.1).await?);
+                let status = serde_json::to_vec(&health::collect(&self.0).await?);
                 let head = status.map_err(|e| Error::new(Kind::Internal, "encode reply").with_source(e))?;
                 Ok(Answer { head: head.into(), body })
             }
-            None => self.1.serve(from, head, body).await,
+            None => self.0.serve(from, head, body).await,
         }
     }
 }
@@ -61,7 +60,7 @@ fn describe(node: &RunningNode) -> String {
     let me = node.net.me();
     let map = node.meta.map();
     let raft = node.meta.status();
-    if me.is_light() {
+    if node.metadata.is_light() {
         return if raft.leased {
             format!("healthy: light member, mounted at {}", node.config.mount.point.display())
         } else {

@@ -1,6 +1,5 @@
 //! Decides what a node serves without a majority, and for how long.
 
-use super::metadata::Metadata;
 use crate::mount::paths::look_up;
 use crate::running::RunningNode;
 use crate::units::later;
@@ -29,12 +28,7 @@ pub fn is_sealed(node: &RunningNode, root: InodeId) -> IsSealed {
 }
 
 /// Returns the directory to mount when it is time to do so without a majority, and there is something to serve.
-pub async fn is_time_to_mount(
-    node: &RunningNode,
-    metadata: &Metadata,
-    notes: &Notes,
-    has_mount: bool,
-) -> InodeId {
+pub async fn is_time_to_mount(node: &RunningNode, notes: &Notes, has_mount: bool) -> InodeId {
     node.clock.sleep(if has_mount { PATIENCE_WITH_MOUNT } else { PATIENCE }).await;
     let root_to_serve = |view: &dyn View| {
         let root = look_up(view, &node.paths.subdir)?.ino;
@@ -46,7 +40,7 @@ pub async fn is_time_to_mount(
     // A light member needs a replica for this, which may boot later.
     loop {
         match node.meta.read_known(&root_to_serve).await {
-            Ok(Some(root)) if metadata.old_copy().is_none() => return root,
+            Ok(Some(root)) if node.metadata.old_copy().is_none() => return root,
             _ => node.clock.sleep(RETRY_INTERVAL).await,
         }
     }

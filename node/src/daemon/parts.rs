@@ -1,24 +1,22 @@
 //! The parts of a node, in the order in which they start.
 
+mod mount;
+mod watch;
+
 use super::directory::LightMembers;
-use super::metadata::{Metadata, is_removed_light_member};
-use super::notify::{self, UnlessOldCopy, reaches_majority};
-use super::web::Web;
-use super::{first_start, outage, systemd};
-use crate::accounts::Accounts;
+use super::notify::{self, UnlessOldCopy};
+use super::{first_start, outage};
 use crate::admin::{Requester, server, users};
 use crate::backups::Backups;
-use crate::data::config::{Atime, Config, SmallFiles};
-use crate::data::members::FirstMembers;
-use crate::data::{DataDir, json_file, registry, shard_dirs, superseded};
+use crate::data::config::{Config, SmallFiles};
+use crate::data::{DataDir, json_file, registry, shard_dirs};
 use crate::handlers::Requests;
-use crate::handlers::cache::space_host::NodeSpaceHost;
-use crate::health::quorum;
 use crate::mount::NodeMount;
-use crate::mount::guard::{self, FoundMount, Guard};
+use crate::mount::guard::FoundMount;
 use crate::mount::paths::MountPaths;
 use crate::running::activity::Activity;
 use crate::running::light_traffic::LightTraffic;
+use crate::running::metadata::Metadata;
 use crate::running::orders;
 use crate::running::stop::Stop;
 use crate::running::{Leaving, RunningNode};
@@ -38,38 +36,24 @@ use crate::workers::{self, Worker};
 use crate::world::{RealClock, RealRng};
 use crate::{hub, startup};
 use anyhow::{Context, Result};
-use hfcache_base::InodeId;
+use hfcache_base::Notes;
 use hfcache_base::access::User;
-use hfcache_base::meta::{Applied, Change};
 use hfcache_base::placement::mix;
-use hfcache_base::seam::{ChangeSink, Clock, Disk, Meta, Net, Rng, ServiceId};
-use hfcache_base::{Allowed, Epoch, Member, Notes, Secret};
-use hfcache_files::{Files, FilesOptions};
-use hfcache_fuse::export::{Export, ExportOptions, Pace};
-use hfcache_fuse::kernel::Mount;
-use hfcache_fuse::request::FileSystem;
-use hfcache_fuse::views::{UserViews, ViewsOptions};
-use hfcache_fuse::{Server, Twins};
-use hfcache_hub::PublishedCache;
+use hfcache_base::seam::{Clock, Disk, Net, Rng, ServiceId};
+use hfcache_files::Files;
 use hfcache_net::identity::next_run;
 use hfcache_net::{Identity, NetConfig, Network};
-use hfcache_raft::consensus::disk_space;
-use hfcache_raft::member::Failure;
+use hfcache_raft::consensus::{Consensus, disk_space};
 use hfcache_storage::{RealDisk, Store, StoreOptions};
 use parking_lot::Mutex;
 use std::sync::atomic::AtomicI64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
-/// How often a node that lost its session checks whether it can reach the cluster again.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// Longer than the kernel uses names and attributes without asking.
 const CACHED_FOR: Duration = Duration::from_millis(750);
-/// How long a removed node stays connected, so that a leaving node receives the reply and stops cleanly.
-const REMOVAL_GRACE: Duration = Duration::from_secs(2);
 
 /// Parts that have not started are `None`.
 #[derive(Default)]
@@ -83,6 +67,17 @@ pub(super) struct Parts {
     tasks: JoinSet<()>,
 }
 
+/// What the steps of a start pass on.
+struct Startup {
+    node: Arc<RunningNode>,
+    network: Arc<Network>,
+    notes: Arc<Notes>,
+    /// The mount of the last process, until this one continues with it.
+    found: Option<FoundMount>,
+    /// Set if the node has mounted before it had a session.
+    mounted_early: Option<Arc<Files>>,
+}
+
 impl Parts {
     /// Starts all parts. Returns when the mount is ready.
     pub(super) async fn start(
@@ -90,9 +85,28 @@ impl Parts {
         data: &DataDir,
         config: Config,
         identity: Identity,
-        mut found: Option<FoundMount>,
+        found: Option<FoundMount>,
         stop: &Stop,
     ) -> Result<()> {
+        let mut startup = self.start_common(data, config, identity, found, stop).await?;
+        self.answer_requests(&startup.node)?;
+        match startup.node.metadata.clone() {
+            Metadata::Replica(replica) => self.start_replica(&mut startup, &replica).await?,
+            Metadata::Light(_) => self.start_light(&mut startup).await?,
+        }
+        self.start_member_workers(&startup.node).await?;
+        self.finish_start(startup).await
+    }
+
+    /// Starts what needs no other node: the network, the metadata and the chunk store.
+    async fn start_common(
+        &mut self,
+        data: &DataDir,
+        config: Config,
+        identity: Identity,
+        found: Option<FoundMount>,
+        stop: &Stop,
+    ) -> Result<Startup> {
         let clock: Arc<dyn Clock> = Arc::new(RealClock);
         let rng: Arc<dyn Rng> = Arc::new(RealRng::default());
         let me = identity.node();
@@ -113,57 +127,33 @@ impl Parts {
         self.watch_generation(&network, data, stop);
         let net: Arc<dyn Net> = network.clone();
 
-        let disk = Arc::new(RealDisk);
         if let Some(found) = &found {
             // Until then, the kernel may use what the last process told it, and this one does not know that.
             tokio::time::sleep(CACHED_FOR.saturating_sub(found.ended)).await;
         }
-        let notes = notes(data, disk.clone(), found.is_some())?;
+        let notes = notes(data, Arc::new(RealDisk), found.is_some())?;
         let metadata =
-            Metadata::open(data, &config, (net.clone(), clock.clone(), rng.clone()), notes.clone()).await?;
+            Metadata::open(data, &config, net.clone(), clock.clone(), rng.clone(), notes.clone()).await?;
         self.metadata = Some(metadata.clone());
-        let meta = metadata.meta();
         let map_from = metadata.tell_first_members(data, net.as_ref())?;
-        network.set_directory(LightMembers::new(&meta, clock.clone(), config.light));
-        self.follow_map(map_from, &meta, &network, data, stop);
+        network.set_directory(LightMembers::new(&metadata, clock.clone()));
+        self.follow_map(map_from, &metadata, &network, data, stop);
         self.watch_metadata(&metadata, &net, data, stop);
 
-        let mut options =
-            StoreOptions::new(data.path().into(), disk, net.clone(), clock.clone(), rng.clone());
-        options.storage = config.storage;
-        options.compression = config.compression;
-        // On a shared disk, Raft has priority.
-        options.reserve = options.reserve.max(disk_space::reserved(RealDisk.space(data.path())?.total));
-        let disks = shard_dirs::open(data, &identity, &config)?;
-        options.disks = disks.usable;
-        options.unusable = disks.unusable;
-        options.scrub = config.scrub()?;
-        options.scrubbed = json_file::read(&data.scrubbed(), "starting from the beginning")
-            .unwrap_or_else(|e| {
-                warn!(error = format!("{e:#}"), "read how far scrubbing had come");
-                None
-            })
-            .unwrap_or_default();
-        options.continues = found.is_some();
-        let (home, copy_dirs) = config.copies.places(data.path())?;
-        (options.hot_size, options.hot_floor, options.copy_dirs) = (home.size, home.keep_free, copy_dirs);
-        options.salt = identity
-            .cluster()
-            .0
-            .iter()
-            .fold(identity.generation(), |salt, byte| mix(salt ^ u64::from(*byte)));
-        options.worth = orders::worth(config.name.clone());
+        let mut options = store_options(data, &config, &identity, net.clone(), clock.clone(), rng)?;
+        options.continues = self.continues;
         let store = Store::open(options).await.context("open chunk store")?;
         self.store = Some(store.clone());
 
         let node = Arc::new(RunningNode {
-            identity: identity.clone(),
+            identity,
             config: config.clone(),
             data: data.clone(),
             paths: MountPaths::new(&config.mount.point, &config.mount.subdir),
             clock: clock.clone(),
-            meta: meta.clone(),
-            net: net.clone(),
+            metadata: metadata.clone(),
+            meta: metadata.meta(),
+            net,
             store: store.clone(),
             backups: metadata
                 .replica()
@@ -191,33 +181,58 @@ impl Parts {
         self.work(&node, SaveScrub { node: node.clone(), saved: store.scrubbed() });
         self.work(&node, WatchActivity(node.clone()));
         self.work(&node, NoteMajority { node: node.clone(), saved: None });
-        net.serve(ServiceId::Status, Arc::new(UnlessOldCopy(metadata.clone(), node.clone())));
-        self.serve_users(&node)?;
+        Ok(Startup { node, network, notes, found, mounted_early: None })
+    }
+
+    /// Answers other nodes and commands, so that they can tell what this node is waiting for.
+    fn answer_requests(&mut self, node: &Arc<RunningNode>) -> Result<()> {
+        node.net.serve(ServiceId::Status, Arc::new(UnlessOldCopy(node.clone())));
+        self.serve_users(node)?;
         let requests = Requests { node: node.clone(), caller: Requester::Owner };
-        let socket = server::bind(data.path())?;
+        let socket = server::bind(node.data.path())?;
         let requests = Arc::new(requests);
         self.tasks.spawn(async move {
             if let Err(e) = server::serve(socket, requests).await {
                 warn!(error = format!("{e:#}"), "serve admin socket");
             }
         });
+        Ok(())
+    }
 
-        if let Some(replica) = metadata.replica() {
-            first_start::start_cluster(replica, data, &config, &identity).await?;
-        }
+    async fn start_replica(&mut self, startup: &mut Startup, replica: &Arc<Consensus>) -> Result<()> {
+        let node = startup.node.clone();
+        let RunningNode { config, data, identity, meta, store, .. } = node.as_ref();
+        first_start::start_cluster(replica, data, config, identity).await?;
+        self.open_session(startup).await?;
+        replica.decide_with(store.clone(), config.mount.small_files == SmallFiles::Fast).await?;
+        // Before other nodes can join and delete the default directories.
+        first_start::set_up_cluster(meta.as_ref(), data).await?;
+        startup.network.serve_joins(node);
+        Ok(())
+    }
+
+    async fn start_light(&mut self, startup: &mut Startup) -> Result<()> {
+        self.open_session(startup).await?;
+        self.work(&startup.node, TellHome::new(startup.node.clone()));
+        Ok(())
+    }
+
+    /// Waits for the cluster. If that takes long, it serves the managed cache meanwhile.
+    async fn open_session(&mut self, startup: &mut Startup) -> Result<()> {
+        let Startup { node, notes, found, mounted_early, .. } = startup;
+        let RunningNode { data, metadata, meta, net, store, .. } = node.as_ref();
         // On its own, so that it goes on while the node mounts.
         let mut waiting = JoinSet::new();
         waiting.spawn(metadata.clone().reach_cluster(data.clone(), net.clone()));
         let mut reached =
             std::pin::pin!(async { waiting.join_next().await.context("wait for the cluster")?? });
-        let mut early = None;
         let session = tokio::select! {
             session = &mut reached => session?,
-            root = outage::is_time_to_mount(&node, &metadata, &notes, found.is_some()) => {
+            root = outage::is_time_to_mount(node, notes, found.is_some()) => {
                 warn!("there is no majority; serving only the managed cache until there is one");
-                store.attach_to_read(&meta);
+                store.attach_to_read(meta);
                 let found = found.take().map(|found| FoundMount { has_session: false, ..found });
-                early = Some(self.serve(&node, root, (notes.clone(), found), true).await?);
+                *mounted_early = Some(self.serve(node, root, notes.clone(), found, true).await?);
                 reached.await?
             }
         };
@@ -225,40 +240,42 @@ impl Parts {
             found.has_session = false;
             warn!("the session of the last process has ended: open files with locks or unsaved bytes fail");
         }
-        store.attach(&meta);
-        self.work(&node, DrainDisks(node.clone()));
-        if let Some(replica) = metadata.replica() {
-            replica.decide_with(store.clone(), config.mount.small_files == SmallFiles::Fast).await?;
-            // Before other nodes can join and delete the default directories.
-            first_start::set_up_cluster(meta.as_ref(), data).await?;
-            network.serve_joins(node.clone());
-        } else {
-            self.work(&node, TellHome::new(node.clone()));
+        store.attach(meta);
+        self.work(node, DrainDisks(node.clone()));
+        Ok(())
+    }
+
+    /// Starts the work that a node does for its cluster.
+    async fn start_member_workers(&mut self, node: &Arc<RunningNode>) -> Result<()> {
+        let RunningNode { config, meta, net, store, clock, .. } = node.as_ref();
+        if !announce(node).await {
+            self.work(node, AnnounceCapacity(node.clone()));
         }
-        if !announce(&node).await {
-            self.work(&node, AnnounceCapacity(node.clone()));
-        }
-        if let Err(e) = startup::check_name(meta.as_ref(), me, &config) {
+        if let Err(e) = startup::check_name(meta.as_ref(), net.me(), config) {
             warn!("{e}");
         }
-        self.work(&node, AnnounceDomain(node.clone()));
-        self.work(&node, RetireKey(node.clone()));
-        self.work(&node, RemoveOldMembers { meta: meta.clone(), net: net.clone() });
+        self.work(node, AnnounceDomain(node.clone()));
+        self.work(node, RetireKey(node.clone()));
+        self.work(node, RemoveOldMembers { meta: meta.clone(), net: net.clone() });
         if config.storage {
-            self.work(&node, TrimTrash::new(meta.clone(), store.clone(), clock.clone()));
+            self.work(node, TrimTrash::new(meta.clone(), store.clone(), clock.clone()));
             if let Some(every) = config.backup()? {
-                self.work(&node, WriteBackups { node: node.clone(), every });
+                self.work(node, WriteBackups { node: node.clone(), every });
             }
         }
+        Ok(())
+    }
 
+    /// Mounts unless that is done, and starts the work that needs the files.
+    async fn finish_start(&mut self, startup: Startup) -> Result<()> {
+        let Startup { node, notes, found, mounted_early, .. } = startup;
         // So that `statfs` is right from the start.
-        store.ask_space().await;
-        match early {
-            Some(files) => files.session_opened()?,
-            None => drop(
-                self.serve(&node, startup::shown_root(meta.as_ref(), &config).await?, (notes, found), false)
-                    .await?,
-            ),
+        node.store.ask_space().await;
+        if let Some(files) = mounted_early {
+            files.session_opened()?;
+        } else {
+            let root = startup::shown_root(node.meta.as_ref(), &node.config).await?;
+            self.serve(&node, root, notes, found, false).await?;
         }
         self.work(&node, RemovePrivateFiles(node.clone()));
         self.work(&node, KeepWarm::new(node.clone()));
@@ -269,34 +286,6 @@ impl Parts {
         self.work(&node, FindMappings::new(node.clone()));
         self.tasks.spawn(notify::report(node));
         Ok(())
-    }
-
-    /// Mounts, and starts the Hub endpoint. For `is_starting` see [`Files::serve_in_outages`].
-    async fn serve(
-        &mut self,
-        node: &Arc<RunningNode>,
-        root: InodeId,
-        left: (Arc<Notes>, Option<FoundMount>),
-        is_starting: bool,
-    ) -> Result<Arc<Files>> {
-        let RunningNode { config, data, meta, net, clock, .. } = node.as_ref();
-        node.root.get_or_init(|| root);
-        let ids = config.mount.ids()?.limited_to(meta.map().rights_of(net.me()).users);
-        let files = self.mount(node, ExportOptions { root, ids: ids.clone() }, left, is_starting).await?;
-        let net = net.clone();
-        let meta = meta.clone();
-        let clock = clock.clone();
-        let pages = Web::new(node.clone());
-        let space = NodeSpaceHost::open(node, &files, root);
-        let cluster = hub::Cluster { files: files.clone(), root, net, meta, clock, space, pages };
-        if let Err(e) = data.create_root_secret(&RealRng::default()) {
-            warn!(error = format!("{e:#}"), "the Hub endpoint cannot identify root");
-        }
-        let endpoint = hub::start(&config.hub, ids, data, cluster, &mut self.tasks).await?;
-        node.hub.get_or_init(|| endpoint);
-        info!(mount = %config.mount.point.display(), listen = %config.listen, "ready");
-        systemd::notify(&format!("READY=1\nSTATUS=mounted at {}", config.mount.point.display()));
-        Ok(files)
     }
 
     fn work(&mut self, node: &RunningNode, worker: impl Worker) {
@@ -334,223 +323,6 @@ impl Parts {
         Ok(())
     }
 
-    /// Stops this node when it meets a newer generation of its cluster.
-    fn watch_generation(&mut self, network: &Network, data: &DataDir, stop: &Stop) {
-        let mut newer = network.newer();
-        let data = data.clone();
-        let stop = stop.clone();
-        self.tasks.spawn(async move {
-            let Ok(Some(newer)) = newer.wait_for(Option::is_some).await.map(|newer| *newer) else { return };
-            stop.broken(superseded::note_superseded(&data, newer));
-        });
-    }
-
-    /// Passes changes of the cluster map to the network, starting with epoch `from`. Stops this node when it was removed.
-    fn follow_map(
-        &mut self,
-        from: Epoch,
-        meta: &Arc<dyn Meta>,
-        net: &Arc<Network>,
-        data: &DataDir,
-        stop: &Stop,
-    ) {
-        let changed = Arc::new(Notify::new());
-        let sink = Arc::new(MapSink { map: changed.clone(), light: Notify::new() });
-        meta.subscribe(sink.clone());
-        // Each time, all connections are checked, and hundreds of light members may boot in a second.
-        self.tasks.spawn(async move {
-            loop {
-                sink.light.notified().await;
-                tokio::time::sleep(REMOVAL_GRACE).await;
-                sink.map.notify_one();
-            }
-        });
-        let meta = meta.clone();
-        let net = net.clone();
-        let data = data.clone();
-        let stop = stop.clone();
-        self.tasks.spawn(async move {
-            let mut known: Vec<Member> = Vec::new();
-            loop {
-                let map = meta.map();
-                let now = map.members();
-                // A new node has no map until it hears from the leader, and then old ones first.
-                if now.is_empty() || map.epoch < from {
-                    changed.notified().await;
-                    continue;
-                }
-                net.set_limited(map.rights.keys().copied().filter(|node| !map.trusts(*node)).collect());
-                if let Some(Secret(key)) = map.gossip_key.key
-                    && let Err(e) = net.identity().replace_gossip_secret(&data.identity(), key)
-                {
-                    warn!(error = %e, "save the gossip key");
-                }
-                if net.me().is_light()
-                    && FirstMembers::load(&data)
-                        .is_ok_and(|saved| saved.members != FirstMembers::homes(&map).members)
-                    && let Err(e) = FirstMembers::homes(&map).save(&data)
-                {
-                    warn!(error = format!("{e:#}"), "save the members");
-                }
-                let mut gone = std::mem::replace(&mut known, now.clone());
-                gone.retain(|member| !map.nodes.contains_key(&member.id));
-                if gone.is_empty() {
-                    // That also disconnects light members that were removed.
-                    net.set_members(map.epoch, now);
-                    changed.notified().await;
-                    continue;
-                }
-                // Stay connected, because a leaving node still has to receive the reply.
-                net.set_members(map.epoch, [&now[..], &gone].concat());
-                tokio::time::sleep(REMOVAL_GRACE).await;
-                if gone.iter().any(|member| member.id == net.me()) {
-                    stop.broken("this node was removed from its cluster");
-                }
-            }
-        });
-    }
-
-    /// Handles failures of the consensus. After losing its session, the node restarts as soon as it can reach the
-    /// cluster. Until then, the mount stays and returns errors, because otherwise programs would write to the empty
-    /// directory below.
-    fn watch_metadata(&mut self, metadata: &Metadata, net: &Arc<dyn Net>, data: &DataDir, stop: &Stop) {
-        let mut failure = metadata.member().failure();
-        let meta = metadata.meta();
-        let net = net.clone();
-        let data = data.clone();
-        let stop = stop.clone();
-        let tree = self.tree.clone();
-        self.tasks.spawn(async move {
-            let Ok(failure) = failure.wait_for(Option::is_some).await.map(|f| f.clone()) else { return };
-            match failure {
-                None => {}
-                // This node is stopping or leaving, and has closed the session itself.
-                Some(Failure::SessionLost) if tree.ending() => {}
-                Some(Failure::Raft(_)) if tree.ending() && net.me().is_light() => {}
-                Some(Failure::Raft(why)) if net.me().is_light() => stop.broken(why),
-                Some(Failure::Raft(why)) => stop.broken(format!("Raft failed: {why}")),
-                Some(Failure::SessionLost) => {
-                    warn!("session lost: file operations fail until the cluster is reachable again");
-                    let me = net.me();
-                    while !reaches_majority(meta.as_ref(), net.as_ref(), me) {
-                        if is_removed_light_member(&data, net.as_ref()) {
-                            return stop.broken(quorum::REMOVED);
-                        }
-                        tokio::time::sleep(LOOK_EVERY).await;
-                    }
-                    stop.restart("the session was lost, and the cluster is reachable again");
-                }
-            }
-        });
-    }
-
-    async fn mount(
-        &mut self,
-        node: &RunningNode,
-        export: ExportOptions,
-        (notes, found): (Arc<Notes>, Option<FoundMount>),
-        is_starting: bool,
-    ) -> Result<Arc<Files>> {
-        let RunningNode { config, data, meta, clock, stop, store, .. } = node;
-        let runtime = tokio::runtime::Handle::current();
-        let may_change = |net: &Arc<Network>| meta.map().rights_of(net.me()).allowed > Allowed::Read;
-        let read_only = config.mount.read_only || !self.net.as_ref().is_none_or(may_change);
-        let atime = config.mount.atime == Atime::Relatime;
-        let write_back = config.mount.write_back()?;
-        let options = FilesOptions {
-            read_only,
-            atime,
-            write_back,
-            notes: notes.clone(),
-            clock: clock.clone(),
-            runtime: runtime.clone(),
-        };
-        let files = Files::new(options, meta.clone(), store.clone())?;
-        files.serve_in_outages(outage::is_sealed(node, export.root), is_starting);
-        files.cache_immutable(export.root, hfcache_hub::is_immutable)?;
-        first_start::set_up_managed(&files, data).await?;
-        let mut options = crate::mount::default_options(&config.mount.point, runtime.clone());
-        options.allow_other = config.mount.allow_other;
-        options.read_only = read_only;
-        options.kernel_checks = Export::kernel_checks(&export);
-        options.gate = Some(Pace::new(meta.clone(), clock.clone(), export.ids.clone()));
-        let open = match &found {
-            Some(found) => files.resume(found.has_session).await.context("continue with open files")?,
-            None => Vec::new(),
-        };
-        if let Some(metadata) = &self.metadata
-            && found.as_ref().is_some_and(|found| found.has_session)
-        {
-            let handles = Vec::from_iter(open.iter().map(|handle| handle.id()));
-            metadata.member().release_flocks_except(&handles).await.context("release old locks")?;
-        }
-        let server = Server::new(files.clone(), runtime, open);
-        let serving: Arc<dyn FileSystem> =
-            if export.is_plain() { server } else { Export::new(export.clone(), server, meta.clone()) };
-        let published = Box::new(PublishedCache::new(&files, export.root));
-        let accounts = Accounts::default();
-        let views = ViewsOptions {
-            export,
-            published,
-            groups: Arc::new(move |uid| accounts.groups(uid)),
-            files: files.clone(),
-            meta: meta.clone(),
-            clock: clock.clone(),
-            notes,
-        };
-        let serving: Arc<dyn FileSystem> = Twins::new(files.clone(), UserViews::new(views, serving)?);
-        let data = data.clone();
-        let mount_config = config.mount.clone();
-        let mount = move || -> Result<_> {
-            let _one = guard::lock(&data)?;
-            if let Some(FoundMount { orphan, guard, .. }) = found {
-                // They are this process's now, and must fail if it crashes.
-                let taken = if orphan.unfinished.is_empty() { Ok(()) } else { guard.keep_unfinished(&[]) };
-                match taken.and_then(|()| Ok(Mount::take_over(&options, serving.clone(), orphan)?)) {
-                    Ok(mount) => return Ok((Arc::new(mount), Some(guard))),
-                    Err(e) => {
-                        warn!(error = %e, "cannot continue with the mount; open files fail");
-                        guard.let_go();
-                    }
-                }
-            }
-            let guard = Guard::start(&data, &mount_config);
-            let mount = Mount::start(options, serving)?;
-            let keep = |guard: Guard| guard.keep(&mount, &mount_config).map(|()| guard);
-            let guard = guard.and_then(keep).inspect_err(|e| {
-                warn!(
-                    error = format!("{e:#}"),
-                    "no mount guard: if this node is killed, a dead mount will remain"
-                );
-            });
-            Ok((Arc::new(mount), guard.ok()))
-        };
-        let tree = self.tree.clone();
-        let mounting = self.tree.mounting().await;
-        let mounted = files.clone();
-        let start = move || -> Result<_> {
-            let (mount, guard) = mount()?;
-            mounted.forget_pages();
-            mounted.accept_changes_soon();
-            let ended = mount.watch();
-            tree.put(mounted, mount, guard);
-            drop(mounting);
-            Ok(ended)
-        };
-        let mut ended = tokio::task::spawn_blocking(start).await.context("mount")??;
-        let tree = self.tree.clone();
-        let stop = stop.clone();
-        let point = config.mount.point.clone();
-        self.tasks.spawn(async move {
-            // An error means that the sender is gone. Either way, the mount is not served any more.
-            let _ = ended.wait_for(|over| *over).await;
-            if !tree.ending() {
-                stop.broken(format!("{} was unmounted externally", point.display()));
-            }
-        });
-        Ok(files)
-    }
-
     /// Stops everything that has started, in reverse order. With `replaced`, the next process continues with the mount.
     pub(super) async fn stop(&mut self, replaced: bool) -> Result<()> {
         // If this process has not come to the mount of the last one, that stays for the next one, too.
@@ -586,24 +358,35 @@ fn notes(data: &DataDir, disk: Arc<dyn Disk>, continues: bool) -> Result<Arc<Not
     Ok(Notes::new(&disk, &data.notes())?)
 }
 
-/// Signals changes of the members.
-struct MapSink {
-    map: Arc<Notify>,
-    light: Notify,
-}
-
-impl ChangeSink for MapSink {
-    fn applied(&self, batch: &[Applied]) {
-        for change in batch.iter().flat_map(|a| &a.changes) {
-            match change {
-                Change::Map => self.map.notify_one(),
-                Change::Light(_) => self.light.notify_one(),
-                _ => {}
-            }
-        }
-    }
-
-    fn replaced(&self) {
-        self.map.notify_one();
-    }
+fn store_options(
+    data: &DataDir,
+    config: &Config,
+    identity: &Identity,
+    net: Arc<dyn Net>,
+    clock: Arc<dyn Clock>,
+    rng: Arc<dyn Rng>,
+) -> Result<StoreOptions> {
+    let mut options = StoreOptions::new(data.path().into(), Arc::new(RealDisk), net, clock, rng);
+    options.storage = config.storage;
+    options.compression = config.compression;
+    // On a shared disk, Raft has priority.
+    options.reserve = options.reserve.max(disk_space::reserved(RealDisk.space(data.path())?.total));
+    let disks = shard_dirs::open(data, identity, config)?;
+    options.disks = disks.usable;
+    options.unusable = disks.unusable;
+    options.scrub = config.scrub()?;
+    options.scrubbed = json_file::read(&data.scrubbed(), "starting from the beginning")
+        .unwrap_or_else(|e| {
+            warn!(error = format!("{e:#}"), "read how far scrubbing had come");
+            None
+        })
+        .unwrap_or_default();
+    let (home, copy_dirs) = config.copies.places(data.path())?;
+    options.hot_size = home.size;
+    options.hot_floor = home.keep_free;
+    options.copy_dirs = copy_dirs;
+    options.salt =
+        identity.cluster().0.iter().fold(identity.generation(), |salt, byte| mix(salt ^ u64::from(*byte)));
+    options.worth = orders::worth(config.name.clone());
+    Ok(options)
 }

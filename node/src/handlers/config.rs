@@ -4,6 +4,7 @@ use super::prelude::*;
 use crate::data::config::Config;
 use crate::data::config::keys::KEYS;
 use crate::log;
+use crate::running::metadata::Metadata;
 use crate::startup::{self, Occupied};
 use hfcache_base::blocking;
 use toml::Table;
@@ -53,9 +54,11 @@ impl AdminRequest for CheckStart {
         let config = Config::parse(&self.config).map_err(|e| Error::new(Kind::Protocol, format!("{e:#}")))?;
         let invalid = |e| Error::new(Kind::Invalid, format!("{e:#}"));
         startup::check_name(node.meta.as_ref(), node.net.me(), &config).map_err(invalid)?;
-        match (node.net.me().is_light(), config.light) {
-            (true, false) => return Err(Error::new(Kind::Invalid, startup::STAYS_LIGHT)),
-            (false, true) => node.may_become_light(node.net.me())?,
+        match node.metadata {
+            Metadata::Light(_) if !config.light => {
+                return Err(Error::new(Kind::Invalid, startup::STAYS_LIGHT));
+            }
+            Metadata::Replica(_) if config.light => node.may_become_light(node.net.me())?,
             _ => {}
         }
         // The root needs no quorum, and a wrong setting may be the reason why there is none.

@@ -63,7 +63,8 @@ pub fn check_directories(
         if admits_more(then, &was, now, &is)? {
             return Err(REPLACED.into());
         }
-        (old, new) = (then.directory_of(old)?, now.directory_of(new)?);
+        old = then.directory_of(old)?;
+        new = now.directory_of(new)?;
     }
     Ok(())
 }

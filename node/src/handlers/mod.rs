@@ -123,7 +123,7 @@ impl Handler for Requests {
             entry::<token::List>(),
             entry::<token::Revoke>(),
         ];
-        if self.node.config.light && on_replicas.iter().any(|(name, _)| *name == op) {
+        if self.node.metadata.is_light() && on_replicas.iter().any(|(name, _)| *name == op) {
             let why =
                 format!("a light member cannot do this. Run the command on {}", trusted_node(&self.node));
             return Err(Error::new(Kind::NotPermitted, why));

@@ -36,7 +36,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(60);
 /// The status of the cluster. Each new chunk makes nodes check their shards for a moment; if that is the only problem, this
 /// asks again before reporting it.
 pub async fn collect(node: &Arc<RunningNode>) -> Result<Status> {
-    if node.net.me().is_light() {
+    if node.metadata.is_light() {
         return ask_home(node).await;
     }
     let mut tries = 0;
@@ -67,8 +67,11 @@ async fn ask_home(node: &RunningNode) -> Result<Status> {
     let status = ask_for::<Status>(node.net.as_ref(), home, &request, CALL_DEADLINE).await;
     let mut status = status.map_err(|e| Error::new(e.kind(), format!("{} ({e})", why())))?;
     let facts = node.fresh_facts().await;
-    (status.node, status.applied, status.version) = (node.net.me(), facts.applied, facts.version.clone());
-    (status.mount.path, status.mount.session) = (facts.mount.clone(), facts.session);
+    status.node = node.net.me();
+    status.applied = facts.applied;
+    status.version = facts.version.clone();
+    status.mount.path = facts.mount.clone();
+    status.mount.session = facts.session;
     status.commit = facts.commit.clone();
     status.cluster_version = Some(node.meta.map().version());
     status.mount.ready = facts.mounted && facts.session.is_some();

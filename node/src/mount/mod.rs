@@ -31,8 +31,12 @@ pub fn default_options(point: &Path, runtime: Handle) -> MountOptions {
 #[derive(Clone, Default)]
 pub struct NodeMount(Arc<Inner>);
 
-/// The guard is missing if it could not be started.
-type Mounted = (Arc<Files>, Arc<Mount>, Option<Guard>);
+struct Mounted {
+    files: Arc<Files>,
+    mount: Arc<Mount>,
+    /// `None` if it could not be started.
+    guard: Option<Guard>,
+}
 
 #[derive(Default)]
 struct Inner {
@@ -50,12 +54,12 @@ impl NodeMount {
     }
 
     pub fn put(&self, files: Arc<Files>, mount: Arc<Mount>, guard: Option<Guard>) {
-        *self.0.mounted.lock() = Some((files, mount, guard));
+        *self.0.mounted.lock() = Some(Mounted { files, mount, guard });
     }
 
     /// The files behind the mount, for everybody but the kernel; `None` before it is mounted and after.
     pub fn files(&self) -> Option<Arc<Files>> {
-        self.0.mounted.lock().as_ref().map(|(files, ..)| files.uncached())
+        self.0.mounted.lock().as_ref().map(|mounted| mounted.files.uncached())
     }
 
     pub fn is_mounted(&self) -> bool {
@@ -65,7 +69,7 @@ impl NodeMount {
     /// If the guard has ended, passes the mount to a new one from the keeper. Returns whether it has done so.
     pub fn renew_guard(&self, config: &MountConfig) -> Result<bool> {
         let mut mounted = self.0.mounted.lock();
-        let Some((_, mount, guard)) = mounted.as_mut() else { return Ok(false) };
+        let Some(Mounted { mount, guard, .. }) = mounted.as_mut() else { return Ok(false) };
         if guard.as_ref().is_some_and(|guard| !guard.has_ended()) {
             return Ok(false);
         }
@@ -86,12 +90,13 @@ impl NodeMount {
     /// down.
     pub async fn leave(&self) -> Result<bool> {
         let _done = self.0.mounting.lock().await;
-        let can_continue = |(_, mount, guard): &Mounted| guard.is_some() && mount.terms().can_be_taken_over();
+        let can_continue =
+            |Mounted { mount, guard, .. }: &Mounted| guard.is_some() && mount.terms().can_be_taken_over();
         if !self.0.mounted.lock().as_ref().is_some_and(can_continue) {
             return Ok(false);
         }
         self.0.ending.store(true, Ordering::SeqCst);
-        let Some((files, mount, guard)) = self.0.mounted.lock().take() else { return Ok(false) };
+        let Some(Mounted { files, mount, guard }) = self.0.mounted.lock().take() else { return Ok(false) };
         let unfinished =
             tokio::task::spawn_blocking(move || mount.leave()).await.context("leave the mount")?;
         let pass_on = |unfinished: Vec<_>| match &guard {
@@ -114,7 +119,7 @@ impl NodeMount {
     pub async fn take_down(&self) -> Result<()> {
         self.0.ending.store(true, Ordering::SeqCst);
         let _done = self.0.mounting.lock().await;
-        let Some((files, mount, guard)) = self.0.mounted.lock().take() else { return Ok(()) };
+        let Some(Mounted { files, mount, guard }) = self.0.mounted.lock().take() else { return Ok(()) };
         let unmount = move || {
             let unmounted = mount.unmount();
             if let Some(guard) = guard {

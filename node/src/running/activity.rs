@@ -180,7 +180,8 @@ impl TrafficSum {
             let (sum, count) = self.places.entry(place.directory).or_default();
             sum.directory = place.directory;
             sum.busy += place.busy;
-            (sum.hot, *count) = (sum.hot.saturating_add(place.hot), count.saturating_add(*nodes));
+            sum.hot = sum.hot.saturating_add(place.hot);
+            *count = count.saturating_add(*nodes);
         }
         other.users.iter().for_each(|(uid, busy)| *self.users.entry(*uid).or_default() += *busy);
         while self.history.len() < other.history.len() {
@@ -233,7 +234,8 @@ impl Activity {
             let directories =
                 measure(&state.directories, &before.directories, &report.directories, &per_second);
             let users = measure(&state.users, &before.users, &report.users, &per_second);
-            (state.directories, state.users) = (directories, users);
+            state.directories = directories;
+            state.users = users;
             state.now = all;
             if state.history.len() == HISTORY {
                 state.history.pop_front();

@@ -79,9 +79,9 @@ impl RunningNode {
         gauge!("hfcache_max_cluster_version").set(f64::from(hfcache_base::wire::VERSION));
         gauge!("hfcache_mounted").set(gauge_if(facts.mounted));
         gauge!("hfcache_quorum").set(gauge_if(facts.leased));
-        gauge!("hfcache_light_member").set(gauge_if(self.config.light));
+        gauge!("hfcache_light_member").set(gauge_if(self.metadata.is_light()));
         // Light members are many, so they only report on themselves.
-        if !self.config.light {
+        if !self.metadata.is_light() {
             gauge!("hfcache_metadata_differs").set(gauge_if(facts.metadata_differs));
             self.measure_cluster().await;
         }

@@ -7,6 +7,7 @@ pub mod file_use;
 mod gauges;
 pub mod light_traffic;
 pub mod member_names;
+pub mod metadata;
 pub mod node_facts;
 pub mod orders;
 pub mod quotas;
@@ -35,6 +36,7 @@ use hfcache_hub::{CacheSpace, Gateways, HUB, Keeper, eviction_problem};
 use hfcache_net::Identity;
 use hfcache_storage::{CompressOrder, Losses, Room, Store, losses};
 use light_traffic::LightTraffic;
+use metadata::Metadata;
 use node_facts::{LeaveProgress, NodeFacts, ShardFacts, WorkerStates, ask_traffic};
 use orders::KeptFacts;
 use parking_lot::Mutex;
@@ -60,6 +62,8 @@ pub struct RunningNode {
     pub data: DataDir,
     pub paths: MountPaths,
     pub clock: Arc<dyn Clock>,
+    pub metadata: Metadata,
+    /// What both kinds of `metadata` offer.
     pub meta: Arc<dyn Meta>,
     pub net: Arc<dyn Net>,
     pub store: Arc<Store>,

@@ -67,7 +67,8 @@ pub async fn run<W: Worker>(mut worker: W, clock: Arc<dyn Clock>, states: Worker
                 } else {
                     tracing::warn!(worker = W::NAME, error, "background work has failed");
                 }
-                (next, failure) = (Next::After(worker.retry_after()), Some(error));
+                next = Next::After(worker.retry_after());
+                failure = Some(error);
             }
         }
     }

@@ -43,7 +43,8 @@ impl Worker for KeepWarm {
                 .collect())
         };
         let dirs: Vec<(InodeId, Usage)> = self.node.meta.read_known(own).await?;
-        let every = if self.node.config.light && !dirs.is_empty() { LIGHT_LOOK_EVERY } else { LOOK_EVERY };
+        let every =
+            if self.node.metadata.is_light() && !dirs.is_empty() { LIGHT_LOOK_EVERY } else { LOOK_EVERY };
         self.walked.retain(|dir, _| dirs.iter().any(|(other, _)| other == dir));
         self.node.kept.lock().retain(|kept| self.walked.contains_key(&InodeId(kept.directory)));
         for (dir, usage) in dirs {

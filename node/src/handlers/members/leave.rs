@@ -135,7 +135,7 @@ async fn leave(node: &Arc<RunningNode>, options: Leave, progress: &Progress) -> 
         .read_point(QUORUM_DEADLINE)
         .await
         .map_err(|e| e.context("cannot leave while the cluster has no quorum; try again later"))?;
-    if me.is_light() {
+    if node.metadata.is_light() {
         let scheme = plan(&node.meta.map(), me, 0, 0, 0);
         return if options.dry_run { Ok(scheme) } else { depart(node).await.map(|()| scheme) };
     }
@@ -312,7 +312,7 @@ async fn was_removed(node: &RunningNode) -> bool {
     let me = node.net.me();
     loop {
         let map = node.meta.map();
-        let is_gone = if me.is_light() {
+        let is_gone = if node.metadata.is_light() {
             map.nodes.keys().any(|other| node.net.health(*other) == Health::Refuses)
         } else {
             !map.nodes.contains_key(&me)

@@ -61,7 +61,8 @@ impl AdminRequest for Plan {
             let tell = |_| progress.try_send(());
             let losses =
                 if node.storage { this.losses(node.id, false, &tell).await? } else { Losses::default() };
-            (plan.unavailable_files, plan.unavailable_bytes) = (losses.lost_files, losses.lost_bytes);
+            plan.unavailable_files = losses.lost_files;
+            plan.unavailable_bytes = losses.lost_bytes;
             let voters = this.meta.status().voters;
             let is_up = |id: &&NodeId| {
                 **id != node.id && (**id == this.net.me() || this.net.health(**id) == Health::Up)
@@ -95,9 +96,12 @@ mod tests {
             text.contains("all files can be read") && text.contains("If another node that votes fails"),
             "{text}"
         );
-        (plan.voters_left, plan.voters) = (4, 5);
+        plan.voters_left = 4;
+        plan.voters = 5;
         assert!(!plan.describe().contains("votes"));
-        (plan.voters_left, plan.voters, plan.unavailable_files) = (0, 1, 3);
+        plan.voters_left = 0;
+        plan.voters = 1;
+        plan.unavailable_files = 3;
         let text = plan.describe();
         assert!(
             text.contains("NO FILE can be opened") && text.contains("3 files (0 B) cannot be read"),

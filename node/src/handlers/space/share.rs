@@ -3,6 +3,7 @@
 use crate::handlers::prelude::*;
 use crate::mount::paths::MountPaths;
 use hfcache_base::InodeId;
+use hfcache_base::access::Ownership;
 use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::meta::{Attr, DirEntry, FileKind, NewNode, Op, Reply, SetAttr, Share};
 use hfcache_base::seam::views::ASSETS;
@@ -165,20 +166,23 @@ async fn open_all(meta: &dyn Meta, inodes: Vec<(InodeId, u32)>) -> Result<()> {
 
 /// Creates the cache of a new cluster, [`DERIVED`] and [`JIT`]. Can be repeated after an interruption.
 pub async fn create_caches(meta: &dyn Meta, is_managed: bool) -> Result<()> {
-    let me = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+    let uid = rustix::process::geteuid().as_raw();
+    let gid = rustix::process::getegid().as_raw();
     for name in [HUB].into_iter().chain(DERIVED) {
         if is_managed {
-            create_directory(meta, name, if name == HUB { 0o755 } else { 0o1777 }, (0, 0)).await?;
+            let mode = if name == HUB { 0o755 } else { 0o1777 };
+            create_directory(meta, name, Ownership { mode, uid: 0, gid: 0 }).await?;
         } else {
-            let dir = create_directory(meta, name, 0o777, me).await?;
+            let dir = create_directory(meta, name, Ownership { mode: 0o777, uid, gid }).await?;
             meta.commit(Op::SetShare { dir, share: Some(Share::default()) }).await?;
         }
     }
-    create_directory(meta, JIT, 0o1777, me).await.map(drop)
+    create_directory(meta, JIT, Ownership { mode: 0o1777, uid, gid }).await.map(drop)
 }
 
 /// Creates a directory at the top of the tree, unless it exists.
-async fn create_directory(meta: &dyn Meta, name: &str, mode: u32, (uid, gid): (u32, u32)) -> Result<InodeId> {
+async fn create_directory(meta: &dyn Meta, name: &str, ownership: Ownership) -> Result<InodeId> {
+    let Ownership { mode, uid, gid } = ownership;
     let create = Op::Create {
         parent: InodeId::ROOT,
         name: name.into(),

@@ -137,7 +137,8 @@ fn the_node_with_different_metadata_is_named() {
 fn a_full_disk_is_named_with_what_to_do() {
     let shards = |s: &mut Seen, id, full, missing| {
         let shards = s.facts.get_mut(&NodeId(id)).unwrap().shards.as_mut().unwrap();
-        (shards.full, shards.missing) = (full, missing);
+        shards.full = full;
+        shards.missing = missing;
     };
     let mut s = seen(4, 0);
     shards(&mut s, 4, true, 48);
@@ -213,7 +214,8 @@ fn wrong_clocks_and_old_certificates_are_named_but_no_problem() {
     let minute = 60 * 1_000_000_000;
     s.facts.values_mut().for_each(|facts| facts.wall = Timestamp(100 * minute));
     let facts = s.facts.get_mut(&NodeId(2)).unwrap();
-    (facts.wall, facts.certificate_expires) = (Timestamp(95 * minute), Some(Timestamp(90 * minute)));
+    facts.wall = Timestamp(95 * minute);
+    facts.certificate_expires = Some(Timestamp(90 * minute));
     let status = assess(s);
     assert!(status.healthy, "{:?}", status.problems);
     let offsets: Vec<_> = status.nodes.iter().map(|node| node.clock_offset_seconds).collect();

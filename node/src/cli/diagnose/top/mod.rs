@@ -92,7 +92,8 @@ fn watch(mut overview: Overview, updates: &Receiver<Result<Overview, String>>) -
             }
             match updates.try_recv() {
                 Ok(Ok(new)) => {
-                    (overview, trouble) = (new, None);
+                    overview = new;
+                    trouble = None;
                     break;
                 }
                 Ok(Err(why)) => {

@@ -1,0 +1,167 @@
+//! Offers the files to programs: through the mount, and through the Hub endpoint.
+
+use super::Parts;
+use crate::accounts::Accounts;
+use crate::daemon::web::Web;
+use crate::daemon::{first_start, outage, systemd};
+use crate::data::DataDir;
+use crate::data::config::{Atime, MountConfig};
+use crate::handlers::cache::space_host::NodeSpaceHost;
+use crate::hub;
+use crate::mount::guard::{self, FoundMount, Guard};
+use crate::running::RunningNode;
+use crate::world::RealRng;
+use anyhow::{Context, Result};
+use hfcache_base::{Allowed, InodeId, Notes};
+use hfcache_files::{Files, FilesOptions};
+use hfcache_fuse::export::{Export, ExportOptions, Pace};
+use hfcache_fuse::kernel::{Mount, MountOptions};
+use hfcache_fuse::request::FileSystem;
+use hfcache_fuse::views::{UserViews, ViewsOptions};
+use hfcache_fuse::{Server, Twins};
+use hfcache_hub::PublishedCache;
+use std::sync::Arc;
+use tracing::{info, warn};
+
+impl Parts {
+    /// Mounts, and starts the Hub endpoint. For `is_starting` see [`Files::serve_in_outages`].
+    pub(super) async fn serve(
+        &mut self,
+        node: &Arc<RunningNode>,
+        root: InodeId,
+        notes: Arc<Notes>,
+        found: Option<FoundMount>,
+        is_starting: bool,
+    ) -> Result<Arc<Files>> {
+        let RunningNode { config, data, meta, net, clock, .. } = node.as_ref();
+        node.root.get_or_init(|| root);
+        let ids = config.mount.ids()?.limited_to(meta.map().rights_of(net.me()).users);
+        let files =
+            self.mount(node, ExportOptions { root, ids: ids.clone() }, notes, found, is_starting).await?;
+        let net = net.clone();
+        let meta = meta.clone();
+        let clock = clock.clone();
+        let pages = Web::new(node.clone());
+        let space = NodeSpaceHost::open(node, &files, root);
+        let cluster = hub::Cluster { files: files.clone(), root, net, meta, clock, space, pages };
+        if let Err(e) = data.create_root_secret(&RealRng::default()) {
+            warn!(error = format!("{e:#}"), "the Hub endpoint cannot identify root");
+        }
+        let endpoint = hub::start(&config.hub, ids, data, cluster, &mut self.tasks).await?;
+        node.hub.get_or_init(|| endpoint);
+        info!(mount = %config.mount.point.display(), listen = %config.listen, "ready");
+        systemd::notify(&format!("READY=1\nSTATUS=mounted at {}", config.mount.point.display()));
+        Ok(files)
+    }
+
+    async fn mount(
+        &mut self,
+        node: &RunningNode,
+        export: ExportOptions,
+        notes: Arc<Notes>,
+        found: Option<FoundMount>,
+        is_starting: bool,
+    ) -> Result<Arc<Files>> {
+        let RunningNode { config, data, meta, clock, stop, store, .. } = node;
+        let runtime = tokio::runtime::Handle::current();
+        let may_change = meta.map().rights_of(node.net.me()).allowed > Allowed::Read;
+        let read_only = config.mount.read_only || !may_change;
+        let atime = config.mount.atime == Atime::Relatime;
+        let write_back = config.mount.write_back()?;
+        let options = FilesOptions {
+            read_only,
+            atime,
+            write_back,
+            notes: notes.clone(),
+            clock: clock.clone(),
+            runtime: runtime.clone(),
+        };
+        let files = Files::new(options, meta.clone(), store.clone())?;
+        files.serve_in_outages(outage::is_sealed(node, export.root), is_starting);
+        files.cache_immutable(export.root, hfcache_hub::is_immutable)?;
+        first_start::set_up_managed(&files, data).await?;
+        let mut options = crate::mount::default_options(&config.mount.point, runtime.clone());
+        options.allow_other = config.mount.allow_other;
+        options.read_only = read_only;
+        options.kernel_checks = Export::kernel_checks(&export);
+        options.gate = Some(Pace::new(meta.clone(), clock.clone(), export.ids.clone()));
+        let open = match &found {
+            Some(found) => files.resume(found.has_session).await.context("continue with open files")?,
+            None => Vec::new(),
+        };
+        if found.as_ref().is_some_and(|found| found.has_session) {
+            let handles = Vec::from_iter(open.iter().map(|handle| handle.id()));
+            node.metadata.member().release_flocks_except(&handles).await.context("release old locks")?;
+        }
+        let server = Server::new(files.clone(), runtime, open);
+        let serving: Arc<dyn FileSystem> =
+            if export.is_plain() { server } else { Export::new(export.clone(), server, meta.clone()) };
+        let published = Box::new(PublishedCache::new(&files, export.root));
+        let accounts = Accounts::default();
+        let views = ViewsOptions {
+            export,
+            published,
+            groups: Arc::new(move |uid| accounts.groups(uid)),
+            files: files.clone(),
+            meta: meta.clone(),
+            clock: clock.clone(),
+            notes,
+        };
+        let serving: Arc<dyn FileSystem> = Twins::new(files.clone(), UserViews::new(views, serving)?);
+        let data = data.clone();
+        let mount_config = config.mount.clone();
+        let tree = self.tree.clone();
+        let mounting = self.tree.mounting().await;
+        let mounted = files.clone();
+        let start = move || -> Result<_> {
+            let (mount, guard) = take_over_or_mount(&data, &mount_config, options, serving, found)?;
+            mounted.forget_pages();
+            mounted.accept_changes_soon();
+            let ended = mount.watch();
+            tree.put(mounted, mount, guard);
+            drop(mounting);
+            Ok(ended)
+        };
+        let mut ended = tokio::task::spawn_blocking(start).await.context("mount")??;
+        let tree = self.tree.clone();
+        let stop = stop.clone();
+        let point = config.mount.point.clone();
+        self.tasks.spawn(async move {
+            // An error means that the sender is gone. Either way, the mount is not served any more.
+            let _ = ended.wait_for(|over| *over).await;
+            if !tree.ending() {
+                stop.broken(format!("{} was unmounted externally", point.display()));
+            }
+        });
+        Ok(files)
+    }
+}
+
+/// Continues with the mount of the last process if possible, and mounts anew otherwise. Blocks.
+fn take_over_or_mount(
+    data: &DataDir,
+    config: &MountConfig,
+    options: MountOptions,
+    serving: Arc<dyn FileSystem>,
+    found: Option<FoundMount>,
+) -> Result<(Arc<Mount>, Option<Guard>)> {
+    let _one = guard::lock(data)?;
+    if let Some(FoundMount { orphan, guard, .. }) = found {
+        // They are this process's now, and must fail if it crashes.
+        let taken = if orphan.unfinished.is_empty() { Ok(()) } else { guard.keep_unfinished(&[]) };
+        match taken.and_then(|()| Ok(Mount::take_over(&options, serving.clone(), orphan)?)) {
+            Ok(mount) => return Ok((Arc::new(mount), Some(guard))),
+            Err(e) => {
+                warn!(error = %e, "cannot continue with the mount; open files fail");
+                guard.let_go();
+            }
+        }
+    }
+    let guard = Guard::start(data, config);
+    let mount = Mount::start(options, serving)?;
+    let keep = |guard: Guard| guard.keep(&mount, config).map(|()| guard);
+    let guard = guard.and_then(keep).inspect_err(|e| {
+        warn!(error = format!("{e:#}"), "no mount guard: if this node is killed, a dead mount will remain");
+    });
+    Ok((Arc::new(mount), guard.ok()))
+}
