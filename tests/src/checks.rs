@@ -23,6 +23,14 @@ fn message(panic: &(dyn Any + Send)) -> String {
 }
 
 impl Checks {
+    /// Runs these checks, and fails if one of them has.
+    #[track_caller]
+    pub fn run_all<W>(world: &W, all: &[Check<W>]) {
+        let mut checks = Self::default();
+        checks.run_each(world, all);
+        checks.finish();
+    }
+
     /// `HFCACHE_CHECK=PART` runs only checks with `PART` in their name. `HFCACHE_CHECKS_WITHOUT` has names of checks to leave out.
     pub fn run(&mut self, name: &str, check: impl FnOnce()) {
         if std::env::var("HFCACHE_CHECK").is_ok_and(|part| !name.contains(&part)) {

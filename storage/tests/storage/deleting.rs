@@ -1,11 +1,6 @@
 //! The shards of deleted files are removed right away, however many there are.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests")]
-
 use crate::harness::Cluster;
-use hfcache_base::Scheme;
-use hfcache_base::meta::ChunkRef;
-use hfcache_storage::ShardKey;
 use std::time::{Duration, Instant};
 
 const PER_FILE: usize = 250;
@@ -13,18 +8,7 @@ const PER_FILE: usize = 250;
 /// Deletes files with so many chunks at once. Returns how long it took to remove their shards.
 async fn delete(count: usize, delay: Duration) -> Duration {
     let mut cluster = Cluster::new(1).await;
-    cluster.kill(1).await;
-    let scheme = Scheme { data: 1, parity: 0 };
-    let mut chunks = Vec::new();
-    for _ in 0..count {
-        let id = cluster.chunk_id(1).await;
-        let key = ShardKey::at(id, scheme, 0);
-        // Nobody reads them.
-        std::fs::write(cluster.dir(1).join("shards").join(key.directory()).join(key.file_name()), "x")
-            .unwrap();
-        chunks.push(ChunkRef { id, len: 1, scheme, compressed: None });
-    }
-    chunks.chunks(PER_FILE).for_each(|file| cluster.commit_all(1, file));
+    let chunks = cluster.fill(count, PER_FILE).await;
     let store = cluster.open(1, |options| {
         // No full pass comes to the rescue.
         (options.pace.grace, options.pace.full_pass) =

@@ -11,7 +11,7 @@ use hfcache_sim::dice::Dice;
 use hfcache_sim::mini::meta::{self, NodeMeta};
 use hfcache_sim::net::Wires;
 use hfcache_sim::power::Power;
-use hfcache_storage::{Pace, RealDisk, Redundancy, Store, StoreOptions};
+use hfcache_storage::{Pace, RealDisk, Redundancy, ShardKey, Store, StoreOptions};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -248,6 +248,22 @@ impl Cluster {
         let pieces = (0..).zip(chunks).map(piece).collect();
         let size = chunks.len() as u64 * u64::from(len);
         self.metas[&at].apply(Op::Commit { ino: attr.ino, pieces, size, mtime: None, base: None }).unwrap();
+    }
+
+    /// Stops node 1, and gives it so many chunks. Nobody can read them.
+    pub async fn fill(&mut self, count: usize, per_file: usize) -> Vec<ChunkRef> {
+        self.kill(1).await;
+        let scheme = Scheme { data: 1, parity: 0 };
+        let mut chunks = Vec::new();
+        for _ in 0..count {
+            let id = self.chunk_id(1).await;
+            let key = ShardKey::at(id, scheme, 0);
+            std::fs::write(self.dir(1).join("shards").join(key.directory()).join(key.file_name()), "x")
+                .unwrap();
+            chunks.push(ChunkRef { id, len: 1, scheme, compressed: None });
+        }
+        chunks.chunks(per_file).for_each(|file| self.commit_all(1, file));
+        chunks
     }
 
     pub async fn put(&self, at: u64, len: usize) -> ChunkRef {

@@ -1,11 +1,9 @@
 //! A node does work in proportion to what has changed, not to what exists.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests")]
-
 use crate::harness::{Cluster, FullableDisk};
-use hfcache_base::meta::{ChunkRef, Op};
+use hfcache_base::meta::Op;
 use hfcache_base::seam::{Call, Chunks, ServiceId};
-use hfcache_base::{ChunkId, Kind, NodeId, Result, Scheme, wire};
+use hfcache_base::{ChunkId, Kind, NodeId, Result, wire};
 use hfcache_sim::net::Fault;
 use hfcache_storage::{Pace, Reply, Request, SchemeCounts, ShardKey};
 use std::sync::Arc;
@@ -28,22 +26,6 @@ async fn until_idle(cluster: &Cluster) {
             c.stores.values().filter(|store| store.scrubbed().is_some()).all(|store| store.redundancy().idle)
         })
         .await;
-}
-
-/// Gives node 1 so many chunks in files of 100, while it is stopped. Nobody can read them.
-async fn fill(cluster: &mut Cluster, count: usize) -> Vec<ChunkRef> {
-    cluster.kill(1).await;
-    let scheme = Scheme { data: 1, parity: 0 };
-    let mut chunks = Vec::new();
-    for _ in 0..count {
-        let id = cluster.chunk_id(1).await;
-        let key = ShardKey::at(id, scheme, 0);
-        std::fs::write(cluster.dir(1).join("shards").join(key.directory()).join(key.file_name()), "x")
-            .unwrap();
-        chunks.push(ChunkRef { id, len: 1, scheme, compressed: None });
-    }
-    chunks.chunks(100).for_each(|file| cluster.commit_all(1, file));
-    chunks
 }
 
 #[tokio::test(start_paused = true)]
@@ -86,7 +68,7 @@ async fn an_idle_node_checks_a_slice_at_a_time_and_finds_all_garbage_in_the_end(
     let mut cluster = Cluster::new(1).await;
     let every = Duration::from_secs(10);
     cluster.start(2, false).await;
-    let chunks = fill(&mut cluster, 3_500).await;
+    let chunks = cluster.fill(3_500, 100).await;
     cluster.free(chunks[3_400].id);
     cluster.end_session(1);
     start(&mut cluster, 1, |pace| (pace.full_pass, pace.slice, pace.grace) = (every, 1_000, every / 2)).await;
@@ -115,7 +97,7 @@ async fn an_idle_node_checks_a_slice_at_a_time_and_finds_all_garbage_in_the_end(
 #[tokio::test(start_paused = true)]
 async fn schemes_are_only_counted_again_near_chunks_that_have_changed() {
     let mut cluster = Cluster::new(1).await;
-    let chunks = fill(&mut cluster, 5_000).await;
+    let chunks = cluster.fill(5_000, 100).await;
     // It is not attached, so nothing counts in the background.
     let store = cluster.open(1, |_| ()).await;
     let meta = cluster.meta(1);

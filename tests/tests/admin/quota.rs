@@ -20,15 +20,6 @@ struct World {
 }
 
 impl World {
-    fn call(&self, node: usize, args: &[&str]) -> (Option<i32>, String, String) {
-        self.cluster.node(node).tell(args)
-    }
-
-    #[track_caller]
-    fn json(&self, node: usize, args: &[&str]) -> Value {
-        self.cluster.node(node).json(args)
-    }
-
     /// Runs a check in a new directory.
     fn check(&self, checks: &mut Checks, name: &'static str, body: fn(&Self, &Two)) {
         let two = Two { a: self.cluster.path(0, name), b: self.cluster.path(1, name) };
@@ -39,7 +30,7 @@ impl World {
     /// Usage of a directory, which must be the same on both nodes.
     fn du(&self, two: &Two) -> (u64, u64) {
         let [a, b] = [(0, &two.a), (1, &two.b)].map(|(node, path)| {
-            let used = self.json(node, &["du", text(path)]);
+            let used = self.cluster.node(node).json(&["du", text(path)]);
             (used[0]["bytes"].as_u64().expect("bytes"), used[0]["inodes"].as_u64().expect("inodes"))
         });
         assert_eq!(a, b, "du on two nodes");
@@ -68,10 +59,10 @@ fn walk(at: &Path, seen: &mut std::collections::BTreeSet<u64>) -> (u64, u64) {
 }
 
 fn bytes_are_exact_on_both_nodes(w: &World, two: &Two) {
-    let tried = w.json(0, &["quota", "set", text(&two.a), "--bytes", "1MiB", "--dry-run"]);
+    let tried = w.cluster.node(0).json(&["quota", "set", text(&two.a), "--bytes", "1MiB", "--dry-run"]);
     assert_eq!((&tried["changed"], &tried["bytes"]["limit"]), (&true.into(), &MIB.into()));
-    assert_eq!(w.json(0, &["quota", "get", text(&two.a)])["bytes"]["limit"], Value::Null);
-    w.json(0, &["quota", "set", text(&two.a), "--bytes", "1MiB"]);
+    assert_eq!(w.cluster.node(0).json(&["quota", "get", text(&two.a)])["bytes"]["limit"], Value::Null);
+    w.cluster.node(0).json(&["quota", "set", text(&two.a), "--bytes", "1MiB"]);
     let full = vec![7; MIB as usize];
     write(&two.b.join("f"), &full);
     assert_eq!(w.du(two), (MIB, 2));
@@ -99,14 +90,14 @@ fn bytes_are_exact_on_both_nodes(w: &World, two: &Two) {
     fs::remove_file(two.a.join("f")).expect("remove");
     write(&two.b.join("g"), &full);
     assert_eq!(w.du(two), (MIB, 2));
-    let limit = w.json(1, &["quota", "get", text(&two.b)]);
+    let limit = w.cluster.node(1).json(&["quota", "get", text(&two.b)]);
     assert_eq!((&limit["bytes"]["used"], &limit["bytes"]["limit"]), (&MIB.into(), &MIB.into()));
-    w.json(1, &["quota", "clear", text(&two.b)]);
+    w.cluster.node(1).json(&["quota", "clear", text(&two.b)]);
     write(&two.a.join("h"), &full);
 }
 
 fn two_writers_share_what_is_left(w: &World, two: &Two) {
-    w.json(0, &["quota", "set", text(&two.a), "--bytes", "1MiB"]);
+    w.cluster.node(0).json(&["quota", "set", text(&two.a), "--bytes", "1MiB"]);
     // Neither has committed anything, so both have space. The first to commit gets it.
     let part = vec![1; 700_000];
     let open = |dir: &Path, name: &str| {
@@ -128,7 +119,7 @@ fn inodes_renames_and_links(w: &World, two: &Two) {
     let out = two.a.join("out");
     fs::create_dir(&q).expect("mkdir");
     fs::create_dir(&out).expect("mkdir");
-    w.json(1, &["quota", "set", text(&two.b.join("q")), "--bytes", "64KiB", "--inodes", "3"]);
+    w.cluster.node(1).json(&["quota", "set", text(&two.b.join("q")), "--bytes", "64KiB", "--inodes", "3"]);
     write(&q.join("one"), b"1");
     fs::create_dir(two.b.join("q/two")).expect("mkdir");
     assert_eq!(errno(File::create(two.b.join("q/three"))), libc::EDQUOT);
@@ -143,18 +134,24 @@ fn inodes_renames_and_links(w: &World, two: &Two) {
     write(&out.join("big"), &[1; 65 << 10]);
     assert_eq!(errno(fs::rename(out.join("big"), q.join("big"))), libc::EDQUOT);
     fs::rename(q.join("one"), out.join("one")).expect("move a file out");
-    let listed = w.json(0, &["quota", "ls"]);
+    let listed = w.cluster.node(0).json(&["quota", "ls"]);
     let mine = listed.as_array().expect("a list").iter().find(|l| l["path"] == text(&q)).expect("is listed");
     assert_eq!((&mine["inodes"]["used"], &mine["inodes"]["limit"]), (&1.into(), &3.into()));
     fs::remove_dir(&q).expect("remove a directory with its quota");
     assert!(
-        w.json(1, &["quota", "ls"]).as_array().expect("a list").iter().all(|l| l["inodes"]["limit"] != 3)
+        w.cluster
+            .node(1)
+            .json(&["quota", "ls"])
+            .as_array()
+            .expect("a list")
+            .iter()
+            .all(|l| l["inodes"]["limit"] != 3)
     );
 }
 
 fn users(w: &World, two: &Two) {
     let user = USER.to_string();
-    w.json(0, &["quota", "set", "--uid", &user, "--bytes", "8KiB", "--inodes", "2"]);
+    w.cluster.node(0).json(&["quota", "set", "--uid", &user, "--bytes", "8KiB", "--inodes", "2"]);
     for (name, len) in [("small", 6 << 10), ("large", 9 << 10), ("empty", 0)] {
         write(&two.a.join(name), &vec![1; len]);
     }
@@ -172,9 +169,9 @@ fn users(w: &World, two: &Two) {
     let told = (&file).write(b"x").and_then(|_| file.sync_all());
     assert_eq!(errno(told), libc::EDQUOT);
     drop(file);
-    let got = w.json(1, &["quota", "get", "--uid", &user]);
+    let got = w.cluster.node(1).json(&["quota", "get", "--uid", &user]);
     assert_eq!((&got["bytes"]["used"], &got["inodes"]["used"]), (&(8 << 10).into(), &2.into()));
-    w.json(1, &["quota", "clear", "--uid", &user]);
+    w.cluster.node(1).json(&["quota", "clear", "--uid", &user]);
     give("large").expect("no limit any more");
 }
 
@@ -202,7 +199,7 @@ fn usage_is_what_a_walk_finds(w: &World, two: &Two) {
 fn statfs_tells_of_the_quota(w: &World, two: &Two) {
     let whole = space(&two.a).expect("statfs");
     fs::create_dir_all(two.a.join("q/deep")).expect("mkdir");
-    w.json(0, &["quota", "set", text(&two.a.join("q")), "--bytes", "4MiB", "--inodes", "10"]);
+    w.cluster.node(0).json(&["quota", "set", text(&two.a.join("q")), "--bytes", "4MiB", "--inodes", "10"]);
     write(&two.a.join("q/deep/f"), &vec![1; MIB as usize]);
     for dir in [&two.a, &two.b] {
         for within in ["q", "q/deep", "q/deep/f"] {
@@ -230,11 +227,11 @@ fn wrong_use_is_explained(w: &World, two: &Two) {
         (vec!["du"], 2, "PATH"),
         (vec!["du", "/nowhere"], 1, "not in this node's mount"),
     ] {
-        let (status, _, err) = w.call(0, &args);
+        let (status, _, err) = w.cluster.node(0).tell(&args);
         assert_eq!(status, Some(code), "{args:?}: {err}");
         assert!(err.contains(said), "{args:?}: {err}");
     }
-    let (status, out, _) = w.call(0, &["du", &file]);
+    let (status, out, _) = w.cluster.node(0).tell(&["du", &file]);
     assert_eq!(status, Some(0));
     assert!(out.contains("1 B") && out.contains(&file), "{out}");
 }

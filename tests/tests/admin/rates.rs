@@ -22,15 +22,6 @@ struct World {
 }
 
 impl World {
-    fn call(&self, node: usize, args: &[&str]) -> (Option<i32>, String, String) {
-        self.cluster.node(node).tell(args)
-    }
-
-    #[track_caller]
-    fn json(&self, node: usize, args: &[&str]) -> Value {
-        self.cluster.node(node).json(args)
-    }
-
     /// A new directory on both nodes, open to all users.
     fn dir(&self, name: &str) -> (PathBuf, PathBuf) {
         let a = self.cluster.path(0, name);
@@ -64,18 +55,19 @@ fn spawn(uid: u32, gid: u32, dir: &Path, script: &str) -> Child {
 }
 
 fn said_and_listed(world: &World) {
-    assert_eq!(world.json(0, &["rate", "ls"]), serde_json::json!([]));
-    let set = world.json(0, &["rate", "set", "--uid", "4711", "--read", "10MiB/s", "--ops", "500"]);
+    assert_eq!(world.cluster.node(0).json(&["rate", "ls"]), serde_json::json!([]));
+    let set =
+        world.cluster.node(0).json(&["rate", "set", "--uid", "4711", "--read", "10MiB/s", "--ops", "500"]);
     let want = serde_json::json!({"uid": 4711, "gid": null, "read": 10 * MIB, "write": null, "ops": 500});
     assert_eq!(set, want);
-    assert_eq!(world.json(1, &["rate", "get", "--uid", "4711"]), want, "on the other node");
-    let kept = world.json(1, &["rate", "set", "--uid", "4711", "--ops", "none"]);
+    assert_eq!(world.cluster.node(1).json(&["rate", "get", "--uid", "4711"]), want, "on the other node");
+    let kept = world.cluster.node(1).json(&["rate", "set", "--uid", "4711", "--ops", "none"]);
     assert_eq!((&kept["read"], &kept["ops"]), (&serde_json::json!(10 * MIB), &Value::Null));
-    let (code, out, _) = world.call(0, &["rate", "ls"]);
+    let (code, out, _) = world.cluster.node(0).tell(&["rate", "ls"]);
     assert!(code == Some(0) && out.contains("10.0 MiB/s") && out.contains("no limit"), "{out}");
-    assert_eq!(world.json(1, &["rate", "clear", "--uid", "4711"])["read"], Value::Null);
-    assert_eq!(world.json(0, &["rate", "ls"]), serde_json::json!([]));
-    let (code, _, err) = world.call(0, &["rate", "set", "--uid", "0", "--ops", "5"]);
+    assert_eq!(world.cluster.node(1).json(&["rate", "clear", "--uid", "4711"])["read"], Value::Null);
+    assert_eq!(world.cluster.node(0).json(&["rate", "ls"]), serde_json::json!([]));
+    let (code, _, err) = world.cluster.node(0).tell(&["rate", "set", "--uid", "0", "--ops", "5"]);
     assert!(code == Some(1) && err.contains("root"), "{err}");
     for wrong in [
         &["rate", "set", "--uid", "4711"][..],
@@ -83,14 +75,14 @@ fn said_and_listed(world: &World) {
         &["rate", "set", "--uid", "4711", "--ops", "0"],
         &["rate", "set", "--uid", "4711", "--read", "fast"],
     ] {
-        assert_eq!(world.call(0, wrong).0, Some(2), "{wrong:?}");
+        assert_eq!(world.cluster.node(0).tell(wrong).0, Some(2), "{wrong:?}");
     }
 }
 
 fn reads_and_writes_wait(world: &World) {
     let (a, b) = world.dir("bytes");
     write(&a.join("f"), &vec![7; 24 * MIB]);
-    world.json(0, &["rate", "set", "--uid", "4711", "--read", "8MiB", "--write", "8MiB"]);
+    world.cluster.node(0).json(&["rate", "set", "--uid", "4711", "--read", "8MiB", "--write", "8MiB"]);
     // Read each byte only once, because reads from the page cache are not limited.
     let least = Duration::from_secs(3) - BURST - Duration::from_millis(500);
     assert!(takes(USER, USER, &b, "cat f >/dev/null") >= least);
@@ -105,13 +97,13 @@ fn reads_and_writes_wait(world: &World) {
     assert_eq!(slow.try_wait().expect("check the writer"), None, "400 MiB take longer at 8 MiB/s");
     slow.kill().expect("kill");
     slow.wait().expect("wait for the writer");
-    world.json(0, &["rate", "clear", "--uid", "4711"]);
+    world.cluster.node(0).json(&["rate", "clear", "--uid", "4711"]);
 }
 
 fn groups_share_one_limit(world: &World) {
     let (a, _) = world.dir("group");
     chown(&a, None, Some(GROUP)).expect("chgrp");
-    world.json(1, &["rate", "set", "--gid", "5000", "--ops", "50"]);
+    world.cluster.node(1).json(&["rate", "set", "--gid", "5000", "--ops", "50"]);
     // Each iteration creates a name, which takes at least two requests.
     let script = "for i in $(seq 40); do : >$0.$i; done";
     let start = Instant::now();
@@ -125,14 +117,14 @@ fn groups_share_one_limit(world: &World) {
         "{:?}",
         start.elapsed()
     );
-    world.json(0, &["rate", "clear", "--gid", "5000"]);
+    world.cluster.node(0).json(&["rate", "clear", "--gid", "5000"]);
 }
 
 fn who_waits_can_be_killed(world: &World) {
     let (a, _) = world.dir("kill");
     write(&a.join("f"), &vec![1; 4 * MIB]);
     let b = world.cluster.path(1, "kill");
-    world.json(0, &["rate", "set", "--uid", "4711", "--read", "1000"]);
+    world.cluster.node(0).json(&["rate", "set", "--uid", "4711", "--read", "1000"]);
     let mut reader = spawn(USER, USER, &b, "exec cat f >/dev/null");
     let opened = || {
         let fds = format!("/proc/{}/fd", reader.id());
@@ -143,7 +135,7 @@ fn who_waits_can_be_killed(world: &World) {
     reader.kill().expect("kill");
     // It must not wait until its requests have been served, which takes a minute each.
     eventually("the reader exits", Duration::from_secs(30), || reader.try_wait().expect("wait").is_some());
-    world.json(0, &["rate", "clear", "--uid", "4711"]);
+    world.cluster.node(0).json(&["rate", "clear", "--uid", "4711"]);
 }
 
 #[test]

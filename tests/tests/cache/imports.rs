@@ -177,7 +177,5 @@ fn whatever_people_bring_loads_or_is_refused() {
     };
     site.start("--managed");
     site.login("root", 0).outside(Pins::Hub2).ok("HF_HUB_CACHE=laptop hf download acme/model");
-    let mut checks = Checks::default();
-    checks.run_each(&site, CHECKS);
-    checks.finish();
+    Checks::run_all(&site, CHECKS);
 }

@@ -125,8 +125,7 @@ fn jobs_find_the_cache() {
     let mut network = Network::new("j");
     let one = Machine::new(&lab, &mut network, "node1");
     one.ok("hfcache node init --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache");
-    let mut checks = Checks::default();
-    checks.run_each(
+    Checks::run_all(
         &one,
         &[
             ("a_module_sets_the_variables", a_module_sets_the_variables),
@@ -134,5 +133,4 @@ fn jobs_find_the_cache() {
             ("jobs_have_the_variables", jobs_have_the_variables),
         ],
     );
-    checks.finish();
 }

@@ -316,9 +316,7 @@ fn one_line_loads_any_model() {
     };
     site.start("--managed --upstream $HUB");
     site.configure("hub.recheck=1s", true);
-    let mut checks = Checks::default();
-    checks.run_each(&site, CHECKS);
-    checks.finish();
+    Checks::run_all(&site, CHECKS);
 }
 
 #[test]

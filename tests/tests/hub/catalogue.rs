@@ -103,9 +103,7 @@ fn people_find_what_jobs_have_fetched() {
         });
     }
     assert_eq!(hub.count("START acme/seen/README.md"), 0);
-    let mut checks = Checks::default();
-    checks.run_each(&World { browser, cluster }, CHECKS);
-    checks.finish();
+    Checks::run_all(&World { browser, cluster }, CHECKS);
     assert_eq!(hub.count("RESOLVE acme/lora/README.md"), 1, "a card that fails is not asked for again");
 }
 

@@ -319,12 +319,10 @@ fn tools_work_unchanged() {
     let root = site.login("root", 1);
     root.ok(&configure(&root, "hub.intercept=true"));
     site.wait_ready(true);
-    let mut checks = Checks::default();
-    checks.run_each(
+    Checks::run_all(
         &site.login("alice", 1),
         &[("wget", wget), ("polars", polars), ("torch", torch), ("node", node), ("rust", rust)],
     );
-    checks.finish();
 }
 
 #[test]

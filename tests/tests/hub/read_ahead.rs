@@ -166,9 +166,7 @@ fn models_are_read_ahead() {
     require!(Root);
     let world = World::start("ahead", &["cached", "gated", "set", "growing", "pulled"]);
     world.pull("pulled", &shard(1));
-    let mut checks = Checks::default();
-    checks.run_each(&world, CHECKS);
-    checks.finish();
+    Checks::run_all(&world, CHECKS);
     assert_eq!(world.counts("START", "pulled"), [1, 0, 0, 0, 0]);
 }
 

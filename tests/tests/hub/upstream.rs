@@ -230,9 +230,7 @@ fn the_gateway_works_with_a_hub_like_the_real_one() {
     };
     site.start("--managed --upstream $HUB");
     site.configure("hub.recheck=1s", true);
-    let mut checks = Checks::default();
-    checks.run_each(&site, CHECKS);
-    checks.finish();
+    Checks::run_all(&site, CHECKS);
 }
 
 #[test]

@@ -341,7 +341,5 @@ fn nobody_waits_in_vain() {
     require!(Root);
     let mut world = World::start("in-vain", 1, &["denied", "refused", "stuck", "many", "small"]);
     world.cluster.configure(0, &[("recheck", "\"1s\""), ("deny_files", "[\"*.bin\"]")]);
-    let mut checks = Checks::default();
-    checks.run_each(&world, CHECKS);
-    checks.finish();
+    Checks::run_all(&world, CHECKS);
 }

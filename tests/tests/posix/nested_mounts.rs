@@ -36,9 +36,7 @@ fn names_change_and_nobody_else_notices() {
     let cluster = Cluster::start("below", 2);
     let place =
         Place { here: cluster.path(0, ""), there: cluster.path(1, ""), local: cluster.lab().dir("local") };
-    let mut checks = Checks::default();
-    checks.run_each(&place, CHECKS);
-    checks.finish();
+    Checks::run_all(&place, CHECKS);
 }
 
 /// Unmounts when dropped.

@@ -39,9 +39,7 @@ const CHECKS: &[Check] = &[
 ];
 
 fn run(three: &Three) {
-    let mut checks = Checks::default();
-    checks.run_each(three, CHECKS);
-    checks.finish();
+    Checks::run_all(three, CHECKS);
 }
 
 #[test]

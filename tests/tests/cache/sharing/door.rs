@@ -317,7 +317,5 @@ fn all_content_passes_one_door() {
     };
     site.start("--managed --upstream $HUB");
     site.login("root", 0).ok("hfcache managed set --curators librarians");
-    let mut checks = Checks::default();
-    checks.run_each(&site, CHECKS);
-    checks.finish();
+    Checks::run_all(&site, CHECKS);
 }

@@ -134,7 +134,5 @@ fn clients_get_what_the_hub_would_give_them() {
     };
     site.start("--managed --upstream $HUB");
     site.configure("hub.recheck=1s", true);
-    let mut checks = Checks::default();
-    checks.run_each(&site, CHECKS);
-    checks.finish();
+    Checks::run_all(&site, CHECKS);
 }

@@ -128,7 +128,5 @@ fn users_own_their_space() {
     let Some(site) = Site::new("owners", 2, |_| ()) else { return };
     site.start("--managed");
     site.login("root", 0).sees("hfcache quota set --default --bytes 5MiB", "each user");
-    let mut checks = Checks::default();
-    checks.run_each(&site, CHECKS);
-    checks.finish();
+    Checks::run_all(&site, CHECKS);
 }

@@ -226,7 +226,5 @@ fn users_write_as_in_a_cache_of_their_own() {
         return;
     };
     site.start("--managed --upstream $HUB");
-    let mut checks = Checks::default();
-    checks.run_each(&site, CHECKS);
-    checks.finish();
+    Checks::run_all(&site, CHECKS);
 }
