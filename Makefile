@@ -34,10 +34,17 @@ nightly-%:
 large:
 	HFCACHE_LARGE_MIB=4096 cargo test --release -p hfcache-tests --test faults memory -- --nocapture
 
-# The manual as a book, in target/manual/docs. Its pages refer to source files, so these are put next to it.
+# The manual and the developers' book. They link to each other, so both go to target/manual/docs; each keeps its own
+# contents and search, whose file names have hashes. Their pages refer to source files, so these are put next to them.
 MDBOOK := target/tools/mdbook/bin/mdbook
 manual: $(MDBOOK)
 	$(MDBOOK) build docs --dest-dir target/manual/docs
+	rm -rf target/dev-book && mkdir target/dev-book && cp -r docs target/dev-book/source
+	cp docs/SUMMARY-dev.md target/dev-book/source/SUMMARY.md
+	MDBOOK_BOOK__TITLE='hfcache for developers' MDBOOK_OUTPUT__HTML__PRINT__ENABLE=false \
+		$(MDBOOK) build target/dev-book/source --dest-dir target/dev-book/html
+	rm target/dev-book/html/index.html target/dev-book/html/toc.html target/dev-book/html/404.html
+	cp -r target/dev-book/html/. target/manual/docs
 	git ls-files -z | xargs -0 cp -P --remove-destination --parents --target-directory target/manual
 
 $(MDBOOK):

@@ -98,8 +98,8 @@ impl Pins {
 
 /// Checks that the manual's table of tools has a row that a test has just seen to be true.
 pub fn check_tool(row: &str) {
-    let page = std::fs::read_to_string(binary::workspace().join("docs/users.md")).expect("read the manual");
-    assert!(page.lines().any(|line| line == row), "docs/users.md lacks: {row}");
+    let page = std::fs::read_to_string(binary::workspace().join("docs/tools.md")).expect("read the manual");
+    assert!(page.lines().any(|line| line == row), "docs/tools.md lacks: {row}");
 }
 
 /// Prefers the system's Python, because other users can run it, too.

@@ -126,9 +126,12 @@ fn a_disk_is_full() {
     let small = &world.machines[2];
     small.ok("mkdir -p /var/lib/hfcache; mount -t tmpfs -o size=256m,mode=700 disk /var/lib/hfcache");
     world.bring_in(2);
-    small.ok("fallocate -l 75m /var/lib/hfcache/others; mkdir /hf/hub/unused");
+    let repo = "/hf/hub/models--org--old-model";
+    let snapshot = format!("{repo}/snapshots/{}", "1".repeat(40));
+    small.ok(&format!("fallocate -l 75m /var/lib/hfcache/others; mkdir -p {repo}/blobs {snapshot}"));
     for seed in 0..8 {
-        let path = world.machines[0].path(&format!("/hf/hub/unused/{seed}"));
+        world.machines[0].ok(&format!("ln -s ../../blobs/{seed:064} {snapshot}/{seed}.safetensors"));
+        let path = world.machines[0].path(&format!("{repo}/blobs/{seed:064}"));
         Pattern::new(seed, 12 << 20).write(&path).expect("write: the other nodes have space");
     }
     world.follow("A disk is full");

@@ -158,14 +158,21 @@ fn users_and_administrators_can_do_what_their_pages_say() {
     checks.finish();
 }
 
-/// All pages of the manual, without its table of contents.
+/// The tables of contents of the manual and of the developers' book.
+const MANUAL: &str = "SUMMARY.md";
+const DEVELOPERS_BOOK: &str = "SUMMARY-dev.md";
+/// The most that users and administrators are given to read.
+const WORDS_MAX: usize = 30_000;
+
+/// All pages of both books, without their tables of contents.
 fn pages() -> BTreeSet<PathBuf> {
     let docs = workspace().join("docs");
     let mut found = BTreeSet::new();
     for dir in [docs.clone(), docs.join("dev"), docs.join("formats"), docs.join("adr")] {
         for entry in fs::read_dir(dir).expect("list the pages") {
             let path = entry.expect("list the pages").path();
-            if path.extension().is_some_and(|e| e == "md") && !path.ends_with("SUMMARY.md") {
+            let is_contents = path.ends_with(MANUAL) || path.ends_with(DEVELOPERS_BOOK);
+            if path.extension().is_some_and(|e| e == "md") && !is_contents {
                 found.insert(path.strip_prefix(&docs).expect("a page").to_owned());
             }
         }
@@ -177,11 +184,31 @@ fn links(text: &str) -> impl Iterator<Item = &str> {
     text.split("](").skip(1).filter_map(|rest| rest.split(')').next())
 }
 
+fn pages_of(book: &str) -> BTreeSet<PathBuf> {
+    let contents = fs::read_to_string(workspace().join("docs").join(book)).expect("read the contents");
+    links(&contents).map(PathBuf::from).collect()
+}
+
 #[test]
 fn the_table_of_contents_is_complete() {
-    let summary = fs::read_to_string(workspace().join("docs/SUMMARY.md")).expect("read the contents");
-    let listed: BTreeSet<PathBuf> = links(&summary).map(PathBuf::from).collect();
-    assert_eq!(pages(), listed, "the pages in docs, and those that docs/SUMMARY.md lists");
+    let manual = pages_of(MANUAL);
+    let developers = pages_of(DEVELOPERS_BOOK);
+    assert_eq!(pages(), &manual | &developers, "the pages in docs, and those that the books list");
+    assert_eq!(&manual & &developers, BTreeSet::new(), "pages in both books");
+}
+
+/// Counts like `wc -w`, so commands and the bars of tables are words, too.
+#[test]
+fn the_manual_is_short() {
+    let docs = workspace().join("docs");
+    let mut counts = Vec::new();
+    for page in pages_of(MANUAL).into_iter().chain([MANUAL.into(), "../README.md".into()]) {
+        let text = fs::read_to_string(docs.join(&page)).expect("read a page");
+        counts.push((page, text.split_whitespace().count()));
+    }
+    assert!(counts.len() > 20, "found too few pages: {counts:?}");
+    let total: usize = counts.iter().map(|(_, words)| words).sum();
+    assert!(total <= WORDS_MAX, "the manual has {total} words, but may have {WORDS_MAX}: {counts:?}");
 }
 
 /// The name that a forge and mdBook give to a heading.
@@ -194,7 +221,7 @@ fn anchor(heading: &str) -> String {
 fn links_lead_to_headings_that_exist() {
     let docs = workspace().join("docs");
     let mut wrong = Vec::new();
-    for page in pages() {
+    for page in pages().into_iter().chain(["../README.md".into(), "../CHANGELOG.md".into()]) {
         let text = fs::read_to_string(docs.join(&page)).expect("read a page");
         for (target, heading) in links(&text).filter_map(|link| link.split_once('#')) {
             let target = match target {

@@ -497,7 +497,9 @@ fn nothing_is_left_for_later_and_words_are_ours() {
 
 #[test]
 fn every_promise_names_tests_that_exist() {
-    fail_with(["docs/semantics.md", "docs/security.md"].into_iter().flat_map(untested_promises).collect());
+    fail_with(
+        ["docs/semantics.md", "docs/dev/security.md"].into_iter().flat_map(untested_promises).collect(),
+    );
 }
 
 /// Each row of a table is a promise, and its last cell names tests.
