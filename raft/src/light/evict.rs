@@ -34,18 +34,25 @@ impl Mirror {
 
 impl Evictor {
     /// Drops what has just been `changed` without being used, and what does not fit. Returns the inodes that are gone.
-    pub fn evict(&mut self, mirror: &Mirror, changed: impl Iterator<Item = InodeId>) -> Vec<InodeId> {
+    pub fn evict(
+        &mut self,
+        mirror: &Mirror,
+        changed: impl Iterator<Item = InodeId>,
+        round_trip: Duration,
+    ) -> Vec<InodeId> {
+        // A reader must still have one part when the next one arrives, or it would never finish.
+        let kept_for = KEPT_FOR.max(round_trip * 3);
         let now = mirror.clock.now();
         let before = mirror.cache();
         let used = |id: PartId| before.parts_with(id).map(|(_, held)| held.used()).max();
         let is_old = |id: &PartId, age| used(*id).is_some_and(|used| now.since(used) >= age);
         let mut unwanted: Vec<PartId> =
-            changed.map(|ino| (ino, 0)).filter(|id| is_old(id, KEPT_FOR)).collect();
+            changed.map(|ino| (ino, 0)).filter(|id| is_old(id, kept_for)).collect();
         let mut spare: Vec<(Moment, PartId)> = Vec::new();
         let is_full = before.bytes() > self.capacity;
         if now.since(self.swept) >= if is_full { SWEEP_FULL_EVERY } else { SWEEP_EVERY } {
             self.swept = now;
-            let age = if is_full { KEPT_FOR } else { UNUSED };
+            let age = if is_full { kept_for } else { UNUSED };
             spare.extend(
                 before
                     .parts()
@@ -65,7 +72,7 @@ impl Evictor {
             if unwanted.len() >= VICTIMS_MAX || is_full && after.bytes() <= self.capacity / 8 * 7 {
                 break;
             }
-            if (id.1 > 0 || !in_use.contains(&id.0)) && is_old(&id, KEPT_FOR) {
+            if (id.1 > 0 || !in_use.contains(&id.0)) && is_old(&id, kept_for) {
                 after.remove(id);
                 unwanted.push(id);
             }
@@ -78,7 +85,7 @@ impl Evictor {
         mirror.known.lock().cache = after.clone();
         mirror.sinks.read().clone().iter().for_each(|sink| sink.applied(&[]));
         let in_use = mirror.in_use(&before);
-        let is_needed = |id: &PartId| !is_old(id, KEPT_FOR) || id.1 == 0 && in_use.contains(&id.0);
+        let is_needed = |id: &PartId| !is_old(id, kept_for) || id.1 == 0 && in_use.contains(&id.0);
         let (needed, gone): (Vec<PartId>, Vec<PartId>) = unwanted.into_iter().partition(is_needed);
         needed.into_iter().for_each(|id| after.restore(id, &before));
         mirror.known.lock().cache = after;

@@ -302,7 +302,8 @@ impl Syncer {
         let new = self.install(mirror.cache(), &request, &reply)?;
         self.tell(&reply.applied, &new);
         self.finish(&request, &reply, sent).await;
-        let gone = self.evictor.evict(&mirror, reply.changed.iter().map(|part| part.ino));
+        let round_trip = mirror.clock.now().since(sent).saturating_sub(request.patience);
+        let gone = self.evictor.evict(&mirror, reply.changed.iter().map(|part| part.ino), round_trip);
         self.forgotten.extend(gone);
         Ok(())
     }
