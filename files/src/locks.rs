@@ -28,7 +28,7 @@ impl Files {
                 handle.file.lock_owners.take(handle.id, &lock).await;
             }
         }
-        match self.env.meta.lock_local(ino, lock) {
+        match self.env.meta.locks().lock_local(ino, lock) {
             Some(Ok(())) => {}
             Some(Err(e)) if !(wait && e.kind() == Kind::WouldBlock) => return Err(e),
             // No time limit for who waits.
@@ -47,7 +47,7 @@ impl Files {
         let mut backoff = Backoff::new(clock, CHUNK_DEADLINE);
         loop {
             let requested = clock.now();
-            let result = self.env.meta.lock(ino, lock, wait).await;
+            let result = self.env.meta.locks().lock(ino, lock, wait).await;
             if wait && clock.now().since(requested) > QUEUED {
                 backoff = Backoff::new(clock, CHUNK_DEADLINE);
             }
@@ -62,7 +62,7 @@ impl Files {
     pub async fn unlock(&self, ino: InodeId, lock: Lock) -> Result<()> {
         let unsaved = self.table.file(ino).filter(|file| file.is_unsaved() && !file.is_unlinked());
         if let Some(file) = unsaved
-            && self.env.meta.lock_held(ino, lock.kind, lock.owner)
+            && self.env.meta.locks().lock_held(ino, lock.kind, lock.owner)
             && let Err(e) = file.save().await
         {
             // Unlock anyway; the next save reports the error.
@@ -73,15 +73,15 @@ impl Files {
 
     /// Releases a range without saving anything.
     pub(crate) async fn release_lock(&self, ino: InodeId, lock: Lock) -> Result<()> {
-        match self.env.meta.unlock_local(ino, lock) {
+        match self.env.meta.locks().unlock_local(ino, lock) {
             Unlocked::Here => Ok(()),
-            Unlocked::Ask => self.env.within(CHANGE_DEADLINE, self.env.meta.unlock(ino, lock)).await,
+            Unlocked::Ask => self.env.within(CHANGE_DEADLINE, self.env.meta.locks().unlock(ino, lock)).await,
         }
     }
 
     /// The conflicting lock, if any. Processes of other nodes have pid 0.
     pub async fn conflicting_lock(&self, ino: InodeId, lock: Lock) -> Result<Option<Lock>> {
-        let holder = self.env.within(CHANGE_DEADLINE, self.env.meta.lock_test(ino, lock)).await?;
+        let holder = self.env.within(CHANGE_DEADLINE, self.env.meta.locks().lock_test(ino, lock)).await?;
         let own = self.env.session.id.load(Ordering::Relaxed);
         Ok(holder.map(|h| {
             let here = h.session.0 != 0 && h.session.0 == own;

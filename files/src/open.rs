@@ -251,7 +251,7 @@ impl Files {
     /// durable. Releases the process's `fcntl` locks.
     pub async fn flush(&self, handle: &Handle, lock_owner: u64) -> Result<()> {
         let file = &handle.file;
-        let locked = self.env.meta.lock_held(file.ino, LockKind::Posix, lock_owner);
+        let locked = self.env.meta.locks().lock_held(file.ino, LockKind::Posix, lock_owner);
         file.lock_owners.flushed(lock_owner);
         // An unlinked file is only read through handles on this node, which use the staging file.
         let saved = if file.is_unsaved() && !file.is_unlinked() {
@@ -308,13 +308,13 @@ impl Files {
         if self.table.opens(ino) == 1 {
             locks.extend(file.lock_owners.released(OF_LAST_PROCESS));
         }
-        let flocked = flocked && self.env.meta.lock_held(ino, LockKind::Flock, handle.id);
+        let flocked = flocked && self.env.meta.locks().lock_held(ino, LockKind::Flock, handle.id);
         let saved = if file.is_unsaved() && !file.is_unlinked() { file.save().await } else { Ok(()) };
         if flocked {
             self.drop_locks(ino, whole(LockKind::Flock, handle.id)).await;
         }
         for lock in locks {
-            if self.env.meta.lock_held(ino, lock.kind, lock.owner) {
+            if self.env.meta.locks().lock_held(ino, lock.kind, lock.owner) {
                 self.drop_locks(ino, lock).await;
             }
         }

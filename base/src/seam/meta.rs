@@ -185,12 +185,31 @@ pub trait ChangeSink: Send + Sync + 'static {
     }
 }
 
-/// Result of [`Meta::unlock_local`].
+/// Result of [`FileLocks::unlock_local`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unlocked {
     Here,
-    /// [`Meta::unlock`] must follow. Waiting nodes may already have been told that the lock is free.
+    /// [`FileLocks::unlock`] must follow. Waiting nodes may already have been told that the lock is free.
     Ask,
+}
+
+/// The file locks of this node.
+#[async_trait]
+pub trait FileLocks: Send + Sync {
+    /// Takes a lock if this node can decide that immediately. `None`: use [`FileLocks::lock`].
+    fn lock_local(&self, ino: InodeId, lock: Lock) -> Option<Result<()>>;
+    /// Takes or changes a lock, waiting for it if `wait`; else a conflict is [`Kind::WouldBlock`]. Dropping the future
+    /// cancels the wait and releases a lock that was granted in the meantime.
+    async fn lock(&self, ino: InodeId, lock: Lock, wait: bool) -> Result<()>;
+    /// Releases a range as far as this node can do so immediately.
+    fn unlock_local(&self, ino: InodeId, lock: Lock) -> Unlocked;
+    async fn unlock(&self, ino: InodeId, lock: Lock) -> Result<()>;
+    /// The lock that conflicts with this one, if any (F_GETLK).
+    async fn lock_test(&self, ino: InodeId, lock: Lock) -> Result<Option<LockHolder>>;
+    /// All locks of this node on an inode.
+    fn locks_held(&self, ino: InodeId) -> Vec<Lock>;
+    /// Whether this owner holds any lock of this kind on this node. If not, closing needs no [`FileLocks::unlock`].
+    fn lock_held(&self, ino: InodeId, kind: LockKind, owner: u64) -> bool;
 }
 
 /// Futures may be dropped at any `await`; a dropped `commit` may still take effect.
@@ -253,22 +272,7 @@ pub trait Meta: Send + Sync + 'static {
     }
     /// A fresh chunk id from this session's reserve.
     async fn chunk_id(&self) -> Result<ChunkId>;
-    /// Takes a lock if this node can decide that immediately. `None`: use [`Meta::lock`].
-    fn lock_local(&self, ino: InodeId, lock: Lock) -> Option<Result<()>>;
-    /// Takes or changes a lock, waiting for it if `wait`; else a conflict is [`Kind::WouldBlock`]. Dropping the future
-    /// cancels the wait and releases a lock that was granted in the meantime.
-    async fn lock(&self, ino: InodeId, lock: Lock, wait: bool) -> Result<()>;
-    /// Releases a range as far as this node can do so immediately.
-    fn unlock_local(&self, ino: InodeId, lock: Lock) -> Unlocked;
-    async fn unlock(&self, ino: InodeId, lock: Lock) -> Result<()>;
-    /// The lock that conflicts with this one, if any (F_GETLK).
-    async fn lock_test(&self, ino: InodeId, lock: Lock) -> Result<Option<LockHolder>>;
-    /// All locks of this node on an inode.
-    fn locks_held(&self, _ino: InodeId) -> Vec<Lock> {
-        Vec::new()
-    }
-    /// Whether this owner holds any lock of this kind on this node. If not, closing needs no [`Meta::unlock`].
-    fn lock_held(&self, ino: InodeId, kind: LockKind, owner: u64) -> bool;
+    fn locks(&self) -> &dyn FileLocks;
     /// The cluster map of the newest applied state.
     fn map(&self) -> SharedMap;
     /// Whether this is the only member.

@@ -142,7 +142,7 @@ impl Files {
     ) -> Result<Arc<Handle>> {
         let id = u64::from_be_bytes(key_of(key)?);
         let copy = copies.get(&note.ino).copied();
-        file.lock_owners.of_last_process(&self.env.meta.locks_held(file.ino));
+        file.lock_owners.of_last_process(&self.env.meta.locks().locks_held(file.ino));
         self.table.handle_taken(id);
         let handle = Arc::new(Handle {
             id,

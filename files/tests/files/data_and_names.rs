@@ -469,8 +469,8 @@ async fn a_close_of_a_reader_is_told_only_where_fcntl_locks_are_used() {
     }
     assert!(a.open(ino, libc::O_RDONLY).await.expect("open").needs_flush, "there are locks now");
     a.close(ino, first.handle).await.expect("close");
-    assert!(!a.meta.lock_held(ino, LockKind::Posix, 7), "taken through what was closed");
-    assert!(a.meta.lock_held(ino, LockKind::Posix, 8), "taken through another");
+    assert!(!a.meta.locks().lock_held(ino, LockKind::Posix, 7), "taken through what was closed");
+    assert!(a.meta.locks().lock_held(ino, LockKind::Posix, 8), "taken through another");
 }
 
 #[tokio::test(flavor = "multi_thread")]

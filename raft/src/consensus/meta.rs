@@ -9,10 +9,10 @@ use crate::member::route::Route;
 use crate::state::{StateView, record};
 use async_trait::async_trait;
 use hfcache_base::meta::{
-    Attr, ChunkRef, Content, DirEntry, Lock, LockHolder, LockKind, Op, Quota, RaftStatus, Rate, Reply,
-    Session, SetAttr, Share, SharedMap, Subject, Timestamp, Token, Totals, TrashId, Trashed, Usage,
+    Attr, ChunkRef, Content, DirEntry, Op, Quota, RaftStatus, Rate, Reply, Session, SetAttr, Share,
+    SharedMap, Subject, Timestamp, Token, Totals, TrashId, Trashed, Usage,
 };
-use hfcache_base::seam::{ChangeSink, Meta, Moment, Unlocked, View};
+use hfcache_base::seam::{ChangeSink, FileLocks, Meta, Moment, View};
 use hfcache_base::{ChunkId, Error, InodeId, Kind, LightMember, NodeId, Result, Rights, SessionId};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -254,32 +254,8 @@ impl Meta for Consensus {
         self.member.chunk_ids.take().await
     }
 
-    fn lock_local(&self, ino: InodeId, lock: Lock) -> Option<Result<()>> {
-        self.member.lock_local(ino, lock)
-    }
-
-    async fn lock(&self, ino: InodeId, lock: Lock, wait: bool) -> Result<()> {
-        self.member.lock(ino, lock, wait).await
-    }
-
-    fn unlock_local(&self, ino: InodeId, lock: Lock) -> Unlocked {
-        self.member.locks.unlock_local(ino, lock)
-    }
-
-    async fn unlock(&self, ino: InodeId, lock: Lock) -> Result<()> {
-        self.member.locks.unlock(ino, lock).await
-    }
-
-    async fn lock_test(&self, ino: InodeId, lock: Lock) -> Result<Option<LockHolder>> {
-        self.member.lock_test(ino, lock).await
-    }
-
-    fn lock_held(&self, ino: InodeId, kind: LockKind, owner: u64) -> bool {
-        self.member.locks.lock_held(ino, kind, owner)
-    }
-
-    fn locks_held(&self, ino: InodeId) -> Vec<Lock> {
-        self.member.locks.held(ino)
+    fn locks(&self) -> &dyn FileLocks {
+        &self.member
     }
 
     fn map(&self) -> SharedMap {

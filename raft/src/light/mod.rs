@@ -26,8 +26,8 @@ use crate::member::route::Route;
 use crate::member::{Failure, Participant};
 use async_trait::async_trait;
 use hfcache_base::limits::{IDLE_RENEW, OPERATION_DEADLINE, READ_LEASE};
-use hfcache_base::meta::{Lock, LockHolder, LockKind, Op, RaftStatus, Reply, SharedMap};
-use hfcache_base::seam::{ChangeSink, Clock, Meta, Moment, Net, Rng, Unlocked, View};
+use hfcache_base::meta::{LockHolder, Op, RaftStatus, Reply, SharedMap};
+use hfcache_base::seam::{ChangeSink, Clock, FileLocks, Meta, Moment, Net, Rng, View};
 use hfcache_base::{ChunkId, Error, InodeId, Kind, NodeId, Notes, Result, wire};
 use mirror::Mirror;
 use parking_lot::Mutex;
@@ -233,32 +233,8 @@ impl Meta for Light {
         self.member.chunk_ids.take().await
     }
 
-    fn lock_local(&self, ino: InodeId, lock: Lock) -> Option<Result<()>> {
-        self.member.lock_local(ino, lock)
-    }
-
-    async fn lock(&self, ino: InodeId, lock: Lock, wait: bool) -> Result<()> {
-        self.member.lock(ino, lock, wait).await
-    }
-
-    fn unlock_local(&self, ino: InodeId, lock: Lock) -> Unlocked {
-        self.member.locks.unlock_local(ino, lock)
-    }
-
-    async fn unlock(&self, ino: InodeId, lock: Lock) -> Result<()> {
-        self.member.locks.unlock(ino, lock).await
-    }
-
-    async fn lock_test(&self, ino: InodeId, lock: Lock) -> Result<Option<LockHolder>> {
-        self.member.lock_test(ino, lock).await
-    }
-
-    fn lock_held(&self, ino: InodeId, kind: LockKind, owner: u64) -> bool {
-        self.member.locks.lock_held(ino, kind, owner)
-    }
-
-    fn locks_held(&self, ino: InodeId) -> Vec<Lock> {
-        self.member.locks.held(ino)
+    fn locks(&self) -> &dyn FileLocks {
+        &self.member
     }
 
     fn map(&self) -> SharedMap {

@@ -167,7 +167,7 @@ impl LocalLocks {
         Ok(())
     }
 
-    /// See [`hfcache_base::seam::Meta::lock_local`]. In memory only. `Some(Err(WouldBlock))` is a conflict between
+    /// See [`hfcache_base::seam::FileLocks::lock_local`]. In memory only. `Some(Err(WouldBlock))` is a conflict between
     /// processes of this node; to wait for the lock, continue with [`LocalLocks::lock`].
     pub fn lock_local(&self, ino: InodeId, lock: Lock) -> Option<Result<()>> {
         if !self.0.replica.leased() {
@@ -191,7 +191,7 @@ impl LocalLocks {
         }
     }
 
-    /// See [`hfcache_base::seam::Meta::lock`]. [`Kind::WouldBlock`] on a conflict without `wait`; [`Kind::Deadlock`].
+    /// See [`hfcache_base::seam::FileLocks::lock`]. [`Kind::WouldBlock`] on a conflict without `wait`; [`Kind::Deadlock`].
     pub async fn lock(&self, ino: InodeId, lock: Lock, wait: bool) -> Result<()> {
         let lock = normal(lock)?;
         if !self.0.replica.leased() {
@@ -211,13 +211,13 @@ impl LocalLocks {
         asked.answer().await
     }
 
-    /// See [`hfcache_base::seam::Meta::unlock_local`]. Returns `Here` if there was nothing to release, too.
+    /// See [`hfcache_base::seam::FileLocks::unlock_local`]. Returns `Here` if there was nothing to release, too.
     pub fn unlock_local(&self, ino: InodeId, lock: Lock) -> Unlocked {
         // `unlock` will report the error.
         normal(lock).and_then(|lock| self.0.unlock_here(ino, lock)).unwrap_or(Unlocked::Ask)
     }
 
-    /// See [`hfcache_base::seam::Meta::unlock`]. Continues even if the caller drops the future.
+    /// See [`hfcache_base::seam::FileLocks::unlock`]. Continues even if the caller drops the future.
     pub async fn unlock(&self, ino: InodeId, lock: Lock) -> Result<()> {
         let lock = normal(lock)?;
         if self.0.unlock_here(ino, lock)? == Unlocked::Here {
@@ -234,14 +234,14 @@ impl LocalLocks {
         self.0.until_given_up(ino, holder).await
     }
 
-    /// See [`hfcache_base::seam::Meta::lock_test`].
+    /// See [`hfcache_base::seam::FileLocks::lock_test`].
     pub async fn lock_test(&self, ino: InodeId, lock: Lock) -> Result<Option<LockHolder>> {
         let holder = self.0.test(ino, normal(lock)?).await?;
         self.0.settle().await?;
         Ok(holder)
     }
 
-    /// See [`hfcache_base::seam::Meta::lock_held`]. Returns true when in doubt.
+    /// See [`hfcache_base::seam::FileLocks::lock_held`]. Returns true when in doubt.
     pub fn lock_held(&self, ino: InodeId, kind: LockKind, owner: u64) -> bool {
         let table = self.0.table.lock();
         let Some(session) = table.session else { return false };

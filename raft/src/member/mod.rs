@@ -10,10 +10,11 @@ pub(crate) mod session;
 
 use crate::locks::{LocalLocks, Neighbours, Propose};
 use crate::state;
+use async_trait::async_trait;
 use chunk_ids::ChunkIds;
 use hfcache_base::meta::{Lock, LockHolder, LockKind, Op, Reply};
 use hfcache_base::notes::{OLD_FILES, Topic};
-use hfcache_base::seam::{ChangeSink, Clock};
+use hfcache_base::seam::{ChangeSink, Clock, FileLocks, Unlocked};
 use hfcache_base::{Error, InodeId, Kind, NodeId, Notes, Result, SessionId, versioned};
 use locks::{LockChanges, LockReplica};
 use propose::Proposer;
@@ -237,23 +238,42 @@ impl Participant {
             tracing::warn!("cannot close session: timed out");
         }
     }
+}
 
-    pub(crate) fn lock_local(&self, ino: InodeId, lock: Lock) -> Option<Result<()>> {
+#[async_trait]
+impl FileLocks for Participant {
+    fn lock_local(&self, ino: InodeId, lock: Lock) -> Option<Result<()>> {
         match self.route.session().live() {
             Ok(_) => self.locks.lock_local(ino, lock),
             Err(e) => Some(Err(e)),
         }
     }
 
-    pub(crate) async fn lock(&self, ino: InodeId, lock: Lock, wait: bool) -> Result<()> {
+    async fn lock(&self, ino: InodeId, lock: Lock, wait: bool) -> Result<()> {
         self.route.session().live()?;
         self.route.load(vec![ino]).await?;
         self.locks.lock(ino, lock, wait).await
     }
 
-    pub(crate) async fn lock_test(&self, ino: InodeId, lock: Lock) -> Result<Option<LockHolder>> {
+    async fn lock_test(&self, ino: InodeId, lock: Lock) -> Result<Option<LockHolder>> {
         self.route.session().live()?;
         self.route.load(vec![ino]).await?;
         self.locks.lock_test(ino, lock).await
+    }
+
+    fn unlock_local(&self, ino: InodeId, lock: Lock) -> Unlocked {
+        self.locks.unlock_local(ino, lock)
+    }
+
+    async fn unlock(&self, ino: InodeId, lock: Lock) -> Result<()> {
+        self.locks.unlock(ino, lock).await
+    }
+
+    fn locks_held(&self, ino: InodeId) -> Vec<Lock> {
+        self.locks.held(ino)
+    }
+
+    fn lock_held(&self, ino: InodeId, kind: LockKind, owner: u64) -> bool {
+        self.locks.lock_held(ino, kind, owner)
     }
 }

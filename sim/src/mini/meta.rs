@@ -9,7 +9,7 @@ use hfcache_base::meta::{
     RaftStatus, Rate, Reply, Session, SetAttr, Share, SharedMap, Subject, Timestamp, Token, Totals, TrashId,
     Trashed, Usage,
 };
-use hfcache_base::seam::{ChangeSink, Clock, Meta, Moment, Unlocked, View};
+use hfcache_base::seam::{ChangeSink, Clock, FileLocks, Meta, Moment, Unlocked, View};
 use hfcache_base::{ChunkId, Error, InodeId, Kind, NodeId, Notes, Result, Rights, SessionId};
 use hfcache_raft::kv::Memory;
 use hfcache_raft::kv::Overlay;
@@ -361,6 +361,26 @@ impl Meta for NodeMeta {
         }
     }
 
+    fn locks(&self) -> &dyn FileLocks {
+        self
+    }
+
+    fn map(&self) -> SharedMap {
+        self.cluster.map()
+    }
+
+    fn subscribe(&self, sink: Arc<dyn ChangeSink>) {
+        self.cluster.sinks.lock().push(sink);
+    }
+
+    fn status(&self) -> RaftStatus {
+        let session = self.has_session().then_some(self.session);
+        RaftStatus { session, ..RaftStatus::default() }
+    }
+}
+
+#[async_trait]
+impl FileLocks for NodeMeta {
     fn lock_local(&self, ino: InodeId, lock: Lock) -> Option<Result<()>> {
         self.locks.lock_local(ino, lock)
     }
@@ -387,18 +407,5 @@ impl Meta for NodeMeta {
 
     fn lock_held(&self, ino: InodeId, kind: LockKind, owner: u64) -> bool {
         self.locks.lock_held(ino, kind, owner)
-    }
-
-    fn map(&self) -> SharedMap {
-        self.cluster.map()
-    }
-
-    fn subscribe(&self, sink: Arc<dyn ChangeSink>) {
-        self.cluster.sinks.lock().push(sink);
-    }
-
-    fn status(&self) -> RaftStatus {
-        let session = self.has_session().then_some(self.session);
-        RaftStatus { session, ..RaftStatus::default() }
     }
 }

@@ -86,22 +86,22 @@ async fn a_lock_that_is_released_during_a_long_interruption_is_free_afterwards()
     let holder = others[0].clone();
     let next = others[1].clone();
     let Reply::Entry { attr, .. } = holder.commit(create("f")).await.unwrap() else { panic!() };
-    holder.lock(attr.ino, flock(1), false).await.unwrap();
+    holder.locks().lock(attr.ino, flock(1), false).await.unwrap();
     // From now on, the state knows this lock, so the holder has to ask for its release.
-    assert_eq!(next.lock(attr.ino, flock(2), false).await.unwrap_err().kind(), Kind::WouldBlock);
+    assert_eq!(next.locks().lock(attr.ino, flock(2), false).await.unwrap_err().kind(), Kind::WouldBlock);
 
     let before = sessions(&cluster);
     for node in cluster.nodes.keys() {
         cluster.wires.isolate(*node, cluster.nodes.keys().copied());
     }
     cluster.clock.skip(SESSION_LEASE);
-    let release = tokio::spawn(async move { holder.unlock(attr.ino, flock(1)).await });
+    let release = tokio::spawn(async move { holder.locks().unlock(attr.ino, flock(1)).await });
     tokio::time::sleep(Duration::from_millis(300)).await;
     cluster.wires.heal();
     release.await.unwrap().unwrap();
     assert_eq!(sessions(&cluster), before, "its session has ended, which releases everything");
     cluster.wait_leased().await;
-    next.lock(attr.ino, flock(2), false).await.unwrap();
+    next.locks().lock(attr.ino, flock(2), false).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -213,14 +213,16 @@ async fn a_node_that_is_cut_off_fences_itself_before_its_session_ends() {
     // This node alone decides about the lock.
     let Reply::Entry { attr, .. } = node.commit(create("locked")).await.unwrap() else { panic!() };
     let lock = flock(1);
-    node.lock(attr.ino, lock, false).await.unwrap();
-    node.unlock(attr.ino, lock).await.unwrap();
-    cluster.wait("a local lock", || node.lock_local(attr.ino, lock).is_some_and(|done| done.is_ok())).await;
-    assert_eq!(node.unlock_local(attr.ino, lock), Unlocked::Here);
+    node.locks().lock(attr.ino, lock, false).await.unwrap();
+    node.locks().unlock(attr.ino, lock).await.unwrap();
+    cluster
+        .wait("a local lock", || node.locks().lock_local(attr.ino, lock).is_some_and(|done| done.is_ok()))
+        .await;
+    assert_eq!(node.locks().unlock_local(attr.ino, lock), Unlocked::Here);
     cluster.wires.isolate(cut, cluster.nodes.keys().copied());
     let start = Instant::now();
     tokio::time::sleep(READ_LEASE).await;
-    assert!(node.lock_local(attr.ino, lock).is_none(), "it would soon be lost");
+    assert!(node.locks().lock_local(attr.ino, lock).is_none(), "it would soon be lost");
     let alive = |id| cluster.nodes[&leader].read_stale().sessions().unwrap().iter().any(|s| s.id == id);
     loop {
         let fenced = node.status().session.is_none();

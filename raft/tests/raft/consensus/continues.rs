@@ -34,16 +34,16 @@ async fn a_new_process_has_the_locks_and_repeats_no_request() {
         .commit_for(8, Op::Unlink { parent: InodeId::ROOT, name: b"shared2".into(), hold: false })
         .await
         .unwrap_err();
-    before.lock(file.ino, flock(1), false).await.unwrap();
-    before.lock(file.ino, record_lock(10), false).await.unwrap();
-    before.lock(file.ino, record_lock(30), false).await.unwrap();
-    before.unlock(file.ino, record_lock(30)).await.unwrap();
+    before.locks().lock(file.ino, flock(1), false).await.unwrap();
+    before.locks().lock(file.ino, record_lock(10), false).await.unwrap();
+    before.locks().lock(file.ino, record_lock(30), false).await.unwrap();
+    before.locks().unlock(file.ino, record_lock(30)).await.unwrap();
     // Another node wants it, so this one is only in the state.
-    before.lock(shared.ino, flock(1), false).await.unwrap();
-    cluster.node(3).lock(shared.ino, flock(2), false).await.unwrap_err();
+    before.locks().lock(shared.ino, flock(1), false).await.unwrap();
+    cluster.node(3).locks().lock(shared.ino, flock(2), false).await.unwrap_err();
     // The program may or may not get the lock; its request is repeated.
     let waiting = before.clone();
-    let wait = tokio::spawn(async move { waiting.lock(shared.ino, flock(9), true).await });
+    let wait = tokio::spawn(async move { waiting.locks().lock(shared.ino, flock(9), true).await });
     tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     cluster.kill(NodeId(2)).await;
     wait.abort();
@@ -63,14 +63,18 @@ async fn a_new_process_has_the_locks_and_repeats_no_request() {
 
     let other = cluster.node(3);
     for lock in [flock(3), record_lock(15)] {
-        assert_eq!(other.lock(file.ino, lock, false).await.unwrap_err().kind(), Kind::WouldBlock, "{lock:?}");
+        assert_eq!(
+            other.locks().lock(file.ino, lock, false).await.unwrap_err().kind(),
+            Kind::WouldBlock,
+            "{lock:?}"
+        );
     }
-    other.lock(file.ino, record_lock(30), false).await.unwrap();
-    assert_eq!(other.lock(shared.ino, flock(2), false).await.unwrap_err().kind(), Kind::WouldBlock);
-    after.unlock(shared.ino, flock(1)).await.unwrap();
-    after.unlock(file.ino, flock(1)).await.unwrap();
-    other.lock(shared.ino, flock(2), true).await.unwrap();
-    other.lock(file.ino, flock(2), true).await.unwrap();
+    other.locks().lock(file.ino, record_lock(30), false).await.unwrap();
+    assert_eq!(other.locks().lock(shared.ino, flock(2), false).await.unwrap_err().kind(), Kind::WouldBlock);
+    after.locks().unlock(shared.ino, flock(1)).await.unwrap();
+    after.locks().unlock(file.ino, flock(1)).await.unwrap();
+    other.locks().lock(shared.ino, flock(2), true).await.unwrap();
+    other.locks().lock(file.ino, flock(2), true).await.unwrap();
     assert!(lookup(other, "once").await.is_ok());
 }
 
@@ -80,17 +84,19 @@ async fn a_new_process_returns_what_was_recalled_before() {
     let mut cluster = founded(2).await;
     let before = cluster.node(2).clone();
     let Reply::Entry { attr, .. } = before.commit(create("f")).await.unwrap() else { panic!() };
-    before.lock(attr.ino, flock(1), false).await.unwrap();
-    before.unlock(attr.ino, flock(1)).await.unwrap();
+    before.locks().lock(attr.ino, flock(1), false).await.unwrap();
+    before.locks().unlock(attr.ino, flock(1)).await.unwrap();
     cluster.wires.isolate(NodeId(2), [NodeId(1)]);
     let other = cluster.node(1).clone();
-    assert_eq!(other.lock(attr.ino, flock(2), false).await.unwrap_err().kind(), Kind::WouldBlock);
+    assert_eq!(other.locks().lock(attr.ino, flock(2), false).await.unwrap_err().kind(), Kind::WouldBlock);
     cluster.kill(NodeId(2)).await;
     drop(before);
     cluster.wires.heal();
     assert!(cluster.open(2).await.member.open_session().await.unwrap().is_continued);
-    let locked =
-        tokio::time::timeout(std::time::Duration::from_secs(20), other.lock(attr.ino, flock(2), true));
+    let locked = tokio::time::timeout(
+        std::time::Duration::from_secs(20),
+        other.locks().lock(attr.ino, flock(2), true),
+    );
     locked.await.expect("nobody holds this lock").unwrap();
 }
 

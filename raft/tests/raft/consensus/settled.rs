@@ -86,22 +86,22 @@ async fn a_lock_that_was_let_go_is_told_by_no_node_before_all_show_it() {
         pid: 1,
     };
     // Several nodes hold locks, so they are recorded in the state.
-    quick.lock(ino, lock(2), true).await.unwrap();
-    slow.lock(ino, lock(3), true).await.unwrap();
+    quick.locks().lock(ino, lock(2), true).await.unwrap();
+    slow.locks().lock(ino, lock(3), true).await.unwrap();
     let others = |node: &Arc<Consensus>| {
         let node = node.clone();
-        async move { node.lock_test(ino, Lock { owner: 9, ..lock(1) }).await.unwrap().is_some() }
+        async move { node.locks().lock_test(ino, Lock { owner: 9, ..lock(1) }).await.unwrap().is_some() }
     };
     let mut apart = 0;
     for _ in 0..ATTEMPTS {
-        leader.lock(ino, lock(1), true).await.unwrap();
+        leader.locks().lock(ino, lock(1), true).await.unwrap();
         assert!(others(&quick).await && others(&slow).await);
         cluster.wait_leased().await;
         cluster.wires.script.hold(ServiceId::Raft, slow_id);
         let at = quick.applied_index();
         let unlock = tokio::spawn({
             let leader = leader.clone();
-            async move { leader.unlock(ino, lock(1)).await }
+            async move { leader.locks().unlock(ino, lock(1)).await }
         });
         cluster.wait("the quick node", || quick.applied_index() > at).await;
         apart += usize::from(slow.read_local().is_some());

@@ -346,7 +346,7 @@ async fn locks(node: &RunningNode, ino: InodeId) -> Vec<LockReport> {
     let mut found = Vec::new();
     for (kind, word) in [(LockKind::Flock, "flock"), (LockKind::Posix, "fcntl")] {
         let any = Lock { kind, owner: u64::MAX, exclusive: true, start: 0, end: u64::MAX, pid: 0 };
-        let tested = tokio::time::timeout(LOCK_PATIENCE, node.meta.lock_test(ino, any)).await;
+        let tested = tokio::time::timeout(LOCK_PATIENCE, node.meta.locks().lock_test(ino, any)).await;
         let Ok(Ok(Some(holder))) = tested else { continue };
         let sessions = node.meta.read_known(|view| view.sessions()).await.unwrap_or_default();
         found.push(LockReport {
