@@ -18,7 +18,9 @@ pub use attr::{Attr, DirEntry, FileKind, SET_GID, SetAttr, SetTime, Timestamp};
 pub use change::{Applied, Change};
 pub use content::{COMPRESSION_SINCE, ChunkLengths, ChunkRef, Content, Extent, Piece};
 pub use lock::{Lock, LockHolder, LockKind, LockReply};
-pub use op::{Command, Journal, JournalEntry, NewNode, Op, RenameMode, Reply, Token, TokenUse};
+pub use op::{
+    Command, Journal, JournalEntry, NewNode, Op, OpEffect, OpInfo, RenameMode, Reply, Token, TokenUse,
+};
 pub use share::Share;
 pub use status::{RaftStatus, Session, SharedMap, Totals};
 pub use trash::{TrashId, Trashed};

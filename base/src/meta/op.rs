@@ -4,7 +4,7 @@ use super::{
     Attr, ChunkRef, FileKind, Limit, Lock, LockReply, Piece, Rate, SetAttr, Share, Subject, Timestamp,
     TrashId, XattrMode,
 };
-use crate::{ChunkId, InodeId, Node, NodeId, NodeState, Rights, Secret, SessionId, versioned};
+use crate::{Allowed, ChunkId, InodeId, Node, NodeId, NodeState, Rights, Secret, SessionId, versioned};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use std::collections::BTreeMap;
@@ -379,62 +379,89 @@ pub struct JournalEntry {
 
 versioned!(5: JournalEntry);
 
+/// What an operation does to files and directories.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OpEffect {
+    /// Makes the state grow permanently. A quota or a full disk can refuse it.
+    Adds,
+    /// May move usage, so a quota can refuse it.
+    Changes,
+    /// Always works, even if it moves usage: an inode that loses one of its names can get another home.
+    Removes,
+    /// Nothing that delegations, quotas or full disks can refuse. The decisions in a journal were checked when
+    /// they were made.
+    Other,
+}
+
+/// What all operations of one kind have in common.
+#[derive(Clone, Copy, Debug)]
+pub struct OpInfo {
+    /// For messages that must not contain file names or tokens.
+    pub name: &'static str,
+    /// The first cluster version in which it may be proposed, because all members can read it.
+    pub since: u8,
+    /// The right to propose it in a session. A member needs none to change its own record.
+    pub needs: Allowed,
+    pub effect: OpEffect,
+}
+
 impl Op {
-    /// Its name, for messages that must not contain file names or tokens, and the first cluster version in which it may
-    /// be proposed, because all members can read it.
-    pub const fn describe(&self) -> (&'static str, u8) {
-        match self {
-            Self::Create { .. } => ("create", 3),
-            Self::Link { .. } => ("link", 3),
-            Self::Unlink { .. } => ("unlink", 3),
-            Self::Rmdir { .. } => ("rmdir", 3),
-            Self::Rename { .. } => ("rename", 3),
-            Self::SetAttr { .. } => ("setattr", 3),
-            Self::Commit { .. } => ("commit", 3),
-            Self::AllocateChunks { .. } => ("allocate chunks", 3),
-            Self::Hold { .. } => ("hold", 3),
-            Self::Reap => ("reap", 3),
-            Self::OpenSession { .. } => ("open session", 3),
-            Self::CloseSessions(_) => ("close sessions", 3),
-            Self::Refuse(_) => ("refuse", 3),
-            Self::Lock { .. } => ("lock", 3),
-            Self::Unlock { .. } => ("unlock", 3),
-            Self::ReturnDelegation { .. } => ("return delegation", 3),
-            Self::AddNode { .. } => ("add node", 3),
-            Self::UpdateNode { .. } => ("update node", 3),
-            Self::RemoveNode(_) => ("remove node", 3),
-            Self::CreateToken(_) => ("create token", 3),
-            Self::RevokeToken(_) => ("revoke token", 3),
-            Self::RaiseParity { .. } => ("raise parity", 3),
-            Self::SetQuota { .. } => ("set quota", 3),
-            Self::SetRate { .. } => ("set rate", 3),
-            Self::SetXattr { .. } => ("set xattr", 3),
-            Self::RemoveXattr { .. } => ("remove xattr", 3),
-            Self::Append { .. } => ("append", 3),
-            Self::Clone { .. } => ("clone", 3),
-            Self::CreateNameless { .. } => ("create nameless", 3),
-            Self::Touch(_) => ("touch", 3),
-            Self::SetShare { .. } => ("set share", 3),
-            Self::SetTrash { .. } => ("set trash", 3),
-            Self::ExpireTrash => ("expire trash", 3),
-            Self::EmptyTrash(_) => ("empty trash", 3),
-            Self::Restore { .. } => ("restore", 3),
-            Self::UpdateVersions(_) => ("update versions", 4),
-            Self::CommitWithAttr { .. } => ("commit with attributes", 5),
-            Self::CreateDelegated { .. } => ("create delegated", 5),
-            Self::Journal(_) => ("journal", 5),
-            Self::RecallDirectories(_) => ("recall directories", 5),
-            Self::DelegateDirectories(_) => ("delegate directories", 5),
-            Self::SetMaintenance { .. } => ("set maintenance", 5),
-            Self::SetDomain { .. } => ("set failure domain", 6),
-            Self::CreateLimitedToken { .. } => ("create limited token", 7),
-            Self::SetRights { .. } => ("set rights", 7),
-            Self::SetKey { .. } => ("set key", 7),
-            Self::SetGossipKey(_) => ("set gossip key", 7),
-            Self::Recode { .. } => ("recode", 7),
-            Self::AddLight { .. } => ("add light member", 9),
-            Self::MakeLight(_) => ("make light member", 9),
-        }
+    pub const fn describe(&self) -> OpInfo {
+        use Allowed::{All, Mount, Read};
+        use OpEffect::{Adds, Changes, Other, Removes};
+        let (name, since, needs, effect) = match self {
+            Self::Create { .. } => ("create", 3, Mount, Adds),
+            Self::Link { .. } => ("link", 3, Mount, Adds),
+            Self::Unlink { .. } => ("unlink", 3, Mount, Removes),
+            Self::Rmdir { .. } => ("rmdir", 3, Mount, Removes),
+            Self::Rename { .. } => ("rename", 3, Mount, Changes),
+            Self::SetAttr { .. } => ("setattr", 3, Mount, Changes),
+            Self::Commit { .. } => ("commit", 3, Mount, Adds),
+            Self::AllocateChunks { .. } => ("allocate chunks", 3, Read, Other),
+            Self::Hold { .. } => ("hold", 3, Read, Other),
+            Self::Reap => ("reap", 3, All, Other),
+            Self::OpenSession { .. } => ("open session", 3, All, Other),
+            Self::CloseSessions(_) => ("close sessions", 3, All, Other),
+            Self::Refuse(_) => ("refuse", 3, Read, Other),
+            Self::Lock { .. } => ("lock", 3, Read, Other),
+            Self::Unlock { .. } => ("unlock", 3, Read, Other),
+            Self::ReturnDelegation { .. } => ("return delegation", 3, Read, Other),
+            Self::AddNode { .. } => ("add node", 3, Read, Other),
+            Self::UpdateNode { .. } => ("update node", 3, All, Other),
+            Self::RemoveNode(_) => ("remove node", 3, All, Other),
+            Self::CreateToken(_) => ("create token", 3, All, Other),
+            Self::RevokeToken(_) => ("revoke token", 3, All, Other),
+            Self::RaiseParity { .. } => ("raise parity", 3, All, Other),
+            Self::SetQuota { .. } => ("set quota", 3, All, Other),
+            Self::SetRate { .. } => ("set rate", 3, All, Other),
+            Self::SetXattr { .. } => ("set xattr", 3, Mount, Adds),
+            Self::RemoveXattr { .. } => ("remove xattr", 3, Mount, Changes),
+            Self::Append { .. } => ("append", 3, Mount, Adds),
+            Self::Clone { .. } => ("clone", 3, Mount, Adds),
+            Self::CreateNameless { .. } => ("create nameless", 3, Mount, Adds),
+            Self::Touch(_) => ("touch", 3, Mount, Other),
+            Self::SetShare { .. } => ("set share", 3, All, Changes),
+            Self::SetTrash { .. } => ("set trash", 3, All, Other),
+            Self::ExpireTrash => ("expire trash", 3, All, Other),
+            Self::EmptyTrash(_) => ("empty trash", 3, Mount, Other),
+            Self::Restore { .. } => ("restore", 3, Mount, Changes),
+            Self::UpdateVersions(_) => ("update versions", 4, All, Other),
+            Self::CommitWithAttr { .. } => ("commit with attributes", 5, Mount, Adds),
+            Self::CreateDelegated { .. } => ("create delegated", 5, Mount, Adds),
+            Self::Journal(_) => ("journal", 5, All, Other),
+            Self::RecallDirectories(_) => ("recall directories", 5, All, Other),
+            Self::DelegateDirectories(_) => ("delegate directories", 5, Mount, Other),
+            Self::SetMaintenance { .. } => ("set maintenance", 5, All, Other),
+            Self::SetDomain { .. } => ("set failure domain", 6, All, Other),
+            Self::CreateLimitedToken { .. } => ("create limited token", 7, All, Other),
+            Self::SetRights { .. } => ("set rights", 7, All, Other),
+            Self::SetKey { .. } => ("set key", 7, All, Other),
+            Self::SetGossipKey(_) => ("set gossip key", 7, All, Other),
+            Self::Recode { .. } => ("recode", 7, All, Changes),
+            Self::AddLight { .. } => ("add light member", 9, Read, Other),
+            Self::MakeLight(_) => ("make light member", 9, All, Other),
+        };
+        OpInfo { name, since, needs, effect }
     }
 }
 

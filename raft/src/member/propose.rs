@@ -160,7 +160,7 @@ impl Proposer {
         let permit = self.permits.clone().acquire_owned().await.map_err(|_| Error::from(Kind::Canceled))?;
         let session = self.route.session().live()?;
         let asked = self.clock.now();
-        let name = op.describe().0;
+        let name = op.describe().name;
         let (reply, answer) = oneshot::channel();
         let sequence = {
             // Number and queue in one step, so that a dropped call cannot leave a number without a proposal.

@@ -11,7 +11,7 @@ use super::record::{self, Counters, InodeHead, JournalRecord, damaged};
 use super::transaction::{Ledger, Transaction};
 use crate::kv::{Read, Table, Write};
 use hfcache_base::limits::{DELEGATE_MAX, INLINE_MAX, JOURNAL_MAX, LATE_BYTES_MAX, RECOVERY_GRACE};
-use hfcache_base::meta::{Change, Journal, JournalEntry, Op, RenameMode, Reply, Totals};
+use hfcache_base::meta::{Change, Journal, JournalEntry, Op, OpEffect, RenameMode, Reply, Totals};
 use hfcache_base::{InodeId, Kind, Result, SessionId, wire};
 use std::collections::BTreeSet;
 use std::ops::Bound::Unbounded;
@@ -58,40 +58,8 @@ pub(crate) fn directories_of<R: Read + ?Sized>(store: &R, op: &Op) -> Result<BTr
         | Op::SetShare { dir, .. } => {
             needed.dirs.insert(*dir);
         }
-        // These change no names and no attributes that a session decides about. (An access time may be recorded late.)
-        Op::Journal(_)
-        | Op::RecallDirectories(_)
-        | Op::DelegateDirectories(_)
-        | Op::Touch(_)
-        | Op::Hold { .. }
-        | Op::Reap
-        | Op::ExpireTrash
-        | Op::EmptyTrash(_)
-        | Op::SetTrash { .. }
-        | Op::AllocateChunks { .. }
-        | Op::RaiseParity { .. }
-        | Op::OpenSession { .. }
-        | Op::CloseSessions(_)
-        | Op::Refuse(_)
-        | Op::Lock { .. }
-        | Op::Unlock { .. }
-        | Op::ReturnDelegation { .. }
-        | Op::AddNode { .. }
-        | Op::AddLight { .. }
-        | Op::MakeLight(_)
-        | Op::UpdateNode { .. }
-        | Op::RemoveNode(_)
-        | Op::UpdateVersions(_)
-        | Op::SetMaintenance { .. }
-        | Op::SetDomain { .. }
-        | Op::CreateToken(_)
-        | Op::CreateLimitedToken { .. }
-        | Op::SetRights { .. }
-        | Op::SetKey { .. }
-        | Op::SetGossipKey(_)
-        | Op::RevokeToken(_)
-        | Op::SetQuota { .. }
-        | Op::SetRate { .. } => {}
+        // An access time may be recorded late.
+        _ => debug_assert_eq!(op.describe().effect, OpEffect::Other),
     }
     Ok(needed.dirs)
 }

@@ -112,7 +112,7 @@ pub fn apply(txn: &mut dyn Write, now: Timestamp, command: &Command) -> Result<O
             executor.changes.clear();
             Err(kind)
         }
-        Err(Fail::Store(error)) => return Err(error.context(format!("apply {}", command.op.describe().0))),
+        Err(Fail::Store(error)) => return Err(error.context(format!("apply {}", command.op.describe().name))),
     };
     if remembered {
         executor

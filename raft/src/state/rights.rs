@@ -18,60 +18,18 @@ const SET_ID: u32 = 0o6000;
 
 /// Whether the member `me` may propose this in its session.
 fn permit(rights: &Rights, me: NodeId, op: &Op) -> Result<(), Kind> {
-    let own = |node: &NodeId| if *node == me { Allowed::Read } else { Allowed::All };
     let needed = match op {
-        // What every session needs, even to read. A new member brings a token.
-        Op::AllocateChunks { .. }
-        | Op::Hold { .. }
-        | Op::Refuse(_)
-        | Op::Lock { .. }
-        | Op::Unlock { .. }
-        | Op::ReturnDelegation { .. }
-        | Op::AddNode { .. }
-        | Op::AddLight { .. } => Allowed::Read,
         Op::UpdateNode { id: node, .. }
         | Op::RemoveNode(node)
         | Op::MakeLight(node)
         | Op::SetMaintenance { node, .. }
         | Op::SetDomain { node, .. }
-        | Op::SetKey { node, .. } => own(node),
-        Op::Create { .. }
-        | Op::CreateDelegated { .. }
-        | Op::CreateNameless { .. }
-        | Op::Link { .. }
-        | Op::Unlink { .. }
-        | Op::Rmdir { .. }
-        | Op::Rename { .. }
-        | Op::SetAttr { .. }
-        | Op::Commit { .. }
-        | Op::CommitWithAttr { .. }
-        | Op::Append { .. }
-        | Op::Clone { .. }
-        | Op::SetXattr { .. }
-        | Op::RemoveXattr { .. }
-        | Op::Touch(_)
-        | Op::Restore { .. }
-        | Op::EmptyTrash(_)
-        | Op::DelegateDirectories(_) => Allowed::Mount,
-        // Members propose the first ones without a session, and the leader checks them.
-        Op::OpenSession { .. }
-        | Op::CloseSessions(_)
-        | Op::Journal(_)
-        | Op::RecallDirectories(_)
-        | Op::Reap
-        | Op::ExpireTrash
-        | Op::RaiseParity { .. }
-        | Op::Recode { .. }
-        | Op::UpdateVersions(_)
-        | Op::CreateToken(_)
-        | Op::CreateLimitedToken { .. }
-        | Op::RevokeToken(_)
-        | Op::SetRights { .. }
-        | Op::SetGossipKey(_)
-        | Op::SetQuota { .. }
-        | Op::SetRate { .. }
-        | Op::SetShare { .. }
-        | Op::SetTrash { .. } => Allowed::All,
+        | Op::SetKey { node, .. }
+            if *node == me =>
+        {
+            Allowed::Read
+        }
+        _ => op.describe().needs,
     };
     match needed {
         _ if rights.allowed >= needed => Ok(()),

@@ -16,49 +16,15 @@ use super::key;
 use super::record::{self, Body, Inode, InodeHead, damaged, decode};
 use super::transaction::UsageDelta;
 use crate::kv::{Read as _, Table};
-use hfcache_base::meta::{Change, FileKind, Limit, Op, PAYERS_SINCE, Rate, Reply, Subject, Usage};
+use hfcache_base::meta::{Change, FileKind, Limit, Op, OpEffect, PAYERS_SINCE, Rate, Reply, Subject, Usage};
 use hfcache_base::{InodeId, Kind, Result};
 use std::collections::BTreeMap;
-
-/// Whether a quota can reject this operation. Deleting is always allowed, even if it moves usage: when an inode with
-/// several names loses one, its home can change.
-fn can_grow(op: &Op) -> bool {
-    !matches!(
-        op,
-        Op::Unlink { .. }
-            | Op::Rmdir { .. }
-            | Op::AllocateChunks { .. }
-            | Op::Hold { .. }
-            | Op::Reap
-            | Op::OpenSession { .. }
-            | Op::CloseSessions(_)
-            | Op::Lock { .. }
-            | Op::Unlock { .. }
-            | Op::ReturnDelegation { .. }
-            | Op::AddNode { .. }
-            | Op::UpdateNode { .. }
-            | Op::RemoveNode(_)
-            | Op::CreateToken(_)
-            | Op::RevokeToken(_)
-            | Op::RaiseParity { .. }
-            | Op::Touch(_)
-            | Op::Refuse(_)
-            | Op::SetQuota { .. }
-            | Op::SetRate { .. }
-            | Op::SetTrash { .. }
-            | Op::ExpireTrash
-            | Op::EmptyTrash(_)
-            // The session checked it when it decided.
-            | Op::Journal(_)
-            | Op::RecallDirectories(_)
-            | Op::DelegateDirectories(_)
-    )
-}
 
 impl Executor<'_> {
     /// Runs a command and updates usage.
     pub fn run_counted(&mut self, op: &Op) -> Step {
-        let limited = can_grow(op) && self.any(Table::Limit)?;
+        let can_grow = matches!(op.describe().effect, OpEffect::Adds | OpEffect::Changes);
+        let limited = can_grow && self.any(Table::Limit)?;
         let counters = limited.then(|| self.counters.clone());
         if limited {
             self.txn.record();

@@ -46,7 +46,7 @@ impl JoinHandler for RunningNode {
 
 impl RunningNode {
     pub fn may_become_light(&self, member: NodeId) -> Result<()> {
-        self.meta.map().require(Op::MakeLight(member).describe().1)?;
+        self.meta.map().require(Op::MakeLight(member).describe().since)?;
         if self.meta.status().voters.contains(&member) {
             let why = "this node votes, so it cannot become a light member. Add storage nodes until they have all votes";
             return Err(Error::new(Kind::Invalid, why));

@@ -13,7 +13,7 @@ pub(crate) fn check(map: &ClusterMap, op: &Op) -> Result<()> {
         // When this is applied, all members support what it needs.
         Op::UpdateVersions(supported) => Ok(ClusterMap::clone(map).update_versions(supported)?),
         _ if has_compressed_chunk(op) => map.require(COMPRESSION_SINCE),
-        _ => map.require(op.describe().1),
+        _ => map.require(op.describe().since),
     }
 }
 

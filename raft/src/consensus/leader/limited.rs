@@ -38,5 +38,5 @@ fn sessions_of(from: NodeId, command: &Command) -> Result<Vec<SessionId>> {
 }
 
 fn refused(from: NodeId, op: &Op) -> Error {
-    Error::new(Kind::Unauthorized, format!("{from} may not do this: {}", op.describe().0))
+    Error::new(Kind::Unauthorized, format!("{from} may not do this: {}", op.describe().name))
 }

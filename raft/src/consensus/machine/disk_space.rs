@@ -11,7 +11,7 @@
 //! running.
 
 use hfcache_base::limits::{GIB, MIB, SESSION_LEASE};
-use hfcache_base::meta::{Op, Piece};
+use hfcache_base::meta::{Op, OpEffect, Piece};
 use hfcache_base::seam::{Clock, Disk, Moment, Space};
 use hfcache_base::{Error, Kind, NodeId, Result, blocking};
 use parking_lot::Mutex;
@@ -96,58 +96,10 @@ pub(crate) fn admit(is_closed: bool, op: &Op) -> Result<()> {
 /// needed to do so, or only add temporary data.
 fn grows(op: &Op) -> bool {
     match op {
-        Op::Create { .. }
-        | Op::CreateDelegated { .. }
-        | Op::CreateNameless { .. }
-        | Op::Link { .. }
-        | Op::Append { .. }
-        | Op::Clone { .. }
-        | Op::SetXattr { .. } => true,
         Op::Commit { pieces, .. } | Op::CommitWithAttr { pieces, .. } => {
             pieces.iter().any(|piece| !matches!(piece, Piece::Hole { .. }))
         }
-        // Checked when each decision was made.
-        Op::Journal(_) => false,
-        Op::Unlink { .. }
-        | Op::Rmdir { .. }
-        | Op::Rename { .. }
-        | Op::SetAttr { .. }
-        | Op::AllocateChunks { .. }
-        | Op::Hold { .. }
-        | Op::Reap
-        | Op::OpenSession { .. }
-        | Op::CloseSessions(_)
-        | Op::Lock { .. }
-        | Op::Unlock { .. }
-        | Op::ReturnDelegation { .. }
-        | Op::AddNode { .. }
-        | Op::AddLight { .. }
-        | Op::MakeLight(_)
-        | Op::UpdateNode { .. }
-        | Op::RemoveNode(_)
-        | Op::CreateToken(_)
-        | Op::RevokeToken(_)
-        | Op::RaiseParity { .. }
-        | Op::SetQuota { .. }
-        | Op::SetRate { .. }
-        | Op::RemoveXattr { .. }
-        | Op::Touch(_)
-        | Op::SetShare { .. }
-        | Op::SetTrash { .. }
-        | Op::ExpireTrash
-        | Op::EmptyTrash(_)
-        | Op::Refuse(_)
-        | Op::Restore { .. }
-        | Op::UpdateVersions(_)
-        | Op::RecallDirectories(_)
-        | Op::DelegateDirectories(_)
-        | Op::SetMaintenance { .. }
-        | Op::SetDomain { .. }
-        | Op::CreateLimitedToken { .. }
-        | Op::SetRights { .. }
-        | Op::SetKey { .. }
-        | Op::SetGossipKey(_)
-        | Op::Recode { .. } => false,
+        _ => op.describe().effect == OpEffect::Adds,
     }
 }
 

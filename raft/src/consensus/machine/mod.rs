@@ -99,7 +99,7 @@ pub(crate) fn apply_entry(
             for command in commands.iter() {
                 let Command { session, sequence, op, .. } = command;
                 let index = entry.log_id.index;
-                let op = op.describe().0;
+                let op = op.describe().name;
                 let _span = tracing::debug_span!("apply", index, %session, sequence, op).entered();
                 let outcome = state::apply(writer, *now, command)?;
                 replies.push(outcome.reply);
