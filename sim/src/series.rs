@@ -49,6 +49,9 @@ impl Series {
                     | Bug::KeptGap
                     | Bug::MissAsAbsent
                     | Bug::SkippedDirectory
+                    | Bug::DroppedDecisions
+                    | Bug::UnwatchedFiles
+                    | Bug::UnrecordedSync
             )
         );
         arguments.extend((self.has_light || needs_light).then(|| "--light".into()));
@@ -137,7 +140,11 @@ impl Series {
                     | Bug::KeptCache
                     | Bug::ForgottenJournal
                     | Bug::SilentLoss
-                    | Bug::SkippedDirectory => Workload::Trees,
+                    | Bug::SkippedDirectory
+                    | Bug::DroppedDecisions
+                    | Bug::UnwatchedFiles
+                    | Bug::UnrecordedSync
+                    | Bug::IgnoredReservation => Workload::Trees,
                     _ => Workload::Shared,
                 };
                 let mut seeds = 0;

@@ -379,7 +379,9 @@ impl World {
         let mut light = None;
         let (meta, member): (Arc<dyn Meta>, Participant) = if machine.id.is_light() {
             let seeds = self.replicas().iter().map(|replica| replica.id).collect();
-            let options = LightOptions::new(net.clone(), clock.clone(), rng.clone(), seeds);
+            disk.create_dir(&raft)?;
+            let options =
+                LightOptions::new(raft, disk.clone(), net.clone(), clock.clone(), rng.clone(), seeds);
             // It keeps only what it has just used.
             let light =
                 light.insert(Light::start(LightOptions { notes: notes.clone(), cache_bytes: 0, ..options }));
@@ -413,6 +415,9 @@ impl World {
         store.attach(&meta);
         if let Some(consensus) = &consensus {
             consensus.decide_with(store.clone(), true).await?;
+        }
+        if let Some(light) = &light {
+            light.decide_with(store.clone(), true).await?;
         }
         let options = FilesOptions {
             read_only: false,

@@ -56,6 +56,14 @@ pub enum Bug {
     MissAsAbsent,
     /// A change of two directories reaches light members for only one of them
     SkippedDirectory,
+    /// A light member no longer shows its unrecorded decisions after it has moved to another home
+    DroppedDecisions,
+    /// A light member is not told when others change the files that it has created by itself
+    UnwatchedFiles,
+    /// `fsync` on a light member does not wait until its decisions are in the log
+    UnrecordedSync,
+    /// The log uses the part of a quota that a node has reserved
+    IgnoredReservation,
 }
 
 static PLANTED: OnceLock<Bug> = OnceLock::new();

@@ -37,7 +37,7 @@ impl Metadata {
             net.set_members(epoch, members);
             return Ok(Self::Light(Light::start(LightOptions {
                 notes,
-                ..LightOptions::new(net, clock, rng, seeds)
+                ..LightOptions::new(data.path().into(), Arc::new(RealDisk), net, clock, rng, seeds)
             })));
         }
         let mut options = OpenOptions::new(data.raft(), net.me(), Arc::new(RealDisk), net, clock, rng);

@@ -44,6 +44,7 @@ use hfcache_files::Files;
 use hfcache_net::identity::next_run;
 use hfcache_net::{Identity, NetConfig, Network};
 use hfcache_raft::consensus::{Consensus, disk_space};
+use hfcache_raft::light::Light;
 use hfcache_storage::{RealDisk, Store, StoreOptions};
 use parking_lot::Mutex;
 use std::sync::atomic::AtomicI64;
@@ -92,7 +93,7 @@ impl Parts {
         self.answer_requests(&startup.node)?;
         match startup.node.metadata.clone() {
             Metadata::Replica(replica) => self.start_replica(&mut startup, &replica).await?,
-            Metadata::Light(_) => self.start_light(&mut startup).await?,
+            Metadata::Light(light) => self.start_light(&mut startup, &light).await?,
         }
         self.start_member_workers(&startup.node).await?;
         self.finish_start(startup).await
@@ -211,8 +212,10 @@ impl Parts {
         Ok(())
     }
 
-    async fn start_light(&mut self, startup: &mut Startup) -> Result<()> {
+    async fn start_light(&mut self, startup: &mut Startup, light: &Light) -> Result<()> {
         self.open_session(startup).await?;
+        let RunningNode { config, store, .. } = startup.node.as_ref();
+        light.decide_with(store.clone(), config.mount.small_files == SmallFiles::Fast).await?;
         self.work(&startup.node, TellHome::new(startup.node.clone()));
         Ok(())
     }

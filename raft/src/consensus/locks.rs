@@ -1,39 +1,19 @@
-//! Connects the lock table of this node ([`crate::locks`]) with proposals, the replicated state, and the lock tables of
-//! other nodes. Those are asked directly, bypassing the leader, to reply when a lock is released.
+//! Connects the lock table of this node ([`crate::locks`]) with those of other nodes. They are asked directly,
+//! bypassing the leader, to reply when a lock is released.
 
 use super::machine::store::Store;
 use super::rpc::calls::reply;
-use crate::delegations::Delegations;
-use crate::locks::{LocalLocks, Neighbours, Propose};
-use crate::member::propose::Proposer;
+use crate::locks::{LocalLocks, Neighbours};
 use crate::state::StateView;
 use async_trait::async_trait;
 use bytes::Bytes;
 use hfcache_base::limits::OPERATION_DEADLINE;
-use hfcache_base::meta::{LockHolder, Op, Reply};
+use hfcache_base::meta::LockHolder;
 use hfcache_base::seam::{Answer, Call, Net, Service, ServiceId};
 use hfcache_base::{Error, InodeId, Kind, NodeId, Result, versioned, wire};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tokio::sync::Semaphore;
-
-pub(crate) struct LockPropose {
-    pub proposer: Arc<Proposer>,
-    pub delegations: Arc<Delegations>,
-}
-
-#[async_trait]
-impl Propose for LockPropose {
-    async fn propose(&self, op: Op) -> Result<Reply> {
-        // Whoever gets the lock next must see what was changed under it.
-        while let Err(e) = self.delegations.recorded().await {
-            if !e.kind().is_transient() {
-                return Err(e);
-            }
-        }
-        self.proposer.commit_patiently(op).await
-    }
-}
 
 /// Returns `true` once `holder`, on the called node, has released the lock that `next`, on the calling node, waits for.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]

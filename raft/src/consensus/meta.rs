@@ -204,16 +204,7 @@ impl Meta for Consensus {
     }
 
     async fn commit_for(&self, request: u64, op: Op) -> Result<Reply> {
-        if !self.member.requests.check_done(request)? {
-            return self.delegations.commit(request, op).await;
-        }
-        match op {
-            Op::Create { parent, name, .. } => {
-                let attr = self.view().lookup(parent, &name)?;
-                Ok(Reply::Entry { attr, created: true })
-            }
-            _ => Ok(Reply::Done),
-        }
+        self.delegations.commit(request, op).await
     }
 
     fn is_done(&self, request: u64) -> bool {

@@ -4,6 +4,7 @@
 //! `leader`, into the `log`, and is applied by the `machine` of every node. A `lease` lets a node read without asking.
 
 pub mod backup;
+mod decisions;
 #[cfg(test)]
 mod golden;
 pub(crate) mod leader;

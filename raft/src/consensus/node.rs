@@ -1,10 +1,11 @@
 //! A node of the Raft group: opens its files, starts its tasks and shuts it down.
 
+use super::decisions::ReplicaHost;
 use super::leader::Leader;
 use super::leader::duties::Duties;
 use super::leader::reaper::Reaper;
 use super::lease::lengthened;
-use super::locks::{LockCalls, LockPropose, LockService};
+use super::locks::{LockCalls, LockService};
 use super::log::sizes::Keep;
 use super::log::{LogStore, trim};
 use super::machine::store::{self, STATE_FILE, Store};
@@ -204,21 +205,20 @@ impl Consensus {
         let follower = Arc::new(follower);
         let notes = options.notes.clone();
         let requests = Arc::new(RequestNotes::new(notes.clone()));
-        let (proposer, proposals) = Proposer::new(follower.clone(), clock.clone(), requests.clone());
+        let (proposer, proposals) = Proposer::new(follower.clone(), clock.clone(), requests);
         let chunk_ids = ChunkIds::new(proposer.clone());
+        let host = Arc::new(ReplicaHost { follower: follower.clone(), proposer: proposer.clone() });
         let delegations = Delegations::new(
-            store.clone(),
-            follower.clone(),
+            host,
             proposer.clone(),
-            (requests.clone(), notes.clone()),
+            notes.clone(),
             chunk_ids.clone(),
-            clock.clone(),
-            (options.disk.clone(), options.dir.clone()),
+            options.disk.clone(),
+            options.dir.clone(),
         );
         store.subscribe(Arc::new(DelegationChanges(delegations.clone())));
-        let propose = Arc::new(LockPropose { proposer: proposer.clone(), delegations: delegations.clone() });
         let neighbours = Arc::new(LockCalls::new(net.clone(), store.clone()));
-        let member = Participant::new(me, (proposer, chunk_ids), notes, (propose, neighbours));
+        let member = Participant::new(me, (proposer, chunk_ids), notes, (delegations.clone(), neighbours));
         store.subscribe(member.sink());
         let home = Arc::new(Home::new(guests.clone(), follower.clone(), leader.clone(), delegations.clone()));
         let this = Arc::new(Self {

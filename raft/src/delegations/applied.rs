@@ -65,11 +65,6 @@ impl Delegated {
         self.counts.keys().copied()
     }
 
-    /// The directories of a session.
-    pub fn of(&self, session: SessionId) -> Vec<InodeId> {
-        self.sessions.iter().filter(|(_, of)| **of == session).map(|(dir, _)| *dir).collect()
-    }
-
     /// Whether any directory is delegated to another session than this.
     pub fn any_but(&self, session: Option<SessionId>) -> bool {
         let own = session.and_then(|session| self.counts.get(&session)).copied().unwrap_or_default();

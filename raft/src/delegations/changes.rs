@@ -10,7 +10,7 @@ pub(crate) struct DelegationChanges(pub Arc<Delegations>);
 
 impl ChangeSink for DelegationChanges {
     fn applied(&self, batch: &[Applied]) {
-        let Delegations { store, clock, own, changed, .. } = &*self.0;
+        let Delegations { route, clock, own, changed, .. } = &*self.0;
         for one in batch {
             let is_journal = one.changes.iter().any(|c| matches!(c, Change::Journaled { .. }));
             for change in &one.changes {
@@ -21,7 +21,7 @@ impl ChangeSink for DelegationChanges {
                         if own.session == Some(*session) {
                             let now = clock.now();
                             own.time = (*time, now);
-                            let since = store.settling().newest().unwrap_or(0);
+                            let since = route.unsettled().unwrap_or(0);
                             if own.recording.returned.contains(dir) || own.open.returned.contains(dir) {
                                 // The answer to an earlier recall may end this delegation, too.
                                 own.give_back(*dir);

@@ -29,6 +29,16 @@ fn above(view: &dyn View, dir: InodeId) -> Option<InodeId> {
     view.parent(dir).ok().filter(|parent| *parent != InodeId::ROOT)
 }
 
+/// The last one first.
+fn subdirectories(view: &dyn View, dir: InodeId) -> Result<Vec<InodeId>> {
+    // Without any, only its entry and `.` refer to it.
+    if dir == InodeId::ROOT || view.attr(dir)?.nlink <= 2 {
+        return Ok(Vec::new());
+    }
+    let rows = view.readdir(dir, 0, DELEGATE_MAX)?.into_iter().rev().map(|row| row.attr);
+    Ok(rows.filter(|attr| attr.kind == FileKind::Directory).map(|attr| attr.ino).collect())
+}
+
 impl Own {
     /// Another node needs this directory.
     pub(super) fn recalled(&mut self, dir: InodeId, now: Moment) {
@@ -66,12 +76,12 @@ impl Delegations {
     /// This node has changed something in these directories through the log. Asks for those where it does so often, with all that is
     /// below them: whoever unpacks or deletes a tree changes little in each directory.
     pub(super) fn note_changes(self: &Arc<Self>, dirs: &BTreeSet<InodeId>) {
-        if !self.enabled.load(Ordering::Relaxed) {
+        if !self.enabled.load(Ordering::Relaxed) || !self.has_version() {
             return;
         }
         let now = self.clock.now();
-        let view = StateView::new(self.store.reader());
         let mut own = self.own.lock();
+        let view = StateView::new(self.host.state());
         if own.busy.len() > NOTES_MAX {
             own.busy.retain(|_, (_, since)| now.since(*since) < BUSY.1);
         }
@@ -101,27 +111,22 @@ impl Delegations {
     }
 
     /// A directory and those below it, in the order in which programs visit them.
-    fn tree(&self, top: InodeId) -> Result<Vec<InodeId>> {
-        let view = StateView::new(self.store.reader());
+    async fn tree(&self, top: InodeId) -> Result<Vec<InodeId>> {
         let mut found = Vec::new();
         let mut open = vec![top];
         while let Some(dir) = open.pop().filter(|_| found.len() < ASK_MAX) {
             found.push(dir);
-            // Without subdirectories, only its entry and `.` refer to it.
-            if dir != InodeId::ROOT && view.attr(dir)?.nlink > 2 {
-                let rows = view.readdir(dir, 0, DELEGATE_MAX)?.into_iter().rev().map(|row| row.attr);
-                open.extend(rows.filter(|attr| attr.kind == FileKind::Directory).map(|attr| attr.ino));
-            }
+            open.extend(self.host.read(|state| subdirectories(&StateView::new(state), dir)).await?);
         }
         Ok(found)
     }
 
     /// Asks for a directory and all below it.
     async fn ask(&self, top: InodeId) -> Result<()> {
-        if self.store.map().version() < super::EXISTING_SINCE {
+        if self.route.map().version() < super::EXISTING_SINCE {
             return Ok(());
         }
-        let mut dirs = self.tree(top)?;
+        let mut dirs = self.tree(top).await?;
         let now = self.clock.now();
         {
             let mut own = self.own.lock();

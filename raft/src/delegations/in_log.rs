@@ -1,7 +1,9 @@
 //! Operations that only the log can decide.
 
 use super::Delegations;
+use crate::locks::Propose;
 use crate::state;
+use async_trait::async_trait;
 use hfcache_base::limits::OPERATION_DEADLINE;
 use hfcache_base::meta::{Op, Reply};
 use hfcache_base::{Error, InodeId, Kind, Result};
@@ -15,11 +17,11 @@ impl Delegations {
         self.small_files.store_one(&mut op).await?;
         let end = self.clock.now().after(OPERATION_DEADLINE);
         while self.clock.now() < end {
-            let needed = state::directories_of(&self.store.decided().0, &op)?;
+            let needed = self.host.read(|state| state::directories_of(state, &op)).await?;
             self.recall(&needed).await?;
             let mut in_log = InLog::new(self, &needed);
             self.recorded().await?;
-            if !state::directories_of(&self.store.decided().0, &op)?.is_subset(&needed) {
+            if !self.host.read(|state| state::directories_of(state, &op)).await?.is_subset(&needed) {
                 // This node has just decided something that concerns it.
                 continue;
             }
@@ -48,6 +50,19 @@ impl Delegations {
             dirs.iter().for_each(|dir| own.give_back(*dir));
         }
         self.recorded().await
+    }
+}
+
+#[async_trait]
+impl Propose for Delegations {
+    async fn propose(&self, op: Op) -> Result<Reply> {
+        // Whoever gets the lock next must see what was changed under it.
+        while let Err(e) = self.recorded().await {
+            if !e.kind().is_transient() {
+                return Err(e);
+            }
+        }
+        self.proposer.commit_patiently(op).await
     }
 }
 

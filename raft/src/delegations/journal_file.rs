@@ -110,6 +110,13 @@ impl JournalFile {
         self.end >= FULL
     }
 
+    /// Frees the space of old records. On a machine without a disk, that is memory.
+    pub fn shrink(&self) {
+        if let Err(e) = self.file.set_len(self.end) {
+            tracing::debug!(error = %e, "cannot shorten the journal");
+        }
+    }
+
     /// All decisions are in the log.
     pub fn reset(&mut self) {
         self.end = self.start;

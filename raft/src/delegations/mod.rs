@@ -10,8 +10,10 @@
 //! at_risk        which inodes are concerned if it is lost
 //! recover        records the journal of the last process
 //! in_log         what only the log can decide
-//! recall         gets directories back from other nodes
+//! recall         returns directories to other nodes
 //! existing       asks for existing directories
+//! host           what differs between replicas and light members
+//! pending        shows decisions until the state has them
 //! changes        notices which directories are delegated and recalled
 //! ```
 //!
@@ -22,9 +24,11 @@ pub(crate) mod applied;
 pub(crate) mod at_risk;
 pub(crate) mod changes;
 pub(crate) mod existing;
+pub(crate) mod host;
 pub(crate) mod in_log;
 pub(crate) mod journal_file;
 pub(crate) mod own;
+pub(crate) mod pending;
 pub(crate) mod recall;
 pub(crate) mod record;
 pub(crate) mod recover;
@@ -32,26 +36,30 @@ pub(crate) mod small_files;
 
 pub(crate) use changes::DelegationChanges;
 
-use crate::consensus::machine::store::Store;
-use crate::consensus::replica::follower::Follower;
 use crate::kv::Table;
-use crate::kv::overlay::Overlay;
+use crate::kv::overlay::{Overlay, Rows};
 use crate::member::chunk_ids::ChunkIds;
 use crate::member::propose::Proposer;
 use crate::member::request_notes::RequestNotes;
+use crate::member::route::Route;
 use crate::state::{self, StateView};
 use at_risk::AtRisk;
+use futures::future::BoxFuture;
 use hfcache_base::limits::{INLINE_MAX, LATE_BYTES_MAX, OPERATION_DEADLINE};
 use hfcache_base::meta::{Applied, Change, JournalEntry, NewNode, Op, Piece, Reply};
 use hfcache_base::notes::Topic;
 use hfcache_base::planted::{Bug, planted};
-use hfcache_base::seam::{Chunks, Clock, Disk};
+use hfcache_base::seam::{Chunks, Clock, Disk, View};
 use hfcache_base::{Error, InodeId, Kind, Notes, Result, SessionId, wire};
+use host::{DecidedState, DelegationHost};
 use journal_file::JournalFile;
 use own::{Held, Own};
 use parking_lot::Mutex;
+use pending::PendingRows;
 use serde_bytes::ByteBuf;
 use small_files::SmallFiles;
+use std::collections::BTreeSet;
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -62,9 +70,7 @@ const NUMBERED: &[u8] = b"numbered";
 /// How many numbers to take at a time.
 const NUMBERS: u32 = 1 << 16;
 
-/// The first cluster version with delegated directories.
-const SINCE: u8 = 5;
-/// The first one in which a directory can be delegated again: journals take effect exactly once, and other nodes drop what they
+/// The first cluster version in which a directory can be delegated again: journals take effect exactly once, and other nodes drop what they
 /// have cached of it.
 const EXISTING_SINCE: u8 = 8;
 
@@ -95,11 +101,25 @@ enum Attempt {
     Full,
     /// Only the log can decide this.
     Log,
+    /// Try again once this has fetched what is not cached.
+    Uncached(BoxFuture<'static, Result<()>>),
+}
+
+/// An operation that has succeeded on a snapshot, and is not a decision yet.
+struct Executed {
+    session: SessionId,
+    entry: JournalEntry,
+    reply: Reply,
+    changes: Vec<Change>,
+    rows: Rows,
+    /// The directories that it needs, and the other inodes that it changes.
+    needed: BTreeSet<InodeId>,
+    changed: Vec<InodeId>,
 }
 
 pub struct Delegations {
-    store: Arc<Store>,
-    follower: Arc<Follower>,
+    host: Arc<dyn DelegationHost>,
+    route: Arc<dyn Route>,
     proposer: Arc<Proposer>,
     requests: Arc<RequestNotes>,
     clock: Arc<dyn Clock>,
@@ -118,23 +138,22 @@ pub struct Delegations {
 }
 
 impl Delegations {
-    pub fn new(
-        store: Arc<Store>,
-        follower: Arc<Follower>,
+    pub(crate) fn new(
+        host: Arc<dyn DelegationHost>,
         proposer: Arc<Proposer>,
-        (requests, notes): (Arc<RequestNotes>, Arc<Notes>),
+        notes: Arc<Notes>,
         chunk_ids: Arc<ChunkIds>,
-        clock: Arc<dyn Clock>,
-        (disk, dir): (Arc<dyn Disk>, PathBuf),
+        disk: Arc<dyn Disk>,
+        dir: PathBuf,
     ) -> Arc<Self> {
         Arc::new(Self {
-            store,
-            follower,
+            host,
+            route: proposer.route.clone(),
+            requests: proposer.requests.clone(),
+            clock: proposer.clock.clone(),
             proposer,
-            requests,
             at_risk: AtRisk(notes.clone()),
             notes,
-            clock,
             disk,
             dir,
             small_files: SmallFiles::new(chunk_ids),
@@ -152,16 +171,19 @@ impl Delegations {
         if !planted(Bug::ForgottenJournal) {
             self.recover().await?;
         }
-        let recorded = state::journaled(&self.store.reader(), session)?.unwrap_or_default();
+        // Both are 0 unless the last process had the same session.
+        let created = self.notes.get(Topic::Session, NUMBERED)?.unwrap_or_default();
+        let recorded = if created > 0 { self.journaled(session).await?.unwrap_or_default() } else { 0 };
         self.requests.decisions_settled(recorded);
         let file = JournalFile::create(&self.disk, &self.dir, session)?;
         let mut own = self.own.lock();
         own.session = Some(session);
-        // Both are 0 unless the last process had the same session.
         own.next = recorded;
-        own.created = self.notes.get(Topic::Session, NUMBERED)?.unwrap_or_default();
+        own.created = created;
         own.numbered = own.created;
         own.file = Some(file);
+        let end = own.end(session);
+        self.host.change_pending(Box::new(move |pending| *pending = PendingRows::after(end)));
         self.enabled.store(enabled, Ordering::Relaxed);
         Ok(())
     }
@@ -183,6 +205,11 @@ impl Delegations {
     /// Executes an operation of this node: at once if everything it needs is delegated to this node, else in the log.
     /// For `request` see [`hfcache_base::seam::Meta::commit_for`].
     pub async fn commit(self: &Arc<Self>, request: u64, op: Op) -> Result<Reply> {
+        if self.requests.check_done(request)? {
+            let Op::Create { parent, name, .. } = op else { return Ok(Reply::Done) };
+            let attr = self.host.read(|state| StateView::new(state).lookup(parent, &name)).await?;
+            return Ok(Reply::Entry { attr, created: true });
+        }
         let end = self.clock.now().after(OPERATION_DEADLINE);
         loop {
             let mut recorded = self.recorded.subscribe();
@@ -195,6 +222,7 @@ impl Delegations {
                     return reply;
                 }
                 Attempt::Log => return self.commit_in_log(request, self.with_delegation(op)).await,
+                Attempt::Uncached(fetch) => fetch.await?,
                 Attempt::Full => {
                     self.want();
                     tokio::select! {
@@ -208,9 +236,14 @@ impl Delegations {
         }
     }
 
+    /// Whether the cluster version lets this node have directories.
+    fn has_version(&self) -> bool {
+        self.route.map().version() >= self.host.since()
+    }
+
     /// Asks for the delegation of a new directory.
     fn with_delegation(&self, op: Op) -> Op {
-        let is_possible = || self.enabled.load(Ordering::Relaxed) && self.store.map().version() >= SINCE;
+        let is_possible = || self.enabled.load(Ordering::Relaxed) && self.has_version();
         match op {
             Op::Create { parent, name, node: NewNode::Directory, mode, umask, uid, gid, .. }
                 if is_possible() =>
@@ -226,60 +259,106 @@ impl Delegations {
         if own.held.is_empty() {
             return Ok(Attempt::Log);
         }
-        let session = self.follower.session.live()?;
+        let state = self.host.state();
+        let executed = self.execute(&own, state.as_ref(), op);
+        if let Some(fetch) = state.fetch_missing() {
+            return Ok(Attempt::Uncached(fetch));
+        }
+        // Else the rows shown so far would have to be copied.
+        drop(state);
+        let executed = match executed {
+            Ok(Continue(executed)) => executed,
+            Ok(Break(attempt)) => return Ok(attempt),
+            Err(e) if e.kind() == Kind::NotSupported => return Ok(Attempt::Log),
+            Err(e) => return Err(e),
+        };
+        match self.keep(&mut own, request, executed) {
+            Ok((reply, applied)) => {
+                drop(own);
+                self.host.tell(&applied);
+                Ok(Attempt::Done(Ok(reply)))
+            }
+            Err(e) => {
+                tracing::warn!(error = %e, "cannot write the journal; using the log");
+                Ok(Attempt::Log)
+            }
+        }
+    }
+
+    /// Changes nothing. Breaks unless there is a decision to keep.
+    fn execute(
+        &self,
+        own: &Own,
+        state: &dyn DecidedState,
+        op: &Op,
+    ) -> Result<ControlFlow<Attempt, Executed>> {
+        let session = self.route.session().live()?;
         let now = self.clock.now();
-        let (state, _) = self.store.decided();
-        let needed = state::directories_of(&state, op)?;
-        let settling = self.store.settling();
+        let needed = state::directories_of(state, op)?;
         let is_held = |dir| {
             !own.in_log.contains_key(dir)
-                && own.held.get(dir).is_some_and(|held| held.is_ready && settling.is_settled(held.since))
+                && own.held.get(dir).is_some_and(|held| held.is_ready && self.route.is_settled(held.since))
         };
         let has_numbers = own.created < u32::MAX;
         if own.session != Some(session) || !has_numbers || needed.is_empty() || !needed.iter().all(is_held) {
-            return Ok(Attempt::Log);
+            return Ok(Break(Attempt::Log));
         }
-        self.store.disk_space().admit(op)?;
+        self.route.admit(op)?;
         if content_of(op).is_some_and(|ino| !own.may_change_content(ino, now)) {
-            return Ok(Attempt::Log);
+            return Ok(Break(Attempt::Log));
         }
         if own.is_full(now) {
-            return Ok(Attempt::Full);
+            return Ok(Break(Attempt::Full));
         }
-        let late = small_files::bytes_of(op);
-        if late > 0 && !self.small_files.has_room() {
-            return Ok(Attempt::Log);
+        if small_files::bytes_of(op) > 0 && !self.small_files.has_room() {
+            return Ok(Break(Attempt::Log));
         }
+        let ino = InodeId::of_session(session, own.created);
+        let entry = JournalEntry { time: own.now(now, self.clock.wall()), ino, op: op.clone() };
+        let mut after = Overlay::new(state);
+        let decided = state::decide(&mut after, session, &entry)?;
+        // Asked afterwards, because reading may have found damage.
+        let Some(decided) = decided.filter(|_| self.host.can_decide(op)) else {
+            return Ok(Break(Attempt::Log));
+        };
+        let reply = match decided.reply {
+            Ok(reply) if !after.rows.is_empty() => reply,
+            reply => return Ok(Break(Attempt::Done(reply.map_err(Error::from)))),
+        };
+        let changed = at_risk::changed_by(&StateView::new(state), &entry);
+        Ok(Continue(Executed {
+            session,
+            entry,
+            reply,
+            changes: decided.changes,
+            rows: after.rows,
+            needed,
+            changed,
+        }))
+    }
+
+    /// Adds a decision to the journal, and shows it. Also returns what the sinks have to be told.
+    fn keep(&self, own: &mut Own, request: u64, executed: Executed) -> Result<(Reply, Applied)> {
+        let Executed { session, entry, reply, changes, mut rows, needed, changed } = executed;
+        let now = self.clock.now();
         if own.created == own.numbered {
             // The next process must not use them again.
             own.numbered = own.numbered.saturating_add(NUMBERS);
             self.notes.put(Topic::Session, NUMBERED, &own.numbered);
         }
-        let ino = InodeId::of_session(session, own.created);
-        let decision = JournalEntry { time: own.now(now, self.clock.wall()), ino, op: op.clone() };
-        let mut after = Overlay::new(state);
-        let decided = state::decide(&mut after, session, &decision)?;
-        let Some(decided) = decided.filter(|_| !self.store.is_broken()) else { return Ok(Attempt::Log) };
-        let reply = decided.reply.map_err(Error::from);
-        let changes = decided.changes;
-        if reply.is_err() || after.rows.is_empty() {
-            return Ok(Attempt::Done(reply));
+        let bytes = ByteBuf::from(wire::encode(&entry));
+        self.requests.deciding(request, own.next);
+        self.notes.check()?;
+        if let Some(file) = &mut own.file {
+            file.append(own.next, &bytes)?;
         }
-        let bytes = ByteBuf::from(wire::encode(&decision));
-        let next = own.next;
-        self.requests.deciding(request, next);
-        let append = |()| own.file.as_mut().map_or(Ok(()), |file| file.append(next, &bytes));
-        if let Err(e) = self.notes.check().and_then(append) {
-            tracing::warn!(error = %e, "cannot write the journal; using the log");
-            return Ok(Attempt::Log);
-        }
-        let changed = at_risk::changed_by(&StateView::new(self.store.decided().0), &decision);
-        self.at_risk.add(session, next, changed.into_iter().chain(needed.iter().copied()));
+        self.at_risk.add(session, own.next, changed.into_iter().chain(needed.iter().copied()));
         own.next += 1;
-        own.created += u32::from(matches!(reply, Ok(Reply::Entry { created: true, .. })));
+        own.created += u32::from(matches!(reply, Reply::Entry { created: true, .. }));
+        let late = small_files::bytes_of(&entry.op);
         let journal = own.closed + 1;
         if late > 0
-            && let Some(ino) = content_of(op)
+            && let Some(ino) = content_of(&entry.op)
         {
             own.late.insert(ino, journal);
         }
@@ -302,18 +381,13 @@ impl Delegations {
                 _ => {}
             }
         }
-        let Overlay { under, mut rows } = after;
-        // Else the rows shown so far would have to be copied.
-        drop(under);
         rows.retain(is_shown);
-        self.store.show_decided(rows);
-        drop(own);
+        self.host.change_pending(Box::new(|pending| pending.add(rows)));
         if has_work {
             self.changed.notify_one();
         }
         let changes = changes.into_iter().filter(Change::is_of_namespace).collect();
-        self.store.tell_decided(&Applied { session, changes });
-        Ok(Attempt::Done(reply))
+        Ok((reply, Applied { session, changes }))
     }
 
     /// See [`hfcache_base::seam::Meta::inline_max`].
@@ -322,8 +396,7 @@ impl Delegations {
         if own.held.is_empty() || !self.small_files.has_room() {
             return INLINE_MAX;
         }
-        let (state, _) = self.store.decided();
-        let home = StateView::new(state).home(ino).unwrap_or_default();
+        let home = StateView::new(self.host.state()).home(ino).unwrap_or_default();
         if home.is_some_and(|dir| own.held.contains_key(&dir)) { LATE_BYTES_MAX } else { INLINE_MAX }
     }
 }

@@ -1,6 +1,7 @@
 //! What this node may decide about, and what it has decided since the last journal.
 
 use super::journal_file::JournalFile;
+use super::pending::JournalEnd;
 use super::small_files::SHARED_MAX;
 use hfcache_base::limits::{
     DIRECTORIES_MAX, DIRECTORY_IDLE, JOURNAL_AFTER, JOURNAL_AGE_MAX, JOURNAL_BYTES_MAX, JOURNAL_LATE_MAX,
@@ -124,6 +125,11 @@ pub(super) struct Own {
 }
 
 impl Own {
+    /// The point after all decisions so far.
+    pub fn end(&self, session: SessionId) -> JournalEnd {
+        JournalEnd { session, next: self.next, created: self.created }
+    }
+
     /// The cluster time. What this node knows of it is some milliseconds late, so its own clock decides about these: files
     /// that are written and touched in turns must have times in that order.
     pub fn now(&self, now: Moment, wall: Timestamp) -> Timestamp {

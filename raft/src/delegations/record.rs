@@ -2,7 +2,6 @@
 
 use super::Delegations;
 use super::own::{Open, Recording};
-use crate::member::route::Route;
 use crate::member::session::session_ended;
 use hfcache_base::limits::{JOURNAL_AFTER, OPERATION_DEADLINE};
 use hfcache_base::meta::{Journal, Op, Reply};
@@ -35,15 +34,19 @@ impl Delegations {
             });
             if !matches!(recorded, Ok(Accepted::All)) {
                 // This node shows what the log does not have. The next process records what it can, and reports the rest.
-                self.follower.session.lost();
+                self.route.session().lost();
                 return;
             }
             counter!("hfcache_decisions_total").increment(count);
             let mut own = self.own.lock();
+            let is_idle = own.held.is_empty();
             if own.open.decisions.is_empty()
                 && let Some(file) = &mut own.file
             {
                 file.reset();
+                if is_idle {
+                    file.shrink();
+                }
             }
             gauge!("hfcache_delegated_directories").set(own.held.len() as f64);
             own.recording = Recording::default();
@@ -113,7 +116,8 @@ impl Delegations {
         let Open { decisions, returned, since, .. } = std::mem::take(&mut own.open);
         own.closed += 1;
         own.recording = Recording { since, returned: returned.clone() };
-        self.store.record_decided(session, own.next);
+        let end = own.end(session);
+        self.host.change_pending(Box::new(move |pending| pending.close(end)));
         Some(Journal { session, first: own.next - decisions.len() as u64, decisions, returned })
     }
 
@@ -121,7 +125,7 @@ impl Delegations {
     /// [`Kind::Fenced`] if the directories were taken away.
     pub(super) async fn record(&self, mut journal: Journal) -> Result<Accepted> {
         let numbers = journal.first..journal.first + journal.decisions.len() as u64;
-        let mut session = self.follower.session.watch();
+        let mut session = self.route.session().watch();
         let is_own = session.borrow().id == Some(journal.session);
         let mut tries = 0;
         loop {
@@ -129,7 +133,7 @@ impl Delegations {
                 self.small_files.store(&mut journal.decisions).await?;
                 let op = Op::Journal(journal.clone());
                 // Without a sequence number, a late copy could return a directory that was delegated again meanwhile.
-                if is_own && self.store.map().version() >= super::EXISTING_SINCE {
+                if is_own && self.route.map().version() >= super::EXISTING_SINCE {
                     self.proposer.commit_patiently(op).await
                 } else {
                     self.proposer.commit_for_cluster(op).await
@@ -150,7 +154,7 @@ impl Delegations {
                     counter!("hfcache_decisions_refused_total").increment(refused);
                     self.at_risk.lost(journal.session, numbers.clone())?;
                     self.at_risk.recorded(journal.session, numbers.end)?;
-                    self.store.forget_caches().await;
+                    self.host.forget_caches().await;
                     return Ok(Accepted::NotAll);
                 }
                 Ok(other) => {
@@ -161,7 +165,7 @@ impl Delegations {
                 }
                 Err(e) if e.kind().is_transient() || e.kind().is_full() => {
                     tracing::debug!(error = %e, tries, "cannot record decisions yet");
-                    self.follower.pause(tries).await;
+                    self.route.pause(tries).await;
                     tries += 1;
                 }
                 Err(e) => return Err(e),
@@ -188,7 +192,7 @@ impl Delegations {
             return Ok(());
         }
         self.changed.notify_one();
-        let mut session = self.follower.session.watch();
+        let mut session = self.route.session().watch();
         tokio::select! {
             // The sender lives as long as `self`.
             _ = recorded.wait_for(|n| *n >= upto) => Ok(()),

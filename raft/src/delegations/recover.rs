@@ -2,13 +2,36 @@
 
 use super::Delegations;
 use super::at_risk::changed_by;
+use super::host::DecidedState;
 use super::journal_file::{JournalFile, Left};
+use crate::kv::Memory;
+use crate::member::query::Query;
 use crate::state::{self, StateView};
 use hfcache_base::limits::JOURNAL_MAX;
 use hfcache_base::meta::{Journal, JournalEntry};
-use hfcache_base::{Result, wire};
+use hfcache_base::{Result, SessionId, wire};
 
 impl Delegations {
+    /// The answer to [`Query::Delegated`]. Like a node that opens its session, it waits for the cluster.
+    async fn rows_of(&self, session: SessionId) -> Result<Memory> {
+        if !self.has_version() {
+            return Ok(Memory::new());
+        }
+        let mut tries = 0;
+        loop {
+            match self.route.session().unless_lost(self.route.query(Query::Delegated(session))).await {
+                Err(e) if e.kind().is_transient() => self.route.pause(tries).await,
+                rows => return rows,
+            }
+            tries += 1;
+        }
+    }
+
+    /// See [`state::journaled`].
+    pub(super) async fn journaled(&self, session: SessionId) -> Result<Option<u64>> {
+        state::journaled(&self.rows_of(session).await?, session)
+    }
+
     /// What cannot be recorded is noted as lost.
     pub(super) async fn recover(&self) -> Result<()> {
         let left = JournalFile::left(&self.disk, &self.dir).unwrap_or_else(|e| {
@@ -17,11 +40,11 @@ impl Delegations {
         });
         // Otherwise no program is left that could be told.
         if let Some(left) = left.as_ref().filter(|_| self.notes.are_inherited()) {
-            self.complete_notes(left)?;
+            self.complete_notes(left).await?;
         }
         let sessions = self.at_risk.sessions()?;
         for session in &sessions {
-            if let Some(done) = state::journaled(&self.store.reader(), *session)? {
+            if let Some(done) = self.journaled(*session).await? {
                 self.at_risk.recorded(*session, done)?;
             }
         }
@@ -37,17 +60,18 @@ impl Delegations {
     }
 
     /// Notes what the decisions in a journal concern, unless the last process has. Earlier versions do not.
-    fn complete_notes(&self, left: &Left) -> Result<()> {
-        let state = self.store.reader();
-        let view = StateView::new(self.store.reader());
-        let done = state::journaled(&state, left.session)?.unwrap_or_default();
+    async fn complete_notes(&self, left: &Left) -> Result<()> {
+        let done = self.journaled(left.session).await?.unwrap_or_default();
         for (number, decision) in (left.first..=u64::MAX).zip(&left.decisions) {
             if number >= done
                 && self.at_risk.is_unknown(left.session, number)?
                 && let Ok(decision) = wire::decode::<JournalEntry>(decision)
             {
-                let dirs = state::directories_of(&state, &decision.op)?;
-                self.at_risk.add(left.session, number, changed_by(&view, &decision).into_iter().chain(dirs));
+                let concerned = |state: &dyn DecidedState| {
+                    let dirs = state::directories_of(state, &decision.op)?;
+                    Ok(changed_by(&StateView::new(state), &decision).into_iter().chain(dirs))
+                };
+                self.at_risk.add(left.session, number, self.host.read(concerned).await?);
             }
         }
         Ok(())
@@ -55,7 +79,8 @@ impl Delegations {
 
     async fn record_left(&self, left: Left) -> Result<()> {
         let Left { session, first, mut decisions } = left;
-        let Some(done) = state::journaled(&self.store.reader(), session)? else {
+        let rows = self.rows_of(session).await?;
+        let Some(done) = state::journaled(&rows, session)? else {
             if !decisions.is_empty() {
                 // Recorded before, or another node needed the directories while this one was away.
                 tracing::warn!(%session, "the last changes of the previous run may be lost");
@@ -71,7 +96,7 @@ impl Delegations {
             first += part.len() as u64;
         }
         // Nobody else can use them before that.
-        let returned = self.store.delegated().of(session);
+        let returned = state::delegated_to(&rows, session)?;
         journals.push(Journal { session, first, decisions: Vec::new(), returned });
         for journal in journals {
             match self.record(journal).await {

@@ -29,7 +29,7 @@ pub enum HomeCall {
     Query { query: Query, is_exact: bool },
     /// Ends the delegations of these directories. Returns an index at which they have ended.
     Recall(BTreeSet<InodeId>),
-    /// The same for the directories that an operation needs.
+    /// The same for the directories that an operation needs. Only programs before version 11 ask this.
     RecallFor(Op),
     /// See [`hfcache_base::seam::Meta::catch_up`]. Returns an index that shows the decisions.
     CatchUp,
@@ -94,6 +94,13 @@ pub enum Want {
     Entries(InodeId, u64),
 }
 
+impl Want {
+    pub(crate) const fn inode(self) -> InodeId {
+        let (Self::Inode(ino) | Self::Entries(ino, _)) = self;
+        ino
+    }
+}
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct StateRow {
     pub table: Table,
@@ -143,7 +150,8 @@ pub struct Synced {
     pub settled: u64,
     /// The index at which everything in the cache is settled.
     pub settles_at: u64,
-    /// The rows that have changed, in order.
+    /// The rows that have changed, in order. A part with `entries` has all rows of an inode that a decision of
+    /// this member has created.
     pub changed: Vec<StatePart>,
     pub applied: Vec<Applied>,
     /// What was wanted, and what will probably be wanted next.

@@ -37,6 +37,7 @@ fn queries() -> Vec<Query> {
         Query::LightMember(NODE),
         Query::LightMemberWithKey([7; 32]),
         Query::LightMembers,
+        Query::Delegated(SESSION),
     ]
 }
 

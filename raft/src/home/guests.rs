@@ -1,6 +1,7 @@
 //! The light members of this replica: what each has cached, what it has not been told yet, and until when it may read.
 
-use super::calls::{CachedInodes, SessionNews, StatePart, StateRow, SyncRequest, Synced, Want};
+use super::calls::{CachedInodes, LAST_HASH, SessionNews, StatePart, StateRow, SyncRequest, Synced, Want};
+use super::deciders::{self, DeciderNews};
 use super::history::RecentChanges;
 use super::parts::{self, Written};
 use crate::consensus::machine::store::RowSink;
@@ -9,11 +10,12 @@ use crate::kv::Table;
 use crate::kv::on_disk::Reader;
 use crate::kv::overlay::Rows;
 use crate::member::query::Query;
-use crate::state::{StateView, record};
+use crate::state::{StateView, journaled, record};
 use futures::FutureExt;
 use futures::future::join_all;
 use hfcache_base::limits::{READ_LEASE, SESSION_LEASE};
 use hfcache_base::meta::{Applied, Change};
+use hfcache_base::planted::{Bug, planted};
 use hfcache_base::seam::{Clock, Moment, View, Wait};
 use hfcache_base::{Error, InodeId, Kind, NodeId, Result, SessionId};
 use parking_lot::Mutex;
@@ -58,6 +60,8 @@ struct Guest {
     /// When this replica sent the last renewal that succeeded.
     renewed: Option<Moment>,
     has_ended: bool,
+    /// Set if it gets the rules for decisions: the index of their last change, or 0.
+    rules: Option<u64>,
 }
 
 impl Guest {
@@ -65,6 +69,19 @@ impl Guest {
         (self.inodes, self.due, self.due_bytes, self.is_void) =
             (HashSet::default(), VecDeque::new(), 0, true);
         self.news.send_replace(());
+    }
+
+    /// Its session, if it may decide by itself.
+    fn decider(&self) -> Option<SessionId> {
+        self.rules.and(self.session)
+    }
+
+    /// Returns whether the transaction with this index concerns its decisions.
+    fn note(&mut self, news: &DeciderNews, index: u64) -> bool {
+        if self.session.is_some_and(|session| news.needs_rules(session, self.rules.is_some())) {
+            self.rules = Some(index);
+        }
+        self.decider().is_some_and(|session| news.concerns(session))
     }
 
     fn has_any(&self, inodes: &BTreeSet<InodeId>) -> bool {
@@ -76,6 +93,7 @@ impl Guest {
             Change::Map | Change::Rates => true,
             Change::Light(of) => *of == node,
             Change::SessionClosed(session) => self.session == Some(*session),
+            change if self.session.is_some() && deciders::addressee(change) == self.session => true,
             change => change.inode().is_some_and(|ino| self.inodes.contains(&ino)),
         }
     }
@@ -84,9 +102,17 @@ impl Guest {
     fn add_due(&self, node: NodeId, reply: &mut Synced) -> bool {
         for written in &self.due {
             for (ino, rows) in written.rows.iter().filter(|(ino, _)| self.inodes.contains(ino)) {
+                let is_own = self.decider().is_some_and(|session| ino.is_of_session(session));
+                let is_new = is_own && written.created.contains(ino);
+                if planted(Bug::UnwatchedFiles)
+                    && is_own
+                    && written.applied.iter().all(|one| Some(one.session) != self.session)
+                {
+                    continue;
+                }
                 reply.changed.push(StatePart {
                     ino: *ino,
-                    entries: None,
+                    entries: is_new.then_some((0, LAST_HASH)),
                     rows: rows.clone(),
                     settles_at: written.index,
                 });
@@ -195,6 +221,7 @@ impl Guests {
         }
         request.forgotten.iter().for_each(|ino| _ = guest.inodes.remove(ino));
         if guest.session != request.session {
+            guest.rules = None;
             (guest.session, guest.renewed, guest.has_ended) = (request.session, None, false);
         }
         guest.is_forwarded = false;
@@ -242,7 +269,15 @@ impl Guests {
         }
         let mut reply = Synced { index, session: guest.session_news(arrived), ..Synced::default() };
         let mut has_common = request.attach.is_some();
+        if has_common
+            && let Some(session) = guest.session
+            && journaled(&state, session)?.is_some()
+        {
+            guest.rules.get_or_insert(0);
+        }
+        let decider = guest.decider();
         if !request.stays {
+            has_common |= guest.rules > Some(request.applied);
             has_common |= guest.add_due(id.0, &mut reply);
             guest.lease = guest.lease.max(lease.unwrap_or_default());
             reply.lease = lease.map(|until| until.since(arrived));
@@ -253,7 +288,11 @@ impl Guests {
         }
         drop(table);
         if has_common {
-            reply.common = Some(StateRow::all_of(&Query::Common(id.0).rows(&state)?));
+            let mut common = StateRow::all_of(&Query::Common(id.0).rows(&state)?);
+            if let Some(session) = decider {
+                common.extend(deciders::rules(&state, session)?);
+            }
+            reply.common = Some(common);
         }
         Ok(Synced { fetched, totals: StateView::new(state).totals()?, ..reply })
     }
@@ -382,11 +421,13 @@ impl RowSink for Guests {
             !is_name && !matches!(change, Change::ChunkAdded(_) | Change::ChunkFreed(_))
         };
         let urgent: Vec<&Change> = applied.iter().flat_map(|one| &one.changes).filter(is_urgent).collect();
+        let news = DeciderNews::new(before, rows, applied)?;
         let mut written = None;
         let mut readers = Vec::new();
         for ((node, _), guest) in guests {
-            let has_any = guest.has_any(&inodes);
-            let is_urgent = urgent.iter().any(|change| guest.is_told(*node, change));
+            let concerns_decisions = guest.note(&news, index);
+            let has_any = concerns_decisions || guest.has_any(&inodes);
+            let is_urgent = concerns_decisions || urgent.iter().any(|change| guest.is_told(*node, change));
             if has_any && guest.lease > now {
                 readers.push((guest.heard.subscribe(), guest.lease));
             }
@@ -402,6 +443,9 @@ impl RowSink for Guests {
             if guest.due_bytes > DUE_BYTES_MAX || urgent.contains(&&Change::Light(*node)) {
                 guest.void();
                 continue;
+            }
+            if let Some(session) = guest.decider() {
+                guest.inodes.extend(written.created_by(session));
             }
             guest.due.push_back(written.clone());
             guest.due_bytes += written.bytes;

@@ -5,6 +5,7 @@
 //! only replicas.
 
 pub(crate) mod calls;
+mod deciders;
 #[cfg(test)]
 mod golden;
 mod guests;
@@ -129,7 +130,11 @@ impl Home {
         for part in &mut reply.fetched {
             part.settles_at = settling.change_of(Thing::Inode(part.ino)).unwrap_or(0).min(reply.index);
         }
-        if !reply.fetched.is_empty() || !reply.changed.is_empty() {
+        let mut changes = reply.applied.iter().flat_map(|one| &one.changes);
+        if !reply.fetched.is_empty()
+            || !reply.changed.is_empty()
+            || changes.any(|change| deciders::addressee(change).is_some())
+        {
             reply.settles_at = settling.newest().unwrap_or(0).min(reply.index);
         }
         let leader = self.follower.known_leader().ok();

@@ -7,7 +7,7 @@ use crate::state::key;
 use crate::state::record::{self, Body, ExtentRecord, InodeHead};
 use hfcache_base::meta::{Applied, Change};
 use hfcache_base::planted::{Bug, planted};
-use hfcache_base::{ChunkId, InodeId, Result};
+use hfcache_base::{ChunkId, InodeId, Result, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included};
 
@@ -174,10 +174,16 @@ pub(super) struct Written {
     pub applied: Vec<Applied>,
     /// Inodes that have lost an entry or a permission. Members read published content without a lease.
     pub revoked: BTreeSet<InodeId>,
+    pub created: BTreeSet<InodeId>,
     pub bytes: usize,
 }
 
 impl Written {
+    /// The inodes that decisions of this session have created.
+    pub fn created_by(&self, session: SessionId) -> impl Iterator<Item = InodeId> {
+        self.created.range(InodeId::of_session(session, 0)..=InodeId::of_session(session, u32::MAX)).copied()
+    }
+
     pub fn new(
         (before, after): (&dyn Read, &dyn Read),
         index: u64,
@@ -185,6 +191,7 @@ impl Written {
         inodes: &BTreeSet<InodeId>,
     ) -> Result<Self> {
         let mut rows: BTreeMap<InodeId, Vec<StateRow>> = BTreeMap::new();
+        let mut created = BTreeSet::new();
         let mut revoked = BTreeSet::new();
         for (table, key, value) in written.iter() {
             let Some(ino) = inode_of(table, key).filter(|ino| inodes.contains(ino)) else { continue };
@@ -200,6 +207,9 @@ impl Written {
                 _ => false,
             };
             revoked.extend(is_revoked.then_some(ino));
+            if table == Table::Inode && before.get(table, key)?.is_none() {
+                created.insert(ino);
+            }
             if table == Table::Extent {
                 for extent in before.get(table, key)?.iter().chain(value) {
                     of_inode.push(chunk_row(after, chunk_of(extent)?)?);
@@ -209,6 +219,6 @@ impl Written {
         let changes = applied.iter().map(|one| one.changes.len()).sum::<usize>() * size_of::<Change>();
         let bytes =
             changes + rows.values().flatten().map(|row| size_of::<StateRow>() + row.bytes()).sum::<usize>();
-        Ok(Self { index, rows, applied: applied.to_vec(), revoked, bytes })
+        Ok(Self { index, rows, applied: applied.to_vec(), revoked, created, bytes })
     }
 }

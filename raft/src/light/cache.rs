@@ -163,7 +163,15 @@ impl Cache {
     }
 
     /// Applies changed rows to the parts that are here.
-    pub fn change(&mut self, changed: &StatePart) {
+    pub fn change(&mut self, changed: &StatePart, now: Moment) {
+        if changed.entries.is_some() {
+            // This member has created the inode, so there are no other rows.
+            let empty = |entries| StatePart { ino: changed.ino, entries, rows: Vec::new(), settles_at: 0 };
+            self.add(&empty(None), now);
+            if changed.rows.iter().any(|row| row.table == Table::DirName) {
+                self.add(&empty(changed.entries), now);
+            }
+        }
         for row in &changed.rows {
             let Some((id, _)) = self.find(want_for(changed.ino, row.table, &row.key)) else { continue };
             if planted(Bug::KeptGap)

@@ -1,10 +1,11 @@
 //! What a light member knows of the cluster. [`super::sync`] keeps it up to date; everybody else reads it, and says what they wait for.
 
 use super::cache::Cache;
-use super::snapshot::Snapshot;
+use super::snapshot::{DecidedSnapshot, Snapshot};
 use crate::consensus::machine::disk_space;
 use crate::consensus::rpc::calls::{MetaCall, Proposed};
 use crate::consensus::types::Batch;
+use crate::delegations::pending::PendingRows;
 use crate::home::calls::{Answered, HomeCall, StateRow, WANTS_MAX, Want};
 use crate::kv::Memory;
 use crate::member::query::Query;
@@ -30,6 +31,9 @@ pub(super) struct Known {
     pub index: u64,
     /// The answer to [`Query::Common`].
     pub common: Arc<Memory>,
+    /// Whether that includes the rules for decisions.
+    pub has_rules: bool,
+    pub pending: PendingRows,
     pub map: SharedMap,
     pub totals: Totals,
     pub leader: Option<NodeId>,
@@ -88,8 +92,14 @@ impl Mirror {
         self.known.lock().cache.clone()
     }
 
-    pub fn snapshot(&self) -> Snapshot {
-        Snapshot::new(self.cache(), self.clock.now())
+    pub fn snapshot(&self) -> DecidedSnapshot {
+        let now = self.clock.now();
+        let known = self.known.lock();
+        let cached = Snapshot::new(known.cache.clone(), known.pending.recorded(), now);
+        DecidedSnapshot {
+            rows: known.pending.over(cached),
+            rules: known.has_rules.then(|| known.common.clone()),
+        }
     }
 
     /// Until when the cache may be read. Makes an idle member ask for a lease.
@@ -103,10 +113,12 @@ impl Mirror {
 
     /// Has these parts fetched. Returns whether any is missing.
     pub fn want(&self, wants: &[Want]) -> bool {
+        let recorded = self.known.lock().pending.recorded();
+        let is_unrecorded = |want: &Want| recorded.is_some_and(|end| end.is_before(want.inode()));
         let cache = self.cache();
         let mut wishes = self.wishes.lock();
         let mut is_missing = false;
-        for want in wants.iter().filter(|want| !cache.has(**want)) {
+        for want in wants.iter().filter(|want| !cache.has(**want) && !is_unrecorded(want)) {
             is_missing = true;
             if wishes.wants.len() < WANTS_MAX && wishes.wants.insert(*want) {
                 self.wished.notify_one();
@@ -186,6 +198,12 @@ impl Mirror {
             self.pause(tries).await;
             tries += 1;
         }
+    }
+
+    /// Makes a call that returns an index, and waits until the cache is there.
+    pub async fn ask_and_follow(&self, call: &HomeCall, deadline: Duration) -> Result<()> {
+        let index = self.session.unless_lost(self.ask(call, deadline)).await?;
+        self.session.within(deadline, self.reach(index)).await
     }
 
     /// The rows that answer a query, and when they are settled.

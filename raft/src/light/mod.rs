@@ -6,32 +6,41 @@
 //! view      answers readers, from a snapshot of the cache or by asking the home
 //! mirror    what it knows, and what its readers wait for
 //! sync      finds a home, fetches, applies changes, renews lease and session
+//! decisions lets it decide about delegated directories
 //! cache     the rows          snapshot  reads them          evict  drops them          audit  checks them
 //! ```
 
 mod audit;
 mod cache;
+mod decisions;
 mod evict;
 mod mirror;
 mod snapshot;
 mod sync;
 mod view;
 
+use crate::delegations::{DelegationChanges, Delegations};
 use crate::home::calls::{HomeCall, Want};
-use crate::locks::{Neighbours, Propose};
+use crate::locks::Neighbours;
 use crate::member::chunk_ids::ChunkIds;
 use crate::member::propose::Proposer;
 use crate::member::request_notes::RequestNotes;
 use crate::member::route::Route;
+use crate::member::session::session_ended;
 use crate::member::{Failure, Participant};
 use async_trait::async_trait;
-use hfcache_base::limits::{IDLE_RENEW, OPERATION_DEADLINE, READ_LEASE};
+use decisions::LightHost;
+use hfcache_base::limits::{IDLE_RENEW, READ_LEASE};
 use hfcache_base::meta::{LockHolder, Op, RaftStatus, Reply, SharedMap};
-use hfcache_base::seam::{ChangeSink, Clock, FileLocks, Meta, Moment, Net, Rng, View};
-use hfcache_base::{ChunkId, Error, InodeId, Kind, NodeId, Notes, Result, wire};
+use hfcache_base::planted::{Bug, planted};
+use hfcache_base::seam::{
+    ChangeSink, Chunks, Clock, Disk, FileLocks, Meta, Moment, Net, Rng, ServiceId, View,
+};
+use hfcache_base::{ChunkId, InodeId, NodeId, Notes, Result, wire};
 use mirror::Mirror;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use sync::Syncer;
@@ -42,6 +51,9 @@ use view::LightView;
 const CACHE_BYTES: usize = 256 << 20;
 
 pub struct LightOptions {
+    /// An existing directory for the journal. It may be in memory.
+    pub dir: PathBuf,
+    pub disk: Arc<dyn Disk>,
     pub net: Arc<dyn Net>,
     pub clock: Arc<dyn Clock>,
     pub rng: Arc<dyn Rng>,
@@ -56,8 +68,17 @@ pub struct LightOptions {
 }
 
 impl LightOptions {
-    pub fn new(net: Arc<dyn Net>, clock: Arc<dyn Clock>, rng: Arc<dyn Rng>, seeds: Vec<NodeId>) -> Self {
+    pub fn new(
+        dir: PathBuf,
+        disk: Arc<dyn Disk>,
+        net: Arc<dyn Net>,
+        clock: Arc<dyn Clock>,
+        rng: Arc<dyn Rng>,
+        seeds: Vec<NodeId>,
+    ) -> Self {
         Self {
+            dir,
+            disk,
             net,
             clock,
             rng,
@@ -72,18 +93,12 @@ impl LightOptions {
 pub struct Light {
     pub member: Participant,
     mirror: Arc<Mirror>,
+    delegations: Arc<Delegations>,
     tasks: Mutex<JoinSet<()>>,
 }
 
 /// A light member gets and passes on locks through the log alone.
-struct ThroughLog(Arc<Proposer>);
-
-#[async_trait]
-impl Propose for ThroughLog {
-    async fn propose(&self, op: Op) -> Result<Reply> {
-        self.0.commit_patiently(op).await
-    }
-}
+struct ThroughLog;
 
 #[async_trait]
 impl Neighbours for ThroughLog {
@@ -95,18 +110,23 @@ impl Neighbours for ThroughLog {
 impl Light {
     /// Starts to look for a home.
     pub fn start(options: LightOptions) -> Arc<Self> {
-        let LightOptions { net, clock, rng, notes, seeds, cache_bytes, version } = options;
+        let LightOptions { dir, disk, net, clock, rng, notes, seeds, cache_bytes, version } = options;
         let me = net.me();
         let mirror = Arc::new(Mirror::new(net, clock.clone(), rng));
         let (proposer, proposals) =
             Proposer::new(mirror.clone(), clock, Arc::new(RequestNotes::new(notes.clone())));
-        let locks = Arc::new(ThroughLog(proposer.clone()));
+        let chunk_ids = ChunkIds::new(proposer.clone());
+        let host = Arc::new(LightHost(mirror.clone()));
+        let delegations =
+            Delegations::new(host, proposer.clone(), notes.clone(), chunk_ids.clone(), disk, dir);
+        mirror.net.serve(ServiceId::Recall, delegations.clone());
         let member = Participant::new(
             me,
-            (proposer.clone(), ChunkIds::new(proposer.clone())),
+            (proposer.clone(), chunk_ids),
             notes,
-            (locks.clone(), locks),
+            (delegations.clone(), Arc::new(ThroughLog)),
         );
+        mirror.sinks.write().push(Arc::new(DelegationChanges(delegations.clone())));
         mirror.sinks.write().push(member.sink());
         let syncer = Syncer::new(mirror.clone(), seeds, version, cache_bytes);
         let failure = member.failure.clone();
@@ -118,7 +138,8 @@ impl Light {
         });
         tasks.spawn(proposer.run(proposals));
         tasks.spawn(member.clone().watch_session());
-        Arc::new(Self { member, mirror, tasks: Mutex::new(tasks) })
+        tasks.spawn(delegations.clone().run());
+        Arc::new(Self { member, mirror, delegations, tasks: Mutex::new(tasks) })
     }
 
     /// Waits until it has had a home, and so has the cluster map.
@@ -126,9 +147,17 @@ impl Light {
         self.mirror.reach(1).await;
     }
 
+    /// See [`Consensus::decide_with`](crate::consensus::Consensus::decide_with).
+    pub async fn decide_with(&self, chunks: Arc<dyn Chunks>, enabled: bool) -> Result<()> {
+        // The home has to learn the session: it addresses delegations to it.
+        self.mirror.wished.notify_one();
+        let session = self.mirror.session.state().id.ok_or_else(session_ended)?;
+        self.delegations.start(session, chunks, enabled).await
+    }
+
     /// Shuts down cleanly. Closes the session, unless the next process is to continue it.
     pub async fn shutdown(&self, keeps_session: bool) {
-        self.member.close_session(keeps_session, async { Ok(()) }).await;
+        self.member.close_session(keeps_session, self.delegations.end()).await;
         self.stop().await;
         let home = self.mirror.known.lock().home;
         // With the session, the kernel keeps its caches.
@@ -147,24 +176,15 @@ impl Light {
         self.mirror.sinks.write().clear();
     }
 
-    /// Makes a call that returns an index, and waits until the cache is there.
-    async fn ask_and_follow(&self, call: &HomeCall, deadline: Duration) -> Result<()> {
-        let index = self.mirror.session.unless_lost(self.mirror.ask(call, deadline)).await?;
-        self.mirror.session.within(deadline, self.mirror.reach(index)).await
-    }
-
-    async fn propose(&self, request: u64, op: Op) -> Result<Reply> {
-        let clock = &self.mirror.clock;
-        let end = self.mirror.clock.now().after(OPERATION_DEADLINE);
-        while clock.now() < end {
-            match self.member.proposer.commit_for(request, op.clone()).await {
-                Err(e) if e.kind() == Kind::Delegated => {
-                    self.mirror.ask::<u64>(&HomeCall::RecallFor(op.clone()), end.since(clock.now())).await?;
-                }
-                done => return done,
-            }
+    /// The caller goes on with the inode of a reply. If it has to do without, it is told when it has arrived.
+    async fn with_inode(&self, reply: Reply) -> Reply {
+        if let Reply::Entry { attr, .. } | Reply::Attr(attr) = &reply
+            && self.mirror.want(&[Want::Inode(attr.ino)])
+            && let Err(e) = self.mirror.fetch(vec![Want::Inode(attr.ino)], IDLE_RENEW).await
+        {
+            tracing::debug!(ino = %attr.ino, error = %e, "cannot fetch an inode");
         }
-        Err(Error::new(Kind::TimedOut, "another node does not return a directory"))
+        reply
     }
 }
 
@@ -198,19 +218,24 @@ impl Meta for Light {
     }
 
     async fn commit_for(&self, request: u64, op: Op) -> Result<Reply> {
-        if self.member.requests.check_done(request)? {
-            let Op::Create { parent, name, .. } = op else { return Ok(Reply::Done) };
-            let attr = (self as &dyn Meta).read_known(|view| view.lookup(parent, &name)).await?;
-            return Ok(Reply::Entry { attr, created: true });
+        let reply = self.delegations.commit(request, op).await?;
+        Ok(self.with_inode(reply).await)
+    }
+
+    async fn commit_in_log(&self, op: Op) -> Result<Reply> {
+        let reply = self.delegations.commit_in_log(0, op).await?;
+        Ok(self.with_inode(reply).await)
+    }
+
+    fn inline_max(&self, ino: InodeId) -> usize {
+        self.delegations.inline_max(ino)
+    }
+
+    async fn recorded(&self) -> Result<()> {
+        if planted(Bug::UnrecordedSync) {
+            return Ok(());
         }
-        let reply = self.propose(request, op).await?;
-        // The caller goes on with this inode. If it has to do without, it is told when it has arrived.
-        if let Reply::Entry { attr, .. } | Reply::Attr(attr) = &reply
-            && let Err(e) = self.mirror.fetch(vec![Want::Inode(attr.ino)], IDLE_RENEW).await
-        {
-            tracing::debug!(ino = %attr.ino, error = %e, "cannot fetch an inode");
-        }
-        Ok(reply)
+        self.delegations.recorded().await
     }
 
     fn is_done(&self, request: u64) -> bool {
@@ -222,11 +247,11 @@ impl Meta for Light {
     }
 
     async fn catch_up(&self, deadline: Duration) -> Result<()> {
-        self.ask_and_follow(&HomeCall::CatchUp, deadline).await
+        self.delegations.catch_up(deadline).await
     }
 
     async fn recall(&self, dirs: BTreeSet<InodeId>, deadline: Duration) -> Result<()> {
-        self.ask_and_follow(&HomeCall::Recall(dirs), deadline).await
+        self.mirror.ask_and_follow(&HomeCall::Recall(dirs), deadline).await
     }
 
     async fn chunk_id(&self) -> Result<ChunkId> {

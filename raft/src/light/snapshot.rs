@@ -1,18 +1,22 @@
 //! Reads a snapshot of the cache as if it were the whole state, and notes what is missing.
 
 use super::cache::{Cache, PartId, is_seen_by_programs, want_for};
+use crate::delegations::pending::{JournalEnd, WithDecisions};
 use crate::home::calls::{LAST_HASH, Want};
 use crate::home::parts::inode_of;
-use crate::kv::{PairVisitor, Read, Table, Value};
+use crate::kv::{Memory, PairVisitor, Read, Table, Value};
 use crate::state::{key, record};
 use hfcache_base::planted::{Bug, planted};
 use hfcache_base::seam::Moment;
 use hfcache_base::{Error, InodeId, Kind, Result};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
+use std::sync::Arc;
 
 pub(super) struct Snapshot {
     cache: Cache,
+    /// The state has no rows of the inodes that this member creates after this point.
+    recorded: Option<JournalEnd>,
     now: Moment,
     pub looked: Mutex<Looked>,
 }
@@ -22,7 +26,7 @@ pub(super) struct Looked {
     pub missing: Vec<Want>,
     pub settles_at: u64,
     /// The last file whose extents were listed. Its chunks are asked for next.
-    file: InodeId,
+    file: Option<InodeId>,
 }
 
 pub(super) fn only_on_replicas() -> Error {
@@ -30,12 +34,15 @@ pub(super) fn only_on_replicas() -> Error {
 }
 
 impl Snapshot {
-    pub fn new(cache: Cache, now: Moment) -> Self {
-        Self { cache, now, looked: Mutex::default() }
+    pub fn new(cache: Cache, recorded: Option<JournalEnd>, now: Moment) -> Self {
+        Self { cache, recorded, now, looked: Mutex::default() }
     }
 
     /// Uses the part that has a row of this inode.
     fn look(&self, ino: InodeId, table: Table, key: &[u8]) -> Result<PartId> {
+        if self.recorded.is_some_and(|end| end.is_before(ino)) {
+            return Ok((ino, LAST_HASH));
+        }
         let want = want_for(ino, table, key);
         let mut looked = self.looked.lock();
         let Some((id, held)) = self.cache.find(want) else {
@@ -53,7 +60,7 @@ impl Snapshot {
 impl Read for Snapshot {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Value>> {
         let ino = match table {
-            Table::Chunk => self.looked.lock().file,
+            Table::Chunk => self.looked.lock().file.ok_or_else(only_on_replicas)?,
             _ => inode_of(table, key).ok_or_else(only_on_replicas)?,
         };
         if planted(Bug::MissAsAbsent) && table == Table::Dentry && !self.cache.has(want_for(ino, table, key))
@@ -77,7 +84,7 @@ impl Read for Snapshot {
             Ok::<_, Error>(())
         };
         if table == Table::Extent {
-            self.looked.lock().file = ino;
+            self.looked.lock().file = Some(ino);
         }
         for (key, value) in self.cache.rows(ino, table, from) {
             if table == Table::Dentry {
@@ -96,5 +103,52 @@ impl Read for Snapshot {
             }
         }
         reach(LAST_HASH)
+    }
+}
+
+/// A snapshot with the decisions of this member, and with the rules for more if it has them.
+pub(super) struct DecidedSnapshot {
+    pub rows: WithDecisions<Snapshot>,
+    pub rules: Option<Arc<Memory>>,
+}
+
+impl DecidedSnapshot {
+    fn cached(&self) -> &Snapshot {
+        &self.rows.under.under
+    }
+
+    pub fn looked(&self) -> MutexGuard<'_, Looked> {
+        self.cached().looked.lock()
+    }
+
+    /// The rules, if they stand for this table. They lack the rows that only the log acts on, like the trash.
+    fn rules_for(&self, table: Table) -> Option<&Memory> {
+        let is_rule =
+            matches!(table, Table::Single | Table::Session | Table::Journal | Table::Light | Table::Limit);
+        self.rules.as_deref().filter(|_| is_rule)
+    }
+}
+
+impl Read for DecidedSnapshot {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Value>> {
+        if let Some(rules) = self.rules_for(table) {
+            return rules.get(table, key);
+        }
+        // The part must stay cached also while a decision hides the row. Otherwise this member would not hear
+        // of the next change, and the kernel would keep what it has read.
+        if self.rules.is_some()
+            && let Some(ino) = inode_of(table, key)
+            && !planted(Bug::MissAsAbsent)
+        {
+            self.cached().look(ino, table, key)?;
+        }
+        self.rows.get(table, key)
+    }
+
+    fn scan(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>, visit: PairVisitor<'_>) -> Result<()> {
+        match self.rules_for(table) {
+            Some(rules) => rules.scan(table, from, to, visit),
+            None => self.rows.scan(table, from, to, visit),
+        }
     }
 }

@@ -5,13 +5,14 @@ use super::cache::Cache;
 use super::evict::{Evictor, KEPT_FOR};
 use super::mirror::{Mirror, Progress};
 use crate::consensus::lease::{lengthened, shortened};
+use crate::delegations::pending::PendingRows;
 use crate::home::calls::{
     Answered, Attach, CachedInodes, HomeCall, Moved, SessionNews, StatePart, StateRow, SyncRequest, Synced,
     WANTS_MAX, Want,
 };
 use crate::member::query::Query;
 use crate::member::route::Route;
-use crate::state::StateView;
+use crate::state::{self, StateView};
 use futures::FutureExt;
 use futures::future::join_all;
 use hfcache_base::limits::{IDLE_AFTER, IDLE_RENEW, LEASE_RENEW};
@@ -295,12 +296,13 @@ impl Syncer {
         if planted(Bug::OvertakenChange) && !reply.fetched.is_empty() {
             reply.changed.clear();
         }
-        if !reply.applied.is_empty() && self.announce(&reply.applied).await? {
+        let untold = mirror.known.lock().pending.untold(&reply.applied);
+        if !untold.is_empty() && self.announce(&untold).await? {
             // It lacks the changes of what was fetched meanwhile.
             return Ok(());
         }
         let new = self.install(mirror.cache(), &request, &reply)?;
-        self.tell(&reply.applied, &new);
+        self.tell(&untold, &new);
         self.finish(&request, &reply, sent).await;
         let round_trip = mirror.clock.now().since(sent).saturating_sub(request.patience);
         let gone = self.evictor.evict(&mirror, reply.changed.iter().map(|part| part.ino), round_trip);
@@ -343,14 +345,34 @@ impl Syncer {
     fn install(&self, mut cache: Cache, request: &SyncRequest, reply: &Synced) -> Result<Vec<InodeId>> {
         let mirror = &self.mirror;
         let now = self.mirror.clock.now();
-        reply.changed.iter().for_each(|part| cache.change(part));
+        let common = reply.common.as_deref().map(StateRow::collect).transpose()?.map(Arc::new);
+        // A new home sends no changes, so only the rules say which decisions its state has.
+        let journaled = match common.as_ref().zip(request.session) {
+            Some((rows, session)) => state::journaled(rows, session)?.map(|next| (session, next)),
+            None => None,
+        };
+        let advance = |pending: &mut PendingRows| {
+            pending.apply(&reply.applied);
+            if let Some((session, next)) = journaled {
+                pending.advance(session, next);
+            }
+        };
+        let recorded = {
+            let mut pending = mirror.known.lock().pending.clone();
+            advance(&mut pending);
+            pending.recorded()
+        };
+        // The home says that these do not exist, but here they may.
+        let is_unrecorded = |ino| recorded.is_some_and(|end| end.is_before(ino));
+        reply.changed.iter().for_each(|part| cache.change(part, now));
         // What nobody has asked for may go at once.
         let is_new = |part: &&StatePart| {
-            cache.add(part, Moment(now.0.saturating_sub(KEPT_FOR))) && part.entries.is_none()
+            !is_unrecorded(part.ino)
+                && cache.add(part, Moment(now.0.saturating_sub(KEPT_FOR)))
+                && part.entries.is_none()
         };
         let new = reply.fetched.iter().filter(is_new).map(|part| part.ino).collect();
         request.wants.iter().filter_map(|want| cache.find(*want)).for_each(|(_, held)| held.touch(now));
-        let common = reply.common.as_deref().map(StateRow::collect).transpose()?.map(Arc::new);
         let mut map = common.clone().map(|rows| StateView::new(rows).map()).transpose()?;
         if let Some((map, rows)) = map.as_mut().zip(common.clone()) {
             let me = mirror.net.me();
@@ -364,12 +386,17 @@ impl Syncer {
         let mut known = mirror.known.lock();
         if let Some((common, map)) = common.zip(map) {
             (known.common, known.map) = (common, Arc::new(map));
+            known.has_rules = journaled.is_some();
+        }
+        advance(&mut known.pending);
+        if planted(Bug::DroppedDecisions) && request.attach.is_some() {
+            known.pending = recorded.map(PendingRows::after).unwrap_or_default();
         }
         (known.totals, known.leader, known.is_full) = (reply.totals, reply.leader, reply.is_full);
         known.index = reply.index;
         let old = std::mem::replace(&mut known.cache, cache.clone());
         drop((known, old));
-        mirror.wishes.lock().wants.retain(|want| !cache.has(*want));
+        mirror.wishes.lock().wants.retain(|want| !cache.has(*want) && !is_unrecorded(want.inode()));
         Ok(new)
     }
 

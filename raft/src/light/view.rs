@@ -1,7 +1,7 @@
 //! The state as seen by the readers of a light member.
 
 use super::mirror::Mirror;
-use super::snapshot::{Snapshot, only_on_replicas};
+use super::snapshot::{DecidedSnapshot, only_on_replicas};
 use crate::kv::Memory;
 use crate::member::query::{Query, TRASH_PAGE_MAX};
 use crate::member::route::Route;
@@ -25,7 +25,7 @@ type Answers = Vec<(Query, Arc<Memory>, u64)>;
 
 pub(super) struct LightView {
     mirror: Arc<Mirror>,
-    snapshot: Snapshot,
+    snapshot: DecidedSnapshot,
     answers: Answers,
     unanswered: RefCell<Vec<Query>>,
     recalls: RefCell<BTreeSet<InodeId>>,
@@ -38,19 +38,27 @@ impl LightView {
         Box::new(Self { mirror, snapshot, answers, unanswered, recalls })
     }
 
-    fn state(&self) -> StateView<&Snapshot> {
+    fn state(&self) -> StateView<&DecidedSnapshot> {
         StateView::new(&self.snapshot)
+    }
+
+    fn is_own(&self, session: SessionId) -> bool {
+        self.mirror.session.state().id == Some(session)
     }
 
     /// The directory that an inode belongs to, if another node decides about it.
     fn delegated_home(&self, ino: InodeId) -> Option<InodeId> {
         let dir = self.state().home(ino).ok()??;
-        self.state().session_of(dir).ok()?.map(|_| dir)
+        self.state().session_of(dir).ok()?.filter(|session| !self.is_own(*session)).map(|_| dir)
     }
 
     /// Reads something about an inode from the cache.
-    fn cached<T>(&self, ino: InodeId, read: impl FnOnce(StateView<&Snapshot>) -> Result<T>) -> Result<T> {
-        let missing = || self.snapshot.looked.lock().missing.len();
+    fn cached<T>(
+        &self,
+        ino: InodeId,
+        read: impl FnOnce(StateView<&DecidedSnapshot>) -> Result<T>,
+    ) -> Result<T> {
+        let missing = || self.snapshot.looked().missing.len();
         let before = missing();
         let value = read(self.state());
         // The state takes a missing row for damage.
@@ -64,7 +72,7 @@ impl LightView {
             self.unanswered.borrow_mut().push(query);
             return Err(Kind::Uncached.into());
         };
-        let mut looked = self.snapshot.looked.lock();
+        let mut looked = self.snapshot.looked();
         looked.settles_at = looked.settles_at.max(*settles_at);
         read(StateView::new(rows))
     }
@@ -72,9 +80,9 @@ impl LightView {
 
 impl Drop for LightView {
     fn drop(&mut self) {
-        let missing = &self.snapshot.looked.get_mut().missing;
+        let missing = std::mem::take(&mut self.snapshot.looked().missing);
         if !missing.is_empty() {
-            self.mirror.want(missing);
+            self.mirror.want(&missing);
         }
     }
 }
@@ -99,7 +107,7 @@ macro_rules! asked {
 
 impl View for LightView {
     fn settles_at(&self) -> Option<u64> {
-        Some(self.snapshot.looked.lock().settles_at).filter(|index| !self.mirror.is_settled(*index))
+        Some(self.snapshot.looked().settles_at).filter(|index| !self.mirror.is_settled(*index))
     }
 
     fn recalls(&self) -> BTreeSet<InodeId> {
@@ -107,14 +115,14 @@ impl View for LightView {
     }
 
     fn is_incomplete(&self) -> bool {
-        !self.snapshot.looked.lock().missing.is_empty() || !self.unanswered.borrow().is_empty()
+        !self.snapshot.looked().missing.is_empty() || !self.unanswered.borrow().is_empty()
     }
 
     fn fetch(&self, deadline: Duration) -> Option<Fetch> {
         if !self.is_incomplete() {
             return None;
         }
-        let missing = std::mem::take(&mut self.snapshot.looked.lock().missing);
+        let missing = std::mem::take(&mut self.snapshot.looked().missing);
         let queries = self.unanswered.take();
         let mirror = self.mirror.clone();
         let mut answers = self.answers.clone();
@@ -136,6 +144,10 @@ impl View for LightView {
 
     fn is_elsewhere(&self, ino: InodeId) -> bool {
         self.delegated_home(ino).is_some()
+    }
+
+    fn is_delegated_here(&self, dir: InodeId) -> bool {
+        self.state().session_of(dir).ok().flatten().is_some_and(|session| self.is_own(session))
     }
 
     fn lookup(&self, parent: InodeId, name: &[u8]) -> Result<Attr> {

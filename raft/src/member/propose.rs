@@ -81,9 +81,9 @@ impl Sequences {
 }
 
 pub struct Proposer {
-    pub(super) route: Arc<dyn Route>,
-    pub(super) clock: Arc<dyn Clock>,
-    pub(super) requests: Arc<RequestNotes>,
+    pub(crate) route: Arc<dyn Route>,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) requests: Arc<RequestNotes>,
     sequences: Mutex<Sequences>,
     permits: Arc<Semaphore>,
     queue: mpsc::Sender<Proposal>,

@@ -33,6 +33,8 @@ pub enum Query {
     LightMember(NodeId),
     LightMemberWithKey([u8; 32]),
     LightMembers,
+    /// The directories of a session, and how many of its decisions are recorded. Since cluster version 11.
+    Delegated(SessionId),
 }
 
 /// Most entries of the trash in one answer.
@@ -66,6 +68,9 @@ impl Query {
             Self::TrashRetention => view.trash_retention().map(drop),
             Self::LightMember(id) => view.light_member(id).map(drop),
             Self::LightMemberWithKey(key) => view.light_member_with_key(&key).map(drop),
+            Self::Delegated(session) => {
+                state::journaled(&noting, session).and(state::delegated_to(&noting, session)).map(drop)
+            }
             Self::LightMembers => view.light_members().map(drop),
         };
         match read {

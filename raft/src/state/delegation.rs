@@ -192,6 +192,16 @@ pub(crate) fn delegations(store: &dyn Read) -> Result<Vec<(InodeId, SessionId)>>
     found.into_iter().map(read).collect()
 }
 
+/// The directories of a session.
+pub(crate) fn delegated_to(store: &dyn Read, session: SessionId) -> Result<Vec<InodeId>> {
+    let mut dirs = Vec::new();
+    record::scan_prefix(store, Table::Delegated, &key::session(session), &mut |at, _| {
+        dirs.push(key::second_inode(at));
+        true
+    })?;
+    dirs.into_iter().map(|dir| dir.ok_or_else(|| damaged("key of a delegated directory"))).collect()
+}
+
 /// How many decisions of a session are in the log; `None` if it never had a directory, or is over.
 pub(crate) fn journaled<R: Read + ?Sized>(store: &R, session: SessionId) -> Result<Option<u64>> {
     let record: Option<JournalRecord> = record::get(store, Table::Journal, &key::session(session))?;
@@ -269,8 +279,7 @@ impl Executor<'_> {
             }
             // Its last decisions are lost, and nobody has seen them. All of its directories are returned, so that it
             // cannot record a later decision without an earlier one.
-            for at in self.keys(Table::Delegated, &key::session(session))? {
-                let dir = key::second_inode(&at).ok_or_else(|| damaged("key of a delegated directory"))?;
+            for dir in delegated_to(&*self.txn, session)? {
                 self.return_directory(dir)?;
             }
         }

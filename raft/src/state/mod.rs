@@ -40,7 +40,7 @@ mod view;
 mod xattr;
 
 pub use delegation::{Decided, decide};
-pub(crate) use delegation::{delegations, directories_of, journaled};
+pub(crate) use delegation::{delegated_to, delegations, directories_of, journaled};
 pub use lock_rules::{LockRecord, Queue, Verdict, conflict};
 pub(crate) use session::{locks_of, next_nonce, next_reap, reply_to};
 pub use view::StateView;

@@ -8,6 +8,7 @@ use crate::consensus::lease::settle::Settling;
 use crate::consensus::log::records::{Position, StoredMembershipRecord};
 use crate::consensus::types::{LogId, StoredMembership};
 use crate::delegations::applied::Delegated;
+use crate::delegations::pending::{JournalEnd, PendingRows, WithDecisions};
 use crate::kv::on_disk::{Reader, Writer, failed};
 use crate::kv::overlay::{Overlay, Rows};
 use crate::kv::{Read, Table, Write};
@@ -15,10 +16,9 @@ use crate::state::{self, StateView};
 use futures::future::OptionFuture;
 use hfcache_base::meta::{Applied, Change, SharedMap};
 use hfcache_base::seam::{ChangeSink, Disk, Wait};
-use hfcache_base::{Error, Kind, Result, SessionId, blocking, wire};
+use hfcache_base::{Error, Kind, Result, blocking, wire};
 use parking_lot::RwLock;
 use redb::{Database, Durability};
-use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{Mutex, watch};
@@ -35,9 +35,6 @@ const FORMAT_KEY: &[u8] = b"raft.format";
 /// Layout version of the state file.
 const FORMAT: u8 = 3;
 
-/// The replicated state, with the decisions of this node that are not applied yet.
-pub type Decided = Overlay<Overlay<Reader, Arc<Rows>>, Arc<Rows>>;
-
 /// Sees the rows that each transaction writes. The transaction counts as applied here once the returned future has finished.
 pub(crate) trait RowSink: Send + Sync + 'static {
     fn written(&self, state: Reader, index: u64, rows: &Rows, applied: &[Applied]) -> Result<Option<Wait>>;
@@ -49,26 +46,14 @@ pub(crate) trait RowSink: Send + Sync + 'static {
 struct Latest {
     /// The newest committed state. Cached, because most readers only look up very little.
     reader: Reader,
-    /// What the decisions of this node changed that are being recorded, and newer ones.
-    recording: Arc<Rows>,
-    decided: Arc<Rows>,
-    /// The session whose decisions are being recorded, and the number after the last one.
-    upto: Option<(SessionId, u64)>,
+    pending: PendingRows,
     delegated: Arc<Delegated>,
 }
 
 impl Latest {
     fn new(reader: Reader) -> Result<Self> {
         let delegated = Arc::new(Delegated::read(&reader)?);
-        let (recording, decided) = Default::default();
-        Ok(Self { reader, recording, decided, upto: None, delegated })
-    }
-
-    /// The decisions of a session before `next` are part of the state.
-    fn recorded(&mut self, session: SessionId, next: u64) {
-        if self.upto.is_some_and(|(own, upto)| own == session && upto <= next) {
-            self.recording = Arc::default();
-        }
+        Ok(Self { reader, pending: PendingRows::default(), delegated })
     }
 
     fn advance(&mut self, reader: Reader, applied: &[Applied]) {
@@ -76,22 +61,7 @@ impl Latest {
         if Delegated::is_changed_by(applied) {
             Arc::make_mut(&mut self.delegated).apply(applied);
         }
-        for change in applied.iter().flat_map(|one| &one.changes) {
-            if let Change::Journaled { session, next, .. } = change {
-                self.recorded(*session, *next);
-            }
-        }
-    }
-
-    /// Leaves out what the sinks were told when this node decided it.
-    fn untold<'a>(&self, all: &'a [Applied]) -> Cow<'a, [Applied]> {
-        let mut applied = Cow::Borrowed(all);
-        let Some((own, _)) = self.upto else { return applied };
-        let is_own = |change: &Change| matches!(change, Change::Journaled { session, refused: 0, .. } if *session == own);
-        for at in (0..all.len()).filter(|at| all[*at].changes.iter().any(is_own)) {
-            applied.to_mut()[at].changes.retain(|change| !change.is_of_namespace());
-        }
-        applied
+        self.pending.apply(applied);
     }
 }
 
@@ -150,9 +120,9 @@ impl Store {
     }
 
     /// The newest state as users of this node see it, and which directories are delegated.
-    pub fn decided(&self) -> (Decided, Arc<Delegated>) {
-        let Latest { reader, recording, decided, delegated, .. } = self.latest.read().clone();
-        (Overlay { under: Overlay { under: reader, rows: recording }, rows: decided }, delegated)
+    pub fn decided(&self) -> (WithDecisions<Reader>, Arc<Delegated>) {
+        let latest = self.latest.read();
+        (latest.pending.over(latest.reader.clone()), latest.delegated.clone())
     }
 
     /// Whether what was read may be wrong, because the state is damaged or could not be written. This node has to start again.
@@ -168,22 +138,13 @@ impl Store {
         self.latest.read().delegated.clone()
     }
 
-    /// Shows what this node has decided.
-    pub fn show_decided(&self, rows: Rows) {
-        Arc::make_mut(&mut self.latest.write().decided).extend(rows);
+    pub(crate) fn change_pending(&self, change: impl FnOnce(&mut PendingRows)) {
+        change(&mut self.latest.write().pending);
     }
 
     /// Notifies the sinks of changes that this node has decided.
     pub fn tell_decided(&self, applied: &Applied) {
         self.sinks.read().iter().for_each(|sink| sink.applied(std::slice::from_ref(applied)));
-    }
-
-    /// All decisions of this session so far, which are numbered up to `next`, are about to be recorded. Those before them
-    /// are applied.
-    pub fn record_decided(&self, session: SessionId, next: u64) {
-        let mut latest = self.latest.write();
-        latest.recording = std::mem::take(&mut latest.decided);
-        latest.upto = Some((session, next));
     }
 
     pub fn dir(&self) -> &Path {
@@ -251,7 +212,7 @@ impl Store {
             state.rows.write_to(&mut writer)?;
             writer.change_of_checksum()
         };
-        let applied = self.latest.read().untold(&all);
+        let applied = self.latest.read().pending.untold(&all);
         if !applied.is_empty() {
             let sinks = self.sinks.read().clone();
             for wait in sinks.iter().filter_map(|sink| sink.announced(&applied)) {
@@ -379,10 +340,10 @@ impl Store {
         let delegated = Arc::new(Delegated::read(&reader)?);
         {
             let mut latest = self.latest.write();
-            if let Some((session, _)) = latest.upto
+            if let Some(JournalEnd { session, .. }) = latest.pending.recorded()
                 && let Some(next) = state::journaled(&reader, session)?
             {
-                latest.recorded(session, next);
+                latest.pending.advance(session, next);
             }
             latest.reader = reader;
             latest.delegated = delegated;

@@ -2,12 +2,13 @@
 
 #![expect(clippy::unwrap_used, reason = "a test may fail")]
 
-use super::harness::{Cluster, create};
+use super::harness::{Cluster, DIR, create};
 use futures::future::join_all;
 use hfcache_base::meta::{Op, Reply, SetAttr, TokenUse};
-use hfcache_base::seam::Meta;
+use hfcache_base::seam::{Disk, Meta};
 use hfcache_base::{InodeId, Kind, NodeId};
 use hfcache_raft::light::{Light, LightOptions};
+use hfcache_sim::SimDisk;
 use hfcache_sim::dice::Dice;
 use hfcache_sim::net::Fault;
 use hfcache_sim::power::Power;
@@ -26,11 +27,24 @@ pub async fn add_light_member(cluster: &Cluster) -> (NodeId, Arc<Light>) {
     };
     let Reply::Count(id) = cluster.node(1).commit(join).await.unwrap() else { panic!("no ID") };
     let id = NodeId(id);
+    (id, start_light_member(cluster, id, SimDisk::default(), 1).await)
+}
+
+/// Each process needs a seed of its own.
+pub async fn start_light_member(cluster: &Cluster, id: NodeId, disk: SimDisk, seed: u64) -> Arc<Light> {
+    disk.create_dir(DIR.as_ref()).unwrap();
     let net = cluster.wires.plug(id, Power::default());
-    let rng = Arc::new(Dice::new(1, "light"));
-    let light = Light::start(LightOptions::new(net, cluster.clock.clone(), rng, vec![NodeId(1)]));
+    let rng = Arc::new(Dice::new(seed, "light"));
+    let light = Light::start(LightOptions::new(
+        DIR.into(),
+        Arc::new(disk),
+        net,
+        cluster.clock.clone(),
+        rng,
+        vec![NodeId(1)],
+    ));
     light.member.open_session().await.unwrap();
-    (id, light)
+    light
 }
 
 async fn find(meta: &dyn Meta, name: &str) -> Result<(), Kind> {
