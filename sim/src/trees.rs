@@ -4,6 +4,7 @@
 
 mod history;
 mod holder;
+mod quota;
 mod tree;
 mod writer;
 
@@ -15,6 +16,7 @@ use hfcache_files::Caller;
 use history::Fact;
 use holder::{Holder, Synced};
 use parking_lot::Mutex;
+use quota::FilledQuota;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use tokio::task::JoinSet;
@@ -29,6 +31,7 @@ pub struct Trees {
     world: Arc<World>,
     all: Mutex<Vec<Arc<Tree>>>,
     synced: Mutex<Vec<Synced>>,
+    quotas: Mutex<Vec<FilledQuota>>,
     next: AtomicUsize,
     stop: AtomicBool,
 }
@@ -40,6 +43,7 @@ impl Trees {
             world: world.clone(),
             all: Mutex::default(),
             synced: Mutex::default(),
+            quotas: Mutex::default(),
             next: AtomicUsize::new(1),
             stop: AtomicBool::new(false),
         });
@@ -49,6 +53,10 @@ impl Trees {
         }
         for holder in (0..HOLDERS).filter(|_| world.keeps_mounts) {
             clients.spawn(trees.clone().hold(Dice::new(seed, &format!("holder {holder}"))));
+        }
+        let dice = Dice::new(seed, "quotas");
+        if dice.happens(400) {
+            clients.spawn(trees.clone().fill_quotas(dice));
         }
         for machine in &world.machines {
             clients.spawn(
@@ -140,6 +148,15 @@ impl Trees {
         }
     }
 
+    async fn fill_quotas(self: Arc<Self>, dice: Dice) {
+        while self.goes_on() {
+            let number = self.next.fetch_add(1, Ordering::Relaxed);
+            let filled = FilledQuota::fill(&self.world, &dice, number).await;
+            self.quotas.lock().extend(filled);
+            sleep(dice.millis(0..6_000)).await;
+        }
+    }
+
     async fn look(self: Arc<Self>, machine: Arc<Machine>, dice: Dice) {
         // Each look ends a delegation, so some readers are rarely there.
         let eagerness = *dice.pick(&[30, 100, 500]);
@@ -190,7 +207,14 @@ impl Trees {
             }
         }
         let all = self.synced.lock().clone();
+        let quotas = self.quotas.lock().clone();
         for (id, node) in self.world.running() {
+            for quota in &quotas {
+                let unreadable = |e| Some(format!("{id} cannot read a quota: {e}"));
+                if let Some(wrong) = quota.violation(&node).await.unwrap_or_else(unreadable) {
+                    return Some(wrong);
+                }
+            }
             for synced in &all {
                 let unreadable = |e| Some(format!("{id} cannot read what was synced: {e}"));
                 if let Some(wrong) = synced.missing(&node).await.unwrap_or_else(unreadable) {

@@ -354,6 +354,12 @@ pub enum Op {
     },
     /// Replaces a member that stores nothing by a light member with the same key. Returns its id as [`Reply::Count`].
     MakeLight(NodeId),
+    /// Reserves a part of a quota for the decisions of the proposing session, until it returns this directory.
+    /// Replaces its earlier reservation. Returns [`Reply::Count`]: the number of slices, which may be 0.
+    ReserveQuota {
+        subject: Subject,
+        dir: InodeId,
+    },
 }
 
 /// Decisions of a session, in order, and directories that it returns after them.
@@ -460,6 +466,7 @@ impl Op {
             Self::Recode { .. } => ("recode", 7, All, Changes),
             Self::AddLight { .. } => ("add light member", 9, Read, Other),
             Self::MakeLight(_) => ("make light member", 9, All, Other),
+            Self::ReserveQuota { .. } => ("reserve quota", 11, Mount, Other),
         };
         OpInfo { name, since, needs, effect }
     }

@@ -210,6 +210,7 @@ fn operations() -> Vec<Op> {
             token: TokenUse { id: "ab12".into(), secret_hash },
         },
         Op::MakeLight(NodeId(2)),
+        Op::ReserveQuota { subject: Subject::Group(100), dir: InodeId(3) },
     ]
 }
 

@@ -46,5 +46,8 @@ impl ChangeSink for DelegationChanges {
         }
     }
 
-    fn replaced(&self) {}
+    fn replaced(&self) {
+        // A quota may have been lowered unnoticed.
+        self.0.own.lock().allowances.end(|_| true);
+    }
 }

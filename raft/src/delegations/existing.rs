@@ -42,6 +42,7 @@ fn subdirectories(view: &dyn View, dir: InodeId) -> Result<Vec<InodeId>> {
 impl Own {
     /// Another node needs this directory.
     pub(super) fn recalled(&mut self, dir: InodeId, now: Moment) {
+        self.allowances.recalled(dir, now);
         self.give_back(dir);
         if self.needed_elsewhere.len() < NOTES_MAX {
             let (times, at) = self.needed_elsewhere.entry(dir).or_default();

@@ -1,6 +1,7 @@
 //! Operations that only the log can decide.
 
-use super::Delegations;
+use super::own::Own;
+use super::{Delegations, Executed};
 use crate::locks::Propose;
 use crate::state;
 use async_trait::async_trait;
@@ -16,10 +17,15 @@ impl Delegations {
     pub async fn commit_in_log(self: &Arc<Self>, request: u64, mut op: Op) -> Result<Reply> {
         self.small_files.store_one(&mut op).await?;
         let end = self.clock.now().after(OPERATION_DEADLINE);
+        let mut refusals = 0;
         while self.clock.now() < end {
             let needed = self.host.read(|state| state::directories_of(state, &op)).await?;
             self.recall(&needed).await?;
             let mut in_log = InLog::new(self, &needed);
+            if matches!(op, Op::Rmdir { .. } | Op::Rename { .. }) {
+                // It may remove a directory, and so end reservations.
+                self.own.lock().allowances.end(|dir| needed.contains(&dir));
+            }
             self.recorded().await?;
             if !self.host.read(|state| state::directories_of(state, &op)).await?.is_subset(&needed) {
                 // This node has just decided something that concerns it.
@@ -31,8 +37,11 @@ impl Delegations {
             in_log.outcome_unknown = done.as_ref().is_err_and(|e| e.kind().leaves_outcome_unknown());
             drop(in_log);
             match done {
-                // Delegated since then.
-                Err(e) if e.kind() == Kind::Delegated => {}
+                // Delegated since then, or it has recalled the reservations of a quota.
+                Err(e) if e.kind() == Kind::Delegated => {
+                    self.route.pause(refusals).await;
+                    refusals += 1;
+                }
                 done => {
                     if done.is_ok() {
                         self.note_changes(&needed);
@@ -42,6 +51,31 @@ impl Delegations {
             }
         }
         Err(Error::new(Kind::TimedOut, "another node does not return a directory"))
+    }
+
+    /// Reserves parts of the quotas that an operation lacks, for those that follow it.
+    pub(super) fn reserve_for(self: &Arc<Self>, own: &mut Own, executed: &Executed) {
+        let Some(&dir) = executed.needed.first() else { return };
+        for &(subject, growth) in &executed.growth {
+            let op = Op::ReserveQuota { subject, dir };
+            if self.route.map().version() < op.describe().since
+                || !own.allowances.request(subject, growth, dir, self.clock.now())
+            {
+                continue;
+            }
+            let this = self.clone();
+            tokio::spawn(async move {
+                // This first records what has used the old reservation.
+                let slices = match this.propose(op).await {
+                    Ok(Reply::Count(slices)) => slices,
+                    reply => {
+                        tracing::debug!(?subject, ?reply, "cannot reserve a part of a quota");
+                        0
+                    }
+                };
+                this.own.lock().allowances.granted(subject, slices, this.clock.now());
+            });
+        }
     }
 
     pub(super) async fn give_back(&self, dirs: &[InodeId]) -> Result<()> {

@@ -12,6 +12,7 @@
 //! in_log         what only the log can decide
 //! recall         returns directories to other nodes
 //! existing       asks for existing directories
+//! allowance      the parts of quotas that decisions may use
 //! host           what differs between replicas and light members
 //! pending        shows decisions until the state has them
 //! changes        notices which directories are delegated and recalled
@@ -20,6 +21,7 @@
 //! What this node cannot decide, it proposes like any other operation. Meanwhile it decides nothing about the directories
 //! that this needs.
 
+pub(crate) mod allowance;
 pub(crate) mod applied;
 pub(crate) mod at_risk;
 pub(crate) mod changes;
@@ -46,7 +48,7 @@ use crate::state::{self, StateView};
 use at_risk::AtRisk;
 use futures::future::BoxFuture;
 use hfcache_base::limits::{INLINE_MAX, LATE_BYTES_MAX, OPERATION_DEADLINE};
-use hfcache_base::meta::{Applied, Change, JournalEntry, NewNode, Op, Piece, Reply};
+use hfcache_base::meta::{Applied, Change, JournalEntry, NewNode, Op, Piece, Reply, Subject, Usage};
 use hfcache_base::notes::Topic;
 use hfcache_base::planted::{Bug, planted};
 use hfcache_base::seam::{Chunks, Clock, Disk, View};
@@ -112,6 +114,7 @@ struct Executed {
     reply: Reply,
     changes: Vec<Change>,
     rows: Rows,
+    growth: Vec<(Subject, Usage)>,
     /// The directories that it needs, and the other inodes that it changes.
     needed: BTreeSet<InodeId>,
     changed: Vec<InodeId>,
@@ -254,7 +257,7 @@ impl Delegations {
         }
     }
 
-    fn decide(&self, request: u64, op: &Op) -> Result<Attempt> {
+    fn decide(self: &Arc<Self>, request: u64, op: &Op) -> Result<Attempt> {
         let mut own = self.own.lock();
         if own.held.is_empty() {
             return Ok(Attempt::Log);
@@ -272,6 +275,10 @@ impl Delegations {
             Err(e) if e.kind() == Kind::NotSupported => return Ok(Attempt::Log),
             Err(e) => return Err(e),
         };
+        if !executed.growth.iter().all(|(subject, growth)| own.allowances.covers(*subject, *growth)) {
+            self.reserve_for(&mut own, &executed);
+            return Ok(Attempt::Log);
+        }
         match self.keep(&mut own, request, executed) {
             Ok((reply, applied)) => {
                 drop(own);
@@ -332,6 +339,7 @@ impl Delegations {
             reply,
             changes: decided.changes,
             rows: after.rows,
+            growth: decided.growth,
             needed,
             changed,
         }))
@@ -339,7 +347,7 @@ impl Delegations {
 
     /// Adds a decision to the journal, and shows it. Also returns what the sinks have to be told.
     fn keep(&self, own: &mut Own, request: u64, executed: Executed) -> Result<(Reply, Applied)> {
-        let Executed { session, entry, reply, changes, mut rows, needed, changed } = executed;
+        let Executed { session, entry, reply, changes, mut rows, growth, needed, changed } = executed;
         let now = self.clock.now();
         if own.created == own.numbered {
             // The next process must not use them again.
@@ -354,6 +362,9 @@ impl Delegations {
         }
         self.at_risk.add(session, own.next, changed.into_iter().chain(needed.iter().copied()));
         own.next += 1;
+        for (subject, growth) in growth {
+            own.allowances.spend(subject, growth);
+        }
         own.created += u32::from(matches!(reply, Reply::Entry { created: true, .. }));
         let late = small_files::bytes_of(&entry.op);
         let journal = own.closed + 1;
@@ -376,7 +387,7 @@ impl Delegations {
                     own.late.entry(*ino).and_modify(|last| *last = journal);
                 }
                 Change::DirectoryReturned(dir) => {
-                    own.held.remove(dir);
+                    own.release(*dir);
                 }
                 _ => {}
             }

@@ -1,5 +1,6 @@
 //! What this node may decide about, and what it has decided since the last journal.
 
+use super::allowance::Allowances;
 use super::journal_file::JournalFile;
 use super::pending::JournalEnd;
 use super::small_files::SHARED_MAX;
@@ -100,6 +101,7 @@ pub(super) struct Own {
     pub held: HashMap<InodeId, Held>,
     /// Directories that commands in flight need, and how many of them.
     pub in_log: HashMap<InodeId, u32>,
+    pub allowances: Allowances,
     pub recording: Recording,
     /// Until when other nodes may have files open in existing directories, and how many inodes were created before.
     pub open_elsewhere: (Moment, u32),
@@ -158,8 +160,14 @@ impl Own {
             || self.held.len() >= DIRECTORIES_MAX
     }
 
-    pub fn give_back(&mut self, dir: InodeId) {
+    /// Stops deciding about a directory.
+    pub fn release(&mut self, dir: InodeId) {
         self.held.remove(&dir);
+        self.allowances.end(|of| of == dir);
+    }
+
+    pub fn give_back(&mut self, dir: InodeId) {
+        self.release(dir);
         if !self.open.returned.contains(&dir) {
             self.open.returned.push(dir);
         }

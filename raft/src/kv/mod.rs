@@ -70,6 +70,10 @@ pub enum Table {
     LightKey = 51,
     /// Address, name, id → nothing: the light members that a machine has been.
     LightPlace = 52,
+    /// Directory, user or group, session id → the part of that quota which the session has reserved.
+    Reservation = 60,
+    /// Delegated directory, key in `Reservation` → nothing: the reservations that end when it is returned.
+    ReservedWith = 61,
 }
 
 /// A key in memory. Only those with names need an allocation.

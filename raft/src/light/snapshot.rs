@@ -123,8 +123,15 @@ impl DecidedSnapshot {
 
     /// The rules, if they stand for this table. They lack the rows that only the log acts on, like the trash.
     fn rules_for(&self, table: Table) -> Option<&Memory> {
-        let is_rule =
-            matches!(table, Table::Single | Table::Session | Table::Journal | Table::Light | Table::Limit);
+        let is_rule = matches!(
+            table,
+            Table::Single
+                | Table::Session
+                | Table::Journal
+                | Table::Light
+                | Table::Limit
+                | Table::ReservedWith
+        );
         self.rules.as_deref().filter(|_| is_rule)
     }
 }

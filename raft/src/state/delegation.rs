@@ -11,7 +11,9 @@ use super::record::{self, Counters, InodeHead, JournalRecord, damaged};
 use super::transaction::{Ledger, Transaction};
 use crate::kv::{Read, Table, Write};
 use hfcache_base::limits::{DELEGATE_MAX, INLINE_MAX, JOURNAL_MAX, LATE_BYTES_MAX, RECOVERY_GRACE};
-use hfcache_base::meta::{Change, Journal, JournalEntry, Op, OpEffect, RenameMode, Reply, Totals};
+use hfcache_base::meta::{
+    Change, Journal, JournalEntry, Op, OpEffect, RenameMode, Reply, Subject, Totals, Usage,
+};
 use hfcache_base::{InodeId, Kind, Result, SessionId, wire};
 use std::collections::BTreeSet;
 use std::ops::Bound::Unbounded;
@@ -145,6 +147,8 @@ fn is_decidable<R: Read + ?Sized>(store: &R, op: &Op) -> Result<bool> {
 pub struct Decided {
     pub reply: Result<Reply, Kind>,
     pub changes: Vec<Change>,
+    /// What it takes from quotas. The decision may only be made if the session has reserved that.
+    pub growth: Vec<(Subject, Usage)>,
 }
 
 /// Executes an operation for a session to which everything it needs is delegated. `txn` then contains what the log will
@@ -172,10 +176,8 @@ pub fn decide(txn: &mut dyn Write, session: SessionId, decision: &JournalEntry) 
         Err(Fail::Kind(kind)) => Err(kind),
         Err(Fail::Store(error)) => return Err(error),
     };
-    if reply.is_ok() && executor.is_limited()? {
-        return Ok(None);
-    }
-    Ok(Some(Decided { reply, changes: executor.changes }))
+    let growth = if reply.is_ok() { executor.limited_growth()? } else { Vec::new() };
+    Ok(Some(Decided { reply, changes: executor.changes, growth }))
 }
 
 /// All delegated directories.
@@ -256,6 +258,7 @@ impl Executor<'_> {
         let Some(session) = session_of(&*self.txn, dir)? else { return Ok(()) };
         self.delete(Table::Delegation, &key::inode(dir))?;
         self.delete(Table::Delegated, &key::delegated(session, dir))?;
+        self.end_reservations(dir)?;
         self.changed(Change::DirectoryReturned(dir));
         if !self.is_alive(session)? && !self.has_directories(session)? {
             self.forget_session(session)?;

@@ -3,7 +3,7 @@
 use super::lock_rules::{HeldLocks, LockRecord, Queue};
 use super::record::{
     Body, ChunkBatch, ChunkRecord, Counters, ExtentRecord, Inode, JournalRecord, Maintenance, MapRecord,
-    NextKeys, Orphan, ReplyRecord, SessionRecord, Shares, TrashRecord, Xattrs,
+    NextKeys, Orphan, ReplyRecord, ReservationRecord, SessionRecord, Shares, TrashRecord, Xattrs,
 };
 use hfcache_base::golden::Golden;
 use hfcache_base::meta::{
@@ -140,6 +140,7 @@ fn records_are_written_as_ever() {
     golden.writes("account", &Usage { bytes: 1 << 40, inodes: 2 });
     golden.writes("limit", &Limit { bytes: Some(1 << 40), inodes: None });
     golden.writes("rate", &Rate { read: Some(1), write: None, ops: Some(3) });
+    golden.writes("reservation", &ReservationRecord { dir: InodeId(3), slices: 7 });
     golden.writes("names", &2u32);
     golden.writes("trash", &TrashRecord { at: Timestamp(9), path: b"a/b".to_vec() });
     let member = Member { id: NodeId::FIRST_LIGHT, addr: "10.0.1.7:7000".parse().unwrap(), key: [2; 32] };

@@ -15,7 +15,8 @@
 //! ```
 //!
 //! [`apply`] uses no clock, no randomness and no information about the node, so the same commands produce the same
-//! bytes everywhere. A command that fails changes nothing but its remembered reply.
+//! bytes everywhere. A command that fails changes nothing but its remembered reply, unless it recalls the
+//! reservations of a quota.
 
 mod cluster;
 mod delegation;
@@ -43,6 +44,7 @@ pub use delegation::{Decided, decide};
 pub(crate) use delegation::{delegated_to, delegations, directories_of, journaled};
 pub use lock_rules::{LockRecord, Queue, Verdict, conflict};
 pub(crate) use session::{locks_of, next_nonce, next_reap, reply_to};
+pub(crate) use usage::quota_slices;
 pub use view::StateView;
 
 use crate::kv::{Table, Write};
@@ -62,7 +64,7 @@ use xattr::SetXattr;
 pub struct Outcome {
     /// For the proposer.
     pub reply: Result<Reply, Kind>,
-    /// For all nodes. Empty if the command failed or was applied before.
+    /// For all nodes. Empty if the command was applied before; at most recalls if it failed.
     pub applied: Applied,
 }
 
@@ -107,6 +109,8 @@ pub fn apply(txn: &mut dyn Write, now: Timestamp, command: &Command) -> Result<O
             executor.put(Table::Single, key::COUNTERS, &counters)?;
             Ok(reply)
         }
+        // Its only changes are recalls.
+        Err(Fail::Kind(Kind::Delegated)) => Err(Kind::Delegated),
         Err(Fail::Kind(kind)) => {
             debug_assert!(executor.changes.is_empty(), "{:?} failed half way", command.op);
             executor.changes.clear();
@@ -290,6 +294,7 @@ impl Executor<'_> {
             Op::RevokeToken(id) => self.revoke_token(id),
             Op::RaiseParity { chunks, parity } => self.raise_parity(chunks, *parity),
             Op::SetQuota { subject, limit } => self.set_quota(*subject, *limit),
+            Op::ReserveQuota { subject, dir } => self.reserve_quota(*subject, *dir),
             Op::SetRate { subject, rate } => self.set_rate(*subject, *rate),
             Op::SetXattr { ino, name, value, mode, kill_sgid } => {
                 self.set_xattr(*ino, &SetXattr { name, value, mode: *mode, kill_sgid: *kill_sgid })

@@ -227,6 +227,15 @@ pub(crate) struct JournalRecord {
 
 versioned!(5: JournalRecord);
 
+/// A part of a quota that a session may use for its decisions, until it returns this directory.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct ReservationRecord {
+    pub dir: InodeId,
+    pub slices: u64,
+}
+
+versioned!(11: ReservationRecord);
+
 /// The reply to a command, or why it failed.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ReplyRecord(pub Result<Reply, Kind>);

@@ -10,7 +10,7 @@ use super::record::{Inode, map};
 use super::session::owner_of;
 use crate::kv::Table;
 use hfcache_base::access::{READ, SEARCH, WRITE};
-use hfcache_base::meta::{FileKind, NewNode, Op, SetAttr, XATTR_CAPABILITY, XattrSpace};
+use hfcache_base::meta::{FileKind, NewNode, Op, SetAttr, Subject, XATTR_CAPABILITY, XattrSpace};
 use hfcache_base::{Allowed, InodeId, Kind, NodeId, Result, Rights, UserRange, acl};
 
 const STICKY: u32 = 0o1000;
@@ -121,6 +121,12 @@ impl Executor<'_> {
                 self.may_change_names(users, *parent)
             }
             Op::EmptyTrash(ids) => ids.iter().try_for_each(|id| self.owns(users, id.ino)),
+            Op::ReserveQuota { subject, dir } => {
+                if let Subject::User(uid) = subject {
+                    is_one(*uid)?;
+                }
+                self.may_change_names(users, *dir)
+            }
             // These change no file, or only when it was read.
             _ => Ok(()),
         }

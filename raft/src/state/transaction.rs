@@ -96,6 +96,12 @@ impl UsageDelta {
         self.bytes > 0 || self.inodes > 0
     }
 
+    /// Without what shrinks.
+    pub fn growth(self) -> Usage {
+        let positive = |by: i128| u64::try_from(by.max(0)).unwrap_or(u64::MAX);
+        Usage { bytes: positive(self.bytes), inodes: positive(self.inodes) }
+    }
+
     /// Whether a limit forbids this change, which results in `used`.
     pub fn is_over(self, limit: Limit, used: Usage) -> bool {
         let over = |by: i128, limit: Option<u64>, used: u64| by > 0 && limit.is_some_and(|most| used > most);

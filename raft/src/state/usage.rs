@@ -11,12 +11,17 @@
 //! nameless, not yet deleted  no directory                            every inode: its payer
 //! ```
 
+mod reservations;
+
+pub(crate) use reservations::quota_slices;
+
 use super::executor::{Executor, Fail, Step};
 use super::key;
 use super::record::{self, Body, Inode, InodeHead, damaged, decode};
 use super::transaction::UsageDelta;
 use crate::kv::{Read as _, Table};
 use hfcache_base::meta::{Change, FileKind, Limit, Op, OpEffect, PAYERS_SINCE, Rate, Reply, Subject, Usage};
+use hfcache_base::planted::{Bug, planted};
 use hfcache_base::{InodeId, Kind, Result};
 use std::collections::BTreeMap;
 
@@ -30,16 +35,21 @@ impl Executor<'_> {
             self.txn.record();
         }
         let reply = self.run(op)?;
-        match (self.sum_usage(limited), counters) {
-            (Ok(()), _) => Ok(reply),
-            (Err(Fail::Kind(kind)), Some(counters)) => {
-                self.txn.undo()?;
-                self.counters = counters;
-                self.changes.clear();
-                Err(kind.into())
-            }
-            (Err(fail), _) => Err(fail),
+        let (refusal, contested) = match self.sum_usage(limited) {
+            Ok(contested) if contested.is_empty() => return Ok(reply),
+            Ok(contested) => (Kind::Delegated, contested),
+            Err(Fail::Kind(kind)) => (kind, Vec::new()),
+            Err(fail) => return Err(fail),
+        };
+        if let Some(counters) = counters {
+            self.txn.undo()?;
+            self.counters = counters;
+            self.changes.clear();
         }
+        for subject in contested {
+            self.recall_reservations(subject)?;
+        }
+        Err(refusal.into())
     }
 
     /// Adds an inode to the usage, or subtracts it.
@@ -77,8 +87,10 @@ impl Executor<'_> {
         self.delete(Table::Inode, &key::inode(ino))
     }
 
-    /// Adds up the changes of usage. With `limited`, fails if that exceeds a quota.
-    fn sum_usage(&mut self, limited: bool) -> Step<()> {
+    /// Adds up the changes of usage. With `limited`, fails if that exceeds a quota, and returns those of which
+    /// it needs a reserved part.
+    fn sum_usage(&mut self, limited: bool) -> Step<Vec<Subject>> {
+        let mut contested = Vec::new();
         let ledger = std::mem::take(&mut self.ledger);
         let mut trees: BTreeMap<InodeId, (Inode, UsageDelta)> = BTreeMap::new();
         for (start, delta) in ledger.trees {
@@ -111,7 +123,9 @@ impl Executor<'_> {
             };
             *tree = delta.onto(*tree)?;
             let used = *tree;
-            self.check_limit(Subject::Tree(ino), limited, delta, used)?;
+            if limited && self.needs_reserved(Subject::Tree(ino), delta, used)? {
+                contested.push(Subject::Tree(ino));
+            }
             self.put(Table::Inode, &key::inode(ino), &inode)?;
         }
         for (owner, delta) in ledger.accounts {
@@ -120,47 +134,55 @@ impl Executor<'_> {
             }
             let at = key::subject(owner);
             let used = delta.onto(self.get(Table::Account, &at)?.unwrap_or_default())?;
-            self.check_limit(owner, limited, delta, used)?;
+            if limited && self.needs_reserved(owner, delta, used)? {
+                contested.push(owner);
+            }
             if used == Usage::default() {
                 self.delete(Table::Account, &at)?;
             } else {
                 self.put(Table::Account, &at, &used)?;
             }
         }
-        Ok(())
+        Ok(contested)
     }
 
-    /// Whether any quota applies to what this command makes larger.
-    pub fn is_limited(&self) -> Result<bool> {
-        if !self.any(Table::Limit)? {
-            return Ok(false);
+    /// By how much this command makes the subjects grow that have a quota.
+    pub fn limited_growth(&self) -> Result<Vec<(Subject, Usage)>> {
+        let mut all = self.ledger.accounts.values().chain(self.ledger.trees.values());
+        if !all.any(|delta| delta.is_growth()) || !self.any(Table::Limit)? {
+            return Ok(Vec::new());
         }
-        let has_limit = |of: Subject| record::limit(&*self.txn, of).map(|limit| !limit.is_none());
-        for (owner, _) in self.ledger.accounts.iter().filter(|(_, delta)| delta.is_growth()) {
-            if has_limit(*owner)? {
-                return Ok(true);
-            }
-        }
-        for (start, _) in self.ledger.trees.iter().filter(|(_, delta)| delta.is_growth()) {
+        let mut deltas = self.ledger.accounts.clone();
+        for (start, delta) in &self.ledger.trees {
             let mut at = *start;
             loop {
-                if has_limit(Subject::Tree(at))? {
-                    return Ok(true);
-                }
+                deltas.entry(Subject::Tree(at)).or_default().add(*delta, 1);
                 if at == InodeId::ROOT {
                     break;
                 }
                 at = self.known_inode(at)?.home;
             }
         }
-        Ok(false)
+        let mut growth = Vec::new();
+        for (subject, delta) in deltas {
+            if delta.is_growth() && !record::limit(&*self.txn, subject)?.is_none() {
+                growth.push((subject, delta.growth()));
+            }
+        }
+        Ok(growth)
     }
 
-    fn check_limit(&self, of: Subject, limited: bool, delta: UsageDelta, used: Usage) -> Step<()> {
-        if limited && delta.is_over(record::limit(&*self.txn, of)?, used) {
+    /// Whether a change that results in `used` only fits without the reservations. Fails if it does not fit at all.
+    fn needs_reserved(&self, of: Subject, delta: UsageDelta, used: Usage) -> Step<bool> {
+        let limit = record::limit(&*self.txn, of)?;
+        if delta.is_over(limit, used) {
             return Err(Kind::Quota.into());
         }
-        Ok(())
+        if limit.is_none() || planted(Bug::IgnoredReservation) {
+            return Ok(false);
+        }
+        let reserved = UsageDelta::of(quota_slices(self.reserved_slices(of)?));
+        Ok(delta.is_over(limit, reserved.onto(used)?))
     }
 
     pub fn any(&self, table: Table) -> Result<bool> {
@@ -188,7 +210,8 @@ impl Executor<'_> {
             Subject::User(_) | Subject::Group(_) => {}
         }
         self.put(Table::Limit, &at, &limit)?;
-        Ok(Reply::Done)
+        // They may not fit any more.
+        self.recall_reservations(subject)
     }
 
     pub fn set_rate(&mut self, subject: Subject, rate: Rate) -> Step {

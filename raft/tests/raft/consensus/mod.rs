@@ -10,6 +10,7 @@ mod deleted;
 mod fenced_reads;
 mod harness;
 mod light;
+mod light_delegations;
 mod parity;
 mod recover;
 mod restart;

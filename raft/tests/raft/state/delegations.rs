@@ -46,12 +46,14 @@ impl Borrower {
         }
     }
 
-    /// `None` if only the log can decide.
+    /// `None` if only the log can decide, because this session reserves no quotas.
     fn decide(&mut self, now: i64, op: Op) -> Option<Result<Reply, Kind>> {
         let ino = InodeId::of_session(self.session, self.created);
         let decision = JournalEntry { time: Timestamp(now), ino, op };
         let mut after = self.own.clone();
-        let decided = decide(&mut after, self.session, &decision).unwrap()?;
+        let decided = decide(&mut after, self.session, &decision)
+            .unwrap()
+            .filter(|decided| decided.growth.is_empty())?;
         if decided.reply.is_ok() {
             self.own = after;
             self.next += 1;
@@ -198,6 +200,39 @@ fn quotas_and_moves_of_directories_are_left_to_the_log() {
         let mut own = Borrower::new(&w, a);
         assert!(own.decide(w.now, create(dir, "f", NewNode::File)).is_none(), "{subject:?}");
         assert!(own.decide(w.now, unlink(dir, "f")).is_some(), "deleting is always allowed");
+    }
+}
+
+fn reserve(w: &mut World, session: SessionId, subject: Subject, dir: InodeId) -> u64 {
+    let Reply::Count(slices) = w.run(session, Op::ReserveQuota { subject, dir }).unwrap() else { panic!() };
+    slices
+}
+
+#[test]
+fn a_reservation_is_recalled_before_its_quota_refuses_anything() {
+    for subject in [Subject::Tree(ROOT), Subject::User(10), Subject::Group(20)] {
+        let (mut w, a) = World::new();
+        let b = w.join(2);
+        let dir = delegated(&mut w, a, ROOT, "d");
+        assert_eq!(reserve(&mut w, a, subject, dir), 0, "there is no quota");
+        let used = w.view().usage(subject).unwrap().inodes;
+        w.run(a, quota(subject, limit(None, used + 32))).unwrap();
+        assert_eq!(reserve(&mut w, b, subject, dir), 0, "the directory is another's");
+        assert_eq!(reserve(&mut w, a, subject, dir), 1);
+        assert_eq!(reserve(&mut w, a, subject, dir), 1, "it replaces the first");
+        for n in 0..24 {
+            w.file(b, ROOT, &n.to_string());
+        }
+        let refused = w.outcome(b, create(ROOT, "24", NewNode::File));
+        assert_eq!(refused.reply, Err(Kind::Delegated));
+        assert_eq!(refused.applied.changes, [Change::DirectoryRecalled { session: a, dir }]);
+        let journal = Borrower::new(&w, a).journal(vec![dir]);
+        w.run(CLUSTER, journal).unwrap();
+        for n in 24..32 {
+            w.file(b, ROOT, &n.to_string());
+        }
+        assert_eq!(w.run(b, create(ROOT, "32", NewNode::File)), Err(Kind::Quota));
+        assert!(w.store.iter().all(|(table, ..)| !matches!(table, Table::Reservation | Table::ReservedWith)));
     }
 }
 
