@@ -17,7 +17,7 @@ VERSION_7=69920f1
 FORMAT_2=6097a03
 # The tests that do not depend on what only replicas have.
 POSIX_ON_LIGHT=(posix::{appends_and_holes,differential,file_data,fsx,lmdb,locks,names,passthrough,sqlite,xattr}::
-  posix::conformance::pjdfstest jepsen/jepsen::)
+  posix::delegations:: posix::conformance::pjdfstest jepsen/jepsen::)
 CLIENTS_ON_LIGHT=(cache::{clients,hf_client,real_model}::)
 # The tests that start with the program in HFCACHE_PREVIOUS.
 UPGRADES=(what_the_release_has_stored a_held_upgrade_is_taken_back during_a_rolling_upgrade what_a_killed_process_has_lost)

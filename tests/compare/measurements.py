@@ -5,11 +5,14 @@ All data is random, and everything that is read is checked, so a wrong answer is
 
 import fcntl
 import hashlib
+import io
 import mmap
 import multiprocessing
 import os
 import statistics
 import subprocess
+import tarfile
+import tempfile
 import time
 
 from systems import drop_page_cache
@@ -65,6 +68,41 @@ def small(system, writer, reader):
     yield "… read, cold", "files/s", len(names) / seconds(read)
     yield "… read again", "files/s", len(names) / seconds(read)
     yield "… `rm -rf`", "files/s", len(names) / seconds(subprocess.check_call, ["rm", "-rf", writer])
+
+
+def creates(_system, writer, reader):
+    """New small files, written directly and by tar. The times include an `fsync` of their directory."""
+
+    def write(top, files):
+        for name, content in files.items():
+            with open(f"{top}/{name}", "xb", buffering=0) as file:
+                file.write(content)
+
+    def rate(name, files, work):
+        top = f"{writer}/{name}"
+        start = time.monotonic()
+        os.mkdir(top)
+        work(top)
+        directory = os.open(top, os.O_RDONLY)
+        os.fsync(directory)
+        os.close(directory)
+        elapsed = time.monotonic() - start
+        for path, content in files.items():
+            with open(f"{reader}/{name}/{path}", "rb") as file:
+                assert file.read() == content, path
+        return len(files) / elapsed
+
+    flat = {str(number): os.urandom(16 * KIB) for number in range(2000)}
+    yield "2,000 files of 16 KiB: create", "files/s", rate("flat", flat, lambda top: write(top, flat))
+    tree = {f"{n // 100}/{n // 10}/{n}.py": os.urandom(256 << n % 9) for n in range(2000)}
+    with tempfile.NamedTemporaryFile(suffix=".tar") as archive:
+        with tarfile.open(archive.name, "w") as tar:
+            for name, content in tree.items():
+                member = tarfile.TarInfo(name)
+                member.size = len(content)
+                tar.addfile(member, io.BytesIO(content))
+        speed = rate("tar", tree, lambda top: subprocess.check_call(["tar", "xf", archive.name, "-C", top]))
+    yield "`tar x`: 2,000 files of up to 64 KiB in 220 directories", "files/s", speed
 
 
 def hub(system, writer, reader):
@@ -183,4 +221,4 @@ def large(system, writer, reader):
     yield "… mapped again", "MB/s", speed(touch_pages)
 
 
-GROUPS = {group.__name__: group for group in [small, hub, locks, large]}
+GROUPS = {group.__name__: group for group in [small, creates, hub, locks, large]}

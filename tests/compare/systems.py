@@ -203,6 +203,14 @@ class LightHfcache(Hfcache):
     client_option = "--light"
 
 
+class QuotaHfcache(LightHfcache):
+    """Everything is under a quota."""
+
+    def start(self):
+        super().start()
+        self.hfcache("server1", "quota", "set", self.root / "mounts/server1", "--bytes", "100GiB")
+
+
 class SlowDiskHfcache(Hfcache):
     """The reader's copies are on a disk that writes 50 MB/s, with 64 MiB of page cache in front. Needs cgroup v1."""
 
@@ -314,6 +322,7 @@ class TunedJuiceFS(JuiceFS):
 SYSTEMS = {
     "hfcache": Hfcache,
     "hfcache-light": LightHfcache,
+    "hfcache-light-quota": QuotaHfcache,
     "hfcache-slow-disk": SlowDiskHfcache,
     "moosefs": MooseFS,
     "juicefs": JuiceFS,

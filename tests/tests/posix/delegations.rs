@@ -1,10 +1,12 @@
 //! New directories belong to the node that creates them until another one looks (docs/adr/0012-directory-delegations.md).
 
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, measure};
+use hfcache_tests::{Cluster, Lab, measure, wait};
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::io::ErrorKind;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -65,7 +67,8 @@ fn what_is_closed_survives_the_program_and_what_is_synced_the_machine() {
         cluster.node_mut(victim).kill();
         if loses_machine {
             // What the kernel would not have written to the disk yet.
-            fs::remove_file(cluster.node(victim).data().join("raft/journal")).expect("remove the journal");
+            let journal = if cluster.node(victim).is_light() { "journal" } else { "raft/journal" };
+            fs::remove_file(cluster.node(victim).data().join(journal)).expect("remove the journal");
         }
         cluster.node_mut(victim).start();
         cluster.wait_healthy();
@@ -252,5 +255,48 @@ fn other_kernels_show_nothing_old_of_a_directory_that_was_just_delegated() {
         (0..30).for_each(|n| fs::remove_file(dir.join(n.to_string())).expect("unlink"));
         assert!(!other.join("29").exists(), "round {round}");
     }
+    cluster.stop_all();
+}
+
+#[test]
+fn a_light_member_decides_by_itself_also_under_a_quota() {
+    const INODES: usize = 120;
+    let mut cluster = Cluster::empty(&Arc::new(Lab::new("delegations-light")), "", None);
+    cluster.grow_to(1);
+    let light = cluster.add_node(&["--light"]);
+    let top = cluster.path(0, "top");
+    fs::create_dir(&top).expect("mkdir");
+    cluster.node(0).json(&["quota", "set", &top.to_string_lossy(), "--bytes", "1GiB"]);
+    let dir = cluster.path(light, "top/d");
+    fs::create_dir(&dir).expect("mkdir");
+    let mut count = 0;
+    // Until it has reserved a part of the quota, the log creates the files, and gives them low numbers.
+    wait::until("the light member creates files by itself", Duration::from_secs(120), || {
+        for n in count..count + 12 {
+            pattern(n).write(&dir.join(format!("f{n}"))).expect("write");
+        }
+        count += 12;
+        let ino = fs::metadata(dir.join(format!("f{}", count - 1))).expect("stat").ino();
+        (ino > u64::from(u32::MAX)).then_some(()).ok_or_else(|| format!("inode {ino}"))
+    });
+    // Two small ones, for which `close` waits for nobody.
+    for n in count..count + 2 {
+        pattern(n).write(&dir.join(format!("f{n}"))).expect("write");
+    }
+    cluster.node_mut(light).kill();
+    cluster.node_mut(light).start();
+    cluster.wait_healthy();
+    assert_eq!(whole(&top.join("d")), count + 2);
+
+    let full = cluster.path(0, "full");
+    fs::create_dir(&full).expect("mkdir");
+    cluster.node(0).json(&["quota", "set", &full.to_string_lossy(), "--inodes", &INODES.to_string()]);
+    let dirs = [cluster.path(light, "full/a"), full.join("b")];
+    dirs.iter().for_each(|dir| fs::create_dir(dir).expect("mkdir"));
+    let create = |n: usize| fs::write(dirs[n % 2].join(n.to_string()), "").map_err(|e| e.kind());
+    for n in 3..INODES {
+        assert_eq!(create(n), Ok(()), "inode {n}");
+    }
+    assert_eq!([INODES, INODES + 1].map(create), [Err(ErrorKind::QuotaExceeded); 2]);
     cluster.stop_all();
 }
