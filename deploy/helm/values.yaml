@@ -1,4 +1,4 @@
-# docs/kubernetes.md explains how to use these.
+# docs/kubernetes.md and docs/kubernetes-operations.md explain how to use these.
 
 image:
   # With a private registry: registry.example.org/hfcache
@@ -12,7 +12,7 @@ image:
 # Which namespaces may use what. Without a rule, nobody may use anything.
 rules: []
 #  - namespaces: ["team-*"]
-#    repos: ["org/*"]                 # as volumes, if all users of the cluster may read them
+#    repos: ["org/*"]                 # as volumes and by name, if all users of the cluster may read them
 #    private: []                      # also those that are private or gated
 #    read: [/hub]                     # directories of the tree; /hub is the whole cache
 #    write: ["/teams/{namespace}"]
@@ -28,6 +28,13 @@ gateway:
   # A ConfigMap whose key ca.crt has more certificate authorities
   caConfigMap: ""
 
+bundles:
+  # The public keys whose bundles may be imported
+  keys: []
+  # Each becomes a Job. The claims must be in the namespace of the release.
+  imports: []
+  #  - { claim: usb, path: models, unsigned: false, updateRefs: false }
+
 # Local copies on each machine, as in docs/copies.md
 copies:
   # Directories that exist on every machine, as PATH or PATH:SIZE. Empty: in `directory`
@@ -41,10 +48,14 @@ settings: {}
 # On the machines with the label hfcache/storage=true
 storage:
   # Directories for stored data, one for each disk. They must be empty at first. Empty: in `directory`
-  # Before you take one out, see "Disks" in docs/kubernetes.md.
+  # Before you take one out, see "Disks" in docs/kubernetes-operations.md.
   disks: []
   # The label of a machine that names its rack or room. It is read when the machine joins.
   domainLabel: topology.kubernetes.io/zone
+  # Restarts nodes even if the cluster cannot spare them. Only for a change without which it cannot recover.
+  forceRollout: false
+  # The keys of the taints of these machines. Helm finds them by itself, but `helm template` cannot.
+  taints: []
   # A limit for memory is not advisable: programs wait whenever the node is killed.
   resources:
     requests: { cpu: 100m, memory: 512Mi }
@@ -69,13 +80,16 @@ metrics:
 
 # All are ports of the machines. Gossip uses the one after `node`.
 ports:
-  node: 7946
+  # 0: the one that the cluster has, or 8613 for a new one
+  node: 0
   endpoint: 8611
   metrics: 8612
 
 # Where each machine keeps its data. Uninstalling leaves it there.
 directory: /var/lib/hfcache-kubernetes
 kubelet: /var/lib/kubelet
+# The kubelet's podLogsDir. Its names tell the namespaces of the Service's clients.
+podLogs: /var/log/pods
 
 # If hfcache already runs on the machines, under systemd: installs only the plugin for volumes.
 hostService:

@@ -7,9 +7,10 @@
 //! part        tar files: layout and headers     import   adds one to a cache
 //! sums        hashes of blobs                   signature
 //! stream      input and output of parts         download gets what to pack from a Hub
-//! cells       compressed parts
+//! cells       compressed parts                  archive  a bundle from a pipe
 //! ```
 
+mod archive;
 mod cells;
 mod create;
 mod download;
@@ -22,6 +23,7 @@ mod sums;
 mod survey;
 mod verify;
 
+pub use archive::{ArchivedParts, BundleArchive};
 pub use create::{BundlePlan, blobs_of, parse_blobs};
 pub use download::{Downloader, Remote};
 pub use import::{BundleImport, RefChange};

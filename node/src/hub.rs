@@ -4,7 +4,7 @@ use crate::accounts::{Accounts, Database};
 use crate::data::DataDir;
 use crate::data::config::hub::{DEFAULT_LISTEN, HubConfig};
 use crate::intercept::certificate;
-use crate::socket::bind_for_all;
+use crate::socket::{bind_for_all, listen_tcp};
 use crate::units;
 use anyhow::{Context, Result};
 use hfcache_base::InodeId;
@@ -16,10 +16,8 @@ use hfcache_hub::{
     AccountNames, CacheSpace, EndpointThreads, Gateway, Gateways, Hub, HubOptions, INTERCEPT_ADDRESS, Pages,
     TcpAccess, Tls, User,
 };
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::{TcpListener, TcpSocket};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
@@ -27,8 +25,6 @@ use tracing::{info, warn};
 pub const READERS_SOCKET: &str = "read.sock";
 /// How often each node looks for unfinished uploads.
 const CLEAN_UP_PAUSE: Duration = Duration::from_secs(6 * 60 * 60);
-/// Most connections that wait to be accepted.
-const BACKLOG: u32 = 1_024;
 /// When to warn about a certificate. The alert HfcacheCertificateExpires does so, too.
 const RENEW_BEFORE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
@@ -161,12 +157,12 @@ fn serve(
     let mut certificates = Vec::new();
     if config.intercept {
         let tls = Arc::new(certificate::load(data, config)?);
-        let listener = listen(INTERCEPT_ADDRESS).context("listen for hub.intercept")?;
+        let listener = listen_tcp(INTERCEPT_ADDRESS, false).context("listen for hub.intercept")?;
         info!(address = %INTERCEPT_ADDRESS, "answering for huggingface.co and hf.co");
         certificates.push(Arc::clone(&tls));
         serve_tcp(listener, Some(tls), true);
     }
-    let listener = match listen(address) {
+    let listener = match listen_tcp(address, false) {
         Ok(listener) => listener,
         Err(e) if config.listen == DEFAULT_LISTEN => {
             warn!(error = %e, %address, "the Hub endpoint is not available; choose another address with hub.listen");
@@ -181,13 +177,6 @@ fn serve(
     certificates.extend(tls.clone());
     serve_tcp(listener, tls, false);
     Ok(endpoint(url, certificates))
-}
-
-fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    socket.set_reuseaddr(true)?;
-    socket.bind(address)?;
-    socket.listen(BACKLOG)
 }
 
 /// The names of users and groups on this machine, by their IDs in the cluster.

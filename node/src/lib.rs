@@ -20,6 +20,7 @@ mod accounts;
 mod address;
 mod admin;
 mod backups;
+mod chart;
 pub mod cli;
 mod client;
 mod daemon;

@@ -7,6 +7,7 @@
 //! Spans are logged when they end, with their duration. The fields of all enclosing spans follow those of an event, so
 //! one request can be found on all nodes by searching for an ID, such as `chunk=c59`.
 
+use crate::chart;
 use crate::data::config::{LogConfig, LogFormat};
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
@@ -54,7 +55,7 @@ impl LogOptions {
         let level = variable.as_ref().or(self.log.as_ref()).unwrap_or(&config.level);
         let (filter, handle) = reload::Layer::new(filter(level)?);
         let layer = tracing_subscriber::fmt::layer()
-            .with_writer(std::io::stderr)
+            .with_writer(|| chart::RewordedStderr)
             .with_span_events(FmtSpan::CLOSE)
             .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()));
         let layer = match (self.log_format.unwrap_or(config.format), is_journal()) {
@@ -84,7 +85,7 @@ fn is_journal() -> bool {
 /// Prints an error message. In the journal, each of its lines is an error.
 pub fn print_error(message: &str) {
     let mark = if is_journal() { "<3>" } else { "" };
-    eprintln!("{mark}hfcache: {}", message.replace('\n', &format!("\n{mark}")));
+    eprintln!("{mark}hfcache: {}", chart::reword(message).replace('\n', &format!("\n{mark}")));
 }
 
 /// Prefixes the lines of another format with their syslog priority.

@@ -1,11 +1,13 @@
-//! Unix sockets: paths of any length, and permissions.
+//! Listening sockets. For Unix sockets: paths of any length, and permissions.
 
 use std::fs::{File, Permissions, remove_file, set_permissions};
 use std::io::Result;
+use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use tokio::net::UnixListener;
+use tokio::net::{TcpListener, TcpSocket};
 
 /// Binds a socket that is open to everybody who can access its directory. Replaces one that a killed process has left, but
 /// no other file.
@@ -24,6 +26,18 @@ pub fn short_path(data: &Path, socket: &str) -> Result<(OwnedFd, PathBuf)> {
     let dir = File::options().read(true).custom_flags(libc::O_DIRECTORY | libc::O_PATH).open(data)?;
     let path = PathBuf::from(format!("/proc/self/fd/{}/{socket}", dir.as_raw_fd()));
     Ok((dir.into(), path))
+}
+
+/// With `is_shared`, the next process can listen before this one ends.
+pub fn listen_tcp(address: SocketAddr, is_shared: bool) -> std::io::Result<TcpListener> {
+    /// Most connections that wait to be accepted.
+    const BACKLOG: u32 = 2_048;
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.set_reuseport(is_shared)?;
+    socket.set_keepalive(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
 }
 
 #[cfg(test)]

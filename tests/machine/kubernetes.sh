@@ -122,7 +122,9 @@ install)
     apt-get install -y --no-upgrade --no-install-recommends containerd runc containernetworking-plugins etcd-server \
         busybox-static umoci e2fsprogs iptables iproute2 openssl procps util-linux
     [ -x "$dir/env/bin/kubelet" ] || micromamba create -y -q -p "$dir/env" -c conda-forge \
-        'kubernetes-server=1.34' 'kubernetes-node=1.34' 'kubernetes-client=1.34' kubernetes-helm
+        'kubernetes-server=1.34' 'kubernetes-node=1.34' 'kubernetes-client=1.34' 'kubernetes-helm=4'
+    [ -x "$dir/helm3/bin/helm" ] || micromamba create -y -q -p "$dir/helm3" -c conda-forge 'kubernetes-helm=3'
+    ln -sf ../../helm3/bin/helm "$dir/env/bin/helm3"
     ;;
 
 up)
@@ -231,13 +233,13 @@ _node)
     mount --make-rshared /           # for mountPropagation; shared within this node only
     await 20 "the link" ip link set eth0 up
     ip addr add "10.99.0.1$n/24" dev eth0
-    for net in 10.96.0.1/32 10.244.0.0/16; do ip route add $net via 10.99.0.1; done
+    for net in 10.96.0.0/24 10.244.0.0/16; do ip route add $net via 10.99.0.1; done
 
     mkdir cni
     cat >cni/10-pods.conflist <<END
 {"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "bridge", "bridge": "pods", "isGateway": true, "ipam": {
   "type": "host-local", "subnet": "10.244.$n.0/24",
-  "routes": [{"dst": "10.244.0.0/16"}, {"dst": "10.99.0.0/24"}, {"dst": "10.96.0.1/32"}]}}]}
+  "routes": [{"dst": "10.244.0.0/16"}, {"dst": "10.99.0.0/24"}, {"dst": "10.96.0.0/24"}]}}]}
 END
     cat >containerd.toml <<END
 version = 2
@@ -271,6 +273,9 @@ END
     start "containerd$n" containerd --config containerd.toml
     await 60 containerd test -S /run/containerd/containerd.sock
     for image in "$state"/images/*.tar; do sh -c "$(import "$image")"; done
+    # With these zeros, it leaves the settings of connection tracking alone.
+    start "proxy$n" kube-proxy --kubeconfig "$state/kubeconfig" --cluster-cidr 10.244.0.0/16 --conntrack-max-per-core 0 \
+        --conntrack-tcp-timeout-established 0 --conntrack-tcp-timeout-close-wait 0
     start "kubelet$n" kubelet --config kubelet.yaml --kubeconfig "$state/kubeconfig" --node-ip "10.99.0.1$n"
     stay
     ;;

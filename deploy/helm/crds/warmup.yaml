@@ -31,6 +31,9 @@ spec:
               properties:
                 repo: { type: string, description: "org/name or datasets/org/name" }
                 revision: { type: string, description: "The branch, tag or commit to download, by default main" }
+                include: { type: string, description: "Only files that match one of these patterns" }
+                exclude: { type: string, description: "No files that match one of these patterns" }
+                allFormats: { type: boolean, description: "All formats of the weights, or only one" }
                 path: { type: string, description: A directory of the tree }
                 nodeSelector:
                   description: The labels of the machines, by default all

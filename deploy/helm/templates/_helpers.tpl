@@ -1,16 +1,42 @@
+{{/* With --reuse-values, values that an earlier chart did not have are missing, so templates must do without them. */}}
+
 {{/* The labels of one kind of pod. */}}
 {{- define "hfcache.labels" -}}
 app.kubernetes.io/name: hfcache
 app.kubernetes.io/component: {{ . }}
 {{- end }}
 
-{{/* What all pods have in common. They see the processes of the machine, to find each other and the clients of the endpoint. */}}
+{{/* What the pods of the DaemonSets have in common. They see the processes of the machine, to find each other and the clients of the endpoint. */}}
 {{- define "hfcache.pod" -}}
 hostNetwork: true
 hostPID: true
 dnsPolicy: Default
-priorityClassName: {{ .Values.priorityClassName | quote }}
 tolerations: {{ toJson .Values.tolerations }}
+{{ include "hfcache.anyPod" . }}
+{{- end }}
+
+{{/* The other pods cannot tolerate everything, or they would come back to a machine that is being drained. */}}
+{{- define "hfcache.evictablePod" -}}
+{{- $keys := concat (list "node-role.kubernetes.io/control-plane" "nvidia.com/gpu") (.Values.storage.taints | default list) }}
+{{- range (lookup "v1" "Node" "" "").items }}
+  {{- if eq (dig "metadata" "labels" "hfcache/storage" "" .) "true" }}
+    {{- range .spec.taints }}
+      {{- if not (regexMatch "^node[.].*kubernetes.io/|ClusterAutoscaler$|^karpenter.sh/" .key) }}
+        {{- $keys = append $keys .key }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+{{- end -}}
+tolerations:
+{{- range $keys | uniq | sortAlpha }}
+  - { key: {{ quote . }}, operator: Exists }
+{{- end }}
+{{ include "hfcache.anyPod" . }}
+{{- end }}
+
+{{- define "hfcache.anyPod" -}}
+priorityClassName: {{ .Values.priorityClassName | quote }}
+enableServiceLinks: false
 imagePullSecrets:
 {{- range .Values.image.pullSecrets }}
   - name: {{ quote . }}
@@ -18,16 +44,32 @@ imagePullSecrets:
 {{- end }}
 {{- end }}
 
-{{- define "hfcache.container" -}}
+{{- define "hfcache.image" -}}
 image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
+{{- end }}
+
+{{- define "hfcache.container" -}}
+{{ include "hfcache.image" . }}
 securityContext: { privileged: true }
+{{- end }}
+
+{{/* Says in the pod's events what it waits for. That may take days, and a restart would not help. */}}
+{{- define "hfcache.startupProbe" -}}
+startupProbe:
+  exec: { command: [hfcache, kubernetes, probe] }
+  periodSeconds: 3
+  timeoutSeconds: 10
+  failureThreshold: 100000000
 {{- end }}
 
 {{- define "hfcache.machine" -}}
 - { name: NAME, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
 - { name: IP, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
+{{- if not .Values.hostService.enabled }}
+- { name: HFCACHE_CHART, value: "true" }
+{{- end }}
 {{- end }}
 
 {{/* The data directory, and the directory that has the mount point. Not the mount point itself: a dead mount would block the pod. */}}
@@ -65,7 +107,8 @@ affinity:
 {{/* Lines for `hfcache config set`. Takes a list of the values, and whether they are for a storage node. */}}
 {{- define "hfcache.settings" -}}
 {{- $values := first . }}
-{{- $all := dict "copies.dirs" (include "hfcache.inPod" $values.copies.dirs | fromJsonArray) "copies.size" (toString $values.copies.size) "copies.keep_free" $values.copies.keepFree }}
+{{- $all := dict "copies.dirs" (include "hfcache.inPod" $values.copies.dirs | fromJsonArray) "copies.size" (toJson $values.copies.size | trimAll "\"") "copies.keep_free" $values.copies.keepFree }}
+{{- $_ := set $all "hub.bundle_keys" ($values.bundles).keys }}
 {{- if last . }}
   {{- $_ := set $all "disks" (include "hfcache.inPod" $values.storage.disks | fromJsonArray) }}
   {{- $_ := set $all "hub.upstream" $values.gateway.url }}

@@ -25,6 +25,8 @@ metadata:
 rules:
   {{- if eq $kind "storage" }}
   - { apiGroups: [""], resources: [secrets], resourceNames: [hfcache-storage, hfcache-light], verbs: [get, patch] }
+  - { apiGroups: [apps], resources: [deployments/scale], resourceNames: [hfcache-sentinel], verbs: [get, patch] }
+  - { apiGroups: [""], resources: [pods], verbs: [deletecollection] }
   {{- else }}
   - { apiGroups: [""], resources: [secrets], resourceNames: [hfcache-light], verbs: [get] }
   {{- end }}
@@ -46,6 +48,8 @@ rules:
   - { apiGroups: [""], resources: [nodes], verbs: [get, list] }
   - { apiGroups: [hfcache.internal], resources: [warmups], verbs: [list] }
   - { apiGroups: [hfcache.internal], resources: [warmups/status], verbs: [patch] }
+  - { apiGroups: [apiextensions.k8s.io], resources: [customresourcedefinitions], resourceNames: [warmups.hfcache.internal], verbs: [patch] }
+  - { apiGroups: [storage.k8s.io], resources: [csidrivers], resourceNames: [hfcache], verbs: [get, patch] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

@@ -17,6 +17,17 @@ data:
   rules.yaml: |
     {{- toYaml .Values.rules | nindent 4 }}
 ---
+apiVersion: v1
+kind: Service
+metadata:
+  name: hfcache
+spec:
+  selector: {{- include "hfcache.labels" "csi" | nindent 4 }}
+  # Only the plugin of a pod's own machine can tell who it is.
+  internalTrafficPolicy: Local
+  ports:
+    - { name: http, port: 80, targetPort: {{ .Values.ports.endpoint }} }
+---
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -62,6 +73,7 @@ spec:
           volumeMounts:
             - { name: kubelet, mountPath: {{ quote .Values.kubelet }}, mountPropagation: Bidirectional }
             - { name: rules, mountPath: /etc/hfcache }
+            - { name: logs, mountPath: /var/log/pods, readOnly: true }
             {{- if .Values.hostService.enabled }}
             - { name: host, mountPath: /host, mountPropagation: HostToContainer }
             {{- else }}
@@ -71,6 +83,7 @@ spec:
       volumes:
         - { name: kubelet, hostPath: { path: {{ quote .Values.kubelet }}, type: Directory } }
         - { name: rules, configMap: { name: hfcache-rules } }
+        - { name: logs, hostPath: { path: {{ .Values.podLogs | default "/var/log/pods" | quote }}, type: DirectoryOrCreate } }
         {{- if .Values.hostService.enabled }}
         - { name: host, hostPath: { path: /, type: Directory } }
         {{- else }}

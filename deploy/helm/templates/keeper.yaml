@@ -7,8 +7,10 @@ metadata:
 spec:
   selector:
     matchLabels: {{- include "hfcache.labels" "keeper" | nindent 6 }}
-  # It holds the mount while the node is upgraded, so it must not be upgraded at the same time.
-  updateStrategy: { type: OnDelete }
+  # A new pod is only ready, and the old one stopped, while the node of its machine cannot be replaced.
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate: { maxSurge: {{ .Values.light.maxSurge }}, maxUnavailable: 0 }
   template:
     metadata:
       labels: {{- include "hfcache.labels" "keeper" | nindent 8 }}
@@ -20,6 +22,7 @@ spec:
         - name: keeper
           {{- include "hfcache.container" . | nindent 10 }}
           args: [kubernetes, keeper, --data=/data, --mount=/mnt/hf, --patience={{ .Values.keeper.patience }}]
+          {{- include "hfcache.startupProbe" . | nindent 10 }}
           resources:
             requests: { cpu: 1m, memory: 16Mi }
           volumeMounts:

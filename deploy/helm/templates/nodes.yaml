@@ -1,10 +1,14 @@
 {{- if not .Values.hostService.enabled }}
 {{- range $kind := list "storage" "light" }}
 {{- $stores := eq $kind "storage" }}
-{{- $dirs := ternary $.Values.storage.disks list $stores }}
-{{- range $.Values.copies.dirs }}
-  {{- $dirs = append $dirs (regexReplaceAll ":[^:/]*$" . "") }}
+{{- $dirs := list }}
+{{- range ternary $.Values.storage.disks list $stores }}
+  {{- $dirs = append $dirs (clean .) }}
 {{- end }}
+{{- range $.Values.copies.dirs }}
+  {{- $dirs = append $dirs (regexReplaceAll ":[^:/]*$" . "" | clean) }}
+{{- end }}
+{{- $dirs = uniq $dirs }}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -47,11 +51,16 @@ spec:
             - --mount=/mnt/hf
             - --name=$(NAME)
             - --ip=$(IP)
-            - --port={{ $.Values.ports.node }}
+            {{- with $.Values.ports.node }}
+            - --port={{ . }}
+            {{- end }}
             - --rules=/etc/hfcache/rules.yaml
             {{- if not $stores }}
             - --light
             {{- else }}
+            {{- if $.Values.storage.forceRollout }}
+            - --force
+            {{- end }}
             {{- with $.Values.storage.domainLabel }}
             - --domain-label={{ . }}
             {{- end }}
@@ -65,6 +74,7 @@ spec:
             - { name: UPSTREAM_TOKEN, valueFrom: { secretKeyRef: { name: {{ quote $.Values.gateway.tokenSecret }}, key: HF_TOKEN } } }
             {{- end }}
             - { name: HFCACHE_SETTINGS, value: {{ include "hfcache.settings" (list $.Values $stores) | trim | quote }} }
+          {{- include "hfcache.startupProbe" $ | nindent 10 }}
           # There is no probe for liveness, because restarting does not help without a majority.
           readinessProbe:
             exec: { command: [hfcache, status, --nhc, --strict] }

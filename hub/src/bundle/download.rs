@@ -51,13 +51,7 @@ pub struct Remote {
 impl Remote {
     /// Keeps the files that these requests need, and returns the others.
     pub fn keep(&mut self, choice: &FileChoice) -> Vec<RepoFile> {
-        let kept = BTreeSet::from_iter(self.files.iter().map(|file| &file.path));
-        // Also the configurations that patterns have left out tell which parts a model has.
-        let counts = |file: &&RepoFile| kept.contains(&file.path) || file.path.ends_with("/config.json");
-        let offered = Tree::of(self.tree.files.iter().filter(counts).cloned().collect());
-        let needed =
-            BTreeSet::from_iter(choice.pick(self.at.id.kind, &offered).into_iter().map(|file| &file.path));
-        self.files.extract_if(.., |file| !needed.contains(&file.path)).collect()
+        choice.narrow(self.at.id.kind, &self.tree.files, &mut self.files)
     }
 
     /// The files that were asked for and do not exist.

@@ -1,8 +1,9 @@
 //! Adds the content of a bundle to a cache. Each blob gets its name after its content was checked, files of a commit appear
 //! when all blobs are there, and branches move last.
 
+use super::archive::ArchivedParts;
 use super::cells::CellIndex;
-use super::manifest::{BlobFacts, BundledRepo, Manifest};
+use super::manifest::{BlobFacts, BundlePart, BundledRepo, Manifest, Piece};
 use super::part::{BLOCK, PartEntry, check_header, entry_name, part_size};
 use super::stream::BUFFER;
 use super::sums::BlobSum;
@@ -22,7 +23,7 @@ use hfcache_base::{Error, Kind, Result};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::File;
-use std::io::{ErrorKind, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -63,6 +64,10 @@ struct Job<'a> {
     source: Source,
     repo: RepoId,
 }
+
+type Intakes = BTreeMap<RepoId, Intake>;
+/// Receives content, piece by piece.
+type Sink<'s> = &'s mut dyn FnMut(&[u8]) -> Result<()>;
 
 /// An import that has not started yet.
 pub struct BundleImport<'a> {
@@ -193,15 +198,52 @@ impl<'a> BundleImport<'a> {
                 self.indexes.insert(number, index.doing(advice)?);
             }
         }
+        let intakes = self.begin()?;
+        self.store_blobs(&intakes, progress)?;
+        self.finish(&intakes, &source)
+    }
+
+    /// Like [`BundleImport::run`], but one blob after the other, as they arrive.
+    pub fn run_from(
+        &mut self,
+        mut parts: ArchivedParts<'_, impl Read>,
+        source: &CommitSource,
+        progress: BundleProgress<'_>,
+    ) -> Result<()> {
+        let intakes = self.begin()?;
+        let mut jobs = self.reserve(&intakes, progress)?;
+        jobs.sort_by_key(|job| job.facts.pieces.first().map(|piece| (piece.part, piece.offset)));
+        let is_compressed = self.manifest.is_compressed();
+        for same in jobs.chunk_by(|a, b| a.etag == b.etag) {
+            let Some((first, others)) = same.split_first() else { continue };
+            self.store(&intakes[&first.repo], first, progress, |take| {
+                self.read(first, take, |part, piece, take| {
+                    parts.read_range(part, is_compressed, piece.offset, BLOCK + piece.size, take)
+                })
+            })?;
+            // A blob of several repositories arrives only once.
+            for job in others {
+                let file = intakes[&first.repo].open_blob(job.etag)?;
+                self.store(&intakes[&job.repo], job, progress, |take| {
+                    read_range(&file, job.etag, 0, job.facts.size, take)
+                })?;
+            }
+        }
+        self.finish(&intakes, source)
+    }
+
+    fn begin(&self) -> Result<Intakes> {
         let root = self.cache.path();
         create_dirs(root).doing(|| format!("create {}", root.display()))?;
         let repos: BTreeMap<&RepoId, &PlainRepo> =
             self.repos.iter().map(|(repo, _)| (&repo.id, repo)).collect();
         let begin =
             |(id, repo): (&RepoId, _)| Ok((id.clone(), Intake::begin(repo).doing(|| id.to_string())?));
-        let intakes = repos.into_iter().map(begin).collect::<Result<BTreeMap<_, _>>>()?;
-        self.store_blobs(&intakes, progress)?;
-        for (id, intake) in &intakes {
+        repos.into_iter().map(begin).collect()
+    }
+
+    fn finish(&mut self, intakes: &Intakes, source: &CommitSource) -> Result<()> {
+        for (id, intake) in intakes {
             let name = id.to_string();
             let commits =
                 self.repos.iter().filter(|(repo, _)| repo.id == *id).map(|(_, bundled)| new_commit(bundled));
@@ -224,9 +266,8 @@ impl<'a> BundleImport<'a> {
         Ok(())
     }
 
-    fn store_blobs(&self, intakes: &BTreeMap<RepoId, Intake>, progress: BundleProgress<'_>) -> Result<()> {
-        let root = self.cache.path();
-        let on_disk = |job: &Job<'_>| job.facts.size.next_multiple_of(DISK_BLOCK);
+    /// Makes room for the blobs that no earlier attempt has stored, and returns those.
+    fn reserve(&self, intakes: &Intakes, progress: BundleProgress<'_>) -> Result<Vec<&Job<'a>>> {
         let (stored, jobs): (Vec<_>, Vec<_>) =
             self.jobs.iter().partition(|job| intakes[&job.repo].has_blob(job.etag, job.facts.size));
         for (id, intake) in intakes {
@@ -234,13 +275,21 @@ impl<'a> BundleImport<'a> {
             intake.reserve(bytes).doing(|| id.to_string())?;
         }
         progress(stored.iter().map(|job| job.facts.size).sum());
-        let left = AtomicU64::new(jobs.iter().copied().map(on_disk).sum());
-        require_space(root, left.load(Ordering::Relaxed))?;
+        require_space(self.cache.path(), jobs.iter().map(|job| job.on_disk()).sum())?;
+        Ok(jobs)
+    }
+
+    fn store_blobs(&self, intakes: &Intakes, progress: BundleProgress<'_>) -> Result<()> {
+        let root = self.cache.path();
+        let jobs = self.reserve(intakes, progress)?;
+        let left = AtomicU64::new(jobs.iter().map(|job| job.on_disk()).sum());
         let (small, large): (Vec<_>, Vec<_>) = jobs.into_iter().partition(|job| job.facts.size <= SMALL);
         for (threads, jobs) in [(SMALL_THREADS, small), (LARGE_THREADS, large)] {
             let stored = until_error(threads, &jobs, |job| {
-                self.store(&intakes[&job.repo], job, progress)?;
-                left.fetch_sub(on_disk(job), Ordering::Relaxed);
+                self.store(&intakes[&job.repo], job, progress, |take| {
+                    self.read(job, take, |part, piece, take| self.read_piece(part, piece, take))
+                })?;
+                left.fetch_sub(job.on_disk(), Ordering::Relaxed);
                 Ok(())
             });
             stored.map_err(|e| explain_full(e, root, left.load(Ordering::Relaxed)))?;
@@ -248,10 +297,16 @@ impl<'a> BundleImport<'a> {
         Ok(())
     }
 
-    fn store(&self, intake: &Intake, job: &Job<'_>, progress: BundleProgress<'_>) -> Result<()> {
+    fn store(
+        &self,
+        intake: &Intake,
+        job: &Job<'_>,
+        progress: BundleProgress<'_>,
+        read: impl FnOnce(Sink<'_>) -> Result<()>,
+    ) -> Result<()> {
         let stored = intake.store(job.etag, |file| {
             let mut sum = BlobSum::new(job.etag, job.facts.size);
-            self.read(job, |data| {
+            read(&mut |data| {
                 sum.update(data);
                 file.write_all(data).doing(|| format!("write blob {} of {}", job.etag, job.repo))?;
                 progress(data.len() as u64);
@@ -286,7 +341,12 @@ impl<'a> BundleImport<'a> {
     }
 
     /// Reads a blob from where it is.
-    fn read(&self, job: &Job<'_>, mut take: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
+    fn read(
+        &self,
+        job: &Job<'_>,
+        take: Sink<'_>,
+        mut read_piece: impl FnMut(&BundlePart, &Piece, Sink<'_>) -> Result<()>,
+    ) -> Result<()> {
         if let Source::Cache(path) = &job.source {
             let name = self.cache.path().join(path).display().to_string();
             let file = Place::new(self.cache.path())?.join(path).open().doing(|| format!("open {name}"))?;
@@ -295,11 +355,9 @@ impl<'a> BundleImport<'a> {
         let pieces = &job.facts.pieces;
         for (number, piece) in pieces.iter().enumerate() {
             let Some(part) = self.manifest.parts.get(piece.part) else { continue };
-            let file =
-                Place::new(self.dir)?.join(&part.name).open().doing(|| format!("open {}", part.name))?;
             let name = entry_name(job.etag, (pieces.len() > 1).then_some(number));
             let mut expected = Some(PartEntry { name, size: piece.size });
-            let entry = |data: &[u8]| match expected.take() {
+            let mut entry = |data: &[u8]| match expected.take() {
                 Some(entry) => {
                     let (header, content) = data.split_at(BLOCK as usize);
                     check_header(header, &entry)?;
@@ -307,16 +365,26 @@ impl<'a> BundleImport<'a> {
                 }
                 None => take(data),
             };
-            match self.indexes.get(&piece.part) {
-                Some(index) => index.read_range(&file, piece.offset, BLOCK + piece.size, entry)?,
-                None => read_range(&file, &part.name, piece.offset, BLOCK + piece.size, entry)?,
-            }
+            read_piece(part, piece, &mut entry)?;
         }
         Ok(())
+    }
+
+    /// Reads a piece with its header from the directory of the bundle.
+    fn read_piece(&self, part: &BundlePart, piece: &Piece, take: Sink<'_>) -> Result<()> {
+        let file = Place::new(self.dir)?.join(&part.name).open().doing(|| format!("open {}", part.name))?;
+        match self.indexes.get(&piece.part) {
+            Some(index) => index.read_range(&file, piece.offset, BLOCK + piece.size, take),
+            None => read_range(&file, &part.name, piece.offset, BLOCK + piece.size, take),
+        }
     }
 }
 
 impl Job<'_> {
+    fn on_disk(&self) -> u64 {
+        self.facts.size.next_multiple_of(DISK_BLOCK)
+    }
+
     /// The numbers of the parts that it reads.
     fn parts(&self) -> impl Iterator<Item = usize> {
         self.facts.pieces.iter().map(|piece| piece.part)

@@ -180,7 +180,7 @@ impl Repo {
             self.move_away(blob).await?;
         }
         if let Some(commit) = &file.commit {
-            self.io.remove(&format!("{}/{}", self.id.folder_path(commit), file.path)).await?;
+            self.remove_from_folders(commit, &file.path).await?;
             let name = self.id.file_path(commit, &file.path);
             match self.io.read_link(&name).await? {
                 Some(_) => drop(self.io.remove(&name).await?),
@@ -207,7 +207,7 @@ impl Repo {
                 None if listed.is_none() && !policy.allows_unlisted_files() => self.move_away(&name).await?,
                 _ => continue,
             }
-            self.io.remove(&format!("{}/{path}", self.id.folder_path(commit))).await?;
+            self.remove_from_folders(commit, &path).await?;
             tracing::warn!(repo = %self.id, commit, path, "the Hub has not published this file; moved it to {DAMAGED}");
         }
         Ok(())

@@ -4,7 +4,9 @@ use super::io::{Locked, random_suffix};
 use super::pins::require_no_pods;
 use super::repo::Repo;
 use crate::layout::etag::is_etag;
-use crate::layout::paths::{REMOVED, RepoLock, UNFINISHED, split_last};
+use crate::layout::paths::{
+    FOLDERS, INCOMPLETE, REMOVED, RepoLock, UNFINISHED, commit_of_folder, split_last,
+};
 use futures::FutureExt;
 use hfcache_base::Result;
 use std::collections::BTreeSet;
@@ -36,11 +38,12 @@ impl Repo {
         for commit in commits {
             self.unpin(Some(commit), |_| true).await?;
             // First, so that nobody finds half of it, and the trash gets each file under the name of its blob.
-            let folder = self.id.folder_path(commit);
-            let draft = self.id.folder_draft_path(commit);
-            self.io.remove_all(&draft).await?;
-            self.io.rename(&folder, &draft).await?;
-            self.io.remove_all(&draft).await?;
+            for name in self.folders(commit).await? {
+                let draft = self.id.folder_draft_path(&name);
+                self.io.remove_all(&draft).await?;
+                self.io.rename(&self.id.folder_path(&name), &draft).await?;
+                self.io.remove_all(&draft).await?;
+            }
         }
         for (name, _) in self.all_refs().await?.iter().filter(|(_, commit)| commits.contains(commit)) {
             self.remove_ref(name).await?;
@@ -81,6 +84,20 @@ impl Repo {
         removed.extend(records);
         for path in removed {
             self.io.remove_all(&path).await?;
+        }
+        Ok(())
+    }
+
+    /// The names of the folders of a commit, also of unfinished ones.
+    async fn folders(&self, commit: &str) -> Result<BTreeSet<String>> {
+        let entries = self.io.names(&self.id.path(FOLDERS)).await?;
+        let names = entries.iter().map(|entry| entry.trim_start_matches('.').trim_end_matches(INCOMPLETE));
+        Ok(names.filter(|name| commit_of_folder(name) == commit).map(str::to_owned).collect())
+    }
+
+    pub(super) async fn remove_from_folders(&self, commit: &str, path: &str) -> Result<()> {
+        for name in self.folders(commit).await? {
+            self.io.remove(&format!("{}/{path}", self.id.folder_path(&name))).await?;
         }
         Ok(())
     }

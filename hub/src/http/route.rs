@@ -183,6 +183,42 @@ impl Route {
     }
 }
 
+/// What the answer to a request can reveal, for a proxy with rules about repositories.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RequestScope {
+    Nothing,
+    Repo(RepoId),
+    /// Also for changes, pages and unknown paths.
+    Anything,
+}
+
+impl RequestScope {
+    pub fn of(method: &Method, path: &str) -> Self {
+        // The server would remove such a prefix, and find another route.
+        match Route::find(method, path).filter(|_| !path.starts_with("/-/")) {
+            None | Some(Route::List(_) | Route::Organization(_)) => Self::Anything,
+            Some(Route::WhoAmI | Route::Harnesses | Route::Telemetry | Route::ValidateYaml) => Self::Nothing,
+            Some(Route::LargePart { pass, .. }) => Self::Repo(pass.repo),
+            Some(
+                Route::File { repo, .. }
+                | Route::Reserve { repo, .. }
+                | Route::Pull { repo, .. }
+                | Route::Info { repo, .. }
+                | Route::Tree { repo, .. }
+                | Route::PathsInfo { repo, .. }
+                | Route::Commits { repo, .. }
+                | Route::PullRequest { repo, .. }
+                | Route::OllamaManifest { repo, .. }
+                | Route::OllamaBlob { repo, .. }
+                | Route::Refs { repo }
+                | Route::PullRequests { repo }
+                | Route::AuthCheck { repo }
+                | Route::LargeFiles { repo },
+            ) => Self::Repo(repo),
+        }
+    }
+}
+
 /// The decoded parts of a path.
 pub(crate) fn parts(path: &str) -> Option<Vec<String>> {
     let decode = |part: &str| percent_decode_str(part).decode_utf8().map(Into::into).ok();
@@ -266,6 +302,18 @@ mod tests {
 
     fn model(name: &str) -> RepoId {
         RepoId::new(RepoKind::Model, name).unwrap()
+    }
+
+    #[test]
+    fn only_requests_for_one_repository_have_its_scope() {
+        let scope = |path| RequestScope::of(&Method::GET, path);
+        let repo = RequestScope::Repo(RepoId::new(RepoKind::Model, "org/a").unwrap());
+        for path in ["/org/a/resolve/main/x", "/api/models/org%2Fa", "/v2/org/a/manifests/latest"] {
+            assert_eq!(scope(path), repo, "{path}");
+        }
+        for path in ["/", "/api/models", "/-/mounted/resolve/b/resolve/main/x", "/org/a/resolve/main/../x"] {
+            assert_eq!(scope(path), RequestScope::Anything, "{path}");
+        }
     }
 
     #[test]

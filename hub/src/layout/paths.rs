@@ -13,6 +13,7 @@
 //! docs/formats/cache.md describes what hfcache adds.
 
 use super::repo_id::RepoId;
+use crate::layout::etag::git_oid;
 
 /// The directory of the cache in the mount.
 pub const HUB: &str = "hub";
@@ -115,13 +116,14 @@ impl RepoId {
         format!("{}/{path}", self.snapshot_path(commit))
     }
 
-    pub fn folder_path(&self, commit: &str) -> String {
-        self.path(&format!("{FOLDERS}/{commit}"))
+    /// `name` is a commit, or comes from [`folder_name`].
+    pub fn folder_path(&self, name: &str) -> String {
+        self.path(&format!("{FOLDERS}/{name}"))
     }
 
     /// Where a folder is while it is made or removed.
-    pub(crate) fn folder_draft_path(&self, commit: &str) -> String {
-        self.path(&format!("{FOLDERS}/.{commit}{INCOMPLETE}"))
+    pub(crate) fn folder_draft_path(&self, name: &str) -> String {
+        self.path(&format!("{FOLDERS}/.{name}{INCOMPLETE}"))
     }
 
     pub(crate) fn tree_path(&self, commit: &str) -> String {
@@ -175,6 +177,15 @@ pub(crate) fn follow(link: &str, target: &str) -> Option<String> {
         }
     }
     Some(path.join("/"))
+}
+
+/// The folder of a commit, or of a selection: a `1` or `0` for each of its files, in the order of their paths.
+pub fn folder_name(commit: &str, marks: Option<&str>) -> String {
+    marks.map_or_else(|| commit.to_owned(), |marks| format!("{commit}-{}", git_oid(marks.as_bytes())))
+}
+
+pub(crate) fn commit_of_folder(name: &str) -> &str {
+    name.split_once('-').map_or(name, |(commit, _)| commit)
 }
 
 #[cfg(test)]

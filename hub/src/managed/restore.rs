@@ -5,7 +5,9 @@ use super::Keeper;
 use crate::cache::cluster::store::Store;
 use crate::cache::door::Door;
 use crate::layout::etag::is_etag;
-use crate::layout::paths::{ABSENT, BLOBS, FOLDERS, REFS, SNAPSHOTS, TREE_MAX, TREES, follow, split_last};
+use crate::layout::paths::{
+    ABSENT, BLOBS, FOLDERS, REFS, SNAPSHOTS, TREE_MAX, TREES, commit_of_folder, follow, split_last,
+};
 use crate::layout::repo_id::{RepoId, is_commit};
 use crate::layout::revision::commit_of_entry;
 use crate::layout::tree::parse_tree;
@@ -73,8 +75,8 @@ impl RestoreCheck {
                     compute(move || parse_tree(&json)).await?.ok_or_else(|| refusal("it is damaged"))?;
                 self.store.repo(&id).door(commit).await?.admit_list(&list)
             }
-            [SNAPSHOTS | FOLDERS, commit, file] if is_commit(commit) => {
-                let door = self.door(&id, commit).await?;
+            [SNAPSHOTS | FOLDERS, name, file] if is_commit(commit_of_folder(name)) => {
+                let door = self.door(&id, commit_of_folder(name)).await?;
                 match door.blob_at(file).map(str::to_owned) {
                     Some(etag) => self.require_hash(entry, &etag).await,
                     None if door.lacks(file) => Err(refusal("its commit has no such file")),

@@ -9,13 +9,19 @@ use std::collections::BTreeSet;
 
 impl Keeper {
     /// Everybody may have a folder of what they can read. It is at [`RepoId::folder_path`].
-    pub async fn make_folder(&self, user: &User, id: &RepoId, commit: &str) -> Result<()> {
+    pub async fn make_folder(
+        &self,
+        user: &User,
+        id: &RepoId,
+        commit: &str,
+        marks: Option<&str>,
+    ) -> Result<()> {
         if !is_commit(commit) {
             return Err(Error::new(Kind::Invalid, format!("{commit:?} is no commit")));
         }
         self.require_visible(user, id).await?;
         let writer = self.store.policy().await?.writer(Some(user));
-        self.store.as_user(writer).make_folder(id, commit).await
+        self.store.as_user(writer).make_folder(id, commit, marks).await
     }
 
     /// Says which commits the pods of a machine use: of one repository, or of all.

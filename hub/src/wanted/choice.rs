@@ -76,6 +76,16 @@ impl FileChoice {
         self.paths.iter().filter(|path| find(tree, path).is_empty()).cloned().collect()
     }
 
+    /// Keeps those of `files` that are needed, and returns the others. `all` is the whole commit, sorted.
+    pub fn narrow(&self, kind: RepoKind, all: &[RepoFile], files: &mut Vec<RepoFile>) -> Vec<RepoFile> {
+        let kept = BTreeSet::from_iter(files.iter().map(|file| &file.path));
+        // Also the configurations that patterns have left out tell which parts a model has.
+        let counts = |file: &&RepoFile| kept.contains(&file.path) || file.path.ends_with("/config.json");
+        let offered = Tree::of(all.iter().filter(counts).cloned().collect());
+        let needed = BTreeSet::from_iter(self.pick(kind, &offered).into_iter().map(|file| &file.path));
+        files.extract_if(.., |file| !needed.contains(&file.path)).collect()
+    }
+
     pub(crate) fn pick<'a>(&self, kind: RepoKind, tree: &'a Tree) -> Vec<&'a RepoFile> {
         let mut named = BTreeSet::new();
         let mut is_usual = self.usual;

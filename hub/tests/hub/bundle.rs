@@ -3,7 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "tests may panic")]
 
 use hfcache_hub::bundle::{
-    Bundle, BundleImport, BundlePlan, BundleSigner, Chosen, Manifest, generate_key, verify,
+    Bundle, BundleArchive, BundleImport, BundlePlan, BundleSigner, Chosen, Manifest, generate_key, verify,
 };
 use hfcache_hub::{CommitSource, PlainCache, PlainRepo, RepoId, RepoKind};
 use hfcache_tests::skip;
@@ -219,6 +219,40 @@ fn a_bundle_brings_everything_to_another_cache() {
     assert!(
         again.write(&bundle, None, &|_| ()).unwrap_err().to_string().contains("choose an empty directory")
     );
+}
+
+fn import_archive(archive: &[u8], cache: &PlainCache) -> hfcache_base::Result<()> {
+    let mut archive = BundleArchive::new(archive);
+    let (bundle, parts) = archive.open(tempfile::tempfile().unwrap())?;
+    let manifest = bundle.manifest()?;
+    BundleImport::plan(&bundle.dir, cache, &manifest, false)?.run_from(parts, &bundle.source(None), &|_| ())
+}
+
+#[test]
+fn a_bundle_comes_through_a_pipe_and_continues_after_a_break() {
+    for is_compressed in [false, true] {
+        let dir = Dir::new();
+        let laptop = dir.cache("laptop");
+        let cluster = dir.cache("cluster");
+        fill(&laptop);
+        let chosen = Chosen::in_cache(&laptop, &[]).unwrap();
+        let plan = BundlePlan::new(&chosen, &BTreeSet::new(), Some(2 << 20), is_compressed).unwrap();
+        plan.write(&dir.at("usb"), None, &|_| ()).unwrap();
+        let tar = |files: &str| {
+            let script = format!("tar -c --sort=name {files}");
+            Command::new("sh").args(["-c", &script]).current_dir(dir.at("")).output().unwrap().stdout
+        };
+        let whole = tar("usb");
+        let unsorted = tar("usb/part* usb/manifest.json");
+        for wrong in [&whole[..whole.len() / 2], &unsorted, &tar("usb/manifest.json"), &[7; 600], &[]] {
+            let error = import_archive(wrong, &cluster).unwrap_err().to_string();
+            assert!(error.contains("tar -c --sort=name"), "{error}");
+            check_nothing_wrong_is_visible(&cluster);
+        }
+        import_archive(&whole, &cluster).unwrap();
+        import(&dir.at("usb"), &dir.cache("plain")).unwrap();
+        assert_eq!(content(&cluster), content(&dir.cache("plain")));
+    }
 }
 
 #[test]

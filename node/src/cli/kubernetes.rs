@@ -2,9 +2,8 @@
 
 use super::prelude::*;
 use crate::data::DataDir;
-use crate::kubernetes::{agent, in_container, stopped};
+use crate::kubernetes::{agent, claims, in_container, keeper, probe, sentinel, until_stopped};
 use crate::log::LogOptions;
-use crate::mount::keeper;
 use crate::units::parse_span;
 use std::time::Duration;
 
@@ -14,6 +13,24 @@ pub enum KubernetesCommand {
     Node(agent::Agent),
     /// Keep the mount while the node is restarted
     Keeper(KeeperCommand),
+    /// Be ready only while the cluster can spare a storage machine
+    Sentinel {
+        /// Data directory of the node
+        #[arg(long, value_name = "DIR")]
+        data: PathBuf,
+        #[command(flatten)]
+        log: LogOptions,
+    },
+    /// Give the claims of the StorageClass their volumes
+    Claims {
+        /// YAML file that says which namespaces may use what
+        #[arg(long, value_name = "FILE")]
+        rules: PathBuf,
+        #[command(flatten)]
+        log: LogOptions,
+    },
+    /// Fail with the reason if this container is waiting
+    Probe,
 }
 
 #[derive(Debug, Args)]
@@ -35,9 +52,14 @@ impl KubernetesCommand {
     pub fn run(self) -> Result<u8> {
         match self {
             Self::Node(agent) => agent.run(),
-            Self::Keeper(KeeperCommand { data, mount, patience, log }) => in_container(&log, async {
-                keeper::keep(&DataDir::new(data), &mount, patience, stopped()?).await
-            }),
+            Self::Keeper(KeeperCommand { data, mount, patience, log }) => {
+                in_container(&log, keeper::run(DataDir::new(data), &mount, patience))
+            }
+            Self::Sentinel { data, log } => {
+                in_container(&log, until_stopped(sentinel::run(DataDir::new(data))))
+            }
+            Self::Claims { rules, log } => in_container(&log, until_stopped(claims::run(&rules))),
+            Self::Probe => probe::check().map(|()| 0),
         }
     }
 }

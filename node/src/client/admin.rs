@@ -113,3 +113,14 @@ fn connect(data: &DataDir) -> Result<UnixStream, RequestError> {
     };
     Err(RequestError::Unreachable(why))
 }
+
+/// Like [`ask`], for asynchronous callers.
+pub async fn ask_async<R: AdminRequest<Reply: 'static>>(
+    data: &DataDir,
+    request: R,
+    timeout: Duration,
+    progress: impl FnMut(Value) + Send + 'static,
+) -> Result<R::Reply> {
+    let data = data.clone();
+    tokio::task::spawn_blocking(move || parse(ask(&data, request, timeout, progress)?)).await?
+}

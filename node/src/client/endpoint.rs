@@ -3,7 +3,7 @@
 use crate::data::registry::RegisteredNode;
 use anyhow::{Context, Result, bail};
 use futures::{StreamExt, TryStreamExt, stream};
-use hfcache_hub::{DOWNLOAD_TIMEOUT, RepoAt, RepoKind, TIMEOUT_HEADER, http_client};
+use hfcache_hub::{DOWNLOAD_TIMEOUT, FileChoice, RepoAt, RepoFile, RepoKind, TIMEOUT_HEADER, http_client};
 use indicatif::ProgressBar;
 use parking_lot::Mutex;
 use reqwest::{Client, Method, StatusCode, Url};
@@ -149,25 +149,40 @@ impl HubEndpoint {
     }
 }
 
-/// The files of a commit that the patterns select, with their sizes.
+/// Some files of a commit, sorted by their paths.
 pub struct Selection {
     pub repo: RepoAt,
     pub commit: String,
-    pub files: Vec<(String, u64)>,
-    /// For each file of the commit, in the order of their paths: `1` if it is selected, else `0`.
-    marks: String,
+    pub files: Vec<RepoFile>,
+    all: Vec<RepoFile>,
 }
 
 impl Selection {
     pub fn bytes(&self) -> u64 {
-        self.files.iter().map(|(_, size)| size).sum()
+        self.files.iter().map(|file| file.size).sum()
+    }
+
+    pub fn is_whole(&self) -> bool {
+        self.files.len() == self.all.len()
+    }
+
+    /// For each file of the commit: `1` if it is selected, else `0`.
+    pub fn marks(&self) -> String {
+        let is_selected =
+            |file: &RepoFile| self.files.binary_search_by(|own| own.path.cmp(&file.path)).is_ok();
+        self.all.iter().map(|file| if is_selected(file) { '1' } else { '0' }).collect()
+    }
+
+    /// Keeps one format of the weights, as a bundle does. Returns whether there were others.
+    pub fn keep_one_format(&mut self) -> bool {
+        !FileChoice::USUAL.narrow(self.repo.id.kind, &self.all, &mut self.files).is_empty()
     }
 
     /// Fails at once if they cannot all fit. Other errors, as from an earlier release, are left to the download.
     async fn reserve(&self, endpoint: &HubEndpoint) -> Result<()> {
         let is_full = |refusal: &EndpointRefusal| refusal.status == StatusCode::INSUFFICIENT_STORAGE;
         let address = self.api(&["reserve-space", self.commit.as_str()]);
-        match endpoint.send(Method::POST, &address, "", &self.marks).await {
+        match endpoint.send(Method::POST, &address, "", &self.marks()).await {
             Err(e) if e.downcast_ref::<EndpointRefusal>().is_some_and(is_full) => Err(e),
             _ => Ok(()),
         }
@@ -177,7 +192,7 @@ impl Selection {
     pub async fn download(&self, endpoint: &HubEndpoint, bar: &ProgressBar) -> Result<()> {
         self.reserve(endpoint).await?;
         let one = async |index: usize| {
-            let (path, size) = &self.files[index];
+            let RepoFile { path, size, .. } = &self.files[index];
             download(endpoint, self, path, *size, bar).await
         };
         stream::iter(0..self.files.len()).map(one).buffer_unordered(FILES_AT_ONCE).try_collect().await
@@ -214,21 +229,22 @@ pub async fn select(
     let about = endpoint.ask(Method::GET, &api(repo, &["revision", revision]), query).await?;
     endpoint.has_progressed();
     let commit = about["sha"].as_str().context("the endpoint does not name the commit")?.to_owned();
-    let mut files = Vec::new();
+    let mut all = Vec::new();
     for file in
         about["siblings"].as_array().context("the cluster does not know its files, and no gateway can ask")?
     {
         let Some(path) = file["rfilename"].as_str() else { continue };
         let Some(size) = file["size"].as_u64() else { continue };
-        files.push((path.to_owned(), size));
+        let oid = file["blobId"].as_str().unwrap_or_default().to_owned();
+        let sha256 = file["lfs"]["sha256"].as_str().map(str::to_owned);
+        all.push(RepoFile { path: path.to_owned(), size, oid, sha256 });
     }
-    files.sort();
-    let marks = files.iter().map(|(path, _)| if is_wanted(path.as_str()) { '1' } else { '0' }).collect();
-    files.retain(|(path, _)| is_wanted(path.as_str()));
+    all.sort_by(|a, b| a.path.cmp(&b.path));
+    let files = Vec::from_iter(all.iter().filter(|file| is_wanted(&file.path)).cloned());
     if files.is_empty() {
         bail!("no file matches");
     }
-    Ok(Selection { repo: repo.clone(), commit, files, marks })
+    Ok(Selection { repo: repo.clone(), commit, files, all })
 }
 
 /// Waits until the cluster has a file.

@@ -2,4 +2,6 @@
 
 pub mod admin;
 pub mod endpoint;
+pub mod folder;
+pub mod patterns;
 pub mod user_dirs;

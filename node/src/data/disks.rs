@@ -79,13 +79,23 @@ pub fn claim(data: &DataDir, identity: &Identity, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-pub fn examine(data: &DataDir, identity: &Identity, dirs: &[PathBuf]) -> Result<Examined> {
+/// `used` are those that the node had before.
+pub fn examine(
+    data: &DataDir,
+    identity: &Identity,
+    dirs: &[PathBuf],
+    used: &BTreeSet<PathBuf>,
+) -> Result<Examined> {
     let missing = unmounted(data, dirs)?;
     let mut examined = Examined::default();
     for dir in dirs.iter().cloned() {
         let problem = match missing.get(&dir) {
             Some(point) => Some(format!("no disk is mounted at {}", point.display())),
             None if dir == data.path() => None,
+            // In a pod, each directory of the machine is a mount point, with or without a disk.
+            None if crate::chart::is_in_use() && used.contains(&dir) && !is_disk(&dir) => {
+                Some(format!("its {MARKER} is gone, so the disk is not mounted or was replaced"))
+            }
             None => {
                 let closed = if is_disk(&dir) { private::close(&dir) } else { create(data, &dir) };
                 let usable = closed.and_then(|()| claim(data, identity, &dir));

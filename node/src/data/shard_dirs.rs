@@ -122,7 +122,7 @@ pub fn open(data: &DataDir, identity: &Identity, config: &Config) -> Result<Exam
     }
     let dirs = [config.disk_roots(data), leaving].concat();
     let before = remembered(data)?;
-    let examined = disks::examine(data, identity, &dirs)?;
+    let examined = disks::examine(data, identity, &dirs, &before)?;
     let used = dirs.into_iter().filter(|dir| examined.usable.contains(dir) || before.contains(dir));
     // A node must also start on a full disk.
     if let Err(e) = write(data, &used.collect()) {

@@ -9,6 +9,7 @@ pub mod overview;
 pub mod planned;
 pub mod quorum;
 pub mod report;
+pub mod spare;
 pub mod versions;
 pub mod writes;
 

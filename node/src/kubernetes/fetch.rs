@@ -2,22 +2,22 @@
 
 use super::local::{LocalNode, blocking};
 use super::rules::Permissions;
-use super::source::{TreePath, failed};
+use super::source::{TreePath, VolumeFiles, failed};
 use crate::client::endpoint::{EndpointRefusal, HubEndpoint, select};
-use crate::handlers::cache::changes::{Action, ChangeRepo};
+use crate::client::folder;
 use crate::handlers::cache::warm::{Warm, WarmProgress};
 use crate::units::bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
-use hfcache_hub::{HUB, PlainCache, RepoAt, RepoId};
+use hfcache_base::access::is_private;
+use hfcache_hub::{RepoAt, RepoId};
 use indicatif::ProgressBar;
 use parking_lot::Mutex;
 use reqwest::StatusCode;
 use std::collections::HashMap;
-use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 use tokio::task::AbortHandle;
-use tonic::Status;
+use tonic::{Code, Status};
 
 /// Work ends if nobody has asked for it this long. The kubelet asks at least every two minutes.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(600);
@@ -28,13 +28,8 @@ pub struct FetchedCommit {
     /// As it is stored, which may be another name than was asked for.
     pub repo: RepoId,
     pub commit: String,
+    pub folder: TreePath,
     is_private: bool,
-}
-
-impl FetchedCommit {
-    pub fn folder(&self) -> TreePath {
-        TreePath::in_cache(&self.repo.folder_path(&self.commit))
-    }
 }
 
 struct Job<T> {
@@ -108,15 +103,18 @@ impl Fetches {
     pub async fn commit(
         &self,
         at: &RepoAt,
+        files: &VolumeFiles,
         permissions: &Permissions,
         token: Option<&String>,
         patience: Duration,
     ) -> Result<FetchedCommit, Status> {
         permissions.require_repo(&at.id, false)?;
         let token = token.filter(|_| permissions.has_private(&at.id)).map(|token| token.trim().to_owned());
-        let key = format!("{at} {token:?}");
-        let fetched =
-            self.commits.wait(key, patience, |bar| fetch(self.node.clone(), at.clone(), token, bar)).await?;
+        let key = format!("{at} {files:?} {token:?}");
+        let fetched = self
+            .commits
+            .wait(key, patience, |bar| fetch(self.node.clone(), at.clone(), files.clone(), token, bar))
+            .await?;
         permissions.require_repo(&fetched.repo, fetched.is_private).map(|()| fetched)
     }
 
@@ -153,41 +151,46 @@ impl Fetches {
 async fn fetch(
     node: LocalNode,
     at: RepoAt,
+    files: VolumeFiles,
     token: Option<String>,
     bar: ProgressBar,
 ) -> Result<FetchedCommit, Status> {
-    let cache = PlainCache::new(node.mount()?.here.join(HUB));
-    let fetch = async {
-        bar.set_message(format!("downloading {at}"));
-        let (_dir, socket) = node.hub_socket(false)?;
-        let endpoint = HubEndpoint::at_socket(&socket, token)?;
-        let all = select(&endpoint, &at, &|_| true, false).await?;
-        let id = at.id.clone();
-        let find = move || cache.find(&id).and_then(|repo| Ok((repo.dir().metadata()?.mode(), repo.id)));
-        let (mode, repo) = blocking(find).await?;
-        let make = || {
-            node.ask(ChangeRepo {
-                repo: repo.clone(),
-                action: Action::MakeFolder(all.commit.clone()),
-                user: None,
-            })
-        };
-        // Most pods find everything there.
-        if make().await.is_err() {
-            bar.set_length(all.bytes());
-            all.download(&endpoint, &bar).await?;
-            make().await?;
-        }
-        anyhow::Ok(FetchedCommit { repo, commit: all.commit, is_private: mode & 0o005 != 0o005 })
-    };
-    fetch.await.map_err(|e| {
-        let message = format!("cannot get {at}: {e:#}");
-        match e.downcast_ref::<EndpointRefusal>().map(|refusal| refusal.status) {
-            Some(StatusCode::NOT_FOUND | StatusCode::UNAUTHORIZED) => Status::not_found(message),
-            Some(StatusCode::FORBIDDEN | StatusCode::UNAVAILABLE_FOR_LEGAL_REASONS) => {
-                Status::permission_denied(message)
+    let explain = |e| explain(&at, &e);
+    node.mount()?;
+    bar.set_message(format!("downloading {at}"));
+    let (_dir, socket) = node.hub_socket(false).map_err(explain)?;
+    let endpoint = HubEndpoint::at_socket(&socket, token).map_err(explain)?;
+    let is_wanted = files.patterns.matcher().map_err(explain)?;
+    let mut selection = select(&endpoint, &at, &is_wanted, false).await.map_err(explain)?;
+    if files.all_formats == Some(false) {
+        selection.keep_one_format();
+    }
+    let stored = node.find(at.id.clone()).await?;
+    let repo = stored.id.clone();
+    let dir = blocking(move || stored.dir().metadata()).await.map_err(failed)?;
+    let folder = loop {
+        match folder::make(&node.data, &endpoint, &repo, &selection, &bar).await.map_err(explain) {
+            // A gateway that is away for the moment is no reason to leave files out.
+            Err(e)
+                if e.code() != Code::Unavailable
+                    && files.all_formats.is_none()
+                    && selection.keep_one_format() =>
+            {
+                tracing::info!(why = e.message(), "taking only one format of the weights");
             }
-            _ => Status::unavailable(message),
+            made => break TreePath::in_cache(&made?),
         }
-    })
+    };
+    Ok(FetchedCommit { repo, commit: selection.commit, folder, is_private: is_private(&dir) })
+}
+
+fn explain(at: &RepoAt, error: &anyhow::Error) -> Status {
+    let message = crate::chart::reword(&format!("cannot get {at}: {error:#}"));
+    match error.downcast_ref::<EndpointRefusal>().map(|refusal| refusal.status) {
+        Some(StatusCode::NOT_FOUND | StatusCode::UNAUTHORIZED) => Status::not_found(message),
+        Some(StatusCode::FORBIDDEN | StatusCode::UNAVAILABLE_FOR_LEGAL_REASONS) => {
+            Status::permission_denied(message)
+        }
+        _ => Status::unavailable(message),
+    }
 }

@@ -2,21 +2,27 @@
 
 use super::source::{TreePath, failed};
 use crate::admin::AdminRequest;
-use crate::client::admin::{REPLY_TIMEOUT, ask, parse};
+use crate::client::admin::{REPLY_TIMEOUT, ask_async};
 use crate::data::DataDir;
 use crate::data::config::Config;
-use crate::handlers::diagnose::status::HasMajority;
+use crate::handlers::diagnose::status::{GetFacts, GetStatus, HasMajority};
+use crate::health::report;
 use crate::hub::READERS_SOCKET;
 use crate::mount::point::device_name;
 use crate::socket::short_path;
 use anyhow::{Context, Result, bail};
 use hfcache_fuse::kernel::{mount_point, mountinfo};
+use hfcache_hub::{HUB, PlainCache, PlainRepo, RepoId};
 use rustix::fs::{Mode, OFlags, fstat, mkdirat, open, openat};
 use rustix::io::Errno;
 use serde_json::Value;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use tonic::Status;
+
+/// A node that takes longer to tell how it is counts as away.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Clone, Debug)]
 pub struct LocalNode {
@@ -34,12 +40,18 @@ pub struct SeenMount {
     pub device: String,
 }
 
-/// Runs something that may wait for the mount or the node.
+/// Runs something that may wait for the mount or the node. Unlike `hfcache_base::blocking`, it keeps
+/// the type of the error, whose gRPC code the kubelet needs.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|e| std::panic::resume_unwind(e.into_panic()))
 }
 
 impl LocalNode {
+    /// For a container that has the same paths as that of the node.
+    pub fn beside(data: DataDir) -> Self {
+        Self { data, root: "/".into() }
+    }
+
     pub fn seen_at(root: &Path, path: &Path) -> PathBuf {
         root.join(path.strip_prefix("/").unwrap_or(path))
     }
@@ -53,8 +65,21 @@ impl LocalNode {
         request: R,
         progress: impl FnMut(Value) + Send + 'static,
     ) -> Result<R::Reply> {
-        let data = self.data.clone();
-        blocking(move || parse(ask(&data, request, REPLY_TIMEOUT, progress)?)).await
+        ask_async(&self.data, request, REPLY_TIMEOUT, progress).await
+    }
+
+    pub async fn status(&self) -> Result<report::Status> {
+        ask_async(&self.data, GetStatus {}, STATUS_TIMEOUT, |_| ()).await
+    }
+
+    pub async fn is_serving(&self) -> bool {
+        ask_async(&self.data, GetFacts {}, STATUS_TIMEOUT, |_| ()).await.is_ok_and(|facts| facts.mounted)
+    }
+
+    /// The repository that a name stands for, which may be an alias.
+    pub async fn find(&self, name: RepoId) -> Result<PlainRepo, Status> {
+        let node = self.clone();
+        blocking(move || PlainCache::new(node.mount()?.here.join(HUB)).find(&name).map_err(failed)).await
     }
 
     pub async fn has_majority(&self) -> Result<bool> {

@@ -3,6 +3,11 @@
 //! ```text
 //! csi/     the plugin that gives pods their volumes and their Hub endpoint
 //! agent/   creates or joins the cluster, and keeps the node running
+//! keeper   holds the mount meanwhile
+//! sentinel holds drains back
+//! claims   makes volumes for the StorageClass
+//! probe    tells the kubelet what a container waits for
+//! api      the client of Kubernetes
 //! rules    which namespaces may use what
 //! source   what a volume shows
 //! fetch    downloads and warms that in the background
@@ -10,10 +15,15 @@
 //! ```
 
 pub mod agent;
+mod api;
+pub mod claims;
 pub mod csi;
 mod fetch;
+pub mod keeper;
 mod local;
+pub mod probe;
 mod rules;
+pub mod sentinel;
 mod source;
 
 use crate::data::config::LogConfig;
@@ -31,8 +41,17 @@ pub fn in_container(log: &LogOptions, task: impl Future<Output = Result<()>>) ->
     result.map(|()| 0)
 }
 
+/// For a task that leaves nothing behind.
+pub async fn until_stopped(task: impl Future<Output = Result<()>>) -> Result<()> {
+    let stopped = stopped()?;
+    tokio::select! {
+        ended = task => ended,
+        () = stopped => Ok(()),
+    }
+}
+
 /// Ends at the first SIGTERM or SIGINT from now on.
-pub fn stopped() -> Result<impl Future<Output = ()>> {
+fn stopped() -> Result<impl Future<Output = ()>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     Ok(async move {

@@ -107,7 +107,7 @@ impl Permissions {
             (Some(_), None) if to_write => Err(self.refuse(
                 format!("write to {path}"),
                 "write",
-                "Set readOnly: true in the volume, or a",
+                "Set readOnly: true in the volume or ReadOnlyMany in the claim, or a",
             )),
             (read, write) => read.max(write).ok_or_else(|| {
                 self.refuse(format!("use {path}"), if to_write { "write" } else { "read" }, "A")

@@ -1,6 +1,9 @@
 //! What a volume shows, as the author of a pod has written it.
 
+use crate::chart;
+use crate::client::patterns::Patterns;
 use anyhow::bail;
+use globset::Glob;
 use hfcache_hub::{HUB, RepoAt};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -9,9 +12,15 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use tonic::Status;
 
+/// The name by which pods ask for a volume.
+pub const DRIVER: &str = "hfcache";
+pub const ALL_FORMATS: &str = "allFormats";
+/// Most bytes of `include`, and of `exclude`.
+const PATTERNS_MAX: usize = 4 << 10;
+
 /// The kubelet tries again after this error, and shows it as an event.
 pub fn failed(error: impl Into<anyhow::Error>) -> Status {
-    Status::unavailable(format!("{:#}", error.into()))
+    Status::unavailable(chart::reword(&format!("{:#}", error.into())))
 }
 
 /// A path from the root of the mount that cannot lead out of it.
@@ -57,9 +66,30 @@ impl fmt::Display for TreePath {
     }
 }
 
+/// Which files of a commit a volume has.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VolumeFiles {
+    pub patterns: Patterns,
+    /// `None` means all formats of the weights if the cluster has them or can get them, and else one.
+    pub all_formats: Option<bool>,
+}
+
+/// Patterns are separated by spaces or commas. A comma in braces belongs to its pattern.
+fn globs(text: &str) -> anyhow::Result<Vec<Glob>> {
+    if text.len() > PATTERNS_MAX {
+        bail!("it may have at most {PATTERNS_MAX} bytes");
+    }
+    let mut depth = 0;
+    let separates = |c: char| {
+        depth += i32::from(c == '{') - i32::from(c == '}');
+        c.is_whitespace() || (c == ',' && depth == 0)
+    };
+    text.split(separates).filter(|pattern| !pattern.is_empty()).map(|pattern| Ok(pattern.parse()?)).collect()
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VolumeContent {
-    Commit(RepoAt),
+    Commit(RepoAt, VolumeFiles),
     Directory { path: TreePath, create: bool },
 }
 
@@ -74,13 +104,14 @@ impl VolumeSource {
     pub fn parse(attributes: &BTreeMap<String, String>) -> Result<Self, Status> {
         let invalid = |why: String| Status::invalid_argument(why);
         let known: &[&str] = if attributes.contains_key("repo") {
-            &["repo", "revision", "warm"]
+            &["repo", "revision", "include", "exclude", ALL_FORMATS, "warm"]
         } else {
             &["path", "create", "warm"]
         };
         if let Some(other) = attributes.keys().find(|key| !known.contains(&key.as_str())) {
             return Err(invalid(format!(
-                "the attribute {other:?} does not belong here; use either repo and revision, or path and create, and warm with both"
+                "the attribute {other:?} does not belong here; use either repo with revision, include, exclude \
+                 and allFormats, or path with create; warm goes with both"
             )));
         }
         let flag = |name: &str| match attributes.get(name).map(String::as_str) {
@@ -91,13 +122,21 @@ impl VolumeSource {
         let content = match (attributes.get("repo"), attributes.get("revision")) {
             (Some(repo), revision) => {
                 let at: RepoAt = repo.parse().map_err(invalid)?;
-                VolumeContent::Commit(match revision {
+                let at = match revision {
                     None => at,
                     Some(_) if at.revision.is_some() => {
                         return Err(invalid("name the revision either in repo or in revision".into()));
                     }
                     Some(revision) => format!("{}@{revision}", at.id).parse().map_err(invalid)?,
-                })
+                };
+                let list = |name: &str| {
+                    globs(attributes.get(name).map_or("", String::as_str))
+                        .map_err(|e| invalid(format!("{name}: {e}")))
+                };
+                let patterns = Patterns { include: list("include")?, exclude: list("exclude")? };
+                let chooses = patterns.is_given() || attributes.contains_key(ALL_FORMATS);
+                let all_formats = chooses.then_some(flag(ALL_FORMATS)?);
+                VolumeContent::Commit(at, VolumeFiles { patterns, all_formats })
             }
             (None, _) => {
                 let path = attributes.get("path").map_or("/", String::as_str).parse();
@@ -127,6 +166,10 @@ mod tests {
         assert_eq!(parse(""), Some(VolumeContent::Directory { path: TreePath::default(), create: false }));
         assert_eq!(parse("repo=org/model revision=v1 warm=true"), parse("repo=org/model@v1"));
         assert_eq!(parse("path=a//b/."), parse("path=/a/b"));
+        assert_eq!(
+            globs("*.{a,b}, c\nd").unwrap(),
+            ["*.{a,b}", "c", "d"].map(|text| Glob::new(text).unwrap())
+        );
         for wrong in [
             "rep=org/model",
             "revision=main",
@@ -136,6 +179,8 @@ mod tests {
             "repo=org/model revision=../x",
             "path=a/../..",
             "warm=yes",
+            "repo=org/model include=[",
+            "path=/ include=*",
         ] {
             assert_eq!(parse(wrong), None, "{wrong}");
         }

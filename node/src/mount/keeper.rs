@@ -19,11 +19,12 @@ pub fn socket(point: &Path) -> PathBuf {
     point.with_added_extension("keeper")
 }
 
-/// Runs until `stop`. The guards keep a mount for `patience` without a node.
+/// Runs until `stop`. The guards keep a mount for `patience` without a node. `on_guard` is called for each.
 pub async fn keep(
     data: &DataDir,
     point: &Path,
     patience: Duration,
+    mut on_guard: impl FnMut(),
     stop: impl Future<Output = ()>,
 ) -> Result<()> {
     let path = socket(point);
@@ -34,6 +35,8 @@ pub async fn keep(
             if let Err(e) = start_guard(&listener, data, point, patience).await {
                 warn!(error = format!("{e:#}"), "start a guard");
                 tokio::time::sleep(LOOK_EVERY).await;
+            } else {
+                on_guard();
             }
         }
     };

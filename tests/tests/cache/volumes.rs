@@ -213,6 +213,34 @@ fn calls_follow_the_specification(plugin: &Plugin) {
     plugin.unpublish("team/a", model);
 }
 
+fn files_are_chosen(cluster: &Cluster, plugin: &Plugin, hub: &Hub) {
+    for (choice, expected) in [
+        ("allFormats=false", "config.json model.safetensors"),
+        ("exclude=*.safetensors", "config.json pytorch_model.bin"),
+        ("include=*.json,*.txt", "config.json"),
+        ("", "config.json model.safetensors pytorch_model.bin"),
+    ] {
+        let attributes = format!("repo=acme/formats {choice}");
+        let target = plugin.publish("team/chooses", &attributes, MULTI_NODE_READER_ONLY, OK, "");
+        let entries = fs::read_dir(target).expect("list").flatten();
+        let mut names = Vec::from_iter(entries.map(|entry| entry.file_name().display().to_string()));
+        names.sort();
+        assert_eq!(names.join(" "), expected);
+        plugin.unpublish("team/chooses", &attributes);
+    }
+    let head = || {
+        let about: serde_json::Value =
+            serde_json::from_str(&hub.get("/api/models/acme/formats")).expect("JSON");
+        format!("acme/formats@{}", about["sha"].as_str().expect("a commit"))
+    };
+    let old = head();
+    hub.commit("acme/formats", &[("config.json", Pattern::new(9, 100))]);
+    cluster.node(0).json(&["folder", &head()]);
+    eventually("the pin is gone", SOON, || cluster.node(0).tell(&["rm", &old, "--yes"]).0 == Some(0));
+    let folders = fs::read_dir(cluster.path(0, "hub/models--acme--formats/folders")).expect("list");
+    assert_eq!(folders.count(), 1, "all folders of a commit go with it");
+}
+
 fn rules_hold(cluster: &Cluster, plugin: &Plugin, hub: &Hub) {
     let read = MULTI_NODE_READER_ONLY;
     let write = MULTI_NODE_MULTI_WRITER;
@@ -261,6 +289,8 @@ fn pods_get_their_volumes() {
     for repo in ["acme/model", "acme/folder", "acme/gated"] {
         Hub::put(&lab.dir("repos"), repo, &MODEL);
     }
+    let formats = [MODEL[2], ("model.safetensors", WEIGHTS), ("pytorch_model.bin", WEIGHTS)];
+    Hub::put(&lab.dir("repos"), "acme/formats", &formats);
     let hub = Hub::start(&lab.dir("repos"));
     let mut cluster = Cluster::empty(&lab, "", None);
     cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);
@@ -270,6 +300,7 @@ fn pods_get_their_volumes() {
     checks.run("folders", || folders(&cluster, &hub));
     checks.run("calls follow the specification", || calls_follow_the_specification(&plugin));
     checks.run("rules hold", || rules_hold(&cluster, &plugin, &hub));
+    checks.run("files are chosen", || files_are_chosen(&cluster, &plugin, &hub));
     checks.finish();
 
     let model = "repo=acme/model warm=true";

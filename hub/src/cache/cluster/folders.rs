@@ -4,7 +4,7 @@
 use super::store::Store;
 use crate::cache::io::CacheIo;
 use crate::cache::repo::{Repo, require_path};
-use crate::layout::paths::{RepoLock, split_last};
+use crate::layout::paths::{RepoLock, folder_name, split_last};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::RepoFile;
 use futures::FutureExt;
@@ -12,22 +12,31 @@ use hfcache_base::{Error, InodeId, Kind, Result};
 
 impl Store {
     /// Makes the folder of a commit, or mends it. It appears with all files or not at all. Changes nothing if it is right.
-    pub(crate) async fn make_folder(&self, id: &RepoId, commit: &str) -> Result<()> {
+    pub(crate) async fn make_folder(&self, id: &RepoId, commit: &str, marks: Option<&str>) -> Result<()> {
         let repo = self.repo(id);
-        let folder = id.folder_path(commit);
+        let name = folder_name(commit, marks);
+        let folder = id.folder_path(&name);
         let tree = repo.tree(commit).await?.ok_or_else(|| {
             let why = format!("nobody knows all files of {id}@{commit}; import it again with --complete");
             Error::new(Kind::NotFound, why)
         })?;
+        let mut files = Vec::from_iter(&tree.files);
+        if let Some(marks) = marks {
+            if marks.len() != files.len() {
+                return Err(Error::new(Kind::Invalid, format!("the selection is not one of {id}@{commit}")));
+            }
+            let mut marks = marks.bytes();
+            files.retain(|_| marks.next() == Some(b'1'));
+        }
         if self.find(&folder).await?.is_some()
-            && self.unlinked(&repo, commit, &folder, &tree.files).await?.is_empty()
+            && self.unlinked(&repo, commit, &folder, &files).await?.is_empty()
         {
             return Ok(());
         }
         let _lock = repo.lock(RepoLock::Commit).await?;
         let is_new = self.find(&folder).await?.is_none();
-        let dir = if is_new { id.folder_draft_path(commit) } else { folder.clone() };
-        let unlinked = self.unlinked(&repo, commit, &dir, &tree.files).await?;
+        let dir = if is_new { id.folder_draft_path(&name) } else { folder.clone() };
+        let unlinked = self.unlinked(&repo, commit, &dir, &files).await?;
         self.make_dir(&dir).await?;
         self.all(unlinked.iter().map(|(path, blob)| self.hard_link(path, *blob).boxed()).collect()).await?;
         repo.sync(unlinked.into_iter().map(|(path, _)| path)).await?;
@@ -43,7 +52,7 @@ impl Store {
         repo: &Repo,
         commit: &str,
         dir: &str,
-        files: &[RepoFile],
+        files: &[&RepoFile],
     ) -> Result<Vec<(String, InodeId)>> {
         let mut found = Vec::new();
         for file in files {

@@ -1,6 +1,7 @@
 //! How imports and bundles get content into a cache. Nobody may write to a managed cache, so there the blobs go to a directory of
 //! the user, from which the node takes them.
 
+use super::place::Place;
 use super::{PlainCache, PlainRepo, wait};
 use crate::cache::add::{Addition, Delivered};
 use crate::cache::io::{Locked, random_suffix};
@@ -67,6 +68,11 @@ impl Intake {
     /// Whether this or an earlier import has stored a blob.
     pub(crate) fn has_blob(&self, etag: &str, size: u64) -> bool {
         self.target.has_blob(etag, size) || self.staging.has_blob(etag, size)
+    }
+
+    /// Opens a blob that this import has stored.
+    pub(crate) fn open_blob(&self, etag: &str) -> Result<File> {
+        Place::new(self.staging.cache.path())?.join(self.staging.id.blob_path(etag)).open()
     }
 
     /// Stores a blob. `write` fills an empty file, and fails if that does not deserve the name.

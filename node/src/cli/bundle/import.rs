@@ -1,12 +1,16 @@
 //! `hfcache bundle import`.
 
 use super::Output;
+use crate::cli::cache::managed::changes::ManagedCache;
+use crate::cli::cache::stored::is_in_cluster;
 use crate::cli::cache::{describe_stay, managed};
 use crate::cli::client::NodeChoice;
 use crate::cli::prelude::*;
 use crate::handlers::cache::changes::Action;
-use hfcache_hub::PlainCache;
-use hfcache_hub::bundle::{Bundle, BundleImport, RefChange};
+use crate::handlers::diagnose::status::GetFacts;
+use hfcache_hub::bundle::{Bundle, BundleArchive, BundleImport, RefChange};
+use hfcache_hub::{HUB, PlainCache};
+use std::io::{IsTerminal, copy, sink, stdin};
 use std::sync::Arc;
 
 #[derive(Debug, Args)]
@@ -15,10 +19,11 @@ use std::sync::Arc;
     interrupted, repeat it to continue.\n\n\
     EXAMPLES:\n  \
     hfcache bundle import /media/usb/models --key hfcache-bundle.pub\n  \
-    hfcache bundle import /media/usb/models --unsigned --dry-run"
+    hfcache bundle import /media/usb/models --unsigned --dry-run\n  \
+    tar -c --sort=name models | ssh login hfcache bundle import -"
 )]
 pub struct ImportBundle {
-    /// Directory of the bundle
+    /// Directory of the bundle, or - for a sorted tar archive of it on standard input
     bundle: PathBuf,
     /// Cache to import into [default: that of the running node]
     #[arg(long, value_name = "DIR")]
@@ -78,12 +83,37 @@ impl Imported<'_> {
 }
 
 impl ImportBundle {
+    /// The cache, and its node if it is managed.
+    fn target(&self) -> Result<(PlainCache, Option<ManagedCache>)> {
+        let not_found = match self.cache.clone().map_or_else(|| self.node.cache(), Ok).map(PlainCache::new) {
+            Ok(cache) => return managed(&cache).map(|node| (cache, node)),
+            Err(e) => e,
+        };
+        // A node in another container is not among the running ones.
+        let client = Client { data: self.node.data.clone(), json: false };
+        let path = client.ask(GetFacts {}).map_err(|_| not_found)?.mount.join(HUB);
+        if !is_in_cluster(&path).unwrap_or(false) {
+            bail!("{} is not mounted here; if the node is starting, repeat the command", path.display());
+        }
+        let cache = PlainCache::new(&path);
+        let node = cache.managed()?.map(|_| ManagedCache { client, path });
+        Ok((cache, node))
+    }
+
     pub fn run(self) -> Result<u8> {
-        let bundle = Bundle::open(&self.bundle)?;
+        let is_piped = self.bundle == Path::new("-");
+        let mut archive = BundleArchive::new(stdin());
+        let (bundle, parts) = if !is_piped {
+            (Bundle::open(&self.bundle)?, None)
+        } else if stdin().is_terminal() {
+            bail!("standard input is a terminal; use: tar -c --sort=name BUNDLE | hfcache bundle import -");
+        } else {
+            let (bundle, parts) = archive.open(tempfile::tempfile().context("create a file in TMPDIR")?)?;
+            (bundle, Some(parts))
+        };
         let key = (!self.unsigned).then(|| self.trust.require(&bundle)).transpose()?;
         let manifest = bundle.manifest()?;
-        let cache = PlainCache::new(self.cache.map_or_else(|| self.node.cache(), Ok)?);
-        let node = managed(&cache)?;
+        let (cache, node) = self.target()?;
         for (node, repo) in
             node.iter().flat_map(|node| manifest.repositories.iter().map(move |repo| (node, repo)))
         {
@@ -93,9 +123,17 @@ impl ImportBundle {
         let mut import = BundleImport::plan(&bundle.dir, &cache, &manifest, self.update_refs)?;
         if !self.dry_run {
             let bar = self.output.bar(import.bytes(), "importing")?;
-            let done = import.run(bundle.source(key.as_ref()), &|n| bar.inc(n));
+            let source = bundle.source(key.as_ref());
+            let done = match parts {
+                Some(parts) => import.run_from(parts, &source, &|n| bar.inc(n)),
+                None => import.run(source, &|n| bar.inc(n)),
+            };
             bar.finish_and_clear();
             done?;
+            if is_piped {
+                // Otherwise, the sender would fail with a broken pipe.
+                copy(&mut stdin(), &mut sink())?;
+            }
         }
         let imported = Imported {
             dry_run: self.dry_run,

@@ -5,7 +5,8 @@ use crate::cli::client::NodeChoice;
 use crate::cli::prelude::*;
 use crate::cli::terminal::progress_bar;
 use crate::client::endpoint::{HubEndpoint, select};
-use crate::handlers::cache::changes::{Action, ChangeRepo};
+use crate::client::folder;
+use crate::data::DataDir;
 use hfcache_hub::{HUB, PlainCache, RepoAt};
 
 #[derive(Debug, Args)]
@@ -34,21 +35,18 @@ impl FolderCommand {
         let at = &self.repo;
         let mut endpoint = HubEndpoint::of(&node, own_token())?;
         endpoint.on_wait = note;
-        let commit = tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-            let all =
-                select(&endpoint, at, &|_| true, false).await.with_context(|| format!("look up {at}"))?;
-            let bar = progress_bar(all.bytes(), "downloading")?;
-            let downloaded = all.download(&endpoint, &bar).await;
-            bar.finish_and_clear();
-            downloaded.map(|()| all.commit)
-        })?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let all = runtime
+            .block_on(select(&endpoint, at, &|_| true, false))
+            .with_context(|| format!("look up {at}"))?;
         let cache = PlainCache::new(node.mount.join(HUB));
         let repo = cache.find(&at.id).with_context(|| format!("look up {}", at.id))?.id;
-        let make = ChangeRepo { repo: repo.clone(), action: Action::MakeFolder(commit.clone()), user: None };
-        Client { data: Some(node.data), json: false }.ask(make)?;
-        let path = cache.path().join(repo.folder_path(&commit));
+        let bar = progress_bar(all.bytes(), "downloading")?;
+        let made = runtime.block_on(folder::make(&DataDir::new(node.data), &endpoint, &repo, &all, &bar));
+        bar.finish_and_clear();
+        let path = cache.path().join(made?);
         if self.json {
-            print_json(&serde_json::json!({ "repo": repo.to_string(), "commit": commit, "path": path }))
+            print_json(&serde_json::json!({ "repo": repo.to_string(), "commit": all.commit, "path": path }))
         } else {
             print(path.display())
         }

@@ -22,10 +22,10 @@ pub mod warm;
 
 use super::client::NodeChoice;
 use super::prelude::*;
+pub use crate::client::patterns::Patterns;
 use crate::data::registry::{self, RegisteredNode};
 use crate::typed::read_text;
 use crate::units::rough;
-use globset::{Glob, GlobSet, GlobSetBuilder};
 use hfcache_base::meta::Timestamp;
 use hfcache_hub::{CachedRepo, PlainCache, PlainRepo, RepoAt, RepoId, Stay};
 use managed::changes::ManagedCache;
@@ -116,39 +116,6 @@ fn node_of(path: &Path) -> Option<RegisteredNode> {
         .find(|node| path.starts_with(&node.mount))
         .or_else(|| nodes.iter().find(is_behind_link))
         .cloned()
-}
-
-/// Chooses files of repositories. As in `hf download`, * also matches slashes.
-#[derive(Clone, Debug, Args)]
-pub struct Patterns {
-    /// Only files that match; can be repeated
-    #[arg(long, value_name = "PATTERN")]
-    include: Vec<Glob>,
-    /// No files that match; can be repeated
-    #[arg(long, value_name = "PATTERN")]
-    exclude: Vec<Glob>,
-}
-
-impl Patterns {
-    pub fn is_given(&self) -> bool {
-        !self.include.is_empty() || !self.exclude.is_empty()
-    }
-
-    /// Whether a file is wanted.
-    pub fn matcher(&self) -> Result<impl Fn(&str) -> bool + use<>> {
-        let [include, exclude] = [&self.include, &self.exclude].map(|patterns| set(patterns));
-        let include = include?;
-        let exclude = exclude?;
-        Ok(move |path: &str| (include.is_empty() || include.is_match(path)) && !exclude.is_match(path))
-    }
-}
-
-fn set(patterns: &[Glob]) -> Result<GlobSet> {
-    let mut set = GlobSetBuilder::new();
-    for pattern in patterns {
-        set.add(pattern.clone());
-    }
-    Ok(set.build()?)
 }
 
 /// These repositories, or all.

@@ -118,10 +118,9 @@ impl PullCommand {
     fn print_plan(&self, selections: &[Selection]) -> Result<u8> {
         for selection in selections {
             if !self.json {
-                selection
-                    .files
-                    .iter()
-                    .try_for_each(|(path, size)| print(escape(&format!("{:>10}  {path}", bytes(*size)))))?;
+                selection.files.iter().try_for_each(|file| {
+                    print(escape(&format!("{:>10}  {}", bytes(file.size), file.path)))
+                })?;
             }
         }
         if self.json {

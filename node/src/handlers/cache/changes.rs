@@ -7,6 +7,9 @@ use hfcache_hub::{Delivered, Pinned, RepoId};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+/// Earlier nodes would leave the folder of a selection behind when they remove its commit.
+const SELECTIONS_SINCE: u8 = 11;
+
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Action {
@@ -23,6 +26,11 @@ pub enum Action {
     },
     /// Make the folder of this commit. This also works in a shared directory.
     MakeFolder(String),
+    /// The same for some of its files, see [`hfcache_hub::folder_name`].
+    MakeSelection {
+        commit: String,
+        marks: String,
+    },
     Pin(Pinned),
     Unpin {
         commit: Option<String>,
@@ -101,7 +109,18 @@ impl ChangeRepo {
                 outcome.is_in_trash = !purge_if_replaceable(node, &removed, evict).await?
                     && node.meta.read_known(|view| view.trash_retention()).await? > 0;
             }
-            Action::MakeFolder(commit) => keeper.make_folder(user, repo, &commit).await?,
+            Action::MakeFolder(commit) => keeper.make_folder(user, repo, &commit, None).await?,
+            Action::MakeSelection { commit, marks } => {
+                // There is no end to the selections of a commit, and no quota counts them.
+                if user.uid != 0 {
+                    return Err(Error::new(Kind::NotPermitted, "only root may make a folder of some files"));
+                }
+                if node.meta.map().version() < SELECTIONS_SINCE {
+                    let why = "choosing files works once all nodes are upgraded; see `hfcache status`";
+                    return Err(Error::new(Kind::Unavailable, why));
+                }
+                keeper.make_folder(user, repo, &commit, Some(&marks)).await?;
+            }
             Action::Pin(what) => {
                 keeper.pin(user, repo, what.clone()).await?;
                 tracing::info!(target: "hfcache_audit", uid = user.uid, %repo, ?what, "pinned");

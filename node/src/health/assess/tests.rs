@@ -332,3 +332,28 @@ fn the_table_is_short_and_names_every_node() {
     }
     assert!(text.lines().all(|l| l.chars().count() <= 110), "{text}");
 }
+
+#[test]
+fn a_node_can_be_spared_while_the_others_have_everything() {
+    fn shards(s: &mut Seen) -> &mut ShardFacts {
+        s.facts.get_mut(&NodeId(3)).unwrap().shards.as_mut().unwrap()
+    }
+    let after = |spared, change: fn(&mut Seen)| {
+        let mut s = seen(3, 1);
+        change(&mut s);
+        crate::health::spare::objection(&assess(s), Some(NodeId(spared))).unwrap_or_default()
+    };
+    assert_eq!(after(1, |s| shards(s).checked = false), "");
+    assert_eq!(after(1, |s| shards(s).full = true), "");
+    assert_eq!(after(3, |s| shards(s).missing = 8), "");
+    assert_eq!(after(1, |s| shards(s).missing = 8), "node3 lacks 8 shards");
+    assert_eq!(after(1, |s| shards(s).epoch = Epoch(99)), "node3 is checking its data");
+    assert_eq!(after(1, |s| s.raft.applied = 5_000), "node2 is catching up");
+    assert_eq!(after(1, |s| s.schemes.below_parity = 1), "1 chunk lacks redundancy");
+    assert_eq!(after(1, |s| s.quorum = false), "there is no quorum");
+    let in_maintenance = |s: &mut Seen| {
+        s.facts.remove(&NodeId(3));
+        s.maintenance.insert(NodeId(3), Timestamp(0));
+    };
+    assert_eq!(after(1, in_maintenance), "node3 does not respond");
+}

@@ -1,10 +1,11 @@
 //! What an administrator would do otherwise. The agent beside the leader of the cluster does it for all.
 
-use super::api::Api;
+use super::drains;
 use super::members::{self, Members};
 use super::secrets::{self, JoinSecret};
-use super::warmups::Warmups;
+use super::warmups::{self, Warmups};
 use crate::handlers::diagnose::status::{GetStatus, IsLeader};
+use crate::kubernetes::api::Api;
 use crate::kubernetes::local::LocalNode;
 use anyhow::{Result, bail};
 use hfcache_net::Identity;
@@ -26,14 +27,22 @@ pub async fn run(api: Api, node: LocalNode, name: String, rules: PathBuf) {
             tracing::warn!(error, "{duty}");
         }
     };
+    let mut is_registered = false;
     loop {
         let signed_in = sign_in(&api, &node, &name).await;
         let is_leader = signed_in.is_ok() && node.ask(IsLeader {}).await.is_ok_and(|is_leader| is_leader);
         note("enter this node in the Secret", signed_in);
+        if !is_registered {
+            let registered = register(&api, &node).await;
+            is_registered = registered.is_ok();
+            note("update the objects of the chart", registered);
+        }
         if is_leader {
             let looked = node.ask(GetStatus {}).await;
             if let Ok(status) = &looked {
                 note("renew the join tokens", members::renew_tokens(&api, &node, status).await);
+                note("scale the sentinels", drains::scale_sentinels(&api, status).await);
+                note("let a broken machine be drained", drains::release_broken(&api, status).await);
                 note("forget deleted machines", members.forget_deleted(&api, &node, &status.nodes).await);
             }
             note("get the status", looked.map(drop));
@@ -41,6 +50,11 @@ pub async fn run(api: Api, node: LocalNode, name: String, rules: PathBuf) {
         }
         tokio::time::sleep(EVERY).await;
     }
+}
+
+async fn register(api: &Api, node: &LocalNode) -> Result<()> {
+    secrets::record_cluster(api, &Identity::load(&node.data.identity())?.cluster().to_string()).await?;
+    warmups::upgrade_definition(api).await
 }
 
 /// Says that there is a cluster, and that this member belongs to the chart.

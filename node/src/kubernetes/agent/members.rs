@@ -1,11 +1,11 @@
 //! Lets new machines join, and forgets those that were deleted.
 
-use super::api::Api;
 use super::secrets::{self, JoinSecret};
 use crate::handlers::cache::pods::{GetPinningMachines, SetPodPins};
 use crate::handlers::members::remove::{Check, Remove};
 use crate::handlers::members::token::{Create, Revoke};
 use crate::health::report::{NodeStatus, Status};
+use crate::kubernetes::api::Api;
 use crate::kubernetes::local::LocalNode;
 use crate::setup::USES_MAX;
 use crate::units::{count, later, list};
@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 const RENEW_AFTER: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// How long a member must be silent before Kubernetes is asked whether its machine exists.
-const SILENCE_SECONDS: u64 = 60;
+pub const SILENCE_SECONDS: u64 = 60;
 const PINS_EVERY: Duration = Duration::from_secs(120);
 
 /// Replaces tokens that are old, or that may only name members that are gone.

@@ -1,22 +1,24 @@
 //! The first process of a container with a node. It restarts the node at once, because the kubelet would wait for longer than a
 //! session lasts. In a rollout, the new pod starts first and asks the old one to make way, so that pulling an image costs no time.
 
-mod api;
+mod drains;
 mod duties;
 mod members;
+mod rollout;
 mod secrets;
 mod setup;
 mod warmups;
 
+use super::api::Api;
 use super::local::LocalNode;
-use super::{in_container, stopped};
+use super::{in_container, probe, stopped};
 use crate::data::DataDir;
 use crate::log::LogOptions;
 use crate::mount::guard::KEEPER_VARIABLE;
 use crate::mount::keeper;
 use anyhow::{Context, Result, bail};
-use api::Api;
 use clap::Args;
+use rollout::Rollout;
 use rustix::process::{Pid, Signal, kill_process};
 use setup::{SETTINGS_VARIABLE, Setup};
 use std::fs::{File, TryLockError};
@@ -45,6 +47,9 @@ pub struct Agent {
     /// YAML file that says which namespaces may use what
     #[arg(long, value_name = "FILE")]
     rules: PathBuf,
+    /// Restart the node even if the cluster cannot spare it
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     log: LogOptions,
 }
@@ -68,11 +73,25 @@ impl Agent {
         let mut stopped = pin!(stopped()?);
         let mut is_new = true;
         self.setup.check_disks(&api).await?;
+        let rollout = Rollout {
+            api: api.clone(),
+            node: LocalNode::beside(DataDir::new(&self.setup.data)),
+            machine: self.setup.name.clone(),
+            mount: self.setup.mount.clone(),
+            waits_for_cluster: !self.setup.light && !self.force,
+        };
+        let mut handover = tokio::select! {
+            handover = rollout.wait_for_turn() => handover,
+            () = &mut stopped => return Ok(()),
+        };
+        probe::report(Some("the node is starting"));
         loop {
             let turn = tokio::select! {
                 turn = self.take_turn(std::mem::take(&mut is_new)) => turn?,
                 () = &mut stopped => return Ok(()),
             };
+            let mut startup = JoinSet::new();
+            startup.spawn(rollout.clone().finish(handover.take()));
             let mut node = None;
             let is_stopped = tokio::select! {
                 failed = self.keep_running(&api, &mut node) => return failed,
@@ -127,7 +146,7 @@ impl Agent {
             let began = Instant::now();
             let mut duties = JoinSet::new();
             if !self.setup.light {
-                let local = LocalNode { data: data.clone(), root: "/".into() };
+                let local = LocalNode::beside(data.clone());
                 duties.spawn(duties::run(api.clone(), local, config.name, self.rules.clone()));
             }
             let status = child.wait().await?;

@@ -1,6 +1,6 @@
 //! The two Secrets in which members leave what new ones need. The chart creates them empty.
 
-use super::api::Api;
+use crate::kubernetes::api::Api;
 use anyhow::Result;
 use data_encoding::BASE64;
 use hfcache_base::NodeId;
@@ -17,8 +17,25 @@ pub const TOKEN: &str = "token";
 pub const RENEWED: &str = "renewed";
 /// The members at that time.
 pub const SEEDS: &str = "seeds";
+/// The machine whose node a rollout is restarting, and since when, in seconds since 1970.
+pub const RESTARTING: &str = "restarting";
 /// Instead of the name of its machine, for a member that was removed because that was gone.
 pub const REMOVED: &str = "(removed)";
+
+/// It has the ID of the cluster, too, in case the Secrets are deleted. `helm template` cannot tell that from a
+/// first installation.
+const DRIVER_OBJECT: &str = "/apis/storage.k8s.io/v1/csidrivers/hfcache";
+const CLUSTER_ANNOTATION: &str = "hfcache/cluster";
+
+pub async fn record_cluster(api: &Api, cluster: &str) -> Result<()> {
+    api.patch(DRIVER_OBJECT, &json!({ "metadata": { "annotations": { CLUSTER_ANNOTATION: cluster } } }))
+        .await
+        .map(drop)
+}
+
+pub async fn has_had_cluster(api: &Api) -> Result<bool> {
+    Ok(api.get(DRIVER_OBJECT).await?["metadata"]["annotations"][CLUSTER_ANNOTATION].is_string())
+}
 
 /// The key of a storage node that the chart has started. Others are none of its business.
 pub fn member(node: NodeId) -> String {

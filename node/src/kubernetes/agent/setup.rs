@@ -1,13 +1,13 @@
 //! Creates the node of this machine, or the whole cluster, and writes its configuration.
 
-use super::api::Api;
 use super::secrets::{self, JoinSecret};
-use crate::address::DEFAULT_PORT;
 use crate::data::config::Config;
 use crate::data::{DataDir, contents, disks, shard_dirs};
 use crate::handlers::cache::convert::TRASH;
 use crate::handlers::config::table as table_of;
+use crate::kubernetes::api::Api;
 use crate::kubernetes::local::blocking;
+use crate::kubernetes::probe;
 use crate::setup::{init, join, settings::set};
 use anyhow::{Context, Result, bail};
 use clap::Args;
@@ -25,6 +25,8 @@ pub const SETTINGS_VARIABLE: &str = "HFCACHE_SETTINGS";
 const CREATE_AFTER: Duration = Duration::from_secs(12);
 /// Exists in the data directory while that is emptied.
 const DISCARDED: &str = "discarded";
+/// For a new cluster. MetalLB has the one that is usual elsewhere.
+const FIRST_PORT: u16 = 8613;
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
@@ -37,13 +39,13 @@ pub struct Setup {
     pub mount: PathBuf,
     /// Name of this node in Kubernetes
     #[arg(long, value_name = "NAME")]
-    name: String,
+    pub name: String,
     /// Address of this machine
     #[arg(long, value_name = "IP")]
     ip: IpAddr,
-    /// Port for other nodes; gossip uses the next one
-    #[arg(long, value_name = "PORT", default_value_t = DEFAULT_PORT)]
-    port: u16,
+    /// Port for other nodes; gossip uses the next one [default: the one in use, or 8613]
+    #[arg(long, value_name = "PORT")]
+    port: Option<u16>,
     /// Join as a light member
     #[arg(long)]
     pub light: bool,
@@ -58,10 +60,11 @@ pub struct Setup {
 impl Setup {
     /// Keys without a setting have their defaults. Only what the cluster knows of a node is taken from its `saved` configuration.
     pub fn config(&self, saved: Option<&Config>) -> Result<Config> {
+        let port = self.port.or(saved.map(|saved| saved.listen.port())).unwrap_or(FIRST_PORT);
         let least = serde_json::json!({
             "name": saved.map_or_else(|| PinningPod::shorten(&self.name), |saved| saved.name.clone()),
             "domain": saved.map_or("", |saved| &saved.domain),
-            "listen": SocketAddr::new(self.ip, self.port),
+            "listen": SocketAddr::new(self.ip, port),
             "storage": !self.light,
             "light": self.light,
             "mount": { "point": self.mount },
@@ -125,16 +128,10 @@ impl Setup {
             }
         }
         let began = Instant::now();
-        let mut said = String::new();
         loop {
             match self.enter(api, &data, began).await {
                 Ok(config) => return Ok(config),
-                Err(e) => {
-                    let why = format!("{e:#}");
-                    if std::mem::replace(&mut said, why.clone()) != why {
-                        warn!(why, "not a member yet");
-                    }
-                }
+                Err(e) => probe::report(Some(&format!("not a member yet: {e:#}"))),
             }
             tokio::time::sleep(RETRY_AFTER).await;
         }
@@ -163,6 +160,9 @@ impl Setup {
             }
             let token: JoinToken =
                 secret.get(secrets::TOKEN).context("the cluster has no token yet")?.parse()?;
+            if let Some(seed) = token.seeds.first().filter(|_| self.port.is_none()) {
+                config.listen.set_port(seed.addr.port());
+            }
             let data = data.clone();
             let joining = config.clone();
             blocking(move || join::join(&data, &joining, &token)).await?;
@@ -172,7 +172,10 @@ impl Setup {
         if self.light {
             bail!("there is no cluster yet; label the storage nodes with hfcache/storage=true");
         }
-        if !secret.is_from_installation() || began.elapsed() < CREATE_AFTER {
+        if !secret.is_from_installation()
+            || began.elapsed() < CREATE_AFTER
+            || secrets::has_had_cluster(api).await?
+        {
             bail!("waiting for members of an existing cluster");
         }
         let cluster = match own() {

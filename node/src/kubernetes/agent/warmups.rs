@@ -1,14 +1,14 @@
 //! Turns Warmup objects into standing orders, and shows in their status how far these are.
 
-use super::api::Api;
 use crate::handlers::cache::warm::{ListedOrder, Orders};
+use crate::kubernetes::api::Api;
 use crate::kubernetes::fetch::Fetches;
 use crate::kubernetes::local::{LocalNode, blocking};
 use crate::kubernetes::rules::Permissions;
-use crate::kubernetes::source::{TreePath, VolumeContent, VolumeSource, failed};
+use crate::kubernetes::source::{ALL_FORMATS, TreePath, VolumeContent, VolumeSource, failed};
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -42,6 +42,8 @@ struct Metadata {
 struct Spec {
     #[serde(default, rename = "nodeSelector")]
     labels: BTreeMap<String, String>,
+    #[serde(rename = "allFormats")]
+    all_formats: Option<bool>,
     /// Those of a volume.
     #[serde(flatten)]
     attributes: BTreeMap<String, String>,
@@ -116,18 +118,21 @@ impl Warmups {
     async fn wish(&mut self, api: &Api, Warmup { metadata, spec, .. }: &Warmup) -> Result<Wish, Status> {
         let permissions = Permissions::of(&self.rules, &metadata.namespace)?;
         let mount = self.node.mount()?;
+        let mut attributes = spec.attributes.clone();
+        attributes.extend(spec.all_formats.map(|all| (ALL_FORMATS.to_owned(), all.to_string())));
         // It is downloaded again if the directory is gone.
         let earlier = self.downloaded.remove(metadata);
-        let (path, allowed) = match (VolumeSource::parse(&spec.attributes)?.content, earlier) {
+        let (path, allowed) = match (VolumeSource::parse(&attributes)?.content, earlier) {
             (VolumeContent::Directory { path, .. }, _) => {
                 (path.clone(), permissions.require_path(&path, false)?)
             }
-            (VolumeContent::Commit(at), Some(path)) => {
+            (VolumeContent::Commit(at, _), Some(path)) => {
                 (path, permissions.require_repo(&at.id, false).map(|()| usize::MAX)?)
             }
-            (VolumeContent::Commit(at), None) => {
-                let fetched = self.fetches.commit(&at, &permissions, None, PATIENCE).await?;
-                (TreePath::in_cache(&fetched.repo.directory()), usize::MAX)
+            (VolumeContent::Commit(at, files), None) => {
+                let fetched = self.fetches.commit(&at, &files, &permissions, None, PATIENCE).await?;
+                let whole = TreePath::in_cache(&fetched.repo.directory());
+                (if files.all_formats.is_some() { fetched.folder } else { whole }, usize::MAX)
             }
         };
         let dir = path.below(&mount.there).display().to_string();
@@ -180,6 +185,13 @@ impl Warmups {
         }
         Ok(orders)
     }
+}
+
+/// Helm installs the definition, but never upgrades it.
+pub async fn upgrade_definition(api: &Api) -> Result<()> {
+    let current: Value = serde_saphyr::from_str(include_str!("../../../../deploy/helm/crds/warmup.yaml"))?;
+    let path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/warmups.hfcache.internal";
+    api.patch(path, &json!({ "spec": { "versions": current["spec"]["versions"] } })).await.map(drop)
 }
 
 fn is_passing(error: &Status) -> bool {

@@ -2,7 +2,7 @@
 
 use super::messages::NodePublishVolumeRequest;
 use super::records::VolumeRecord;
-use super::{endpoint, volumes};
+use super::{clients, volumes};
 use crate::kubernetes::rules::Permissions;
 use crate::kubernetes::source::{VolumeContent, VolumeSource};
 use prost::Message;
@@ -23,6 +23,6 @@ pub fn volume(bytes: &[u8]) {
     let _ = serde_json::from_slice::<VolumeRecord>(bytes);
     if let Ok(text) = std::str::from_utf8(bytes) {
         let _ = Permissions::parse(text, "team-a");
-        let _ = endpoint::user_in(text);
+        let _ = clients::user_in(text);
     }
 }

@@ -8,9 +8,10 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use reqwest::Body;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::net::{TcpListener, TcpStream};
 
 pub const CONNECTIONS_MAX: usize = 2_048;
 const SCRAPES_MAX: usize = 16;
@@ -20,15 +21,8 @@ const PATIENCE: Duration = Duration::from_secs(10);
 
 /// During an upgrade, the next plugin listens before this one ends.
 pub fn listen(address: SocketAddr) -> Result<TcpListener> {
-    let listen = || {
-        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-        socket.set_reuseaddr(true)?;
-        socket.set_reuseport(true)?;
-        socket.set_keepalive(true)?;
-        socket.bind(address)?;
-        socket.listen(CONNECTIONS_MAX as u32)
-    };
-    listen().with_context(|| format!("listen on {address}"))
+    crate::socket::listen_tcp(address, true)
+        .with_context(|| format!("listen on {address}; `ports` of the chart chooses another port"))
 }
 
 /// Calls `serve` for each connection, for at most so many at a time. Pods share them fairly, by their addresses.
@@ -58,17 +52,18 @@ pub async fn accept<F>(
     }
 }
 
+pub fn response(status: StatusCode, text: &str) -> hyper::http::Result<Response<Body>> {
+    let mut response = Response::builder().status(status).header("content-type", "text/plain; version=0.0.4");
+    if !status.is_success() {
+        // Clients of the Hub show this.
+        response = response.header("x-error-message", text.replace(|c: char| !c.is_ascii_graphic(), " "));
+    }
+    response.body(text.to_owned().into())
+}
+
 /// Gives this answer to one request, whatever it asks for.
 pub async fn answer(stream: TcpStream, status: StatusCode, text: String) {
-    let respond = service_fn(|_| {
-        let mut response =
-            Response::builder().status(status).header("content-type", "text/plain; version=0.0.4");
-        if !status.is_success() {
-            // Clients of the Hub show this.
-            response = response.header("x-error-message", text.replace(|c: char| !c.is_ascii_graphic(), " "));
-        }
-        std::future::ready(response.body(text.clone()))
-    });
+    let respond = service_fn(|_| std::future::ready(response(status, &text)));
     let served = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(stream), respond);
     let _gone = tokio::time::timeout(PATIENCE, served).await;
 }

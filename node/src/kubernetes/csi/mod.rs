@@ -1,6 +1,7 @@
 //! `hfcache csi`: a node plugin of the Container Storage Interface. A volume is a bind mount of a directory in the mount of the
 //! node, so all pods of a machine share its local copies and the page cache.
 
+mod clients;
 mod endpoint;
 #[doc(hidden)]
 pub mod fuzz;
@@ -8,12 +9,14 @@ mod grpc;
 mod http;
 mod messages;
 mod mounts;
+mod proxy;
 mod records;
 mod upkeep;
 mod volumes;
 
 use super::local::LocalNode;
 use super::rules::Permissions;
+use super::source::DRIVER;
 use super::{in_container, stopped};
 use crate::data::{DataDir, USUAL};
 use crate::log::LogOptions;
@@ -30,8 +33,6 @@ use std::sync::Arc;
 use tokio::net::UnixListener;
 use volumes::Volumes;
 
-/// The name by which pods ask for a volume.
-const DRIVER: &str = "hfcache";
 /// The kubelet sends the percent-encoded path of the socket as the authority of its requests. HTTP/2 servers refuse that, unless
 /// an @ makes it a user name.
 const SOCKET: &str = "csi@hfcache.sock";
@@ -58,6 +59,9 @@ pub struct CsiCommand {
     /// Directory of the kubelet
     #[arg(long, value_name = "DIR", default_value = "/var/lib/kubelet")]
     kubelet: PathBuf,
+    /// Its directory for the logs of pods, which tells their namespaces
+    #[arg(long, value_name = "DIR", default_value = "/var/log/pods")]
+    pod_logs: PathBuf,
     /// Address of this machine, at which pods get a Hub endpoint [default: none]
     #[arg(long, value_name = "IP")]
     ip: Option<IpAddr>,
@@ -100,11 +104,9 @@ impl CsiCommand {
             Arc::new(Volumes::new(self.name.clone(), self.rules.clone(), node.clone(), records.clone()));
         let stopped = stopped()?;
         if let Some(ip) = self.ip {
-            tokio::spawn(endpoint::serve(
-                http::listen(SocketAddr::new(ip, self.port))?,
-                node.clone(),
-                records,
-            ));
+            let clients = clients::PodClients::new(records, self.pod_logs.clone());
+            let listener = http::listen(SocketAddr::new(ip, self.port))?;
+            tokio::spawn(endpoint::serve(listener, node.clone(), clients, self.rules.clone()));
             if let Some(port) = self.metrics_port {
                 tokio::spawn(http::serve_metrics(http::listen(SocketAddr::new(ip, port))?, node));
             }

@@ -104,12 +104,12 @@ impl Volumes {
         }
         let permissions = Permissions::of(&self.rules, &asked.pod.namespace)?;
         let (path, commit, allowed, create) = match content {
-            VolumeContent::Commit(at) => {
+            VolumeContent::Commit(at, files) => {
                 // After a reboot, a pod gets the same commit.
                 let same = earlier.as_ref().and_then(|earlier| earlier.commit.clone());
                 let at = same.map_or(at, |(id, commit)| RepoAt { id, revision: Some(commit) });
-                let fetched = self.fetches.commit(&at, &permissions, token, PATIENCE).await?;
-                (fetched.folder(), Some((fetched.repo, fetched.commit)), usize::MAX, false)
+                let fetched = self.fetches.commit(&at, &files, &permissions, token, PATIENCE).await?;
+                (fetched.folder, Some((fetched.repo, fetched.commit)), usize::MAX, false)
             }
             VolumeContent::Directory { path, create } => {
                 let allowed = permissions.require_path(&path, !asked.is_read_only)?;

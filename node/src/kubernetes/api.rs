@@ -4,8 +4,9 @@ use anyhow::{Context, Result, bail};
 use hfcache_hub::{PinningPod, http_client};
 use reqwest::header::{ACCEPT, CONTENT_TYPE};
 use reqwest::{Certificate, Method, RequestBuilder, Url};
+use serde::Deserialize;
 use serde_json::Value;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
@@ -21,6 +22,15 @@ pub struct Api {
     client: reqwest::Client,
     server: Url,
     pub namespace: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct ObjectMeta {
+    pub namespace: String,
+    pub name: String,
+    pub uid: String,
+    pub annotations: BTreeMap<String, String>,
 }
 
 fn account(file: &str) -> Result<String> {
@@ -53,13 +63,33 @@ impl Api {
         send(request.header(CONTENT_TYPE, "application/merge-patch+json").body(patch.to_string())).await
     }
 
+    pub async fn create(&self, path: &str, object: &Value) -> Result<()> {
+        send(self.client.post(self.server.join(path)?).json(object)).await.map(drop)
+    }
+
+    pub async fn delete(&self, path: &str) -> Result<()> {
+        send(self.client.delete(self.server.join(path)?)).await.map(drop)
+    }
+
+    /// The metadata of the objects that one parameter selects.
+    pub async fn list(&self, path: &str, parameter: &str, value: &str) -> Result<Vec<ObjectMeta>> {
+        let mut url = self.server.join(path)?;
+        url.query_pairs_mut().append_pair(parameter, value);
+        let list = send(self.client.get(url).header(ACCEPT, ONLY_METADATA)).await?;
+        let items = list["items"].as_array().into_iter().flatten();
+        items.map(|item| Ok(ObjectMeta::deserialize(&item["metadata"])?)).collect()
+    }
+
     /// The machines that have these labels, by their names as members.
     pub async fn machines(&self, labels: &str) -> Result<BTreeSet<String>> {
-        let mut url = self.server.join("/api/v1/nodes")?;
-        url.query_pairs_mut().append_pair("labelSelector", labels);
-        let list = send(self.client.get(url).header(ACCEPT, ONLY_METADATA)).await?;
-        let nodes = list["items"].as_array().into_iter().flatten();
-        Ok(nodes.filter_map(|node| node["metadata"]["name"].as_str()).map(PinningPod::shorten).collect())
+        let nodes = self.list("/api/v1/nodes", "labelSelector", labels).await?;
+        Ok(nodes.iter().map(|node| PinningPod::shorten(&node.name)).collect())
+    }
+
+    /// The cordoned machines: their names as members, and in Kubernetes.
+    pub async fn cordoned(&self) -> Result<BTreeMap<String, String>> {
+        let nodes = self.list("/api/v1/nodes", "fieldSelector", "spec.unschedulable=true").await?;
+        Ok(nodes.into_iter().map(|node| (PinningPod::shorten(&node.name), node.name)).collect())
     }
 }
 

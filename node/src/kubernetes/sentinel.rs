@@ -1,0 +1,24 @@
+//! A drain ignores the pods of a DaemonSet. So each storage machine also has this pod of a Deployment, whose
+//! disruption budget lets one go while all are ready. It cannot come back while its machine is cordoned.
+
+use super::local::LocalNode;
+use super::probe;
+use crate::data::DataDir;
+use crate::health::spare;
+use anyhow::Result;
+use std::time::Duration;
+
+const INTERVAL: Duration = Duration::from_secs(2);
+
+pub async fn run(data: DataDir) -> Result<()> {
+    let node = LocalNode::beside(data);
+    loop {
+        let objection = match node.status().await {
+            Ok(status) => spare::objection(&status, None),
+            Err(_) => Some("the node of this machine does not respond".into()),
+        };
+        let explain = |why| format!("drains of storage machines wait, because {why}; see `hfcache status`");
+        probe::report(objection.map(explain).as_deref());
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
