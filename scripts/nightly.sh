@@ -37,7 +37,7 @@ light        200 light members, and 2,000 simulated ones
 light-posix  files, locks, databases, pjdfstest and histories on light members
 light-hub    clients of the Hub on light members
 hosts        packages, Ansible and the quick start, on hosts with their own Debian
-kubernetes   the Helm chart and its page of the manual, on a real Kubernetes; needs micromamba and cgroup v1
+kubernetes   the Helm chart and its pages of the manual, on a real Kubernetes; needs micromamba, GitHub and cgroup v1
 kernels      the demo, names, locks, appends, mappings and restarts on Linux 5.10 and 6.1 without AVX2
 arm64        the unit tests; the demo, appends, mappings and restarts with pages of 16 KiB
 cargo        the demo of a program from cargo install
@@ -211,9 +211,9 @@ run() {
     kubernetes)
       need_basics git
       build_program
-      cargo build --locked --workspace --bin hfcache
+      HFCACHE_PREVIOUS=$(program_at "$(release)")
       tests/machine/kubernetes.sh install "$TARGET/tools/kubernetes"
-      limited tests/kubernetes/run.py "$TARGET/tools/kubernetes" "$HFCACHE_BIN" "$(program debug)"
+      limited tests/kubernetes/run.py "$TARGET/tools/kubernetes" "$HFCACHE_BIN" "$HFCACHE_PREVIOUS"
       ;;
     kernels)
       build_program

@@ -5,6 +5,7 @@ import shlex
 import shutil
 import subprocess
 import time
+from contextlib import contextmanager
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -12,8 +13,9 @@ IMAGE = "localhost/client:1"
 
 
 def block(words):
-    """The first code block of the manual's page that has these words."""
-    blocks = (REPOSITORY / "docs/kubernetes.md").read_text().split("\n```")[1::2]
+    """The first code block of the manual's pages that has these words."""
+    pages = [REPOSITORY / "docs" / name for name in ["kubernetes.md", "kubernetes-operations.md"]]
+    blocks = "".join(page.read_text() for page in pages).split("\n```")[1::2]
     return next(text.split("\n", 1)[1] for text in blocks if words in text).replace("IMAGE", IMAGE) + "\n"
 
 
@@ -34,6 +36,15 @@ def eventually(check, seconds=180):
             if time.monotonic() > end:
                 raise
             time.sleep(1)
+
+
+def fails(action, words):
+    try:
+        action()
+    except AssertionError as error:
+        assert words in str(error), error
+    else:
+        raise AssertionError(f"it worked, instead of saying {words!r}")
 
 
 class Kubernetes:
@@ -61,6 +72,21 @@ class Kubernetes:
     def start(self, pod, name, machine, namespace="team-a", wait=True):
         pod["metadata"] = {"name": name, "namespace": namespace}
         pod["spec"] |= {"nodeName": f"node{machine}", "terminationGracePeriodSeconds": 1}
+        # What the Pod Security level `restricted` asks for.
+        user = {
+            "runAsNonRoot": True,
+            "runAsUser": 1000,
+            "runAsGroup": 1000,
+            "seccompProfile": {"type": "RuntimeDefault"},
+        }
+        pod["spec"].setdefault("securityContext", {}).update(user)
+        main = pod["spec"]["containers"][0]
+        main["securityContext"] = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
+        # This cluster has no DNS.
+        pod["spec"]["hostAliases"] = [
+            {"ip": service["spec"]["clusterIP"], "hostnames": [f"{service['metadata']['name']}.hfcache.svc"]}
+            for service in self.get("-n hfcache services")["items"]
+        ]
         self.sh("kubectl create -f -", json.dumps(pod))
         if wait:
             self.sh(f"kubectl -n {namespace} wait pod/{name} --for=condition=Ready --timeout=90s")
@@ -80,6 +106,15 @@ class Kubernetes:
 
     def hfcache(self, arguments):
         return self.sh(f"kubectl -n hfcache exec {self.pod_of('storage', 1)} -- hfcache {arguments}")
+
+    @contextmanager
+    def slow_links(self):
+        """Each storage machine sends at most 8 Mbit/s."""
+        for machine in [1, 2, 3]:
+            self.on(machine, "tc qdisc replace dev eth0 root tbf rate 8mbit burst 32kb latency 50ms")
+        yield
+        for machine in [1, 2, 3]:
+            self.on(machine, "tc qdisc del dev eth0 root")
 
     def add_client_image(self):
         """BusyBox, this machine's Python, and huggingface_hub."""
@@ -101,5 +136,6 @@ class Kubernetes:
         (root / "tmp").chmod(0o1777)
         (root / "bin/python").symlink_to(python)
         shutil.copy(Path(__file__).with_name("steady.py"), root)
+        shutil.copy(Path(__file__).with_name("vllm.sh"), root / "bin/vllm")
         self.do("image", "client", root)
         shutil.rmtree(root)
