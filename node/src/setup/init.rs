@@ -40,12 +40,12 @@ pub fn create(
     if trash > 0 {
         data.write_atomic(&data.first_trash(), format!("{trash}\n").as_bytes(), 0o644)?;
     }
-    match is_managed {
-        true => data.write_atomic(&data.first_managed(), b"sealed at the first start\n", 0o644)?,
+    if is_managed {
+data.write_atomic(&data.first_managed(), b"sealed at the first start\n", 0o644)?;
+} else if data.first_managed().exists() {
         // From an earlier attempt.
-        false if data.first_managed().exists() => data.remove(&data.first_managed())?,
-        false => {}
-    }
+data.remove(&data.first_managed())?;
+}
     data.write_atomic(&data.first_directories(), b"made at the first start\n", 0o644)?;
     identity.save(&data.identity())?;
     finish(data, config)?;

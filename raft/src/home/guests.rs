@@ -159,11 +159,13 @@ impl Register {
     /// The state from which to read what a request wants.
     fn state_for(&mut self, id: GuestId, request: &SyncRequest) -> Result<(Reader, u64)> {
         let next = self.guest(id)?.due.front().map(|written| written.index);
-        match request.stays {
-            false => Ok(self.now.clone()),
-            true if next == Some(self.now.1) => Ok(self.before.clone()),
-            true => Err(Error::new(Kind::Changed, "that state is gone")),
-        }
+        if !request.stays {
+Ok(self.now.clone())
+} else if next == Some(self.now.1) {
+Ok(self.before.clone())
+} else {
+Err(Error::new(Kind::Changed, "that state is gone"))
+}
     }
 }
 

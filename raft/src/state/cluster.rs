@@ -206,11 +206,13 @@ impl Executor<'_> {
         let mut planned = before.unwrap_or_default();
         planned.0.remove(&node);
         planned.0.extend(until.map(|until| (node, until)));
-        match planned.0.is_empty() {
-            true if was_empty => Ok(()),
-            true => self.delete(Table::Single, key::MAINTENANCE),
-            false => self.put(Table::Single, key::MAINTENANCE, &planned),
-        }
+        if !planned.0.is_empty() {
+self.put(Table::Single, key::MAINTENANCE, &planned)
+} else if was_empty {
+Ok(())
+} else {
+self.delete(Table::Single, key::MAINTENANCE)
+}
     }
 
     /// Stores a changed map under a new epoch.

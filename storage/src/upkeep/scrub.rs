@@ -171,7 +171,8 @@ impl Scrubber {
     /// How long to wait after reading `len` bytes in `took`. The scrub should end shortly before the next one is due, and leave at
     /// least half of the time to others.
     fn pause(&self, progress: &ScrubProgress, len: u64, took: Duration) -> Duration {
-        let (Some(every), false) = (self.every, progress.hurry) else { return took };
+        let Some(every) = self.every else { return took };
+if progress.hurry { return took; }
         let left = every.mul_f64(0.9).saturating_sub(self.since(progress));
         let bytes_left = self.local.index.counts().bytes.saturating_sub(progress.bytes).max(len).max(1);
         left.mul_f64(len as f64 / bytes_left as f64).min(PAUSE_MAX).max(took)

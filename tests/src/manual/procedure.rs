@@ -148,11 +148,13 @@ fn run(machine: &Machine, alice: bool, script: &str) -> String {
         command.stdin(Stdio::null());
         let output = crate::node::run(command, PATIENCE).expect("the commands finish");
         let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        match output.status.success() {
-            true => Ok(said),
-            false if said.contains(TOO_EARLY) => Err(said),
-            false => panic!("{what}: {}\n{said}\n{}", output.status, machine.log()),
-        }
+        if output.status.success() {
+Ok(said)
+} else if said.contains(TOO_EARLY) {
+Err(said)
+} else {
+panic!("{what}: {}\n{said}\n{}", output.status, machine.log())
+}
     })
 }
 
@@ -206,12 +208,12 @@ fn parse(text: &str) -> Vec<Step> {
     let mut lines = text.lines().peekable();
     while let Some(line) = lines.next() {
         let Some(kind) = line.strip_prefix("```") else {
-            match line.is_empty() {
+            if !line.is_empty() {
+paragraph = format!("{paragraph}{line} ");
+} else if !lines.peek().is_some_and(|next| next.starts_with("```")) {
                 // A block belongs to the paragraph before it.
-                true if lines.peek().is_some_and(|next| next.starts_with("```")) => {}
-                true => paragraph.clear(),
-                false => paragraph = format!("{paragraph}{line} "),
-            }
+paragraph.clear();
+}
             continue;
         };
         let block: Vec<String> =
