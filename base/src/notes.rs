@@ -194,7 +194,8 @@ impl Copy {
         }
         if let Err(e) = self.write(changes, book) {
             tracing::warn!(error = %e, "cannot write notes for the next process: if this one ends now, open files fail");
-            (self.failed, self.is_outdated) = (Some(0), true);
+            self.failed = Some(0);
+            self.is_outdated = true;
             self.empty_if_outdated();
         }
         if self.end > REWRITE_FROM && self.end > book.size * 4 {

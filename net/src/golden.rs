@@ -29,7 +29,8 @@ fn messages_are_written_as_ever() {
     golden.writes("join-4", &message);
     let mut message = MessageV9 { v4: message, is_light: false };
     golden.reads("join-4", &message);
-    (message.v4.version, message.is_light) = (9, true);
+    message.v4.version = 9;
+    message.is_light = true;
     golden.writes("join-9", &message);
     let members = vec![member(1, "10.0.0.1:7000"), member(2, "[fd00::2]:7000")];
     let mut known = Members::default();

@@ -218,7 +218,8 @@ impl Cluster {
         let other = self.source(reader, cell);
         let source = other.map_or(self.load.holder(cell), |node| node.0 as usize);
         if other.is_some() {
-            (self.nodes[reader].shared, self.nodes[source].shared) = (Some(self.now), Some(self.now));
+            self.nodes[reader].shared = Some(self.now);
+            self.nodes[source].shared = Some(self.now);
         }
         self.nodes[source].queue.push_back(Request { reader, cell, since: self.now, is_prefetch });
         true

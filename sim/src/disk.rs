@@ -288,7 +288,9 @@ impl SimDisk {
     /// Ends all faults, also those to come.
     pub fn repair(&self) {
         let mut platter = self.platter.lock();
-        (platter.size, platter.failing, platter.changes_left) = (SIZE, false, None);
+        platter.size = SIZE;
+        platter.failing = false;
+        platter.changes_left = None;
     }
 
     /// Whether this run of the node has seen its disk fail.

@@ -152,7 +152,8 @@ impl Series {
                 let mut wrong = None;
                 while wrong.is_none() && seeds < count {
                     let report = self.simulate(workload, from + seeds, Some(bug))?;
-                    (seeds, simulated) = (seeds + 1, simulated + report.simulated.as_secs());
+                    seeds += 1;
+                    simulated += report.simulated.as_secs();
                     wrong = report.wrong;
                 }
                 missed.fetch_or(wrong.is_none(), Ordering::Relaxed);

@@ -389,7 +389,8 @@ impl World {
         } else {
             let mut options =
                 OpenOptions::new(raft, machine.id, disk.clone(), net.clone(), clock.clone(), rng.clone());
-            (options.log_keep, options.down_out) = (self.log_keep, Some(self.down_out));
+            options.log_keep = self.log_keep;
+            options.down_out = Some(self.down_out);
             options.notes = notes.clone();
             let consensus = consensus.insert(Consensus::open(options).await?);
             (consensus.clone(), consensus.member.clone())
@@ -398,9 +399,11 @@ impl World {
         meta.subscribe(Arc::new(ClosedSessions(Arc::downgrade(self))));
         self.watch(machine, power, &member);
         let mut options = StoreOptions::new(DATA.into(), disk, net, clock.clone(), rng);
-        (options.reserve, options.hot_floor) = (64 * MIB, GIB / 4);
+        options.reserve = 64 * MIB;
+        options.hot_floor = GIB / 4;
         options.pace = Pace { full_pass: Duration::from_secs(30), ..Pace::default() };
-        (options.continues, options.storage) = (takes_over, light.is_none());
+        options.continues = takes_over;
+        options.storage = light.is_none();
         // So that there are chunks of both kinds, and some to compress later.
         options.compression = machine.id.0 % 2 == 1;
         let store = Store::open(options).await?;

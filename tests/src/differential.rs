@@ -105,7 +105,8 @@ impl World {
                 match self.run(&format!("shrink{tries}"), &fewer) {
                     Err(still) => {
                         fewer.truncate(still.after + 1);
-                        (steps, difference) = (fewer, still);
+                        steps = fewer;
+                        difference = still;
                     }
                     Ok(()) => at += part,
                 }

@@ -39,7 +39,8 @@ impl Share {
         let mode = self.mode(attr.kind, attr.mode);
         let gid = self.gid(attr.gid);
         let changed = (mode, gid) != (attr.mode, attr.gid);
-        (attr.mode, attr.gid) = (mode, gid);
+        attr.mode = mode;
+        attr.gid = gid;
         changed
     }
 }

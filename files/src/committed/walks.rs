@@ -91,7 +91,10 @@ impl Walks {
     /// `cookie` is `None` at the end of the directory.
     pub(super) fn listed(&self, dir: InodeId, entries: usize, cookie: Option<u64>, now: Moment) {
         self.by_directory.lock().entry(dir).and_modify(|walk| match cookie {
-            Some(cookie) => (walk.cookie, walk.listed) = (cookie, walk.listed + entries),
+            Some(cookie) => {
+walk.cookie = cookie;
+walk.listed += entries;
+},
             None => walk.ended = Some(now),
         });
     }

@@ -325,7 +325,8 @@ mod tests {
         for space in [XattrSpace::Trusted, XattrSpace::Security] {
             assert_eq!(set(owner, space), Some(Kind::NotPermitted));
         }
-        (attr.kind, attr.mode) = (FileKind::Directory, 0o1777);
+        attr.kind = FileKind::Directory;
+        attr.mode = 0o1777;
         let set = |who, space| may_set_xattr(&attr, who, space).err();
         assert_eq!(
             (set(owner, XattrSpace::User), set(other, XattrSpace::User)),

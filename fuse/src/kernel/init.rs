@@ -98,7 +98,8 @@ pub(super) fn negotiate(device: &Device, checks: bool, as_on_5_10: bool) -> Resu
             continue;
         }
         if as_on_5_10 {
-            (offer.minor, offer.flags) = (offer.minor.min(OF_5_10.0), offer.flags & OF_5_10.1);
+            offer.minor = offer.minor.min(OF_5_10.0);
+            offer.flags &= OF_5_10.1;
         }
         return match agree(&offer, checks) {
             Ok((agreed, out)) => {

@@ -38,7 +38,8 @@ fn doubt(world: &World, path: &str) {
     for name in path.split('/') {
         let next = { ino(&at.join(name)) };
         world.fs.notify.get().unwrap().name_doubtful(dir, name.as_bytes());
-        (dir, at) = (next, at.join(name));
+        dir = next;
+        at = at.join(name);
     }
 }
 

@@ -141,7 +141,10 @@ mod tests {
         let renamed = json!({ "id": "evil/tiny" });
         assert!(some.check(&model, &renamed, None).is_err());
         let denied =
-            rules(|rules| (rules.deny, rules.contact) = (list(&["evil/*"]), "hpc@example.org".into()));
+            rules(|rules| {
+rules.deny = list(&["evil/*"]);
+rules.contact = "hpc@example.org".into();
+});
         let refusal = denied.check(&model, &renamed, None).unwrap_err();
         assert!(refusal.message.ends_with("please ask hpc@example.org"), "{}", refusal.message);
         assert!(DownloadRules { deny: list(&["a[b"]), ..DownloadRules::default() }.check().is_err());

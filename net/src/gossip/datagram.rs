@@ -135,7 +135,8 @@ impl Sealer {
         }
         let current = self.keys.current();
         if self.from != current {
-            (self.from, self.key) = (current, self.run.key(&current)?);
+            self.key = self.run.key(&current)?;
+self.from = current;
         }
         let header = self.run.header(self.counter);
         let mut out = Vec::with_capacity(HEADER + message.len() + TAG);

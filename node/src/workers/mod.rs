@@ -59,7 +59,10 @@ pub async fn run<W: Worker>(mut worker: W, clock: Arc<dyn Clock>, states: Worker
         }
         show(WorkerState::Working, failure.clone());
         match worker.step().await {
-            Ok(then) => (next, failure) = (then, None),
+            Ok(then) => {
+next = then;
+failure = None;
+},
             Err(e) => {
                 let error = e.to_string();
                 if e.kind().is_transient() || e.kind() == Kind::Busy || failure.as_ref() == Some(&error) {

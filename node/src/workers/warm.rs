@@ -93,7 +93,10 @@ impl KeepWarm {
         };
         let walked = walk(meta.as_ref(), dir, look).await;
         let took = clock.now().since(began);
-        self.report(dir, |facts| (facts.bytes, facts.of) = (bytes, of));
+        self.report(dir, |facts| {
+facts.bytes = bytes;
+facts.of = of;
+});
         let done = |bytes| self.report(dir, |facts| facts.bytes += bytes);
         (took, walked.and(warm(net.as_ref(), net.me(), &missing, &done).await))
     }

@@ -46,7 +46,8 @@ impl Own {
         self.give_back(dir);
         if self.needed_elsewhere.len() < NOTES_MAX {
             let (times, at) = self.needed_elsewhere.entry(dir).or_default();
-            (*times, *at) = (*times + 1, now);
+            *times += 1;
+            *at = now;
         }
     }
 
@@ -62,7 +63,8 @@ impl Own {
         loop {
             let (count, since) = self.busy.entry(at).or_insert((0, now));
             if now.since(*since) >= BUSY.1 {
-                (*count, *since) = (0, now);
+                *count = 0;
+                *since = now;
             }
             *count += 1;
             if *count >= BUSY.0 {

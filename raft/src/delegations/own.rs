@@ -67,7 +67,8 @@ impl Open {
     pub fn push(&mut self, decision: ByteBuf, late: usize, now: Moment) -> bool {
         let fills_chunk = self.packing + late > SHARED_MAX;
         if fills_chunk {
-            (self.packed.end, self.packing) = (self.decisions.len(), 0);
+            self.packed.end = self.decisions.len();
+            self.packing = 0;
         }
         self.packing += late;
         self.late += late;

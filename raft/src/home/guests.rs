@@ -66,8 +66,10 @@ struct Guest {
 
 impl Guest {
     fn void(&mut self) {
-        (self.inodes, self.due, self.due_bytes, self.is_void) =
-            (HashSet::default(), VecDeque::new(), 0, true);
+        self.inodes = HashSet::default();
+        self.due = VecDeque::new();
+        self.due_bytes = 0;
+        self.is_void = true;
         self.news.send_replace(());
     }
 
@@ -224,7 +226,9 @@ impl Guests {
         request.forgotten.iter().for_each(|ino| _ = guest.inodes.remove(ino));
         if guest.session != request.session {
             guest.rules = None;
-            (guest.session, guest.renewed, guest.has_ended) = (request.session, None, false);
+            guest.session = request.session;
+            guest.renewed = None;
+            guest.has_ended = false;
         }
         guest.is_forwarded = false;
         Ok(guest.due.is_empty().then(|| guest.news.subscribe()))

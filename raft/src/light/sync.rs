@@ -147,7 +147,8 @@ impl Syncer {
         tracing::info!(%home, "attached");
         {
             let mut known = mirror.known.lock();
-            (known.home, known.lease) = (Some((home, request.ticket)), Moment::default());
+            known.home = Some((home, request.ticket));
+            known.lease = Moment::default();
         }
         self.install(cache, &request, &reply)?;
         let sinks = mirror.sinks.read().clone();
@@ -188,7 +189,10 @@ impl Syncer {
         let mut tries = 0;
         loop {
             match self.sync_once().await {
-                Ok(()) => (answered, tries) = (mirror.clock.now(), 0),
+                Ok(()) => {
+answered = mirror.clock.now();
+tries = 0;
+},
                 // Whoever waits for these parts gets a timeout.
                 Err(e) if e.kind() == Kind::TooLarge => {
                     tracing::warn!(error = %e, "cannot fetch metadata");
@@ -385,14 +389,17 @@ impl Syncer {
         });
         let mut known = mirror.known.lock();
         if let Some((common, map)) = common.zip(map) {
-            (known.common, known.map) = (common, Arc::new(map));
+            known.common = common;
+            known.map = Arc::new(map);
             known.has_rules = journaled.is_some();
         }
         advance(&mut known.pending);
         if planted(Bug::DroppedDecisions) && request.attach.is_some() {
             known.pending = recorded.map(PendingRows::after).unwrap_or_default();
         }
-        (known.totals, known.leader, known.is_full) = (reply.totals, reply.leader, reply.is_full);
+        known.totals = reply.totals;
+        known.leader = reply.leader;
+        known.is_full = reply.is_full;
         known.index = reply.index;
         let old = std::mem::replace(&mut known.cache, cache.clone());
         drop((known, old));

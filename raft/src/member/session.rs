@@ -74,7 +74,10 @@ impl OwnSession {
 
     /// It was opened by a command that was proposed at `asked`.
     pub fn opened(&self, id: SessionId, asked: Moment) {
-        self.state.send_modify(|s| (s.id, s.asked) = (Some(id), Some(asked)));
+        self.state.send_modify(|s| {
+s.id = Some(id);
+s.asked = Some(asked);
+});
         self.awake.notify_one();
     }
 

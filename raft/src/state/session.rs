@@ -103,7 +103,8 @@ pub(crate) fn next_reap(store: &dyn Read, now: Timestamp) -> Result<Option<NextR
             newest = newest.max(orphan.since);
         }
         if age >= GRACE_NANOS && orphan.holders.is_empty() {
-            (due, last) = (due + 1, key::first_number(at));
+            due += 1;
+            last = key::first_number(at);
         }
         due < REAP_MAX + REAP_SPARE
     })?;

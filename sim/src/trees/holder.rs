@@ -133,7 +133,10 @@ impl<'a> Holder<'a> {
         {
             let is_same = |new: &&Arc<Handle>| (new.id(), new.ino()) == (self.handle.id(), self.handle.ino());
             match next.reopened.iter().find(is_same).cloned() {
-                Some(handle) => (self.node, self.handle) = (next, handle),
+                Some(handle) => {
+self.node = next;
+self.handle = handle;
+},
                 None => self.is_gone = true,
             }
         }

@@ -68,7 +68,8 @@ impl Index {
         let Some(pack) = self.packs.get_mut(&number) else { return };
         let len = u64::from(entry.len);
         pack.shelf.count(0, len);
-        (pack.bytes, pack.sample) = (pack.bytes + len, entry.ino);
+        pack.bytes += len;
+        pack.sample = entry.ino;
         *pack.dirs.entry(entry.dir).or_default() += len;
         let slot = Slot { pack: number, offset: entry.offset, print: entry.print as u32 };
         let old = self.slots.insert(entry.ino, slot).and_then(|old| self.packs.get_mut(&old.pack));
@@ -210,7 +211,8 @@ impl Packs {
         let written =
             written.and_then(|()| pack.files[1].write_at(&entry.encode(), pack.entries * ENTRY_LEN as u64));
         if written.is_ok() {
-            (pack.len, pack.entries) = (pack.len + record.len() as u64, pack.entries + 1);
+            pack.len += record.len() as u64;
+            pack.entries += 1;
             let mut index = self.index.lock();
             index.add(pack.number, entry);
             index.packs.entry(pack.number).and_modify(|pack| pack.used = now);

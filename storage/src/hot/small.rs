@@ -37,7 +37,8 @@ impl SmallCopy {
     fn load(&self) {
         if let Some(bytes) = self.hot.packs.read(self.key, self.len as usize, self.hot.clock.now()) {
             let mut content = self.content.lock();
-            (content.bytes, content.is_unchecked) = (bytes, false);
+            content.bytes = bytes;
+            content.is_unchecked = false;
             content.present.insert(0..self.len);
         }
     }

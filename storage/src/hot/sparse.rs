@@ -146,7 +146,9 @@ impl Sparse {
     /// Turns a staging file into a copy.
     pub fn keep_as(&self, key: LocalKey) {
         let mut blocks = self.blocks.lock();
-        (blocks.key, blocks.is_copy, blocks.is_dirty) = (Some(key), true, true);
+        blocks.key = Some(key);
+        blocks.is_copy = true;
+        blocks.is_dirty = true;
         self.recount(&mut blocks);
     }
 
@@ -313,7 +315,8 @@ impl HotFile {
             blocks.present.gaps(&range).into_iter().for_each(|gap| new.insert(gap));
             blocks.summed(&range).for_each(|(block, _)| new.remove(block));
             self.sparse.shelf.count(0, new.bytes());
-            (blocks.bytes, blocks.is_dirty) = (blocks.bytes + new.bytes(), true);
+            blocks.bytes += new.bytes();
+            blocks.is_dirty = true;
             blocks.was_whole |= blocks.bytes == blocks.len;
         }
         blocks.present.insert(range);

@@ -144,7 +144,8 @@ impl Hot {
         let is_due = chores.scrub_every.is_some_and(|every| now.since(chores.scrubbed) >= every);
         if order == Some(ScrubOrder::Start) || is_due && chores.unscrubbed.is_empty() {
             let all = self.shelves.iter().flat_map(|shelf| self.places(shelf));
-            (chores.unscrubbed, chores.scrubbed) = (all.map(|(place, ..)| (place, 0)).collect(), now);
+            chores.unscrubbed = all.map(|(place, ..)| (place, 0)).collect();
+            chores.scrubbed = now;
         }
         let mut done = 0;
         while done < SCRUB_BUDGET

@@ -37,7 +37,8 @@ impl Shortage {
     /// `refusals` counts writes that found no space. They are forgotten after a while, or once there is plenty.
     fn lasts(&mut self, refusals: u64, space: Space, now: Moment) -> bool {
         if refusals > self.refusals {
-            (self.refusals, self.since) = (refusals, Some(now));
+            self.refusals = refusals;
+            self.since = Some(now);
         }
         if space.free >= (space.total / 10).min(GIB) {
             self.since = None;
@@ -75,7 +76,8 @@ impl RoomMeter {
         let staging = staging.await?;
         let mut room = Room::default();
         if let Some(local) = &self.local {
-            (room.shards, room.no_disk) = (local.space().await?, !local.files.has_writable());
+            room.shards = local.space().await?;
+            room.no_disk = !local.files.has_writable();
         }
         let [of_shards, of_staging] = &mut *self.shortages.lock();
         let now = self.clock.now();

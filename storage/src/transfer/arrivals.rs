@@ -32,7 +32,8 @@ impl Arrivals {
     /// `bytes` is the number of all bytes that have arrived so far.
     pub fn note(&mut self, bytes: u64, now: Moment) {
         if bytes != self.bytes {
-            (self.bytes, self.changed) = (bytes, now);
+            self.bytes = bytes;
+            self.changed = now;
         }
     }
 

@@ -362,7 +362,10 @@ impl Upkeep {
         }
         if round.todo.is_empty() {
             let mut seen = self.seen.lock();
-            (seen.missing, seen.lost, seen.surplus, seen.busy) = (Missing::default(), 0, 0, false);
+            seen.missing = Missing::default();
+            seen.lost = 0;
+            seen.surplus = 0;
+            seen.busy = false;
         }
         Ok(())
     }
@@ -397,7 +400,8 @@ impl Upkeep {
             }
         }
         if round.todo.len() > before {
-            (round.retry, round.next_try) = (self.pace.retry_min, now);
+            round.retry = self.pace.retry_min;
+            round.next_try = now;
         }
         Ok(())
     }
@@ -483,7 +487,9 @@ impl Upkeep {
         }
         missing.rebuilt = self.rebuilt();
         let mut seen = self.seen.lock();
-        (seen.missing, seen.lost, seen.surplus) = (missing, lost, surplus);
+        seen.missing = missing;
+        seen.lost = lost;
+        seen.surplus = surplus;
         Ok(progress)
     }
 }

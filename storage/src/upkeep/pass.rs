@@ -102,7 +102,8 @@ impl Upkeep {
             // A disk that cannot delete must not stop the repair of other shards. A later pass tries again.
             let garbage = self.garbage(local, meta, round, &unknown, is_current)?;
             undeleted = undeleted.and(delete(local, &garbage).await);
-            (after, left) = (upto, left.saturating_sub(read));
+            after = upto;
+            left = left.saturating_sub(read);
             {
                 let effort = &mut self.seen.lock().effort;
                 effort.read += read as u64;

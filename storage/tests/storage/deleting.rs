@@ -11,9 +11,10 @@ async fn delete(count: usize, delay: Duration) -> Duration {
     let chunks = cluster.fill(count, PER_FILE).await;
     let store = cluster.open(1, |options| {
         // No full pass comes to the rescue.
-        (options.pace.grace, options.pace.full_pass) =
-            (Duration::from_secs(3_600), Duration::from_secs(3_600));
-        (options.pace.freed_delay, options.threads) = (delay, 8);
+        options.pace.grace = Duration::from_secs(3_600);
+        options.pace.full_pass = Duration::from_secs(3_600);
+        options.pace.freed_delay = delay;
+        options.threads = 8;
     });
     let store = store.await;
     cluster.attach(1, store.clone(), true);

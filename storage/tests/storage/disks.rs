@@ -110,7 +110,8 @@ impl World {
         let mut cluster = Cluster::new(2).await;
         let rack = Arc::new(Rack::default());
         let open = cluster.open(3, |options| {
-            (options.disk, options.disks) = (rack.clone(), disks.iter().map(PathBuf::from).collect());
+            options.disk = rack.clone();
+            options.disks = disks.iter().map(PathBuf::from).collect();
             options.pace.probe = Duration::from_millis(300);
         });
         let store = open.await;

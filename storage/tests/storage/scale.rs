@@ -71,7 +71,11 @@ async fn an_idle_node_checks_a_slice_at_a_time_and_finds_all_garbage_in_the_end(
     let chunks = cluster.fill(3_500, 100).await;
     cluster.free(chunks[3_400].id);
     cluster.end_session(1);
-    start(&mut cluster, 1, |pace| (pace.full_pass, pace.slice, pace.grace) = (every, 1_000, every / 2)).await;
+    start(&mut cluster, 1, |pace| {
+pace.full_pass = every;
+pace.slice = 1_000;
+pace.grace = every / 2;
+}).await;
     until_idle(&cluster).await;
     let orphan = cluster.store(2, 300).await.unwrap();
     cluster.end_session(2);
@@ -170,7 +174,10 @@ async fn a_node_serves_its_shards_before_it_has_listed_them() {
 async fn only_one_of_many_nodes_asks_all_others_for_their_free_space() {
     let mut cluster = Cluster::new(0).await;
     for node in 1..=14 {
-        start(&mut cluster, node, |pace| (pace.full_pass, pace.probe) = (HOUR, HOUR)).await;
+        start(&mut cluster, node, |pace| {
+pace.full_pass = HOUR;
+pace.probe = HOUR;
+}).await;
     }
     cluster.start(15, false).await;
     cluster.disks.values().for_each(|disk| *disk.left.lock() = Some((1 << 30) + (2 << 20)));

@@ -71,7 +71,10 @@ fn commands() -> Vec<Vec<u8>> {
             let mut rest = &operation[head..];
             while let Some(first) = rest.first() {
                 match rest.strip_prefix(ABSENT) {
-                    Some(after) => (changed, rest) = ([changed.as_slice(), &[ino]].concat(), after),
+                    Some(after) => {
+changed = [changed.as_slice(), &[ino]].concat();
+rest = after;
+},
                     None => {
                         changed.push(*first);
                         rest = &rest[1..];

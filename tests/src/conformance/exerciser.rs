@@ -454,7 +454,8 @@ impl Exerciser<'_> {
     /// Closes the old descriptors before opening new ones: close-to-open consistency guarantees no more.
     fn opened_after_close(&mut self, view: usize) -> Result<(File, File), Wrong> {
         let nothing = || said("open /dev/null", File::open("/dev/null"));
-        (self.file, self.buffered) = (nothing()?, nothing()?);
+        self.file = nothing()?;
+self.buffered = nothing()?;
         open(self.plan, view, &self.name)
     }
 }

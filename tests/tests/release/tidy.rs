@@ -209,7 +209,8 @@ fn target<'m>(modules: &'m BTreeMap<String, String>, module: &'m str, path: &str
         None => (module, path),
     };
     while let Some(above) = rest.strip_prefix("super::") {
-        (found, rest) = (parent(found), above);
+        found = parent(found);
+        rest = above;
     }
     // The path leads through modules to the item.
     for name in rest.split("::") {

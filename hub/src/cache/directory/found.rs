@@ -165,7 +165,8 @@ impl FoundRepo {
             let commit = folder::read(&mut repo, &dir)?;
             repo.refs.push(("main".into(), commit));
             if repo.is_empty() {
-                (repo.commits, repo.refs) = Default::default();
+                repo.commits.clear();
+repo.refs.clear();
             }
         }
         Ok(repo)

@@ -224,7 +224,10 @@ async fn wait_until_dispensable(node: &RunningNode, storage: bool, progress: &Pr
             // Check what the other nodes actually hold, not only what they should hold.
             checked = Some(Instant::now());
             match node.losses(me, false, &|_| ()).await {
-                Ok(losses) => (held_up, safe) = (losses.lost_chunks, losses.lost_chunks == 0),
+                Ok(losses) => {
+held_up = losses.lost_chunks;
+safe = losses.lost_chunks == 0;
+},
                 // One of them may have just stopped.
                 Err(e) => tracing::warn!(error = %e, "check the data on the other nodes"),
             }

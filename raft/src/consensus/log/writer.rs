@@ -110,7 +110,8 @@ impl Writer {
             let mut memory = self.memory.lock();
             let committed = memory.committed.filter(|_| memory.committed_changed);
             let witness = memory.witness_changed.then(|| wire::encode(&memory.witness));
-            (memory.committed_changed, memory.witness_changed) = (false, false);
+            memory.committed_changed = false;
+            memory.witness_changed = false;
             (committed, witness, memory.commits + u64::from(promises))
         };
         if jobs.is_empty() && committed.is_none() && witness.is_none() && !self.purging {

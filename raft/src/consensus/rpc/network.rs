@@ -239,7 +239,8 @@ impl Sender {
                 return Err(Error::new(Kind::NoSpace, "this node's disk is filling up"));
             }
             let call = RaftCall::SnapshotPiece { id, offset };
-            (encoder, offset) = (back, offset + piece.len() as u64);
+            encoder = back;
+            offset += piece.len() as u64;
             self.call::<()>(&call, vec![piece.into()], CALL_DEADLINE).await?;
         }
     }

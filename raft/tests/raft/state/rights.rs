@@ -133,7 +133,8 @@ fn a_machine_without_a_disk_replaces_its_former_self_and_nobody_else() {
     // A third one has the name and address of the second.
     let mut again = add_node(2, Some(TokenUse { id: format!("only {mount}"), secret_hash: [7; 32] }));
     if let Op::AddNode { storage, key, .. } = &mut again {
-        (*storage, *key) = (false, [4; 32]);
+        *storage = false;
+        *key = [4; 32];
     }
     world.run(CLUSTER, again).unwrap();
     let again = world.open(NodeId(4), 4);

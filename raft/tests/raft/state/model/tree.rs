@@ -155,7 +155,8 @@ impl Model {
             return Err(Kind::Exists);
         }
         let mut thing = self.things[&ino].clone();
-        (thing.links, thing.home) = (1, parent);
+        thing.links = 1;
+        thing.home = parent;
         if !self.is_dir(ino) {
             assert!(made == ino && self.orphans.remove(&ino));
         }
