@@ -90,9 +90,7 @@ impl World {
     }
 
     /// Removes all steps that are not needed to reproduce a difference.
-    pub fn shrink(&self, steps: Vec<Step>, difference: Difference) -> (Vec<Step>, Difference) {
-        let mut steps = steps;
-        let mut difference = difference;
+    pub fn shrink(&self, mut steps: Vec<Step>, mut difference: Difference) -> (Vec<Step>, Difference) {
         steps.truncate(difference.after + 1);
         let mut part = steps.len() / 2;
         let mut tries = 0;

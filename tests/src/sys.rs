@@ -224,9 +224,7 @@ pub fn fallocate(file: &File, mode: i32, from: i64, len: i64) -> io::Result<()> 
 }
 
 /// One call of copy_file_range. Returns how much was copied.
-pub fn copy_range(from: &File, at: i64, to: &File, to_at: i64, len: usize) -> io::Result<usize> {
-    let mut at = at;
-    let mut to_at = to_at;
+pub fn copy_range(from: &File, mut at: i64, to: &File, mut to_at: i64, len: usize) -> io::Result<usize> {
     // SAFETY: both offsets outlive the call.
     let n = unsafe { libc::copy_file_range(from.as_raw_fd(), &mut at, to.as_raw_fd(), &mut to_at, len, 0) };
     usize::try_from(n).map_err(|_| io::Error::last_os_error())

@@ -71,9 +71,8 @@ impl HeldLocks {
     }
 
     /// Adds a lock, replacing what its owner held in this range.
-    pub fn set(&mut self, new: LockHolder) {
+    pub fn set(&mut self, mut new: LockHolder) {
         self.clear(&new);
-        let mut new = new;
         self.0.retain(|old| {
             let touches = old.lock.end.checked_add(1) == Some(new.lock.start)
                 || new.lock.end.checked_add(1) == Some(old.lock.start);

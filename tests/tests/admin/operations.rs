@@ -80,8 +80,7 @@ fn a_node_is_dead() {
 
 #[test]
 fn a_disk_is_dead() {
-    let Some(world) = World::new("dead-disk", 2, 1, &[]) else { return };
-    let mut world = world;
+    let Some(mut world) = World::new("dead-disk", 2, 1, &[]) else { return };
     let three = 2;
     let token = world.machines[0].ok("hfcache token create");
     world.machines[three].ok(&format!(
