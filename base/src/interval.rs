@@ -77,7 +77,7 @@ mod tests {
     #[test]
     fn it_is_a_set_of_bytes() {
         for seed in 0..30 {
-            let draw = crate::dice::Dice::seeded(seed);
+            let draw = crate::seeded_rng::SeededRng::seeded(seed);
             let mut set = IntervalSet::default();
             let mut model = [false; 64];
             for step in 0..60 {

@@ -52,7 +52,7 @@ pub const JOURNAL_AGE_MAX: Duration = Duration::from_secs(1);
 /// A delegated directory that did not change for this long is returned.
 pub const DIRECTORY_IDLE: Duration = Duration::from_secs(30);
 /// Time for nodes that have a file open to recall its directory after it was delegated.
-pub const RECALL_OPEN_WITHIN: Duration = Duration::from_secs(2);
+pub const RECALL_OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Most directories that one command delegates.
 pub const DELEGATE_MAX: usize = 1_024;
 /// Most directories delegated to a node.
@@ -124,7 +124,7 @@ pub const PROPOSAL_BATCH_MAX: usize = 256;
 /// Most commands this node has in flight to the leader.
 pub const PROPOSALS_IN_FLIGHT_MAX: usize = 4_096;
 /// Namespace operations fail with EIO after this long.
-pub const OPERATION_DEADLINE: Duration = Duration::from_secs(30);
+pub const OPERATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 // ---- the network ---------------------------------------------------------------------------------
 
@@ -136,12 +136,12 @@ pub const BULK_FROM: usize = 64 * KIB as usize;
 /// Plaintext bytes per encrypted record on the bulk lane.
 pub const BULK_RECORD: usize = 256 * KIB as usize;
 /// Default deadline of a call.
-pub const CALL_DEADLINE: Duration = Duration::from_secs(5);
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A bulk transfer that makes no progress for this long has failed.
 pub const BULK_IDLE: Duration = Duration::from_millis(1_500);
-pub const CONNECT_DEADLINE: Duration = Duration::from_millis(1_000);
+pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// How often each peer is pinged.
-pub const PING_EVERY: Duration = Duration::from_millis(300);
+pub const PING_INTERVAL: Duration = Duration::from_millis(300);
 /// A peer that has been silent for this long is suspect and asked last.
 pub const SUSPECT_AFTER: Duration = Duration::from_millis(1_000);
 /// How long to wait for a shard before also asking another holder or fetching parity.

@@ -1,7 +1,7 @@
 //! Retries of transient errors, with growing pauses, until a deadline.
 
 use crate::Error;
-use crate::seam::{Clock, Moment};
+use crate::seam::{Clock, MonotonicTime};
 use std::time::Duration;
 
 const PAUSE_MIN: Duration = Duration::from_millis(30);
@@ -20,7 +20,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// ```
 pub struct Backoff<'a> {
     clock: &'a dyn Clock,
-    until: Moment,
+    until: MonotonicTime,
     pause: Duration,
 }
 
@@ -66,8 +66,8 @@ mod tests {
 
     #[async_trait::async_trait]
     impl Clock for Sleeps {
-        fn now(&self) -> Moment {
-            Moment(self.0.lock().unwrap().iter().sum())
+        fn now(&self) -> MonotonicTime {
+            MonotonicTime(self.0.lock().unwrap().iter().sum())
         }
 
         fn wall(&self) -> Timestamp {

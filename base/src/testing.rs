@@ -1,6 +1,6 @@
 //! What tests, fuzzers and the simulator share.
 
-pub mod dice;
+pub mod seeded_rng;
 #[doc(hidden)]
 pub mod fuzz;
 pub mod golden;

@@ -48,14 +48,14 @@ versioned!(3: (), bool, u32, u64, Vec<u8>, Vec<u64>, InodeId);
 struct Output(Vec<u8>);
 
 impl Output {
-    const ROOM: usize = 128;
+    const SPARE_CAPACITY: usize = 128;
 }
 
 impl bincode::enc::write::Writer for Output {
     #[inline]
     fn write(&mut self, bytes: &[u8]) -> Result<(), bincode::error::EncodeError> {
-        if bytes.len() > Self::ROOM {
-            self.0.reserve(bytes.len() + Self::ROOM);
+        if bytes.len() > Self::SPARE_CAPACITY {
+            self.0.reserve(bytes.len() + Self::SPARE_CAPACITY);
         }
         self.0.extend_from_slice(bytes);
         Ok(())
@@ -63,18 +63,18 @@ impl bincode::enc::write::Writer for Output {
 }
 
 pub fn encode<T: Versioned>(value: &T) -> Vec<u8> {
-    encode_with_room(value, 0)
+    encode_with_capacity(value, 0)
 }
 
 /// Like [`encode`], for values that may have hundreds of kilobytes. Measuring them first is cheaper than growing a buffer.
 pub fn encode_large<T: Versioned>(value: &T) -> Vec<u8> {
     let mut size = bincode::enc::write::SizeWriter::default();
     let measured = bincode::serde::encode_into_writer(value, &mut size, bincode::config::standard());
-    encode_with_room(value, measured.map_or(0, |()| 1 + size.bytes_written))
+    encode_with_capacity(value, measured.map_or(0, |()| 1 + size.bytes_written))
 }
 
-fn encode_with_room<T: Versioned>(value: &T, room: usize) -> Vec<u8> {
-    let mut out = Output(Vec::with_capacity(room + Output::ROOM));
+fn encode_with_capacity<T: Versioned>(value: &T, capacity: usize) -> Vec<u8> {
+    let mut out = Output(Vec::with_capacity(capacity + Output::SPARE_CAPACITY));
     out.0.push(T::VERSION);
     let written = bincode::serde::encode_into_writer(value, &mut out, bincode::config::standard());
     // Writing to memory only fails for types serde cannot represent, which tests would catch.

@@ -13,8 +13,8 @@ use crate::committed::write_pace::WritePace;
 use crate::traffic::Counting;
 use hfcache_base::limits::{CELL, CHUNK_TARGET, Tuning, WRITER_CHUNKS_IN_FLIGHT};
 use hfcache_base::meta::{Attr, Op, Reply, SetAttr};
-use hfcache_base::seam::{Chunks, Clock, Meta, Moment, View};
-use hfcache_base::{ChunkId, Error, InodeId, Kind, Notes, Result};
+use hfcache_base::seam::{Chunks, Clock, Meta, MonotonicTime, View};
+use hfcache_base::{ChunkId, Error, InodeId, Kind, HandoverLog, Result};
 use outage::Outage;
 use overload::OVERLOAD_MAX;
 use parking_lot::Mutex;
@@ -48,7 +48,7 @@ pub(crate) struct Env {
     pub(crate) meta: Arc<dyn Meta>,
     pub(crate) chunks: Arc<dyn Chunks>,
     /// For the next process.
-    pub(crate) notes: Arc<Notes>,
+    pub(crate) handover: Arc<HandoverLog>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) runtime: Runtime,
     pub(crate) read_only: bool,
@@ -103,7 +103,7 @@ pub(crate) struct Session {
 #[derive(Clone, Copy)]
 pub(crate) struct Lease {
     /// `None`: not at all.
-    pub(crate) until: Option<Moment>,
+    pub(crate) until: Option<MonotonicTime>,
     /// [`Env::seen`] from before the view was taken.
     pub(crate) seen: u64,
 }
@@ -117,7 +117,7 @@ impl Env {
     pub(crate) fn new(
         meta: Arc<dyn Meta>,
         chunks: Arc<dyn Chunks>,
-        notes: Arc<Notes>,
+        handover: Arc<HandoverLog>,
         clock: Arc<dyn Clock>,
         runtime: Runtime,
         read_only: bool,
@@ -127,7 +127,7 @@ impl Env {
             counting: Counting::new(Arc::clone(&meta)),
             meta,
             chunks,
-            notes,
+            handover,
             clock,
             runtime,
             read_only,
@@ -287,7 +287,7 @@ impl Env {
             return Err(Error::new(Kind::Fenced, why));
         }
         self.require_started()?;
-        self.notes.check()
+        self.handover.check()
     }
 
     fn require_started(&self) -> Result<()> {

@@ -33,7 +33,7 @@ use crate::env::{Env, puts_per_file};
 use crate::locks::owners::LockOwners;
 use crate::unsaved::{Left, Unsaved};
 use hfcache_base::meta::{Attr, Content, Timestamp};
-use hfcache_base::seam::{Moment, View};
+use hfcache_base::seam::{MonotonicTime, View};
 use hfcache_base::{InodeId, Kind, Result};
 use link::Link;
 use parking_lot::Mutex;
@@ -69,7 +69,7 @@ struct State {
     /// Written on top of that.
     unsaved: Option<Unsaved>,
     /// When the oldest bytes were written that no save has picked up.
-    written: Option<Moment>,
+    written: Option<MonotonicTime>,
     /// Time of the last write, until it is committed.
     mtime: Option<Timestamp>,
     /// An error not reported to anyone yet.
@@ -77,7 +77,7 @@ struct State {
     /// Why the last chunk could not be stored.
     put_error: Option<Kind>,
     /// How many unsaved bytes fit into this file's quotas, and until when that figure is trusted.
-    room: Option<(u64, Moment)>,
+    room: Option<(u64, MonotonicTime)>,
     end: end::End,
 }
 

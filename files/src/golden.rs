@@ -1,4 +1,4 @@
-//! Checks that notes for the next process are written as ever: it may have another version.
+//! Checks that handover records for the next process are written as ever: it may have another version.
 
 use crate::cache::immutable::ImmutableNote;
 use crate::file::CopyNote;
@@ -7,7 +7,7 @@ use crate::lost::FailedNote;
 use crate::unsaved::UnsavedNote;
 use hfcache_base::golden::Golden;
 use hfcache_base::meta::Timestamp;
-use hfcache_base::notes::Loss;
+use hfcache_base::handover::Loss;
 use hfcache_base::{ChunkId, InodeId};
 
 #[test]
@@ -17,14 +17,14 @@ fn notes_are_written_as_ever() {
     let end = 1 << 33;
     let time = Timestamp(1 << 60);
     let bytes = Some(vec![1, 2].into());
-    let notes = [
+    let handover = [
         UnsavedNote::Wrote { start, end, bytes, append: true, time },
         UnsavedNote::Wrote { start, end, bytes: None, append: false, time },
         UnsavedNote::Punched { start, end, time },
         UnsavedNote::Staged("000000ff".into()),
         UnsavedNote::Appending { token: ChunkId(300), end },
     ];
-    golden.variants("unsaved", notes, |note| note);
+    golden.variants("unsaved", handover, |note| note);
     let handle = HandleNote {
         ino: InodeId(300),
         uid: 1_000,

@@ -77,8 +77,8 @@ impl Files {
             handle.bypasses_cache
                 && self.cache.front().is_some_and(|front| !front.is_coherent_with_direct_writes())
         };
-        // The note about this write may be the first that has failed.
-        self.env.notes.check()?;
+        // The handover record about this write may be the first that has failed.
+        self.env.handover.check()?;
         if !self.for_cache {
             self.pages_are_old(file.ino);
         } else if matches!(written, Written::BehindCache) || keeps_old_pages() {
@@ -113,7 +113,7 @@ impl Files {
         let end = check_end(offset, len)?;
         self.change_as(caller, handle).await?;
         handle.file.allocate(offset..end, how).await?;
-        self.env.notes.check()
+        self.env.handover.check()
     }
 
     /// The first data byte, or the first hole, at or after `offset`. The end of the file counts as a hole. Fails with

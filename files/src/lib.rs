@@ -62,7 +62,7 @@ pub use traffic::{Traffic, TrafficReport};
 
 use attrs::atime;
 use hfcache_base::seam::{Chunks, Clock, Meta};
-use hfcache_base::{Error, InodeId, Notes, Result};
+use hfcache_base::{Error, InodeId, HandoverLog, Result};
 use open::{table, unlinked};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -84,7 +84,7 @@ pub struct FilesOptions {
     /// Save what was written to open files after this long; `None`: only on fsync and close.
     pub write_back: Option<Duration>,
     /// For the next process of this node.
-    pub notes: Arc<Notes>,
+    pub handover: Arc<HandoverLog>,
     /// For leases, timeouts and file times.
     pub clock: Arc<dyn Clock>,
     /// Runs background tasks.
@@ -136,9 +136,9 @@ pub struct Files {
 impl Files {
     /// Subscribes to changes of the namespace and starts the background tasks, which end with the last reference.
     pub fn new(options: FilesOptions, meta: Arc<dyn Meta>, chunks: Arc<dyn Chunks>) -> Result<Arc<Self>> {
-        let FilesOptions { read_only, atime, write_back, notes, clock, runtime } = options;
+        let FilesOptions { read_only, atime, write_back, handover, clock, runtime } = options;
         let saves_early = write_back.is_some();
-        let env = Arc::new(env::Env::new(meta, chunks, notes, clock, runtime, read_only, saves_early));
+        let env = Arc::new(env::Env::new(meta, chunks, handover, clock, runtime, read_only, saves_early));
         let table = Arc::<table::Table>::default();
         let files = Arc::new(Self {
             cache: cache::Cache::new(&env, &table)?,

@@ -1,13 +1,13 @@
 //! What programs are told when this node has lost changes that it had accepted. Each handle of an inode that they concern
 //! fails until it is closed. Where no `close` or `fsync` has reported it in that way, as with directories, the next `fsync` fails.
 //!
-//! A node only loses changes between two of its processes, so all of this is kept in the notes.
+//! A node only loses changes between two of its processes, so all of this is kept in the handover log.
 
 use crate::Files;
 use crate::file::without_twin;
 use crate::handle::{Failure, Handle, HandleNote};
 use crate::unsaved::UnsavedNote;
-use hfcache_base::notes::{Changes, Loss, OLD_FILES, Topic};
+use hfcache_base::handover::{Changes, Loss, OLD_FILES, Topic};
 use hfcache_base::planted::{Bug, planted};
 use hfcache_base::{Error, InodeId, Kind, Result, versioned};
 use serde::{Deserialize, Serialize};
@@ -35,13 +35,13 @@ pub(crate) fn fail_handle(changes: &mut Changes, key: &[u8], handle: HandleNote,
 impl Files {
     /// The inodes whose changes were lost since the last process served them. Unsaved bytes end with their session.
     pub(crate) fn lost_inodes(&self, session_has_ended: bool) -> Result<BTreeSet<InodeId>> {
-        let notes = &self.env.notes;
+        let handover = &self.env.handover;
         let mut lost = BTreeSet::new();
-        for (key, loss) in notes.all::<Loss>(Topic::Lost)? {
+        for (key, loss) in handover.all::<Loss>(Topic::Lost)? {
             lost.extend(inode_of(&key).filter(|_| loss == Loss::New && !planted(Bug::SilentLoss)));
         }
         if session_has_ended {
-            let unsaved = notes.all::<UnsavedNote>(Topic::Unsaved)?;
+            let unsaved = handover.all::<UnsavedNote>(Topic::Unsaved)?;
             for ino in unsaved.iter().filter_map(|(key, _)| inode_of(key)) {
                 if lost.insert(ino) {
                     tracing::error!(%ino, "written bytes of the last process were not saved and are lost");
@@ -55,7 +55,7 @@ impl Files {
     /// that may have had a lock. This is one step, because this process may end at any time, too.
     pub(crate) fn fail_handles(&self, lost: &BTreeSet<InodeId>, session_has_ended: bool) -> Result<()> {
         let mut changes = Changes::default();
-        for (key, handle) in self.env.notes.all::<HandleNote>(Topic::Handle)? {
+        for (key, handle) in self.env.handover.all::<HandleNote>(Topic::Handle)? {
             if lost.contains(&without_twin(handle.ino)) {
                 fail_handle(&mut changes, &key, handle, Failure::LostChanges);
             } else if session_has_ended && handle.locked {
@@ -68,7 +68,7 @@ impl Files {
             changes.put(Topic::Lost, &key, &Loss::Unreported);
         }
         changes.remove(Topic::Session, OLD_FILES);
-        self.env.notes.change(&changes);
+        self.env.handover.change(&changes);
         Ok(())
     }
 
@@ -92,9 +92,9 @@ impl Files {
     /// Whether there is a loss to report. From then on, there is none.
     pub(crate) fn take_loss(&self, ino: InodeId) -> Result<bool> {
         let key = ino.0.to_be_bytes();
-        let is_unreported = self.env.notes.get(Topic::Lost, &key)? == Some(Loss::Unreported);
+        let is_unreported = self.env.handover.get(Topic::Lost, &key)? == Some(Loss::Unreported);
         if is_unreported {
-            self.env.notes.remove(Topic::Lost, &key);
+            self.env.handover.remove(Topic::Lost, &key);
         }
         Ok(is_unreported)
     }

@@ -4,8 +4,8 @@ use crate::Files;
 use crate::env::outage::{IsSealed, LOOK_EVERY};
 use crate::file::without_twin;
 use crate::handle::HandleNote;
-use hfcache_base::notes::Topic;
-use hfcache_base::{InodeId, Kind, Notes, Result};
+use hfcache_base::handover::Topic;
+use hfcache_base::{InodeId, Kind, HandoverLog, Result};
 use std::sync::atomic::Ordering::Relaxed;
 
 impl Files {
@@ -43,8 +43,8 @@ impl Files {
 }
 
 /// The files that the last process had open. [`Kind::InUse`] if one is written or locked: that needs its session.
-pub fn only_read_by_last_process(notes: &Notes) -> Result<Vec<InodeId>> {
-    let handles = notes.all::<HandleNote>(Topic::Handle)?.into_iter();
+pub fn only_read_by_last_process(handover: &HandoverLog) -> Result<Vec<InodeId>> {
+    let handles = handover.all::<HandleNote>(Topic::Handle)?.into_iter();
     handles
         .map(|(_, handle)| {
             if handle.write || handle.locked { Err(Kind::InUse.into()) } else { Ok(without_twin(handle.ino)) }

@@ -8,7 +8,7 @@ use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::{CHUNK_TARGET, COMMIT_PIECES_MAX};
 use hfcache_base::meta::{ChunkRef, Piece, Timestamp};
 use hfcache_base::seam::{Chunks, LocalFile};
-use hfcache_base::{ChunkId, InodeId, Notes, Result};
+use hfcache_base::{ChunkId, InodeId, HandoverLog, Result};
 use notes::UnsavedNotes;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::ops::Range;
@@ -113,16 +113,16 @@ pub(crate) struct Unsaved {
     pub(crate) end: u64,
     /// Set if all bytes are to be appended, wherever the end of the file is when they are committed.
     pub(crate) append: Option<AppendCommit>,
-    notes: UnsavedNotes,
+    handover: UnsavedNotes,
 }
 
 /// Piece numbers are never reused, so that a late put finds its own piece or none.
 static NEXT_PIECE: AtomicU64 = AtomicU64::new(1);
 
 impl Unsaved {
-    pub(crate) fn new(notes: &Arc<Notes>, ino: InodeId) -> Self {
+    pub(crate) fn new(handover: &Arc<HandoverLog>, ino: InodeId) -> Self {
         Self {
-            notes: UnsavedNotes::new(Arc::clone(notes), ino),
+            handover: UnsavedNotes::new(Arc::clone(handover), ino),
             stage: Stage::Memory(Vec::new()),
             data: IntervalSet::default(),
             holes: IntervalSet::default(),
@@ -170,7 +170,7 @@ impl Unsaved {
         let end = offset + bytes.len() as u64;
         if self.is_clean() {
             // It may have a stage with saved bytes.
-            self.notes.staged(&self.stage);
+            self.handover.staged(&self.stage);
         }
         if let Stage::Memory(memory) = &mut self.stage {
             if end <= small as u64 {
@@ -178,7 +178,7 @@ impl Unsaved {
                     memory.resize(end as usize, 0);
                 }
                 memory[offset as usize..end as usize].copy_from_slice(bytes);
-                self.notes.wrote(&(offset..end), Some(bytes), how);
+                self.handover.wrote(&(offset..end), Some(bytes), how);
                 return Ok(self.wrote(offset..end));
             }
             let file = chunks.stage()?;
@@ -186,12 +186,12 @@ impl Unsaved {
                 file.write_at(&memory[r.start as usize..r.end as usize], r.start)?;
             }
             self.stage = Stage::File(file);
-            self.notes.staged(&self.stage);
+            self.handover.staged(&self.stage);
         }
         if let Stage::File(file) = &self.stage {
             file.write_at(bytes, offset)?;
         }
-        self.notes.wrote(&(offset..end), None, how);
+        self.handover.wrote(&(offset..end), None, how);
         Ok(self.wrote(offset..end))
     }
 
@@ -208,9 +208,9 @@ impl Unsaved {
     /// Zeroes a range. Returns chunks that are no longer needed.
     pub(crate) fn punch(&mut self, range: &Range<u64>, time: Timestamp) -> Vec<ChunkId> {
         if self.is_clean() {
-            self.notes.staged(&self.stage);
+            self.handover.staged(&self.stage);
         }
-        self.notes.punched(range, time);
+        self.handover.punched(range, time);
         self.punch_range(range)
     }
 
@@ -436,7 +436,7 @@ impl Unsaved {
 
     /// Appended bytes up to `end` are about to be committed with this token.
     pub(crate) fn appending(&mut self, token: ChunkId, end: u64) {
-        self.notes.appending(token, end);
+        self.handover.appending(token, end);
     }
 
     /// These bytes are committed in the inode. What was not written since is clean.
@@ -477,7 +477,7 @@ impl Unsaved {
 
     /// These bytes will never be saved.
     pub(crate) fn give_up(&mut self) -> Vec<ChunkId> {
-        self.notes.clear();
+        self.handover.clear();
         self.abandon()
     }
 

@@ -18,7 +18,7 @@ mod pace;
 mod rights;
 
 use crate::request::{Answer, Call, FileSystem, Opened, Reply, Request};
-use hfcache_base::limits::OPERATION_DEADLINE;
+use hfcache_base::limits::OPERATION_TIMEOUT;
 use hfcache_base::meta::{FileKind, XattrSpace};
 use hfcache_base::seam::{LocalFile, Meta, View};
 use hfcache_base::{InodeId, Kind, Result};
@@ -141,7 +141,7 @@ impl Export {
         // A light member with a slow replica needs several round trips for one attempt.
         let gets_replies = || self.meta.status().home_has_quorum;
         let mut seconds = 0;
-        while seconds < OPERATION_DEADLINE.as_secs() {
+        while seconds < OPERATION_TIMEOUT.as_secs() {
             if self.inner.is_served_in_outage(request) {
                 return self.meta.read_known(&read).await;
             }

@@ -32,7 +32,7 @@ use hfcache_base::acl::{ACCESS, Acl};
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::seam::views::{FIRST_INODE, Published, view_owner};
 use hfcache_base::seam::{Clock, Meta, View};
-use hfcache_base::{InodeId, Kind, Notes, Result};
+use hfcache_base::{InodeId, Kind, HandoverLog, Result};
 use hfcache_files::{Caller, Entry, Files, FrontCache};
 use nodes::{Backing, Node, Nodes};
 use notices::Notices;
@@ -53,7 +53,7 @@ pub struct ViewsOptions {
     pub files: Arc<Files>,
     pub meta: Arc<dyn Meta>,
     pub clock: Arc<dyn Clock>,
-    pub notes: Arc<Notes>,
+    pub handover: Arc<HandoverLog>,
 }
 
 pub struct UserViews {
@@ -106,10 +106,10 @@ impl FileSystem for UserViews {
 }
 
 impl UserViews {
-    /// Continues with the views of the last process, if the notes are from one.
+    /// Continues with the views of the last process, if the handover log is from one.
     pub fn new(options: ViewsOptions, inner: Arc<dyn FileSystem>) -> Result<Arc<Self>> {
-        let nodes = Arc::new(Mutex::new(Nodes::new(Arc::clone(&options.notes), options.clock.wall())?));
-        let scratch = Mutex::new(Scratch::new(Arc::clone(&options.notes), Arc::clone(&options.clock))?);
+        let nodes = Arc::new(Mutex::new(Nodes::new(Arc::clone(&options.handover), options.clock.wall())?));
+        let scratch = Mutex::new(Scratch::new(Arc::clone(&options.handover), Arc::clone(&options.clock))?);
         let notices = OnceLock::new();
         Ok(Arc::new_cyclic(|me| Self { me: me.clone(), inner, options, nodes, scratch, notices }))
     }

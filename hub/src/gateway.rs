@@ -31,7 +31,7 @@ use bytes::Bytes;
 use deadline::Deadline;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared};
-use hfcache_base::seam::{Clock, Meta, Moment, Net};
+use hfcache_base::seam::{Clock, Meta, MonotonicTime, Net};
 use hfcache_base::{Error, InodeId, Kind, Result, wire};
 use hfcache_files::Files;
 use hyper::StatusCode;
@@ -67,7 +67,7 @@ const FULL_PAUSE: Duration = Duration::from_secs(2);
 const REGISTER_PAUSE: Duration = Duration::from_secs(1);
 
 /// The commit of a revision, and when a gateway said so.
-type Resolved = (Moment, Result<String, Refusal>);
+type Resolved = (MonotonicTime, Result<String, Refusal>);
 
 /// The answer to a request for a part of a file.
 type Fetching = BoxFuture<'static, Result<Arrival, Refusal>>;
@@ -81,9 +81,9 @@ pub struct Gateways {
     /// What was found out about revisions a moment ago.
     answers: Mutex<HashMap<String, Resolved>>,
     /// The upstream Hub's answers to other questions.
-    passed: Mutex<HashMap<Vec<u8>, (Moment, Value)>>,
+    passed: Mutex<HashMap<Vec<u8>, (MonotonicTime, Value)>>,
     /// Why the upstream Hub could not be asked last time.
-    trouble: Mutex<Option<(Moment, String)>>,
+    trouble: Mutex<Option<(MonotonicTime, String)>>,
     /// Requests for parts of files that clients wait for.
     fetching: Mutex<HashMap<FetchKey, WeakShared<Fetching>>>,
 }

@@ -17,7 +17,7 @@ use crate::cache::cluster::store::Store;
 use crate::layout::repo_id::RepoId;
 use async_trait::async_trait;
 use hfcache_base::meta::Timestamp;
-use hfcache_base::seam::{Chunks, Clock, Meta, Moment};
+use hfcache_base::seam::{Chunks, Clock, Meta, MonotonicTime};
 use hfcache_base::{InodeId, NodeId, Result};
 use hfcache_files::Files;
 use parking_lot::Mutex;
@@ -70,7 +70,7 @@ pub struct CacheSpace {
     fitting: Mutex<needs::FittingSplits>,
     surveys: Mutex<inventory::Surveys>,
     /// The largest recent size of the disks, and when it was seen.
-    peak: Mutex<(u64, Moment)>,
+    peak: Mutex<(u64, MonotonicTime)>,
     doubts: Mutex<inventory::Doubts>,
     /// Lets only one task of this node wait for the lock of the cluster.
     turn: Arc<tokio::sync::Mutex<()>>,

@@ -141,7 +141,7 @@ fn stale(outer: &Zone, inner: &Zone) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hfcache_tests::Dice;
+    use hfcache_tests::SeededRng;
 
     fn op(ask: Ask, outcome: Outcome, called: u64, answered: u64) -> Operation {
         Operation { client: 0, key: 0, ask, outcome, called, answered }
@@ -224,7 +224,7 @@ mod tests {
 
     #[test]
     fn small_histories_are_judged_as_by_trying_all_orders() {
-        let random = Dice::seeded(5);
+        let random = SeededRng::seeded(5);
         let mut good = 0;
         let mut bad = 0;
         for _ in 0..20_000 {

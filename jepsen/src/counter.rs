@@ -1,7 +1,7 @@
 //! A counter in a file, protected by a lock: whoever holds the lock reads it, adds one and saves it. If the lock works
 //! and each holder sees what the last one saved, no number is used twice and none is lost.
 
-use hfcache_tests::Dice;
+use hfcache_tests::SeededRng;
 use hfcache_tests::sys;
 use std::fmt;
 use std::fs::{self, File};
@@ -127,7 +127,7 @@ fn attempt(dir: &Path, stop: &AtomicBool) -> Attempt {
     if written.is_ok() { Attempt::Counted(Increment { value, from, until }) } else { Attempt::Unknown }
 }
 
-fn client(dir: &Path, stop: &AtomicBool, random: Dice) {
+fn client(dir: &Path, stop: &AtomicBool, random: SeededRng) {
     let tell = |line: Line| {
         // One write per line. If nobody reads it, there is nothing to do.
         let _gone = io::stdout().lock().write_all(format!("{line}\n").as_bytes());
@@ -159,7 +159,7 @@ pub fn clients(dir: &Path, seeds: &[u64]) {
     thread::scope(|scope| {
         for seed in seeds {
             let stop = &stop;
-            scope.spawn(move || client(dir, stop, Dice::seeded(*seed)));
+            scope.spawn(move || client(dir, stop, SeededRng::seeded(*seed)));
         }
         for _ in io::stdin().lock().lines() {}
         stop.store(true, Ordering::Relaxed);

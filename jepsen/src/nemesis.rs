@@ -1,6 +1,6 @@
 //! Injects one fault at a time and repairs it.
 
-use hfcache_tests::Dice;
+use hfcache_tests::SeededRng;
 use hfcache_tests::netns::{self, Network};
 use hfcache_tests::{Cluster, Held, Lab, Need};
 use std::collections::BTreeMap;
@@ -71,7 +71,7 @@ impl Fault {
     }
 
     /// Keeps the fault going for `outage`.
-    fn last(self, cluster: &Cluster, node: usize, outage: Duration, random: &Dice) {
+    fn last(self, cluster: &Cluster, node: usize, outage: Duration, random: &SeededRng) {
         let start = Instant::now();
         while self == Self::Stutter && start.elapsed() < outage {
             thread::sleep(Duration::from_millis(5 + random.below(60) as u64));
@@ -96,7 +96,7 @@ impl Fault {
 }
 
 /// A random duration between two limits in milliseconds. Every order of magnitude is equally likely.
-fn between(from: f64, to: f64, random: &Dice) -> Duration {
+fn between(from: f64, to: f64, random: &SeededRng) -> Duration {
     let part = random.below(1_000) as f64 / 1_000.0;
     Duration::from_millis((from * (to / from).powf(part)) as u64)
 }
@@ -128,7 +128,7 @@ pub fn amid<'a>(
     cluster: &mut Cluster,
     keeper: &str,
     restarts: &[AtomicU64],
-    random: &Dice,
+    random: &SeededRng,
     stop: &AtomicBool,
     clients: Vec<Box<dyn FnOnce() + Send + 'a>>,
 ) -> Struck {
@@ -156,7 +156,7 @@ fn rampage(
     keeper: &str,
     restarts: &[AtomicU64],
     span: Duration,
-    random: &Dice,
+    random: &SeededRng,
 ) -> Struck {
     let mut held = Held::start(keeper, cluster);
     let mut done = Struck::new();

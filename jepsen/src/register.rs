@@ -5,7 +5,7 @@
 //! node decides alone until somebody follows the link.
 
 use crate::history::{Ask, History, Outcome};
-use hfcache_tests::Dice;
+use hfcache_tests::SeededRng;
 use std::fs;
 use std::io;
 use std::os::unix::fs::symlink;
@@ -95,7 +95,7 @@ const LEAST: usize = 70;
 /// Runs one client on one mount until told to stop, but does not end before it has done enough. `restarts` is
 /// incremented before the mount's node is killed, and again once it is back: in between, the path may lead to the empty
 /// mount point.
-pub fn client(me: usize, dir: &Path, run: &Run, restarts: &AtomicU64, random: Dice) {
+pub fn client(me: usize, dir: &Path, run: &Run, restarts: &AtomicU64, random: SeededRng) {
     let Run { history, values, stop } = run;
     let mut done = 0;
     while !stop.load(Ordering::Relaxed) || done < LEAST {

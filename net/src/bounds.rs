@@ -115,7 +115,7 @@ pub const TOKEN_TEXT_MAX: usize = 1_024;
 const _: () = {
     assert!(CONNECTION_IDLE.as_millis() > limits::SUSPECT_AFTER.as_millis());
     assert!(CONNECTION_IDLE.as_millis() < 3_000);
-    assert!(INTRODUCTION_DEADLINE.as_millis() < limits::CONNECT_DEADLINE.as_millis());
+    assert!(INTRODUCTION_DEADLINE.as_millis() < limits::CONNECT_TIMEOUT.as_millis());
     assert!(LIGHT_INTRODUCTION_DEADLINE.as_millis() < LIGHT_CONNECT_DEADLINE.as_millis());
     // Then the calls of an idle light member keep its connection alive.
     assert!(limits::IDLE_RENEW.as_millis() < LIGHT_CONNECTION_IDLE.as_millis() / 2);

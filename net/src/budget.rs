@@ -36,7 +36,7 @@ const RECORDS: Size = Size { total: 16 << 20, share: 2 << 20 };
 /// Larger replies that wait to be sent.
 const REPLIES: Size = Size { total: 1 << 30, share: 256 << 20 };
 /// Not bytes, but reads of shards, from their start until their reply is sent. Most are for one cell.
-const READS: Size = Size { total: 256, share: Tuning::MOST.connections };
+const READS: Size = Size { total: 256, share: Tuning::UPPER_BOUND.connections };
 
 const _: () = {
     assert!(DATA.share >= CALL_HEAD_MAX + CALL_BODY_MAX && DATA.total > DATA.share + CALL_HEAD_MAX);

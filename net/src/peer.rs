@@ -24,7 +24,7 @@ use crate::members::{Introduction, WhoReply};
 use crate::quic::{LightEnds, code, rpc};
 use crate::tls::{self, Purpose};
 use bytes::Bytes;
-use hfcache_base::limits::{BULK_FROM, CALLS_PER_PEER_MAX, CONNECT_DEADLINE, PING_EVERY, SUSPECT_AFTER};
+use hfcache_base::limits::{BULK_FROM, CALLS_PER_PEER_MAX, CONNECT_TIMEOUT, PING_INTERVAL, SUSPECT_AFTER};
 use hfcache_base::seam::{Answer, Call, Health, MtuFault, ServiceId};
 use hfcache_base::{Error, Kind, Member, NodeId, Result, wire};
 use metrics::counter;
@@ -209,7 +209,7 @@ impl Peer {
 
     /// Whether somebody waits for it, or did a moment ago.
     fn is_busy(&self) -> bool {
-        self.calls.available_permits() < CALLS_PER_PEER_MAX || self.awaited.lock().elapsed() < PING_EVERY
+        self.calls.available_permits() < CALLS_PER_PEER_MAX || self.awaited.lock().elapsed() < PING_INTERVAL
     }
 
     /// Triggers an attempt to connect.
@@ -254,7 +254,7 @@ impl Peer {
     fn need(&self, is_awaited: bool) {
         *self.used.lock() = Instant::now();
         let gets_busy = is_awaited
-            && std::mem::replace(&mut *self.awaited.lock(), Instant::now()).elapsed() >= PING_EVERY;
+            && std::mem::replace(&mut *self.awaited.lock(), Instant::now()).elapsed() >= PING_INTERVAL;
         let was_resting = self.state.send_if_modified(|state| {
             let rests = matches!(state, State::Resting);
             if rests {
@@ -273,7 +273,7 @@ impl Peer {
         self.need(is_awaited);
         let mut state = self.state.subscribe();
         let connecting = state.wait_for(|state| !matches!(state, State::Connecting));
-        let why = match timeout(CONNECT_DEADLINE, connecting).await {
+        let why = match timeout(CONNECT_TIMEOUT, connecting).await {
             Ok(Ok(state)) => match &*state {
                 State::Up(link) | State::Suspect(link) => return Ok(link.clone()),
                 State::Connecting | State::Down | State::Resting => "is unreachable",
@@ -292,7 +292,7 @@ impl Peer {
     pub(crate) async fn introduction(&self, key: [u8; 32]) -> Result<Option<Introduction>> {
         let link = self.link(true).await?;
         let head = Bytes::copy_from_slice(&key);
-        let answer = rpc::exchange(&link.connection, Type::Who, CONNECT_DEADLINE, head, Vec::new()).await?;
+        let answer = rpc::exchange(&link.connection, Type::Who, CONNECT_TIMEOUT, head, Vec::new()).await?;
         Ok(wire::decode::<WhoReply>(&answer.head)?.0)
     }
 
@@ -310,7 +310,7 @@ impl Peer {
             // The connection just broke and its task has not noticed yet. Nothing was sent, so wait for the next one.
             let mut state = self.state.subscribe();
             let other = |s: &State| s.link().is_none_or(|l| !Arc::ptr_eq(l, &link));
-            let _ = timeout(CONNECT_DEADLINE, state.wait_for(other)).await;
+            let _ = timeout(CONNECT_TIMEOUT, state.wait_for(other)).await;
             link = self.link(is_awaited).await?;
         }
         let answer = self.call_over(&link, call, deadline).await;
@@ -347,10 +347,10 @@ impl Peer {
             Ok(connection)
         };
         let patience = async {
-            sleep(CONNECT_DEADLINE).await;
+            sleep(CONNECT_TIMEOUT).await;
             if self.has_light_end() {
                 self.state.send_replace(State::Down);
-                sleep(bounds::LIGHT_CONNECT_DEADLINE.saturating_sub(CONNECT_DEADLINE)).await;
+                sleep(bounds::LIGHT_CONNECT_DEADLINE.saturating_sub(CONNECT_TIMEOUT)).await;
             }
         };
         tokio::select! {
@@ -362,7 +362,7 @@ impl Peer {
 
     /// Waits for a nudge after the current attempt has already taken longer than it should on a healthy network.
     async fn awakened(&self) {
-        sleep(PING_EVERY / 3).await;
+        sleep(PING_INTERVAL / 3).await;
         self.nudge.notified().await;
     }
 
@@ -419,7 +419,7 @@ impl Peer {
                     let has_tried_all = turn.is_multiple_of(addrs.len());
                     let is_needed =
                         if self.id.is_light() { *self.used.lock() > began } else { !self.is_unused() };
-                    let pause = if has_tried_all && !is_needed { UNUSED } else { PING_EVERY };
+                    let pause = if has_tried_all && !is_needed { UNUSED } else { PING_INTERVAL };
                     tokio::select! {
                         () = sleep_until(began + pause) => {}
                         () = self.nudge.notified() => {}
@@ -463,7 +463,7 @@ impl Peer {
             // The kernel closes TCP connections of a killed process immediately, long before QUIC notices.
             let urgent = tokio::select! {
                 _ = connection.closed() => return,
-                () = sleep(if is_busy { PING_EVERY } else { UNUSED }) => false,
+                () = sleep(if is_busy { PING_INTERVAL } else { UNUSED }) => false,
                 () = self.wanted.notified(), if !is_busy => continue,
                 () = &mut lifeline, if held => true,
             };
@@ -475,14 +475,14 @@ impl Peer {
                 bulk.sweep();
             }
             let silent = self.unheard_for();
-            if !urgent && (!is_busy || silent < PING_EVERY) {
+            if !urgent && (!is_busy || silent < PING_INTERVAL) {
                 continue;
             }
             let patience = if urgent {
                 bounds::LIFELINE_PATIENCE
             } else {
                 // Before the first call after a pause, its silence meant nothing.
-                SUSPECT_AFTER.saturating_sub(silent.min(PING_EVERY * 2))
+                SUSPECT_AFTER.saturating_sub(silent.min(PING_INTERVAL * 2))
             };
             let mut ping = std::pin::pin!(rpc::ping(connection));
             let answer = match timeout(patience, &mut ping).await {
@@ -508,4 +508,4 @@ impl Peer {
     }
 }
 
-const _: () = assert!(bounds::CONNECTION_IDLE.as_millis() > PING_EVERY.as_millis() * 3);
+const _: () = assert!(bounds::CONNECTION_IDLE.as_millis() > PING_INTERVAL.as_millis() * 3);

@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use hfcache_base::meta::Timestamp;
-use hfcache_base::seam::{Clock, Moment, Rng};
+use hfcache_base::seam::{Clock, MonotonicTime, Rng};
 use ring::rand::SecureRandom;
 use rustix::time::{ClockId, clock_gettime};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -20,8 +20,8 @@ pub struct RealClock;
 
 #[async_trait]
 impl Clock for RealClock {
-    fn now(&self) -> Moment {
-        Moment(reading(ClockId::Boottime))
+    fn now(&self) -> MonotonicTime {
+        MonotonicTime(reading(ClockId::Boottime))
     }
 
     fn wall(&self) -> Timestamp {

@@ -51,7 +51,7 @@ fn entry(bytes: &[u8]) {
     through::<EntryRecord, Entry>(bytes, Into::into, |entry| (&entry).into());
 }
 
-/// What the log and the notes for the next process consist of.
+/// What the log and the handover log for the next process consist of.
 pub fn log(bytes: &[u8]) {
     let types: [fn(&[u8]); 10] = [
         entry,

@@ -3,7 +3,7 @@
 
 use hfcache_base::limits::{CELL, CHUNK_TARGET};
 use hfcache_base::placement::mix;
-use hfcache_base::seam::Moment;
+use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{ChunkId, NodeId};
 use hfcache_files::{Prefetches, Readahead};
 use hfcache_storage::{CellId, NodeInDomain, PATIENCE, Readers, SHARING};
@@ -228,7 +228,7 @@ impl Cluster {
     /// `None`: the holder.
     fn source(&mut self, reader: usize, cell: usize) -> Option<NodeId> {
         let id = CellId { chunk: ChunkId((cell / CHUNK) as u64), number: (cell % CHUNK) as u32 };
-        let now = Moment(TICK * self.now);
+        let now = MonotonicTime(TICK * self.now);
         let racks = &self.racks;
         let placed =
             |node: usize| NodeInDomain { node: NodeId(node as u64), domain: &racks[node % racks.len()] };

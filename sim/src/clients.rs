@@ -8,7 +8,7 @@
 //! - A *mark* is an attribute that only one client changes. It keeps the last value that was acknowledged, whatever failed
 //!   before.
 
-use crate::dice::Dice;
+use crate::seeded_rng::SeededRng;
 use crate::world::{Machine, Running, World};
 use hfcache_base::meta::{Lock, LockKind, NewNode, RenameMode, XattrMode};
 use hfcache_base::{InodeId, Kind, Result};
@@ -55,7 +55,7 @@ pub struct Client {
     pub world: Arc<World>,
     pub machine: Arc<Machine>,
     pub notes: Arc<Notes>,
-    pub dice: Dice,
+    pub rng: SeededRng,
     pub id: usize,
 }
 
@@ -63,7 +63,7 @@ pub struct Client {
 fn content(key: usize, value: u64) -> Vec<u8> {
     let len = SIZES[key] + value as usize % 1_000;
     let mut part = format!("{value:0DIGITS$}").into_bytes();
-    let noise = Dice::seeded(value).bytes(len.min(3_000) / 2 * 2);
+    let noise = SeededRng::seeded(value).bytes(len.min(3_000) / 2 * 2);
     match value % 3 {
         0 => {}
         1 => part.extend(noise.chunks(2).flat_map(|pair| [pair[0], pair[1] & 0x83 | 0x3c])),
@@ -183,7 +183,7 @@ impl Client {
 
     /// Runs until told to stop.
     pub async fn run(self) {
-        let work = if self.id < self.world.machines.len() { MARK } else { self.dice.below(MARK) };
+        let work = if self.id < self.world.machines.len() { MARK } else { self.rng.below(MARK) };
         while !self.notes.stop.load(Ordering::Relaxed) {
             let Some(node) = self.machine.running() else {
                 tokio::time::sleep(AFTER_ERROR).await;
@@ -195,13 +195,13 @@ impl Client {
                 5 => self.log(&node).await,
                 _ => self.mark(&node).await,
             };
-            tokio::time::sleep(if good { self.dice.millis(0..500) } else { AFTER_ERROR }).await;
+            tokio::time::sleep(if good { self.rng.millis(0..500) } else { AFTER_ERROR }).await;
         }
     }
 
     async fn use_register(&self, node: &Running) -> bool {
-        let key = self.dice.below(REGISTERS);
-        if self.dice.happens(400) {
+        let key = self.rng.below(REGISTERS);
+        if self.rng.happens(400) {
             self.write_register(node, key).await
         } else {
             self.read_register(node, key).await

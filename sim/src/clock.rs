@@ -4,7 +4,7 @@ use crate::power::Power;
 use async_trait::async_trait;
 use hfcache_base::limits::CLOCK_DRIFT_PER_MILLE;
 use hfcache_base::meta::Timestamp;
-use hfcache_base::seam::{Clock, Moment};
+use hfcache_base::seam::{Clock, MonotonicTime};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
@@ -65,8 +65,8 @@ impl SimClock {
 
 #[async_trait]
 impl Clock for SimClock {
-    fn now(&self) -> Moment {
-        Moment(
+    fn now(&self) -> MonotonicTime {
+        MonotonicTime(
             self.machine.scaled(self.machine.start.elapsed(), self.machine.drift)
                 + *self.machine.skipped.borrow(),
         )

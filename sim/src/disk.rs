@@ -4,7 +4,7 @@
 //! mixture of sectors. Names follow the journal, as on ext4 and XFS: the newest changes may be gone, but never one before
 //! another, and syncing a file also saves the names that were changed before.
 
-use crate::dice::Dice;
+use crate::seeded_rng::SeededRng;
 use crate::power::Power;
 use hfcache_base::error::Context;
 use hfcache_base::limits::GIB;
@@ -110,15 +110,15 @@ impl File {
     }
 
     /// What a power failure leaves.
-    fn lose_power(&mut self, dice: &Dice) {
+    fn lose_power(&mut self, rng: &SeededRng) {
         for (at, old) in std::mem::take(&mut self.unsynced) {
             let new = self.pages.get(&at).cloned();
-            let left = match dice.below(3) {
+            let left = match rng.below(3) {
                 0 => old,
                 1 => new,
                 _ => {
                     let [old, mut page] = [old, new].map(|p| p.map_or([0; PAGE as usize], |page| *page));
-                    for sector in (0..page.len()).step_by(SECTOR).filter(|_| dice.happens(500)) {
+                    for sector in (0..page.len()).step_by(SECTOR).filter(|_| rng.happens(500)) {
                         page[sector..sector + SECTOR].copy_from_slice(&old[sector..sector + SECTOR]);
                     }
                     Some(Arc::new(page))
@@ -130,7 +130,7 @@ impl File {
             }
         }
         let end = self.len.max(self.synced_len);
-        let len = if dice.happens(500) { self.len } else { self.synced_len };
+        let len = if rng.happens(500) { self.len } else { self.synced_len };
         self.len = end;
         self.set_len(len);
         self.sync();
@@ -256,17 +256,17 @@ impl Default for SimDisk {
 }
 
 impl SimDisk {
-    /// The disk for the next run of the node. With `dice`, the machine has lost power since the last one; otherwise only the
+    /// The disk for the next run of the node. With `rng`, the machine has lost power since the last one; otherwise only the
     /// program has ended.
-    pub fn restarted(&self, power: Power, dice: Option<&Dice>) -> Self {
+    pub fn restarted(&self, power: Power, rng: Option<&SeededRng>) -> Self {
         let mut platter = self.platter.lock();
-        if let Some(dice) = dice {
-            let kept = dice.below(platter.journal.len() + 1);
+        if let Some(rng) = rng {
+            let kept = rng.below(platter.journal.len() + 1);
             for (path, old) in platter.journal.split_off(kept).into_iter().rev().flatten() {
                 platter.set_name(&path, old);
             }
             platter.journal.clear();
-            platter.files.values_mut().for_each(|file| file.lose_power(dice));
+            platter.files.values_mut().for_each(|file| file.lose_power(rng));
         }
         platter.collect();
         platter.changes_left = None;
@@ -309,7 +309,7 @@ impl SimDisk {
     }
 
     /// Flips a bit in some of the files below a directory. Returns how many.
-    pub fn rot(&self, below: &Path, dice: &Dice) -> usize {
+    pub fn rot(&self, below: &Path, rng: &SeededRng) -> usize {
         let mut platter = self.platter.lock();
         let found: Vec<FileId> = platter
             .names
@@ -320,11 +320,11 @@ impl SimDisk {
             })
             .collect();
         let mut flipped = 0;
-        for id in found.into_iter().filter(|_| dice.happens(300)) {
+        for id in found.into_iter().filter(|_| rng.happens(300)) {
             let Some(file) = platter.files.get_mut(&id).filter(|file| file.len > 0) else { continue };
-            let at = dice.within(0..file.len);
+            let at = rng.within(0..file.len);
             if let Some(page) = file.pages.get_mut(&(at / PAGE)) {
-                Arc::make_mut(page)[(at % PAGE) as usize] ^= 1 << dice.below(8);
+                Arc::make_mut(page)[(at % PAGE) as usize] ^= 1 << rng.below(8);
                 flipped += 1;
             }
         }

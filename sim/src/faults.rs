@@ -1,6 +1,6 @@
 //! Everything that goes wrong while clients work.
 
-use crate::dice::Dice;
+use crate::seeded_rng::SeededRng;
 use crate::world::{DATA, Machine, Running, World};
 use hfcache_base::ChunkId;
 use hfcache_base::limits::MIB;
@@ -14,50 +14,50 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Breaks things for this long, and ends with the last of them still broken. `pause`: most milliseconds between two faults.
-pub async fn strike(world: &Arc<World>, dice: &Dice, time: Duration, pause: u64) -> usize {
+pub async fn strike(world: &Arc<World>, rng: &SeededRng, time: Duration, pause: u64) -> usize {
     let end = world.elapsed() + time;
     let mut count = 0;
     // Only the disk of this one damages data or fails, so that enough shards of each chunk remain.
-    let unlucky = dice.pick(world.replicas()).clone();
+    let unlucky = rng.pick(world.replicas()).clone();
     let alone = world.replicas().len() == 1;
     while world.elapsed() < end {
-        tokio::time::sleep(dice.millis(100..pause)).await;
+        tokio::time::sleep(rng.millis(100..pause)).await;
         count += 1;
-        let machine = dice.pick(&world.machines).clone();
-        if dice.happens(400) {
+        let machine = rng.pick(&world.machines).clone();
+        if rng.happens(400) {
             start_chores(world);
         }
-        match dice.below(15) {
-            0 | 1 => isolate(world, dice, &machine),
+        match rng.below(15) {
+            0 | 1 => isolate(world, rng, &machine),
             2 => {
-                let other = dice.pick(&world.machines);
+                let other = rng.pick(&world.machines);
                 note(&machine, "its messages to one other node are lost");
                 world.wires.cut(machine.id, other.id);
                 [&machine, other].into_iter().for_each(|machine| machine.is_connected(false));
             }
-            3 => split(world, dice),
+            3 => split(world, rng),
             4 | 5 => repair_network(world),
             6 => {
-                world.wires.set_slowness(dice.within(10..400));
+                world.wires.set_slowness(rng.within(10..400));
                 world.machines.iter().for_each(|machine| machine.is_connected(false));
             }
-            7 => crash(world, &machine, dice, false),
-            8 => crash(world, &machine, dice, true),
+            7 => crash(world, &machine, rng, false),
+            8 => crash(world, &machine, rng, true),
             9 => {
                 tracing::info!("everything loses power");
-                world.machines.iter().for_each(|machine| crash(world, machine, dice, true));
+                world.machines.iter().for_each(|machine| crash(world, machine, rng, true));
             }
             10 => {
                 note(&machine, "its wall clock is wrong");
-                machine.clock.set_ahead(dice.within(0..200_000) as i64 - 100_000);
+                machine.clock.set_ahead(rng.within(0..200_000) as i64 - 100_000);
             }
-            11 if others_have_all(world, &unlucky) => damage(&unlucky, dice),
-            12 if alone || others_have_all(world, &unlucky) => fail_the_disk(&unlucky, dice),
+            11 if others_have_all(world, &unlucky) => damage(&unlucky, rng),
+            12 if alone || others_have_all(world, &unlucky) => fail_the_disk(&unlucky, rng),
             13 => {
-                let most = if dice.happens(200) { 30_000 } else { 5_000 };
-                freeze(&machine, dice.millis(100..most));
+                let most = if rng.happens(200) { 30_000 } else { 5_000 };
+                freeze(&machine, rng.millis(100..most));
             }
-            _ => fill_the_disk(&machine, dice),
+            _ => fill_the_disk(&machine, rng),
         }
     }
     count
@@ -73,15 +73,15 @@ pub fn start_chores(world: &World) {
 }
 
 /// Kills one program after the other, and starts it again at once.
-pub async fn kill(world: &Arc<World>, dice: &Dice, time: Duration, loses_journals: bool) -> usize {
+pub async fn kill(world: &Arc<World>, rng: &SeededRng, time: Duration, loses_journals: bool) -> usize {
     let end = world.elapsed() + time;
     let mut count = 0;
     while world.elapsed() < end {
-        tokio::time::sleep(dice.millis(100..3_000)).await;
+        tokio::time::sleep(rng.millis(100..3_000)).await;
         if world.running().len() == world.machines.len() {
-            let machine = dice.pick(&world.machines);
+            let machine = rng.pick(&world.machines);
             note(machine, "its program is killed");
-            if loses_journals && dice.happens(500) {
+            if loses_journals && rng.happens(500) {
                 lose_journal(machine);
             }
             world.restart(machine, false);
@@ -115,10 +115,10 @@ fn note(machine: &Machine, what: &str) {
     tracing::info!(node = %machine.id, "{what}");
 }
 
-fn isolate(world: &World, dice: &Dice, machine: &Machine) {
+fn isolate(world: &World, rng: &SeededRng, machine: &Machine) {
     // The leader is the most interesting one.
     let status = world.states().values().next().map(|state| state.status()).unwrap_or_default();
-    let lonely = status.leader.filter(|_| dice.happens(500)).unwrap_or(machine.id);
+    let lonely = status.leader.filter(|_| rng.happens(500)).unwrap_or(machine.id);
     tracing::info!(node = %lonely, "it is cut off");
     // Others cannot replace the only voter.
     let alone = status.voters.len() < 3;
@@ -130,10 +130,10 @@ fn isolate(world: &World, dice: &Dice, machine: &Machine) {
     world.wires.isolate(lonely, world.machines.iter().map(|other| other.id));
 }
 
-fn split(world: &World, dice: &Dice) {
+fn split(world: &World, rng: &SeededRng) {
     tracing::info!("the network is split");
     world.machines.iter().for_each(|machine| machine.is_connected(false));
-    let side: Vec<bool> = world.machines.iter().map(|_| dice.happens(500)).collect();
+    let side: Vec<bool> = world.machines.iter().map(|_| rng.happens(500)).collect();
     for (a, left) in world.machines.iter().zip(&side) {
         for (b, _) in world.machines.iter().zip(&side).filter(|(_, right)| *right != left) {
             world.wires.cut(a.id, b.id);
@@ -142,19 +142,19 @@ fn split(world: &World, dice: &Dice) {
 }
 
 /// Stops the program, now or in the middle of a write, and starts it again later.
-fn crash(world: &Arc<World>, machine: &Arc<Machine>, dice: &Dice, power: bool) {
+fn crash(world: &Arc<World>, machine: &Arc<Machine>, rng: &SeededRng, power: bool) {
     if !machine.is_on() {
         return;
     }
     note(machine, if power { "it loses power" } else { "its program is killed" });
-    let back = dice.millis(100..if dice.happens(200) { 30_000 } else { 3_000 });
-    let in_the_middle = power && dice.happens(500);
+    let back = rng.millis(100..if rng.happens(200) { 30_000 } else { 3_000 });
+    let in_the_middle = power && rng.happens(500);
     if in_the_middle {
-        machine.disk().fail_after(dice.within(0..50));
+        machine.disk().fail_after(rng.within(0..50));
     } else {
         machine.kill();
     }
-    if !power && world.keeps_mounts && dice.happens(400) {
+    if !power && world.keeps_mounts && rng.happens(400) {
         lose_journal(machine);
     }
     let world = world.clone();
@@ -194,8 +194,8 @@ fn others_have_all(world: &World, machine: &Machine) -> bool {
     chunks.iter().all(is_there) && machine.shards().is_ok_and(|own| own.iter().all(is_safe))
 }
 
-pub fn damage(machine: &Machine, dice: &Dice) {
-    let damaged = machine.disk().rot(&Path::new(DATA).join("shards"), dice);
+pub fn damage(machine: &Machine, rng: &SeededRng) {
+    let damaged = machine.disk().rot(&Path::new(DATA).join("shards"), rng);
     tracing::info!(node = %machine.id, damaged, "bits flip in its shards");
 }
 
@@ -211,21 +211,21 @@ pub fn freeze(machine: &Machine, time: Duration) {
     });
 }
 
-fn fill_the_disk(machine: &Machine, dice: &Dice) {
+fn fill_the_disk(machine: &Machine, rng: &SeededRng) {
     note(machine, "its disk is full");
     let disk = machine.disk();
-    let time = dice.millis(100..10_000);
-    disk.leave_free(dice.within(0..100) * MIB);
+    let time = rng.millis(100..10_000);
+    disk.leave_free(rng.within(0..100) * MIB);
     tokio::spawn(async move {
         tokio::time::sleep(time).await;
         disk.enlarge();
     });
 }
 
-fn fail_the_disk(machine: &Machine, dice: &Dice) {
+fn fail_the_disk(machine: &Machine, rng: &SeededRng) {
     note(machine, "its disk fails");
     let disk = machine.disk();
-    let time = dice.millis(100..10_000);
+    let time = rng.millis(100..10_000);
     disk.set_failing(true);
     tokio::spawn(async move {
         tokio::time::sleep(time).await;

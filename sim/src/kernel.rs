@@ -2,7 +2,7 @@
 //! permissions of a directory before it uses a name in it. It makes no changes of its own.
 
 use hfcache_base::meta::Attr;
-use hfcache_base::seam::{Clock, LocalFile, Moment};
+use hfcache_base::seam::{Clock, LocalFile, MonotonicTime};
 use hfcache_base::{InodeId, Result};
 use hfcache_files::{Entry, Files, FrontCache};
 use parking_lot::Mutex;
@@ -13,8 +13,8 @@ type Name = (InodeId, Vec<u8>);
 
 pub struct Kernel {
     clock: Arc<dyn Clock>,
-    attrs: Mutex<BTreeMap<InodeId, (Attr, Moment)>>,
-    names: Mutex<BTreeMap<Name, (InodeId, Moment)>>,
+    attrs: Mutex<BTreeMap<InodeId, (Attr, MonotonicTime)>>,
+    names: Mutex<BTreeMap<Name, (InodeId, MonotonicTime)>>,
 }
 
 impl Kernel {
@@ -44,7 +44,7 @@ impl Kernel {
         }
     }
 
-    fn valid<T: Clone>(&self, cached: Option<&(T, Moment)>) -> Option<T> {
+    fn valid<T: Clone>(&self, cached: Option<&(T, MonotonicTime)>) -> Option<T> {
         cached.filter(|(_, until)| self.clock.now() < *until).map(|(value, _)| value.clone())
     }
 

@@ -8,7 +8,7 @@
 //! faults   what goes wrong while they work
 //! ordeals  accidents in a healthy cluster
 //! world    machines, and the real parts that run on them
-//! net  disk  clock  power  dice  kernel      the simulated machines
+//! net  disk  clock  power  kernel            the simulated machines
 //! ```
 //!
 //! [`mini`] is a smaller cluster, for the tests of single crates. [`broadcast`] is a much larger one that only loads a model.
@@ -31,4 +31,4 @@ pub mod trees;
 pub mod world;
 
 pub use disk::SimDisk;
-pub use hfcache_base::dice;
+pub use hfcache_base::seeded_rng;

@@ -8,10 +8,10 @@ mod script;
 
 pub use script::{Fault, Script};
 
-use crate::dice::Dice;
+use crate::seeded_rng::SeededRng;
 use crate::power::Power;
 use async_trait::async_trait;
-use hfcache_base::limits::{CALL_DEADLINE, SUSPECT_AFTER};
+use hfcache_base::limits::{CALL_TIMEOUT, SUSPECT_AFTER};
 use hfcache_base::placement::mix;
 use hfcache_base::seam::{Answer, Call, Health, Net, Service, ServiceId};
 use hfcache_base::{Epoch, Error, Kind, Member, NodeId, Result};
@@ -41,7 +41,7 @@ struct Host {
 pub struct Wires {
     pub script: Script,
     /// `None` if nothing goes wrong by chance.
-    dice: Option<Dice>,
+    rng: Option<SeededRng>,
     start: Instant,
     hosts: Mutex<BTreeMap<NodeId, Host>>,
     /// Directed links that lose everything, and since when.
@@ -60,7 +60,7 @@ pub struct Wires {
 
 impl Wires {
     pub fn new(seed: u64) -> Arc<Self> {
-        Self::with(Some(Dice::new(seed, "network")))
+        Self::with(Some(SeededRng::new(seed, "network")))
     }
 
     /// For tests of single crates: messages arrive at once, unless the test prevents it.
@@ -68,10 +68,10 @@ impl Wires {
         Self::with(None)
     }
 
-    fn with(dice: Option<Dice>) -> Arc<Self> {
+    fn with(rng: Option<SeededRng>) -> Arc<Self> {
         Arc::new(Self {
             script: Script::default(),
-            dice,
+            rng,
             start: Instant::now(),
             hosts: Mutex::default(),
             cut: Mutex::default(),
@@ -146,10 +146,10 @@ impl Wires {
     async fn travel(&self, from: NodeId, to: NodeId) {
         self.messages.fetch_add(1, Ordering::Relaxed);
         loop {
-            if let Some(dice) = &self.dice {
-                let mut delay = dice.millis(0..1 + self.slowness.load(Ordering::Relaxed));
-                if dice.happens(LOST_PER_MILLE) && !self.is_steady.load(Ordering::Relaxed) {
-                    delay += dice.millis(20..300);
+            if let Some(rng) = &self.rng {
+                let mut delay = rng.millis(0..1 + self.slowness.load(Ordering::Relaxed));
+                if rng.happens(LOST_PER_MILLE) && !self.is_steady.load(Ordering::Relaxed) {
+                    delay += rng.millis(20..300);
                 }
                 tokio::time::sleep(delay).await;
             }
@@ -172,9 +172,9 @@ impl Wires {
 
     /// Waits until a program handles what has just arrived. After it was frozen, that happens in any order.
     async fn noticed(&self, by: &Power) {
-        if let Some(dice) = self.dice.as_ref().filter(|_| by.frozen_since().is_some()) {
+        if let Some(rng) = self.rng.as_ref().filter(|_| by.frozen_since().is_some()) {
             by.needed().await;
-            tokio::time::sleep(dice.millis(0..BACKLOG)).await;
+            tokio::time::sleep(rng.millis(0..BACKLOG)).await;
         }
     }
 
@@ -234,7 +234,7 @@ impl Drop for Serving {
         let (from, to) = self.link;
         tokio::spawn(async move {
             // Without a connection, it is noticed after a while.
-            let _lost = tokio::time::timeout(CALL_DEADLINE, wires.travel(from, to)).await;
+            let _lost = tokio::time::timeout(CALL_TIMEOUT, wires.travel(from, to)).await;
             if let Some(power) = wires.power(to) {
                 wires.noticed(&power).await;
             }
@@ -265,10 +265,10 @@ impl SimNet {
             answer.map_err(|e| Error::new(Kind::Internal, "a service failed").with_source(e))?
         };
         let answer = if to != self.me
-            && let Some(dice) = &self.wires.dice
-            && dice.happens(BROKEN_PER_MILLE)
+            && let Some(rng) = &self.wires.rng
+            && rng.happens(BROKEN_PER_MILLE)
         {
-            let patience = dice.millis(0..2 * self.wires.slowness.load(Ordering::Relaxed));
+            let patience = rng.millis(0..2 * self.wires.slowness.load(Ordering::Relaxed));
             let lost = |_| Error::new(Kind::Unavailable, "connection lost");
             tokio::time::timeout(patience, answered).await.map_err(lost)?
         } else {

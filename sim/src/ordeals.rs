@@ -1,10 +1,10 @@
 //! Accidents in a cluster that is well otherwise. It must endure them without lasting consequences.
 
 use crate::clients;
-use crate::dice::Dice;
+use crate::seeded_rng::SeededRng;
 use crate::faults::{freeze, start_chores};
 use crate::world::{Machine, Running, World};
-use hfcache_base::limits::OPERATION_DEADLINE;
+use hfcache_base::limits::OPERATION_TIMEOUT;
 use hfcache_base::meta::Op;
 use hfcache_base::{InodeId, Kind, NodeState, Result};
 use std::sync::Arc;
@@ -15,19 +15,19 @@ const PATIENCE: Duration = Duration::from_secs(5);
 
 const DAY: i64 = 86_400;
 
-pub async fn strike(world: &Arc<World>, dice: &Dice) {
+pub async fn strike(world: &Arc<World>, rng: &SeededRng) {
     start_chores(world);
     wrong_clock(world).await;
     match world.replicas() {
         [] | [_] => {}
         // The first one is the only voter. Without it, operations fail, but sessions go on.
         [voter, _] => {
-            let time = OPERATION_DEADLINE + dice.millis(1_000..10_000);
+            let time = OPERATION_TIMEOUT + rng.millis(1_000..10_000);
             freeze(voter, time);
             tokio::time::sleep(time + PATIENCE).await;
         }
         machines => {
-            let at = dice.below(machines.len());
+            let at = rng.below(machines.len());
             let others: Vec<_> = (1..machines.len()).map(|n| &machines[(at + n) % machines.len()]).collect();
             if let Err(e) = leave(world, &machines[at], &others).await {
                 world.wrong(|| {

@@ -1,7 +1,7 @@
 //! One simulation: clients work while things break. Then everything is repaired, and the cluster must recover completely.
 
 use crate::clients::{self, Client, Notes, REGISTERS};
-use crate::dice::Dice;
+use crate::seeded_rng::SeededRng;
 use crate::trees::Trees;
 use crate::world::World;
 use crate::{faults, ordeals};
@@ -81,15 +81,15 @@ impl fmt::Display for Report {
 
 /// Runs one simulation.
 pub async fn simulate(plan: Plan) -> Report {
-    let dice = Dice::new(plan.seed, "plan");
+    let rng = SeededRng::new(plan.seed, "plan");
     let nodes = match plan.workload {
-        Workload::Shared => *dice.pick(&[1, 2, 2, 3, 3, 3, 4, 5]),
-        Workload::Trees => *dice.pick(&[2, 2, 3, 3, 3, 4]),
+        Workload::Shared => *rng.pick(&[1, 2, 2, 3, 3, 3, 4, 5]),
+        Workload::Trees => *rng.pick(&[2, 2, 3, 3, 3, 4]),
     };
-    let light = if plan.has_light { Dice::new(plan.seed, "light").within(1..4) } else { 0 };
+    let light = if plan.has_light { SeededRng::new(plan.seed, "light").within(1..4) } else { 0 };
     // Old kernels cannot do that. The clients of `shared` end with their process, and would never release their locks.
     let keeps_mounts =
-        matches!(plan.workload, Workload::Trees) && Dice::new(plan.seed, "mounts").happens(700);
+        matches!(plan.workload, Workload::Trees) && SeededRng::new(plan.seed, "mounts").happens(700);
     let world = match World::found(plan.seed, (nodes, light), keeps_mounts).await {
         Ok(world) => world,
         Err(e) => {
@@ -101,8 +101,8 @@ pub async fn simulate(plan: Plan) -> Report {
         tokio::spawn(audit(world.clone()));
     }
     let (faults, operations) = match plan.workload {
-        Workload::Trees => work_in_trees(&world, &dice, plan).await,
-        Workload::Shared => work(&world, &dice, plan).await.unwrap_or_else(|e| {
+        Workload::Trees => work_in_trees(&world, &rng, plan).await,
+        Workload::Shared => work(&world, &rng, plan).await.unwrap_or_else(|e| {
             world.wrong(|| format!("cannot prepare the files: {e}"));
             (0, 0)
         }),
@@ -138,14 +138,14 @@ async fn audit(world: Arc<World>) {
 }
 
 /// Returns the numbers of faults and operations.
-async fn work_in_trees(world: &Arc<World>, dice: &Dice, plan: Plan) -> (usize, usize) {
+async fn work_in_trees(world: &Arc<World>, rng: &SeededRng, plan: Plan) -> (usize, usize) {
     let (trees, mut clients) = Trees::start(world, plan.seed);
-    let only_kills = dice.happens(if world.keeps_mounts { 300 } else { 150 });
-    let loses_journals = only_kills && world.keeps_mounts && dice.happens(500);
+    let only_kills = rng.happens(if world.keeps_mounts { 300 } else { 150 });
+    let loses_journals = only_kills && world.keeps_mounts && rng.happens(500);
     let faults = if only_kills {
-        faults::kill(world, dice, plan.trouble, loses_journals).await
+        faults::kill(world, rng, plan.trouble, loses_journals).await
     } else {
-        faults::strike(world, dice, plan.trouble, 4_000).await
+        faults::strike(world, rng, plan.trouble, 4_000).await
     };
     faults::repair(world);
     trees.stop();
@@ -162,7 +162,7 @@ async fn work_in_trees(world: &Arc<World>, dice: &Dice, plan: Plan) -> (usize, u
 }
 
 /// Returns the numbers of faults and operations.
-async fn work(world: &Arc<World>, dice: &Dice, plan: Plan) -> Result<(usize, usize)> {
+async fn work(world: &Arc<World>, rng: &SeededRng, plan: Plan) -> Result<(usize, usize)> {
     let notes = &Arc::new(Notes::default());
     let first = world.machines[0].running().ok_or(hfcache_base::Kind::Unavailable)?;
     clients::prepare(&first, notes).await?;
@@ -170,24 +170,24 @@ async fn work(world: &Arc<World>, dice: &Dice, plan: Plan) -> Result<(usize, usi
         world: world.clone(),
         machine: world.machines[id % world.machines.len()].clone(),
         notes: notes.clone(),
-        dice: Dice::new(plan.seed, &format!("{name} {id}")),
+        rng: SeededRng::new(plan.seed, &format!("{name} {id}")),
         id,
     };
     let trouble = async {
-        let faults = faults::strike(world, dice, plan.trouble, 6_000).await;
+        let faults = faults::strike(world, rng, plan.trouble, 6_000).await;
         faults::repair(world);
         faults
     };
     let faults = endure(world, notes, |id| client("client", id), trouble).await;
     if world.first_wrong().is_none() {
-        endure(world, notes, |id| client("later client", id), ordeals::strike(world, dice)).await;
+        endure(world, notes, |id| client("later client", id), ordeals::strike(world, rng)).await;
     }
     let is_acknowledged = |operation: &&Operation| matches!(operation.outcome, Outcome::Ok(_));
     let operations =
         notes.operations.lock().iter().filter(is_acknowledged).count() + notes.increments.lock().len();
     if world.first_wrong().is_none() {
         if let [_, .., last] = world.replicas() {
-            faults::damage(last, dice);
+            faults::damage(last, rng);
         }
         judge(world, notes, &client("judge", 0)).await;
     }

@@ -8,7 +8,7 @@ mod quota;
 mod tree;
 mod writer;
 
-use crate::dice::Dice;
+use crate::seeded_rng::SeededRng;
 use crate::world::{Machine, Running, World};
 use hfcache_base::meta::NewNode;
 use hfcache_base::{InodeId, Kind, Result};
@@ -49,18 +49,18 @@ impl Trees {
         });
         let mut clients = JoinSet::new();
         for writer in 0..WRITERS {
-            clients.spawn(trees.clone().write(Dice::new(seed, &format!("writer {writer}"))));
+            clients.spawn(trees.clone().write(SeededRng::new(seed, &format!("writer {writer}"))));
         }
         for holder in (0..HOLDERS).filter(|_| world.keeps_mounts) {
-            clients.spawn(trees.clone().hold(Dice::new(seed, &format!("holder {holder}"))));
+            clients.spawn(trees.clone().hold(SeededRng::new(seed, &format!("holder {holder}"))));
         }
-        let dice = Dice::new(seed, "quotas");
-        if dice.happens(400) {
-            clients.spawn(trees.clone().fill_quotas(dice));
+        let rng = SeededRng::new(seed, "quotas");
+        if rng.happens(400) {
+            clients.spawn(trees.clone().fill_quotas(rng));
         }
         for machine in &world.machines {
             clients.spawn(
-                trees.clone().look(machine.clone(), Dice::new(seed, &format!("reader {}", machine.id))),
+                trees.clone().look(machine.clone(), SeededRng::new(seed, &format!("reader {}", machine.id))),
             );
         }
         (trees, clients)
@@ -78,15 +78,15 @@ impl Trees {
         self.all.lock().iter().map(|tree| tree.history.lock().answered()).sum()
     }
 
-    fn recent(&self, dice: &Dice) -> Option<Arc<Tree>> {
-        self.all.lock().iter().rev().nth(dice.below(WRITERS + 1)).cloned()
+    fn recent(&self, rng: &SeededRng) -> Option<Arc<Tree>> {
+        self.all.lock().iter().rev().nth(rng.below(WRITERS + 1)).cloned()
     }
 
-    async fn write(self: Arc<Self>, dice: Dice) {
+    async fn write(self: Arc<Self>, rng: SeededRng) {
         while self.goes_on() {
-            let machine = dice.pick(&self.world.machines);
+            let machine = rng.pick(&self.world.machines);
             if let Some(node) = machine.running()
-                && let Some(Err(e)) = node.power.run(self.write_tree(machine, &node, &dice)).await
+                && let Some(Err(e)) = node.power.run(self.write_tree(machine, &node, &rng)).await
             {
                 tracing::debug!(node = %machine.id, error = %e, "a writer gives up");
                 if matches!(
@@ -97,13 +97,13 @@ impl Trees {
                         .wrong(|| format!("a writer on {} has lost track of its files: {e}", machine.id));
                 }
             }
-            sleep(dice.millis(0..500)).await;
+            sleep(rng.millis(0..500)).await;
         }
     }
 
-    async fn write_tree(&self, machine: &Machine, node: &Running, dice: &Dice) -> Result<()> {
+    async fn write_tree(&self, machine: &Machine, node: &Running, rng: &SeededRng) -> Result<()> {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        let dirs = match self.recent(dice).filter(|_| dice.happens(300)) {
+        let dirs = match self.recent(rng).filter(|_| rng.happens(300)) {
             Some(other) => other.dirs,
             None => {
                 let name = number.to_string();
@@ -125,53 +125,53 @@ impl Trees {
             history: Mutex::default(),
         });
         self.all.lock().push(tree.clone());
-        let mut writer = Writer::new(&self.world, node, dice, &tree);
-        let pause = *dice.pick(&[3, 20, 80]);
-        while self.goes_on() && !dice.happens(10) {
+        let mut writer = Writer::new(&self.world, node, rng, &tree);
+        let pause = *rng.pick(&[3, 20, 80]);
+        while self.goes_on() && !rng.happens(10) {
             writer.act().await?;
-            sleep(dice.millis(0..if dice.happens(30) { 2_000 } else { pause })).await;
+            sleep(rng.millis(0..if rng.happens(30) { 2_000 } else { pause })).await;
         }
         Ok(())
     }
 
-    async fn hold(self: Arc<Self>, dice: Dice) {
+    async fn hold(self: Arc<Self>, rng: SeededRng) {
         while self.goes_on() {
-            let machine = dice.pick(&self.world.machines);
+            let machine = rng.pick(&self.world.machines);
             let number = self.next.fetch_add(1, Ordering::Relaxed);
             if let Some(node) = machine.running()
-                && let Some(Ok(holder)) = node.power.run(Holder::open(machine, &node, &dice, number)).await
+                && let Some(Ok(holder)) = node.power.run(Holder::open(machine, &node, &rng, number)).await
             {
                 let synced = holder.work(|| self.goes_on()).await;
                 self.synced.lock().push(synced);
             }
-            sleep(dice.millis(0..500)).await;
+            sleep(rng.millis(0..500)).await;
         }
     }
 
-    async fn fill_quotas(self: Arc<Self>, dice: Dice) {
+    async fn fill_quotas(self: Arc<Self>, rng: SeededRng) {
         while self.goes_on() {
             let number = self.next.fetch_add(1, Ordering::Relaxed);
-            let filled = FilledQuota::fill(&self.world, &dice, number).await;
+            let filled = FilledQuota::fill(&self.world, &rng, number).await;
             self.quotas.lock().extend(filled);
-            sleep(dice.millis(0..6_000)).await;
+            sleep(rng.millis(0..6_000)).await;
         }
     }
 
-    async fn look(self: Arc<Self>, machine: Arc<Machine>, dice: Dice) {
+    async fn look(self: Arc<Self>, machine: Arc<Machine>, rng: SeededRng) {
         // Each look ends a delegation, so some readers are rarely there.
-        let eagerness = *dice.pick(&[30, 100, 500]);
+        let eagerness = *rng.pick(&[30, 100, 500]);
         while self.goes_on() {
-            sleep(dice.millis(0..1_000)).await;
-            let tree = self.recent(&dice).filter(|tree| tree.node != machine.id && dice.happens(eagerness));
+            sleep(rng.millis(0..1_000)).await;
+            let tree = self.recent(&rng).filter(|tree| tree.node != machine.id && rng.happens(eagerness));
             let Some(tree) = tree else { continue };
             let Some(node) = machine.running() else { continue };
-            let looks = *dice.pick(&[1, 5, 100]);
-            let reads = *dice.pick(&[0, 300]);
-            let mut name = dice.below(NAMES);
+            let looks = *rng.pick(&[1, 5, 100]);
+            let reads = *rng.pick(&[0, 300]);
+            let mut name = rng.below(NAMES);
             for _ in (0..looks).take_while(|_| self.goes_on()) {
                 let from = tree.history.lock().answered();
                 let look = async {
-                    if dice.happens(reads) {
+                    if rng.happens(reads) {
                         tree.read(&node, name).await
                     } else {
                         tree.stat(&node, name).await
@@ -181,10 +181,10 @@ impl Trees {
                 tracing::debug!(tree = tree.number, node = %machine.id, from, ?facts, "seen");
                 // Watches a name while it exists: only then is it cached.
                 if facts.contains(&(Fact::Name(name), 0)) {
-                    name = dice.below(NAMES);
+                    name = rng.below(NAMES);
                 }
                 tree.history.lock().saw(facts, from);
-                sleep(dice.millis(0..80)).await;
+                sleep(rng.millis(0..80)).await;
             }
         }
     }

@@ -1,7 +1,7 @@
 //! The machines of a cluster, and the real program on each: consensus, chunk store and files.
 
 use crate::clock::{MachineClock, SimClock};
-use crate::dice::Dice;
+use crate::seeded_rng::SeededRng;
 use crate::disk::SimDisk;
 use crate::kernel::Kernel;
 use crate::net::Wires;
@@ -10,7 +10,7 @@ use futures::future::try_join_all;
 use hfcache_base::limits::{GIB, MIB};
 use hfcache_base::meta::{Applied, Change, Op, Reply, Timestamp, Token, TokenUse};
 use hfcache_base::seam::{ChangeSink, Chunks, Clock, Disk, Meta};
-use hfcache_base::{Error, Kind, NodeId, Notes, Result, SessionId};
+use hfcache_base::{Error, Kind, NodeId, HandoverLog, Result, SessionId};
 use hfcache_files::{Files, FilesOptions, Handle};
 use hfcache_raft::consensus::{Consensus, Keep, OpenOptions};
 use hfcache_raft::light::{Light, LightOptions};
@@ -57,7 +57,7 @@ struct Excuse {
 pub struct Machine {
     pub id: NodeId,
     pub clock: Arc<MachineClock>,
-    pub dice: Dice,
+    pub rng: SeededRng,
     disk: Mutex<SimDisk>,
     /// The current run of the program, from its start on.
     power: Mutex<Option<Power>>,
@@ -81,7 +81,7 @@ impl Machine {
         Arc::new(Self {
             id,
             clock: MachineClock::new(start, drift),
-            dice: Dice::new(seed, &format!("machine {}", id.0)),
+            rng: SeededRng::new(seed, &format!("machine {}", id.0)),
             disk: Mutex::default(),
             power: Mutex::default(),
             running: Mutex::default(),
@@ -227,8 +227,8 @@ impl World {
     /// Founds a cluster of so many replicas and light members, and waits until all are ready.
     pub async fn found(seed: u64, (nodes, light): (u64, u64), keeps_mounts: bool) -> Result<Arc<Self>> {
         let start = Instant::now();
-        let dice = Dice::new(seed, "world");
-        let machine = |id| Machine::new(id, seed, start, dice.within(0..2_001) as i64 - 1_000);
+        let rng = SeededRng::new(seed, "world");
+        let machine = |id| Machine::new(id, seed, start, rng.within(0..2_001) as i64 - 1_000);
         // Light members get the next numbers.
         let light = (nodes + 1..=nodes + light).map(|n| NodeId::FIRST_LIGHT.0 + n);
         let world = Arc::new(Self {
@@ -238,8 +238,8 @@ impl World {
             machines: (1..=nodes).chain(light).map(NodeId).map(machine).collect(),
             keeps_mounts,
             // With a short log, nodes that were away need a snapshot.
-            log_keep: if dice.happens(500) { Keep { entries: 200, bytes: MIB } } else { Keep::default() },
-            down_out: Duration::from_secs(if dice.happens(300) { 20 } else { 600 }),
+            log_keep: if rng.happens(500) { Keep { entries: 200, bytes: MIB } } else { Keep::default() },
+            down_out: Duration::from_secs(if rng.happens(300) { 20 } else { 600 }),
             repaired: AtomicBool::new(false),
             wrong: Mutex::default(),
             excused: Mutex::default(),
@@ -338,7 +338,7 @@ impl World {
     async fn start_program(self: &Arc<Self>, machine: &Arc<Machine>, lost_power: Option<bool>) -> Result<()> {
         let power = Power::default();
         *machine.power.lock() = Some(power.clone());
-        let loses = lost_power.unwrap_or(false).then_some(&machine.dice);
+        let loses = lost_power.unwrap_or(false).then_some(&machine.rng);
         let disk = machine.disk().restarted(power.clone(), loses);
         *machine.disk.lock() = disk.clone();
         machine.has_mount.fetch_and(loses.is_none(), Ordering::Relaxed);
@@ -368,13 +368,13 @@ impl World {
         let net = self.wires.plug(machine.id, power.clone());
         let clock: Arc<dyn Clock> =
             Arc::new(SimClock { machine: machine.clock.clone(), power: power.clone() });
-        let rng = Arc::new(Dice::new(self.seed ^ machine.dice.within(0..1 << 40), "node"));
+        let rng = Arc::new(SeededRng::new(self.seed ^ machine.rng.within(0..1 << 40), "node"));
         let raft = Path::new(DATA).join("raft");
         if machine.loses_journal.swap(false, Ordering::Relaxed) {
             disk.remove(&raft.join("journal"))?;
         }
         let takes_over = machine.has_mount.load(Ordering::Relaxed);
-        let notes = self.notes(disk.clone(), takes_over)?;
+        let handover = self.handover(disk.clone(), takes_over)?;
         let mut consensus = None;
         let mut light = None;
         let (meta, member): (Arc<dyn Meta>, Participant) = if machine.id.is_light() {
@@ -384,14 +384,14 @@ impl World {
                 LightOptions::new(raft, disk.clone(), net.clone(), clock.clone(), rng.clone(), seeds);
             // It keeps only what it has just used.
             let light =
-                light.insert(Light::start(LightOptions { notes: notes.clone(), cache_bytes: 0, ..options }));
+                light.insert(Light::start(LightOptions { handover: handover.clone(), cache_bytes: 0, ..options }));
             (light.clone(), light.member.clone())
         } else {
             let mut options =
                 OpenOptions::new(raft, machine.id, disk.clone(), net.clone(), clock.clone(), rng.clone());
             options.log_keep = self.log_keep;
             options.down_out = Some(self.down_out);
-            options.notes = notes.clone();
+            options.handover = handover.clone();
             let consensus = consensus.insert(Consensus::open(options).await?);
             (consensus.clone(), consensus.member.clone())
         };
@@ -426,7 +426,7 @@ impl World {
             read_only: false,
             atime: true,
             write_back: Some(Duration::from_secs(5)),
-            notes,
+            handover,
             clock: clock.clone(),
             runtime: tokio::runtime::Handle::current(),
         };
@@ -443,13 +443,13 @@ impl World {
         Ok(Running { power: power.clone(), meta, consensus, light, store, files, kernel, reopened })
     }
 
-    fn notes(&self, disk: Arc<dyn Disk>, takes_over: bool) -> Result<Arc<Notes>> {
+    fn handover(&self, disk: Arc<dyn Disk>, takes_over: bool) -> Result<Arc<HandoverLog>> {
         if !self.keeps_mounts {
-            return Ok(Notes::unread());
+            return Ok(HandoverLog::unread());
         }
         disk.create_dir(Path::new(DATA))?;
         let path = Path::new(DATA).join("notes");
-        if takes_over { Notes::of_last_process(&disk, &path) } else { Notes::new(&disk, &path) }
+        if takes_over { HandoverLog::of_last_process(&disk, &path) } else { HandoverLog::new(&disk, &path) }
     }
 
     /// Restarts the program when it gives up, like a service manager.

@@ -15,7 +15,7 @@ mod tree;
 
 pub use op::{Op, Step};
 
-use crate::Dice;
+use crate::SeededRng;
 use actor::Actor;
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -117,7 +117,7 @@ impl World {
 
 /// The steps for a seed.
 pub fn draw(seed: u64, count: usize) -> Vec<Step> {
-    let random = Dice::seeded(seed);
+    let random = SeededRng::seeded(seed);
     (0..count).map(|_| Step::draw(&random, ROLES.len())).collect()
 }
 

@@ -31,7 +31,7 @@ pub use browser::Browser;
 pub use checks::{Check, Checks, two};
 pub use cluster::Cluster;
 pub use held::Held;
-pub use hfcache_base::dice::Dice;
+pub use hfcache_base::seeded_rng::SeededRng;
 pub use lab::{Lab, janitor};
 pub use machine::Machine;
 pub use manual::{help, page, procedure, released};

@@ -20,7 +20,7 @@ pub struct Tuning {
 
 impl Tuning {
     /// Other nodes serve no more than 64 connections for one member.
-    pub const MOST: Self =
+    pub const UPPER_BOUND: Self =
         Self { threads: 256, mount_threads: 64, disk_threads: 256, connections: 32, in_flight: 1_024 };
 
     pub fn for_cores(cores: usize) -> Self {
@@ -37,7 +37,7 @@ impl Tuning {
 
     /// A connection carries one cell at a time.
     pub fn connections_for(in_flight: usize) -> usize {
-        (in_flight / 8).clamp(8, Self::MOST.connections)
+        (in_flight / 8).clamp(8, Self::UPPER_BOUND.connections)
     }
 
     /// Cells on their way to a copy that no reader waits for.

@@ -43,7 +43,7 @@ pub struct Attr {
 }
 
 /// `relatime` updates an atime that is older than this.
-const ATIME_EVERY: i64 = 24 * 3_600 * 1_000_000_000;
+const ATIME_INTERVAL: i64 = 24 * 3_600 * 1_000_000_000;
 
 impl Attr {
     /// Whether a read at this time should update atime, by the rules of `relatime`: the first read after a change, then
@@ -55,7 +55,7 @@ impl Attr {
     }
 
     pub fn atime_is_old(&self, read: Timestamp) -> bool {
-        read.0.saturating_sub(self.atime.0) >= ATIME_EVERY
+        read.0.saturating_sub(self.atime.0) >= ATIME_INTERVAL
     }
 }
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 /// A reading of a monotonic clock. Meaningless on other nodes or after a restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Moment(pub Duration);
+pub struct MonotonicTime(pub Duration);
 
-impl Moment {
+impl MonotonicTime {
     #[must_use]
     pub fn after(self, d: Duration) -> Self {
         Self(self.0.saturating_add(d))
@@ -23,7 +23,7 @@ impl Moment {
 #[async_trait]
 pub trait Clock: Send + Sync + 'static {
     /// Monotonic time, for durations and deadlines. Cheap enough for every request.
-    fn now(&self) -> Moment;
+    fn now(&self) -> MonotonicTime;
     /// Wall-clock time, for display and file times; may jump.
     fn wall(&self) -> Timestamp;
     async fn sleep(&self, d: Duration);

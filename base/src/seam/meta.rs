@@ -1,11 +1,11 @@
 //! The namespace as seen by the mount and the chunk store.
 
-use crate::limits::{CALL_DEADLINE, INLINE_MAX};
+use crate::limits::{CALL_TIMEOUT, INLINE_MAX};
 use crate::meta::{
     Applied, Attr, ChunkRef, Content, DirEntry, Lock, LockHolder, LockKind, Op, Quota, RaftStatus, Rate,
     Reply, Session, SetAttr, Share, SharedMap, Subject, Timestamp, Token, Totals, TrashId, Trashed, Usage,
 };
-use crate::seam::Moment;
+use crate::seam::MonotonicTime;
 use crate::{ChunkId, InodeId, Kind, LightMember, NodeId, Result, Rights, SessionId};
 use async_trait::async_trait;
 use std::collections::{BTreeMap, BTreeSet};
@@ -217,7 +217,7 @@ pub trait FileLocks: Send + Sync {
 pub trait Meta: Send + Sync + 'static {
     /// The newest state, if this node holds a read lease. Until the returned moment, reads from it are linearizable,
     /// which matters for caches with an expiry. For when results may be returned see [`View::settles_at`].
-    fn read_local(&self) -> Option<(Box<dyn View + '_>, Moment)>;
+    fn read_local(&self) -> Option<(Box<dyn View + '_>, MonotonicTime)>;
     /// Waits until this node may read. [`Meta::read_stale`] then shows every operation that had finished anywhere
     /// before this call, except in directories that are delegated to other nodes. Fails with [`Kind::Unavailable`] if
     /// there is no quorum within the deadline, or [`Kind::Fenced`].
@@ -233,7 +233,7 @@ pub trait Meta: Send + Sync + 'static {
     /// after an outage. Fails with [`Kind::Fenced`].
     async fn confirm_session(&self, deadline: Duration) -> Result<()>;
     /// Proposes an operation, waits until it is applied here, and returns its reply. Retries until
-    /// [`crate::limits::OPERATION_DEADLINE`]; the operation takes effect at most once. Fails with the state machine's
+    /// [`crate::limits::OPERATION_TIMEOUT`]; the operation takes effect at most once. Fails with the state machine's
     /// error, [`Kind::TimedOut`], [`Kind::Unavailable`], or [`Kind::Fenced`] if this node's session has ended.
     async fn commit(&self, op: Op) -> Result<Reply>;
     /// Like [`Meta::commit`], for a request of a program with this number. If this process ends before it has called
@@ -292,7 +292,7 @@ pub trait Meta: Send + Sync + 'static {
 impl<'a> dyn Meta + 'a {
     /// Reads without sending a message. `None` if this node has no read lease, or if what was read is just being
     /// changed: then use `read`. The closure is told until when the result may be cached.
-    pub fn read_now<T>(&self, read: impl FnOnce(&dyn View, Moment) -> T) -> Option<T> {
+    pub fn read_now<T>(&self, read: impl FnOnce(&dyn View, MonotonicTime) -> T) -> Option<T> {
         let (view, until) = self.read_local()?;
         let value = read(view.as_ref(), until);
         (view.settles_at().is_none() && view.recalls().is_empty() && !view.is_incomplete()).then_some(value)
@@ -322,7 +322,7 @@ impl<'a> dyn Meta + 'a {
 
     /// Reads the newest state that this node or its home has, however old. Unlike [`Meta::read_stale`], it misses nothing.
     pub async fn read_known<T>(&self, read: impl Fn(&dyn View) -> Result<T>) -> Result<T> {
-        self.read_whole(CALL_DEADLINE, read).await?
+        self.read_whole(CALL_TIMEOUT, read).await?
     }
 
     async fn read_whole<T>(&self, deadline: Duration, read: impl Fn(&dyn View) -> T) -> Result<T> {

@@ -11,7 +11,7 @@ mod trash;
 pub mod views;
 
 pub use chunks::{Chunks, Fetched, LocalFile, LocalKey};
-pub use clock::{Clock, Moment};
+pub use clock::{Clock, MonotonicTime};
 pub use disk::{Disk, DiskFile, Space};
 pub use meta::{ChangeSink, Fetch, FileLocks, Meta, Unlocked, View, Wait};
 pub use net::{Answer, Call, Health, MtuFault, Net, Service, ServiceId};

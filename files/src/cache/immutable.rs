@@ -10,8 +10,8 @@ use super::{Cache, Entry, FoundName, LATE};
 use crate::Files;
 use crate::env::Lease;
 use hfcache_base::meta::{Applied, Attr, Change};
-use hfcache_base::notes::Topic;
-use hfcache_base::seam::{Moment, View};
+use hfcache_base::handover::Topic;
+use hfcache_base::seam::{MonotonicTime, View};
 use hfcache_base::{InodeId, Result, versioned};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -44,7 +44,7 @@ versioned!(11: ImmutableNote);
 struct Kept {
     path: Vec<u8>,
     names: Vec<Name>,
-    until: Moment,
+    until: MonotonicTime,
 }
 
 #[derive(Default)]
@@ -52,7 +52,7 @@ struct Registry {
     inodes: BTreeMap<InodeId, Kept>,
     names: BTreeMap<Name, InodeId>,
     /// What to invalidate once more, and when: a result that was on its way may have brought it back.
-    repeats: BTreeMap<InodeId, (Vec<Name>, Moment)>,
+    repeats: BTreeMap<InodeId, (Vec<Name>, MonotonicTime)>,
 }
 
 impl Registry {
@@ -83,8 +83,8 @@ impl Files {
     /// Says what never changes below `root`. Of that, only what [`Files::serve_in_outages`] allows counts.
     pub fn cache_immutable(&self, root: InodeId, rule: IsImmutable) -> Result<()> {
         let immutable = &self.cache.immutable;
-        for (_, ImmutableNote { ino, names }) in self.env.notes.all(Topic::Immutable)? {
-            immutable.registry.lock().repeats.insert(ino, (names, Moment::default()));
+        for (_, ImmutableNote { ino, names }) in self.env.handover.all(Topic::Immutable)? {
+            immutable.registry.lock().repeats.insert(ino, (names, MonotonicTime::default()));
         }
         immutable.rule.get_or_init(|| (root, rule));
         Ok(())
@@ -191,7 +191,7 @@ impl Cache {
         if !kept.names.contains(&name) {
             kept.names.push(name.clone());
             let note = ImmutableNote { ino, names: kept.names.clone() };
-            self.env.notes.put(Topic::Immutable, &ino.0.to_be_bytes(), &note);
+            self.env.handover.put(Topic::Immutable, &ino.0.to_be_bytes(), &note);
         }
         names.insert(name, ino);
         true
@@ -299,7 +299,7 @@ impl Cache {
         }
         for ino in due.into_iter().map(|(ino, _)| ino).chain(expired) {
             if !registry.inodes.contains_key(&ino) {
-                self.env.notes.remove(Topic::Immutable, &ino.0.to_be_bytes());
+                self.env.handover.remove(Topic::Immutable, &ino.0.to_be_bytes());
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Decides how far into a directory small files are fetched ahead of their readers.
 
 use hfcache_base::InodeId;
-use hfcache_base::seam::Moment;
+use hfcache_base::seam::MonotonicTime;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,7 +27,7 @@ struct Walk {
     listed: usize,
     cookie: u64,
     is_running: bool,
-    ended: Option<Moment>,
+    ended: Option<MonotonicTime>,
 }
 
 impl Walk {
@@ -38,7 +38,7 @@ impl Walk {
 
 pub(crate) struct Walks {
     by_directory: Mutex<BTreeMap<InodeId, Walk>>,
-    failed: Mutex<Option<Moment>>,
+    failed: Mutex<Option<MonotonicTime>>,
     pub(super) places: Semaphore,
 }
 
@@ -49,16 +49,16 @@ impl Default for Walks {
 }
 
 impl Walks {
-    pub(super) fn pause(&self, now: Moment) {
+    pub(super) fn pause(&self, now: MonotonicTime) {
         *self.failed.lock() = Some(now);
     }
 
-    fn is_paused(&self, now: Moment) -> bool {
+    fn is_paused(&self, now: MonotonicTime) -> bool {
         self.failed.lock().is_some_and(|failed| now.since(failed) < PAUSE)
     }
 
     /// Returns whether to start a walk.
-    pub(super) fn missed(&self, dir: InodeId, ino: InodeId, now: Moment) -> bool {
+    pub(super) fn missed(&self, dir: InodeId, ino: InodeId, now: MonotonicTime) -> bool {
         if self.is_paused(now) {
             return false;
         }
@@ -81,7 +81,7 @@ impl Walks {
     }
 
     /// Where the walk goes on, and what it leaves out. `None` ends it.
-    pub(super) fn next(&self, dir: InodeId, now: Moment) -> Option<(u64, Asked)> {
+    pub(super) fn next(&self, dir: InodeId, now: MonotonicTime) -> Option<(u64, Asked)> {
         let mut walks = self.by_directory.lock();
         let walk = walks.get_mut(&dir)?;
         walk.is_running = walk.may_go_on() && !self.is_paused(now);
@@ -89,7 +89,7 @@ impl Walks {
     }
 
     /// `cookie` is `None` at the end of the directory.
-    pub(super) fn listed(&self, dir: InodeId, entries: usize, cookie: Option<u64>, now: Moment) {
+    pub(super) fn listed(&self, dir: InodeId, entries: usize, cookie: Option<u64>, now: MonotonicTime) {
         self.by_directory.lock().entry(dir).and_modify(|walk| match cookie {
             Some(cookie) => {
 walk.cookie = cookie;

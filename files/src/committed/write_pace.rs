@@ -1,6 +1,6 @@
 //! Tells a slow disk for copies from a busy processor. Readers wait for the second, so that the copy has no gaps.
 
-use hfcache_base::seam::Moment;
+use hfcache_base::seam::MonotonicTime;
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -12,18 +12,18 @@ const WINDOW: Duration = Duration::from_millis(500);
 pub(crate) struct WritePace {
     running: usize,
     /// When the disk got work after it had none, and when the writes since then have ended. Only the last ones.
-    marks: VecDeque<Moment>,
+    marks: VecDeque<MonotonicTime>,
 }
 
 impl WritePace {
-    pub(super) fn begin(&mut self, now: Moment) {
+    pub(super) fn begin(&mut self, now: MonotonicTime) {
         if self.running == 0 {
             self.marks = [now].into();
         }
         self.running += 1;
     }
 
-    pub(super) fn end(&mut self, now: Moment) {
+    pub(super) fn end(&mut self, now: MonotonicTime) {
         self.running -= 1;
         self.marks.push_back(now);
         if self.marks.len() > CELLS {
@@ -31,7 +31,7 @@ impl WritePace {
         }
     }
 
-    pub(super) fn is_slow(&self, now: Moment) -> bool {
+    pub(super) fn is_slow(&self, now: MonotonicTime) -> bool {
         self.running > 0 && self.marks.front().is_some_and(|first| now.since(*first) > WINDOW)
     }
 }
@@ -43,7 +43,7 @@ mod tests {
     #[test]
     fn a_disk_is_slow_until_it_has_caught_up() {
         let mut pace = WritePace::default();
-        let mut now = Moment(Duration::from_secs(100));
+        let mut now = MonotonicTime(Duration::from_secs(100));
         pace.begin(now);
         let mut is_slow_after = |cells, millis| {
             for _ in 0..cells {

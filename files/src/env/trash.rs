@@ -3,7 +3,7 @@
 use super::{CHANGE_DEADLINE, Env, READ_DEADLINE};
 use hfcache_base::limits::ORPHAN_GRACE;
 use hfcache_base::meta::{Op, Payer, Piece, Quota, Reply, SET_GID, Subject, TrashId, Usage};
-use hfcache_base::seam::{Moment, View};
+use hfcache_base::seam::{MonotonicTime, View};
 use hfcache_base::{InodeId, Kind, Result};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ struct TrashSearch {
     found: Usage,
     /// The number of all entries at that time.
     entries: u64,
-    expires: Moment,
+    expires: MonotonicTime,
 }
 
 /// What a change adds to the usage of a payer, at most.

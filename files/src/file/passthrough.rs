@@ -12,7 +12,7 @@ use super::OpenFile;
 use crate::cache::front::Front;
 use futures::FutureExt;
 use hfcache_base::meta::{Attr, Timestamp};
-use hfcache_base::notes::Topic;
+use hfcache_base::handover::Topic;
 use hfcache_base::seam::LocalFile;
 use hfcache_base::{InodeId, Kind, Result, versioned};
 use serde::{Deserialize, Serialize};
@@ -127,7 +127,7 @@ impl Use {
             if let Some(front) = self.front.get() {
                 front.unshare(number);
             }
-            self.file.env.notes.remove(Topic::Copy, &number.to_be_bytes());
+            self.file.env.handover.remove(Topic::Copy, &number.to_be_bytes());
         }
     }
 }
@@ -302,7 +302,7 @@ impl OpenFile {
     }
 
     fn note_copy(&self, twin: bool, KernelCopy { number, version }: KernelCopy) {
-        self.env.notes.put(
+        self.env.handover.put(
             Topic::Copy,
             &number.to_be_bytes(),
             &CopyNote { ino: self.kernel_ino(twin), version },

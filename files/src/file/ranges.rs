@@ -98,7 +98,7 @@ impl OpenFile {
         if range.is_empty() {
             return;
         }
-        let new = || Unsaved::new(&self.env.notes, self.ino);
+        let new = || Unsaved::new(&self.env.handover, self.ino);
         let unwanted = state.unsaved.get_or_insert_with(new).punch(&range, self.env.clock.wall());
         self.note_written(&mut state);
         drop(state);

@@ -164,7 +164,7 @@ impl OpenFile {
             state.end.was_read |= matches!(written, Written::BehindCache);
             return Ok(Staged::OverQuota(growth));
         }
-        let unsaved = state.unsaved.get_or_insert_with(|| Unsaved::new(&self.env.notes, self.ino));
+        let unsaved = state.unsaved.get_or_insert_with(|| Unsaved::new(&self.env.handover, self.ino));
         let small = self.inline_max(offset + len);
         let how = Writing { append, time: self.env.clock.wall(), request };
         let unwanted = match unsaved.write(self.env.chunks.as_ref(), offset, data, small, how) {

@@ -8,7 +8,7 @@ use crate::lost::{FailedNote, fail_handle};
 use crate::unsaved::of_last_process;
 use crate::unsaved::spent_tokens;
 use crate::{Caller, Files, FrontCache};
-use hfcache_base::notes::{Changes, OLD_FILES, Topic};
+use hfcache_base::handover::{Changes, OLD_FILES, Topic};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,23 +30,23 @@ impl Files {
             let ino = handle.kernel.as_ref().map_or(handle.ino(), Use::ino);
             let locked = false;
             let note = HandleNote { ino, uid, write, no_atime, bypasses_cache, needs_flush, locked, request };
-            self.env.notes.put(Topic::Handle, &handle.id.to_be_bytes(), &note);
+            self.env.handover.put(Topic::Handle, &handle.id.to_be_bytes(), &note);
         }
     }
 
     /// A lock was taken through this handle.
     pub(crate) fn note_lock(&self, handle: &Handle) {
         if !handle.locked.swap(true, Ordering::Relaxed)
-            && let Ok(Some(note)) = self.env.notes.get::<HandleNote>(Topic::Handle, &handle.id.to_be_bytes())
+            && let Ok(Some(note)) = self.env.handover.get::<HandleNote>(Topic::Handle, &handle.id.to_be_bytes())
         {
             let note = HandleNote { locked: true, ..note };
-            self.env.notes.put(Topic::Handle, &handle.id.to_be_bytes(), &note);
+            self.env.handover.put(Topic::Handle, &handle.id.to_be_bytes(), &note);
         }
     }
 
     pub(crate) fn forget_handle(&self, handle: &Handle) {
         let topic = if handle.failure.is_some() { Topic::FailedHandle } else { Topic::Handle };
-        self.env.notes.remove(topic, &handle.id.to_be_bytes());
+        self.env.handover.remove(topic, &handle.id.to_be_bytes());
     }
 
     /// Opens all files that the last process had open, with their unsaved bytes. Call this before anything else uses them.
@@ -56,14 +56,14 @@ impl Files {
     /// or unsaved bytes fail. Programs that waited for this node may have lost a lock or their last changes without noticing. So
     /// all changes are refused until [`Files::accept_changes_soon`].
     pub async fn resume(self: &Arc<Self>, is_continued: bool) -> Result<Vec<Arc<Handle>>> {
-        let notes = &self.env.notes;
+        let handover = &self.env.handover;
         // The last process may have ended before it came here.
-        let has_ended = !is_continued || notes.get(Topic::Session, OLD_FILES)?.unwrap_or(false);
+        let has_ended = !is_continued || handover.get(Topic::Session, OLD_FILES)?.unwrap_or(false);
         let lost = self.lost_inodes(has_ended)?;
         self.fail_handles(&lost, has_ended)?;
         self.env.session.is_after_loss.store(has_ended || !lost.is_empty(), Ordering::Relaxed);
-        let spent = self.env.meta.read_known(|view| spent_tokens(notes, view)).await?;
-        let left = of_last_process(notes, self.env.chunks.as_ref(), &spent)?;
+        let spent = self.env.meta.read_known(|view| spent_tokens(handover, view)).await?;
+        let left = of_last_process(handover, self.env.chunks.as_ref(), &spent)?;
         let mut unreadable = BTreeSet::new();
         for (ino, left) in &left {
             if let Err(e) = left {
@@ -77,7 +77,7 @@ impl Files {
         for (ino, left) in left {
             match (self.table.file(ino), left) {
                 (Some(file), Ok(left)) => file.continue_with(left),
-                _ => notes.remove(Topic::Unsaved, &ino.0.to_be_bytes()),
+                _ => handover.remove(Topic::Unsaved, &ino.0.to_be_bytes()),
             }
         }
         self.env.chunks.remove_left();
@@ -87,12 +87,12 @@ impl Files {
     }
 
     async fn reopen_all(self: &Arc<Self>) -> Result<Vec<Arc<Handle>>> {
-        let notes = &self.env.notes;
+        let handover = &self.env.handover;
         // Requests and locks of the last process may still refer to handles that it has closed. So their numbers are not used again.
         self.table.handle_taken(self.env.clock.wall().0.unsigned_abs());
         let copies: HashMap<InodeId, KernelCopy> = self.copies()?.into_iter().collect();
         let mut handles = Vec::new();
-        for (key, note) in notes.all::<HandleNote>(Topic::Handle)? {
+        for (key, note) in handover.all::<HandleNote>(Topic::Handle)? {
             match self
                 .reopen_file(Caller { uid: note.uid, ..Caller::default() }, without_twin(note.ino))
                 .await
@@ -102,11 +102,11 @@ impl Files {
                     tracing::warn!(ino = %note.ino, error = %e, "cannot continue with an open file");
                     let mut changes = Changes::default();
                     fail_handle(&mut changes, &key, note, Failure::NotContinued);
-                    notes.change(&changes);
+                    handover.change(&changes);
                 }
             }
         }
-        for (key, FailedNote { handle, why }) in notes.all(Topic::FailedHandle)? {
+        for (key, FailedNote { handle, why }) in handover.all(Topic::FailedHandle)? {
             let file = self.attach_unread(without_twin(handle.ino))?;
             handles.push(self.handle_again(key, &handle, file, Some(why), &copies)?);
         }
@@ -118,7 +118,7 @@ impl Files {
         let copy = |(key, CopyNote { ino, version }): (Vec<u8>, _)| {
             Ok((ino, KernelCopy { number: u32::from_be_bytes(key_of(key)?), version }))
         };
-        self.env.notes.all(Topic::Copy)?.into_iter().map(copy).collect()
+        self.env.handover.all(Topic::Copy)?.into_iter().map(copy).collect()
     }
 
     /// Takes back the copies of files that were closed when the last process ended.
@@ -126,12 +126,12 @@ impl Files {
         for (ino, KernelCopy { number, .. }) in self.copies().unwrap_or_default() {
             if !self.table.file(without_twin(ino)).is_some_and(|file| file.is_read_from(number)) {
                 front.unshare(number);
-                self.env.notes.remove(Topic::Copy, &number.to_be_bytes());
+                self.env.handover.remove(Topic::Copy, &number.to_be_bytes());
             }
         }
     }
 
-    /// The handle for a note with this key.
+    /// The handle for a handover record with this key.
     fn handle_again(
         &self,
         key: Vec<u8>,

@@ -2,7 +2,7 @@
 
 use crate::Files;
 use crate::file::OpenFile;
-use hfcache_base::limits::OPERATION_DEADLINE;
+use hfcache_base::limits::OPERATION_TIMEOUT;
 use hfcache_base::meta::Op;
 use hfcache_base::{InodeId, Kind};
 use parking_lot::Mutex;
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 /// How often to look for files that are kept for this node, but are not open. No operation takes longer, so whatever was
 /// not open twice is not about to be opened.
-const CHECK_EVERY: Duration = OPERATION_DEADLINE;
+const CHECK_EVERY: Duration = OPERATION_TIMEOUT;
 
 /// Releases files that nobody else would: another node may replace a file just before this one does, which then keeps the
 /// wrong one, and a release may overtake the hold that it ends.

@@ -1,12 +1,12 @@
-//! Notes about unsaved bytes, so that the next process of this node can continue with them. They are removed when
+//! Handover records of unsaved bytes, so that the next process of this node can continue with them. They are removed when
 //! everything is saved.
 
 use super::{AppendCommit, Stage, Unsaved};
 use hfcache_base::limits::{FILE_SIZE_MAX, LATE_BYTES_MAX};
 use hfcache_base::meta::Timestamp;
-use hfcache_base::notes::{Changes, RequestNote, Topic};
+use hfcache_base::handover::{Changes, RequestRecord, Topic};
 use hfcache_base::seam::{Chunks, View};
-use hfcache_base::{ChunkId, Error, InodeId, Kind, Notes, Result, versioned};
+use hfcache_base::{ChunkId, Error, InodeId, Kind, HandoverLog, Result, versioned};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use std::collections::BTreeSet;
@@ -50,14 +50,14 @@ pub(crate) struct Writing {
 }
 
 pub(super) struct UnsavedNotes {
-    notes: Arc<Notes>,
+    handover: Arc<HandoverLog>,
     ino: InodeId,
     next: u32,
 }
 
 impl UnsavedNotes {
-    pub(super) fn new(notes: Arc<Notes>, ino: InodeId) -> Self {
-        Self { notes, ino, next: 0 }
+    pub(super) fn new(handover: Arc<HandoverLog>, ino: InodeId) -> Self {
+        Self { handover, ino, next: 0 }
     }
 
     fn add(&mut self, changes: &mut Changes, note: &UnsavedNote) {
@@ -70,7 +70,7 @@ impl UnsavedNotes {
     fn put(&mut self, note: &UnsavedNote) {
         let mut changes = Changes::default();
         self.add(&mut changes, note);
-        self.notes.change(&changes);
+        self.handover.change(&changes);
     }
 
     /// Bytes were written. `only_here`: those that are only in memory.
@@ -82,9 +82,9 @@ impl UnsavedNotes {
         self.add(&mut changes, &UnsavedNote::Wrote { start, end, bytes, append, time });
         if append && request != 0 {
             // Repeated, they would be appended once more.
-            changes.put(Topic::Request, &request.to_be_bytes(), &RequestNote::Done);
+            changes.put(Topic::Request, &request.to_be_bytes(), &RequestRecord::Done);
         }
-        self.notes.change(&changes);
+        self.handover.change(&changes);
     }
 
     pub(super) fn punched(&mut self, range: &Range<u64>, time: Timestamp) {
@@ -105,37 +105,37 @@ impl UnsavedNotes {
 
     pub(super) fn clear(&mut self) {
         if self.next > 0 {
-            self.notes.remove(Topic::Unsaved, &self.ino.0.to_be_bytes());
+            self.handover.remove(Topic::Unsaved, &self.ino.0.to_be_bytes());
             self.next = 0;
         }
     }
 }
 
 impl Unsaved {
-    /// Writes all notes anew, after some bytes were saved or cut off.
+    /// Writes all records anew, after some bytes were saved or cut off.
     pub(super) fn note_all(&mut self, time: Timestamp) {
         if self.is_clean() {
-            return self.notes.clear();
+            return self.handover.clear();
         }
         let mut changes = Changes::default();
-        changes.remove(Topic::Unsaved, &self.notes.ino.0.to_be_bytes());
+        changes.remove(Topic::Unsaved, &self.handover.ino.0.to_be_bytes());
         let append = self.append.is_some();
         if let Stage::File(file) = &self.stage
             && let Some(name) = file.name()
         {
-            self.notes.add(&mut changes, &UnsavedNote::Staged(name));
+            self.handover.add(&mut changes, &UnsavedNote::Staged(name));
         }
         for Range { start, end } in self.data.iter() {
             let bytes = match &self.stage {
                 Stage::Memory(bytes) => Some(ByteBuf::from(bytes[start as usize..end as usize].to_vec())),
                 Stage::File(_) => None,
             };
-            self.notes.add(&mut changes, &UnsavedNote::Wrote { start, end, bytes, append, time });
+            self.handover.add(&mut changes, &UnsavedNote::Wrote { start, end, bytes, append, time });
         }
         for Range { start, end } in self.holes.iter() {
-            self.notes.add(&mut changes, &UnsavedNote::Punched { start, end, time });
+            self.handover.add(&mut changes, &UnsavedNote::Punched { start, end, time });
         }
-        self.notes.notes.change(&changes);
+        self.handover.handover.change(&changes);
     }
 }
 
@@ -147,9 +147,9 @@ pub(crate) struct Left {
 }
 
 /// The tokens of those appends of the last process that have taken effect.
-pub(crate) fn spent_tokens(notes: &Notes, view: &dyn View) -> Result<BTreeSet<ChunkId>> {
+pub(crate) fn spent_tokens(handover: &HandoverLog, view: &dyn View) -> Result<BTreeSet<ChunkId>> {
     let mut spent = BTreeSet::new();
-    for (_, note) in notes.all(Topic::Unsaved)? {
+    for (_, note) in handover.all(Topic::Unsaved)? {
         if let UnsavedNote::Appending { token, .. } = note
             && view.is_spent(token)?
         {
@@ -161,20 +161,20 @@ pub(crate) fn spent_tokens(notes: &Notes, view: &dyn View) -> Result<BTreeSet<Ch
 
 /// All files with unsaved bytes of the last process.
 pub(crate) fn of_last_process(
-    notes: &Arc<Notes>,
+    handover: &Arc<HandoverLog>,
     chunks: &dyn Chunks,
     spent: &BTreeSet<ChunkId>,
 ) -> Result<Vec<(InodeId, Result<Left>)>> {
     let mut files: Vec<(InodeId, Vec<UnsavedNote>)> = Vec::new();
-    for (key, note) in notes.all::<UnsavedNote>(Topic::Unsaved)? {
+    for (key, note) in handover.all::<UnsavedNote>(Topic::Unsaved)? {
         let (ino, _) = key.split_first_chunk::<8>().ok_or_else(malformed)?;
         let ino = InodeId(u64::from_be_bytes(*ino));
         match files.last_mut().filter(|(last, _)| *last == ino) {
-            Some((_, notes)) => notes.push(note),
+            Some((_, handover)) => handover.push(note),
             None => files.push((ino, vec![note])),
         }
     }
-    Ok(files.into_iter().map(|(ino, left)| (ino, restore(notes, ino, left, chunks, spent))).collect())
+    Ok(files.into_iter().map(|(ino, left)| (ino, restore(handover, ino, left, chunks, spent))).collect())
 }
 
 fn malformed() -> Error {
@@ -182,14 +182,14 @@ fn malformed() -> Error {
 }
 
 fn restore(
-    notes: &Arc<Notes>,
+    handover: &Arc<HandoverLog>,
     ino: InodeId,
     left: Vec<UnsavedNote>,
     chunks: &dyn Chunks,
     spent: &BTreeSet<ChunkId>,
 ) -> Result<Left> {
-    let mut unsaved = Unsaved::new(notes, ino);
-    // What is complete is stored by the next save. Looking for it here could take long if a note is wrong.
+    let mut unsaved = Unsaved::new(handover, ino);
+    // What is complete is stored by the next save. Looking for it here could take long if a handover record is wrong.
     unsaved.eager = false;
     let mut memory = Vec::new();
     let mut staged = None;

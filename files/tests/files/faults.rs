@@ -1,9 +1,9 @@
 //! Faults in the layers below: errors are reported, and nothing hangs for ever.
 
 use hfcache_base::limits::CHUNK_TARGET;
-use hfcache_base::notes::{OLD_FILES, Topic};
+use hfcache_base::handover::{OLD_FILES, Topic};
 use hfcache_base::seam::Disk;
-use hfcache_base::{InodeId, Kind, Notes};
+use hfcache_base::{InodeId, Kind, HandoverLog};
 use hfcache_files::{Caller, Handle, OpenMode, WriteFlags};
 use hfcache_sim::SimDisk;
 use hfcache_sim::mini::{Node, ROOT, USER, World, flock, noise, until};
@@ -308,8 +308,8 @@ async fn what_an_ended_session_has_not_saved_is_not_saved_by_a_later_process() {
     for session_has_ended in [false, true] {
         let world = World::empty();
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::default());
-        let notes = Notes::new(&disk, Path::new("/notes")).expect("make notes");
-        let last = world.node_where(1, |options| options.notes = notes.clone());
+        let handover = HandoverLog::new(&disk, Path::new("/notes")).expect("make notes");
+        let last = world.node_where(1, |options| options.handover = handover.clone());
         let other = world.node();
         // As from a mount: other files end with their process.
         let caller = Caller { request: 1, ..USER };
@@ -318,23 +318,23 @@ async fn what_an_ended_session_has_not_saved_is_not_saved_by_a_later_process() {
         let flags = WriteFlags { request: 2, ..WriteFlags::default() };
         last.files.write(&created.1.handle, 0, b"not saved", flags).await.expect("write");
         if session_has_ended {
-            notes.put(Topic::Session, OLD_FILES, &true);
+            handover.put(Topic::Session, OLD_FILES, &true);
         }
-        let notes = Notes::of_last_process(&disk, Path::new("/notes")).expect("read notes");
-        let next = world.node_where(1, |options| options.notes = notes.clone());
+        let handover = HandoverLog::of_last_process(&disk, Path::new("/notes")).expect("read notes");
+        let next = world.node_where(1, |options| options.handover = handover.clone());
         let open = next.files.resume(true).await.expect("continue");
         assert!(next.files.shutdown().await.is_empty());
         let works = open.iter().filter(|handle| handle.check().is_ok()).count();
         let (open_files, saved) = if session_has_ended { (0, &b""[..]) } else { (1, &b"not saved"[..]) };
         assert_eq!((works, other.get(ROOT, "f").await), (open_files, Ok(saved.to_vec())));
-        assert_eq!(notes.get::<bool>(Topic::Session, OLD_FILES).expect("read a note"), None);
+        assert_eq!(handover.get::<bool>(Topic::Session, OLD_FILES).expect("read a note"), None);
     }
 }
 
-/// A node with notes on this disk, and a file that its mount has open.
+/// A node with a handover log on this disk, and a file that its mount has open.
 async fn with_open_file(world: &World, disk: &Arc<dyn Disk>) -> (Node, Arc<Handle>) {
-    let notes = Notes::new(disk, Path::new("/notes")).expect("make notes");
-    let node = world.node_where(1, |options| options.notes = notes);
+    let handover = HandoverLog::new(disk, Path::new("/notes")).expect("make notes");
+    let node = world.node_where(1, |options| options.handover = handover);
     let caller = Caller { request: 1, ..USER };
     let mode = OpenMode { write: true, ..OpenMode::default() };
     let handle = node.files.create(caller, ROOT, b"f", 0o644, mode, true).await.expect("create").1.handle;
@@ -346,11 +346,11 @@ async fn a_handle_fails_for_good_if_its_staging_file_is_gone() {
     let world = World::empty();
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::default());
     let (last, handle) = with_open_file(&world, &disk).await;
-    // Too much for the notes, and staging files of this cluster end with their process.
+    // Too much for the handover log, and staging files of this cluster end with their process.
     last.files.write(&handle, 0, &noise(1, 1 << 20), WriteFlags::default()).await.expect("write");
     for is_last in [false, true] {
-        let notes = Notes::of_last_process(&disk, Path::new("/notes")).expect("read notes");
-        let files = world.node_where(1, |options| options.notes = notes).files;
+        let handover = HandoverLog::of_last_process(&disk, Path::new("/notes")).expect("read notes");
+        let files = world.node_where(1, |options| options.handover = handover).files;
         let open = files.resume(true).await.expect("continue");
         assert_eq!(open.len(), 1);
         for _ in 0..2 {
@@ -360,8 +360,8 @@ async fn a_handle_fails_for_good_if_its_staging_file_is_gone() {
             files.close(&open[0], false).await.expect("close");
         }
     }
-    let notes = Notes::of_last_process(&disk, Path::new("/notes")).expect("read notes");
-    let files = world.node_where(1, |options| options.notes = notes).files;
+    let handover = HandoverLog::of_last_process(&disk, Path::new("/notes")).expect("read notes");
+    let files = world.node_where(1, |options| options.handover = handover).files;
     assert!(files.resume(true).await.expect("continue").is_empty(), "it was closed");
 }
 

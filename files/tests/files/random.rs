@@ -2,7 +2,7 @@
 
 use hfcache_base::InodeId;
 use hfcache_base::seam::Rng as _;
-use hfcache_sim::dice::Dice;
+use hfcache_sim::seeded_rng::SeededRng;
 use hfcache_sim::mini::{Node, ROOT, World, noise};
 use std::sync::atomic::Ordering;
 
@@ -11,36 +11,36 @@ const FILE_MAX: u64 = 3 << 20;
 /// A handle and its expected content: the file as of the last close on the other node, plus this node's own writes.
 /// Only one node writes at a time, as close-to-open requires.
 async fn run(seed: u64, steps: u64) {
-    let dice = Dice::new(seed, "work");
+    let rng = SeededRng::new(seed, "work");
     let world = World::empty();
     // Some nodes save open files in the background all the time.
     let node = || if seed.is_multiple_of(2) { world.node_that_writes_back(500) } else { world.node() };
     let nodes = [node(), node()];
     for node in &nodes {
-        node.meta.leased.store(dice.within(0..4) > 0, Ordering::SeqCst);
+        node.meta.leased.store(rng.within(0..4) > 0, Ordering::SeqCst);
     }
     let (attr, first) = nodes[0].create(ROOT, "f", libc::O_RDWR | libc::O_CREAT).await.expect("create");
     let ino = attr.ino;
     let mut model: Vec<u8> = Vec::new();
     let mut turn = 0;
     let mut handles = vec![first];
-    let small = dice.within(0..3) == 0;
+    let small = rng.within(0..3) == 0;
     let span = if small { 6000 } else { FILE_MAX };
     for step in 0..steps {
         let what = format!("seed {seed} step {step}");
         let node = &nodes[turn];
-        let handle = handles[dice.within(0..handles.len() as u64) as usize];
-        match dice.within(0..100) {
+        let handle = handles[rng.within(0..handles.len() as u64) as usize];
+        match rng.within(0..100) {
             0..7 => {
-                let data = noise(dice.next_u64(), 1 + dice.within(0..5000) as usize);
+                let data = noise(rng.next_u64(), 1 + rng.within(0..5000) as usize);
                 node.append(ino, handle, &data).await.expect(&what);
                 model.extend(data);
             }
             7..35 => {
-                let offset = dice.within(0..span);
-                let most = if dice.within(0..4) == 0 { span / 2 } else { 5000 };
-                let len = 1 + dice.within(0..most.min(1 << 20));
-                let data = noise(dice.next_u64(), len as usize);
+                let offset = rng.within(0..span);
+                let most = if rng.within(0..4) == 0 { span / 2 } else { 5000 };
+                let len = 1 + rng.within(0..most.min(1 << 20));
+                let data = noise(rng.next_u64(), len as usize);
                 node.write(ino, handle, offset, &data).await.expect(&what);
                 let end = (offset + len) as usize;
                 if model.len() < end {
@@ -49,14 +49,14 @@ async fn run(seed: u64, steps: u64) {
                 model[offset as usize..end].copy_from_slice(&data);
             }
             35..45 => {
-                let size = dice.within(0..span);
+                let size = rng.within(0..span);
                 let attr = node.truncate(ino, size).await.expect(&what);
                 model.resize(size as usize, 0);
                 assert_eq!(attr.size, size, "{what}");
             }
             45..52 => {
-                let offset = dice.within(0..span);
-                let len = 1 + dice.within(0..span / 3);
+                let offset = rng.within(0..span);
+                let len = 1 + rng.within(0..span / 3);
                 let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
                 node.fallocate(ino, handle, offset, len, mode).await.expect(&what);
                 let end = ((offset + len) as usize).min(model.len());
@@ -64,7 +64,7 @@ async fn run(seed: u64, steps: u64) {
                     model[offset as usize..end].fill(0);
                 }
             }
-            52..77 => check(node, ino, handle, &model, &dice, &what).await,
+            52..77 => check(node, ino, handle, &model, &rng, &what).await,
             77..85 => node.fsync(ino, handle).await.expect(&what),
             85..90 if handles.len() < 4 => {
                 handles.push(node.open(ino, libc::O_RDWR).await.expect(&what).handle);
@@ -72,7 +72,7 @@ async fn run(seed: u64, steps: u64) {
             90..93 => {
                 // Nobody flushes here, so put failures must not be visible.
                 *node.chunks.put_fails.lock() = (1, None);
-                node.meta.lose_answers.store(usize::from(dice.within(0..2) == 0), Ordering::SeqCst);
+                node.meta.lose_answers.store(usize::from(rng.within(0..2) == 0), Ordering::SeqCst);
                 let _ = node.fsync(ino, handle).await;
                 *node.chunks.put_fails.lock() = (0, None);
                 node.meta.lose_answers.store(0, Ordering::SeqCst);
@@ -81,12 +81,12 @@ async fn run(seed: u64, steps: u64) {
                 for handle in handles.drain(..) {
                     node.close(ino, handle).await.expect(&what);
                 }
-                if dice.within(0..3) == 0 {
+                if rng.within(0..3) == 0 {
                     node.chunks.hot.lock().clear();
                 }
-                turn = dice.within(0..2) as usize;
+                turn = rng.within(0..2) as usize;
                 handles.push(nodes[turn].open(ino, libc::O_RDWR).await.expect(&what).handle);
-                check(&nodes[turn], ino, handles[0], &model, &dice, &what).await;
+                check(&nodes[turn], ino, handles[0], &model, &rng, &what).await;
             }
             _ => {}
         }
@@ -105,10 +105,10 @@ async fn run(seed: u64, steps: u64) {
     }
 }
 
-async fn check(node: &Node, ino: InodeId, handle: u64, model: &[u8], dice: &Dice, what: &str) {
-    let (offset, size) = match dice.within(0..3) {
+async fn check(node: &Node, ino: InodeId, handle: u64, model: &[u8], rng: &SeededRng, what: &str) {
+    let (offset, size) = match rng.within(0..3) {
         0 => (0, FILE_MAX * 2),
-        _ => (dice.within(0..model.len() as u64 + 10), 1 + dice.within(0..200_000)),
+        _ => (rng.within(0..model.len() as u64 + 10), 1 + rng.within(0..200_000)),
     };
     let read = node.read(ino, handle, offset, size as u32).await.expect(what);
     let end = (offset + size).min(model.len() as u64) as usize;

@@ -4,7 +4,7 @@
 use super::Ids;
 use crate::request::{Gate, Work};
 use hfcache_base::meta::{Applied, Change, Rate, Subject};
-use hfcache_base::seam::{ChangeSink, Clock, Meta, Moment};
+use hfcache_base::seam::{ChangeSink, Clock, Meta, MonotonicTime};
 use hfcache_files::Caller;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -20,12 +20,12 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 /// A leaky bucket (virtual scheduling of ITU-T I.371): it stores when everything requested so far will be paid for.
 #[derive(Clone, Copy, Debug, Default)]
 struct Bucket {
-    paid: Moment,
+    paid: MonotonicTime,
 }
 
 impl Bucket {
     /// How long to wait before doing `amount` more. `per_second` is at least 1.
-    fn take(&mut self, amount: u64, per_second: u64, now: Moment) -> Duration {
+    fn take(&mut self, amount: u64, per_second: u64, now: MonotonicTime) -> Duration {
         let begin = self.paid.max(now);
         let nanos = u128::from(amount) * 1_000_000_000 / u128::from(per_second.max(1));
         let price = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
@@ -45,7 +45,7 @@ struct Meter {
 }
 
 impl Meter {
-    fn take(&mut self, work: Work, now: Moment) -> Duration {
+    fn take(&mut self, work: Work, now: MonotonicTime) -> Duration {
         let wait = match self.rate.ops {
             Some(ops) => self.ops.take(1, ops, now),
             None => Duration::ZERO,
@@ -147,8 +147,8 @@ impl ChangeSink for Sink {
 mod tests {
     use super::*;
 
-    fn at(ms: u64) -> Moment {
-        Moment(Duration::from_millis(ms))
+    fn at(ms: u64) -> MonotonicTime {
+        MonotonicTime(Duration::from_millis(ms))
     }
 
     #[test]

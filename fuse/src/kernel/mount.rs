@@ -77,7 +77,7 @@ impl MountOptions {
         if self.threads == 0 {
             Tuning::get().mount_threads
         } else {
-            self.threads.min(Tuning::MOST.mount_threads)
+            self.threads.min(Tuning::UPPER_BOUND.mount_threads)
         }
     }
 }

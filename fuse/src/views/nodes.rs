@@ -1,9 +1,9 @@
 //! What the inode numbers of views stand for. They are noted, because the kernel keeps them across restarts.
 
 use hfcache_base::meta::Timestamp;
-use hfcache_base::notes::Topic;
+use hfcache_base::handover::Topic;
 use hfcache_base::seam::views::FIRST_INODE;
-use hfcache_base::{InodeId, Notes, Result, versioned};
+use hfcache_base::{InodeId, HandoverLog, Result, versioned};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -82,7 +82,7 @@ pub(super) struct Nodes {
     ids: BTreeMap<(InodeId, u32), InodeId>,
     next: u64,
     uses: u64,
-    notes: Arc<Notes>,
+    handover: Arc<HandoverLog>,
 }
 
 /// Where a process starts to count, so that it repeats no number that the kernel has from an earlier one.
@@ -91,10 +91,10 @@ pub(super) const fn first_number(now: Timestamp) -> u64 {
 }
 
 impl Nodes {
-    pub(super) fn new(notes: Arc<Notes>, now: Timestamp) -> Result<Self> {
-        let noted = notes.all::<NodeNote>(Topic::ViewNode)?;
+    pub(super) fn new(handover: Arc<HandoverLog>, now: Timestamp) -> Result<Self> {
+        let noted = handover.all::<NodeNote>(Topic::ViewNode)?;
         let next = FIRST_INODE.0 + first_number(now);
-        let mut nodes = Self { slots: HashMap::new(), ids: BTreeMap::new(), next, uses: 0, notes };
+        let mut nodes = Self { slots: HashMap::new(), ids: BTreeMap::new(), next, uses: 0, handover };
         for (_, NodeNote { id, node }) in noted {
             nodes.insert(id, node.owner, node);
         }
@@ -144,7 +144,7 @@ impl Nodes {
     }
 
     fn note(&self, id: InodeId, node: Node) {
-        self.notes.put(Topic::ViewNode, &id.0.to_be_bytes(), &NodeNote { id, node });
+        self.handover.put(Topic::ViewNode, &id.0.to_be_bytes(), &NodeNote { id, node });
     }
 
     fn insert(&mut self, id: InodeId, user: u32, node: Node) {
@@ -157,7 +157,7 @@ impl Nodes {
     }
 
     fn forget(&mut self, id: InodeId) -> Option<Slot> {
-        self.notes.remove(Topic::ViewNode, &id.0.to_be_bytes());
+        self.handover.remove(Topic::ViewNode, &id.0.to_be_bytes());
         self.slots.remove(&id)
     }
 
@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     fn a_user_who_looks_at_everything_only_loses_their_own_numbers() {
-        let mut nodes = Nodes::new(Notes::unread(), Timestamp(0)).unwrap();
+        let mut nodes = Nodes::new(HandoverLog::unread(), Timestamp(0)).unwrap();
         let node = |ino| Node {
             owner: 1,
             path: Vec::new(),

@@ -3,7 +3,7 @@
 use super::UserViews;
 use super::nodes::{Backing, Node, Path};
 use crate::request::Call;
-use hfcache_base::limits::OPERATION_DEADLINE;
+use hfcache_base::limits::OPERATION_TIMEOUT;
 use hfcache_base::meta::{Attr, FileKind, NewNode, Timestamp};
 use hfcache_base::seam::View;
 use hfcache_base::seam::views::{ASSETS, PRIVATE, private_name, user_directory};
@@ -66,7 +66,7 @@ impl UserViews {
         tokio::select! {
             biased;
             () = outage => read(meta.read_stale().as_ref()),
-            found = meta.read(OPERATION_DEADLINE, &read) => found,
+            found = meta.read(OPERATION_TIMEOUT, &read) => found,
         }
     }
 

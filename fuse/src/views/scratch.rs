@@ -6,10 +6,10 @@ use super::rules::{self, Addition};
 use crate::request::{Call, Opened, Reply};
 use bytes::Bytes;
 use hfcache_base::meta::{Attr, FileKind, Lock, LockKind, SetAttr, SetTime, Timestamp};
-use hfcache_base::notes::Topic;
+use hfcache_base::handover::Topic;
 use hfcache_base::seam::Clock;
 use hfcache_base::seam::views::FIRST_INODE;
-use hfcache_base::{InodeId, Kind, Notes, Result, versioned};
+use hfcache_base::{InodeId, Kind, HandoverLog, Result, versioned};
 use hfcache_files::{Caller, Data, Entry, Row};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -222,20 +222,20 @@ pub(super) struct Scratch {
     costs: BTreeMap<u32, usize>,
     next: u64,
     swept: Timestamp,
-    notes: Arc<Notes>,
+    handover: Arc<HandoverLog>,
     clock: Arc<dyn Clock>,
 }
 
 impl Scratch {
-    pub(super) fn new(notes: Arc<Notes>, clock: Arc<dyn Clock>) -> Result<Self> {
-        let noted = notes.all::<Item>(Topic::Scratch)?;
+    pub(super) fn new(handover: Arc<HandoverLog>, clock: Arc<dyn Clock>) -> Result<Self> {
+        let noted = handover.all::<Item>(Topic::Scratch)?;
         let mut scratch = Self {
             items: BTreeMap::new(),
             names: BTreeMap::new(),
             costs: BTreeMap::new(),
             next: FIRST + first_number(clock.wall()),
             swept: clock.wall(),
-            notes,
+            handover,
             clock,
         };
         for (_, item) in noted {
@@ -377,7 +377,7 @@ impl Scratch {
     fn store(&mut self, item: Item) -> Result<(), Kind> {
         self.make_room(&item)?;
         self.take(item.id);
-        self.notes.put(Topic::Scratch, &item.id.0.to_be_bytes(), &item);
+        self.handover.put(Topic::Scratch, &item.id.0.to_be_bytes(), &item);
         self.insert(item);
         Ok(())
     }
@@ -428,7 +428,7 @@ impl Scratch {
         let ids: Vec<InodeId> = self.items.values().filter(may_go).map(|item| item.id).collect();
         for id in ids {
             self.take(id);
-            self.notes.remove(Topic::Scratch, &id.0.to_be_bytes());
+            self.handover.remove(Topic::Scratch, &id.0.to_be_bytes());
         }
         self.costs.retain(|_, cost| *cost > 0);
     }

@@ -4,7 +4,7 @@
 use hfcache_base::seam::Rng as _;
 use hfcache_fuse::Server;
 use hfcache_fuse::kernel::{Mount, MountOptions};
-use hfcache_sim::dice::Dice;
+use hfcache_sim::seeded_rng::SeededRng;
 use hfcache_sim::mini::{Node, World, noise};
 use hfcache_tests::skip;
 use std::fs::{self, File, OpenOptions};
@@ -151,7 +151,7 @@ async fn open_files_outlive_their_names() {
 async fn random_work_through_the_kernel_matches_a_vector_of_bytes() {
     with_mounts("random", |a, b| {
         for seed in 1..=12u64 {
-            let dice = Dice::new(seed, "work");
+            let rng = SeededRng::new(seed, "work");
             let mut model: Vec<u8> = Vec::new();
             let points = [a, b];
             let open = |turn: usize| {
@@ -163,23 +163,23 @@ async fn random_work_through_the_kernel_matches_a_vector_of_bytes() {
             let mut file = open(turn);
             for step in 0..150 {
                 let what = format!("seed {seed} step {step}");
-                match dice.within(0..10) {
+                match rng.within(0..10) {
                     0..4 => {
-                        let offset = dice.within(0..2 << 20) as usize;
-                        let data = noise(dice.next_u64(), 1 + dice.within(0..300_000) as usize);
+                        let offset = rng.within(0..2 << 20) as usize;
+                        let data = noise(rng.next_u64(), 1 + rng.within(0..300_000) as usize);
                         file.write_all_at(&data, offset as u64).expect(&what);
                         model.resize(model.len().max(offset + data.len()), 0);
                         model[offset..offset + data.len()].copy_from_slice(&data);
                     }
                     4 => {
-                        let size = dice.within(0..2 << 20);
+                        let size = rng.within(0..2 << 20);
                         file.set_len(size).expect(&what);
                         model.resize(size as usize, 0);
                     }
                     5 => file.sync_all().expect(&what),
                     6 | 7 => {
                         drop(file);
-                        turn = dice.within(0..2) as usize;
+                        turn = rng.within(0..2) as usize;
                         file = open(turn);
                     }
                     _ => {

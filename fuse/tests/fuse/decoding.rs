@@ -3,7 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test that can not go on panics")]
 
 use bytes::Bytes;
-use hfcache_base::dice::Dice;
+use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::limits::{XATTR_NAME_MAX, XATTR_VALUE_MAX};
 use hfcache_base::meta::XattrMode;
 use hfcache_fuse::kernel::abi::{IN_HEADER, cap, op};
@@ -48,7 +48,7 @@ fn take_as(bytes: &[u8], agreed: u64) -> bool {
 
 #[test]
 fn random_bytes_never_panic() {
-    let random = Dice::seeded(1);
+    let random = SeededRng::seeded(1);
     for _ in 0..200_000 {
         let len = random.below(160);
         let bytes: Vec<u8> = (0..len).map(|_| random.number() as u8).collect();
@@ -58,12 +58,12 @@ fn random_bytes_never_panic() {
 
 #[test]
 fn random_arguments_of_real_operations_never_panic() {
-    let random = Dice::seeded(2);
+    let random = SeededRng::seeded(2);
     let mut good = 0;
     for round in 0..400_000_u32 {
         let len = random.below(128);
         // Many zeros, so that names end and counts are sometimes small.
-        let byte = |random: &Dice| if random.below(3) == 0 { 0 } else { random.number() as u8 };
+        let byte = |random: &SeededRng| if random.below(3) == 0 { 0 } else { random.number() as u8 };
         let body: Vec<u8> = (0..len).map(|_| byte(&random)).collect();
         good += u32::from(take(&request(round % 60, &body)));
     }

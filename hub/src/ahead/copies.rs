@@ -6,7 +6,7 @@ use crate::cache::cluster::store::Store;
 use crate::cache::repo::Repo;
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::tree::{RepoFile, Tree};
-use hfcache_base::seam::{Clock, Moment};
+use hfcache_base::seam::{Clock, MonotonicTime};
 use hfcache_base::{InodeId, Result};
 use hfcache_files::{Files, Load};
 use parking_lot::Mutex;
@@ -26,7 +26,7 @@ struct NextShards {
     store: Store,
     clock: Arc<dyn Clock>,
     /// Shards that were copied for a loader which has not got there yet, and since when.
-    expected: Mutex<HashMap<InodeId, Moment>>,
+    expected: Mutex<HashMap<InodeId, MonotonicTime>>,
 }
 
 /// Runs until it is dropped. `root` is the directory that contains the cache.

@@ -7,7 +7,7 @@ use crate::http::mounted::Mounted;
 use crate::http::refusal::Refusal;
 use crate::layout::repo_id::RepoId;
 use futures::future::BoxFuture;
-use hfcache_base::seam::Moment;
+use hfcache_base::seam::MonotonicTime;
 use hyper::StatusCode;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ impl Hub {
 }
 
 /// When an attempt has last failed, and why.
-pub(super) type LastFault = Arc<Mutex<Option<(Moment, String)>>>;
+pub(super) type LastFault = Arc<Mutex<Option<(MonotonicTime, String)>>>;
 
 pub(super) struct Wait<'a> {
     hub: &'a Hub,

@@ -2,7 +2,7 @@
 //! the wait if nothing has arrived for this long.
 
 use crate::http::refusal::Refusal;
-use hfcache_base::seam::{Clock, Moment};
+use hfcache_base::seam::{Clock, MonotonicTime};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ pub(crate) struct Deadline {
     clock: Arc<dyn Clock>,
     limit: Duration,
     /// The first fault since the last progress. Waiting for one's turn is no fault.
-    failing_since: Option<Moment>,
+    failing_since: Option<MonotonicTime>,
     done: u64,
 }
 

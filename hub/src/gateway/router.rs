@@ -8,7 +8,7 @@ use crate::threads::run_on;
 use bytes::Bytes;
 use futures::future::join_all;
 use hfcache_base::limits::{BULK_FROM, CALLS_PER_PEER_MAX};
-use hfcache_base::seam::{Call, Clock, Health, Meta, Moment, Net, ServiceId};
+use hfcache_base::seam::{Call, Clock, Health, Meta, MonotonicTime, Net, ServiceId};
 use hfcache_base::{Backoff, Error, Kind, NodeId, Result, wire};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -49,7 +49,7 @@ pub(super) struct Router {
     slots: Mutex<HashMap<(NodeId, bool), Slots>>,
     /// Locked while all nodes are asked.
     roster: tokio::sync::Mutex<Roster>,
-    roster_expires: Mutex<Moment>,
+    roster_expires: Mutex<MonotonicTime>,
     /// What nodes have said about themselves. Gateways of version 0.1.0 do not register.
     said: Mutex<HashMap<NodeId, bool>>,
     /// The gateways that have taken over a key from the usual one.

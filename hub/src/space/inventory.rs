@@ -14,7 +14,7 @@ use crate::layout::paths::{BLOBS, DAMAGED, INCOMPLETE, PINS, RESUMABLE, RepoLock
 use crate::layout::repo_id::RepoId;
 use hfcache_base::access::User;
 use hfcache_base::meta::{Attr, Subject, Timestamp, Usage};
-use hfcache_base::seam::{Moment, View};
+use hfcache_base::seam::{MonotonicTime, View};
 use hfcache_base::{InodeId, Kind, Result};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -38,7 +38,7 @@ pub(super) type Surveys = BTreeMap<InodeId, RepoSurvey>;
 /// for almost every download.
 #[derive(Clone)]
 pub(super) struct RepoSurvey {
-    made: Moment,
+    made: MonotonicTime,
     usage: Usage,
     /// For each commit, the file that records its use, and the time in it.
     records: Vec<(InodeId, Timestamp)>,
@@ -66,7 +66,7 @@ impl RepoSurvey {
 }
 
 /// Commits that this node could not evict, with the reason, and when to try again.
-pub(super) type Doubts = BTreeMap<(RepoId, String), (SpaceReason, Moment)>;
+pub(super) type Doubts = BTreeMap<(RepoId, String), (SpaceReason, MonotonicTime)>;
 
 /// What applies to all repositories.
 struct Circumstances<'a> {

@@ -13,7 +13,7 @@ use crate::layout::managed::{LEASE_MIN, ManagedSettings};
 use crate::layout::paths::{BLOBS, EVICTION_LOCK, FOLDERS, MANAGED, SNAPSHOTS};
 use crate::layout::repo_id::{RepoId, is_commit};
 use crate::threads::run_on;
-use hfcache_base::seam::{Moment, View};
+use hfcache_base::seam::{MonotonicTime, View};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -29,35 +29,35 @@ const BATCH: usize = 256;
 const RESTS: u32 = 20;
 
 pub(super) struct Leases {
-    settings: Option<(Moment, ManagedSettings)>,
+    settings: Option<(MonotonicTime, ManagedSettings)>,
     /// Uses that are not recorded yet.
     due: BTreeSet<(RepoId, String)>,
     /// Commits that are certainly used here, and when last.
-    known: BTreeMap<(RepoId, String), Moment>,
+    known: BTreeMap<(RepoId, String), MonotonicTime>,
     /// Files whose repository is not known yet.
     files: BTreeSet<InodeId>,
     /// Files that are open for an upload, as long as that lasts.
     ignored: BTreeMap<InodeId, Weak<()>>,
     /// When a file of a repository was last open.
-    last_open: Moment,
+    last_open: MonotonicTime,
     /// By their directory.
     repos: BTreeMap<InodeId, OpenRepo>,
     /// When this node was last in touch with a majority.
-    connected: Moment,
+    connected: MonotonicTime,
     /// When its last long interruption ended, and how long that was.
-    interruption: (Moment, Duration),
+    interruption: (MonotonicTime, Duration),
 }
 
 #[derive(Default)]
 struct OpenRepo {
     files: BTreeSet<InodeId>,
     /// When their commits were last looked up, and for which files.
-    checked: Option<(Moment, BTreeSet<InodeId>)>,
-    rests_until: Moment,
+    checked: Option<(MonotonicTime, BTreeSet<InodeId>)>,
+    rests_until: MonotonicTime,
 }
 
 impl Leases {
-    pub(super) const fn new(now: Moment) -> Self {
+    pub(super) const fn new(now: MonotonicTime) -> Self {
         Self {
             settings: None,
             due: BTreeSet::new(),
@@ -152,7 +152,7 @@ impl CacheSpace {
     }
 
     /// When a file of a repository was last open on this node.
-    pub fn last_open(&self) -> Moment {
+    pub fn last_open(&self) -> MonotonicTime {
         self.leases.lock().last_open
     }
 
@@ -264,7 +264,7 @@ impl CacheSpace {
         let files = {
             let mut leases = self.leases.lock();
             let open = leases.repos.entry(dir).or_default();
-            let is_recent = |at: &Moment| now.since(*at) < settings.renewal();
+            let is_recent = |at: &MonotonicTime| now.since(*at) < settings.renewal();
             if open.checked.as_ref().is_some_and(|(at, files)| is_recent(at) && open.files.is_subset(files)) {
                 open.files.clear();
                 return Ok(());

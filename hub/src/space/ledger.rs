@@ -6,7 +6,7 @@ use super::plan::{Amounts, Capacity};
 use crate::cache::cluster::entries::if_found;
 use crate::cache::io::CacheIo;
 use crate::layout::paths::{EVICTION_LOCK, HUB, MANAGED};
-use hfcache_base::limits::{CALL_DEADLINE, GIB, MIB, ORPHAN_GRACE};
+use hfcache_base::limits::{CALL_TIMEOUT, GIB, MIB, ORPHAN_GRACE};
 use hfcache_base::meta::{Op, Subject, Timestamp, XattrMode};
 use hfcache_base::seam::View;
 use hfcache_base::{Error, InodeId, Kind, Result};
@@ -177,7 +177,7 @@ impl CacheSpace {
             }
             Ok((claims, record::<EvictionNotes>(view, file, NOTES)?.unwrap_or_default()))
         };
-        let (stored, mut notes) = self.meta.read(CALL_DEADLINE, stored).await?;
+        let (stored, mut notes) = self.meta.read(CALL_TIMEOUT, stored).await?;
         let delay = if self.meta.map().version() < PROMPT_SINCE { EARLIER_DELAY } else { Duration::ZERO };
         notes.freeing.retain(|(deleted, bytes)| {
             self.age(*deleted) < FREEING_TAKES + delay + Duration::from_secs(bytes / FREED_PER_SECOND)

@@ -10,7 +10,7 @@ use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::shards::{set_of, split_of};
 use crate::layout::tree::{RepoFile, Tree};
 use crate::threads::run_on;
-use hfcache_base::seam::Moment;
+use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{Error, Kind, Result};
 use hyper::StatusCode;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,9 +30,9 @@ const SAMPLE_SHARE: u64 = 20;
 const FITTING_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// Splits of datasets that were found to fit, and when.
-pub(super) type FittingSplits = BTreeMap<String, Moment>;
+pub(super) type FittingSplits = BTreeMap<String, MonotonicTime>;
 /// Uploads that have not begun: when they were announced, and their bytes.
-pub(super) type Announced = BTreeMap<RepoId, (Moment, u64)>;
+pub(super) type Announced = BTreeMap<RepoId, (MonotonicTime, u64)>;
 
 /// For clients of the endpoint.
 pub(crate) fn refusal_of(error: Error) -> Refusal {

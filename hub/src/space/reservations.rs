@@ -14,7 +14,7 @@ use crate::threads::run_on;
 use crate::units;
 use hfcache_base::limits::MIB;
 use hfcache_base::meta::Timestamp;
-use hfcache_base::seam::Moment;
+use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{Error, Kind, Result};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,7 +65,7 @@ pub(super) struct Need {
 struct Request {
     need: Arc<Need>,
     holder: Weak<()>,
-    active: Moment,
+    active: MonotonicTime,
     is_granted: bool,
     /// Files that were asked for together are refused together.
     refusal: Option<String>,
@@ -237,7 +237,7 @@ impl CacheSpace {
         self: &Arc<Self>,
         booking: &Booking,
         need: &Arc<Need>,
-        arrived: Moment,
+        arrived: MonotonicTime,
     ) -> Result<()> {
         if need.is_background {
             self.charge_update(booking, need).await?;

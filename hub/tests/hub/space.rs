@@ -14,7 +14,7 @@ use hfcache_hub::{
     SpaceOptions,
 };
 use hfcache_sim::clock::SimClock;
-use hfcache_sim::dice::Dice;
+use hfcache_sim::seeded_rng::SeededRng;
 use hfcache_sim::faults::freeze;
 use hfcache_sim::world::{Machine, Running, World};
 use parking_lot::Mutex;
@@ -45,7 +45,7 @@ enum Trouble {
 
 struct Simulation {
     world: Arc<World>,
-    dice: Dice,
+    rng: SeededRng,
     trouble: Trouble,
     /// Stand for the gateway, which downloads each model once.
     downloads: Vec<tokio::sync::Mutex<()>>,
@@ -99,12 +99,12 @@ impl SpaceHost for Host {
 
     /// Slow, so that jobs start between the choice of a commit and its removal. For model 0, no answer comes.
     async fn can_download(&self, id: &RepoId, _: &str, _: bool) -> Result<bool> {
-        sleep(if *id == repo(0) { DAY } else { self.0.dice.millis(1..3_000) }).await;
+        sleep(if *id == repo(0) { DAY } else { self.0.rng.millis(1..3_000) }).await;
         Ok(true)
     }
 
     async fn remove(&self, id: &RepoId, commit: &str, _: bool) -> Result<()> {
-        sleep(self.0.dice.millis(1..2_000)).await;
+        sleep(self.0.rng.millis(1..2_000)).await;
         self.1.remove(None, id, &BTreeSet::from([commit.to_owned()])).await?;
         self.0.evicted.lock().push(id.to_string());
         Ok(())
@@ -189,7 +189,7 @@ impl Node {
         let blob = format!("{dir}/blobs/{hash}");
         if self.find(&blob).await?.is_none() {
             let _room = self.space.reserve_download(&id, COMMIT, "weights", is_background).await?;
-            self.clock.sleep(self.sim.dice.millis(1..4_000)).await;
+            self.clock.sleep(self.sim.rng.millis(1..4_000)).await;
             let stored = self.put(&blob, &vec![7; size as usize]).await;
             if self.sim.trouble == Trouble::None && stored.is_err() {
                 self.sim.world.wrong(|| format!("the reserved bytes of {id} were not stored: {stored:?}"));
@@ -201,14 +201,14 @@ impl Node {
 
     /// Only asks for a model, keeps it open, or opens it from time to time.
     async fn job(&self) -> Result<()> {
-        let dice = &self.sim.dice;
-        let model = dice.under(MODELS).min(dice.under(MODELS));
+        let rng = &self.sim.rng;
+        let model = rng.under(MODELS).min(rng.under(MODELS));
         let path = self.load(model, MIB + model % 3 * MIB / 2, false).await?;
         let Some(blob) = self.find(&path).await? else {
             self.sim.world.wrong(|| format!("m{model} was removed while in use"));
             return Ok(());
         };
-        let kind = dice.under(6);
+        let kind = rng.under(6);
         let open = || self.files.open(Caller::default(), blob, OpenMode::default());
         let held = if kind == 0 { Some(open().await?) } else { None };
         for _ in 0..if kind <= 1 { 20 } else { 1 } {
@@ -258,7 +258,7 @@ async fn found(seed: u64, members: (u64, u64), trouble: Trouble) -> Node {
     let world = World::found(seed, members, false).await.expect("found a cluster");
     let sim = Arc::new(Simulation {
         world,
-        dice: Dice::new(seed, "space"),
+        rng: SeededRng::new(seed, "space"),
         trouble,
         downloads: (0..MODELS).map(|_| tokio::sync::Mutex::new(())).collect(),
         evicted: Mutex::default(),
@@ -284,18 +284,18 @@ async fn run_machine(sim: &Arc<Simulation>, machine: &Machine) {
 }
 
 async fn strike(sim: &Simulation) {
-    let Simulation { world, dice, .. } = sim;
+    let Simulation { world, rng, .. } = sim;
     while world.elapsed() < DAY && world.first_wrong().is_none() {
-        sleep(dice.millis(5_000..20_000)).await;
+        sleep(rng.millis(5_000..20_000)).await;
         if sim.trouble != Trouble::Faults {
             continue;
         }
-        let machine = dice.pick(&world.machines);
-        let time = dice.millis(500..14_000);
+        let machine = rng.pick(&world.machines);
+        let time = rng.millis(500..14_000);
         world.machines.iter().for_each(|machine| machine.is_away(time));
-        match dice.under(3) {
+        match rng.under(3) {
             0 => freeze(machine, time),
-            1 => world.restart(machine, dice.one_in(2)),
+            1 => world.restart(machine, rng.one_in(2)),
             _ => world.wires.isolate(machine.id, world.machines.iter().map(|other| other.id)),
         }
         sleep(time).await;

@@ -4,7 +4,7 @@
 use hfcache_jepsen::counter::{self, Line};
 use hfcache_jepsen::nemesis;
 use hfcache_jepsen::random;
-use hfcache_tests::Dice;
+use hfcache_tests::SeededRng;
 use hfcache_tests::measure;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -28,7 +28,7 @@ fn clients_for_the_other_test() {
     counter::clients(Path::new(&dir), &seeds);
 }
 
-fn start_clients(dir: &Path, random: &Dice) -> Child {
+fn start_clients(dir: &Path, random: &SeededRng) -> Child {
     let seeds: Vec<String> = (0..CLIENTS_PER_NODE).map(|_| random.below(1 << 30).to_string()).collect();
     Command::new(std::env::current_exe().expect("find the test binary"))
         .args(["--exact", "locks::clients_for_the_other_test", "--nocapture"])

@@ -4,7 +4,7 @@ use hfcache_jepsen::history::{Ask, Operation, Outcome, write_edn};
 use hfcache_jepsen::random;
 use hfcache_jepsen::register::Run;
 use hfcache_jepsen::{check, nemesis, register};
-use hfcache_tests::Dice;
+use hfcache_tests::SeededRng;
 use hfcache_tests::{binary, measure};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -40,7 +40,7 @@ fn names_are_linearizable_under_faults() {
         let run = &run;
         let dir = &dirs[client % nodes];
         let restarts = &restarts[client % nodes];
-        let random = Dice::seeded(random.below(1 << 30) as u64);
+        let random = SeededRng::seeded(random.below(1 << 30) as u64);
         clients.push(Box::new(move || register::client(client, dir, run, restarts, random)));
     }
     let struck = nemesis::amid(&mut cluster, KEEPER, &restarts, &random, &run.stop, clients);

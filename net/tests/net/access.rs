@@ -210,7 +210,7 @@ async fn random_bytes_at_every_port_do_nothing() {
     let at = nodes[0].listen();
     let gossip = SocketAddr::new(at.ip(), at.port() + 1);
     let udp = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    let noise = hfcache_base::dice::Dice::seeded(1);
+    let noise = hfcache_base::seeded_rng::SeededRng::seeded(1);
     let bytes = |len| noise.bytes(len);
     for len in [0, 1, 3, 20, 60, 1_200, 1_472, 9_000, 60_000] {
         for port in [at, gossip] {

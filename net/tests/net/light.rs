@@ -4,7 +4,7 @@
 use crate::cable::Cable;
 use crate::harness::*;
 use async_trait::async_trait;
-use hfcache_base::limits::CONNECT_DEADLINE;
+use hfcache_base::limits::CONNECT_TIMEOUT;
 use hfcache_base::seam::{Call, Health, Net, ServiceId};
 use hfcache_base::{Epoch, Kind, Member, NodeId};
 use hfcache_net::{Directory, Identity, Network, Whom};
@@ -55,7 +55,7 @@ async fn an_idle_member_neither_pings_its_home_nor_leaves_it_over_a_short_silenc
     home.serve(ServiceId::Home, news.clone());
     call_again(&idle, home.me(), &shards(b"e")).await;
     // The pings for that call end.
-    sleep(CONNECT_DEADLINE).await;
+    sleep(CONNECT_TIMEOUT).await;
     call_again(&idle, home.me(), &Call::new(ServiceId::Home, b"e".to_vec())).await;
 
     let waiting = idle.call(home.me(), Call::new(ServiceId::Home, b"h".to_vec()), LONG);
@@ -81,7 +81,7 @@ async fn members_connect_in_one_attempt_although_a_home_is_slow() {
     let reader = light(&first, 0).await;
     let source = light(&first, 1).await;
     look_up(&reader, &source, Duration::ZERO);
-    let slow = look_up(&source, &reader, CONNECT_DEADLINE * 3 / 2);
+    let slow = look_up(&source, &reader, CONNECT_TIMEOUT * 3 / 2);
     echo(&source);
 
     let e = reader.call(source.me(), shards(b"e"), LONG).await.unwrap_err();

@@ -2,8 +2,8 @@
 
 use crate::running::metadata::Metadata;
 use async_trait::async_trait;
-use hfcache_base::limits::CONNECT_DEADLINE;
-use hfcache_base::seam::{Clock, Meta, Moment, View};
+use hfcache_base::limits::CONNECT_TIMEOUT;
+use hfcache_base::seam::{Clock, Meta, MonotonicTime, View};
 use hfcache_base::{Member, Result};
 use hfcache_net::{Directory, Whom};
 use parking_lot::Mutex;
@@ -18,7 +18,7 @@ pub struct LightMembers {
     meta: Weak<dyn Meta>,
     clock: Arc<dyn Clock>,
     /// What the home has said since when; `None` on a replica, which knows all.
-    told: Option<Mutex<(Moment, BTreeMap<Whom, Member>)>>,
+    told: Option<Mutex<(MonotonicTime, BTreeMap<Whom, Member>)>>,
 }
 
 fn find(view: &dyn View, whom: Whom) -> Result<Option<Member>> {
@@ -49,7 +49,7 @@ impl Directory for LightMembers {
     async fn ask(&self, whom: Whom) {
         let Some(meta) = self.meta.upgrade() else { return };
         let Some(told) = &self.told else {
-            let _no_quorum = meta.read_point(CONNECT_DEADLINE).await;
+            let _no_quorum = meta.read_point(CONNECT_TIMEOUT).await;
             return;
         };
         if let Ok(Some(member)) = meta.read_known(|view| find(view, whom)).await {

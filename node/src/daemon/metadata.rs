@@ -8,7 +8,7 @@ use crate::health::quorum;
 use crate::running::metadata::Metadata;
 use anyhow::{Context, Result, bail};
 use hfcache_base::seam::{Clock, Health, Meta, Net, Rng};
-use hfcache_base::{Epoch, Kind, Notes};
+use hfcache_base::{Epoch, Kind, HandoverLog};
 use hfcache_raft::consensus::{Consensus, OpenOptions};
 use hfcache_raft::light::{Light, LightOptions};
 use hfcache_raft::member::OpenedSession;
@@ -29,20 +29,20 @@ impl Metadata {
         net: Arc<dyn Net>,
         clock: Arc<dyn Clock>,
         rng: Arc<dyn Rng>,
-        notes: Arc<Notes>,
+        handover: Arc<HandoverLog>,
     ) -> Result<Self> {
         if config.light {
             let FirstMembers { epoch, members } = FirstMembers::load(data)?;
             let seeds = members.iter().map(|member| member.id).collect();
             net.set_members(epoch, members);
             return Ok(Self::Light(Light::start(LightOptions {
-                notes,
+                handover,
                 ..LightOptions::new(data.path().into(), Arc::new(RealDisk), net, clock, rng, seeds)
             })));
         }
         let mut options = OpenOptions::new(data.raft(), net.me(), Arc::new(RealDisk), net, clock, rng);
         options.down_out = config.down_out()?;
-        options.notes = notes;
+        options.handover = handover;
         let held_in = data.clone();
         options.holds_version = Arc::new(move || held_in.holds_version());
         options.count_file = Some(data.path().join("raft-count"));

@@ -5,7 +5,7 @@ use crate::running::RunningNode;
 use crate::units::later;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::View;
-use hfcache_base::{InodeId, Notes};
+use hfcache_base::{InodeId, HandoverLog};
 use hfcache_files::{IsSealed, only_read_by_last_process};
 use hfcache_hub::is_in_managed_cache;
 use std::sync::atomic::Ordering::Relaxed;
@@ -28,13 +28,13 @@ pub fn is_sealed(node: &RunningNode, root: InodeId) -> IsSealed {
 }
 
 /// Returns the directory to mount when it is time to do so without a majority, and there is something to serve.
-pub async fn is_time_to_mount(node: &RunningNode, notes: &Notes, has_mount: bool) -> InodeId {
+pub async fn is_time_to_mount(node: &RunningNode, handover: &HandoverLog, has_mount: bool) -> InodeId {
     node.clock.sleep(if has_mount { PATIENCE_WITH_MOUNT } else { PATIENCE }).await;
     let root_to_serve = |view: &dyn View| {
         let root = look_up(view, &node.paths.subdir)?.ino;
         // Other open files would be lost, while they may survive the wait.
         let is_sealed = is_sealed(node, root);
-        let open = only_read_by_last_process(notes)?;
+        let open = only_read_by_last_process(handover)?;
         Ok(open.iter().chain([&root]).all(|ino| is_sealed(view, *ino, None)).then_some(root))
     };
     // A light member needs a replica for this, which may boot later.

@@ -36,7 +36,7 @@ use crate::workers::{self, Worker};
 use crate::world::{RealClock, RealRng};
 use crate::{hub, startup};
 use anyhow::{Context, Result};
-use hfcache_base::Notes;
+use hfcache_base::HandoverLog;
 use hfcache_base::access::User;
 use hfcache_base::placement::mix;
 use hfcache_base::seam::{Clock, Disk, Net, Rng, ServiceId};
@@ -72,7 +72,7 @@ pub(super) struct Parts {
 struct Startup {
     node: Arc<RunningNode>,
     network: Arc<Network>,
-    notes: Arc<Notes>,
+    handover: Arc<HandoverLog>,
     /// The mount of the last process, until this one continues with it.
     found: Option<FoundMount>,
     /// Set if the node has mounted before it had a session.
@@ -132,9 +132,9 @@ impl Parts {
             // Until then, the kernel may use what the last process told it, and this one does not know that.
             tokio::time::sleep(CACHED_FOR.saturating_sub(found.ended)).await;
         }
-        let notes = notes(data, Arc::new(RealDisk), found.is_some())?;
+        let handover = handover(data, Arc::new(RealDisk), found.is_some())?;
         let metadata =
-            Metadata::open(data, &config, net.clone(), clock.clone(), rng.clone(), notes.clone()).await?;
+            Metadata::open(data, &config, net.clone(), clock.clone(), rng.clone(), handover.clone()).await?;
         self.metadata = Some(metadata.clone());
         let map_from = metadata.tell_first_members(data, net.as_ref())?;
         network.set_directory(LightMembers::new(&metadata, clock.clone()));
@@ -182,7 +182,7 @@ impl Parts {
         self.work(&node, SaveScrub { node: node.clone(), saved: store.scrubbed() });
         self.work(&node, WatchActivity(node.clone()));
         self.work(&node, NoteMajority { node: node.clone(), saved: None });
-        Ok(Startup { node, network, notes, found, mounted_early: None })
+        Ok(Startup { node, network, handover, found, mounted_early: None })
     }
 
     /// Answers other nodes and commands, so that they can tell what this node is waiting for.
@@ -222,7 +222,7 @@ impl Parts {
 
     /// Waits for the cluster. If that takes long, it serves the managed cache meanwhile.
     async fn open_session(&mut self, startup: &mut Startup) -> Result<()> {
-        let Startup { node, notes, found, mounted_early, .. } = startup;
+        let Startup { node, handover, found, mounted_early, .. } = startup;
         let RunningNode { data, metadata, meta, net, store, .. } = node.as_ref();
         // On its own, so that it goes on while the node mounts.
         let mut waiting = JoinSet::new();
@@ -231,11 +231,11 @@ impl Parts {
             std::pin::pin!(async { waiting.join_next().await.context("wait for the cluster")?? });
         let session = tokio::select! {
             session = &mut reached => session?,
-            root = outage::is_time_to_mount(node, notes, found.is_some()) => {
+            root = outage::is_time_to_mount(node, handover, found.is_some()) => {
                 warn!("there is no majority; serving only the managed cache until there is one");
                 store.attach_to_read(meta);
                 let found = found.take().map(|found| FoundMount { has_session: false, ..found });
-                *mounted_early = Some(self.serve(node, root, notes.clone(), found, true).await?);
+                *mounted_early = Some(self.serve(node, root, handover.clone(), found, true).await?);
                 reached.await?
             }
         };
@@ -271,14 +271,14 @@ impl Parts {
 
     /// Mounts unless that is done, and starts the work that needs the files.
     async fn finish_start(&mut self, startup: Startup) -> Result<()> {
-        let Startup { node, notes, found, mounted_early, .. } = startup;
+        let Startup { node, handover, found, mounted_early, .. } = startup;
         // So that `statfs` is right from the start.
         node.store.ask_space().await;
         if let Some(files) = mounted_early {
             files.session_opened()?;
         } else {
             let root = startup::shown_root(node.meta.as_ref(), &node.config).await?;
-            self.serve(&node, root, notes, found, false).await?;
+            self.serve(&node, root, handover, found, false).await?;
         }
         self.work(&node, RemovePrivateFiles(node.clone()));
         self.work(&node, KeepWarm::new(node.clone()));
@@ -350,15 +350,15 @@ impl Parts {
     }
 }
 
-/// The notes for the next process, which begin with those of the last one if this one continues with its mount.
-fn notes(data: &DataDir, disk: Arc<dyn Disk>, continues: bool) -> Result<Arc<Notes>> {
+/// The handover log for the next process, which begins with that of the last one if this one continues with its mount.
+fn handover(data: &DataDir, disk: Arc<dyn Disk>, continues: bool) -> Result<Arc<HandoverLog>> {
     if continues {
-        match Notes::of_last_process(&disk, &data.notes()) {
-            Ok(notes) => return Ok(notes),
+        match HandoverLog::of_last_process(&disk, &data.handover()) {
+            Ok(handover) => return Ok(handover),
             Err(e) => warn!(error = %e, "cannot read the notes of the last process"),
         }
     }
-    Ok(Notes::new(&disk, &data.notes())?)
+    Ok(HandoverLog::new(&disk, &data.handover())?)
 }
 
 fn store_options(

@@ -94,7 +94,7 @@ impl DataDir {
     }
 
     /// What the next process needs to continue with the open files of this one.
-    pub fn notes(&self) -> PathBuf {
+    pub fn handover(&self) -> PathBuf {
         self.0.join("notes")
     }
 

@@ -4,7 +4,7 @@ use crate::handlers::prelude::*;
 use crate::running::call::{StatusRequest, ask_for};
 use futures::future::join_all;
 use hfcache_base::NodeId;
-use hfcache_base::limits::CALL_DEADLINE;
+use hfcache_base::limits::CALL_TIMEOUT;
 use hfcache_base::meta::COMPRESSION_SINCE;
 use hfcache_storage::{CompressOrder, CompressProgress};
 
@@ -41,7 +41,7 @@ impl AdminRequest for Compress {
         }
         let request = &StatusRequest { compress: Some(self.order), ..StatusRequest::default() };
         let asked = map.storage_nodes().map(|member| async move {
-            let compress = ask_for(node.net.as_ref(), member.id, request, CALL_DEADLINE).await.ok();
+            let compress = ask_for(node.net.as_ref(), member.id, request, CALL_TIMEOUT).await.ok();
             CompressingNode { node: member.id, name: member.name.clone(), compress }
         });
         Ok(join_all(asked).await)

@@ -18,7 +18,7 @@ use crate::running::RunningNode;
 use crate::running::call::{StatusRequest, ask_for};
 use crate::running::node_facts::{NodeFacts, ask_all};
 use assess::{Seen, assess};
-use hfcache_base::limits::CALL_DEADLINE;
+use hfcache_base::limits::CALL_TIMEOUT;
 use hfcache_base::meta::RaftStatus;
 use hfcache_base::seam::Chunks;
 use hfcache_base::{Error, Kind, NodeId, Result};
@@ -65,7 +65,7 @@ async fn ask_home(node: &RunningNode) -> Result<Status> {
     let why = || quorum::no_home(&RaftStatus::default(), &FirstMembers::addresses(&node.data));
     let home = raft.home.ok_or_else(|| Error::new(Kind::Unavailable, why()))?;
     let request = StatusRequest { status: true, ..StatusRequest::default() };
-    let status = ask_for::<Status>(node.net.as_ref(), home, &request, CALL_DEADLINE).await;
+    let status = ask_for::<Status>(node.net.as_ref(), home, &request, CALL_TIMEOUT).await;
     let mut status = status.map_err(|e| Error::new(e.kind(), format!("{} ({e})", why())))?;
     let facts = node.fresh_facts().await;
     status.node = node.net.me();

@@ -3,7 +3,7 @@
 use super::repair_speed::{RepairFacts, RepairSpeed};
 use hfcache_base::InodeId;
 use hfcache_base::limits::KIB;
-use hfcache_base::seam::{Moment, View};
+use hfcache_base::seam::{MonotonicTime, View};
 use hfcache_files::{Traffic, TrafficReport};
 use hfcache_hub::Download;
 use hfcache_storage::RepairWork;
@@ -214,7 +214,7 @@ pub struct Activity(Mutex<State>);
 #[derive(Default)]
 struct State {
     /// When the counters had these values.
-    last: Option<(Moment, Flow, TrafficReport)>,
+    last: Option<(MonotonicTime, Flow, TrafficReport)>,
     now: Flow,
     history: VecDeque<(u64, u64)>,
     directories: HashMap<InodeId, Busy>,
@@ -224,7 +224,7 @@ struct State {
 
 impl Activity {
     /// Call this every [`STEP`].
-    pub fn note(&self, now: Moment, total: Flow, report: TrafficReport, work: RepairWork) {
+    pub fn note(&self, now: MonotonicTime, total: Flow, report: TrafficReport, work: RepairWork) {
         let mut state = self.0.lock();
         state.repair.note(now, work);
         if let Some((then, total_before, before)) = &state.last {
@@ -363,7 +363,7 @@ mod tests {
             ..TrafficReport::default()
         };
         for second in 0..=400 {
-            let now = Moment(Duration::from_secs(second * 2));
+            let now = MonotonicTime(Duration::from_secs(second * 2));
             let bytes = second * 4_000;
             let total = Flow::from(read(bytes, bytes / 4));
             activity.note(now, total, report(bytes), RepairWork::default());

@@ -2,7 +2,7 @@
 
 use super::activity::{STEP, TrafficSum};
 use hfcache_base::NodeId;
-use hfcache_base::seam::Moment;
+use hfcache_base::seam::MonotonicTime;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,10 +12,10 @@ pub const BUSY_EVERY: Duration = Duration::from_secs(4);
 pub const IDLE_EVERY: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
-pub struct LightTraffic(Mutex<BTreeMap<NodeId, (Moment, TrafficSum)>>);
+pub struct LightTraffic(Mutex<BTreeMap<NodeId, (MonotonicTime, TrafficSum)>>);
 
 impl LightTraffic {
-    pub fn note(&self, member: NodeId, mut traffic: TrafficSum, now: Moment) {
+    pub fn note(&self, member: NodeId, mut traffic: TrafficSum, now: MonotonicTime) {
         traffic.shorten();
         let mut all = self.0.lock();
         if all.insert(member, (now, traffic)).is_none() {
@@ -23,7 +23,7 @@ impl LightTraffic {
         }
     }
 
-    pub fn sum(&self, now: Moment) -> TrafficSum {
+    pub fn sum(&self, now: MonotonicTime) -> TrafficSum {
         let mut sum = TrafficSum::default();
         for (at, traffic) in self.0.lock().values().filter(|(at, _)| is_running(*at, now)) {
             let mut traffic = traffic.clone();
@@ -41,6 +41,6 @@ impl LightTraffic {
     }
 }
 
-fn is_running(reported: Moment, now: Moment) -> bool {
+fn is_running(reported: MonotonicTime, now: MonotonicTime) -> bool {
     now.since(reported) < IDLE_EVERY + BUSY_EVERY * 2
 }

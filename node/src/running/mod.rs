@@ -27,7 +27,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use call::StatusRequest;
 use hfcache_base::meta::Subject;
-use hfcache_base::seam::{Answer, Clock, Meta, Moment, Net, Service, View};
+use hfcache_base::seam::{Answer, Clock, Meta, MonotonicTime, Net, Service, View};
 use hfcache_base::{
     Allowed, ClusterMap, Epoch, Error, InodeId, Kind, LightMember, Member, Node, NodeId, NodeState, Result,
 };
@@ -71,7 +71,7 @@ pub struct RunningNode {
     pub backups: Option<Arc<Backups>>,
     pub mount: NodeMount,
     pub stop: Stop,
-    pub started: Moment,
+    pub started: MonotonicTime,
     /// The value of `disks` in `hfcache.toml` that this node uses now.
     pub disks: tokio::sync::Mutex<Vec<PathBuf>>,
     pub leaving: Leaving,
@@ -79,7 +79,7 @@ pub struct RunningNode {
     pub space: Mutex<Room>,
     pub activity: Activity,
     /// When this node was last seen to have a read lease.
-    pub last_lease: Mutex<Moment>,
+    pub last_lease: Mutex<MonotonicTime>,
     /// The same by the wall clock, and also of earlier processes.
     pub last_majority: Arc<AtomicI64>,
     /// How far the standing orders for this node are fulfilled.

@@ -1,7 +1,7 @@
 //! Estimates how long it takes to rebuild missing shards. Pure.
 
 use hfcache_base::limits::MIB;
-use hfcache_base::seam::Moment;
+use hfcache_base::seam::MonotonicTime;
 use hfcache_storage::RepairWork;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -27,10 +27,10 @@ pub struct RepairFacts {
 
 /// The work at some moments, oldest first.
 #[derive(Default)]
-pub struct RepairSpeed(VecDeque<(Moment, RepairWork)>);
+pub struct RepairSpeed(VecDeque<(MonotonicTime, RepairWork)>);
 
 impl RepairSpeed {
-    pub fn note(&mut self, now: Moment, work: RepairWork) {
+    pub fn note(&mut self, now: MonotonicTime, work: RepairWork) {
         if work.missing_shards == 0 {
             return self.0.clear();
         }
@@ -93,7 +93,7 @@ mod tests {
                 break;
             }
             if step % 200 == 150 {
-                speed.note(Moment(Duration::from_millis(step as u64 * 10)), work);
+                speed.note(MonotonicTime(Duration::from_millis(step as u64 * 10)), work);
                 estimates.push((clock, speed.estimate().seconds_left));
             }
             time += pace(clock) / 100.0;
@@ -166,7 +166,7 @@ mod tests {
             rebuilt_bytes: 100 * rebuilt,
         };
         let mut note = |second, rebuilt| {
-            speed.note(Moment(Duration::from_secs(second)), work(rebuilt));
+            speed.note(MonotonicTime(Duration::from_secs(second)), work(rebuilt));
             speed.estimate()
         };
         let unknown = |missing_bytes| RepairFacts { missing_bytes, ..RepairFacts::default() };

@@ -5,7 +5,7 @@ use super::{Next, Worker};
 use crate::backups::Writers;
 use crate::running::RunningNode;
 use crate::running::node_facts::{NodeFacts, ask_all};
-use hfcache_base::limits::CALL_DEADLINE;
+use hfcache_base::limits::CALL_TIMEOUT;
 use hfcache_base::{Node, NodeId, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -52,7 +52,7 @@ impl WriteBackups {
             if new.is_empty() {
                 return Some(chosen.iter().map(|node| format!("{} ({})", node.name, node.id)).collect());
             }
-            let replies = ask_all(net, new, CALL_DEADLINE).await.into_iter();
+            let replies = ask_all(net, new, CALL_TIMEOUT).await.into_iter();
             unable.extend(replies.filter(|(_, facts)| !facts.as_ref().is_ok_and(is_able)).map(|(id, _)| id));
         }
     }

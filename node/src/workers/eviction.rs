@@ -3,7 +3,7 @@
 use super::{Next, Worker};
 use crate::running::RunningNode;
 use hfcache_base::Result;
-use hfcache_base::seam::Moment;
+use hfcache_base::seam::MonotonicTime;
 use hfcache_hub::CacheSpace;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ const SCANS_PER_LEASE: u32 = 5;
 
 pub struct Evict {
     pub node: Arc<RunningNode>,
-    pub expired: Moment,
+    pub expired: MonotonicTime,
 }
 
 impl Worker for Evict {
@@ -66,7 +66,7 @@ impl Worker for RenewReservations {
 pub struct FindMappings {
     node: Arc<RunningNode>,
     /// When it looked last, and whether it found any.
-    last: Option<(Moment, bool)>,
+    last: Option<(MonotonicTime, bool)>,
 }
 
 impl FindMappings {

@@ -7,13 +7,13 @@ use crate::running::activity::{Busy, Flow, TrafficSum};
 use crate::running::call::{StatusRequest, ask_for};
 use crate::running::light_traffic::{BUSY_EVERY, IDLE_EVERY};
 use hfcache_base::Result;
-use hfcache_base::seam::Moment;
+use hfcache_base::seam::MonotonicTime;
 use std::sync::Arc;
 
 pub struct TellHome {
     node: Arc<RunningNode>,
     /// What it said last, and when.
-    told: Option<(Flow, Moment)>,
+    told: Option<(Flow, MonotonicTime)>,
 }
 
 impl TellHome {
@@ -28,7 +28,7 @@ impl Worker for TellHome {
     async fn step(&mut self) -> Result<Next> {
         let node = &self.node;
         let per_second = self.node.activity.now();
-        let is_known = |(told, at): (Flow, Moment)| {
+        let is_known = |(told, at): (Flow, MonotonicTime)| {
             told == per_second && per_second == Flow::default() && node.clock.now().since(at) < IDLE_EVERY
         };
         if let Some(home) = node.meta.status().home.filter(|_| !self.told.is_some_and(is_known)) {

@@ -5,7 +5,7 @@ use crate::running::RunningNode;
 use crate::running::orders::{KeptFacts, Order};
 use crate::running::read_ahead::{add, walk, warm};
 use hfcache_base::meta::{Subject, Usage};
-use hfcache_base::seam::{Chunks, LocalKey, Moment, View};
+use hfcache_base::seam::{Chunks, LocalKey, MonotonicTime, View};
 use hfcache_base::{InodeId, Result};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ const RESTS: u32 = 10;
 /// How a directory was at its last walk.
 struct Walked {
     usage: Usage,
-    ended: Moment,
+    ended: MonotonicTime,
     took: Duration,
     is_complete: bool,
 }

@@ -8,7 +8,7 @@ use crate::running::activity::{Flow, STEP};
 use crate::running::clocks::ahead;
 use crate::running::node_facts::ask_all;
 use hfcache_base::meta::RaftStatus;
-use hfcache_base::seam::Moment;
+use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{Error, Kind, Result, blocking};
 use hfcache_storage::ScrubProgress;
 use std::collections::BTreeMap;
@@ -75,7 +75,7 @@ impl Worker for WatchClock {
 /// Records when this node last had a majority, also for the next process.
 pub struct NoteMajority {
     pub node: Arc<RunningNode>,
-    pub saved: Option<Moment>,
+    pub saved: Option<MonotonicTime>,
 }
 
 impl Worker for NoteMajority {

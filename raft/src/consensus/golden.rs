@@ -18,7 +18,7 @@ use hfcache_base::meta::{
     Op, Piece, Rate, RenameMode, Reply, SetAttr, SetTime, Share, Subject, Timestamp, Token, TokenUse,
     TrashId, XattrMode,
 };
-use hfcache_base::notes::RequestNote;
+use hfcache_base::handover::RequestRecord;
 use hfcache_base::{
     Allowed, ChunkId, InodeId, Kind, NodeId, NodeState, Rights, Scheme, Secret, SessionId, UserRange, wire,
 };
@@ -239,7 +239,7 @@ fn the_log_is_written_as_ever() {
     let held = vec![lock(LockKind::Posix)];
     let early = Some(lock(LockKind::Flock));
     golden.writes("note-lock", &LockNote { held, early });
-    let requests = [RequestNote::Proposed(1 << 40), RequestNote::Decided(300), RequestNote::Done];
+    let requests = [RequestRecord::Proposed(1 << 40), RequestRecord::Decided(300), RequestRecord::Done];
     golden.variants("note-request", requests, |note| note);
     golden.finish();
 }

@@ -7,7 +7,7 @@ use crate::locks::{LocalLocks, Neighbours};
 use crate::state::StateView;
 use async_trait::async_trait;
 use bytes::Bytes;
-use hfcache_base::limits::OPERATION_DEADLINE;
+use hfcache_base::limits::OPERATION_TIMEOUT;
 use hfcache_base::meta::LockHolder;
 use hfcache_base::seam::{Answer, Call, Net, Service, ServiceId};
 use hfcache_base::{Error, InodeId, Kind, NodeId, Result, versioned, wire};
@@ -49,7 +49,7 @@ impl Neighbours for LockCalls {
             return Ok(false);
         }
         let call = Call::new(ServiceId::Locks, wire::encode(&UntilReleased { ino, holder, next }));
-        wire::decode(&self.net.call(node, call, OPERATION_DEADLINE).await?.head)
+        wire::decode(&self.net.call(node, call, OPERATION_TIMEOUT).await?.head)
     }
 }
 

@@ -12,7 +12,7 @@ use hfcache_base::meta::{
     Attr, ChunkRef, Content, DirEntry, Op, Quota, RaftStatus, Rate, Reply, Session, SetAttr, Share,
     SharedMap, Subject, Timestamp, Token, Totals, TrashId, Trashed, Usage,
 };
-use hfcache_base::seam::{ChangeSink, FileLocks, Meta, Moment, View};
+use hfcache_base::seam::{ChangeSink, FileLocks, Meta, MonotonicTime, View};
 use hfcache_base::{ChunkId, Error, InodeId, Kind, LightMember, NodeId, Result, Rights, SessionId};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -175,7 +175,7 @@ impl<R: kv::Read + Send> View for Watched<'_, R> {
 
 #[async_trait]
 impl Meta for Consensus {
-    fn read_local(&self) -> Option<(Box<dyn View + '_>, Moment)> {
+    fn read_local(&self) -> Option<(Box<dyn View + '_>, MonotonicTime)> {
         // The index that the lease requires was applied before the view is taken …
         let until = self.follower.leased_until()?;
         let view = self.view();

@@ -25,8 +25,8 @@ use crate::member::{Failure, Participant};
 use hfcache_base::limits::{DOWN_OUT, RAFT_ELECTION_MAX, RAFT_ELECTION_MIN, RAFT_HEARTBEAT};
 use hfcache_base::map::VERSIONS_SINCE;
 use hfcache_base::meta::{Op, RaftStatus, Reply};
-use hfcache_base::seam::{Chunks, Clock, Disk, Moment, Net, Rng, ServiceId};
-use hfcache_base::{Error, Kind, NodeId, Notes, Result, blocking, wire};
+use hfcache_base::seam::{Chunks, Clock, Disk, MonotonicTime, Net, Rng, ServiceId};
+use hfcache_base::{Error, Kind, NodeId, HandoverLog, Result, blocking, wire};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Config, EmptyNode, SnapshotPolicy, StepDownPolicy};
 use parking_lot::Mutex;
@@ -69,8 +69,8 @@ pub struct OpenOptions {
     pub version: u8,
     /// Whether the cluster version must not rise for now.
     pub holds_version: Arc<dyn Fn() -> bool + Send + Sync>,
-    /// For the next process. With the notes of the last one, this one continues its session.
-    pub notes: Arc<Notes>,
+    /// For the next process. With the handover log of the last one, this one continues its session.
+    pub handover: Arc<HandoverLog>,
     /// A file outside of `dir` that shows how far the log has come, so that an old copy of `dir` is noticed.
     pub count_file: Option<PathBuf>,
 }
@@ -89,7 +89,7 @@ impl OpenOptions {
         let down_out = Some(DOWN_OUT);
         let version = wire::VERSION;
         let holds_version = Arc::new(|| false);
-        let notes = Notes::unread();
+        let handover = HandoverLog::unread();
         Self {
             dir,
             me,
@@ -101,7 +101,7 @@ impl OpenOptions {
             down_out,
             version,
             holds_version,
-            notes,
+            handover,
             count_file: None,
         }
     }
@@ -203,22 +203,22 @@ impl Consensus {
             leader.clone(),
         );
         let follower = Arc::new(follower);
-        let notes = options.notes.clone();
-        let requests = Arc::new(RequestNotes::new(notes.clone()));
+        let handover = options.handover.clone();
+        let requests = Arc::new(RequestNotes::new(handover.clone()));
         let (proposer, proposals) = Proposer::new(follower.clone(), clock.clone(), requests);
         let chunk_ids = ChunkIds::new(proposer.clone());
         let host = Arc::new(ReplicaHost { follower: follower.clone(), proposer: proposer.clone() });
         let delegations = Delegations::new(
             host,
             proposer.clone(),
-            notes.clone(),
+            handover.clone(),
             chunk_ids.clone(),
             options.disk.clone(),
             options.dir.clone(),
         );
         store.subscribe(Arc::new(DelegationChanges(delegations.clone())));
         let neighbours = Arc::new(LockCalls::new(net.clone(), store.clone()));
-        let member = Participant::new(me, (proposer, chunk_ids), notes, (delegations.clone(), neighbours));
+        let member = Participant::new(me, (proposer, chunk_ids), handover, (delegations.clone(), neighbours));
         store.subscribe(member.sink());
         let home = Arc::new(Home::new(guests.clone(), follower.clone(), leader.clone(), delegations.clone()));
         let this = Arc::new(Self {
@@ -241,7 +241,7 @@ impl Consensus {
             version: options.version,
         });
         let silent_until =
-            if had_state { clock.now().after(lengthened(VOTE_LEASE)) } else { Moment::default() };
+            if had_state { clock.now().after(lengthened(VOTE_LEASE)) } else { MonotonicTime::default() };
         let raft = this.raft.clone();
         let store = this.store.clone();
         let leader = this.leader.clone();

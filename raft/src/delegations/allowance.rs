@@ -3,7 +3,7 @@
 use crate::state::quota_slices;
 use hfcache_base::InodeId;
 use hfcache_base::meta::{Subject, Usage};
-use hfcache_base::seam::Moment;
+use hfcache_base::seam::MonotonicTime;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ struct Allowance {
     left: Usage,
     /// A reservation replaces the last one, so two requests must not overtake each other.
     is_requested: bool,
-    paused_until: Moment,
+    paused_until: MonotonicTime,
 }
 
 #[derive(Default)]
@@ -43,7 +43,7 @@ impl Allowances {
 
     /// Returns whether to request a new reservation. Then the old one is not used any more, and
     /// [`Allowances::granted`] must follow.
-    pub fn request(&mut self, subject: Subject, growth: Usage, dir: InodeId, now: Moment) -> bool {
+    pub fn request(&mut self, subject: Subject, growth: Usage, dir: InodeId, now: MonotonicTime) -> bool {
         // Large files wait for the log anyway.
         if self.covers(subject, growth) || !fits(growth, quota_slices(1)) {
             return false;
@@ -57,7 +57,7 @@ impl Allowances {
         true
     }
 
-    pub fn granted(&mut self, subject: Subject, slices: u64, now: Moment) {
+    pub fn granted(&mut self, subject: Subject, slices: u64, now: MonotonicTime) {
         let Some(one) = self.0.get_mut(&subject) else { return };
         one.is_requested = false;
         one.left = quota_slices(slices);
@@ -73,7 +73,7 @@ impl Allowances {
         }
     }
 
-    pub fn recalled(&mut self, dir: InodeId, now: Moment) {
+    pub fn recalled(&mut self, dir: InodeId, now: MonotonicTime) {
         for one in self.0.values_mut().filter(|one| one.dir == Some(dir)) {
             one.paused_until = now.after(PAUSE);
         }

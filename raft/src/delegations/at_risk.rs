@@ -1,15 +1,15 @@
 //! Which inodes are concerned by decisions that are not in the log yet. If these decisions are lost, programs must not go on
-//! as if nothing had happened. This is kept in the notes, because the journal itself may be what is lost.
+//! as if nothing had happened. This is kept in the handover log, because the journal itself may be what is lost.
 
 use hfcache_base::meta::{JournalEntry, Op};
-use hfcache_base::notes::{Changes, Loss, Topic};
+use hfcache_base::handover::{Changes, Loss, Topic};
 use hfcache_base::seam::View;
-use hfcache_base::{Error, InodeId, Kind, Notes, Result, SessionId};
+use hfcache_base::{Error, InodeId, Kind, HandoverLog, Result, SessionId};
 use std::collections::BTreeSet;
 use std::ops::RangeBounds;
 use std::sync::Arc;
 
-pub(super) struct AtRisk(pub Arc<Notes>);
+pub(super) struct AtRisk(pub Arc<HandoverLog>);
 
 fn key(session: SessionId, number: u64) -> Vec<u8> {
     [session.0.to_be_bytes(), number.to_be_bytes()].concat()
@@ -43,7 +43,7 @@ impl AtRisk {
         self.0.put(Topic::Decision, &key(session, number), &inodes);
     }
 
-    /// Whether the notes know nothing about a decision: neither what it concerns, nor that it is in the log.
+    /// Whether the handover log knows nothing about a decision: neither what it concerns, nor that it is in the log.
     pub fn is_unknown(&self, session: SessionId, number: u64) -> Result<bool> {
         let recorded: Option<u64> = self.0.get(Topic::Recorded, &session.0.to_be_bytes())?;
         let noted: Option<Vec<u64>> = self.0.get(Topic::Decision, &key(session, number))?;

@@ -3,9 +3,9 @@
 use super::Delegations;
 use super::own::Own;
 use crate::state::StateView;
-use hfcache_base::limits::{DELEGATE_MAX, DIRECTORIES_MAX, RECALL_OPEN_WITHIN};
+use hfcache_base::limits::{DELEGATE_MAX, DIRECTORIES_MAX, RECALL_OPEN_TIMEOUT};
 use hfcache_base::meta::{FileKind, Op};
-use hfcache_base::seam::{Moment, View};
+use hfcache_base::seam::{MonotonicTime, View};
 use hfcache_base::{InodeId, Result};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ fn subdirectories(view: &dyn View, dir: InodeId) -> Result<Vec<InodeId>> {
 
 impl Own {
     /// Another node needs this directory.
-    pub(super) fn recalled(&mut self, dir: InodeId, now: Moment) {
+    pub(super) fn recalled(&mut self, dir: InodeId, now: MonotonicTime) {
         self.allowances.recalled(dir, now);
         self.give_back(dir);
         if self.needed_elsewhere.len() < NOTES_MAX {
@@ -52,13 +52,13 @@ impl Own {
     }
 
     /// Whether another node has needed this directory so recently that it is left alone.
-    fn is_needed_elsewhere(&self, dir: InodeId, now: Moment) -> bool {
+    fn is_needed_elsewhere(&self, dir: InodeId, now: MonotonicTime) -> bool {
         let needed = self.needed_elsewhere.get(&dir);
         needed.is_some_and(|(times, at)| now.since(*at) < LEAVE_ALONE * (1 << (*times).min(7)))
     }
 
     /// Notes a change in a directory. Returns the lowest directory around it in which there were many recently.
-    fn busy_around(&mut self, dir: InodeId, view: &dyn View, now: Moment) -> Option<InodeId> {
+    fn busy_around(&mut self, dir: InodeId, view: &dyn View, now: MonotonicTime) -> Option<InodeId> {
         let mut at = dir;
         loop {
             let (count, since) = self.busy.entry(at).or_insert((0, now));
@@ -141,7 +141,7 @@ impl Delegations {
             // Even commands whose callers have given up can still change these directories.
             self.proposer.drain().await?;
             let mut own = self.own.lock();
-            own.open_elsewhere = (self.clock.now().after(RECALL_OPEN_WITHIN), own.created);
+            own.open_elsewhere = (self.clock.now().after(RECALL_OPEN_TIMEOUT), own.created);
             for dir in part {
                 own.held.entry(*dir).and_modify(|held| held.is_ready = true);
             }

@@ -5,7 +5,7 @@ use super::{Delegations, Executed};
 use crate::locks::Propose;
 use crate::state;
 use async_trait::async_trait;
-use hfcache_base::limits::OPERATION_DEADLINE;
+use hfcache_base::limits::OPERATION_TIMEOUT;
 use hfcache_base::meta::{Op, Reply};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use std::collections::BTreeSet;
@@ -16,7 +16,7 @@ impl Delegations {
     /// [`hfcache_base::seam::Meta::commit_for`].
     pub async fn commit_in_log(self: &Arc<Self>, request: u64, mut op: Op) -> Result<Reply> {
         self.small_files.store_one(&mut op).await?;
-        let end = self.clock.now().after(OPERATION_DEADLINE);
+        let end = self.clock.now().after(OPERATION_TIMEOUT);
         let mut refusals = 0;
         while self.clock.now() < end {
             let needed = self.host.read(|state| state::directories_of(state, &op)).await?;

@@ -47,12 +47,12 @@ use crate::member::route::Route;
 use crate::state::{self, StateView};
 use at_risk::AtRisk;
 use futures::future::BoxFuture;
-use hfcache_base::limits::{INLINE_MAX, LATE_BYTES_MAX, OPERATION_DEADLINE};
+use hfcache_base::limits::{INLINE_MAX, LATE_BYTES_MAX, OPERATION_TIMEOUT};
 use hfcache_base::meta::{Applied, Change, JournalEntry, NewNode, Op, Piece, Reply, Subject, Usage};
-use hfcache_base::notes::Topic;
+use hfcache_base::handover::Topic;
 use hfcache_base::planted::{Bug, planted};
 use hfcache_base::seam::{Chunks, Clock, Disk, View};
-use hfcache_base::{Error, InodeId, Kind, Notes, Result, SessionId, wire};
+use hfcache_base::{Error, InodeId, Kind, HandoverLog, Result, SessionId, wire};
 use host::{DecidedState, DelegationHost};
 use journal_file::JournalFile;
 use own::{Held, Own};
@@ -67,7 +67,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::{Notify, watch};
 
-/// The note about how many numbers of inodes are taken.
+/// The handover record about how many numbers of inodes are taken.
 const NUMBERED: &[u8] = b"numbered";
 /// How many numbers to take at a time.
 const NUMBERS: u32 = 1 << 16;
@@ -128,7 +128,7 @@ pub struct Delegations {
     clock: Arc<dyn Clock>,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    notes: Arc<Notes>,
+    handover: Arc<HandoverLog>,
     at_risk: AtRisk,
     small_files: SmallFiles,
     /// Whether new directories are delegated to this node.
@@ -144,7 +144,7 @@ impl Delegations {
     pub(crate) fn new(
         host: Arc<dyn DelegationHost>,
         proposer: Arc<Proposer>,
-        notes: Arc<Notes>,
+        handover: Arc<HandoverLog>,
         chunk_ids: Arc<ChunkIds>,
         disk: Arc<dyn Disk>,
         dir: PathBuf,
@@ -155,8 +155,8 @@ impl Delegations {
             requests: proposer.requests.clone(),
             clock: proposer.clock.clone(),
             proposer,
-            at_risk: AtRisk(notes.clone()),
-            notes,
+            at_risk: AtRisk(handover.clone()),
+            handover,
             disk,
             dir,
             small_files: SmallFiles::new(chunk_ids),
@@ -175,7 +175,7 @@ impl Delegations {
             self.recover().await?;
         }
         // Both are 0 unless the last process had the same session.
-        let created = self.notes.get(Topic::Session, NUMBERED)?.unwrap_or_default();
+        let created = self.handover.get(Topic::Session, NUMBERED)?.unwrap_or_default();
         let recorded = if created > 0 { self.journaled(session).await?.unwrap_or_default() } else { 0 };
         self.requests.decisions_settled(recorded);
         let file = JournalFile::create(&self.disk, &self.dir, session)?;
@@ -213,7 +213,7 @@ impl Delegations {
             let attr = self.host.read(|state| StateView::new(state).lookup(parent, &name)).await?;
             return Ok(Reply::Entry { attr, created: true });
         }
-        let end = self.clock.now().after(OPERATION_DEADLINE);
+        let end = self.clock.now().after(OPERATION_TIMEOUT);
         loop {
             let mut recorded = self.recorded.subscribe();
             recorded.mark_unchanged();
@@ -352,11 +352,11 @@ impl Delegations {
         if own.created == own.numbered {
             // The next process must not use them again.
             own.numbered = own.numbered.saturating_add(NUMBERS);
-            self.notes.put(Topic::Session, NUMBERED, &own.numbered);
+            self.handover.put(Topic::Session, NUMBERED, &own.numbered);
         }
         let bytes = ByteBuf::from(wire::encode(&entry));
         self.requests.deciding(request, own.next);
-        self.notes.check()?;
+        self.handover.check()?;
         if let Some(file) = &mut own.file {
             file.append(own.next, &bytes)?;
         }

@@ -10,7 +10,7 @@ use hfcache_base::limits::{
 };
 use hfcache_base::meta::Timestamp;
 use hfcache_base::planted::{Bug, planted};
-use hfcache_base::seam::Moment;
+use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{InodeId, SessionId};
 use serde_bytes::ByteBuf;
 use std::collections::HashMap;
@@ -30,13 +30,13 @@ const _: () = assert!(LATE.as_millis() < JOURNAL_AFTER.as_millis());
 pub(super) struct Held {
     /// Other nodes may not know about the delegation before this index is settled.
     pub since: u64,
-    pub changed: Moment,
+    pub changed: MonotonicTime,
     /// No command from before the delegation is in flight.
     pub is_ready: bool,
 }
 
 impl Held {
-    pub fn new(since: u64, now: Moment, is_new: bool) -> Self {
+    pub fn new(since: u64, now: MonotonicTime, is_new: bool) -> Self {
         Self { since, changed: now, is_ready: is_new }
     }
 }
@@ -53,7 +53,7 @@ pub(super) struct Open {
     pub packing: usize,
     pub returned: Vec<InodeId>,
     /// Time of the first decision.
-    pub since: Option<Moment>,
+    pub since: Option<MonotonicTime>,
     /// Somebody waits for it.
     pub wanted: bool,
 }
@@ -64,7 +64,7 @@ impl Open {
     }
 
     /// Adds a decision with `late` bytes that have to be stored first. Returns whether the recorder has something new to do.
-    pub fn push(&mut self, decision: ByteBuf, late: usize, now: Moment) -> bool {
+    pub fn push(&mut self, decision: ByteBuf, late: usize, now: MonotonicTime) -> bool {
         let fills_chunk = self.packing + late > SHARED_MAX;
         if fills_chunk {
             self.packed.end = self.decisions.len();
@@ -92,7 +92,7 @@ impl Open {
 #[derive(Default)]
 pub(super) struct Recording {
     /// Time of its first decision.
-    pub since: Option<Moment>,
+    pub since: Option<MonotonicTime>,
     pub returned: Vec<InodeId>,
 }
 
@@ -105,21 +105,21 @@ pub(super) struct Own {
     pub allowances: Allowances,
     pub recording: Recording,
     /// Until when other nodes may have files open in existing directories, and how many inodes were created before.
-    pub open_elsewhere: (Moment, u32),
+    pub open_elsewhere: (MonotonicTime, u32),
     /// How many inodes were created, and how many numbers are taken for that.
     pub created: u32,
     pub numbered: u32,
     /// The cluster time at some moment.
-    pub time: (Timestamp, Moment),
+    pub time: (Timestamp, MonotonicTime),
     /// Number of the next decision.
     pub next: u64,
     pub open: Open,
     /// How many journals were closed.
     pub closed: u64,
     /// Directories that are not delegated to this node, and how often and since when it changes something in or below them.
-    pub busy: HashMap<InodeId, (u32, Moment)>,
+    pub busy: HashMap<InodeId, (u32, MonotonicTime)>,
     /// Directories that other nodes asked for: how often, and when last.
-    pub needed_elsewhere: HashMap<InodeId, (u32, Moment)>,
+    pub needed_elsewhere: HashMap<InodeId, (u32, MonotonicTime)>,
     /// This node is asking for directories.
     pub asking: bool,
     /// Files whose bytes have to be stored first, with the number of the last journal that changes them.
@@ -135,14 +135,14 @@ impl Own {
 
     /// The cluster time. What this node knows of it is some milliseconds late, so its own clock decides about these: files
     /// that are written and touched in turns must have times in that order.
-    pub fn now(&self, now: Moment, wall: Timestamp) -> Timestamp {
+    pub fn now(&self, now: MonotonicTime, wall: Timestamp) -> Timestamp {
         let (time, at) = self.time;
         let least = time.0.saturating_add(i64::try_from(now.since(at).as_nanos()).unwrap_or(i64::MAX));
         Timestamp(wall.0.clamp(least, least.saturating_add(LATE.as_nanos() as i64)))
     }
 
     /// Whether this node may decide about the bytes of a file in one of its directories.
-    pub fn may_change_content(&self, ino: InodeId, now: Moment) -> bool {
+    pub fn may_change_content(&self, ino: InodeId, now: MonotonicTime) -> bool {
         // Late bytes are part of the inode here, but of a shared chunk in the log. A change would have different results.
         let is_late = self.late.contains_key(&ino) && !planted(Bug::EarlyRewrite);
         let (until, created) = self.open_elsewhere;
@@ -151,7 +151,7 @@ impl Own {
     }
 
     /// Whether decisions have to wait for the log.
-    pub fn is_full(&self, now: Moment) -> bool {
+    pub fn is_full(&self, now: MonotonicTime) -> bool {
         let open = &self.open;
         open.decisions.len() >= JOURNAL_MAX
             || open.bytes >= JOURNAL_BYTES_MAX
@@ -175,7 +175,7 @@ impl Own {
     }
 
     /// Gives back directories that did not change for a while.
-    pub fn give_back_idle(&mut self, now: Moment) {
+    pub fn give_back_idle(&mut self, now: MonotonicTime) {
         let limit = match self.held.len() {
             DIRECTORIES_MAX.. => Duration::ZERO,
             count if count >= DIRECTORIES_MAX / 2 || !self.open.returned.is_empty() => QUIET,

@@ -3,7 +3,7 @@
 use super::Delegations;
 use super::own::{Open, Recording};
 use crate::member::session::session_ended;
-use hfcache_base::limits::{JOURNAL_AFTER, OPERATION_DEADLINE};
+use hfcache_base::limits::{JOURNAL_AFTER, OPERATION_TIMEOUT};
 use hfcache_base::meta::{Journal, Op, Reply};
 use hfcache_base::{Error, Kind, Result};
 use metrics::{counter, gauge};
@@ -197,7 +197,7 @@ impl Delegations {
             // The sender lives as long as `self`.
             _ = recorded.wait_for(|n| *n >= upto) => Ok(()),
             _ = session.wait_for(|s| s.lost) => Err(session_ended()),
-            () = self.clock.sleep(OPERATION_DEADLINE) => Err(Error::new(Kind::TimedOut, "no quorum")),
+            () = self.clock.sleep(OPERATION_TIMEOUT) => Err(Error::new(Kind::TimedOut, "no quorum")),
         }
     }
 }

@@ -39,7 +39,7 @@ impl Delegations {
             None
         });
         // Otherwise no program is left that could be told.
-        if let Some(left) = left.as_ref().filter(|_| self.notes.are_inherited()) {
+        if let Some(left) = left.as_ref().filter(|_| self.handover.are_inherited()) {
             self.complete_notes(left).await?;
         }
         let sessions = self.at_risk.sessions()?;

@@ -16,7 +16,7 @@ use futures::future::join_all;
 use hfcache_base::limits::{READ_LEASE, SESSION_LEASE};
 use hfcache_base::meta::{Applied, Change};
 use hfcache_base::planted::{Bug, planted};
-use hfcache_base::seam::{Clock, Moment, View, Wait};
+use hfcache_base::seam::{Clock, MonotonicTime, View, Wait};
 use hfcache_base::{Error, InodeId, Kind, NodeId, Result, SessionId};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
@@ -38,7 +38,7 @@ pub(super) type GuestId = (NodeId, u64);
 struct Heard {
     number: u64,
     applied: u64,
-    at: Moment,
+    at: MonotonicTime,
 }
 
 #[derive(Default)]
@@ -50,7 +50,7 @@ struct Guest {
     due_bytes: usize,
     /// This replica does not know any more what it has cached.
     is_void: bool,
-    lease: Moment,
+    lease: MonotonicTime,
     heard: watch::Sender<Heard>,
     /// Ends the wait of its request.
     news: watch::Sender<()>,
@@ -58,7 +58,7 @@ struct Guest {
     /// The leader has been told of its last request.
     is_forwarded: bool,
     /// When this replica sent the last renewal that succeeded.
-    renewed: Option<Moment>,
+    renewed: Option<MonotonicTime>,
     has_ended: bool,
     /// Set if it gets the rules for decisions: the index of their last change, or 0.
     rules: Option<u64>,
@@ -129,7 +129,7 @@ impl Guest {
         changes.any(|change| matches!(change, Change::Map | Change::Rates | Change::Light(_)))
     }
 
-    fn session_news(&self, arrived: Moment) -> SessionNews {
+    fn session_news(&self, arrived: MonotonicTime) -> SessionNews {
         match self.renewed {
             _ if self.has_ended => SessionNews::Ended,
             Some(at) if at < arrived => SessionNews::RenewedBefore(arrived.since(at)),
@@ -174,14 +174,14 @@ Err(Error::new(Kind::Changed, "that state is gone"))
 pub(crate) struct Guests {
     clock: Arc<dyn Clock>,
     /// The last process may have granted leases that last until then.
-    quarantine: Moment,
+    quarantine: MonotonicTime,
     table: Mutex<Register>,
 }
 
 impl Guests {
     pub fn new(clock: Arc<dyn Clock>, state: Reader, index: u64) -> Result<Arc<Self>> {
         let has_members = record::has_prefix(&state, Table::Light, &[])?;
-        let quarantine = if has_members { clock.now().after(READ_LEASE) } else { Moment::default() };
+        let quarantine = if has_members { clock.now().after(READ_LEASE) } else { MonotonicTime::default() };
         let now = (state, index);
         let recent = has_members.then(|| RecentChanges::after(index));
         let table = Mutex::new(Register {
@@ -260,8 +260,8 @@ impl Guests {
         &self,
         id: GuestId,
         request: &SyncRequest,
-        arrived: Moment,
-        lease: Option<Moment>,
+        arrived: MonotonicTime,
+        lease: Option<MonotonicTime>,
     ) -> Result<Synced> {
         // Usually no transaction comes between, and then none has to wait for this.
         let (state, read_at) = self.table.lock().state_for(id, request)?;
@@ -349,7 +349,7 @@ impl Guests {
     }
 
     /// The leader has answered a call for these sessions that was sent at `asked`. `ended` is `None` if it has not.
-    pub(super) fn renewed(&self, sessions: &[GuestSession], asked: Moment, ended: Option<&[u64]>) {
+    pub(super) fn renewed(&self, sessions: &[GuestSession], asked: MonotonicTime, ended: Option<&[u64]>) {
         let mut table = self.table.lock();
         for GuestSession { node, session, .. } in sessions {
             let of_node = table.guests.range_mut((*node, 0)..=(*node, u64::MAX)).map(|(_, guest)| guest);
@@ -380,15 +380,15 @@ impl Guests {
     }
 
     /// Sends all members away. Returns when their last lease ends.
-    pub(super) fn close(&self) -> Moment {
+    pub(super) fn close(&self) -> MonotonicTime {
         let mut table = self.table.lock();
         table.is_closed = true;
         table.guests.values().for_each(|guest| guest.news.send_replace(()));
-        table.guests.values().map(|guest| guest.lease).fold(self.quarantine, Moment::max)
+        table.guests.values().map(|guest| guest.lease).fold(self.quarantine, MonotonicTime::max)
     }
 
     /// Resolves when each of these members has applied an index, or has lost its lease.
-    fn confirmed(&self, index: u64, readers: Vec<(watch::Receiver<Heard>, Moment)>) -> Option<Wait> {
+    fn confirmed(&self, index: u64, readers: Vec<(watch::Receiver<Heard>, MonotonicTime)>) -> Option<Wait> {
         let clock = self.clock.clone();
         let quarantine = self.quarantine;
         if readers.is_empty() && clock.now() >= quarantine {

@@ -25,7 +25,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use calls::{Answered, Attach, CachedInodes, HomeCall, Moved, StateRow, SyncRequest, Synced, WANTS_MAX};
 use hfcache_base::limits::{
-    CALL_BODY_MAX, CALL_DEADLINE, IDLE_RENEW, LEASE_RENEW, READ_LEASE, SESSION_LEASE, Tuning,
+    CALL_BODY_MAX, CALL_TIMEOUT, IDLE_RENEW, LEASE_RENEW, READ_LEASE, SESSION_LEASE, Tuning,
 };
 use hfcache_base::planted::{Bug, planted};
 use hfcache_base::seam::{Answer, Service, View};
@@ -210,19 +210,19 @@ impl Service for Home {
             }
             HomeCall::Query { query, is_exact } => {
                 if is_exact {
-                    follower.read_point(CALL_DEADLINE).await?;
+                    follower.read_point(CALL_TIMEOUT).await?;
                 }
                 let rows = StateRow::all_of(&query.rows(store.reader())?);
                 in_body(&Answered { rows, settles_at: store.settling().newest().unwrap_or(0) })
             }
             HomeCall::Recall(dirs) => in_body(&self.recall(dirs).await?),
             HomeCall::RecallFor(op) => {
-                follower.read_point(CALL_DEADLINE).await?;
+                follower.read_point(CALL_TIMEOUT).await?;
                 let dirs = state::directories_of(&store.reader(), &op)?;
                 in_body(&self.recall(dirs).await?)
             }
             HomeCall::CatchUp => {
-                self.delegations.catch_up(CALL_DEADLINE / 2).await?;
+                self.delegations.catch_up(CALL_TIMEOUT / 2).await?;
                 in_body(&self.guests.index())
             }
             HomeCall::Probe { .. } if !store.map().trusts(from) => Err(Kind::Unauthorized.into()),

@@ -136,10 +136,10 @@ mod tests {
     /// Compares random changes of an overlay with the same changes of a plain store.
     #[test]
     fn an_overlay_reads_like_a_store_with_the_same_changes() {
-        let mut dice = 0;
+        let mut rng = 0;
         let mut below = |n: u64| {
-            dice += 1;
-            mix(dice) % n
+            rng += 1;
+            mix(rng) % n
         };
         for _ in 0..200 {
             let mut plain = Memory::new();

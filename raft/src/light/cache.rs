@@ -6,7 +6,7 @@ use crate::state::key;
 use crate::state::record::{self, InodeHead};
 use hfcache_base::InodeId;
 use hfcache_base::planted::{Bug, planted};
-use hfcache_base::seam::Moment;
+use hfcache_base::seam::MonotonicTime;
 use rpds::RedBlackTreeMapSync;
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
 use std::sync::Arc;
@@ -31,11 +31,11 @@ pub(super) struct Held {
 }
 
 impl Held {
-    pub fn used(&self) -> Moment {
-        Moment(Duration::from_millis(self.used.load(SeqCst)))
+    pub fn used(&self) -> MonotonicTime {
+        MonotonicTime(Duration::from_millis(self.used.load(SeqCst)))
     }
 
-    pub fn touch(&self, now: Moment) {
+    pub fn touch(&self, now: MonotonicTime) {
         self.used.fetch_max(now.0.as_millis() as u64, SeqCst);
     }
 }
@@ -142,7 +142,7 @@ impl Cache {
     }
 
     /// Adds a part that was fetched, as if it had been used then. Returns whether it is new.
-    pub fn add(&mut self, part: &StatePart, used: Moment) -> bool {
+    pub fn add(&mut self, part: &StatePart, used: MonotonicTime) -> bool {
         let (first_hash, last) = part.entries.unwrap_or((0, 0));
         let want = if part.entries.is_some() { Want::Entries(part.ino, last) } else { Want::Inode(part.ino) };
         if first_hash > last || self.find(want).is_some_and(|(_, held)| held.first_hash <= first_hash) {
@@ -163,7 +163,7 @@ impl Cache {
     }
 
     /// Applies changed rows to the parts that are here.
-    pub fn change(&mut self, changed: &StatePart, now: Moment) {
+    pub fn change(&mut self, changed: &StatePart, now: MonotonicTime) {
         if changed.entries.is_some() {
             // This member has created the inode, so there are no other rows.
             let empty = |entries| StatePart { ino: changed.ino, entries, rows: Vec::new(), settles_at: 0 };

@@ -7,7 +7,7 @@ use crate::home::calls::HomeCall;
 use crate::state::StateView;
 use async_trait::async_trait;
 use futures::future::{BoxFuture, join_all};
-use hfcache_base::limits::OPERATION_DEADLINE;
+use hfcache_base::limits::OPERATION_TIMEOUT;
 use hfcache_base::meta::{Applied, Op, Piece};
 use hfcache_base::{InodeId, Result};
 use std::collections::BTreeSet;
@@ -40,7 +40,7 @@ impl DecidedState for FetchingSnapshot {
         let mirror = self.mirror.clone();
         Some(Box::pin(async move {
             mirror.session.live()?;
-            mirror.session.unless_lost(mirror.fetch(missing, OPERATION_DEADLINE)).await
+            mirror.session.unless_lost(mirror.fetch(missing, OPERATION_TIMEOUT)).await
         }))
     }
 }
@@ -99,7 +99,7 @@ impl DelegationHost for LightHost {
         if elsewhere.is_empty() {
             return Ok(());
         }
-        self.0.ask_and_follow(&HomeCall::Recall(elsewhere), OPERATION_DEADLINE).await
+        self.0.ask_and_follow(&HomeCall::Recall(elsewhere), OPERATION_TIMEOUT).await
     }
 
     async fn collect_journals(&self, deadline: Duration) -> Result<()> {

@@ -3,7 +3,7 @@
 use super::cache::{Cache, PartId};
 use super::mirror::Mirror;
 use hfcache_base::InodeId;
-use hfcache_base::seam::Moment;
+use hfcache_base::seam::MonotonicTime;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ const VICTIMS_MAX: usize = 8_192;
 pub(super) struct Evictor {
     /// In bytes.
     pub capacity: usize,
-    pub swept: Moment,
+    pub swept: MonotonicTime,
 }
 
 impl Mirror {
@@ -48,7 +48,7 @@ impl Evictor {
         let is_old = |id: &PartId, age| used(*id).is_some_and(|used| now.since(used) >= age);
         let mut unwanted: Vec<PartId> =
             changed.map(|ino| (ino, 0)).filter(|id| is_old(id, kept_for)).collect();
-        let mut spare: Vec<(Moment, PartId)> = Vec::new();
+        let mut spare: Vec<(MonotonicTime, PartId)> = Vec::new();
         let is_full = before.bytes() > self.capacity;
         if now.since(self.swept) >= if is_full { SWEEP_FULL_EVERY } else { SWEEP_EVERY } {
             self.swept = now;

@@ -13,9 +13,9 @@ use crate::member::route::{Route, backoff};
 use crate::member::session::OwnSession;
 use crate::state::{LockRecord, StateView};
 use async_trait::async_trait;
-use hfcache_base::limits::{CALL_DEADLINE, IDLE_AFTER, OPERATION_DEADLINE};
+use hfcache_base::limits::{CALL_TIMEOUT, IDLE_AFTER, OPERATION_TIMEOUT};
 use hfcache_base::meta::{Op, SharedMap, Totals};
-use hfcache_base::seam::{Call, ChangeSink, Clock, Moment, Net, Rng, ServiceId};
+use hfcache_base::seam::{Call, ChangeSink, Clock, MonotonicTime, Net, Rng, ServiceId};
 use hfcache_base::wire::{self, Versioned};
 use hfcache_base::{Error, InodeId, Kind, NodeId, Result};
 use parking_lot::{Mutex, RwLock};
@@ -41,8 +41,8 @@ pub(super) struct Known {
     /// The home, and this member's ticket there.
     pub home: Option<(NodeId, u64)>,
     /// When the home last had a quorum.
-    pub quorum: Option<Moment>,
-    pub lease: Moment,
+    pub quorum: Option<MonotonicTime>,
+    pub lease: MonotonicTime,
 }
 
 /// Sent after each reply of the home.
@@ -62,7 +62,7 @@ pub(super) struct Wishes {
     /// An index that somebody wants to see applied and settled.
     pub awaits: u64,
     /// When somebody last wanted a lease.
-    pub read: Moment,
+    pub read: MonotonicTime,
     /// The number of the last request.
     pub sent: u64,
 }
@@ -103,7 +103,7 @@ impl Mirror {
     }
 
     /// Until when the cache may be read. Makes an idle member ask for a lease.
-    pub fn leased_until(&self) -> Option<Moment> {
+    pub fn leased_until(&self) -> Option<MonotonicTime> {
         let now = self.clock.now();
         if now.since(std::mem::replace(&mut self.wishes.lock().read, now)) >= IDLE_AFTER {
             self.wished.notify_one();
@@ -181,7 +181,7 @@ impl Mirror {
                 // To ask a slow home again would only add to its load.
                 Some((node, _)) => tokio::select! {
                     biased;
-                    answer = self.call(node, call, left.min(OPERATION_DEADLINE)) => answer,
+                    answer = self.call(node, call, left.min(OPERATION_TIMEOUT)) => answer,
                     () = self.until(|| self.known.lock().home != home) => Err(Kind::Unavailable.into()),
                 },
                 None => Err(Error::new(Kind::Unavailable, "no storage node responds")),
@@ -233,7 +233,7 @@ impl Route for Mirror {
         let leader = self.known.lock().leader.ok_or_else(|| Error::new(Kind::Unavailable, "no leader"))?;
         let call = Call::new(ServiceId::Meta, wire::encode_large(&MetaCall::Propose(batch.clone())));
         tokio::select! {
-            answer = self.net.call(leader, call, CALL_DEADLINE) => wire::decode(&answer?.head),
+            answer = self.net.call(leader, call, CALL_TIMEOUT) => wire::decode(&answer?.head),
             () = self.until(|| self.known.lock().leader != Some(leader)) => Err(Kind::NotLeader.into()),
         }
     }
@@ -282,10 +282,10 @@ impl Route for Mirror {
     }
 
     async fn load(&self, inodes: Vec<InodeId>) -> Result<()> {
-        self.fetch(inodes.into_iter().map(Want::Inode).collect(), OPERATION_DEADLINE).await
+        self.fetch(inodes.into_iter().map(Want::Inode).collect(), OPERATION_TIMEOUT).await
     }
 
     async fn query(&self, query: Query) -> Result<Memory> {
-        Ok(self.answer(query, true, OPERATION_DEADLINE).await?.0)
+        Ok(self.answer(query, true, OPERATION_TIMEOUT).await?.0)
     }
 }

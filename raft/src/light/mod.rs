@@ -34,9 +34,9 @@ use hfcache_base::limits::{IDLE_RENEW, READ_LEASE};
 use hfcache_base::meta::{LockHolder, Op, RaftStatus, Reply, SharedMap};
 use hfcache_base::planted::{Bug, planted};
 use hfcache_base::seam::{
-    ChangeSink, Chunks, Clock, Disk, FileLocks, Meta, Moment, Net, Rng, ServiceId, View,
+    ChangeSink, Chunks, Clock, Disk, FileLocks, Meta, MonotonicTime, Net, Rng, ServiceId, View,
 };
-use hfcache_base::{ChunkId, InodeId, NodeId, Notes, Result, wire};
+use hfcache_base::{ChunkId, InodeId, NodeId, HandoverLog, Result, wire};
 use mirror::Mirror;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -57,8 +57,8 @@ pub struct LightOptions {
     pub net: Arc<dyn Net>,
     pub clock: Arc<dyn Clock>,
     pub rng: Arc<dyn Rng>,
-    /// For the next process. With the notes of the last one, this one continues its session.
-    pub notes: Arc<Notes>,
+    /// For the next process. With the handover log of the last one, this one continues its session.
+    pub handover: Arc<HandoverLog>,
     /// Replicas to ask first.
     pub seeds: Vec<NodeId>,
     /// Memory for the cache. What was used in the last seconds stays anyway.
@@ -82,7 +82,7 @@ impl LightOptions {
             net,
             clock,
             rng,
-            notes: Notes::unread(),
+            handover: HandoverLog::unread(),
             seeds,
             cache_bytes: CACHE_BYTES,
             version: wire::VERSION,
@@ -110,20 +110,20 @@ impl Neighbours for ThroughLog {
 impl Light {
     /// Starts to look for a home.
     pub fn start(options: LightOptions) -> Arc<Self> {
-        let LightOptions { dir, disk, net, clock, rng, notes, seeds, cache_bytes, version } = options;
+        let LightOptions { dir, disk, net, clock, rng, handover, seeds, cache_bytes, version } = options;
         let me = net.me();
         let mirror = Arc::new(Mirror::new(net, clock.clone(), rng));
         let (proposer, proposals) =
-            Proposer::new(mirror.clone(), clock, Arc::new(RequestNotes::new(notes.clone())));
+            Proposer::new(mirror.clone(), clock, Arc::new(RequestNotes::new(handover.clone())));
         let chunk_ids = ChunkIds::new(proposer.clone());
         let host = Arc::new(LightHost(mirror.clone()));
         let delegations =
-            Delegations::new(host, proposer.clone(), notes.clone(), chunk_ids.clone(), disk, dir);
+            Delegations::new(host, proposer.clone(), handover.clone(), chunk_ids.clone(), disk, dir);
         mirror.net.serve(ServiceId::Recall, delegations.clone());
         let member = Participant::new(
             me,
             (proposer.clone(), chunk_ids),
-            notes,
+            handover,
             (delegations.clone(), Arc::new(ThroughLog)),
         );
         mirror.sinks.write().push(Arc::new(DelegationChanges(delegations.clone())));
@@ -190,7 +190,7 @@ impl Light {
 
 #[async_trait]
 impl Meta for Light {
-    fn read_local(&self) -> Option<(Box<dyn View + '_>, Moment)> {
+    fn read_local(&self) -> Option<(Box<dyn View + '_>, MonotonicTime)> {
         let until = self.mirror.leased_until().filter(|_| self.mirror.session.live().is_ok())?;
         let view = self.read_stale();
         // A new home ends the lease early.

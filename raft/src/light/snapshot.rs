@@ -7,7 +7,7 @@ use crate::home::parts::inode_of;
 use crate::kv::{Memory, PairVisitor, Read, Table, Value};
 use crate::state::{key, record};
 use hfcache_base::planted::{Bug, planted};
-use hfcache_base::seam::Moment;
+use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use parking_lot::{Mutex, MutexGuard};
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
@@ -17,7 +17,7 @@ pub(super) struct Snapshot {
     cache: Cache,
     /// The state has no rows of the inodes that this member creates after this point.
     recorded: Option<JournalEnd>,
-    now: Moment,
+    now: MonotonicTime,
     pub looked: Mutex<Looked>,
 }
 
@@ -34,7 +34,7 @@ pub(super) fn only_on_replicas() -> Error {
 }
 
 impl Snapshot {
-    pub fn new(cache: Cache, recorded: Option<JournalEnd>, now: Moment) -> Self {
+    pub fn new(cache: Cache, recorded: Option<JournalEnd>, now: MonotonicTime) -> Self {
         Self { cache, recorded, now, looked: Mutex::default() }
     }
 

@@ -19,7 +19,7 @@ use hfcache_base::limits::{IDLE_AFTER, IDLE_RENEW, LEASE_RENEW};
 use hfcache_base::meta::{Applied, Change};
 use hfcache_base::placement::mix;
 use hfcache_base::planted::{Bug, planted};
-use hfcache_base::seam::{Health, Moment, View};
+use hfcache_base::seam::{Health, MonotonicTime, View};
 use hfcache_base::{Error, InodeId, Kind, NodeId, Result, SessionId};
 use std::sync::Arc;
 use std::time::Duration;
@@ -148,7 +148,7 @@ impl Syncer {
         {
             let mut known = mirror.known.lock();
             known.home = Some((home, request.ticket));
-            known.lease = Moment::default();
+            known.lease = MonotonicTime::default();
         }
         self.install(cache, &request, &reply)?;
         let sinks = mirror.sinks.read().clone();
@@ -372,7 +372,7 @@ tries = 0;
         // What nobody has asked for may go at once.
         let is_new = |part: &&StatePart| {
             !is_unrecorded(part.ino)
-                && cache.add(part, Moment(now.0.saturating_sub(KEPT_FOR)))
+                && cache.add(part, MonotonicTime(now.0.saturating_sub(KEPT_FOR)))
                 && part.entries.is_none()
         };
         let new = reply.fetched.iter().filter(is_new).map(|part| part.ino).collect();
@@ -434,7 +434,7 @@ tries = 0;
     }
 
     /// Waits for the sinks. Then the reply to a request that was `sent` counts as applied, and its lease takes effect.
-    async fn finish(&mut self, request: &SyncRequest, reply: &Synced, sent: Moment) {
+    async fn finish(&mut self, request: &SyncRequest, reply: &Synced, sent: MonotonicTime) {
         let mirror = &self.mirror;
         if request.attach.is_some() || !reply.applied.is_empty() || !reply.fetched.is_empty() {
             let waits: Vec<_> =
@@ -447,7 +447,7 @@ tries = 0;
                 sent.0
                     .checked_sub(lengthened(age))
                     .into_iter()
-                    .for_each(|at| mirror.session.renewed(Moment(at)));
+                    .for_each(|at| mirror.session.renewed(MonotonicTime(at)));
             }
             SessionNews::RenewedAfter(time) => mirror.session.renewed(sent.after(shortened(time))),
             SessionNews::Ended => mirror.session.lost(),
@@ -455,7 +455,7 @@ tries = 0;
         let now = mirror.clock.now();
         let mut known = mirror.known.lock();
         known.lease =
-            known.lease.max(reply.lease.map_or(Moment::default(), |lease| sent.after(shortened(lease))));
+            known.lease.max(reply.lease.map_or(MonotonicTime::default(), |lease| sent.after(shortened(lease))));
         known.quorum = if reply.has_quorum { Some(now) } else { None };
         let is_refused = request.wants_lease && known.lease <= now;
         self.refused = if is_refused { self.refused.saturating_add(1) } else { 0 };

@@ -35,8 +35,8 @@ use crate::state::LockRecord;
 use crate::state::lock_rules::normal;
 use async_trait::async_trait;
 use hfcache_base::meta::{Applied, Change, Lock, LockHolder, LockKind, Op, Reply};
-use hfcache_base::seam::{Clock, Moment, Unlocked};
-use hfcache_base::{Error, InodeId, Kind, Notes, Result, SessionId};
+use hfcache_base::seam::{Clock, MonotonicTime, Unlocked};
+use hfcache_base::{Error, InodeId, Kind, HandoverLog, Result, SessionId};
 use notes::LockNotes;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -119,9 +119,9 @@ impl LocalLocks {
         neighbours: Arc<dyn Neighbours>,
         clock: Arc<dyn Clock>,
         runtime: Handle,
-        notes: Arc<Notes>,
+        handover: Arc<HandoverLog>,
     ) -> Self {
-        let table = LockTable::new(LockNotes::new(notes));
+        let table = LockTable::new(LockNotes::new(handover));
         let table = Mutex::new(table);
         let changed = Notify::new();
         Self(Arc::new(Inner { propose, replica, neighbours, clock, runtime, table, changed }))
@@ -142,7 +142,7 @@ impl LocalLocks {
     pub async fn resume(&self, session: SessionId, known: Vec<(InodeId, LockRecord)>) -> Result<()> {
         let early = {
             let mut table = self.0.table.lock();
-            let found = table.notes.all()?;
+            let found = table.handover.all()?;
             table.reset(Some(session));
             // Also those without a lock: nobody else hears that they were recalled before the last process ended.
             for (ino, _) in known.iter().filter(|(_, record)| record.delegated == Some(session)) {
@@ -405,7 +405,7 @@ impl Inner {
                 // It may have been returned in the meantime.
                 if let Some(entry) = table.entries.get_mut(&ino) {
                     if entry.used == used && entry.queue.held.is_empty() {
-                        entry.turn = Moment::default();
+                        entry.turn = MonotonicTime::default();
                     }
                     inner.recall(&mut table, ino);
                 }

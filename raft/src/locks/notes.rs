@@ -1,9 +1,9 @@
-//! Notes about the locks that only this node knows about, for the next process of this node.
+//! Handover records of the locks that only this node knows about, for the next process of this node.
 
 use crate::state::lock_rules::HeldLocks;
 use hfcache_base::meta::Lock;
-use hfcache_base::notes::Topic;
-use hfcache_base::{InodeId, Notes, Result, versioned};
+use hfcache_base::handover::Topic;
+use hfcache_base::{InodeId, HandoverLog, Result, versioned};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -18,27 +18,27 @@ pub(crate) struct LockNote {
 versioned!(5: LockNote);
 
 #[derive(Default)]
-pub(crate) struct LockNotes(Option<Arc<Notes>>);
+pub(crate) struct LockNotes(Option<Arc<HandoverLog>>);
 
 impl LockNotes {
-    pub fn new(notes: Arc<Notes>) -> Self {
-        Self(Some(notes))
+    pub fn new(handover: Arc<HandoverLog>) -> Self {
+        Self(Some(handover))
     }
 
     pub fn note(&self, ino: InodeId, held: Option<&HeldLocks>, early: Option<&Lock>) {
-        let Some(notes) = &self.0 else { return };
+        let Some(handover) = &self.0 else { return };
         let held: Vec<Lock> = held.into_iter().flat_map(HeldLocks::iter).map(|holder| holder.lock).collect();
         let key = ino.0.to_be_bytes();
         if held.is_empty() && early.is_none() {
-            notes.remove(Topic::Lock, &key);
+            handover.remove(Topic::Lock, &key);
         } else {
-            notes.put(Topic::Lock, &key, &LockNote { held, early: early.copied() });
+            handover.put(Topic::Lock, &key, &LockNote { held, early: early.copied() });
         }
     }
 
     /// What the last process left.
     pub fn all(&self) -> Result<Vec<(InodeId, LockNote)>> {
-        let all = self.0.as_ref().map(|notes| notes.all(Topic::Lock)).transpose()?.unwrap_or_default();
+        let all = self.0.as_ref().map(|handover| handover.all(Topic::Lock)).transpose()?.unwrap_or_default();
         let inode = |key: Vec<u8>| key.try_into().map(|key| InodeId(u64::from_be_bytes(key))).ok();
         Ok(all.into_iter().filter_map(|(key, note)| Some((inode(key)?, note))).collect())
     }

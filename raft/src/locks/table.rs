@@ -4,7 +4,7 @@ use super::notes::LockNotes;
 use super::transit::Transit;
 use crate::state::lock_rules::{Queue, Verdict, normal, same_owner};
 use hfcache_base::meta::{Lock, LockHolder, LockKind};
-use hfcache_base::seam::Moment;
+use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{InodeId, Kind, SessionId};
 use std::collections::BTreeMap;
 use tokio::sync::oneshot;
@@ -29,7 +29,7 @@ pub(crate) struct Entry {
     /// Being recalled: grants no new locks, but unlocks are still local.
     pub recalled: bool,
     /// Until then, a recall has no effect as long as locks are taken.
-    pub turn: Moment,
+    pub turn: MonotonicTime,
     /// No lock may be reported before this index is settled; 0 once it is.
     pub since: u64,
     /// Being returned, under this number. Nothing is decided locally until that is applied.
@@ -74,13 +74,13 @@ pub(crate) struct LockTable {
     /// Cancelled requests that are being undone. The owner's next request has to wait for that.
     pub undoing: BTreeMap<u64, (InodeId, LockKind, u64)>,
     pub transit: Transit,
-    pub notes: LockNotes,
+    pub handover: LockNotes,
     next: u64,
 }
 
 impl LockTable {
-    pub fn new(notes: LockNotes) -> Self {
-        Self { notes, ..Self::default() }
+    pub fn new(handover: LockNotes) -> Self {
+        Self { handover, ..Self::default() }
     }
 
     pub fn number(&mut self) -> u64 {
@@ -101,7 +101,7 @@ impl LockTable {
     /// Call this after the locks of an inode that are only known here may have changed.
     pub fn note(&self, ino: InodeId) {
         let held = self.entries.get(&ino).map(|entry| &entry.queue.held);
-        self.notes.note(ino, held, self.transit.early.get(&ino));
+        self.handover.note(ino, held, self.transit.early.get(&ino));
     }
 
     pub fn is_undoing(&self, ino: InodeId, lock: &Lock) -> bool {

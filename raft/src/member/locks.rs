@@ -5,7 +5,7 @@ use super::session::session_ended;
 use crate::locks::{LocalLocks, Replica};
 use crate::state::LockRecord;
 use async_trait::async_trait;
-use hfcache_base::limits::{CALL_DEADLINE, READ_LEASE};
+use hfcache_base::limits::{CALL_TIMEOUT, READ_LEASE};
 use hfcache_base::meta::{Applied, Change};
 use hfcache_base::seam::ChangeSink;
 use hfcache_base::{InodeId, Result};
@@ -24,7 +24,7 @@ impl Replica for LockReplica {
     }
 
     async fn catch_up(&self) -> Result<()> {
-        self.0.read_point(CALL_DEADLINE).await
+        self.0.read_point(CALL_TIMEOUT).await
     }
 
     async fn renewed(&self) -> Result<()> {
@@ -51,7 +51,7 @@ impl Replica for LockReplica {
     }
 
     async fn settled(&self, index: u64) -> Result<()> {
-        self.0.settled(index, CALL_DEADLINE).await
+        self.0.settled(index, CALL_TIMEOUT).await
     }
 }
 

@@ -13,9 +13,9 @@ use crate::state;
 use async_trait::async_trait;
 use chunk_ids::ChunkIds;
 use hfcache_base::meta::{Lock, LockHolder, LockKind, Op, Reply};
-use hfcache_base::notes::{OLD_FILES, Topic};
+use hfcache_base::handover::{OLD_FILES, Topic};
 use hfcache_base::seam::{ChangeSink, Clock, FileLocks, Unlocked};
-use hfcache_base::{Error, InodeId, Kind, NodeId, Notes, Result, SessionId, versioned};
+use hfcache_base::{Error, InodeId, Kind, NodeId, HandoverLog, Result, SessionId, versioned};
 use locks::{LockChanges, LockReplica};
 use propose::Proposer;
 use query::Query;
@@ -74,7 +74,7 @@ impl std::fmt::Display for Failure {
 pub struct Participant {
     me: NodeId,
     clock: Arc<dyn Clock>,
-    notes: Arc<Notes>,
+    handover: Arc<HandoverLog>,
     route: Arc<dyn Route>,
     pub(crate) proposer: Arc<Proposer>,
     pub(crate) requests: Arc<RequestNotes>,
@@ -88,7 +88,7 @@ impl Participant {
     pub(crate) fn new(
         me: NodeId,
         (proposer, chunk_ids): (Arc<Proposer>, Arc<ChunkIds>),
-        notes: Arc<Notes>,
+        handover: Arc<HandoverLog>,
         for_locks: (Arc<dyn Propose>, Arc<dyn Neighbours>),
     ) -> Self {
         let route = proposer.route.clone();
@@ -96,11 +96,11 @@ impl Participant {
         let requests = proposer.requests.clone();
         let replica = Arc::new(LockReplica(route.clone()));
         let runtime = tokio::runtime::Handle::current();
-        let locks = LocalLocks::new(for_locks.0, replica, for_locks.1, clock.clone(), runtime, notes.clone());
+        let locks = LocalLocks::new(for_locks.0, replica, for_locks.1, clock.clone(), runtime, handover.clone());
         Self {
             me,
             clock,
-            notes,
+            handover,
             route,
             proposer,
             requests,
@@ -131,10 +131,10 @@ impl Participant {
         }
     }
 
-    /// Opens the session of this run, or continues that of the last process if there are notes and it has not ended. Waits
+    /// Opens the session of this run, or continues that of the last process if there is a handover log and it has not ended. Waits
     /// for the cluster as long as necessary. [`Kind::NotFound`] if this node is no longer a member; [`Kind::Fenced`].
     pub async fn open_session(&self) -> Result<OpenedSession> {
-        let mut last: Option<SessionNote> = self.notes.get(Topic::Session, OF_PROCESS)?;
+        let mut last: Option<SessionNote> = self.handover.get(Topic::Session, OF_PROCESS)?;
         let is_first = last.is_none();
         let mut nonce = last.map(|last| last.nonce);
         loop {
@@ -149,12 +149,12 @@ impl Participant {
                     self.requests.load()?;
                     self.requests.session_ended();
                     for of_session in [Topic::Session, Topic::Lock] {
-                        self.notes.remove(of_session, &[]);
+                        self.handover.remove(of_session, &[]);
                     }
                     if !is_first {
-                        self.notes.put(Topic::Session, OLD_FILES, &true);
+                        self.handover.put(Topic::Session, OLD_FILES, &true);
                     }
-                    self.notes.put(
+                    self.handover.put(
                         Topic::Session,
                         OF_PROCESS,
                         &SessionNote { session: id, nonce, restarts: 0 },
@@ -198,7 +198,7 @@ impl Participant {
     async fn continue_session(&self, last: SessionNote) -> Result<()> {
         let SessionNote { session, restarts, .. } = last;
         let restarts = restarts + 1;
-        self.notes.put(Topic::Session, OF_PROCESS, &SessionNote { restarts, ..last });
+        self.handover.put(Topic::Session, OF_PROCESS, &SessionNote { restarts, ..last });
         let unknown = self.requests.load()?;
         self.route.session().found(session);
         self.proposer.resume(restarts, unknown).await?;

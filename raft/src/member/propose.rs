@@ -9,9 +9,9 @@ use super::route::Route;
 use super::session::session_ended;
 use crate::consensus::leader::cluster_version;
 use crate::consensus::types::Batch;
-use hfcache_base::limits::{OPERATION_DEADLINE, PROPOSAL_BATCH_MAX, PROPOSALS_IN_FLIGHT_MAX};
+use hfcache_base::limits::{OPERATION_TIMEOUT, PROPOSAL_BATCH_MAX, PROPOSALS_IN_FLIGHT_MAX};
 use hfcache_base::meta::{Command, Op, Piece, Reply};
-use hfcache_base::seam::{Clock, Moment};
+use hfcache_base::seam::{Clock, MonotonicTime};
 use hfcache_base::{Error, Kind, Result, SessionId};
 use metrics::{counter, histogram};
 use parking_lot::Mutex;
@@ -34,7 +34,7 @@ struct Proposal {
     command: Command,
     /// See [`hfcache_base::seam::Meta::commit_for`].
     request: u64,
-    until: Moment,
+    until: MonotonicTime,
     reply: oneshot::Sender<Result<Reply>>,
     /// Limits the number of proposals.
     _permit: OwnedSemaphorePermit,
@@ -135,7 +135,7 @@ impl Proposer {
 
     /// For `request` see [`hfcache_base::seam::Meta::commit_for`].
     pub async fn commit_for(self: &Arc<Self>, request: u64, op: Op) -> Result<Reply> {
-        self.commit_until(request, op, self.clock.now().after(OPERATION_DEADLINE)).await
+        self.commit_until(request, op, self.clock.now().after(OPERATION_TIMEOUT)).await
     }
 
     /// Like [`Proposer::commit`], but retries until there is a reply or the session is lost: for operations whose
@@ -154,7 +154,7 @@ impl Proposer {
         }
     }
 
-    async fn commit_until(self: &Arc<Self>, request: u64, op: Op, until: Moment) -> Result<Reply> {
+    async fn commit_until(self: &Arc<Self>, request: u64, op: Op, until: MonotonicTime) -> Result<Reply> {
         cluster_version::check(&self.route.map(), &op)?;
         self.route.admit(&op)?;
         let permit = self.permits.clone().acquire_owned().await.map_err(|_| Error::from(Kind::Canceled))?;
@@ -225,7 +225,7 @@ impl Proposer {
     /// Proposes an idempotent operation of the cluster itself.
     pub async fn commit_for_cluster(&self, op: Op) -> Result<Reply> {
         cluster_version::check(&self.route.map(), &op)?;
-        let until = self.clock.now().after(OPERATION_DEADLINE);
+        let until = self.clock.now().after(OPERATION_TIMEOUT);
         let command = Command { session: SessionId(0), sequence: 0, acknowledged: 0, op };
         let replies = self.send(&Batch::new(vec![command]), until).await?;
         match replies.into_iter().next() {
@@ -235,7 +235,7 @@ impl Proposer {
     }
 
     /// Retries until there is a reply, and waits until it is applied here.
-    async fn send(&self, batch: &Batch, until: Moment) -> Result<Vec<Result<Reply, Kind>>> {
+    async fn send(&self, batch: &Batch, until: MonotonicTime) -> Result<Vec<Result<Reply, Kind>>> {
         let mut tries = 0;
         let mut session = self.route.session().watch();
         // Operations of the cluster itself continue when this node's session ends, until the node shuts down.
@@ -255,7 +255,7 @@ impl Proposer {
             };
             let done = tokio::select! {
                 done = once => done,
-                () = self.clock.sleep(left.min(OPERATION_DEADLINE)) => Err(Kind::TimedOut.into()),
+                () = self.clock.sleep(left.min(OPERATION_TIMEOUT)) => Err(Kind::TimedOut.into()),
                 _ = session.wait_for(|s| s.lost && (own || s.closing)) => {
                     return Err(session_ended());
                 }

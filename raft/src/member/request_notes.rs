@@ -7,35 +7,35 @@
 
 use crate::kv::Read;
 use crate::state;
-use hfcache_base::notes::{RequestNote, Topic};
-use hfcache_base::{Error, Kind, Notes, Result, SessionId};
+use hfcache_base::handover::{RequestRecord, Topic};
+use hfcache_base::{Error, Kind, HandoverLog, Result, SessionId};
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 pub struct RequestNotes {
-    notes: Arc<Notes>,
+    handover: Arc<HandoverLog>,
     /// What became of those that the last process did not answer.
-    earlier: Mutex<HashMap<u64, RequestNote>>,
+    earlier: Mutex<HashMap<u64, RequestRecord>>,
     /// Its session has ended, so nobody knows about those that are not done.
     session_ended: AtomicBool,
 }
 
 impl RequestNotes {
-    pub fn new(notes: Arc<Notes>) -> Self {
-        Self { notes, earlier: Mutex::default(), session_ended: AtomicBool::new(false) }
+    pub fn new(handover: Arc<HandoverLog>) -> Self {
+        Self { handover, earlier: Mutex::default(), session_ended: AtomicBool::new(false) }
     }
 
     /// Reads what the last process left. Returns the sequence numbers of commands whose outcome is unknown.
     pub fn load(&self) -> Result<BTreeSet<u64>> {
         let mut earlier = self.earlier.lock();
-        for (key, note) in self.notes.all::<RequestNote>(Topic::Request)? {
+        for (key, note) in self.handover.all::<RequestRecord>(Topic::Request)? {
             if let Ok(request) = key.try_into().map(u64::from_be_bytes) {
                 earlier.insert(request, note);
             }
         }
-        let proposed = |note: &RequestNote| if let RequestNote::Proposed(s) = note { Some(*s) } else { None };
+        let proposed = |note: &RequestRecord| if let RequestRecord::Proposed(s) = note { Some(*s) } else { None };
         Ok(earlier.values().filter_map(proposed).collect())
     }
 
@@ -46,7 +46,7 @@ impl RequestNotes {
 
     /// Whether the last process may have executed a request, and nobody knows.
     fn is_unknown(&self, request: u64) -> bool {
-        let is_open = |note: &RequestNote| *note != RequestNote::Done;
+        let is_open = |note: &RequestRecord| *note != RequestRecord::Done;
         self.session_ended.load(Ordering::Relaxed) && self.earlier.lock().get(&request).is_some_and(is_open)
     }
 
@@ -54,10 +54,10 @@ impl RequestNotes {
     pub fn commands_settled(&self, state: &dyn Read, session: SessionId) -> Result<()> {
         let mut earlier = self.earlier.lock();
         for note in earlier.values_mut() {
-            if let RequestNote::Proposed(sequence) = *note
+            if let RequestRecord::Proposed(sequence) = *note
                 && let Some(Ok(_)) = state::reply_to(state, session, sequence)?
             {
-                *note = RequestNote::Done;
+                *note = RequestRecord::Done;
             }
         }
         Ok(())
@@ -69,15 +69,15 @@ impl RequestNotes {
             return;
         }
         for note in self.earlier.lock().values_mut() {
-            if matches!(note, RequestNote::Decided(number) if *number < count) {
-                *note = RequestNote::Done;
+            if matches!(note, RequestRecord::Decided(number) if *number < count) {
+                *note = RequestRecord::Done;
             }
         }
     }
 
     /// Whether the last process has executed a request.
     pub fn is_done(&self, request: u64) -> bool {
-        request != 0 && self.earlier.lock().get(&request) == Some(&RequestNote::Done)
+        request != 0 && self.earlier.lock().get(&request) == Some(&RequestRecord::Done)
     }
 
     /// Like [`Self::is_done`], but fails if nobody knows.
@@ -88,29 +88,29 @@ impl RequestNotes {
         Ok(self.is_done(request))
     }
 
-    fn note(&self, request: u64, note: RequestNote) {
+    fn note(&self, request: u64, note: RequestRecord) {
         if request != 0 {
-            self.notes.put(Topic::Request, &request.to_be_bytes(), &note);
+            self.handover.put(Topic::Request, &request.to_be_bytes(), &note);
         }
     }
 
     pub fn proposing(&self, request: u64, sequence: u64) {
-        self.note(request, RequestNote::Proposed(sequence));
+        self.note(request, RequestRecord::Proposed(sequence));
     }
 
     /// Call this before the decision can be recovered.
     pub fn deciding(&self, request: u64, number: u64) {
-        self.note(request, RequestNote::Decided(number));
+        self.note(request, RequestRecord::Decided(number));
     }
 
     /// Call this before the state may forget the reply.
     pub fn done(&self, request: u64) {
-        self.note(request, RequestNote::Done);
+        self.note(request, RequestRecord::Done);
     }
 
     pub fn answered(&self, request: u64) {
         if request != 0 {
-            self.notes.remove(Topic::Request, &request.to_be_bytes());
+            self.handover.remove(Topic::Request, &request.to_be_bytes());
             self.earlier.lock().remove(&request);
         }
     }

@@ -1,7 +1,7 @@
 //! The session of this node, and until when it may rely on it.
 
 use crate::consensus::lease::session_holds;
-use hfcache_base::seam::{Clock, Moment};
+use hfcache_base::seam::{Clock, MonotonicTime};
 use hfcache_base::{Error, Kind, Result, SessionId};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tokio::sync::{Notify, watch};
 pub struct SessionState {
     pub id: Option<SessionId>,
     /// When the last successful renewal was sent. `None`: the leader has not confirmed yet that it can be continued.
-    pub asked: Option<Moment>,
+    pub asked: Option<MonotonicTime>,
     /// It has ended. This process cannot get another one.
     pub lost: bool,
     /// The node is shutting down, so losing the session is expected.
@@ -73,7 +73,7 @@ impl OwnSession {
     }
 
     /// It was opened by a command that was proposed at `asked`.
-    pub fn opened(&self, id: SessionId, asked: Moment) {
+    pub fn opened(&self, id: SessionId, asked: MonotonicTime) {
         self.state.send_modify(|s| {
 s.id = Some(id);
 s.asked = Some(asked);
@@ -89,7 +89,7 @@ s.asked = Some(asked);
     }
 
     /// The leader has accepted a renewal that was sent at `asked`.
-    pub fn renewed(&self, asked: Moment) {
+    pub fn renewed(&self, asked: MonotonicTime) {
         self.state.send_if_modified(|s| {
             let was_in_doubt = !self.holds(s);
             s.asked = s.asked.max(Some(asked));

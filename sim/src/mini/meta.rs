@@ -9,8 +9,8 @@ use hfcache_base::meta::{
     RaftStatus, Rate, Reply, Session, SetAttr, Share, SharedMap, Subject, Timestamp, Token, Totals, TrashId,
     Trashed, Usage,
 };
-use hfcache_base::seam::{ChangeSink, Clock, FileLocks, Meta, Moment, Unlocked, View};
-use hfcache_base::{ChunkId, Error, InodeId, Kind, NodeId, Notes, Result, Rights, SessionId};
+use hfcache_base::seam::{ChangeSink, Clock, FileLocks, Meta, MonotonicTime, Unlocked, View};
+use hfcache_base::{ChunkId, Error, InodeId, Kind, NodeId, HandoverLog, Result, Rights, SessionId};
 use hfcache_raft::kv::Memory;
 use hfcache_raft::kv::Overlay;
 use hfcache_raft::locks::{LocalLocks, Neighbours, Propose, Replica};
@@ -204,7 +204,7 @@ impl NodeMeta {
         let runtime = tokio::runtime::Handle::current();
         let here = wire.clone();
         let there = cluster.clone();
-        let locks = LocalLocks::new(here, wire, there, clock.clone(), runtime, Notes::unread());
+        let locks = LocalLocks::new(here, wire, there, clock.clone(), runtime, HandoverLog::unread());
         locks.set_session(Some(session));
         cluster.locks.lock().insert(session, locks.clone());
         Self {
@@ -295,7 +295,7 @@ impl View for Seen {
 
 #[async_trait]
 impl Meta for NodeMeta {
-    fn read_local(&self) -> Option<(Box<dyn View + '_>, Moment)> {
+    fn read_local(&self) -> Option<(Box<dyn View + '_>, MonotonicTime)> {
         if !self.leased.load(Ordering::SeqCst) || !self.has_session() {
             return None;
         }

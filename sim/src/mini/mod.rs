@@ -6,12 +6,12 @@
 pub mod chunks;
 pub mod meta;
 
-use crate::dice::Dice;
+use crate::seeded_rng::SeededRng;
 use async_trait::async_trait;
 use chunks::{MemChunks, Store};
 use hfcache_base::meta::{Attr, Lock, LockKind, NewNode, RenameMode, SetAttr, Timestamp, XattrMode};
-use hfcache_base::seam::{Clock, LocalFile, Moment, Rng};
-use hfcache_base::{InodeId, Notes, Result};
+use hfcache_base::seam::{Clock, LocalFile, MonotonicTime, Rng};
+use hfcache_base::{InodeId, HandoverLog, Result};
 use hfcache_files::{
     Allocate, Caller, Data, Entry, Files, FilesOptions, FrontCache, Handle, OpenMode, Row, WriteFlags,
 };
@@ -36,8 +36,8 @@ impl Default for FastClock {
 
 #[async_trait]
 impl Clock for FastClock {
-    fn now(&self) -> Moment {
-        Moment(self.start.elapsed() * self.factor)
+    fn now(&self) -> MonotonicTime {
+        MonotonicTime(self.start.elapsed() * self.factor)
     }
 
     fn wall(&self) -> Timestamp {
@@ -167,7 +167,7 @@ impl World {
             read_only: false,
             atime: false,
             write_back: None,
-            notes: Notes::unread(),
+            handover: HandoverLog::unread(),
             clock,
             runtime: tokio::runtime::Handle::current(),
         };
@@ -447,10 +447,10 @@ impl Node {
 
 /// Random bytes, the same for each seed.
 pub fn noise(seed: u64, len: usize) -> Vec<u8> {
-    let dice = Dice::new(seed, "noise");
+    let rng = SeededRng::new(seed, "noise");
     let mut bytes = Vec::with_capacity(len + 8);
     while bytes.len() < len {
-        bytes.extend(dice.next_u64().to_le_bytes());
+        bytes.extend(rng.next_u64().to_le_bytes());
     }
     bytes.truncate(len);
     bytes

@@ -3,7 +3,7 @@
 
 use super::tree::{SIZE_MAX, exists};
 use crate::clients::close;
-use crate::dice::Dice;
+use crate::seeded_rng::SeededRng;
 use crate::world::{Machine, Running};
 use hfcache_base::meta::NewNode;
 use hfcache_base::{InodeId, Kind, Result};
@@ -54,11 +54,11 @@ impl Synced {
 
 pub struct Holder<'a> {
     machine: &'a Machine,
-    dice: &'a Dice,
+    rng: &'a SeededRng,
     /// The process that serves the handle.
     node: Running,
     handle: Arc<Handle>,
-    /// The handle is gone with the mount, or with the notes.
+    /// The handle is gone with the mount, or with the handover log.
     is_gone: bool,
     /// How many bytes were accepted.
     size: usize,
@@ -70,7 +70,7 @@ pub struct Holder<'a> {
 
 impl<'a> Holder<'a> {
     /// `number` must be unique, and not 0.
-    pub async fn open(machine: &'a Machine, node: &Running, dice: &'a Dice, number: usize) -> Result<Self> {
+    pub async fn open(machine: &'a Machine, node: &Running, rng: &'a SeededRng, number: usize) -> Result<Self> {
         let files = &node.files;
         let caller = Caller::default();
         let name = number.to_string();
@@ -84,7 +84,7 @@ impl<'a> Holder<'a> {
         let synced = Synced { dir, size: 0, names: Vec::new() };
         Ok(Self {
             machine,
-            dice,
+            rng,
             node,
             handle,
             is_gone: false,
@@ -96,18 +96,18 @@ impl<'a> Holder<'a> {
     }
 
     pub async fn work(mut self, goes_on: impl Fn() -> bool) -> Synced {
-        let dice = self.dice;
-        let most = *dice.pick(&[10, 10, 3_000]);
-        let pause = *dice.pick(&[50, 200]);
+        let rng = self.rng;
+        let most = *rng.pick(&[10, 10, 3_000]);
+        let pause = *rng.pick(&[50, 200]);
         // Unsaved bytes fail a handle anyway. So some programs happen to write nothing while their node is cut off.
-        let is_idle_when_cut_off = dice.happens(700);
-        while goes_on() && self.is_usable() && self.size < SIZE_MAX as usize / 2 && !dice.happens(3) {
-            sleep(dice.millis(0..pause)).await;
-            match dice.below(50) {
+        let is_idle_when_cut_off = rng.happens(700);
+        while goes_on() && self.is_usable() && self.size < SIZE_MAX as usize / 2 && !rng.happens(3) {
+            sleep(rng.millis(0..pause)).await;
+            match rng.below(50) {
                 0 => drop(self.sync_file().await),
                 1 => self.sync_directory().await,
                 2..8 => self.add_name().await,
-                _ => self.write(1 + dice.below(most), is_idle_when_cut_off).await,
+                _ => self.write(1 + rng.below(most), is_idle_when_cut_off).await,
             }
         }
         for _ in 0..LAST_TRIES {
@@ -156,7 +156,7 @@ self.handle = handle;
             return;
         }
         self.size += len;
-        if self.dice.happens(900) {
+        if self.rng.happens(900) {
             // As when a child process ends, which has inherited the descriptor.
             self.call(async |node, handle| node.files.flush(handle, 0).await).await;
         }

@@ -1,9 +1,9 @@
 //! Two nodes fill one quota, each in a directory of its own. It must never be exceeded, and never refuse a file
 //! while it has room. Nothing is deleted, so both can be checked at the end.
 
-use crate::dice::Dice;
+use crate::seeded_rng::SeededRng;
 use crate::world::{Running, World};
-use hfcache_base::limits::OPERATION_DEADLINE;
+use hfcache_base::limits::OPERATION_TIMEOUT;
 use hfcache_base::meta::{Limit, NewNode, Op, Subject};
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::Caller;
@@ -22,37 +22,37 @@ async fn make(node: &Running, parent: InodeId, name: &str, what: NewNode) -> Res
 
 impl FilledQuota {
     /// `number` must be unique. `None` if the quota could not be set.
-    pub async fn fill(world: &World, dice: &Dice, number: usize) -> Option<Self> {
-        let admin = dice.pick(world.replicas()).running()?;
+    pub async fn fill(world: &World, rng: &SeededRng, number: usize) -> Option<Self> {
+        let admin = rng.pick(world.replicas()).running()?;
         // Just enough for a reservation or two.
-        let inodes = dice.within(36..56);
+        let inodes = rng.within(36..56);
         let set_up = async {
             let top = make(&admin, InodeId::ROOT, &number.to_string(), NewNode::Directory).await?;
             let limit = Limit { bytes: None, inodes: Some(inodes) };
             admin.meta.commit(Op::SetQuota { subject: Subject::Tree(top), limit }).await.map(|_| top)
         };
         let top = admin.power.run(set_up).await?.ok()?;
-        let (slow, fast) = tokio::join!(add_files(world, dice, top, 400), add_files(world, dice, top, 10));
+        let (slow, fast) = tokio::join!(add_files(world, rng, top, 400), add_files(world, rng, top, 10));
         Some(Self { top, inodes, has_refused: slow || fast })
     }
 
     pub async fn violation(&self, node: &Running) -> Result<Option<String>> {
         let Self { top, inodes, has_refused } = *self;
         let used =
-            node.meta.read_recorded(OPERATION_DEADLINE, |view| view.usage(Subject::Tree(top))).await?.inodes;
+            node.meta.read_recorded(OPERATION_TIMEOUT, |view| view.usage(Subject::Tree(top))).await?.inodes;
         let is_wrong = used > inodes || has_refused && used < inodes;
         Ok(is_wrong.then(|| format!("the quota of {inodes} inodes on {top} has admitted {used}")))
     }
 }
 
 /// Until something fails, with up to `pause` milliseconds between two. Returns whether the quota has refused one.
-async fn add_files(world: &World, dice: &Dice, top: InodeId, pause: u64) -> bool {
-    let Some(node) = dice.pick(&world.machines).running() else { return false };
+async fn add_files(world: &World, rng: &SeededRng, top: InodeId, pause: u64) -> bool {
+    let Some(node) = rng.pick(&world.machines).running() else { return false };
     let add = async {
         let dir = make(&node, top, &pause.to_string(), NewNode::Directory).await?;
         for name in 0..60 {
             make(&node, dir, &name.to_string(), NewNode::File).await?;
-            sleep(dice.millis(0..pause)).await;
+            sleep(rng.millis(0..pause)).await;
         }
         Result::<()>::Ok(())
     };

@@ -3,7 +3,7 @@
 use super::history::{Fact, Facts};
 use super::tree::{NAMES, SIZE_MAX, Tree};
 use crate::clients::close;
-use crate::dice::Dice;
+use crate::seeded_rng::SeededRng;
 use crate::world::{Running, World};
 use hfcache_base::meta::{RenameMode, SetAttr};
 use hfcache_base::{InodeId, Result};
@@ -19,7 +19,7 @@ struct File {
 pub struct Writer<'a> {
     world: &'a World,
     node: &'a Running,
-    dice: &'a Dice,
+    rng: &'a SeededRng,
     tree: &'a Tree,
     /// Some writers only change names and attributes, and so have more decisions in flight.
     writes: bool,
@@ -29,24 +29,24 @@ pub struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    pub fn new(world: &'a World, node: &'a Running, dice: &'a Dice, tree: &'a Tree) -> Self {
-        Self { world, node, dice, tree, writes: dice.happens(650), names: [0; NAMES], files: BTreeMap::new() }
+    pub fn new(world: &'a World, node: &'a Running, rng: &'a SeededRng, tree: &'a Tree) -> Self {
+        Self { world, node, rng, tree, writes: rng.happens(650), names: [0; NAMES], files: BTreeMap::new() }
     }
 
     /// After an error, the state of the tree is unknown.
     pub async fn act(&mut self) -> Result<()> {
-        let name = self.dice.below(NAMES);
-        let other = self.dice.below(NAMES);
+        let name = self.rng.below(NAMES);
+        let other = self.rng.below(NAMES);
         let number = self.names[name];
         let Some(mut file) = self.files.remove(&number) else { return self.create(name).await };
         let files = &self.node.files;
         let caller = Caller::default();
         let (dir, text) = self.tree.name(name);
         let (other_dir, other_text) = self.tree.name(other);
-        match self.dice.below(20) {
+        match self.rng.below(20) {
             0..4 if self.writes => self.write(number, &mut file).await?,
             4 if self.writes => {
-                file.bytes.resize(*self.dice.pick(&[0, 0, 3_000, 9_000]), 0);
+                file.bytes.resize(*self.rng.pick(&[0, 0, 3_000, 9_000]), 0);
                 let set = SetAttr { size: Some(file.bytes.len() as u64), ..SetAttr::default() };
                 self.step(content(number, &file), files.set_attr(file.ino, set)).await?;
             }
@@ -68,7 +68,7 @@ impl<'a> Writer<'a> {
                 .await?;
             }
             13..16 => self.step(vec![(Fact::Name(name), 0)], files.unlink(caller, dir, &text)).await?,
-            16 if self.dice.happens(300) => {
+            16 if self.rng.happens(300) => {
                 files.fsync_names(dir).await?;
                 self.tree.history.lock().sync();
             }
@@ -106,11 +106,11 @@ impl<'a> Writer<'a> {
 
     /// Writes bytes that fit into the inode, that share a chunk with others, or, rarely, that get their own.
     async fn write(&mut self, number: u32, file: &mut File) -> Result<()> {
-        let most = if self.dice.happens(5) { 400_000 } else { *self.dice.pick(&[200, 12_000, 12_000]) };
-        let bytes = vec![self.dice.within(1..256) as u8; 1 + self.dice.below(most)];
+        let most = if self.rng.happens(5) { 400_000 } else { *self.rng.pick(&[200, 12_000, 12_000]) };
+        let bytes = vec![self.rng.within(1..256) as u8; 1 + self.rng.below(most)];
         let size = file.bytes.len();
-        let append = size + most < SIZE_MAX as usize && self.dice.happens(150);
-        let at = if append { size } else { self.dice.below(2) * self.dice.below(size.min(most) + 1) };
+        let append = size + most < SIZE_MAX as usize && self.rng.happens(150);
+        let at = if append { size } else { self.rng.below(2) * self.rng.below(size.min(most) + 1) };
         file.bytes.resize(size.max(at + bytes.len()), 0);
         file.bytes[at..at + bytes.len()].copy_from_slice(&bytes);
         let node = self.node;

@@ -5,7 +5,7 @@
 use hfcache_base::Kind;
 use hfcache_base::seam::Disk;
 use hfcache_sim::SimDisk;
-use hfcache_sim::dice::Dice;
+use hfcache_sim::seeded_rng::SeededRng;
 use hfcache_sim::power::Power;
 use std::path::Path;
 
@@ -38,14 +38,14 @@ fn a_power_failure_takes_only_what_was_not_synced() {
     let mut torn = 0;
     for seed in 0..100 {
         let disk = SimDisk::default();
-        let dice = Dice::new(seed, "test");
+        let rng = SeededRng::new(seed, "test");
         put(&disk, "/synced", &[1; 10_000], true);
         put(&disk, "/replaced", &[2; 5_000], true);
         put(&disk, "/replaced", &[3; 9_000], true);
         put(&disk, "/new", &[4; 20_000], false);
         let open = disk.open(Path::new("/synced"), false).expect("open");
         open.write_at(&[5; 4_096], 0).expect("write");
-        let after = disk.restarted(Power::default(), Some(&dice));
+        let after = disk.restarted(Power::default(), Some(&rng));
         assert!(open.sync().is_err(), "the old run has ended");
         let synced = get(&after, "/synced").expect("it is there");
         assert!(synced.len() == 10_000 && synced[4_096..].iter().all(|b| *b == 1));
@@ -93,7 +93,7 @@ fn directories_are_listed() {
     assert_eq!(disk.rename(Path::new("/a"), missing).expect_err("no directory").kind(), Kind::NotFound);
     put(&disk, "/data/shards/3a4/b.1", b"b", true);
     put(&disk, "/data/shards/3a4/a.1", b"a", true);
-    let disk = disk.restarted(Power::default(), Some(&Dice::new(1, "test")));
+    let disk = disk.restarted(Power::default(), Some(&SeededRng::new(1, "test")));
     let list = |dir: &str| disk.list(Path::new(dir)).expect("list");
     assert_eq!(list("/data"), ["/data/shards", "/data/tmp"].map(Path::new));
     assert_eq!(list("/data/shards"), [Path::new("/data/shards/3a4")]);

@@ -1,9 +1,9 @@
-//! Notes for the next process, on a simulated disk.
+//! Handover records for the next process, on a simulated disk.
 
 #![expect(clippy::unwrap_used, reason = "a test may fail")]
 
-use hfcache_base::Notes;
-use hfcache_base::notes::{Changes, Topic};
+use hfcache_base::HandoverLog;
+use hfcache_base::handover::{Changes, Topic};
 use hfcache_base::seam::Disk;
 use hfcache_sim::SimDisk;
 use std::path::Path;
@@ -18,63 +18,63 @@ fn disk() -> Arc<dyn Disk> {
 }
 
 fn read(disk: &Arc<dyn Disk>) -> Vec<(Vec<u8>, u64)> {
-    Notes::of_last_process(disk, Path::new(FILE)).unwrap().all(Topic::Handle).unwrap()
+    HandoverLog::of_last_process(disk, Path::new(FILE)).unwrap().all(Topic::Handle).unwrap()
 }
 
 #[test]
 fn the_next_process_finds_what_was_noted_and_not_removed() {
     let disk = disk();
     assert!(read(&disk).is_empty());
-    let notes = Notes::new(&disk, Path::new(FILE)).unwrap();
+    let handover = HandoverLog::new(&disk, Path::new(FILE)).unwrap();
     for (key, value) in [(b"aa", 1u64), (b"ab", 2), (b"b1", 3), (b"b2", 4)] {
-        notes.put(Topic::Handle, key, &value);
-        notes.put(Topic::Lock, key, &value);
+        handover.put(Topic::Handle, key, &value);
+        handover.put(Topic::Lock, key, &value);
     }
-    notes.put(Topic::Handle, b"b1", &5u64);
-    notes.remove(Topic::Handle, b"a");
-    assert_eq!(notes.get::<u64>(Topic::Handle, b"b1").unwrap(), Some(5));
-    assert_eq!(notes.get::<u64>(Topic::Handle, b"aa").unwrap(), None);
+    handover.put(Topic::Handle, b"b1", &5u64);
+    handover.remove(Topic::Handle, b"a");
+    assert_eq!(handover.get::<u64>(Topic::Handle, b"b1").unwrap(), Some(5));
+    assert_eq!(handover.get::<u64>(Topic::Handle, b"aa").unwrap(), None);
     assert_eq!(read(&disk), [(b"b1".to_vec(), 5), (b"b2".to_vec(), 4)]);
     // Read once, it is still there for the one after.
     assert_eq!(read(&disk).len(), 2);
-    let next = Notes::of_last_process(&disk, Path::new(FILE)).unwrap();
+    let next = HandoverLog::of_last_process(&disk, Path::new(FILE)).unwrap();
     assert_eq!(next.all::<u64>(Topic::Lock).unwrap().len(), 4);
-    drop(Notes::new(&disk, Path::new(FILE)).unwrap());
+    drop(HandoverLog::new(&disk, Path::new(FILE)).unwrap());
     assert!(read(&disk).is_empty(), "a new run has no notes");
 }
 
 #[test]
 fn changes_are_complete_or_missing_if_the_process_is_killed() {
     let disk = disk();
-    let notes = Notes::new(&disk, Path::new(FILE)).unwrap();
-    notes.put(Topic::Handle, b"first", &1u64);
+    let handover = HandoverLog::new(&disk, Path::new(FILE)).unwrap();
+    handover.put(Topic::Handle, b"first", &1u64);
     let file = disk.open(Path::new(FILE), false).unwrap();
     let complete = file.len().unwrap();
     let mut both = Changes::default();
     both.remove(Topic::Handle, b"first");
     both.put(Topic::Handle, b"second", &2u64);
-    notes.change(&both);
+    handover.change(&both);
     let end = file.len().unwrap();
     for len in complete..end {
         file.set_len(len).unwrap();
-        let notes: Vec<(Vec<u8>, u64)> =
-            Notes::of_last_process(&disk, Path::new(FILE)).unwrap().all(Topic::Handle).unwrap();
-        assert_eq!(notes, [(b"first".to_vec(), 1)], "{len} of {end} bytes");
+        let handover: Vec<(Vec<u8>, u64)> =
+            HandoverLog::of_last_process(&disk, Path::new(FILE)).unwrap().all(Topic::Handle).unwrap();
+        assert_eq!(handover, [(b"first".to_vec(), 1)], "{len} of {end} bytes");
     }
 }
 
 #[test]
 fn the_file_stays_small() {
     let disk = disk();
-    let notes = Notes::new(&disk, Path::new(FILE)).unwrap();
+    let handover = HandoverLog::new(&disk, Path::new(FILE)).unwrap();
     let large = vec![7u8; 1 << 20];
     for n in 0..40u8 {
-        notes.put(Topic::Unsaved, &[n % 2], &large);
+        handover.put(Topic::Unsaved, &[n % 2], &large);
     }
-    notes.put(Topic::Handle, b"last", &1u64);
+    handover.put(Topic::Handle, b"last", &1u64);
     let len = disk.open(Path::new(FILE), false).unwrap().len().unwrap();
     assert!(len < 12 << 20, "{len} bytes");
-    let next = Notes::of_last_process(&disk, Path::new(FILE)).unwrap();
+    let next = HandoverLog::of_last_process(&disk, Path::new(FILE)).unwrap();
     assert_eq!(next.all::<Vec<u8>>(Topic::Unsaved).unwrap().len(), 2);
     assert_eq!(next.get::<u64>(Topic::Handle, b"last").unwrap(), Some(1));
 }
@@ -83,11 +83,11 @@ fn the_file_stays_small() {
 fn old_notes_do_not_come_back_when_the_file_is_used_again() {
     for count in 250..280u64 {
         let disk = disk();
-        let notes = Notes::new(&disk, Path::new(FILE)).unwrap();
-        notes.put(Topic::Handle, b"first", &0u64);
+        let handover = HandoverLog::new(&disk, Path::new(FILE)).unwrap();
+        handover.put(Topic::Handle, b"first", &0u64);
         for n in 1..=count {
-            notes.put(Topic::Unsaved, b"bytes", &vec![7u8; 1_950]);
-            notes.put(Topic::Handle, b"last", &n);
+            handover.put(Topic::Unsaved, b"bytes", &vec![7u8; 1_950]);
+            handover.put(Topic::Handle, b"last", &n);
         }
         assert!(disk.open(Path::new(FILE), false).unwrap().len().unwrap() < 300_000);
         assert_eq!(read(&disk), [(b"first".to_vec(), 0), (b"last".to_vec(), count)]);
@@ -99,12 +99,12 @@ fn notes_that_cannot_be_written_are_reported_until_they_are_removed() {
     let platter = SimDisk::default();
     let disk: Arc<dyn Disk> = Arc::new(platter.clone());
     disk.create_dir(Path::new("/data")).unwrap();
-    let notes = Notes::new(&disk, Path::new(FILE)).unwrap();
-    notes.put(Topic::Handle, b"old", &1u64);
+    let handover = HandoverLog::new(&disk, Path::new(FILE)).unwrap();
+    handover.put(Topic::Handle, b"old", &1u64);
     platter.set_failing(true);
-    notes.put(Topic::Handle, b"new", &2u64);
-    assert!(notes.check().is_err());
+    handover.put(Topic::Handle, b"new", &2u64);
+    assert!(handover.check().is_err());
     platter.set_failing(false);
-    notes.check().unwrap();
+    handover.check().unwrap();
     assert!(read(&disk).is_empty(), "incomplete notes would be wrong");
 }

@@ -17,7 +17,7 @@ pub use victims::Worth;
 use crate::status::ScrubOrder;
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::{MIB, SMALL_COPY_MAX};
-use hfcache_base::seam::{Clock, Disk, LocalFile, LocalKey, Moment};
+use hfcache_base::seam::{Clock, Disk, LocalFile, LocalKey, MonotonicTime};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use packs::Packs;
 use parking_lot::Mutex;
@@ -70,7 +70,7 @@ enum Place {
 
 struct LargeCopy {
     sparse: Arc<Sparse>,
-    used: Moment,
+    used: MonotonicTime,
 }
 
 #[derive(Default)]
@@ -112,7 +112,7 @@ pub struct Hot {
     moving: Mutex<VecDeque<(LocalKey, Arc<HotFile>)>>,
     standing: OnceLock<Box<dyn Fn(InodeId) -> Option<Standing> + Send + Sync>>,
     /// When nothing could be evicted on a shelf for files of a worth.
-    refused: Mutex<BTreeMap<(PathBuf, Worth), Moment>>,
+    refused: Mutex<BTreeMap<(PathBuf, Worth), MonotonicTime>>,
     /// How often a writer was told that there is no space.
     refusals: AtomicU64,
     chores: Mutex<Chores>,

@@ -5,7 +5,7 @@ use super::shelf::Shelf;
 use super::victims::Worth;
 use super::{Standing, checksum, count_damage};
 use hfcache_base::limits::{MIB, SMALL_COPY_MAX};
-use hfcache_base::seam::{DiskFile, LocalKey, Moment};
+use hfcache_base::seam::{DiskFile, LocalKey, MonotonicTime};
 use hfcache_base::{InodeId, Result};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -50,7 +50,7 @@ struct Slot {
 pub(super) struct Pack {
     pub shelf: Arc<Shelf>,
     pub bytes: u64,
-    pub used: Moment,
+    pub used: MonotonicTime,
     /// One of its files, which stands for all.
     pub sample: InodeId,
     /// Bytes by the directory in which the files were.
@@ -122,7 +122,7 @@ fn entries(shelf: &Shelf, number: u64) -> Result<Vec<Entry>> {
 
 impl Packs {
     /// Adds a pack of an earlier process.
-    pub fn load(&self, shelf: &Arc<Shelf>, number: u64, now: Moment) {
+    pub fn load(&self, shelf: &Arc<Shelf>, number: u64, now: MonotonicTime) {
         let found = entries(shelf, number).inspect_err(|e| shelf.note(e)).unwrap_or_default();
         if found.is_empty() {
             return names(number).iter().for_each(|name| shelf.remove(name));
@@ -137,7 +137,7 @@ impl Packs {
     }
 
     /// `None` if there is no intact copy.
-    pub fn read(&self, key: LocalKey, len: usize, now: Moment) -> Option<Vec<u8>> {
+    pub fn read(&self, key: LocalKey, len: usize, now: MonotonicTime) -> Option<Vec<u8>> {
         let (slot, shelf) = {
             let mut index = self.index.lock();
             let slot = index.find(key)?;
@@ -184,7 +184,7 @@ impl Packs {
         &self,
         (key, Standing { dir, worth }): (LocalKey, Standing),
         bytes: &[u8],
-        now: Moment,
+        now: MonotonicTime,
         place: impl Fn(Option<&Arc<Shelf>>) -> Result<Arc<Shelf>>,
         number: impl FnOnce() -> u64,
     ) -> Result<()> {
@@ -221,7 +221,7 @@ impl Packs {
         written.inspect_err(|e| shelf.note(e))
     }
 
-    fn begin(&self, shelf: &Arc<Shelf>, number: u64, now: Moment) -> Result<Filling> {
+    fn begin(&self, shelf: &Arc<Shelf>, number: u64, now: MonotonicTime) -> Result<Filling> {
         self.index.lock().packs.insert(number, empty(shelf, now));
         let [pack, index] = names(number)
             .map(|name| shelf.disk.open(&shelf.path(&name), true).inspect_err(|e| shelf.note(e)));
@@ -251,6 +251,6 @@ impl Packs {
     }
 }
 
-fn empty(shelf: &Arc<Shelf>, used: Moment) -> Pack {
+fn empty(shelf: &Arc<Shelf>, used: MonotonicTime) -> Pack {
     Pack { shelf: shelf.clone(), bytes: 0, used, sample: InodeId::ROOT, dirs: BTreeMap::new() }
 }

@@ -7,7 +7,7 @@ use crate::local::pool::IoPool;
 use crate::status::ScrubOrder;
 use hfcache_base::Result;
 use hfcache_base::limits::{GIB, MIB};
-use hfcache_base::seam::{LocalFile, LocalKey, Moment};
+use hfcache_base::seam::{LocalFile, LocalKey, MonotonicTime};
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -25,14 +25,14 @@ const OPEN_FOR: Duration = Duration::from_secs(60);
 pub(super) struct Chores {
     round: u64,
     scrub_every: Option<Duration>,
-    scrubbed: Moment,
+    scrubbed: MonotonicTime,
     /// What this pass has not checked yet, and from which offset.
     unscrubbed: VecDeque<(Place, u64)>,
     is_paused: bool,
 }
 
 impl Chores {
-    pub fn new(scrub_every: Option<Duration>, now: Moment) -> Self {
+    pub fn new(scrub_every: Option<Duration>, now: MonotonicTime) -> Self {
         Self { round: 0, scrub_every, scrubbed: now, unscrubbed: VecDeque::new(), is_paused: false }
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::format::shard::ShardKey;
 use hfcache_base::limits::PARTITIONS;
-use hfcache_base::seam::Moment;
+use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{ChunkId, ClusterMap, ShardIndex};
 use parking_lot::RwLock;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +15,7 @@ pub struct Entry {
     /// 0 until known.
     pub len: u32,
     /// When this process first saw it.
-    pub since: Moment,
+    pub since: MonotonicTime,
     /// Damaged, so it counts as missing, but its intact cells can still be used.
     pub damaged: bool,
 }
@@ -51,7 +51,7 @@ impl Slot {
     }
 
     fn entry(&self) -> Entry {
-        let since = Moment(Duration::from_nanos(self.since >> 1));
+        let since = MonotonicTime(Duration::from_nanos(self.since >> 1));
         Entry { disk: self.disk.into(), len: self.len, since, damaged: self.since & 1 == 1 }
     }
 
@@ -271,7 +271,7 @@ mod tests {
     }
 
     fn entry(len: u32) -> Entry {
-        Entry { disk: 0, len, since: Moment::default(), damaged: false }
+        Entry { disk: 0, len, since: MonotonicTime::default(), damaged: false }
     }
 
     #[test]

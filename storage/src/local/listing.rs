@@ -8,7 +8,7 @@ use super::index::{Entry, Index};
 use super::{LocalShards, REST, abandoned};
 use crate::format::shard::ShardKey;
 use hfcache_base::limits::PARTITIONS;
-use hfcache_base::seam::Moment;
+use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{ChunkId, ClusterMap, Error, Kind, Partition, Result};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -34,7 +34,7 @@ impl Default for Listing {
 pub(super) fn add_found(
     index: &Index,
     mut scan: Scan,
-    since: Moment,
+    since: MonotonicTime,
     is_back: bool,
 ) -> Vec<(ShardKey, usize)> {
     // The index is fastest at its end.

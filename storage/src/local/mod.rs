@@ -17,7 +17,7 @@ use files::{Fault, ShardDisk, ShardFiles, no_disk};
 use futures::stream::{self, StreamExt};
 use hfcache_base::error::Context;
 use hfcache_base::limits::CELL;
-use hfcache_base::seam::{Clock, Moment, Space};
+use hfcache_base::seam::{Clock, MonotonicTime, Space};
 use hfcache_base::{ChunkId, Error, Kind, Result};
 use index::{Entry, Index};
 use listing::{Listing, add_found, remove_extra};
@@ -66,7 +66,7 @@ pub struct LocalShards {
     /// Damaged shards found since the start.
     pub corrupt_found: AtomicU64,
     /// When users last read something: through this node, or from what is stored here.
-    last_read: Mutex<Option<Moment>>,
+    last_read: Mutex<Option<MonotonicTime>>,
     /// Signalled when a damaged shard is found.
     pub damage: Notify,
     damaged: Mutex<BTreeSet<ShardKey>>,

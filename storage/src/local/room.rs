@@ -5,7 +5,7 @@ use super::pool::IoPool;
 use crate::hot::Hot;
 use hfcache_base::Result;
 use hfcache_base::limits::{CHUNK_TARGET, GIB};
-use hfcache_base::seam::{Clock, Disk, Moment, Space};
+use hfcache_base::seam::{Clock, Disk, MonotonicTime, Space};
 use parking_lot::Mutex;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -30,12 +30,12 @@ pub struct Room {
 #[derive(Default)]
 pub(crate) struct Shortage {
     refusals: u64,
-    since: Option<Moment>,
+    since: Option<MonotonicTime>,
 }
 
 impl Shortage {
     /// `refusals` counts writes that found no space. They are forgotten after a while, or once there is plenty.
-    fn lasts(&mut self, refusals: u64, space: Space, now: Moment) -> bool {
+    fn lasts(&mut self, refusals: u64, space: Space, now: MonotonicTime) -> bool {
         if refusals > self.refusals {
             self.refusals = refusals;
             self.since = Some(now);
@@ -99,7 +99,7 @@ mod tests {
         let mut shortage = Shortage::default();
         let mut lasts = |refusals, free, seconds| {
             let space = Space { total: 4 * GIB, free: free * MIB };
-            shortage.lasts(refusals, space, Moment(Duration::from_secs(seconds)))
+            shortage.lasts(refusals, space, MonotonicTime(Duration::from_secs(seconds)))
         };
         assert!(lasts(0, 1, 0) && !lasts(0, 100, 1));
         assert!(lasts(1, 100, 2) && lasts(1, 100, 61) && !lasts(1, 100, 62));

@@ -10,7 +10,7 @@ use crate::transfer::holders::Holders;
 use crate::transfer::put::scheme_for;
 use futures::FutureExt;
 use futures::stream::{self, StreamExt};
-use hfcache_base::limits::{CHUNK_TARGET, CONNECT_DEADLINE, PARTITION_WIDTH_MAX};
+use hfcache_base::limits::{CHUNK_TARGET, CONNECT_TIMEOUT, PARTITION_WIDTH_MAX};
 use hfcache_base::placement::mix;
 use hfcache_base::{ClusterMap, NodeId};
 use parking_lot::Mutex;
@@ -93,7 +93,7 @@ impl FreeSpace {
         let nodes: Vec<NodeId> =
             map.storage_nodes().map(|n| n.id).filter(|n| self.holders.alive(*n)).collect();
         for node in self.sources(&map, &nodes).into_iter().take(SOURCES) {
-            match self.holders.free_of_all(node, age_max, CONNECT_DEADLINE + PATIENCE).await {
+            match self.holders.free_of_all(node, age_max, CONNECT_TIMEOUT + PATIENCE).await {
                 Ok(all) => {
                     let members = all.into_iter().filter(|(node, _)| map.nodes.contains_key(node));
                     *self.table.said.lock() = members.map(|(node, free)| (node, (free, 0))).collect();
@@ -103,7 +103,7 @@ impl FreeSpace {
             }
         }
         let answers = stream::iter(nodes)
-            .map(|node| async move { (node, self.holders.free(node, CONNECT_DEADLINE).await) });
+            .map(|node| async move { (node, self.holders.free(node, CONNECT_TIMEOUT).await) });
         let mut answers = std::pin::pin!(answers.buffer_unordered(ASKED_AT_ONCE));
         self.table.said.lock().retain(|_, (_, rounds)| {
             *rounds += 1;

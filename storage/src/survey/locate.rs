@@ -5,7 +5,7 @@ use crate::format::shard::ShardKey;
 use crate::local::index::last_of;
 use crate::transfer::service::{LIST_MAX, Reply, Request};
 use futures::stream::{self, StreamExt, TryStreamExt};
-use hfcache_base::limits::CALL_DEADLINE;
+use hfcache_base::limits::CALL_TIMEOUT;
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::{Call, Net, ServiceId, View};
 use hfcache_base::{ChunkId, Error, Kind, NodeId, Result, wire};
@@ -110,7 +110,7 @@ async fn list(net: &dyn Net, node: NodeId, after: ChunkId, upto: ChunkId) -> Res
         let after = keys.last().copied().unwrap_or_else(|| last_of(after));
         let request = Request::List { after: Some(after), upto, limit: LIST_MAX as u32 };
         let call = Call::new(ServiceId::Shards, wire::encode(&request));
-        let answer = net.call(node, call, CALL_DEADLINE).await?;
+        let answer = net.call(node, call, CALL_TIMEOUT).await?;
         let Reply::List(page) = wire::decode(&answer.head)? else {
             return Err(Error::new(Kind::Protocol, format!("{node} sent an invalid reply")));
         };

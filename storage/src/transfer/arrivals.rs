@@ -1,7 +1,7 @@
 //! Tells slow nodes from a busy network, by what arrives in the meantime. Pure.
 
 use hfcache_base::limits::{CELL, HEDGE_AFTER};
-use hfcache_base::seam::Moment;
+use hfcache_base::seam::MonotonicTime;
 use std::time::Duration;
 
 /// Something is late if this many cells more than expected have arrived before it.
@@ -13,16 +13,16 @@ const MEMORY: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub struct Arrivals {
     bytes: u64,
-    changed: Moment,
+    changed: MonotonicTime,
     /// How long cells have taken lately, and when the last one arrived.
     usual: Duration,
-    landed: Moment,
+    landed: MonotonicTime,
 }
 
 /// The moment when a cell was requested.
 #[derive(Clone, Copy, Debug)]
 pub struct Departure {
-    pub since: Moment,
+    pub since: MonotonicTime,
     bytes: u64,
     /// How many cells were on their way already.
     ahead: u64,
@@ -30,29 +30,29 @@ pub struct Departure {
 
 impl Arrivals {
     /// `bytes` is the number of all bytes that have arrived so far.
-    pub fn note(&mut self, bytes: u64, now: Moment) {
+    pub fn note(&mut self, bytes: u64, now: MonotonicTime) {
         if bytes != self.bytes {
             self.bytes = bytes;
             self.changed = now;
         }
     }
 
-    pub fn land(&mut self, cell: Departure, now: Moment) {
+    pub fn land(&mut self, cell: Departure, now: MonotonicTime) {
         self.usual = (self.usual(now) * 3 + now.since(cell.since)) / 4;
         self.landed = now;
     }
 
     /// A cell that takes about this long has no slow holder: all are. To ask more of them would make it worse.
-    pub fn usual(&self, now: Moment) -> Duration {
+    pub fn usual(&self, now: MonotonicTime) -> Duration {
         if now.since(self.landed) < MEMORY { self.usual } else { Duration::ZERO }
     }
 
-    pub fn depart(&self, now: Moment, ahead: usize) -> Departure {
+    pub fn depart(&self, now: MonotonicTime, ahead: usize) -> Departure {
         Departure { since: now, bytes: self.bytes, ahead: ahead as u64 }
     }
 
     /// Whether much that was requested later has arrived before this, or nothing arrives any more.
-    pub fn is_late(&self, cell: Departure, now: Moment) -> bool {
+    pub fn is_late(&self, cell: Departure, now: MonotonicTime) -> bool {
         let expected = (cell.ahead * 2 + TOLERANCE) * u64::from(CELL);
         self.bytes - cell.bytes > expected || now.since(self.changed.max(cell.since)) >= HEDGE_AFTER
     }
@@ -62,8 +62,8 @@ impl Arrivals {
 mod tests {
     use super::*;
 
-    const fn at(ms: u64) -> Moment {
-        Moment(Duration::from_millis(ms))
+    const fn at(ms: u64) -> MonotonicTime {
+        MonotonicTime(Duration::from_millis(ms))
     }
 
     #[test]

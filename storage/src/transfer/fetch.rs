@@ -18,7 +18,7 @@ use futures::future::try_join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use hfcache_base::limits::{BULK_FROM, CELL, CHUNK_MAX, HEDGE_AFTER, Tuning};
 use hfcache_base::meta::ChunkRef;
-use hfcache_base::seam::{Fetched, Moment};
+use hfcache_base::seam::{Fetched, MonotonicTime};
 use hfcache_base::{ClusterMap, Error, Kind, NodeId, Result, Scheme, buffer};
 use metrics::{counter, histogram};
 use parking_lot::Mutex;
@@ -390,7 +390,7 @@ impl Fetcher {
         source: &mut Source,
         at: usize,
         node: NodeId,
-        now: Moment,
+        now: MonotonicTime,
         flying: &mut FuturesUnordered<futures::future::BoxFuture<'a, Landed>>,
         chunk: ChunkRef,
     ) {

@@ -1,7 +1,7 @@
 //! What the storage nodes have said about their free space. [`crate::survey::free_space`] fills it, and other nodes can ask for it.
 
 use hfcache_base::NodeId;
-use hfcache_base::seam::{Clock, Moment};
+use hfcache_base::seam::{Clock, MonotonicTime};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +17,7 @@ pub struct FreeTable {
     /// Somebody waits for a new round.
     pub awaited: Notify,
     /// When the last round began that has ended.
-    pub asked: watch::Sender<Option<Moment>>,
+    pub asked: watch::Sender<Option<MonotonicTime>>,
 }
 
 impl FreeTable {
@@ -25,7 +25,7 @@ impl FreeTable {
     pub async fn refresh(&self, clock: &dyn Clock, age_max: Duration) {
         let now = clock.now();
         let mut asked = self.asked.subscribe();
-        let is_fresh = |began: &Option<Moment>| began.is_some_and(|began| began.after(age_max) >= now);
+        let is_fresh = |began: &Option<MonotonicTime>| began.is_some_and(|began| began.after(age_max) >= now);
         if !is_fresh(&asked.borrow()) {
             self.awaited.notify_one();
             tokio::select! {

@@ -7,9 +7,9 @@ use crate::format::shard::{CELLS_MAX, Cells, Header, ShardKey};
 use crate::local::LocalShards;
 use crate::namespace::Namespace;
 use bytes::Bytes;
-use hfcache_base::limits::{BULK_FROM, CALL_DEADLINE};
+use hfcache_base::limits::{BULK_FROM, CALL_TIMEOUT};
 use hfcache_base::meta::{ChunkRef, SharedMap};
-use hfcache_base::seam::{Answer, Call, Clock, Health, Moment, Net, ServiceId};
+use hfcache_base::seam::{Answer, Call, Clock, Health, MonotonicTime, Net, ServiceId};
 use hfcache_base::{ChunkId, Epoch, Error, Kind, NodeId, Result, wire};
 use metrics::{counter, histogram};
 use parking_lot::Mutex;
@@ -45,9 +45,9 @@ pub struct Holders {
     /// This node's shards, if it stores any.
     pub local: Option<Arc<LocalShards>>,
     pub received: Arc<Received>,
-    pub avoided: Mutex<HashMap<NodeId, Moment>>,
+    pub avoided: Mutex<HashMap<NodeId, MonotonicTime>>,
     /// When a read was last seen to wait for a holder that is alive.
-    pub queued: Mutex<Option<Moment>>,
+    pub queued: Mutex<Option<MonotonicTime>>,
 }
 
 impl Holders {
@@ -135,7 +135,7 @@ impl Holders {
                 let silence = self.net.silence(from).unwrap_or(Duration::MAX);
                 if silence < HEARD_WITHIN {
                     *self.queued.lock() = Some(now);
-                } else if silence.min(now.since(began)) >= CALL_DEADLINE {
+                } else if silence.min(now.since(began)) >= CALL_TIMEOUT {
                     self.avoided.lock().insert(from, now);
                     return Error::new(Kind::TimedOut, format!("{from} does not respond"));
                 }
@@ -228,7 +228,7 @@ impl Holders {
         let holder = map.homes(chunk.id).iter().copied().find(|node| self.alive(*node))?;
         self.received.promise(chunk, self.clock.now());
         let request = Request::Sources { chunk: chunk.id, data: chunk.scheme.data };
-        match self.call(holder, &request, Vec::new(), false, CALL_DEADLINE).await.ok()?.0 {
+        match self.call(holder, &request, Vec::new(), false, CALL_TIMEOUT).await.ok()?.0 {
             Reply::Sources(sources) if sources.len() <= CELLS_MAX => Some(sources),
             _ => None,
         }
@@ -279,7 +279,7 @@ impl Holders {
             return Err(Kind::Unavailable.into());
         }
         let call = Call { bulk_answer: true, ..Call::new(ServiceId::Cells, wire::encode(&cell)) };
-        self.net.call(node, call, CALL_DEADLINE).await
+        self.net.call(node, call, CALL_TIMEOUT).await
     }
 
     /// Which of these shards a node has. Pass an epoch if shards will be deleted based on the reply: then only a node

@@ -16,7 +16,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use hfcache_base::limits::{BULK_FROM, CHUNK_MAX, COPY_MAX};
 use hfcache_base::meta::{COMPRESSION_SINCE, ChunkRef};
 use hfcache_base::placement::mix;
-use hfcache_base::seam::Moment;
+use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{ChunkId, ClusterMap, Error, Kind, NodeId, Result, Scheme};
 use metrics::{counter, histogram};
 use parking_lot::Mutex;
@@ -64,7 +64,7 @@ struct Learned {
 struct Sending {
     place: usize,
     node: NodeId,
-    since: Moment,
+    since: MonotonicTime,
     /// Another node has been asked too.
     overtaken: bool,
 }

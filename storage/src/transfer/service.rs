@@ -8,7 +8,7 @@ use crate::namespace::Namespace;
 use crate::status::Redundancy;
 use async_trait::async_trait;
 use bytes::Bytes;
-use hfcache_base::limits::CALL_DEADLINE;
+use hfcache_base::limits::CALL_TIMEOUT;
 use hfcache_base::seam::{Answer, Service};
 use hfcache_base::{ChunkId, Epoch, Error, Kind, NodeId, Result, versioned, wire};
 use parking_lot::Mutex;
@@ -139,7 +139,7 @@ impl ShardService {
         let is_writer = || meta.read_stale().is_writer(from, chunk);
         let mut found = is_writer()?;
         if found.is_none() {
-            meta.read_point(CALL_DEADLINE).await?;
+            meta.read_point(CALL_TIMEOUT).await?;
             found = is_writer()?;
         }
         match found {

@@ -21,9 +21,9 @@ use crate::status::{Effort, Redundancy, RepairWork};
 use crate::transfer::fetch::Fetcher;
 use crate::transfer::holders::Holders;
 use futures::stream::{self, StreamExt};
-use hfcache_base::limits::CALL_DEADLINE;
+use hfcache_base::limits::CALL_TIMEOUT;
 use hfcache_base::meta::{Applied, Change, ChunkRef, SharedMap};
-use hfcache_base::seam::{ChangeSink, Meta, Moment, Rng};
+use hfcache_base::seam::{ChangeSink, Meta, MonotonicTime, Rng};
 use hfcache_base::{ChunkId, ClusterMap, Epoch, NodeId, Partition, Result};
 use pace::Pace;
 use parking_lot::Mutex;
@@ -48,7 +48,7 @@ const BATCH: usize = 64;
 #[derive(Default)]
 struct Inbox {
     added: VecDeque<ChunkRef>,
-    freed: VecDeque<(ChunkId, Moment)>,
+    freed: VecDeque<(ChunkId, MonotonicTime)>,
     forgotten: BTreeSet<ChunkId>,
     full_pass: bool,
     /// The last map, and the partitions in which this node's duties have changed since they were checked.
@@ -128,10 +128,10 @@ struct Round {
     /// Shards that no file needs, but that could not be deleted yet.
     unused: BTreeSet<ShardKey>,
     /// When the next slice is due, and after which chunk it begins.
-    next_pass: Moment,
+    next_pass: MonotonicTime,
     sliced: ChunkId,
     retry: Duration,
-    next_try: Moment,
+    next_try: MonotonicTime,
 }
 
 impl Upkeep {
@@ -314,7 +314,7 @@ impl Upkeep {
             .for_each_concurrent(8, |node| {
                 let chunks = &chunks;
                 async move {
-                    if let Err(e) = self.holders.drop_chunks(node, chunks, CALL_DEADLINE).await {
+                    if let Err(e) = self.holders.drop_chunks(node, chunks, CALL_TIMEOUT).await {
                         tracing::debug!(%node, "cannot drop unused chunks: {e}");
                     }
                 }
@@ -512,7 +512,7 @@ impl ChangeSink for Upkeep {
                 }
                 // Nobody has such a file open, so no read has to finish.
                 Change::ChunkFreed(id) if has_reaped && inbox.freed.len() < FREED_MAX => {
-                    inbox.freed.push_front((*id, Moment::default()));
+                    inbox.freed.push_front((*id, MonotonicTime::default()));
                 }
                 Change::ChunkFreed(id) if inbox.freed.len() < FREED_MAX => {
                     let due = self.holders.clock.now().after(self.pace.freed_delay);

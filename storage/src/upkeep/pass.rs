@@ -13,7 +13,7 @@ use super::{FREED_MAX, Missing, PAGE, Round, Upkeep};
 use crate::format::condition::members;
 use crate::format::shard::ShardKey;
 use crate::local::LocalShards;
-use hfcache_base::limits::{CALL_DEADLINE, PARTITIONS};
+use hfcache_base::limits::{CALL_TIMEOUT, PARTITIONS};
 use hfcache_base::seam::Meta;
 use hfcache_base::{ChunkId, ClusterMap, NodeId, Partition, Result, Scheme};
 use metrics::histogram;
@@ -59,7 +59,7 @@ impl Upkeep {
         let local = &repairer.local;
         let is_slice = *scope == Scope::Slice;
         // An unknown chunk is only garbage if the state is at least as new as this moment.
-        let is_current = meta.read_point(CALL_DEADLINE).await.is_ok();
+        let is_current = meta.read_point(CALL_TIMEOUT).await.is_ok();
         let began = self.holders.clock.now();
         let map = meta.map();
         let mut missing = Missing::new(self.rebuilt());

@@ -11,7 +11,7 @@ use crate::local::pool::IoPool;
 use crate::transfer::fetch::Fetcher;
 use crate::transfer::holders::{Holders, Purpose};
 use futures::stream::{self, StreamExt};
-use hfcache_base::limits::{CALL_DEADLINE, CELL};
+use hfcache_base::limits::{CALL_TIMEOUT, CELL};
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::Meta;
 use hfcache_base::{ClusterMap, Epoch, Error, Kind, NodeId, Result, Scheme};
@@ -48,7 +48,7 @@ impl Repairer {
     ) -> HashMap<ShardKey, Vec<NodeId>> {
         let answers: Vec<(Vec<ShardKey>, NodeId, Result<Vec<bool>>)> = stream::iter(ask)
             .map(|(node, keys)| async move {
-                let has = self.holders.has(node, &keys, by, CALL_DEADLINE).await;
+                let has = self.holders.has(node, &keys, by, CALL_TIMEOUT).await;
                 (keys, node, has)
             })
             .buffer_unordered(8)

@@ -7,7 +7,7 @@ use hfcache_base::meta::*;
 use hfcache_base::seam::*;
 use hfcache_base::*;
 use hfcache_sim::clock::SimClock;
-use hfcache_sim::dice::Dice;
+use hfcache_sim::seeded_rng::SeededRng;
 use hfcache_sim::mini::meta::{self, NodeMeta};
 use hfcache_sim::net::Wires;
 use hfcache_sim::power::Power;
@@ -167,7 +167,7 @@ impl Cluster {
             Arc::new(SharedDisk(disk)),
             net,
             SimClock::exact(),
-            Arc::new(Dice::new(node, "store")),
+            Arc::new(SeededRng::new(node, "store")),
         );
         options.threads = 2;
         options.reserve = 1 << 20;

@@ -3,7 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "helpers of tests")]
 
 use crate::harness::{Cluster, FullableDisk, SharedDisk, bytes, temp_dir};
-use hfcache_base::dice::Dice;
+use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::limits::MIB;
 use hfcache_base::seam::{Chunks, Disk, Fetched, LocalFile, LocalKey};
 use hfcache_base::{InodeId, Kind};
@@ -282,7 +282,7 @@ fn after_a_power_cut_a_copy_is_right_or_gone() {
         let before = filled(&disk);
         // The kernel writes names and some of the bytes by itself.
         disk.sync_dir(Path::new("/")).and_then(|()| disk.sync_dir(Path::new("/hot"))).unwrap();
-        let disk = disk.restarted(Default::default(), Some(&Dice::new(seed, "disk")));
+        let disk = disk.restarted(Default::default(), Some(&SeededRng::new(seed, "disk")));
         drop(before);
         let (hot, _) = on(&disk, options("/hot", u64::MAX));
         lacking.push(all_lacking(&hot));
@@ -326,10 +326,10 @@ fn a_dataset_that_is_too_large_gets_hits_in_proportion_and_leaves_models_alone()
     rank(&hot, 1, Worth::Model);
     assert!(fill(&hot, 0, LARGE));
     clock.skip(Duration::from_hours(30));
-    let dice = Dice::new(1, "order");
+    let rng = SeededRng::new(1, "order");
     let mut order = Vec::from_iter(1..=2_000);
     for epoch in 0..4 {
-        order.sort_by_cached_key(|_| dice.number());
+        order.sort_by_cached_key(|_| rng.number());
         let mut hits = 0;
         for ino in &order {
             match lacks(&hot, *ino, SMALL) {

@@ -1,7 +1,7 @@
 //! Nodes that read the same chunk get its cells from each other.
 
 use crate::harness::{Cluster, bytes};
-use hfcache_base::limits::{CALL_DEADLINE, CELL};
+use hfcache_base::limits::{CALL_TIMEOUT, CELL};
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::{Chunks, LocalFile, LocalKey, ServiceId};
 use hfcache_base::{InodeId, NodeId};
@@ -103,6 +103,6 @@ async fn a_reader_keeps_its_place_at_holders_that_are_slow() {
     cluster.start(4, false).await;
     let data = bytes(3, 100_000);
     let chunk = cluster.put_bytes(1, &data).await;
-    cluster.wires.script.inject(4, Fault::Distant(CALL_DEADLINE * 3 / 5));
+    cluster.wires.script.inject(4, Fault::Distant(CALL_TIMEOUT * 3 / 5));
     read(&cluster, 4, chunk, &data).await;
 }

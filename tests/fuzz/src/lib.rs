@@ -41,7 +41,7 @@ const fn target(name: &'static str, reads: &'static str, run: fn(&[u8]), memory:
 
 pub const TARGETS: &[Target] = &[
     target("acl", "access control lists, as programs set them", targets::acl, 64 * KIB),
-    target("notes", "what a process of a node leaves for the next one", targets::notes, 2 * MESSAGE),
+    target("notes", "what a process of a node leaves for the next one", targets::handover, 2 * MESSAGE),
     target("call", "frames of requests and replies, and messages to join", hfcache_net::fuzz::call, MESSAGE),
     target("token", "join tokens", targets::token, 64 * KIB),
     target("gossip", "decrypted gossip", hfcache_net::fuzz::gossip, MIB),

@@ -1,7 +1,7 @@
 //! Real values for each target. The fuzzer begins with them, and the tests check that they are still read.
 
 use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
-use hfcache_base::dice::Dice;
+use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::{ChunkId, Scheme};
 use hfcache_hub::bundle::{BundlePlan, Chosen};
@@ -175,7 +175,7 @@ fn bundle() -> Vec<u8> {
 }
 
 /// What a process has left about a lock, an open file and unsaved bytes.
-fn notes() -> Vec<Vec<u8>> {
+fn handover() -> Vec<Vec<u8>> {
     let change = |topic: u8, key: &[u8], value: &[u8]| {
         [&[1, topic, key.len() as u8], key, &(value.len() as u32).to_le_bytes(), value].concat()
     };
@@ -231,7 +231,7 @@ fn shards() -> Vec<Vec<u8>> {
 
 /// Text, and floats at even and odd offsets.
 fn cells() -> Vec<Vec<u8>> {
-    let noise = Dice::seeded(1).bytes(2_100);
+    let noise = SeededRng::seeded(1).bytes(2_100);
     let floats: Vec<u8> = noise.iter().flat_map(|byte| [byte & 0x8f, 0x3c | byte >> 5 & 3]).collect();
     let seed = |plain: &[u8]| {
         let mut out = vec![0; plain.len()];
@@ -344,7 +344,7 @@ pub fn of(target: &str) -> Vec<Vec<u8>> {
                 },
             ),
         ],
-        "notes" => notes(),
+        "notes" => handover(),
         "call" => calls(),
         "token" => {
             packed().into_iter().map(|all| all[..all.len() - 8].to_vec()).chain([token.into()]).collect()

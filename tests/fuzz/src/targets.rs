@@ -10,8 +10,8 @@ use hfcache_base::fuzz::{check, one_of, value};
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::{CELL, MIB, XATTR_NAME_MAX};
 use hfcache_base::meta::{ChunkRef, Timestamp};
-use hfcache_base::seam::{Chunks, Clock, Disk, Fetched, LocalFile, LocalKey, Moment, Service, Space};
-use hfcache_base::{ChunkId, InodeId, Kind, NodeId, Notes, Result, records};
+use hfcache_base::seam::{Chunks, Clock, Disk, Fetched, LocalFile, LocalKey, MonotonicTime, Service, Space};
+use hfcache_base::{ChunkId, InodeId, Kind, NodeId, HandoverLog, Result, records};
 use hfcache_fuse::kernel::abi::{IN_HEADER, cap};
 use hfcache_fuse::kernel::decode::{Message, decode, header};
 use hfcache_fuse::request::{Call, Request};
@@ -62,10 +62,10 @@ pub fn acl(bytes: &[u8]) {
     }
 }
 
-pub fn notes(bytes: &[u8]) {
+pub fn handover(bytes: &[u8]) {
     let path = Path::new("/notes");
     let disk = MemoryDisk::with(path, &file_of_records(bytes));
-    let Ok(notes) = Notes::of_last_process(&disk, path) else { return };
+    let Ok(handover) = HandoverLog::of_last_process(&disk, path) else { return };
     let content = |disk: &Arc<dyn Disk>| {
         let file = disk.open(path, false)?;
         let mut content = vec![0; file.len()? as usize];
@@ -73,9 +73,9 @@ pub fn notes(bytes: &[u8]) {
         Ok::<_, hfcache_base::Error>(content)
     };
     let written = content(&disk);
-    assert!(Notes::of_last_process(&disk, path).is_ok());
+    assert!(HandoverLog::of_last_process(&disk, path).is_ok());
     assert_eq!(content(&disk).ok(), written.ok());
-    hfcache_files::fuzz::left(&notes, &NoChunks, &StateView::new(Memory::new()));
+    hfcache_files::fuzz::left(&handover, &NoChunks, &StateView::new(Memory::new()));
 }
 
 /// A chunk store without anything.
@@ -210,8 +210,8 @@ struct NoClock;
 
 #[async_trait]
 impl Clock for NoClock {
-    fn now(&self) -> Moment {
-        Moment::default()
+    fn now(&self) -> MonotonicTime {
+        MonotonicTime::default()
     }
 
     fn wall(&self) -> Timestamp {

@@ -4,7 +4,7 @@
 //! `lseek`, and nodes taking turns on one file.
 
 use super::calls::{self, Space};
-use crate::Dice;
+use crate::SeededRng;
 use crate::sys::{Map, MapKind};
 use std::collections::VecDeque;
 use std::fs::File;
@@ -66,7 +66,7 @@ fn said<T>(what: &str, result: io::Result<T>) -> Result<T, Wrong> {
 
 struct Exerciser<'a> {
     plan: &'a Plan,
-    random: Dice,
+    random: SeededRng,
     told: VecDeque<String>,
     /// The expected content.
     model: Vec<u8>,
@@ -81,7 +81,7 @@ struct Exerciser<'a> {
 
 /// Fails with the seed, the failed operation and those before it.
 pub fn exercise(plan: &Plan) -> Result<(), Wrong> {
-    let random = Dice::seeded(plan.seed);
+    let random = SeededRng::seeded(plan.seed);
     let mut done = 0;
     let mut round = 0;
     while done < plan.operations {
@@ -113,7 +113,7 @@ fn life(
     let (file, buffered) = open(plan, 0, &name)?;
     let mut it = Exerciser {
         plan,
-        random: Dice::seeded(seed),
+        random: SeededRng::seeded(seed),
         told: std::mem::take(told),
         model: Vec::new(),
         size_max: SIZES[(round % 3) as usize],

@@ -1,6 +1,6 @@
 //! The operations, and how they are drawn at random. There are few names, so that operations affect each other.
 
-use crate::Dice;
+use crate::SeededRng;
 use std::fmt;
 
 /// How many files an actor can have open.
@@ -57,7 +57,7 @@ impl fmt::Display for Step {
     }
 }
 
-fn path(random: &Dice) -> String {
+fn path(random: &SeededRng) -> String {
     let depth = random.one(&[1, 1, 1, 2, 2, 3]);
     let mut path: Vec<&str> = (0..depth).map(|_| random.one(&["a", "b", "c"])).collect();
     match random.under(40) {
@@ -70,25 +70,25 @@ fn path(random: &Dice) -> String {
 }
 
 /// Within a page, at its boundaries, and larger than an inline file.
-fn length(random: &Dice) -> usize {
+fn length(random: &SeededRng) -> usize {
     random.one(&[0, 1, 7, 100, 4_095, 4_096, 5_000, 20_000, 100_000])
 }
 
-fn offset(random: &Dice) -> u64 {
+fn offset(random: &SeededRng) -> u64 {
     random.one(&[0, 0, 1, 50, 4_096, 8_191, 70_000])
 }
 
-fn mode(random: &Dice) -> u32 {
+fn mode(random: &SeededRng) -> u32 {
     random
         .one(&[0o777, 0o666, 0o644, 0o600, 0o000, 0o700, 0o755, 0o1777, 0o2775, 0o4755, 0o6711, 0o070, 0o007])
 }
 
-fn attribute(random: &Dice) -> String {
+fn attribute(random: &SeededRng) -> String {
     random.one(&["user.a", "user.a", "user.b", "trusted.t", "nothing.n", "user."]).into()
 }
 
 /// ACLs with different permissions for users, groups and the mask.
-fn list(random: &Dice) -> String {
+fn list(random: &SeededRng) -> String {
     let named = random.one(&["", "u:4711:rw ", "u:4712:- ", "u:4711:r u:4712:rwx "]);
     let groups = random.one(&["", "g:4000:rx ", "g:4711:rw "]);
     let one = || random.one(&["-", "r", "rw", "rwx", "rx"]);
@@ -96,7 +96,7 @@ fn list(random: &Dice) -> String {
 }
 
 impl Step {
-    pub fn draw(random: &Dice, roles: usize) -> Self {
+    pub fn draw(random: &SeededRng, roles: usize) -> Self {
         let role = random.under(roles as u64) as usize;
         let slot = random.under(SLOTS);
         let fill = b'a' + random.under(26) as u8;
@@ -136,14 +136,14 @@ impl Step {
             77..82 => Op::Chmod { path: path(random), mode: mode(random) },
             82..86 => {
                 // At least one ID: the kernel handles `chown(-1, -1)` itself, and ignores set-id bits on FUSE.
-                let one = |random: &Dice| random.one(&[0, 4_711, 4_712, 4_000]);
+                let one = |random: &SeededRng| random.one(&[0, 4_711, 4_712, 4_000]);
                 let (user, group) = random.one(&[(true, false), (false, true), (true, true)]);
                 let uid = one(random);
                 let gid = one(random);
                 Op::Chown { path: path(random), uid: user.then_some(uid), gid: group.then_some(gid) }
             }
             86..88 => {
-                let time = |random: &Dice| random.one(&[-1, 0, 1, 1_700_000_000, 1 << 33]);
+                let time = |random: &SeededRng| random.one(&[-1, 0, 1, 1_700_000_000, 1 << 33]);
                 Op::Times { path: path(random), access: time(random), modification: time(random) }
             }
             88..91 => Op::Open { slot, path: path(random), write: random.under(3) > 0 },

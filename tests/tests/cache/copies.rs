@@ -1,7 +1,7 @@
 //! Local copies: what a node that only mounts has to fetch again after restarts and damage, and what `warm` brings there.
 
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Checks, Cluster, Dice, Node, eventually, require, sys};
+use hfcache_tests::{Checks, Cluster, SeededRng, Node, eventually, require, sys};
 use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -48,8 +48,8 @@ fn read(path: &Path, content: Pattern) {
 
 fn epoch(dir: &Path, count: u64) {
     let mut order = Vec::from_iter(0..count);
-    let dice = Dice::new(count, "order");
-    order.sort_by_cached_key(|_| dice.number());
+    let rng = SeededRng::new(count, "order");
+    order.sort_by_cached_key(|_| rng.number());
     order.into_iter().for_each(|number| read(&place(dir, number), sample(number)));
 }
 

@@ -1,6 +1,6 @@
 //! Damaged disks, full disks, and SIGTERM during a write.
 
-use hfcache_tests::Dice;
+use hfcache_tests::SeededRng;
 use hfcache_tests::conformance::seed;
 use hfcache_tests::pattern::{Pattern, STEP, sha256_file};
 use hfcache_tests::{Cluster, Lab, eventually, measure, mounts, require, sys};
@@ -260,7 +260,7 @@ fn scrub(cluster: &Cluster) -> u64 {
 #[ignore = "nightly faults: takes minutes"]
 fn one_scrub_repairs_ten_thousand_flipped_bits() {
     let mut cluster = Cluster::start("flipped-bits", 3);
-    let random = Dice::seeded(seed());
+    let random = SeededRng::seeded(seed());
     let files: Vec<Pattern> = (0..300).map(|i| Pattern::new(i, 20_000 + random.under(2 << 20))).collect();
     let path = |cluster: &Cluster, node, i| cluster.path(node, &format!("f{i}"));
     for (i, file) in files.iter().enumerate() {

@@ -12,7 +12,7 @@ use crate::mount::guard::{self, FoundMount, Guard};
 use crate::running::RunningNode;
 use crate::world::RealRng;
 use anyhow::{Context, Result};
-use hfcache_base::{Allowed, InodeId, Notes};
+use hfcache_base::{Allowed, InodeId, HandoverLog};
 use hfcache_files::{Files, FilesOptions};
 use hfcache_fuse::export::{Export, ExportOptions, Pace};
 use hfcache_fuse::kernel::{Mount, MountOptions};
@@ -29,7 +29,7 @@ impl Parts {
         &mut self,
         node: &Arc<RunningNode>,
         root: InodeId,
-        notes: Arc<Notes>,
+        handover: Arc<HandoverLog>,
         found: Option<FoundMount>,
         is_starting: bool,
     ) -> Result<Arc<Files>> {
@@ -37,7 +37,7 @@ impl Parts {
         node.root.get_or_init(|| root);
         let ids = config.mount.ids()?.limited_to(meta.map().rights_of(net.me()).users);
         let files =
-            self.mount(node, ExportOptions { root, ids: ids.clone() }, notes, found, is_starting).await?;
+            self.mount(node, ExportOptions { root, ids: ids.clone() }, handover, found, is_starting).await?;
         let net = net.clone();
         let meta = meta.clone();
         let clock = clock.clone();
@@ -58,7 +58,7 @@ impl Parts {
         &mut self,
         node: &RunningNode,
         export: ExportOptions,
-        notes: Arc<Notes>,
+        handover: Arc<HandoverLog>,
         found: Option<FoundMount>,
         is_starting: bool,
     ) -> Result<Arc<Files>> {
@@ -72,7 +72,7 @@ impl Parts {
             read_only,
             atime,
             write_back,
-            notes: notes.clone(),
+            handover: handover.clone(),
             clock: clock.clone(),
             runtime: runtime.clone(),
         };
@@ -105,7 +105,7 @@ impl Parts {
             files: files.clone(),
             meta: meta.clone(),
             clock: clock.clone(),
-            notes,
+            handover,
         };
         let serving: Arc<dyn FileSystem> = Twins::new(files.clone(), UserViews::new(views, serving)?);
         let data = data.clone();

@@ -5,7 +5,7 @@ use crate::running::RunningNode;
 use crate::running::activity::TrafficSum;
 use crate::units::{count, utc};
 use hfcache_base::meta::Subject;
-use hfcache_base::seam::{Moment, View};
+use hfcache_base::seam::{MonotonicTime, View};
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_hub::{
     CachedRevision, CatalogueEntry, CatalogueReader, CatalogueSummary, RepoAt, StoredRepo, User, stored_repos,
@@ -29,7 +29,7 @@ const SUMMARIES_MAX: usize = 200_000;
 pub(super) type Summaries = Mutex<HashMap<(Option<u32>, InodeId), KnownSummary>>;
 
 pub(super) struct KnownSummary {
-    at: Moment,
+    at: MonotonicTime,
     bytes: u64,
     summary: CatalogueSummary,
 }

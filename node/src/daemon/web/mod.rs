@@ -6,7 +6,7 @@ use crate::handlers::cache::usage::shown_to;
 use crate::health::overview::{Collected, Viewer};
 use crate::running::RunningNode;
 use async_trait::async_trait;
-use hfcache_base::seam::Moment;
+use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{Error, Kind, Result};
 use hfcache_hub::{NoPage, Page, PageRequest, Pages, SpaceReport};
 use std::sync::Arc;
@@ -20,8 +20,8 @@ const SPACE_FRESH: Duration = Duration::from_secs(5);
 
 pub struct Web {
     node: Arc<RunningNode>,
-    collected: Mutex<Option<(Moment, Arc<Collected>)>>,
-    space: Mutex<Option<(Moment, SpaceReport)>>,
+    collected: Mutex<Option<(MonotonicTime, Arc<Collected>)>>,
+    space: Mutex<Option<(MonotonicTime, SpaceReport)>>,
     summaries: catalogue::Summaries,
 }
 

@@ -107,10 +107,10 @@ impl TuningConfig {
         }
         let choose = |key: &str, value: usize, least: usize, of: fn(Tuning) -> usize| match value {
             0 => Ok(of(usual)),
-            _ if (least..=of(Tuning::MOST)).contains(&value) => Ok(value),
+            _ if (least..=of(Tuning::UPPER_BOUND)).contains(&value) => Ok(value),
             _ => Err(anyhow!(
                 "tuning.{key} must be from {least} to {}, or 0 to follow the machine",
-                of(Tuning::MOST)
+                of(Tuning::UPPER_BOUND)
             )),
         };
         Ok(Tuning {

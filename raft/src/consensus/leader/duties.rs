@@ -7,7 +7,7 @@ use crate::consensus::machine::Raft;
 use crate::consensus::machine::store::Store;
 use crate::kv::on_disk::Reader;
 use crate::state::StateView;
-use hfcache_base::limits::{CALL_DEADLINE, PARTITION_WIDTH_MAX};
+use hfcache_base::limits::{CALL_TIMEOUT, PARTITION_WIDTH_MAX};
 use hfcache_base::meta::{Applied, Change, ChunkRef, Op};
 use hfcache_base::seam::{ChangeSink, Clock, Rng, View};
 use hfcache_base::{ChunkId, Error, Kind, NodeId, NodeState, Result, Scheme, Secret};
@@ -214,7 +214,7 @@ impl Duties {
                 changed.map_err(|e| Error::new(Kind::Unavailable, e.to_string()))?;
                 Ok(())
             }
-            () = self.clock.sleep(CALL_DEADLINE) => Err(Error::new(Kind::TimedOut, "no quorum")),
+            () = self.clock.sleep(CALL_TIMEOUT) => Err(Error::new(Kind::TimedOut, "no quorum")),
         }
     }
 

@@ -16,10 +16,10 @@ use super::types::{Batch, Replies};
 use crate::state::StateView;
 use async_trait::async_trait;
 use bytes::Bytes;
-use hfcache_base::limits::{CALL_DEADLINE, PROPOSAL_BATCH_MAX, READ_LEASE, SUSPECT_AFTER};
+use hfcache_base::limits::{CALL_TIMEOUT, PROPOSAL_BATCH_MAX, READ_LEASE, SUSPECT_AFTER};
 use hfcache_base::meta::{Command, Op, Reply, Timestamp};
 use hfcache_base::planted::{Bug, planted};
-use hfcache_base::seam::{Answer, Clock, Moment, Net, Service, View};
+use hfcache_base::seam::{Answer, Clock, MonotonicTime, Net, Service, View};
 use hfcache_base::{Error, Kind, NodeId, Result, SessionId, wire};
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
@@ -45,18 +45,18 @@ struct Term {
     term: u64,
     grants: Grants,
     sessions: Sessions,
-    seen: BTreeMap<NodeId, Moment>,
+    seen: BTreeMap<NodeId, MonotonicTime>,
     /// How long each member has not renewed.
     silence: Silence<NodeId>,
     /// The newest cluster version that each node's program supports, as far as it was reported.
     supported: BTreeMap<NodeId, u8>,
     /// The replicas whose light members have read leases: when they said so, and some of those members.
-    homes: BTreeMap<NodeId, (Moment, Vec<NodeId>)>,
+    homes: BTreeMap<NodeId, (MonotonicTime, Vec<NodeId>)>,
 }
 
 impl Term {
     /// A quorum has just confirmed this leader.
-    fn confirmed(&mut self, now: Moment) {
+    fn confirmed(&mut self, now: MonotonicTime) {
         self.sessions.confirmed(now);
         self.silence.confirmed(now);
     }
@@ -175,7 +175,7 @@ impl Leader {
         let batch = Batch { term: Some(term), ..Batch::new(vec![command]) };
         let proposed = tokio::select! {
             proposed = self.propose(self.me, batch) => proposed?,
-            () = self.clock.sleep(CALL_DEADLINE) => return Err(Error::new(Kind::TimedOut, "no quorum")),
+            () = self.clock.sleep(CALL_TIMEOUT) => return Err(Error::new(Kind::TimedOut, "no quorum")),
         };
         self.store.settling().settle(proposed.index);
         self.store.wait_applied(proposed.index).await;
@@ -351,7 +351,7 @@ impl Leader {
         check()
     }
 
-    fn in_term<T>(&self, term: u64, act: impl FnOnce(&mut Term, Moment) -> T) -> Result<T> {
+    fn in_term<T>(&self, term: u64, act: impl FnOnce(&mut Term, MonotonicTime) -> T) -> Result<T> {
         match self.term.lock().as_mut() {
             Some(t) if t.term == term => Ok(act(t, self.clock.now())),
             _ => Err(Kind::NotLeader.into()),

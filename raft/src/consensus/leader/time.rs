@@ -7,7 +7,7 @@
 
 use hfcache_base::NodeId;
 use hfcache_base::meta::Timestamp;
-use hfcache_base::seam::Moment;
+use hfcache_base::seam::MonotonicTime;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ const BELIEVED_FOR: Duration = Duration::from_secs(60);
 struct Clock {
     /// Wall clock minus the leader's monotonic clock when it was reported.
     offset: i128,
-    heard: Moment,
+    heard: MonotonicTime,
 }
 
 #[derive(Debug)]
@@ -30,17 +30,17 @@ pub struct ClusterTime {
     voters: BTreeSet<NodeId>,
     clocks: BTreeMap<NodeId, Clock>,
     /// The last time returned, and when.
-    last: (Timestamp, Moment),
+    last: (Timestamp, MonotonicTime),
 }
 
 impl ClusterTime {
     /// Continues from `from`.
-    pub fn new(me: NodeId, from: Timestamp, now: Moment) -> Self {
+    pub fn new(me: NodeId, from: Timestamp, now: MonotonicTime) -> Self {
         Self { me, voters: BTreeSet::new(), clocks: BTreeMap::new(), last: (from, now) }
     }
 
     /// Another leader has advanced the time to `to`.
-    pub fn advance(&mut self, to: Timestamp, now: Moment) {
+    pub fn advance(&mut self, to: Timestamp, now: MonotonicTime) {
         if to > self.last.0 {
             self.last = (to, now);
         }
@@ -50,12 +50,12 @@ impl ClusterTime {
         self.voters = voters;
     }
 
-    pub fn report(&mut self, node: NodeId, wall: Timestamp, now: Moment) {
+    pub fn report(&mut self, node: NodeId, wall: Timestamp, now: MonotonicTime) {
         self.clocks.insert(node, Clock { offset: i128::from(wall.0) - nanos(now), heard: now });
     }
 
     /// The time for a new log entry.
-    pub fn stamp(&mut self, now: Moment) -> Timestamp {
+    pub fn stamp(&mut self, now: MonotonicTime) -> Timestamp {
         let (last, at) = self.last;
         let passed = now.since(at).as_nanos() as i128;
         let last = i128::from(last.0);
@@ -71,7 +71,7 @@ impl ClusterTime {
     }
 
     /// The time according to the clocks; `None` if too few are known.
-    fn right_time(&self, now: Moment) -> Option<i128> {
+    fn right_time(&self, now: MonotonicTime) -> Option<i128> {
         let median = self.median(now)?;
         let own = self.clocks.get(&self.me).map(|clock| clock.offset + nanos(now));
         own.filter(|own| own.abs_diff(median) < TOLERANCE.unsigned_abs()).or(Some(median))
@@ -79,7 +79,7 @@ impl ClusterTime {
 
     /// The median of the voters' clocks. With an even number, the lower middle one, because being behind does less
     /// harm.
-    fn median(&self, now: Moment) -> Option<i128> {
+    fn median(&self, now: MonotonicTime) -> Option<i128> {
         let known = self.voters.iter().filter_map(|voter| self.clocks.get(voter));
         let mut offsets: Vec<i128> =
             known.filter(|clock| now.since(clock.heard) < BELIEVED_FOR).map(|clock| clock.offset).collect();
@@ -91,7 +91,7 @@ impl ClusterTime {
     }
 }
 
-fn nanos(moment: Moment) -> i128 {
+fn nanos(moment: MonotonicTime) -> i128 {
     moment.0.as_nanos() as i128
 }
 
@@ -102,8 +102,8 @@ mod tests {
     const SECOND: i64 = 1_000_000_000;
     const HOUR: i64 = 3_600 * SECOND;
 
-    fn at(seconds: u64) -> Moment {
-        Moment(Duration::from_secs(seconds))
+    fn at(seconds: u64) -> MonotonicTime {
+        MonotonicTime(Duration::from_secs(seconds))
     }
 
     /// A leader of `voters` voters that received these clock readings at second 100.

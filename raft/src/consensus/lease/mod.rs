@@ -9,10 +9,10 @@
 pub(crate) mod settle;
 
 use hfcache_base::limits::{
-    CALL_DEADLINE, CLOCK_DRIFT_PER_MILLE, IDLE_RENEW, LEASE_RENEW, ORPHAN_GRACE, READ_LEASE, SESSION_LEASE,
+    CALL_TIMEOUT, CLOCK_DRIFT_PER_MILLE, IDLE_RENEW, LEASE_RENEW, ORPHAN_GRACE, READ_LEASE, SESSION_LEASE,
 };
 use hfcache_base::planted::{Bug, planted};
-use hfcache_base::seam::Moment;
+use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{NodeId, SessionId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -43,14 +43,14 @@ const PENDING_MAX: usize = 8;
 /// The leases held by this node.
 #[derive(Debug, Default)]
 pub struct HeldLeases {
-    active: Option<Moment>,
+    active: Option<MonotonicTime>,
     /// Expiry, and the index that must be applied first.
-    pending: VecDeque<(Moment, u64)>,
+    pending: VecDeque<(MonotonicTime, u64)>,
 }
 
 impl HeldLeases {
     /// Records a grant that takes effect once `index` is applied here.
-    pub fn granted(&mut self, asked: Moment, index: u64) {
+    pub fn granted(&mut self, asked: MonotonicTime, index: u64) {
         if self.pending.len() == PENDING_MAX {
             self.pending.pop_front();
         }
@@ -58,7 +58,7 @@ impl HeldLeases {
     }
 
     /// Until when this node may read its state, given that it has applied `applied`.
-    pub fn until(&mut self, applied: u64, now: Moment) -> Option<Moment> {
+    pub fn until(&mut self, applied: u64, now: MonotonicTime) -> Option<MonotonicTime> {
         let mut active = self.active;
         self.pending.retain(|(until, index)| {
             if *index <= applied {
@@ -71,7 +71,7 @@ impl HeldLeases {
     }
 
     /// Whether the leader may be waiting for this node.
-    pub fn any(&self, now: Moment) -> bool {
+    pub fn any(&self, now: MonotonicTime) -> bool {
         self.active.is_some_and(|until| until > now) || self.pending.iter().any(|(until, _)| *until > now)
     }
 
@@ -83,7 +83,7 @@ impl HeldLeases {
 
 #[derive(Clone, Copy, Debug)]
 struct Grant {
-    until: Moment,
+    until: MonotonicTime,
     applied: u64,
 }
 
@@ -91,7 +91,7 @@ struct Grant {
 #[derive(Debug)]
 pub struct Grants {
     /// Leases of earlier leaders may be valid until then.
-    quarantine: Moment,
+    quarantine: MonotonicTime,
     holders: BTreeMap<NodeId, Grant>,
     /// What each node must have applied by its next renewal. A node that does not keep up gets no new lease, so it
     /// cannot delay writes for longer than one lease.
@@ -104,7 +104,7 @@ pub struct Grants {
 
 impl Grants {
     /// `quarantine`: until when leases of earlier leaders may be valid.
-    pub fn new(quarantine: Moment) -> Self {
+    pub fn new(quarantine: MonotonicTime) -> Self {
         Self { quarantine, holders: BTreeMap::new(), targets: BTreeMap::new(), settled: 0, closed: false }
     }
 
@@ -114,13 +114,13 @@ impl Grants {
     }
 
     /// Until when nothing is granted or acknowledged.
-    pub fn quarantine(&self) -> Moment {
+    pub fn quarantine(&self) -> MonotonicTime {
         self.quarantine
     }
 
     /// Handles a request for a lease while the leader's newest applied index is `index`. Returns whether it is granted;
     /// it takes effect once the node has applied `index`.
-    pub fn renew(&mut self, node: NodeId, applied: u64, index: u64, now: Moment) -> bool {
+    pub fn renew(&mut self, node: NodeId, applied: u64, index: u64, now: MonotonicTime) -> bool {
         self.report(node, applied);
         let target = *self.targets.entry(node).or_insert(index);
         if applied < target || now < self.quarantine || self.closed {
@@ -149,7 +149,7 @@ impl Grants {
     }
 
     /// If a write at `index` cannot be acknowledged yet: the latest time at which it can.
-    pub fn blocked_until(&mut self, index: u64, now: Moment) -> Option<Moment> {
+    pub fn blocked_until(&mut self, index: u64, now: MonotonicTime) -> Option<MonotonicTime> {
         if now < self.quarantine {
             return Some(self.quarantine);
         }
@@ -159,7 +159,7 @@ impl Grants {
 
     /// The greatest index applied by the leader (`applied`) and all lease holders. Never decreases: leases granted
     /// later only take effect on nodes that have applied everything the leader had by then.
-    pub fn settled(&mut self, applied: u64, now: Moment) -> u64 {
+    pub fn settled(&mut self, applied: u64, now: MonotonicTime) -> u64 {
         if now >= self.quarantine {
             self.holders.retain(|_, grant| grant.until > now);
             let slowest = self.holders.values().map(|grant| grant.applied).fold(applied, u64::min);
@@ -176,9 +176,9 @@ const DEAF_FROM: Duration = Duration::from_secs(1);
 /// because it was suspended or cut off itself.
 #[derive(Debug)]
 pub struct Silence<K> {
-    heard: BTreeMap<K, Moment>,
+    heard: BTreeMap<K, MonotonicTime>,
     /// When a quorum last confirmed this leader.
-    confirmed: Option<Moment>,
+    confirmed: Option<MonotonicTime>,
 }
 
 impl<K> Default for Silence<K> {
@@ -189,7 +189,7 @@ impl<K> Default for Silence<K> {
 
 impl<K: Copy + Ord> Silence<K> {
     /// A quorum has just confirmed this leader. Must be called before any other method at this time.
-    pub fn confirmed(&mut self, now: Moment) {
+    pub fn confirmed(&mut self, now: MonotonicTime) {
         let deaf = self.confirmed.map_or(Duration::ZERO, |before| now.since(before));
         if deaf > DEAF_FROM && !planted(Bug::UnfairLeader) {
             for heard in self.heard.values_mut() {
@@ -200,7 +200,7 @@ impl<K: Copy + Ord> Silence<K> {
     }
 
     /// Tracks exactly these. The timer of new ones starts now.
-    pub fn reconcile(&mut self, live: &BTreeSet<K>, now: Moment) {
+    pub fn reconcile(&mut self, live: &BTreeSet<K>, now: MonotonicTime) {
         self.heard.retain(|one, _| live.contains(one));
         for one in live {
             self.heard.entry(*one).or_insert(now);
@@ -208,14 +208,14 @@ impl<K: Copy + Ord> Silence<K> {
     }
 
     /// Resets the timer of one. Returns whether it is tracked.
-    pub fn heard(&mut self, one: K, now: Moment) -> bool {
+    pub fn heard(&mut self, one: K, now: MonotonicTime) -> bool {
         let Some(heard) = self.heard.get_mut(&one) else { return false };
         *heard = now.max(*heard);
         true
     }
 
     /// Those that have been silent for at least this long.
-    pub fn silent(&self, at_least: Duration, now: Moment) -> impl Iterator<Item = K> {
+    pub fn silent(&self, at_least: Duration, now: MonotonicTime) -> impl Iterator<Item = K> {
         self.heard.iter().filter(move |(_, heard)| now.since(**heard) >= at_least).map(|(one, _)| *one)
     }
 }
@@ -225,7 +225,7 @@ const CONTACT_GAP: Duration = IDLE_RENEW.saturating_add(Duration::from_secs(1));
 /// How long a node in contact needs to report which deleted files it has open, after it has applied their deletion. A report that
 /// was lost in a shorter gap has timed out by then.
 const REACTION: Duration = Duration::from_secs(3);
-const _: () = assert!(CONTACT_GAP.as_millis() + REACTION.as_millis() > CALL_DEADLINE.as_millis());
+const _: () = assert!(CONTACT_GAP.as_millis() + REACTION.as_millis() > CALL_TIMEOUT.as_millis());
 // Idle nodes delay nothing.
 const _: () = assert!(2 * IDLE_RENEW.as_millis() + REACTION.as_millis() < ORPHAN_GRACE.as_millis());
 
@@ -233,7 +233,7 @@ const _: () = assert!(2 * IDLE_RENEW.as_millis() + REACTION.as_millis() < ORPHAN
 #[derive(Debug, Default)]
 struct Progress {
     /// Its renewals since it was last out of contact, as far as they are newer than [`REACTION`].
-    recent: VecDeque<(Moment, u64)>,
+    recent: VecDeque<(MonotonicTime, u64)>,
     /// It stayed in contact for long enough after it had applied this index.
     reacted: Option<u64>,
 }
@@ -248,19 +248,19 @@ pub struct Sessions {
 }
 
 impl Sessions {
-    pub fn confirmed(&mut self, now: Moment) {
+    pub fn confirmed(&mut self, now: MonotonicTime) {
         self.silence.confirmed(now);
     }
 
     /// Tracks the sessions that exist in the state. The timer of new ones starts now.
-    pub fn reconcile(&mut self, live: &BTreeSet<SessionId>, now: Moment) {
+    pub fn reconcile(&mut self, live: &BTreeSet<SessionId>, now: MonotonicTime) {
         self.silence.reconcile(live, now);
         self.progress.retain(|session, _| live.contains(session));
         self.closing.retain(|session| live.contains(session));
     }
 
     /// Returns whether the session is alive; `None` if this leader does not know it.
-    pub fn renew(&mut self, session: SessionId, now: Moment) -> Option<bool> {
+    pub fn renew(&mut self, session: SessionId, now: MonotonicTime) -> Option<bool> {
         if self.closing.contains(&session) {
             return Some(false);
         }
@@ -268,7 +268,7 @@ impl Sessions {
     }
 
     /// A living session has applied this index.
-    pub fn applied(&mut self, session: SessionId, index: u64, now: Moment) {
+    pub fn applied(&mut self, session: SessionId, index: u64, now: MonotonicTime) {
         let Progress { recent, reacted } = self.progress.entry(session).or_default();
         if recent.back().is_some_and(|(last, _)| now.since(*last) > CONTACT_GAP) {
             recent.clear();
@@ -296,7 +296,7 @@ impl Sessions {
     }
 
     /// Returns sessions that have been silent for too long. They cannot be renewed any more.
-    pub fn expire(&mut self, now: Moment) -> Vec<SessionId> {
+    pub fn expire(&mut self, now: MonotonicTime) -> Vec<SessionId> {
         let silent: Vec<SessionId> = self.silence.silent(SESSION_LEASE, now).collect();
         self.closing.extend(&silent);
         silent
@@ -304,7 +304,7 @@ impl Sessions {
 }
 
 /// Whether a node may still act for its session if its last successful renewal was sent at `asked`.
-pub fn session_holds(asked: Moment, now: Moment) -> bool {
+pub fn session_holds(asked: MonotonicTime, now: MonotonicTime) -> bool {
     now.since(asked) < shortened(SESSION_LEASE)
 }
 
@@ -315,8 +315,8 @@ mod tests {
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);
 
-    fn at(ms: u64) -> Moment {
-        Moment(Duration::from_millis(ms))
+    fn at(ms: u64) -> MonotonicTime {
+        MonotonicTime(Duration::from_millis(ms))
     }
 
     #[test]
@@ -360,7 +360,7 @@ mod tests {
     #[test]
     fn the_leaders_count_of_a_lease_ends_after_the_holders_even_with_drift() {
         // The holder sent its request at 0 on its clock, which is 1 % slow; the leader replied at once.
-        let holder_until = Moment(Duration::ZERO).after(shortened(READ_LEASE));
+        let holder_until = MonotonicTime(Duration::ZERO).after(shortened(READ_LEASE));
         let real = holder_until.0.as_micros() * 1_010 / 1_000;
         assert!(real <= READ_LEASE.as_micros());
     }

@@ -342,10 +342,10 @@ mod tests {
     /// Compares with a full history of changes.
     #[test]
     fn any_run_of_changes_is_told_as_a_full_history_tells_it() {
-        let mut dice = 1u64;
+        let mut rng = 1u64;
         let mut next = |n: u64| {
-            dice = hfcache_base::placement::mix(dice);
-            dice % n
+            rng = hfcache_base::placement::mix(rng);
+            rng % n
         };
         let mut u = Unsettled::default();
         let mut history = Vec::new();

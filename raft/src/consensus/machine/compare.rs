@@ -4,7 +4,7 @@
 use super::sums::Comparison;
 use crate::consensus::replica::follower::Follower;
 use crate::consensus::rpc::calls::MetaCall;
-use hfcache_base::limits::CALL_DEADLINE;
+use hfcache_base::limits::CALL_TIMEOUT;
 use hfcache_base::{Kind, Result};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -44,7 +44,7 @@ impl Follower {
         if leader == self.me {
             return Ok(Comparison::Same);
         }
-        self.ask(leader, &MetaCall::Compare(sums), CALL_DEADLINE).await
+        self.ask(leader, &MetaCall::Compare(sums), CALL_TIMEOUT).await
     }
 
     fn compared(&self, comparison: Comparison) {

@@ -12,7 +12,7 @@
 
 use hfcache_base::limits::{GIB, MIB, SESSION_LEASE};
 use hfcache_base::meta::{Op, OpEffect, Piece};
-use hfcache_base::seam::{Clock, Disk, Moment, Space};
+use hfcache_base::seam::{Clock, Disk, MonotonicTime, Space};
 use hfcache_base::{Error, Kind, NodeId, Result, blocking};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -113,7 +113,7 @@ pub struct DiskSpace {
     /// The leader reports that the disk of a voter is nearly full.
     closed: AtomicBool,
     /// Leader only: nodes whose disks are nearly full, and when they last reported it.
-    shortages: Mutex<BTreeMap<NodeId, Moment>>,
+    shortages: Mutex<BTreeMap<NodeId, MonotonicTime>>,
 }
 
 impl DiskSpace {
@@ -222,7 +222,7 @@ impl DiskSpace {
 
     /// Leader only: records whether a node's disk is nearly full, and returns whether that of any voter is. Other nodes
     /// just wait for space, so that one client's full disk does not stop everyone.
-    pub fn heard(&self, node: NodeId, short: bool, now: Moment, is_voter: impl Fn(NodeId) -> bool) -> bool {
+    pub fn heard(&self, node: NodeId, short: bool, now: MonotonicTime, is_voter: impl Fn(NodeId) -> bool) -> bool {
         let mut shortages = self.shortages.lock();
         if short {
             shortages.insert(node, now);
@@ -269,7 +269,7 @@ mod tests {
     #[test]
     fn only_voters_that_were_heard_lately_stop_growth() {
         let disk = DiskSpace::open(Arc::new(SimDisk::default()), Path::new("/")).unwrap();
-        let at = |ms| Moment(Duration::from_millis(ms));
+        let at = |ms| MonotonicTime(Duration::from_millis(ms));
         let voter = |node: NodeId| node.0 < 4;
         assert!(!disk.heard(NodeId(5), true, at(0), voter));
         assert!(disk.heard(NodeId(2), true, at(0), voter));

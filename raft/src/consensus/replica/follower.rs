@@ -17,11 +17,11 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use hfcache_base::InodeId;
 use hfcache_base::limits::{
-    CALL_DEADLINE, IDLE_AFTER, IDLE_RENEW, LEASE_RENEW, OPERATION_DEADLINE, READ_LEASE,
+    CALL_TIMEOUT, IDLE_AFTER, IDLE_RENEW, LEASE_RENEW, OPERATION_TIMEOUT, READ_LEASE,
 };
 use hfcache_base::meta::{Op, SharedMap};
 use hfcache_base::planted::{Bug, planted};
-use hfcache_base::seam::{Call, Clock, Moment, Net, Rng, ServiceId};
+use hfcache_base::seam::{Call, Clock, MonotonicTime, Net, Rng, ServiceId};
 use hfcache_base::wire::{self, Versioned};
 use hfcache_base::{Error, Kind, NodeId, Result, SessionId};
 use openraft::async_runtime::WatchReceiver;
@@ -50,7 +50,7 @@ pub struct Follower {
     leader: Arc<Leader>,
     held: Mutex<HeldLeases>,
     /// When this node last wanted to read its state.
-    read: Mutex<Moment>,
+    read: Mutex<MonotonicTime>,
     pub(crate) session: Arc<OwnSession>,
     /// The leader according to Raft.
     current: watch::Sender<Option<NodeId>>,
@@ -108,7 +108,7 @@ impl Follower {
     }
 
     /// How long reads of the current state stay linearizable without asking the leader; `None` without a lease.
-    pub fn leased_until(&self) -> Option<Moment> {
+    pub fn leased_until(&self) -> Option<MonotonicTime> {
         let now = self.clock.now();
         let last = std::mem::replace(&mut *self.read.lock(), now);
         if now.since(last) >= IDLE_AFTER {
@@ -117,7 +117,7 @@ impl Follower {
         self.lease()
     }
 
-    fn lease(&self) -> Option<Moment> {
+    fn lease(&self) -> Option<MonotonicTime> {
         self.session.live().ok()?;
         let now = self.clock.now();
         if planted(Bug::StaleRead) {
@@ -216,7 +216,7 @@ impl Follower {
                         // A removed node may never get there. Its readers have timed out long before.
                         tokio::select! {
                             () = store.wait_applied(index) => answer(waiting),
-                            () = clock.sleep(OPERATION_DEADLINE) => {}
+                            () = clock.sleep(OPERATION_TIMEOUT) => {}
                         }
                     });
                 }
@@ -286,7 +286,7 @@ impl Follower {
         if leader == self.me {
             return self.leader.supports(self.me, version);
         }
-        self.ask(leader, &MetaCall::Supports(version), CALL_DEADLINE).await
+        self.ask(leader, &MetaCall::Supports(version), CALL_TIMEOUT).await
     }
 
     async fn renew_once(&self, leader: NodeId) -> Result<(Option<SessionId>, u64, Renewed)> {
@@ -302,7 +302,7 @@ impl Follower {
         Ok((session, applied, renewed))
     }
 
-    fn renewed(&self, asked: Moment, (session, applied, renewed): (Option<SessionId>, u64, Renewed)) {
+    fn renewed(&self, asked: MonotonicTime, (session, applied, renewed): (Option<SessionId>, u64, Renewed)) {
         self.store.disk_space().told(renewed.full);
         if session.is_some() {
             if !renewed.session {
@@ -451,7 +451,7 @@ impl Route for Follower {
             return self.leader.propose(self.me, batch.clone()).await;
         }
         let call = MetaCall::Propose(batch.clone());
-        self.try_with(leader, self.ask(leader, &call, CALL_DEADLINE)).await
+        self.try_with(leader, self.ask(leader, &call, CALL_TIMEOUT)).await
     }
 
     async fn read_point(&self, deadline: Duration) -> Result<()> {

@@ -15,8 +15,8 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, ready};
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
-use hfcache_base::limits::{CALL_DEADLINE, RAFT_HEARTBEAT};
-use hfcache_base::seam::{Call, Clock, Health, Moment, Net, ServiceId};
+use hfcache_base::limits::{CALL_TIMEOUT, RAFT_HEARTBEAT};
+use hfcache_base::seam::{Call, Clock, Health, MonotonicTime, Net, ServiceId};
 use hfcache_base::wire::{self, Versioned};
 use hfcache_base::{Error, Kind, NodeId, Result, blocking};
 use openraft::OptionalSend;
@@ -99,7 +99,7 @@ struct Heartbeats {
     /// The last one that was confirmed.
     last: Option<Heartbeat>,
     /// When one is due in any case.
-    remind: Moment,
+    remind: MonotonicTime,
 }
 
 /// The attempts to send a snapshot to a node.
@@ -193,7 +193,7 @@ impl Sender {
         let id = NEXT_SNAPSHOT.fetch_add(1, Ordering::Relaxed);
         let start =
             RaftCall::SnapshotStart { id, vote: vote.into(), meta: meta.into(), len: self.offer.size };
-        self.call::<()>(&start, Vec::new(), CALL_DEADLINE).await?;
+        self.call::<()>(&start, Vec::new(), CALL_TIMEOUT).await?;
         Ok(id)
     }
 
@@ -241,14 +241,14 @@ impl Sender {
             let call = RaftCall::SnapshotPiece { id, offset };
             encoder = back;
             offset += piece.len() as u64;
-            self.call::<()>(&call, vec![piece.into()], CALL_DEADLINE).await?;
+            self.call::<()>(&call, vec![piece.into()], CALL_TIMEOUT).await?;
         }
     }
 
     async fn wait_installed(&self, id: u64) -> Result<SnapshotResponse<Types>> {
         loop {
             let end = RaftCall::SnapshotEnd { id };
-            if let SnapshotReply(Some(vote)) = self.call(&end, Vec::new(), CALL_DEADLINE).await? {
+            if let SnapshotReply(Some(vote)) = self.call(&end, Vec::new(), CALL_TIMEOUT).await? {
                 return Ok(SnapshotResponse::new(vote.into()));
             }
         }

@@ -10,7 +10,7 @@ use crate::consensus::replica::rollback::Witnesses;
 use crate::consensus::types::{SnapshotMeta, Vote};
 use async_trait::async_trait;
 use bytes::Bytes;
-use hfcache_base::seam::{Answer, Clock, Disk, Moment, Service};
+use hfcache_base::seam::{Answer, Clock, Disk, MonotonicTime, Service};
 use hfcache_base::{Error, Kind, NodeId, Result, blocking, wire};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use parking_lot::Mutex;
@@ -63,7 +63,7 @@ pub struct Receiver {
     snapshots: Snapshots,
     clock: Arc<dyn Clock>,
     /// This node may have confirmed a leader just before it restarted, so it must not vote before this time.
-    silent_until: Moment,
+    silent_until: MonotonicTime,
     store: Arc<Store>,
     leader: Arc<Leader>,
     witnesses: Arc<Witnesses>,
@@ -75,7 +75,7 @@ impl Receiver {
         raft: Raft,
         snapshots: Snapshots,
         clock: Arc<dyn Clock>,
-        silent_until: Moment,
+        silent_until: MonotonicTime,
         store: Arc<Store>,
         leader: Arc<Leader>,
         witnesses: Arc<Witnesses>,

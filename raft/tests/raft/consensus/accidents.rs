@@ -2,12 +2,12 @@
 
 use super::continues::flock;
 use super::harness::{Cluster, create, lookup};
-use hfcache_base::limits::{OPERATION_DEADLINE, ORPHAN_GRACE, SESSION_LEASE};
+use hfcache_base::limits::{OPERATION_TIMEOUT, ORPHAN_GRACE, SESSION_LEASE};
 use hfcache_base::meta::{Op, Reply, Timestamp};
 use hfcache_base::seam::{Clock, Meta, ServiceId};
 use hfcache_base::{InodeId, Kind, NodeId, NodeState, SessionId};
 use hfcache_sim::clock::SimClock;
-use hfcache_sim::dice::Dice;
+use hfcache_sim::seeded_rng::SeededRng;
 use hfcache_sim::power::Power;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -149,7 +149,7 @@ async fn with_a_late_command() -> Cluster {
     cluster.wires.script.hold(ServiceId::Meta, NodeId(1));
     let removing = tokio::spawn(async move { other.commit(unlink("f")).await });
     tokio::time::sleep(Duration::from_millis(100)).await;
-    cluster.clock.skip(OPERATION_DEADLINE);
+    cluster.clock.skip(OPERATION_TIMEOUT);
     assert_eq!(removing.await.expect("join").map_err(|e| e.kind()), Err(Kind::TimedOut));
     cluster.wires.script.overtake();
     cluster
@@ -206,7 +206,7 @@ async fn the_cluster_time_goes_on_after_a_power_cut() {
     tokio::time::sleep(Duration::from_secs(60)).await;
     cluster.clock.machine.set_ahead(86_400);
     let ahead = created(&cluster, "ahead").await;
-    let disk = cluster.disks[&1].restarted(Power::default(), Some(&Dice::new(1, "power cut")));
+    let disk = cluster.disks[&1].restarted(Power::default(), Some(&SeededRng::new(1, "power cut")));
     cluster.kill_all().await;
     cluster.disks.insert(1, disk);
     cluster.clock.machine.set_ahead(0);

@@ -4,11 +4,11 @@
 
 use hfcache_base::meta::{NewNode, Op, Reply, Timestamp};
 use hfcache_base::seam::{Disk, Meta, View};
-use hfcache_base::{InodeId, NodeId, Notes, Result, wire};
+use hfcache_base::{InodeId, NodeId, HandoverLog, Result, wire};
 use hfcache_raft::consensus::{Consensus, Keep, OpenOptions};
 use hfcache_sim::SimDisk;
 use hfcache_sim::clock::SimClock;
-use hfcache_sim::dice::Dice;
+use hfcache_sim::seeded_rng::SeededRng;
 use hfcache_sim::net::Wires;
 use hfcache_sim::power::Power;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +24,7 @@ pub struct Cluster {
     pub disks: BTreeMap<u64, SimDisk>,
     pub wires: Arc<Wires>,
     pub clock: Arc<SimClock>,
-    rng: Arc<Dice>,
+    rng: Arc<SeededRng>,
     pub nodes: BTreeMap<NodeId, Arc<Consensus>>,
     pub log_keep: Keep,
     pub down_out: Duration,
@@ -67,7 +67,7 @@ impl Cluster {
             disks: BTreeMap::new(),
             wires: Wires::reliable(),
             clock: SimClock::exact(),
-            rng: Arc::new(Dice::new(n, "nodes")),
+            rng: Arc::new(SeededRng::new(n, "nodes")),
             nodes: BTreeMap::new(),
             log_keep: Keep::default(),
             down_out: hfcache_base::limits::DOWN_OUT,
@@ -120,7 +120,7 @@ impl Cluster {
         if self.continues {
             let disk = self.disk(n);
             disk.create_dir(Path::new(DIR))?;
-            options.notes = Notes::of_last_process(&disk, &Path::new(DIR).join("notes"))?;
+            options.handover = HandoverLog::of_last_process(&disk, &Path::new(DIR).join("notes"))?;
         }
         let node = Consensus::open(options).await?;
         self.nodes.insert(me, node.clone());

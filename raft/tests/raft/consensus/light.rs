@@ -9,7 +9,7 @@ use hfcache_base::seam::{Disk, Meta};
 use hfcache_base::{InodeId, Kind, NodeId};
 use hfcache_raft::light::{Light, LightOptions};
 use hfcache_sim::SimDisk;
-use hfcache_sim::dice::Dice;
+use hfcache_sim::seeded_rng::SeededRng;
 use hfcache_sim::net::Fault;
 use hfcache_sim::power::Power;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ pub async fn add_light_member(cluster: &Cluster) -> (NodeId, Arc<Light>) {
 pub async fn start_light_member(cluster: &Cluster, id: NodeId, disk: SimDisk, seed: u64) -> Arc<Light> {
     disk.create_dir(DIR.as_ref()).unwrap();
     let net = cluster.wires.plug(id, Power::default());
-    let rng = Arc::new(Dice::new(seed, "light"));
+    let rng = Arc::new(SeededRng::new(seed, "light"));
     let light = Light::start(LightOptions::new(
         DIR.into(),
         Arc::new(disk),

@@ -3,7 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a failure ends the test")]
 
 use super::harness::{Cluster, create, lookup};
-use hfcache_base::limits::CALL_DEADLINE;
+use hfcache_base::limits::CALL_TIMEOUT;
 use hfcache_base::meta::{Command, Op};
 use hfcache_base::seam::{Call, Meta, Net, ServiceId};
 use hfcache_base::{Allowed, Kind, NodeId, Result, Rights, SessionId, wire};
@@ -43,7 +43,7 @@ async fn a_node_cannot_use_the_session_of_another_or_speak_for_the_cluster() {
         let command = Command { session, sequence: 1 << 40, acknowledged: 0, op };
         let call = MetaCall::Propose(Batch::new(vec![command]));
         let call = Call::new(ServiceId::Meta, wire::encode(&call));
-        wire::decode(&net.call(leader, call, CALL_DEADLINE).await?.head)
+        wire::decode(&net.call(leader, call, CALL_TIMEOUT).await?.head)
     };
     let own = cluster.node(4).status().session.unwrap();
     let other = cluster.node(1).status().session.unwrap();

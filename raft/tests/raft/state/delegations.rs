@@ -3,7 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a failure ends the test")]
 
 use super::support::*;
-use hfcache_base::dice::Dice;
+use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::limits::INLINE_MAX;
 use hfcache_base::meta::*;
 use hfcache_base::placement::mix;
@@ -236,14 +236,14 @@ fn a_reservation_is_recalled_before_its_quota_refuses_anything() {
     }
 }
 
-fn any_op(dice: &Dice, w: &mut World, s: SessionId, dirs: &[InodeId], files: &[InodeId]) -> Op {
-    let dir = || dirs[dice.under(dirs.len() as u64) as usize];
+fn any_op(rng: &SeededRng, w: &mut World, s: SessionId, dirs: &[InodeId], files: &[InodeId]) -> Op {
+    let dir = || dirs[rng.under(dirs.len() as u64) as usize];
     let parent = dir();
     let other = dir();
-    let name = format!("n{}", dice.under(6));
-    let new_name = format!("n{}", dice.under(6));
-    let file = files.get(dice.under(files.len().max(1) as u64) as usize).copied().unwrap_or(parent);
-    match dice.under(14) {
+    let name = format!("n{}", rng.under(6));
+    let new_name = format!("n{}", rng.under(6));
+    let file = files.get(rng.under(files.len().max(1) as u64) as usize).copied().unwrap_or(parent);
+    match rng.under(14) {
         0..=3 => create(parent, &name, NewNode::File),
         4 => create(parent, &name, NewNode::Directory),
         5 => create(parent, &name, NewNode::Symlink(b"t".to_vec())),
@@ -251,15 +251,15 @@ fn any_op(dice: &Dice, w: &mut World, s: SessionId, dirs: &[InodeId], files: &[I
         7 => unlink(parent, &name),
         8 => rmdir(parent, &name),
         9 => rename(parent, &name, other, &new_name, RenameMode::Replace),
-        10 => chown(file, 10 + dice.under(3) as u32, 20),
-        11 => truncate(file, dice.under(100)),
+        10 => chown(file, 10 + rng.under(3) as u32, 20),
+        11 => truncate(file, rng.under(100)),
         12 => {
-            let len = if dice.one_in(2) { dice.under(50) } else { INLINE_MAX as u64 + dice.under(50) };
+            let len = if rng.one_in(2) { rng.under(50) } else { INLINE_MAX as u64 + rng.under(50) };
             commit(file, vec![Piece::Inline((0..len).map(|n| n as u8).collect())], len + 9)
         }
         _ => {
             let chunk = w.chunk(s, 30);
-            commit(file, vec![piece(chunk, dice.under(40), 0, 30)], 0)
+            commit(file, vec![piece(chunk, rng.under(40), 0, 30)], 0)
         }
     }
 }
@@ -311,11 +311,11 @@ fn the_log_repeats_every_decision_with_the_same_result() {
         let mut dirs = vec![delegated(&mut w, a, ROOT, "d")];
         let mut files = Vec::new();
         let mut own = Borrower::new(&w, a);
-        let dice = Dice::seeded(seed << 32);
+        let rng = SeededRng::seeded(seed << 32);
         for round in 0..15 {
-            for _ in 0..dice.under(30) {
+            for _ in 0..rng.under(30) {
                 // Chunk ids come from the log.
-                let op = any_op(&dice, &mut w, a, &dirs, &files);
+                let op = any_op(&rng, &mut w, a, &dirs, &files);
                 for (table, key, value) in w.store.iter().filter(|(t, ..)| *t == Table::ChunkBatch) {
                     if own.own.get(table, key).unwrap().is_none() {
                         hfcache_raft::kv::Write::put(&mut own.own, table, key, value).unwrap();

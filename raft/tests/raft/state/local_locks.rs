@@ -6,10 +6,10 @@
 use super::support::World;
 use async_trait::async_trait;
 use hfcache_base::Error;
-use hfcache_base::dice::Dice;
+use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::meta::*;
-use hfcache_base::seam::{Clock, Moment, Unlocked};
-use hfcache_base::{InodeId, Kind, Notes, Result, SessionId};
+use hfcache_base::seam::{Clock, MonotonicTime, Unlocked};
+use hfcache_base::{InodeId, Kind, HandoverLog, Result, SessionId};
 use hfcache_raft::kv::Memory;
 use hfcache_raft::locks::{LocalLocks, Neighbours, Propose, Replica};
 use hfcache_raft::state::{LockRecord, StateView, apply};
@@ -63,8 +63,8 @@ struct Wires {
 #[async_trait]
 impl Neighbours for Wires {
     async fn until_given_up(&self, ino: InodeId, holder: LockHolder, _: LockHolder) -> Result<bool> {
-        let dice = Dice::seeded(self.asked.fetch_add(1, Ordering::Relaxed));
-        let below = |n| dice.under(n);
+        let rng = SeededRng::seeded(self.asked.fetch_add(1, Ordering::Relaxed));
+        let below = |n| rng.under(n);
         pause(below(20)).await;
         let there = self.nodes.lock().unwrap().get(&holder.session).cloned();
         let there = there.ok_or_else(|| Error::from(Kind::Unavailable))?;
@@ -83,8 +83,8 @@ struct Ticks(AtomicU64);
 
 #[async_trait]
 impl Clock for Ticks {
-    fn now(&self) -> Moment {
-        Moment(Duration::from_micros(50) * self.0.load(Ordering::Relaxed) as u32)
+    fn now(&self) -> MonotonicTime {
+        MonotonicTime(Duration::from_micros(50) * self.0.load(Ordering::Relaxed) as u32)
     }
     fn wall(&self) -> Timestamp {
         Timestamp(0)
@@ -137,7 +137,7 @@ impl Replica for Node {
 
 impl Node {
     /// Applies the log, a few entries at a time.
-    async fn follow(self: Arc<Self>, locks: LocalLocks, dice: Dice) {
+    async fn follow(self: Arc<Self>, locks: LocalLocks, rng: SeededRng) {
         let mut at = 0;
         loop {
             let grown = self.log.grown.notified();
@@ -145,7 +145,7 @@ impl Node {
             grown.as_mut().enable();
             let batch: Vec<Command> = {
                 let entries = self.log.entries.lock().unwrap();
-                entries[at..].iter().take(1 + dice.under(3) as usize).cloned().collect()
+                entries[at..].iter().take(1 + rng.under(3) as usize).cloned().collect()
             };
             if batch.is_empty() || self.paused.load(Ordering::SeqCst) {
                 tokio::select! { () = grown => {}, () = pause(50) => {} }
@@ -164,13 +164,13 @@ impl Node {
                     }
                 }
             }
-            for _ in 0..dice.under(4) {
+            for _ in 0..rng.under(4) {
                 tokio::task::yield_now().await;
             }
             locks.on_applied(&applied);
             self.replies.lock().unwrap().extend(replies);
             self.applied.notify_waiters();
-            for _ in 0..dice.under(20) {
+            for _ in 0..rng.under(20) {
                 tokio::task::yield_now().await;
             }
         }
@@ -211,11 +211,11 @@ impl Cluster {
             let here = tokio::runtime::Handle::current();
             let wires_here = wires.clone();
             let ticks = Arc::new(Ticks::default());
-            let locks = LocalLocks::new(node.clone(), node.clone(), wires_here, ticks, here, Notes::unread());
+            let locks = LocalLocks::new(node.clone(), node.clone(), wires_here, ticks, here, HandoverLog::unread());
             wires.nodes.lock().unwrap().insert(session, locks.clone());
             locks.set_session(Some(session));
             followers
-                .push(tokio::spawn(node.clone().follow(locks.clone(), Dice::seeded(seed ^ session.0 << 32))));
+                .push(tokio::spawn(node.clone().follow(locks.clone(), SeededRng::seeded(seed ^ session.0 << 32))));
             nodes.push((node, locks));
         }
         Self { log, nodes, files, wires, followers }
@@ -275,18 +275,18 @@ async fn process(
     all: Arc<Believed>,
     seed: u64,
 ) {
-    let dice = Dice::seeded(seed);
+    let rng = SeededRng::seeded(seed);
     for _ in 0..40 {
-        let ino = files[dice.under(files.len() as u64) as usize];
+        let ino = files[rng.under(files.len() as u64) as usize];
         let lock = match kind {
             LockKind::Posix => {
-                let start = dice.under(6);
-                posix(owner, dice.one_in(2), start, start + dice.under(6 - start))
+                let start = rng.under(6);
+                posix(owner, rng.one_in(2), start, start + rng.under(6 - start))
             }
             // Only exclusive locks are handed over.
-            LockKind::Flock => flock(owner, !dice.one_in(4)),
+            LockKind::Flock => flock(owner, !rng.one_in(4)),
         };
-        let wait = dice.one_in(2);
+        let wait = rng.one_in(2);
         // The request may be granted at any time from now on, so the owner can no longer rely on a lock that is being
         // changed.
         let before: Vec<_> = all.0.lock().unwrap().clone().into_iter().collect();
@@ -302,7 +302,7 @@ async fn process(
             }
             assert!(!locks.lock_held(ino, kind, owner));
         }
-        let patience = dice.under(400);
+        let patience = rng.under(400);
         let asked = locks.lock(ino, lock, wait);
         let result = tokio::select! { r = asked => Some(r), () = pause(patience) => None };
         match result {
@@ -313,7 +313,7 @@ async fn process(
             Some(Err(e)) => assert!(matches!(e.kind(), Kind::WouldBlock | Kind::Deadlock), "{e}"),
             None => {}
         }
-        pause(dice.under(30)).await;
+        pause(rng.under(30)).await;
     }
     for ino in files {
         let whole = whole(kind, owner);
@@ -342,7 +342,7 @@ async fn nobody_holds_what_another_holds_and_all_get_there() {
         let mut processes = Vec::new();
         for (n, (_, locks)) in cluster.nodes.iter().enumerate() {
             for owner in 1..=3 {
-                let dice = Dice::seeded(seed << 16 | (n as u64) << 8 | owner).number();
+                let rng = SeededRng::seeded(seed << 16 | (n as u64) << 8 | owner).number();
                 let files = cluster.files.clone();
                 processes.push(tokio::spawn(process(
                     locks.clone(),
@@ -350,7 +350,7 @@ async fn nobody_holds_what_another_holds_and_all_get_there() {
                     (kind, owner),
                     files,
                     all.clone(),
-                    dice,
+                    rng,
                 )));
             }
         }

@@ -3,7 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a failure ends the test")]
 
 use super::support::*;
-use hfcache_base::dice::Dice;
+use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::limits::FILE_SIZE_MAX;
 use hfcache_base::meta::*;
 use hfcache_base::{InodeId, Kind, SessionId};
@@ -45,18 +45,18 @@ struct Run {
     bytes: Bytes,
     /// The lock table of the session with the delegation.
     local: Option<(SessionId, Queue)>,
-    dice: Dice,
+    rng: SeededRng,
 }
 
 impl Run {
     fn any_lock(&mut self) -> Lock {
-        let owner = 1 + self.dice.under(2);
-        let exclusive = self.dice.one_in(2);
-        if self.dice.one_in(3) {
+        let owner = 1 + self.rng.under(2);
+        let exclusive = self.rng.one_in(2);
+        if self.rng.one_in(3) {
             return flock(owner, exclusive);
         }
-        let start = self.dice.under(BYTES);
-        posix(owner, exclusive, start, start + self.dice.under(BYTES - start))
+        let start = self.rng.under(BYTES);
+        posix(owner, exclusive, start, start + self.rng.under(BYTES - start))
     }
 
     fn absorb(&mut self, changes: Vec<Change>) {
@@ -79,7 +79,7 @@ impl Run {
 
     fn do_lock(&mut self, session: SessionId) {
         let ask = self.any_lock();
-        let wait = self.dice.one_in(2);
+        let wait = self.rng.one_in(2);
         let held_before = self.record().queue.held.clone();
         let outcome = self.world.outcome(session, lock(self.ino, ask, wait));
         let flock = ask.kind == LockKind::Flock;
@@ -156,7 +156,7 @@ impl Run {
     }
 
     fn do_close(&mut self) {
-        let which = self.dice.under(3) as usize;
+        let which = self.rng.under(3) as usize;
         let session = self.sessions[which];
         for at in self.bytes.values_mut() {
             at.retain(|(s, _), _| *s != session);
@@ -164,7 +164,7 @@ impl Run {
         let changes = self.world.changes(SessionId(0), Op::CloseSessions(vec![session]));
         self.absorb(changes);
         let node = hfcache_base::NodeId(which as u64 + 1);
-        let nonce = self.dice.number();
+        let nonce = self.rng.number();
         self.sessions[which] = self.world.open(node, nonce);
     }
 
@@ -208,15 +208,15 @@ fn locks_are_what_a_map_of_bytes_says() {
         let ino = world.file(one, ROOT, "f");
         let bytes = Bytes::new();
         let local = None;
-        let dice = Dice::seeded(seed << 32);
-        let mut run = Run { world, ino, sessions, bytes, local, dice };
+        let rng = SeededRng::seeded(seed << 32);
+        let mut run = Run { world, ino, sessions, bytes, local, rng };
         for _ in 0..200 {
-            let session = run.sessions[run.dice.under(3) as usize];
-            match run.dice.under(12) {
+            let session = run.sessions[run.rng.under(3) as usize];
+            match run.rng.under(12) {
                 0..=5 => run.do_lock(session),
                 6..=9 => run.do_unlock(session),
                 10 => run.do_return(),
-                _ if run.dice.one_in(4) => run.do_close(),
+                _ if run.rng.one_in(4) => run.do_close(),
                 _ => run.do_return(),
             }
             run.check();

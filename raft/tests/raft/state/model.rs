@@ -5,7 +5,7 @@
 mod tree;
 
 use super::support::*;
-use hfcache_base::dice::Dice;
+use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::limits::*;
 use hfcache_base::meta::*;
 use hfcache_base::seam::View as _;
@@ -19,7 +19,7 @@ struct Run {
     world: World,
     session: SessionId,
     model: Model,
-    dice: Dice,
+    rng: SeededRng,
     /// Chunks in the namespace according to reported changes.
     announced: BTreeMap<ChunkId, ChunkRef>,
     freed: BTreeSet<ChunkId>,
@@ -32,7 +32,7 @@ impl Run {
     fn any_inode(&mut self) -> u64 {
         let mut all: Vec<u64> = self.model.things.keys().copied().collect();
         all.sort_unstable();
-        all[self.dice.under(all.len() as u64) as usize]
+        all[self.rng.under(all.len() as u64) as usize]
     }
 
     /// An inode number, usually of a directory.
@@ -40,41 +40,41 @@ impl Run {
         let mut dirs: Vec<u64> =
             self.model.things.keys().copied().filter(|i| self.model.is_dir(*i)).collect();
         dirs.sort_unstable();
-        let dir = dirs[self.dice.under(dirs.len() as u64) as usize];
-        if self.dice.one_in(20) { self.any_inode() } else { dir }
+        let dir = dirs[self.rng.under(dirs.len() as u64) as usize];
+        if self.rng.one_in(20) { self.any_inode() } else { dir }
     }
 
     fn name(&mut self) -> String {
-        format!("n{}", self.dice.under(5))
+        format!("n{}", self.rng.under(5))
     }
 
     fn pieces(&mut self) -> (Vec<Piece>, u64) {
-        if self.dice.one_in(4) {
-            let bytes: Vec<u8> = (0..self.dice.under(40)).map(|i| i as u8 + 1).collect();
-            let size = bytes.len() as u64 + self.dice.under(2) * 10;
+        if self.rng.one_in(4) {
+            let bytes: Vec<u8> = (0..self.rng.under(40)).map(|i| i as u8 + 1).collect();
+            let size = bytes.len() as u64 + self.rng.under(2) * 10;
             return (vec![Piece::Inline(bytes)], size);
         }
         let mut pieces = Vec::new();
-        let mut at = self.dice.under(30);
-        for _ in 0..1 + self.dice.under(4) {
+        let mut at = self.rng.under(30);
+        for _ in 0..1 + self.rng.under(4) {
             let old: Vec<ChunkRef> = self.announced.values().copied().collect();
-            let len = 1 + self.dice.under(40) as u32;
-            if self.dice.one_in(4) {
+            let len = 1 + self.rng.under(40) as u32;
+            if self.rng.one_in(4) {
                 pieces.push(Piece::Hole { offset: at, len: u64::from(len) });
             } else {
-                let shared = !old.is_empty() && self.dice.one_in(4);
+                let shared = !old.is_empty() && self.rng.one_in(4);
                 let chunk = if shared {
-                    old[self.dice.under(old.len() as u64) as usize]
+                    old[self.rng.under(old.len() as u64) as usize]
                 } else {
-                    self.world.chunk(self.session, len + self.dice.under(10) as u32)
+                    self.world.chunk(self.session, len + self.rng.under(10) as u32)
                 };
                 let len = len.min(chunk.len);
-                let skip = self.dice.under(u64::from(chunk.len - len) + 1) as u32;
+                let skip = self.rng.under(u64::from(chunk.len - len) + 1) as u32;
                 pieces.push(piece(chunk, at, skip, len));
             }
-            at += u64::from(len) + self.dice.under(2) * self.dice.under(20);
+            at += u64::from(len) + self.rng.under(2) * self.rng.under(20);
         }
-        (pieces, self.dice.under(100))
+        (pieces, self.rng.under(100))
     }
 
     fn step(&mut self) {
@@ -85,21 +85,21 @@ impl Run {
         let ino = self.any_inode();
         let dir = InodeId(parent);
         let id = InodeId(ino);
-        let kind = self.dice.under(if self.trash { 32 } else { 26 });
+        let kind = self.rng.under(if self.trash { 32 } else { 26 });
         let kept = self.world.view().trash(None, 1_000).unwrap();
         let op = match kind {
             26.. if kept.is_empty() => Op::ExpireTrash,
             26 => {
-                self.world.now += if self.dice.one_in(2) { 300 * SECOND } else { 0 };
+                self.world.now += if self.rng.one_in(2) { 300 * SECOND } else { 0 };
                 Op::ExpireTrash
             }
             27 => {
-                self.world.now += if self.dice.one_in(2) { 11 * SECOND } else { 0 };
-                let from = self.dice.under(kept.len() as u64) as usize;
+                self.world.now += if self.rng.one_in(2) { 11 * SECOND } else { 0 };
+                let from = self.rng.under(kept.len() as u64) as usize;
                 Op::EmptyTrash(kept[from..].iter().take(2).map(|t| t.id).collect())
             }
             28.. => {
-                let id = kept[self.dice.under(kept.len() as u64) as usize].id;
+                let id = kept[self.rng.under(kept.len() as u64) as usize].id;
                 Op::Restore { id, parent: dir, name: name.clone().into_bytes() }
             }
             0..=3 => create(dir, &name, NewNode::File),
@@ -110,15 +110,15 @@ impl Run {
             11 => rmdir(dir, &name),
             12..=14 => {
                 let modes = [RenameMode::Replace, RenameMode::NoReplace, RenameMode::Exchange];
-                let mode = modes[self.dice.under(5).saturating_sub(2) as usize];
+                let mode = modes[self.rng.under(5).saturating_sub(2) as usize];
                 rename(dir, &name, InodeId(other), &new_name, mode)
             }
             15..=17 => {
                 let (pieces, size) = self.pieces();
                 commit(id, pieces, size)
             }
-            18 => truncate(id, self.dice.under(120)),
-            19..=20 => chown(id, 10 + self.dice.under(3) as u32, 20 + self.dice.under(2) as u32),
+            18 => truncate(id, self.rng.under(120)),
+            19..=20 => chown(id, 10 + self.rng.under(3) as u32, 20 + self.rng.under(2) as u32),
             21..=22 => {
                 let (pieces, size) = self.pieces();
                 let end = pieces.iter().map(end_of).max().unwrap_or(0);
@@ -128,14 +128,14 @@ impl Run {
                 Op::Append { ino: id, token, pieces, len, mtime: None }
             }
             23..=24 => {
-                let from_offset = self.dice.under(100);
-                let to_offset = self.dice.under(100);
+                let from_offset = self.rng.under(100);
+                let to_offset = self.rng.under(100);
                 let to = InodeId(self.any_inode());
-                let len = 1 + self.dice.under(60);
+                let len = 1 + self.rng.under(60);
                 Op::Clone { from: id, from_offset, to, to_offset, len }
             }
             _ => {
-                self.world.now += if self.dice.one_in(2) { 11 * SECOND } else { 0 };
+                self.world.now += if self.rng.one_in(2) { 11 * SECOND } else { 0 };
                 Op::Reap
             }
         };
@@ -319,7 +319,7 @@ fn the_namespace_is_a_tree_of_files_made_of_bytes() {
             world,
             session,
             model: Model::new(),
-            dice: Dice::seeded(seed << 32),
+            rng: SeededRng::seeded(seed << 32),
             announced: BTreeMap::new(),
             freed: BTreeSet::new(),
             trash,

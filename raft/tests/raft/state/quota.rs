@@ -3,7 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a failure ends the test")]
 
 use super::support::*;
-use hfcache_base::dice::Dice;
+use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::meta::*;
 use hfcache_base::seam::View as _;
 use hfcache_base::{InodeId, Kind, SessionId};
@@ -244,16 +244,16 @@ fn a_quota_refuses_exactly_what_goes_past_it() {
     for seed in 1..=60u64 {
         println!("seed {seed}");
         let (mut world, session) = World::new();
-        let dice = Dice::seeded(seed << 32);
+        let rng = SeededRng::seeded(seed << 32);
         let mut dirs = vec![ROOT];
         let mut inodes = vec![ROOT];
         for _ in 0..200 {
-            let dir = dirs[dice.under(dirs.len() as u64) as usize];
-            let other = dirs[dice.under(dirs.len() as u64) as usize];
-            let ino = inodes[dice.under(inodes.len() as u64) as usize];
-            let name = format!("n{}", dice.under(4));
-            let new_name = format!("n{}", dice.under(4));
-            let kind = dice.under(20);
+            let dir = dirs[rng.under(dirs.len() as u64) as usize];
+            let other = dirs[rng.under(dirs.len() as u64) as usize];
+            let ino = inodes[rng.under(inodes.len() as u64) as usize];
+            let name = format!("n{}", rng.under(4));
+            let new_name = format!("n{}", rng.under(4));
+            let kind = rng.under(20);
             let op = match kind {
                 0..=2 => create(dir, &name, NewNode::File),
                 3..=4 => create(dir, &name, NewNode::Directory),
@@ -262,19 +262,19 @@ fn a_quota_refuses_exactly_what_goes_past_it() {
                 7 => rmdir(dir, &name),
                 8..=11 => {
                     let modes = [RenameMode::Replace, RenameMode::Exchange];
-                    rename(dir, &name, other, &new_name, modes[dice.under(2) as usize])
+                    rename(dir, &name, other, &new_name, modes[rng.under(2) as usize])
                 }
                 12..=14 => {
-                    let chunk = world.chunk(session, 1 + dice.under(30) as u32);
-                    commit(ino, vec![piece(chunk, dice.under(30), 0, chunk.len)], 0)
+                    let chunk = world.chunk(session, 1 + rng.under(30) as u32);
+                    commit(ino, vec![piece(chunk, rng.under(30), 0, chunk.len)], 0)
                 }
-                15 => truncate(ino, dice.under(60)),
-                16..=17 => chown(ino, 10 + dice.under(2) as u32, 20 + dice.under(2) as u32),
+                15 => truncate(ino, rng.under(60)),
+                16..=17 => chown(ino, 10 + rng.under(2) as u32, 20 + rng.under(2) as u32),
                 _ => {
                     let subjects = [Subject::Tree(dir), Subject::User(10), Subject::Group(21)];
-                    let bound = |dice: &Dice, most: u64| (!dice.one_in(3)).then(|| dice.under(most));
-                    let limit = Limit { bytes: bound(&dice, 150), inodes: bound(&dice, 12) };
-                    quota(subjects[dice.under(3) as usize], limit)
+                    let bound = |rng: &SeededRng, most: u64| (!rng.one_in(3)).then(|| rng.under(most));
+                    let limit = Limit { bytes: bound(&rng, 150), inodes: bound(&rng, 12) };
+                    quota(subjects[rng.under(3) as usize], limit)
                 }
             };
             let quotas = world.view().quotas().unwrap();

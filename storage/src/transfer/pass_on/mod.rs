@@ -20,7 +20,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use hfcache_base::limits::{BULK_FROM, CELL};
 use hfcache_base::meta::ChunkRef;
-use hfcache_base::seam::{Answer, Clock, Fetched, LocalFile, Moment, Service};
+use hfcache_base::seam::{Answer, Clock, Fetched, LocalFile, MonotonicTime, Service};
 use hfcache_base::{ChunkId, Error, Kind, NodeId, Result, versioned, wire};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -72,7 +72,7 @@ pub struct Received {
     cells: Mutex<Cells>,
     changed: Notify,
     /// When a cell was last passed on to this node, or by it.
-    shared: Mutex<Option<Moment>>,
+    shared: Mutex<Option<MonotonicTime>>,
 }
 
 #[derive(Default)]
@@ -97,7 +97,7 @@ impl Cells {
 
 enum State {
     /// At this time, a holder was told that this node reads the whole chunk.
-    Promised(Moment),
+    Promised(MonotonicTime),
     /// On its way from the holder, as far as is known.
     Requested,
     /// The holder has named another reader.
@@ -117,7 +117,7 @@ struct InFile {
 
 impl Received {
     /// Another reader is going to send this cell.
-    pub fn expect_from_reader(&self, cell: CellId, now: Moment) {
+    pub fn expect_from_reader(&self, cell: CellId, now: MonotonicTime) {
         *self.shared.lock() = Some(now);
         if let Some(state @ State::Requested) = self.cells.lock().known.get_mut(&cell) {
             *state = State::PassedOn;
@@ -129,7 +129,7 @@ impl Received {
     }
 
     /// See [`hfcache_base::seam::Chunks::is_sharing`].
-    pub fn is_sharing(&self, now: Moment) -> bool {
+    pub fn is_sharing(&self, now: MonotonicTime) -> bool {
         self.shared.lock().is_some_and(|last| now.since(last) < SHARING)
     }
 
@@ -140,7 +140,7 @@ impl Received {
     }
 
     /// Others may ask for the cells of this chunk before this node has requested them.
-    pub fn promise(&self, chunk: ChunkRef, now: Moment) {
+    pub fn promise(&self, chunk: ChunkRef, now: MonotonicTime) {
         let mut cells = self.cells.lock();
         for cell in (0..chunk.len.div_ceil(CELL)).map(|number| CellId { chunk: chunk.id, number }) {
             if !cells.known.contains_key(&cell) {
@@ -177,7 +177,7 @@ impl Received {
     }
 
     /// Waits for a cell that is on its way.
-    async fn find(&self, cell: CellId, now: Moment) -> Option<InFile> {
+    async fn find(&self, cell: CellId, now: MonotonicTime) -> Option<InFile> {
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);

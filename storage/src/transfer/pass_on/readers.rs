@@ -7,7 +7,7 @@
 
 use super::CellId;
 use hfcache_base::placement::mix;
-use hfcache_base::seam::Moment;
+use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{ChunkId, NodeId};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -45,7 +45,7 @@ pub struct Readers {
     cells: BTreeMap<CellId, ReadBy>,
     /// Readers of all cells.
     count: usize,
-    swept: Moment,
+    swept: MonotonicTime,
     /// Positions in `loads`.
     nodes: BTreeMap<NodeId, usize>,
     /// How much each node has recently sent.
@@ -59,7 +59,7 @@ struct ReadBy {
     readers: Vec<Reader>,
     /// How many of them get the cell from the holder.
     direct: usize,
-    last: Moment,
+    last: MonotonicTime,
 }
 
 struct Reader {
@@ -90,7 +90,7 @@ impl Readers {
         (cell, shares): (CellId, usize),
         holder: NodeInDomain<'_>,
         reader: NodeInDomain<'_>,
-        now: Moment,
+        now: MonotonicTime,
     ) -> Option<NodeId> {
         self.sweep(now);
         let (number, domain) = self.numbers(reader);
@@ -135,7 +135,7 @@ impl Readers {
         (chunk, shares): (ChunkId, usize),
         holder: NodeInDomain<'_>,
         reader: NodeInDomain<'_>,
-        now: Moment,
+        now: MonotonicTime,
     ) -> Vec<Option<NodeId>> {
         // Trees of their own: a node without a source here goes on to ask for single cells.
         let stripes = (0..STRIPES).map(|stripe| CellId { chunk, number: u32::MAX - stripe });
@@ -153,7 +153,7 @@ impl Readers {
     }
 
     /// Forgets old cells, and the older half of all if there are too many readers.
-    fn sweep(&mut self, now: Moment) {
+    fn sweep(&mut self, now: MonotonicTime) {
         let is_full = self.count >= READERS_MAX;
         if !is_full && now.since(self.swept) < SWEEP_EVERY {
             return;
@@ -179,7 +179,7 @@ impl Readers {
 mod tests {
     use super::*;
 
-    fn ask(readers: &mut Readers, number: u32, node: u64, domain: &str, now: Moment) -> Option<NodeId> {
+    fn ask(readers: &mut Readers, number: u32, node: u64, domain: &str, now: MonotonicTime) -> Option<NodeId> {
         let cell = CellId { chunk: ChunkId(7), number };
         let holder = NodeInDomain { node: NodeId(5_000), domain: "" };
         readers.source((cell, 2), holder, NodeInDomain { node: NodeId(node), domain }, now)
@@ -193,7 +193,7 @@ mod tests {
             let mut depth: BTreeMap<Option<NodeId>, u32> = [(None, 0)].into();
             let mut here: BTreeMap<Option<NodeId>, u32> = BTreeMap::new();
             for node in 1..=300 {
-                let source = ask(&mut readers, number, node, "", Moment::default());
+                let source = ask(&mut readers, number, node, "", MonotonicTime::default());
                 *here.entry(source).or_default() += 1;
                 depth.insert(Some(NodeId(node)), depth[&source] + 1);
             }
@@ -205,8 +205,8 @@ mod tests {
         sent.remove(&None);
         assert!(sent.len() > 150 && sent.values().all(|count| *count <= 90), "{sent:?}");
         // Who asks again gets it from the holder, and so does who asks much later.
-        assert_eq!(ask(&mut readers, 3, 200, "", Moment::default()), None);
-        assert_eq!(ask(&mut readers, 3, 1_001, "", Moment(REMEMBER)), None);
+        assert_eq!(ask(&mut readers, 3, 200, "", MonotonicTime::default()), None);
+        assert_eq!(ask(&mut readers, 3, 1_001, "", MonotonicTime(REMEMBER)), None);
     }
 
     #[test]
@@ -217,7 +217,7 @@ mod tests {
         for number in 0..300 {
             order.sort_by_cached_key(|node| mix(u64::from(number) << 32 | node));
             for node in &order {
-                pairs.insert((*node, ask(&mut readers, number, *node, "", Moment::default())));
+                pairs.insert((*node, ask(&mut readers, number, *node, "", MonotonicTime::default())));
             }
         }
         // Chosen by load alone, nearly each cell would come from another one.
@@ -230,7 +230,7 @@ mod tests {
         let rack = |node: u64| node % 10;
         let mut entered = Vec::new();
         for node in 0..200 {
-            let source = ask(&mut readers, 0, node, &format!("rack{}", rack(node)), Moment::default());
+            let source = ask(&mut readers, 0, node, &format!("rack{}", rack(node)), MonotonicTime::default());
             entered.extend(source.is_none_or(|from| rack(from.0) != rack(node)).then_some(rack(node)));
         }
         assert_eq!(entered, Vec::from_iter(0..10));
@@ -242,10 +242,10 @@ mod tests {
         let cells = READERS_MAX as u32;
         for number in 0..cells {
             for node in 1..=2 {
-                ask(&mut readers, number, node, "", Moment(Duration::from_micros(number.into())));
+                ask(&mut readers, number, node, "", MonotonicTime(Duration::from_micros(number.into())));
                 assert!(readers.count <= READERS_MAX);
             }
         }
-        assert!(ask(&mut readers, cells - 1_000, 3, "", Moment(Duration::from_secs(1))).is_some());
+        assert!(ask(&mut readers, cells - 1_000, 3, "", MonotonicTime(Duration::from_secs(1))).is_some());
     }
 }

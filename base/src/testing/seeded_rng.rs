@@ -9,9 +9,9 @@ use std::time::Duration;
 /// A stream of random numbers. Each part of a simulation has its own, so that one more roll in a part does not change all
 /// others.
 #[derive(Debug)]
-pub struct Dice(AtomicU64);
+pub struct SeededRng(AtomicU64);
 
-impl Dice {
+impl SeededRng {
     pub fn new(seed: u64, stream: &str) -> Self {
         Self(AtomicU64::new(stream.bytes().fold(mix(seed), |seed, byte| mix(seed ^ u64::from(byte)))))
     }
@@ -65,7 +65,7 @@ impl Dice {
     }
 }
 
-impl Rng for Dice {
+impl Rng for SeededRng {
     fn next_u64(&self) -> u64 {
         mix(self.0.fetch_add(0x9E37_79B9_7F4A_7C15, Ordering::Relaxed))
     }

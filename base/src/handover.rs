@@ -1,4 +1,4 @@
-//! Notes that the process of a node leaves for the next one, so that this can continue with the same mount: its session,
+//! The handover log: what the process of a node leaves for the next one, so that this can continue with the same mount: its session,
 //! locks, open files, and bytes that are not saved yet (docs/adr/0013-the-mount-outlives-the-process.md).
 //!
 //! A map in memory, with a copy in a file. The file is never synced: it survives the end of the process, even by `kill -9`,
@@ -65,12 +65,12 @@ pub enum Topic {
     Immutable = 13,
 }
 
-/// A key of [`Topic::Session`]: the notes of open files are from an earlier session, which has ended.
+/// A key of [`Topic::Session`]: the records of open files are from an earlier session, which has ended.
 pub const OLD_FILES: &[u8] = b"old files";
 
 /// What became of a request of a program that is not answered yet. Its key is the number of the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum RequestNote {
+pub enum RequestRecord {
     /// Proposed, with this sequence number of the session.
     Proposed(u64),
     /// Decided by this node, with this number in its journal.
@@ -79,7 +79,7 @@ pub enum RequestNote {
     Done,
 }
 
-versioned!(5: RequestNote);
+versioned!(5: RequestRecord);
 
 /// Changes of an inode were lost after programs had been told that they succeeded. The key is the inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,13 +95,13 @@ versioned!(8: Loss);
 type Key = (u8, Vec<u8>);
 
 #[derive(Default)]
-struct Book {
+struct Entries {
     entries: BTreeMap<Key, Vec<u8>>,
     /// Bytes of all entries.
     size: u64,
 }
 
-impl Book {
+impl Entries {
     fn put(&mut self, key: Key, value: Vec<u8>) {
         self.size += (key.1.len() + value.len()) as u64;
         let bytes = key.1.len();
@@ -168,38 +168,38 @@ struct Copy {
     end: u64,
     /// The file could not be written. Counts the changes since then.
     failed: Option<u32>,
-    /// It could not be emptied either, so the next process would take old notes for the last ones.
+    /// It could not be emptied either, so the next process would take old records for the last ones.
     is_outdated: bool,
 }
 
 impl Copy {
-    fn create(disk: &Arc<dyn Disk>, path: &Path, book: &Book) -> Result<Self> {
+    fn create(disk: &Arc<dyn Disk>, path: &Path, state: &Entries) -> Result<Self> {
         let next = path.with_extension("next");
         let file = disk.open(&next, true)?;
-        let records = book.records();
+        let records = state.records();
         file.write_at(&records, 0)?;
         let end = records.len() as u64;
         disk.rename(&next, path)?;
         Ok(Self { disk: disk.clone(), path: path.to_owned(), file, end, failed: None, is_outdated: false })
     }
 
-    fn append(&mut self, changes: &[u8], book: &Book) {
+    fn append(&mut self, changes: &[u8], state: &Entries) {
         if let Some(since) = &mut self.failed {
             *since += 1;
             if *since >= RETRY_AFTER {
                 *since = 0;
-                self.rewrite(book);
+                self.rewrite(state);
             }
             return self.empty_if_outdated();
         }
-        if let Err(e) = self.write(changes, book) {
+        if let Err(e) = self.write(changes, state) {
             tracing::warn!(error = %e, "cannot write notes for the next process: if this one ends now, open files fail");
             self.failed = Some(0);
             self.is_outdated = true;
             self.empty_if_outdated();
         }
-        if self.end > REWRITE_FROM && self.end > book.size * 4 {
-            self.rewrite(book);
+        if self.end > REWRITE_FROM && self.end > state.size * 4 {
+            self.rewrite(state);
         }
     }
 
@@ -207,12 +207,12 @@ impl Copy {
         self.is_outdated = self.is_outdated && self.file.set_len(0).is_err();
     }
 
-    /// `book` contains the changes already.
-    fn write(&mut self, changes: &[u8], book: &Book) -> Result<()> {
-        let most = book.size as usize + (book.entries.len() + 1) * ENTRY_OVERHEAD;
+    /// `state` contains the changes already.
+    fn write(&mut self, changes: &[u8], state: &Entries) -> Result<()> {
+        let most = state.size as usize + (state.entries.len() + 1) * ENTRY_OVERHEAD;
         if self.end > REWIND_FROM && most <= PAGE {
-            // Readers stop at the zeros. So the first page replaces all old notes at once.
-            let mut out = book.records();
+            // Readers stop at the zeros. So the first page replaces all old records at once.
+            let mut out = state.records();
             let old = std::mem::replace(&mut self.end, out.len() as u64);
             out.resize(old as usize, 0);
             return self.file.write_at(&out, 0);
@@ -224,8 +224,8 @@ impl Copy {
         Ok(())
     }
 
-    fn rewrite(&mut self, book: &Book) {
-        match Self::create(&self.disk, &self.path, book) {
+    fn rewrite(&mut self, state: &Entries) {
+        match Self::create(&self.disk, &self.path, state) {
             Ok(new) => *self = new,
             Err(e) => tracing::debug!(error = %e, "cannot write notes for the next process anew"),
         }
@@ -259,45 +259,45 @@ impl Changes {
     }
 }
 
-pub struct Notes {
-    book: Mutex<(Book, Option<Copy>)>,
+pub struct HandoverLog {
+    state: Mutex<(Entries, Option<Copy>)>,
     are_inherited: bool,
 }
 
-impl Notes {
-    /// Notes that nobody will read.
+impl HandoverLog {
+    /// A log that nobody will read.
     pub fn unread() -> Arc<Self> {
-        Arc::new(Self { book: Mutex::default(), are_inherited: false })
+        Arc::new(Self { state: Mutex::default(), are_inherited: false })
     }
 
-    /// Starts without any notes.
+    /// Starts without any records.
     pub fn new(disk: &Arc<dyn Disk>, path: &Path) -> Result<Arc<Self>> {
         Self::with(disk, path, None)
     }
 
-    /// Starts with the notes of the last process. What it wrote last may be missing if it was killed in that moment.
+    /// Starts with the handover log of the last process. What it wrote last may be missing if it was killed in that moment.
     pub fn of_last_process(disk: &Arc<dyn Disk>, path: &Path) -> Result<Arc<Self>> {
         let file = match disk.open(path, false) {
-            Err(e) if e.kind() == Kind::NotFound => return Self::with(disk, path, Some(Book::default())),
+            Err(e) if e.kind() == Kind::NotFound => return Self::with(disk, path, Some(Entries::default())),
             file => file?,
         };
         let mut bytes = vec![0; file.len()?.min(READ_MAX) as usize];
         let len = file.read_at(&mut bytes, 0)?;
         let mut rest = &bytes[..len];
-        let mut book = Book::default();
+        let mut state = Entries::default();
         while let Some((record, more)) = records::split(rest) {
-            book.apply(record).ok_or_else(|| Error::new(Kind::Corrupt, "malformed notes"))?;
+            state.apply(record).ok_or_else(|| Error::new(Kind::Corrupt, "malformed notes"))?;
             rest = more;
         }
-        Self::with(disk, path, Some(book))
+        Self::with(disk, path, Some(state))
     }
 
-    fn with(disk: &Arc<dyn Disk>, path: &Path, inherited: Option<Book>) -> Result<Arc<Self>> {
+    fn with(disk: &Arc<dyn Disk>, path: &Path, inherited: Option<Entries>) -> Result<Arc<Self>> {
         let are_inherited = inherited.is_some();
-        let book = inherited.unwrap_or_default();
-        let copy = Copy::create(disk, path, &book)
+        let state = inherited.unwrap_or_default();
+        let copy = Copy::create(disk, path, &state)
             .map_err(|e| e.context(format!("write notes to {}", path.display())))?;
-        Ok(Arc::new(Self { book: Mutex::new((book, Some(copy))), are_inherited }))
+        Ok(Arc::new(Self { state: Mutex::new((state, Some(copy))), are_inherited }))
     }
 
     /// Whether this process continues after another one.
@@ -305,10 +305,10 @@ impl Notes {
         self.are_inherited
     }
 
-    /// Fails while the next process would find outdated notes. It would continue with open files without their last changes,
+    /// Fails while the next process would find outdated records. It would continue with open files without their last changes,
     /// so none may be accepted.
     pub fn check(&self) -> Result<()> {
-        let (_, Some(copy)) = &mut *self.book.lock() else { return Ok(()) };
+        let (_, Some(copy)) = &mut *self.state.lock() else { return Ok(()) };
         copy.empty_if_outdated();
         if copy.is_outdated {
             return Err(Error::new(
@@ -320,12 +320,12 @@ impl Notes {
     }
 
     pub fn change(&self, changes: &Changes) {
-        let (book, copy) = &mut *self.book.lock();
+        let (state, copy) = &mut *self.state.lock();
         // An empty record would end the file.
         let Some(copy) = copy.as_mut().filter(|_| !changes.0.is_empty()) else { return };
         // `Changes` only makes well-formed ones.
-        let _ = book.apply(&changes.0);
-        copy.append(&changes.0, book);
+        let _ = state.apply(&changes.0);
+        copy.append(&changes.0, state);
     }
 
     pub fn put<T: Versioned>(&self, topic: Topic, key: &[u8], value: &T) {
@@ -336,26 +336,26 @@ impl Notes {
 
     /// Removes all keys that begin with `prefix`.
     pub fn remove(&self, topic: Topic, prefix: &[u8]) {
-        let (book, copy) = &mut *self.book.lock();
+        let (state, copy) = &mut *self.state.lock();
         let Some(copy) = copy else { return };
-        if book.remove(topic as u8, prefix) {
+        if state.remove(topic as u8, prefix) {
             let mut changes = Changes::default();
             changes.remove(topic, prefix);
-            copy.append(&changes.0, book);
+            copy.append(&changes.0, state);
         }
     }
 
     pub fn get<T: Versioned>(&self, topic: Topic, key: &[u8]) -> Result<Option<T>> {
-        let (book, _) = &*self.book.lock();
-        let value = book.entries.get(&(topic as u8, key.to_vec()));
+        let (state, _) = &*self.state.lock();
+        let value = state.entries.get(&(topic as u8, key.to_vec()));
         value.map(|value| wire::decode(value)).transpose()
     }
 
     /// All entries of a topic, sorted by key.
     pub fn all<T: Versioned>(&self, topic: Topic) -> Result<Vec<(Vec<u8>, T)>> {
-        let (book, _) = &*self.book.lock();
+        let (state, _) = &*self.state.lock();
         let rows =
-            book.entries.range((topic as u8, Vec::new())..).take_while(|((of, _), _)| *of == topic as u8);
+            state.entries.range((topic as u8, Vec::new())..).take_while(|((of, _), _)| *of == topic as u8);
         rows.map(|((_, key), value)| Ok((key.clone(), wire::decode(value)?))).collect()
     }
 }
