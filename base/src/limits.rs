@@ -131,9 +131,9 @@ pub const OPERATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Largest encoded request or reply, without its body.
 pub const CALL_HEAD_MAX: usize = 16 * MIB as usize;
 pub const CALL_BODY_MAX: usize = CHUNK_MAX as usize;
-/// Bodies of at least this size use the bulk lane.
+/// Bodies of at least this size use the bulk transport.
 pub const BULK_FROM: usize = 64 * KIB as usize;
-/// Plaintext bytes per encrypted record on the bulk lane.
+/// Plaintext bytes per encrypted record on the bulk transport.
 pub const BULK_RECORD: usize = 256 * KIB as usize;
 /// Default deadline of a call.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -35,7 +35,7 @@ pub struct Node {
     pub key: [u8; 32],
     /// Display name; the host name by default.
     pub name: String,
-    /// QUIC uses this UDP port, the bulk lane the same TCP port, and gossip the next UDP port.
+    /// QUIC uses this UDP port, the bulk transport the same TCP port, and gossip the next UDP port.
     pub addr: SocketAddr,
     /// Failure domain (rack, room …): nodes in the same domain may fail together.
     pub domain: String,

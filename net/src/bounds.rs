@@ -12,7 +12,7 @@ pub const CONNECTION_IDLE: Duration = Duration::from_millis(1_600);
 /// The same if one end is a light member. Thousands of them would otherwise connect again whenever a replica is briefly overloaded.
 pub const LIGHT_CONNECTION_IDLE: Duration = Duration::from_secs(5);
 /// How long an attempt to connect goes on there, also after its callers have given up. To begin again would add to the overload.
-pub const LIGHT_CONNECT_DEADLINE: Duration = Duration::from_secs(3);
+pub const LIGHT_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Closes connections to peers that this node has not called for this long. Dead ones are tried again this often.
 pub const UNUSED: Duration = Duration::from_secs(10);
 /// Initial guess of the round-trip time; determines how soon a lost first packet is resent.
@@ -32,7 +32,7 @@ pub const CONNECTIONS_FROM_NODE_MAX: usize = 4;
 /// Most concurrent connections of joining nodes.
 pub const JOINING_MAX: usize = 32;
 /// Maximum lifetime of such a connection.
-pub const JOINING_LIFE: Duration = Duration::from_secs(30);
+pub const JOINING_LIFETIME: Duration = Duration::from_secs(30);
 /// How many attempts of one address, to join or as an unknown node, are handled without a delay; then one per
 /// [`JOIN_REFILL`].
 pub const JOIN_BURST: u32 = 32;
@@ -42,15 +42,15 @@ pub const JOIN_SOURCES_MAX: usize = 1_024;
 pub const JOIN_MAX: usize = 1 << 20;
 pub const JOIN_REQUEST_MAX: usize = 16 << 10;
 /// Timeout of an attempt to join through one seed.
-pub const JOIN_DEADLINE: Duration = Duration::from_secs(15);
+pub const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a light member tries while no seed can admit it.
-pub const LIGHT_JOIN_PATIENCE: Duration = Duration::from_secs(30);
+pub const LIGHT_JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many members to ask about an unknown key.
 pub const INTRODUCERS_MAX: usize = 3;
 /// How long to wait for their replies, while the unknown node waits too.
-pub const INTRODUCTION_DEADLINE: Duration = Duration::from_millis(500);
+pub const INTRODUCTION_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a light member waits for its home to look up a key.
-pub const LIGHT_INTRODUCTION_DEADLINE: Duration = Duration::from_secs(2);
+pub const LIGHT_INTRODUCTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Most unknown keys to ask members about at once.
 pub const INTRODUCTIONS_MAX: usize = 32;
 /// Longest error message in a reply.
@@ -72,11 +72,11 @@ pub const BULK_KEEP: Duration = Duration::from_secs(30);
 /// After a bulk connection failed, all bodies use QUIC for this long before the next attempt.
 pub const BULK_RETRY: Duration = Duration::from_secs(10);
 /// If the idle TCP connection to a peer breaks, the peer has to reply to a ping within this time.
-pub const LIFELINE_PATIENCE: Duration = Duration::from_millis(250);
+pub const LIFELINE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Timeout for the greeting on a bulk connection. A dialer waits longer for a peer that is busy.
 pub const BULK_GREETING: Duration = Duration::from_millis(1_000);
 /// Most bulk connections that are not authenticated yet.
-pub const BULK_STRANGERS_MAX: usize = 128;
+pub const BULK_UNAUTHENTICATED_MAX: usize = 128;
 /// Most bulk connections served at once.
 pub const BULK_SERVED_MAX: usize = 8_192;
 /// Most of them for one member.
@@ -84,7 +84,7 @@ pub const BULK_SERVED_PER_PEER_MAX: usize = 64;
 /// Bytes of a probe: more than the largest packet.
 pub const PROBE: usize = 64 << 10;
 /// How long a transfer may take before its path is probed, and how long a probe may take.
-pub const PROBE_PATIENCE: Duration = Duration::from_millis(700);
+pub const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
 /// Least time between probes.
 pub const PROBE_PAUSE: Duration = Duration::from_secs(1);
 /// How long a dialer that does not probe gets no bulk connections after a stall.
@@ -93,17 +93,17 @@ pub const STALLED_REFUSED: Duration = Duration::from_secs(300);
 /// it stops replying, its QUIC connection is lost much sooner, and its bulk connections with it.
 pub const BULK_STALL: Duration = Duration::from_secs(8);
 /// How often some of the unused buffers are freed.
-pub const BUFFERS_SHRINK_EVERY: Duration = Duration::from_millis(500);
+pub const BUFFERS_SHRINK_INTERVAL: Duration = Duration::from_millis(500);
 /// How often to look for some after there were none.
-pub const BUFFERS_LOOK_EVERY: Duration = Duration::from_secs(5);
+pub const BUFFERS_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Send once this much is buffered.
 pub const BULK_GATHER: usize = limits::BULK_RECORD + 4_096;
 
-pub const GOSSIP_EVERY: Duration = Duration::from_secs(3);
+pub const GOSSIP_INTERVAL: Duration = Duration::from_secs(3);
 /// How long the previous gossip key is accepted after it was replaced.
 pub const OLD_GOSSIP_KEY: Duration = Duration::from_secs(600);
 /// How often one of the members that do not gossip is contacted.
-pub const GOSSIP_CONTACT_EVERY: Duration = Duration::from_millis(250);
+pub const GOSSIP_CONTACT_INTERVAL: Duration = Duration::from_millis(250);
 pub const DATAGRAM_MAX: usize = 65_507;
 /// Most senders whose counters are remembered.
 pub const GOSSIP_SENDERS_MAX: usize = 8_192;
@@ -115,8 +115,8 @@ pub const TOKEN_TEXT_MAX: usize = 1_024;
 const _: () = {
     assert!(CONNECTION_IDLE.as_millis() > limits::SUSPECT_AFTER.as_millis());
     assert!(CONNECTION_IDLE.as_millis() < 3_000);
-    assert!(INTRODUCTION_DEADLINE.as_millis() < limits::CONNECT_TIMEOUT.as_millis());
-    assert!(LIGHT_INTRODUCTION_DEADLINE.as_millis() < LIGHT_CONNECT_DEADLINE.as_millis());
+    assert!(INTRODUCTION_TIMEOUT.as_millis() < limits::CONNECT_TIMEOUT.as_millis());
+    assert!(LIGHT_INTRODUCTION_TIMEOUT.as_millis() < LIGHT_CONNECT_TIMEOUT.as_millis());
     // Then the calls of an idle light member keep its connection alive.
     assert!(limits::IDLE_RENEW.as_millis() < LIGHT_CONNECTION_IDLE.as_millis() / 2);
     assert!(UDP_PAYLOAD_MAX as usize * 10 <= DATAGRAM_MAX);

@@ -31,7 +31,7 @@ const DATA: Size = Size { total: 128 << 20, share: 100 << 20 };
 /// What QUIC buffers for calls that wait for another pool. A share must not fill the window of a connection, or the calls that have
 /// memory could not arrive.
 const WAITING: Size = Size { total: 64 << 20, share: 12 << 20 };
-/// First records on the bulk lane, which have to be read to learn what a call needs.
+/// First records on the bulk transport, which have to be read to learn what a call needs.
 const RECORDS: Size = Size { total: 16 << 20, share: 2 << 20 };
 /// Larger replies that wait to be sent.
 const REPLIES: Size = Size { total: 1 << 30, share: 256 << 20 };
@@ -89,7 +89,7 @@ impl Budget {
             replies: share(&self.replies, REPLIES),
             reads: share(&self.reads, READS),
             calls: Semaphore::new(CALLS_PER_PEER_MAX),
-            lanes: Semaphore::new(bounds::BULK_SERVED_PER_PEER_MAX),
+            connections: Semaphore::new(bounds::BULK_SERVED_PER_PEER_MAX),
         }
     }
 }
@@ -101,7 +101,7 @@ struct Share {
 }
 
 /// Memory that is given back when this is dropped.
-pub(crate) struct Room<'a> {
+pub(crate) struct MemoryPermit<'a> {
     _own: SemaphorePermit<'a>,
     _all: Option<SemaphorePermit<'a>>,
 }
@@ -112,13 +112,13 @@ async fn acquire(from: &Semaphore, count: usize) -> Result<SemaphorePermit<'_>> 
 
 impl Share {
     /// Its own part first, so that a member never has more than its share in the queue of all.
-    async fn take(&self, bytes: usize) -> Result<Room<'_>> {
-        Ok(Room { _own: acquire(&self.own, bytes).await?, _all: Some(acquire(&self.all, bytes).await?) })
+    async fn take(&self, bytes: usize) -> Result<MemoryPermit<'_>> {
+        Ok(MemoryPermit { _own: acquire(&self.own, bytes).await?, _all: Some(acquire(&self.all, bytes).await?) })
     }
 
-    fn try_take(&self, bytes: usize) -> Option<Room<'_>> {
+    fn try_take(&self, bytes: usize) -> Option<MemoryPermit<'_>> {
         let own = self.own.try_acquire_many(bytes as u32).ok()?;
-        Some(Room { _own: own, _all: Some(self.all.try_acquire_many(bytes as u32).ok()?) })
+        Some(MemoryPermit { _own: own, _all: Some(self.all.try_acquire_many(bytes as u32).ok()?) })
     }
 }
 
@@ -133,7 +133,7 @@ pub(crate) struct Account {
     replies: Share,
     reads: Share,
     calls: Semaphore,
-    lanes: Semaphore,
+    connections: Semaphore,
 }
 
 impl Account {
@@ -148,25 +148,25 @@ impl Account {
         }
     }
 
-    fn small(&self, bytes: usize) -> Option<Room<'_>> {
+    fn small(&self, bytes: usize) -> Option<MemoryPermit<'_>> {
         let own = (bytes <= SMALL_CALL_MAX).then(|| self.reserve.try_acquire_many(bytes as u32).ok())??;
-        Some(Room { _own: own, _all: None })
+        Some(MemoryPermit { _own: own, _all: None })
     }
 
     /// Waits until there is memory for a call.
-    pub(crate) async fn room(&self, frame: &Frame) -> Result<Room<'_>> {
+    pub(crate) async fn reserve(&self, frame: &Frame) -> Result<MemoryPermit<'_>> {
         let bytes = frame.head + frame.body;
         match self.small(bytes) {
-            Some(room) => Ok(room),
+            Some(permit) => Ok(permit),
             None => self.pool(frame).take(bytes).await,
         }
     }
 
-    /// Like [`Self::room`], for a call that goes on arriving while it waits. `None` if there is no memory for that, either.
-    pub(crate) async fn room_for_stream(&self, frame: &Frame) -> Result<Option<Room<'_>>> {
+    /// Like [`Self::reserve`], for a call that goes on arriving while it waits. `None` if there is no memory for that, either.
+    pub(crate) async fn reserve_for_stream(&self, frame: &Frame) -> Result<Option<MemoryPermit<'_>>> {
         let bytes = frame.head + frame.body;
-        if let Some(room) = self.small(bytes).or_else(|| self.pool(frame).try_take(bytes)) {
-            return Ok(Some(room));
+        if let Some(permit) = self.small(bytes).or_else(|| self.pool(frame).try_take(bytes)) {
+            return Ok(Some(permit));
         }
         let Some(_buffered) = self.waiting.try_take(bytes.min(STREAM_WINDOW as usize)) else {
             return Ok(None);
@@ -175,9 +175,9 @@ impl Account {
     }
 
     /// Waits until there is memory for the first record of a call.
-    pub(crate) async fn room_for_record(&self, bytes: usize) -> Result<Room<'_>> {
+    pub(crate) async fn reserve_for_record(&self, bytes: usize) -> Result<MemoryPermit<'_>> {
         match self.small(bytes) {
-            Some(room) => Ok(room),
+            Some(permit) => Ok(permit),
             None => self.records.take(bytes).await,
         }
     }
@@ -189,7 +189,7 @@ impl Account {
 
     /// Waits until a read of shards may begin, and calls `queued` if that is not at once. First come, first
     /// served: a member cannot have more than its share in the queue.
-    pub(crate) async fn turn_to_read(&self, queued: impl FnOnce()) -> Result<Room<'_>> {
+    pub(crate) async fn turn_to_read(&self, queued: impl FnOnce()) -> Result<MemoryPermit<'_>> {
         if let Some(turn) = self.reads.try_take(1) {
             return Ok(turn);
         }
@@ -198,12 +198,12 @@ impl Account {
     }
 
     /// `None` if the member has too many bulk connections.
-    pub(crate) fn lane(&self) -> Option<SemaphorePermit<'_>> {
-        self.lanes.try_acquire().ok()
+    pub(crate) fn connection(&self) -> Option<SemaphorePermit<'_>> {
+        self.connections.try_acquire().ok()
     }
 
     /// Counts a reply until it is sent. Replaces it by an error if the member does not read its replies.
-    pub(crate) fn reply(&self, answer: Result<Answer>) -> (Result<Answer>, Option<Room<'_>>) {
+    pub(crate) fn reply(&self, answer: Result<Answer>) -> (Result<Answer>, Option<MemoryPermit<'_>>) {
         let bytes = answer.as_ref().map_or(0, |answer| answer.head.len() + answer.body.len());
         if bytes <= SMALL_CALL_MAX {
             return (answer, None);

@@ -1,4 +1,4 @@
-//! The bulk lane: TCP connections for large bodies, which need a third of the CPU time per byte of QUIC. Measured by
+//! The bulk transport: TCP connections for large bodies, which need a third of the CPU time per byte of QUIC. Measured by
 //! `net/examples/lanes.rs`.
 //!
 //! Greeting, in plaintext: the dialer sends `hfB1`, the session key of its QUIC connection (exported from TLS, so only
@@ -17,7 +17,7 @@
 
 mod client;
 mod dial;
-mod lane;
+mod connection;
 mod path;
 mod progress;
 mod server;
@@ -52,7 +52,7 @@ fn export(connection: &Connection, out: &mut [u8], label: &str, context: &[u8]) 
     done.map_err(|_| Error::new(Kind::Unavailable, "connection has no keys").context("export keys"))
 }
 
-/// Identifies a QUIC connection on the bulk lane.
+/// Identifies a QUIC connection on the bulk transport.
 pub(crate) fn session_key(connection: &Connection) -> Result<SessionKey> {
     let mut key = SessionKey::default();
     export(connection, &mut key, "EXPORTER-hfcache-bulk-session-1", b"")?;
@@ -60,7 +60,7 @@ pub(crate) fn session_key(connection: &Connection) -> Result<SessionKey> {
 }
 
 /// Keys of one TCP connection: from the dialer, to the dialer.
-fn lane_keys(connection: &Connection, nonces: &[u8; 2 * NONCE]) -> Result<([u8; 16], [u8; 16])> {
+fn connection_keys(connection: &Connection, nonces: &[u8; 2 * NONCE]) -> Result<([u8; 16], [u8; 16])> {
     let mut from = [0; 16];
     let mut to = [0; 16];
     export(connection, &mut from, "EXPORTER-hfcache-bulk-dialer-1", nonces)?;

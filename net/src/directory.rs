@@ -4,7 +4,7 @@ use async_trait::async_trait;
 use hfcache_base::{Member, NodeId};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Whom {
+pub enum MemberKey {
     Id(NodeId),
     Key([u8; 32]),
 }
@@ -12,7 +12,7 @@ pub enum Whom {
 #[async_trait]
 pub trait Directory: Send + Sync + 'static {
     /// What this node knows without asking another one.
-    fn known(&self, whom: Whom) -> Option<Member>;
+    fn known(&self, key: MemberKey) -> Option<Member>;
     /// Asks the cluster, so that [`Directory::known`] knows it afterwards.
-    async fn ask(&self, whom: Whom);
+    async fn ask(&self, key: MemberKey);
 }

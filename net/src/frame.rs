@@ -1,4 +1,4 @@
-//! The frame at the start of every request and reply, on both lanes:
+//! The frame at the start of every request and reply, on both transports:
 //!
 //! ```text
 //!  0        1        2        3        4               8               12              16

@@ -19,7 +19,7 @@ use tokio::sync::watch;
 
 /// A member with a newer generation than this node's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Newer {
+pub struct NewerMember {
     pub node: NodeId,
     pub generation: u64,
 }
@@ -31,7 +31,7 @@ const REASON: &str = "generation ";
 pub(crate) struct Generation {
     own: u64,
     /// Set when a member with a newer generation was met.
-    newer: watch::Sender<Option<Newer>>,
+    newer: watch::Sender<Option<NewerMember>>,
     /// Members that could claim anything, see [`crate::Network::set_limited`].
     limited: RwLock<BTreeSet<NodeId>>,
 }
@@ -45,7 +45,7 @@ impl Generation {
         *self.limited.write() = nodes;
     }
 
-    pub(crate) fn newer(&self) -> watch::Receiver<Option<Newer>> {
+    pub(crate) fn newer(&self) -> watch::Receiver<Option<NewerMember>> {
         self.newer.subscribe()
     }
 
@@ -55,9 +55,9 @@ impl Generation {
         match exchange(connection, Type::Ping, Duration::ZERO, self.encode(), Vec::new()).await {
             Ok(answer) => self.check(node, decode(&answer.head)?),
             Err(e) => {
-                let Some((theirs, why)) = refused_by(connection) else { return Err(e) };
+                let Some((theirs, reason)) = refused_by(connection) else { return Err(e) };
                 self.check(node, theirs)?;
-                Err(Error::new(Kind::Unauthorized, format!("it rejected this node: {why}")))
+                Err(Error::new(Kind::Unauthorized, format!("it rejected this node: {reason}")))
             }
         }
     }
@@ -75,8 +75,8 @@ impl Generation {
     }
 
     /// The reason to send when rejecting a connection.
-    pub(crate) fn refusal(&self, why: &str) -> String {
-        format!("{REASON}{}: {why}", self.own)
+    pub(crate) fn refusal(&self, reason: &str) -> String {
+        format!("{REASON}{}: {reason}", self.own)
     }
 
     fn encode(&self) -> Bytes {
@@ -88,7 +88,7 @@ impl Generation {
         if theirs > self.own && !node.is_light() && !self.limited.read().contains(&node) {
             self.newer.send_if_modified(|newer| {
                 let first = newer.is_none();
-                newer.get_or_insert(Newer { node, generation: theirs });
+                newer.get_or_insert(NewerMember { node, generation: theirs });
                 first
             });
         }
@@ -110,6 +110,6 @@ fn decode(head: &[u8]) -> Result<u64> {
 fn refused_by(connection: &Connection) -> Option<(u64, String)> {
     let ConnectionError::ApplicationClosed(closed) = connection.close_reason()? else { return None };
     let reason = std::str::from_utf8(&closed.reason).ok().filter(|_| closed.error_code == code::REFUSED)?;
-    let (generation, why) = reason.strip_prefix(REASON)?.split_once(": ")?;
-    Some((generation.parse().ok()?, why.to_owned()))
+    let (generation, message) = reason.strip_prefix(REASON)?.split_once(": ")?;
+    Some((generation.parse().ok()?, message.to_owned()))
 }

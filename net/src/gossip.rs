@@ -9,14 +9,14 @@ mod transport;
 
 pub(crate) use transport::read_message;
 
-use crate::bounds::{GOSSIP_CONTACT_EVERY, GOSSIP_EVERY};
+use crate::bounds::{GOSSIP_CONTACT_INTERVAL, GOSSIP_INTERVAL};
 use crate::identity::Identity;
 use crate::peers::Peers;
 use crate::quic::{bind_failed, bind_udp};
 use chitchat::{
     ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, NodeState, spawn_chitchat,
 };
-use datagram::Sealer;
+use datagram::DatagramCipher;
 use hfcache_base::{Error, Kind, NodeId, Result};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -26,12 +26,12 @@ use std::time::Duration;
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-use transport::SealedTransport;
+use transport::EncryptedTransport;
 
 /// The key under which nodes publish their address.
 const ADDR: &str = "addr";
 /// How often to look for new members while all others gossip.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) struct Gossip {
     handle: Mutex<Option<ChitchatHandle>>,
@@ -61,18 +61,18 @@ impl Gossip {
         let listen = gossip_addr(listen)?;
         let socket = bind_udp("gossip/UDP", listen)?;
         let socket = UdpSocket::from_std(socket).map_err(|e| bind_failed("gossip/UDP", listen, e))?;
-        let sealer = Sealer::new(identity.gossip_keys.clone(), cluster, me, run)?;
-        let transport = SealedTransport::new(socket, sealer, peers.clone());
+        let cipher = DatagramCipher::new(identity.gossip_keys.clone(), cluster, me, run)?;
+        let transport = EncryptedTransport::new(socket, cipher, peers.clone());
         let settings = ChitchatConfig {
             chitchat_id: ChitchatId::new(format!("n{}", me.0), run, gossip_addr(advertise)?),
             cluster_id: cluster.to_string(),
-            gossip_interval: GOSSIP_EVERY,
+            gossip_interval: GOSSIP_INTERVAL,
             listen_addr: listen,
             // Members of the cluster map are contacted by [`Gossip::follow`].
             seed_nodes: Vec::new(),
             failure_detector_config: FailureDetectorConfig {
-                initial_interval: GOSSIP_EVERY,
-                max_interval: GOSSIP_EVERY * 8,
+                initial_interval: GOSSIP_INTERVAL,
+                max_interval: GOSSIP_INTERVAL * 8,
                 // Dead generations take space in datagrams.
                 dead_node_grace_period: Duration::from_secs(600),
                 ..FailureDetectorConfig::default()
@@ -120,7 +120,7 @@ impl Gossip {
                 // Only fails if gossip has stopped.
                 let _ = handle.gossip(silent[turn % silent.len()]);
             }
-            let pause = if silent.is_empty() { LOOK_EVERY } else { GOSSIP_CONTACT_EVERY };
+            let pause = if silent.is_empty() { POLL_INTERVAL } else { GOSSIP_CONTACT_INTERVAL };
             tokio::select! {
                 Ok(()) = live.changed() => {}
                 () = sleep(pause) => {}

@@ -157,7 +157,7 @@ impl Identity {
         self.cluster
     }
 
-    /// The cluster generation of this node, see [`crate::Newer`].
+    /// The cluster generation of this node, see [`crate::NewerMember`].
     pub fn generation(&self) -> u64 {
         self.generation
     }

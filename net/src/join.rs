@@ -6,7 +6,7 @@
 
 pub mod token;
 
-use crate::bounds::{JOIN_DEADLINE, LIGHT_JOIN_PATIENCE};
+use crate::bounds::{JOIN_TIMEOUT, LIGHT_JOIN_TIMEOUT};
 use crate::crypto::sha256;
 use crate::frame::Type;
 use crate::gossip::keys::GossipKeys;
@@ -154,7 +154,7 @@ pub async fn request_light_join(
 ) -> Result<JoinGrant> {
     let message = wire::encode(&MessageV9 { v4: message(token, request), is_light: true });
     let [first, jitter, ..] = key.hash();
-    let end = Instant::now() + LIGHT_JOIN_PATIENCE;
+    let end = Instant::now() + LIGHT_JOIN_TIMEOUT;
     loop {
         match ask_seeds(token, &message, key, first.into()).await {
             Err(e) if e.kind() == Kind::Unavailable && Instant::now() < end => {
@@ -176,7 +176,7 @@ async fn ask_seeds(token: &JoinToken, message: &[u8], key: &NodeKey, first: usiz
     let mut failures = Vec::new();
     for seed in token.seeds.iter().cycle().skip(first).take(token.seeds.len()) {
         let at = seed.addr;
-        match timeout(JOIN_DEADLINE, ask(*seed, message, key)).await {
+        match timeout(JOIN_TIMEOUT, ask(*seed, message, key)).await {
             Ok(Ok(grant)) => {
                 token.require_cluster(grant.cluster)?;
                 return Ok(grant);
@@ -211,7 +211,7 @@ async fn ask(seed: Seed, message: &[u8], key: &NodeKey) -> Result<JoinGrant> {
         e => Error::new(Kind::Unavailable, "unreachable").with_source(e),
     })?;
     let answer =
-        rpc::exchange(&connection, Type::Join, JOIN_DEADLINE, message.to_vec().into(), Vec::new()).await;
+        rpc::exchange(&connection, Type::Join, JOIN_TIMEOUT, message.to_vec().into(), Vec::new()).await;
     connection.close(quic::code::BYE, b"");
     wire::decode(&answer?.head).map_err(|e| e.context("read join reply"))
 }
@@ -256,7 +256,7 @@ impl Joins {
             .inspect_err(|e| {
                 warn!(op = "join", %from, name, error = %e, "rejected node");
             })?;
-        self.attempts.forgive(from);
+        self.attempts.refund(from);
         let grant = JoinGrant {
             cluster,
             generation: identity.generation(),

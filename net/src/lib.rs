@@ -1,6 +1,6 @@
-//! The network implementation of `base::seam::net`: QUIC with mutual TLS, the bulk lane, RPC, gossip and joining.
+//! The network implementation of `base::seam::net`: QUIC with mutual TLS, the bulk transport, RPC, gossip and joining.
 //!
-//! A node listens on one address IP:PORT: QUIC (calls) on UDP PORT, the bulk lane on TCP PORT, gossip on UDP PORT+1.
+//! A node listens on one address IP:PORT: QUIC (calls) on UDP PORT, the bulk transport on TCP PORT, gossip on UDP PORT+1.
 //! Nodes are identified by their public key. Gossip only provides addresses.
 //!
 //! From top to bottom, where each module only uses those below it:
@@ -35,8 +35,8 @@ mod quic;
 mod services;
 mod tls;
 
-pub use directory::{Directory, Whom};
-pub use generation::Newer;
+pub use directory::{Directory, MemberKey};
+pub use generation::NewerMember;
 pub use identity::{ClusterId, Identity, NodeKey};
 pub use join::token::{JoinToken, Seed};
 pub use join::{JoinAdmit, JoinAsk, JoinGrant, JoinHandler, JoinRequest, request_join, request_light_join};

@@ -1,9 +1,9 @@
-//! Who may connect, by public key: the members in this node's copy of the cluster map, and its guests.
+//! Who may connect, by public key: the members in this node's copy of the cluster map, and those that they introduce.
 //!
 //! The copy can be out of date: the node was away while others joined, or has only just joined itself. If it only
 //! accepted members in its copy, a leader that joined later could never send it the new map. So when a node with an
 //! unknown key connects, this node asks some members about it. If one of them has it in a newer map, the unknown node
-//! becomes a *guest*. It is treated like a member until this node's own map is as new, or until the member that
+//! becomes an *introduced member*. It is treated like a member until this node's own map is as new, or until the member that
 //! introduced it is removed. The same helps a member that has a new key.
 
 use hfcache_base::{Epoch, Member, NodeId, versioned};
@@ -24,7 +24,7 @@ pub(crate) struct WhoReply(pub(crate) Option<Introduction>);
 
 versioned!(3: WhoReply);
 
-struct Guest {
+struct IntroducedMember {
     introduction: Introduction,
     by: NodeId,
 }
@@ -33,7 +33,7 @@ struct Guest {
 pub(crate) struct Members {
     epoch: Epoch,
     known: BTreeMap<[u8; 32], NodeId>,
-    guests: BTreeMap<[u8; 32], Guest>,
+    introduced_members: BTreeMap<[u8; 32], IntroducedMember>,
     /// Members whose introductions do not count, because they could introduce themselves as the leader.
     limited: BTreeSet<NodeId>,
 }
@@ -45,34 +45,34 @@ impl Members {
         self.epoch = epoch;
         self.known = members.iter().map(|m| (m.key, m.id)).collect();
         let known: BTreeSet<NodeId> = self.known.values().copied().collect();
-        self.guests.retain(|_, guest| {
-            let newer = guest.introduction.epoch > epoch;
-            newer && known.contains(&guest.by)
+        self.introduced_members.retain(|_, introduced| {
+            let newer = introduced.introduction.epoch > epoch;
+            newer && known.contains(&introduced.by)
         });
         &before - &self.all()
     }
 
     fn all(&self) -> BTreeSet<NodeId> {
-        let guests = self.guests.values().map(|g| g.introduction.node);
-        self.known.values().copied().chain(guests).collect()
+        let introduced_members = self.introduced_members.values().map(|g| g.introduction.node);
+        self.known.values().copied().chain(introduced_members).collect()
     }
 
     /// The node with this key, if it may connect.
     pub(crate) fn node_of(&self, key: &[u8; 32]) -> Option<NodeId> {
-        self.known.get(key).copied().or_else(|| Some(self.guests.get(key)?.introduction.node))
+        self.known.get(key).copied().or_else(|| Some(self.introduced_members.get(key)?.introduction.node))
     }
 
     pub(crate) fn contains(&self, node: NodeId) -> bool {
-        self.known.values().any(|n| *n == node) || self.guests.values().any(|g| g.introduction.node == node)
+        self.known.values().any(|n| *n == node) || self.introduced_members.values().any(|g| g.introduction.node == node)
     }
 
-    /// The reply to other nodes that ask about a key. Excludes guests, because this node only knows them from others.
+    /// The reply to other nodes that ask about a key. Excludes introduced members, because this node only knows them from others.
     pub(crate) fn introduce(&self, key: &[u8; 32]) -> Option<Introduction> {
         self.known.get(key).map(|node| Introduction { node: *node, epoch: self.epoch })
     }
 
     pub(crate) fn set_limited(&mut self, nodes: BTreeSet<NodeId>) {
-        self.guests.retain(|_, guest| !nodes.contains(&guest.by));
+        self.introduced_members.retain(|_, introduced| !nodes.contains(&introduced.by));
         self.limited = nodes;
     }
 
@@ -82,9 +82,9 @@ impl Members {
     }
 
     /// Handles a member's reply about a key.
-    pub(crate) fn welcome(&mut self, key: [u8; 32], introduction: Introduction, by: NodeId) {
+    pub(crate) fn add_introduced(&mut self, key: [u8; 32], introduction: Introduction, by: NodeId) {
         if introduction.epoch > self.epoch && self.introduces(by) {
-            self.guests.insert(key, Guest { introduction, by });
+            self.introduced_members.insert(key, IntroducedMember { introduction, by });
         }
     }
 }
@@ -125,16 +125,16 @@ mod tests {
     fn a_guest_stays_until_the_own_map_is_as_new() {
         let mut all = Members::default();
         all.replace(Epoch(3), &members(&[1, 2]));
-        all.welcome([7; 32], says(7, 9), NodeId(2));
+        all.add_introduced([7; 32], says(7, 9), NodeId(2));
         assert_eq!(all.node_of(&[7; 32]), Some(NodeId(7)));
-        // Guests are not introduced to others.
+        // Introductions are not passed on.
         assert_eq!(all.introduce(&[7; 32]), None);
         assert_eq!(all.replace(Epoch(5), &members(&[1, 2, 4])), ids(&[]));
         assert!(all.contains(NodeId(7)));
-        // The map is new enough to decide: the guest is a member, or was removed.
+        // The map is new enough to decide: the node is a member, or was removed.
         assert_eq!(all.replace(Epoch(9), &members(&[1, 2, 4, 7])), ids(&[]));
         assert_eq!(all.introduce(&[7; 32]), Some(says(7, 9)));
-        all.welcome([8; 32], says(8, 12), NodeId(2));
+        all.add_introduced([8; 32], says(8, 12), NodeId(2));
         assert_eq!(all.replace(Epoch(12), &members(&[1, 2])), ids(&[4, 7, 8]));
     }
 
@@ -142,7 +142,7 @@ mod tests {
     fn a_member_with_a_new_key_is_introduced_like_a_guest() {
         let mut all = Members::default();
         all.replace(Epoch(3), &members(&[1, 2]));
-        all.welcome([9; 32], says(2, 5), NodeId(1));
+        all.add_introduced([9; 32], says(2, 5), NodeId(1));
         assert_eq!((all.node_of(&[2; 32]), all.node_of(&[9; 32])), (Some(NodeId(2)), Some(NodeId(2))));
         let changed = [member(1), Member { key: [9; 32], ..member(2) }];
         assert_eq!(all.replace(Epoch(5), &changed), ids(&[]));
@@ -155,12 +155,12 @@ mod tests {
         all.replace(Epoch(5), &members(&[1, 2]));
         all.set_limited(ids(&[1]));
         // From a removed node; from one whose map is not newer; from one that is not trusted.
-        all.welcome([7; 32], says(7, 9), NodeId(3));
-        all.welcome([7; 32], says(7, 5), NodeId(2));
-        all.welcome([7; 32], says(7, 9), NodeId(1));
+        all.add_introduced([7; 32], says(7, 9), NodeId(3));
+        all.add_introduced([7; 32], says(7, 5), NodeId(2));
+        all.add_introduced([7; 32], says(7, 9), NodeId(1));
         assert_eq!(all.node_of(&[7; 32]), None);
-        // A guest is removed with the member that introduced it, whatever epoch that one claimed.
-        all.welcome([7; 32], says(7, u64::MAX), NodeId(2));
+        // An introduced member is removed with the member that introduced it, whatever epoch that one claimed.
+        all.add_introduced([7; 32], says(7, u64::MAX), NodeId(2));
         assert!(all.contains(NodeId(7)));
         assert_eq!(all.replace(Epoch(6), &members(&[1])), ids(&[2, 7]));
     }

@@ -1,9 +1,9 @@
 //! The [`Net`] implementation: starts and stops everything, and routes calls.
 
-use crate::bounds::{BUFFERS_LOOK_EVERY, BUFFERS_SHRINK_EVERY};
+use crate::bounds::{BUFFERS_POLL_INTERVAL, BUFFERS_SHRINK_INTERVAL};
 use crate::bulk::{self, BytesReceived};
 use crate::directory::Directory;
-use crate::generation::{Generation, Newer};
+use crate::generation::{Generation, NewerMember};
 use crate::gossip::{Gossip, gossip_addr};
 use crate::identity::Identity;
 use crate::join::JoinHandler;
@@ -36,14 +36,14 @@ const FREE_PORT_TRIES: usize = 32;
 
 #[derive(Clone, Debug)]
 pub struct NetConfig {
-    /// QUIC uses this UDP port, the bulk lane the same TCP port, and gossip the next UDP port. With port 0, free ones
+    /// QUIC uses this UDP port, the bulk transport the same TCP port, and gossip the next UDP port. With port 0, free ones
     /// are chosen.
     pub listen: SocketAddr,
     /// The address for other nodes, if `listen` is an unspecific one such as 0.0.0.0.
     pub advertise: Option<SocketAddr>,
     /// Must increase with each start, see [`crate::identity::next_run`].
     pub run: u64,
-    /// Enables the bulk lane. Only disabled in tests and if a firewall blocks its port.
+    /// Enables the bulk transport. Only disabled in tests and if a firewall blocks its port.
     pub bulk: bool,
 }
 
@@ -56,7 +56,7 @@ pub struct Network {
     server: Arc<Server>,
     /// `None` on a light member.
     gossip: Option<Arc<Gossip>>,
-    /// `None` without a bulk lane.
+    /// `None` without a bulk transport.
     received: Option<Arc<BytesReceived>>,
     tasks: Mutex<JoinSet<()>>,
 }
@@ -168,7 +168,7 @@ impl Network {
     }
 
     /// Becomes `Some` when this node meets a member with a newer cluster generation: it must stop then.
-    pub fn newer(&self) -> watch::Receiver<Option<Newer>> {
+    pub fn newer(&self) -> watch::Receiver<Option<NewerMember>> {
         self.server.generation.newer()
     }
 
@@ -261,6 +261,6 @@ impl Net for Network {
 async fn free_unused_buffers() {
     loop {
         let has_more = hfcache_base::buffer::shrink();
-        tokio::time::sleep(if has_more { BUFFERS_SHRINK_EVERY } else { BUFFERS_LOOK_EVERY }).await;
+        tokio::time::sleep(if has_more { BUFFERS_SHRINK_INTERVAL } else { BUFFERS_POLL_INTERVAL }).await;
     }
 }

@@ -44,13 +44,13 @@ pub(crate) struct Dialer {
     pub(crate) endpoint: Endpoint,
     pub(crate) key: NodeKey,
     pub(crate) generation: Arc<Generation>,
-    /// For bodies received on the bulk lane; `None` if it is disabled.
+    /// For bodies received on the bulk transport; `None` if it is disabled.
     pub(crate) received: Option<Arc<BytesReceived>>,
 }
 
 struct Link {
     connection: Connection,
-    /// `None` if the bulk lane is disabled.
+    /// `None` if the bulk transport is disabled.
     bulk: Option<BulkPool>,
 }
 
@@ -102,9 +102,9 @@ pub(crate) struct Peer {
     awaited: Mutex<Instant>,
     /// Somebody needs it.
     wanted: Notify,
-    nudge: Notify,
+    reconnect: Notify,
     calls: Semaphore,
-    keeper: Mutex<Option<AbortHandle>>,
+    task: Mutex<Option<AbortHandle>>,
 }
 
 impl Peer {
@@ -127,22 +127,22 @@ impl Peer {
             used: Mutex::new(Instant::now()),
             awaited: Mutex::new(Instant::now()),
             wanted: Notify::new(),
-            nudge: Notify::new(),
+            reconnect: Notify::new(),
             calls: Semaphore::new(CALLS_PER_PEER_MAX),
-            keeper: Mutex::default(),
+            task: Mutex::default(),
         });
-        let keeper = peer.clone();
-        *peer.keeper.lock() = Some(tokio::spawn(async move { keeper.keep().await }).abort_handle());
+        let task = peer.clone();
+        *peer.task.lock() = Some(tokio::spawn(async move { task.keep().await }).abort_handle());
         peer
     }
 
     /// Closes the connection and stops the task.
-    pub(crate) fn close(&self, why: &[u8]) {
-        if let Some(keeper) = self.keeper.lock().take() {
-            keeper.abort();
+    pub(crate) fn close(&self, reason: &[u8]) {
+        if let Some(task) = self.task.lock().take() {
+            task.abort();
         }
         if let State::Up(link) | State::Suspect(link) = self.state.send_replace(State::Down) {
-            link.connection.close(code::BYE, why);
+            link.connection.close(code::BYE, reason);
         }
     }
 
@@ -158,7 +158,7 @@ impl Peer {
     pub(crate) fn set_addr(&self, addr: SocketAddr) {
         let old = std::mem::replace(&mut *self.addr.lock(), addr);
         if old != addr {
-            self.nudge();
+            self.reconnect();
         }
     }
 
@@ -171,7 +171,7 @@ impl Peer {
         let old = self.gossip.lock().replace(Hint { addr, is_live: true });
         let has_moved = old.is_none_or(|old| old.addr != addr) && addr != self.addr();
         if has_moved || old.is_some_and(|old| !old.is_live) {
-            self.nudge();
+            self.reconnect();
         }
     }
 
@@ -213,8 +213,8 @@ impl Peer {
     }
 
     /// Triggers an attempt to connect.
-    pub(crate) fn nudge(&self) {
-        self.nudge.notify_one();
+    pub(crate) fn reconnect(&self) {
+        self.reconnect.notify_one();
     }
 
     /// The peer replied.
@@ -223,7 +223,7 @@ impl Peer {
     }
 
     /// Time since its last reply, or since this node knows it.
-    fn unheard_for(&self) -> Duration {
+    fn since_last_reply(&self) -> Duration {
         self.heard.lock().unwrap_or(self.added).elapsed()
     }
 
@@ -235,7 +235,7 @@ impl Peer {
             State::Up(_) => !self.is_busy(),
             State::Connecting | State::Suspect(_) | State::Down => false,
         };
-        if is_fine { Duration::ZERO } else { self.unheard_for() }
+        if is_fine { Duration::ZERO } else { self.since_last_reply() }
     }
 
     pub(crate) fn health(&self) -> Health {
@@ -245,7 +245,7 @@ impl Peer {
             _ if self.heard.lock().is_none() => Health::Unknown,
             State::Resting if self.is_live() != Some(false) => Health::Up,
             // Not `silent_for`: borrowing the state twice is a deadlock if somebody changes it in between.
-            State::Connecting if self.unheard_for() < SUSPECT_AFTER => Health::Up,
+            State::Connecting if self.since_last_reply() < SUSPECT_AFTER => Health::Up,
             State::Connecting | State::Suspect(_) | State::Down | State::Resting => Health::Suspect,
         }
     }
@@ -273,14 +273,14 @@ impl Peer {
         self.need(is_awaited);
         let mut state = self.state.subscribe();
         let connecting = state.wait_for(|state| !matches!(state, State::Connecting));
-        let why = match timeout(CONNECT_TIMEOUT, connecting).await {
+        let reason = match timeout(CONNECT_TIMEOUT, connecting).await {
             Ok(Ok(state)) => match &*state {
                 State::Up(link) | State::Suspect(link) => return Ok(link.clone()),
                 State::Connecting | State::Down | State::Resting => "is unreachable",
             },
             _ => "did not connect in time",
         };
-        Err(Error::new(Kind::Unavailable, format!("{} {why}", self.id)))
+        Err(Error::new(Kind::Unavailable, format!("{} {reason}", self.id)))
     }
 
     /// Whether it is connected, or may be soon.
@@ -324,10 +324,10 @@ impl Peer {
         let large = call.bulk_answer || call.body_len() >= BULK_FROM;
         // Log entries are cheaper there, too, but must not wait behind shards.
         let long_head = call.head.len() >= BULK_FROM;
-        if let Some(bulk) = link.bulk.as_ref().filter(|bulk| large || long_head && bulk.has_room()) {
+        if let Some(bulk) = link.bulk.as_ref().filter(|bulk| large || long_head && bulk.has_capacity()) {
             match bulk.call(call, deadline).await {
                 Ok(answer) => return answer,
-                // The bulk lane is unavailable and nothing was sent, so use QUIC.
+                // The bulk transport is unavailable and nothing was sent, so use QUIC.
                 Err(unsent) => call = unsent,
             }
             counter!("hfcache_bulk_fallbacks_total").increment(1);
@@ -346,24 +346,24 @@ impl Peer {
             generation.greet(self.id, &connection).await?;
             Ok(connection)
         };
-        let patience = async {
+        let time_limit = async {
             sleep(CONNECT_TIMEOUT).await;
             if self.has_light_end() {
                 self.state.send_replace(State::Down);
-                sleep(bounds::LIGHT_CONNECT_DEADLINE.saturating_sub(CONNECT_TIMEOUT)).await;
+                sleep(bounds::LIGHT_CONNECT_TIMEOUT.saturating_sub(CONNECT_TIMEOUT)).await;
             }
         };
         tokio::select! {
             biased;
             dialed = work => dialed,
-            () = patience => Err(Error::new(Kind::TimedOut, "no reply")),
+            () = time_limit => Err(Error::new(Kind::TimedOut, "no reply")),
         }
     }
 
     /// Waits for a nudge after the current attempt has already taken longer than it should on a healthy network.
-    async fn awakened(&self) {
+    async fn reconnect_requested(&self) {
         sleep(PING_INTERVAL / 3).await;
-        self.nudge.notified().await;
+        self.reconnect.notified().await;
     }
 
     async fn keep(&self) {
@@ -383,7 +383,7 @@ impl Peer {
                 dialed = self.dial(addr) => dialed,
                 // The peer is dialing us, so it is reachable: start over instead of waiting for a lost packet to be
                 // resent. Only once, or two nodes that dial each other might never finish.
-                () = self.awakened(), if !restarted && !self.has_light_end() => {
+                () = self.reconnect_requested(), if !restarted && !self.has_light_end() => {
                     restarted = true;
                     continue;
                 }
@@ -422,7 +422,7 @@ impl Peer {
                     let pause = if has_tried_all && !is_needed { UNUSED } else { PING_INTERVAL };
                     tokio::select! {
                         () = sleep_until(began + pause) => {}
-                        () = self.nudge.notified() => {}
+                        () = self.reconnect.notified() => {}
                         () = self.wanted.notified() => {}
                     }
                     if self.id.is_light() && self.is_unused() {
@@ -474,18 +474,18 @@ impl Peer {
             if let Some(bulk) = &link.bulk {
                 bulk.sweep();
             }
-            let silent = self.unheard_for();
+            let silent = self.since_last_reply();
             if !urgent && (!is_busy || silent < PING_INTERVAL) {
                 continue;
             }
-            let patience = if urgent {
-                bounds::LIFELINE_PATIENCE
+            let time_limit = if urgent {
+                bounds::LIFELINE_TIMEOUT
             } else {
                 // Before the first call after a pause, its silence meant nothing.
                 SUSPECT_AFTER.saturating_sub(silent.min(PING_INTERVAL * 2))
             };
             let mut ping = std::pin::pin!(rpc::ping(connection));
-            let answer = match timeout(patience, &mut ping).await {
+            let answer = match timeout(time_limit, &mut ping).await {
                 Ok(answer) => answer,
                 Err(_) if urgent => Err(Error::from(Kind::TimedOut)),
                 Err(_) => {

@@ -1,7 +1,7 @@
 //! All other members: who they are, and a connection to each.
 
-use crate::bounds::{INTRODUCERS_MAX, INTRODUCTION_DEADLINE, LIGHT_INTRODUCTION_DEADLINE};
-use crate::directory::{Directory, Whom};
+use crate::bounds::{INTRODUCERS_MAX, INTRODUCTION_TIMEOUT, LIGHT_INTRODUCTION_TIMEOUT};
+use crate::directory::{Directory, MemberKey};
 use crate::members::{Introduction, Members};
 use crate::peer::{Dialer, Peer};
 use futures::StreamExt;
@@ -50,10 +50,10 @@ impl Peers {
             return peer;
         }
         let directory = self.directory.get()?;
-        if directory.known(Whom::Id(node)).is_none() {
-            directory.ask(Whom::Id(node)).await;
+        if directory.known(MemberKey::Id(node)).is_none() {
+            directory.ask(MemberKey::Id(node)).await;
         }
-        let member = directory.known(Whom::Id(node))?;
+        let member = directory.known(MemberKey::Id(node))?;
         let mut peers = self.peers.write();
         for (_, unused) in peers.extract_if(NodeId::FIRST_LIGHT.., |_, peer| peer.is_dispensable()) {
             unused.close(b"not needed");
@@ -121,7 +121,7 @@ impl Peers {
     /// The node with this key, if it may connect.
     pub(crate) fn node_of(&self, key: &[u8; 32]) -> Option<NodeId> {
         let in_map = self.members.read().node_of(key);
-        in_map.or_else(|| Some(self.directory.get()?.known(Whom::Key(*key))?.id))
+        in_map.or_else(|| Some(self.directory.get()?.known(MemberKey::Key(*key))?.id))
     }
 
     /// The reply to other nodes that ask about a key.
@@ -141,7 +141,7 @@ impl Peers {
         let asked = able.iter().cycle().skip(first).take(able.len().min(INTRODUCERS_MAX));
         let mut answers: FuturesUnordered<_> =
             asked.map(|peer| async { (peer.id(), peer.introduction(key).await) }).collect();
-        let mut light = self.directory.get().map(|directory| directory.ask(Whom::Key(key)));
+        let mut light = self.directory.get().map(|directory| directory.ask(MemberKey::Key(key)));
         let learn = async {
             loop {
                 if let Some(node) = self.node_of(&key) {
@@ -150,7 +150,7 @@ impl Peers {
                 tokio::select! {
                     Some((by, answer)) = answers.next() => {
                         if let Ok(Some(introduction)) = answer {
-                            self.members.write().welcome(key, introduction, by);
+                            self.members.write().add_introduced(key, introduction, by);
                         }
                     }
                     Some(()) = OptionFuture::from(light.as_mut()) => light = None,
@@ -158,7 +158,7 @@ impl Peers {
                 }
             }
         };
-        let deadline = if self.me.is_light() { LIGHT_INTRODUCTION_DEADLINE } else { INTRODUCTION_DEADLINE };
+        let deadline = if self.me.is_light() { LIGHT_INTRODUCTION_TIMEOUT } else { INTRODUCTION_TIMEOUT };
         timeout(deadline, learn).await.ok()
     }
 }

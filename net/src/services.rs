@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use tracing::instrument;
 
-/// Identifies a QUIC connection on the bulk lane. Both ends export it from TLS.
+/// Identifies a QUIC connection on the bulk transport. Both ends export it from TLS.
 pub(crate) type SessionKey = [u8; 16];
 
 /// A member with connections to this node.

@@ -52,7 +52,7 @@ pub struct Call {
     pub head: Bytes,
     /// Raw bytes sent with it, possibly in several pieces; at most [`crate::limits::CALL_BODY_MAX`] in total.
     pub body: Vec<Bytes>,
-    /// Expect a reply body of at least [`crate::limits::BULK_FROM`], so use the bulk lane even for a small request.
+    /// Expect a reply body of at least [`crate::limits::BULK_FROM`], so use the bulk transport even for a small request.
     pub bulk_answer: bool,
 }
 

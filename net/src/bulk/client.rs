@@ -1,10 +1,10 @@
-//! The calling side of the bulk lane: a few connections per peer, each with one call at a time.
+//! The calling side of the bulk transport: a few connections per peer, each with one call at a time.
 
 use super::dial::{greet, open};
-use super::lane::Lane;
+use super::connection::BulkConnection;
 use super::path::Path;
 use super::progress::BytesReceived;
-use crate::bounds::{BULK_KEEP, BULK_RETRY, PROBE_PATIENCE};
+use crate::bounds::{BULK_KEEP, BULK_RETRY, PROBE_TIMEOUT};
 use crate::frame::{Frame, Type, decode_error};
 use crate::quic::rpc::{lost, ping};
 use hfcache_base::limits::Tuning;
@@ -26,7 +26,7 @@ pub(crate) struct BulkPool {
     peer: NodeId,
     connection: Connection,
     received: Arc<BytesReceived>,
-    idle: Mutex<Vec<(Instant, Lane)>>,
+    idle: Mutex<Vec<(Instant, BulkConnection)>>,
     slots: Semaphore,
     /// TCP is blocked. Only the lifeline keeps trying it.
     blocked: AtomicBool,
@@ -36,11 +36,11 @@ pub(crate) struct BulkPool {
 }
 
 /// Has the path probed if a call ends without a reply: its caller may give up before it counts as slow.
-struct Unanswered<'a>(&'a Path);
+struct ProbeOnDrop<'a>(&'a Path);
 
-impl Drop for Unanswered<'_> {
+impl Drop for ProbeOnDrop<'_> {
     fn drop(&mut self) {
-        self.0.doubt();
+        self.0.request_probe();
     }
 }
 
@@ -67,7 +67,7 @@ impl BulkPool {
     }
 
     /// Whether a call would be sent at once.
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         self.slots.available_permits() > 0
     }
 
@@ -79,17 +79,17 @@ impl BulkPool {
     /// Keeps an idle connection and returns when it breaks, which happens as soon as the peer's process dies. If TCP is
     /// blocked, retries from time to time, so that no call has to.
     pub(crate) async fn lifeline(&self) {
-        let mut held: Option<Lane> = None;
+        let mut held: Option<BulkConnection> = None;
         loop {
             if (held.is_none() || self.blocked.load(Ordering::Relaxed))
-                && let Some(lane) = self.connect().await
+                && let Some(connection) = self.connect().await
             {
                 self.blocked.store(false, Ordering::Relaxed);
-                held.get_or_insert(lane);
+                held.get_or_insert(connection);
             }
             match &held {
-                Some(lane) => tokio::select! {
-                    _ = lane.disturbed() => return,
+                Some(connection) => tokio::select! {
+                    _ = connection.disturbed() => return,
                     () = sleep(BULK_RETRY) => {}
                 },
                 None => sleep(BULK_RETRY).await,
@@ -97,11 +97,11 @@ impl BulkPool {
         }
     }
 
-    async fn lane(&self) -> Option<Lane> {
+    async fn connection(&self) -> Option<BulkConnection> {
         loop {
             let idle = self.idle.lock().pop();
             match idle {
-                Some((_, lane)) if lane.is_quiet() => return Some(lane),
+                Some((_, connection)) if connection.is_quiet() => return Some(connection),
                 Some(_) => {}
                 None => return self.connect().await,
             }
@@ -115,30 +115,30 @@ impl BulkPool {
             return Err(call);
         }
         // Calls that were queued for a dead peer must not each try to connect to it.
-        let lane = tokio::select! {
+        let connection = tokio::select! {
             biased;
             e = self.connection.closed() => return Ok(Err(lost(e))),
-            lane = self.lane() => lane,
+            connection = self.connection() => connection,
         };
-        let Some(mut lane) = lane else { return Err(call) };
+        let Some(mut connection) = connection else { return Err(call) };
         let frame =
             Frame { kind: Type::Call(call.service), deadline, head: call.head.len(), body: call.body_len() };
-        let unanswered = Unanswered(&self.path);
+        let unanswered = ProbeOnDrop(&self.path);
         let mut failure = std::pin::pin!(self.failure());
         let sent = tokio::select! {
             biased;
-            sent = lane.send(frame, &call.head, &call.body) => sent,
+            sent = connection.send(frame, &call.head, &call.body) => sent,
             e = &mut failure => Err(e),
         };
         let answer = match sent {
             Ok(()) => tokio::select! {
                 biased;
-                answer = self.receive(&mut lane) => answer,
+                answer = self.receive(&mut connection) => answer,
                 e = &mut failure => Err(e),
             },
             // Its end was never sent, so the peer cannot have handled it.
             Err(e) if e.kind() == Kind::Unavailable && self.connection.close_reason().is_none() => {
-                lane.reset();
+                connection.reset();
                 return Err(call);
             }
             Err(e) => Err(e),
@@ -146,11 +146,11 @@ impl BulkPool {
         match answer {
             Ok(answer) => {
                 std::mem::forget(unanswered);
-                self.idle.lock().push((Instant::now(), lane));
+                self.idle.lock().push((Instant::now(), connection));
                 Ok(answer)
             }
             Err(e) => {
-                lane.reset();
+                connection.reset();
                 Ok(Err(e))
             }
         }
@@ -160,8 +160,8 @@ impl BulkPool {
     async fn failure(&self) -> Error {
         let doubts = async {
             loop {
-                sleep(PROBE_PATIENCE).await;
-                self.path.doubt();
+                sleep(PROBE_TIMEOUT).await;
+                self.path.request_probe();
             }
         };
         tokio::select! {
@@ -172,11 +172,11 @@ impl BulkPool {
     }
 
     /// The outer error is from the connection, the inner one from the service.
-    async fn receive(&self, lane: &mut Lane) -> Result<Result<Answer>> {
-        let (frame, head) = lane.receive_head().await?;
+    async fn receive(&self, connection: &mut BulkConnection) -> Result<Result<Answer>> {
+        let (frame, head) = connection.receive_head().await?;
         match frame.kind {
             Type::Done => {
-                let body = lane.receive_body(frame.body, &self.received).await?;
+                let body = connection.receive_body(frame.body, &self.received).await?;
                 Ok(Ok(Answer { head, body }))
             }
             Type::Failed => Ok(Err(decode_error(&head))),
@@ -185,7 +185,7 @@ impl BulkPool {
     }
 
     /// Opens a connection. `None` if TCP is blocked, or the peer takes no more.
-    async fn connect(&self) -> Option<Lane> {
+    async fn connect(&self) -> Option<BulkConnection> {
         let stream = match open(&self.connection).await {
             Ok(stream) => stream,
             Err(error) => {
@@ -194,7 +194,7 @@ impl BulkPool {
             }
         };
         match greet(&self.connection, stream).await {
-            Ok((lane, _)) => Some(lane),
+            Ok((connection, _)) => Some(connection),
             Err(error) => {
                 debug!(op = "bulk_connect", node = %self.peer, %error, "the node is busy; using QUIC");
                 // Not every call should wait that long.

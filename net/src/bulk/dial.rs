@@ -1,7 +1,7 @@
 //! Opens a bulk connection.
 
-use super::lane::Lane;
-use super::{HELLO, MAGIC, NONCE, PROBES, WELCOME, lane_keys, nonce, session_key};
+use super::connection::BulkConnection;
+use super::{HELLO, MAGIC, NONCE, PROBES, WELCOME, connection_keys, nonce, session_key};
 use crate::bounds::BULK_GREETING;
 use crate::quic::rpc::ping;
 use hfcache_base::{Error, Kind, Result};
@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 
 /// Returns the connection, and whether the peer knows probes.
-pub(super) async fn dial(connection: &Connection) -> Result<(Lane, bool)> {
+pub(super) async fn dial(connection: &Connection) -> Result<(BulkConnection, bool)> {
     greet(connection, open(connection).await?).await
 }
 
@@ -21,7 +21,7 @@ pub(super) async fn open(connection: &Connection) -> Result<TcpStream> {
     unless_overtaken(connection, connect).await
 }
 
-pub(super) async fn greet(connection: &Connection, stream: TcpStream) -> Result<(Lane, bool)> {
+pub(super) async fn greet(connection: &Connection, stream: TcpStream) -> Result<(BulkConnection, bool)> {
     unless_overtaken(connection, exchange_greetings(connection, stream)).await
 }
 
@@ -41,7 +41,7 @@ async fn unless_overtaken<T>(connection: &Connection, work: impl Future<Output =
     }
 }
 
-async fn exchange_greetings(connection: &Connection, mut stream: TcpStream) -> Result<(Lane, bool)> {
+async fn exchange_greetings(connection: &Connection, mut stream: TcpStream) -> Result<(BulkConnection, bool)> {
     stream.set_nodelay(true).map_err(Error::io)?;
     let mut nonces = [0; 2 * NONCE];
     nonces[..NONCE].copy_from_slice(&nonce()?);
@@ -56,7 +56,7 @@ async fn exchange_greetings(connection: &Connection, mut stream: TcpStream) -> R
         return Err(Error::new(Kind::Protocol, "not an hfcache bulk connection"));
     }
     nonces[NONCE..].copy_from_slice(&welcome[4..]);
-    let (seal, open) = lane_keys(connection, &nonces)?;
+    let (seal, open) = connection_keys(connection, &nonces)?;
     let probes = welcome[4..].starts_with(PROBES);
-    Ok((Lane::new(stream, &seal, &open, probes)?, probes))
+    Ok((BulkConnection::new(stream, &seal, &open, probes)?, probes))
 }

@@ -4,8 +4,8 @@
 //! first full segment. QUIC finds the size that gets through, so transfers use it until a probe succeeds again.
 
 use super::dial::dial;
-use super::lane::Lane;
-use crate::bounds::{BULK_RETRY, PROBE, PROBE_PATIENCE, PROBE_PAUSE, UDP_PAYLOAD_MAX};
+use super::connection::BulkConnection;
+use crate::bounds::{BULK_RETRY, PROBE, PROBE_TIMEOUT, PROBE_PAUSE, UDP_PAYLOAD_MAX};
 use crate::frame::{Frame, Type};
 use hfcache_base::seam::{Call, MtuFault};
 use hfcache_base::{Error, Kind, NodeId, Result};
@@ -20,7 +20,7 @@ use tracing::{debug, info, warn};
 const GREETINGS: u32 = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum ProbeResult {
     /// The first probe is under way.
     Pending,
     /// Nothing speaks against TCP.
@@ -34,32 +34,32 @@ enum Verdict {
 pub(super) struct Path {
     peer: NodeId,
     connection: Connection,
-    verdict: watch::Sender<Verdict>,
+    verdict: watch::Sender<ProbeResult>,
     doubt: Notify,
 }
 
 impl Path {
     pub(super) fn new(peer: NodeId, connection: Connection) -> Self {
-        Self { peer, connection, verdict: watch::Sender::new(Verdict::Pending), doubt: Notify::new() }
+        Self { peer, connection, verdict: watch::Sender::new(ProbeResult::Pending), doubt: Notify::new() }
     }
 
     /// Whether TCP can carry this call and its reply. Waits for the first probe.
     pub(super) async fn carries(&self, call: &Call) -> bool {
-        match self.verdict.subscribe().wait_for(|verdict| *verdict != Verdict::Pending).await.as_deref() {
-            Ok(Verdict::Open) => true,
+        match self.verdict.subscribe().wait_for(|verdict| *verdict != ProbeResult::Pending).await.as_deref() {
+            Ok(ProbeResult::Open) => true,
             // Replies to calls with a body are short.
-            Ok(Verdict::OneWay) => !call.bulk_answer && !call.body.is_empty(),
+            Ok(ProbeResult::OneWay) => !call.bulk_answer && !call.body.is_empty(),
             _ => false,
         }
     }
 
     /// Returns when large packets are known to be lost.
     pub(super) async fn narrowed(&self) {
-        let _ = self.verdict.subscribe().wait_for(|verdict| matches!(verdict, Verdict::Narrow(_))).await;
+        let _ = self.verdict.subscribe().wait_for(|verdict| matches!(verdict, ProbeResult::Narrow(_))).await;
     }
 
     /// Asks for a probe, because a transfer is slow or has failed.
-    pub(super) fn doubt(&self) {
+    pub(super) fn request_probe(&self) {
         self.doubt.notify_one();
     }
 
@@ -84,10 +84,10 @@ impl Path {
         let verdict = probe(&self.connection).await.unwrap_or_else(|e| {
             // The peer is gone or TCP is blocked. Calls find that out by themselves.
             debug!(op = "probe", %node, error = %e, "cannot probe the path");
-            Some(*self.verdict.borrow()).filter(|old| *old != Verdict::Pending).unwrap_or(Verdict::Open)
+            Some(*self.verdict.borrow()).filter(|old| *old != ProbeResult::Pending).unwrap_or(ProbeResult::Open)
         });
-        let was_narrow = matches!(self.verdict.send_replace(verdict), Verdict::Narrow(_));
-        let Verdict::Narrow(mtu) = verdict else {
+        let was_narrow = matches!(self.verdict.send_replace(verdict), ProbeResult::Narrow(_));
+        let ProbeResult::Narrow(mtu) = verdict else {
             if was_narrow {
                 info!(op = "probe", %node, %addr, "large packets get through again");
             }
@@ -112,40 +112,40 @@ impl Path {
 }
 
 /// Sends [`PROBE`] bytes each way on a connection of its own.
-async fn probe(connection: &Connection) -> Result<Verdict> {
-    let (mut lane, peer_probes) = dial(connection).await?;
-    let mtu = lane.mtu()?;
+async fn probe(connection: &Connection) -> Result<ProbeResult> {
+    let (mut bulk, peer_probes) = dial(connection).await?;
+    let mtu = bulk.mtu()?;
     let exchange = async {
-        match exchange(&mut lane).await {
-            Ok(()) => Ok(Verdict::Open),
+        match exchange(&mut bulk).await {
+            Ok(()) => Ok(ProbeResult::Open),
             // An older peer reads the whole record, does not know its type, and closes the connection.
-            Err(e) if e.kind() == Kind::Unavailable && !peer_probes => Ok(Verdict::OneWay),
+            Err(e) if e.kind() == Kind::Unavailable && !peer_probes => Ok(ProbeResult::OneWay),
             Err(e) if e.kind() == Kind::TimedOut => std::future::pending().await,
             Err(e) => Err(e),
         }
     };
     // A peer that is only busy would not answer later greetings before the probe.
     let overtaken = async {
-        sleep(PROBE_PATIENCE).await;
+        sleep(PROBE_TIMEOUT).await;
         for _ in 0..GREETINGS {
             let began = Instant::now();
             dial(connection).await?;
-            sleep(PROBE_PATIENCE / 2 / GREETINGS + began.elapsed()).await;
+            sleep(PROBE_TIMEOUT / 2 / GREETINGS + began.elapsed()).await;
         }
-        Ok(Verdict::Narrow(mtu))
+        Ok(ProbeResult::Narrow(mtu))
     };
     let verdict = tokio::select! {
         biased;
         verdict = exchange => verdict,
         verdict = overtaken => verdict,
     };
-    lane.reset();
+    bulk.reset();
     verdict
 }
 
-async fn exchange(lane: &mut Lane) -> Result<()> {
-    send_probe(lane).await?;
-    let (frame, _) = lane.receive_head().await?;
+async fn exchange(connection: &mut BulkConnection) -> Result<()> {
+    send_probe(connection).await?;
+    let (frame, _) = connection.receive_head().await?;
     match frame.kind {
         Type::Probe => Ok(()),
         other => Err(Error::new(Kind::Protocol, format!("unexpected reply type {other:?}"))),
@@ -153,7 +153,7 @@ async fn exchange(lane: &mut Lane) -> Result<()> {
 }
 
 /// A probe and its reply look the same.
-pub(super) async fn send_probe(lane: &mut Lane) -> Result<()> {
+pub(super) async fn send_probe(connection: &mut BulkConnection) -> Result<()> {
     let frame = Frame { kind: Type::Probe, deadline: Duration::ZERO, head: PROBE, body: 0 };
-    lane.send(frame, &vec![0; PROBE], &[]).await
+    connection.send(frame, &vec![0; PROBE], &[]).await
 }

@@ -1,10 +1,10 @@
-//! The serving side of the bulk lane.
+//! The serving side of the bulk transport.
 
-use super::lane::Lane;
+use super::connection::BulkConnection;
 use super::path::send_probe;
 use super::progress::BytesReceived;
-use super::{HELLO, MAGIC, NONCE, PROBES, WELCOME, lane_keys, nonce};
-use crate::bounds::{BULK_GREETING, BULK_SERVED_MAX, BULK_STALL, BULK_STRANGERS_MAX};
+use super::{HELLO, MAGIC, NONCE, PROBES, WELCOME, connection_keys, nonce};
+use crate::bounds::{BULK_GREETING, BULK_SERVED_MAX, BULK_STALL, BULK_UNAUTHENTICATED_MAX};
 use crate::budget::in_time;
 use crate::frame::{Type, reply};
 use crate::services::{Services, Session, SessionKey};
@@ -23,12 +23,12 @@ use tracing::{debug, warn};
 
 /// Runs until the task is aborted.
 pub(crate) async fn accept(services: Arc<Services>, received: Arc<BytesReceived>, listener: TcpListener) {
-    let strangers = Arc::new(Semaphore::new(BULK_STRANGERS_MAX));
-    let mut lanes = JoinSet::new();
+    let strangers = Arc::new(Semaphore::new(BULK_UNAUTHENTICATED_MAX));
+    let mut connections = JoinSet::new();
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
-            Some(_) = lanes.join_next() => continue,
+            Some(_) = connections.join_next() => continue,
         };
         let (stream, from) = match accepted {
             Ok(accepted) => accepted,
@@ -39,14 +39,14 @@ pub(crate) async fn accept(services: Arc<Services>, received: Arc<BytesReceived>
                 continue;
             }
         };
-        let permit = strangers.clone().try_acquire_owned().ok().filter(|_| lanes.len() < BULK_SERVED_MAX);
+        let permit = strangers.clone().try_acquire_owned().ok().filter(|_| connections.len() < BULK_SERVED_MAX);
         let Some(permit) = permit else {
             counter!("hfcache_rejected_connections_total").increment(1);
             continue;
         };
         let services = services.clone();
         let received = received.clone();
-        lanes.spawn(async move {
+        connections.spawn(async move {
             let greeted = timeout(BULK_GREETING, greet(&services, stream)).await;
             drop(permit);
             match greeted.unwrap_or_else(|_| Err(Error::from(Kind::TimedOut))) {
@@ -64,7 +64,7 @@ struct Member {
     session: Session,
     /// Whether it probes its path by itself.
     probes: bool,
-    lane: Lane,
+    connection: BulkConnection,
 }
 
 async fn greet(services: &Services, mut stream: TcpStream) -> Result<Member> {
@@ -90,29 +90,29 @@ async fn greet(services: &Services, mut stream: TcpStream) -> Result<Member> {
     welcome[..4].copy_from_slice(MAGIC);
     welcome[4..].copy_from_slice(&nonces[NONCE..]);
     stream.write_all(&welcome).await.map_err(Error::io)?;
-    let (open, seal) = lane_keys(&session.connection, &nonces)?;
-    Ok(Member { session, probes, lane: Lane::new(stream, &seal, &open, probes)? })
+    let (open, seal) = connection_keys(&session.connection, &nonces)?;
+    Ok(Member { session, probes, connection: BulkConnection::new(stream, &seal, &open, probes)? })
 }
 
 async fn serve(services: &Services, received: &Arc<BytesReceived>, member: Member) {
-    let Member { session, probes, mut lane } = member;
+    let Member { session, probes, connection: mut bulk } = member;
     let Session { node, connection, account, stalls } = &session;
-    let Some(_counted) = account.lane() else {
+    let Some(_counted) = account.connection() else {
         return counter!("hfcache_rejected_connections_total").increment(1);
     };
     let work = async {
         if probes {
-            return serve_calls(services, received, &session, &mut lane).await;
+            return serve_calls(services, received, &session, &mut bulk).await;
         }
-        if !stalls.first_use(async { drop(lane.disturbed().await) }).await {
+        if !stalls.first_use(async { drop(bulk.disturbed().await) }).await {
             return Error::new(Kind::TimedOut, "no call arrives");
         }
         // A dialer reads its replies at once.
-        if let Err(e) = lane.limit_unacknowledged(BULK_IDLE) {
+        if let Err(e) = bulk.limit_unacknowledged(BULK_IDLE) {
             return e;
         }
         tokio::select! {
-            e = serve_calls(services, received, &session, &mut lane) => e,
+            e = serve_calls(services, received, &session, &mut bulk) => e,
             () = stalls.next() => Error::new(Kind::TimedOut, "another connection has stalled"),
         }
     };
@@ -124,7 +124,7 @@ async fn serve(services: &Services, received: &Arc<BytesReceived>, member: Membe
         return;
     }
     debug!(op = "bulk_serve", %node, %error, "closing bulk connection");
-    lane.reset();
+    bulk.reset();
     if error.kind() == Kind::TimedOut && !probes && stalls.note() {
         counter!("hfcache_bulk_stalled_total").increment(1);
         warn!(op = "bulk_serve", %node, "transfers of the node stall; they use QUIC and more CPU. Check the MTU of hosts and switches");
@@ -136,10 +136,10 @@ async fn serve_calls(
     services: &Services,
     received: &Arc<BytesReceived>,
     session: &Session,
-    lane: &mut Lane,
+    connection: &mut BulkConnection,
 ) -> Error {
     loop {
-        if let Err(e) = serve_one(services, received, session, lane).await {
+        if let Err(e) = serve_one(services, received, session, connection).await {
             return e;
         }
     }
@@ -149,37 +149,37 @@ async fn serve_one(
     services: &Services,
     received: &Arc<BytesReceived>,
     session: &Session,
-    lane: &mut Lane,
+    connection: &mut BulkConnection,
 ) -> Result<()> {
     let Session { node, account, .. } = session;
-    let len = lane.next_message().await?;
-    let record = account.room_for_record(len).await?;
-    let first = timeout(BULK_STALL, lane.receive_frame(len)).await;
+    let len = connection.next_message().await?;
+    let record = account.reserve_for_record(len).await?;
+    let first = timeout(BULK_STALL, connection.receive_frame(len)).await;
     let (frame, start) = first.map_err(|_| Error::from(Kind::TimedOut))??;
     let service = match frame.kind {
         Type::Call(service) => service,
-        Type::Probe if start.len() == frame.head => return send_probe(lane).await,
+        Type::Probe if start.len() == frame.head => return send_probe(connection).await,
         _ => return Err(Error::new(Kind::Protocol, "only calls and probes are allowed on the bulk lane")),
     };
-    let room = account.room(&frame).await?;
+    let permit = account.reserve(&frame).await?;
     drop(record);
     let arrival = async {
-        Ok((lane.complete_head(start, frame.head).await?, lane.receive_body(frame.body, received).await?))
+        Ok((connection.complete_head(start, frame.head).await?, connection.receive_body(frame.body, received).await?))
     };
     let (head, body) = in_time(&frame, arrival).await?;
     let is_read = service == ServiceId::Shards && body.is_empty();
-    let _reading = if is_read { Some(account.turn_to_read(|| lane.free_buffer()).await?) } else { None };
-    if is_read && !lane.is_quiet() {
+    let _reading = if is_read { Some(account.turn_to_read(|| connection.free_buffer()).await?) } else { None };
+    if is_read && !connection.is_quiet() {
         return Err(Error::new(Kind::Unavailable, "the caller is gone"));
     }
     let turn = account.turn().await?;
     let answer = tokio::select! {
         biased;
         answer = services.dispatch(*node, service, frame.deadline, head, body) => answer,
-        e = lane.disturbed() => return Err(e),
+        e = connection.disturbed() => return Err(e),
     };
-    drop((room, turn));
+    drop((permit, turn));
     let (answer, _unsent) = account.reply(answer);
     let (frame, head, body) = reply(answer);
-    lane.send(frame, &head, &[body]).await
+    connection.send(frame, &head, &[body]).await
 }

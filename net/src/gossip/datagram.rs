@@ -79,13 +79,13 @@ fn aad(cluster: ClusterId, header: &[u8; HEADER]) -> Aad<[u8; 16 + HEADER]> {
 
 /// The counters received from a run.
 #[derive(Clone, Copy, Default)]
-struct Seen {
+struct ReplayWindow {
     next: u64,
     /// Bit `i`: `next - 1 - i` was received.
     bits: u128,
 }
 
-impl Seen {
+impl ReplayWindow {
     fn is_new(&self, counter: u64) -> bool {
         match self.next.checked_sub(1).and_then(|newest| newest.checked_sub(counter)) {
             None => true,
@@ -106,11 +106,11 @@ impl Seen {
 struct Known {
     run: Run,
     key: LessSafeKey,
-    seen: Seen,
+    seen: ReplayWindow,
 }
 
 /// Encrypts outgoing and decrypts incoming datagrams.
-pub(super) struct Sealer {
+pub(super) struct DatagramCipher {
     keys: Arc<GossipKeys>,
     cluster: ClusterId,
     run: Run,
@@ -121,7 +121,7 @@ pub(super) struct Sealer {
     senders: BTreeMap<NodeId, Known>,
 }
 
-impl Sealer {
+impl DatagramCipher {
     pub(super) fn new(keys: Arc<GossipKeys>, cluster: ClusterId, me: NodeId, number: u64) -> Result<Self> {
         let run = Run { sender: me, number, salt: random()? };
         let from = keys.current();
@@ -129,7 +129,7 @@ impl Sealer {
         Ok(Self { keys, cluster, run, from, key, counter: 0, senders: BTreeMap::new() })
     }
 
-    pub(super) fn seal(&mut self, message: &[u8]) -> Result<Vec<u8>> {
+    pub(super) fn encrypt(&mut self, message: &[u8]) -> Result<Vec<u8>> {
         if message.len() > MESSAGE_MAX {
             return Err(Error::new(Kind::TooLarge, format!("gossip message of {} bytes", message.len())));
         }
@@ -152,18 +152,18 @@ self.from = current;
 
     /// Decrypts a datagram. `None` if it is foreign, damaged or replayed.
     pub(super) fn open(&mut self, datagram: &[u8]) -> Option<(NodeId, Vec<u8>)> {
-        let (header, sealed) = datagram.split_first_chunk::<HEADER>()?;
+        let (header, encrypted) = datagram.split_first_chunk::<HEADER>()?;
         let (run, counter) = Run::parse(header)?;
         if run.sender == self.run.sender || counter == u64::MAX {
             return None;
         }
         let open = |key: &LessSafeKey| {
-            let mut plain = sealed.to_vec();
+            let mut plain = encrypted.to_vec();
             let len = key.open_in_place(nonce(counter), aad(self.cluster, header), &mut plain).ok()?.len();
             plain.truncate(len);
             Some(plain)
         };
-        let mut seen = Seen::default();
+        let mut seen = ReplayWindow::default();
         let is_full = self.senders.len() >= GOSSIP_SENDERS_MAX;
         match self.senders.get_mut(&run.sender) {
             Some(known) if known.run == run => {
@@ -199,15 +199,15 @@ mod tests {
         Arc::new(GossipKeys::new([byte; 32]))
     }
 
-    fn sealer(node: u64, run: u64) -> Sealer {
-        Sealer::new(keys(1), CLUSTER, NodeId(node), run).unwrap()
+    fn cipher(node: u64, run: u64) -> DatagramCipher {
+        DatagramCipher::new(keys(1), CLUSTER, NodeId(node), run).unwrap()
     }
 
     #[test]
     fn a_datagram_is_opened_once_in_any_order() {
-        let mut one = sealer(1, 1);
-        let mut two = sealer(2, 1);
-        let mut sent: Vec<_> = (0..200u32).map(|n| one.seal(&n.to_le_bytes()).unwrap()).collect();
+        let mut one = cipher(1, 1);
+        let mut two = cipher(2, 1);
+        let mut sent: Vec<_> = (0..200u32).map(|n| one.encrypt(&n.to_le_bytes()).unwrap()).collect();
         sent.swap(3, 60);
         for datagram in &sent {
             assert!(two.open(datagram).is_some());
@@ -215,7 +215,7 @@ mod tests {
         for datagram in &sent {
             assert!(two.open(datagram).is_none());
         }
-        let last = one.seal(b"last").unwrap();
+        let last = one.encrypt(b"last").unwrap();
         assert_eq!(two.open(&last).unwrap(), (NodeId(1), b"last".to_vec()));
         // Its own messages are ignored.
         assert!(one.open(&last).is_none());
@@ -223,25 +223,25 @@ mod tests {
 
     #[test]
     fn an_older_run_is_refused_after_a_newer_one() {
-        let mut two = sealer(2, 1);
-        let mut old = sealer(1, 5);
-        let mut new = sealer(1, 6);
-        assert!(two.open(&old.seal(b"a").unwrap()).is_some());
-        let late = old.seal(b"b").unwrap();
-        assert!(two.open(&new.seal(b"c").unwrap()).is_some());
+        let mut two = cipher(2, 1);
+        let mut old = cipher(1, 5);
+        let mut new = cipher(1, 6);
+        assert!(two.open(&old.encrypt(b"a").unwrap()).is_some());
+        let late = old.encrypt(b"b").unwrap();
+        assert!(two.open(&new.encrypt(b"c").unwrap()).is_some());
         assert!(two.open(&late).is_none());
         // Same number as a known run, but with another salt.
-        assert!(two.open(&sealer(1, 6).seal(b"d").unwrap()).is_none());
+        assert!(two.open(&cipher(1, 6).encrypt(b"d").unwrap()).is_none());
     }
 
     #[test]
     fn foreign_and_damaged_datagrams_are_dropped() {
-        let mut two = sealer(2, 1);
-        let mut stranger = Sealer::new(keys(2), CLUSTER, NodeId(1), 1).unwrap();
-        assert!(two.open(&stranger.seal(b"x").unwrap()).is_none());
-        let mut other = Sealer::new(keys(1), ClusterId([8; 16]), NodeId(1), 1).unwrap();
-        assert!(two.open(&other.seal(b"x").unwrap()).is_none());
-        let good = sealer(1, 1).seal(b"message").unwrap();
+        let mut two = cipher(2, 1);
+        let mut stranger = DatagramCipher::new(keys(2), CLUSTER, NodeId(1), 1).unwrap();
+        assert!(two.open(&stranger.encrypt(b"x").unwrap()).is_none());
+        let mut other = DatagramCipher::new(keys(1), ClusterId([8; 16]), NodeId(1), 1).unwrap();
+        assert!(two.open(&other.encrypt(b"x").unwrap()).is_none());
+        let good = cipher(1, 1).encrypt(b"message").unwrap();
         for at in 0..good.len() {
             let mut bad = good.clone();
             bad[at] ^= 1;
@@ -256,23 +256,23 @@ mod tests {
     fn a_new_key_is_used_at_once_and_the_old_one_accepted_for_a_while() {
         let ours = keys(1);
         let theirs = keys(1);
-        let mut one = Sealer::new(ours.clone(), CLUSTER, NodeId(1), 1).unwrap();
-        let mut two = Sealer::new(theirs.clone(), CLUSTER, NodeId(2), 1).unwrap();
-        let first = one.seal(b"a").unwrap();
+        let mut one = DatagramCipher::new(ours.clone(), CLUSTER, NodeId(1), 1).unwrap();
+        let mut two = DatagramCipher::new(theirs.clone(), CLUSTER, NodeId(2), 1).unwrap();
+        let first = one.encrypt(b"a").unwrap();
         assert!(two.open(&first).is_some());
         assert!(theirs.replace([2; 32]) && !theirs.replace([2; 32]));
-        assert!(two.open(&one.seal(b"b").unwrap()).is_some());
-        assert!(one.open(&two.seal(b"c").unwrap()).is_none(), "not known here yet");
+        assert!(two.open(&one.encrypt(b"b").unwrap()).is_some());
+        assert!(one.open(&two.encrypt(b"c").unwrap()).is_none(), "not known here yet");
         ours.replace([2; 32]);
-        assert!(two.open(&one.seal(b"d").unwrap()).is_some());
-        assert!(one.open(&two.seal(b"e").unwrap()).is_some());
+        assert!(two.open(&one.encrypt(b"d").unwrap()).is_some());
+        assert!(one.open(&two.encrypt(b"e").unwrap()).is_some());
         assert!(two.open(&first).is_none(), "replayed");
     }
 
     #[test]
     fn a_message_that_fits_no_datagram_is_refused() {
-        let mut one = sealer(1, 1);
-        assert_eq!(one.seal(&vec![0; MESSAGE_MAX]).unwrap().len(), DATAGRAM_MAX);
-        assert_eq!(one.seal(&vec![0; MESSAGE_MAX + 1]).unwrap_err().kind(), Kind::TooLarge);
+        let mut one = cipher(1, 1);
+        assert_eq!(one.encrypt(&vec![0; MESSAGE_MAX]).unwrap().len(), DATAGRAM_MAX);
+        assert_eq!(one.encrypt(&vec![0; MESSAGE_MAX + 1]).unwrap_err().kind(), Kind::TooLarge);
     }
 }

@@ -1,6 +1,6 @@
 //! Encrypted transport for chitchat.
 
-use super::datagram::{MESSAGE_MAX, Sealer};
+use super::datagram::{MESSAGE_MAX, DatagramCipher};
 use crate::bounds::DATAGRAM_MAX;
 use crate::peers::Peers;
 use anyhow::{Result, anyhow};
@@ -16,19 +16,19 @@ use tokio::net::UdpSocket;
 use tracing::{debug, warn};
 
 /// Hands out a single socket, which was bound earlier so that this crate reports the errors.
-pub(super) struct SealedTransport {
-    socket: Mutex<Option<SealedSocket>>,
+pub(super) struct EncryptedTransport {
+    socket: Mutex<Option<EncryptedSocket>>,
 }
 
-impl SealedTransport {
-    pub(super) fn new(socket: UdpSocket, sealer: Sealer, peers: Arc<Peers>) -> Self {
-        let socket = SealedSocket { socket, sealer, peers, buf: vec![0; DATAGRAM_MAX], warned: false };
+impl EncryptedTransport {
+    pub(super) fn new(socket: UdpSocket, cipher: DatagramCipher, peers: Arc<Peers>) -> Self {
+        let socket = EncryptedSocket { socket, cipher, peers, buf: vec![0; DATAGRAM_MAX], warned: false };
         Self { socket: Mutex::new(Some(socket)) }
     }
 }
 
 #[async_trait]
-impl Transport for SealedTransport {
+impl Transport for EncryptedTransport {
     async fn open(&self, _listen_addr: SocketAddr) -> Result<Box<dyn Socket>> {
         let socket = self.socket.lock().take().ok_or_else(|| anyhow!("gossip is already open"))?;
         Ok(Box::new(socket))
@@ -41,19 +41,19 @@ pub(crate) fn read_message(mut plain: &[u8]) -> Option<ChitchatMessage> {
     plain.is_empty().then_some(message)
 }
 
-struct SealedSocket {
+struct EncryptedSocket {
     socket: UdpSocket,
-    sealer: Sealer,
+    cipher: DatagramCipher,
     peers: Arc<Peers>,
     buf: Vec<u8>,
     warned: bool,
 }
 
 #[async_trait]
-impl Socket for SealedSocket {
+impl Socket for EncryptedSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> Result<()> {
         let plain = message.serialize_to_vec();
-        let Ok(datagram) = self.sealer.seal(&plain) else {
+        let Ok(datagram) = self.cipher.encrypt(&plain) else {
             if !std::mem::replace(&mut self.warned, true) {
                 warn!(
                     op = "gossip",
@@ -82,7 +82,7 @@ impl Socket for SealedSocket {
                     continue;
                 }
             };
-            let opened = self.sealer.open(&self.buf[..len]);
+            let opened = self.cipher.open(&self.buf[..len]);
             let admitted = opened.filter(|(node, _)| self.peers.admits(*node));
             let message = admitted.and_then(|(_, plain)| read_message(&plain));
             if let Some(message) = message {

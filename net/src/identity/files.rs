@@ -57,9 +57,9 @@ impl FileKind {
     }
 
     /// The error for an invalid file.
-    pub(crate) fn damaged(self, dir: &Path, why: &dyn Display) -> Error {
+    pub(crate) fn damaged(self, dir: &Path, reason: &dyn Display) -> Error {
         let path = dir.join(self.name());
-        let message = format!("{} is damaged ({why}); {}", path.display(), self.way_back());
+        let message = format!("{} is damaged ({reason}); {}", path.display(), self.way_back());
         Error::new(Kind::Corrupt, message).context("read identity")
     }
 }

@@ -121,8 +121,8 @@ impl fmt::Display for JoinToken {
     }
 }
 
-fn bad(why: impl Into<std::borrow::Cow<'static, str>>) -> Error {
-    Error::new(Kind::Invalid, why).context("read join token")
+fn bad(reason: impl Into<std::borrow::Cow<'static, str>>) -> Error {
+    Error::new(Kind::Invalid, reason).context("read join token")
 }
 
 struct Reader<'a>(&'a [u8]);

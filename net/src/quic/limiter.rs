@@ -34,7 +34,7 @@ impl Limiter {
     }
 
     /// An attempt has succeeded, so it does not count.
-    pub(crate) fn forgive(&self, from: IpAddr) {
+    pub(crate) fn refund(&self, from: IpAddr) {
         let mut sources = self.sources.lock();
         let Some((left, _)) = sources.get_mut(&from) else { return };
         *left += 1;

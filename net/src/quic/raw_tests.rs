@@ -111,7 +111,7 @@ async fn a_stranger_may_only_join() {
     assert_eq!(refused(&stranger, &join(1 << 19)).await, Kind::Unauthorized);
     assert_eq!(refused(&stranger, &join(1 << 21)).await, Kind::Protocol);
     assert_eq!(refused(&stranger, &[&join(5)[..], b"hello"].concat()).await, Kind::Version);
-    // It cannot use the bulk lane either, because its connection has no session there.
+    // It cannot use the bulk transport either, because its connection has no session there.
     let mut tcp = TcpStream::connect(target.node.listen()).await.unwrap();
     let session = bulk::session_key(&stranger).unwrap();
     tcp.write_all(&[&b"hfB1"[..], &session, &[0; 16]].concat()).await.unwrap();

@@ -59,12 +59,12 @@ impl Stream {
         self.read(len, Some(HEAD_STALL)).await
     }
 
-    /// Reads the next part of a message. `patience` is the time limit for each piece of it.
-    async fn read(&mut self, len: usize, patience: Option<Duration>) -> Result<Bytes> {
+    /// Reads the next part of a message. `time_limit` applies to each piece of it.
+    async fn read(&mut self, len: usize, time_limit: Option<Duration>) -> Result<Bytes> {
         let mut whole: Vec<u8> = Vec::new();
         while whole.len() < len {
             let next = self.recv.read_chunk(len - whole.len(), true);
-            let chunk = match patience {
+            let chunk = match time_limit {
                 Some(limit) => {
                     timeout(limit, next).await.map_err(|_| Error::new(Kind::TimedOut, "the call stalled"))?
                 }

@@ -98,7 +98,7 @@ impl Server {
             Some(node) => Some(node),
             None => match self.unknown.try_acquire() {
                 Ok(_permit) if self.lookups.admit(from.ip(), Instant::now()) => {
-                    self.peers.introduced(key).await.inspect(|_| self.lookups.forgive(from.ip()))
+                    self.peers.introduced(key).await.inspect(|_| self.lookups.refund(from.ip()))
                 }
                 _ => None,
             },
@@ -112,9 +112,9 @@ impl Server {
         }
     }
 
-    fn refuse(&self, connection: &Connection, why: &str) {
+    fn refuse(&self, connection: &Connection, reason: &str) {
         counter!("hfcache_rejected_connections_total").increment(1);
-        connection.close(code::REFUSED, self.generation.refusal(why).as_bytes());
+        connection.close(code::REFUSED, self.generation.refusal(reason).as_bytes());
     }
 
     async fn serve_member(self: &Arc<Self>, node: NodeId, key: [u8; 32], connection: Connection) {
@@ -128,7 +128,7 @@ impl Server {
         }
         // It just started, or is reachable again: connect to it now instead of waiting for the next attempt.
         if let Some(peer) = self.peers.get(node) {
-            peer.nudge();
+            peer.reconnect();
         }
         // The tasks of its calls end with the connection, because each waits for its stream to be stopped.
         loop {
@@ -177,7 +177,7 @@ impl Server {
         let Frame { kind, deadline, head, body } = frame;
         let answer = match kind {
             Type::Call(service) => {
-                let Some(_room) = account.room_for_stream(&frame).await? else { return Ok(None) };
+                let Some(_permit) = account.reserve_for_stream(&frame).await? else { return Ok(None) };
                 let arrival = async { Ok((stream.read_head(head).await?, stream.read_last(body).await?)) };
                 let (head, body) = in_time(&frame, arrival).await?;
                 counter!("hfcache_received_bytes_total", "lane" => "quic").increment(body.len() as u64);
@@ -207,7 +207,7 @@ impl Server {
                 stream.respond(answer).await;
             }
         };
-        if timeout(bounds::JOINING_LIFE, work).await.is_err() {
+        if timeout(bounds::JOINING_LIFETIME, work).await.is_err() {
             connection.close(code::REFUSED, b"took too long");
         }
     }
@@ -228,15 +228,15 @@ impl Server {
 async fn handshake(incoming: Incoming) -> Option<Connection> {
     let from = incoming.remote_address();
     let done = match incoming.accept() {
-        Ok(connecting) => timeout(bounds::LIGHT_CONNECT_DEADLINE, connecting).await,
+        Ok(connecting) => timeout(bounds::LIGHT_CONNECT_TIMEOUT, connecting).await,
         Err(e) => Ok(Err(e)),
     };
-    let why = match done {
+    let reason = match done {
         Ok(Ok(connection)) => return Some(connection),
         Ok(Err(e)) => e.to_string(),
         Err(_) => "timed out".to_owned(),
     };
     counter!("hfcache_rejected_connections_total").increment(1);
-    debug!(%from, error = why, "handshake failed");
+    debug!(%from, error = reason, "handshake failed");
     None
 }

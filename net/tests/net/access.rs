@@ -132,7 +132,7 @@ async fn a_node_with_an_old_map_learns_from_members_who_else_is_one() {
     until("n3 is let in by n2", || async { new.call(NodeId(2), shards(b"e"), LONG).await.is_ok() }).await;
     let e = removed.call(NodeId(2), shards(b"e"), LONG).await.unwrap_err();
     assert_eq!(e.kind(), Kind::Unavailable, "{e}");
-    // Guests can use the bulk lane like members.
+    // Introduced members can use the bulk transport like members.
     let mut call = shards(b"e");
     call.body = vec![pattern(1 << 20)];
     new.call(NodeId(2), call, LONG).await.unwrap();
@@ -293,7 +293,7 @@ async fn an_older_generation_learns_of_the_newer_and_gets_no_word_in() {
         }
         let mut newer = old.newer();
         let met = tokio::time::timeout(LONG, newer.wait_for(Option::is_some)).await.unwrap().unwrap();
-        assert_eq!(*met, Some(hfcache_net::Newer { node: NodeId(2), generation: 2 }));
+        assert_eq!(*met, Some(hfcache_net::NewerMember { node: NodeId(2), generation: 2 }));
         assert_eq!(*new.newer().borrow(), None);
         let (from, to) = if dialer_is_older { (&old, NodeId(2)) } else { (&new, NodeId(1)) };
         assert_eq!(from.call(to, shards(b"e"), LONG).await.unwrap_err().kind(), Kind::Unavailable);

@@ -67,7 +67,7 @@ async fn errors_keep_their_kind_and_say_where() {
 async fn a_call_that_is_given_up_is_dropped_at_the_other_side() {
     let nodes = cluster(2, true).await;
     let served = echo(&nodes[1]);
-    // Small calls use QUIC, large ones the bulk lane.
+    // Small calls use QUIC, large ones the bulk transport.
     for (at, body) in [0, 1 << 20].into_iter().enumerate() {
         let mut call = shards(b"h");
         call.body = vec![pattern(body)];
@@ -145,7 +145,7 @@ async fn bodies_take_quic_where_tcp_does_not_get_through() {
     let _counting = metrics::set_default_local_recorder(&counts);
     let ids = identities(2);
     let caller = Network::start(ids[0].clone(), config()).await.unwrap();
-    // Without a bulk lane, TCP connections to it are refused.
+    // Without a bulk transport, TCP connections to it are refused.
     let served = Network::start(ids[1].clone(), NetConfig { bulk: false, ..config() }).await.unwrap();
     let nodes = [caller, served];
     introduce(&nodes);
@@ -170,7 +170,7 @@ async fn large_heads_take_turns_on_both_lanes() {
         tokio::spawn(async move { net.call(NodeId(2), Call::new(ServiceId::Meta, head), LONG * 6).await })
     };
     call(b"e".to_vec()).await.unwrap().unwrap();
-    // More than the bulk lane takes. Four fit into the share of a member.
+    // More than the bulk transport takes. Four fit into the share of a member.
     let held: Vec<_> = (0..16).map(|_| call(vec![b'h'; 4 << 20])).collect();
     let running = || echo.running.load(Ordering::SeqCst);
     let is_full = || running() > 4 || running() == 4 && counts.get("hfcache_deferred_calls_total") > 0;

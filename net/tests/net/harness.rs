@@ -210,7 +210,7 @@ pub struct Register {
 #[async_trait]
 impl JoinHandler for Register {
     async fn join(&self, ask: JoinAsk) -> Result<JoinAdmit> {
-        let refuse = |why: &'static str| Err(Error::new(Kind::Unauthorized, why));
+        let refuse = |reason: &'static str| Err(Error::new(Kind::Unauthorized, reason));
         if ask.token != self.token.proof() {
             return refuse("unknown token");
         }

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use hfcache_base::limits::CONNECT_TIMEOUT;
 use hfcache_base::seam::{Call, Health, Net, ServiceId};
 use hfcache_base::{Epoch, Kind, Member, NodeId};
-use hfcache_net::{Directory, Identity, Network, Whom};
+use hfcache_net::{Directory, Identity, Network, MemberKey};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -23,11 +23,11 @@ struct Lookup {
 
 #[async_trait]
 impl Directory for Lookup {
-    fn known(&self, _: Whom) -> Option<Member> {
+    fn known(&self, _: MemberKey) -> Option<Member> {
         self.is_known.load(Ordering::SeqCst).then_some(self.member)
     }
 
-    async fn ask(&self, _: Whom) {
+    async fn ask(&self, _: MemberKey) {
         self.asked.fetch_add(1, Ordering::SeqCst);
         sleep(self.takes).await;
         self.is_known.store(true, Ordering::SeqCst);

@@ -5,7 +5,7 @@ use async_trait::async_trait;
 use hfcache_base::limits::CONNECT_TIMEOUT;
 use hfcache_base::seam::{Clock, Meta, MonotonicTime, View};
 use hfcache_base::{Member, Result};
-use hfcache_net::{Directory, Whom};
+use hfcache_net::{Directory, MemberKey};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -18,13 +18,13 @@ pub struct LightMembers {
     meta: Weak<dyn Meta>,
     clock: Arc<dyn Clock>,
     /// What the home has said since when; `None` on a replica, which knows all.
-    told: Option<Mutex<(MonotonicTime, BTreeMap<Whom, Member>)>>,
+    told: Option<Mutex<(MonotonicTime, BTreeMap<MemberKey, Member>)>>,
 }
 
-fn find(view: &dyn View, whom: Whom) -> Result<Option<Member>> {
-    let light = match whom {
-        Whom::Id(id) => view.light_member(id)?,
-        Whom::Key(key) => view.light_member_with_key(&key)?,
+fn find(view: &dyn View, member_key: MemberKey) -> Result<Option<Member>> {
+    let light = match member_key {
+        MemberKey::Id(id) => view.light_member(id)?,
+        MemberKey::Key(key) => view.light_member_with_key(&key)?,
     };
     Ok(light.map(|light| light.member))
 }
@@ -38,27 +38,27 @@ impl LightMembers {
 
 #[async_trait]
 impl Directory for LightMembers {
-    fn known(&self, whom: Whom) -> Option<Member> {
+    fn known(&self, key: MemberKey) -> Option<Member> {
         let Some(told) = &self.told else {
-            return find(self.meta.upgrade()?.read_stale().as_ref(), whom).ok()?;
+            return find(self.meta.upgrade()?.read_stale().as_ref(), key).ok()?;
         };
         let (since, members) = &*told.lock();
-        members.get(&whom).copied().filter(|_| self.clock.now().since(*since) < BELIEVED_FOR)
+        members.get(&key).copied().filter(|_| self.clock.now().since(*since) < BELIEVED_FOR)
     }
 
-    async fn ask(&self, whom: Whom) {
+    async fn ask(&self, key: MemberKey) {
         let Some(meta) = self.meta.upgrade() else { return };
         let Some(told) = &self.told else {
             let _no_quorum = meta.read_point(CONNECT_TIMEOUT).await;
             return;
         };
-        if let Ok(Some(member)) = meta.read_known(|view| find(view, whom)).await {
+        if let Ok(Some(member)) = meta.read_known(|view| find(view, key)).await {
             let now = self.clock.now();
             let mut told = told.lock();
             if told.1.is_empty() || now.since(told.0) >= BELIEVED_FOR {
                 *told = (now, BTreeMap::new());
             }
-            told.1.extend([(Whom::Id(member.id), member), (Whom::Key(member.key), member)]);
+            told.1.extend([(MemberKey::Id(member.id), member), (MemberKey::Key(member.key), member)]);
         }
     }
 }

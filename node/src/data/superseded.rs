@@ -3,7 +3,7 @@
 use super::{DataDir, json_file};
 use anyhow::{Context, Result, bail};
 use hfcache_base::NodeId;
-use hfcache_net::Newer;
+use hfcache_net::NewerMember;
 use serde::{Deserialize, Serialize};
 
 /// The newer generation that this node has met.
@@ -33,7 +33,7 @@ impl Superseded {
 }
 
 /// Records for later starts that this node has met a newer generation, and returns the error message.
-pub fn note_superseded(data: &DataDir, newer: Newer) -> String {
+pub fn note_superseded(data: &DataDir, newer: NewerMember) -> String {
     let superseded = Superseded { generation: newer.generation, by: newer.node };
     let noted = serde_json::to_vec(&superseded).context("encode");
     if let Err(e) = noted.and_then(|text| data.write_atomic(&data.superseded(), &text, 0o644)) {

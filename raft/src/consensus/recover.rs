@@ -6,7 +6,7 @@
 //! the old or the new state. openraft drops the log up to that position at the next start.
 //!
 //! Other members of the old cluster may have applied different entries at the same positions, so they must never follow
-//! this node's log. Members of different generations of a cluster do not talk to each other (`hfcache_net::Newer`).
+//! this node's log. Members of different generations of a cluster do not talk to each other (`hfcache_net::NewerMember`).
 //! They come back with an empty log and get a snapshot.
 
 use super::log::sizes::Keep;

@@ -44,7 +44,7 @@ impl Direction {
 }
 
 /// After an error it is out of sync and must be dropped.
-pub(super) struct Lane {
+pub(super) struct BulkConnection {
     stream: TcpStream,
     seal: Direction,
     open: Direction,
@@ -99,7 +99,7 @@ async fn read_counting(
     Ok(())
 }
 
-impl Lane {
+impl BulkConnection {
     /// `is_probed`: probes find out if packets are lost, so a stall only means that the sender is busy.
     pub(super) fn new(stream: TcpStream, seal: &[u8; 16], open: &[u8; 16], is_probed: bool) -> Result<Self> {
         let seal = Direction::new(seal)?;
@@ -156,9 +156,9 @@ impl Lane {
         let len = (plain as u32).to_le_bytes();
         self.out[at..at + LEN].copy_from_slice(&len);
         let nonce = self.seal.nonce();
-        let sealed =
+        let encrypted =
             self.seal.key.seal_in_place_separate_tag(nonce, Aad::from(len), &mut self.out[at + LEN..]);
-        let tag = sealed.map_err(|_| Error::new(Kind::Internal, "seal record"))?;
+        let tag = encrypted.map_err(|_| Error::new(Kind::Internal, "seal record"))?;
         self.out.extend_from_slice(tag.as_ref());
         Ok(())
     }
@@ -239,7 +239,7 @@ impl Lane {
     /// Reads the first record: the frame, and the start of the head.
     pub(super) async fn receive_frame(&mut self, len: usize) -> Result<(Frame, Vec<u8>)> {
         let mut first = Vec::new();
-        self.receive_sealed(len, &mut first).await?;
+        self.receive_encrypted(len, &mut first).await?;
         let frame =
             Frame::decode(first.first_chunk().ok_or_else(|| protocol("no frame in the first record"))?)?;
         first.drain(..FRAME_LEN);
@@ -256,7 +256,7 @@ impl Lane {
             if more == 0 || head.len() + more > len {
                 return Err(protocol(format!("record of {more} bytes in a head")));
             }
-            self.receive_sealed(more, &mut head).await?;
+            self.receive_encrypted(more, &mut head).await?;
         }
         if head.len() != len {
             return Err(protocol("head is longer than announced"));
@@ -271,7 +271,7 @@ impl Lane {
     }
 
     /// Reads a record and appends its content.
-    async fn receive_sealed(&mut self, len: usize, to: &mut Vec<u8>) -> Result<()> {
+    async fn receive_encrypted(&mut self, len: usize, to: &mut Vec<u8>) -> Result<()> {
         let at = to.len();
         to.resize(at + len + TAG, 0);
         read_exact(&mut self.stream, self.idle, &mut to[at..]).await?;
