@@ -100,13 +100,13 @@ impl ClusterMap {
     }
 
     /// The nodes of a chunk's partition, in shard order.
-    pub fn homes(&self, chunk: ChunkId) -> &[NodeId] {
+    pub fn assigned_nodes(&self, chunk: ChunkId) -> &[NodeId] {
         self.table.get(usize::from(Self::partition(chunk).0)).map_or(&[], Vec::as_slice)
     }
 
     /// The node that should hold this shard.
     pub fn holder(&self, chunk: ChunkId, shard: ShardIndex) -> Option<NodeId> {
-        self.homes(chunk).get(usize::from(shard.0)).copied()
+        self.assigned_nodes(chunk).get(usize::from(shard.0)).copied()
     }
 
     pub fn storage_nodes(&self) -> impl Iterator<Item = &Node> {

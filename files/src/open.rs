@@ -328,7 +328,7 @@ impl Files {
         // Meanwhile, a new open finds the cells that are on their way to the disk.
         file.committed().written().await;
         if self.table.opens(ino) == 1 {
-            file.make_hot();
+            file.make_local_copy();
         }
         let used_pages = handle.kernel.as_ref().is_some_and(|kernel| kernel.copy.is_none()) && !handle.write;
         if used_pages && self.cache.front().is_some_and(FrontCache::can_share) && file.has_outgrown_pages() {

@@ -6,7 +6,7 @@ use hfcache_base::placement::mix;
 use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{ChunkId, NodeId};
 use hfcache_files::{Prefetches, Readahead};
-use hfcache_storage::{CellId, NodeInDomain, PATIENCE, Readers, SHARING};
+use hfcache_storage::{CellId, NodeInDomain, ARRIVAL_TIMEOUT, Readers, SHARING};
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::time::Duration;
@@ -251,7 +251,7 @@ impl Cluster {
     fn give_up(&mut self, node: usize) {
         let now = self.now;
         while let Some(late) =
-            self.nodes[node].queue.pop_front_if(|late| TICK * (now - late.since) > PATIENCE)
+            self.nodes[node].queue.pop_front_if(|late| TICK * (now - late.since) > ARRIVAL_TIMEOUT)
         {
             self.timeouts += 1;
             self.nodes[self.load.holder(late.cell)].queue.push_back(late);

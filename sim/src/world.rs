@@ -15,7 +15,7 @@ use hfcache_files::{Files, FilesOptions, Handle};
 use hfcache_raft::consensus::{Consensus, Keep, OpenOptions};
 use hfcache_raft::light::{Light, LightOptions};
 use hfcache_raft::member::{Failure, Participant};
-use hfcache_storage::{Pace, ShardFiles, ShardKey, Store, StoreOptions};
+use hfcache_storage::{UpkeepThrottle, ShardFiles, ShardKey, Store, StoreOptions};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -400,8 +400,8 @@ impl World {
         self.watch(machine, power, &member);
         let mut options = StoreOptions::new(DATA.into(), disk, net, clock.clone(), rng);
         options.reserve = 64 * MIB;
-        options.hot_floor = GIB / 4;
-        options.pace = Pace { full_pass: Duration::from_secs(30), ..Pace::default() };
+        options.copies_floor = GIB / 4;
+        options.throttle = UpkeepThrottle { full_pass: Duration::from_secs(30), ..UpkeepThrottle::default() };
         options.continues = takes_over;
         options.storage = light.is_none();
         // So that there are chunks of both kinds, and some to compress later.

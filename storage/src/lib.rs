@@ -1,4 +1,4 @@
-//! Stores data on disks: erasure coding, shard files, hot copies, reads, repair and garbage collection.
+//! Stores data on disks: erasure coding, shard files, local copies, reads, repair and garbage collection.
 //!
 //! From top to bottom:
 //!
@@ -7,13 +7,13 @@
 //! upkeep    keeps every shard where it should be: compares, repairs, scrubs and encodes again
 //! survey    counts chunks, and asks all nodes where shards are and how much space they have
 //! transfer  sends shards to their holders and back, and passes cells on between readers
-//! hot       local files with data that was read or is being written
+//! copies    local files with data that was read or is being written
 //! local     the shards on the disks of this node
 //! format    compression, erasure coding, the shard file, and the redundancy of a chunk (pure)
 //! ```
 
 mod format;
-mod hot;
+mod copies;
 mod local;
 mod namespace;
 mod status;
@@ -23,25 +23,25 @@ mod transfer;
 mod upkeep;
 
 pub use format::codec::encode;
-pub use format::condition::{Condition, Judge, wanted};
+pub use format::condition::{Condition, RedundancyCheck, wanted};
 pub use format::shard::{HEADER_LARGE, HEADER_SMALL, Header, ShardKey};
 pub use format::{codec, compressed};
 pub use hfcache_galois::Instructions;
-pub use hot::{CopyDir, Hot, HotOptions, Standing, Worth};
+pub use copies::{CopyDir, CopyStore, CopyStoreOptions, EvictionInfo, EvictionPriority};
 pub use local::LocalShards;
 pub use local::disk::RealDisk;
 pub use local::files::ShardFiles;
 pub use local::pool::IoPool;
-pub use local::room::Room;
+pub use local::space_monitor::SpaceStatus;
 pub use status::{
-    CompressOrder, CompressProgress, DiskStatus, DiskUse, Effort, Redundancy, RepairWork, ScrubOrder,
+    CompressOrder, CompressProgress, DiskStatus, DiskUse, ScanCounts, Redundancy, RepairWork, ScrubOrder,
 };
-pub use store::{Store, StoreOptions, WorthOf};
-pub use survey::census::SchemeCounts;
+pub use store::{Store, StoreOptions, PriorityOf};
+pub use survey::chunk_counts::SchemeCounts;
 pub use survey::fsck::{Findings, Held, Located, fsck, locate};
 pub use survey::losses::{Losses, losses, serve_stopped};
-pub use transfer::pass_on::{CellId, NodeInDomain, PATIENCE, Readers, SHARING};
+pub use transfer::pass_on::{CellId, NodeInDomain, ARRIVAL_TIMEOUT, Readers, SHARING};
 pub use transfer::put::scheme_for;
 pub use transfer::service::{Reply, Request, ShardService};
-pub use upkeep::pace::Pace;
+pub use upkeep::throttle::UpkeepThrottle;
 pub use upkeep::scrub::ScrubProgress;

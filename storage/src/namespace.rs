@@ -27,11 +27,11 @@ impl Namespace {
     }
 
     /// Like [`Namespace::get`], but waits this long if the node is starting.
-    pub async fn wait(&self, clock: &dyn Clock, patience: Duration) -> Result<Arc<dyn Meta>> {
+    pub async fn wait(&self, clock: &dyn Clock, timeout: Duration) -> Result<Arc<dyn Meta>> {
         tokio::select! {
             biased;
             _ = self.started.wait() => {}
-            () = clock.sleep(patience) => {}
+            () = clock.sleep(timeout) => {}
         }
         self.get()
     }

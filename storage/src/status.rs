@@ -103,7 +103,7 @@ pub struct RepairWork {
 
 /// How many chunks this node has looked at in the background since its start. Not sent between nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Effort {
+pub struct ScanCounts {
     /// Read by passes, and those of them whose shards were compared with what should be here.
     pub read: u64,
     pub compared: u64,

@@ -1,23 +1,23 @@
 //! The chunk store of one node: connects the parts and implements [`Chunks`] for the mount.
 
-use crate::hot::{CopyDir, Hot, HotOptions, Standing, Worth};
+use crate::copies::{CopyDir, CopyStore, CopyStoreOptions, EvictionInfo, EvictionPriority};
 use crate::local::LocalShards;
 use crate::local::files::ShardFiles;
 use crate::local::pool::IoPool;
 use crate::local::probe::Prober;
-use crate::local::room::{Room, RoomMeter};
+use crate::local::space_monitor::{SpaceStatus, SpaceMonitor};
 use crate::namespace::Namespace;
 use crate::status::{CompressOrder, CompressProgress, ScrubOrder};
-use crate::status::{DiskStatus, Effort, Redundancy, RepairWork};
-use crate::survey::census::{Census, SchemeCounts};
+use crate::status::{DiskStatus, ScanCounts, Redundancy, RepairWork};
+use crate::survey::chunk_counts::{ChunkCounts, SchemeCounts};
 use crate::survey::free_space::FreeSpace;
 use crate::transfer::fetch::Fetcher;
 use crate::transfer::holders::{Holders, Purpose};
 use crate::transfer::pass_on::{PassOn, Received};
-use crate::transfer::put::Putter;
+use crate::transfer::put::ChunkWriter;
 use crate::transfer::service::ShardService;
 use crate::upkeep::Upkeep;
-use crate::upkeep::pace::Pace;
+use crate::upkeep::throttle::UpkeepThrottle;
 use crate::upkeep::recode::Recoder;
 use crate::upkeep::recompress::Recompressor;
 use crate::upkeep::scrub::{ScrubProgress, Scrubber};
@@ -39,13 +39,13 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::{JoinHandle, JoinSet};
 
-/// How long to remember the worth of a directory.
-const WORTH_AGE_MAX: Duration = Duration::from_secs(1);
+/// How long to remember the priority of a directory.
+const PRIORITY_AGE_MAX: Duration = Duration::from_secs(1);
 
-pub type WorthOf = Box<dyn Fn(&dyn View, InodeId) -> Worth + Send + Sync>;
+pub type PriorityOf = Box<dyn Fn(&dyn View, InodeId) -> EvictionPriority + Send + Sync>;
 
 pub struct StoreOptions {
-    /// DATA. Hot files go to its subdirectory `hot`, and shards too unless `disks` is set.
+    /// DATA. Local files go to its subdirectory `hot`, and shards too unless `disks` is set.
     pub dir: PathBuf,
     /// Directories for shards, each on its own disk. If empty, `dir` is used.
     pub disks: Vec<PathBuf>,
@@ -65,15 +65,15 @@ pub struct StoreOptions {
     /// Bytes of each disk that are never filled.
     pub reserve: u64,
     /// Most bytes of copies in `hot`, and how much of its disk they leave free.
-    pub hot_size: u64,
-    pub hot_floor: u64,
+    pub copies_size: u64,
+    pub copies_floor: u64,
     /// Further directories for copies.
     pub copy_dirs: Vec<CopyDir>,
-    /// See [`HotOptions::salt`].
+    /// See [`CopyStoreOptions::salt`].
     pub salt: u64,
     /// How much the copies of the files in a directory matter.
-    pub worth: WorthOf,
-    pub pace: Pace,
+    pub priority: PriorityOf,
+    pub throttle: UpkeepThrottle,
     /// How often to scrub; `None` for only when ordered.
     pub scrub: Option<Duration>,
     /// How far scrubbing had come.
@@ -103,12 +103,12 @@ impl StoreOptions {
             rng,
             threads: Tuning::get().disk_threads,
             reserve: 64 * MIB,
-            hot_size: u64::MAX,
-            hot_floor: 1_024 * MIB,
+            copies_size: u64::MAX,
+            copies_floor: 1_024 * MIB,
             copy_dirs: Vec::new(),
             salt: 0,
-            worth: Box::new(|_, _| Worth::Ordinary),
-            pace: Pace::default(),
+            priority: Box::new(|_, _| EvictionPriority::Ordinary),
+            throttle: UpkeepThrottle::default(),
             scrub: None,
             scrubbed: ScrubProgress::default(),
             continues: false,
@@ -118,13 +118,13 @@ impl StoreOptions {
 
 pub struct Store {
     holders: Arc<Holders>,
-    putter: Arc<Putter>,
+    chunk_writer: Arc<ChunkWriter>,
     fetcher: Arc<Fetcher>,
-    hot: Arc<Hot>,
+    copy_store: Arc<CopyStore>,
     upkeep: Arc<Upkeep>,
-    census: Arc<Census>,
+    chunk_counts: Arc<ChunkCounts>,
     free_space: Arc<FreeSpace>,
-    room: RoomMeter,
+    space_status: SpaceMonitor,
     /// `None` if this node stores no shards.
     scrubber: Option<Arc<Scrubber>>,
     recompressor: Arc<Recompressor>,
@@ -134,29 +134,29 @@ pub struct Store {
     tasks: Mutex<JoinSet<()>>,
 }
 
-/// Looks up where a file is. The files of a directory share one call of `worth`.
-fn standing(
+/// Looks up where a file is. The files of a directory share one call of `priority`.
+fn eviction_info(
     namespace: Arc<Namespace>,
-    worth: WorthOf,
+    priority: PriorityOf,
     clock: Arc<dyn Clock>,
-) -> impl Fn(InodeId) -> Option<Standing> {
+) -> impl Fn(InodeId) -> Option<EvictionInfo> {
     let known = Mutex::new((clock.now(), BTreeMap::new()));
     move |ino| {
         let meta = namespace.get().ok()?;
         let view = meta.read_stale();
         let Ok(dir) = view.directory_of(ino) else {
-            return (!view.is_incomplete()).then_some(Standing { dir: InodeId::ROOT, worth: Worth::Deleted });
+            return (!view.is_incomplete()).then_some(EvictionInfo { dir: InodeId::ROOT, priority: EvictionPriority::Deleted });
         };
         let now = clock.now();
         let mut known = known.lock();
-        if now.since(known.0) >= WORTH_AGE_MAX {
+        if now.since(known.0) >= PRIORITY_AGE_MAX {
             *known = (now, BTreeMap::new());
         }
-        let worth = known.1.get(&dir).copied().unwrap_or_else(|| worth(view.as_ref(), dir));
+        let priority = known.1.get(&dir).copied().unwrap_or_else(|| priority(view.as_ref(), dir));
         if !view.is_incomplete() {
-            known.1.insert(dir, worth);
+            known.1.insert(dir, priority);
         }
-        Some(Standing { dir, worth })
+        Some(EvictionInfo { dir, priority })
     }
 }
 
@@ -164,31 +164,31 @@ impl Store {
     /// Opens the directories and starts serving their shards. Chunks can be read and written after
     /// [`Store::attach`].
     pub async fn open(options: StoreOptions) -> Result<Arc<Self>> {
-        let StoreOptions { dir, disks, storage, disk, net, clock, rng, worth, .. } = options;
-        let StoreOptions { hot_size, copy_dirs, salt, .. } = options;
-        let StoreOptions { threads, reserve, hot_floor, pace, scrub, scrubbed, continues, unusable, .. } =
+        let StoreOptions { dir, disks, storage, disk, net, clock, rng, priority, .. } = options;
+        let StoreOptions { copies_size, copy_dirs, salt, .. } = options;
+        let StoreOptions { threads, reserve, copies_floor, throttle, scrub, scrubbed, continues, unusable, .. } =
             options;
         let pool = Arc::new(IoPool::new("read", threads, threads * 32)?);
         let writers = Arc::new(IoPool::new("write", threads, threads * 32)?);
         let readers = pool.clone();
         let shards_clock = clock.clone();
-        let home = CopyDir { path: dir.join("hot"), size: hot_size, keep_free: hot_floor };
-        let hot = HotOptions { home, others: copy_dirs, reserve: 2 * reserve, salt, scrub, continues };
+        let primary = CopyDir { path: dir.join("hot"), size: copies_size, keep_free: copies_floor };
+        let copy_store = CopyStoreOptions { primary, others: copy_dirs, reserve: 2 * reserve, salt, scrub, continues };
         let staging_disk = disk.clone();
-        let staging = (dir.clone(), hot.reserve);
+        let staging = (dir.clone(), copy_store.reserve);
         let open = move || {
-            let hot = Hot::open(&disk, shards_clock.clone(), hot)?;
+            let copy_store = CopyStore::open(&disk, shards_clock.clone(), copy_store)?;
             if !storage {
-                return Ok((hot, None));
+                return Ok((copy_store, None));
             }
             let roots = if disks.is_empty() && unusable.is_empty() { vec![dir] } else { disks };
-            let files = ShardFiles::open(disk, roots, unusable, reserve, Arc::downgrade(&hot))?;
-            Ok((hot, Some(Arc::new(LocalShards::new(files, readers, writers, shards_clock)))))
+            let files = ShardFiles::open(disk, roots, unusable, reserve, Arc::downgrade(&copy_store))?;
+            Ok((copy_store, Some(Arc::new(LocalShards::new(files, readers, writers, shards_clock)))))
         };
-        let (hot, local) = pool.run(open).await?;
-        tokio::spawn(Hot::watch(Arc::downgrade(&hot), pool.clone()));
+        let (copy_store, local) = pool.run(open).await?;
+        tokio::spawn(CopyStore::watch(Arc::downgrade(&copy_store), pool.clone()));
         let namespace: Arc<Namespace> = Arc::default();
-        hot.rank_with(standing(namespace.clone(), worth, clock.clone()));
+        copy_store.rank_with(eviction_info(namespace.clone(), priority, clock.clone()));
         let received = Arc::<Received>::default();
         let holders = Arc::new(Holders {
             net: net.clone(),
@@ -203,7 +203,7 @@ impl Store {
         let cores = Tuning::get().threads;
         let coders = Arc::new(IoPool::new("codec", cores, cores * 32)?);
         let fetcher = Arc::new(Fetcher::new(holders.clone(), coders.clone()));
-        let putter = Arc::new(Putter {
+        let chunk_writer = Arc::new(ChunkWriter {
             holders: holders.clone(),
             pool: coders,
             compression: options.compression,
@@ -211,19 +211,19 @@ impl Store {
         });
         let pass_on = PassOn { received, pool: pool.clone(), clock: clock.clone() };
         net.serve(ServiceId::Cells, Arc::new(pass_on));
-        let room = RoomMeter {
+        let space_status = SpaceMonitor {
             local: local.clone(),
-            hot: hot.clone(),
+            copy_store: copy_store.clone(),
             disk: staging_disk,
             staging,
             pool: pool.clone(),
             clock: clock.clone(),
             shortages: Mutex::default(),
         };
-        let upkeep = Arc::new(Upkeep::new(holders.clone(), fetcher.clone(), pool, rng.clone(), pace));
+        let upkeep = Arc::new(Upkeep::new(holders.clone(), fetcher.clone(), pool, rng.clone(), throttle));
         let free_space = Arc::new(FreeSpace {
             holders: holders.clone(),
-            every: pace.free_space,
+            every: throttle.free_space,
             table: Arc::default(),
             wanted: Notify::new(),
             used: Mutex::default(),
@@ -234,7 +234,7 @@ impl Store {
         if let Some(local) = local {
             let unlisted = local.clone();
             tasks.spawn(async move { unlisted.list_all().await });
-            let prober = Prober { local: local.clone(), upkeep: upkeep.clone(), rng, every: pace.probe };
+            let prober = Prober { local: local.clone(), upkeep: upkeep.clone(), rng, every: throttle.probe };
             tasks.spawn(async move { prober.run().await });
             let status = upkeep.clone();
             let status = Box::new(move || status.redundancy());
@@ -245,13 +245,13 @@ impl Store {
         }
         Ok(Arc::new(Self {
             holders,
-            putter,
+            chunk_writer,
             fetcher,
-            hot,
+            copy_store,
             upkeep,
-            census: Arc::default(),
+            chunk_counts: Arc::default(),
             free_space,
-            room,
+            space_status,
             scrubber,
             recompressor: Arc::default(),
             upkeep_task: Mutex::default(),
@@ -278,9 +278,9 @@ impl Store {
             let recoder = Recoder {
                 holders: self.holders.clone(),
                 fetcher: self.fetcher.clone(),
-                putter: self.putter.clone(),
+                chunk_writer: self.chunk_writer.clone(),
                 upkeep: self.upkeep.clone(),
-                census: self.census.clone(),
+                chunk_counts: self.chunk_counts.clone(),
             };
             let recompressor = self.recompressor.clone();
             tasks.spawn(async move {
@@ -292,7 +292,7 @@ impl Store {
 
     /// From now on, local files stay on disk: the next process may continue with them.
     pub fn leave_local_files(&self) {
-        self.hot.leave_files();
+        self.copy_store.leave_files();
     }
 
     /// Stops the background tasks and releases the namespace. Everything acknowledged is already on disk.
@@ -305,13 +305,13 @@ impl Store {
             let _ = task.await;
         }
         self.holders.namespace.set(None);
-        let hot = self.hot.clone();
+        let copy_store = self.copy_store.clone();
         let save = move || {
-            hot.save_sums();
+            copy_store.save_checksums();
             Ok(())
         };
         // Copies without checksums are only fetched again.
-        let _failed = self.room.pool.run(save).await;
+        let _failed = self.space_status.pool.run(save).await;
     }
 
     pub fn redundancy(&self) -> Redundancy {
@@ -320,12 +320,12 @@ impl Store {
 
     /// Counts chunks by how well they are protected. Also works before [`Store::attach`].
     pub async fn schemes(&self, meta: &dyn Meta) -> Result<SchemeCounts> {
-        self.census.update(meta).await?;
-        Ok(self.census.counts(&meta.map()))
+        self.chunk_counts.update(meta).await?;
+        Ok(self.chunk_counts.counts(&meta.map()))
     }
 
-    pub fn effort(&self) -> Effort {
-        Effort { counted: self.census.effort(), ..self.upkeep.effort() }
+    pub fn effort(&self) -> ScanCounts {
+        ScanCounts { counted: self.chunk_counts.effort(), ..self.upkeep.effort() }
     }
 
     /// `None` if this node stores no shards.
@@ -335,7 +335,7 @@ impl Store {
 
     /// For shards and local copies.
     pub fn scrub(&self, order: ScrubOrder) {
-        self.hot.order_scrub(order);
+        self.copy_store.order_scrub(order);
         if let Some(scrubber) = &self.scrubber {
             scrubber.order(order);
         }
@@ -347,8 +347,8 @@ impl Store {
         Ok(self.recompressor.order(order))
     }
 
-    pub fn hot(&self) -> &Hot {
-        &self.hot
+    pub fn copy_store(&self) -> &CopyStore {
+        &self.copy_store
     }
 
     /// What this node still has to rebuild.
@@ -370,8 +370,8 @@ impl Store {
     }
 
     /// Whether this node has room for new data.
-    pub async fn room(&self) -> Result<Room> {
-        self.room.measure().await
+    pub async fn space_status(&self) -> Result<SpaceStatus> {
+        self.space_status.measure().await
     }
 
     /// Whether too few nodes have space for new chunks.
@@ -437,12 +437,12 @@ impl Store {
 #[async_trait]
 impl Chunks for Store {
     async fn put(&self, id: ChunkId, data: Vec<Bytes>) -> Result<ChunkRef> {
-        self.putter.put(id, data).await.map_err(|e| e.context(format!("store chunk {id}")))
+        self.chunk_writer.put(id, data).await.map_err(|e| e.context(format!("store chunk {id}")))
     }
 
     async fn get(&self, chunk: ChunkRef, range: Range<u32>) -> Result<Fetched> {
         if let Some(local) = &self.holders.local {
-            local.note_read();
+            local.record_read();
         }
         self.holders.received.expect(chunk, &range);
         let got = self.fetcher.get(chunk, range.clone(), Purpose::User).await;
@@ -474,11 +474,11 @@ impl Chunks for Store {
     }
 
     fn local(&self, key: LocalKey, len: u64) -> Result<Arc<dyn LocalFile>> {
-        self.hot.local(key, len)
+        self.copy_store.local(key, len)
     }
 
     fn has_copy(&self, key: LocalKey) -> bool {
-        self.hot.has(key)
+        self.copy_store.has(key)
     }
 
     fn not_kept(&self, chunk: ChunkRef, range: &Range<u32>) {
@@ -486,19 +486,19 @@ impl Chunks for Store {
     }
 
     fn stage(&self) -> Result<Arc<dyn LocalFile>> {
-        Ok(self.hot.stage()?)
+        Ok(self.copy_store.stage()?)
     }
 
     fn staged(&self, name: &str, present: &IntervalSet) -> Result<Arc<dyn LocalFile>> {
-        Ok(self.hot.staged(name, present)?)
+        Ok(self.copy_store.staged(name, present)?)
     }
 
     fn remove_left(&self) {
-        self.hot.remove_left();
+        self.copy_store.remove_left();
     }
 
     fn publish(&self, staged: Arc<dyn LocalFile>, key: LocalKey) {
-        self.hot.publish(staged, key);
+        self.copy_store.publish(staged, key);
     }
 
     fn space(&self) -> Space {

@@ -336,7 +336,7 @@ impl Cluster {
         self.wait_healthy();
     }
 
-    /// Restarts a node without its hot copies, so that it has to fetch what it reads next.
+    /// Restarts a node without its local copies, so that it has to fetch what it reads next.
     pub fn make_cold(&mut self, node: usize) {
         self.nodes[node].stop();
         std::fs::remove_dir_all(self.nodes[node].data().join("hot")).expect("delete the hot copies");

@@ -38,7 +38,7 @@ pub struct Attr {
     pub atime: Timestamp,
     pub mtime: Timestamp,
     pub ctime: Timestamp,
-    /// Changes exactly when the content changes. Cached pages and hot copies are valid for one version.
+    /// Changes exactly when the content changes. Cached pages and local copies are valid for one version.
     pub data_version: u64,
 }
 

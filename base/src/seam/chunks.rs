@@ -126,7 +126,7 @@ pub trait Chunks: Send + Sync + 'static {
     }
     /// This stored chunk will never become part of a file: its shards can be deleted.
     fn forget(&self, id: ChunkId);
-    /// Opens or creates the local file for this content. Once nobody holds it any more, it is a hot copy that can be
+    /// Opens or creates the local file for this content. Once nobody holds it any more, it is a local copy that can be
     /// evicted.
     fn local(&self, key: LocalKey, len: u64) -> Result<Arc<dyn LocalFile>>;
     /// Whether there is a complete copy, without opening or checking it.
@@ -141,7 +141,7 @@ pub trait Chunks: Send + Sync + 'static {
     }
     /// Removes all local files that the last process has left and nobody has asked for.
     fn remove_left(&self) {}
-    /// The bytes of this staging file are committed: turn it into the hot copy of this content.
+    /// The bytes of this staging file are committed: turn it into the local copy of this content.
     /// A file that is a copy already gets this key instead of its own.
     fn publish(&self, staged: Arc<dyn LocalFile>, key: LocalKey);
     /// Disk space of the whole cluster for `statfs`, net of redundancy. May be some minutes old.

@@ -1,5 +1,5 @@
 //! Committed bytes that are still in the staging file. While the file is open they are read from there instead of being
-//! fetched, and written over. On close, the staging file becomes the hot copy.
+//! fetched, and written over. On close, the staging file becomes the local copy.
 
 use super::OpenFile;
 use crate::committed::Committed;
@@ -12,7 +12,7 @@ use hfcache_base::{ChunkId, blocking};
 use std::collections::HashSet;
 use std::sync::Arc;
 
-/// Most bytes of a partly rewritten file to copy into its hot copy.
+/// Most bytes of a partly rewritten file to copy into its local copy.
 const CARRY_MAX: u64 = 64 * MIB;
 
 /// The parts of `ranges` for which both contents refer to the same bytes of the same chunks.
@@ -56,9 +56,9 @@ fn fill_holes(data: &IntervalSet, stage: &dyn LocalFile, size: u64) -> bool {
 }
 
 impl OpenFile {
-    /// Call this before the last handle is closed. If the stage has the whole file it becomes the hot copy, otherwise its
+    /// Call this before the last handle is closed. If the stage has the whole file it becomes the local copy, otherwise its
     /// part is copied into one.
-    pub(crate) fn make_hot(&self) {
+    pub(crate) fn make_local_copy(&self) {
         if self.is_unlinked() {
             return;
         }
@@ -81,7 +81,7 @@ impl OpenFile {
         }
     }
 
-    /// Copies part of a file into its hot copy; the rest is fetched on demand.
+    /// Copies part of a file into its local copy; the rest is fetched on demand.
     fn carry(&self, stage: Arc<dyn LocalFile>, committed: Arc<Committed>, data: IntervalSet) {
         let env = Arc::clone(&self.env);
         let copy = move || {

@@ -29,7 +29,7 @@ async fn what_is_closed_here_is_read_there() {
         assert_eq!(attr.size, len as u64);
         assert_eq!(extents(&a, attr.ino).await > 0, len > INLINE_MAX, "small files live in the inode");
     }
-    // The writer reads its own hot copy and never the chunk store.
+    // The writer reads its own local copy and never the chunk store.
     assert_eq!(a.chunks.gets.load(Ordering::SeqCst), 0);
 }
 
@@ -45,7 +45,7 @@ async fn traffic_counts_for_the_directory_and_the_user() {
     let written = Traffic { written: size, ..Traffic::default() };
     let seen = a.files.traffic();
     assert_eq!((seen.directories[&dir], seen.users[&USER.uid]), (written, written));
-    // The second time, it comes from the hot copy.
+    // The second time, it comes from the local copy.
     for times in [1, 2] {
         assert!(b.get(dir, "f").await == Ok(data.clone()));
         let seen = b.files.traffic();
@@ -401,7 +401,7 @@ async fn one_fetch_per_cell_and_reading_ahead() {
     let cells = b.chunks.cells.lock().clone();
     assert!(cells.values().all(|n| *n == 1), "{cells:?}");
     assert_eq!(cells.len() as u64, data.len() as u64 / MIB);
-    // Now in the hot copy: served on the calling thread.
+    // Now in the local copy: served on the calling thread.
     let handle = b.handle(h);
     let now = b.files.read(&handle, 5 << 20, 1 << 20).now_or_never().expect("nothing to wait for");
     assert!(matches!(now.expect("read"), Data::Bytes(parts) if parts.concat() == data[5 << 20..6 << 20]));

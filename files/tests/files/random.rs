@@ -82,7 +82,7 @@ async fn run(seed: u64, steps: u64) {
                     node.close(ino, handle).await.expect(&what);
                 }
                 if rng.within(0..3) == 0 {
-                    node.chunks.hot.lock().clear();
+                    node.chunks.copies.lock().clear();
                 }
                 turn = rng.within(0..2) as usize;
                 handles.push(nodes[turn].open(ino, libc::O_RDWR).await.expect(&what).handle);

@@ -135,7 +135,7 @@ async fn a_fill_holds_back_while_a_reader_waits_and_shares_its_cells() {
 async fn what_a_busy_disk_has_missed_is_filled_in_afterwards() {
     let reader = Reader::of(100, 0, 4).await;
     reader.read(0..1).await;
-    let copy = reader.node.chunks.hot.lock().values().next().cloned().expect("a copy");
+    let copy = reader.node.chunks.copies.lock().values().next().cloned().expect("a copy");
     copy.set_stalled(true);
     reader.read(1..100).await;
     sleep(Duration::from_millis(300)).await;
@@ -150,7 +150,7 @@ async fn a_first_load_is_served_from_memory_and_the_copy_is_paged_in_afterwards(
     let reader = Reader::of(8, 10, 1).await;
     reader.node.told.passes.store(true, Ordering::SeqCst);
     reader.read(0..8).await;
-    let copy = reader.node.chunks.hot.lock().values().next().cloned().expect("a copy");
+    let copy = reader.node.chunks.copies.lock().values().next().cloned().expect("a copy");
     assert_eq!(copy.bytes_read(), 0);
     reader.node.close(reader.ino, reader.handle).await.expect("close");
     sleep(LONG).await;

@@ -385,11 +385,11 @@ fn store_options(
         })
         .unwrap_or_default();
     let (home, copy_dirs) = config.copies.places(data.path())?;
-    options.hot_size = home.size;
-    options.hot_floor = home.keep_free;
+    options.copies_size = home.size;
+    options.copies_floor = home.keep_free;
     options.copy_dirs = copy_dirs;
     options.salt =
         identity.cluster().0.iter().fold(identity.generation(), |salt, byte| mix(salt ^ u64::from(*byte)));
-    options.worth = orders::worth(config.name.clone());
+    options.priority = orders::priority(config.name.clone());
     Ok(options)
 }

@@ -89,7 +89,7 @@ impl DataDir {
     }
 
     /// Cached files, and files that are being written.
-    pub fn hot(&self) -> PathBuf {
+    pub fn copies(&self) -> PathBuf {
         self.0.join("hot")
     }
 
@@ -420,9 +420,9 @@ impl DataDir {
     /// process continues with its open files. The chunk store makes room, too, but the node needs it earlier. Requires the lock.
     pub fn clear_leftovers(&self, with_shards: bool, continues: bool) {
         let is_full = RealDisk.space(&self.0).is_ok_and(|space| space.free < START_NEEDS);
-        let hot = (is_full && !continues).then(|| self.hot());
+        let copies = (is_full && !continues).then(|| self.copies());
         let unfinished = with_shards.then(|| self.0.join("tmp"));
-        for dir in hot.into_iter().chain(unfinished) {
+        for dir in copies.into_iter().chain(unfinished) {
             for left in std::fs::read_dir(&dir).into_iter().flatten().flatten() {
                 if let Err(e) = std::fs::remove_file(left.path()) {
                     tracing::warn!(error = %e, file = %left.path().display(), "delete leftovers of the last run");

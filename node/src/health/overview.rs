@@ -58,9 +58,9 @@ pub struct PlaceOverview {
     pub bytes: u64,
     #[serde(flatten)]
     pub busy: Busy,
-    /// Bytes in hot copies on all nodes.
+    /// Bytes in local copies on all nodes.
     pub hot: u64,
-    /// Nodes with hot copies.
+    /// Nodes with local copies.
     pub hot_nodes: u64,
 }
 

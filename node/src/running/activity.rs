@@ -32,7 +32,7 @@ pub struct Flow {
     pub read: u64,
     /// The part of `read` that was fetched from disks with shards on the same node.
     pub from_disk: u64,
-    /// The part that was fetched from other nodes. The rest came from hot copies.
+    /// The part that was fetched from other nodes. The rest came from local copies.
     pub from_nodes: u64,
     /// Downloaded from another Hub.
     pub downloaded: u64,
@@ -127,7 +127,7 @@ pub struct PlaceFacts {
     pub directory: InodeId,
     #[serde(flatten)]
     pub busy: Busy,
-    /// Bytes in hot copies.
+    /// Bytes in local copies.
     pub hot: u64,
 }
 
@@ -159,7 +159,7 @@ pub struct TrafficFacts {
 pub struct TrafficSum {
     pub busy: Busy,
     pub history: VecDeque<(u64, u64)>,
-    /// By directory, with the number of nodes that have hot copies.
+    /// By directory, with the number of nodes that have local copies.
     pub places: BTreeMap<InodeId, (PlaceFacts, u64)>,
     pub users: BTreeMap<u32, Busy>,
 }
@@ -255,7 +255,7 @@ impl Activity {
         self.0.lock().repair.estimate()
     }
 
-    /// Adds up directories by the place they belong to. `hot` are the bytes of hot copies by directory.
+    /// Adds up directories by the place they belong to. `hot` are the bytes of local copies by directory.
     pub fn report(&self, hot: &HashMap<InodeId, u64>, places: &mut Places<'_>) -> TrafficFacts {
         let (history, directories, users) = {
             let state = self.0.lock();
@@ -299,7 +299,7 @@ fn measure<K: Copy + Eq + Hash>(
     measured.collect()
 }
 
-/// The rows with the most traffic, then with the most hot copies.
+/// The rows with the most traffic, then with the most local copies.
 pub fn busiest<T>(mut rows: Vec<T>, traffic: impl Fn(&T) -> (Busy, u64)) -> Vec<T> {
     let sum = |flow: Flow| flow.sum();
     rows.sort_by_cached_key(|row| {

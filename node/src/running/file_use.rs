@@ -83,7 +83,7 @@ impl RunningNode {
         let (opens, unsaved) = self.mount.files().map(|files| files.in_use(ino)).unwrap_or_default();
         let content = self.meta.read_known(|view| view.content(ino)).await;
         let hot_bytes = content
-            .map_or(0, |(attr, content)| self.store.hot().bytes_of(LocalKey::of(&attr, &content), attr.size));
+            .map_or(0, |(attr, content)| self.store.copy_store().bytes_of(LocalKey::of(&attr, &content), attr.size));
         let mount = self.paths.mount.clone();
         let programs = match opens {
             0 => Vec::new(),

@@ -85,7 +85,7 @@ impl RunningNode {
             gauge!("hfcache_metadata_differs").set(gauge_if(facts.metadata_differs));
             self.measure_cluster().await;
         }
-        gauge!("hfcache_hot_bytes").set(self.store.hot().usage().1 as f64);
+        gauge!("hfcache_hot_bytes").set(self.store.copy_store().usage().1 as f64);
         gauge!("hfcache_uptime_seconds").set(facts.uptime_seconds as f64);
         gauge!("hfcache_disk_capacity_bytes").set(facts.capacity as f64);
         gauge!("hfcache_disk_free_bytes").set(facts.free as f64);

@@ -34,7 +34,7 @@ use hfcache_base::{
 use hfcache_files::Files;
 use hfcache_hub::{CacheSpace, Gateways, HUB, Keeper, eviction_problem};
 use hfcache_net::Identity;
-use hfcache_storage::{CompressOrder, Losses, Room, Store, losses};
+use hfcache_storage::{CompressOrder, Losses, SpaceStatus, Store, losses};
 use light_traffic::LightTraffic;
 use metadata::Metadata;
 use node_facts::{LeaveProgress, NodeFacts, ShardFacts, WorkerStates, ask_traffic};
@@ -76,7 +76,7 @@ pub struct RunningNode {
     pub disks: tokio::sync::Mutex<Vec<PathBuf>>,
     pub leaving: Leaving,
     /// Space on the disks of this node.
-    pub space: Mutex<Room>,
+    pub space: Mutex<SpaceStatus>,
     pub activity: Activity,
     /// When this node was last seen to have a read lease.
     pub last_lease: Mutex<MonotonicTime>,
@@ -105,10 +105,10 @@ pub struct Leaving {
 impl RunningNode {
     /// Updates [`RunningNode::space`].
     pub async fn check_disks(&self) {
-        match self.store.room().await {
-            Ok(room) => {
-                let before = std::mem::replace(&mut *self.space.lock(), room);
-                match (before.shards_full, room.shards_full) {
+        match self.store.space_status().await {
+            Ok(space_status) => {
+                let before = std::mem::replace(&mut *self.space.lock(), space_status);
+                match (before.shards_full, space_status.shards_full) {
                     (false, true) => tracing::warn!(
                         "the disks are full. Free space with `hfcache evict`, delete files, or add disks or nodes"
                     ),
@@ -157,7 +157,7 @@ impl RunningNode {
 
     /// Who reads and writes what through this node.
     pub async fn traffic(&self) -> TrafficFacts {
-        let hot: HashMap<InodeId, u64> = self.store.hot().by_directory().into_iter().collect();
+        let hot: HashMap<InodeId, u64> = self.store.copy_store().by_directory().into_iter().collect();
         let report = |view: &dyn View| Ok(self.activity.report(&hot, &mut self.places(view)));
         let mut facts = self.meta.read_known(report).await.unwrap_or_default();
         facts.downloads =
@@ -236,7 +236,7 @@ impl RunningNode {
     pub fn facts(&self) -> NodeFacts {
         let raft = self.meta.status();
         let hub = self.hub.get();
-        let room = *self.space.lock();
+        let space_status = *self.space.lock();
         let shards = self.config.storage.then(|| {
             let r = self.store.redundancy();
             ShardFacts {
@@ -249,8 +249,8 @@ impl RunningNode {
                 epoch: Epoch(r.epoch),
                 damaged: r.corrupt_found,
                 rebuilt: r.rebuilt,
-                full: room.shards_full,
-                no_disk: room.no_disk,
+                full: space_status.shards_full,
+                no_disk: space_status.no_disk,
                 repair: self.activity.repair(),
             }
         });
@@ -277,16 +277,16 @@ impl RunningNode {
                 .is_some_and(|(files, root)| files.is_served_in_outage(*root, None)),
             applied: raft.applied,
             wall: self.clock.wall(),
-            capacity: room.shards.total,
-            free: room.shards.free,
+            capacity: space_status.shards.total,
+            free: space_status.shards.free,
             leaving: self.leaving.progress.lock().clone(),
             disk_full: raft.disk_full,
-            staging_full: room.staging_full && !self.config.mount.read_only,
+            staging_full: space_status.staging_full && !self.config.mount.read_only,
             metadata_differs: raft.differs,
             unusable_disks: self.store.unusable_disks(),
             hub: hub.map(|hub| hub.url.clone()).unwrap_or_default(),
             certificate_expires: hub.and_then(|hub| hub.tls.iter().filter_map(|tls| tls.expires()).min()),
-            unusable_copy_dirs: self.store.hot().broken(),
+            unusable_copy_dirs: self.store.copy_store().broken(),
             kept: self.kept.lock().clone(),
             shards,
             scrub: self.store.scrubbed(),

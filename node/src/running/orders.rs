@@ -5,7 +5,7 @@ use hfcache_base::meta::{Op, XattrMode};
 use hfcache_base::seam::View;
 use hfcache_base::{InodeId, Result};
 use hfcache_hub::{RepoKind, is_pinned, repo_above};
-use hfcache_storage::{Worth, WorthOf};
+use hfcache_storage::{EvictionPriority, PriorityOf};
 use serde::{Deserialize, Serialize};
 
 const PREFIX: &str = "trusted.hfcache.keep.";
@@ -79,15 +79,15 @@ impl Order {
 }
 
 /// How much the copies of files matter on the node with this name.
-pub fn worth(name: String) -> WorthOf {
+pub fn priority(name: String) -> PriorityOf {
     Box::new(move |view, dir| {
         let above = |dir: &InodeId| view.parent(*dir).ok().filter(|parent| parent != dir);
         let is_ordered = |dir| Order::of(view, dir).is_some_and(|order| order.is_for(&name));
         match repo_above(view, dir) {
-            _ if std::iter::successors(Some(dir), above).any(is_ordered) => Worth::Pinned,
-            Some((_, repo)) if is_pinned(view, repo) => Worth::Pinned,
-            Some((id, _)) if id.kind != RepoKind::Dataset => Worth::Model,
-            _ => Worth::Ordinary,
+            _ if std::iter::successors(Some(dir), above).any(is_ordered) => EvictionPriority::Pinned,
+            Some((_, repo)) if is_pinned(view, repo) => EvictionPriority::Pinned,
+            Some((id, _)) if id.kind != RepoKind::Dataset => EvictionPriority::Model,
+            _ => EvictionPriority::Ordinary,
         }
     })
 }

@@ -22,7 +22,7 @@ pub struct Store {
 /// The chunk store as seen by one node.
 pub struct MemChunks {
     store: Arc<Store>,
-    pub hot: Mutex<HashMap<LocalKey, Arc<MemFile>>>,
+    pub copies: Mutex<HashMap<LocalKey, Arc<MemFile>>>,
     /// How many of the next puts fail, and how.
     pub put_fails: Mutex<(usize, Option<Kind>)>,
     /// How many of the next gets fail, and how.
@@ -44,7 +44,7 @@ impl MemChunks {
     pub fn new(store: &Arc<Store>) -> Self {
         Self {
             store: Arc::clone(store),
-            hot: Mutex::default(),
+            copies: Mutex::default(),
             put_fails: Mutex::new((0, None)),
             get_fails: Mutex::new((0, None)),
             get_delay_ms: AtomicU64::new(0),
@@ -119,8 +119,8 @@ impl Chunks for MemChunks {
         if self.no_local.load(Ordering::SeqCst) {
             return Err(Kind::NoSpace.into());
         }
-        let mut hot = self.hot.lock();
-        let file = hot.entry(key).or_insert_with(|| Arc::new(MemFile::new(len)));
+        let mut copies = self.copies.lock();
+        let file = copies.entry(key).or_insert_with(|| Arc::new(MemFile::new(len)));
         assert_eq!(file.0.lock().bytes.len() as u64, len, "one content has one length");
         Ok(file.clone())
     }
@@ -132,11 +132,11 @@ impl Chunks for MemChunks {
     fn publish(&self, staged: Arc<dyn LocalFile>, key: LocalKey) {
         self.published.fetch_add(1, Ordering::SeqCst);
         {
-            let mut hot = self.hot.lock();
+            let mut copies = self.copies.lock();
             let is_it = |copy: &Arc<MemFile>| std::ptr::addr_eq(Arc::as_ptr(copy), Arc::as_ptr(&staged));
-            let copy = hot.extract_if(|_, copy| is_it(copy)).next();
+            let copy = copies.extract_if(|_, copy| is_it(copy)).next();
             if let Some((_, copy)) = copy {
-                hot.insert(key, copy);
+                copies.insert(key, copy);
                 return;
             }
         }
@@ -153,7 +153,7 @@ impl Chunks for MemChunks {
         assert_eq!(staged.read_at(&mut bytes, 0).expect("read staging file"), bytes.len());
         let file = MemFile::new(len);
         file.fill_at(&bytes, 0).expect("fill hot copy");
-        self.hot.lock().insert(key, Arc::new(file));
+        self.copies.lock().insert(key, Arc::new(file));
     }
 
     fn space(&self) -> Space {

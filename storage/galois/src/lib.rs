@@ -10,7 +10,7 @@ use lanes::{Table, combine_with};
 /// x^8 + x^4 + x^3 + x^2 + 1, as in reed-solomon-erasure and ISA-L. Stored shards depend on it.
 const POLYNOMIAL: u16 = 0x11d;
 /// So many outputs are computed in one pass over the inputs.
-const AT_ONCE: usize = 3;
+const CONCURRENCY: usize = 3;
 
 static TABLES: [Table; 256] = {
     let mut tables = [[[0; 16]; 2]; 256];
@@ -80,7 +80,7 @@ impl Instructions {
     ///
     /// If inputs and outputs differ in length, or an input lacks a factor.
     pub fn combine(self, inputs: &[(&[u8], &[u8])], outputs: &mut [&mut [u8]]) {
-        for (outputs, first) in outputs.chunks_mut(AT_ONCE).zip((0..).step_by(AT_ONCE)) {
+        for (outputs, first) in outputs.chunks_mut(CONCURRENCY).zip((0..).step_by(CONCURRENCY)) {
             match outputs {
                 [a] => self.pass(inputs, first, [a]),
                 [a, b] => self.pass(inputs, first, [a, b]),

@@ -66,12 +66,12 @@ pub fn cell_len(scheme: Scheme, len: u32, index: u8, row: u32) -> u32 {
 }
 
 /// Splits a list of pieces without copying.
-struct Cutter<'a> {
+struct Splitter<'a> {
     pieces: std::slice::Iter<'a, Bytes>,
     rest: Bytes,
 }
 
-impl<'a> Cutter<'a> {
+impl<'a> Splitter<'a> {
     fn new(pieces: &'a [Bytes]) -> Self {
         Self { pieces: pieces.iter(), rest: Bytes::new() }
     }
@@ -96,8 +96,8 @@ impl<'a> Cutter<'a> {
 
 /// Splits a chunk into cells, which share memory with it.
 pub(crate) fn cut(data: &[Bytes]) -> Vec<CellParts> {
-    let mut cutter = Cutter::new(data);
-    (0..total_len(data).div_ceil(CELL as usize)).map(|_| cutter.cut(CELL as usize)).collect()
+    let mut splitter = Splitter::new(data);
+    (0..total_len(data).div_ceil(CELL as usize)).map(|_| splitter.cut(CELL as usize)).collect()
 }
 
 pub(crate) fn total_len<'a>(parts: impl IntoIterator<Item = &'a Bytes>) -> usize {
@@ -132,14 +132,14 @@ pub(crate) fn encode_cells(scheme: Scheme, cells: Vec<CellParts>) -> Result<Vec<
         return Ok(shards);
     }
     let given: Vec<u8> = (0..scheme.data).collect();
-    let makers = (scheme.data..scheme.total()).map(|parity| Maker::new(scheme, parity, &given));
-    let makers = makers.collect::<Result<Vec<_>>>()?;
-    let mut parity = vec![Shard::default(); makers.len()];
+    let reconstructors = (scheme.data..scheme.total()).map(|parity| Reconstructor::new(scheme, parity, &given));
+    let reconstructors = reconstructors.collect::<Result<Vec<_>>>()?;
+    let mut parity = vec![Shard::default(); reconstructors.len()];
     for row in 0..shards[0].cells.len() {
         let parts = shards.iter().map(|shard| shard.cells.get(row).map_or(&[][..], |cell| &cell.parts));
         let longest = parts.clone().map(total_len).max().unwrap_or(0);
         let cells = parts.map(|parts| parts.iter().map(AsRef::as_ref).collect()).collect();
-        for (shard, out) in parity.iter_mut().zip(make(&makers, cells, longest)) {
+        for (shard, out) in parity.iter_mut().zip(make(&reconstructors, cells, longest)) {
             shard.cells.push(Cell { crc: crc32c::crc32c(&out), parts: vec![out] });
         }
     }
@@ -149,11 +149,11 @@ pub(crate) fn encode_cells(scheme: Scheme, cells: Vec<CellParts>) -> Result<Vec<
 
 /// Computes cells of one shard from cells of `k` others.
 #[derive(Clone, Debug)]
-pub struct Maker {
+pub struct Reconstructor {
     factors: Vec<u8>,
 }
 
-impl Maker {
+impl Reconstructor {
     /// Prepares to compute shard `wanted` from the shards `given`, which must be `k` different ones.
     pub fn new(scheme: Scheme, wanted: u8, given: &[u8]) -> Result<Self> {
         let k = usize::from(scheme.data);
@@ -196,11 +196,11 @@ impl Maker {
     }
 }
 
-/// Computes a cell of `len` bytes for each maker, in one pass over the given cells. Those come in pieces, and may end early.
-fn make(makers: &[Maker], mut cells: Vec<VecDeque<&[u8]>>, len: usize) -> Vec<Bytes> {
-    let factors = (0..cells.len()).map(|cell| makers.iter().map(|maker| maker.factors[cell]).collect());
+/// Computes a cell of `len` bytes for each reconstructor, in one pass over the given cells. Those come in pieces, and may end early.
+fn make(reconstructors: &[Reconstructor], mut cells: Vec<VecDeque<&[u8]>>, len: usize) -> Vec<Bytes> {
+    let factors = (0..cells.len()).map(|cell| reconstructors.iter().map(|reconstructor| reconstructor.factors[cell]).collect());
     let factors: Vec<Vec<u8>> = factors.collect();
-    let mut made: Vec<_> = makers.iter().map(|_| Buffer::take(len)).collect();
+    let mut made: Vec<_> = reconstructors.iter().map(|_| Buffer::take(len)).collect();
     let mut at = 0;
     let instructions = Instructions::best();
     while at < len
@@ -294,11 +294,11 @@ mod tests {
             }
             let given: Vec<u8> = (0..scheme.total()).filter(|i| mask & (1 << i) != 0).collect();
             for wanted in (0..scheme.total()).filter(|i| mask & (1 << i) == 0) {
-                let maker = Maker::new(scheme, wanted, &given).unwrap();
+                let reconstructor = Reconstructor::new(scheme, wanted, &given).unwrap();
                 let row = shards[0].cells.len() - 1;
                 let from: Vec<Vec<u8>> = given.iter().map(|g| flat(&shards[usize::from(*g)], row)).collect();
                 let from: Vec<&[u8]> = from.iter().map(Vec::as_slice).collect();
-                let made = maker.cell(&from, cell_len(scheme, len, wanted, row as u32) as usize);
+                let made = reconstructor.cell(&from, cell_len(scheme, len, wanted, row as u32) as usize);
                 assert!(
                     made == flat(&shards[usize::from(wanted)], row),
                     "{scheme} {len} {wanted} of {given:?}"
@@ -354,9 +354,9 @@ mod tests {
         let s = Scheme { data: 2, parity: 1 };
         assert!(encode(s, &[]).is_err());
         assert!(encode(Scheme { data: 0, parity: 1 }, &[Bytes::from_static(b"x")]).is_err());
-        assert!(Maker::new(s, 0, &[1]).is_err());
-        assert!(Maker::new(s, 0, &[1, 1]).is_err());
-        assert!(Maker::new(s, 0, &[1, 3]).is_err());
-        assert!(Maker::new(s, 3, &[1, 2]).is_err());
+        assert!(Reconstructor::new(s, 0, &[1]).is_err());
+        assert!(Reconstructor::new(s, 0, &[1, 1]).is_err());
+        assert!(Reconstructor::new(s, 0, &[1, 3]).is_err());
+        assert!(Reconstructor::new(s, 3, &[1, 2]).is_err());
     }
 }

@@ -10,17 +10,17 @@ use std::collections::BTreeSet;
 /// How well a chunk is protected. If several apply, it is the last one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// It is as safe as a new chunk, and each shard is at its home.
+    /// It is as safe as a new chunk, and each shard is on its assigned node.
     Full,
     /// There are enough nodes for more parity, which the leader adds.
     LowParity,
-    /// Some of its shards have no home until nodes that are away return, or are removed.
+    /// Some of its shards have no assigned node until nodes that are away return, or are removed.
     TooFewNodes,
     /// It has too many data shards for this cluster, and is encoded again.
     Outdated,
     /// The same, and until then it may not survive the loss of one node.
     Fragile,
-    /// It can be read, but a home lacks its shard.
+    /// It can be read, but an assigned node lacks its shard.
     Incomplete,
     /// Too few shards are left to read it.
     Lost,
@@ -34,7 +34,7 @@ pub(crate) fn members(map: &ClusterMap) -> usize {
 /// The shards that a chunk should have. Its recorded parity never falls, so after the cluster has shrunk, it may have more than a
 /// new chunk would get. The last shards are then surplus: the others do not depend on them.
 pub fn wanted(map: &ClusterMap, chunk: ChunkRef) -> Scheme {
-    let placed = map.homes(chunk.id).len();
+    let placed = map.assigned_nodes(chunk.id).len();
     // Most chunks need no count of the members. Without any placed node, nothing may be given up.
     if chunk.scheme.parity <= Scheme::parity_for(placed) || placed == 0 {
         return chunk.scheme;
@@ -43,8 +43,8 @@ pub fn wanted(map: &ClusterMap, chunk: ChunkRef) -> Scheme {
 }
 
 /// Which node should hold which shard of a chunk. Fewer than [`wanted`] if there are too few nodes.
-pub fn homes(map: &ClusterMap, chunk: ChunkRef) -> Vec<(NodeId, ShardKey)> {
-    let row = map.homes(chunk.id).iter().take(usize::from(wanted(map, chunk).total()));
+pub fn assigned_nodes(map: &ClusterMap, chunk: ChunkRef) -> Vec<(NodeId, ShardKey)> {
+    let row = map.assigned_nodes(chunk.id).iter().take(usize::from(wanted(map, chunk).total()));
     row.zip(0..).map(|(node, place)| (*node, ShardKey::at(chunk.id, chunk.scheme, place))).collect()
 }
 
@@ -55,27 +55,27 @@ pub(crate) fn pieces(chunk: ChunkRef, shards: impl IntoIterator<Item = (NodeId, 
     useful.map(|(node, key)| if data == 1 { node.0 } else { u64::from(key.index.0) }).collect()
 }
 
-/// Judges the chunks of a cluster.
-pub struct Judge<'m> {
+/// Assesses the chunks of a cluster.
+pub struct RedundancyCheck<'m> {
     map: &'m ClusterMap,
     /// Nodes that take shards.
     placed: usize,
     members: usize,
 }
 
-impl<'m> Judge<'m> {
+impl<'m> RedundancyCheck<'m> {
     pub fn new(map: &'m ClusterMap) -> Self {
         Self { map, placed: map.storage_nodes().count(), members: members(map) }
     }
 
-    /// `found` are the intact shards of the chunk. Without them, it is taken to have what its homes should have: each node
+    /// `found` are the intact shards of the chunk. Without them, it is taken to have what its assigned nodes should have: each node
     /// knows what it lacks of that.
     pub fn condition(&self, chunk: ChunkRef, found: Option<&[(NodeId, ShardKey)]>) -> Condition {
         if let Some(found) = found {
             if pieces(chunk, found.iter().copied()).len() < usize::from(chunk.scheme.data) {
                 return Condition::Lost;
             }
-            if !homes(self.map, chunk).iter().all(|home| found.contains(home)) {
+            if !assigned_nodes(self.map, chunk).iter().all(|assigned_node| found.contains(assigned_node)) {
                 return Condition::Incomplete;
             }
         }
@@ -153,14 +153,14 @@ pub(crate) mod tests {
         ] {
             let map = map(nodes, out);
             let chunk = chunk(data, parity);
-            let judge = Judge::new(&map);
-            let all = homes(&map, chunk);
+            let redundancy_check = RedundancyCheck::new(&map);
+            let all = assigned_nodes(&map, chunk);
             let what = format!("{data}+{parity} on {nodes} and {out}");
-            assert_eq!(judge.condition(chunk, None), condition, "{what}");
-            assert_eq!(judge.condition(chunk, Some(&all)), condition, "{what}");
-            assert_eq!(judge.condition(chunk, Some(&all[..1])), Condition::Lost, "{what}");
+            assert_eq!(redundancy_check.condition(chunk, None), condition, "{what}");
+            assert_eq!(redundancy_check.condition(chunk, Some(&all)), condition, "{what}");
+            assert_eq!(redundancy_check.condition(chunk, Some(&all[..1])), Condition::Lost, "{what}");
             let on_one: Vec<_> = all.iter().map(|(_, key)| (all[0].0, *key)).collect();
-            assert_eq!(judge.condition(chunk, Some(&on_one)), Condition::Incomplete, "{what}");
+            assert_eq!(redundancy_check.condition(chunk, Some(&on_one)), Condition::Incomplete, "{what}");
         }
     }
 }

@@ -133,7 +133,7 @@ impl Header {
 
     pub fn with_lens(key: ShardKey, chunk: ChunkRef, crcs: Vec<u32>, lens: Vec<u32>) -> Result<Self> {
         let header = Self { key, chunk_len: chunk.len, parity: chunk.scheme.parity, crcs, lens };
-        header.check().map_err(|why| Error::new(Kind::Invalid, format!("shard {key}: {why}")))?;
+        header.check().map_err(|error| Error::new(Kind::Invalid, format!("shard {key}: {error}")))?;
         Ok(header)
     }
 

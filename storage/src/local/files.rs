@@ -2,7 +2,7 @@
 
 use crate::format::compressed;
 use crate::format::shard::{HEADER_LARGE, Header, ShardKey, directory_of};
-use crate::hot::Hot;
+use crate::copies::CopyStore;
 use crate::status::DiskUse;
 use bytes::Bytes;
 use hfcache_base::error::Context;
@@ -60,7 +60,7 @@ impl Fault {
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unwritable(why) | Self::Unreadable(why) => f.write_str(why),
+            Self::Unwritable(reason) | Self::Unreadable(reason) => f.write_str(reason),
             Self::Hangs => f.write_str("it does not respond"),
         }
     }
@@ -133,9 +133,9 @@ pub struct ShardFiles {
     reserve: u64,
     nonce: AtomicU64,
     /// Shards for which no disk had space.
-    refusals: AtomicU64,
-    /// Hot copies, which give way to shards on the same disk.
-    hot: Weak<Hot>,
+    failed_writes: AtomicU64,
+    /// Local copies, which give way to shards on the same disk.
+    copy_store: Weak<CopyStore>,
 }
 
 impl ShardFiles {
@@ -147,7 +147,7 @@ impl ShardFiles {
         roots: Vec<PathBuf>,
         unusable: Vec<(PathBuf, String)>,
         reserve: u64,
-        hot: Weak<Hot>,
+        copy_store: Weak<CopyStore>,
     ) -> Result<Self> {
         let mut disks = Vec::new();
         let count = roots.len() + unusable.len();
@@ -162,9 +162,9 @@ impl ShardFiles {
             };
             disks.push(ShardDisk::new(root, unusable));
         }
-        disks.extend(unusable.into_iter().map(|(root, why)| ShardDisk::new(root, Some(why))));
-        let (nonce, refusals) = Default::default();
-        Ok(Self { disk, disks: RwLock::new(disks), reserve, nonce, refusals, hot })
+        disks.extend(unusable.into_iter().map(|(root, reason)| ShardDisk::new(root, Some(reason))));
+        let (nonce, failed_writes) = Default::default();
+        Ok(Self { disk, disks: RwLock::new(disks), reserve, nonce, failed_writes, copy_store })
     }
 
     /// Starts to use another disk, or one that was unusable, drained or removed. Returns its number.
@@ -211,8 +211,8 @@ impl ShardFiles {
         disk.is_exhausted.store(is_refused && has_space(), Ordering::Relaxed);
     }
 
-    pub(crate) fn refusals(&self) -> u64 {
-        self.refusals.load(Ordering::Relaxed)
+    pub(crate) fn failed_writes(&self) -> u64 {
+        self.failed_writes.load(Ordering::Relaxed)
     }
 
     fn at(&self, at: usize) -> Arc<ShardDisk> {
@@ -236,7 +236,7 @@ impl ShardFiles {
     }
 
     /// Counts what lies next to the directories of the partitions.
-    pub fn strangers(&self) -> u64 {
+    pub fn unknown_files(&self) -> u64 {
         let known = Vec::from_iter(
             (0..PARTITIONS).map(|partition| OsString::from(directory_of(Partition(partition)))),
         );
@@ -282,14 +282,14 @@ impl ShardFiles {
         self.dir(at, key).join(key.file_name())
     }
 
-    /// How many bytes shards can still fill. Hot copies give way to them, but writers also need staging files, which
+    /// How many bytes shards can still fill. Local copies give way to them, but writers also need staging files, which
     /// leave another reserve free.
     pub fn free(&self) -> u64 {
         let free = |disk: &Arc<ShardDisk>| {
             let root = &disk.root;
             let free = self.disk.space(root).unwrap_or_default().free.saturating_sub(self.reserve);
-            match self.hot.upgrade().filter(|hot| hot.is_below(root)) {
-                Some(hot) => free.saturating_add(hot.evictable(root)).saturating_sub(self.reserve),
+            match self.copy_store.upgrade().filter(|copy_store| copy_store.is_below(root)) {
+                Some(copy_store) => free.saturating_add(copy_store.evictable(root)).saturating_sub(self.reserve),
                 None => free,
             }
         };
@@ -315,7 +315,7 @@ impl ShardFiles {
         let need = header.file_len() + 4_096;
         let mut last = Error::new(Kind::NoSpace, "all disks are full");
         for &at in &order {
-            if !self.has_room(at, need) {
+            if !self.has_space(at, need) {
                 continue;
             }
             match self.write_to(at, header, parts).doing(|| format!("write shard {}", header.key)) {
@@ -325,17 +325,17 @@ impl ShardFiles {
                 }
                 Err(e) if e.kind().is_full() => last = Error::new(Kind::NoSpace, e.to_string()),
                 Err(e) => {
-                    self.note_failure(at, &e);
+                    self.record_failure(at, &e);
                     last = e;
                 }
             }
         }
-        self.refusals.fetch_add(u64::from(last.kind() == Kind::NoSpace), Ordering::Relaxed);
+        self.failed_writes.fetch_add(u64::from(last.kind() == Kind::NoSpace), Ordering::Relaxed);
         Err(last)
     }
 
     /// One bad disk of several must not stop the node, or slow it down. Its shards are still read.
-    fn note_failure(&self, at: usize, e: &Error) {
+    fn record_failure(&self, at: usize, e: &Error) {
         let disk = self.at(at);
         tracing::error!(disk = %disk.root.display(), "cannot write: {e}");
         if self.writable().iter().any(|other| *other != at) {
@@ -346,7 +346,7 @@ impl ShardFiles {
     /// Whether a shard of this length fits on any disk. Frees space if possible.
     pub fn fits(&self, len: u32) -> bool {
         let need = u64::from(len) + HEADER_LARGE as u64 + 4_096;
-        self.writable().into_iter().any(|at| self.has_room(at, need))
+        self.writable().into_iter().any(|at| self.has_space(at, need))
     }
 
     /// Whether any disk takes shards if it has space. Does not block.
@@ -359,12 +359,12 @@ impl ShardFiles {
         (0..disks.len()).filter(|at| disks[*at].is_writable()).collect()
     }
 
-    fn has_room(&self, at: usize, need: u64) -> bool {
+    fn has_space(&self, at: usize, need: u64) -> bool {
         let root = &self.at(at).root;
         let free = || self.disk.space(root).map_or(0, |s| s.free);
         let want = need.saturating_add(self.reserve);
         let now = free();
-        now >= want || self.hot.upgrade().is_some_and(|hot| hot.evict(root, want - now)) && free() >= want
+        now >= want || self.copy_store.upgrade().is_some_and(|copy_store| copy_store.evict(root, want - now)) && free() >= want
     }
 
     fn write_to(&self, at: usize, header: &Header, parts: &[Bytes]) -> Result<()> {

@@ -5,7 +5,7 @@
 
 use super::files::{Scan, ShardFiles};
 use super::index::{Entry, Index};
-use super::{LocalShards, REST, abandoned};
+use super::{LocalShards, DRAIN_PAUSE, abandoned};
 use crate::format::shard::ShardKey;
 use hfcache_base::limits::PARTITIONS;
 use hfcache_base::seam::MonotonicTime;
@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::sync::{OnceCell, SetOnce};
 
 /// How long questions about all shards wait. Less than the timeout of a call.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct Listing {
     partitions: Vec<OnceCell<()>>,
@@ -71,21 +71,21 @@ impl LocalShards {
         for partition in (0..PARTITIONS).map(Partition) {
             while let Err(e) = self.list_partition(partition).await {
                 tracing::warn!("cannot list shards: {e}");
-                self.clock.sleep(REST).await;
+                self.clock.sleep(DRAIN_PAUSE).await;
             }
             tokio::task::yield_now().await;
         }
         let files = self.files.clone();
-        let strangers = self.look(move || Ok(files.strangers())).await;
-        self.listing.strangers.fetch_add(strangers.unwrap_or(0), Ordering::Relaxed);
-        if self.strangers() > 0 {
-            tracing::warn!(files = self.strangers(), "found unknown files in the shard directories");
+        let unknown_files = self.look(move || Ok(files.unknown_files())).await;
+        self.listing.strangers.fetch_add(unknown_files.unwrap_or(0), Ordering::Relaxed);
+        if self.unknown_files() > 0 {
+            tracing::warn!(files = self.unknown_files(), "found unknown files in the shard directories");
         }
         let _again = self.listing.all.set(());
     }
 
     /// Unknown files in the shard directories.
-    pub fn strangers(&self) -> u64 {
+    pub fn unknown_files(&self) -> u64 {
         self.listing.strangers.load(Ordering::Relaxed)
     }
 
@@ -115,13 +115,13 @@ impl LocalShards {
         tokio::select! {
             biased;
             () = self.until_listed() => Ok(()),
-            () = self.clock.sleep(PATIENCE) => self.require_listed(),
+            () = self.clock.sleep(TIMEOUT) => self.require_listed(),
         }
     }
 
     pub(super) fn require_listed(&self) -> Result<()> {
-        let why = "the node has just started and is still listing its shards; try again later";
-        self.listing.all.get().copied().ok_or_else(|| Error::new(Kind::Unavailable, why))
+        let reason = "the node has just started and is still listing its shards; try again later";
+        self.listing.all.get().copied().ok_or_else(|| Error::new(Kind::Unavailable, reason))
     }
 
     async fn list_partition(&self, partition: Partition) -> Result<()> {
@@ -131,7 +131,7 @@ impl LocalShards {
             let scan = self.look(move || files.scan_partition(partition)).await?;
             // Not in the job, which goes on if its caller gives up: it could add shards that were removed since.
             scan.failed.iter().for_each(|disk| index.fail_disk(*disk));
-            let strangers = scan.strangers;
+            let unknown_files = scan.strangers;
             let extra = add_found(&index, scan, self.clock.now(), false);
             if !extra.is_empty() {
                 let files = self.files.clone();
@@ -141,7 +141,7 @@ impl LocalShards {
                 };
                 self.change(remove).await?;
             }
-            self.listing.strangers.fetch_add(strangers, Ordering::Relaxed);
+            self.listing.strangers.fetch_add(unknown_files, Ordering::Relaxed);
             Ok(())
         };
         self.listing.partitions[usize::from(partition.0)].get_or_try_init(list).await.copied()

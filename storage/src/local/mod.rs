@@ -7,7 +7,7 @@ pub(crate) mod index;
 mod listing;
 pub(crate) mod pool;
 pub(crate) mod probe;
-pub(crate) mod room;
+pub(crate) mod space_monitor;
 
 use crate::format::compressed;
 use crate::format::shard::{Cells, Header, ShardKey};
@@ -35,7 +35,7 @@ use tracing::instrument;
 /// Shards to list at a time while a disk is drained.
 const MOVES: usize = 64;
 /// How long to wait for shards of a drained disk that are being written or rebuilt.
-const REST: Duration = Duration::from_secs(1);
+const DRAIN_PAUSE: Duration = Duration::from_secs(1);
 /// How long after a read users are expected to read more.
 const READING: Duration = Duration::from_secs(2);
 /// Cells to read at a time when checking a shard.
@@ -143,7 +143,7 @@ impl LocalShards {
     }
 
     /// A user reads something.
-    pub fn note_read(&self) {
+    pub fn record_read(&self) {
         *self.last_read.lock() = Some(self.clock.now());
     }
 
@@ -382,11 +382,11 @@ impl LocalShards {
 
     /// Disks that cannot be used, and why.
     pub fn unusable_disks(&self) -> BTreeMap<PathBuf, String> {
-        let why = |(dir, how)| match how {
-            DiskUse::Unusable(why) => Some((dir, why)),
+        let reason = |(dir, how)| match how {
+            DiskUse::Unusable(reason) => Some((dir, reason)),
             _ => None,
         };
-        self.files.disks().into_iter().filter_map(why).collect()
+        self.files.disks().into_iter().filter_map(reason).collect()
     }
 
     /// Starts to use a disk, with the shards that it has.
@@ -437,7 +437,7 @@ impl LocalShards {
                     after = None;
                 }
                 progress(moved);
-                self.clock.sleep(REST).await;
+                self.clock.sleep(DRAIN_PAUSE).await;
                 continue;
             };
             after = Some(*last);

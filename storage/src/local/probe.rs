@@ -26,7 +26,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// A disk hangs if it completes nothing for this many intervals.
-const PATIENCE: u32 = 5;
+const TIMEOUT_INTERVALS: u32 = 5;
 /// Good probes before a disk is used again that has failed to store a shard. Probes may not find what is wrong with it.
 const PROBATION: u32 = 20;
 /// Some file systems keep smaller files in their metadata.
@@ -192,7 +192,7 @@ impl Watch<'_> {
         let Some(running) = call else { return Ok(None) };
         // Intervals are counted, because the clock also runs while this process is stopped.
         let mut silent = 0;
-        while silent < PATIENCE {
+        while silent < TIMEOUT_INTERVALS {
             let written = self.disk.written();
             tokio::select! {
                 biased;
@@ -280,10 +280,10 @@ fn write(disk: &dyn Disk, root: &Path, marker: &[u8], has_marker: bool, has_shar
 }
 
 fn unreadable(e: Error) -> Result<Option<Fault>> {
-    let why = match e.kind() {
+    let reason = match e.kind() {
         _ if is_our_shortage(&e) => return Err(e),
         Kind::NotFound => "it was unmounted, emptied or replaced".into(),
         _ => e.to_string(),
     };
-    Ok(Some(Fault::Unreadable(why)))
+    Ok(Some(Fault::Unreadable(reason)))
 }

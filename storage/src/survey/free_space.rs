@@ -4,8 +4,8 @@
 //! Asking each of them takes a connection to each. So a node that stores nothing copies the table of one storage node, and if
 //! these are many, they copy that of the first.
 
-use crate::local::room::is_full;
-use crate::transfer::free_table::{FreeTable, PATIENCE};
+use crate::local::space_monitor::is_full;
+use crate::transfer::free_table::{FreeTable, ROUND_TIMEOUT};
 use crate::transfer::holders::Holders;
 use crate::transfer::put::scheme_for;
 use futures::FutureExt;
@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 /// The first cluster version in which nodes ask each other for their tables.
 const TABLE_SINCE: u8 = 9;
 /// Most nodes to ask at once.
-const ASKED_AT_ONCE: usize = 32;
+const CONCURRENT_ASKED: usize = 32;
 /// How many nodes to ask for their table before each is asked for its own space.
 const SOURCES: usize = 2;
 /// How many rounds a reply stays valid.
@@ -93,7 +93,7 @@ impl FreeSpace {
         let nodes: Vec<NodeId> =
             map.storage_nodes().map(|n| n.id).filter(|n| self.holders.alive(*n)).collect();
         for node in self.sources(&map, &nodes).into_iter().take(SOURCES) {
-            match self.holders.free_of_all(node, age_max, CONNECT_TIMEOUT + PATIENCE).await {
+            match self.holders.free_of_all(node, age_max, CONNECT_TIMEOUT + ROUND_TIMEOUT).await {
                 Ok(all) => {
                     let members = all.into_iter().filter(|(node, _)| map.nodes.contains_key(node));
                     *self.table.said.lock() = members.map(|(node, free)| (node, (free, 0))).collect();
@@ -104,7 +104,7 @@ impl FreeSpace {
         }
         let answers = stream::iter(nodes)
             .map(|node| async move { (node, self.holders.free(node, CONNECT_TIMEOUT).await) });
-        let mut answers = std::pin::pin!(answers.buffer_unordered(ASKED_AT_ONCE));
+        let mut answers = std::pin::pin!(answers.buffer_unordered(CONCURRENT_ASKED));
         self.table.said.lock().retain(|_, (_, rounds)| {
             *rounds += 1;
             *rounds <= ROUNDS

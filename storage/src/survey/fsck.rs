@@ -3,7 +3,7 @@
 
 use super::locate::{Found, Views, find_some, reachable, survey};
 use super::losses::{LOST_MAX, files_with};
-use crate::format::condition::{Condition, Judge, homes};
+use crate::format::condition::{Condition, RedundancyCheck, assigned_nodes};
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::Net;
 use hfcache_base::{ChunkId, ClusterMap, InodeId, NodeId, Result};
@@ -32,11 +32,11 @@ pub async fn fsck(
     view: &Views<'_>,
     progress: &(dyn Fn(u64) + Send + Sync),
 ) -> Result<(Findings, Vec<InodeId>)> {
-    let judge = Judge::new(map);
+    let redundancy_check = RedundancyCheck::new(map);
     let (answering, unheard) = ask_around(net, map).await;
     let mut findings = Findings { unheard, ..Findings::default() };
     let mut lost = BTreeSet::new();
-    let condition = |chunk: ChunkRef, found: &Found| judge.condition(chunk, Some(found.of(chunk.id)));
+    let condition = |chunk: ChunkRef, found: &Found| redundancy_check.condition(chunk, Some(found.of(chunk.id)));
     let is_lost = |chunk: ChunkRef, found: &Found| condition(chunk, found) == Condition::Lost;
     let check = |chunks: Vec<ChunkRef>, found: Found| {
         let now = view();
@@ -102,14 +102,14 @@ pub async fn locate(
     map: &ClusterMap,
     chunks: &BTreeMap<ChunkId, ChunkRef>,
 ) -> Result<Located> {
-    let judge = Judge::new(map);
+    let redundancy_check = RedundancyCheck::new(map);
     let (answering, unheard) = ask_around(net, map).await;
     let ids: Vec<ChunkId> = chunks.keys().copied().collect();
     let found = find_some(net, &answering, &ids).await?;
     let mut located = Located { unheard, ..Located::default() };
     for chunk in chunks.values() {
         let shards = found.of(chunk.id);
-        match judge.condition(*chunk, Some(shards)) {
+        match redundancy_check.condition(*chunk, Some(shards)) {
             Condition::Full => {}
             Condition::Lost => located.unreadable_chunks += 1,
             _ => located.incomplete_chunks += 1,
@@ -117,8 +117,8 @@ pub async fn locate(
         for (node, _) in shards {
             located.holders.entry(*node).or_default().shards += 1;
         }
-        for home in homes(map, *chunk).into_iter().filter(|home| !shards.contains(home)) {
-            located.holders.entry(home.0).or_default().missing += 1;
+        for assigned_node in assigned_nodes(map, *chunk).into_iter().filter(|assigned_node| !shards.contains(assigned_node)) {
+            located.holders.entry(assigned_node.0).or_default().missing += 1;
         }
     }
     Ok(located)

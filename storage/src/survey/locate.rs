@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Chunks per step.
 pub const PAGE: usize = 4_096;
 /// Most nodes to ask at once.
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 
 /// Returns the newest state of the namespace. Called repeatedly, because views must not be held for long.
 pub type Views<'v> = dyn Fn() -> Box<dyn View + 'v> + Send + Sync + 'v;
@@ -43,7 +43,7 @@ impl Found {
 pub async fn reachable(net: &dyn Net, nodes: impl IntoIterator<Item = NodeId>) -> BTreeSet<NodeId> {
     let nothing = |id: NodeId| async move { (id, list(net, id, ChunkId(0), ChunkId(0)).await.is_ok()) };
     let asked: Vec<(NodeId, bool)> =
-        stream::iter(nodes).map(nothing).buffer_unordered(AT_ONCE).collect().await;
+        stream::iter(nodes).map(nothing).buffer_unordered(CONCURRENCY).collect().await;
     asked.into_iter().filter(|(_, heard)| *heard).map(|(id, _)| id).collect()
 }
 
@@ -94,7 +94,7 @@ pub async fn find_some(net: &dyn Net, nodes: &BTreeSet<NodeId>, chunks: &[ChunkI
 /// Finds the shards of chunks after `after`, up to and including `upto`.
 async fn find(net: &dyn Net, nodes: &BTreeSet<NodeId>, after: ChunkId, upto: ChunkId) -> Result<Found> {
     let ask = |node: NodeId| async move { Ok::<_, Error>((node, list(net, node, after, upto).await?)) };
-    let answers = stream::iter(nodes.iter().copied()).map(ask).buffer_unordered(AT_ONCE);
+    let answers = stream::iter(nodes.iter().copied()).map(ask).buffer_unordered(CONCURRENCY);
     let mut found = Found::default();
     for (node, keys) in answers.try_collect::<Vec<_>>().await? {
         for key in keys {

@@ -1,7 +1,7 @@
 //! What would be lost with a node, judged by the shards that the other nodes have.
 
 use super::locate::{Found, PAGE, Views, reachable, survey};
-use crate::format::condition::{homes, pieces, wanted};
+use crate::format::condition::{assigned_nodes, pieces, wanted};
 use crate::format::shard::ShardKey;
 use crate::local::LocalShards;
 use crate::local::files::ShardFiles;
@@ -21,7 +21,7 @@ pub(crate) const LOST_MAX: usize = 4_000_000;
 
 /// What is left of a chunk without one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Left {
+pub enum Remaining {
     /// The other nodes have every shard.
     Whole,
     /// Missing shards can be rebuilt from the others.
@@ -34,7 +34,7 @@ pub enum Left {
 
 /// A cluster without one of its nodes.
 #[derive(Clone, Debug)]
-pub struct Without {
+pub struct ClusterWithout {
     /// The removed node.
     pub node: NodeId,
     /// Reachable storage nodes. Includes `node` if it can still hand over its shards.
@@ -44,7 +44,7 @@ pub struct Without {
     before: ClusterMap,
 }
 
-impl Without {
+impl ClusterWithout {
     pub fn new(map: &ClusterMap, node: NodeId, answering: BTreeSet<NodeId>) -> Self {
         let before = map.clone();
         let mut map = map.clone();
@@ -54,29 +54,29 @@ impl Without {
         Self { node, answering, map, before }
     }
 
-    /// Judges a chunk by the shards that were found.
-    pub fn judge(&self, chunk: ChunkRef, found: &[(NodeId, ShardKey)]) -> Left {
+    /// Assesses a chunk by the shards that were found.
+    pub fn assess(&self, chunk: ChunkRef, found: &[(NodeId, ShardKey)]) -> Remaining {
         let data = usize::from(chunk.scheme.data);
         let total = usize::from(wanted(&self.before, chunk).total());
         let now = pieces(chunk, found.iter().copied());
         let stays = pieces(chunk, found.iter().copied().filter(|(node, _)| *node != self.node));
         let mut after = stays.clone();
-        let homes = homes(&self.map, chunk);
-        // With fewer homes than shards, a shard is given up, or some node has two, and losing it costs both.
-        let crowded = homes.len() < total;
-        let homes = homes.into_iter().filter(|(home, _)| self.answering.contains(home));
+        let assigned_nodes = assigned_nodes(&self.map, chunk);
+        // With fewer assigned nodes than shards, a shard is given up, or some node has two, and losing it costs both.
+        let crowded = assigned_nodes.len() < total;
+        let assigned_nodes = assigned_nodes.into_iter().filter(|(assigned_node, _)| self.answering.contains(assigned_node));
         // Rebuilt from others, or moved.
         after.extend(
-            pieces(chunk, homes).into_iter().filter(|piece| now.len() >= data || now.contains(piece)),
+            pieces(chunk, assigned_nodes).into_iter().filter(|piece| now.len() >= data || now.contains(piece)),
         );
         if after.len() < data {
-            Left::Lost
+            Remaining::Lost
         } else if after.len() < total || crowded {
-            Left::Reduced
+            Remaining::Reduced
         } else if stays.len() < total {
-            Left::Rebuilt
+            Remaining::Rebuilt
         } else {
-            Left::Whole
+            Remaining::Whole
         }
     }
 }
@@ -98,7 +98,7 @@ pub struct Losses {
     pub unheard: Vec<NodeId>,
 }
 
-/// Asks all storage nodes for their shards and judges every chunk without `node`. `answers`: that node is still
+/// Asks all storage nodes for their shards and assesses every chunk without `node`. `answers`: that node is still
 /// reachable and can hand over its shards. `progress` gets the number of chunks checked so far. [`hfcache_base::Kind::Unavailable`]
 /// if a node stops responding in the meantime.
 pub async fn losses(
@@ -115,21 +115,21 @@ pub async fn losses(
     let mut losses = Losses::default();
     losses.unheard.extend(others.into_iter().filter(|id| !answering.contains(id)));
     losses.unheard.sort();
-    let without = Without::new(map, node, answering);
+    let without = ClusterWithout::new(map, node, answering);
 
     let mut lost = BTreeSet::new();
-    let is_lost = |chunk: ChunkRef, found: &Found| without.judge(chunk, found.of(chunk.id)) == Left::Lost;
-    let judge = |chunks: Vec<ChunkRef>, found: Found| {
+    let is_lost = |chunk: ChunkRef, found: &Found| without.assess(chunk, found.of(chunk.id)) == Remaining::Lost;
+    let redundancy_check = |chunks: Vec<ChunkRef>, found: Found| {
         let now = view();
         for chunk in chunks {
             losses.chunks += 1;
-            match without.judge(chunk, found.of(chunk.id)) {
-                Left::Whole => {}
-                Left::Rebuilt => losses.rebuilt_chunks += 1,
-                Left::Reduced => losses.reduced_chunks += 1,
+            match without.assess(chunk, found.of(chunk.id)) {
+                Remaining::Whole => {}
+                Remaining::Rebuilt => losses.rebuilt_chunks += 1,
+                Remaining::Reduced => losses.reduced_chunks += 1,
                 // Its file may have been deleted in the meantime.
-                Left::Lost if now.chunk(chunk.id)?.is_none() => {}
-                Left::Lost => {
+                Remaining::Lost if now.chunk(chunk.id)?.is_none() => {}
+                Remaining::Lost => {
                     losses.lost_chunks += 1;
                     losses.lost_bytes += u64::from(chunk.len);
                     if lost.len() < LOST_MAX {
@@ -141,7 +141,7 @@ pub async fn losses(
         progress(losses.chunks);
         Ok(())
     };
-    survey(net, &without.answering, view, is_lost, judge).await?;
+    survey(net, &without.answering, view, is_lost, redundancy_check).await?;
     losses.lost_files = files_with(view, &lost)?.len() as u64;
     Ok(losses)
 }
@@ -191,57 +191,57 @@ mod tests {
     use super::*;
     use crate::format::condition::tests::{chunk, map};
 
-    /// Judges a chunk whose shards are where the map wants them, on nodes that are reachable.
-    fn judge(nodes: u64, chunk: ChunkRef, node: usize, answers: bool, down: &[usize]) -> Left {
+    /// Assesses a chunk whose shards are where the map wants them, on nodes that are reachable.
+    fn assess(nodes: u64, chunk: ChunkRef, node: usize, answers: bool, down: &[usize]) -> Remaining {
         let map = map(nodes, 0);
-        let homes = homes(&map, chunk);
-        let id = |place: usize| map.homes(chunk.id)[place];
+        let assigned_nodes = assigned_nodes(&map, chunk);
+        let id = |place: usize| map.assigned_nodes(chunk.id)[place];
         let down: Vec<NodeId> = down.iter().map(|place| id(*place)).collect();
         let heard = |n: &NodeId| !down.contains(n) && (answers || *n != id(node));
         let answering = map.nodes.keys().copied().filter(heard).collect();
-        let found: Vec<_> = homes.into_iter().filter(|(n, _)| heard(n)).collect();
-        Without::new(&map, id(node), answering).judge(chunk, &found)
+        let found: Vec<_> = assigned_nodes.into_iter().filter(|(n, _)| heard(n)).collect();
+        ClusterWithout::new(&map, id(node), answering).assess(chunk, &found)
     }
 
     #[test]
     fn a_dead_node_costs_what_the_others_cannot_make_good() {
-        assert_eq!(judge(4, chunk(2, 1), 0, false, &[]), Left::Rebuilt);
-        assert_eq!(judge(4, chunk(2, 1), 3, false, &[]), Left::Whole);
-        assert_eq!(judge(3, chunk(2, 1), 0, false, &[]), Left::Reduced);
-        assert_eq!(judge(3, chunk(1, 1), 0, false, &[]), Left::Rebuilt);
-        assert_eq!(judge(2, chunk(1, 1), 0, false, &[]), Left::Reduced);
-        assert_eq!(judge(1, chunk(1, 0), 0, false, &[]), Left::Lost);
-        assert_eq!(judge(4, chunk(2, 1), 0, false, &[1]), Left::Lost);
-        assert_eq!(judge(3, chunk(1, 1), 0, false, &[1]), Left::Lost);
+        assert_eq!(assess(4, chunk(2, 1), 0, false, &[]), Remaining::Rebuilt);
+        assert_eq!(assess(4, chunk(2, 1), 3, false, &[]), Remaining::Whole);
+        assert_eq!(assess(3, chunk(2, 1), 0, false, &[]), Remaining::Reduced);
+        assert_eq!(assess(3, chunk(1, 1), 0, false, &[]), Remaining::Rebuilt);
+        assert_eq!(assess(2, chunk(1, 1), 0, false, &[]), Remaining::Reduced);
+        assert_eq!(assess(1, chunk(1, 0), 0, false, &[]), Remaining::Lost);
+        assert_eq!(assess(4, chunk(2, 1), 0, false, &[1]), Remaining::Lost);
+        assert_eq!(assess(3, chunk(1, 1), 0, false, &[1]), Remaining::Lost);
     }
 
     #[test]
     fn a_node_that_leaves_hands_over_what_has_a_place() {
-        assert_eq!(judge(4, chunk(2, 1), 0, true, &[]), Left::Rebuilt);
-        assert_eq!(judge(3, chunk(2, 1), 0, true, &[]), Left::Reduced);
+        assert_eq!(assess(4, chunk(2, 1), 0, true, &[]), Remaining::Rebuilt);
+        assert_eq!(assess(3, chunk(2, 1), 0, true, &[]), Remaining::Reduced);
         // The node that takes its position keeps its own shard too. If there is none, the last shard is lost.
-        assert_eq!(judge(2, chunk(2, 1), 0, true, &[]), Left::Reduced);
-        assert_eq!(judge(2, chunk(2, 1), 1, true, &[]), Left::Lost);
-        assert_eq!(judge(3, chunk(2, 1), 0, true, &[1]), Left::Reduced);
-        assert_eq!(judge(3, chunk(2, 1), 2, true, &[1]), Left::Lost);
-        assert_eq!(judge(3, chunk(1, 1), 0, true, &[1]), Left::Reduced);
-        assert_eq!(judge(1, chunk(1, 0), 0, true, &[]), Left::Lost);
+        assert_eq!(assess(2, chunk(2, 1), 0, true, &[]), Remaining::Reduced);
+        assert_eq!(assess(2, chunk(2, 1), 1, true, &[]), Remaining::Lost);
+        assert_eq!(assess(3, chunk(2, 1), 0, true, &[1]), Remaining::Reduced);
+        assert_eq!(assess(3, chunk(2, 1), 2, true, &[1]), Remaining::Lost);
+        assert_eq!(assess(3, chunk(1, 1), 0, true, &[1]), Remaining::Reduced);
+        assert_eq!(assess(1, chunk(1, 0), 0, true, &[]), Remaining::Lost);
     }
 
     #[test]
     fn shards_are_counted_where_they_are_and_only_if_they_fit() {
         let map = map(4, 0);
         let chunk = chunk(2, 1);
-        let dead = map.homes(chunk.id)[0];
-        let rest = &map.homes(chunk.id)[1..];
-        let without = Without::new(&map, dead, rest.iter().copied().collect());
+        let dead = map.assigned_nodes(chunk.id)[0];
+        let rest = &map.assigned_nodes(chunk.id)[1..];
+        let without = ClusterWithout::new(&map, dead, rest.iter().copied().collect());
         let shard = |place| ShardKey::at(chunk.id, chunk.scheme, place);
         // Handed off: all shards on a node that should have one of them.
         let all = [(rest[2], shard(0)), (rest[2], shard(1)), (rest[2], shard(2))];
-        assert_eq!(without.judge(chunk, &all), Left::Whole);
-        assert_eq!(without.judge(chunk, &all[..2]), Left::Rebuilt);
+        assert_eq!(without.assess(chunk, &all), Remaining::Whole);
+        assert_eq!(without.assess(chunk, &all[..2]), Remaining::Rebuilt);
         let of_another_scheme = ShardKey { data: 3, ..shard(1) };
-        assert_eq!(without.judge(chunk, &[all[0], (rest[0], of_another_scheme)]), Left::Lost);
-        assert_eq!(without.judge(chunk, &[all[0], (rest[0], shard(0))]), Left::Lost);
+        assert_eq!(without.assess(chunk, &[all[0], (rest[0], of_another_scheme)]), Remaining::Lost);
+        assert_eq!(without.assess(chunk, &[all[0], (rest[0], shard(0))]), Remaining::Lost);
     }
 }

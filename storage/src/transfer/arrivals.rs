@@ -16,12 +16,12 @@ pub struct Arrivals {
     changed: MonotonicTime,
     /// How long cells have taken lately, and when the last one arrived.
     usual: Duration,
-    landed: MonotonicTime,
+    fetched: MonotonicTime,
 }
 
 /// The moment when a cell was requested.
 #[derive(Clone, Copy, Debug)]
-pub struct Departure {
+pub struct RequestStart {
     pub since: MonotonicTime,
     bytes: u64,
     /// How many cells were on their way already.
@@ -37,22 +37,22 @@ impl Arrivals {
         }
     }
 
-    pub fn land(&mut self, cell: Departure, now: MonotonicTime) {
+    pub fn land(&mut self, cell: RequestStart, now: MonotonicTime) {
         self.usual = (self.usual(now) * 3 + now.since(cell.since)) / 4;
-        self.landed = now;
+        self.fetched = now;
     }
 
     /// A cell that takes about this long has no slow holder: all are. To ask more of them would make it worse.
     pub fn usual(&self, now: MonotonicTime) -> Duration {
-        if now.since(self.landed) < MEMORY { self.usual } else { Duration::ZERO }
+        if now.since(self.fetched) < MEMORY { self.usual } else { Duration::ZERO }
     }
 
-    pub fn depart(&self, now: MonotonicTime, ahead: usize) -> Departure {
-        Departure { since: now, bytes: self.bytes, ahead: ahead as u64 }
+    pub fn start_request(&self, now: MonotonicTime, ahead: usize) -> RequestStart {
+        RequestStart { since: now, bytes: self.bytes, ahead: ahead as u64 }
     }
 
     /// Whether much that was requested later has arrived before this, or nothing arrives any more.
-    pub fn is_late(&self, cell: Departure, now: MonotonicTime) -> bool {
+    pub fn is_late(&self, cell: RequestStart, now: MonotonicTime) -> bool {
         let expected = (cell.ahead * 2 + TOLERANCE) * u64::from(CELL);
         self.bytes - cell.bytes > expected || now.since(self.changed.max(cell.since)) >= HEDGE_AFTER
     }
@@ -69,7 +69,7 @@ mod tests {
     #[test]
     fn a_cell_is_late_if_many_overtake_it_or_nothing_arrives() {
         let mut arrivals = Arrivals::default();
-        let cell = arrivals.depart(at(0), 60);
+        let cell = arrivals.start_request(at(0), 60);
         // They arrive in parallel, so none is complete for seconds.
         for n in 1..=152 {
             arrivals.note(n * u64::from(CELL), at(n * 40));

@@ -3,12 +3,12 @@
 //!
 //! Each shard is a *source* of cells. The sources of needed data cells start at once. A source with a problem opens
 //! others, so that each needed row gets `k` cells from whichever shards arrive first. Each source tries one node after
-//! another: this node, the shard's home, then all others, with those that are probably down last.
+//! another: this node, the shard's assigned node, then all others, with those that are probably down last.
 
-use super::arrivals::{Arrivals, Departure};
+use super::arrivals::{Arrivals, RequestStart};
 use super::holders::{Holders, Purpose};
 use super::pass_on::CellId;
-use crate::format::codec::{self, CellParts, Maker};
+use crate::format::codec::{self, CellParts, Reconstructor};
 use crate::format::compressed;
 use crate::format::condition::wanted;
 use crate::format::shard::{Cells, ShardKey};
@@ -70,7 +70,7 @@ struct Source {
     nodes: VecDeque<NodeId>,
     /// The node that has it.
     good: Option<NodeId>,
-    flying: Vec<(NodeId, Departure)>,
+    in_flight: Vec<(NodeId, RequestStart)>,
     got: BTreeMap<u32, Arrived>,
     /// Failed or slow, so not to be relied on.
     troubled: bool,
@@ -296,7 +296,7 @@ impl Fetcher {
                     need,
                     nodes: self.candidates(map, chunk, key),
                     good: None,
-                    flying: Vec::new(),
+                    in_flight: Vec::new(),
                     got: BTreeMap::new(),
                     troubled: false,
                     hedges: 0,
@@ -312,24 +312,24 @@ impl Fetcher {
         let mut order: Vec<NodeId> = Vec::new();
         if chunk.scheme.data == 1 {
             let copies = usize::from(wanted(map, chunk).total());
-            let mut homes: Vec<NodeId> = map.homes(chunk.id).iter().take(copies).copied().collect();
-            if !homes.is_empty() {
-                let turn = self.turn.fetch_add(1, Ordering::Relaxed) % homes.len();
-                homes.rotate_left(turn);
+            let mut assigned_nodes: Vec<NodeId> = map.assigned_nodes(chunk.id).iter().take(copies).copied().collect();
+            if !assigned_nodes.is_empty() {
+                let turn = self.turn.fetch_add(1, Ordering::Relaxed) % assigned_nodes.len();
+                assigned_nodes.rotate_left(turn);
             }
-            order.extend(homes);
+            order.extend(assigned_nodes);
         } else {
             order.extend(map.holder(chunk.id, key.index));
         }
-        let is_home = order.contains(&me);
-        order.extend(map.homes(chunk.id));
+        let is_assigned = order.contains(&me);
+        order.extend(map.assigned_nodes(chunk.id));
         order.extend(map.nodes.values().filter(|n| n.storage).map(|n| n.id));
         let is_likely_here = self.holders.local.as_ref().and_then(|local| {
             if local.knows(chunk.id) {
                 // A damaged copy may still have intact cells.
                 local.index.get(key).map(|entry| !entry.damaged)
             } else {
-                Some(is_home)
+                Some(is_assigned)
             }
         });
         let mut seen = std::collections::BTreeSet::from([me]);
@@ -345,7 +345,7 @@ impl Fetcher {
 
     async fn run(&self, read: &mut Read) -> Result<()> {
         let chunk = read.chunk;
-        let mut flying = FuturesUnordered::new();
+        let mut in_flight = FuturesUnordered::new();
         loop {
             if read.done() {
                 return Ok(());
@@ -354,7 +354,7 @@ impl Fetcher {
             let mut start = Vec::new();
             let mut exhausted = false;
             for (at, source) in read.sources.iter_mut().enumerate() {
-                if source.flying.is_empty() && source.lacks().is_some() {
+                if source.in_flight.is_empty() && source.lacks().is_some() {
                     match source.good.take().or_else(|| source.nodes.pop_front()) {
                         Some(node) => start.push((at, node)),
                         None => exhausted |= !std::mem::replace(&mut source.troubled, true),
@@ -362,23 +362,23 @@ impl Fetcher {
                 }
             }
             for (at, node) in start {
-                self.launch(&mut read.sources[at], at, node, now, &mut flying, chunk);
+                self.launch(&mut read.sources[at], at, node, now, &mut in_flight, chunk);
             }
             if exhausted {
                 read.open_others(&self.holders);
                 continue;
             }
-            if flying.is_empty() {
+            if in_flight.is_empty() {
                 return Err(give_up(read));
             }
             tokio::select! {
-                Some((at, node, rows, result)) = flying.next() => {
-                    self.landed(read, at, node, rows, result);
+                Some((at, node, rows, result)) = in_flight.next() => {
+                    self.fetched(read, at, node, rows, result);
                 }
                 () = self.holders.clock.sleep(TICK) => {
                     for (at, node) in self.hedge(read) {
                         let now = self.holders.clock.now();
-                        self.launch(&mut read.sources[at], at, node, now, &mut flying, chunk);
+                        self.launch(&mut read.sources[at], at, node, now, &mut in_flight, chunk);
                     }
                 }
             }
@@ -391,26 +391,26 @@ impl Fetcher {
         at: usize,
         node: NodeId,
         now: MonotonicTime,
-        flying: &mut FuturesUnordered<futures::future::BoxFuture<'a, Landed>>,
+        in_flight: &mut FuturesUnordered<futures::future::BoxFuture<'a, FetchResult>>,
         chunk: ChunkRef,
     ) {
         let Some(rows) = source.lacks() else { return };
         let ahead = Tuning::get().in_flight - self.permits.available_permits();
-        source.flying.push((node, self.arrivals.lock().depart(now, ahead)));
+        source.in_flight.push((node, self.arrivals.lock().start_request(now, ahead)));
         let key = source.key;
         let purpose = source.purpose;
-        flying.push(Box::pin(async move {
+        in_flight.push(Box::pin(async move {
             let result = self.holders.get(node, chunk, key, rows.clone(), purpose).await;
             (at, node, rows, result)
         }));
     }
 
-    fn landed(&self, read: &mut Read, at: usize, node: NodeId, rows: Range<u32>, result: Result<Cells>) {
+    fn fetched(&self, read: &mut Read, at: usize, node: NodeId, rows: Range<u32>, result: Result<Cells>) {
         let source = &mut read.sources[at];
-        if let Some(flight) = source.flying.iter().position(|(n, _)| *n == node) {
-            let (_, departure) = source.flying.swap_remove(flight);
+        if let Some(flight) = source.in_flight.iter().position(|(n, _)| *n == node) {
+            let (_, request_start) = source.in_flight.swap_remove(flight);
             if result.is_ok() && node != self.holders.me() {
-                self.arrivals.lock().land(departure, self.holders.clock.now());
+                self.arrivals.lock().land(request_start, self.holders.clock.now());
             }
         }
         match result {
@@ -453,15 +453,15 @@ impl Fetcher {
         arrivals.note(self.holders.net.received(), now);
         let copies = read.k() == 1;
         let mut more = Vec::new();
-        let mut trouble = false;
+        let mut has_failure = false;
         for (at, source) in read.sources.iter_mut().enumerate() {
-            let flights = source.flying.iter().map(|(_, departure)| *departure);
-            let Some(newest) = flights.max_by_key(|departure| departure.since) else { continue };
+            let starts = source.in_flight.iter().map(|(_, request_start)| *request_start);
+            let Some(newest) = starts.max_by_key(|request_start| request_start.since) else { continue };
             let waited = now.since(newest.since);
             if waited < arrivals.usual(now) * 2 {
                 continue;
             }
-            let dead = source.flying.iter().all(|(node, _)| !self.holders.alive(*node));
+            let dead = source.in_flight.iter().all(|(node, _)| !self.holders.alive(*node));
             // Each further hedge waits longer, so that a slow network is not flooded.
             let due = if copies { HEDGE_AFTER } else { HEDGE_AFTER * (source.hedges + 1) };
             // Another reader may still be waiting for the cell itself. If that takes too long, the holder sends it.
@@ -476,21 +476,21 @@ impl Fetcher {
                 self.hedged.fetch_add(1, Ordering::Relaxed);
                 counter!("hfcache_fetches_hedged_total").increment(1);
             }
-            trouble |= !std::mem::replace(&mut source.troubled, true);
+            has_failure |= !std::mem::replace(&mut source.troubled, true);
             if (copies || source.hedges > 1)
                 && let Some(node) = source.nodes.pop_front()
             {
                 more.push((at, node));
             }
         }
-        if trouble {
+        if has_failure {
             read.open_others(&self.holders);
         }
         more
     }
 }
 
-type Landed = (usize, NodeId, Range<u32>, Result<Cells>);
+type FetchResult = (usize, NodeId, Range<u32>, Result<Cells>);
 
 fn give_up(read: &mut Read) -> Error {
     let chunk = read.chunk.id;
@@ -516,7 +516,7 @@ fn give_up(read: &mut Read) -> Error {
 /// Reconstructs requested cells that could not be fetched.
 fn reconstruct(mut read: Read) -> Result<Read> {
     let scheme: Scheme = read.chunk.scheme;
-    let mut makers: BTreeMap<(u8, Vec<u8>), Maker> = BTreeMap::new();
+    let mut reconstructors: BTreeMap<(u8, Vec<u8>), Reconstructor> = BTreeMap::new();
     for at in 0..read.sources.len() {
         for row in read.sources[at].need.clone() {
             if read.sources[at].got.contains_key(&row) {
@@ -528,10 +528,10 @@ fn reconstruct(mut read: Read) -> Result<Read> {
                 .map(|g| g as u8)
                 .collect();
             let wanted = at as u8;
-            let maker = match makers.entry((wanted, given.clone())) {
+            let reconstructor = match reconstructors.entry((wanted, given.clone())) {
                 std::collections::btree_map::Entry::Occupied(e) => e.into_mut(),
                 std::collections::btree_map::Entry::Vacant(e) => {
-                    e.insert(Maker::new(scheme, wanted, &given)?)
+                    e.insert(Reconstructor::new(scheme, wanted, &given)?)
                 }
             };
             let from: Vec<&[u8]> = given
@@ -542,9 +542,9 @@ fn reconstruct(mut read: Read) -> Result<Read> {
             let data = if is_compressed {
                 let longest = from.iter().map(|cell| cell.len()).max().unwrap_or(0);
                 let number = row * u32::from(scheme.data) + u32::from(wanted);
-                compressed::trim(&maker.cell(&from, longest), number + 1 == read.chunk.len.div_ceil(CELL))?
+                compressed::trim(&reconstructor.cell(&from, longest), number + 1 == read.chunk.len.div_ceil(CELL))?
             } else {
-                maker.cell(&from, codec::cell_len(scheme, read.chunk.len, wanted, row) as usize)
+                reconstructor.cell(&from, codec::cell_len(scheme, read.chunk.len, wanted, row) as usize)
             };
             read.sources[at].got.insert(row, Arrived { data, crc: None, is_compressed, is_local: false });
         }

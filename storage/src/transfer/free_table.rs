@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
 /// How long to wait for a new round.
-pub const PATIENCE: Duration = Duration::from_millis(500);
+pub const ROUND_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub struct FreeTable {
@@ -31,7 +31,7 @@ impl FreeTable {
             tokio::select! {
                 biased;
                 _ = asked.wait_for(is_fresh) => {}
-                () = clock.sleep(PATIENCE) => {}
+                () = clock.sleep(ROUND_TIMEOUT) => {}
             }
         }
     }

@@ -20,13 +20,13 @@ use std::time::Duration;
 use tracing::instrument;
 
 /// How long to avoid a node after a failed call, if it has been up since this node started.
-const AVOID: Duration = Duration::from_secs(2);
+const FAILURE_BACKOFF: Duration = Duration::from_secs(2);
 /// The same for a node that has never been seen.
-const AVOID_UNKNOWN: Duration = Duration::from_secs(30);
+const UNKNOWN_BACKOFF: Duration = Duration::from_secs(30);
 /// How long a read may wait in the queue of a holder that is alive. To ask again would cost its place.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often such a read checks that the holder is alive, which it is if it was heard this recently.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const HEARD_WITHIN: Duration = Duration::from_secs(3);
 
 /// Why cells are read.
@@ -81,7 +81,7 @@ impl Holders {
     fn avoided(&self, node: NodeId, health: Health) -> bool {
         let mut avoided = self.avoided.lock();
         let Some(&at) = avoided.get(&node) else { return false };
-        let span = if health == Health::Unknown { AVOID_UNKNOWN } else { AVOID };
+        let span = if health == Health::Unknown { UNKNOWN_BACKOFF } else { FAILURE_BACKOFF };
         let still = self.clock.now().since(at) < span;
         if !still {
             avoided.remove(&node);
@@ -122,7 +122,7 @@ impl Holders {
 
     /// See [`hfcache_base::seam::Chunks::is_overloaded`].
     pub fn is_overloaded(&self) -> bool {
-        self.queued.lock().is_some_and(|at| self.clock.now().since(at) < CHECK_EVERY * 2)
+        self.queued.lock().is_some_and(|at| self.clock.now().since(at) < CHECK_INTERVAL * 2)
     }
 
     /// Waits for a holder that is slow, but not for one that is silent.
@@ -130,7 +130,7 @@ impl Holders {
         let began = self.clock.now();
         let is_silent = async {
             loop {
-                self.clock.sleep(CHECK_EVERY).await;
+                self.clock.sleep(CHECK_INTERVAL).await;
                 let now = self.clock.now();
                 let silence = self.net.silence(from).unwrap_or(Duration::MAX);
                 if silence < HEARD_WITHIN {
@@ -225,7 +225,7 @@ impl Holders {
 
     async fn ask_for_sources(&self, chunk: ChunkRef) -> Option<Vec<Option<NodeId>>> {
         let map = self.map().ok().filter(|map| map.version() >= plans::SINCE)?;
-        let holder = map.homes(chunk.id).iter().copied().find(|node| self.alive(*node))?;
+        let holder = map.assigned_nodes(chunk.id).iter().copied().find(|node| self.alive(*node))?;
         self.received.promise(chunk, self.clock.now());
         let request = Request::Sources { chunk: chunk.id, data: chunk.scheme.data };
         match self.call(holder, &request, Vec::new(), false, CALL_TIMEOUT).await.ok()?.0 {

@@ -1,8 +1,8 @@
 //! Writes chunks: stores as many shards as the scheme requires, each synced on a different node, even if holders fail
 //! in the meantime.
 //!
-//! Every shard is first sent to its home. If a holder fails, stops responding or is full, the shard goes to the next
-//! live node that has none (handoff; [`crate::upkeep`] moves it home later). If there is no such node, the write starts
+//! Every shard is first sent to its assigned node. If a holder fails, stops responding or is full, the shard goes to the next
+//! live node that has none (handoff; [`crate::upkeep`] moves it there later). If there is no such node, the write starts
 //! over with a scheme for the remaining nodes.
 
 use super::holders::Holders;
@@ -26,7 +26,7 @@ use std::time::Duration;
 use tracing::instrument;
 
 /// If a live holder takes longer than this plus the time of a slow disk, another node is asked too.
-const PATIENCE: Duration = Duration::from_millis(1_200);
+const HEDGE_DELAY: Duration = Duration::from_millis(1_200);
 /// Bytes per second.
 const SLOW_DISK: u64 = 20 << 20;
 /// Timeout for storing a shard.
@@ -38,7 +38,7 @@ const ATTEMPTS_MAX: usize = 8;
 /// Cells that one thread compresses in a row. Readers wait for the same threads.
 const CELLS_PER_JOB: usize = 4;
 
-pub struct Putter {
+pub struct ChunkWriter {
     pub holders: Arc<Holders>,
     /// For encoding.
     pub pool: Arc<IoPool>,
@@ -69,7 +69,7 @@ struct Sending {
     overtaken: bool,
 }
 
-impl Putter {
+impl ChunkWriter {
     /// Stores a chunk. [`Kind::NoSpace`] if too few nodes have space for the redundancy expected from the live nodes;
     /// [`Kind::Unavailable`] if no node is reachable; [`Kind::Invalid`] for an invalid length.
     #[instrument(level = "debug", skip_all, fields(chunk = %id))]
@@ -130,12 +130,12 @@ impl Putter {
             let Some(scheme) = scheme_for(live.len(), usable.len(), len) else {
                 let full = learned.full.len();
                 let live = live.len();
-                let why = format!("no space for chunk {id}: {full} of {live} live nodes are full");
-                return Err(Error::new(Kind::NoSpace, why));
+                let reason = format!("no space for chunk {id}: {full} of {live} live nodes are full");
+                return Err(Error::new(Kind::NoSpace, reason));
             };
             if usable.is_empty() {
-                let why = learned.last.unwrap_or_else(|| Error::from(Kind::Unavailable));
-                return Err(Error::new(Kind::Unavailable, "no storage node is reachable").with_source(why));
+                let reason = learned.last.unwrap_or_else(|| Error::from(Kind::Unavailable));
+                return Err(Error::new(Kind::Unavailable, "no storage node is reachable").with_source(reason));
             }
             let shards = match encoded.take() {
                 Some((with, shards)) if with == scheme => shards,
@@ -154,8 +154,8 @@ impl Putter {
             counter!("hfcache_put_restarts_total").increment(1);
             encoded = Some((scheme, shards));
         }
-        let why = learned.last.unwrap_or_else(|| Error::from(Kind::Unavailable));
-        Err(Error::new(Kind::Unavailable, format!("cannot place chunk {id}")).with_source(why))
+        let reason = learned.last.unwrap_or_else(|| Error::from(Kind::Unavailable));
+        Err(Error::new(Kind::Unavailable, format!("cannot place chunk {id}")).with_source(reason))
     }
 
     /// Stores every shard on a different node. Returns `false` if there are not enough nodes.
@@ -168,7 +168,7 @@ impl Putter {
     ) -> Result<bool> {
         let mut done = vec![false; shards.len()];
         let mut sending: Vec<Sending> = Vec::new();
-        let mut flying = FuturesUnordered::new();
+        let mut in_flight = FuturesUnordered::new();
         let mut wanted: VecDeque<(usize, NodeId)> = first.into_iter().enumerate().collect();
         loop {
             while let Some((place, node)) = wanted.pop_front() {
@@ -181,13 +181,13 @@ impl Putter {
                 let parts = shards[place].parts();
                 sending.push(Sending { place, node, since: self.holders.clock.now(), overtaken: false });
                 let sent = self.holders.put(node, header, parts, DEADLINE);
-                flying.push(async move { (place, node, key, sent.await) });
+                in_flight.push(async move { (place, node, key, sent.await) });
             }
             if done.iter().all(|d| *d) {
                 return Ok(true);
             }
             tokio::select! {
-                Some((place, node, key, result)) = flying.next(), if !flying.is_empty() => {
+                Some((place, node, key, result)) = in_flight.next(), if !in_flight.is_empty() => {
                     let overtaken = sending.iter().any(|s| s.place == place && s.node == node && s.overtaken);
                     sending.retain(|s| !(s.place == place && s.node == node));
                     match result {
@@ -222,9 +222,9 @@ impl Putter {
                     let now = self.holders.clock.now();
                     for s in sending.iter_mut().filter(|s| !s.overtaken && !done[s.place]) {
                         let dead = !self.holders.alive(s.node);
-                        let patience = PATIENCE
+                        let timeout = HEDGE_DELAY
                             + Duration::from_millis(1_000 * shards[s.place].len() as u64 / SLOW_DISK);
-                        if !dead && now.since(s.since) < patience {
+                        if !dead && now.since(s.since) < timeout {
                             continue;
                         }
                         if dead {
@@ -277,16 +277,16 @@ fn places(
     usable: &[NodeId],
 ) -> (Vec<NodeId>, VecDeque<NodeId>) {
     let total = usize::from(scheme.total());
-    let row = map.homes(id);
+    let row = map.assigned_nodes(id);
     let mut rest: Vec<NodeId> = usable.iter().copied().filter(|n| !row.contains(n)).collect();
     rest.sort_by_key(|n| mix(id.0 ^ mix(n.0)));
     let later = row.iter().skip(total).copied().filter(|n| usable.contains(n));
     let mut spare: VecDeque<NodeId> = later.chain(rest).collect();
     let mut first = Vec::with_capacity(total);
     for place in 0..total {
-        let home = row.get(place).copied().filter(|n| usable.contains(n));
+        let assigned_node = row.get(place).copied().filter(|n| usable.contains(n));
         // There are at least as many usable nodes as shards, so a spare one exists.
-        first.extend(home.or_else(|| spare.pop_front()));
+        first.extend(assigned_node.or_else(|| spare.pop_front()));
     }
     (first, spare)
 }
@@ -335,8 +335,8 @@ mod tests {
                     assert_eq!(all.len(), first.len() + spare.len(), "a node twice");
                     assert_eq!(all.len(), usable.len());
                     for (at, node) in first.iter().enumerate() {
-                        let home = map.homes(id)[at];
-                        assert!(*node == home || home.0 == lost, "{home} passed over");
+                        let assigned_node = map.assigned_nodes(id)[at];
+                        assert!(*node == assigned_node || assigned_node.0 == lost, "{assigned_node} passed over");
                     }
                 }
             }

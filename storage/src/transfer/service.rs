@@ -19,7 +19,7 @@ use std::time::Duration;
 /// Most keys or chunks per request.
 pub const LIST_MAX: usize = 4_096;
 /// How long a shard waits for a node that is starting. Nodes that start together should not write around each other.
-const START_PATIENCE: Duration = Duration::from_secs(2);
+const START_TIMEOUT: Duration = Duration::from_secs(2);
 /// Readers wait long for a node that is alive, but should not for a disk that hangs.
 const DISK_TIMEOUT: Duration = Duration::from_secs(15);
 /// The first cluster version in which a reader follows up a damaged reply to `Share` with a `Get`.
@@ -135,7 +135,7 @@ impl ShardService {
     /// else, and nobody would notice.
     async fn check_writer(&self, from: NodeId, chunk: ChunkId) -> Result<()> {
         // A node that is starting or stopping cannot tell, so the writer has to go on without it.
-        let meta = self.namespace.wait(self.local.clock.as_ref(), START_PATIENCE).await?;
+        let meta = self.namespace.wait(self.local.clock.as_ref(), START_TIMEOUT).await?;
         let is_writer = || meta.read_stale().is_writer(from, chunk);
         let mut found = is_writer()?;
         if found.is_none() {
@@ -162,15 +162,15 @@ impl ShardService {
     }
 
     async fn put(&self, from: NodeId, header: Header, body: Bytes) -> Result<Reply> {
-        header.check().map_err(|why| Error::new(Kind::Protocol, why))?;
+        header.check().map_err(|error| Error::new(Kind::Protocol, error))?;
         let cells = header.cells(0, header.crcs.len() as u32, body);
         if cells.data.len() != header.shard_len() as usize || !cells.are_intact() {
             return Err(Error::new(Kind::Protocol, "shard checksum mismatch"));
         }
         self.check_writer(from, header.key.chunk).await?;
         if self.local.has_other(&header).await? {
-            let why = format!("{} is stored here with other content", header.key);
-            return Err(Error::new(Kind::Exists, why));
+            let error = format!("{} is stored here with other content", header.key);
+            return Err(Error::new(Kind::Exists, error));
         }
         self.local.put(header, vec![cells.data]).await?;
         Ok(Reply::Stored)
@@ -205,7 +205,7 @@ impl ShardService {
                 return self.local.get(key, first, count).await.map(send);
             }
             Request::Share { key, row } => {
-                self.local.note_read();
+                self.local.record_read();
                 let map = self.namespace.get().map(|meta| meta.map()).unwrap_or_default();
                 let source = self.with_domains(from, |holder, reader| {
                     let cell = (CellId::of_shard(key, row)?, key.data.into());
@@ -224,7 +224,7 @@ impl ShardService {
                 self.readers.lock().sources((chunk, data.into()), holder, reader, self.local.clock.now())
             })),
             Request::Part { key, start, end } => {
-                self.local.note_read();
+                self.local.record_read();
                 let (chunk_len, data) = self.local.first_cell(key).await?;
                 let outside =
                     || Error::new(Kind::Protocol, format!("no bytes {start}..{end} in shard {key}"));

@@ -1,6 +1,6 @@
 //! Compares the shards of a chunk on this node with what it should have. Pure.
 
-use crate::format::condition::{homes, wanted};
+use crate::format::condition::{assigned_nodes, wanted};
 use crate::format::shard::ShardKey;
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::{ClusterMap, NodeId};
@@ -9,7 +9,7 @@ use hfcache_base::{ClusterMap, NodeId};
 pub struct Difference {
     /// Should be here, but is not.
     pub missing: Option<ShardKey>,
-    /// Belongs on another node, or is more than the cluster calls for. Can be deleted once all homes confirm that they have their shards.
+    /// Belongs on another node, or is more than the cluster calls for. Can be deleted once all assigned nodes confirm that they have their shards.
     pub surplus: Vec<ShardKey>,
     /// Has another scheme than the chunk: left over from a write that had to change the scheme.
     pub useless: Vec<ShardKey>,
@@ -23,27 +23,27 @@ impl Difference {
 
 /// Compares the shards of a chunk on node `me`. `have` lists them, with whether they are intact.
 pub fn compare(map: &ClusterMap, me: NodeId, chunk: ChunkRef, have: &[(ShardKey, bool)]) -> Difference {
-    let homes = homes(map, chunk);
-    let want = homes.iter().find(|(node, _)| *node == me).map(|(_, key)| *key);
+    let assigned_nodes = assigned_nodes(map, chunk);
+    let want = assigned_nodes.iter().find(|(node, _)| *node == me).map(|(_, key)| *key);
     let mut difference = Difference {
         missing: want.filter(|want| !have.iter().any(|(key, whole)| key == want && *whole)),
         ..Difference::default()
     };
-    // With too few nodes for the scheme, some shards have no home and must be kept.
-    let all_have_homes = homes.len() == usize::from(wanted(map, chunk).total());
+    // With too few nodes for the scheme, some shards have no assigned node and must be kept.
+    let all_are_assigned = assigned_nodes.len() == usize::from(wanted(map, chunk).total());
     for (key, _) in have {
         if key.data != chunk.scheme.data || key.index.0 >= chunk.scheme.total() {
             difference.useless.push(*key);
-        } else if Some(*key) != want && all_have_homes {
+        } else if Some(*key) != want && all_are_assigned {
             difference.surplus.push(*key);
         }
     }
     difference
 }
 
-/// How many more nodes can be lost before the chunk is, if only the shards at their homes count. Lower is more urgent.
+/// How many more nodes can be lost before the chunk is, if only the shards on their assigned nodes count. Lower is more urgent.
 pub fn margin(map: &ClusterMap, chunk: ChunkRef, has: impl Fn(NodeId, ShardKey) -> bool) -> i32 {
-    let good = homes(map, chunk).into_iter().filter(|(node, key)| has(*node, *key)).count();
+    let good = assigned_nodes(map, chunk).into_iter().filter(|(node, key)| has(*node, *key)).count();
     good as i32 - i32::from(chunk.scheme.data)
 }
 

@@ -8,7 +8,7 @@
 //! New, freed and damaged chunks are handled as they are reported. For when others are looked at, see [`pass`].
 
 pub(crate) mod compare;
-pub(crate) mod pace;
+pub(crate) mod throttle;
 mod pass;
 pub(crate) mod recode;
 pub(crate) mod recompress;
@@ -17,7 +17,7 @@ pub(crate) mod scrub;
 
 use crate::format::shard::ShardKey;
 use crate::local::pool::IoPool;
-use crate::status::{Effort, Redundancy, RepairWork};
+use crate::status::{ScanCounts, Redundancy, RepairWork};
 use crate::transfer::fetch::Fetcher;
 use crate::transfer::holders::Holders;
 use futures::stream::{self, StreamExt};
@@ -25,7 +25,7 @@ use hfcache_base::limits::CALL_TIMEOUT;
 use hfcache_base::meta::{Applied, Change, ChunkRef, SharedMap};
 use hfcache_base::seam::{ChangeSink, Meta, MonotonicTime, Rng};
 use hfcache_base::{ChunkId, ClusterMap, Epoch, NodeId, Partition, Result};
-use pace::Pace;
+use throttle::UpkeepThrottle;
 use parking_lot::Mutex;
 use pass::{Scope, changed_partitions};
 use repair::Repairer;
@@ -46,7 +46,7 @@ const PAGE: usize = 1_000;
 const BATCH: usize = 64;
 
 #[derive(Default)]
-struct Inbox {
+struct WorkQueue {
     added: VecDeque<ChunkRef>,
     freed: VecDeque<(ChunkId, MonotonicTime)>,
     forgotten: BTreeSet<ChunkId>,
@@ -56,7 +56,7 @@ struct Inbox {
     changed: BTreeSet<Partition>,
 }
 
-impl Inbox {
+impl WorkQueue {
     /// Must see every map: shards may have been deleted under one that was taken back at once.
     fn follow(&mut self, map: SharedMap, me: NodeId) {
         if !Arc::ptr_eq(&self.map, &map) {
@@ -95,7 +95,7 @@ impl Missing {
 
 /// Results for `status`.
 #[derive(Default)]
-struct Seen {
+struct UpkeepStatus {
     missing: Missing,
     /// Missing shards that could not be rebuilt, because too few others are left.
     lost: u64,
@@ -104,7 +104,7 @@ struct Seen {
     passes: u64,
     epoch: Epoch,
     last_pass: i64,
-    effort: Effort,
+    effort: ScanCounts,
 }
 
 pub struct Upkeep {
@@ -113,11 +113,11 @@ pub struct Upkeep {
     /// `None` if this node stores no shards.
     repairer: Option<Repairer>,
     rng: Arc<dyn Rng>,
-    pace: Pace,
-    inbox: Mutex<Inbox>,
+    throttle: UpkeepThrottle,
+    work_queue: Mutex<WorkQueue>,
     wake: Notify,
     stopping: AtomicBool,
-    seen: Mutex<Seen>,
+    seen: Mutex<UpkeepStatus>,
 }
 
 /// State kept between rounds.
@@ -140,7 +140,7 @@ impl Upkeep {
         fetcher: Arc<Fetcher>,
         pool: Arc<IoPool>,
         rng: Arc<dyn Rng>,
-        pace: Pace,
+        throttle: UpkeepThrottle,
     ) -> Self {
         let repairer = holders.local.clone().map(|local| Repairer {
             holders: holders.clone(),
@@ -155,27 +155,27 @@ impl Upkeep {
             fetcher,
             repairer,
             rng,
-            pace,
-            inbox: Mutex::new(Inbox { full_pass: true, ..Inbox::default() }),
+            throttle,
+            work_queue: Mutex::new(WorkQueue { full_pass: true, ..WorkQueue::default() }),
             wake: Notify::new(),
             stopping: AtomicBool::new(false),
-            seen: Mutex::new(Seen { busy: true, ..Seen::default() }),
+            seen: Mutex::new(UpkeepStatus { busy: true, ..UpkeepStatus::default() }),
         }
     }
 
     /// This stored chunk is garbage.
     pub fn forget(&self, id: ChunkId) {
-        let mut inbox = self.inbox.lock();
-        if inbox.forgotten.len() < REMEMBER_MAX {
-            inbox.forgotten.insert(id);
+        let mut work_queue = self.work_queue.lock();
+        if work_queue.forgotten.len() < REMEMBER_MAX {
+            work_queue.forgotten.insert(id);
         }
-        drop(inbox);
+        drop(work_queue);
         self.wake.notify_one();
     }
 
     /// Requests a full pass.
     pub fn check_now(&self) {
-        self.inbox.lock().full_pass = true;
+        self.work_queue.lock().full_pass = true;
         self.seen.lock().busy = true;
         self.wake.notify_one();
     }
@@ -194,8 +194,8 @@ impl Upkeep {
         let local = self.holders.local.as_deref();
         let stored = local.map(|local| local.index.counts()).unwrap_or_default();
         let quiet = {
-            let inbox = self.inbox.lock();
-            inbox.added.is_empty() && inbox.freed.is_empty() && !inbox.full_pass && inbox.changed.is_empty()
+            let work_queue = self.work_queue.lock();
+            work_queue.added.is_empty() && work_queue.freed.is_empty() && !work_queue.full_pass && work_queue.changed.is_empty()
         };
         let epoch = self.holders.map().map(|map| map.epoch).ok();
         let rebuilt = self.rebuilt();
@@ -207,7 +207,7 @@ impl Upkeep {
             rebuilt: rebuilt.0,
             bytes: stored.bytes,
             shards: stored.shards,
-            strangers: local.map_or(0, |local| local.strangers()),
+            strangers: local.map_or(0, |local| local.unknown_files()),
             idle: quiet
                 && !seen.busy
                 && stored.damaged == 0
@@ -231,7 +231,7 @@ impl Upkeep {
         self.seen.lock().lost
     }
 
-    pub fn effort(&self) -> Effort {
+    pub fn effort(&self) -> ScanCounts {
         self.seen.lock().effort
     }
 
@@ -243,7 +243,7 @@ impl Upkeep {
 
     /// Runs until [`Upkeep::stop`].
     pub async fn run(&self) {
-        let mut round = Round { retry: self.pace.retry_min, ..Round::default() };
+        let mut round = Round { retry: self.throttle.retry_min, ..Round::default() };
         while !self.stopped() {
             self.forgotten().await;
             if let Some(local) = &self.holders.local {
@@ -259,7 +259,7 @@ impl Upkeep {
                 // The namespace may be temporarily unavailable. Failing disks have already been reported.
                 tracing::warn!("cannot check shards: {e}");
                 // Replaces the usual pause, which would be zero because the same work is still due.
-                self.holders.clock.sleep(self.pace.retry_min + self.jitter()).await;
+                self.holders.clock.sleep(self.throttle.retry_min + self.jitter()).await;
                 continue;
             }
             self.rest(&round).await;
@@ -268,7 +268,7 @@ impl Upkeep {
 
     /// Up to half of the shortest delay, so that nodes do not act in lockstep.
     fn jitter(&self) -> Duration {
-        self.pace.retry_min.mul_f64((self.rng.next_u64() % 1_000) as f64 / 2_000.0)
+        self.throttle.retry_min.mul_f64((self.rng.next_u64() % 1_000) as f64 / 2_000.0)
     }
 
     async fn rest(&self, round: &Round) {
@@ -278,11 +278,11 @@ impl Upkeep {
             until = until.min(round.next_try);
         }
         {
-            let inbox = self.inbox.lock();
-            if inbox.full_pass || !inbox.added.is_empty() {
+            let work_queue = self.work_queue.lock();
+            if work_queue.full_pass || !work_queue.added.is_empty() {
                 until = until.min(round.next_try.max(now));
             }
-            if let Some((_, due)) = inbox.freed.front() {
+            if let Some((_, due)) = work_queue.freed.front() {
                 until = until.min(*due);
             }
         }
@@ -292,7 +292,7 @@ impl Upkeep {
                 None => std::future::pending().await,
             }
         };
-        let span = if self.holders.local.is_some() { until.since(now) } else { self.pace.full_pass };
+        let span = if self.holders.local.is_some() { until.since(now) } else { self.throttle.full_pass };
         if !span.is_zero() && !self.stopped() {
             tokio::select! {
                 () = self.wake.notified() => {}
@@ -303,7 +303,7 @@ impl Upkeep {
     }
 
     async fn forgotten(&self) {
-        let chunks: Vec<ChunkId> = std::mem::take(&mut self.inbox.lock().forgotten).into_iter().collect();
+        let chunks: Vec<ChunkId> = std::mem::take(&mut self.work_queue.lock().forgotten).into_iter().collect();
         if chunks.is_empty() {
             return;
         }
@@ -329,9 +329,9 @@ impl Upkeep {
         self.news(repairer, &*meta, round)?;
         self.free(repairer, &*meta).await?;
         let (epoch, asked, changed) = {
-            let mut inbox = self.inbox.lock();
-            inbox.follow(meta.map(), self.holders.me());
-            (inbox.map.epoch, std::mem::take(&mut inbox.full_pass), std::mem::take(&mut inbox.changed))
+            let mut work_queue = self.work_queue.lock();
+            work_queue.follow(meta.map(), self.holders.me());
+            (work_queue.map.epoch, std::mem::take(&mut work_queue.full_pass), std::mem::take(&mut work_queue.changed))
         };
         let scope = if asked {
             Some(Scope::All)
@@ -340,7 +340,7 @@ impl Upkeep {
         };
         if let Some(scope) = scope {
             let done = self.pass(repairer, &*meta, round, &scope).await;
-            done.inspect_err(|_| self.inbox.lock().full_pass = true)?;
+            done.inspect_err(|_| self.work_queue.lock().full_pass = true)?;
         }
         if self.stopped() {
             return Ok(());
@@ -356,8 +356,8 @@ impl Upkeep {
             let progress = self.work(repairer, &*meta, round).await?;
             // Surplus shards only wait until other nodes have theirs, which costs little to ask.
             let is_missing = self.seen.lock().missing.shards > 0;
-            let longest = if is_missing { self.pace.retry_max } else { self.pace.retry_max / 10 };
-            round.retry = if progress { self.pace.retry_min } else { (round.retry * 2).min(longest) };
+            let longest = if is_missing { self.throttle.retry_max } else { self.throttle.retry_max / 10 };
+            round.retry = if progress { self.throttle.retry_min } else { (round.retry * 2).min(longest) };
             round.next_try = self.holders.clock.now().after(round.retry + self.jitter());
         }
         if round.todo.is_empty() {
@@ -372,13 +372,13 @@ impl Upkeep {
 
     /// Returns whether there was room.
     fn remember(&self, round: &mut Round, chunk: ChunkRef) -> bool {
-        let has_room = round.todo.len() < REMEMBER_MAX || round.todo.contains_key(&chunk.id);
-        if has_room {
+        let has_space = round.todo.len() < REMEMBER_MAX || round.todo.contains_key(&chunk.id);
+        if has_space {
             round.todo.insert(chunk.id, chunk);
         } else {
-            self.inbox.lock().full_pass = true;
+            self.work_queue.lock().full_pass = true;
         }
-        has_room
+        has_space
     }
 
     /// Handles chunks that were added or damaged since the last round.
@@ -386,7 +386,7 @@ impl Upkeep {
         let map = meta.map();
         let before = round.todo.len();
         let now = self.holders.clock.now();
-        let added = std::mem::take(&mut self.inbox.lock().added);
+        let added = std::mem::take(&mut self.work_queue.lock().added);
         for chunk in added {
             if !repairer.compare(&map, chunk).is_fine() {
                 self.remember(round, chunk);
@@ -396,11 +396,11 @@ impl Upkeep {
             match meta.read_stale().chunk(key.chunk)? {
                 Some(chunk) => drop(self.remember(round, chunk)),
                 // It counts as missing until a pass deletes it.
-                None => drop(self.inbox.lock().changed.insert(ClusterMap::partition(key.chunk))),
+                None => drop(self.work_queue.lock().changed.insert(ClusterMap::partition(key.chunk))),
             }
         }
         if round.todo.len() > before {
-            round.retry = self.pace.retry_min;
+            round.retry = self.throttle.retry_min;
             round.next_try = now;
         }
         Ok(())
@@ -411,7 +411,7 @@ impl Upkeep {
         let now = self.holders.clock.now();
         while !self.stopped() {
             let due: Vec<ChunkId> = {
-                let freed = &mut self.inbox.lock().freed;
+                let freed = &mut self.work_queue.lock().freed;
                 let count = freed.iter().take(PAGE).take_while(|(_, due)| *due <= now).count();
                 freed.drain(..count).map(|(id, _)| id).collect()
             };
@@ -464,8 +464,8 @@ impl Upkeep {
             }
             let is_urgent = batch.iter().any(|(margin, _)| *margin <= 0);
             let at_once = match (is_read, is_urgent) {
-                (false, _) => self.pace.concurrency,
-                (true, true) => self.pace.concurrency / 4,
+                (false, _) => self.throttle.concurrency,
+                (true, true) => self.throttle.concurrency / 4,
                 (true, false) => 1,
             };
             lost += repairer.repair(&meta.map(), &chunks, at_once, || self.stopped()).await;
@@ -481,8 +481,8 @@ impl Upkeep {
                 surplus += difference.surplus.len() as u64;
             }
             let took = self.holders.clock.now().since(began);
-            if is_read && self.pace.tranquility > 0 && batch.len() == BATCH {
-                self.holders.clock.sleep(took * self.pace.tranquility / 100).await;
+            if is_read && self.throttle.tranquility > 0 && batch.len() == BATCH {
+                self.holders.clock.sleep(took * self.throttle.tranquility / 100).await;
             }
         }
         missing.rebuilt = self.rebuilt();
@@ -499,7 +499,7 @@ impl ChangeSink for Upkeep {
         if self.holders.local.is_none() {
             return;
         }
-        let mut inbox = self.inbox.lock();
+        let mut work_queue = self.work_queue.lock();
         let mut news = false;
         let changes = batch.iter().flat_map(|applied| {
             let has_reaped = applied.changes.iter().any(|change| matches!(change, Change::Reaped(_)));
@@ -507,28 +507,28 @@ impl ChangeSink for Upkeep {
         });
         for (change, has_reaped) in changes {
             match change {
-                Change::ChunkAdded(chunk) if inbox.added.len() < REMEMBER_MAX => {
-                    inbox.added.push_back(*chunk)
+                Change::ChunkAdded(chunk) if work_queue.added.len() < REMEMBER_MAX => {
+                    work_queue.added.push_back(*chunk)
                 }
                 // Nobody has such a file open, so no read has to finish.
-                Change::ChunkFreed(id) if has_reaped && inbox.freed.len() < FREED_MAX => {
-                    inbox.freed.push_front((*id, MonotonicTime::default()));
+                Change::ChunkFreed(id) if has_reaped && work_queue.freed.len() < FREED_MAX => {
+                    work_queue.freed.push_front((*id, MonotonicTime::default()));
                 }
-                Change::ChunkFreed(id) if inbox.freed.len() < FREED_MAX => {
-                    let due = self.holders.clock.now().after(self.pace.freed_delay);
-                    inbox.freed.push_back((*id, due));
+                Change::ChunkFreed(id) if work_queue.freed.len() < FREED_MAX => {
+                    let due = self.holders.clock.now().after(self.throttle.freed_delay);
+                    work_queue.freed.push_back((*id, due));
                 }
-                Change::ChunkAdded(_) | Change::ChunkFreed(_) => inbox.full_pass = true,
+                Change::ChunkAdded(_) | Change::ChunkFreed(_) => work_queue.full_pass = true,
                 Change::Map => {
                     if let Ok(map) = self.holders.map() {
-                        inbox.follow(map, self.holders.me());
+                        work_queue.follow(map, self.holders.me());
                     }
                 }
                 _ => continue,
             }
             news = true;
         }
-        drop(inbox);
+        drop(work_queue);
         if news {
             self.wake.notify_one();
         }

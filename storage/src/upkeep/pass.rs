@@ -4,7 +4,7 @@
 //! |---|---|
 //! | after a start, a snapshot or a change of disks, or if events were dropped | all |
 //! | after a change of the cluster map | those of the partitions in which this node's duties have changed, if any |
-//! | every [`Pace::full_pass`](super::Pace::full_pass) | the next [`Pace::slice`](super::Pace::slice) |
+//! | every [`UpkeepThrottle::full_pass`](super::UpkeepThrottle::full_pass) | the next [`UpkeepThrottle::slice`](super::UpkeepThrottle::slice) |
 //!
 //! The state has its chunks in order of id, so a pass over some partitions reads all of them, but compares only those.
 
@@ -64,7 +64,7 @@ impl Upkeep {
         let map = meta.map();
         let mut missing = Missing::new(self.rebuilt());
         let (mut after, mut left) =
-            if is_slice { (round.sliced, self.pace.slice) } else { (ChunkId(0), usize::MAX) };
+            if is_slice { (round.sliced, self.throttle.slice) } else { (ChunkId(0), usize::MAX) };
         let mut undeleted = Ok(());
         if is_slice && is_current {
             for keys in Vec::from_iter(std::mem::take(&mut round.unused)).chunks(PAGE) {
@@ -124,7 +124,7 @@ impl Upkeep {
         seen.missing = missing;
         if !matches!(scope, Scope::Partitions(_)) {
             let is_at_end = after.0 == u64::MAX;
-            round.next_pass = now.after(self.pace.full_pass);
+            round.next_pass = now.after(self.throttle.full_pass);
             round.sliced = if is_at_end { ChunkId(0) } else { after };
             if is_at_end {
                 seen.passes += 1;
@@ -151,7 +151,7 @@ impl Upkeep {
             let Some(entry) = local.index.get(key) else { continue };
             if view.chunk(key.chunk)?.is_some() { continue; }
             // A damaged shard is of no use to anybody, and counts as missing while it is here.
-            let is_due = entry.damaged || now.since(entry.since) >= self.pace.grace;
+            let is_due = entry.damaged || now.since(entry.since) >= self.throttle.grace;
             if is_current && is_due && view.chunk_session(key.chunk)?.is_none() {
                 garbage.push(key);
             } else if round.unused.len() < FREED_MAX {

@@ -1,16 +1,16 @@
 //! Encodes chunks again whose scheme does not fit the cluster any more. After nodes were lost for good, there can be more
-//! shards than nodes: then some have no home, or one node holds so many that its loss would destroy the chunk.
+//! shards than nodes: then some have no assigned node, or one node holds so many that its loss would destroy the chunk.
 //!
 //! The bytes become a new chunk, stored like that of any writer. Only then does the namespace replace the old one everywhere.
 //! So a crash leaves either one or the other, and readers never notice.
 
 use super::Upkeep;
-use super::pace::CHUNKS_KIB;
-use crate::format::condition::{Condition, Judge};
-use crate::survey::census::Census;
+use super::throttle::CHUNKS_KIB;
+use crate::format::condition::{Condition, RedundancyCheck};
+use crate::survey::chunk_counts::ChunkCounts;
 use crate::transfer::fetch::Fetcher;
 use crate::transfer::holders::{Holders, Purpose};
-use crate::transfer::put::Putter;
+use crate::transfer::put::ChunkWriter;
 use futures::stream::{self, StreamExt};
 use hfcache_base::limits::{READDIR_PAGE, RECODE_EXTENTS_MAX};
 use hfcache_base::meta::{ChunkRef, Op};
@@ -23,7 +23,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 
 /// How often to check whether the cluster has changed.
-const EVERY: Duration = Duration::from_secs(5);
+const INTERVAL: Duration = Duration::from_secs(5);
 /// Longest pause after some chunks could not be encoded.
 const RETRY_MAX: Duration = Duration::from_secs(600);
 /// Chunks per search for the files that use them.
@@ -36,24 +36,24 @@ pub(super) type Uses = BTreeMap<ChunkId, (ChunkRef, Vec<(InodeId, u64)>)>;
 pub struct Recoder {
     pub holders: Arc<Holders>,
     pub fetcher: Arc<Fetcher>,
-    pub putter: Arc<Putter>,
+    pub chunk_writer: Arc<ChunkWriter>,
     pub upkeep: Arc<Upkeep>,
-    pub census: Arc<Census>,
+    pub chunk_counts: Arc<ChunkCounts>,
 }
 
 impl Recoder {
     /// Runs forever.
     pub async fn run(&self) {
         let mut checked = None;
-        let mut pause = EVERY;
+        let mut pause = INTERVAL;
         loop {
             self.holders.clock.sleep(pause).await;
             pause = match self.check(&mut checked).await {
-                Ok(true) => EVERY,
+                Ok(true) => INTERVAL,
                 Ok(false) => (pause * 2).min(RETRY_MAX),
                 Err(e) => {
                     tracing::debug!(error = %e, "cannot encode chunks again");
-                    EVERY
+                    INTERVAL
                 }
             };
         }
@@ -64,18 +64,18 @@ impl Recoder {
         let meta = self.holders.namespace.get()?;
         let map = meta.map();
         // Also if the map is the same, so that `status` has little left to count.
-        self.census.update(meta.as_ref()).await?;
+        self.chunk_counts.update(meta.as_ref()).await?;
         if *checked == Some(map.epoch) {
             return Ok(true);
         }
-        let judge = Judge::new(&map);
+        let redundancy_check = RedundancyCheck::new(&map);
         let is_outdated = |chunk: &ChunkRef| {
-            matches!(judge.condition(*chunk, None), Condition::Fragile | Condition::Outdated)
+            matches!(redundancy_check.condition(*chunk, None), Condition::Fragile | Condition::Outdated)
         };
         let mut found = 0;
         let mut done = 0;
         let mut batch = Uses::new();
-        let mut runs = self.census.runs_with(is_outdated).into_iter().peekable();
+        let mut runs = self.chunk_counts.runs_with(is_outdated).into_iter().peekable();
         while let Some(ids) = runs.next() {
             let page =
                 meta.read_stale().chunks(ChunkId(ids.start().saturating_sub(1)), ids.clone().count())?;
@@ -99,10 +99,10 @@ impl Recoder {
         Ok(found == done)
     }
 
-    /// The first home of a chunk takes care of it, if the cluster lets that node replace chunks.
+    /// The first assigned node of a chunk takes care of it, if the cluster lets that node replace chunks.
     pub(super) fn is_mine(&self, map: &ClusterMap, chunk: ChunkId) -> bool {
         let able = |node: &&NodeId| map.trusts(**node) && self.holders.alive(**node);
-        map.homes(chunk).iter().find(able) == Some(&self.holders.me())
+        map.assigned_nodes(chunk).iter().find(able) == Some(&self.holders.me())
     }
 
     /// Returns how many could be replaced.
@@ -141,7 +141,7 @@ impl Recoder {
         }
         let data = self.fetcher.get(old, 0..old.len, Purpose::Repair).await?.data;
         let id = meta.chunk_id().await?;
-        let new = self.putter.put(id, vec![data]).await?;
+        let new = self.chunk_writer.put(id, vec![data]).await?;
         self.replace(meta, old, new, uses).await
     }
 

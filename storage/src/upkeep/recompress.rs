@@ -45,7 +45,7 @@ impl Recompressor {
         loop {
             self.started.notified().await;
             if let Err(e) = self.pass(recoder).await {
-                self.note_failure(&e);
+                self.record_failure(&e);
                 self.progress.lock().running = false;
             }
         }
@@ -97,7 +97,7 @@ impl Recompressor {
             Ok(saved) => self.progress.lock().saved += u64::from(saved),
             Err(_) if is_deleted() => {}
             Err(e) => {
-                self.note_failure(&e.context(format!("chunk {}", chunk.id)));
+                self.record_failure(&e.context(format!("chunk {}", chunk.id)));
                 pause = FAILURE_PAUSE;
             }
         }
@@ -105,7 +105,7 @@ impl Recompressor {
         clock.sleep(pause).await;
     }
 
-    fn note_failure(&self, error: &Error) {
+    fn record_failure(&self, error: &Error) {
         tracing::warn!(%error, "cannot compress stored data");
         let mut progress = self.progress.lock();
         progress.failed += 1;
@@ -142,10 +142,10 @@ async fn recompress(
     let read = |chunk: ChunkRef| recoder.fetcher.get(chunk, 0..chunk.len, Purpose::Repair);
     let plain = read(old).await?.data;
     let cells = codec::cut(std::slice::from_ref(&plain));
-    let Some(cells) = recoder.putter.compress(&cells).await? else { return Ok(0) };
+    let Some(cells) = recoder.chunk_writer.compress(&cells).await? else { return Ok(0) };
     let id = meta.chunk_id().await?;
     let store = async {
-        let new = recoder.putter.put_cells(id, old.len, cells).await?;
+        let new = recoder.chunk_writer.put_cells(id, old.len, cells).await?;
         let due = Scheme::choose(meta.map().storage_nodes().count(), old.len);
         if new.scheme.data < due.data.min(old.scheme.data)
             || new.scheme.parity < wanted(&meta.map(), old).parity

@@ -2,9 +2,9 @@
 //! shards. Surplus shards are deleted once every node that should hold a shard of the chunk has confirmed it.
 
 use super::compare::{Difference, compare, margin};
-use super::pace::CHUNKS_KIB;
+use super::throttle::CHUNKS_KIB;
 use crate::format::codec;
-use crate::format::condition::homes;
+use crate::format::condition::assigned_nodes;
 use crate::format::shard::{Cells, Header, ShardKey};
 use crate::local::LocalShards;
 use crate::local::pool::IoPool;
@@ -71,7 +71,7 @@ impl Repairer {
             chunks.into_iter().partition(|chunk| self.compare(map, *chunk).missing.is_some());
         // The map cannot tell: the nodes that have replaced lost ones are up, but may have nothing yet.
         let mut ask: HashMap<NodeId, Vec<ShardKey>> = HashMap::new();
-        for (node, key) in missing.iter().flat_map(|chunk| homes(map, *chunk)) {
+        for (node, key) in missing.iter().flat_map(|chunk| assigned_nodes(map, *chunk)) {
             if node != self.holders.me() && self.holders.alive(node) {
                 ask.entry(node).or_default().push(key);
             }
@@ -184,25 +184,25 @@ impl Repairer {
             for key in difference.useless {
                 report(key, self.local.remove(&[key]).await);
             }
-            let homes = homes(&map, *chunk);
+            let assigned_nodes = assigned_nodes(&map, *chunk);
             // If one of them is down, there is no point in asking the others.
-            let askable = homes.iter().all(|(node, _)| self.holders.alive(*node));
+            let askable = assigned_nodes.iter().all(|(node, _)| self.holders.alive(*node));
             if difference.surplus.is_empty() || difference.missing.is_some() || !askable {
                 continue;
             }
-            for (node, key) in homes.iter().filter(|(node, _)| *node != me) {
+            for (node, key) in assigned_nodes.iter().filter(|(node, _)| *node != me) {
                 ask.entry(*node).or_default().push(*key);
             }
-            surplus.push((*chunk, homes, difference.surplus));
+            surplus.push((*chunk, assigned_nodes, difference.surplus));
         }
         let found = self.locate(ask, Some(map.epoch)).await;
-        for (chunk, homes, keys) in surplus {
+        for (chunk, assigned_nodes, keys) in surplus {
             let confirmed = |(node, key): &(NodeId, ShardKey)| {
                 *node == me || found.get(key).is_some_and(|nodes| nodes.contains(node))
             };
             // Holders confirm shards without reading them. That is not enough if none of them can be spared.
-            let has_spare = homes.len() > usize::from(chunk.scheme.data);
-            if homes.iter().all(confirmed) && (has_spare || self.are_intact(chunk, &homes).await) {
+            let has_spare = assigned_nodes.len() > usize::from(chunk.scheme.data);
+            if assigned_nodes.iter().all(confirmed) && (has_spare || self.are_intact(chunk, &assigned_nodes).await) {
                 for key in keys {
                     report(key, self.local.give_up(&[key], || meta.map().epoch == map.epoch).await);
                 }

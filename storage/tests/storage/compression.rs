@@ -50,7 +50,7 @@ async fn check_all(cluster: &Cluster, node: u64, chunk: ChunkRef, data: &[u8]) {
 
 /// The holder of a shard, and its file.
 fn shard(cluster: &Cluster, chunk: ChunkRef, index: usize) -> (u64, PathBuf) {
-    let node = cluster.state.map().homes(chunk.id)[index].0;
+    let node = cluster.state.map().assigned_nodes(chunk.id)[index].0;
     (node, cluster.files(node, chunk.id.0).pop_first().unwrap())
 }
 

@@ -11,9 +11,9 @@ async fn delete(count: usize, delay: Duration) -> Duration {
     let chunks = cluster.fill(count, PER_FILE).await;
     let store = cluster.open(1, |options| {
         // No full pass comes to the rescue.
-        options.pace.grace = Duration::from_secs(3_600);
-        options.pace.full_pass = Duration::from_secs(3_600);
-        options.pace.freed_delay = delay;
+        options.throttle.grace = Duration::from_secs(3_600);
+        options.throttle.full_pass = Duration::from_secs(3_600);
+        options.throttle.freed_delay = delay;
         options.threads = 8;
     });
     let store = store.await;

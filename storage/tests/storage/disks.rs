@@ -19,7 +19,7 @@ const ONE: &str = "/disk1";
 const TWO: &str = "/disk2";
 
 #[derive(Clone, Copy, Default, PartialEq)]
-enum Trouble {
+enum Faults {
     #[default]
     None,
     ReadOnly,
@@ -32,13 +32,13 @@ enum Trouble {
 struct Rack {
     one: Mutex<SimDisk>,
     rest: SimDisk,
-    trouble: Mutex<Trouble>,
+    faults: Mutex<Faults>,
     changed: Condvar,
 }
 
 impl Rack {
-    fn set(&self, trouble: Trouble) {
-        *self.trouble.lock() = trouble;
+    fn set(&self, faults: Faults) {
+        *self.faults.lock() = faults;
         self.changed.notify_all();
     }
 
@@ -46,10 +46,10 @@ impl Rack {
         if !path.starts_with(ONE) {
             return Ok(self.rest.clone());
         }
-        let mut trouble = self.trouble.lock();
-        self.changed.wait_while(&mut trouble, |trouble| *trouble == Trouble::Hangs);
-        match *trouble {
-            Trouble::ReadOnly if changes => Err(Error::new(Kind::Io, "read-only file system")),
+        let mut faults = self.faults.lock();
+        self.changed.wait_while(&mut faults, |faults| *faults == Faults::Hangs);
+        match *faults {
+            Faults::ReadOnly if changes => Err(Error::new(Kind::Io, "read-only file system")),
             _ => Ok(self.one.lock().clone()),
         }
     }
@@ -64,7 +64,7 @@ impl Rack {
 
 impl Disk for Rack {
     fn open(&self, path: &Path, create: bool) -> Result<Box<dyn DiskFile>> {
-        if create && path.starts_with(ONE) && *self.trouble.lock() == Trouble::NoInodes {
+        if create && path.starts_with(ONE) && *self.faults.lock() == Faults::NoInodes {
             return Err(Kind::NoSpace.into());
         }
         self.of(path, true)?.open(path, create)
@@ -112,7 +112,7 @@ impl World {
         let open = cluster.open(3, |options| {
             options.disk = rack.clone();
             options.disks = disks.iter().map(PathBuf::from).collect();
-            options.pace.probe = Duration::from_millis(300);
+            options.throttle.probe = Duration::from_millis(300);
         });
         let store = open.await;
         cluster.attach(3, store.clone(), true);
@@ -125,10 +125,10 @@ impl World {
         Self { cluster, rack, store, chunks }
     }
 
-    async fn until_unusable(&self, why: &str) {
+    async fn until_unusable(&self, reason: &str) {
         let is_named =
-            |_: &_| self.store.unusable_disks().get(Path::new(ONE)).is_some_and(|it| it.contains(why));
-        self.cluster.until(why, is_named).await;
+            |_: &_| self.store.unusable_disks().get(Path::new(ONE)).is_some_and(|it| it.contains(reason));
+        self.cluster.until(reason, is_named).await;
     }
 
     async fn until_usable(&self) {
@@ -168,8 +168,8 @@ async fn the_shards_of_the_only_disk_are_missing_until_it_is_back() {
     world.rack.one.lock().set_failing(true);
     world.until_unusable("the simulated disk fails").await;
     assert_eq!(world.store.redundancy().missing, CHUNKS as u64);
-    let room = world.store.room().await.unwrap();
-    assert!(room.no_disk && !room.shards_full, "{room:?}");
+    let space_status = world.store.space_status().await.unwrap();
+    assert!(space_status.no_disk && !space_status.shards_full, "{space_status:?}");
     let meanwhile = world.cluster.put(1, 2 << 20).await;
     world.rack.one.lock().set_failing(false);
     world.until_usable().await;
@@ -219,11 +219,11 @@ async fn shard_files_that_were_deleted_are_all_found_at_once() {
 #[tokio::test(start_paused = true)]
 async fn a_read_only_disk_hands_its_shards_to_another_one() {
     let world = World::new(&[ONE, TWO]).await;
-    world.rack.set(Trouble::ReadOnly);
+    world.rack.set(Faults::ReadOnly);
     world.until_unusable("read-only").await;
     world.until_all_are_on(TWO).await;
     assert_eq!(world.store.redundancy().rebuilt, 0, "they were never missing");
-    world.rack.set(Trouble::None);
+    world.rack.set(Faults::None);
     world.until_usable().await;
     assert!(world.rack.shards(ONE).is_empty());
     world.check().await;
@@ -232,7 +232,7 @@ async fn a_read_only_disk_hands_its_shards_to_another_one() {
 #[tokio::test(start_paused = true)]
 async fn the_only_disk_is_still_read_when_it_is_read_only() {
     let world = World::new(&[ONE]).await;
-    world.rack.set(Trouble::ReadOnly);
+    world.rack.set(Faults::ReadOnly);
     world.until_unusable("read-only").await;
     assert_eq!(world.store.redundancy().missing, 0);
     world.check().await;
@@ -244,11 +244,11 @@ async fn a_full_disk_is_not_broken() {
     let is_full = async || {
         tokio::time::sleep(Duration::from_secs(5)).await;
         assert!(world.store.unusable_disks().is_empty() && world.store.redundancy().missing == 0);
-        world.store.room().await.unwrap().shards_full
+        world.store.space_status().await.unwrap().shards_full
     };
-    world.rack.set(Trouble::NoInodes);
+    world.rack.set(Faults::NoInodes);
     assert!(is_full().await);
-    world.rack.set(Trouble::None);
+    world.rack.set(Faults::None);
     assert!(!is_full().await);
     world.rack.one.lock().leave_free(0);
     assert!(is_full().await);
@@ -260,7 +260,7 @@ struct Release(Arc<Rack>);
 
 impl Drop for Release {
     fn drop(&mut self) {
-        self.0.set(Trouble::None);
+        self.0.set(Faults::None);
     }
 }
 
@@ -268,7 +268,7 @@ impl Drop for Release {
 async fn a_disk_that_hangs_is_rebuilt_although_it_has_blocked_all_threads() {
     let world = World::new(&[ONE, TWO]).await;
     let release = Release(world.rack.clone());
-    world.rack.set(Trouble::Hangs);
+    world.rack.set(Faults::Hangs);
     // The store has two threads of each kind.
     for _ in 0..2 {
         let reader = world.store.clone();

@@ -11,7 +11,7 @@ use hfcache_sim::seeded_rng::SeededRng;
 use hfcache_sim::mini::meta::{self, NodeMeta};
 use hfcache_sim::net::Wires;
 use hfcache_sim::power::Power;
-use hfcache_storage::{Pace, RealDisk, Redundancy, ShardKey, Store, StoreOptions};
+use hfcache_storage::{UpkeepThrottle, RealDisk, Redundancy, ShardKey, Store, StoreOptions};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -171,14 +171,14 @@ impl Cluster {
         );
         options.threads = 2;
         options.reserve = 1 << 20;
-        options.hot_floor = 1 << 20;
-        options.pace = Pace {
+        options.copies_floor = 1 << 20;
+        options.throttle = UpkeepThrottle {
             retry_min: Duration::from_millis(20),
             retry_max: Duration::from_millis(50),
             grace: self.grace,
             freed_delay: Duration::from_millis(10),
             full_pass: Duration::from_millis(300),
-            ..Pace::default()
+            ..UpkeepThrottle::default()
         };
         change(&mut options);
         Store::open(options).await.unwrap()

@@ -6,7 +6,7 @@ mod disks;
 mod galois;
 mod golden;
 mod harness;
-mod hot;
+mod copies;
 mod pass_on;
 mod put_get;
 mod scale;

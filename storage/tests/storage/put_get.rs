@@ -176,7 +176,7 @@ async fn a_disk_that_really_fills_up() {
     let store = cluster.stores[&1].clone();
     let key = |version| hfcache_base::seam::LocalKey { ino: hfcache_base::InodeId(2), version, print: 0 };
     store.local(key(1), 8 << 20).unwrap().fill_at(&vec![1; 8 * MIB], 0).unwrap();
-    assert_eq!(store.hot().usage(), (1, 8 << 20));
+    assert_eq!(store.copy_store().usage(), (1, 8 << 20));
     let mut chunks = Vec::new();
     let error = loop {
         match cluster.store(1, 3 * MIB).await {
@@ -188,8 +188,8 @@ async fn a_disk_that_really_fills_up() {
         }
     };
     assert_eq!(error.kind(), Kind::NoSpace);
-    // Shards used the space of the hot copy before the disk counted as full.
-    assert_eq!(store.hot().usage().0, 0);
+    // Shards used the space of the local copy before the disk counted as full.
+    assert_eq!(store.copy_store().usage().0, 0);
     assert!(chunks.len() >= 6, "{} chunks of 3 MiB on 24 MiB", chunks.len());
     for chunk in &chunks {
         cluster.check(1, *chunk).await;

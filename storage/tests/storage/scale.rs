@@ -5,7 +5,7 @@ use hfcache_base::meta::Op;
 use hfcache_base::seam::{Call, Chunks, ServiceId};
 use hfcache_base::{ChunkId, Kind, NodeId, Result, wire};
 use hfcache_sim::net::Fault;
-use hfcache_storage::{Pace, Reply, Request, SchemeCounts, ShardKey};
+use hfcache_storage::{UpkeepThrottle, Reply, Request, SchemeCounts, ShardKey};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,9 +13,9 @@ use tokio::time::sleep;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// Starts a storage node with a pace of its own.
-async fn start(cluster: &mut Cluster, node: u64, pace: impl FnOnce(&mut Pace)) {
-    let store = cluster.open(node, |options| pace(&mut options.pace)).await;
+/// Starts a storage node with a throttle of its own.
+async fn start(cluster: &mut Cluster, node: u64, throttle: impl FnOnce(&mut UpkeepThrottle)) {
+    let store = cluster.open(node, |options| throttle(&mut options.throttle)).await;
     cluster.attach(node, store, true);
 }
 
@@ -32,7 +32,7 @@ async fn until_idle(cluster: &Cluster) {
 async fn a_change_of_the_map_only_concerns_the_partitions_that_move() {
     let mut cluster = Cluster::new(0).await;
     for node in 1..=12 {
-        start(&mut cluster, node, |pace| pace.full_pass = HOUR).await;
+        start(&mut cluster, node, |throttle| throttle.full_pass = HOUR).await;
     }
     let mut chunks = Vec::new();
     for _ in 0..100 {
@@ -50,16 +50,16 @@ async fn a_change_of_the_map_only_concerns_the_partitions_that_move() {
     until_idle(&cluster).await;
     assert_eq!(effort(&cluster), before);
 
-    start(&mut cluster, 14, |pace| pace.full_pass = HOUR).await;
+    start(&mut cluster, 14, |throttle| throttle.full_pass = HOUR).await;
     until_idle(&cluster).await;
     let compared = effort(&cluster).1 - before.1;
     assert!((1..12 * 100 / 4).contains(&compared), "{compared}");
     let map = cluster.state.map();
     for chunk in chunks {
-        let mut homes = map.homes(chunk.id)[..4].to_vec();
-        homes.sort();
+        let mut assigned_nodes = map.assigned_nodes(chunk.id)[..4].to_vec();
+        assigned_nodes.sort();
         let holders = map.nodes.keys().filter(|node| !cluster.files(node.0, chunk.id.0).is_empty());
-        assert_eq!(Vec::from_iter(holders.copied()), homes);
+        assert_eq!(Vec::from_iter(holders.copied()), assigned_nodes);
     }
 }
 
@@ -71,10 +71,10 @@ async fn an_idle_node_checks_a_slice_at_a_time_and_finds_all_garbage_in_the_end(
     let chunks = cluster.fill(3_500, 100).await;
     cluster.free(chunks[3_400].id);
     cluster.end_session(1);
-    start(&mut cluster, 1, |pace| {
-pace.full_pass = every;
-pace.slice = 1_000;
-pace.grace = every / 2;
+    start(&mut cluster, 1, |throttle| {
+throttle.full_pass = every;
+throttle.slice = 1_000;
+throttle.grace = every / 2;
 }).await;
     until_idle(&cluster).await;
     let orphan = cluster.store(2, 300).await.unwrap();
@@ -174,9 +174,9 @@ async fn a_node_serves_its_shards_before_it_has_listed_them() {
 async fn only_one_of_many_nodes_asks_all_others_for_their_free_space() {
     let mut cluster = Cluster::new(0).await;
     for node in 1..=14 {
-        start(&mut cluster, node, |pace| {
-pace.full_pass = HOUR;
-pace.probe = HOUR;
+        start(&mut cluster, node, |throttle| {
+throttle.full_pass = HOUR;
+throttle.probe = HOUR;
 }).await;
     }
     cluster.start(15, false).await;
@@ -207,7 +207,7 @@ async fn a_node_that_stores_nothing_asks_only_one_once_all_are_upgraded() {
         let mut cluster = Cluster::new(0).await;
         cluster.version = version;
         for node in 1..=3 {
-            start(&mut cluster, node, |pace| pace.full_pass = HOUR).await;
+            start(&mut cluster, node, |throttle| throttle.full_pass = HOUR).await;
         }
         sleep(Duration::from_secs(1)).await;
         cluster.wires.script.take_calls(ServiceId::Shards);

@@ -23,13 +23,13 @@ fn file_of(cluster: &Cluster, node: u64, id: u64) -> PathBuf {
     files.into_iter().next().unwrap()
 }
 
-fn at_home(cluster: &Cluster, chunk: ChunkRef) {
+fn in_place(cluster: &Cluster, chunk: ChunkRef) {
     let map: Arc<ClusterMap> = cluster.state.map();
-    let homes = &map.homes(chunk.id)[..usize::from(chunk.scheme.total())];
+    let assigned_nodes = &map.assigned_nodes(chunk.id)[..usize::from(chunk.scheme.total())];
     for node in map.nodes.keys() {
-        let expected = usize::from(homes.contains(node));
+        let expected = usize::from(assigned_nodes.contains(node));
         let files = cluster.files(node.0, chunk.id.0);
-        assert_eq!(files.len(), expected, "{chunk:?} homes {homes:?} on {node}: {files:?}");
+        assert_eq!(files.len(), expected, "{chunk:?} homes {assigned_nodes:?} on {node}: {files:?}");
     }
 }
 
@@ -44,14 +44,14 @@ async fn a_shard_that_was_handed_over_goes_home() {
     }
     assert_eq!(chunks[0].scheme, Scheme { data: 2, parity: 1 });
     let away = chunks.iter().any(|c| {
-        let home = cluster.state.map().homes(c.id)[3];
-        c.scheme.total() == 3 && !cluster.files(home.0, c.id.0).is_empty()
+        let assigned_node = cluster.state.map().assigned_nodes(c.id)[3];
+        c.scheme.total() == 3 && !cluster.files(assigned_node.0, c.id.0).is_empty()
     });
     assert!(away, "no shard was handed over");
     cluster.start(2, true).await;
     cluster.settle().await;
     for chunk in chunks {
-        at_home(&cluster, chunk);
+        in_place(&cluster, chunk);
         cluster.check(2, chunk).await;
     }
 }
@@ -114,7 +114,7 @@ async fn nodes_come_and_go_and_everything_stays_readable() {
     let moved = chunks.iter().filter(|c| !cluster.files(4, c.id.0).is_empty()).count();
     assert!(moved > 0, "nothing moved to the new node");
     for chunk in &chunks {
-        at_home(&cluster, *chunk);
+        in_place(&cluster, *chunk);
         assert!(cluster.files(2, chunk.id.0).is_empty(), "the leaving node still has a shard");
     }
     stop.store(true, Ordering::Relaxed);
@@ -139,7 +139,7 @@ async fn an_empty_disk_is_filled_again() {
     cluster.settle().await;
     assert!(cluster.stores[&2].redundancy().rebuilt > 0);
     for chunk in &chunks {
-        at_home(&cluster, *chunk);
+        in_place(&cluster, *chunk);
     }
     cluster.kill(1).await;
     for chunk in &chunks {
@@ -153,7 +153,7 @@ async fn damage_anywhere_in_a_shard_file_is_found_and_mended() {
     let mut damages = 0;
     for (id, len) in [(1, 5 * MIB + 9), (2, 16_384)] {
         let chunk = cluster.put(1, len).await;
-        let node = cluster.state.map().homes(chunk.id)[0].0;
+        let node = cluster.state.map().assigned_nodes(chunk.id)[0].0;
         let path = file_of(&cluster, node, id);
         let good = std::fs::read(&path).unwrap();
         let flips =
@@ -229,9 +229,9 @@ async fn a_scrub_finds_all_damage() {
 async fn remote_damage_is_found_by_the_holder() {
     let cluster = Cluster::new(3).await;
     let chunk = cluster.put(1, 2 * MIB).await;
-    let home = cluster.state.map().homes(chunk.id)[0].0;
-    let reader = (1..=3).find(|n| *n != home).unwrap();
-    let path = file_of(&cluster, home, 1);
+    let assigned_node = cluster.state.map().assigned_nodes(chunk.id)[0].0;
+    let reader = (1..=3).find(|n| *n != assigned_node).unwrap();
+    let path = file_of(&cluster, assigned_node, 1);
     let good = std::fs::read(&path).unwrap();
     let mut bad = good.clone();
     bad[9_000] ^= 1;
@@ -248,24 +248,24 @@ async fn strange_files_are_left_alone_and_temporary_ones_go() {
     cluster.kill(1).await;
     let dir = cluster.dir(1);
     let shard = file_of(&cluster, 1, 1);
-    let home = shard.parent().unwrap().to_owned();
-    let strangers = [
-        home.join("notes.txt"),
-        home.join("ffffffffffffffff.1.0"),
-        home.join("00.1.0"),
+    let assigned_node = shard.parent().unwrap().to_owned();
+    let unknown_files = [
+        assigned_node.join("notes.txt"),
+        assigned_node.join("ffffffffffffffff.1.0"),
+        assigned_node.join("00.1.0"),
         dir.join("shards/x"),
     ];
-    for stranger in &strangers {
+    for stranger in &unknown_files {
         std::fs::write(stranger, b"what is this").unwrap();
     }
     // A valid name, but with the content of another shard.
-    let false_name = home.join(shard.file_name().unwrap().to_str().unwrap().replace(".1.0", ".2.1"));
+    let false_name = assigned_node.join(shard.file_name().unwrap().to_str().unwrap().replace(".1.0", ".2.1"));
     std::fs::copy(&shard, &false_name).unwrap();
     std::fs::write(dir.join("tmp/half"), b"half").unwrap();
     cluster.start(1, true).await;
     cluster.settle().await;
     cluster.check(1, chunk).await;
-    assert!(strangers.iter().all(|s| s.exists()));
+    assert!(unknown_files.iter().all(|s| s.exists()));
     assert!(!dir.join("tmp/half").exists());
     assert!(!false_name.exists(), "a shard of a scheme that the chunk does not have");
     assert!(cluster.stores[&1].redundancy().strangers >= 3);
@@ -343,7 +343,7 @@ async fn more_copies_are_made_when_the_cluster_can_afford_them() {
     chunk.scheme.parity = 1;
     cluster.state.run(Op::RaiseParity { chunks: vec![chunk.id], parity: chunk.scheme.parity });
     cluster.settle().await;
-    at_home(&cluster, chunk);
+    in_place(&cluster, chunk);
     cluster.kill(1).await;
     cluster.check(2, chunk).await;
 }
@@ -357,12 +357,12 @@ async fn more_parity_is_made_when_the_cluster_can_afford_it() {
     chunk.scheme.parity = 2;
     cluster.state.run(Op::RaiseParity { chunks: vec![chunk.id], parity: chunk.scheme.parity });
     cluster.settle().await;
-    at_home(&cluster, chunk);
+    in_place(&cluster, chunk);
     // Any two shards are enough now, also the two with parity.
-    let homes: Vec<u64> = cluster.state.map().homes(chunk.id)[..4].iter().map(|node| node.0).collect();
-    cluster.kill(homes[0]).await;
-    cluster.kill(homes[1]).await;
-    cluster.check(homes[2], chunk).await;
+    let assigned_nodes: Vec<u64> = cluster.state.map().assigned_nodes(chunk.id)[..4].iter().map(|node| node.0).collect();
+    cluster.kill(assigned_nodes[0]).await;
+    cluster.kill(assigned_nodes[1]).await;
+    cluster.check(assigned_nodes[2], chunk).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -378,7 +378,7 @@ async fn parity_follows_the_size_of_the_cluster() {
     cluster.settle().await;
     for chunk in &chunks {
         assert_eq!(chunk.scheme.parity, 2);
-        at_home(&cluster, ChunkRef { scheme: Scheme { parity: 1, ..chunk.scheme }, ..*chunk });
+        in_place(&cluster, ChunkRef { scheme: Scheme { parity: 1, ..chunk.scheme }, ..*chunk });
         cluster.check(2, *chunk).await;
     }
     cluster.join(5).await;
@@ -386,7 +386,7 @@ async fn parity_follows_the_size_of_the_cluster() {
     cluster.kill(1).await;
     cluster.kill(2).await;
     for chunk in chunks {
-        at_home(&cluster, chunk);
+        in_place(&cluster, chunk);
         cluster.check(5, chunk).await;
     }
 }
@@ -433,9 +433,9 @@ async fn chunks_that_lost_two_copies_are_rebuilt_before_those_that_lost_one() {
         let state = Some(NodeState::Out);
         cluster.state.run(Op::UpdateNode { id: NodeId(lost), addr: None, capacity: None, state });
     }
-    chunks.retain(|id| cluster.state.map().homes(*id)[..3].contains(&NodeId(1)));
+    chunks.retain(|id| cluster.state.map().assigned_nodes(*id)[..3].contains(&NodeId(1)));
     // One at a time, so that they end in the order in which they begin.
-    let store = cluster.open(1, |options| options.pace.concurrency = 1).await;
+    let store = cluster.open(1, |options| options.throttle.concurrency = 1).await;
     cluster.attach(1, store, true);
     let is_done = |cluster: &Cluster| chunks.iter().all(|id| copies_on(cluster, &[1], *id) == 1);
     cluster.until("node 1 has its copies", is_done).await;

@@ -21,7 +21,7 @@ use hfcache_net::JoinToken;
 use hfcache_raft::kv::Memory;
 use hfcache_raft::state::StateView;
 use hfcache_storage::{
-    CellId, CopyDir, HEADER_LARGE, HEADER_SMALL, Header, Hot, HotOptions, IoPool, LocalShards, Redundancy,
+    CellId, CopyDir, HEADER_LARGE, HEADER_SMALL, Header, CopyStore, CopyStoreOptions, IoPool, LocalShards, Redundancy,
     Reply, Request as ShardRequest, ShardFiles, ShardKey, ShardService, compressed,
 };
 use sha2::{Digest, Sha256};
@@ -292,14 +292,14 @@ fn copies(bytes: &[u8]) {
             .and_then(|file| file.write_at(&[7; 100], 0))
             .expect("write to memory");
     }
-    let home = CopyDir { path: dir.into(), size: 1 << 30, keep_free: 0 };
-    let options = HotOptions { home, others: Vec::new(), reserve: 0, salt: 0, scrub: None, continues: false };
-    let hot = Hot::open(&disk, Arc::new(NoClock), options).expect("no copy keeps a node from starting");
-    hot.tend();
+    let primary = CopyDir { path: dir.into(), size: 1 << 30, keep_free: 0 };
+    let options = CopyStoreOptions { primary, others: Vec::new(), reserve: 0, salt: 0, scrub: None, continues: false };
+    let copy_store = CopyStore::open(&disk, Arc::new(NoClock), options).expect("no copy keeps a node from starting");
+    copy_store.maintain();
     let key = LocalKey { ino: InodeId(5), version: 1, print: 9 };
     // A disk in memory has no sparse files, so a large copy is only opened if it has this length.
     let len = if name.contains(".5-1-9-100000-") { MIB } else { 10 };
-    if let Ok(copy) = hot.local(key, len) {
+    if let Ok(copy) = copy_store.local(key, len) {
         copy.check(&(0..len));
         assert!(copy.missing(0..len).iter().all(|gap| gap.end <= len));
     }

@@ -99,7 +99,7 @@ fn other_users_find_nothing_in_the_directories_of_a_node() {
     }
     let [data, disk] = dirs.each_ref().map(|dir| dir.to_str().expect("a UTF-8 path"));
     cluster.add_node(&["--disk", disk]);
-    // A name, a small file that is stored with the metadata, and a large one in chunks and as a hot copy.
+    // A name, a small file that is stored with the metadata, and a large one in chunks and as a local copy.
     let marker = "kept-to-myself";
     let write = |name: &str, times: usize| {
         let path = cluster.path(0, name);

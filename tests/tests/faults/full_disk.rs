@@ -95,8 +95,8 @@ fn all_know(cluster: &Cluster) {
     }
 }
 
-/// Blocks used by the hot copies of all nodes.
-fn hot_blocks(cluster: &Cluster) -> u64 {
+/// Blocks used by the local copies of all nodes.
+fn copy_blocks(cluster: &Cluster) -> u64 {
     let files = |node| fs::read_dir(cluster.node(node).data().join("hot")).expect("list").flatten();
     (0..cluster.len()).flat_map(files).filter_map(|file| file.metadata().ok()).map(|stat| stat.blocks()).sum()
 }
@@ -140,7 +140,7 @@ fn fill_up(name: &str, mount: fn(&Path, u64) -> io::Result<()>, files: u64, limi
     for disk in &disks {
         fill(disk, "others", 16 << 20);
     }
-    eventually("hot copies are deleted, whoever fills the disk", SOON, || hot_blocks(&cluster) == 0);
+    eventually("hot copies are deleted, whoever fills the disk", SOON, || copy_blocks(&cluster) == 0);
     let why = Pattern::new(2, 8 << 20).write(&cluster.path(1, "large")).expect_err("it does not fit");
     assert_eq!(why.kind(), ErrorKind::StorageFull, "{why}");
     eventually("df shows full disks", SOON, || (0..3).all(|node| left(&cluster, node) == 0));

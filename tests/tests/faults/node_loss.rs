@@ -179,7 +179,7 @@ fn a_node_without_storage_mounts_only() {
     pattern.check(&cluster.path(client, "written-by-storage")).expect("read on the client");
     cluster.node_mut(client).kill();
     pattern.check(&cluster.path(1, "written-by-client")).expect("other nodes have the data");
-    // Restarted without hot copies, it has no data, but can read everything.
+    // Restarted without local copies, it has no data, but can read everything.
     fs::remove_dir_all(cluster.node(client).data().join("hot")).expect("delete the hot copies");
     cluster.node_mut(client).start();
     pattern.check(&cluster.path(client, "written-by-client")).expect("read with no hot copy");

@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 
 /// How long to wait for the cluster to start or recover.
 const PATIENCE: Duration = Duration::from_secs(90);
-/// Disk space needed per byte of the cache, for shards and hot copies on three nodes.
+/// Disk space needed per byte of the cache, for shards and local copies on three nodes.
 const SPACE_FACTOR: u64 = 6;
 
 #[derive(Debug, Args)]

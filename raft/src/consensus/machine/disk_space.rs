@@ -1,7 +1,7 @@
 //! Keeps disk space for Raft on a disk shared with cached data. A node that cannot write its log or state cannot
 //! continue, and the disks of all nodes fill up at about the same time. So there are three lines of defence:
 //!
-//! 1. Hot copies and shards leave some of the disk free ([`reserved`]) for names and small files.
+//! 1. Local copies and shards leave some of the disk free ([`reserved`]) for names and small files.
 //! 2. When a voter runs low on that, the whole cluster rejects operations that make the state grow ([`DiskSpace::admit`]).
 //!    Deleting still works and frees space.
 //! 3. A file, the *ballast*, reserves some disk space. A database that finds the disk full takes from it ([`give_up`]).
@@ -33,7 +33,7 @@ const PLENTY: u64 = 16 * GIB;
 /// Serializes changes of the ballast.
 static BALLAST_TURN: Mutex<()> = Mutex::new(());
 
-/// Size of the ballast, and of the free space that shards and hot copies leave in addition.
+/// Size of the ballast, and of the free space that shards and local copies leave in addition.
 pub fn reserved(total: u64) -> u64 {
     (total / 200).clamp(64 * MIB, GIB / 4).min(total / 16)
 }

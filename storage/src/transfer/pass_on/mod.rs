@@ -35,7 +35,7 @@ pub const SINCE: u8 = 6;
 /// Most cells to remember.
 const CELLS_MAX: usize = 16_384;
 /// How long to wait for a cell that is on its way here. Less than the timeout of a call.
-pub const PATIENCE: Duration = Duration::from_secs(4);
+pub const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long after a cell was passed on, in either direction, others count as reading along.
 pub const SHARING: Duration = Duration::from_secs(5);
 
@@ -185,7 +185,7 @@ impl Received {
             match self.cells.lock().known.get(&cell)? {
                 State::Here(found) => return Some(found.clone()),
                 // The program has stopped reading.
-                State::Promised(at) if now.since(*at) >= PATIENCE => return None,
+                State::Promised(at) if now.since(*at) >= ARRIVAL_TIMEOUT => return None,
                 _ => {}
             }
             changed.await;
@@ -208,7 +208,7 @@ impl Service for PassOn {
         let gone = || Error::new(Kind::NotFound, "this cell is not here");
         let found = tokio::select! {
             found = self.received.find(cell, self.clock.now()) => found.ok_or_else(gone)?,
-            () = self.clock.sleep(PATIENCE) => return Err(gone()),
+            () = self.clock.sleep(ARRIVAL_TIMEOUT) => return Err(gone()),
         };
         // The caller compares the bytes with this checksum, unless it has one from the holder.
         let head = Bytes::from_iter(found.crc.into_iter().flat_map(u32::to_le_bytes));

@@ -20,7 +20,7 @@ const STRIPES: u32 = 16;
 /// Most readers to choose from.
 const NEIGHBOURS: usize = 48;
 /// How long to remember who has read a cell.
-const REMEMBER: Duration = Duration::from_secs(30);
+const READER_TTL: Duration = Duration::from_secs(30);
 /// Most readers to remember, over all cells.
 const READERS_MAX: usize = 1 << 18;
 /// What each cell that a node sends adds to its load.
@@ -31,7 +31,7 @@ const STEP_LOAD: u32 = CELL_LOAD / 8;
 /// connections, and makes loads slower.
 const DISTANCE_LOAD: u32 = CELL_LOAD / 4;
 /// How often old cells are forgotten, and a quarter of each load.
-const SWEEP_EVERY: Duration = Duration::from_secs(4);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(4);
 
 /// A node and its failure domain. Links between domains may be slow.
 #[derive(Clone, Copy)]
@@ -155,10 +155,10 @@ impl Readers {
     /// Forgets old cells, and the older half of all if there are too many readers.
     fn sweep(&mut self, now: MonotonicTime) {
         let is_full = self.count >= READERS_MAX;
-        if !is_full && now.since(self.swept) < SWEEP_EVERY {
+        if !is_full && now.since(self.swept) < SWEEP_INTERVAL {
             return;
         }
-        self.cells.retain(|_, read| now.since(read.last) < REMEMBER);
+        self.cells.retain(|_, read| now.since(read.last) < READER_TTL);
         if is_full {
             let mut by_age: Vec<_> = self.cells.iter().map(|(cell, read)| (read.last, *cell)).collect();
             by_age.sort_unstable();
@@ -206,7 +206,7 @@ mod tests {
         assert!(sent.len() > 150 && sent.values().all(|count| *count <= 90), "{sent:?}");
         // Who asks again gets it from the holder, and so does who asks much later.
         assert_eq!(ask(&mut readers, 3, 200, "", MonotonicTime::default()), None);
-        assert_eq!(ask(&mut readers, 3, 1_001, "", MonotonicTime(REMEMBER)), None);
+        assert_eq!(ask(&mut readers, 3, 1_001, "", MonotonicTime(READER_TTL)), None);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use hfcache_fuse::kernel::fusermount::user_allow_other;
 use hfcache_fuse::kernel::{Features, MountMethod, MountOptions, mount_method, probe};
 use rustix::process::{Resource, getrlimit};
 
-/// Enough for the open files, hot copies, shards and connections of a busy node.
+/// Enough for the open files, local copies, shards and connections of a busy node.
 const FILES_WANTED: u64 = 65_536;
 const FILES_NEEDED: u64 = 1_024;
 const MEMORY_WANTED: u64 = 1 << 30;

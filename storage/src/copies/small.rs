@@ -1,6 +1,6 @@
 //! A small file while it is open: in memory, from where it goes into a pack once it is complete.
 
-use super::Hot;
+use super::CopyStore;
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::seam::{LocalFile, LocalKey};
 use hfcache_base::{Kind, Result};
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 pub(super) struct SmallCopy {
-    hot: Arc<Hot>,
+    copy_store: Arc<CopyStore>,
     key: LocalKey,
     len: u64,
     content: Mutex<Content>,
@@ -25,17 +25,17 @@ struct Content {
 }
 
 impl SmallCopy {
-    pub fn open(hot: Arc<Hot>, key: LocalKey, len: u64) -> Self {
-        hot.in_memory.fetch_add(len, Relaxed);
-        let is_unchecked = !hot.packs_loaded.is_completed();
+    pub fn open(copy_store: Arc<CopyStore>, key: LocalKey, len: u64) -> Self {
+        copy_store.in_memory.fetch_add(len, Relaxed);
+        let is_unchecked = !copy_store.packs_loaded.is_completed();
         let copy =
-            Self { hot, key, len, content: Mutex::new(Content { is_unchecked, ..Content::default() }) };
+            Self { copy_store, key, len, content: Mutex::new(Content { is_unchecked, ..Content::default() }) };
         copy.load();
         copy
     }
 
     fn load(&self) {
-        if let Some(bytes) = self.hot.packs.read(self.key, self.len as usize, self.hot.clock.now()) {
+        if let Some(bytes) = self.copy_store.packs.read(self.key, self.len as usize, self.copy_store.clock.now()) {
             let mut content = self.content.lock();
             content.bytes = bytes;
             content.is_unchecked = false;
@@ -56,14 +56,14 @@ impl SmallCopy {
             content.bytes[part.start as usize..part.end as usize].copy_from_slice(new);
             content.present.insert(part);
         }
-        let is_due = content.present.contains(&(0..self.len)) && (replace || !self.hot.packs.has(self.key));
-        if is_due { self.hot.pack(self.key, &content.bytes) } else { Ok(()) }
+        let is_due = content.present.contains(&(0..self.len)) && (replace || !self.copy_store.packs.has(self.key));
+        if is_due { self.copy_store.pack(self.key, &content.bytes) } else { Ok(()) }
     }
 }
 
 impl Drop for SmallCopy {
     fn drop(&mut self) {
-        self.hot.in_memory.fetch_sub(self.len, Relaxed);
+        self.copy_store.in_memory.fetch_sub(self.len, Relaxed);
     }
 }
 
@@ -77,7 +77,7 @@ impl LocalFile for SmallCopy {
     }
 
     fn check(&self, _: &Range<u64>) {
-        self.hot.load_packs();
+        self.copy_store.load_packs();
         self.load();
         self.content.lock().is_unchecked = false;
     }

@@ -6,7 +6,7 @@ pub(crate) const CHUNKS_KIB: usize = 2 * (CHUNK_MAX as usize >> 10);
 
 /// Intervals and limits of [`crate::upkeep`] and [`crate::survey::free_space`].
 #[derive(Clone, Copy, Debug)]
-pub struct Pace {
+pub struct UpkeepThrottle {
     /// How often to check the next chunks if nothing happens, and how many. In a small cluster, these are all.
     pub full_pass: Duration,
     pub slice: usize,
@@ -27,7 +27,7 @@ pub struct Pace {
     pub tranquility: u32,
 }
 
-impl Default for Pace {
+impl Default for UpkeepThrottle {
     fn default() -> Self {
         Self {
             full_pass: Duration::from_secs(600),

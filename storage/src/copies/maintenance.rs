@@ -1,8 +1,8 @@
 //! What copies need from time to time: saved checksums, limits, tests of their disks, and scrubbing.
 
-use super::sparse::{BLOCK, HotFile};
-use super::victims::Need;
-use super::{Hot, Place};
+use super::sparse::{BLOCK, SparseFile};
+use super::victims::SpaceUse;
+use super::{CopyStore, EvictionUnit};
 use crate::local::pool::IoPool;
 use crate::status::ScrubOrder;
 use hfcache_base::Result;
@@ -12,79 +12,79 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-const EVERY: Duration = Duration::from_secs(1);
+const INTERVAL: Duration = Duration::from_secs(1);
 /// Bytes to read in each round for checksums, for scrubbing, and to move to another disk.
-const SUMS_BUDGET: u64 = GIB / 2;
+const CHECKSUMS_BUDGET: u64 = GIB / 2;
 const SCRUB_BUDGET: u64 = 64 * MIB;
 const MOVE_BUDGET: u64 = GIB / 2;
 /// A broken disk is tested again after this many rounds.
 const RETRY_ROUNDS: u64 = 30;
 /// Until then, other readers can get cells from a copy that was closed.
-const OPEN_FOR: Duration = Duration::from_secs(60);
+const CLOSE_DELAY: Duration = Duration::from_secs(60);
 
-pub(super) struct Chores {
+pub(super) struct MaintenanceState {
     round: u64,
     scrub_every: Option<Duration>,
     scrubbed: MonotonicTime,
     /// What this pass has not checked yet, and from which offset.
-    unscrubbed: VecDeque<(Place, u64)>,
+    unscrubbed: VecDeque<(EvictionUnit, u64)>,
     is_paused: bool,
 }
 
-impl Chores {
+impl MaintenanceState {
     pub fn new(scrub_every: Option<Duration>, now: MonotonicTime) -> Self {
         Self { round: 0, scrub_every, scrubbed: now, unscrubbed: VecDeque::new(), is_paused: false }
     }
 }
 
-impl Hot {
-    /// Ends when the last owner drops `hot`.
-    pub async fn watch(hot: Weak<Self>, pool: Arc<IoPool>) {
-        while let Some(hot) = hot.upgrade() {
-            let clock = hot.clock.clone();
-            let tend = move || {
-                hot.tend();
+impl CopyStore {
+    /// Ends when the last owner drops `copy_store`.
+    pub async fn watch(copy_store: Weak<Self>, pool: Arc<IoPool>) {
+        while let Some(copy_store) = copy_store.upgrade() {
+            let clock = copy_store.clock.clone();
+            let maintain = move || {
+                copy_store.maintain();
                 Ok(())
             };
-            if pool.run(tend).await.is_err() {
+            if pool.run(maintain).await.is_err() {
                 tracing::debug!("cannot look after the local copies");
             }
-            clock.tick(EVERY).await;
+            clock.tick(INTERVAL).await;
         }
     }
 
-    pub fn tend(&self) {
-        let mut chores = self.chores.lock();
-        chores.round += 1;
+    pub fn maintain(&self) {
+        let mut maintenance = self.maintenance.lock();
+        maintenance.round += 1;
         self.load_packs();
-        for (at, shelf) in self.shelves.iter().enumerate() {
-            let is_broken = shelf.broken().is_some();
+        for (at, cache_dir) in self.cache_dirs.iter().enumerate() {
+            let is_broken = cache_dir.broken().is_some();
             let is_due =
-                if is_broken { chores.round.is_multiple_of(RETRY_ROUNDS) } else { shelf.take_failure() };
+                if is_broken { maintenance.round.is_multiple_of(RETRY_ROUNDS) } else { cache_dir.take_failure() };
             if is_due {
-                let claimed = if is_broken && at > 0 { shelf.claim() } else { Ok(()) };
-                if !shelf.tested(claimed.and_then(|()| shelf.probe())) {
-                    self.places(shelf).into_iter().for_each(|(place, ..)| _ = self.remove(place, true));
+                let claimed = if is_broken && at > 0 { cache_dir.claim() } else { Ok(()) };
+                if !cache_dir.tested(claimed.and_then(|()| cache_dir.probe())) {
+                    self.places(cache_dir).into_iter().for_each(|(place, ..)| _ = self.remove(place, true));
                 }
             }
             // Something else may fill the disk. Writers will get the error themselves.
-            let _full = shelf.require_working().and_then(|()| self.make_room(shelf, 0, Need::LIMITS));
+            let _full = cache_dir.require_working().and_then(|()| self.make_space(cache_dir, 0, SpaceUse::LIMITS));
         }
         self.move_staged();
-        self.save_sums();
-        self.close_unused(OPEN_FOR);
-        self.scrub(&mut chores);
+        self.save_checksums();
+        self.close_unused(CLOSE_DELAY);
+        self.scrub(&mut maintenance);
     }
 
     /// Lets the next process use the copies.
-    pub fn save_sums(&self) {
+    pub fn save_checksums(&self) {
         let _one = self.saving.lock();
-        let mut budget = SUMS_BUDGET;
-        let dirty: Vec<Arc<HotFile>> =
+        let mut budget = CHECKSUMS_BUDGET;
+        let dirty: Vec<Arc<SparseFile>> =
             self.large.lock().open.values().filter(|file| file.sparse.is_dirty()).cloned().collect();
         for file in dirty {
-            if let Err(e) = file.save_sums(&mut budget) {
-                file.sparse.shelf.note(&e);
+            if let Err(e) = file.save_checksums(&mut budget) {
+                file.sparse.cache_dir.note(&e);
             }
         }
     }
@@ -113,7 +113,7 @@ impl Hot {
     /// Copies what was written on this node to where copies belong.
     fn move_staged(&self) {
         let mut budget = MOVE_BUDGET;
-        let mut step = |staged: &HotFile, key: LocalKey| -> Result<bool> {
+        let mut step = |staged: &SparseFile, key: LocalKey| -> Result<bool> {
             let len = staged.sparse.len();
             let copy = self.large(key, staged.sparse.len())?;
             for at in copy.missing(0..len).into_iter().flat_map(|gap| gap.step_by(BLOCK as usize)) {
@@ -137,29 +137,29 @@ impl Hot {
         *self.order.lock() = Some(order);
     }
 
-    fn scrub(&self, chores: &mut Chores) {
+    fn scrub(&self, maintenance: &mut MaintenanceState) {
         let now = self.clock.now();
         let order = self.order.lock().take();
-        chores.is_paused = order.map_or(chores.is_paused, |order| order == ScrubOrder::Pause);
-        let is_due = chores.scrub_every.is_some_and(|every| now.since(chores.scrubbed) >= every);
-        if order == Some(ScrubOrder::Start) || is_due && chores.unscrubbed.is_empty() {
-            let all = self.shelves.iter().flat_map(|shelf| self.places(shelf));
-            chores.unscrubbed = all.map(|(place, ..)| (place, 0)).collect();
-            chores.scrubbed = now;
+        maintenance.is_paused = order.map_or(maintenance.is_paused, |order| order == ScrubOrder::Pause);
+        let is_due = maintenance.scrub_every.is_some_and(|every| now.since(maintenance.scrubbed) >= every);
+        if order == Some(ScrubOrder::Start) || is_due && maintenance.unscrubbed.is_empty() {
+            let all = self.cache_dirs.iter().flat_map(|cache_dir| self.places(cache_dir));
+            maintenance.unscrubbed = all.map(|(place, ..)| (place, 0)).collect();
+            maintenance.scrubbed = now;
         }
         let mut done = 0;
         while done < SCRUB_BUDGET
-            && !chores.is_paused
-            && let Some((place, from)) = chores.unscrubbed.pop_front()
+            && !maintenance.is_paused
+            && let Some((place, from)) = maintenance.unscrubbed.pop_front()
         {
             match place {
-                Place::Pack(number) => done += self.packs.scrub(number),
-                Place::Large(key) => {
+                EvictionUnit::Pack(number) => done += self.packs.scrub(number),
+                EvictionUnit::Large(key) => {
                     let Some(file) = self.open_large(key) else { continue };
                     let Some(block) = file.sparse.next_block(from) else { continue };
                     file.verify(&block, true);
                     done += BLOCK;
-                    chores.unscrubbed.push_front((place, block.end));
+                    maintenance.unscrubbed.push_front((place, block.end));
                 }
             }
         }

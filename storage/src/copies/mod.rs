@@ -1,18 +1,18 @@
-//! Local files: what writers have staged, and *hot copies* of what was read. Copies outlast the process, and stay until their space
+//! Local files: what writers have staged, and *local copies* of what was read. Copies outlast the process, and stay until their space
 //! is needed; shards and staging files always take priority.
 
 mod packs;
 mod range_lock;
-mod shelf;
+mod cache_dir;
 mod small;
 mod space;
 mod sparse;
-mod sums;
-mod tend;
+mod checksums;
+mod maintenance;
 mod victims;
 
-pub use shelf::CopyDir;
-pub use victims::Worth;
+pub use cache_dir::CopyDir;
+pub use victims::EvictionPriority;
 
 use crate::status::ScrubOrder;
 use hfcache_base::interval::IntervalSet;
@@ -21,18 +21,18 @@ use hfcache_base::seam::{Clock, Disk, LocalFile, LocalKey, MonotonicTime};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use packs::Packs;
 use parking_lot::Mutex;
-use shelf::{Shelf, number_of};
+use cache_dir::{CacheDir, number_of};
 use small::SmallCopy;
-use sparse::{BLOCK, HotFile, Sparse};
+use sparse::{BLOCK, SparseFile, SparseState};
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Once, OnceLock, Weak};
 use std::time::Duration;
-use sums::checksum;
-use tend::Chores;
-use victims::Need;
+use checksums::checksum;
+use maintenance::MaintenanceState;
+use victims::SpaceUse;
 
 /// Most descriptors of large copies that nobody uses.
 const OPEN_MAX: usize = 1_024;
@@ -41,46 +41,46 @@ const IN_MEMORY_MAX: u64 = 128 * MIB;
 /// Most staging files that wait to be copied to another disk.
 const MOVING_MAX: usize = 256;
 
-pub struct HotOptions {
+pub struct CopyStoreOptions {
     /// For staging files. Its size may be 0, so that it keeps no copies.
-    pub home: CopyDir,
+    pub primary: CopyDir,
     pub others: Vec<CopyDir>,
-    /// Below this much free space at `home`, all writes to local files fail.
+    /// Below this much free space at `primary`, all writes to local files fail.
     pub reserve: u64,
     /// Differs between clusters, whose files and chunks have the same numbers.
     pub salt: u64,
     pub scrub: Option<Duration>,
-    /// This process continues with the staging files of the last one, until [`Hot::remove_left`].
+    /// This process continues with the staging files of the last one, until [`CopyStore::remove_left`].
     pub continues: bool,
 }
 
 /// Where a file is, and how much its copy matters.
 #[derive(Clone, Copy, Debug)]
-pub struct Standing {
+pub struct EvictionInfo {
     pub dir: InodeId,
-    pub worth: Worth,
+    pub priority: EvictionPriority,
 }
 
 /// What is evicted or scrubbed as a whole.
 #[derive(Clone, Copy)]
-enum Place {
+enum EvictionUnit {
     Large(LocalKey),
     Pack(u64),
 }
 
 struct LargeCopy {
-    sparse: Arc<Sparse>,
+    sparse: Arc<SparseState>,
     used: MonotonicTime,
 }
 
 #[derive(Default)]
-struct Large {
+struct LargeCopies {
     copies: BTreeMap<LocalKey, LargeCopy>,
     /// Those of them with a descriptor.
-    open: BTreeMap<LocalKey, Arc<HotFile>>,
+    open: BTreeMap<LocalKey, Arc<SparseFile>>,
 }
 
-impl Large {
+impl LargeCopies {
     fn is_used(&self, key: &LocalKey) -> bool {
         self.open.get(key).is_some_and(|file| Arc::strong_count(file) > 1)
     }
@@ -94,28 +94,28 @@ impl Large {
     }
 }
 
-pub struct Hot {
+pub struct CopyStore {
     /// The first one has the staging files.
-    shelves: Vec<Arc<Shelf>>,
+    cache_dirs: Vec<Arc<CacheDir>>,
     clock: Arc<dyn Clock>,
     reserve: u64,
     salt: u64,
     next: AtomicU64,
-    large: Mutex<Large>,
+    large: Mutex<LargeCopies>,
     packs: Packs,
     /// Those of the last process, until they are loaded in the background.
-    unloaded: Mutex<Vec<(u64, Arc<Shelf>)>>,
+    unloaded: Mutex<Vec<(u64, Arc<CacheDir>)>>,
     packs_loaded: Once,
     in_memory: AtomicU64,
     /// Staging files of the last process that nobody has asked for.
     left: Mutex<BTreeSet<String>>,
-    moving: Mutex<VecDeque<(LocalKey, Arc<HotFile>)>>,
-    standing: OnceLock<Box<dyn Fn(InodeId) -> Option<Standing> + Send + Sync>>,
-    /// When nothing could be evicted on a shelf for files of a worth.
-    refused: Mutex<BTreeMap<(PathBuf, Worth), MonotonicTime>>,
+    moving: Mutex<VecDeque<(LocalKey, Arc<SparseFile>)>>,
+    eviction_info: OnceLock<Box<dyn Fn(InodeId) -> Option<EvictionInfo> + Send + Sync>>,
+    /// When nothing could be evicted in a cache directory for files of a priority.
+    refused: Mutex<BTreeMap<(PathBuf, EvictionPriority), MonotonicTime>>,
     /// How often a writer was told that there is no space.
-    refusals: AtomicU64,
-    chores: Mutex<Chores>,
+    failed_writes: AtomicU64,
+    maintenance: Mutex<MaintenanceState>,
     order: Mutex<Option<ScrubOrder>>,
     saving: Mutex<()>,
     myself: Weak<Self>,
@@ -126,15 +126,15 @@ fn count_damage(key: LocalKey) {
     metrics::counter!("hfcache_damaged_copies_total").increment(1);
 }
 
-impl Hot {
+impl CopyStore {
     /// Only lists the directories. Copies are read when they are needed.
-    pub fn open(disk: &Arc<dyn Disk>, clock: Arc<dyn Clock>, options: HotOptions) -> Result<Arc<Self>> {
-        let HotOptions { mut home, others, reserve, salt, scrub, continues } = options;
-        home.keep_free = home.keep_free.max(reserve);
-        disk.create_dir(&home.path)?;
-        let hot = Arc::new_cyclic(|myself| Self {
-            shelves: [home].into_iter().chain(others).map(|dir| Shelf::new(disk.clone(), dir)).collect(),
-            chores: Mutex::new(Chores::new(scrub, clock.now())),
+    pub fn open(disk: &Arc<dyn Disk>, clock: Arc<dyn Clock>, options: CopyStoreOptions) -> Result<Arc<Self>> {
+        let CopyStoreOptions { mut primary, others, reserve, salt, scrub, continues } = options;
+        primary.keep_free = primary.keep_free.max(reserve);
+        disk.create_dir(&primary.path)?;
+        let copy_store = Arc::new_cyclic(|myself| Self {
+            cache_dirs: [primary].into_iter().chain(others).map(|dir| CacheDir::new(disk.clone(), dir)).collect(),
+            maintenance: Mutex::new(MaintenanceState::new(scrub, clock.now())),
             clock,
             reserve,
             salt,
@@ -146,48 +146,48 @@ impl Hot {
             in_memory: AtomicU64::new(0),
             left: Mutex::default(),
             moving: Mutex::default(),
-            standing: OnceLock::new(),
+            eviction_info: OnceLock::new(),
             refused: Mutex::default(),
-            refusals: AtomicU64::new(0),
+            failed_writes: AtomicU64::new(0),
             order: Mutex::default(),
             saving: Mutex::default(),
             myself: myself.clone(),
         });
-        *hot.left.lock() = hot.find_copies(hot.home())?;
+        *copy_store.left.lock() = copy_store.find_copies(copy_store.primary())?;
         if !continues {
-            hot.remove_left();
+            copy_store.remove_left();
         }
-        for shelf in &hot.shelves[1..] {
-            let rest = shelf.claim().and_then(|()| hot.find_copies(shelf));
-            shelf.tested(rest.map(|rest| rest.iter().for_each(|name| shelf.remove(name))));
+        for cache_dir in &copy_store.cache_dirs[1..] {
+            let rest = cache_dir.claim().and_then(|()| copy_store.find_copies(cache_dir));
+            cache_dir.tested(rest.map(|rest| rest.iter().for_each(|name| cache_dir.remove(name))));
         }
-        if hot.unloaded.lock().is_empty() {
-            hot.load_packs();
+        if copy_store.unloaded.lock().is_empty() {
+            copy_store.load_packs();
         }
-        Ok(hot)
+        Ok(copy_store)
     }
 
-    fn home(&self) -> &Arc<Shelf> {
-        &self.shelves[0]
+    fn primary(&self) -> &Arc<CacheDir> {
+        &self.cache_dirs[0]
     }
 
     /// Returns the names that belong to no copy.
-    fn find_copies(&self, shelf: &Arc<Shelf>) -> Result<BTreeSet<String>> {
-        let names = shelf.list()?;
+    fn find_copies(&self, cache_dir: &Arc<CacheDir>) -> Result<BTreeSet<String>> {
+        let names = cache_dir.list()?;
         let used = self.clock.now();
         let mut rest = BTreeSet::from_iter(names.iter().cloned());
         let mut large = self.large.lock();
-        shelf.measure()?;
+        cache_dir.measure()?;
         for name in BTreeSet::from_iter(names) {
             let Some(number) = number_of(&name).filter(|number| *number < u64::MAX / 2) else { continue };
             self.next.fetch_max(number + 1, Relaxed);
             let pair = packs::names(number);
             if name == pair[1] && rest.remove(&pair[0]) {
                 rest.remove(&name);
-                self.unloaded.lock().push((number, shelf.clone()));
-            } else if let Some((key, sparse)) = Sparse::of_sums(shelf, &name) {
+                self.unloaded.lock().push((number, cache_dir.clone()));
+            } else if let Some((key, sparse)) = SparseState::of_checksums(cache_dir, &name) {
                 if large.copies.contains_key(&key) || !rest.remove(&sparse.name()) {
-                    shelf.count(sparse.bytes(), 0);
+                    cache_dir.count(sparse.bytes(), 0);
                 } else {
                     rest.remove(&name);
                     large.copies.insert(key, LargeCopy { sparse, used });
@@ -202,18 +202,18 @@ impl Hot {
         self.packs_loaded.call_once(|| {
             let mut packs = std::mem::take(&mut *self.unloaded.lock());
             packs.sort_by_key(|(number, _)| *number);
-            packs.iter().for_each(|(number, shelf)| self.packs.load(shelf, *number, self.clock.now()));
+            packs.iter().for_each(|(number, cache_dir)| self.packs.load(cache_dir, *number, self.clock.now()));
         });
     }
 
     /// Says how much files matter; `None` if that is unknown. Only the first call has an effect.
-    pub fn rank_with(&self, standing: impl Fn(InodeId) -> Option<Standing> + Send + Sync + 'static) {
-        self.standing.get_or_init(|| Box::new(standing));
+    pub fn rank_with(&self, eviction_info: impl Fn(InodeId) -> Option<EvictionInfo> + Send + Sync + 'static) {
+        self.eviction_info.get_or_init(|| Box::new(eviction_info));
     }
 
-    fn standing(&self, ino: InodeId) -> Standing {
-        let known = self.standing.get().and_then(|standing| standing(ino));
-        known.unwrap_or(Standing { dir: InodeId::ROOT, worth: Worth::Ordinary })
+    fn eviction_info(&self, ino: InodeId) -> EvictionInfo {
+        let known = self.eviction_info.get().and_then(|eviction_info| eviction_info(ino));
+        known.unwrap_or(EvictionInfo { dir: InodeId::ROOT, priority: EvictionPriority::Ordinary })
     }
 
     const fn salted(&self, key: LocalKey) -> LocalKey {
@@ -225,9 +225,9 @@ impl Hot {
         if len > SMALL_COPY_MAX {
             return Ok(self.large(self.salted(key), len)?);
         }
-        let hot = self.myself.upgrade().filter(|_| self.in_memory.load(Relaxed) < IN_MEMORY_MAX);
-        let hot = hot.ok_or_else(|| Error::new(Kind::Busy, "too many small files are open"))?;
-        Ok(Arc::new(SmallCopy::open(hot, self.salted(key), len)))
+        let copy_store = self.myself.upgrade().filter(|_| self.in_memory.load(Relaxed) < IN_MEMORY_MAX);
+        let copy_store = copy_store.ok_or_else(|| Error::new(Kind::Busy, "too many small files are open"))?;
+        Ok(Arc::new(SmallCopy::open(copy_store, self.salted(key), len)))
     }
 
     /// See [`hfcache_base::seam::Chunks::has_copy`].
@@ -243,7 +243,7 @@ impl Hot {
     }
 
     /// `None` if there is no such copy, or it is unusable.
-    fn open_large(&self, key: LocalKey) -> Option<Arc<HotFile>> {
+    fn open_large(&self, key: LocalKey) -> Option<Arc<SparseFile>> {
         let sparse = {
             let large = self.large.lock();
             if let Some(open) = large.open.get(&key) {
@@ -253,8 +253,8 @@ impl Hot {
         };
         // Files are opened and removed without the lock, because that accesses the disk.
         let opened = sparse.open(&self.myself, false).inspect_err(|e| {
-            sparse.shelf.note(e);
-            self.remove(Place::Large(key), true);
+            sparse.cache_dir.note(e);
+            self.remove(EvictionUnit::Large(key), true);
         });
         let mut large = self.large.lock();
         let opened = opened
@@ -263,41 +263,41 @@ impl Hot {
         Some(large.open.entry(key).or_insert(opened).clone())
     }
 
-    fn large(&self, key: LocalKey, len: u64) -> Result<Arc<HotFile>> {
+    fn large(&self, key: LocalKey, len: u64) -> Result<Arc<SparseFile>> {
         if self.large.lock().open.len() >= OPEN_MAX {
-            self.save_sums();
+            self.save_checksums();
             self.close_unused(Duration::ZERO);
         }
-        let worth = self.standing(key.ino).worth;
+        let priority = self.eviction_info(key.ino).priority;
         let file = match self.open_large(key).filter(|file| file.sparse.len() == len) {
             Some(file) => file,
             None => {
-                let shelf = self.shelf_for(key.ino, len)?;
-                if shelf.room() < BLOCK {
-                    self.make_room(shelf, BLOCK, Need::Copy(worth))?;
+                let cache_dir = self.cache_dir_for(key.ino, len)?;
+                if cache_dir.available() < BLOCK {
+                    self.make_space(cache_dir, BLOCK, SpaceUse::Copy(priority))?;
                 }
-                self.keep(key, self.create(shelf, len)?, false)
+                self.keep(key, self.create(cache_dir, len)?, false)
             }
         };
-        *file.worth.lock() = worth;
+        *file.priority.lock() = priority;
         self.large.lock().copies.entry(key).and_modify(|copy| copy.used = self.clock.now());
         Ok(file)
     }
 
-    fn create(&self, shelf: &Arc<Shelf>, len: u64) -> Result<Arc<HotFile>> {
-        let sparse = Sparse::staging(shelf, self.next.fetch_add(1, Relaxed), IntervalSet::default(), len);
+    fn create(&self, cache_dir: &Arc<CacheDir>, len: u64) -> Result<Arc<SparseFile>> {
+        let sparse = SparseState::staging(cache_dir, self.next.fetch_add(1, Relaxed), IntervalSet::default(), len);
         let again = |_| {
             // Out of space or file descriptors.
             self.close_unused(Duration::ZERO);
-            self.evict_for(shelf, if len == 0 { Need::Data } else { Need::Copy(Worth::Ordinary) }, MIB);
-            sparse.open(&self.myself, true).inspect_err(|e| shelf.note(e))
+            self.evict_for(cache_dir, if len == 0 { SpaceUse::Data } else { SpaceUse::Copy(EvictionPriority::Ordinary) }, MIB);
+            sparse.open(&self.myself, true).inspect_err(|e| cache_dir.note(e))
         };
         sparse.open(&self.myself, true).or_else(again)
     }
 
     /// Makes a file the copy of this content, unless there is one and it need not `replace` that. Returns the copy. Unused
     /// earlier versions go.
-    fn keep(&self, key: LocalKey, file: Arc<HotFile>, replace: bool) -> Arc<HotFile> {
+    fn keep(&self, key: LocalKey, file: Arc<SparseFile>, replace: bool) -> Arc<SparseFile> {
         let _gone: Vec<_>;
         let mut large = self.large.lock();
         if let Some(open) =
@@ -320,84 +320,84 @@ impl Hot {
     }
 
     fn pack(&self, key: LocalKey, bytes: &[u8]) -> Result<()> {
-        let standing = self.standing(key.ino);
-        let place = |current: Option<&Arc<Shelf>>| {
+        let eviction_info = self.eviction_info(key.ino);
+        let place = |current: Option<&Arc<CacheDir>>| {
             let current =
-                current.filter(|shelf| shelf.broken().is_none() && shelf.room() >= bytes.len() as u64);
-            let shelf = current.map_or_else(|| self.shelf_for(key.ino, bytes.len() as u64), Ok)?;
-            self.charge(shelf, bytes.len() as u64, Need::Copy(standing.worth)).map(|()| shelf.clone())
+                current.filter(|cache_dir| cache_dir.broken().is_none() && cache_dir.available() >= bytes.len() as u64);
+            let cache_dir = current.map_or_else(|| self.cache_dir_for(key.ino, bytes.len() as u64), Ok)?;
+            self.charge(cache_dir, bytes.len() as u64, SpaceUse::Copy(eviction_info.priority)).map(|()| cache_dir.clone())
         };
-        self.packs.add((key, standing), bytes, self.clock.now(), place, || self.next.fetch_add(1, Relaxed))
+        self.packs.add((key, eviction_info), bytes, self.clock.now(), place, || self.next.fetch_add(1, Relaxed))
     }
 
-    pub fn stage(&self) -> Result<Arc<HotFile>> {
-        self.make_room(self.home(), 0, Need::Data)?;
-        self.create(self.home(), 0)
+    pub fn stage(&self) -> Result<Arc<SparseFile>> {
+        self.make_space(self.primary(), 0, SpaceUse::Data)?;
+        self.create(self.primary(), 0)
     }
 
     /// See [`hfcache_base::seam::Chunks::staged`].
-    pub fn staged(&self, name: &str, present: &IntervalSet) -> Result<Arc<HotFile>> {
+    pub fn staged(&self, name: &str, present: &IntervalSet) -> Result<Arc<SparseFile>> {
         let number = number_of(name).filter(|_| self.left.lock().remove(name));
         let unknown =
             || Error::new(Kind::Invalid, format!("{name} is not a staging file of the last process"));
-        Sparse::staging(self.home(), number.ok_or_else(unknown)?, present.clone(), present.end())
+        SparseState::staging(self.primary(), number.ok_or_else(unknown)?, present.clone(), present.end())
             .open(&self.myself, false)
     }
 
     /// See [`hfcache_base::seam::Chunks::remove_left`].
     pub fn remove_left(&self) {
-        std::mem::take(&mut *self.left.lock()).iter().for_each(|name| self.home().remove(name));
+        std::mem::take(&mut *self.left.lock()).iter().for_each(|name| self.primary().remove(name));
     }
 
     /// From now on, no staging file is removed: the next process may continue with it.
     pub fn leave_files(&self) {
-        self.home().leaves_files.store(true, Relaxed);
+        self.primary().leaves_files.store(true, Relaxed);
     }
 
     /// See [`hfcache_base::seam::Chunks::publish`]. Does nothing if there is no room for the copy.
     pub fn publish(&self, staged: Arc<dyn LocalFile>, key: LocalKey) {
         let staged: Arc<dyn Any + Send + Sync> = staged;
-        let Ok(file) = staged.downcast::<HotFile>() else { return };
+        let Ok(file) = staged.downcast::<SparseFile>() else { return };
         let key = self.salted(key);
         let len = file.sparse.len();
-        let home = self.home();
+        let primary = self.primary();
         if file.sparse.is_copy() {
             // Without a key it was evicted.
             if file.sparse.key().is_some() {
                 self.keep(key, file, true);
             }
         } else if len <= SMALL_COPY_MAX {
-            let _no_room = (len > 0).then(|| self.pack(key, &file.read_range(&(0..len))?));
-        } else if home.dir.size == 0 {
+            let _no_space = (len > 0).then(|| self.pack(key, &file.read_range(&(0..len))?));
+        } else if primary.dir.size == 0 {
             let mut moving = self.moving.lock();
-            if moving.len() < MOVING_MAX && self.shelves.len() > 1 {
+            if moving.len() < MOVING_MAX && self.cache_dirs.len() > 1 {
                 moving.push_back((key, file));
             }
-        } else if len <= home.dir.size && home.broken().is_none() {
-            let worth = self.standing(key.ino).worth;
+        } else if len <= primary.dir.size && primary.broken().is_none() {
+            let priority = self.eviction_info(key.ino).priority;
             // It has its space on the disk already.
             let _copy = self.keep(key, file, true);
-            if self.make_room(home, 0, Need::Copy(worth)).is_err() {
-                self.remove(Place::Large(key), true);
+            if self.make_space(primary, 0, SpaceUse::Copy(priority)).is_err() {
+                self.remove(EvictionUnit::Large(key), true);
             }
         }
     }
 
-    pub fn refusals(&self) -> u64 {
-        self.refusals.load(Relaxed)
+    pub fn failed_writes(&self) -> u64 {
+        self.failed_writes.load(Relaxed)
     }
 
     /// Bytes of copies by the directory of their files.
     pub fn by_directory(&self) -> BTreeMap<InodeId, u64> {
         let large: Vec<_> =
             self.large.lock().copies.iter().map(|(key, copy)| (key.ino, copy.sparse.bytes())).collect();
-        let large = large.into_iter().map(|(ino, bytes)| (self.standing(ino), bytes));
+        let large = large.into_iter().map(|(ino, bytes)| (self.eviction_info(ino), bytes));
         let mut all: Vec<_> =
-            large.filter(|(of, _)| of.worth != Worth::Deleted).map(|(of, bytes)| (of.dir, bytes)).collect();
+            large.filter(|(of, _)| of.priority != EvictionPriority::Deleted).map(|(of, bytes)| (of.dir, bytes)).collect();
         all.extend(self.packs.index.lock().by_directory());
-        let mut sums = BTreeMap::new();
-        all.into_iter().for_each(|(dir, bytes)| *sums.entry(dir).or_default() += bytes);
-        sums
+        let mut checksums = BTreeMap::new();
+        all.into_iter().for_each(|(dir, bytes)| *checksums.entry(dir).or_default() += bytes);
+        checksums
     }
 
     /// Number of copies and their bytes.
@@ -405,12 +405,12 @@ impl Hot {
         let large = self.large.lock().copies.len() as u64;
         (
             large + self.packs.index.lock().files(),
-            self.shelves.iter().map(|shelf| shelf.bytes.load(Relaxed)).sum(),
+            self.cache_dirs.iter().map(|cache_dir| cache_dir.bytes.load(Relaxed)).sum(),
         )
     }
 
     /// Directories that take no copies, and why.
     pub fn broken(&self) -> BTreeMap<PathBuf, String> {
-        self.shelves.iter().filter_map(|shelf| Some((shelf.dir.path.clone(), shelf.broken()?))).collect()
+        self.cache_dirs.iter().filter_map(|cache_dir| Some((cache_dir.dir.path.clone(), cache_dir.broken()?))).collect()
     }
 }

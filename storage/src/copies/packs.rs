@@ -1,9 +1,9 @@
 //! Copies of small files, one after the other in *packs*. Each costs a few bytes of memory, and is checked whenever it is read.
 //! See docs/formats/copies.md.
 
-use super::shelf::Shelf;
-use super::victims::Worth;
-use super::{Standing, checksum, count_damage};
+use super::cache_dir::CacheDir;
+use super::victims::EvictionPriority;
+use super::{EvictionInfo, checksum, count_damage};
 use hfcache_base::limits::{MIB, SMALL_COPY_MAX};
 use hfcache_base::seam::{DiskFile, LocalKey, MonotonicTime};
 use hfcache_base::{InodeId, Result};
@@ -11,12 +11,12 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Packs are evicted as a whole, so they are also a small part of their shelf.
+/// Packs are evicted as a whole, so they are also a small part of their cache directory.
 const PACK_MAX: u64 = 64 * MIB;
 const PACKS_MIN: u64 = 32;
 const ENTRY_LEN: usize = 32;
 const ENTRIES_MAX: u64 = 65_536;
-const SUM_LEN: usize = 4;
+const CHECKSUM_LEN: usize = 4;
 
 /// What the index of a pack says about a file.
 #[derive(Clone, Copy)]
@@ -48,7 +48,7 @@ struct Slot {
 }
 
 pub(super) struct Pack {
-    pub shelf: Arc<Shelf>,
+    pub cache_dir: Arc<CacheDir>,
     pub bytes: u64,
     pub used: MonotonicTime,
     /// One of its files, which stands for all.
@@ -67,7 +67,7 @@ impl Index {
     fn add(&mut self, number: u64, entry: Entry) {
         let Some(pack) = self.packs.get_mut(&number) else { return };
         let len = u64::from(entry.len);
-        pack.shelf.count(0, len);
+        pack.cache_dir.count(0, len);
         pack.bytes += len;
         pack.sample = entry.ino;
         *pack.dirs.entry(entry.dir).or_default() += len;
@@ -93,10 +93,10 @@ impl Index {
     }
 }
 
-/// The pack to which files of one worth are added.
-struct Filling {
+/// The pack to which files of one priority are added.
+struct OpenPack {
     number: u64,
-    shelf: Arc<Shelf>,
+    cache_dir: Arc<CacheDir>,
     /// The pack and its index.
     files: [Box<dyn DiskFile>; 2],
     len: u64,
@@ -106,15 +106,15 @@ struct Filling {
 #[derive(Default)]
 pub(super) struct Packs {
     pub index: Mutex<Index>,
-    filling: Mutex<BTreeMap<Worth, Filling>>,
+    filling: Mutex<BTreeMap<EvictionPriority, OpenPack>>,
 }
 
 pub(super) fn names(number: u64) -> [String; 2] {
     ["pack", "index"].map(|kind| format!("{number:08x}.{kind}"))
 }
 
-fn entries(shelf: &Shelf, number: u64) -> Result<Vec<Entry>> {
-    let file = shelf.disk.open_to_read(&shelf.path(&names(number)[1]))?;
+fn entries(cache_dir: &CacheDir, number: u64) -> Result<Vec<Entry>> {
+    let file = cache_dir.disk.open_to_read(&cache_dir.path(&names(number)[1]))?;
     let bytes = file.read_bytes(0, file.len()?.min(ENTRIES_MAX * ENTRY_LEN as u64) as usize)?;
     let entries = bytes.as_chunks().0.iter().map(Entry::decode);
     Ok(entries.filter(|entry| (1..=SMALL_COPY_MAX).contains(&entry.len.into())).collect())
@@ -122,13 +122,13 @@ fn entries(shelf: &Shelf, number: u64) -> Result<Vec<Entry>> {
 
 impl Packs {
     /// Adds a pack of an earlier process.
-    pub fn load(&self, shelf: &Arc<Shelf>, number: u64, now: MonotonicTime) {
-        let found = entries(shelf, number).inspect_err(|e| shelf.note(e)).unwrap_or_default();
+    pub fn load(&self, cache_dir: &Arc<CacheDir>, number: u64, now: MonotonicTime) {
+        let found = entries(cache_dir, number).inspect_err(|e| cache_dir.note(e)).unwrap_or_default();
         if found.is_empty() {
-            return names(number).iter().for_each(|name| shelf.remove(name));
+            return names(number).iter().for_each(|name| cache_dir.remove(name));
         }
         let mut index = self.index.lock();
-        index.packs.insert(number, empty(shelf, now));
+        index.packs.insert(number, empty(cache_dir, now));
         found.into_iter().for_each(|entry| index.add(number, entry));
     }
 
@@ -138,21 +138,21 @@ impl Packs {
 
     /// `None` if there is no intact copy.
     pub fn read(&self, key: LocalKey, len: usize, now: MonotonicTime) -> Option<Vec<u8>> {
-        let (slot, shelf) = {
+        let (slot, cache_dir) = {
             let mut index = self.index.lock();
             let slot = index.find(key)?;
             let pack = index.packs.get_mut(&slot.pack)?;
             pack.used = now;
-            (slot, pack.shelf.clone())
+            (slot, pack.cache_dir.clone())
         };
-        self.read_slot(&shelf, slot, key, len)
+        self.read_slot(&cache_dir, slot, key, len)
     }
 
-    fn read_slot(&self, shelf: &Shelf, slot: Slot, key: LocalKey, len: usize) -> Option<Vec<u8>> {
-        let file = shelf.disk.open_to_read(&shelf.path(&names(slot.pack)[0]));
-        let read = file.and_then(|file| file.read_bytes(slot.offset.into(), len + SUM_LEN));
-        let mut bytes = Vec::from(read.inspect_err(|e| shelf.note(e)).unwrap_or_default());
-        if bytes.len() == len + SUM_LEN && bytes[len..] == checksum(key, 0, &bytes[..len]).to_le_bytes() {
+    fn read_slot(&self, cache_dir: &CacheDir, slot: Slot, key: LocalKey, len: usize) -> Option<Vec<u8>> {
+        let file = cache_dir.disk.open_to_read(&cache_dir.path(&names(slot.pack)[0]));
+        let read = file.and_then(|file| file.read_bytes(slot.offset.into(), len + CHECKSUM_LEN));
+        let mut bytes = Vec::from(read.inspect_err(|e| cache_dir.note(e)).unwrap_or_default());
+        if bytes.len() == len + CHECKSUM_LEN && bytes[len..] == checksum(key, 0, &bytes[..len]).to_le_bytes() {
             bytes.truncate(len);
             return Some(bytes);
         }
@@ -167,44 +167,44 @@ impl Packs {
 
     /// Checks all files of a pack. Returns its size.
     pub fn scrub(&self, number: u64) -> u64 {
-        let Some((shelf, bytes)) =
-            self.index.lock().packs.get(&number).map(|pack| (pack.shelf.clone(), pack.bytes))
+        let Some((cache_dir, bytes)) =
+            self.index.lock().packs.get(&number).map(|pack| (pack.cache_dir.clone(), pack.bytes))
         else {
             return 0;
         };
-        for Entry { ino, print, offset, len, .. } in entries(&shelf, number).unwrap_or_default() {
+        for Entry { ino, print, offset, len, .. } in entries(&cache_dir, number).unwrap_or_default() {
             let slot = Slot { pack: number, offset, print: print as u32 };
-            self.read_slot(&shelf, slot, LocalKey { ino, version: 0, print }, len as usize);
+            self.read_slot(&cache_dir, slot, LocalKey { ino, version: 0, print }, len as usize);
         }
         bytes
     }
 
-    /// Stores a file. `place` gets the shelf of the current pack and makes room there, or else on one that it chooses.
+    /// Stores a file. `place` gets the cache directory of the current pack and makes room there, or else on one that it chooses.
     pub fn add(
         &self,
-        (key, Standing { dir, worth }): (LocalKey, Standing),
+        (key, EvictionInfo { dir, priority }): (LocalKey, EvictionInfo),
         bytes: &[u8],
         now: MonotonicTime,
-        place: impl Fn(Option<&Arc<Shelf>>) -> Result<Arc<Shelf>>,
+        place: impl Fn(Option<&Arc<CacheDir>>) -> Result<Arc<CacheDir>>,
         number: impl FnOnce() -> u64,
     ) -> Result<()> {
         let record = [bytes, &checksum(key, 0, bytes).to_le_bytes()].concat();
         let mut all = self.filling.lock();
-        let has_room = |pack: &Filling| {
-            pack.len < PACK_MAX.min(pack.shelf.dir.size / PACKS_MIN) && pack.entries < ENTRIES_MAX
+        let has_space = |pack: &OpenPack| {
+            pack.len < PACK_MAX.min(pack.cache_dir.dir.size / PACKS_MIN) && pack.entries < ENTRIES_MAX
         };
-        let current = all.remove(&worth).filter(has_room);
-        let shelf = match place(current.as_ref().map(|pack| &pack.shelf)) {
-            Ok(shelf) => shelf,
+        let current = all.remove(&priority).filter(has_space);
+        let cache_dir = match place(current.as_ref().map(|pack| &pack.cache_dir)) {
+            Ok(cache_dir) => cache_dir,
             Err(e) => {
-                all.extend(current.map(|pack| (worth, pack)));
+                all.extend(current.map(|pack| (priority, pack)));
                 return Err(e);
             }
         };
-        let is_there = |pack: &Filling| {
-            Arc::ptr_eq(&pack.shelf, &shelf) && self.index.lock().packs.contains_key(&pack.number)
+        let is_there = |pack: &OpenPack| {
+            Arc::ptr_eq(&pack.cache_dir, &cache_dir) && self.index.lock().packs.contains_key(&pack.number)
         };
-        let mut pack = current.filter(is_there).map_or_else(|| self.begin(&shelf, number(), now), Ok)?;
+        let mut pack = current.filter(is_there).map_or_else(|| self.begin(&cache_dir, number(), now), Ok)?;
         let entry =
             Entry { ino: key.ino, print: key.print, dir, offset: pack.len as u32, len: bytes.len() as u32 };
         let written = pack.files[0].write_at(&record, pack.len);
@@ -217,23 +217,23 @@ impl Packs {
             index.add(pack.number, entry);
             index.packs.entry(pack.number).and_modify(|pack| pack.used = now);
         }
-        all.insert(worth, pack);
-        written.inspect_err(|e| shelf.note(e))
+        all.insert(priority, pack);
+        written.inspect_err(|e| cache_dir.note(e))
     }
 
-    fn begin(&self, shelf: &Arc<Shelf>, number: u64, now: MonotonicTime) -> Result<Filling> {
-        self.index.lock().packs.insert(number, empty(shelf, now));
+    fn begin(&self, cache_dir: &Arc<CacheDir>, number: u64, now: MonotonicTime) -> Result<OpenPack> {
+        self.index.lock().packs.insert(number, empty(cache_dir, now));
         let [pack, index] = names(number)
-            .map(|name| shelf.disk.open(&shelf.path(&name), true).inspect_err(|e| shelf.note(e)));
+            .map(|name| cache_dir.disk.open(&cache_dir.path(&name), true).inspect_err(|e| cache_dir.note(e)));
         let files = pack.and_then(|pack| Ok([pack, index?])).inspect_err(|_| _ = self.remove(number))?;
-        Ok(Filling { number, shelf: shelf.clone(), files, len: 0, entries: 0 })
+        Ok(OpenPack { number, cache_dir: cache_dir.clone(), files, len: 0, entries: 0 })
     }
 
     /// Returns how many bytes this frees.
     pub fn remove(&self, number: u64) -> u64 {
-        let Some(Pack { shelf, bytes, .. }) = self.index.lock().packs.remove(&number) else { return 0 };
-        shelf.count(bytes, 0);
-        match entries(&shelf, number) {
+        let Some(Pack { cache_dir, bytes, .. }) = self.index.lock().packs.remove(&number) else { return 0 };
+        cache_dir.count(bytes, 0);
+        match entries(&cache_dir, number) {
             Ok(entries) => {
                 let slots = &mut self.index.lock().slots;
                 for entry in entries {
@@ -245,12 +245,12 @@ impl Packs {
             Err(_) => self.index.lock().slots.retain(|_, slot| slot.pack != number),
         }
         // It may still be open to add files, which would keep its space.
-        let _gone = shelf.disk.open(&shelf.path(&names(number)[0]), false).and_then(|file| file.set_len(0));
-        names(number).iter().for_each(|name| shelf.remove(name));
+        let _gone = cache_dir.disk.open(&cache_dir.path(&names(number)[0]), false).and_then(|file| file.set_len(0));
+        names(number).iter().for_each(|name| cache_dir.remove(name));
         bytes
     }
 }
 
-fn empty(shelf: &Arc<Shelf>, used: MonotonicTime) -> Pack {
-    Pack { shelf: shelf.clone(), bytes: 0, used, sample: InodeId::ROOT, dirs: BTreeMap::new() }
+fn empty(cache_dir: &Arc<CacheDir>, used: MonotonicTime) -> Pack {
+    Pack { cache_dir: cache_dir.clone(), bytes: 0, used, sample: InodeId::ROOT, dirs: BTreeMap::new() }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 /// Check free space after this many written bytes.
-pub(super) const CHECK_EVERY: u64 = 16 * MIB;
+pub(super) const CHECK_INTERVAL: u64 = 16 * MIB;
 const LOCK: &str = "lock";
 const PROBE: &str = "probe";
 
@@ -24,7 +24,7 @@ pub struct CopyDir {
     pub keep_free: u64,
 }
 
-pub(super) struct Shelf {
+pub(super) struct CacheDir {
     pub disk: Arc<dyn Disk>,
     pub dir: CopyDir,
     /// Of all copies here.
@@ -42,7 +42,7 @@ pub(super) struct Shelf {
     lock: Mutex<Option<Box<dyn DiskFile>>>,
 }
 
-impl Shelf {
+impl CacheDir {
     pub fn new(disk: Arc<dyn Disk>, dir: CopyDir) -> Arc<Self> {
         Arc::new(Self {
             disk,
@@ -99,7 +99,7 @@ impl Shelf {
     }
 
     /// Bytes of copies that fit without evicting any.
-    pub fn room(&self) -> u64 {
+    pub fn available(&self) -> u64 {
         let on_disk = self.free.load(Relaxed).saturating_sub(self.dir.keep_free);
         self.dir.size.saturating_sub(self.bytes.load(Relaxed)).min(on_disk)
     }
@@ -107,7 +107,7 @@ impl Shelf {
     /// Counts bytes that are about to be written. Returns whether it is time to check the free space.
     pub fn is_check_due(&self, bytes: u64) -> bool {
         let before = self.written.fetch_add(bytes, Relaxed);
-        before / CHECK_EVERY != (before + bytes) / CHECK_EVERY || self.was_full.load(Relaxed)
+        before / CHECK_INTERVAL != (before + bytes) / CHECK_INTERVAL || self.was_full.load(Relaxed)
     }
 
     /// An operation has failed, so the disk is tested soon.
@@ -131,17 +131,17 @@ impl Shelf {
 
     /// Takes the result of a test. Returns whether the disk works.
     pub fn tested(&self, result: Result<()>) -> bool {
-        let why = result.err().filter(|e| !e.kind().is_full()).map(|e| e.to_string());
-        let before = std::mem::replace(&mut *self.broken.lock(), why.clone());
+        let reason = result.err().filter(|e| !e.kind().is_full()).map(|e| e.to_string());
+        let before = std::mem::replace(&mut *self.broken.lock(), reason.clone());
         let dir = self.dir.path.display();
-        match (before, &why) {
+        match (before, &reason) {
             (None, Some(error)) => {
                 tracing::warn!(%dir, error, "cannot keep local copies there; reads are slower")
             }
             (Some(_), None) => tracing::info!(%dir, "keeping local copies there again"),
             _ => {}
         }
-        why.is_none()
+        reason.is_none()
     }
 
     pub fn broken(&self) -> Option<String> {
@@ -149,7 +149,7 @@ impl Shelf {
     }
 
     pub fn require_working(&self) -> Result<()> {
-        self.broken().map_or(Ok(()), |why| Err(Error::new(Kind::Io, why)))
+        self.broken().map_or(Ok(()), |reason| Err(Error::new(Kind::Io, reason)))
     }
 }
 

@@ -11,7 +11,7 @@ const FORGOTTEN_MODEL: Duration = Duration::from_secs(7 * 86_400);
 
 /// How much the copy of a file matters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Worth {
+pub enum EvictionPriority {
     Deleted,
     Ordinary,
     Model,
@@ -20,21 +20,21 @@ pub enum Worth {
 
 /// What space is needed for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Need {
+pub(super) enum SpaceUse {
     /// Bytes that can be fetched again.
-    Copy(Worth),
+    Copy(EvictionPriority),
     /// Bytes that would be lost otherwise.
     Data,
 }
 
-impl Need {
+impl SpaceUse {
     /// To get back within the limits.
-    pub(super) const LIMITS: Self = Self::Copy(Worth::Pinned);
+    pub(super) const LIMITS: Self = Self::Copy(EvictionPriority::Pinned);
 }
 
 pub(super) struct Candidate<T> {
     pub what: T,
-    pub worth: Worth,
+    pub priority: EvictionPriority,
     pub idle: Duration,
 }
 
@@ -42,22 +42,22 @@ pub(super) struct Candidate<T> {
 ///
 /// If a dataset is larger than the cache, evicting what was used least recently would always evict what the next epoch needs
 /// soonest. So ordinary files leave active ones alone, and otherwise replace the most recently used.
-pub(super) fn victims<T>(mut all: Vec<Candidate<T>>, need: Need) -> impl Iterator<Item = T> {
-    let is_forgotten = |copy: &Candidate<T>| match copy.worth {
-        Worth::Deleted => true,
-        Worth::Ordinary => copy.idle >= FORGOTTEN,
-        Worth::Model => copy.idle >= FORGOTTEN_MODEL,
-        Worth::Pinned => false,
+pub(super) fn victims<T>(mut all: Vec<Candidate<T>>, need: SpaceUse) -> impl Iterator<Item = T> {
+    let is_forgotten = |copy: &Candidate<T>| match copy.priority {
+        EvictionPriority::Deleted => true,
+        EvictionPriority::Ordinary => copy.idle >= FORGOTTEN,
+        EvictionPriority::Model => copy.idle >= FORGOTTEN_MODEL,
+        EvictionPriority::Pinned => false,
     };
-    let is_ordinary = matches!(need, Need::Copy(worth) if worth <= Worth::Ordinary);
+    let is_ordinary = matches!(need, SpaceUse::Copy(priority) if priority <= EvictionPriority::Ordinary);
     all.retain(|copy| match need {
-        _ if is_ordinary => is_forgotten(copy) || copy.worth == Worth::Ordinary && copy.idle >= ACTIVE,
-        Need::Copy(_) => copy.worth != Worth::Pinned,
-        Need::Data => true,
+        _ if is_ordinary => is_forgotten(copy) || copy.priority == EvictionPriority::Ordinary && copy.idle >= ACTIVE,
+        SpaceUse::Copy(_) => copy.priority != EvictionPriority::Pinned,
+        SpaceUse::Data => true,
     });
     all.sort_by_key(|copy| {
         let is_known = !is_forgotten(copy);
-        (is_known, copy.worth, (is_ordinary && is_known).then_some(copy.idle), Reverse(copy.idle))
+        (is_known, copy.priority, (is_ordinary && is_known).then_some(copy.idle), Reverse(copy.idle))
     });
     all.into_iter().map(|copy| copy.what)
 }
@@ -65,9 +65,9 @@ pub(super) fn victims<T>(mut all: Vec<Candidate<T>>, need: Need) -> impl Iterato
 #[cfg(test)]
 mod tests {
     use super::*;
-    use Worth::{Deleted, Model, Ordinary, Pinned};
+    use EvictionPriority::{Deleted, Model, Ordinary, Pinned};
 
-    fn order(need: Need) -> String {
+    fn order(need: SpaceUse) -> String {
         let all = [
             ('a', Ordinary, 1),
             ('b', Ordinary, 20),
@@ -79,14 +79,14 @@ mod tests {
             ('x', Deleted, 0),
         ];
         let all =
-            all.map(|(what, worth, minutes)| Candidate { what, worth, idle: Duration::from_mins(minutes) });
+            all.map(|(what, priority, minutes)| Candidate { what, priority, idle: Duration::from_mins(minutes) });
         victims(all.into(), need).collect()
     }
 
     #[test]
     fn datasets_leave_models_and_their_own_next_epoch_alone() {
-        assert_eq!(order(Need::Copy(Ordinary)), "xdnbc");
-        assert_eq!(order(Need::Copy(Model)), "xdncbam");
-        assert_eq!(order(Need::Data), "xdncbamp");
+        assert_eq!(order(SpaceUse::Copy(Ordinary)), "xdnbc");
+        assert_eq!(order(SpaceUse::Copy(Model)), "xdncbam");
+        assert_eq!(order(SpaceUse::Data), "xdncbamp");
     }
 }

@@ -9,7 +9,7 @@ use hfcache_base::seam::{Chunks, Disk, Fetched, LocalFile, LocalKey};
 use hfcache_base::{InodeId, Kind};
 use hfcache_sim::SimDisk;
 use hfcache_sim::clock::SimClock;
-use hfcache_storage::{CopyDir, Hot, HotOptions, ScrubOrder, Standing, Worth};
+use hfcache_storage::{CopyDir, CopyStore, CopyStoreOptions, ScrubOrder, EvictionInfo, EvictionPriority};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,39 +28,39 @@ fn files(dir: &TempDir) -> usize {
     std::fs::read_dir(dir.path().join("hot")).unwrap().count()
 }
 
-fn options(path: impl AsRef<Path>, size: u64) -> HotOptions {
-    let home = CopyDir { path: path.as_ref().into(), size, keep_free: 0 };
-    HotOptions { home, others: Vec::new(), reserve: 0, salt: 1, scrub: None, continues: false }
+fn options(path: impl AsRef<Path>, size: u64) -> CopyStoreOptions {
+    let primary = CopyDir { path: path.as_ref().into(), size, keep_free: 0 };
+    CopyStoreOptions { primary, others: Vec::new(), reserve: 0, salt: 1, scrub: None, continues: false }
 }
 
-fn open(dir: &TempDir, reserve: u64) -> (Arc<Hot>, Arc<FullableDisk>) {
+fn open(dir: &TempDir, reserve: u64) -> (Arc<CopyStore>, Arc<FullableDisk>) {
     let disk = Arc::new(FullableDisk::default());
     let shared: Arc<dyn Disk> = Arc::new(SharedDisk(disk.clone()));
-    let options = HotOptions { reserve, ..options(dir.path().join("hot"), u64::MAX) };
-    (Hot::open(&shared, SimClock::exact(), options).unwrap(), disk)
+    let options = CopyStoreOptions { reserve, ..options(dir.path().join("hot"), u64::MAX) };
+    (CopyStore::open(&shared, SimClock::exact(), options).unwrap(), disk)
 }
 
-fn on(disk: &SimDisk, options: HotOptions) -> (Arc<Hot>, Arc<SimClock>) {
+fn on(disk: &SimDisk, options: CopyStoreOptions) -> (Arc<CopyStore>, Arc<SimClock>) {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let clock = SimClock::exact();
-    (Hot::open(&disk, clock.clone(), options).unwrap(), clock)
+    (CopyStore::open(&disk, clock.clone(), options).unwrap(), clock)
 }
 
-/// Gives files with numbers below `below` this worth.
-fn rank(hot: &Hot, below: u64, worth: Worth) {
-    hot.rank_with(move |ino| (ino.0 < below).then_some(Standing { dir: InodeId::ROOT, worth }));
+/// Gives files with numbers below `below` this priority.
+fn rank(copy_store: &CopyStore, below: u64, priority: EvictionPriority) {
+    copy_store.rank_with(move |ino| (ino.0 < below).then_some(EvictionInfo { dir: InodeId::ROOT, priority }));
 }
 
 /// Does what a first reader does. Returns whether all of it was kept.
-fn fill(hot: &Hot, ino: u64, len: u64) -> bool {
-    let Ok(copy) = hot.local(key(ino, 1), len) else { return false };
+fn fill(copy_store: &CopyStore, ino: u64, len: u64) -> bool {
+    let Ok(copy) = copy_store.local(key(ino, 1), len) else { return false };
     let content = bytes(ino, len as usize);
     content.chunks(MIB as usize).zip(0..).all(|(part, at)| copy.fill_at(part, at * MIB).is_ok())
 }
 
 /// Does what a later reader does. What the copy has must be right. Returns how much it lacks.
-fn lacks(hot: &Hot, ino: u64, len: u64) -> u64 {
-    let copy = hot.local(key(ino, 1), len).unwrap();
+fn lacks(copy_store: &CopyStore, ino: u64, len: u64) -> u64 {
+    let copy = copy_store.local(key(ino, 1), len).unwrap();
     let content = bytes(ino, len as usize);
     copy.check(&(0..len));
     let blocks = (0..len).step_by(MIB as usize).map(|at| at..len.min(at + MIB));
@@ -77,9 +77,9 @@ fn lacks(hot: &Hot, ino: u64, len: u64) -> u64 {
 #[test]
 fn a_file_behaves_like_bytes_with_a_presence() {
     let dir = temp_dir();
-    let (hot, _) = open(&dir, 0);
+    let (copy_store, _) = open(&dir, 0);
     for seed in 0..40u64 {
-        let file = hot.stage().unwrap();
+        let file = copy_store.stage().unwrap();
         let mut model: Vec<Option<u8>> = Vec::new();
         let mut x = seed;
         for step in 0..80u64 {
@@ -132,9 +132,9 @@ fn a_file_behaves_like_bytes_with_a_presence() {
 #[test]
 fn threads_fill_a_copy_that_keeps_its_checksums_under_a_new_key() {
     let dir = temp_dir();
-    let (hot, _) = open(&dir, 0);
+    let (copy_store, _) = open(&dir, 0);
     let content = bytes(1, LARGE as usize);
-    let copy = hot.local(key(1, 0), LARGE).unwrap();
+    let copy = copy_store.local(key(1, 0), LARGE).unwrap();
     std::thread::scope(|scope| {
         for (part, at) in content.chunks(MIB as usize).zip(0..) {
             // The wrong checksum of the second block shows that it is not computed again.
@@ -146,77 +146,77 @@ fn threads_fill_a_copy_that_keeps_its_checksums_under_a_new_key() {
             }
         }
     });
-    hot.save_sums();
-    hot.publish(copy, key(1, 1));
-    hot.save_sums();
-    assert!(hot.has(key(1, 1)) && !hot.has(key(1, 0)));
-    assert_eq!((hot.usage(), files(&dir)), ((1, LARGE), 2));
-    drop(hot);
+    copy_store.save_checksums();
+    copy_store.publish(copy, key(1, 1));
+    copy_store.save_checksums();
+    assert!(copy_store.has(key(1, 1)) && !copy_store.has(key(1, 0)));
+    assert_eq!((copy_store.usage(), files(&dir)), ((1, LARGE), 2));
+    drop(copy_store);
     assert_eq!(lacks(&open(&dir, 0).0, 1, LARGE), MIB);
 }
 
 #[test]
 fn the_checksums_of_a_staging_file_follow_its_changes() {
     let dir = temp_dir();
-    let (hot, _) = open(&dir, 0);
-    let staged = hot.stage().unwrap();
+    let (copy_store, _) = open(&dir, 0);
+    let staged = copy_store.stage().unwrap();
     staged.write_at(&bytes(1, 4 * MIB as usize), 0).unwrap();
     staged.write_at(b"other", MIB + 5).unwrap();
     staged.zero(2 * MIB + 5..2 * MIB + 50).unwrap();
     staged.set_len(4 * MIB - 50).unwrap();
     staged.set_len(4 * MIB).unwrap();
-    hot.publish(staged, key(1, 1));
-    hot.save_sums();
-    drop(hot);
-    let (hot, _) = open(&dir, 0);
-    let copy = hot.local(key(1, 1), 4 * MIB).unwrap();
+    copy_store.publish(staged, key(1, 1));
+    copy_store.save_checksums();
+    drop(copy_store);
+    let (copy_store, _) = open(&dir, 0);
+    let copy = copy_store.local(key(1, 1), 4 * MIB).unwrap();
     copy.check(&(0..4 * MIB));
     assert_eq!(copy.missing(0..4 * MIB), []);
 }
 
 #[test]
-fn staged_files_become_hot_copies() {
+fn staged_files_become_local_copies() {
     let dir = temp_dir();
-    let (hot, _) = open(&dir, 0);
-    assert!(fill(&hot, 1, LARGE));
-    let staged: Arc<dyn LocalFile> = hot.stage().unwrap();
+    let (copy_store, _) = open(&dir, 0);
+    assert!(fill(&copy_store, 1, LARGE));
+    let staged: Arc<dyn LocalFile> = copy_store.stage().unwrap();
     let new = bytes(9, LARGE as usize);
     staged.write_at(&new, 0).unwrap();
-    hot.publish(staged.clone(), key(1, 2));
+    copy_store.publish(staged.clone(), key(1, 2));
     // The earlier version was deleted, because nobody held it.
     assert_eq!(files(&dir), 1);
-    let found = hot.local(key(1, 2), LARGE).unwrap();
+    let found = copy_store.local(key(1, 2), LARGE).unwrap();
     assert!(found.missing(0..LARGE).is_empty() && found.read_range(&(0..LARGE)).unwrap() == new);
     // A discarded one leaves nothing behind.
-    let discarded = hot.stage().unwrap();
+    let discarded = copy_store.stage().unwrap();
     assert_eq!(files(&dir), 2);
     drop(discarded);
     assert_eq!(files(&dir), 1);
     drop((staged, found));
-    assert_eq!(hot.usage(), (1, LARGE));
-    assert!(hot.evict(dir.path(), 1));
-    assert_eq!((files(&dir), hot.usage()), (0, (0, 0)));
-    assert!(!hot.evict(dir.path(), 1));
+    assert_eq!(copy_store.usage(), (1, LARGE));
+    assert!(copy_store.evict(dir.path(), 1));
+    assert_eq!((files(&dir), copy_store.usage()), (0, (0, 0)));
+    assert!(!copy_store.evict(dir.path(), 1));
 }
 
 #[test]
 fn the_oldest_unused_copy_goes_first_and_held_ones_stay() {
-    let (hot, clock) = on(&SimDisk::default(), options("/hot", u64::MAX));
-    assert!((1..=3).all(|ino| fill(&hot, ino, LARGE)));
-    let _held = hot.local(key(1, 1), LARGE).unwrap();
+    let (copy_store, clock) = on(&SimDisk::default(), options("/hot", u64::MAX));
+    assert!((1..=3).all(|ino| fill(&copy_store, ino, LARGE)));
+    let _held = copy_store.local(key(1, 1), LARGE).unwrap();
     clock.skip(Duration::from_secs(1));
-    hot.local(key(2, 1), LARGE).unwrap();
-    assert!(hot.evict(Path::new("/"), 4));
-    assert_eq!([1, 2, 3].map(|ino| hot.has(key(ino, 1))), [true, true, false]);
-    assert!(hot.evict(Path::new("/"), 1 << 40));
-    assert_eq!([1, 2].map(|ino| hot.has(key(ino, 1))), [true, false]);
+    copy_store.local(key(2, 1), LARGE).unwrap();
+    assert!(copy_store.evict(Path::new("/"), 4));
+    assert_eq!([1, 2, 3].map(|ino| copy_store.has(key(ino, 1))), [true, true, false]);
+    assert!(copy_store.evict(Path::new("/"), 1 << 40));
+    assert_eq!([1, 2].map(|ino| copy_store.has(key(ino, 1))), [true, false]);
 }
 
 #[test]
 fn a_full_disk_is_no_space() {
     let dir = temp_dir();
-    let (hot, disk) = open(&dir, 0);
-    let staged = hot.stage().unwrap();
+    let (copy_store, disk) = open(&dir, 0);
+    let staged = copy_store.stage().unwrap();
     staged.write_at(b"fits", 0).unwrap();
     disk.full.store(true, Ordering::Relaxed);
     assert_eq!(staged.write_at(b"x", 4).unwrap_err().kind(), Kind::NoSpace);
@@ -226,9 +226,9 @@ fn a_full_disk_is_no_space() {
     staged.write_at(b"x", 4).unwrap();
     // Below the limit nothing can be staged: the rest is reserved for shards.
     let dir = temp_dir();
-    let (hot, _) = open(&dir, 1 << 60);
-    assert_eq!(hot.stage().err().unwrap().kind(), Kind::NoSpace);
-    assert!(!fill(&hot, 1, 64 * MIB));
+    let (copy_store, _) = open(&dir, 1 << 60);
+    assert_eq!(copy_store.stage().err().unwrap().kind(), Kind::NoSpace);
+    assert!(!fill(&copy_store, 1, 64 * MIB));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -249,27 +249,27 @@ async fn through_the_store_and_over_a_restart() {
 
 const MIXED: [(u64, u64); 5] = [(1, LARGE), (2, SMALL), (3, SMALL), (4, 3 * MIB), (5, 1)];
 
-fn filled(disk: &SimDisk) -> Arc<Hot> {
-    let (hot, _) = on(disk, options("/hot", u64::MAX));
-    assert!(MIXED.iter().all(|(ino, len)| fill(&hot, *ino, *len)));
-    hot.tend();
-    hot
+fn filled(disk: &SimDisk) -> Arc<CopyStore> {
+    let (copy_store, _) = on(disk, options("/hot", u64::MAX));
+    assert!(MIXED.iter().all(|(ino, len)| fill(&copy_store, *ino, *len)));
+    copy_store.maintain();
+    copy_store
 }
 
-fn all_lacking(hot: &Hot) -> u64 {
-    MIXED.iter().map(|(ino, len)| lacks(hot, *ino, *len)).sum()
+fn all_lacking(copy_store: &CopyStore) -> u64 {
+    MIXED.iter().map(|(ino, len)| lacks(copy_store, *ino, *len)).sum()
 }
 
 #[test]
 fn copies_outlast_the_process_but_serve_no_other_content_or_cluster() {
     let disk = SimDisk::default();
     let usage = filled(&disk).usage();
-    let (hot, _) = on(&disk, options("/hot", u64::MAX));
-    assert_eq!((all_lacking(&hot), hot.usage()), (0, usage));
+    let (copy_store, _) = on(&disk, options("/hot", u64::MAX));
+    assert_eq!((all_lacking(&copy_store), copy_store.usage()), (0, usage));
     // After a restore, a number and a version can come again.
-    assert!(MIXED.iter().all(|(ino, _)| !hot.has(LocalKey { print: 2, ..key(*ino, 1) })));
-    drop(hot);
-    let (other, _) = on(&disk, HotOptions { salt: 2, ..options("/hot", u64::MAX) });
+    assert!(MIXED.iter().all(|(ino, _)| !copy_store.has(LocalKey { print: 2, ..key(*ino, 1) })));
+    drop(copy_store);
+    let (other, _) = on(&disk, CopyStoreOptions { salt: 2, ..options("/hot", u64::MAX) });
     assert_eq!(all_lacking(&other), usage.1);
 }
 
@@ -284,10 +284,10 @@ fn after_a_power_cut_a_copy_is_right_or_gone() {
         disk.sync_dir(Path::new("/")).and_then(|()| disk.sync_dir(Path::new("/hot"))).unwrap();
         let disk = disk.restarted(Default::default(), Some(&SeededRng::new(seed, "disk")));
         drop(before);
-        let (hot, _) = on(&disk, options("/hot", u64::MAX));
-        lacking.push(all_lacking(&hot));
-        assert!(MIXED.iter().all(|(ino, len)| fill(&hot, *ino, *len)));
-        assert_eq!(all_lacking(&hot), 0);
+        let (copy_store, _) = on(&disk, options("/hot", u64::MAX));
+        lacking.push(all_lacking(&copy_store));
+        assert!(MIXED.iter().all(|(ino, len)| fill(&copy_store, *ino, *len)));
+        assert_eq!(all_lacking(&copy_store), 0);
     }
     assert!(lacking.iter().any(|bytes| *bytes > 0), "nothing was ever lost");
 }
@@ -304,27 +304,27 @@ fn damage_is_found_at_the_first_use_and_by_the_scrub() {
             }
         }
     };
-    let refill = |hot: &Hot| {
-        assert!(MIXED.iter().all(|(ino, len)| fill(hot, *ino, *len)));
-        hot.tend();
+    let refill = |copy_store: &CopyStore| {
+        assert!(MIXED.iter().all(|(ino, len)| fill(copy_store, *ino, *len)));
+        copy_store.maintain();
     };
     refill(&open(&dir, 0).0);
     damage();
-    let (hot, _) = open(&dir, 0);
-    assert_eq!(all_lacking(&hot), 2 * MIB + SMALL);
-    refill(&hot);
+    let (copy_store, _) = open(&dir, 0);
+    assert_eq!(all_lacking(&copy_store), 2 * MIB + SMALL);
+    refill(&copy_store);
     damage();
-    hot.order_scrub(ScrubOrder::Start);
-    hot.tend();
-    assert_eq!(MIXED.map(|(ino, _)| hot.has(key(ino, 1))), [false, false, true, false, true]);
-    assert_eq!(all_lacking(&hot), 2 * MIB + SMALL);
+    copy_store.order_scrub(ScrubOrder::Start);
+    copy_store.maintain();
+    assert_eq!(MIXED.map(|(ino, _)| copy_store.has(key(ino, 1))), [false, false, true, false, true]);
+    assert_eq!(all_lacking(&copy_store), 2 * MIB + SMALL);
 }
 
 #[test]
 fn a_dataset_that_is_too_large_gets_hits_in_proportion_and_leaves_models_alone() {
-    let (hot, clock) = on(&SimDisk::default(), options("/hot", 12 * MIB));
-    rank(&hot, 1, Worth::Model);
-    assert!(fill(&hot, 0, LARGE));
+    let (copy_store, clock) = on(&SimDisk::default(), options("/hot", 12 * MIB));
+    rank(&copy_store, 1, EvictionPriority::Model);
+    assert!(fill(&copy_store, 0, LARGE));
     clock.skip(Duration::from_hours(30));
     let rng = SeededRng::new(1, "order");
     let mut order = Vec::from_iter(1..=2_000);
@@ -332,39 +332,39 @@ fn a_dataset_that_is_too_large_gets_hits_in_proportion_and_leaves_models_alone()
         order.sort_by_cached_key(|_| rng.number());
         let mut hits = 0;
         for ino in &order {
-            match lacks(&hot, *ino, SMALL) {
+            match lacks(&copy_store, *ino, SMALL) {
                 0 => hits += 1,
-                _ => _ = fill(&hot, *ino, SMALL),
+                _ => _ = fill(&copy_store, *ino, SMALL),
             }
         }
         // Half of it fits.
         assert!(epoch == 0 || hits > 950, "{hits} hits in epoch {epoch}");
-        assert!(hot.usage().1 <= 12 * MIB);
+        assert!(copy_store.usage().1 <= 12 * MIB);
         clock.skip(Duration::from_secs(60));
-        hot.tend();
+        copy_store.maintain();
     }
-    assert_eq!(lacks(&hot, 0, LARGE), 0);
+    assert_eq!(lacks(&copy_store, 0, LARGE), 0);
 }
 
 #[test]
 fn pinned_copies_make_room_for_data_but_not_for_other_copies() {
     let disk = SimDisk::default();
     let part = vec![1; MIB as usize];
-    let mut options = HotOptions { reserve: 20 * MIB, ..options("/hot", u64::MAX) };
-    options.home.keep_free = 40 * MIB;
-    let (hot, clock) = on(&disk, options);
-    rank(&hot, 2, Worth::Pinned);
+    let mut options = CopyStoreOptions { reserve: 20 * MIB, ..options("/hot", u64::MAX) };
+    options.primary.keep_free = 40 * MIB;
+    let (copy_store, clock) = on(&disk, options);
+    rank(&copy_store, 2, EvictionPriority::Pinned);
     disk.leave_free(100 * MIB);
     let read = |ino, parts: u64| {
         clock.skip(Duration::from_hours(1));
-        fill(&hot, ino, parts * MIB)
+        fill(&copy_store, ino, parts * MIB)
     };
-    let has = |ino| hot.has(key(ino, 1));
+    let has = |ino| copy_store.has(key(ino, 1));
     assert!(read(1, 30) && read(2, 20) && read(3, 20));
     assert_eq!([has(1), has(2), has(3)], [true, false, true]);
-    assert!(!read(4, 200) && hot.usage().1 < 80 * MIB, "a model that is too large must not fill the disk");
+    assert!(!read(4, 200) && copy_store.usage().1 < 80 * MIB, "a model that is too large must not fill the disk");
     assert!(has(1));
-    let staged = hot.stage().unwrap();
+    let staged = copy_store.stage().unwrap();
     (0..75).for_each(|at| staged.write_at(&part, at * MIB).unwrap());
     assert!(!has(1));
 }
@@ -372,13 +372,13 @@ fn pinned_copies_make_room_for_data_but_not_for_other_copies() {
 #[test]
 fn copies_need_no_descriptors() {
     let dir = temp_dir();
-    let (hot, _) = open(&dir, 0);
+    let (copy_store, _) = open(&dir, 0);
     for ino in 0..3_000 {
-        hot.local(key(ino, 1), LARGE).unwrap().zero(0..1).unwrap();
-        assert!(fill(&hot, 10_000 + ino, 10));
+        copy_store.local(key(ino, 1), LARGE).unwrap().zero(0..1).unwrap();
+        assert!(fill(&copy_store, 10_000 + ino, 10));
     }
     let open =
         std::fs::read_dir("/proc/self/fd").unwrap().filter_map(|fd| std::fs::read_link(fd.ok()?.path()).ok());
     assert!(open.filter(|path| path.starts_with(dir.path())).count() < 1_100);
-    assert_eq!(hot.usage().0, 6_000);
+    assert_eq!(copy_store.usage().0, 6_000);
 }

@@ -2,11 +2,11 @@
 //!
 //! Nothing is synced. Instead, each block of a copy has a checksum, and counts as missing after a start until it was checked.
 
-use super::Hot;
+use super::CopyStore;
 use super::range_lock::RangeLock;
-use super::shelf::{Shelf, number_of};
-use super::sums::mask;
-use super::victims::{Need, Worth};
+use super::cache_dir::{CacheDir, number_of};
+use super::checksums::mask;
+use super::victims::{SpaceUse, EvictionPriority};
 use bytes::Bytes;
 use hfcache_base::buffer::Buffer;
 use hfcache_base::interval::IntervalSet;
@@ -23,11 +23,11 @@ pub(super) const BLOCK: u64 = MIB;
 /// A block is checked in pieces that stay in the cache of the processor.
 const PIECE: u64 = BLOCK / 8;
 /// The offset of a block and its checksum.
-const SUM_LEN: usize = 12;
+const CHECKSUM_LEN: usize = 12;
 
 /// What is known about a file, whether it is open or not.
-pub(super) struct Sparse {
-    pub shelf: Arc<Shelf>,
+pub(super) struct SparseState {
+    pub cache_dir: Arc<CacheDir>,
     pub number: u64,
     blocks: Mutex<Blocks>,
     /// Held during writes, so that `fill_at` sees consistent gaps. Readers never take it.
@@ -48,14 +48,14 @@ struct Blocks {
     /// What this process has written or checked.
     present: IntervalSet,
     /// Plain CRCs, by the offset of their block.
-    sums: BTreeMap<u64, u32>,
+    checksums: BTreeMap<u64, u32>,
     /// The name of the file with the checksums.
     saved: Option<String>,
     /// That file was not read yet.
     is_unread: bool,
     is_dirty: bool,
     was_whole: bool,
-    /// What it counts with on its shelf.
+    /// What it counts with in its cache directory.
     bytes: u64,
 }
 
@@ -66,8 +66,8 @@ impl Blocks {
 
     /// Those that overlap a range and have a checksum.
     fn summed(&self, range: &Range<u64>) -> impl Iterator<Item = (Range<u64>, u32)> {
-        let sums = self.sums.range(range.start - range.start % BLOCK..range.end);
-        sums.map(|(start, sum)| (self.block(*start), *sum))
+        let checksums = self.checksums.range(range.start - range.start % BLOCK..range.end);
+        checksums.map(|(start, checksum)| (self.block(*start), *checksum))
     }
 
     /// Those that lie completely within a range.
@@ -77,15 +77,15 @@ impl Blocks {
     }
 }
 
-impl Sparse {
-    pub fn staging(shelf: &Arc<Shelf>, number: u64, present: IntervalSet, len: u64) -> Arc<Self> {
-        Self::new(shelf, number, Blocks { present, len, ..Blocks::default() })
+impl SparseState {
+    pub fn staging(cache_dir: &Arc<CacheDir>, number: u64, present: IntervalSet, len: u64) -> Arc<Self> {
+        Self::new(cache_dir, number, Blocks { present, len, ..Blocks::default() })
     }
 
-    fn new(shelf: &Arc<Shelf>, number: u64, blocks: Blocks) -> Arc<Self> {
-        shelf.count(0, blocks.bytes);
+    fn new(cache_dir: &Arc<CacheDir>, number: u64, blocks: Blocks) -> Arc<Self> {
+        cache_dir.count(0, blocks.bytes);
         Arc::new(Self {
-            shelf: shelf.clone(),
+            cache_dir: cache_dir.clone(),
             number,
             blocks: Mutex::new(blocks),
             writing: RangeLock::default(),
@@ -95,7 +95,7 @@ impl Sparse {
     }
 
     /// The copy of an earlier process, if this is the name of its checksums.
-    pub fn of_sums(shelf: &Arc<Shelf>, name: &str) -> Option<(LocalKey, Arc<Self>)> {
+    pub fn of_checksums(cache_dir: &Arc<CacheDir>, name: &str) -> Option<(LocalKey, Arc<Self>)> {
         let fields = name.strip_suffix(".sums")?.split_once('.')?.1.split('-');
         let fields: Vec<u64> =
             fields.map(|field| u64::from_str_radix(field, 16).ok()).collect::<Option<_>>()?;
@@ -105,7 +105,7 @@ impl Sparse {
         let number = number_of(name).filter(|_| bytes <= len && len <= FILE_SIZE_MAX)?;
         let blocks =
             Blocks { key: Some(key), is_copy: true, len, saved, is_unread: true, bytes, ..Blocks::default() };
-        Some((key, Self::new(shelf, number, blocks)))
+        Some((key, Self::new(cache_dir, number, blocks)))
     }
 
     pub fn name(&self) -> String {
@@ -140,7 +140,7 @@ impl Sparse {
     /// The first block from this offset on that has a checksum.
     pub fn next_block(&self, from: u64) -> Option<Range<u64>> {
         let blocks = self.blocks.lock();
-        blocks.sums.range(from..).next().map(|(start, _)| blocks.block(*start))
+        blocks.checksums.range(from..).next().map(|(start, _)| blocks.block(*start))
     }
 
     /// Turns a staging file into a copy.
@@ -156,29 +156,29 @@ impl Sparse {
     pub fn discard(&self) {
         let mut blocks = self.blocks.lock();
         blocks.key = None;
-        self.shelf.count(std::mem::take(&mut blocks.bytes), 0);
+        self.cache_dir.count(std::mem::take(&mut blocks.bytes), 0);
     }
 
     fn recount(&self, blocks: &mut Blocks) {
         let mut held = blocks.present.clone();
         blocks.summed(&(0..blocks.len)).for_each(|(block, _)| held.insert(block));
         let bytes = if blocks.key.is_some() { held.bytes() } else { 0 };
-        self.shelf.count(std::mem::replace(&mut blocks.bytes, bytes), bytes);
+        self.cache_dir.count(std::mem::replace(&mut blocks.bytes, bytes), bytes);
         blocks.was_whole |= bytes > 0 && bytes == blocks.len;
     }
 
     /// The bytes of this range are about to change.
-    fn forget_sums(&self, range: &Range<u64>) {
+    fn forget_checksums(&self, range: &Range<u64>) {
         let mut blocks = self.blocks.lock();
         let starts = range.start - range.start % BLOCK..range.end;
-        if blocks.sums.extract_if(starts, |_, _| true).count() > 0 && blocks.is_copy {
+        if blocks.checksums.extract_if(starts, |_, _| true).count() > 0 && blocks.is_copy {
             self.recount(&mut blocks);
         }
     }
 
     /// Opens the file. The first time, it reads the checksums of the last process.
-    pub fn open(self: &Arc<Self>, hot: &Weak<Hot>, create: bool) -> Result<Arc<HotFile>> {
-        let file = self.shelf.disk.open(&self.shelf.path(&self.name()), create)?;
+    pub fn open(self: &Arc<Self>, copy_store: &Weak<CopyStore>, create: bool) -> Result<Arc<SparseFile>> {
+        let file = self.cache_dir.disk.open(&self.cache_dir.path(&self.name()), create)?;
         let mut blocks = self.blocks.lock();
         if create && blocks.len > 0 {
             file.set_len(blocks.len)?;
@@ -190,75 +190,75 @@ impl Sparse {
             if file.len()? != blocks.len {
                 file.set_len(blocks.len)?;
             }
-            let sums = self.shelf.disk.open_to_read(&self.shelf.path(&name))?;
-            let len = sums.len()?.min(blocks.len.div_ceil(BLOCK) * SUM_LEN as u64);
-            for entry in sums.read_bytes(0, len as usize)?.as_chunks::<SUM_LEN>().0 {
+            let checksums = self.cache_dir.disk.open_to_read(&self.cache_dir.path(&name))?;
+            let len = checksums.len()?.min(blocks.len.div_ceil(BLOCK) * CHECKSUM_LEN as u64);
+            for entry in checksums.read_bytes(0, len as usize)?.as_chunks::<CHECKSUM_LEN>().0 {
                 let start = u64::from_le_bytes(std::array::from_fn(|at| entry[at]));
                 if start.is_multiple_of(BLOCK) && start < blocks.len {
                     let stored = u32::from_le_bytes(std::array::from_fn(|at| entry[8 + at]));
-                    let sum = stored ^ mask(key, &blocks.block(start));
-                    blocks.sums.insert(start, sum);
+                    let checksum = stored ^ mask(key, &blocks.block(start));
+                    blocks.checksums.insert(start, checksum);
                 }
             }
             blocks.is_unread = false;
             self.recount(&mut blocks);
         }
-        Ok(Arc::new(HotFile {
+        Ok(Arc::new(SparseFile {
             sparse: self.clone(),
             file,
-            worth: Mutex::new(Worth::Ordinary),
-            hot: hot.clone(),
+            priority: Mutex::new(EvictionPriority::Ordinary),
+            copy_store: copy_store.clone(),
         }))
     }
 }
 
-impl Drop for Sparse {
+impl Drop for SparseState {
     fn drop(&mut self) {
         let name = self.name();
         let blocks = self.blocks.get_mut();
-        if blocks.key.is_none() && !self.shelf.leaves_files.load(std::sync::atomic::Ordering::Relaxed) {
-            blocks.saved.iter().chain([&name]).for_each(|name| self.shelf.remove(name));
+        if blocks.key.is_none() && !self.cache_dir.leaves_files.load(std::sync::atomic::Ordering::Relaxed) {
+            blocks.saved.iter().chain([&name]).for_each(|name| self.cache_dir.remove(name));
         }
     }
 }
 
 /// An open sparse file.
-pub struct HotFile {
-    pub(super) sparse: Arc<Sparse>,
+pub struct SparseFile {
+    pub(super) sparse: Arc<SparseState>,
     file: Box<dyn DiskFile>,
     /// Decides which other copies make room for this one.
-    pub(super) worth: Mutex<Worth>,
-    hot: Weak<Hot>,
+    pub(super) priority: Mutex<EvictionPriority>,
+    copy_store: Weak<CopyStore>,
 }
 
-impl HotFile {
+impl SparseFile {
     /// Writes bytes and marks them present. If the disk is full, evicts copies and tries again.
-    fn write(&self, data: &[u8], offset: u64, need: Need, direct: bool) -> Result<()> {
-        let hot = self.hot.upgrade();
-        let shelf = &self.sparse.shelf;
+    fn write(&self, data: &[u8], offset: u64, need: SpaceUse, direct: bool) -> Result<()> {
+        let copy_store = self.copy_store.upgrade();
+        let cache_dir = &self.sparse.cache_dir;
         let len = data.len() as u64;
-        let reserved = if need == Need::Data { 0 } else { len };
+        let reserved = if need == SpaceUse::Data { 0 } else { len };
         let counting = self.sparse.counting.lock();
-        hot.iter().try_for_each(|hot| hot.charge(shelf, len, need))?;
-        shelf.count(0, reserved);
+        copy_store.iter().try_for_each(|copy_store| copy_store.charge(cache_dir, len, need))?;
+        cache_dir.count(0, reserved);
         drop(counting);
         let write =
             || if direct { self.file.write_once(data, offset) } else { self.file.write_at(data, offset) };
         let written = match write() {
-            Err(e) if e.kind() == Kind::NoSpace && hot.is_some_and(|hot| hot.evict_for(shelf, need, len)) => {
+            Err(e) if e.kind() == Kind::NoSpace && copy_store.is_some_and(|copy_store| copy_store.evict_for(cache_dir, need, len)) => {
                 write()
             }
             other => other,
         };
         let _counting = self.sparse.counting.lock();
-        shelf.count(reserved, 0);
-        written.inspect_err(|e| shelf.note(e))?;
+        cache_dir.count(reserved, 0);
+        written.inspect_err(|e| cache_dir.note(e))?;
         self.mark(offset..offset + len);
         Ok(())
     }
 
     /// Notes the checksums of the whole blocks in bytes that were just written. `crc` is that of all of them.
-    fn add_sums(&self, data: &[u8], offset: u64, crc: Option<u32>) {
+    fn add_checksums(&self, data: &[u8], offset: u64, crc: Option<u32>) {
         let range = offset..offset + data.len() as u64;
         let whole: Vec<_> = {
             let blocks = self.sparse.blocks.lock();
@@ -269,11 +269,11 @@ impl HotFile {
                 .collect()
         };
         for block in whole {
-            let sum =
+            let checksum =
                 crc.filter(|_| block == range).unwrap_or_else(|| crc32c::crc32c(part(data, offset, &block)));
             let mut blocks = self.sparse.blocks.lock();
             if blocks.present.contains(&block) {
-                blocks.sums.insert(block.start, sum);
+                blocks.checksums.insert(block.start, checksum);
             }
         }
     }
@@ -285,7 +285,7 @@ impl HotFile {
             let bytes = part(data, offset, &gap);
             let is_block = gap.start.is_multiple_of(BLOCK) && gap.end - gap.start == BLOCK;
             self.write(bytes, gap.start, self.need(), direct && is_block)?;
-            self.add_sums(bytes, gap.start, crc.filter(|_| gap == range));
+            self.add_checksums(bytes, gap.start, crc.filter(|_| gap == range));
         }
         Ok(())
     }
@@ -297,14 +297,14 @@ impl HotFile {
             Ok(_) => Error::new(Kind::Io, "the local file is too short"),
             Err(e) => e,
         };
-        self.sparse.shelf.note(&error);
+        self.sparse.cache_dir.note(&error);
         self.lose(range);
         Err(error)
     }
 
     /// What bytes from the cluster need: in a staging file, they surround those of a writer.
-    fn need(&self) -> Need {
-        if self.sparse.is_copy() { Need::Copy(*self.worth.lock()) } else { Need::Data }
+    fn need(&self) -> SpaceUse {
+        if self.sparse.is_copy() { SpaceUse::Copy(*self.priority.lock()) } else { SpaceUse::Data }
     }
 
     fn mark(&self, range: Range<u64>) {
@@ -314,7 +314,7 @@ impl HotFile {
             let mut new = IntervalSet::default();
             blocks.present.gaps(&range).into_iter().for_each(|gap| new.insert(gap));
             blocks.summed(&range).for_each(|(block, _)| new.remove(block));
-            self.sparse.shelf.count(0, new.bytes());
+            self.sparse.cache_dir.count(0, new.bytes());
             blocks.bytes += new.bytes();
             blocks.is_dirty = true;
             blocks.was_whole |= blocks.bytes == blocks.len;
@@ -328,22 +328,22 @@ impl HotFile {
         // The bytes of a staging file exist nowhere else.
         if blocks.is_copy {
             let all = range.start - range.start % BLOCK..range.end.next_multiple_of(BLOCK);
-            blocks.sums.retain(|start, _| !all.contains(start));
+            blocks.checksums.retain(|start, _| !all.contains(start));
             blocks.present.remove(all);
             blocks.is_dirty = true;
             self.sparse.recount(&mut blocks);
         }
     }
 
-    fn sum_on_disk(&self, block: &Range<u64>, buffer: &mut Vec<u8>) -> Result<u32> {
+    fn checksum_on_disk(&self, block: &Range<u64>, buffer: &mut Vec<u8>) -> Result<u32> {
         buffer.resize((block.end - block.start).min(PIECE) as usize, 0);
-        let mut sum = 0;
+        let mut checksum = 0;
         for at in block.clone().step_by(PIECE as usize) {
             let piece = &mut buffer[..(block.end - at).min(PIECE) as usize];
-            let got = self.file.read_at(piece, at).inspect_err(|e| self.sparse.shelf.note(e))?;
-            sum = crc32c::crc32c_append(sum, &piece[..got]);
+            let got = self.file.read_at(piece, at).inspect_err(|e| self.sparse.cache_dir.note(e))?;
+            checksum = crc32c::crc32c_append(checksum, &piece[..got]);
         }
-        Ok(sum)
+        Ok(checksum)
     }
 
     /// Compares the blocks of a range with their checksums; with `again` also those that are present.
@@ -357,14 +357,14 @@ impl HotFile {
         };
         let Some(key) = key else { return };
         let mut buffer = Vec::new();
-        for (block, sum) in due {
+        for (block, checksum) in due {
             // Many programs may open it at once.
             let _one =
                 self.sparse.checking[(block.start / BLOCK) as usize % self.sparse.checking.len()].lock();
             if !again && self.sparse.blocks.lock().present.contains(&block) {
                 continue;
             }
-            if self.sum_on_disk(&block, &mut buffer).is_ok_and(|found| found == sum) {
+            if self.checksum_on_disk(&block, &mut buffer).is_ok_and(|found| found == checksum) {
                 self.sparse.blocks.lock().present.insert(block);
             } else {
                 super::count_damage(key);
@@ -374,11 +374,11 @@ impl HotFile {
     }
 
     /// Saves the checksums. Those of blocks that came in parts need reading, of which it does no more than `budget` bytes.
-    pub(super) fn save_sums(&self, budget: &mut u64) -> Result<()> {
+    pub(super) fn save_checksums(&self, budget: &mut u64) -> Result<()> {
         let (key, due): (_, Vec<_>) = {
             let mut blocks = self.sparse.blocks.lock();
             let whole = blocks.present.iter().flat_map(|run| blocks.within(run));
-            let due = whole.filter(|block| !blocks.sums.contains_key(&block.start));
+            let due = whole.filter(|block| !blocks.checksums.contains_key(&block.start));
             let due: Vec<_> = due.take((*budget / BLOCK) as usize + 1).collect();
             blocks.is_dirty = due.len() as u64 > *budget / BLOCK;
             (blocks.key, due)
@@ -387,32 +387,32 @@ impl HotFile {
         let mut buffer = Vec::new();
         for block in due {
             let _writing = self.sparse.writing.lock(block.clone());
-            if self.sparse.blocks.lock().sums.contains_key(&block.start) {
+            if self.sparse.blocks.lock().checksums.contains_key(&block.start) {
                 continue;
             }
-            let sum = self.sum_on_disk(&block, &mut buffer)?;
+            let checksum = self.checksum_on_disk(&block, &mut buffer)?;
             let mut blocks = self.sparse.blocks.lock();
             if blocks.present.contains(&block) {
-                blocks.sums.insert(block.start, sum);
+                blocks.checksums.insert(block.start, checksum);
             }
             *budget = budget.saturating_sub(BLOCK);
         }
         let (name, content) = {
             let blocks = self.sparse.blocks.lock();
             let LocalKey { ino, version, print } = key;
-            let mut content = Vec::with_capacity(blocks.sums.len() * SUM_LEN);
-            for (start, sum) in &blocks.sums {
-                let stored = sum ^ mask(key, &blocks.block(*start));
+            let mut content = Vec::with_capacity(blocks.checksums.len() * CHECKSUM_LEN);
+            for (start, checksum) in &blocks.checksums {
+                let stored = checksum ^ mask(key, &blocks.block(*start));
                 content.extend(start.to_le_bytes().into_iter().chain(stored.to_le_bytes()));
             }
             let fields = [ino.0, version, print, blocks.len, blocks.bytes].map(|field| format!("{field:x}"));
             (format!("{}.{}.sums", self.sparse.name(), fields.join("-")), content)
         };
-        let shelf = &self.sparse.shelf;
-        let file = shelf.disk.open(&shelf.path(&name), true)?;
+        let cache_dir = &self.sparse.cache_dir;
+        let file = cache_dir.disk.open(&cache_dir.path(&name), true)?;
         let old = self.sparse.blocks.lock().saved.replace(name.clone());
         let written = file.write_at(&content, 0);
-        old.iter().filter(|old| **old != name).for_each(|old| shelf.remove(old));
+        old.iter().filter(|old| **old != name).for_each(|old| cache_dir.remove(old));
         written
     }
 }
@@ -427,7 +427,7 @@ fn part<'a>(data: &'a [u8], offset: u64, range: &Range<u64>) -> &'a [u8] {
     &data[(range.start - offset) as usize..(range.end - offset) as usize]
 }
 
-impl LocalFile for HotFile {
+impl LocalFile for SparseFile {
     fn as_fd(&self) -> Option<BorrowedFd<'_>> {
         self.file.as_fd()
     }
@@ -471,9 +471,9 @@ impl LocalFile for HotFile {
     fn write_at(&self, data: &[u8], offset: u64) -> Result<()> {
         let range = range_of(data, offset)?;
         let _writing = self.sparse.writing.lock(range.clone());
-        self.sparse.forget_sums(&range);
-        self.write(data, offset, Need::Data, false)?;
-        self.add_sums(data, offset, None);
+        self.sparse.forget_checksums(&range);
+        self.write(data, offset, SpaceUse::Data, false)?;
+        self.add_checksums(data, offset, None);
         Ok(())
     }
 
@@ -493,7 +493,7 @@ impl LocalFile for HotFile {
         let is_copy = self.sparse.is_copy();
         let _writing = self.sparse.writing.lock(if is_copy { range.clone() } else { 0..u64::MAX });
         if !is_copy {
-            self.sparse.forget_sums(&range);
+            self.sparse.forget_checksums(&range);
         }
         let end = self.file.len()?;
         if range.end > end {
@@ -517,7 +517,7 @@ impl LocalFile for HotFile {
 
     fn set_len(&self, len: u64) -> Result<()> {
         let _writing = self.sparse.writing.lock(0..u64::MAX);
-        self.sparse.forget_sums(&(len..u64::MAX));
+        self.sparse.forget_checksums(&(len..u64::MAX));
         let mut blocks = self.sparse.blocks.lock();
         // Keep the lock, so that nobody reads between the two steps.
         self.file.set_len(len)?;

@@ -1,7 +1,7 @@
 //! Counts chunks by their schemes, which tell how well they are protected. The counts are kept for each *run* of ids, and a run is
 //! only counted again after one of its chunks has changed. A change of the cluster map needs no new count.
 
-use crate::format::condition::{Condition, Judge, wanted};
+use crate::format::condition::{Condition, RedundancyCheck, wanted};
 use hfcache_base::meta::{Applied, Change, ChunkRef};
 use hfcache_base::seam::{ChangeSink, Meta};
 use hfcache_base::{ChunkId, ClusterMap, Result, Scheme};
@@ -28,9 +28,9 @@ pub struct SchemeCounts {
 
 /// Numbers of chunks by scheme. There are few schemes.
 #[derive(Default)]
-struct Tally(Vec<(Scheme, u64)>);
+struct CountsByScheme(Vec<(Scheme, u64)>);
 
-impl Tally {
+impl CountsByScheme {
     fn add(&mut self, scheme: Scheme, chunks: i64) {
         match self.0.iter_mut().find(|(known, _)| *known == scheme) {
             Some((_, count)) => *count = count.saturating_add_signed(chunks),
@@ -55,8 +55,8 @@ struct Stale {
 
 #[derive(Default)]
 struct Counted {
-    runs: BTreeMap<u64, Tally>,
-    all: Tally,
+    runs: BTreeMap<u64, CountsByScheme>,
+    all: CountsByScheme,
     stale: Stale,
     /// Chunks read since the start.
     effort: u64,
@@ -67,14 +67,14 @@ impl Counted {
     fn count_next(&mut self, meta: &dyn Meta) -> Result<bool> {
         let Some(run) = self.stale.from.or(self.stale.runs.first().copied()) else { return Ok(false) };
         let view = meta.read_stale();
-        let mut tally = Tally::default();
+        let mut by_scheme = CountsByScheme::default();
         let mut after = ChunkId((run * RUN).saturating_sub(1));
         // The next run that has chunks.
         let next = loop {
             let page = view.chunks(after, PAGE)?;
             self.effort += page.len() as u64;
             let (inside, beyond) = page.split_at(page.partition_point(|chunk| chunk.id.0 / RUN == run));
-            inside.iter().for_each(|chunk| tally.add(chunk.scheme, 1));
+            inside.iter().for_each(|chunk| by_scheme.add(chunk.scheme, 1));
             match inside.get(PAGE - 1) {
                 Some(last) => after = last.id,
                 None => break beyond.first().map(|chunk| chunk.id.0 / RUN),
@@ -83,29 +83,29 @@ impl Counted {
         for (_, old) in self.runs.extract_if(run..next.unwrap_or(u64::MAX), |_, _| true) {
             old.0.into_iter().for_each(|(scheme, count)| self.all.add(scheme, -(count as i64)));
         }
-        tally.0.iter().for_each(|(scheme, count)| self.all.add(*scheme, *count as i64));
-        self.runs.extend((!tally.0.is_empty()).then_some((run, tally)));
+        by_scheme.0.iter().for_each(|(scheme, count)| self.all.add(*scheme, *count as i64));
+        self.runs.extend((!by_scheme.0.is_empty()).then_some((run, by_scheme)));
         self.stale.runs.remove(&run);
         self.stale.from = self.stale.from.and(next);
         Ok(true)
     }
 }
 
-pub struct Census {
+pub struct ChunkCounts {
     subscribed: Once,
     /// Separate, so that changes never wait for a count.
     news: Mutex<Stale>,
     counted: Mutex<Counted>,
 }
 
-impl Default for Census {
+impl Default for ChunkCounts {
     fn default() -> Self {
         let news = Mutex::new(Stale { from: Some(0), ..Stale::default() });
         Self { subscribed: Once::new(), news, counted: Mutex::default() }
     }
 }
 
-impl Census {
+impl ChunkCounts {
     /// Counts what has changed before this call. The first one counts everything.
     pub async fn update(self: &Arc<Self>, meta: &dyn Meta) -> Result<()> {
         self.subscribed.call_once(|| meta.subscribe(self.clone()));
@@ -123,11 +123,11 @@ impl Census {
 
     /// As of the last update.
     pub fn counts(&self, map: &ClusterMap) -> SchemeCounts {
-        let judge = Judge::new(map);
+        let redundancy_check = RedundancyCheck::new(map);
         let mut counts = SchemeCounts::default();
         for (chunk, count) in self.counted.lock().all.samples() {
             counts.widest = counts.widest.max(wanted(map, chunk).total());
-            match judge.condition(chunk, None) {
+            match redundancy_check.condition(chunk, None) {
                 Condition::LowParity => counts.below_parity += count,
                 Condition::TooFewNodes => counts.too_few_nodes += count,
                 Condition::Outdated => counts.older_scheme += count,
@@ -145,11 +145,11 @@ impl Census {
     /// The runs with chunks of certain schemes, as of the last update.
     pub fn runs_with(&self, is_wanted: impl Fn(&ChunkRef) -> bool) -> Vec<RangeInclusive<u64>> {
         let counted = self.counted.lock();
-        let has = |tally: &Tally| tally.samples().any(|(chunk, _)| is_wanted(&chunk));
+        let has = |by_scheme: &CountsByScheme| by_scheme.samples().any(|(chunk, _)| is_wanted(&chunk));
         if !has(&counted.all) {
             return Vec::new();
         }
-        let runs = counted.runs.iter().filter(|(_, tally)| has(tally));
+        let runs = counted.runs.iter().filter(|(_, by_scheme)| has(by_scheme));
         runs.map(|(run, _)| run * RUN..=run * RUN + (RUN - 1)).collect()
     }
 
@@ -158,7 +158,7 @@ impl Census {
     }
 }
 
-impl ChangeSink for Census {
+impl ChangeSink for ChunkCounts {
     fn applied(&self, batch: &[Applied]) {
         for change in batch.iter().flat_map(|applied| &applied.changes) {
             if let Change::ChunkAdded(ChunkRef { id, .. }) | Change::ChunkFreed(id) = change {
