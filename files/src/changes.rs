@@ -44,12 +44,12 @@ impl ChangeSink for Sink {
             files.env.count_change();
             files.cache.release_immutable(files.cache.immutable_inodes());
             files.everything_is_stale();
-            let nameless = files
+            let anonymous = files
                 .table
                 .files()
                 .into_iter()
                 .filter(|file| !file.is_unlinked() && !files.has_name(file.ino));
-            nameless.for_each(|file| files.last_name_removed(file.ino));
+            anonymous.for_each(|file| files.last_name_removed(file.ino));
         }
     }
 

@@ -195,7 +195,7 @@ impl Env {
         }
         self.require_started()?;
         let seen = self.seen();
-        let is_light = self.meta.status().home.is_some();
+        let is_light = self.meta.status().serving_replica.is_some();
         let deadline = if is_light { OVERLOAD_MAX } else { READ_DEADLINE };
         // Not cacheable: a lease may have expired by the time the caller gets the result.
         let read = self.meta.read(deadline, |view| read(view, Lease { until: None, seen }));

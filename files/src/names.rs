@@ -72,8 +72,8 @@ impl Files {
         name: &[u8],
     ) -> Result<Entry> {
         let op = Op::Link { ino, parent, name: name.to_vec() };
-        let nameless = self.table.file(ino).filter(|file| file.is_unlinked());
-        if let Some(file) = &nameless {
+        let anonymous = self.table.file(ino).filter(|file| file.is_unlinked());
+        if let Some(file) = &anonymous {
             // Created without a name (O_TMPFILE): save the bytes first, so that whoever finds the name finds them. This
             // may take a while.
             check_names(&op)?;
@@ -82,7 +82,7 @@ impl Files {
         }
         let reply = self.change_names(caller.request, op).await?;
         let attr = self.env.attr_of(reply, ino).await?;
-        if let Some(file) = nameless {
+        if let Some(file) = anonymous {
             self.named(&file);
         }
         Ok(self.entry_after(attr))

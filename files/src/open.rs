@@ -210,20 +210,20 @@ impl Files {
         Ok((self.entry_after(attr), opened))
     }
 
-    /// Creates and opens a file without a name. If `nameless`, it can never get one.
-    pub async fn create_nameless(
+    /// Creates and opens a file without a name. If `anonymous`, it can never get one.
+    pub async fn create_anonymous(
         self: &Arc<Self>,
         caller: Caller,
         parent: InodeId,
         permissions: u32,
         mode: OpenMode,
-        nameless: bool,
+        anonymous: bool,
     ) -> Result<(Entry, Opened)> {
         if let Some(opened) = self.opened_before(caller.request) {
             return Ok((self.attr(opened.handle.ino()).await?, opened));
         }
         let Caller { uid, gid, umask, .. } = caller;
-        let op = Op::CreateNameless { parent, mode: permissions, umask, uid, gid, nameless };
+        let op = Op::CreateNameless { parent, mode: permissions, umask, uid, gid, nameless: anonymous };
         let (attr, _) = entry_of(self.env.commit(op).await?)?;
         let opened = self.open_new(caller, &attr, mode)?;
         // Creating the inode has already recorded this node's hold.

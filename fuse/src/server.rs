@@ -123,7 +123,7 @@ async fn serve(files: &Arc<Files>, handles: &Handles, request: Request) -> Resul
             created.map(|(entry, opened)| Reply::Created(entry, handles.add(opened)))
         }
         Call::Tmpfile { mode, flags } => {
-            let created = files.create_nameless(caller, ino, mode, open_mode(flags), exclusive(flags)).await;
+            let created = files.create_anonymous(caller, ino, mode, open_mode(flags), exclusive(flags)).await;
             created.map(|(entry, opened)| Reply::Created(entry, handles.add(opened)))
         }
         Call::Read { handle, offset, size } => {

@@ -49,7 +49,7 @@ pub const LIGHT_JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 pub const INTRODUCERS_MAX: usize = 3;
 /// How long to wait for their replies, while the unknown node waits too.
 pub const INTRODUCTION_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a light member waits for its home to look up a key.
+/// How long a light member waits for its serving replica to look up a key.
 pub const LIGHT_INTRODUCTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Most unknown keys to ask members about at once.
 pub const INTRODUCTIONS_MAX: usize = 32;

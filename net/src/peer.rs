@@ -302,7 +302,7 @@ impl Peer {
 
     pub(crate) async fn call(&self, call: Call, deadline: Duration) -> Result<Answer> {
         let permit = self.calls.acquire().await.map_err(|_| Error::from(Kind::Unavailable))?;
-        // A light member always waits for news from its home, and notices by itself if none come. That is no reason to ping it.
+        // A light member always waits for news from its serving replica, and notices by itself if none come. That is no reason to ping it.
         let is_awaited = call.service != ServiceId::Home || !matches!(*self.state.borrow(), State::Up(_));
         let _permit = is_awaited.then_some(permit);
         let mut link = self.link(is_awaited).await?;

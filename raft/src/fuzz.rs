@@ -3,19 +3,19 @@
 use crate::consensus::locks::UntilReleased;
 use crate::consensus::log::records::{
     AppendReply, EntryRecord, LogIdRecord, Position, RaftCall, SnapshotRecord, SnapshotReply,
-    StoredMembershipRecord, Testimony, TransferReply, VoteRecord, VoteReply, WitnessRecord,
+    StoredMembershipRecord, CountReply, TransferReply, VoteRecord, VoteReply, RollbackRecord,
 };
 use crate::consensus::machine::database::pages::{HEADER_LEN, UncheckedPages};
 use crate::consensus::machine::store;
-use crate::consensus::machine::sums::Comparison;
+use crate::consensus::machine::checksums::Comparison;
 use crate::consensus::rpc::calls::{MetaCall, Proposed, Renewed};
 use crate::consensus::types::{Entry, LogId, SnapshotMeta, StoredMembership, Types, Vote};
 use crate::delegations::journal_file::JournalFile;
 use crate::delegations::recall::Recall;
-use crate::home::calls::{Answered, HomeCall, Synced};
+use crate::serving::calls::{QueryReply, ReplicaCall, Synced};
 use crate::kv::{Memory, PairVisitor, Read, Table, Value, Write};
-use crate::locks::LockNote;
-use crate::member::SessionNote;
+use crate::locks::LocalLockRecord;
+use crate::member::OwnSessionRecord;
 use crate::state::record::{
     ChunkBatch, ChunkRecord, Counters, ExtentRecord, Inode, JournalRecord, Maintenance, MapRecord, NextKeys,
     Orphan, ReplyRecord, SessionRecord, Shares, TrashRecord,
@@ -61,9 +61,9 @@ pub fn log(bytes: &[u8]) {
         |bytes| through::<StoredMembershipRecord, StoredMembership>(bytes, Into::into, |of| (&of).into()),
         |bytes| through::<SnapshotRecord, SnapshotMeta>(bytes, Into::into, |of| (&of).into()),
         check::<JournalEntry>,
-        check::<SessionNote>,
-        check::<LockNote>,
-        check::<WitnessRecord>,
+        check::<OwnSessionRecord>,
+        check::<LocalLockRecord>,
+        check::<RollbackRecord>,
     ];
     one_of(&types, bytes);
 }
@@ -91,10 +91,10 @@ pub fn messages(bytes: &[u8]) {
         check::<Comparison>,
         check::<UntilReleased>,
         check::<Recall>,
-        check::<Testimony>,
-        check::<HomeCall>,
+        check::<CountReply>,
+        check::<ReplicaCall>,
         check::<Synced>,
-        check::<Answered>,
+        check::<QueryReply>,
     ];
     one_of(&types, bytes);
 }
@@ -172,7 +172,7 @@ impl Read for Pairs {
 }
 
 /// Reads all that can be reached from the root. Returns the errors that damage causes.
-fn look_around(view: &dyn View) -> Vec<Error> {
+fn read_all(view: &dyn View) -> Vec<Error> {
     let mut errors = Vec::new();
     let mut seen = BTreeSet::new();
     let mut todo = vec![InodeId::ROOT];
@@ -237,7 +237,7 @@ pub fn snapshot(bytes: &[u8]) {
         let _ = store::position(&pairs);
         let view = StateView::new(&pairs);
         let _ = view.map();
-        look_around(&view);
+        read_all(&view);
     }
 }
 
@@ -372,6 +372,6 @@ pub fn commands(mut bytes: &[u8]) {
             }
         }
     }
-    let errors = look_around(&StateView::new(&state));
+    let errors = read_all(&StateView::new(&state));
     assert!(errors.is_empty(), "{errors:?}");
 }

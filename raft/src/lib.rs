@@ -3,7 +3,7 @@
 //! ```text
 //! consensus    openraft with its log and network, read leases, membership                 (does I/O)
 //! light        a member without log and state, which caches what it reads                 (does I/O)
-//! home         what a replica does for light members
+//! serving      what a replica does for light members
 //! member       what both kinds of member do: session, proposals
 //! delegations  directories that this node may change alone
 //! locks        this node's lock table, for locks it may decide alone
@@ -15,7 +15,7 @@ pub mod consensus;
 mod delegations;
 #[doc(hidden)]
 pub mod fuzz;
-mod home;
+mod serving;
 pub mod kv;
 pub mod light;
 pub mod locks;

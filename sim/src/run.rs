@@ -10,7 +10,7 @@ use hfcache_base::seam::Meta;
 use hfcache_base::{InodeId, NodeId, Result};
 use hfcache_jepsen::history::{Ask, Operation, Outcome};
 use hfcache_jepsen::{check, counter};
-use hfcache_raft::consensus::{Consensus, StateSum};
+use hfcache_raft::consensus::{Consensus, StateChecksum};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -361,7 +361,7 @@ async fn different_states(running: &BTreeMap<NodeId, Arc<Consensus>>) -> Option<
         let mut states = BTreeMap::new();
         for (id, node) in running {
             match node.digest() {
-                Ok(StateSum { index, sum }) => states.entry(index).or_insert_with(Vec::new).push((*id, sum)),
+                Ok(StateChecksum { index, sum }) => states.entry(index).or_insert_with(Vec::new).push((*id, sum)),
                 Err(e) => return Some(format!("{id} cannot read its state: {e}")),
             }
         }
@@ -381,7 +381,7 @@ async fn different_states(running: &BTreeMap<NodeId, Arc<Consensus>>) -> Option<
 /// The checksum that each node keeps up to date must be that of its state.
 async fn wrong_checksum(running: &BTreeMap<NodeId, Arc<Consensus>>, index: u64, sum: u64) -> Option<String> {
     for (id, node) in running {
-        match node.newest_sum().await {
+        match node.newest_checksum().await {
             Ok(Some(kept)) if kept.index == index && kept.sum != sum => {
                 return Some(format!(
                     "{id} keeps the checksum {:x} at index {index}, but it is {sum:x}",

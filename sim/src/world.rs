@@ -12,7 +12,7 @@ use hfcache_base::meta::{Applied, Change, Op, Reply, Timestamp, Token, TokenUse}
 use hfcache_base::seam::{ChangeSink, Chunks, Clock, Disk, Meta};
 use hfcache_base::{Error, Kind, NodeId, HandoverLog, Result, SessionId};
 use hfcache_files::{Files, FilesOptions, Handle};
-use hfcache_raft::consensus::{Consensus, Keep, OpenOptions};
+use hfcache_raft::consensus::{Consensus, LogRetention, OpenOptions};
 use hfcache_raft::light::{Light, LightOptions};
 use hfcache_raft::member::{Failure, Participant};
 use hfcache_storage::{UpkeepThrottle, ShardFiles, ShardKey, Store, StoreOptions};
@@ -174,7 +174,7 @@ pub struct World {
     pub machines: Vec<Arc<Machine>>,
     /// A new process continues with the session and the open files of the last one, unless the machine has lost power.
     pub keeps_mounts: bool,
-    log_keep: Keep,
+    log_keep: LogRetention,
     down_out: Duration,
     /// No more faults: what was planned does not happen any more.
     pub repaired: AtomicBool,
@@ -238,7 +238,7 @@ impl World {
             machines: (1..=nodes).chain(light).map(NodeId).map(machine).collect(),
             keeps_mounts,
             // With a short log, nodes that were away need a snapshot.
-            log_keep: if rng.happens(500) { Keep { entries: 200, bytes: MIB } } else { Keep::default() },
+            log_keep: if rng.happens(500) { LogRetention { entries: 200, bytes: MIB } } else { LogRetention::default() },
             down_out: Duration::from_secs(if rng.happens(300) { 20 } else { 600 }),
             repaired: AtomicBool::new(false),
             wrong: Mutex::default(),

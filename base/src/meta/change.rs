@@ -3,7 +3,7 @@ use crate::{ChunkId, InodeId, NodeId, SessionId};
 use serde::{Deserialize, Serialize};
 
 /// What a command changed. Every node reports it to its caches, lock waiters and chunk store once the new state is
-/// readable. Light members get it from their home, so only append variants.
+/// readable. Light members get it from their serving replica, so only append variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     /// A name was added, removed or replaced.

@@ -107,12 +107,12 @@ pub enum Op {
         /// At most [`crate::limits::CHUNK_ID_BATCH`].
         count: u32,
     },
-    /// The session opened (hold) or closed (release) this nameless inode.
+    /// The session opened (hold) or closed (release) this anonymous inode.
     Hold {
         ino: InodeId,
         hold: bool,
     },
-    /// Deletes nameless inodes without holders once their grace period is over.
+    /// Deletes anonymous inodes without holders once their grace period is over.
     Reap,
     /// Opens a session for a node and closes the node's previous one. Proposed with session 0.
     OpenSession {
@@ -392,7 +392,7 @@ pub enum OpEffect {
     Adds,
     /// May move usage, so a quota can refuse it.
     Changes,
-    /// Always works, even if it moves usage: an inode that loses one of its names can get another home.
+    /// Always works, even if it moves usage: an inode that loses one of its names can get another serving replica.
     Removes,
     /// Nothing that delegations, quotas or full disks can refuse. The decisions in a journal were checked when
     /// they were made.

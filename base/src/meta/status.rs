@@ -13,7 +13,7 @@ pub struct Session {
 /// Totals of the whole namespace, kept exact by `apply`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
-    /// Without nameless ones.
+    /// Without anonymous ones.
     pub inodes: u64,
     /// In chunks and inline.
     pub bytes: u64,
@@ -50,7 +50,7 @@ pub struct RaftStatus {
     /// The state of this node differs from the leader's, which must never happen.
     pub differs: bool,
     /// The replica from which a light member gets the state.
-    pub home: Option<NodeId>,
+    pub serving_replica: Option<NodeId>,
     pub home_has_quorum: bool,
 }
 

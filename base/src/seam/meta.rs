@@ -320,7 +320,7 @@ impl<'a> dyn Meta + 'a {
         }
     }
 
-    /// Reads the newest state that this node or its home has, however old. Unlike [`Meta::read_stale`], it misses nothing.
+    /// Reads the newest state that this node or its serving replica has, however old. Unlike [`Meta::read_stale`], it misses nothing.
     pub async fn read_known<T>(&self, read: impl Fn(&dyn View) -> Result<T>) -> Result<T> {
         self.read_whole(CALL_TIMEOUT, read).await?
     }

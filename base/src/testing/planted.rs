@@ -46,7 +46,7 @@ pub enum Bug {
     ForgottenJournal,
     /// Open files and directories keep working although their last changes were lost
     SilentLoss,
-    /// The lease of a light member outlasts that of its home
+    /// The lease of a light member outlasts that of its serving replica
     LongLease,
     /// A light member loses the changes that arrive together with what it has fetched
     OvertakenChange,
@@ -56,7 +56,7 @@ pub enum Bug {
     MissAsAbsent,
     /// A change of two directories reaches light members for only one of them
     SkippedDirectory,
-    /// A light member no longer shows its unrecorded decisions after it has moved to another home
+    /// A light member no longer shows its unrecorded decisions after it has moved to another serving replica
     DroppedDecisions,
     /// A light member is not told when others change the files that it has created by itself
     UnwatchedFiles,

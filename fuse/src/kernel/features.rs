@@ -20,7 +20,7 @@ pub struct Features {
     pub passthrough: bool,
     /// It repeats unanswered requests to another process (Linux 6.9).
     pub repeats_requests: bool,
-    pub nameless_files: bool,
+    pub anonymous_files: bool,
 }
 
 impl From<Agreed> for Features {
@@ -31,7 +31,7 @@ impl From<Agreed> for Features {
             direct_writes: flags & cap::DIRECT_IO_ALLOW_MMAP != 0,
             passthrough: flags & cap::PASSTHROUGH != 0,
             repeats_requests: flags & cap::HAS_RESEND != 0,
-            nameless_files: kernel_minor >= TMPFILE_SINCE,
+            anonymous_files: kernel_minor >= TMPFILE_SINCE,
         }
     }
 }

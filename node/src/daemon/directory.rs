@@ -17,7 +17,7 @@ const BELIEVED_FOR: Duration = Duration::from_secs(600);
 pub struct LightMembers {
     meta: Weak<dyn Meta>,
     clock: Arc<dyn Clock>,
-    /// What the home has said since when; `None` on a replica, which knows all.
+    /// What the serving replica has said since when; `None` on a replica, which knows all.
     told: Option<Mutex<(MonotonicTime, BTreeMap<MemberKey, Member>)>>,
 }
 

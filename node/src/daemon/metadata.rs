@@ -133,6 +133,6 @@ impl Metadata {
             return false;
         }
         let homes = FirstMembers::load(data).unwrap_or_default().members;
-        homes.iter().filter(|home| net.health(home.id) == Health::Refuses).count() * 2 > homes.len()
+        homes.iter().filter(|replica| net.health(replica.id) == Health::Refuses).count() * 2 > homes.len()
     }
 }

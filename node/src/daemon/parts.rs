@@ -384,9 +384,9 @@ fn store_options(
             None
         })
         .unwrap_or_default();
-    let (home, copy_dirs) = config.copies.places(data.path())?;
-    options.copies_size = home.size;
-    options.copies_floor = home.keep_free;
+    let (primary, copy_dirs) = config.copies.places(data.path())?;
+    options.copies_size = primary.size;
+    options.copies_floor = primary.keep_free;
     options.copy_dirs = copy_dirs;
     options.salt =
         identity.cluster().0.iter().fold(identity.generation(), |salt, byte| mix(salt ^ u64::from(*byte)));

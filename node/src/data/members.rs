@@ -1,4 +1,4 @@
-//! The members when this node joined, in `DATA/members.json`. A light member keeps its possible homes there.
+//! The members when this node joined, in `DATA/members.json`. A light member keeps its possible serving replicas there.
 
 use super::config::Config;
 use super::{DataDir, json_file};
@@ -21,7 +21,7 @@ impl FirstMembers {
         data.write_atomic(&data.members(), &serde_json::to_vec(self)?, 0o644)
     }
 
-    /// The members that can be the home of a light member.
+    /// The members that can be the serving replica of a light member.
     pub fn homes(map: &ClusterMap) -> Self {
         let mut members = map.members();
         members.retain(|member| map.trusts(member.id));

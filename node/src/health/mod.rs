@@ -59,13 +59,13 @@ pub async fn collect(node: &Arc<RunningNode>) -> Result<Status> {
     }
 }
 
-/// The status as the home of this light member sees it.
+/// The status as the serving replica of this light member sees it.
 async fn ask_home(node: &RunningNode) -> Result<Status> {
     let raft = node.meta.status();
     let why = || quorum::no_home(&RaftStatus::default(), &FirstMembers::addresses(&node.data));
-    let home = raft.home.ok_or_else(|| Error::new(Kind::Unavailable, why()))?;
+    let serving_replica = raft.serving_replica.ok_or_else(|| Error::new(Kind::Unavailable, why()))?;
     let request = StatusRequest { status: true, ..StatusRequest::default() };
-    let status = ask_for::<Status>(node.net.as_ref(), home, &request, CALL_TIMEOUT).await;
+    let status = ask_for::<Status>(node.net.as_ref(), serving_replica, &request, CALL_TIMEOUT).await;
     let mut status = status.map_err(|e| Error::new(e.kind(), format!("{} ({e})", why())))?;
     let facts = node.fresh_facts().await;
     status.node = node.net.me();
@@ -76,7 +76,7 @@ async fn ask_home(node: &RunningNode) -> Result<Status> {
     status.commit = facts.commit.clone();
     status.cluster_version = Some(node.meta.map().version());
     status.mount.ready = facts.mounted && facts.session.is_some();
-    Ok(Status { light: Some(LightStatus { home, facts }), ..status })
+    Ok(Status { light: Some(LightStatus { home: serving_replica, facts }), ..status })
 }
 
 /// Collects facts from all members and assesses them. Fails only if this node's own state is damaged.

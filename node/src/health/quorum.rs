@@ -38,14 +38,14 @@ pub fn unheard(members: &[SocketAddr]) -> String {
     )
 }
 
-/// Like [`missing`], for a light member with these possible homes.
-pub fn no_home(raft: &RaftStatus, homes: &[SocketAddr]) -> String {
-    match raft.home {
+/// Like [`missing`], for a light member with these possible serving replicas.
+pub fn no_home(raft: &RaftStatus, serving_replicas: &[SocketAddr]) -> String {
+    match raft.serving_replica {
         Some(_) => {
             "no storage node with a quorum responds. `hfcache status` on one of them shows what to do".into()
         }
         None => {
-            format!("no storage node responds. Check that this node can reach one of these: {}", list(homes))
+            format!("no storage node responds. Check that this node can reach one of these: {}", list(serving_replicas))
         }
     }
 }

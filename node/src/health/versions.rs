@@ -30,8 +30,8 @@ fn mixed(nodes: &[NodeStatus]) -> Option<String> {
 /// Light members are not in the table of nodes, but keep the cluster version from rising.
 pub fn older_light_members(nodes: &[NodeStatus]) -> Option<String> {
     let homes = || nodes.iter().filter_map(|node| node.facts.as_ref());
-    let older = homes().map(|home| home.older_light_members).fold(0, u64::saturating_add);
-    let names: Vec<&String> = homes().flat_map(|home| &home.older_light_names).collect();
+    let older = homes().map(|replica| replica.older_light_members).fold(0, u64::saturating_add);
+    let names: Vec<&String> = homes().flat_map(|replica| &replica.older_light_names).collect();
     let more = if older > names.len() as u64 { " and others" } else { "" };
     let members = count(older, "light member runs", "light members run");
     (older > 0).then(|| format!("{members} an older version: {}{more}", list(names)))

@@ -149,7 +149,7 @@ pub struct TrafficFacts {
     pub places: Vec<PlaceFacts>,
     pub users: Vec<UserFacts>,
     pub downloads: Vec<Download>,
-    /// Of the light members whose home it is.
+    /// Of the light members whose serving replica it is.
     pub light: TrafficSum,
 }
 

@@ -1,4 +1,4 @@
-//! Tells the home of a light member about its traffic and its local copies.
+//! Tells the serving replica of a light member about its traffic and its local copies.
 
 use super::{Next, Worker};
 use crate::metrics;
@@ -31,7 +31,7 @@ impl Worker for TellHome {
         let is_known = |(told, at): (Flow, MonotonicTime)| {
             told == per_second && per_second == Flow::default() && node.clock.now().since(at) < IDLE_EVERY
         };
-        if let Some(home) = node.meta.status().home.filter(|_| !self.told.is_some_and(is_known)) {
+        if let Some(serving_replica) = node.meta.status().serving_replica.filter(|_| !self.told.is_some_and(is_known)) {
             // This also keeps cached where the local copies belong, which decides what is evicted first.
             let facts = node.traffic().await;
             let busy = Busy { per_second, total: Flow::of_counters(&metrics::counters()) };
@@ -39,7 +39,7 @@ impl Worker for TellHome {
                 light_traffic: Some(TrafficSum::of(&facts, busy)),
                 ..StatusRequest::default()
             };
-            match ask_for(node.net.as_ref(), home, &request, BUSY_EVERY).await {
+            match ask_for(node.net.as_ref(), serving_replica, &request, BUSY_EVERY).await {
                 Ok(()) => self.told = Some((per_second, node.clock.now())),
                 Err(e) => tracing::debug!(error = %e, "report the traffic"),
             }

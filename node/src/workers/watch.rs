@@ -61,8 +61,8 @@ impl Worker for WatchClock {
     async fn step(&mut self) -> Result<Next> {
         let RunningNode { meta, net, clock, .. } = self.0.as_ref();
         let mut clocks = BTreeMap::from([(net.me(), clock.wall())]);
-        let RaftStatus { voters, home, .. } = meta.status();
-        let voters = voters.into_iter().chain(home).filter(|voter| *voter != net.me());
+        let RaftStatus { voters, serving_replica, .. } = meta.status();
+        let voters = voters.into_iter().chain(serving_replica).filter(|voter| *voter != net.me());
         let replies = ask_all(net.as_ref(), voters, CLOCK_DEADLINE).await;
         clocks.extend(replies.into_iter().filter_map(|(node, facts)| Some((node, facts.ok()?.wall))));
         if let Some(ahead) = ahead(&clocks).get(&net.me()) {

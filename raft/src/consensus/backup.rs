@@ -6,7 +6,7 @@
 //! ```
 
 use super::machine::database::open_database;
-use super::machine::snapshot::{self, Filler, TempFile};
+use super::machine::snapshot::{self, BulkLoader, TempFile};
 use super::machine::store;
 use crate::consensus::node::Consensus;
 use crate::consensus::types::SnapshotMeta;
@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 const CACHE_BYTES: usize = 32 << 20;
 /// Pairs between two reports of progress.
-const REPORT_EVERY: u64 = 1 << 16;
+const REPORT_INTERVAL: u64 = 1 << 16;
 
 /// The newest state of a node. Pins its pages until it is dropped.
 pub struct CurrentState(Reader);
@@ -58,7 +58,7 @@ fn read(backup: impl Read, progress: &dyn Fn(u64), pair: &mut Visit<'_>) -> Resu
     let mut pairs = 0u64;
     snapshot::read(FrameDecoder::new(backup), &mut |key, value| {
         pairs += 1;
-        if pairs.is_multiple_of(REPORT_EVERY) {
+        if pairs.is_multiple_of(REPORT_INTERVAL) {
             progress(pairs);
         }
         pair(key, value)
@@ -86,9 +86,9 @@ impl LoadedBackup {
         disk.remove(&path)?;
         let file = TempFile::new(disk.clone(), path.clone());
         let (db, _) = open_database(&disk, &path, CACHE_BYTES)?;
-        let mut filler = Filler::new(&db);
-        read(backup, progress, &mut |key, value| filler.put(key, value))?;
-        filler.commit(Durability::None, None)?;
+        let mut loader = BulkLoader::new(&db);
+        read(backup, progress, &mut |key, value| loader.put(key, value))?;
+        loader.commit(Durability::None, None)?;
         Ok(Self { state: Reader::new(&db)?, _db: db, _file: file })
     }
 

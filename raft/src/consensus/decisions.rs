@@ -63,8 +63,8 @@ impl DelegationHost for ReplicaHost {
         self.follower.store.change_pending(change);
     }
 
-    fn tell(&self, applied: &Applied) {
-        self.follower.store.tell_decided(applied);
+    fn notify(&self, applied: &Applied) {
+        self.follower.store.notify_decided(applied);
     }
 
     async fn forget_caches(&self) {

@@ -3,15 +3,15 @@
 use super::locks::UntilReleased;
 use super::log::records::{
     AppendReply, EntryRecord, LogIdRecord, Position, RaftCall, SnapshotRecord, SnapshotReply,
-    StoredMembershipRecord, Testimony, TransferReply, VoteRecord, VoteReply, WitnessRecord,
+    StoredMembershipRecord, CountReply, TransferReply, VoteRecord, VoteReply, RollbackRecord,
 };
-use super::machine::sums::{Comparison, StateSum};
-use super::rpc::calls::{GuestSession, MetaCall, Proposed, Renewal, Renewed};
+use super::machine::checksums::{Comparison, StateChecksum};
+use super::rpc::calls::{SubscriberSession, MetaCall, Proposed, Renewal, Renewed};
 use super::types::{Batch, Entry, LogId, Replies, SnapshotMeta, StoredMembership, Types, Vote};
 use crate::delegations::journal_file::{JournalOf, Numbered};
 use crate::delegations::recall::Recall;
-use crate::locks::LockNote;
-use crate::member::SessionNote;
+use crate::locks::LocalLockRecord;
+use crate::member::OwnSessionRecord;
 use hfcache_base::golden::Golden;
 use hfcache_base::meta::{
     ChunkRef, Command, Extent, FileKind, Journal, JournalEntry, Limit, Lock, LockHolder, LockKind, NewNode,
@@ -220,7 +220,7 @@ fn the_log_is_written_as_ever() {
     golden.writes("vote", &VoteRecord::from(vote()));
     golden.writes("log-id", &LogIdRecord::from(log_id(300)));
     golden.writes("bytes", &(1u64 << 33));
-    golden.writes("witness", &WitnessRecord { skipped: 5, forgotten: Some(300), others: [(2, 7)].into() });
+    golden.writes("witness", &RollbackRecord { skipped: 5, forgotten: Some(300), others: [(2, 7)].into() });
     let blank = Entry { log_id: log_id(5), payload: EntryPayload::Blank };
     golden.writes("entry-blank", &EntryRecord::from(&blank));
     let payload = EntryPayload::Membership(membership().membership().clone());
@@ -235,12 +235,12 @@ fn the_log_is_written_as_ever() {
     golden.writes("journal", &JournalOf(SessionId(300)));
     let decision = wire::encode(&decision()).into();
     golden.writes("journal-decision", &Numbered { number: 300, decision });
-    golden.writes("note-session", &SessionNote { session: SessionId(300), nonce: u64::MAX, restarts: 3 });
+    golden.writes("note-session", &OwnSessionRecord { session: SessionId(300), nonce: u64::MAX, restarts: 3 });
     let held = vec![lock(LockKind::Posix)];
     let early = Some(lock(LockKind::Flock));
-    golden.writes("note-lock", &LockNote { held, early });
+    golden.writes("note-lock", &LocalLockRecord { held, early });
     let requests = [RequestRecord::Proposed(1 << 40), RequestRecord::Decided(300), RequestRecord::Done];
-    golden.variants("note-request", requests, |note| note);
+    golden.variants("note-request", requests, |record| record);
     golden.finish();
 }
 
@@ -286,7 +286,7 @@ fn messages_are_written_as_ever() {
     let vote = Some(vote().into());
     let last = Some(log_id(4).into());
     let voters = vec![[1, 2].into()];
-    golden.writes("testimony", &Testimony { known: 300, vote, last, voters, is_sound: true });
+    golden.writes("testimony", &CountReply { known: 300, vote, last, voters, is_sound: true });
 
     let session = Some(SessionId(5));
     let wall = Timestamp(1 << 60);
@@ -299,9 +299,9 @@ fn messages_are_written_as_ever() {
         MetaCall::GiveBack,
         MetaCall::Settled { index: 300, applied: 299 },
         MetaCall::Supports(4),
-        MetaCall::Compare(vec![StateSum { index: 300, sum: 1 << 60 }]),
+        MetaCall::Compare(vec![StateChecksum { index: 300, sum: 1 << 60 }]),
         MetaCall::RenewGuests {
-            sessions: vec![GuestSession { node: NodeId::FIRST_LIGHT, session: SessionId(5), applied: 300 }],
+            sessions: vec![SubscriberSession { node: NodeId::FIRST_LIGHT, session: SessionId(5), applied: 300 }],
             readers: vec![NodeId::FIRST_LIGHT],
         },
     ];

@@ -1,6 +1,6 @@
 //! Implements [`Meta`] for the mount and the chunk store.
 
-use super::lease::settle::Thing;
+use super::lease::settle::ChangeKey;
 use super::machine::store::Store;
 use super::node::Consensus;
 use crate::delegations::applied::Delegated;
@@ -48,15 +48,15 @@ struct Watched<'a, R> {
 }
 
 impl<R: kv::Read + Send> Watched<'_, R> {
-    fn look(&self, thing: Thing) {
-        self.look_at_settled(thing);
-        let (Thing::Inode(ino) | Thing::Name(ino, _)) = thing;
+    fn access(&self, key: ChangeKey) {
+        self.access_settled(key);
+        let (ChangeKey::Inode(ino) | ChangeKey::Name(ino, _)) = key;
         self.recalls.borrow_mut().extend(self.delegated_home(ino));
     }
 
     /// For what no other node may just be changing.
-    fn look_at_settled(&self, thing: Thing) {
-        if let Some(at) = self.store.settling().change_of(thing) {
+    fn access_settled(&self, key: ChangeKey) {
+        if let Some(at) = self.store.settling().change_of(key) {
             self.settles_at.set(self.settles_at.get().max(Some(at)));
         }
     }
@@ -71,7 +71,7 @@ impl<R: kv::Read + Send> Watched<'_, R> {
     }
 
     /// For results that depend on many inodes and names.
-    fn look_at_all(&self) {
+    fn access_all(&self) {
         self.settles_at.set(self.settles_at.get().max(self.store.settling().newest()));
     }
 }
@@ -85,8 +85,8 @@ macro_rules! forward {
             self.view.$name($($arg),*)
         })*
     };
-    (@inode $this:ident $ino:ident $($rest:ident)*) => { $this.look(Thing::Inode($ino)) };
-    (@everything $this:ident $($rest:ident)*) => { $this.look_at_all() };
+    (@inode $this:ident $ino:ident $($rest:ident)*) => { $this.access(ChangeKey::Inode($ino)) };
+    (@everything $this:ident $($rest:ident)*) => { $this.access_all() };
     (@nothing $($rest:ident)*) => {};
 }
 
@@ -110,20 +110,20 @@ impl<R: kv::Read + Send> View for Watched<'_, R> {
     }
 
     fn lookup(&self, parent: InodeId, name: &[u8]) -> Result<Attr> {
-        self.look(Thing::name(parent, name));
+        self.access(ChangeKey::name(parent, name));
         let found = self.view.lookup(parent, name);
         // If the name does not exist, the result depends on the parent.
-        self.look(Thing::Inode(found.as_ref().map_or(parent, |attr| attr.ino)));
+        self.access(ChangeKey::Inode(found.as_ref().map_or(parent, |attr| attr.ino)));
         found
     }
 
     fn readdir(&self, dir: InodeId, after: u64, limit: usize) -> Result<Vec<DirEntry>> {
         // Any change of its names also changes its times.
-        self.look(Thing::Inode(dir));
+        self.access(ChangeKey::Inode(dir));
         let rows = self.view.readdir(dir, after, limit);
         // Nobody needs the attributes of those that belong elsewhere, see `is_elsewhere`.
         for row in rows.iter().flatten().filter(|row| !self.is_elsewhere(row.attr.ino)) {
-            self.look_at_settled(Thing::Inode(row.attr.ino));
+            self.access_settled(ChangeKey::Inode(row.attr.ino));
         }
         rows
     }
@@ -259,7 +259,7 @@ impl Meta for Consensus {
     }
 
     fn older_light_members(&self) -> Vec<NodeId> {
-        self.home.guests.older_than(self.version)
+        self.serving_replica.subscribers.older_than(self.version)
     }
 
     fn subscribe(&self, sink: Arc<dyn ChangeSink>) {

@@ -21,9 +21,9 @@ pub(crate) mod types;
 
 pub use backup::{CurrentState, LoadedBackup, check};
 pub use log::LogStore;
-pub use log::sizes::Keep;
+pub use log::sizes::LogRetention;
 pub use machine::store::Store;
-pub use machine::sums::StateSum;
+pub use machine::checksums::StateChecksum;
 pub use machine::{StateMachine, disk_space};
 pub use node::{Consensus, OpenOptions, STATE_FILES};
 pub use recover::Survivor;

@@ -2,25 +2,25 @@
 
 use super::decisions::ReplicaHost;
 use super::leader::Leader;
-use super::leader::duties::Duties;
+use super::leader::tasks::LeaderTasks;
 use super::leader::reaper::Reaper;
 use super::lease::lengthened;
 use super::locks::{LockCalls, LockService};
-use super::log::sizes::Keep;
+use super::log::sizes::LogRetention;
 use super::log::{LogStore, trim};
 use super::machine::store::{self, STATE_FILE, Store};
-use super::machine::sums::StateSum;
+use super::machine::checksums::StateChecksum;
 use super::machine::{Raft, StateMachine};
 use super::replica::failure::{check_pages, flush_often, watch_raft};
 use super::replica::follower::Follower;
-use super::replica::rollback::{CountFile, Witnesses};
+use super::replica::rollback::{CountFile, RollbackDetector};
 use super::rpc::network::Network;
 use super::rpc::receiver::{Receiver, Snapshots};
 use crate::delegations::{DelegationChanges, Delegations};
-use crate::home::{Guests, Home};
+use crate::serving::{Subscribers, ServingReplica};
 use crate::member::chunk_ids::ChunkIds;
 use crate::member::propose::{ProposalQueue, Proposer};
-use crate::member::request_notes::RequestNotes;
+use crate::member::request_log::RequestLog;
 use crate::member::{Failure, Participant};
 use hfcache_base::limits::{DOWN_OUT, RAFT_ELECTION_MAX, RAFT_ELECTION_MIN, RAFT_HEARTBEAT};
 use hfcache_base::map::VERSIONS_SINCE;
@@ -61,7 +61,7 @@ pub struct OpenOptions {
     /// For jitter and nonces.
     pub rng: Arc<dyn Rng>,
     /// How much of the log to keep.
-    pub log_keep: Keep,
+    pub log_keep: LogRetention,
     /// Storage nodes that are silent for this long are removed from the placement, so that others rebuild their shards;
     /// `None` disables this.
     pub down_out: Option<Duration>,
@@ -85,7 +85,7 @@ impl OpenOptions {
         clock: Arc<dyn Clock>,
         rng: Arc<dyn Rng>,
     ) -> Self {
-        let log_keep = Keep::default();
+        let log_keep = LogRetention::default();
         let down_out = Some(DOWN_OUT);
         let version = wire::VERSION;
         let holds_version = Arc::new(|| false);
@@ -113,14 +113,14 @@ pub struct Consensus {
     rng: Arc<dyn Rng>,
     pub(crate) raft: Raft,
     log: LogStore,
-    witnesses: Arc<Witnesses>,
+    rollback_detector: Arc<RollbackDetector>,
     count_file: Option<CountFile>,
     pub(crate) store: Arc<Store>,
     pub(crate) leader: Arc<Leader>,
     pub(crate) follower: Arc<Follower>,
     pub member: Participant,
     pub(crate) delegations: Arc<Delegations>,
-    pub(crate) home: Arc<Home>,
+    pub(crate) serving_replica: Arc<ServingReplica>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
     /// The node has a log, so it was a member before.
     had_state: bool,
@@ -174,16 +174,16 @@ impl Consensus {
         store.map().admit(options.version)?;
         let had_state = !log.is_pristine();
         let OpenOptions { me, ref net, ref clock, ref rng, .. } = options;
-        let guests = Guests::new(clock.clone(), store.reader(), store.applied_index())?;
-        store.watch_rows(guests.clone());
+        let subscribers = Subscribers::new(clock.clone(), store.reader(), store.applied_index())?;
+        store.watch_rows(subscribers.clone());
         let (voters, known_voters) = watch::channel(BTreeSet::new());
-        let witnesses =
-            Arc::new(Witnesses::new(net.clone(), clock.clone(), log.clone(), store.clone(), noted));
+        let rollback_detector =
+            Arc::new(RollbackDetector::new(net.clone(), clock.clone(), log.clone(), store.clone(), noted));
         let factory = Network::new(
             net.clone(),
             clock.clone(),
             store.disk_space().clone(),
-            witnesses.clone(),
+            rollback_detector.clone(),
             known_voters,
         );
         let machine = StateMachine::new(store.clone());
@@ -204,7 +204,7 @@ impl Consensus {
         );
         let follower = Arc::new(follower);
         let handover = options.handover.clone();
-        let requests = Arc::new(RequestNotes::new(handover.clone()));
+        let requests = Arc::new(RequestLog::new(handover.clone()));
         let (proposer, proposals) = Proposer::new(follower.clone(), clock.clone(), requests);
         let chunk_ids = ChunkIds::new(proposer.clone());
         let host = Arc::new(ReplicaHost { follower: follower.clone(), proposer: proposer.clone() });
@@ -220,21 +220,21 @@ impl Consensus {
         let neighbours = Arc::new(LockCalls::new(net.clone(), store.clone()));
         let member = Participant::new(me, (proposer, chunk_ids), handover, (delegations.clone(), neighbours));
         store.subscribe(member.sink());
-        let home = Arc::new(Home::new(guests.clone(), follower.clone(), leader.clone(), delegations.clone()));
+        let serving_replica = Arc::new(ServingReplica::new(subscribers.clone(), follower.clone(), leader.clone(), delegations.clone()));
         let this = Arc::new(Self {
             me,
             clock: clock.clone(),
             rng: rng.clone(),
             raft,
             log: log.clone(),
-            witnesses: witnesses.clone(),
+            rollback_detector: rollback_detector.clone(),
             count_file,
             store,
             leader,
             follower,
             member,
             delegations,
-            home,
+            serving_replica,
             tasks: Mutex::default(),
             had_state,
             down_out: options.down_out,
@@ -245,14 +245,14 @@ impl Consensus {
         let raft = this.raft.clone();
         let store = this.store.clone();
         let leader = this.leader.clone();
-        let receiver = Receiver::new(raft, snapshots, clock.clone(), silent_until, store, leader, witnesses);
+        let receiver = Receiver::new(raft, snapshots, clock.clone(), silent_until, store, leader, rollback_detector);
         net.serve(ServiceId::Raft, Arc::new(receiver));
         net.serve(ServiceId::Meta, this.leader.clone());
         let locks = this.member.locks.clone();
         let store = this.store.clone();
         net.serve(ServiceId::Locks, Arc::new(LockService { locks, store }));
         net.serve(ServiceId::Recall, this.delegations.clone());
-        net.serve(ServiceId::Home, this.home.clone());
+        net.serve(ServiceId::Home, this.serving_replica.clone());
         this.start_tasks(proposals, reads);
         let short_log = log.clone();
         let keep_log_below = move |bytes| short_log.keep_at_most(bytes);
@@ -265,11 +265,11 @@ impl Consensus {
         let supports = this
             .follower
             .clone()
-            .run_supports(version, move || holds() || !guests.older_than(version).is_empty());
+            .run_supports(version, move || holds() || !subscribers.older_than(version).is_empty());
         let supports = async move {
-            let why = supports.await;
-            tracing::error!(error = %why, "this node cannot be a member");
-            failure.send_replace(Some(Failure::Raft(why.to_string())));
+            let reason = supports.await;
+            tracing::error!(error = %reason, "this node cannot be a member");
+            failure.send_replace(Some(Failure::Raft(reason.to_string())));
         };
         this.tasks.lock().extend([tokio::spawn(watch), tokio::spawn(trim), tokio::spawn(supports)]);
         Ok(this)
@@ -280,7 +280,7 @@ impl Consensus {
         proposals: ProposalQueue,
         reads: tokio::sync::mpsc::Receiver<tokio::sync::oneshot::Sender<Result<()>>>,
     ) {
-        let duties = Duties::new(
+        let leader_tasks = LeaderTasks::new(
             self.raft.clone(),
             self.store.clone(),
             self.clock.clone(),
@@ -298,7 +298,7 @@ impl Consensus {
         tasks.push(tokio::spawn(self.follower.clone().run_comparisons()));
         tasks.push(tokio::spawn(self.member.proposer.clone().run(proposals)));
         tasks.push(tokio::spawn(self.delegations.clone().run()));
-        tasks.push(tokio::spawn(duties.run()));
+        tasks.push(tokio::spawn(leader_tasks.run()));
         let raft = self.raft.clone();
         let clock = self.clock.clone();
         let store = self.store.clone();
@@ -311,19 +311,19 @@ impl Consensus {
         }
         tasks.push(tokio::spawn(watch_raft(raft.clone(), self.member.failure.clone())));
         tasks.push(tokio::spawn(self.member.clone().watch_session()));
-        tasks.push(tokio::spawn(self.home.clone().renew_sessions()));
-        let witnesses = self.witnesses.clone();
+        tasks.push(tokio::spawn(self.serving_replica.clone().renew_sessions()));
+        let rollback_detector = self.rollback_detector.clone();
         let file = self.count_file.clone();
         let failure = self.member.failure.clone();
         let had_state = self.had_state;
         tasks.push(tokio::spawn(async move {
             if had_state {
                 let silent = lengthened(VOTE_LEASE);
-                tokio::join!(clock.sleep(silent), witnesses.ask_at_start(&raft, silent));
+                tokio::join!(clock.sleep(silent), rollback_detector.ask_at_start(&raft, silent));
             }
             // Allows elections.
-            let why = witnesses.run(&raft, file.as_ref()).await;
-            failure.send_replace(Some(Failure::Raft(why)));
+            let reason = rollback_detector.run(&raft, file.as_ref()).await;
+            failure.send_replace(Some(Failure::Raft(reason)));
         }));
     }
 
@@ -367,7 +367,7 @@ impl Consensus {
 
     /// What this node is waiting for if it runs from an old copy of its files. It does not count as a voter meanwhile.
     pub fn old_copy(&self) -> Option<String> {
-        self.witnesses.waiting_for()
+        self.rollback_detector.waiting_for()
     }
 
     /// Which file of this node is damaged, if that was found.
@@ -385,15 +385,15 @@ impl Consensus {
     }
 
     /// A checksum of the whole state, and its log index. Nodes at the same index must have the same one. Reads everything.
-    pub fn digest(&self) -> Result<StateSum> {
+    pub fn digest(&self) -> Result<StateChecksum> {
         let reader = self.store.reader();
         let (at, _) = store::position(&reader)?;
-        Ok(StateSum { index: at.map_or(0, |at| at.index), sum: reader.checksum()? })
+        Ok(StateChecksum { index: at.map_or(0, |at| at.index), sum: reader.checksum()? })
     }
 
     /// The same checksum, as this node has kept it up to date; `None` before the first change.
-    pub async fn newest_sum(&self) -> Result<Option<StateSum>> {
-        Ok(self.store.newest_sums().await?.into_iter().next())
+    pub async fn newest_checksum(&self) -> Result<Option<StateChecksum>> {
+        Ok(self.store.newest_checksums().await?.into_iter().next())
     }
 
     pub(crate) fn raft_status(&self) -> RaftStatus {
@@ -412,7 +412,7 @@ impl Consensus {
             epoch: self.store.map().epoch,
             disk_full: self.store.disk_space().is_short(),
             differs: self.follower.state_differs(),
-            home: None,
+            serving_replica: None,
             home_has_quorum: false,
         }
     }
@@ -421,13 +421,13 @@ impl Consensus {
     /// leadership and syncs the state. If it fails, everything is still in the log.
     pub async fn shutdown(&self, keeps_session: bool) -> Result<()> {
         // Their leases are part of this node's.
-        tokio::join!(self.home.close(), self.member.close_session(keeps_session, self.delegations.end()));
+        tokio::join!(self.serving_replica.close(), self.member.close_session(keeps_session, self.delegations.end()));
         self.follower.give_back().await;
         self.hand_over().await;
         self.stop().await;
         self.store.flush().await?;
         self.log.checkpoint().await?;
-        if let Some(file) = self.count_file.as_ref().filter(|_| !self.witnesses.has_forgotten()) {
+        if let Some(file) = self.count_file.as_ref().filter(|_| !self.rollback_detector.has_forgotten()) {
             file.write(self.log.count()).await;
         }
         Ok(())

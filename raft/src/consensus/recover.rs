@@ -9,7 +9,7 @@
 //! this node's log. Members of different generations of a cluster do not talk to each other (`hfcache_net::NewerMember`).
 //! They come back with an empty log and get a snapshot.
 
-use super::log::sizes::Keep;
+use super::log::sizes::LogRetention;
 use super::log::{LogStore, READ_BYTES};
 use super::machine::apply_entry;
 use super::machine::store::{self, Store};
@@ -37,7 +37,7 @@ impl Survivor {
     pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self> {
         let log = dir.join(LOG_FILE);
         disk.open(&log, false)?;
-        let log = LogStore::open(&disk, &log, Keep::default())?;
+        let log = LogStore::open(&disk, &log, LogRetention::default())?;
         let store = Arc::new(Store::open(disk, dir)?);
         // The whole cluster is about to depend on these files.
         log.file().check(u64::MAX)?;
@@ -118,7 +118,7 @@ impl Survivor {
         self.store.write(write).await.map_err(|e| e.context("rewrite state"))?;
         self.store.flush().await?;
         // Whatever this node has forgotten is given up, and the others come back with empty logs.
-        self.log.change_witness_record(|record| {
+        self.log.change_rollback_record(|record| {
             record.start_again();
             record.others.clear();
         });

@@ -1,7 +1,7 @@
 //! Asks for existing directories in which this node changes much.
 
 use super::Delegations;
-use super::own::Own;
+use super::own::OwnDelegations;
 use crate::state::StateView;
 use hfcache_base::limits::{DELEGATE_MAX, DIRECTORIES_MAX, RECALL_OPEN_TIMEOUT};
 use hfcache_base::meta::{FileKind, Op};
@@ -15,12 +15,12 @@ use std::time::Duration;
 /// So many changes in this time are worth asking for the directory that they are below.
 const BUSY: (u32, Duration) = (8, Duration::from_secs(1));
 /// If the next change is beside such a directory, and no later than this, the node asks for all around it.
-const NEXT_DOOR: Duration = Duration::from_secs(10);
+const SIBLING_WINDOW: Duration = Duration::from_secs(10);
 /// Most directories to ask for at a time.
 const ASK_MAX: usize = DIRECTORIES_MAX / 4;
 /// A directory that another node needed is not asked for again for this long. Doubles each time, up to the maximum.
-const LEAVE_ALONE: Duration = Duration::from_millis(500);
-const LEAVE_ALONE_MAX: Duration = Duration::from_secs(64);
+const BACKOFF_MIN: Duration = Duration::from_millis(500);
+const BACKOFF_MAX: Duration = Duration::from_secs(64);
 /// Most directories to remember for these two.
 const NOTES_MAX: usize = 4_096;
 
@@ -39,7 +39,7 @@ fn subdirectories(view: &dyn View, dir: InodeId) -> Result<Vec<InodeId>> {
     Ok(rows.filter(|attr| attr.kind == FileKind::Directory).map(|attr| attr.ino).collect())
 }
 
-impl Own {
+impl OwnDelegations {
     /// Another node needs this directory.
     pub(super) fn recalled(&mut self, dir: InodeId, now: MonotonicTime) {
         self.allowances.recalled(dir, now);
@@ -54,7 +54,7 @@ impl Own {
     /// Whether another node has needed this directory so recently that it is left alone.
     fn is_needed_elsewhere(&self, dir: InodeId, now: MonotonicTime) -> bool {
         let needed = self.needed_elsewhere.get(&dir);
-        needed.is_some_and(|(times, at)| now.since(*at) < LEAVE_ALONE * (1 << (*times).min(7)))
+        needed.is_some_and(|(times, at)| now.since(*at) < BACKOFF_MIN * (1 << (*times).min(7)))
     }
 
     /// Notes a change in a directory. Returns the lowest directory around it in which there were many recently.
@@ -78,7 +78,7 @@ impl Own {
 impl Delegations {
     /// This node has changed something in these directories through the log. Asks for those where it does so often, with all that is
     /// below them: whoever unpacks or deletes a tree changes little in each directory.
-    pub(super) fn note_changes(self: &Arc<Self>, dirs: &BTreeSet<InodeId>) {
+    pub(super) fn record_changes(self: &Arc<Self>, dirs: &BTreeSet<InodeId>) {
         if !self.enabled.load(Ordering::Relaxed) || !self.has_version() {
             return;
         }
@@ -100,7 +100,7 @@ impl Delegations {
             let Some(busy) = own.busy_around(*dir, &view, now).filter(|_| !own.asking) else { continue };
             own.busy.remove(&busy);
             if let Some(parent) = above(&view, busy) {
-                own.busy.insert(parent, (BUSY.0 - 1, now.after(NEXT_DOOR)));
+                own.busy.insert(parent, (BUSY.0 - 1, now.after(SIBLING_WINDOW)));
             }
             own.asking = true;
             let this = self.clone();
@@ -133,7 +133,7 @@ impl Delegations {
         let now = self.clock.now();
         {
             let mut own = self.own.lock();
-            own.needed_elsewhere.retain(|_, (_, at)| now.since(*at) < LEAVE_ALONE_MAX);
+            own.needed_elsewhere.retain(|_, (_, at)| now.since(*at) < BACKOFF_MAX);
             dirs.retain(|dir| !own.held.contains_key(dir) && !own.is_needed_elsewhere(*dir, now));
         }
         for part in dirs.chunks(DELEGATE_MAX) {

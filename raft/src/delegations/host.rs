@@ -29,7 +29,7 @@ pub(crate) trait DelegationHost: Send + Sync + 'static {
     fn can_decide(&self, op: &Op) -> bool;
     fn change_pending(&self, change: PendingChange);
     /// Notifies the sinks of a decision.
-    fn tell(&self, applied: &Applied);
+    fn notify(&self, applied: &Applied);
     /// Makes the sinks drop everything they remember.
     async fn forget_caches(&self);
     /// Waits until none of these directories is delegated to another node.

@@ -1,6 +1,6 @@
 //! Operations that only the log can decide.
 
-use super::own::Own;
+use super::own::OwnDelegations;
 use super::{Delegations, Executed};
 use crate::locks::Propose;
 use crate::state;
@@ -44,7 +44,7 @@ impl Delegations {
                 }
                 done => {
                     if done.is_ok() {
-                        self.note_changes(&needed);
+                        self.record_changes(&needed);
                     }
                     return done;
                 }
@@ -54,7 +54,7 @@ impl Delegations {
     }
 
     /// Reserves parts of the quotas that an operation lacks, for those that follow it.
-    pub(super) fn reserve_for(self: &Arc<Self>, own: &mut Own, executed: &Executed) {
+    pub(super) fn reserve_for(self: &Arc<Self>, own: &mut OwnDelegations, executed: &Executed) {
         let Some(&dir) = executed.needed.first() else { return };
         for &(subject, growth) in &executed.growth {
             let op = Op::ReserveQuota { subject, dir };
@@ -96,7 +96,7 @@ impl Propose for Delegations {
                 return Err(e);
             }
         }
-        self.proposer.commit_patiently(op).await
+        self.proposer.commit_until_known(op).await
     }
 }
 

@@ -34,7 +34,7 @@ pub(crate) struct Numbered {
 versioned!(5: JournalOf, Numbered);
 
 /// What an earlier run left.
-pub(crate) struct Left {
+pub(crate) struct Recovered {
     pub session: SessionId,
     /// Number of the first decision.
     pub first: u64,
@@ -75,7 +75,7 @@ impl JournalFile {
     }
 
     /// What an earlier run left; `None` if there was none.
-    pub fn left(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Option<Left>> {
+    pub fn left(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Option<Recovered>> {
         let file = match disk.open(&path(dir), false) {
             Err(e) if e.kind() == Kind::NotFound => return Ok(None),
             file => file?,
@@ -85,7 +85,7 @@ impl JournalFile {
         bytes.truncate(len);
         let Some((head, mut rest)) = records::split(&bytes) else { return Ok(None) };
         let JournalOf(session) = wire::decode(head)?;
-        let mut left = Left { session, first: 0, decisions: Vec::new() };
+        let mut left = Recovered { session, first: 0, decisions: Vec::new() };
         while let Some((payload, more)) = records::split(rest) {
             let Numbered { number, decision } = wire::decode(payload)?;
             if left.decisions.is_empty() {

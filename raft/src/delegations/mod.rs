@@ -42,7 +42,7 @@ use crate::kv::Table;
 use crate::kv::overlay::{Overlay, Rows};
 use crate::member::chunk_ids::ChunkIds;
 use crate::member::propose::Proposer;
-use crate::member::request_notes::RequestNotes;
+use crate::member::request_log::RequestLog;
 use crate::member::route::Route;
 use crate::state::{self, StateView};
 use at_risk::AtRisk;
@@ -55,7 +55,7 @@ use hfcache_base::seam::{Chunks, Clock, Disk, View};
 use hfcache_base::{Error, InodeId, Kind, HandoverLog, Result, SessionId, wire};
 use host::{DecidedState, DelegationHost};
 use journal_file::JournalFile;
-use own::{Held, Own};
+use own::{Held, OwnDelegations};
 use parking_lot::Mutex;
 use pending::PendingRows;
 use serde_bytes::ByteBuf;
@@ -124,7 +124,7 @@ pub struct Delegations {
     host: Arc<dyn DelegationHost>,
     route: Arc<dyn Route>,
     proposer: Arc<Proposer>,
-    requests: Arc<RequestNotes>,
+    requests: Arc<RequestLog>,
     clock: Arc<dyn Clock>,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -133,7 +133,7 @@ pub struct Delegations {
     small_files: SmallFiles,
     /// Whether new directories are delegated to this node.
     enabled: AtomicBool,
-    own: Mutex<Own>,
+    own: Mutex<OwnDelegations>,
     /// The open journal may be due.
     changed: Notify,
     /// How many journals are in the log.
@@ -282,7 +282,7 @@ impl Delegations {
         match self.keep(&mut own, request, executed) {
             Ok((reply, applied)) => {
                 drop(own);
-                self.host.tell(&applied);
+                self.host.notify(&applied);
                 Ok(Attempt::Done(Ok(reply)))
             }
             Err(e) => {
@@ -295,7 +295,7 @@ impl Delegations {
     /// Changes nothing. Breaks unless there is a decision to keep.
     fn execute(
         &self,
-        own: &Own,
+        own: &OwnDelegations,
         state: &dyn DecidedState,
         op: &Op,
     ) -> Result<ControlFlow<Attempt, Executed>> {
@@ -317,7 +317,7 @@ impl Delegations {
         if own.is_full(now) {
             return Ok(Break(Attempt::Full));
         }
-        if small_files::bytes_of(op) > 0 && !self.small_files.has_room() {
+        if small_files::bytes_of(op) > 0 && !self.small_files.has_space() {
             return Ok(Break(Attempt::Log));
         }
         let ino = InodeId::of_session(session, own.created);
@@ -346,7 +346,7 @@ impl Delegations {
     }
 
     /// Adds a decision to the journal, and shows it. Also returns what the sinks have to be told.
-    fn keep(&self, own: &mut Own, request: u64, executed: Executed) -> Result<(Reply, Applied)> {
+    fn keep(&self, own: &mut OwnDelegations, request: u64, executed: Executed) -> Result<(Reply, Applied)> {
         let Executed { session, entry, reply, changes, mut rows, growth, needed, changed } = executed;
         let now = self.clock.now();
         if own.created == own.numbered {
@@ -404,7 +404,7 @@ impl Delegations {
     /// See [`hfcache_base::seam::Meta::inline_max`].
     pub fn inline_max(&self, ino: InodeId) -> usize {
         let own = self.own.lock();
-        if own.held.is_empty() || !self.small_files.has_room() {
+        if own.held.is_empty() || !self.small_files.has_space() {
             return INLINE_MAX;
         }
         let home = StateView::new(self.host.state()).home(ino).unwrap_or_default();

@@ -97,7 +97,7 @@ pub(super) struct Recording {
 }
 
 #[derive(Default)]
-pub(super) struct Own {
+pub(super) struct OwnDelegations {
     pub session: Option<SessionId>,
     pub held: HashMap<InodeId, Held>,
     /// Directories that commands in flight need, and how many of them.
@@ -127,7 +127,7 @@ pub(super) struct Own {
     pub file: Option<JournalFile>,
 }
 
-impl Own {
+impl OwnDelegations {
     /// The point after all decisions so far.
     pub fn end(&self, session: SessionId) -> JournalEnd {
         JournalEnd { session, next: self.next, created: self.created }

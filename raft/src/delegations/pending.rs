@@ -79,7 +79,7 @@ impl PendingRows {
     }
 
     /// Leaves out what the sinks were told when this node decided it.
-    pub fn untold<'a>(&self, all: &'a [Applied]) -> Cow<'a, [Applied]> {
+    pub fn unnotified<'a>(&self, all: &'a [Applied]) -> Cow<'a, [Applied]> {
         let mut applied = Cow::Borrowed(all);
         let Some(end) = self.closed else { return applied };
         let is_own = |change: &Change| match change {

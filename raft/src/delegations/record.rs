@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// How often idle directories are looked for.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Which decisions of a journal have taken effect.
 pub(super) enum Accepted {
@@ -69,7 +69,7 @@ impl Delegations {
                 }
                 match open.since {
                     Some(since) => Some(JOURNAL_AFTER.saturating_sub(now.since(since))),
-                    None => (!own.held.is_empty()).then_some(LOOK_EVERY),
+                    None => (!own.held.is_empty()).then_some(POLL_INTERVAL),
                 }
             };
             let Some(wait) = wait else {
@@ -134,7 +134,7 @@ impl Delegations {
                 let op = Op::Journal(journal.clone());
                 // Without a sequence number, a late copy could return a directory that was delegated again meanwhile.
                 if is_own && self.route.map().version() >= super::EXISTING_SINCE {
-                    self.proposer.commit_patiently(op).await
+                    self.proposer.commit_until_known(op).await
                 } else {
                     self.proposer.commit_for_cluster(op).await
                 }

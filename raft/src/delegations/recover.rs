@@ -3,7 +3,7 @@
 use super::Delegations;
 use super::at_risk::changed_by;
 use super::host::DecidedState;
-use super::journal_file::{JournalFile, Left};
+use super::journal_file::{JournalFile, Recovered};
 use crate::kv::Memory;
 use crate::member::query::Query;
 use crate::state::{self, StateView};
@@ -40,7 +40,7 @@ impl Delegations {
         });
         // Otherwise no program is left that could be told.
         if let Some(left) = left.as_ref().filter(|_| self.handover.are_inherited()) {
-            self.complete_notes(left).await?;
+            self.complete_records(left).await?;
         }
         let sessions = self.at_risk.sessions()?;
         for session in &sessions {
@@ -60,7 +60,7 @@ impl Delegations {
     }
 
     /// Notes what the decisions in a journal concern, unless the last process has. Earlier versions do not.
-    async fn complete_notes(&self, left: &Left) -> Result<()> {
+    async fn complete_records(&self, left: &Recovered) -> Result<()> {
         let done = self.journaled(left.session).await?.unwrap_or_default();
         for (number, decision) in (left.first..=u64::MAX).zip(&left.decisions) {
             if number >= done
@@ -77,8 +77,8 @@ impl Delegations {
         Ok(())
     }
 
-    async fn record_left(&self, left: Left) -> Result<()> {
-        let Left { session, first, mut decisions } = left;
+    async fn record_left(&self, left: Recovered) -> Result<()> {
+        let Recovered { session, first, mut decisions } = left;
         let rows = self.rows_of(session).await?;
         let Some(done) = state::journaled(&rows, session)? else {
             if !decisions.is_empty() {

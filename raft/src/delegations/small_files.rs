@@ -35,7 +35,7 @@ pub(crate) fn bytes_of(op: &Op) -> usize {
 }
 
 /// Whether there is so much space that these bytes will find some, even if other nodes write at full speed.
-fn is_roomy(space: Space) -> bool {
+fn has_ample_space(space: Space) -> bool {
     space.free > (space.total / 20).max(GIB)
 }
 
@@ -56,8 +56,8 @@ impl SmallFiles {
     }
 
     /// Whether bytes may be stored later. If not, writers must wait, and are told if the disks are full.
-    pub fn has_room(&self) -> bool {
-        self.chunks.get().is_some_and(|chunks| is_roomy(chunks.space()))
+    pub fn has_space(&self) -> bool {
+        self.chunks.get().is_some_and(|chunks| has_ample_space(chunks.space()))
     }
 
     /// Stores the bytes of these decisions, which then refer to chunks.

@@ -28,7 +28,7 @@ pub enum Table {
     Extent = 3,
     /// Chunk id → chunk, with its reference count.
     Chunk = 4,
-    /// Number of a nameless inode → since when, and its holders.
+    /// Number of an anonymous inode → since when, and its holders.
     Orphan = 5,
     /// Session id → session.
     Session = 6,

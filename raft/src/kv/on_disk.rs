@@ -38,7 +38,7 @@ pub type Visit<'v> = dyn FnMut(&[u8], &[u8]) -> Result<()> + 'v;
 pub(crate) fn failed(error: impl Into<redb::Error>) -> Error {
     match error.into() {
         redb::Error::Io(e) => Error::io(e),
-        redb::Error::Corrupted(why) => Error::new(Kind::Corrupt, why),
+        redb::Error::Corrupted(reason) => Error::new(Kind::Corrupt, reason),
         other => Error::new(Kind::Io, "use database").with_source(other),
     }
 }
@@ -103,14 +103,14 @@ fn is_empty(from: &Bound<Key>, to: &Bound<Key>) -> bool {
 }
 
 /// Keys and values; `None` if there is no such key.
-type Seen = HashMap<Key, Option<Value>, foldhash::fast::FixedState>;
+type CachedPairs = HashMap<Key, Option<Value>, foldhash::fast::FixedState>;
 
 /// A snapshot of the file. Pins its pages, so never keep it across an `await`. Cheap to clone.
 #[derive(Clone)]
 pub struct Reader {
     rows: Arc<ReadOnlyTable<&'static [u8], &'static [u8]>>,
     /// Pairs that were read: most operations need the same few, such as the directories above a file.
-    seen: Arc<Mutex<Seen>>,
+    seen: Arc<Mutex<CachedPairs>>,
 }
 
 impl Reader {

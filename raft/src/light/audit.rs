@@ -3,7 +3,7 @@
 use super::Light;
 use crate::consensus::Consensus;
 use crate::consensus::machine::store::position;
-use crate::home::parts::OF_INODE;
+use crate::serving::parts::OF_INODE;
 use crate::kv::Table;
 use crate::state::record::{self, InodeHead};
 use crate::state::{StateView, key};
@@ -16,7 +16,7 @@ impl Light {
     pub fn difference_from(&self, replica: &Consensus) -> Result<Option<String>> {
         let state = replica.store.reader();
         let (cache, index) = {
-            let known = self.mirror.known.lock();
+            let known = self.cached_state.known.lock();
             (known.cache.clone(), known.index)
         };
         if position(&state)?.0.is_none_or(|at| at.index != index) {

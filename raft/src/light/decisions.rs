@@ -1,9 +1,9 @@
-//! Delegations on a light member. It decides on its cache, and its home recalls directories for it.
+//! Delegations on a light member. It decides on its cache, and its serving replica recalls directories for it.
 
-use super::mirror::Mirror;
+use super::cached_state::CachedState;
 use super::snapshot::DecidedSnapshot;
 use crate::delegations::host::{DecidedState, DelegationHost, PendingChange};
-use crate::home::calls::HomeCall;
+use crate::serving::calls::ReplicaCall;
 use crate::state::StateView;
 use async_trait::async_trait;
 use futures::future::{BoxFuture, join_all};
@@ -15,11 +15,11 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The first cluster version in which all homes send what decisions need.
+/// The first cluster version in which all serving replicas send what decisions need.
 const SINCE: u8 = 11;
 
 struct FetchingSnapshot {
-    mirror: Arc<Mirror>,
+    cached_state: Arc<CachedState>,
     snapshot: DecidedSnapshot,
 }
 
@@ -33,19 +33,19 @@ impl Deref for FetchingSnapshot {
 
 impl DecidedState for FetchingSnapshot {
     fn fetch_missing(&self) -> Option<BoxFuture<'static, Result<()>>> {
-        let missing = std::mem::take(&mut self.looked().missing);
+        let missing = std::mem::take(&mut self.accessed().missing);
         if missing.is_empty() {
             return None;
         }
-        let mirror = self.mirror.clone();
+        let cached_state = self.cached_state.clone();
         Some(Box::pin(async move {
-            mirror.session.live()?;
-            mirror.session.unless_lost(mirror.fetch(missing, OPERATION_TIMEOUT)).await
+            cached_state.session.live()?;
+            cached_state.session.unless_lost(cached_state.fetch(missing, OPERATION_TIMEOUT)).await
         }))
     }
 }
 
-pub(super) struct LightHost(pub Arc<Mirror>);
+pub(super) struct LightHost(pub Arc<CachedState>);
 
 #[async_trait]
 impl DelegationHost for LightHost {
@@ -54,7 +54,7 @@ impl DelegationHost for LightHost {
     }
 
     fn state(&self) -> Box<dyn DecidedState> {
-        Box::new(FetchingSnapshot { mirror: self.0.clone(), snapshot: self.0.snapshot() })
+        Box::new(FetchingSnapshot { cached_state: self.0.clone(), snapshot: self.0.snapshot() })
     }
 
     /// Only replicas know which chunk ids are unused.
@@ -72,7 +72,7 @@ impl DelegationHost for LightHost {
         change(&mut self.0.known.lock().pending);
     }
 
-    fn tell(&self, applied: &Applied) {
+    fn notify(&self, applied: &Applied) {
         let sinks = self.0.sinks.read().clone();
         sinks.iter().for_each(|sink| sink.applied(std::slice::from_ref(applied)));
     }
@@ -99,10 +99,10 @@ impl DelegationHost for LightHost {
         if elsewhere.is_empty() {
             return Ok(());
         }
-        self.0.ask_and_follow(&HomeCall::Recall(elsewhere), OPERATION_TIMEOUT).await
+        self.0.ask_and_follow(&ReplicaCall::Recall(elsewhere), OPERATION_TIMEOUT).await
     }
 
     async fn collect_journals(&self, deadline: Duration) -> Result<()> {
-        self.0.ask_and_follow(&HomeCall::CatchUp, deadline).await
+        self.0.ask_and_follow(&ReplicaCall::CatchUp, deadline).await
     }
 }

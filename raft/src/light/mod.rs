@@ -1,11 +1,11 @@
 //! A light member (docs/adr/0020-light-members.md). It has no log and no state. It caches the parts of the state that it reads, which it
-//! gets from its [home](crate::home), and proposes to the leader like any other member.
+//! gets from its [serving replica](crate::serving), and proposes to the leader like any other member.
 //!
 //! ```text
 //! (here)    starts the parts, and offers them to other crates
-//! view      answers readers, from a snapshot of the cache or by asking the home
-//! mirror    what it knows, and what its readers wait for
-//! sync      finds a home, fetches, applies changes, renews lease and session
+//! view      answers readers, from a snapshot of the cache or by asking the serving replica
+//! cached_state  what it knows, and what its readers wait for
+//! sync      finds a serving replica, fetches, applies changes, renews lease and session
 //! decisions lets it decide about delegated directories
 //! cache     the rows          snapshot  reads them          evict  drops them          audit  checks them
 //! ```
@@ -14,17 +14,17 @@ mod audit;
 mod cache;
 mod decisions;
 mod evict;
-mod mirror;
+mod cached_state;
 mod snapshot;
 mod sync;
 mod view;
 
 use crate::delegations::{DelegationChanges, Delegations};
-use crate::home::calls::{HomeCall, Want};
+use crate::serving::calls::{ReplicaCall, Want};
 use crate::locks::Neighbours;
 use crate::member::chunk_ids::ChunkIds;
 use crate::member::propose::Proposer;
-use crate::member::request_notes::RequestNotes;
+use crate::member::request_log::RequestLog;
 use crate::member::route::Route;
 use crate::member::session::session_ended;
 use crate::member::{Failure, Participant};
@@ -37,7 +37,7 @@ use hfcache_base::seam::{
     ChangeSink, Chunks, Clock, Disk, FileLocks, Meta, MonotonicTime, Net, Rng, ServiceId, View,
 };
 use hfcache_base::{ChunkId, InodeId, NodeId, HandoverLog, Result, wire};
-use mirror::Mirror;
+use cached_state::CachedState;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -92,7 +92,7 @@ impl LightOptions {
 
 pub struct Light {
     pub member: Participant,
-    mirror: Arc<Mirror>,
+    cached_state: Arc<CachedState>,
     delegations: Arc<Delegations>,
     tasks: Mutex<JoinSet<()>>,
 }
@@ -108,50 +108,50 @@ impl Neighbours for ThroughLog {
 }
 
 impl Light {
-    /// Starts to look for a home.
+    /// Starts to look for a serving replica.
     pub fn start(options: LightOptions) -> Arc<Self> {
         let LightOptions { dir, disk, net, clock, rng, handover, seeds, cache_bytes, version } = options;
         let me = net.me();
-        let mirror = Arc::new(Mirror::new(net, clock.clone(), rng));
+        let cached_state = Arc::new(CachedState::new(net, clock.clone(), rng));
         let (proposer, proposals) =
-            Proposer::new(mirror.clone(), clock, Arc::new(RequestNotes::new(handover.clone())));
+            Proposer::new(cached_state.clone(), clock, Arc::new(RequestLog::new(handover.clone())));
         let chunk_ids = ChunkIds::new(proposer.clone());
-        let host = Arc::new(LightHost(mirror.clone()));
+        let host = Arc::new(LightHost(cached_state.clone()));
         let delegations =
             Delegations::new(host, proposer.clone(), handover.clone(), chunk_ids.clone(), disk, dir);
-        mirror.net.serve(ServiceId::Recall, delegations.clone());
+        cached_state.net.serve(ServiceId::Recall, delegations.clone());
         let member = Participant::new(
             me,
             (proposer.clone(), chunk_ids),
             handover,
             (delegations.clone(), Arc::new(ThroughLog)),
         );
-        mirror.sinks.write().push(Arc::new(DelegationChanges(delegations.clone())));
-        mirror.sinks.write().push(member.sink());
-        let syncer = Syncer::new(mirror.clone(), seeds, version, cache_bytes);
+        cached_state.sinks.write().push(Arc::new(DelegationChanges(delegations.clone())));
+        cached_state.sinks.write().push(member.sink());
+        let syncer = Syncer::new(cached_state.clone(), seeds, version, cache_bytes);
         let failure = member.failure.clone();
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
-            let why = syncer.run().await;
-            tracing::error!(error = %why, "this node cannot be a member");
-            failure.send_replace(Some(Failure::Raft(why.to_string())));
+            let reason = syncer.run().await;
+            tracing::error!(error = %reason, "this node cannot be a member");
+            failure.send_replace(Some(Failure::Raft(reason.to_string())));
         });
         tasks.spawn(proposer.run(proposals));
         tasks.spawn(member.clone().watch_session());
         tasks.spawn(delegations.clone().run());
-        Arc::new(Self { member, mirror, delegations, tasks: Mutex::new(tasks) })
+        Arc::new(Self { member, cached_state, delegations, tasks: Mutex::new(tasks) })
     }
 
-    /// Waits until it has had a home, and so has the cluster map.
+    /// Waits until it has had a serving replica, and so has the cluster map.
     pub async fn attached(&self) {
-        self.mirror.reach(1).await;
+        self.cached_state.reach(1).await;
     }
 
     /// See [`Consensus::decide_with`](crate::consensus::Consensus::decide_with).
     pub async fn decide_with(&self, chunks: Arc<dyn Chunks>, enabled: bool) -> Result<()> {
-        // The home has to learn the session: it addresses delegations to it.
-        self.mirror.wished.notify_one();
-        let session = self.mirror.session.state().id.ok_or_else(session_ended)?;
+        // The serving replica has to learn the session: it addresses delegations to it.
+        self.cached_state.requested.notify_one();
+        let session = self.cached_state.session.state().id.ok_or_else(session_ended)?;
         self.delegations.start(session, chunks, enabled).await
     }
 
@@ -159,10 +159,10 @@ impl Light {
     pub async fn shutdown(&self, keeps_session: bool) {
         self.member.close_session(keeps_session, self.delegations.end()).await;
         self.stop().await;
-        let home = self.mirror.known.lock().home;
+        let serving_replica = self.cached_state.known.lock().serving_replica;
         // With the session, the kernel keeps its caches.
-        if let Some((home, ticket)) = home.filter(|_| !keeps_session)
-            && let Err(e) = self.mirror.call::<()>(home, &HomeCall::Leave(ticket), READ_LEASE).await
+        if let Some((serving_replica, ticket)) = serving_replica.filter(|_| !keeps_session)
+            && let Err(e) = self.cached_state.call::<()>(serving_replica, &ReplicaCall::Leave(ticket), READ_LEASE).await
         {
             tracing::debug!(error = %e, "cannot return lease");
         }
@@ -170,17 +170,17 @@ impl Light {
 
     /// Stops immediately, as in a crash.
     pub async fn stop(&self) {
-        self.mirror.session.closed();
+        self.cached_state.session.closed();
         let mut tasks = std::mem::take(&mut *self.tasks.lock());
         tasks.shutdown().await;
-        self.mirror.sinks.write().clear();
+        self.cached_state.sinks.write().clear();
     }
 
     /// The caller goes on with the inode of a reply. If it has to do without, it is told when it has arrived.
     async fn with_inode(&self, reply: Reply) -> Reply {
         if let Reply::Entry { attr, .. } | Reply::Attr(attr) = &reply
-            && self.mirror.want(&[Want::Inode(attr.ino)])
-            && let Err(e) = self.mirror.fetch(vec![Want::Inode(attr.ino)], IDLE_RENEW).await
+            && self.cached_state.want(&[Want::Inode(attr.ino)])
+            && let Err(e) = self.cached_state.fetch(vec![Want::Inode(attr.ino)], IDLE_RENEW).await
         {
             tracing::debug!(ino = %attr.ino, error = %e, "cannot fetch an inode");
         }
@@ -191,26 +191,26 @@ impl Light {
 #[async_trait]
 impl Meta for Light {
     fn read_local(&self) -> Option<(Box<dyn View + '_>, MonotonicTime)> {
-        let until = self.mirror.leased_until().filter(|_| self.mirror.session.live().is_ok())?;
+        let until = self.cached_state.leased_until().filter(|_| self.cached_state.session.live().is_ok())?;
         let view = self.read_stale();
-        // A new home ends the lease early.
-        (self.mirror.leased_until() >= Some(until)).then_some((view, until))
+        // A new serving replica ends the lease early.
+        (self.cached_state.leased_until() >= Some(until)).then_some((view, until))
     }
 
     async fn read_point(&self, deadline: Duration) -> Result<()> {
-        self.mirror.read_point(deadline).await
+        self.cached_state.read_point(deadline).await
     }
 
     fn read_stale(&self) -> Box<dyn View + '_> {
-        LightView::boxed(self.mirror.clone(), Vec::new())
+        LightView::boxed(self.cached_state.clone(), Vec::new())
     }
 
     async fn settled(&self, index: u64, deadline: Duration) -> Result<()> {
-        self.mirror.settled(index, deadline).await
+        self.cached_state.settled(index, deadline).await
     }
 
     async fn confirm_session(&self, deadline: Duration) -> Result<()> {
-        self.mirror.session.confirm(deadline).await
+        self.cached_state.session.confirm(deadline).await
     }
 
     async fn commit(&self, op: Op) -> Result<Reply> {
@@ -251,7 +251,7 @@ impl Meta for Light {
     }
 
     async fn recall(&self, dirs: BTreeSet<InodeId>, deadline: Duration) -> Result<()> {
-        self.mirror.ask_and_follow(&HomeCall::Recall(dirs), deadline).await
+        self.cached_state.ask_and_follow(&ReplicaCall::Recall(dirs), deadline).await
     }
 
     async fn chunk_id(&self) -> Result<ChunkId> {
@@ -263,7 +263,7 @@ impl Meta for Light {
     }
 
     fn map(&self) -> SharedMap {
-        self.mirror.map()
+        self.cached_state.map()
     }
 
     fn is_alone(&self) -> bool {
@@ -271,14 +271,14 @@ impl Meta for Light {
     }
 
     fn subscribe(&self, sink: Arc<dyn ChangeSink>) {
-        self.mirror.sinks.write().push(sink);
+        self.cached_state.sinks.write().push(sink);
     }
 
     fn status(&self) -> RaftStatus {
-        let now = self.mirror.clock.now();
-        let session = self.mirror.session.live().ok();
-        let applied = self.mirror.progress.borrow().applied;
-        let known = self.mirror.known.lock();
+        let now = self.cached_state.clock.now();
+        let session = self.cached_state.session.live().ok();
+        let applied = self.cached_state.progress.borrow().applied;
+        let known = self.cached_state.known.lock();
         let has_quorum = known.quorum.is_some_and(|at| now.since(at) < IDLE_RENEW + READ_LEASE);
         RaftStatus {
             leader: known.leader,
@@ -286,7 +286,7 @@ impl Meta for Light {
             session,
             leased: session.is_some() && (known.lease > now || has_quorum),
             epoch: known.map.epoch,
-            home: known.home.map(|(home, _)| home),
+            serving_replica: known.serving_replica.map(|(serving_replica, _)| serving_replica),
             home_has_quorum: has_quorum,
             ..RaftStatus::default()
         }

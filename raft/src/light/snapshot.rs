@@ -2,8 +2,8 @@
 
 use super::cache::{Cache, PartId, is_seen_by_programs, want_for};
 use crate::delegations::pending::{JournalEnd, WithDecisions};
-use crate::home::calls::{LAST_HASH, Want};
-use crate::home::parts::inode_of;
+use crate::serving::calls::{LAST_HASH, Want};
+use crate::serving::parts::inode_of;
 use crate::kv::{Memory, PairVisitor, Read, Table, Value};
 use crate::state::{key, record};
 use hfcache_base::planted::{Bug, planted};
@@ -18,11 +18,11 @@ pub(super) struct Snapshot {
     /// The state has no rows of the inodes that this member creates after this point.
     recorded: Option<JournalEnd>,
     now: MonotonicTime,
-    pub looked: Mutex<Looked>,
+    pub accessed: Mutex<Accessed>,
 }
 
 #[derive(Default)]
-pub(super) struct Looked {
+pub(super) struct Accessed {
     pub missing: Vec<Want>,
     pub settles_at: u64,
     /// The last file whose extents were listed. Its chunks are asked for next.
@@ -35,23 +35,23 @@ pub(super) fn only_on_replicas() -> Error {
 
 impl Snapshot {
     pub fn new(cache: Cache, recorded: Option<JournalEnd>, now: MonotonicTime) -> Self {
-        Self { cache, recorded, now, looked: Mutex::default() }
+        Self { cache, recorded, now, accessed: Mutex::default() }
     }
 
     /// Uses the part that has a row of this inode.
-    fn look(&self, ino: InodeId, table: Table, key: &[u8]) -> Result<PartId> {
+    fn access(&self, ino: InodeId, table: Table, key: &[u8]) -> Result<PartId> {
         if self.recorded.is_some_and(|end| end.is_before(ino)) {
             return Ok((ino, LAST_HASH));
         }
         let want = want_for(ino, table, key);
-        let mut looked = self.looked.lock();
+        let mut accessed = self.accessed.lock();
         let Some((id, held)) = self.cache.find(want) else {
-            looked.missing.push(want);
+            accessed.missing.push(want);
             return Err(Kind::Uncached.into());
         };
         held.touch(self.now);
         if is_seen_by_programs(table) {
-            looked.settles_at = looked.settles_at.max(held.settles_at);
+            accessed.settles_at = accessed.settles_at.max(held.settles_at);
         }
         Ok(id)
     }
@@ -60,14 +60,14 @@ impl Snapshot {
 impl Read for Snapshot {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Value>> {
         let ino = match table {
-            Table::Chunk => self.looked.lock().file.ok_or_else(only_on_replicas)?,
+            Table::Chunk => self.accessed.lock().file.ok_or_else(only_on_replicas)?,
             _ => inode_of(table, key).ok_or_else(only_on_replicas)?,
         };
         if planted(Bug::MissAsAbsent) && table == Table::Dentry && !self.cache.has(want_for(ino, table, key))
         {
             return Ok(None);
         }
-        self.look(ino, table, key)?;
+        self.access(ino, table, key)?;
         Ok(self.cache.get(ino, table, key).cloned())
     }
 
@@ -75,23 +75,23 @@ impl Read for Snapshot {
     fn scan(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>, visit: PairVisitor<'_>) -> Result<()> {
         let (Included(start) | Excluded(start)) = from else { return Err(only_on_replicas()) };
         let ino = inode_of(table, start).ok_or_else(only_on_replicas)?;
-        let (_, mut last) = self.look(ino, table, start)?;
+        let (_, mut last) = self.access(ino, table, start)?;
         // Rows in a gap between two parts would go unnoticed.
         let mut reach = |hash: u64| {
             while table == Table::Dentry && last < hash {
-                (_, last) = self.look(ino, table, &key::dentries(ino, last + 1))?;
+                (_, last) = self.access(ino, table, &key::dentries(ino, last + 1))?;
             }
             Ok::<_, Error>(())
         };
         if table == Table::Extent {
-            self.looked.lock().file = Some(ino);
+            self.accessed.lock().file = Some(ino);
         }
         for (key, value) in self.cache.rows(ino, table, from) {
             if table == Table::Dentry {
                 reach(key::dentry_parts(key).map_or(0, |(hash, _)| hash))?;
                 // A listing needs all inodes, so one call has to fetch them.
                 let named = Want::Inode(record::decode(table, value)?);
-                self.looked.lock().missing.extend((!self.cache.has(named)).then_some(named));
+                self.accessed.lock().missing.extend((!self.cache.has(named)).then_some(named));
             }
             let is_in_range = match to {
                 Included(end) => key <= end,
@@ -117,8 +117,8 @@ impl DecidedSnapshot {
         &self.rows.under.under
     }
 
-    pub fn looked(&self) -> MutexGuard<'_, Looked> {
-        self.cached().looked.lock()
+    pub fn accessed(&self) -> MutexGuard<'_, Accessed> {
+        self.cached().accessed.lock()
     }
 
     /// The rules, if they stand for this table. They lack the rows that only the log acts on, like the trash.
@@ -147,7 +147,7 @@ impl Read for DecidedSnapshot {
             && let Some(ino) = inode_of(table, key)
             && !planted(Bug::MissAsAbsent)
         {
-            self.cached().look(ino, table, key)?;
+            self.cached().access(ino, table, key)?;
         }
         self.rows.get(table, key)
     }

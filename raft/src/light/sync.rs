@@ -1,13 +1,13 @@
-//! The one task that talks to the home about the cache, and that changes it. It has one request at a time, so what it fetches cannot
+//! The one task that talks to the serving replica about the cache, and that changes it. It has one request at a time, so what it fetches cannot
 //! cross a change.
 
 use super::cache::Cache;
-use super::evict::{Evictor, KEPT_FOR};
-use super::mirror::{Mirror, Progress};
+use super::evict::{Evictor, IDLE_MIN};
+use super::cached_state::{CachedState, Progress};
 use crate::consensus::lease::{lengthened, shortened};
 use crate::delegations::pending::PendingRows;
-use crate::home::calls::{
-    Answered, Attach, CachedInodes, HomeCall, Moved, SessionNews, StatePart, StateRow, SyncRequest, Synced,
+use crate::serving::calls::{
+    QueryReply, Attach, CachedInodes, ReplicaCall, Moved, SessionUpdate, StatePart, StateRow, SyncRequest, Synced,
     WANTS_MAX, Want,
 };
 use crate::member::query::Query;
@@ -24,43 +24,43 @@ use hfcache_base::{Error, InodeId, Kind, NodeId, Result, SessionId};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A home is slow if it takes this long, beyond the time that it was asked to wait.
+/// A serving replica is slow if it takes this long, beyond the time that it was asked to wait.
 const SLOW_AFTER: Duration = Duration::from_secs(2);
-/// A member leaves a slow home for a replica that responds within this time.
+/// A member leaves a slow serving replica for a replica that responds within this time.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// It leaves anyway after this time.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(6);
 /// Longer attempts would use up the session while the member asks replicas that are dead.
 const ATTACH_TIMEOUT_MAX: Duration = Duration::from_secs(4);
-/// A member looks for another home if calls fail for this long, or if its home has no quorum for that long.
+/// A member looks for another serving replica if calls fail for this long, or if its serving replica has no quorum for that long.
 const FAILING_MAX: Duration = Duration::from_millis(500);
 const NO_QUORUM_MAX: Duration = Duration::from_secs(2);
 /// The mean time between two rounds in which no replica responds.
-const ATTACH_EVERY: Duration = Duration::from_millis(500);
+const ATTACH_INTERVAL: Duration = Duration::from_millis(500);
 /// The first cluster version in which a member keeps its cache when it moves.
 const MOVES_SINCE: u8 = 11;
 
 pub(super) struct Syncer {
-    mirror: Arc<Mirror>,
-    /// Possible homes until there is a cluster map.
+    cached_state: Arc<CachedState>,
+    /// Possible serving replicas until there is a cluster map.
     seeds: Vec<NodeId>,
     version: u8,
     evictor: Evictor,
     /// Grows while no replica responds in time.
     attach_timeout: Duration,
-    /// Inodes that the home still counts as cached.
+    /// Inodes that the serving replica still counts as cached.
     forgotten: Vec<InodeId>,
     /// So many requests for a lease in a row got none.
     refused: u32,
-    /// The last home, if it has stopped responding.
+    /// The last serving replica, if it has stopped responding.
     silent: Option<NodeId>,
 }
 
 impl Syncer {
-    pub fn new(mirror: Arc<Mirror>, seeds: Vec<NodeId>, version: u8, capacity: usize) -> Self {
-        let evictor = Evictor { capacity, swept: mirror.clock.now() };
+    pub fn new(cached_state: Arc<CachedState>, seeds: Vec<NodeId>, version: u8, capacity: usize) -> Self {
+        let evictor = Evictor { capacity, swept: cached_state.clock.now() };
         Self {
-            mirror,
+            cached_state,
             seeds,
             version,
             evictor,
@@ -74,27 +74,27 @@ impl Syncer {
     /// Only returns if this node cannot be a member.
     pub async fn run(mut self) -> Error {
         loop {
-            match self.find_home(false).await {
+            match self.find_replica(false).await {
                 Ok(true) => {
                     self.attach_timeout = SLOW_AFTER;
                     let error = self.follow().await;
-                    let home = self.mirror.known.lock().home.map(|(home, _)| home);
-                    self.silent = home.filter(|_| error.kind() == Kind::TimedOut);
+                    let serving_replica = self.cached_state.known.lock().serving_replica.map(|(serving_replica, _)| serving_replica);
+                    self.silent = serving_replica.filter(|_| error.kind() == Kind::TimedOut);
                     tracing::info!(%error, "looking for a home");
                 }
                 Ok(false) => {
-                    let percent = 50 + (self.mirror.rng.next_u64() % 100) as u32;
-                    self.mirror.clock.sleep(ATTACH_EVERY * percent / 100).await;
+                    let percent = 50 + (self.cached_state.rng.next_u64() % 100) as u32;
+                    self.cached_state.clock.sleep(ATTACH_INTERVAL * percent / 100).await;
                 }
                 Err(e) => return e,
             }
         }
     }
 
-    /// Each member has its own order, so that they spread evenly, also when a home is lost.
+    /// Each member has its own order, so that they spread evenly, also when a serving replica is lost.
     fn candidates(&self) -> Vec<NodeId> {
-        let map = self.mirror.map();
-        let net = &self.mirror.net;
+        let map = self.cached_state.map();
+        let net = &self.cached_state.net;
         let mut nodes: Vec<NodeId> = map.nodes.keys().copied().filter(|node| map.trusts(*node)).collect();
         if nodes.is_empty() {
             nodes.clone_from(&self.seeds);
@@ -105,17 +105,17 @@ impl Syncer {
         nodes
     }
 
-    /// Returns whether there is a new home. Until then, the cache stays as it is.
-    async fn find_home(&mut self, needs_quorum: bool) -> Result<bool> {
+    /// Returns whether there is a new serving replica. Until then, the cache stays as it is.
+    async fn find_replica(&mut self, needs_quorum: bool) -> Result<bool> {
         let mut nodes = self.candidates();
         if needs_quorum {
-            // One at a time, because the present home may still answer what readers need.
-            let home = self.mirror.known.lock().home;
+            // One at a time, because the present serving replica may still answer what readers need.
+            let serving_replica = self.cached_state.known.lock().serving_replica;
             nodes.retain(|node| {
-                home.is_none_or(|(home, _)| home != *node) && self.mirror.net.health(*node) == Health::Up
+                serving_replica.is_none_or(|(serving_replica, _)| serving_replica != *node) && self.cached_state.net.health(*node) == Health::Up
             });
             nodes =
-                Vec::from_iter(nodes.get(self.mirror.rng.next_u64() as usize % nodes.len().max(1)).copied());
+                Vec::from_iter(nodes.get(self.cached_state.rng.next_u64() as usize % nodes.len().max(1)).copied());
         }
         for node in nodes {
             match self.attach(node, needs_quorum).await {
@@ -132,44 +132,44 @@ impl Syncer {
         Ok(false)
     }
 
-    async fn attach(&mut self, home: NodeId, needs_quorum: bool) -> Result<()> {
-        let mirror = self.mirror.clone();
+    async fn attach(&mut self, serving_replica: NodeId, needs_quorum: bool) -> Result<()> {
+        let cached_state = self.cached_state.clone();
         let request = SyncRequest {
-            ticket: mirror.rng.next_u64(),
+            ticket: cached_state.rng.next_u64(),
             attach: Some(Attach { version: self.version, needs_quorum }),
-            wants: mirror.in_use(&mirror.cache()).into_iter().take(WANTS_MAX).map(Want::Inode).collect(),
+            wants: cached_state.in_use(&cached_state.cache()).into_iter().take(WANTS_MAX).map(Want::Inode).collect(),
             forgotten: Vec::new(),
-            patience: Duration::ZERO,
+            timeout: Duration::ZERO,
             ..self.request()
         };
-        let sent = mirror.clock.now();
-        let (cache, reply) = self.send_first(home, &request).await?;
-        tracing::info!(%home, "attached");
+        let sent = cached_state.clock.now();
+        let (cache, reply) = self.send_first(serving_replica, &request).await?;
+        tracing::info!(home = %serving_replica, "attached");
         {
-            let mut known = mirror.known.lock();
-            known.home = Some((home, request.ticket));
+            let mut known = cached_state.known.lock();
+            known.serving_replica = Some((serving_replica, request.ticket));
             known.lease = MonotonicTime::default();
         }
         self.install(cache, &request, &reply)?;
-        let sinks = mirror.sinks.read().clone();
+        let sinks = cached_state.sinks.read().clone();
         sinks.iter().for_each(|sink| sink.replaced());
         self.finish(&request, &reply, sent).await;
-        mirror.want(&Vec::from_iter(mirror.in_use(&mirror.cache()).into_iter().map(Want::Inode)));
+        cached_state.want(&Vec::from_iter(cached_state.in_use(&cached_state.cache()).into_iter().map(Want::Inode)));
         Ok(())
     }
 
     /// Also returns what is still valid of the cache.
-    async fn send_first(&mut self, home: NodeId, request: &SyncRequest) -> Result<(Cache, Synced)> {
-        let mirror = &self.mirror;
-        let mut cache = mirror.cache();
-        if mirror.map().version() < MOVES_SINCE || cache.bytes() == 0 {
-            let reply = mirror.call(home, &HomeCall::Sync(request.clone()), self.attach_timeout).await?;
+    async fn send_first(&mut self, serving_replica: NodeId, request: &SyncRequest) -> Result<(Cache, Synced)> {
+        let cached_state = &self.cached_state;
+        let mut cache = cached_state.cache();
+        if cached_state.map().version() < MOVES_SINCE || cache.bytes() == 0 {
+            let reply = cached_state.call(serving_replica, &ReplicaCall::Sync(request.clone()), self.attach_timeout).await?;
             self.forgotten.clear();
             return Ok((Cache::default(), reply));
         }
-        let cached = CachedInodes { index: mirror.known.lock().index, inodes: cache.inodes() };
-        let call = HomeCall::Move(request.clone(), cached);
-        let Moved { outdated, synced } = mirror.call(home, &call, self.attach_timeout).await?;
+        let cached = CachedInodes { index: cached_state.known.lock().index, inodes: cache.inodes() };
+        let call = ReplicaCall::Move(request.clone(), cached);
+        let Moved { outdated, synced } = cached_state.call(serving_replica, &call, self.attach_timeout).await?;
         self.forgotten.clear();
         if outdated.len() == cache.inodes().len() {
             return Ok((Cache::default(), synced));
@@ -181,91 +181,91 @@ impl Syncer {
         Ok((cache, synced))
     }
 
-    /// Returns why this home will not do any more.
+    /// Returns why this serving replica will not do any more.
     async fn follow(&mut self) -> Error {
-        let mirror = self.mirror.clone();
-        let mut answered = mirror.clock.now();
-        let mut had_quorum = mirror.clock.now();
+        let cached_state = self.cached_state.clone();
+        let mut answered = cached_state.clock.now();
+        let mut had_quorum = cached_state.clock.now();
         let mut tries = 0;
         loop {
             match self.sync_once().await {
                 Ok(()) => {
-answered = mirror.clock.now();
+answered = cached_state.clock.now();
 tries = 0;
 },
                 // Whoever waits for these parts gets a timeout.
                 Err(e) if e.kind() == Kind::TooLarge => {
                     tracing::warn!(error = %e, "cannot fetch metadata");
-                    mirror.wishes.lock().wants.clear();
+                    cached_state.pending.lock().wants.clear();
                 }
                 Err(e) if matches!(e.kind(), Kind::Unavailable | Kind::TimedOut) => {
                     if tries == 0 && e.kind() == Kind::Unavailable {
-                        answered = mirror.clock.now();
+                        answered = cached_state.clock.now();
                     }
-                    if mirror.clock.now().since(answered) >= FAILING_MAX {
+                    if cached_state.clock.now().since(answered) >= FAILING_MAX {
                         return e;
                     }
-                    mirror.pause(tries).await;
+                    cached_state.pause(tries).await;
                     tries += 1;
                 }
                 Err(e) => return e,
             }
-            had_quorum = had_quorum.max(mirror.known.lock().quorum.unwrap_or_default());
+            had_quorum = had_quorum.max(cached_state.known.lock().quorum.unwrap_or_default());
             if answered.since(had_quorum) >= NO_QUORUM_MAX {
-                if let Err(e) = self.find_home(true).await {
+                if let Err(e) = self.find_replica(true).await {
                     return e;
                 }
-                had_quorum = mirror.clock.now();
+                had_quorum = cached_state.clock.now();
             }
         }
     }
 
     fn request(&mut self) -> SyncRequest {
-        let mirror = &self.mirror;
-        let now = mirror.clock.now();
-        let Progress { applied, settled, settles_at, .. } = *mirror.progress.borrow();
+        let cached_state = &self.cached_state;
+        let now = cached_state.clock.now();
+        let Progress { applied, settled, settles_at, .. } = *cached_state.progress.borrow();
         let (ticket, lease) = {
-            let known = mirror.known.lock();
-            (known.home.map_or(0, |(_, ticket)| ticket), known.lease)
+            let known = cached_state.known.lock();
+            (known.serving_replica.map_or(0, |(_, ticket)| ticket), known.lease)
         };
-        let _seen = mirror.wished.notified().now_or_never();
-        let mut wishes = mirror.wishes.lock();
-        if mirror.session.awake.notified().now_or_never().is_some() {
-            wishes.read = now;
+        let _seen = cached_state.requested.notified().now_or_never();
+        let mut pending = cached_state.pending.lock();
+        if cached_state.session.awake.notified().now_or_never().is_some() {
+            pending.read = now;
         }
-        let wants_lease = now.since(wishes.read) < IDLE_AFTER;
-        let patience = match wants_lease {
-            _ if !wishes.wants.is_empty() => Duration::ZERO,
+        let wants_lease = now.since(pending.read) < IDLE_AFTER;
+        let timeout = match wants_lease {
+            _ if !pending.wants.is_empty() => Duration::ZERO,
             true if self.refused > 0 => LEASE_RENEW / 4 * self.refused.min(4),
             true if lease <= now => Duration::ZERO,
             true => LEASE_RENEW,
             false => IDLE_RENEW,
         };
         let unsettled = (settles_at > settled).then_some(settles_at);
-        let awaited = (wishes.awaits > applied.min(settled)).then_some(wishes.awaits);
-        wishes.sent += 1;
+        let awaited = (pending.awaits > applied.min(settled)).then_some(pending.awaits);
+        pending.sent += 1;
         SyncRequest {
             ticket,
-            number: wishes.sent,
+            number: pending.sent,
             attach: None,
             applied,
-            session: mirror.session.state().id,
+            session: cached_state.session.state().id,
             wants_lease,
             forgotten: self.forgotten.clone(),
-            wants: wishes.wants.iter().copied().collect(),
+            wants: pending.wants.iter().copied().collect(),
             stays: false,
-            patience,
+            timeout,
             awaits: unsettled.into_iter().chain(awaited).min(),
         }
     }
 
     async fn send(&mut self, request: &SyncRequest) -> Result<Synced> {
-        let (home, _) = self.mirror.known.lock().home.ok_or(Kind::Stale)?;
-        let call = HomeCall::Sync(request.clone());
+        let (serving_replica, _) = self.cached_state.known.lock().serving_replica.ok_or(Kind::Stale)?;
+        let call = ReplicaCall::Sync(request.clone());
         let reply = tokio::select! {
             biased;
-            reply = self.mirror.call(home, &call, request.patience + REPLY_TIMEOUT) => reply?,
-            () = self.until_another_is_faster(home, request.patience + SLOW_AFTER) => {
+            reply = self.cached_state.call(serving_replica, &call, request.timeout + REPLY_TIMEOUT) => reply?,
+            () = self.until_another_is_faster(serving_replica, request.timeout + SLOW_AFTER) => {
                 return Err(Error::new(Kind::TimedOut, "another replica responds faster"));
             }
         };
@@ -274,11 +274,11 @@ tries = 0;
     }
 
     /// A move only adds to the load if the others are just as slow.
-    async fn until_another_is_faster(&self, home: NodeId, after: Duration) {
-        self.mirror.clock.sleep(after).await;
-        let probe = HomeCall::Query { query: Query::Common(self.mirror.net.me()), is_exact: false };
-        for node in self.candidates().into_iter().filter(|node| *node != home) {
-            if self.mirror.call::<Answered>(node, &probe, PROBE_TIMEOUT).await.is_ok() {
+    async fn until_another_is_faster(&self, serving_replica: NodeId, after: Duration) {
+        self.cached_state.clock.sleep(after).await;
+        let probe = ReplicaCall::Query { query: Query::Common(self.cached_state.net.me()), is_exact: false };
+        for node in self.candidates().into_iter().filter(|node| *node != serving_replica) {
+            if self.cached_state.call::<QueryReply>(node, &probe, PROBE_TIMEOUT).await.is_ok() {
                 return;
             }
         }
@@ -286,30 +286,30 @@ tries = 0;
     }
 
     async fn sync_once(&mut self) -> Result<()> {
-        let mirror = self.mirror.clone();
+        let cached_state = self.cached_state.clone();
         let (request, sent, mut reply) = loop {
             let request = self.request();
-            let sent = mirror.clock.now();
+            let sent = cached_state.clock.now();
             tokio::select! {
                 biased;
                 reply = self.send(&request) => break (request.clone(), sent, reply?),
-                () = mirror.wished.notified(), if !request.patience.is_zero() => {}
-                () = mirror.session.awake.notified(), if !request.wants_lease => mirror.wishes.lock().read = mirror.clock.now(),
+                () = cached_state.requested.notified(), if !request.timeout.is_zero() => {}
+                () = cached_state.session.awake.notified(), if !request.wants_lease => cached_state.pending.lock().read = cached_state.clock.now(),
             }
         };
         if planted(Bug::OvertakenChange) && !reply.fetched.is_empty() {
             reply.changed.clear();
         }
-        let untold = mirror.known.lock().pending.untold(&reply.applied);
-        if !untold.is_empty() && self.announce(&untold).await? {
+        let unnotified = cached_state.known.lock().pending.unnotified(&reply.applied);
+        if !unnotified.is_empty() && self.announce(&unnotified).await? {
             // It lacks the changes of what was fetched meanwhile.
             return Ok(());
         }
-        let new = self.install(mirror.cache(), &request, &reply)?;
-        self.tell(&untold, &new);
+        let new = self.install(cached_state.cache(), &request, &reply)?;
+        self.notify(&unnotified, &new);
         self.finish(&request, &reply, sent).await;
-        let round_trip = mirror.clock.now().since(sent).saturating_sub(request.patience);
-        let gone = self.evictor.evict(&mirror, reply.changed.iter().map(|part| part.ino), round_trip);
+        let round_trip = cached_state.clock.now().since(sent).saturating_sub(request.timeout);
+        let gone = self.evictor.evict(&cached_state, reply.changed.iter().map(|part| part.ino), round_trip);
         self.forgotten.extend(gone);
         Ok(())
     }
@@ -317,15 +317,15 @@ tries = 0;
     /// Lets the sinks prepare for changes. That may depend on a reader, which gets what it misses from the state before them.
     /// Returns whether something was fetched.
     async fn announce(&mut self, applied: &[Applied]) -> Result<bool> {
-        let mirror = self.mirror.clone();
+        let cached_state = self.cached_state.clone();
         let waits: Vec<_> =
-            mirror.sinks.read().clone().iter().filter_map(|sink| sink.announced(applied)).collect();
+            cached_state.sinks.read().clone().iter().filter_map(|sink| sink.announced(applied)).collect();
         let mut announced = join_all(waits);
         let mut has_fetched = false;
         loop {
             let wanted = async {
-                while mirror.wishes.lock().wants.is_empty() {
-                    mirror.wished.notified().await;
+                while cached_state.pending.lock().wants.is_empty() {
+                    cached_state.requested.notified().await;
                 }
             };
             tokio::select! {
@@ -338,19 +338,19 @@ tries = 0;
                 announced.await;
                 return Ok(has_fetched);
             };
-            let new = self.install(mirror.cache(), &request, &reply)?;
-            self.tell(&[], &new);
-            mirror.progress.send_modify(|_| ());
+            let new = self.install(cached_state.cache(), &request, &reply)?;
+            self.notify(&[], &new);
+            cached_state.progress.send_modify(|_| ());
             has_fetched = true;
         }
     }
 
     /// Makes a reply visible. Returns the inodes that are new here.
     fn install(&self, mut cache: Cache, request: &SyncRequest, reply: &Synced) -> Result<Vec<InodeId>> {
-        let mirror = &self.mirror;
-        let now = self.mirror.clock.now();
+        let cached_state = &self.cached_state;
+        let now = self.cached_state.clock.now();
         let common = reply.common.as_deref().map(StateRow::collect).transpose()?.map(Arc::new);
-        // A new home sends no changes, so only the rules say which decisions its state has.
+        // A new serving replica sends no changes, so only the rules say which decisions its state has.
         let journaled = match common.as_ref().zip(request.session) {
             Some((rows, session)) => state::journaled(rows, session)?.map(|next| (session, next)),
             None => None,
@@ -362,32 +362,32 @@ tries = 0;
             }
         };
         let recorded = {
-            let mut pending = mirror.known.lock().pending.clone();
+            let mut pending = cached_state.known.lock().pending.clone();
             advance(&mut pending);
             pending.recorded()
         };
-        // The home says that these do not exist, but here they may.
+        // The serving replica says that these do not exist, but here they may.
         let is_unrecorded = |ino| recorded.is_some_and(|end| end.is_before(ino));
         reply.changed.iter().for_each(|part| cache.change(part, now));
         // What nobody has asked for may go at once.
         let is_new = |part: &&StatePart| {
             !is_unrecorded(part.ino)
-                && cache.add(part, MonotonicTime(now.0.saturating_sub(KEPT_FOR)))
+                && cache.add(part, MonotonicTime(now.0.saturating_sub(IDLE_MIN)))
                 && part.entries.is_none()
         };
         let new = reply.fetched.iter().filter(is_new).map(|part| part.ino).collect();
         request.wants.iter().filter_map(|want| cache.find(*want)).for_each(|(_, held)| held.touch(now));
         let mut map = common.clone().map(|rows| StateView::new(rows).map()).transpose()?;
         if let Some((map, rows)) = map.as_mut().zip(common.clone()) {
-            let me = mirror.net.me();
+            let me = cached_state.net.me();
             map.rights.extend(StateView::new(rows).light_member(me)?.map(|light| (me, light.rights)));
         }
-        mirror.progress.send_if_modified(|progress| {
+        cached_state.progress.send_if_modified(|progress| {
             progress.settled = progress.settled.max(reply.settled);
             progress.settles_at = progress.settles_at.max(reply.settles_at);
             false
         });
-        let mut known = mirror.known.lock();
+        let mut known = cached_state.known.lock();
         if let Some((common, map)) = common.zip(map) {
             known.common = common;
             known.map = Arc::new(map);
@@ -403,16 +403,16 @@ tries = 0;
         known.index = reply.index;
         let old = std::mem::replace(&mut known.cache, cache.clone());
         drop((known, old));
-        mirror.wishes.lock().wants.retain(|want| !cache.has(*want) && !is_unrecorded(want.inode()));
+        cached_state.pending.lock().wants.retain(|want| !cache.has(*want) && !is_unrecorded(want.inode()));
         Ok(new)
     }
 
     /// Passes changes to the sinks. If they use one of the `new` inodes, they have missed its changes so far.
-    fn tell(&self, applied: &[Applied], new: &[InodeId]) {
-        let sinks = self.mirror.sinks.read().clone();
+    fn notify(&self, applied: &[Applied], new: &[InodeId]) {
+        let sinks = self.cached_state.sinks.read().clone();
         let mut missed = Vec::new();
         if !new.is_empty() {
-            let cache = self.mirror.cache();
+            let cache = self.cached_state.cache();
             let mut used = Vec::from_iter(sinks.iter().flat_map(|sink| sink.in_use()));
             used.sort_unstable();
             for ino in new.iter().copied().filter(|ino| used.binary_search(ino).is_ok()) {
@@ -435,34 +435,34 @@ tries = 0;
 
     /// Waits for the sinks. Then the reply to a request that was `sent` counts as applied, and its lease takes effect.
     async fn finish(&mut self, request: &SyncRequest, reply: &Synced, sent: MonotonicTime) {
-        let mirror = &self.mirror;
+        let cached_state = &self.cached_state;
         if request.attach.is_some() || !reply.applied.is_empty() || !reply.fetched.is_empty() {
             let waits: Vec<_> =
-                mirror.sinks.read().clone().iter().filter_map(|sink| sink.unfinished()).collect();
+                cached_state.sinks.read().clone().iter().filter_map(|sink| sink.unfinished()).collect();
             join_all(waits).await;
         }
         match reply.session {
-            SessionNews::Unknown => {}
-            SessionNews::RenewedBefore(age) => {
+            SessionUpdate::Unknown => {}
+            SessionUpdate::RenewedBefore(age) => {
                 sent.0
                     .checked_sub(lengthened(age))
                     .into_iter()
-                    .for_each(|at| mirror.session.renewed(MonotonicTime(at)));
+                    .for_each(|at| cached_state.session.renewed(MonotonicTime(at)));
             }
-            SessionNews::RenewedAfter(time) => mirror.session.renewed(sent.after(shortened(time))),
-            SessionNews::Ended => mirror.session.lost(),
+            SessionUpdate::RenewedAfter(time) => cached_state.session.renewed(sent.after(shortened(time))),
+            SessionUpdate::Ended => cached_state.session.lost(),
         }
-        let now = mirror.clock.now();
-        let mut known = mirror.known.lock();
+        let now = cached_state.clock.now();
+        let mut known = cached_state.known.lock();
         known.lease =
             known.lease.max(reply.lease.map_or(MonotonicTime::default(), |lease| sent.after(shortened(lease))));
         known.quorum = if reply.has_quorum { Some(now) } else { None };
         let is_refused = request.wants_lease && known.lease <= now;
         self.refused = if is_refused { self.refused.saturating_add(1) } else { 0 };
         drop(known);
-        mirror.progress.send_modify(|progress| {
+        cached_state.progress.send_modify(|progress| {
             progress.applied = reply.index;
-            // Then the home had a lease after the request had arrived.
+            // Then the serving replica had a lease after the request had arrived.
             if reply.has_quorum {
                 progress.confirmed = request.number;
             }

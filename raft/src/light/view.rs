@@ -1,6 +1,6 @@
 //! The state as seen by the readers of a light member.
 
-use super::mirror::Mirror;
+use super::cached_state::CachedState;
 use super::snapshot::{DecidedSnapshot, only_on_replicas};
 use crate::kv::Memory;
 use crate::member::query::{Query, TRASH_PAGE_MAX};
@@ -18,13 +18,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-const QUERIES_AT_ONCE: usize = 32;
+const CONCURRENT_QUERIES: usize = 32;
 
-/// What the home has answered for this reader, and when that is settled.
+/// What the serving replica has answered for this reader, and when that is settled.
 type Answers = Vec<(Query, Arc<Memory>, u64)>;
 
 pub(super) struct LightView {
-    mirror: Arc<Mirror>,
+    cached_state: Arc<CachedState>,
     snapshot: DecidedSnapshot,
     answers: Answers,
     unanswered: RefCell<Vec<Query>>,
@@ -32,10 +32,10 @@ pub(super) struct LightView {
 }
 
 impl LightView {
-    pub fn boxed(mirror: Arc<Mirror>, answers: Answers) -> Box<dyn View> {
-        let snapshot = mirror.snapshot();
+    pub fn boxed(cached_state: Arc<CachedState>, answers: Answers) -> Box<dyn View> {
+        let snapshot = cached_state.snapshot();
         let (unanswered, recalls) = Default::default();
-        Box::new(Self { mirror, snapshot, answers, unanswered, recalls })
+        Box::new(Self { cached_state, snapshot, answers, unanswered, recalls })
     }
 
     fn state(&self) -> StateView<&DecidedSnapshot> {
@@ -43,7 +43,7 @@ impl LightView {
     }
 
     fn is_own(&self, session: SessionId) -> bool {
-        self.mirror.session.state().id == Some(session)
+        self.cached_state.session.state().id == Some(session)
     }
 
     /// The directory that an inode belongs to, if another node decides about it.
@@ -58,7 +58,7 @@ impl LightView {
         ino: InodeId,
         read: impl FnOnce(StateView<&DecidedSnapshot>) -> Result<T>,
     ) -> Result<T> {
-        let missing = || self.snapshot.looked().missing.len();
+        let missing = || self.snapshot.accessed().missing.len();
         let before = missing();
         let value = read(self.state());
         // The state takes a missing row for damage.
@@ -72,17 +72,17 @@ impl LightView {
             self.unanswered.borrow_mut().push(query);
             return Err(Kind::Uncached.into());
         };
-        let mut looked = self.snapshot.looked();
-        looked.settles_at = looked.settles_at.max(*settles_at);
+        let mut accessed = self.snapshot.accessed();
+        accessed.settles_at = accessed.settles_at.max(*settles_at);
         read(StateView::new(rows))
     }
 }
 
 impl Drop for LightView {
     fn drop(&mut self) {
-        let missing = std::mem::take(&mut self.snapshot.looked().missing);
+        let missing = std::mem::take(&mut self.snapshot.accessed().missing);
         if !missing.is_empty() {
-            self.mirror.want(&missing);
+            self.cached_state.want(&missing);
         }
     }
 }
@@ -96,7 +96,7 @@ macro_rules! cached {
     };
 }
 
-/// Asks the home.
+/// Asks the serving replica.
 macro_rules! asked {
     ($(fn $name:ident(&self $(, $arg:ident: $type:ty)*) -> $result:ty = $query:expr;)*) => {
         $(fn $name(&self $(, $arg: $type)*) -> $result {
@@ -107,7 +107,7 @@ macro_rules! asked {
 
 impl View for LightView {
     fn settles_at(&self) -> Option<u64> {
-        Some(self.snapshot.looked().settles_at).filter(|index| !self.mirror.is_settled(*index))
+        Some(self.snapshot.accessed().settles_at).filter(|index| !self.cached_state.is_settled(*index))
     }
 
     fn recalls(&self) -> BTreeSet<InodeId> {
@@ -115,30 +115,30 @@ impl View for LightView {
     }
 
     fn is_incomplete(&self) -> bool {
-        !self.snapshot.looked().missing.is_empty() || !self.unanswered.borrow().is_empty()
+        !self.snapshot.accessed().missing.is_empty() || !self.unanswered.borrow().is_empty()
     }
 
     fn fetch(&self, deadline: Duration) -> Option<Fetch> {
         if !self.is_incomplete() {
             return None;
         }
-        let missing = std::mem::take(&mut self.snapshot.looked().missing);
+        let missing = std::mem::take(&mut self.snapshot.accessed().missing);
         let queries = self.unanswered.take();
-        let mirror = self.mirror.clone();
+        let cached_state = self.cached_state.clone();
         let mut answers = self.answers.clone();
         // Without a lease, the reader has not asked for the newest state.
-        let is_exact = mirror.known.lock().lease > mirror.clock.now();
+        let is_exact = cached_state.known.lock().lease > cached_state.clock.now();
         Some(Box::pin(async move {
-            for some in queries.chunks(QUERIES_AT_ONCE) {
+            for some in queries.chunks(CONCURRENT_QUERIES) {
                 let asked =
-                    try_join_all(some.iter().map(|query| mirror.answer(query.clone(), is_exact, deadline)));
-                let asked = mirror.session.unless_lost(asked).await?;
+                    try_join_all(some.iter().map(|query| cached_state.answer(query.clone(), is_exact, deadline)));
+                let asked = cached_state.session.unless_lost(asked).await?;
                 answers.extend(
                     some.iter().zip(asked).map(|(query, (rows, at))| (query.clone(), Arc::new(rows), at)),
                 );
             }
-            mirror.session.unless_lost(mirror.fetch(missing, deadline)).await?;
-            Ok(Self::boxed(mirror, answers))
+            cached_state.session.unless_lost(cached_state.fetch(missing, deadline)).await?;
+            Ok(Self::boxed(cached_state, answers))
         }))
     }
 
@@ -204,19 +204,19 @@ impl View for LightView {
     }
 
     fn light_member(&self, id: NodeId) -> Result<Option<LightMember>> {
-        if id == self.mirror.net.me() {
-            return StateView::new(self.mirror.known.lock().common.clone()).light_member(id);
+        if id == self.cached_state.net.me() {
+            return StateView::new(self.cached_state.known.lock().common.clone()).light_member(id);
         }
         self.asked(Query::LightMember(id), |state| state.light_member(id))
     }
 
     fn rates(&self) -> Result<Vec<(Subject, Rate)>> {
-        StateView::new(self.mirror.known.lock().common.clone()).rates()
+        StateView::new(self.cached_state.known.lock().common.clone()).rates()
     }
 
-    /// As of the last reply of the home.
+    /// As of the last reply of the serving replica.
     fn totals(&self) -> Result<Totals> {
-        Ok(self.mirror.known.lock().totals)
+        Ok(self.cached_state.known.lock().totals)
     }
 
     fn chunks(&self, _: ChunkId, _: usize) -> Result<Vec<ChunkRef>> {

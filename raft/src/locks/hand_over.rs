@@ -20,11 +20,11 @@ use tokio::sync::oneshot;
 /// How long a waiter waits before asking the holder's node: most locks are granted sooner.
 const ASK_AFTER: Duration = Duration::from_millis(1);
 /// Delay between requests for the same waiter.
-const ASK_EVERY: Duration = Duration::from_millis(200);
+const ASK_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the unlock waits after a lock was passed on. Otherwise its messages compete with the one that the waiter needs.
 const HEAD_START: Duration = Duration::from_micros(300);
 /// Most requests of other nodes waiting for a release here.
-const QUESTIONS_MAX: usize = 4_096;
+const REQUESTS_MAX: usize = 4_096;
 
 /// The connection to other nodes' lock tables.
 #[async_trait]
@@ -36,31 +36,31 @@ pub trait Neighbours: Send + Sync + 'static {
 }
 
 /// Removes the request when its caller gives up.
-struct Question<'a> {
+struct RequestGuard<'a> {
     inner: &'a Inner,
     number: u64,
 }
 
-impl Drop for Question<'_> {
+impl Drop for RequestGuard<'_> {
     fn drop(&mut self) {
-        self.inner.table.lock().transit.questions.remove(&self.number);
+        self.inner.table.lock().transit.requests.remove(&self.number);
     }
 }
 
 impl Inner {
     pub(super) async fn until_given_up(&self, ino: InodeId, holder: LockHolder) -> bool {
-        let (tell, told) = oneshot::channel();
+        let (tell, outcome) = oneshot::channel();
         let number = {
             let mut table = self.table.lock();
-            if table.session != Some(holder.session) || table.transit.questions.len() >= QUESTIONS_MAX {
+            if table.session != Some(holder.session) || table.transit.requests.len() >= REQUESTS_MAX {
                 return false;
             }
             let number = table.number();
-            table.transit.questions.insert(number, Waiter { of: owner(ino, &holder.lock), tell });
+            table.transit.requests.insert(number, Waiter { of: owner(ino, &holder.lock), tell });
             number
         };
-        let _question = Question { inner: self, number };
-        told.await.is_ok()
+        let _guard = RequestGuard { inner: self, number };
+        outcome.await.is_ok()
     }
 
     /// Waits until the lock of request `id` is held early.
@@ -88,7 +88,7 @@ impl Inner {
                 Ok(_) => {}
                 Err(error) => tracing::debug!(%ino, %error, "cannot ask the holder of a lock"),
             }
-            self.clock.sleep(ASK_EVERY).await;
+            self.clock.sleep(ASK_INTERVAL).await;
         }
     }
 

@@ -23,13 +23,13 @@
 //! - *The session is lost*: the table is cleared and every waiter gets [`Kind::Fenced`].
 
 mod hand_over;
-mod notes;
+mod local_log;
 mod request;
 mod table;
 mod transit;
 
 pub use hand_over::Neighbours;
-pub(crate) use notes::LockNote;
+pub(crate) use local_log::LocalLockRecord;
 
 use crate::state::LockRecord;
 use crate::state::lock_rules::normal;
@@ -37,11 +37,11 @@ use async_trait::async_trait;
 use hfcache_base::meta::{Applied, Change, Lock, LockHolder, LockKind, Op, Reply};
 use hfcache_base::seam::{Clock, MonotonicTime, Unlocked};
 use hfcache_base::{Error, InodeId, Kind, HandoverLog, Result, SessionId};
-use notes::LockNotes;
+use local_log::LocalLockLog;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
-use table::{Attempt, LockTable, Place, Told};
+use table::{Attempt, LockTable, Place, LockOutcome};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
@@ -55,9 +55,9 @@ const TURN: Duration = Duration::from_millis(20);
 const PAUSE: Duration = Duration::from_millis(1);
 /// How long a non-blocking request waits for another session to return its delegation. If it takes longer, that node is
 /// in trouble, and its locks count as held until its session ends.
-const RECALL_PATIENCE: Duration = Duration::from_secs(1);
+const RECALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between attempts to return a delegation while Raft is unavailable.
-const RETRY_EVERY: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Lock owner of requests that only recall a delegation. The kernel's lock owners are hashed pointers; in case of a
 /// collision, a lock test misses one lock.
 const PROBE: u64 = u64::MAX;
@@ -121,7 +121,7 @@ impl LocalLocks {
         runtime: Handle,
         handover: Arc<HandoverLog>,
     ) -> Self {
-        let table = LockTable::new(LockNotes::new(handover));
+        let table = LockTable::new(LocalLockLog::new(handover));
         let table = Mutex::new(table);
         let changed = Notify::new();
         Self(Arc::new(Inner { propose, replica, neighbours, clock, runtime, table, changed }))
@@ -148,7 +148,7 @@ impl LocalLocks {
             for (ino, _) in known.iter().filter(|(_, record)| record.delegated == Some(session)) {
                 table.adopt(*ino);
             }
-            for (ino, LockNote { held, early }) in found {
+            for (ino, LocalLockRecord { held, early }) in found {
                 held.into_iter().for_each(|lock| {
                     table.adopt(ino).queue.held.set(LockHolder { session, lock });
                 });
@@ -203,9 +203,9 @@ impl LocalLocks {
             Some(done) => return done,
             None => {}
         }
-        let (answer, told) = oneshot::channel();
+        let (answer, outcome) = oneshot::channel();
         let id = self.0.table.lock().number();
-        let asked = Pending { inner: self.0.clone(), id, ino, lock, told: Some(told) };
+        let asked = Pending { inner: self.0.clone(), id, ino, lock, outcome: Some(outcome) };
         let inner = self.0.clone();
         self.0.runtime.spawn(async move { inner.drive(id, ino, lock, wait, answer).await });
         asked.answer().await
@@ -307,27 +307,27 @@ struct Pending {
     id: u64,
     ino: InodeId,
     lock: Lock,
-    told: Option<oneshot::Receiver<Result<()>>>,
+    outcome: Option<oneshot::Receiver<Result<()>>>,
 }
 
 impl Pending {
     async fn answer(mut self) -> Result<()> {
-        let Some(told) = self.told.as_mut() else { return Err(Kind::Internal.into()) };
-        let answer = told.await;
-        self.told = None;
+        let Some(outcome) = self.outcome.as_mut() else { return Err(Kind::Internal.into()) };
+        let answer = outcome.await;
+        self.outcome = None;
         answer.unwrap_or_else(|_| Err(Kind::Canceled.into()))
     }
 }
 
 impl Drop for Pending {
     fn drop(&mut self) {
-        let Some(mut told) = self.told.take() else { return };
+        let Some(mut outcome) = self.outcome.take() else { return };
         let id = self.id;
         let ino = self.ino;
         let lock = self.lock;
         self.inner.table.lock().undoing.insert(id, (ino, lock.kind, lock.owner));
-        told.close();
-        match told.try_recv() {
+        outcome.close();
+        match outcome.try_recv() {
             Ok(Ok(())) => {
                 let inner = self.inner.clone();
                 self.inner.runtime.spawn(async move { inner.undo(id, ino, lock).await });
@@ -351,7 +351,7 @@ impl Inner {
                     table.note(*ino);
                 }
                 if !*delegated {
-                    if !early && !table.tell_granted(*ino, lock, Told::Granted) {
+                    if !early && !table.notify_granted(*ino, lock, LockOutcome::Granted) {
                         let inner = self.clone();
                         let ino = *ino;
                         let lock = *lock;
@@ -359,9 +359,9 @@ impl Inner {
                     }
                 } else if table.entries.contains_key(ino) {
                     // The delegation is already being returned along with its locks: the request must start over.
-                    table.tell_granted(*ino, lock, Told::Retry);
+                    table.notify_granted(*ino, lock, LockOutcome::Retry);
                 } else {
-                    let known = early || table.tell_granted(*ino, lock, Told::Granted);
+                    let known = early || table.notify_granted(*ino, lock, LockOutcome::Granted);
                     let holder = LockHolder { session: *session, lock: *lock };
                     let turn = self.clock.now().after(TURN);
                     let since = self.replica.newest();
@@ -455,7 +455,7 @@ impl Inner {
                     Err(e) if e.kind() == Kind::Fenced => break,
                     Err(e) => tracing::warn!(op = "return delegation", %ino, error = %e, "retrying"),
                 }
-                inner.clock.sleep(RETRY_EVERY).await;
+                inner.clock.sleep(RETRY_INTERVAL).await;
             }
             inner.changed.notify_waiters();
         });
@@ -488,7 +488,7 @@ impl Inner {
                 continue;
             }
             // Whether it was granted or not: if the lock is already held, the retry succeeds immediately.
-            table.tell(id, Told::Retry);
+            table.notify(id, LockOutcome::Retry);
         }
     }
 }

@@ -1,8 +1,8 @@
 //! The life of one request: tried locally, proposed, cancelled, undone. Never holds the table's mutex across an
 //! `await`.
 
-use super::table::{Attempt, Place, Told};
-use super::{Inner, PROBE, RECALL_PATIENCE};
+use super::table::{Attempt, Place, LockOutcome};
+use super::{Inner, PROBE, RECALL_TIMEOUT};
 use hfcache_base::meta::{Lock, LockHolder, LockKind, LockReply, Op, Reply};
 use hfcache_base::seam::Unlocked;
 use hfcache_base::{Error, InodeId, Kind, Result};
@@ -94,21 +94,21 @@ impl Inner {
                     tokio::select! { () = &mut changed => {}, () = caller.closed() => {} }
                     continue;
                 }
-                Attempt::Waits(id, told) => {
-                    if self.wait_here(id, told, caller).await? {
+                Attempt::Waits(id, outcome) => {
+                    if self.wait_here(id, outcome, caller).await? {
                         return Ok(());
                     }
                     continue;
                 }
                 Attempt::Ask => {}
             }
-            if !wait && self.conflicts_surely(ino, &lock)? {
+            if !wait && self.must_conflict(ino, &lock)? {
                 return Err(Kind::WouldBlock.into());
             }
-            let (session, id, mut told) = {
+            let (session, id, mut outcome) = {
                 let mut table = self.table.lock();
-                let (id, told) = table.register(ino, lock, Place::Proposed);
-                (table.session, id, told)
+                let (id, outcome) = table.register(ino, lock, Place::Proposed);
+                (table.session, id, outcome)
             };
             let reply = self.propose_lock(ino, lock, wait).await;
             {
@@ -121,15 +121,15 @@ impl Inner {
                     table.requests.remove(&id);
                 } else if !told_anyway && table.requests.remove(&id).is_none() {
                     // It received the grant of an identical request.
-                    table.tell_granted(ino, &lock, Told::Granted);
+                    table.notify_granted(ino, &lock, LockOutcome::Granted);
                 }
             }
             match reply? {
                 LockReply::Granted => return Ok(()),
                 LockReply::Conflict(_) => return Err(Kind::WouldBlock.into()),
                 LockReply::Delegated => {
-                    if let Ok(told) = told.try_recv() {
-                        if heard(Ok(told))? {
+                    if let Ok(outcome) = outcome.try_recv() {
+                        if heard(Ok(outcome))? {
                             return Ok(());
                         }
                     } else {
@@ -137,12 +137,12 @@ impl Inner {
                     }
                 }
                 LockReply::Queued(_) => {
-                    if self.wait_there(id, ino, lock, told, caller).await? {
+                    if self.wait_there(id, ino, lock, outcome, caller).await? {
                         return Ok(());
                     }
                 }
                 LockReply::Recalling => {
-                    if self.clock.now().since(since) >= RECALL_PATIENCE
+                    if self.clock.now().since(since) >= RECALL_TIMEOUT
                         || !self.await_return(ino, caller.closed()).await?
                     {
                         return Err(Kind::WouldBlock.into());
@@ -156,18 +156,18 @@ impl Inner {
     async fn wait_here(
         &self,
         id: u64,
-        mut told: oneshot::Receiver<Told>,
+        mut outcome: oneshot::Receiver<LockOutcome>,
         caller: &mut oneshot::Sender<Result<()>>,
     ) -> Result<bool> {
         let answer = tokio::select! {
             biased;
-            answer = &mut told => answer,
+            answer = &mut outcome => answer,
             () = caller.closed() => {
                 if self.table.lock().withdraw(id) {
                     return Err(Kind::Canceled.into());
                 }
                 // Granted in the meantime. The caller is gone, so it will be undone.
-                told.await
+                outcome.await
             }
         };
         heard(answer)
@@ -179,7 +179,7 @@ impl Inner {
         id: u64,
         ino: InodeId,
         lock: Lock,
-        mut told: oneshot::Receiver<Told>,
+        mut outcome: oneshot::Receiver<LockOutcome>,
         caller: &mut oneshot::Sender<Result<()>>,
     ) -> Result<bool> {
         if let Some(request) = self.table.lock().requests.get_mut(&id) {
@@ -187,7 +187,7 @@ impl Inner {
         }
         tokio::select! {
             biased;
-            answer = &mut told => return heard(answer),
+            answer = &mut outcome => return heard(answer),
             () = self.early(id, ino, lock) => return Ok(true),
             () = caller.closed() => {}
         }
@@ -199,12 +199,12 @@ impl Inner {
             return Err(Kind::Canceled.into());
         }
         // A lock granted with a delegation is held here, where an unlock in the state has no effect.
-        heard(told.await)
+        heard(outcome.await)
     }
 
     /// Whether this node's state is up to date and has a conflicting lock. (Converting a `flock` drops the old lock
     /// even if the new one is refused, so that must go through the state.)
-    fn conflicts_surely(&self, ino: InodeId, lock: &Lock) -> Result<bool> {
+    fn must_conflict(&self, ino: InodeId, lock: &Lock) -> Result<bool> {
         let Some(session) = self.table.lock().session else { return Err(Kind::Fenced.into()) };
         if !self.replica.leased() {
             return Ok(false);
@@ -234,8 +234,8 @@ impl Inner {
 
     /// Waits until another session has returned its delegation; `false` on timeout or if the caller is gone.
     async fn await_return(&self, ino: InodeId, gone: impl Future<Output = ()>) -> Result<bool> {
-        let patience = self.clock.sleep(RECALL_PATIENCE);
-        tokio::pin!(patience, gone);
+        let timeout = self.clock.sleep(RECALL_TIMEOUT);
+        tokio::pin!(timeout, gone);
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
@@ -250,7 +250,7 @@ impl Inner {
             }
             tokio::select! {
                 () = &mut changed => {}
-                () = &mut patience => return Ok(false),
+                () = &mut timeout => return Ok(false),
                 () = &mut gone => return Ok(false),
             }
         }
@@ -330,7 +330,7 @@ impl Inner {
             }
             let mut table = self.table.lock();
             for (id, _) in waits {
-                table.tell(id, Told::Retry);
+                table.notify(id, LockOutcome::Retry);
             }
             return Ok(());
         }
@@ -367,7 +367,7 @@ impl Inner {
                 self.know(ino);
                 continue;
             }
-            if self.clock.now().since(since) >= RECALL_PATIENCE {
+            if self.clock.now().since(since) >= RECALL_TIMEOUT {
                 return Ok(Some(LockHolder { session: other, lock }));
             }
             // Only its session knows what is held. A non-blocking request for a shared lock recalls the delegation.
@@ -384,10 +384,10 @@ impl Inner {
 }
 
 /// Result of a waiting request; `false` means retry.
-fn heard(told: Result<Told, oneshot::error::RecvError>) -> Result<bool> {
-    match told {
-        Ok(Told::Granted) => Ok(true),
-        Ok(Told::Retry) => Ok(false),
-        Ok(Told::Fenced) | Err(_) => Err(Kind::Fenced.into()),
+fn heard(outcome: Result<LockOutcome, oneshot::error::RecvError>) -> Result<bool> {
+    match outcome {
+        Ok(LockOutcome::Granted) => Ok(true),
+        Ok(LockOutcome::Retry) => Ok(false),
+        Ok(LockOutcome::Fenced) | Err(_) => Err(Kind::Fenced.into()),
     }
 }

@@ -1,6 +1,6 @@
 //! The locks that only this node knows about: plain data behind one mutex, which never waits.
 
-use super::notes::LockNotes;
+use super::local_log::LocalLockLog;
 use super::transit::Transit;
 use crate::state::lock_rules::{Queue, Verdict, normal, same_owner};
 use hfcache_base::meta::{Lock, LockHolder, LockKind};
@@ -12,11 +12,11 @@ use tokio::sync::oneshot;
 /// Most inodes delegated to this node. Beyond that, the least recently used are returned.
 pub(crate) const DELEGATIONS_MAX: usize = 4_096;
 /// How many to return at a time.
-const GIVE_BACK: usize = 64;
+const RETURN_BATCH: usize = 64;
 
 /// The outcome of a waiting request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Told {
+pub(crate) enum LockOutcome {
     Granted,
     /// Unknown: try again.
     Retry,
@@ -51,7 +51,7 @@ pub(crate) struct Request {
     pub ino: InodeId,
     pub lock: Lock,
     pub place: Place,
-    tell: oneshot::Sender<Told>,
+    tell: oneshot::Sender<LockOutcome>,
 }
 
 pub(crate) enum Attempt {
@@ -59,7 +59,7 @@ pub(crate) enum Attempt {
     Conflict,
     Refused(Kind),
     /// Queued here.
-    Waits(u64, oneshot::Receiver<Told>),
+    Waits(u64, oneshot::Receiver<LockOutcome>),
     /// Something is in progress: retry when the table changes.
     Busy,
     /// The replicated state decides.
@@ -74,12 +74,12 @@ pub(crate) struct LockTable {
     /// Cancelled requests that are being undone. The owner's next request has to wait for that.
     pub undoing: BTreeMap<u64, (InodeId, LockKind, u64)>,
     pub transit: Transit,
-    pub handover: LockNotes,
+    pub handover: LocalLockLog,
     next: u64,
 }
 
 impl LockTable {
-    pub fn new(handover: LockNotes) -> Self {
+    pub fn new(handover: LocalLockLog) -> Self {
         Self { handover, ..Self::default() }
     }
 
@@ -94,7 +94,7 @@ impl LockTable {
         self.entries.clear();
         self.transit.reset();
         for (_, request) in std::mem::take(&mut self.requests) {
-            let _ = request.tell.send(Told::Fenced);
+            let _ = request.tell.send(LockOutcome::Fenced);
         }
     }
 
@@ -139,43 +139,43 @@ impl LockTable {
             Ok(Verdict::Granted) => Attempt::Granted,
             Ok(Verdict::Conflict(_)) => Attempt::Conflict,
             Ok(Verdict::Queued(_)) => {
-                let (id, told) = self.register(ino, lock, Place::Local);
-                Attempt::Waits(id, told)
+                let (id, outcome) = self.register(ino, lock, Place::Local);
+                Attempt::Waits(id, outcome)
             }
             Err(kind) => Attempt::Refused(kind),
         }
     }
 
-    pub fn register(&mut self, ino: InodeId, lock: Lock, place: Place) -> (u64, oneshot::Receiver<Told>) {
+    pub fn register(&mut self, ino: InodeId, lock: Lock, place: Place) -> (u64, oneshot::Receiver<LockOutcome>) {
         let id = self.number();
-        let (tell, told) = oneshot::channel();
+        let (tell, outcome) = oneshot::channel();
         self.requests.insert(id, Request { ino, lock, place, tell });
-        (id, told)
+        (id, outcome)
     }
 
     /// Notifies waiters of a local queue that their locks are granted.
     fn grant(&mut self, ino: InodeId, granted: &[LockHolder]) {
         for holder in granted {
-            self.tell_first(ino, &holder.lock, |place| place == Place::Local, Told::Granted);
+            self.notify_first(ino, &holder.lock, |place| place == Place::Local, LockOutcome::Granted);
         }
     }
 
     /// Notifies the oldest request for exactly this lock; `false` if there is none.
-    fn tell_first(&mut self, ino: InodeId, lock: &Lock, at: impl Fn(Place) -> bool, told: Told) -> bool {
+    fn notify_first(&mut self, ino: InodeId, lock: &Lock, at: impl Fn(Place) -> bool, outcome: LockOutcome) -> bool {
         let mut of_inode = self.requests.iter();
         let found = of_inode.find(|(_, r)| r.ino == ino && r.lock == *lock && at(r.place)).map(|(id, _)| *id);
-        found.is_some_and(|id| self.tell(id, told))
+        found.is_some_and(|id| self.notify(id, outcome))
     }
 
     /// Notifies a request to the state for exactly this lock; `false` if there is none.
-    pub fn tell_granted(&mut self, ino: InodeId, lock: &Lock, told: Told) -> bool {
-        self.tell_first(ino, lock, |place| place == Place::State, told)
-            || self.tell_first(ino, lock, |place| place == Place::Proposed, told)
+    pub fn notify_granted(&mut self, ino: InodeId, lock: &Lock, outcome: LockOutcome) -> bool {
+        self.notify_first(ino, lock, |place| place == Place::State, outcome)
+            || self.notify_first(ino, lock, |place| place == Place::Proposed, outcome)
     }
 
-    pub fn tell(&mut self, id: u64, told: Told) -> bool {
+    pub fn notify(&mut self, id: u64, outcome: LockOutcome) -> bool {
         // If the receiver is gone, its task notices that the request is gone and undoes it.
-        self.requests.remove(&id).map(|r| r.tell.send(told)).is_some()
+        self.requests.remove(&id).map(|r| r.tell.send(outcome)).is_some()
     }
 
     /// Releases a range under a delegation. `None` if the state decides or something is in progress.
@@ -236,7 +236,7 @@ impl LockTable {
         let local = |r: &Request| r.ino == ino && r.place == Place::Local;
         let ids: Vec<u64> = self.requests.iter().filter(|(_, r)| local(r)).map(|(id, _)| *id).collect();
         for id in ids {
-            self.tell(id, Told::Retry);
+            self.notify(id, LockOutcome::Retry);
         }
     }
 
@@ -249,7 +249,7 @@ impl LockTable {
             self.entries.iter().filter(|(_, e)| e.queue.is_empty() && !e.recalled && e.returning.is_none());
         let mut idle: Vec<(u64, InodeId)> = idle.map(|(ino, e)| (e.used, *ino)).collect();
         idle.sort_unstable();
-        idle.into_iter().take(GIVE_BACK).map(|(_, ino)| ino).collect()
+        idle.into_iter().take(RETURN_BATCH).map(|(_, ino)| ino).collect()
     }
 
     /// Requests of this owner waiting in the state that overlap this range; `true` if the range is identical.
@@ -293,6 +293,6 @@ mod tests {
         table.adopt(InodeId(99_999));
         let surplus = table.surplus();
         assert_eq!(surplus.first(), Some(&InodeId(3)));
-        assert_eq!(surplus.len(), GIVE_BACK);
+        assert_eq!(surplus.len(), RETURN_BATCH);
     }
 }

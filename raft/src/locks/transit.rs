@@ -26,7 +26,7 @@ pub(crate) struct Transit {
     pub leaving: BTreeMap<u64, Owner>,
     /// Locks that other nodes were told are released. Their unlock was proposed or is about to be.
     pub passed: BTreeSet<Owner>,
-    pub questions: BTreeMap<u64, Waiter>,
+    pub requests: BTreeMap<u64, Waiter>,
 }
 
 impl Transit {
@@ -61,7 +61,7 @@ impl Transit {
     pub fn reset(&mut self) {
         self.early.clear();
         self.passed.clear();
-        self.questions.clear();
+        self.requests.clear();
     }
 
     /// A lock is about to be released. Returns the waiting nodes, which must be notified, and marks the lock as passed
@@ -69,7 +69,7 @@ impl Transit {
     pub fn pass(&mut self, ino: InodeId, lock: &Lock) -> Vec<oneshot::Sender<()>> {
         let who = owner(ino, lock);
         let asked: Vec<_> =
-            self.questions.extract_if(.., |_, asked| asked.of == who).map(|(_, asked)| asked.tell).collect();
+            self.requests.extract_if(.., |_, asked| asked.of == who).map(|(_, asked)| asked.tell).collect();
         if !asked.is_empty() {
             self.passed.insert(who);
         }

@@ -4,7 +4,7 @@ pub(crate) mod chunk_ids;
 mod locks;
 pub(crate) mod propose;
 pub(crate) mod query;
-pub(crate) mod request_notes;
+pub(crate) mod request_log;
 pub(crate) mod route;
 pub(crate) mod session;
 
@@ -19,7 +19,7 @@ use hfcache_base::{Error, InodeId, Kind, NodeId, HandoverLog, Result, SessionId,
 use locks::{LockChanges, LockReplica};
 use propose::Proposer;
 use query::Query;
-use request_notes::RequestNotes;
+use request_log::RequestLog;
 use route::Route;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -27,21 +27,21 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// How long a clean shutdown waits for other nodes.
-const GOODBYE: Duration = Duration::from_millis(1_500);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// The key of the [`SessionNote`].
+/// The key of the [`OwnSessionRecord`].
 const OF_PROCESS: &[u8] = b"process";
 
 /// What the next process needs to continue the session of this one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SessionNote {
+pub(crate) struct OwnSessionRecord {
     pub session: SessionId,
     pub nonce: u64,
     /// How many processes have continued it.
     pub restarts: u32,
 }
 
-versioned!(5: SessionNote);
+versioned!(5: OwnSessionRecord);
 
 #[derive(Clone, Copy, Debug)]
 pub struct OpenedSession {
@@ -61,7 +61,7 @@ pub enum Failure {
 impl std::fmt::Display for Failure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Raft(why) => write!(f, "Raft failed: {why}"),
+            Self::Raft(reason) => write!(f, "Raft failed: {reason}"),
             Self::SessionLost => {
                 write!(f, "this node was unreachable for too long and its session was closed")
             }
@@ -77,7 +77,7 @@ pub struct Participant {
     handover: Arc<HandoverLog>,
     route: Arc<dyn Route>,
     pub(crate) proposer: Arc<Proposer>,
-    pub(crate) requests: Arc<RequestNotes>,
+    pub(crate) requests: Arc<RequestLog>,
     pub(crate) chunk_ids: Arc<ChunkIds>,
     pub(crate) locks: LocalLocks,
     pub(crate) failure: watch::Sender<Option<Failure>>,
@@ -134,7 +134,7 @@ impl Participant {
     /// Opens the session of this run, or continues that of the last process if there is a handover log and it has not ended. Waits
     /// for the cluster as long as necessary. [`Kind::NotFound`] if this node is no longer a member; [`Kind::Fenced`].
     pub async fn open_session(&self) -> Result<OpenedSession> {
-        let mut last: Option<SessionNote> = self.handover.get(Topic::Session, OF_PROCESS)?;
+        let mut last: Option<OwnSessionRecord> = self.handover.get(Topic::Session, OF_PROCESS)?;
         let is_first = last.is_none();
         let mut nonce = last.map(|last| last.nonce);
         loop {
@@ -157,7 +157,7 @@ impl Participant {
                     self.handover.put(
                         Topic::Session,
                         OF_PROCESS,
-                        &SessionNote { session: id, nonce, restarts: 0 },
+                        &OwnSessionRecord { session: id, nonce, restarts: 0 },
                     );
                     self.locks.set_session(Some(id));
                     self.route.session().opened(id, asked);
@@ -195,10 +195,10 @@ impl Participant {
         Ok((self.proposer.commit_for_cluster(Op::OpenSession { node: self.me, nonce }).await?, nonce))
     }
 
-    async fn continue_session(&self, last: SessionNote) -> Result<()> {
-        let SessionNote { session, restarts, .. } = last;
+    async fn continue_session(&self, last: OwnSessionRecord) -> Result<()> {
+        let OwnSessionRecord { session, restarts, .. } = last;
         let restarts = restarts + 1;
-        self.handover.put(Topic::Session, OF_PROCESS, &SessionNote { restarts, ..last });
+        self.handover.put(Topic::Session, OF_PROCESS, &OwnSessionRecord { restarts, ..last });
         let unknown = self.requests.load()?;
         self.route.session().found(session);
         self.proposer.resume(restarts, unknown).await?;
@@ -234,7 +234,7 @@ impl Participant {
             }
             Ok::<_, Error>(())
         };
-        if tokio::time::timeout(GOODBYE, goodbye).await.is_err() {
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, goodbye).await.is_err() {
             tracing::warn!("cannot close session: timed out");
         }
     }

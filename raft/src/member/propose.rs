@@ -4,7 +4,7 @@
 //! once. If a command times out, its caller is told that it failed, but a copy may still be in flight. The next batch
 //! therefore starts with [`Op::Refuse`], so that a late copy cannot undo anything this node does later.
 
-use super::request_notes::RequestNotes;
+use super::request_log::RequestLog;
 use super::route::Route;
 use super::session::session_ended;
 use crate::consensus::leader::cluster_version;
@@ -83,7 +83,7 @@ impl Sequences {
 pub struct Proposer {
     pub(crate) route: Arc<dyn Route>,
     pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) requests: Arc<RequestNotes>,
+    pub(crate) requests: Arc<RequestLog>,
     sequences: Mutex<Sequences>,
     permits: Arc<Semaphore>,
     queue: mpsc::Sender<Proposal>,
@@ -94,7 +94,7 @@ impl Proposer {
     pub fn new(
         route: Arc<dyn Route>,
         clock: Arc<dyn Clock>,
-        requests: Arc<RequestNotes>,
+        requests: Arc<RequestLog>,
     ) -> (Arc<Self>, ProposalQueue) {
         let (queue, proposals) = mpsc::channel(PROPOSALS_IN_FLIGHT_MAX);
         let permits = Arc::new(Semaphore::new(PROPOSALS_IN_FLIGHT_MAX));
@@ -113,7 +113,7 @@ impl Proposer {
             sequences.outstanding.clone_from(&unknown);
             sequences.failed.clone_from(&unknown);
         }
-        self.commit_patiently(Op::Refuse(Vec::new())).await?;
+        self.commit_until_known(Op::Refuse(Vec::new())).await?;
         Ok(())
     }
 
@@ -125,7 +125,7 @@ impl Proposer {
             sequences.outstanding.retain(|sequence| *sequence > first);
         }
         // From now on, the state refuses all earlier ones.
-        self.commit_patiently(Op::Refuse(Vec::new())).await.map(drop)
+        self.commit_until_known(Op::Refuse(Vec::new())).await.map(drop)
     }
 
     /// Proposes an operation of this node's session and waits until it is applied here.
@@ -140,7 +140,7 @@ impl Proposer {
 
     /// Like [`Proposer::commit`], but retries until there is a reply or the session is lost: for operations whose
     /// outcome must be known.
-    pub async fn commit_patiently(self: &Arc<Self>, op: Op) -> Result<Reply> {
+    pub async fn commit_until_known(self: &Arc<Self>, op: Op) -> Result<Reply> {
         let mut tries = 0;
         loop {
             let done = self.commit_until(0, op.clone(), self.clock.now().after(FOREVER)).await;
@@ -212,7 +212,7 @@ impl Proposer {
             let is_lost = || this.route.session().state().lost;
             while !is_lost() && !this.sequences.lock().failed.is_empty() {
                 // Every batch includes all refusals, so an empty one is enough.
-                if let Err(e) = this.commit_patiently(Op::Refuse(Vec::new())).await {
+                if let Err(e) = this.commit_until_known(Op::Refuse(Vec::new())).await {
                     // This node was removed, or is shutting down.
                     tracing::debug!(error = %e, tries, "cannot refuse failed commands");
                     this.route.pause(tries).await;

@@ -43,17 +43,17 @@ pub(crate) const TRASH_PAGE_MAX: usize = 16 * READDIR_PAGE;
 impl Query {
     /// The rows that answer it. If it fails because something does not exist, it does so with these rows, too.
     pub(crate) fn rows(&self, state: impl Read + Sync) -> Result<Memory> {
-        let noting = Noting { state, read: Mutex::default() };
-        let view = StateView::new(&noting);
+        let recording = RecordingReader { state, read: Mutex::default() };
+        let view = StateView::new(&recording);
         let read = match *self {
             Self::Common(node) => view.map().and(view.rates()).and(view.light_member(node)).map(drop),
-            Self::NextNonce(node) => state::next_nonce(&noting, node).map(drop),
+            Self::NextNonce(node) => state::next_nonce(&recording, node).map(drop),
             Self::OfSession(session) => {
                 let replies =
-                    state::record::scan_prefix(&noting, Table::Reply, &key::session(session), &mut |_, _| {
+                    state::record::scan_prefix(&recording, Table::Reply, &key::session(session), &mut |_, _| {
                         true
                     });
-                replies.and(state::locks_of(&noting, session)).map(drop)
+                replies.and(state::locks_of(&recording, session)).map(drop)
             }
             Self::KeptFor(session) => view.kept_for(session).map(drop),
             Self::IsSpent(id) => view.is_spent(id).map(drop),
@@ -69,14 +69,14 @@ impl Query {
             Self::LightMember(id) => view.light_member(id).map(drop),
             Self::LightMemberWithKey(key) => view.light_member_with_key(&key).map(drop),
             Self::Delegated(session) => {
-                state::journaled(&noting, session).and(state::delegated_to(&noting, session)).map(drop)
+                state::journaled(&recording, session).and(state::delegated_to(&recording, session)).map(drop)
             }
             Self::LightMembers => view.light_members().map(drop),
         };
         match read {
             Err(e) if e.kind() != hfcache_base::Kind::NotFound => Err(e),
             _ => {
-                let mut rows = noting.read.into_inner();
+                let mut rows = recording.read.into_inner();
                 // Light members do not gossip.
                 rows.delete(Table::Single, key::GOSSIP_KEY)?;
                 Ok(rows)
@@ -86,12 +86,12 @@ impl Query {
 }
 
 /// Keeps a copy of all rows that are read.
-struct Noting<R> {
+struct RecordingReader<R> {
     state: R,
     read: Mutex<Memory>,
 }
 
-impl<R: Read> Read for Noting<R> {
+impl<R: Read> Read for RecordingReader<R> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Value>> {
         let value = self.state.get(table, key)?;
         value.iter().try_for_each(|value| self.read.lock().put(table, key, value))?;

@@ -63,7 +63,7 @@ impl Executor<'_> {
             return Err(Kind::Changed.into());
         }
         let mut delta = Delta { fresh, ..Delta::default() };
-        self.lay(&mut inode, ask.pieces, 0, &mut delta)?;
+        self.write_pieces(&mut inode, ask.pieces, 0, &mut delta)?;
         self.count_refs(delta)?;
         let inline = matches!(ask.pieces, [Piece::Inline(_)]);
         let new_size = if inline { ask.size } else { inode.attr.size.max(end) };
@@ -109,14 +109,14 @@ impl Executor<'_> {
             self.put_inline(&mut inode, start, bytes);
         } else {
             self.spend(token)?;
-            self.lay(&mut inode, ask.pieces, start, &mut delta)?;
+            self.write_pieces(&mut inode, ask.pieces, start, &mut delta)?;
         }
         self.count_refs(delta)?;
         self.written(&mut inode, end, ask.mtime, true)
     }
 
     /// Writes pieces into a file, shifted by `shift` bytes.
-    fn lay(&mut self, inode: &mut Inode, pieces: &[Piece], shift: u64, delta: &mut Delta) -> Result<()> {
+    fn write_pieces(&mut self, inode: &mut Inode, pieces: &[Piece], shift: u64, delta: &mut Delta) -> Result<()> {
         for piece in pieces {
             match piece {
                 Piece::Inline(bytes) => {

@@ -30,9 +30,9 @@ pub(crate) const TRASH_ENTRIES: &[u8] = b"trash-entries";
 pub(crate) enum Item {
     /// Held or queued locks, or the delegation.
     Lock = 0,
-    /// A hold on a nameless inode.
+    /// A hold on an anonymous inode.
     Hold = 1,
-    /// Its own nameless inode, which it may link.
+    /// Its own anonymous inode, which it may link.
     Linkable = 2,
 }
 

@@ -1,7 +1,7 @@
 //! The state machine: pure functions of a transaction and a command.
 //!
 //! ```text
-//! namespace  create, link, unlink, rmdir, rename     nameless  files without a name
+//! namespace  create, link, unlink, rmdir, rename     anonymous  files without a name
 //! file       attributes, content, chunks             xattr     extended attributes, ACLs
 //! share      policies of shared trees                trash     deleted files that are kept
 //! session    sessions, holds, reaping                cluster   members, tokens, the map
@@ -28,7 +28,7 @@ pub(crate) mod key;
 pub(crate) mod light;
 pub(crate) mod lock_rules;
 mod locks;
-mod nameless;
+mod anonymous;
 mod namespace;
 pub(crate) mod record;
 mod rights;
@@ -306,8 +306,8 @@ impl Executor<'_> {
             Op::Clone { from, from_offset, to, to_offset, len } => {
                 self.clone_range((*from, *from_offset), (*to, *to_offset), *len)
             }
-            Op::CreateNameless { parent, mode, umask, uid, gid, nameless } => {
-                self.create_nameless(*parent, (*mode, *umask), (*uid, *gid), *nameless)
+            Op::CreateNameless { parent, mode, umask, uid, gid, nameless: anonymous } => {
+                self.create_anonymous(*parent, (*mode, *umask), (*uid, *gid), *anonymous)
             }
             Op::Touch(reads) => self.touch(reads),
             Op::SetShare { dir, share } => self.set_share(*dir, *share),

@@ -14,7 +14,7 @@ use std::ops::Bound::Unbounded;
 /// Nonces to remember per node. Retries later than this many sessions are not expected.
 const NONCES: usize = 16;
 /// Prune replies in batches of this size, so that one scan covers many commands.
-const PRUNE_EVERY: u64 = 64;
+const PRUNE_INTERVAL: u64 = 64;
 /// Most inodes deleted by one `Reap`. The leader proposes the next one soon.
 const REAP_MAX: usize = 1_024;
 const GRACE_NANOS: i64 = ORPHAN_GRACE.as_nanos() as i64;
@@ -150,7 +150,7 @@ impl Executor<'_> {
         let Some(mut session) = self.session_record(self.session)? else { return Ok(()) };
         self.put(Table::Reply, &key::reply(self.session, sequence), &ReplyRecord(reply))?;
         let floor = acknowledged.min(sequence);
-        if floor >= session.floor.saturating_add(PRUNE_EVERY) {
+        if floor >= session.floor.saturating_add(PRUNE_INTERVAL) {
             let mut old = Vec::new();
             self.txn.scan(
                 Table::Reply,
@@ -317,7 +317,7 @@ impl Executor<'_> {
         Ok(())
     }
 
-    /// Deletes inodes that have been nameless for long enough and have no holders and no held or queued locks.
+    /// Deletes inodes that have been anonymous for long enough and have no holders and no held or queued locks.
     pub fn reap(&mut self) -> Step {
         let now = self.now().0;
         let mut due = Vec::new();

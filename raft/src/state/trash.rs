@@ -9,7 +9,7 @@
 //! ```
 //!
 //! So the reaper has no more orphans to scan than without a trash. If someone opens such an inode again (through an
-//! existing descriptor), it becomes an orphan again. Like all nameless inodes, it still counts for its owner, but not
+//! existing descriptor), it becomes an orphan again. Like all anonymous inodes, it still counts for its owner, but not
 //! for any directory.
 
 use super::executor::{Executor, Step};

@@ -8,7 +8,7 @@
 //!
 //! ```text
 //! inode with a name          its home and all directories above      directory: itself and all above
-//! nameless, not yet deleted  no directory                            every inode: its payer
+//! anonymous, not yet deleted  no directory                            every inode: its payer
 //! ```
 
 mod reservations;

@@ -57,7 +57,7 @@ impl<R: Read> StateView<R> {
         super::delegation::session_of(&self.store, dir)
     }
 
-    /// Whether there are nameless inodes, so that `Reap` is worth proposing.
+    /// Whether there are anonymous inodes, so that `Reap` is worth proposing.
     pub fn has_orphans(&self) -> Result<bool> {
         record::has_prefix(&self.store, Table::Orphan, &[])
     }
@@ -361,7 +361,7 @@ impl<R: Read + Send> View for StateView<R> {
         let inode = self.inode(ino)?;
         let owners = record::payer(&self.store, &inode)?.subjects();
         let mut quotas = Vec::new();
-        // Nameless inodes are in no directory.
+        // Anonymous inodes are in no directory.
         let mut up = (inode.attr.nlink > 0).then_some(inode);
         let mut seen = BTreeSet::new();
         while let Some(inode) = up {

@@ -66,7 +66,7 @@ impl CopiesConfig {
 
     /// `DATA/hot`, which keeps no copies if there are other places, and those.
     pub fn places(&self, data: &Path) -> Result<(CopyDir, Vec<CopyDir>)> {
-        let mut home = self.dir(data, "hot", &self.size).context("copies.size")?;
+        let mut primary = self.dir(data, "hot", &self.size).context("copies.size")?;
         let mut others: Vec<CopyDir> = Vec::new();
         for entry in &self.dirs {
             let (path, size) =
@@ -79,10 +79,10 @@ impl CopiesConfig {
                 .dir(Path::new(path), SUBDIRECTORY, size)
                 .with_context(|| format!("copies.dirs: {entry:?}"))?;
             ensure!(others.iter().all(|other| other.path != dir.path), "copies.dirs has {path} twice");
-            home.size = 0;
+            primary.size = 0;
             others.push(dir);
         }
-        Ok((home, others))
+        Ok((primary, others))
     }
 }
 
@@ -134,19 +134,19 @@ mod tests {
 
     #[test]
     fn defaults_leave_a_tenth_free_and_take_little_memory() {
-        let (home, others) = places(&[], AUTO).unwrap();
+        let (primary, others) = places(&[], AUTO).unwrap();
         let (total, _) = disk_of(Path::new("/dev/shm"));
-        assert!(others.is_empty() && (1..=GIB).contains(&home.size), "{home:?}");
-        assert_eq!(home.keep_free, total / 100 * 10);
+        assert!(others.is_empty() && (1..=GIB).contains(&primary.size), "{primary:?}");
+        assert_eq!(primary.keep_free, total / 100 * 10);
     }
 
     #[test]
     fn each_directory_has_its_size() {
-        let (home, others) = places(&["/a:b/c", "/d:2GiB", "/e:0"], "1G").unwrap();
+        let (primary, others) = places(&["/a:b/c", "/d:2GiB", "/e:0"], "1G").unwrap();
         let found: Vec<_> = others.iter().map(|dir| (dir.path.to_str().unwrap(), dir.size)).collect();
         let wanted =
             [("/a:b/c/hfcache-copies", GIB), ("/d/hfcache-copies", 2 * GIB), ("/e/hfcache-copies", 0)];
-        assert_eq!((home.size, found), (0, wanted.into()));
+        assert_eq!((primary.size, found), (0, wanted.into()));
         for wrong in [&["nvme"][..], &["/a:much"], &["/a:101%"], &["/a", "/a/"]] {
             assert!(places(wrong, AUTO).is_err(), "{wrong:?}");
         }

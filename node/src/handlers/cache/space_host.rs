@@ -52,9 +52,9 @@ impl SpaceHost for NodeSpaceHost {
         let request =
             StatusRequest { lease: Some((repo.clone(), commit.to_owned())), ..StatusRequest::default() };
         let map = node.meta.map();
-        let home = node.meta.status().home;
+        let serving_replica = node.meta.status().serving_replica;
         let mut others = Vec::from_iter(map.nodes.keys().copied().filter(|id| map.trusts(*id)));
-        others.sort_by_key(|id| (node.net.health(*id) == Health::Suspect, Some(*id) != home));
+        others.sort_by_key(|id| (node.net.health(*id) == Health::Suspect, Some(*id) != serving_replica));
         for other in others {
             match ask_for::<bool>(node.net.as_ref(), other, &request, LEASE_TIMEOUT).await {
                 Ok(_) => return Ok(()),

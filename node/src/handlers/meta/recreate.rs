@@ -54,7 +54,7 @@ fn created(reply: Reply) -> Result<InodeId> {
     }
 }
 
-/// The file gets its name last, so that nobody sees an incomplete one. If this is dropped before, the nameless file is deleted when
+/// The file gets its name last, so that nobody sees an incomplete one. If this is dropped before, the anonymous file is deleted when
 /// this node stops.
 async fn recreate_file(
     meta: &dyn Meta,

@@ -1,7 +1,7 @@
 //! The cluster version: the newest formats and operations that all members can read, see [`ClusterMap::version`].
 //!
 //! Each node tells the leader what its program supports, until the cluster map says the same (`Follower::run_supports`).
-//! The leader records it as soon as all members can read that record (`Duties::update_versions`). Then newer operations
+//! The leader records it as soon as all members can read that record (`LeaderTasks::update_versions`). Then newer operations
 //! can be proposed, and newer layouts are written.
 
 use hfcache_base::meta::{COMPRESSION_SINCE, Op, Piece};

@@ -1,10 +1,10 @@
-//! What the leader does for light members. It only talks to their homes.
+//! What the leader does for light members. It only talks to their serving replicas.
 
 use super::super::lease::CONFIRMED_WITHIN;
-use super::super::rpc::calls::GuestSession;
+use super::super::rpc::calls::SubscriberSession;
 use super::super::types::Batch;
 use super::Leader;
-use crate::home::calls::HomeCall;
+use crate::serving::calls::ReplicaCall;
 use crate::kv::{Read, Table};
 use crate::state::{StateView, key, record};
 use futures::future::join_all;
@@ -16,58 +16,58 @@ use std::collections::BTreeSet;
 
 impl Leader {
     /// Keeps the sessions of a replica's light members alive. Returns the ids of those that have ended.
-    pub async fn renew_guests(
+    pub async fn renew_subscribers(
         &self,
-        home: NodeId,
-        sessions: &[GuestSession],
+        serving_replica: NodeId,
+        sessions: &[SubscriberSession],
         readers: Vec<NodeId>,
     ) -> Result<Vec<u64>> {
         let (index, term) = self.confirm(CONFIRMED_WITHIN).await?;
         self.store.wait_applied(index).await;
         let view = StateView::new(self.store.reader());
-        let is_open = |guest: &GuestSession| view.node_of(guest.session).is_ok_and(|node| node == guest.node);
+        let is_open = |subscriber: &SubscriberSession| view.node_of(subscriber.session).is_ok_and(|node| node == subscriber.node);
         let (open, mut ended): (Vec<_>, Vec<_>) = sessions.iter().copied().partition(is_open);
         self.in_term(term, |t, now| {
             t.confirmed(now);
-            t.homes.insert(home, (now, readers));
-            for guest in open {
+            t.serving_replicas.insert(serving_replica, (now, readers));
+            for subscriber in open {
                 // The timer of a session that is new to this leader starts when it notices it.
-                match t.sessions.renew(guest.session, now) {
-                    Some(false) => ended.push(guest),
-                    Some(true) | None => t.sessions.applied(guest.session, guest.applied, now),
+                match t.sessions.renew(subscriber.session, now) {
+                    Some(false) => ended.push(subscriber),
+                    Some(true) | None => t.sessions.applied(subscriber.session, subscriber.applied, now),
                 }
             }
-            ended.iter().map(|guest| guest.session.0).collect()
+            ended.iter().map(|subscriber| subscriber.session.0).collect()
         })
     }
 
     /// Waits until the light members that these commands concern have responded, or have lost their leases.
     ///
-    /// A home applies entries in order, and waits for its members at each one. So an entry that has to wait for a frozen member
+    /// A serving replica applies entries in order, and waits for its members at each one. So an entry that has to wait for a frozen member
     /// would delay all after it. Here it waits alone. Correctness does not depend on this.
     pub(super) async fn wait_for_light_members(&self, from: NodeId, batch: &Batch) {
         let now = self.clock.now();
-        let homes: Vec<NodeId> = {
+        let serving_replicas: Vec<NodeId> = {
             let term = self.term.lock();
             let has_readers = |(at, readers): &(_, Vec<NodeId>)| {
                 now.since(*at) < READ_LEASE && readers.iter().any(|reader| *reader != from)
             };
             term.iter()
-                .flat_map(|t| &t.homes)
+                .flat_map(|t| &t.serving_replicas)
                 .filter(|(_, said)| has_readers(said))
-                .map(|(home, _)| *home)
+                .map(|(serving_replica, _)| *serving_replica)
                 .collect()
         };
         let mut inodes = BTreeSet::new();
-        if !homes.is_empty() {
+        if !serving_replicas.is_empty() {
             let state = self.store.reader();
             batch.commands.iter().for_each(|command| changed_by(&state, &command.op, &mut inodes));
         }
         if inodes.is_empty() {
             return;
         }
-        let probe = Call::new(ServiceId::Home, wire::encode(&HomeCall::Probe { inodes, except: from }));
-        join_all(homes.into_iter().map(|home| self.net.call(home, probe.clone(), READ_LEASE + LEASE_RENEW)))
+        let probe = Call::new(ServiceId::Home, wire::encode(&ReplicaCall::Probe { inodes, except: from }));
+        join_all(serving_replicas.into_iter().map(|serving_replica| self.net.call(serving_replica, probe.clone(), READ_LEASE + LEASE_RENEW)))
             .await;
     }
 }

@@ -1,7 +1,7 @@
 //! The leader's side: handles proposals, read-index requests and lease renewals.
 
 pub(crate) mod cluster_version;
-pub(crate) mod duties;
+pub(crate) mod tasks;
 mod light;
 pub(crate) mod limited;
 pub(crate) mod membership;
@@ -38,7 +38,7 @@ use tracing::{Instrument as _, Span};
 const CONFIRM: Duration = Duration::from_millis(400);
 
 /// How long a request waits for an index to settle before the caller has to retry.
-const SETTLE_PATIENCE: Duration = Duration::from_millis(300);
+const SETTLE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// State of one term as leader.
 struct Term {
@@ -51,7 +51,7 @@ struct Term {
     /// The newest cluster version that each node's program supports, as far as it was reported.
     supported: BTreeMap<NodeId, u8>,
     /// The replicas whose light members have read leases: when they said so, and some of those members.
-    homes: BTreeMap<NodeId, (MonotonicTime, Vec<NodeId>)>,
+    serving_replicas: BTreeMap<NodeId, (MonotonicTime, Vec<NodeId>)>,
 }
 
 impl Term {
@@ -148,8 +148,8 @@ impl Leader {
             }
             let sessions = Sessions::default();
             let silence = Silence::default();
-            let (seen, supported, homes) = Default::default();
-            Term { term, grants, sessions, seen, silence, supported, homes }
+            let (seen, supported, serving_replicas) = Default::default();
+            Term { term, grants, sessions, seen, silence, supported, serving_replicas }
         });
         drop(slot);
         self.moved.send_replace(());
@@ -234,7 +234,7 @@ impl Leader {
     /// The greatest index that all lease holders have applied. Waits for a moment until that is at least `index`.
     pub async fn settled(&self, index: u64) -> Result<u64> {
         let mut moved = self.moved.subscribe();
-        let end = self.clock.now().after(SETTLE_PATIENCE);
+        let end = self.clock.now().after(SETTLE_TIMEOUT);
         loop {
             moved.mark_unchanged();
             let now = self.clock.now();
@@ -496,7 +496,7 @@ impl Service for Leader {
         }
         Ok(match call {
             MetaCall::RenewGuests { sessions, readers } => {
-                reply(&self.renew_guests(from, &sessions, readers).await?)
+                reply(&self.renew_subscribers(from, &sessions, readers).await?)
             }
             MetaCall::Propose(batch) => {
                 if batch.commands.len() > PROPOSAL_BATCH_MAX {

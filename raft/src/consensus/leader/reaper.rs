@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-const EVERY: Duration = Duration::from_millis(500);
+const INTERVAL: Duration = Duration::from_millis(500);
 /// For how many rounds a session may keep the space of deleted files from everybody: five minutes.
 const MARKS_MAX: usize = 600;
 
@@ -43,12 +43,12 @@ impl Reaper {
             if !self.leader.on_duty() {
                 self.marks.clear();
                 self.leader.elected().await;
-                self.clock.sleep(EVERY).await;
+                self.clock.sleep(INTERVAL).await;
                 continue;
             }
             let began = self.clock.now();
             if began >= next_mark {
-                next_mark = began.after(EVERY);
+                next_mark = began.after(INTERVAL);
                 self.mark();
             }
             let is_busy = self.step().await.unwrap_or_else(|e| {
@@ -61,7 +61,7 @@ impl Reaper {
             });
             // Leaves half of the time to other commands.
             let took = self.clock.now().since(began).max(Duration::from_millis(1));
-            self.clock.sleep(if is_busy { took.min(EVERY) } else { EVERY }).await;
+            self.clock.sleep(if is_busy { took.min(INTERVAL) } else { INTERVAL }).await;
         }
     }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 /// accurate, because reports of other clocks are old by the time they arrive.
 const TOLERANCE: i128 = 1_000_000_000;
 /// A clock is ignored after its node has been silent for this long.
-const BELIEVED_FOR: Duration = Duration::from_secs(60);
+const CLOCK_TTL: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug)]
 struct Clock {
@@ -82,7 +82,7 @@ impl ClusterTime {
     fn median(&self, now: MonotonicTime) -> Option<i128> {
         let known = self.voters.iter().filter_map(|voter| self.clocks.get(voter));
         let mut offsets: Vec<i128> =
-            known.filter(|clock| now.since(clock.heard) < BELIEVED_FOR).map(|clock| clock.offset).collect();
+            known.filter(|clock| now.since(clock.heard) < CLOCK_TTL).map(|clock| clock.offset).collect();
         if offsets.len() <= self.voters.len() / 2 {
             return None;
         }

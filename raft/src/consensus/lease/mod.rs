@@ -170,7 +170,7 @@ impl Grants {
 }
 
 /// A leader without a quorum for longer than this could not hear from anyone in that time.
-const DEAF_FROM: Duration = Duration::from_secs(1);
+const ISOLATED_AFTER: Duration = Duration::from_secs(1);
 
 /// How long a leader has not heard from nodes or sessions. Does not count time in which it could not have heard them
 /// because it was suspended or cut off itself.
@@ -191,7 +191,7 @@ impl<K: Copy + Ord> Silence<K> {
     /// A quorum has just confirmed this leader. Must be called before any other method at this time.
     pub fn confirmed(&mut self, now: MonotonicTime) {
         let deaf = self.confirmed.map_or(Duration::ZERO, |before| now.since(before));
-        if deaf > DEAF_FROM && !planted(Bug::UnfairLeader) {
+        if deaf > ISOLATED_AFTER && !planted(Bug::UnfairLeader) {
             for heard in self.heard.values_mut() {
                 *heard = heard.after(deaf);
             }
@@ -224,15 +224,15 @@ impl<K: Copy + Ord> Silence<K> {
 const CONTACT_GAP: Duration = IDLE_RENEW.saturating_add(Duration::from_secs(1));
 /// How long a node in contact needs to report which deleted files it has open, after it has applied their deletion. A report that
 /// was lost in a shorter gap has timed out by then.
-const REACTION: Duration = Duration::from_secs(3);
-const _: () = assert!(CONTACT_GAP.as_millis() + REACTION.as_millis() > CALL_TIMEOUT.as_millis());
+const REACTION_TIME: Duration = Duration::from_secs(3);
+const _: () = assert!(CONTACT_GAP.as_millis() + REACTION_TIME.as_millis() > CALL_TIMEOUT.as_millis());
 // Idle nodes delay nothing.
-const _: () = assert!(2 * IDLE_RENEW.as_millis() + REACTION.as_millis() < ORPHAN_GRACE.as_millis());
+const _: () = assert!(2 * IDLE_RENEW.as_millis() + REACTION_TIME.as_millis() < ORPHAN_GRACE.as_millis());
 
 /// What a session has applied.
 #[derive(Debug, Default)]
 struct Progress {
-    /// Its renewals since it was last out of contact, as far as they are newer than [`REACTION`].
+    /// Its renewals since it was last out of contact, as far as they are newer than [`REACTION_TIME`].
     recent: VecDeque<(MonotonicTime, u64)>,
     /// It stayed in contact for long enough after it had applied this index.
     reacted: Option<u64>,
@@ -274,7 +274,7 @@ impl Sessions {
             recent.clear();
         }
         while let Some((at, index)) = recent.front()
-            && now.since(*at) >= REACTION
+            && now.since(*at) >= REACTION_TIME
         {
             *reacted = Some(*index).max(*reacted);
             recent.pop_front();

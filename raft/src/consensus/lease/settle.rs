@@ -18,14 +18,14 @@ use tokio::sync::{Notify, watch};
 const CHANGES_MAX: usize = 1 << 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Thing {
+pub enum ChangeKey {
     /// Attributes, content or symlink target.
     Inode(InodeId),
     /// An entry of a directory, by the hash of its name. A collision only makes a reader wait unnecessarily.
     Name(InodeId, u64),
 }
 
-impl Thing {
+impl ChangeKey {
     pub fn name(parent: InodeId, name: &[u8]) -> Self {
         let mut hash = DefaultHasher::new();
         name.hash(&mut hash);
@@ -66,8 +66,8 @@ pub struct Unsettled {
     all: u64,
     /// The last index with any command.
     newest: u64,
-    last: HashMap<Thing, u64>,
-    order: VecDeque<(u64, Thing)>,
+    last: HashMap<ChangeKey, u64>,
+    order: VecDeque<(u64, ChangeKey)>,
 }
 
 impl Unsettled {
@@ -83,10 +83,10 @@ impl Unsettled {
             return;
         }
         self.newest = self.newest.max(index);
-        for thing in batch.iter().flat_map(|one| &one.changes).filter_map(Thing::changed_by) {
+        for key in batch.iter().flat_map(|one| &one.changes).filter_map(ChangeKey::changed_by) {
             // A batch often touches the same directory many times.
-            if self.last.insert(thing, index) != Some(index) {
-                self.order.push_back((index, thing));
+            if self.last.insert(key, index) != Some(index) {
+                self.order.push_back((index, key));
             }
         }
         if self.order.len() > CHANGES_MAX {
@@ -105,19 +105,19 @@ impl Unsettled {
     /// Everything up to this index is settled.
     pub fn settle(&mut self, index: u64) {
         self.settled = self.settled.max(index);
-        while let Some(&(at, thing)) = self.order.front()
+        while let Some(&(at, key)) = self.order.front()
             && at <= self.settled
         {
             self.order.pop_front();
-            if self.last.get(&thing) == Some(&at) {
-                self.last.remove(&thing);
+            if self.last.get(&key) == Some(&at) {
+                self.last.remove(&key);
             }
         }
     }
 
     /// The index that must be settled before this may be returned to a reader; `None` if it already is.
-    pub fn change_of(&self, thing: Thing) -> Option<u64> {
-        let last = self.last.get(&thing).copied().max(Some(self.all));
+    pub fn change_of(&self, key: ChangeKey) -> Option<u64> {
+        let last = self.last.get(&key).copied().max(Some(self.all));
         last.filter(|at| *at > self.settled)
     }
 
@@ -129,7 +129,7 @@ impl Unsettled {
 
 #[derive(Debug)]
 pub struct Settling {
-    things: Mutex<Unsettled>,
+    keys: Mutex<Unsettled>,
     /// Something may be unsettled. If not, readers can skip the lock.
     any: AtomicBool,
     settled: watch::Sender<u64>,
@@ -141,7 +141,7 @@ impl Default for Settling {
     fn default() -> Self {
         let (settled, _) = watch::channel(0);
         Self {
-            things: Mutex::default(),
+            keys: Mutex::default(),
             any: AtomicBool::new(false),
             settled,
             waiting: AtomicUsize::new(0),
@@ -154,18 +154,18 @@ impl Settling {
     /// Like [`Unsettled::changed`]. Call it before readers can see the changes.
     pub fn changed(&self, index: u64, batch: &[Applied]) {
         if !batch.is_empty() {
-            self.edit(|things| things.changed(index, batch));
+            self.edit(|keys| keys.changed(index, batch));
         }
     }
 
     /// Like [`Unsettled::all_changed`]. Call it before readers can see the new state.
     pub fn all_changed(&self, index: u64) {
-        self.edit(|things| things.all_changed(index));
+        self.edit(|keys| keys.all_changed(index));
     }
 
     /// Like [`Unsettled::settle`]; also wakes waiters.
     pub fn settle(&self, index: u64) {
-        self.edit(|things| things.settle(index));
+        self.edit(|keys| keys.settle(index));
         self.settled.send_if_modified(|settled| {
             let more = index > *settled;
             *settled = index.max(*settled);
@@ -174,23 +174,23 @@ impl Settling {
     }
 
     fn edit(&self, change: impl FnOnce(&mut Unsettled)) {
-        let mut things = self.things.lock();
-        change(&mut things);
-        self.any.store(things.newest().is_some(), Ordering::SeqCst);
+        let mut keys = self.keys.lock();
+        change(&mut keys);
+        self.any.store(keys.newest().is_some(), Ordering::SeqCst);
     }
 
-    pub fn change_of(&self, thing: Thing) -> Option<u64> {
+    pub fn change_of(&self, key: ChangeKey) -> Option<u64> {
         if !self.any.load(Ordering::SeqCst) {
             return None;
         }
-        self.things.lock().change_of(thing)
+        self.keys.lock().change_of(key)
     }
 
     pub fn newest(&self) -> Option<u64> {
         if !self.any.load(Ordering::SeqCst) {
             return None;
         }
-        self.things.lock().newest()
+        self.keys.lock().newest()
     }
 
     /// The greatest index that is known to be settled.
@@ -263,15 +263,15 @@ mod tests {
     fn only_what_was_touched_waits_and_only_until_it_is_settled() {
         let mut u = Unsettled::default();
         u.changed(5, &batch(vec![entry(b"a"), inode(DIR)]));
-        assert_eq!(u.change_of(Thing::name(DIR, b"a")), Some(5));
-        assert_eq!(u.change_of(Thing::Inode(DIR)), Some(5));
-        assert_eq!(u.change_of(Thing::name(DIR, b"b")), None);
-        assert_eq!(u.change_of(Thing::name(FILE, b"a")), None);
-        assert_eq!(u.change_of(Thing::Inode(FILE)), None);
+        assert_eq!(u.change_of(ChangeKey::name(DIR, b"a")), Some(5));
+        assert_eq!(u.change_of(ChangeKey::Inode(DIR)), Some(5));
+        assert_eq!(u.change_of(ChangeKey::name(DIR, b"b")), None);
+        assert_eq!(u.change_of(ChangeKey::name(FILE, b"a")), None);
+        assert_eq!(u.change_of(ChangeKey::Inode(FILE)), None);
         u.settle(4);
-        assert_eq!(u.change_of(Thing::Inode(DIR)), Some(5));
+        assert_eq!(u.change_of(ChangeKey::Inode(DIR)), Some(5));
         u.settle(5);
-        assert_eq!(u.change_of(Thing::Inode(DIR)), None);
+        assert_eq!(u.change_of(ChangeKey::Inode(DIR)), None);
         assert_eq!(u.newest(), None);
     }
 
@@ -282,13 +282,13 @@ mod tests {
         u.changed(6, &batch(vec![inode(DIR)]));
         u.changed(9, &batch(vec![inode(FILE), inode(FILE)]));
         u.settle(5);
-        assert_eq!(u.change_of(Thing::Inode(FILE)), Some(9));
-        assert_eq!(u.change_of(Thing::Inode(DIR)), Some(6));
+        assert_eq!(u.change_of(ChangeKey::Inode(FILE)), Some(9));
+        assert_eq!(u.change_of(ChangeKey::Inode(DIR)), Some(6));
         u.settle(8);
-        assert_eq!(u.change_of(Thing::Inode(FILE)), Some(9));
-        assert_eq!(u.change_of(Thing::Inode(DIR)), None);
+        assert_eq!(u.change_of(ChangeKey::Inode(FILE)), Some(9));
+        assert_eq!(u.change_of(ChangeKey::Inode(DIR)), None);
         u.settle(9);
-        assert_eq!(u.change_of(Thing::Inode(FILE)), None);
+        assert_eq!(u.change_of(ChangeKey::Inode(FILE)), None);
         assert!(u.last.is_empty() && u.order.is_empty(), "nothing is kept: {u:?}");
     }
 
@@ -299,28 +299,28 @@ mod tests {
         u.settle(3);
         assert_eq!(u.settled(), 10);
         u.changed(10, &batch(vec![inode(FILE)]));
-        assert_eq!(u.change_of(Thing::Inode(FILE)), None);
+        assert_eq!(u.change_of(ChangeKey::Inode(FILE)), None);
         assert_eq!(u.newest(), None);
         u.changed(11, &batch(vec![inode(FILE)]));
-        assert_eq!(u.change_of(Thing::Inode(FILE)), Some(11));
+        assert_eq!(u.change_of(ChangeKey::Inode(FILE)), Some(11));
     }
 
     #[test]
     fn another_state_is_unsettled_as_a_whole() {
         let mut u = Unsettled::default();
         u.all_changed(100);
-        assert_eq!(u.change_of(Thing::Inode(FILE)), Some(100));
+        assert_eq!(u.change_of(ChangeKey::Inode(FILE)), Some(100));
         u.changed(101, &batch(vec![inode(FILE)]));
         u.settle(100);
-        assert_eq!(u.change_of(Thing::Inode(DIR)), None);
-        assert_eq!(u.change_of(Thing::Inode(FILE)), Some(101));
+        assert_eq!(u.change_of(ChangeKey::Inode(DIR)), None);
+        assert_eq!(u.change_of(ChangeKey::Inode(FILE)), Some(101));
     }
 
     #[test]
     fn commands_that_change_no_name_and_no_inode_count_for_the_whole_only() {
         let mut u = Unsettled::default();
         u.changed(5, &batch(vec![Change::LocksReturned(FILE)]));
-        assert_eq!(u.change_of(Thing::Inode(FILE)), None);
+        assert_eq!(u.change_of(ChangeKey::Inode(FILE)), None);
         assert_eq!(u.newest(), Some(5));
         u.settle(5);
         assert_eq!(u.newest(), None);
@@ -333,10 +333,10 @@ mod tests {
             u.changed(1 + n, &batch(vec![inode(InodeId(1_000 + n))]));
         }
         let newest = 1 + CHANGES_MAX as u64;
-        assert_eq!(u.change_of(Thing::Inode(DIR)), Some(newest));
+        assert_eq!(u.change_of(ChangeKey::Inode(DIR)), Some(newest));
         assert!(u.order.is_empty());
         u.settle(newest);
-        assert_eq!(u.change_of(Thing::Inode(DIR)), None);
+        assert_eq!(u.change_of(ChangeKey::Inode(DIR)), None);
     }
 
     /// Compares with a full history of changes.
@@ -360,7 +360,7 @@ mod tests {
             }
             for ino in (0..20).map(InodeId) {
                 let want = history.iter().rev().find(|(_, i)| *i == ino).map(|(at, _)| *at);
-                assert_eq!(u.change_of(Thing::Inode(ino)), want.filter(|at| *at > settled), "at {index}");
+                assert_eq!(u.change_of(ChangeKey::Inode(ino)), want.filter(|at| *at > settled), "at {index}");
             }
         }
     }

@@ -8,7 +8,7 @@
 //!                 "purged"            →  wire::encode(LogIdRecord); rows up to it may not be deleted yet
 //!                 "bytes"             →  wire::encode(u64): total size of all rows
 //!                 "commits"           →  wire::encode(u64): commits with a vote or a change of entries
-//!                 "witness"           →  wire::encode(WitnessRecord), written along with the next write
+//!                 "witness"           →  wire::encode(RollbackRecord), written along with the next write
 //! ```
 //!
 //! A single thread writes. It drains its queue, puts everything into one transaction, syncs once and only then reports
@@ -33,9 +33,9 @@ use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{LogIdOptionExt, OptionalSend};
 use parking_lot::Mutex;
-use records::{EntryRecord, LogIdRecord, VoteRecord, WitnessRecord};
+use records::{EntryRecord, LogIdRecord, VoteRecord, RollbackRecord};
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
-use sizes::{Keep, LogSizes};
+use sizes::{LogRetention, LogSizes};
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
@@ -80,8 +80,8 @@ struct Memory {
     sizes: LogSizes,
     /// Commits on disk with a vote or a change of entries.
     commits: u64,
-    witness: WitnessRecord,
-    witness_changed: bool,
+    rollback_record: RollbackRecord,
+    rollback_record_changed: bool,
 }
 
 impl Memory {
@@ -150,7 +150,7 @@ pub struct LogStore {
 impl LogStore {
     /// Opens or creates a log and starts its writer thread, which ends when the last clone is dropped. [`Kind::Busy`]
     /// if another process has it open.
-    pub fn open(disk: &Arc<dyn Disk>, path: &Path, keep: Keep) -> Result<Self> {
+    pub fn open(disk: &Arc<dyn Disk>, path: &Path, keep: LogRetention) -> Result<Self> {
         let (db, file) = open_database(disk, path, CACHE_BYTES)?;
         let (memory, bytes) =
             load(&db, keep).map_err(|e| e.context(format!("open log {}", path.display())))?;
@@ -211,21 +211,21 @@ impl LogStore {
     /// Grows with each promise of this node, so an old copy of the file has a smaller one.
     pub(crate) fn count(&self) -> u64 {
         let memory = self.memory.lock();
-        memory.commits.saturating_add(memory.witness.skipped)
+        memory.commits.saturating_add(memory.rollback_record.skipped)
     }
 
     /// Whether this is known to be an old copy, and has not caught up.
     pub(crate) fn has_forgotten(&self) -> bool {
-        self.memory.lock().witness.forgotten.is_some()
+        self.memory.lock().rollback_record.forgotten.is_some()
     }
 
     /// The change is durable with the next write or checkpoint.
-    pub(crate) fn change_witness_record(&self, change: impl FnOnce(&mut WitnessRecord)) {
+    pub(crate) fn change_rollback_record(&self, change: impl FnOnce(&mut RollbackRecord)) {
         let mut memory = self.memory.lock();
-        let before = memory.witness.clone();
-        change(&mut memory.witness);
-        if memory.witness != before {
-            memory.witness_changed = true;
+        let before = memory.rollback_record.clone();
+        change(&mut memory.rollback_record);
+        if memory.rollback_record != before {
+            memory.rollback_record_changed = true;
             self.changed.send_replace(());
         }
     }
@@ -311,7 +311,7 @@ fn stopped() -> io::Error {
 }
 
 /// Returns the initial in-memory state and the total size of all rows.
-fn load(db: &Database, keep: Keep) -> Result<(Memory, u64)> {
+fn load(db: &Database, keep: LogRetention) -> Result<(Memory, u64)> {
     let txn = db.begin_write().map_err(failed)?;
     let mut memory = Memory {
         vote: None,
@@ -325,8 +325,8 @@ fn load(db: &Database, keep: Keep) -> Result<(Memory, u64)> {
         durable: 0,
         sizes: LogSizes::new(keep, 0, 0, 0),
         commits: 0,
-        witness: WitnessRecord::default(),
-        witness_changed: false,
+        rollback_record: RollbackRecord::default(),
+        rollback_record_changed: false,
     };
     let bytes;
     {
@@ -350,7 +350,7 @@ fn load(db: &Database, keep: Keep) -> Result<(Memory, u64)> {
         memory.purged = decoded::<LogIdRecord>(&meta, "purged")?.map(Into::into);
         memory.last = memory.purged;
         memory.commits = decoded(&meta, "commits")?.unwrap_or(0);
-        memory.witness = decoded(&meta, "witness")?.unwrap_or_default();
+        memory.rollback_record = decoded(&meta, "witness")?.unwrap_or_default();
         bytes = decoded(&meta, "bytes")?.unwrap_or(0);
         if let Some((index, value)) = log.last().map_err(failed)?
             && index.value() >= memory.purged.next_index()

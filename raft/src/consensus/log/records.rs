@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 versioned!(3: VoteRecord, LogIdRecord, EntryRecord, Position, StoredMembershipRecord, SnapshotRecord);
 versioned!(3: RaftCall, AppendReply, VoteReply, TransferReply, SnapshotReply);
-versioned!(8: WitnessRecord, Testimony);
+versioned!(8: RollbackRecord, CountReply);
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct VoteRecord {
@@ -189,26 +189,26 @@ pub(crate) enum RaftCall {
     SnapshotEnd {
         id: u64,
     },
-    /// How many commits the caller's log has had, or 0. Returns [`Testimony`]. Older programs do not know this call.
+    /// How many commits the caller's log has had, or 0. Returns [`CountReply`]. Older programs do not know this call.
     Witness {
         count: u64,
     },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Testimony {
+pub(crate) struct CountReply {
     /// The greatest count that the caller has told before.
     pub known: u64,
     pub vote: Option<VoteRecord>,
     pub last: Option<LogIdRecord>,
     pub voters: Vec<BTreeSet<u64>>,
-    /// The witness has not forgotten anything itself, as far as it knows.
+    /// The peer has not forgotten anything itself, as far as it knows.
     pub is_sound: bool,
 }
 
 /// What a log knows about old copies, of itself and of others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct WitnessRecord {
+pub(crate) struct RollbackRecord {
     /// Added to the commits of this log to get its count.
     pub skipped: u64,
     /// A count that this node once had and has lost, until it has caught up.
@@ -217,8 +217,8 @@ pub(crate) struct WitnessRecord {
     pub others: BTreeMap<u64, u64>,
 }
 
-impl WitnessRecord {
-    /// Makes the count exceed what any witness knows.
+impl RollbackRecord {
+    /// Makes the count exceed what any peer knows.
     pub fn start_again(&mut self) {
         self.skipped = self.skipped.max(self.forgotten.take().unwrap_or(0)).saturating_add(1 << 36);
     }

@@ -9,12 +9,12 @@ const PARTS: u64 = 16;
 
 /// How much of the log to keep for nodes that fall behind, whichever limit is reached first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Keep {
+pub struct LogRetention {
     pub entries: u64,
     pub bytes: u64,
 }
 
-impl Default for Keep {
+impl Default for LogRetention {
     fn default() -> Self {
         Self { entries: LOG_KEEP, bytes: LOG_KEEP_BYTES }
     }
@@ -39,7 +39,7 @@ impl Part {
 /// Sizes of the log's entries, by range.
 #[derive(Debug)]
 pub struct LogSizes {
-    keep: Keep,
+    keep: LogRetention,
     /// A temporary lower limit, while disk space is short.
     most: u64,
     parts: VecDeque<Part>,
@@ -47,7 +47,7 @@ pub struct LogSizes {
 
 impl LogSizes {
     /// For a log that already contains entries.
-    pub fn new(keep: Keep, last: u64, entries: u64, bytes: u64) -> Self {
+    pub fn new(keep: LogRetention, last: u64, entries: u64, bytes: u64) -> Self {
         let there = (entries > 0).then_some(Part { last, entries, bytes });
         Self { keep, most: u64::MAX, parts: there.into_iter().collect() }
     }
@@ -123,7 +123,7 @@ impl LogSizes {
 mod tests {
     use super::*;
 
-    const KEEP: Keep = Keep { entries: 1_000, bytes: 1_600_000 };
+    const KEEP: LogRetention = LogRetention { entries: 1_000, bytes: 1_600_000 };
 
     fn log(entries: std::ops::Range<u64>, bytes: u64) -> LogSizes {
         let mut sizes = LogSizes::new(KEEP, 0, 0, 0);

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Minimum time between purges, because each needs a sync of the state.
-const EVERY: Duration = Duration::from_millis(50);
+const INTERVAL: Duration = Duration::from_millis(50);
 /// How long a purge waits for the sync of the state.
-const PATIENCE: Duration = Duration::from_secs(1);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Purges surplus entries until Raft stops.
 pub async fn run(raft: Raft, log: LogStore, clock: Arc<dyn Clock>) {
@@ -34,12 +34,12 @@ pub async fn run(raft: Raft, log: LogStore, clock: Arc<dyn Clock>) {
             tokio::select! {
                 () = saved => {}
                 // Some entries may not be applied yet; purge the others.
-                () = clock.sleep(PATIENCE) => {}
+                () = clock.sleep(SYNC_TIMEOUT) => {}
             }
         }
         if raft.trigger().purge_log(upto).await.is_err() {
             return;
         }
-        clock.sleep(EVERY).await;
+        clock.sleep(INTERVAL).await;
     }
 }

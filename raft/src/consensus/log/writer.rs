@@ -106,15 +106,15 @@ impl Writer {
     /// Writes all jobs in one transaction; returns the last index on disk if it changed.
     fn write(&mut self, jobs: &[Job]) -> Result<Option<u64>> {
         let promises = jobs.iter().any(|job| !matches!(job, Job::Purge { .. } | Job::Checkpoint { .. }));
-        let (committed, witness, commits) = {
+        let (committed, rollback_record, commits) = {
             let mut memory = self.memory.lock();
             let committed = memory.committed.filter(|_| memory.committed_changed);
-            let witness = memory.witness_changed.then(|| wire::encode(&memory.witness));
+            let rollback_record = memory.rollback_record_changed.then(|| wire::encode(&memory.rollback_record));
             memory.committed_changed = false;
-            memory.witness_changed = false;
-            (committed, witness, memory.commits + u64::from(promises))
+            memory.rollback_record_changed = false;
+            (committed, rollback_record, memory.commits + u64::from(promises))
         };
-        if jobs.is_empty() && committed.is_none() && witness.is_none() && !self.purging {
+        if jobs.is_empty() && committed.is_none() && rollback_record.is_none() && !self.purging {
             return Ok(None);
         }
         let mut txn = self.db.begin_write().map_err(failed)?;
@@ -157,8 +157,8 @@ impl Writer {
             if let Some(committed) = committed {
                 meta.insert("committed", encoded(committed).as_slice()).map_err(failed)?;
             }
-            if let Some(witness) = witness {
-                meta.insert("witness", witness.as_slice()).map_err(failed)?;
+            if let Some(rollback_record) = rollback_record {
+                meta.insert("witness", rollback_record.as_slice()).map_err(failed)?;
             }
             if promises {
                 meta.insert("commits", wire::encode(&commits).as_slice()).map_err(failed)?;

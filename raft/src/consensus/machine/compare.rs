@@ -1,7 +1,7 @@
 //! Compares the state of this node with the leader's. The same log gives the same state, but only if `apply` has no defect, all
 //! programs agree, and no memory or disk has changed a bit.
 
-use super::sums::Comparison;
+use super::checksums::Comparison;
 use crate::consensus::replica::follower::Follower;
 use crate::consensus::rpc::calls::MetaCall;
 use hfcache_base::limits::CALL_TIMEOUT;
@@ -10,14 +10,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-const COMPARE_EVERY: Duration = Duration::from_secs(10);
+const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Follower {
     /// Compares the state with the leader's from time to time, forever.
     pub async fn run_comparisons(self: Arc<Self>) {
         let mut compared = None;
         loop {
-            self.clock.sleep(COMPARE_EVERY).await;
+            self.clock.sleep(COMPARE_INTERVAL).await;
             let applied = self.store.applied_index();
             if compared == Some(applied) {
                 continue;
@@ -39,12 +39,12 @@ impl Follower {
 
     /// The leader only computes its own checksum, so that it can reply to others.
     async fn compare_once(&self) -> Result<Comparison> {
-        let sums = self.store.newest_sums().await?;
+        let checksums = self.store.newest_checksums().await?;
         let leader = self.known_leader()?;
         if leader == self.me {
             return Ok(Comparison::Same);
         }
-        self.ask(leader, &MetaCall::Compare(sums), CALL_TIMEOUT).await
+        self.ask(leader, &MetaCall::Compare(checksums), CALL_TIMEOUT).await
     }
 
     fn compared(&self, comparison: Comparison) {

@@ -25,10 +25,10 @@ use std::time::Duration;
 pub const BALLAST: &str = "ballast";
 /// Bytes of ballast freed at a time. A program that keeps filling the disk takes what is left of each piece.
 const PIECE: u64 = MIB;
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often while there is so much space that it cannot be used up by then.
-const LOOK_SELDOM: Duration = Duration::from_secs(1);
-const PLENTY: u64 = 16 * GIB;
+const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const AMPLE_SPACE: u64 = 16 * GIB;
 
 /// Serializes changes of the ballast.
 static BALLAST_TURN: Mutex<()> = Mutex::new(());
@@ -66,7 +66,7 @@ pub fn make_start(disk: &dyn Disk, dir: &Path) {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Seen {
+struct DiskState {
     free: u64,
     total: u64,
     ballast: u64,
@@ -74,7 +74,7 @@ struct Seen {
 }
 
 /// How many bytes to add to the ballast, and whether the disk is then short of space.
-fn judge(seen: Seen) -> (u64, bool) {
+fn assess(seen: DiskState) -> (u64, bool) {
     let whole = reserved(seen.total);
     let low = whole / 4;
     let grow = whole.saturating_sub(seen.ballast).min(seen.free.saturating_sub(2 * low));
@@ -126,19 +126,19 @@ impl DiskSpace {
             closed: AtomicBool::default(),
             shortages: Mutex::default(),
         };
-        disk.look()?;
+        disk.poll()?;
         Ok(Arc::new(disk))
     }
 
     /// Maintains the ballast and keeps the log short on a full disk, forever.
     pub async fn watch(self: Arc<Self>, keep_log_below: impl Fn(u64), clock: Arc<dyn Clock>) {
-        let mut pause = LOOK_EVERY;
+        let mut pause = POLL_INTERVAL;
         loop {
             clock.sleep(pause).await;
             let this = self.clone();
-            match blocking::run(move || this.look()).await {
+            match blocking::run(move || this.poll()).await {
                 Ok(Space { free, total }) => {
-                    pause = if free > PLENTY { LOOK_SELDOM } else { LOOK_EVERY };
+                    pause = if free > AMPLE_SPACE { SLOW_POLL_INTERVAL } else { POLL_INTERVAL };
                     let most = if self.is_short() { reserved(total) / 8 } else { u64::MAX };
                     keep_log_below(most);
                 }
@@ -148,7 +148,7 @@ impl DiskSpace {
     }
 
     /// Checks the disk once; returns its space.
-    fn look(&self) -> Result<Space> {
+    fn poll(&self) -> Result<Space> {
         let _turn = BALLAST_TURN.lock();
         let path = self.dir.join(BALLAST);
         let file = match self.disk.open(&path, false) {
@@ -158,7 +158,7 @@ impl DiskSpace {
         let ballast = file.len()?;
         let space @ Space { free, total } = self.disk.space(&self.dir)?;
         let was_short = self.is_short();
-        let (grow, short) = judge(Seen { free, total, ballast, was_short });
+        let (grow, short) = assess(DiskState { free, total, ballast, was_short });
         if grow > 0 {
             match file.extend(grow) {
                 // Something else took the space first; the next check notices.
@@ -216,7 +216,7 @@ impl DiskSpace {
     }
 
     /// The leader reported whether the disk of a voter is full.
-    pub fn told(&self, full: bool) {
+    pub fn set_reported_full(&self, full: bool) {
         self.closed.store(full, Ordering::Relaxed);
     }
 
@@ -242,8 +242,8 @@ mod tests {
     const TOTAL: u64 = 100 * GIB;
     const WHOLE: u64 = GIB / 4;
 
-    fn judged(free: u64, ballast: u64, was_short: bool) -> (u64, bool) {
-        judge(Seen { free, total: TOTAL, ballast, was_short })
+    fn assessed(free: u64, ballast: u64, was_short: bool) -> (u64, bool) {
+        assess(DiskState { free, total: TOTAL, ballast, was_short })
     }
 
     #[test]
@@ -256,14 +256,14 @@ mod tests {
 
     #[test]
     fn the_ballast_comes_first_and_a_shortage_ends_later_than_it_begins() {
-        assert_eq!(judged(TOTAL, 0, false), (WHOLE, false));
-        assert_eq!(judged(WHOLE / 4, WHOLE, false), (0, false));
-        assert_eq!(judged(WHOLE / 4 - 1, WHOLE, false), (0, true));
-        assert_eq!(judged(WHOLE / 4, WHOLE, true), (0, true));
-        assert_eq!(judged(WHOLE / 2, WHOLE, true), (0, false));
-        assert_eq!(judged(WHOLE, WHOLE / 4, true), (WHOLE / 2, false));
-        assert_eq!(judged(WHOLE, 0, true), (WHOLE / 2, false));
-        assert_eq!(judged(WHOLE / 3, 0, false), (0, true));
+        assert_eq!(assessed(TOTAL, 0, false), (WHOLE, false));
+        assert_eq!(assessed(WHOLE / 4, WHOLE, false), (0, false));
+        assert_eq!(assessed(WHOLE / 4 - 1, WHOLE, false), (0, true));
+        assert_eq!(assessed(WHOLE / 4, WHOLE, true), (0, true));
+        assert_eq!(assessed(WHOLE / 2, WHOLE, true), (0, false));
+        assert_eq!(assessed(WHOLE, WHOLE / 4, true), (WHOLE / 2, false));
+        assert_eq!(assessed(WHOLE, 0, true), (WHOLE / 2, false));
+        assert_eq!(assessed(WHOLE / 3, 0, false), (0, true));
     }
 
     #[test]

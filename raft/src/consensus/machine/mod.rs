@@ -1,6 +1,6 @@
 //! The state machine for openraft: applies batches of entries, each in one transaction.
 //!
-//! Readers see a transaction immediately, but it is only synced every [`FLUSH_EVERY`]: the log is already durable, and
+//! Readers see a transaction immediately, but it is only synced every [`FLUSH_INTERVAL`]: the log is already durable, and
 //! a restart replays what was lost. Everything a snapshot claims to contain is synced first, because the log may be
 //! purged up to that point.
 
@@ -9,7 +9,7 @@ pub(crate) mod database;
 pub mod disk_space;
 pub(crate) mod snapshot;
 pub(crate) mod store;
-pub(crate) mod sums;
+pub(crate) mod checksums;
 
 use super::types::{Batch, Entry, LogId, Replies, SnapshotMeta, StoredMembership, Types};
 use crate::kv::Write;
@@ -28,7 +28,7 @@ use std::time::Duration;
 use store::Store;
 use tokio::time::Instant;
 
-pub const FLUSH_EVERY: Duration = Duration::from_secs(1);
+pub const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 /// Most commands per transaction, so that readers see progress during long replays and the runtime is not blocked.
 const COMMANDS_PER_TXN: usize = 1_024;
 

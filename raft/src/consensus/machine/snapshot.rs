@@ -94,12 +94,12 @@ impl Write for Stream {
 }
 
 /// Computes the checksum of everything read.
-struct Summed<T> {
+struct ChecksumReader<T> {
     inner: T,
     crc: u32,
 }
 
-impl<T: Read> Summed<T> {
+impl<T: Read> ChecksumReader<T> {
     fn take(&mut self, bytes: &mut [u8]) -> Result<()> {
         self.inner.read_exact(bytes).map_err(|e| match e.kind() {
             std::io::ErrorKind::UnexpectedEof => Error::new(Kind::Corrupt, "snapshot is truncated"),
@@ -200,7 +200,7 @@ pub(crate) fn write<W: Write>(reader: &Reader, meta: &SnapshotMeta, mut out: W) 
 
 /// Reads a snapshot and passes each pair to `pair`. Blocks. The pairs may only be used if this succeeds.
 pub(crate) fn read(input: impl Read, pair: &mut Visit<'_>) -> Result<SnapshotMeta> {
-    let mut input = Summed { inner: BufReader::with_capacity(1 << 20, input), crc: 0 };
+    let mut input = ChecksumReader { inner: BufReader::with_capacity(1 << 20, input), crc: 0 };
     let mut head = [0; MAGIC.len() + 1];
     input.take(&mut head)?;
     if &head[..MAGIC.len()] != MAGIC {
@@ -233,12 +233,12 @@ pub(crate) fn read(input: impl Read, pair: &mut Visit<'_>) -> Result<SnapshotMet
 }
 
 /// Writes pairs to a new database, many per transaction. Only the last commit is synced.
-pub(crate) struct Filler<'d> {
+pub(crate) struct BulkLoader<'d> {
     db: &'d Database,
     waiting: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-impl<'d> Filler<'d> {
+impl<'d> BulkLoader<'d> {
     pub(crate) fn new(db: &'d Database) -> Self {
         Self { db, waiting: Vec::new() }
     }
@@ -273,18 +273,18 @@ pub async fn install(store: &Arc<Store>, meta: &SnapshotMeta, image: Image) -> R
     let meta = meta.clone();
     store
         .replace(move |db| {
-            let mut filler = Filler::new(db);
+            let mut loader = BulkLoader::new(db);
             match image {
-                Image::Live(reader) => reader.all(&mut |key, value| filler.put(key, value))?,
+                Image::Live(reader) => reader.all(&mut |key, value| loader.put(key, value))?,
                 Image::File(file) => {
-                    let inside = read(file.open(false)?, &mut |key, value| filler.put(key, value))?;
+                    let inside = read(file.open(false)?, &mut |key, value| loader.put(key, value))?;
                     if inside != meta {
                         return Err(Error::new(Kind::Corrupt, "snapshot does not match its announcement"));
                     }
                 }
                 Image::Claim => return Err(no_image()),
             }
-            filler.commit(Durability::Immediate, Some(&meta))
+            loader.commit(Durability::Immediate, Some(&meta))
         })
         .await
 }

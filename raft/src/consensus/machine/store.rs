@@ -3,7 +3,7 @@
 
 use super::database::{DatabaseFile, commit_for_restart, open_database};
 use super::disk_space::DiskSpace;
-use super::sums::{Comparison, StateSum, Sums};
+use super::checksums::{Comparison, StateChecksum, Checksums};
 use crate::consensus::lease::settle::Settling;
 use crate::consensus::log::records::{Position, StoredMembershipRecord};
 use crate::consensus::types::{LogId, StoredMembership};
@@ -77,7 +77,7 @@ pub struct Store {
     dirty: watch::Sender<bool>,
     applied: watch::Sender<u64>,
     settling: Settling,
-    sums: parking_lot::Mutex<Sums>,
+    checksums: parking_lot::Mutex<Checksums>,
     disk: Arc<DiskSpace>,
     sinks: RwLock<Vec<Arc<dyn ChangeSink>>>,
     row_sink: OnceLock<Arc<dyn RowSink>>,
@@ -101,7 +101,7 @@ impl Store {
             dirty: watch::Sender::new(false),
             applied,
             settling: Settling::default(),
-            sums: Default::default(),
+            checksums: Default::default(),
             disk,
             sinks: RwLock::new(Vec::new()),
             row_sink: OnceLock::new(),
@@ -143,7 +143,7 @@ impl Store {
     }
 
     /// Notifies the sinks of changes that this node has decided.
-    pub fn tell_decided(&self, applied: &Applied) {
+    pub fn notify_decided(&self, applied: &Applied) {
         self.sinks.read().iter().for_each(|sink| sink.applied(std::slice::from_ref(applied)));
     }
 
@@ -207,12 +207,12 @@ impl Store {
         let (value, all, at) = change(&mut state)?;
         let mut txn = db.begin_write().map_err(failed)?;
         txn.set_durability(Durability::None).map_err(failed)?;
-        let sum = {
+        let checksum = {
             let mut writer = Writer::new(&txn)?;
             state.rows.write_to(&mut writer)?;
             writer.change_of_checksum()
         };
-        let applied = self.latest.read().pending.untold(&all);
+        let applied = self.latest.read().pending.unnotified(&all);
         if !applied.is_empty() {
             let sinks = self.sinks.read().clone();
             for wait in sinks.iter().filter_map(|sink| sink.announced(&applied)) {
@@ -227,7 +227,7 @@ impl Store {
         txn.commit().map_err(failed)?;
         let reader = Reader::new(&db)?;
         self.latest.write().advance(reader, &applied);
-        self.sums.lock().changed(sum, at.map(|at| at.index));
+        self.checksums.lock().changed(checksum, at.map(|at| at.index));
         self.dirty.send_replace(true);
         if applied.iter().any(|one| one.changes.contains(&Change::Map)) {
             self.refresh_map(self.reader())?;
@@ -238,7 +238,7 @@ impl Store {
         };
         drop(state);
         if !applied.is_empty() {
-            self.tell(|sink| sink.applied(&applied)).await;
+            self.notify(|sink| sink.applied(&applied)).await;
         }
         OptionFuture::from(rows_told).await;
         if let Some(at) = at {
@@ -249,11 +249,11 @@ impl Store {
 
     /// Makes the sinks drop everything they remember.
     pub async fn forget_caches(&self) {
-        self.tell(|sink| sink.replaced()).await;
+        self.notify(|sink| sink.replaced()).await;
     }
 
     /// Notifies all sinks and waits for what they must finish first.
-    async fn tell(&self, what: impl Fn(&dyn ChangeSink)) {
+    async fn notify(&self, what: impl Fn(&dyn ChangeSink)) {
         let waits: Vec<Wait> = {
             let sinks = self.sinks.read();
             sinks.iter().for_each(|sink| what(sink.as_ref()));
@@ -287,21 +287,21 @@ impl Store {
     }
 
     /// Checksums of the state at its newest positions, newest first. The first call reads the whole state.
-    pub async fn newest_sums(&self) -> Result<Vec<StateSum>> {
+    pub async fn newest_checksums(&self) -> Result<Vec<StateChecksum>> {
         let unknown = {
             let _gate = self.gate.lock().await;
-            self.sums.lock().unknown().map(|unknown| (unknown, self.reader()))
+            self.checksums.lock().unknown().map(|unknown| (unknown, self.reader()))
         };
         if let Some(((change, first), reader)) = unknown {
-            let sum = blocking::run(move || reader.checksum()).await?;
-            first.get_or_init(|| sum.wrapping_sub(change));
+            let checksum = blocking::run(move || reader.checksum()).await?;
+            first.get_or_init(|| checksum.wrapping_sub(change));
         }
-        Ok(self.sums.lock().newest())
+        Ok(self.checksums.lock().newest())
     }
 
     /// Compares the state with that of another node.
-    pub fn compare(&self, theirs: &[StateSum]) -> Comparison {
-        self.sums.lock().compare(theirs)
+    pub fn compare(&self, theirs: &[StateChecksum]) -> Comparison {
+        self.checksums.lock().compare(theirs)
     }
 
     /// Atomically replaces the whole state with what `fill` writes. Existing readers keep the old state. If it fails,
@@ -336,7 +336,7 @@ impl Store {
             self.settling.all_changed(at.index);
         }
         *self.db.write() = (Arc::new(db), file);
-        *self.sums.lock() = Sums::default();
+        *self.checksums.lock() = Checksums::default();
         let delegated = Arc::new(Delegated::read(&reader)?);
         {
             let mut latest = self.latest.write();
@@ -352,7 +352,7 @@ impl Store {
         let at = self.refresh()?;
         let rows_told =
             self.row_sink.get().and_then(|sink| sink.replaced(self.reader(), self.applied_index()));
-        self.tell(|sink| sink.replaced()).await;
+        self.notify(|sink| sink.replaced()).await;
         OptionFuture::from(rows_told).await;
         if let Some(at) = at {
             self.applied.send_replace(at.index);

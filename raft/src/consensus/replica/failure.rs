@@ -2,7 +2,7 @@
 
 use crate::consensus::machine::database::DatabaseFile;
 use crate::consensus::machine::store::Store;
-use crate::consensus::machine::{FLUSH_EVERY, Raft};
+use crate::consensus::machine::{FLUSH_INTERVAL, Raft};
 use crate::member::Failure;
 use hfcache_base::seam::Clock;
 use openraft::async_runtime::WatchReceiver;
@@ -16,7 +16,7 @@ pub(crate) async fn flush_often(
 ) {
     loop {
         store.is_dirty().await;
-        clock.sleep(FLUSH_EVERY).await;
+        clock.sleep(FLUSH_INTERVAL).await;
         if let Err(e) = store.flush().await {
             tracing::error!(error = %e, "cannot sync state");
             failure.send_replace(Some(Failure::Raft(format!("cannot sync state: {e}"))));
@@ -30,19 +30,19 @@ pub(crate) async fn watch_raft(raft: Raft, failure: watch::Sender<Option<Failure
     let mut metrics = raft.metrics();
     loop {
         let state = metrics.borrow_and_update().running_state.clone();
-        let why = match state {
+        let reason = match state {
             Err(openraft::error::Fatal::Stopped) => return,
             Err(fatal) => Some(fatal.to_string()),
             Ok(()) => None,
         };
-        let gone = why.is_none() && metrics.changed().await.is_err();
-        let why = match (why, gone) {
-            (Some(why), _) => why,
+        let gone = reason.is_none() && metrics.changed().await.is_err();
+        let reason = match (reason, gone) {
+            (Some(reason), _) => reason,
             (None, true) => "the core stopped".to_owned(),
             (None, false) => continue,
         };
-        tracing::error!(%why, "Raft failed");
-        failure.send_replace(Some(Failure::Raft(why)));
+        tracing::error!(why = %reason, "Raft failed");
+        failure.send_replace(Some(Failure::Raft(reason)));
         return;
     }
 }

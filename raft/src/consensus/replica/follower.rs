@@ -32,9 +32,9 @@ use std::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 /// How often to check whether the cluster map has the version that this program supports.
-const SUPPORTS_EVERY: Duration = Duration::from_secs(1);
+const SUPPORTS_INTERVAL: Duration = Duration::from_secs(1);
 /// The same after it had it.
-const KNOWN_EVERY: Duration = Duration::from_secs(10);
+const KNOWN_INTERVAL: Duration = Duration::from_secs(10);
 /// Most reads waiting for a read index; more wait outside the queue.
 const READS_WAITING_MAX: usize = 4_096;
 
@@ -277,7 +277,7 @@ impl Follower {
                     Err(e) => tracing::debug!(error = %e, "cannot report the supported cluster version"),
                 }
             }
-            self.clock.sleep(if is_known { KNOWN_EVERY } else { SUPPORTS_EVERY }).await;
+            self.clock.sleep(if is_known { KNOWN_INTERVAL } else { SUPPORTS_INTERVAL }).await;
         }
     }
 
@@ -303,7 +303,7 @@ impl Follower {
     }
 
     fn renewed(&self, asked: MonotonicTime, (session, applied, renewed): (Option<SessionId>, u64, Renewed)) {
-        self.store.disk_space().told(renewed.full);
+        self.store.disk_space().set_reported_full(renewed.full);
         if session.is_some() {
             if !renewed.session {
                 return self.session.lost();

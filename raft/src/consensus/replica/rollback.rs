@@ -1,7 +1,7 @@
 //! Notices that this node runs from an old copy of its files, as after the rollback of a virtual machine, and keeps it from harming
 //! the cluster. Raft relies on voters that never forget a vote or an entry.
 //!
-//! Each node counts the commits of its log that promise something. A voter tells that count to its *witnesses*, the other voters,
+//! Each node counts the commits of its log that promise something. A voter tells that count to its *peers*, the other voters,
 //! which keep it. After a start, a node exchanges no Raft message with another one before it has asked what that one knows. A greater
 //! count there, or in a file outside of the Raft directory, proves that it has forgotten something.
 //!
@@ -10,7 +10,7 @@
 //! it is as new itself, it is sound again.
 
 use crate::consensus::log::LogStore;
-use crate::consensus::log::records::{RaftCall, Testimony, VoteReply, WitnessRecord};
+use crate::consensus::log::records::{RaftCall, CountReply, VoteReply, RollbackRecord};
 use crate::consensus::machine::Raft;
 use crate::consensus::machine::store::Store;
 use crate::consensus::types::{LogId, Types, Vote};
@@ -27,19 +27,19 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// How often witnesses are told a new count, and how long they may take to reply.
-const EVERY: Duration = Duration::from_secs(1);
+/// How often peers are told a new count, and how long they may take to reply.
+const INTERVAL: Duration = Duration::from_secs(1);
 /// The pause between questions after a start.
 const START_PAUSE: Duration = Duration::from_millis(100);
-/// How long the only voter tries to ask its witnesses before it elects itself.
+/// How long the only voter tries to ask its peers before it elects itself.
 const ALONE_AFTER: Duration = Duration::from_millis(1_500);
 /// A node whose calls arrive, but which cannot be asked this often, is believed without that. It may have a new address, which
 /// this node only learns from the log.
 const ASKS_MAX: u32 = 20;
 /// Other members make up for missing voters.
-const WITNESSES_MIN: usize = 2;
+const PEERS_MIN: usize = 2;
 /// Rounds without hope before this node gives up. Until a newer node calls, it only knows the voters of its old copy.
-const HOPELESS_ROUNDS: u32 = 10;
+const FAILED_ROUNDS_MAX: u32 = 10;
 
 const OLD_COPY: &str = "this node runs from an old copy of its metadata";
 const RECOVER: &str =
@@ -74,7 +74,7 @@ struct Known {
     floor: Option<Floor>,
 }
 
-pub(crate) struct Witnesses {
+pub(crate) struct RollbackDetector {
     net: Arc<dyn Net>,
     clock: Arc<dyn Clock>,
     log: LogStore,
@@ -111,7 +111,7 @@ impl CountFile {
     }
 }
 
-impl Witnesses {
+impl RollbackDetector {
     /// `noted` is the count in the [`CountFile`].
     pub fn new(
         net: Arc<dyn Net>,
@@ -145,19 +145,19 @@ impl Witnesses {
         })
     }
 
-    fn detect(&self, count: u64, witness: impl std::fmt::Display) {
+    fn detect(&self, count: u64, rollback_record: impl std::fmt::Display) {
         if !self.has_forgotten() {
-            tracing::warn!("{OLD_COPY}, as {witness} shows; it does not vote until it has caught up");
+            tracing::warn!("{OLD_COPY}, as {rollback_record} shows; it does not vote until it has caught up");
             self.detected.notify_one();
         }
-        self.log.change_witness_record(|record| record.forgotten = record.forgotten.max(Some(count)));
+        self.log.change_rollback_record(|record| record.forgotten = record.forgotten.max(Some(count)));
     }
 
     /// Answers a node that tells its count, or 0 if it only asks.
-    pub fn testify(&self, raft: &Raft, of: NodeId, count: u64) -> Testimony {
+    pub fn answer_count(&self, raft: &Raft, of: NodeId, count: u64) -> CountReply {
         let map = self.store.map();
         let mut known = 0;
-        self.log.change_witness_record(|record| {
+        self.log.change_rollback_record(|record| {
             known = record.others.get(&of.0).copied().unwrap_or(0);
             if count > known {
                 record.others.retain(|node, _| map.nodes.contains_key(&NodeId(*node)));
@@ -168,39 +168,39 @@ impl Witnesses {
         let vote = vote.map(Into::into);
         let last = last.map(Into::into);
         let is_sound = !self.has_forgotten();
-        Testimony { known, vote, last, voters: voters(raft), is_sound }
+        CountReply { known, vote, last, voters: voters(raft), is_sound }
     }
 
     async fn call<T: Versioned>(&self, to: NodeId, call: &RaftCall) -> Result<T> {
-        wire::decode(&self.net.call(to, Call::new(ServiceId::Raft, wire::encode(call)), EVERY).await?.head)
+        wire::decode(&self.net.call(to, Call::new(ServiceId::Raft, wire::encode(call)), INTERVAL).await?.head)
     }
 
     /// Asks a node what it knows. It is only told the count after its first answer, which has to be about earlier runs.
-    async fn ask(&self, node: NodeId, count: u64) -> Result<Option<Testimony>> {
+    async fn ask(&self, node: NodeId, count: u64) -> Result<Option<CountReply>> {
         let count = if self.known.lock().told.contains_key(&node) { count } else { 0 };
-        let testimony = match self.call::<Testimony>(node, &RaftCall::Witness { count }).await {
+        let reply = match self.call::<CountReply>(node, &RaftCall::Witness { count }).await {
             // An older program keeps no counts.
             Err(e) if e.kind() == Kind::Protocol => None,
-            testimony => Some(testimony?),
+            reply => Some(reply?),
         };
         let mut known = self.known.lock();
         let is_first = !known.told.contains_key(&node);
-        if let Some(testimony) = &testimony {
+        if let Some(reply) = &reply {
             // A virtual machine may also be rolled back with its memory.
-            if testimony.known > if is_first { known.at_start } else { self.log.count() } {
-                self.detect(testimony.known, node);
+            if reply.known > if is_first { known.at_start } else { self.log.count() } {
+                self.detect(reply.known, node);
             }
-            let last = testimony.last.map(Into::into);
+            let last = reply.last.map(Into::into);
             if last > known.voters.0 {
-                known.voters = (last, testimony.voters.clone());
+                known.voters = (last, reply.voters.clone());
             }
         }
         let told = known.told.entry(node).or_default();
         *told = count.max(*told);
-        Ok(testimony)
+        Ok(reply)
     }
 
-    async fn consult(&self, node: NodeId) -> Result<()> {
+    async fn query_peer(&self, node: NodeId) -> Result<()> {
         if !self.known.lock().told.contains_key(&node) && self.store.map().trusts(node) {
             let unheard =
                 |e| Error::new(Kind::Unavailable, format!("cannot ask {node} about this node: {e}"));
@@ -209,7 +209,7 @@ impl Witnesses {
         Ok(())
     }
 
-    async fn consult_caller(&self, node: NodeId) -> Result<()> {
+    async fn query_caller(&self, node: NodeId) -> Result<()> {
         let asks = *self
             .known
             .lock()
@@ -217,24 +217,24 @@ impl Witnesses {
             .entry(node)
             .and_modify(|asks| *asks = asks.saturating_add(1))
             .or_default();
-        if asks < ASKS_MAX { self.consult(node).await } else { Ok(()) }
+        if asks < ASKS_MAX { self.query_peer(node).await } else { Ok(()) }
     }
 
     /// Fails unless this node may ask another one for its vote, or lead it.
     pub async fn may_lead(&self, node: NodeId) -> Result<()> {
-        self.consult(node).await?;
+        self.query_peer(node).await?;
         if self.has_forgotten() { Err(Error::new(Kind::Unavailable, OLD_COPY)) } else { Ok(()) }
     }
 
     /// Fails unless this node may follow the leader with this vote.
     pub async fn may_follow(&self, leader: NodeId, vote: Vote) -> Result<()> {
-        self.consult_caller(leader).await?;
+        self.query_caller(leader).await?;
         self.check(|floor| floor.allows_vote(Some(vote)))
     }
 
     /// Fails unless this node may answer a candidate.
     pub async fn may_elect(&self, candidate: NodeId, request: &VoteRequest<Types>) -> Result<()> {
-        self.consult_caller(candidate).await?;
+        self.query_caller(candidate).await?;
         self.check(|floor| floor.allows_vote(Some(request.vote)) && request.last_log_id >= floor.last)
     }
 
@@ -246,37 +246,37 @@ impl Witnesses {
     }
 
     /// The nodes that keep the count of this one. None unless it votes.
-    fn witnesses(&self, raft: &Raft) -> BTreeSet<NodeId> {
-        let mut witnesses: BTreeSet<NodeId> = voters(raft).into_iter().flatten().map(NodeId).collect();
-        if !witnesses.remove(&self.net.me()) {
+    fn rollback_detector(&self, raft: &Raft) -> BTreeSet<NodeId> {
+        let mut rollback_detector: BTreeSet<NodeId> = voters(raft).into_iter().flatten().map(NodeId).collect();
+        if !rollback_detector.remove(&self.net.me()) {
             return BTreeSet::new();
         }
         let map = self.store.map();
         let others = map
             .nodes
             .keys()
-            .filter(|id| **id != self.net.me() && !witnesses.contains(id) && map.trusts(**id));
-        let more: Vec<NodeId> = others.take(WITNESSES_MIN.saturating_sub(witnesses.len())).copied().collect();
-        witnesses.extend(more);
-        witnesses
+            .filter(|id| **id != self.net.me() && !rollback_detector.contains(id) && map.trusts(**id));
+        let more: Vec<NodeId> = others.take(PEERS_MIN.saturating_sub(rollback_detector.len())).copied().collect();
+        rollback_detector.extend(more);
+        rollback_detector
     }
 
-    /// Asks all witnesses, until they have answered or `patience` is over. With other voters, that is only a head start: each of
+    /// Asks all peers, until they have answered or `timeout` is over. With other voters, that is only a head start: each of
     /// them is asked before it gets a vote.
-    pub async fn ask_at_start(&self, raft: &Raft, patience: Duration) {
+    pub async fn ask_at_start(&self, raft: &Raft, timeout: Duration) {
         let is_alone = voters(raft).iter().all(|voters| voters.len() == 1);
         let answered = |node| async move {
-            while self.consult(node).await.is_err() {
+            while self.query_peer(node).await.is_err() {
                 self.clock.sleep(START_PAUSE).await;
             }
         };
         tokio::select! {
-            _ = join_all(self.witnesses(raft).into_iter().map(answered)) => {}
-            () = self.clock.sleep(if is_alone { ALONE_AFTER } else { patience }) => {}
+            _ = join_all(self.rollback_detector(raft).into_iter().map(answered)) => {}
+            () = self.clock.sleep(if is_alone { ALONE_AFTER } else { timeout }) => {}
         }
     }
 
-    /// Keeps the witnesses informed, and catches up if this node has forgotten something. Only returns if that is impossible.
+    /// Keeps the peers informed, and catches up if this node has forgotten something. Only returns if that is impossible.
     pub async fn run(&self, raft: &Raft, file: Option<&CountFile>) -> String {
         let mut noted = None;
         let mut hopeless = 0;
@@ -288,7 +288,7 @@ impl Witnesses {
                     Err(e) => return e.to_string(),
                 }
                 // The only voter would go on committing.
-                if hopeless >= HOPELESS_ROUNDS || hopeless > 0 && raft.is_leader() {
+                if hopeless >= FAILED_ROUNDS_MAX || hopeless > 0 && raft.is_leader() {
                     return format!(
                         "{OLD_COPY}, and too few other voters know what it has forgotten. Put its newest data \
                          directory back. If that is lost, {RECOVER}"
@@ -301,13 +301,13 @@ impl Witnesses {
                 {
                     file.write(count).await;
                 }
-                let mut due = self.witnesses(raft);
+                let mut due = self.rollback_detector(raft);
                 due.retain(|node| self.known.lock().told.get(node) != Some(&count));
                 due.retain(|node| matches!(self.net.health(*node), Health::Up | Health::Unknown));
                 join_all(due.into_iter().map(|node| self.ask(node, count))).await;
             }
             tokio::select! {
-                () = self.clock.sleep(EVERY) => {}
+                () = self.clock.sleep(INTERVAL) => {}
                 () = self.detected.notified() => {}
             }
         }
@@ -315,7 +315,7 @@ impl Witnesses {
 
     /// The vote and the last entry of a voter, and whether it is sound.
     async fn position_of(&self, node: NodeId) -> Result<(Floor, bool)> {
-        if let Some(Testimony { vote, last, is_sound, .. }) = self.ask(node, 0).await? {
+        if let Some(CountReply { vote, last, is_sound, .. }) = self.ask(node, 0).await? {
             return Ok((Floor { vote: vote.map(Into::into), last: last.map(Into::into) }, is_sound));
         }
         // Older programs tell both when they refuse a vote.
@@ -339,7 +339,7 @@ impl Witnesses {
         if floor.is_some_and(|floor| floor.allows_vote(vote) && last >= floor.last) {
             {
                 let mut known = self.known.lock();
-                self.log.change_witness_record(WitnessRecord::start_again);
+                self.log.change_rollback_record(RollbackRecord::start_again);
                 *known = Known { at_start: self.log.count(), ..Known::default() };
             }
             self.log.checkpoint().await?;
@@ -348,7 +348,7 @@ impl Witnesses {
         }
         let me = self.net.me().0;
         let mut asked: BTreeSet<u64> = self.newest_voters(raft).into_iter().flatten().collect();
-        asked.extend(self.witnesses(raft).iter().map(|node| node.0));
+        asked.extend(self.rollback_detector(raft).iter().map(|node| node.0));
         asked.remove(&me);
         let answers =
             asked.iter().map(|node| async { Some((*node, self.position_of(NodeId(*node)).await.ok()?)) });

@@ -2,7 +2,7 @@
 //!
 //! The head of a call is an encoded [`MetaCall`], that of the reply depends on the call.
 
-use crate::consensus::machine::sums::StateSum;
+use crate::consensus::machine::checksums::StateChecksum;
 use crate::consensus::types::{Batch, Replies};
 use bytes::Bytes;
 use hfcache_base::meta::Timestamp;
@@ -34,10 +34,10 @@ pub enum MetaCall {
     Supports(u8),
     /// The caller's state at its newest positions. Returns a `Comparison`. Older leaders do not know
     /// this call.
-    Compare(Vec<StateSum>),
+    Compare(Vec<StateChecksum>),
     /// Keeps the sessions of the caller's light members alive. Returns the ids of those that have ended.
     RenewGuests {
-        sessions: Vec<GuestSession>,
+        sessions: Vec<SubscriberSession>,
         /// Two of those that have a read lease, if there are so many.
         readers: Vec<NodeId>,
     },
@@ -58,7 +58,7 @@ pub struct Renewal {
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct GuestSession {
+pub struct SubscriberSession {
     pub node: NodeId,
     pub session: SessionId,
     pub applied: u64,

@@ -9,7 +9,7 @@ use crate::consensus::log::records::{AppendReply, RaftCall, SnapshotReply, Trans
 use crate::consensus::machine::StateSnapshot;
 use crate::consensus::machine::disk_space::DiskSpace;
 use crate::consensus::machine::snapshot::{Encoder, Image, no_image};
-use crate::consensus::replica::rollback::Witnesses;
+use crate::consensus::replica::rollback::RollbackDetector;
 use crate::consensus::types::{LogId, SnapshotMeta, Types, Vote};
 use bytes::Bytes;
 use futures::future::{BoxFuture, ready};
@@ -35,9 +35,9 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 /// How long entries may take to reach the other node's disk before they are sent again.
-const APPEND_DEADLINE: Duration = Duration::from_secs(2);
+const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between the heartbeats of a node without a vote, while there is no news for it or it is off.
-const REMIND_EVERY: Duration = Duration::from_secs(60);
+const REMIND_INTERVAL: Duration = Duration::from_secs(60);
 /// How long entries wait for a node that is off. The log cannot be trimmed past them meanwhile.
 const ENTRIES_WAIT: Duration = Duration::from_secs(1);
 /// Most snapshots that are sent at a time.
@@ -51,7 +51,7 @@ pub struct Network {
     net: Arc<dyn Net>,
     clock: Arc<dyn Clock>,
     disk: Arc<DiskSpace>,
-    witnesses: Arc<Witnesses>,
+    rollback_detector: Arc<RollbackDetector>,
     voters: watch::Receiver<BTreeSet<NodeId>>,
     /// One permit for each snapshot that is being sent.
     turns: Arc<Semaphore>,
@@ -62,10 +62,10 @@ impl Network {
         net: Arc<dyn Net>,
         clock: Arc<dyn Clock>,
         disk: Arc<DiskSpace>,
-        witnesses: Arc<Witnesses>,
+        rollback_detector: Arc<RollbackDetector>,
         voters: watch::Receiver<BTreeSet<NodeId>>,
     ) -> Self {
-        Self { net, clock, disk, witnesses, voters, turns: Arc::new(Semaphore::new(SNAPSHOTS_MAX)) }
+        Self { net, clock, disk, rollback_detector, voters, turns: Arc::new(Semaphore::new(SNAPSHOTS_MAX)) }
     }
 
     fn sender(&self, to: u64, heartbeats: Option<Heartbeats>) -> Sender {
@@ -127,7 +127,7 @@ static NEXT_SNAPSHOT: AtomicU64 = AtomicU64::new(1);
 
 impl Sender {
     async fn call<T: Versioned>(&self, call: &RaftCall, body: Vec<Bytes>, deadline: Duration) -> Result<T> {
-        self.network.witnesses.may_lead(self.to).await?;
+        self.network.rollback_detector.may_lead(self.to).await?;
         let call = Call { body, ..Call::new(ServiceId::Raft, wire::encode_large(call)) };
         let answer = self.network.net.call(self.to, call, deadline).await?;
         wire::decode(&answer.head)
@@ -168,7 +168,7 @@ impl Sender {
         self.is_unanswered && !self.is_up()
     }
 
-    /// Nodes without a vote elect nobody, so they only need heartbeats with news. There may be hundreds of them.
+    /// Nodes without a vote elect nobody, so they only need heartbeats with updates. There may be hundreds of them.
     fn needs(&self, heartbeats: &Heartbeats, heartbeat: Heartbeat) -> bool {
         self.network.voters.borrow().contains(&self.to)
             || self.network.clock.now() >= heartbeats.remind
@@ -286,7 +286,7 @@ impl RaftNetworkV2<Types> for Sender {
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
         let heartbeat = (rpc.vote, rpc.prev_log_id, rpc.leader_commit);
         let deadline = match &self.heartbeats {
-            None => APPEND_DEADLINE,
+            None => APPEND_TIMEOUT,
             Some(heartbeats) if self.needs(heartbeats, heartbeat) => option.hard_ttl(),
             // Not a success: the node may just have got a vote, and has not confirmed this leader with it.
             Some(_) => return Err(self.not_now()),
@@ -294,7 +294,7 @@ impl RaftNetworkV2<Types> for Sender {
         // Before the call, because openraft may give up first.
         self.is_unanswered = true;
         if let Some(heartbeats) = &mut self.heartbeats {
-            *heartbeats = Heartbeats { last: None, remind: self.network.clock.now().after(REMIND_EVERY) };
+            *heartbeats = Heartbeats { last: None, remind: self.network.clock.now().after(REMIND_INTERVAL) };
         }
         let answer = self.ask::<AppendReply, _>(RaftCall::Append((&rpc).into()), deadline).await?;
         self.is_unanswered = false;

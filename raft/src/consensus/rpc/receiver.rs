@@ -6,7 +6,7 @@ use crate::consensus::log::records::{AppendReply, RaftCall, SnapshotReply, Trans
 use crate::consensus::machine::snapshot::{Image, Stream, TempFile};
 use crate::consensus::machine::store::Store;
 use crate::consensus::machine::{Raft, StateSnapshot};
-use crate::consensus::replica::rollback::Witnesses;
+use crate::consensus::replica::rollback::RollbackDetector;
 use crate::consensus::types::{SnapshotMeta, Vote};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -66,7 +66,7 @@ pub struct Receiver {
     silent_until: MonotonicTime,
     store: Arc<Store>,
     leader: Arc<Leader>,
-    witnesses: Arc<Witnesses>,
+    rollback_detector: Arc<RollbackDetector>,
     incoming: Mutex<Option<Incoming>>,
 }
 
@@ -78,9 +78,9 @@ impl Receiver {
         silent_until: MonotonicTime,
         store: Arc<Store>,
         leader: Arc<Leader>,
-        witnesses: Arc<Witnesses>,
+        rollback_detector: Arc<RollbackDetector>,
     ) -> Self {
-        Self { raft, snapshots, clock, silent_until, store, leader, witnesses, incoming: Mutex::new(None) }
+        Self { raft, snapshots, clock, silent_until, store, leader, rollback_detector, incoming: Mutex::new(None) }
     }
 
     /// A vote names its candidate or leader, which must be the sender. One that is not trusted any more may still have to hand
@@ -166,7 +166,7 @@ impl Receiver {
         };
         let result = waited.map_err(|_| Error::new(Kind::Unavailable, "install snapshot"))?.clone();
         self.incoming.lock().take_if(|incoming| incoming.id == id);
-        result.transpose().map_err(|why| Error::new(Kind::Io, why).context("install snapshot"))
+        result.transpose().map_err(|error| Error::new(Kind::Io, error).context("install snapshot"))
     }
 }
 
@@ -187,7 +187,7 @@ impl Service for Receiver {
             RaftCall::Append(call) => {
                 let rpc = AppendEntriesRequest::from(call);
                 self.check_sender(from, &rpc.vote)?;
-                self.witnesses.may_follow(from, rpc.vote).await?;
+                self.rollback_detector.may_follow(from, rpc.vote).await?;
                 if !rpc.entries.is_empty() {
                     self.store.disk_space().check_entries()?;
                 }
@@ -198,21 +198,21 @@ impl Service for Receiver {
                 let rpc = VoteRequest::from(call);
                 self.check_sender(from, &rpc.vote)?;
                 self.may_vote()?;
-                self.witnesses.may_elect(from, &rpc).await?;
+                self.rollback_detector.may_elect(from, &rpc).await?;
                 Ok(reply(&VoteReply::from(self.raft.vote(rpc).await.map_err(raft_failed)?)))
             }
             RaftCall::PreVote(call) => {
                 let rpc = VoteRequest::from(call);
                 self.check_sender(from, &rpc.vote)?;
                 self.may_vote()?;
-                self.witnesses.may_elect(from, &rpc).await?;
+                self.rollback_detector.may_elect(from, &rpc).await?;
                 Ok(reply(&VoteReply::from(self.raft.pre_vote(rpc).await.map_err(raft_failed)?)))
             }
             RaftCall::Transfer { from: leader, to, last } => {
                 let rpc = TransferLeaderRequest::new(leader.into(), to, last.map(Into::into));
                 self.check_sender(from, rpc.from_leader())?;
                 self.may_vote()?;
-                self.witnesses.may_lead(from).await?;
+                self.rollback_detector.may_lead(from).await?;
                 let done = self.raft.handle_transfer_leader(rpc).await.map_err(raft_failed)?;
                 Ok(reply(&TransferReply::from(done)))
             }
@@ -220,7 +220,7 @@ impl Service for Receiver {
                 let vote = vote.into();
                 let meta = meta.into();
                 self.check_sender(from, &vote)?;
-                self.witnesses.may_follow(from, vote).await?;
+                self.rollback_detector.may_follow(from, vote).await?;
                 self.store.disk_space().check_snapshot(len)?;
                 let file = self.snapshots.file(format!("in-{}-{id}", from.0));
                 let incoming =
@@ -232,7 +232,7 @@ impl Service for Receiver {
                 self.piece(from, id, offset, body).await?;
                 Ok(reply(&()))
             }
-            RaftCall::Witness { count } => Ok(reply(&self.witnesses.testify(&self.raft, from, count))),
+            RaftCall::Witness { count } => Ok(reply(&self.rollback_detector.answer_count(&self.raft, from, count))),
             RaftCall::SnapshotEnd { id } => {
                 Ok(reply(&SnapshotReply(self.end(from, id).await?.map(Into::into))))
             }

@@ -238,8 +238,8 @@ async fn a_node_that_is_cut_off_fences_itself_before_its_session_ends() {
     assert!(node.read_local().is_none());
     cluster.wires.heal();
     let mut failure = node.member.failure();
-    let why = failure.wait_for(Option::is_some).await.unwrap().clone();
-    assert_eq!(why, Some(Failure::SessionLost));
+    let reason = failure.wait_for(Option::is_some).await.unwrap().clone();
+    assert_eq!(reason, Some(Failure::SessionLost));
     assert_eq!(node.commit(create("never")).await.unwrap_err().kind(), Kind::Fenced);
     // The other nodes are not affected.
     cluster.nodes[&leader].commit(create("still")).await.unwrap();

@@ -43,7 +43,7 @@ async fn a_node_whose_state_has_changed_on_disk_is_noticed() {
     assert!(!differs(&others[1]) && !differs(&leader));
     // The leader has followed each change, and the checksum is still that of the whole state.
     for id in [leader, others[1]] {
-        let kept = cluster.nodes[&id].newest_sum().await.unwrap();
+        let kept = cluster.nodes[&id].newest_checksum().await.unwrap();
         assert_eq!(kept, Some(cluster.nodes[&id].digest().unwrap()), "{id}");
     }
 }

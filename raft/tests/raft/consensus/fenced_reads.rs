@@ -9,7 +9,7 @@ use futures::future::join_all;
 use hfcache_base::limits::{MIB, READ_LEASE, SESSION_LEASE};
 use hfcache_base::seam::{Meta, View};
 use hfcache_base::{InodeId, Kind, NodeId, Result};
-use hfcache_raft::consensus::Keep;
+use hfcache_raft::consensus::LogRetention;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -33,7 +33,7 @@ async fn reads(meta: &dyn Meta) -> Vec<Result<(), Kind>> {
 /// One voter and one learner, with a short log.
 async fn cluster() -> Cluster {
     let mut cluster = Cluster::new();
-    cluster.log_keep = Keep { entries: 50, bytes: MIB };
+    cluster.log_keep = LogRetention { entries: 50, bytes: MIB };
     cluster.found(2).await;
     cluster.node(1).commit(create("file")).await.unwrap();
     cluster.wait_leased().await;

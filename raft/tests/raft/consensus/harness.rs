@@ -5,7 +5,7 @@
 use hfcache_base::meta::{NewNode, Op, Reply, Timestamp};
 use hfcache_base::seam::{Disk, Meta, View};
 use hfcache_base::{InodeId, NodeId, HandoverLog, Result, wire};
-use hfcache_raft::consensus::{Consensus, Keep, OpenOptions};
+use hfcache_raft::consensus::{Consensus, LogRetention, OpenOptions};
 use hfcache_sim::SimDisk;
 use hfcache_sim::clock::SimClock;
 use hfcache_sim::seeded_rng::SeededRng;
@@ -26,7 +26,7 @@ pub struct Cluster {
     pub clock: Arc<SimClock>,
     rng: Arc<SeededRng>,
     pub nodes: BTreeMap<NodeId, Arc<Consensus>>,
-    pub log_keep: Keep,
+    pub log_keep: LogRetention,
     pub down_out: Duration,
     /// The newest cluster version that nodes opened from now on support.
     pub version: u8,
@@ -69,7 +69,7 @@ impl Cluster {
             clock: SimClock::exact(),
             rng: Arc::new(SeededRng::new(n, "nodes")),
             nodes: BTreeMap::new(),
-            log_keep: Keep::default(),
+            log_keep: LogRetention::default(),
             down_out: hfcache_base::limits::DOWN_OUT,
             version: wire::VERSION,
             continues: false,

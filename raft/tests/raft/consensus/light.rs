@@ -58,7 +58,7 @@ async fn slow_reads_see_every_finished_write_and_keep_the_home() {
     let (id, light) = add_light_member(&cluster).await;
     // From now on, the cache says that the names do not exist.
     assert_eq!(find(&*light, "absent").await, Err(Kind::NotFound));
-    let home = light.status().home;
+    let serving_replica = light.status().serving_replica;
     for round_trip in 1..=3 {
         cluster.wires.script.inject(id.0, Fault::Distant(Duration::from_secs(round_trip) / 2));
         // Some reads begin while a reply from before their write is on its way.
@@ -67,7 +67,7 @@ async fn slow_reads_see_every_finished_write_and_keep_the_home() {
             let name = format!("{round_trip}-{step}");
             cluster.node(1).commit(create(&name)).await.unwrap();
             assert_eq!(find(&*light, &name).await, Ok(()), "{name}");
-            assert_eq!(light.status().home, home);
+            assert_eq!(light.status().serving_replica, serving_replica);
         };
         join_all((0..30).map(write_and_read)).await;
     }
@@ -77,7 +77,7 @@ async fn slow_reads_see_every_finished_write_and_keep_the_home() {
 async fn a_member_leaves_a_silent_home_for_one_that_responds() {
     let cluster = Cluster::founded(3).await;
     let (id, light) = add_light_member(&cluster).await;
-    cluster.wires.isolate(id, light.status().home);
+    cluster.wires.isolate(id, light.status().serving_replica);
     cluster.node(1).commit(create("file")).await.unwrap();
     assert_eq!(tokio::time::timeout(Duration::from_secs(3), find(&*light, "file")).await, Ok(Ok(())));
 }
@@ -94,10 +94,10 @@ async fn a_member_that_moves_keeps_what_has_not_changed() {
     }
     let chmod = |ino| Op::SetAttr { ino, set: SetAttr { mode: Some(0o400), ..SetAttr::default() } };
     let cached_mode = |ino| light.read_stale().attr(ino).map(|attr| attr.mode & 0o777).map_err(|e| e.kind());
-    let home = light.status().home;
-    cluster.wires.isolate(id, home);
+    let serving_replica = light.status().serving_replica;
+    cluster.wires.isolate(id, serving_replica);
     cluster.node(1).commit(chmod(inodes[1])).await.unwrap();
-    cluster.wait("the move", || light.status().home != home).await;
+    cluster.wait("the move", || light.status().serving_replica != serving_replica).await;
     assert!(cached_mode(inodes[0]).is_ok_and(|mode| mode != 0o400));
     assert_eq!(cached_mode(inodes[1]), Err(Kind::Uncached));
 

@@ -124,10 +124,10 @@ async fn it_decides_alone_until_another_node_looks() {
 async fn decisions_outlast_the_home() {
     let s = Setup::new().await;
     s.add_files(0..1).await;
-    let home = s.light.status().home;
-    s.cluster.wires.isolate(s.id, home);
+    let serving_replica = s.light.status().serving_replica;
+    s.cluster.wires.isolate(s.id, serving_replica);
     assert_eq!(s.add_files(1..20).await, 19);
-    s.cluster.wait("another home", || s.light.status().home != home).await;
+    s.cluster.wait("another home", || s.light.status().serving_replica != serving_replica).await;
     assert_eq!(count(&*s.light, s.dir).await, 20);
     s.cluster.wires.heal();
     s.light.recorded().await.unwrap();

@@ -104,5 +104,5 @@ async fn an_operation_waits_for_the_last_member_to_be_upgraded() {
     let refused = cluster.try_open(3, cluster.clock.clone()).await.err().unwrap();
     assert!(refused.kind() == Kind::Version && refused.to_string().contains("too old"), "{refused}");
     let failure = cluster.join(4).await.member.failure().wait_for(Option::is_some).await.unwrap().clone();
-    assert!(matches!(&failure, Some(Failure::Raft(why)) if why.contains("too old")), "{failure:?}");
+    assert!(matches!(&failure, Some(Failure::Raft(reason)) if reason.contains("too old")), "{failure:?}");
 }

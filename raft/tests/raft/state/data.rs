@@ -1,4 +1,4 @@
-//! Appends, clones, nameless files, atime updates and guarded commits: effects and errors.
+//! Appends, clones, anonymous files, atime updates and guarded commits: effects and errors.
 
 use super::support::*;
 use hfcache_base::limits::*;
@@ -226,7 +226,7 @@ fn a_clone_of_many_extents_is_cut() {
 }
 
 #[test]
-fn a_nameless_file_lives_with_its_session_or_gets_a_name() {
+fn an_anonymous_file_lives_with_its_session_or_gets_a_name() {
     let (mut world, session) = World::new();
     let other = world.join(2);
     let dir = world.dir(session, ROOT, "d");
@@ -239,7 +239,7 @@ fn a_nameless_file_lives_with_its_session_or_gets_a_name() {
             },
         )
         .unwrap();
-    let make = |nameless| Op::CreateNameless { parent: dir, mode: 0o640, umask: 0, uid: 1, gid: 2, nameless };
+    let make = |anonymous| Op::CreateNameless { parent: dir, mode: 0o640, umask: 0, uid: 1, gid: 2, nameless: anonymous };
     let made = |reply| match reply {
         Ok(Reply::Entry { attr, created: true }) => attr,
         other => panic!("{other:?}"),

@@ -302,9 +302,9 @@ async fn process(
             }
             assert!(!locks.lock_held(ino, kind, owner));
         }
-        let patience = rng.under(400);
+        let timeout = rng.under(400);
         let asked = locks.lock(ino, lock, wait);
-        let result = tokio::select! { r = asked => Some(r), () = pause(patience) => None };
+        let result = tokio::select! { r = asked => Some(r), () = pause(timeout) => None };
         match result {
             Some(Ok(())) => {
                 all.set(ino, node, &lock, true);

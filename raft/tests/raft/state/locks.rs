@@ -91,10 +91,10 @@ impl Run {
             }
             other => panic!("{other:?}"),
         };
-        let news = !outcome.applied.changes.is_empty();
+        let updates = !outcome.applied.changes.is_empty();
         match reply {
             LockReply::Granted => set(&mut self.bytes, session, &ask, Some(ask.exclusive)),
-            LockReply::Delegated if !news => {
+            LockReply::Delegated if !updates => {
                 // Already delegated: the local table decides, without waiting to keep this simple.
                 let (owner, queue) = self.local.as_mut().unwrap();
                 assert_eq!(*owner, session);

@@ -30,7 +30,7 @@ struct Run {
 
 impl Run {
     fn any_inode(&mut self) -> u64 {
-        let mut all: Vec<u64> = self.model.things.keys().copied().collect();
+        let mut all: Vec<u64> = self.model.inodes.keys().copied().collect();
         all.sort_unstable();
         all[self.rng.under(all.len() as u64) as usize]
     }
@@ -38,7 +38,7 @@ impl Run {
     /// An inode number, usually of a directory.
     fn place(&mut self) -> u64 {
         let mut dirs: Vec<u64> =
-            self.model.things.keys().copied().filter(|i| self.model.is_dir(*i)).collect();
+            self.model.inodes.keys().copied().filter(|i| self.model.is_dir(*i)).collect();
         dirs.sort_unstable();
         let dir = dirs[self.rng.under(dirs.len() as u64) as usize];
         if self.rng.one_in(20) { self.any_inode() } else { dir }
@@ -171,10 +171,10 @@ impl Run {
             Op::Commit { pieces, size, .. } => self.model.commit(ino, pieces, *size),
             Op::SetAttr { set: SetAttr { uid: Some(uid), .. }, .. } => self
                 .model
-                .things
+                .inodes
                 .get_mut(&ino)
                 .ok_or(Kind::Stale)
-                .map(|thing| thing.uid = *uid)
+                .map(|inode| inode.uid = *uid)
                 .map(|()| None),
             // Only the state knows whether the file has extents, which rule out appending inline bytes.
             Op::Append { .. } if outcome.reply == Err(Kind::Changed) => Err(Kind::Changed),
@@ -205,7 +205,7 @@ impl Run {
                 }
                 Change::Reaped(ino) => {
                     assert!(self.model.orphans.remove(&ino.0));
-                    self.model.things.remove(&ino.0);
+                    self.model.inodes.remove(&ino.0);
                     self.versions.remove(&ino.0);
                 }
                 _ => {}
@@ -218,9 +218,9 @@ impl Run {
         let view = self.world.view();
         let mut allocated = HashMap::new();
         let mut owners: BTreeMap<Subject, Usage> = BTreeMap::new();
-        for (ino, thing) in &self.model.things {
+        for (ino, inode) in &self.model.inodes {
             let attr = view.attr(InodeId(*ino)).unwrap();
-            assert_eq!(attr.uid, thing.uid);
+            assert_eq!(attr.uid, inode.uid);
             allocated.insert(*ino, attr.allocated);
             for owner in [Subject::User(attr.uid), Subject::Group(attr.gid)] {
                 let used = owners.entry(owner).or_default();
@@ -228,9 +228,9 @@ impl Run {
                 used.inodes += 1;
             }
         }
-        for (ino, thing) in self.model.things.iter().filter(|(_, t)| matches!(t.body, Body::Dir(_))) {
+        for (ino, inode) in self.model.inodes.iter().filter(|(_, t)| matches!(t.body, Body::Dir(_))) {
             let none = Usage::default();
-            let walked = if thing.links == 0 { none } else { self.model.walk(*ino, &allocated) };
+            let walked = if inode.links == 0 { none } else { self.model.walk(*ino, &allocated) };
             assert_eq!(view.usage(Subject::Tree(InodeId(*ino))).unwrap(), walked, "{ino}");
         }
         for id in 0..30 {
@@ -246,10 +246,10 @@ impl Run {
         let view = self.world.view();
         let mut inline = 0;
         let mut refs = BTreeSet::new();
-        for (ino, thing) in &self.model.things {
+        for (ino, inode) in &self.model.inodes {
             let id = InodeId(*ino);
             let attr = view.attr(id).unwrap();
-            match &thing.body {
+            match &inode.body {
                 Body::Dir(names) => {
                     let rows = view.readdir(id, 0, 100).unwrap();
                     let there: BTreeMap<String, u64> = rows
@@ -258,7 +258,7 @@ impl Run {
                         .collect();
                     assert_eq!(&there, names);
                     let subs = names.values().filter(|i| self.model.is_dir(**i)).count() as u32;
-                    let links = if thing.links == 0 { 0 } else { 2 + subs };
+                    let links = if inode.links == 0 { 0 } else { 2 + subs };
                     assert_eq!((attr.nlink, attr.size), (links, names.len() as u64), "{id}");
                     for sub in names.values().filter(|i| self.model.is_dir(**i)) {
                         assert_eq!(view.parent(InodeId(*sub)).unwrap(), id);
@@ -267,7 +267,7 @@ impl Run {
                 Body::File(bytes) => {
                     let (same, content) = view.content(id).unwrap();
                     assert_eq!(same, attr);
-                    assert_eq!((attr.nlink, attr.size), (thing.links, bytes.len() as u64));
+                    assert_eq!((attr.nlink, attr.size), (inode.links, bytes.len() as u64));
                     let mut read = content.inline.clone();
                     assert!(read.len() <= INLINE_MAX && read.len() <= bytes.len());
                     read.resize(bytes.len(), 0);
@@ -290,7 +290,7 @@ impl Run {
                         assert!(version != attr.data_version || old == *bytes);
                     }
                 }
-                Body::Other => assert_eq!(attr.nlink, thing.links),
+                Body::Other => assert_eq!(attr.nlink, inode.links),
             }
         }
         let announced: BTreeSet<ChunkId> = self.announced.keys().copied().collect();
@@ -300,7 +300,7 @@ impl Run {
         let bytes = inline + listed.iter().map(|c| u64::from(c.len)).sum::<u64>();
         let kept = view.trash(None, 1_000).unwrap().len() as u64;
         assert_eq!(view.trash_entries().unwrap(), kept);
-        let inodes = (self.model.things.len() - self.model.orphans.len()) as u64;
+        let inodes = (self.model.inodes.len() - self.model.orphans.len()) as u64;
         let totals = Totals { inodes, bytes, chunks: listed.len() as u64, saved: 0 };
         assert_eq!(view.totals().unwrap(), totals);
     }

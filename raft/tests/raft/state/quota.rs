@@ -41,7 +41,7 @@ fn bytes_of_a_tree() {
     world.run(session, unlink(b, "f")).unwrap();
     let h = world.file(session, b, "h");
     write(&mut world, session, h, 0, 10).unwrap();
-    // A nameless file is in no tree.
+    // An anonymous file is in no tree.
     world.run(session, Op::Unlink { parent: b, name: b"h".to_vec(), hold: true }).unwrap();
     write(&mut world, session, h, 10, 500).unwrap();
 }
@@ -118,7 +118,7 @@ fn users_and_groups() {
         assert_eq!(write(&mut world, session, file, 100, 1), Err(Kind::Quota), "{subject:?}");
         world.file(session, ROOT, "g");
         assert_eq!(world.run(session, create(ROOT, "h", NewNode::File)), Err(Kind::Quota), "{subject:?}");
-        // A nameless file counts for its owner until it is deleted.
+        // An anonymous file counts for its owner until it is deleted.
         world.run(session, unlink(ROOT, "g")).unwrap();
         assert_eq!(world.run(session, create(ROOT, "h", NewNode::File)), Err(Kind::Quota), "{subject:?}");
         world.now += 11 * SECOND;
@@ -184,7 +184,7 @@ fn quotas_are_shown() {
     assert_eq!((on[2].bytes_left(), on[2].inodes_left()), (Some(10), Some(0)));
     assert_eq!(world.view().quotas_on(a).unwrap()[0].subject, Subject::Tree(ROOT));
     assert_eq!(world.view().quotas().unwrap().len(), 4);
-    // Nameless: only the owner's quotas apply.
+    // Anonymous: only the owner's quotas apply.
     world.run(session, unlink(b, "f")).unwrap();
     let on = world.view().quotas_on(file).unwrap();
     assert_eq!(on.iter().map(|q| q.subject).collect::<Vec<_>>(), [Subject::User(10), Subject::Group(20)]);

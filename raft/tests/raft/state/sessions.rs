@@ -159,13 +159,13 @@ fn a_token_admits_as_many_nodes_as_it_was_made_for() {
         Token { id: "t".into(), secret_hash: [7; 32], expires: Timestamp(i64::MAX), uses: 2, revoked: false };
     world.run(session, Op::CreateToken(token.clone())).unwrap();
     let left = |world: &World| world.view().tokens().unwrap()[0].uses;
-    let nameless = |op| match op {
+    let anonymous = |op| match op {
         Op::AddNode { addr, domain, storage, key, token, .. } => {
             Op::AddNode { name: String::new(), addr, domain, storage, key, token }
         }
         other => other,
     };
-    assert_eq!(world.run(CLUSTER, nameless(add_node(2, used()))), Err(Kind::Invalid));
+    assert_eq!(world.run(CLUSTER, anonymous(add_node(2, used()))), Err(Kind::Invalid));
     assert_eq!(left(&world), 2);
     world.run(CLUSTER, add_node(2, used())).unwrap();
     // A node that retries because it never got the reply does not use up the token again.

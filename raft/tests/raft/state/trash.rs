@@ -274,7 +274,7 @@ fn what_was_kept_long_enough_goes_and_is_counted_no_more() {
     assert!(due(&world));
     let outcome = world.outcome(CLUSTER, Op::ExpireTrash);
     assert_eq!(outcome.reply, Ok(Reply::Count(2)));
-    // Deleted immediately: it had been nameless and closed for long enough.
+    // Deleted immediately: it had been anonymous and closed for long enough.
     assert!(outcome.applied.changes.contains(&Change::Reaped(file)));
     assert!(outcome.applied.changes.iter().any(|c| matches!(c, Change::ChunkFreed(_))));
     assert_eq!(paths(&world), ["young"]);

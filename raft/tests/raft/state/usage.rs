@@ -47,7 +47,7 @@ fn a_directory_counts_itself_and_all_below() {
     assert_eq!((tree(&world, file), tree(&world, a)), ((7, 1), (7, 4)));
     world.run(session, truncate(file, 3)).unwrap();
     assert_eq!(tree(&world, ROOT), (3, 5));
-    // Nameless inodes are in no tree, but count for their owner until they are deleted.
+    // Anonymous inodes are in no tree, but count for their owner until they are deleted.
     world.run(session, unlink(b, "f")).unwrap();
     assert_eq!((tree(&world, ROOT), used(&world, Subject::User(10))), ((0, 4), (3, 4)));
     world.now += 11 * SECOND;

@@ -94,7 +94,7 @@ fn attributes_are_set_listed_replaced_and_removed() {
     world.run(session, unlink(ROOT, "f")).unwrap();
     assert_eq!(get(&world, file, b"trusted.t"), Some(b"\0\xff".to_vec()));
     world.run(session, unlink(ROOT, "h")).unwrap();
-    // A nameless file can still get attributes while it is open.
+    // An anonymous file can still get attributes while it is open.
     world.run(session, set(file, b"user.late", b"1", ANY)).unwrap();
     world.now += 11 * SECOND;
     world.run(SessionId(0), Op::Reap).unwrap();

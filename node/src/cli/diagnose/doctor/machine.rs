@@ -93,7 +93,7 @@ fn features(offered: Features, is_root: bool) -> [Finding; 5] {
         ),
         feature(
             "O_TMPFILE",
-            offered.nameless_files,
+            offered.anonymous_files,
             "create files without a name",
             "6.1",
             "most programs then use a temporary name",
@@ -163,7 +163,7 @@ mod tests {
             direct_writes: false,
             passthrough: false,
             repeats_requests: false,
-            nameless_files: false,
+            anonymous_files: false,
         };
         let found = features(offered, true);
         let warned: Vec<_> = found

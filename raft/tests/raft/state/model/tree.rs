@@ -12,7 +12,7 @@ pub enum Body {
 }
 
 #[derive(Clone, Debug)]
-pub struct Thing {
+pub struct ModelInode {
     pub body: Body,
     pub links: u32,
     /// The directory whose usage includes it.
@@ -22,7 +22,7 @@ pub struct Thing {
 
 /// The simplest possible implementation of the tree.
 pub struct Model {
-    pub things: HashMap<u64, Thing>,
+    pub inodes: HashMap<u64, ModelInode>,
     pub orphans: BTreeSet<u64>,
 }
 
@@ -42,50 +42,50 @@ pub type Answer = Result<Option<u64>, Kind>;
 
 impl Model {
     pub fn new() -> Self {
-        let root = Thing { body: Body::Dir(BTreeMap::new()), links: 1, home: 1, uid: 0 };
-        Self { things: HashMap::from([(1, root)]), orphans: BTreeSet::new() }
+        let root = ModelInode { body: Body::Dir(BTreeMap::new()), links: 1, home: 1, uid: 0 };
+        Self { inodes: HashMap::from([(1, root)]), orphans: BTreeSet::new() }
     }
 
     pub fn dir(&mut self, ino: u64) -> Result<&mut BTreeMap<String, u64>, Kind> {
-        let thing = self.things.get_mut(&ino).ok_or(Kind::NotFound)?;
-        match &mut thing.body {
-            Body::Dir(_) if thing.links == 0 => Err(Kind::NotFound),
+        let inode = self.inodes.get_mut(&ino).ok_or(Kind::NotFound)?;
+        match &mut inode.body {
+            Body::Dir(_) if inode.links == 0 => Err(Kind::NotFound),
             Body::Dir(names) => Ok(names),
             _ => Err(Kind::NotDirectory),
         }
     }
 
     pub fn is_dir(&self, ino: u64) -> bool {
-        matches!(self.things[&ino].body, Body::Dir(_))
+        matches!(self.inodes[&ino].body, Body::Dir(_))
     }
 
     fn drop_link(&mut self, ino: u64) {
-        let thing = self.things.get_mut(&ino).unwrap();
-        thing.links -= 1;
-        if thing.links == 0 {
+        let inode = self.inodes.get_mut(&ino).unwrap();
+        inode.links -= 1;
+        if inode.links == 0 {
             self.orphans.insert(ino);
         }
     }
 
     /// Directories with names of this inode, lowest number first.
     fn dirs_of(&self, ino: u64) -> Vec<u64> {
-        let holds = |t: &Thing| matches!(&t.body, Body::Dir(names) if names.values().any(|i| *i == ino));
-        let dirs: BTreeSet<u64> = self.things.iter().filter(|(_, t)| holds(t)).map(|(i, _)| *i).collect();
+        let holds = |t: &ModelInode| matches!(&t.body, Body::Dir(names) if names.values().any(|i| *i == ino));
+        let dirs: BTreeSet<u64> = self.inodes.iter().filter(|(_, t)| holds(t)).map(|(i, _)| *i).collect();
         dirs.into_iter().collect()
     }
 
     /// A name of `ino` was removed, or moved to `to`.
     fn settle_home(&mut self, ino: u64, to: Option<u64>) {
         let dirs = self.dirs_of(ino);
-        let thing = self.things.get_mut(&ino).unwrap();
-        if !dirs.is_empty() && !dirs.contains(&thing.home) {
-            thing.home = to.unwrap_or(dirs[0]);
+        let inode = self.inodes.get_mut(&ino).unwrap();
+        if !dirs.is_empty() && !dirs.contains(&inode.home) {
+            inode.home = to.unwrap_or(dirs[0]);
         }
     }
 
     fn find_parent(&self, dir: u64) -> u64 {
-        let holds = |t: &Thing| matches!(&t.body, Body::Dir(names) if names.values().any(|i| *i == dir));
-        self.things.iter().find(|(_, t)| holds(t)).map_or(1, |(i, _)| *i)
+        let holds = |t: &ModelInode| matches!(&t.body, Body::Dir(names) if names.values().any(|i| *i == dir));
+        self.inodes.iter().find(|(_, t)| holds(t)).map_or(1, |(i, _)| *i)
     }
 
     fn below(&self, mut at: u64, above: u64) -> bool {
@@ -101,7 +101,7 @@ impl Model {
             return Err(Kind::Exists);
         }
         names.insert(name.into(), made);
-        self.things.insert(made, Thing { body, links: 1, home: parent, uid: 10 });
+        self.inodes.insert(made, ModelInode { body, links: 1, home: parent, uid: 10 });
         Ok(Some(made))
     }
 
@@ -112,18 +112,18 @@ impl Model {
         if self.is_dir(ino) {
             return Err(Kind::NotPermitted);
         }
-        let thing = self.things.get_mut(&ino).ok_or(Kind::NotFound)?;
-        if thing.links == 0 {
+        let inode = self.inodes.get_mut(&ino).ok_or(Kind::NotFound)?;
+        if inode.links == 0 {
             return Err(Kind::NotFound);
         }
-        thing.links += 1;
+        inode.links += 1;
         self.dir(parent)?.insert(name.into(), ino);
         Ok(Some(ino))
     }
 
     pub fn remove(&mut self, parent: u64, name: &str, want_dir: bool) -> Answer {
         let ino = *self.dir(parent)?.get(name).ok_or(Kind::NotFound)?;
-        match (&self.things[&ino].body, want_dir) {
+        match (&self.inodes[&ino].body, want_dir) {
             (Body::Dir(_), false) => return Err(Kind::IsDirectory),
             (Body::Dir(names), true) if !names.is_empty() => return Err(Kind::NotEmpty),
             (Body::Dir(_), true) => {}
@@ -142,7 +142,7 @@ impl Model {
         let mut at = dir;
         while at != 1 {
             let above = self.find_parent(at);
-            let Body::Dir(names) = &self.things.get(&above)?.body else { return None };
+            let Body::Dir(names) = &self.inodes.get(&above)?.body else { return None };
             path = format!("{}/{path}", names.iter().find(|(_, ino)| **ino == at)?.0);
             at = above;
         }
@@ -154,14 +154,14 @@ impl Model {
         if self.dir(parent)?.contains_key(name) {
             return Err(Kind::Exists);
         }
-        let mut thing = self.things[&ino].clone();
-        thing.links = 1;
-        thing.home = parent;
+        let mut inode = self.inodes[&ino].clone();
+        inode.links = 1;
+        inode.home = parent;
         if !self.is_dir(ino) {
             assert!(made == ino && self.orphans.remove(&ino));
         }
         self.dir(parent)?.insert(name.into(), made);
-        self.things.insert(made, thing);
+        self.inodes.insert(made, inode);
         Ok(Some(made))
     }
 
@@ -193,7 +193,7 @@ impl Model {
             return Ok(None);
         }
         if let Some(target) = target {
-            match (self.is_dir(ino), &self.things[&target].body) {
+            match (self.is_dir(ino), &self.inodes[&target].body) {
                 (true, Body::Dir(names)) if !names.is_empty() => return Err(Kind::NotEmpty),
                 (true, Body::Dir(_)) => {}
                 (true, _) => return Err(Kind::NotDirectory),
@@ -214,8 +214,8 @@ impl Model {
     /// Usage of a directory and everything below, computed by walking the tree.
     pub fn walk(&self, dir: u64, allocated: &HashMap<u64, u64>) -> Usage {
         let mut used = Usage { bytes: 0, inodes: 1 };
-        for (ino, thing) in self.things.iter().filter(|(i, t)| t.home == dir && t.links > 0 && **i != 1) {
-            let below = match thing.body {
+        for (ino, inode) in self.inodes.iter().filter(|(i, t)| t.home == dir && t.links > 0 && **i != 1) {
+            let below = match inode.body {
                 Body::Dir(_) => self.walk(*ino, allocated),
                 _ => Usage { bytes: allocated[ino], inodes: 1 },
             };
@@ -226,7 +226,7 @@ impl Model {
     }
 
     pub fn bytes(&mut self, ino: u64) -> Result<&mut Vec<u8>, Kind> {
-        match &mut self.things.get_mut(&ino).ok_or(Kind::Stale)?.body {
+        match &mut self.inodes.get_mut(&ino).ok_or(Kind::Stale)?.body {
             Body::File(bytes) => Ok(bytes),
             Body::Dir(_) => Err(Kind::IsDirectory),
             Body::Other => Err(Kind::Invalid),

@@ -6,7 +6,7 @@ use crate::consensus::machine::disk_space;
 use crate::consensus::rpc::calls::{MetaCall, Proposed};
 use crate::consensus::types::Batch;
 use crate::delegations::pending::PendingRows;
-use crate::home::calls::{Answered, HomeCall, StateRow, WANTS_MAX, Want};
+use crate::serving::calls::{QueryReply, ReplicaCall, StateRow, WANTS_MAX, Want};
 use crate::kv::Memory;
 use crate::member::query::Query;
 use crate::member::route::{Route, backoff};
@@ -38,14 +38,14 @@ pub(super) struct Known {
     pub totals: Totals,
     pub leader: Option<NodeId>,
     pub is_full: bool,
-    /// The home, and this member's ticket there.
-    pub home: Option<(NodeId, u64)>,
-    /// When the home last had a quorum.
+    /// The serving replica, and this member's ticket there.
+    pub serving_replica: Option<(NodeId, u64)>,
+    /// When the serving replica last had a quorum.
     pub quorum: Option<MonotonicTime>,
     pub lease: MonotonicTime,
 }
 
-/// Sent after each reply of the home.
+/// Sent after each reply of the serving replica.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Progress {
     pub applied: u64,
@@ -57,7 +57,7 @@ pub(super) struct Progress {
 }
 
 #[derive(Default)]
-pub(super) struct Wishes {
+pub(super) struct PendingRequests {
     pub wants: BTreeSet<Want>,
     /// An index that somebody wants to see applied and settled.
     pub awaits: u64,
@@ -67,25 +67,25 @@ pub(super) struct Wishes {
     pub sent: u64,
 }
 
-pub(super) struct Mirror {
+pub(super) struct CachedState {
     pub net: Arc<dyn Net>,
     pub clock: Arc<dyn Clock>,
     pub rng: Arc<dyn Rng>,
     pub session: Arc<OwnSession>,
     pub known: Mutex<Known>,
     pub progress: watch::Sender<Progress>,
-    pub wishes: Mutex<Wishes>,
-    /// There is a new wish.
-    pub wished: Notify,
+    pub pending: Mutex<PendingRequests>,
+    /// There is a new request.
+    pub requested: Notify,
     pub sinks: RwLock<Vec<Arc<dyn ChangeSink>>>,
 }
 
-impl Mirror {
+impl CachedState {
     pub fn new(net: Arc<dyn Net>, clock: Arc<dyn Clock>, rng: Arc<dyn Rng>) -> Self {
         let session = OwnSession::new(clock.clone());
-        let wishes = Wishes { read: clock.now(), ..Wishes::default() };
-        let (known, progress, wished, sinks) = Default::default();
-        Self { net, clock, rng, session, known, progress, wishes: Mutex::new(wishes), wished, sinks }
+        let pending = PendingRequests { read: clock.now(), ..PendingRequests::default() };
+        let (known, progress, requested, sinks) = Default::default();
+        Self { net, clock, rng, session, known, progress, pending: Mutex::new(pending), requested, sinks }
     }
 
     pub fn cache(&self) -> Cache {
@@ -105,8 +105,8 @@ impl Mirror {
     /// Until when the cache may be read. Makes an idle member ask for a lease.
     pub fn leased_until(&self) -> Option<MonotonicTime> {
         let now = self.clock.now();
-        if now.since(std::mem::replace(&mut self.wishes.lock().read, now)) >= IDLE_AFTER {
-            self.wished.notify_one();
+        if now.since(std::mem::replace(&mut self.pending.lock().read, now)) >= IDLE_AFTER {
+            self.requested.notify_one();
         }
         Some(self.known.lock().lease).filter(|until| *until > now && !self.session.state().lost)
     }
@@ -116,18 +116,18 @@ impl Mirror {
         let recorded = self.known.lock().pending.recorded();
         let is_unrecorded = |want: &Want| recorded.is_some_and(|end| end.is_before(want.inode()));
         let cache = self.cache();
-        let mut wishes = self.wishes.lock();
+        let mut pending = self.pending.lock();
         let mut is_missing = false;
         for want in wants.iter().filter(|want| !cache.has(**want) && !is_unrecorded(want)) {
             is_missing = true;
-            if wishes.wants.len() < WANTS_MAX && wishes.wants.insert(*want) {
-                self.wished.notify_one();
+            if pending.wants.len() < WANTS_MAX && pending.wants.insert(*want) {
+                self.requested.notify_one();
             }
         }
         is_missing
     }
 
-    /// Checks after each reply of the home.
+    /// Checks after each reply of the serving replica.
     async fn until(&self, is_done: impl Fn() -> bool) {
         let mut progress = self.progress.subscribe();
         // The sender lives as long as `self`.
@@ -151,10 +151,10 @@ impl Mirror {
     }
 
     fn awaits(&self, index: u64) {
-        let mut wishes = self.wishes.lock();
-        if index > wishes.awaits {
-            wishes.awaits = index;
-            self.wished.notify_one();
+        let mut pending = self.pending.lock();
+        if index > pending.awaits {
+            pending.awaits = index;
+            self.requested.notify_one();
         }
     }
 
@@ -164,30 +164,30 @@ impl Mirror {
         self.until(|| self.progress.borrow().applied >= index).await;
     }
 
-    pub async fn call<T: Versioned>(&self, home: NodeId, call: &HomeCall, deadline: Duration) -> Result<T> {
+    pub async fn call<T: Versioned>(&self, serving_replica: NodeId, call: &ReplicaCall, deadline: Duration) -> Result<T> {
         wire::decode(
-            &self.net.call(home, Call::new(ServiceId::Home, wire::encode(call)), deadline).await?.body,
+            &self.net.call(serving_replica, Call::new(ServiceId::Home, wire::encode(call)), deadline).await?.body,
         )
     }
 
-    /// Calls whoever is the home, until there is a reply.
-    pub async fn ask<T: Versioned>(&self, call: &HomeCall, deadline: Duration) -> Result<T> {
+    /// Calls whoever is the serving replica, until there is a reply.
+    pub async fn ask<T: Versioned>(&self, call: &ReplicaCall, deadline: Duration) -> Result<T> {
         let end = self.clock.now().after(deadline);
         let mut tries = 0;
         loop {
-            let home = self.known.lock().home;
+            let serving_replica = self.known.lock().serving_replica;
             let left = end.since(self.clock.now());
-            let answer = match home {
-                // To ask a slow home again would only add to its load.
+            let answer = match serving_replica {
+                // To ask a slow serving replica again would only add to its load.
                 Some((node, _)) => tokio::select! {
                     biased;
                     answer = self.call(node, call, left.min(OPERATION_TIMEOUT)) => answer,
-                    () = self.until(|| self.known.lock().home != home) => Err(Kind::Unavailable.into()),
+                    () = self.until(|| self.known.lock().serving_replica != serving_replica) => Err(Kind::Unavailable.into()),
                 },
                 None => Err(Error::new(Kind::Unavailable, "no storage node responds")),
             };
             match answer {
-                // The latter is about the session of the home.
+                // The latter is about the session of the serving replica.
                 Err(e) if e.kind().is_transient() || e.kind() == Kind::Fenced => {
                     if self.clock.now() >= end || self.session.state().closing {
                         return Err(Error::new(Kind::Unavailable, e.to_string()));
@@ -201,20 +201,20 @@ impl Mirror {
     }
 
     /// Makes a call that returns an index, and waits until the cache is there.
-    pub async fn ask_and_follow(&self, call: &HomeCall, deadline: Duration) -> Result<()> {
+    pub async fn ask_and_follow(&self, call: &ReplicaCall, deadline: Duration) -> Result<()> {
         let index = self.session.unless_lost(self.ask(call, deadline)).await?;
         self.session.within(deadline, self.reach(index)).await
     }
 
     /// The rows that answer a query, and when they are settled.
     pub async fn answer(&self, query: Query, is_exact: bool, deadline: Duration) -> Result<(Memory, u64)> {
-        let Answered { rows, settles_at } = self.ask(&HomeCall::Query { query, is_exact }, deadline).await?;
+        let QueryReply { rows, settles_at } = self.ask(&ReplicaCall::Query { query, is_exact }, deadline).await?;
         Ok((StateRow::collect(&rows)?, settles_at))
     }
 }
 
 #[async_trait]
-impl Route for Mirror {
+impl Route for CachedState {
     fn session(&self) -> &OwnSession {
         &self.session
     }
@@ -256,7 +256,7 @@ impl Route for Mirror {
 
     async fn read_point(&self, deadline: Duration) -> Result<()> {
         // A slow reply brings a lease that has ended, but it still serves the reads from before its request.
-        let sent = self.wishes.lock().sent;
+        let sent = self.pending.lock().sent;
         let may_read = || self.leased_until().is_some() || self.progress.borrow().confirmed > sent;
         self.session.within(deadline, self.until(may_read)).await
     }

@@ -14,7 +14,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-pub struct RequestNotes {
+pub struct RequestLog {
     handover: Arc<HandoverLog>,
     /// What became of those that the last process did not answer.
     earlier: Mutex<HashMap<u64, RequestRecord>>,
@@ -22,7 +22,7 @@ pub struct RequestNotes {
     session_ended: AtomicBool,
 }
 
-impl RequestNotes {
+impl RequestLog {
     pub fn new(handover: Arc<HandoverLog>) -> Self {
         Self { handover, earlier: Mutex::default(), session_ended: AtomicBool::new(false) }
     }
@@ -30,12 +30,12 @@ impl RequestNotes {
     /// Reads what the last process left. Returns the sequence numbers of commands whose outcome is unknown.
     pub fn load(&self) -> Result<BTreeSet<u64>> {
         let mut earlier = self.earlier.lock();
-        for (key, note) in self.handover.all::<RequestRecord>(Topic::Request)? {
+        for (key, record) in self.handover.all::<RequestRecord>(Topic::Request)? {
             if let Ok(request) = key.try_into().map(u64::from_be_bytes) {
-                earlier.insert(request, note);
+                earlier.insert(request, record);
             }
         }
-        let proposed = |note: &RequestRecord| if let RequestRecord::Proposed(s) = note { Some(*s) } else { None };
+        let proposed = |record: &RequestRecord| if let RequestRecord::Proposed(s) = record { Some(*s) } else { None };
         Ok(earlier.values().filter_map(proposed).collect())
     }
 
@@ -46,18 +46,18 @@ impl RequestNotes {
 
     /// Whether the last process may have executed a request, and nobody knows.
     fn is_unknown(&self, request: u64) -> bool {
-        let is_open = |note: &RequestRecord| *note != RequestRecord::Done;
+        let is_open = |record: &RequestRecord| *record != RequestRecord::Done;
         self.session_ended.load(Ordering::Relaxed) && self.earlier.lock().get(&request).is_some_and(is_open)
     }
 
     /// The outcomes of all commands of the last process are in the state.
     pub fn commands_settled(&self, state: &dyn Read, session: SessionId) -> Result<()> {
         let mut earlier = self.earlier.lock();
-        for note in earlier.values_mut() {
-            if let RequestRecord::Proposed(sequence) = *note
+        for record in earlier.values_mut() {
+            if let RequestRecord::Proposed(sequence) = *record
                 && let Some(Ok(_)) = state::reply_to(state, session, sequence)?
             {
-                *note = RequestRecord::Done;
+                *record = RequestRecord::Done;
             }
         }
         Ok(())
@@ -68,9 +68,9 @@ impl RequestNotes {
         if self.session_ended.load(Ordering::Relaxed) {
             return;
         }
-        for note in self.earlier.lock().values_mut() {
-            if matches!(note, RequestRecord::Decided(number) if *number < count) {
-                *note = RequestRecord::Done;
+        for record in self.earlier.lock().values_mut() {
+            if matches!(record, RequestRecord::Decided(number) if *number < count) {
+                *record = RequestRecord::Done;
             }
         }
     }
@@ -88,9 +88,9 @@ impl RequestNotes {
         Ok(self.is_done(request))
     }
 
-    fn note(&self, request: u64, note: RequestRecord) {
+    fn note(&self, request: u64, record: RequestRecord) {
         if request != 0 {
-            self.handover.put(Topic::Request, &request.to_be_bytes(), &note);
+            self.handover.put(Topic::Request, &request.to_be_bytes(), &record);
         }
     }
 

@@ -8,19 +8,19 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct LockNote {
+pub(crate) struct LocalLockRecord {
     /// Under a delegation.
     pub held: Vec<Lock>,
     /// Held although the state has not granted it yet, see [`super::hand_over`].
     pub early: Option<Lock>,
 }
 
-versioned!(5: LockNote);
+versioned!(5: LocalLockRecord);
 
 #[derive(Default)]
-pub(crate) struct LockNotes(Option<Arc<HandoverLog>>);
+pub(crate) struct LocalLockLog(Option<Arc<HandoverLog>>);
 
-impl LockNotes {
+impl LocalLockLog {
     pub fn new(handover: Arc<HandoverLog>) -> Self {
         Self(Some(handover))
     }
@@ -32,14 +32,14 @@ impl LockNotes {
         if held.is_empty() && early.is_none() {
             handover.remove(Topic::Lock, &key);
         } else {
-            handover.put(Topic::Lock, &key, &LockNote { held, early: early.copied() });
+            handover.put(Topic::Lock, &key, &LocalLockRecord { held, early: early.copied() });
         }
     }
 
     /// What the last process left.
-    pub fn all(&self) -> Result<Vec<(InodeId, LockNote)>> {
+    pub fn all(&self) -> Result<Vec<(InodeId, LocalLockRecord)>> {
         let all = self.0.as_ref().map(|handover| handover.all(Topic::Lock)).transpose()?.unwrap_or_default();
         let inode = |key: Vec<u8>| key.try_into().map(|key| InodeId(u64::from_be_bytes(key))).ok();
-        Ok(all.into_iter().filter_map(|(key, note)| Some((inode(key)?, note))).collect())
+        Ok(all.into_iter().filter_map(|(key, record)| Some((inode(key)?, record))).collect())
     }
 }

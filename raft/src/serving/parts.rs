@@ -15,7 +15,7 @@ use std::ops::Bound::{Excluded, Included};
 const ENTRIES_MAX: usize = 256;
 /// Bytes of inodes to send along with the entries that name them.
 const AHEAD_BYTES: usize = 256 << 10;
-/// After so many bytes, further wishes have to wait for the next call.
+/// After so many bytes, further requests have to wait for the next call.
 const REPLY_BYTES: usize = 4 << 20;
 
 /// The tables whose keys start with the inode that their rows belong to.

@@ -8,12 +8,12 @@ use hfcache_base::meta::{Attr, FileKind, Reply, SET_GID};
 use hfcache_base::{InodeId, Result, SessionId};
 
 impl Executor<'_> {
-    pub fn create_nameless(
+    pub fn create_anonymous(
         &mut self,
         parent: InodeId,
         (mode, umask): (u32, u32),
         (uid, gid): (u32, u32),
-        nameless: bool,
+        anonymous: bool,
     ) -> Step {
         let dir = self.directory(parent)?;
         let inherits = dir.attr.mode & SET_GID != 0;
@@ -45,18 +45,18 @@ impl Executor<'_> {
         let orphan = Orphan { since: now, holders: vec![self.session] };
         self.put(Table::Orphan, &key::inode(ino), &orphan)?;
         self.set_item(self.session, ino, Item::Hold, true)?;
-        if !nameless {
+        if !anonymous {
             self.set_item(self.session, ino, Item::Linkable, true)?;
         }
         Ok(Reply::Entry { attr: inode.attr, created: true })
     }
 
-    /// Whether this session may give a nameless inode its first name.
+    /// Whether this session may give an anonymous inode its first name.
     pub fn is_linkable(&self, session: SessionId, ino: InodeId) -> Result<bool> {
         self.has(Table::SessionItem, &key::item(session, ino, Item::Linkable))
     }
 
-    /// A nameless inode gets a name, so it needs no holders any more.
+    /// An anonymous inode gets a name, so it needs no holders any more.
     pub fn adopt_orphan(&mut self, ino: InodeId) -> Result<()> {
         if let Some(orphan) = self.orphan(ino)? {
             for holder in orphan.holders {

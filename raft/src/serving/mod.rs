@@ -1,4 +1,4 @@
-//! What a replica does for the light members whose *home* it is (docs/adr/0020-light-members.md).
+//! What a replica does for the light members whose *serving replica* it is (docs/adr/0020-light-members.md).
 //!
 //! It sends them the parts of the state that they ask for, and from then on the changes of these parts. It passes its own read lease
 //! on, and counts an entry as applied only when those that have a lease and are concerned have applied it, too. So the leader sees
@@ -8,22 +8,22 @@ pub(crate) mod calls;
 mod deciders;
 #[cfg(test)]
 mod golden;
-mod guests;
+mod subscribers;
 mod history;
 pub(crate) mod parts;
 
-pub(crate) use guests::Guests;
+pub(crate) use subscribers::Subscribers;
 
 use crate::consensus::leader::Leader;
-use crate::consensus::lease::settle::Thing;
+use crate::consensus::lease::settle::ChangeKey;
 use crate::consensus::replica::follower::Follower;
-use crate::consensus::rpc::calls::{GuestSession, MetaCall};
+use crate::consensus::rpc::calls::{SubscriberSession, MetaCall};
 use crate::delegations::Delegations;
 use crate::member::route::Route;
 use crate::state::{self, StateView};
 use async_trait::async_trait;
 use bytes::Bytes;
-use calls::{Answered, Attach, CachedInodes, HomeCall, Moved, StateRow, SyncRequest, Synced, WANTS_MAX};
+use calls::{QueryReply, Attach, CachedInodes, ReplicaCall, Moved, StateRow, SyncRequest, Synced, WANTS_MAX};
 use hfcache_base::limits::{
     CALL_BODY_MAX, CALL_TIMEOUT, IDLE_RENEW, LEASE_RENEW, READ_LEASE, SESSION_LEASE, Tuning,
 };
@@ -35,26 +35,26 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
-pub(crate) struct Home {
-    pub guests: Arc<Guests>,
+pub(crate) struct ServingReplica {
+    pub subscribers: Arc<Subscribers>,
     follower: Arc<Follower>,
     leader: Arc<Leader>,
     delegations: Arc<Delegations>,
     /// There is something to tell the leader.
     heard: Notify,
-    /// See [`Home::turn_to_fetch`].
+    /// See [`ServingReplica::turn_to_fetch`].
     fetches: Semaphore,
 }
 
-impl Home {
+impl ServingReplica {
     pub fn new(
-        guests: Arc<Guests>,
+        subscribers: Arc<Subscribers>,
         follower: Arc<Follower>,
         leader: Arc<Leader>,
         delegations: Arc<Delegations>,
     ) -> Self {
         let fetches = Semaphore::new(Tuning::get().threads.div_ceil(2));
-        Self { guests, follower, leader, delegations, heard: Notify::new(), fetches }
+        Self { subscribers, follower, leader, delegations, heard: Notify::new(), fetches }
     }
 
     /// Members fetch in the order in which they ask, on half of the threads. So a crowd delays neither Raft nor
@@ -100,22 +100,22 @@ impl Home {
         if let Some(attach) = request.attach {
             self.admit(from, attach).await?;
         }
-        let news = self.guests.arrive(id, &request)?;
+        let updates = self.subscribers.arrive(id, &request)?;
         let outdated = match cached {
-            Some(cached) => self.guests.adopt(id, cached, &mut request.wants)?,
+            Some(cached) => self.subscribers.adopt(id, cached, &mut request.wants)?,
             None => Vec::new(),
         };
         self.heard.notify_one();
-        if let Some(mut news) = news.filter(|_| !request.patience.is_zero()) {
+        if let Some(mut updates) = updates.filter(|_| !request.timeout.is_zero()) {
             let awaited = async {
                 let Some(index) = request.awaits else { return std::future::pending().await };
                 store.wait_applied(index).await;
                 settling.wait(index).await;
             };
             tokio::select! {
-                _ = news.changed() => {}
+                _ = updates.changed() => {}
                 () = awaited => {}
-                () = clock.sleep(request.patience.min(IDLE_RENEW)) => {}
+                () = clock.sleep(request.timeout.min(IDLE_RENEW)) => {}
             }
         }
         let _turn = if request.wants.is_empty() { None } else { self.turn_to_fetch().await };
@@ -123,12 +123,12 @@ impl Home {
         if planted(Bug::LongLease) {
             lease = Some(clock.now().after(READ_LEASE));
         }
-        let mut reply = self.guests.answer(id, &request, arrived, lease.filter(|_| request.wants_lease))?;
+        let mut reply = self.subscribers.answer(id, &request, arrived, lease.filter(|_| request.wants_lease))?;
         if store.is_broken() {
             return Err(Error::new(Kind::Io, "the state of this node is damaged"));
         }
         for part in &mut reply.fetched {
-            part.settles_at = settling.change_of(Thing::Inode(part.ino)).unwrap_or(0).min(reply.index);
+            part.settles_at = settling.change_of(ChangeKey::Inode(part.ino)).unwrap_or(0).min(reply.index);
         }
         let mut changes = reply.applied.iter().flat_map(|one| &one.changes);
         if !reply.fetched.is_empty()
@@ -147,7 +147,7 @@ impl Home {
     async fn recall(&self, dirs: BTreeSet<InodeId>) -> Result<u64> {
         self.delegations.give_up(&Vec::from_iter(dirs.iter().copied())).await?;
         self.delegations.recall(&dirs).await?;
-        Ok(self.guests.index())
+        Ok(self.subscribers.index())
     }
 
     /// Renews the sessions of all members with one call, forever.
@@ -156,9 +156,9 @@ impl Home {
         loop {
             tokio::select! {
                 () = self.heard.notified() => {}
-                () = clock.sleep(SESSION_LEASE), if !self.guests.is_empty() => {}
+                () = clock.sleep(SESSION_LEASE), if !self.subscribers.is_empty() => {}
             }
-            let (sessions, readers) = self.guests.to_renew();
+            let (sessions, readers) = self.subscribers.to_renew();
             let asked = clock.now();
             if sessions.is_empty() {
                 continue;
@@ -168,23 +168,23 @@ impl Home {
                 tracing::debug!(error = %e, "cannot renew the sessions of light members");
                 self.heard.notify_one();
             }
-            self.guests.renewed(&sessions, asked, ended.as_deref().ok());
+            self.subscribers.renewed(&sessions, asked, ended.as_deref().ok());
             clock.sleep(LEASE_RENEW / 2).await;
         }
     }
 
-    async fn renew(&self, sessions: Vec<GuestSession>, readers: Vec<NodeId>) -> Result<Vec<u64>> {
+    async fn renew(&self, sessions: Vec<SubscriberSession>, readers: Vec<NodeId>) -> Result<Vec<u64>> {
         let leader = self.follower.known_leader()?;
         if leader == self.follower.me {
-            return self.leader.renew_guests(leader, &sessions, readers).await;
+            return self.leader.renew_subscribers(leader, &sessions, readers).await;
         }
         self.follower.ask(leader, &MetaCall::RenewGuests { sessions, readers }, READ_LEASE).await
     }
 
-    /// Sends the members to other homes, and waits until their leases have ended.
+    /// Sends the members to other serving replicas, and waits until their leases have ended.
     pub async fn close(&self) {
         let clock = &self.follower.clock;
-        clock.sleep(self.guests.close().since(clock.now())).await;
+        clock.sleep(self.subscribers.close().since(clock.now())).await;
     }
 }
 
@@ -197,37 +197,37 @@ fn in_body<T: Versioned>(value: &T) -> Result<Answer> {
 }
 
 #[async_trait]
-impl Service for Home {
+impl Service for ServingReplica {
     async fn serve(&self, from: NodeId, head: Bytes, _body: Bytes) -> Result<Answer> {
         let store = &self.follower.store;
         let follower = &self.follower;
         match wire::decode(&head)? {
-            HomeCall::Sync(request) => in_body(&self.sync(from, request, None).await?.synced),
-            HomeCall::Move(request, cached) => in_body(&self.sync(from, request, Some(cached)).await?),
-            HomeCall::Leave(ticket) => {
-                self.guests.leave((from, ticket));
+            ReplicaCall::Sync(request) => in_body(&self.sync(from, request, None).await?.synced),
+            ReplicaCall::Move(request, cached) => in_body(&self.sync(from, request, Some(cached)).await?),
+            ReplicaCall::Leave(ticket) => {
+                self.subscribers.leave((from, ticket));
                 in_body(&())
             }
-            HomeCall::Query { query, is_exact } => {
+            ReplicaCall::Query { query, is_exact } => {
                 if is_exact {
                     follower.read_point(CALL_TIMEOUT).await?;
                 }
                 let rows = StateRow::all_of(&query.rows(store.reader())?);
-                in_body(&Answered { rows, settles_at: store.settling().newest().unwrap_or(0) })
+                in_body(&QueryReply { rows, settles_at: store.settling().newest().unwrap_or(0) })
             }
-            HomeCall::Recall(dirs) => in_body(&self.recall(dirs).await?),
-            HomeCall::RecallFor(op) => {
+            ReplicaCall::Recall(dirs) => in_body(&self.recall(dirs).await?),
+            ReplicaCall::RecallFor(op) => {
                 follower.read_point(CALL_TIMEOUT).await?;
                 let dirs = state::directories_of(&store.reader(), &op)?;
                 in_body(&self.recall(dirs).await?)
             }
-            HomeCall::CatchUp => {
+            ReplicaCall::CatchUp => {
                 self.delegations.catch_up(CALL_TIMEOUT / 2).await?;
-                in_body(&self.guests.index())
+                in_body(&self.subscribers.index())
             }
-            HomeCall::Probe { .. } if !store.map().trusts(from) => Err(Kind::Unauthorized.into()),
-            HomeCall::Probe { inodes, except } => {
-                self.guests.probe(&inodes, except).await;
+            ReplicaCall::Probe { .. } if !store.map().trusts(from) => Err(Kind::Unauthorized.into()),
+            ReplicaCall::Probe { inodes, except } => {
+                self.subscribers.probe(&inodes, except).await;
                 in_body(&())
             }
         }

@@ -1,4 +1,4 @@
-//! What a home does for a member that has had delegated directories. Pure.
+//! What a serving replica does for a member that has had delegated directories. Pure.
 //!
 //! Such a member needs the *rules*: the rows that decisions read apart from inodes. They come with the answer to
 //! [`Query::Common`](crate::member::query::Query::Common). Other members never get them, so a change of a quota
@@ -72,7 +72,7 @@ impl DeciderNews {
     }
 
     /// Whether a member with the rules has to apply the transaction. Its decisions must build on its own
-    /// commands, also if it moves to a home that is behind.
+    /// commands, also if it moves to a serving replica that is behind.
     pub fn concerns(&self, session: SessionId) -> bool {
         self.changes_rules || self.addressees.contains(&session) || self.authors.contains(&session)
     }

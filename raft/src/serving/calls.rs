@@ -1,4 +1,4 @@
-//! What light members ask of their home, and its replies. Since cluster version 9.
+//! What light members ask of their serving replica, and its replies. Since cluster version 9.
 
 use crate::kv::{Memory, Table, Write};
 use crate::member::query::Query;
@@ -9,7 +9,7 @@ use serde_bytes::ByteBuf;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-versioned!(9: HomeCall, Synced, Answered);
+versioned!(9: ReplicaCall, Synced, QueryReply);
 versioned!(11: Moved);
 
 /// Most parts to ask for in one call.
@@ -19,13 +19,13 @@ pub(crate) const LAST_HASH: u64 = i64::MAX as u64;
 
 /// Replies are in the body. Only append variants.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum HomeCall {
+pub enum ReplicaCall {
     /// Returns [`Synced`]. Fails with [`hfcache_base::Kind::Stale`] if the member has to attach again, and with
-    /// [`hfcache_base::Kind::Canceled`] if the home stops.
+    /// [`hfcache_base::Kind::Canceled`] if the serving replica stops.
     Sync(SyncRequest),
     /// The member with this ticket stops, and shows nothing any more.
     Leave(u64),
-    /// Returns [`Answered`]. With `is_exact`, from a state that has all finished operations.
+    /// Returns [`QueryReply`]. With `is_exact`, from a state that has all finished operations.
     Query { query: Query, is_exact: bool },
     /// Ends the delegations of these directories. Returns an index at which they have ended.
     Recall(BTreeSet<InodeId>),
@@ -71,8 +71,8 @@ pub struct SyncRequest {
     pub wants: Vec<Want>,
     /// Send only `wants`, as they were at `applied`: the member cannot apply the next change before it has them.
     pub stays: bool,
-    /// How long to wait for news.
-    pub patience: Duration,
+    /// How long to wait for updates.
+    pub timeout: Duration,
     /// It is news if this index is applied and settled.
     pub awaits: Option<u64>,
 }
@@ -81,7 +81,7 @@ pub struct SyncRequest {
 pub struct Attach {
     /// The newest cluster version that its program supports.
     pub version: u8,
-    /// Fail unless the home has a read lease.
+    /// Fail unless the serving replica has a read lease.
     pub needs_quorum: bool,
 }
 
@@ -158,11 +158,11 @@ pub struct Synced {
     pub fetched: Vec<StatePart>,
     /// The answer to [`Query::Common`], if it is new.
     pub common: Option<Vec<StateRow>>,
-    /// Whether the home has a read lease.
+    /// Whether the serving replica has a read lease.
     pub has_quorum: bool,
     /// A lease for so long after the request has arrived. It takes effect once this reply is applied.
     pub lease: Option<Duration>,
-    pub session: SessionNews,
+    pub session: SessionUpdate,
     pub leader: Option<NodeId>,
     /// The disk of a voter is nearly full.
     pub is_full: bool,
@@ -170,17 +170,17 @@ pub struct Synced {
 }
 
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub enum SessionNews {
+pub enum SessionUpdate {
     #[default]
     Unknown,
-    /// The leader has accepted a renewal that the home sent so long before the request arrived.
+    /// The leader has accepted a renewal that the serving replica sent so long before the request arrived.
     RenewedBefore(Duration),
     RenewedAfter(Duration),
     Ended,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Answered {
+pub struct QueryReply {
     pub rows: Vec<StateRow>,
     pub settles_at: u64,
 }

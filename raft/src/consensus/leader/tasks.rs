@@ -19,18 +19,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-const EVERY: Duration = Duration::from_millis(500);
+const INTERVAL: Duration = Duration::from_millis(500);
 /// A voter that has been silent for this long is replaced if a spare is available.
 const VOTER_SILENCE: Duration = Duration::from_secs(180);
 /// A node at most this many entries behind counts as caught up.
 const CAUGHT_UP: u64 = 1_000;
 /// Chunks checked for missing parity at a time, and for how long in each round. The other duties wait meanwhile.
 const RAISE_PAGE: usize = 1_024;
-const RAISE_FOR: Duration = Duration::from_millis(250);
+const RAISE_TIME_MAX: Duration = Duration::from_millis(250);
 /// Most new chunks with missing parity to remember. Beyond that, all chunks are checked again.
-const NEWS_MAX: usize = 65_536;
+const UPDATES_MAX: usize = 65_536;
 
-pub struct Duties {
+pub struct LeaderTasks {
     raft: Raft,
     store: Arc<Store>,
     clock: Arc<dyn Clock>,
@@ -39,7 +39,7 @@ pub struct Duties {
     /// Storage nodes that are silent for this long are removed from the placement; `None` disables this.
     down_out: Option<Duration>,
     rng: Arc<dyn Rng>,
-    news: Arc<NewChunks>,
+    new_chunks: Arc<NewChunks>,
 }
 
 /// Chunks that were committed with less parity than the cluster can afford. Writers pick the scheme by the nodes they
@@ -59,7 +59,7 @@ impl ChangeSink for NewChunks {
             let nodes = *nodes.get_or_insert_with(|| self.store.map().storage_nodes().count());
             if chunk.scheme.is_low(nodes) {
                 let mut few = self.few.lock();
-                if few.len() < NEWS_MAX {
+                if few.len() < UPDATES_MAX {
                     few.insert(chunk.id);
                 } else {
                     self.more.store(true, Ordering::Relaxed);
@@ -75,7 +75,7 @@ impl ChangeSink for NewChunks {
 
 /// Progress of the scan for chunks with too little parity.
 #[derive(Default)]
-struct Raising {
+struct ParityScan {
     /// All chunks before `after` have what is right for this many storage nodes and this cluster version.
     nodes: usize,
     version: u8,
@@ -83,7 +83,7 @@ struct Raising {
     done: bool,
 }
 
-impl Duties {
+impl LeaderTasks {
     pub fn new(
         raft: Raft,
         store: Arc<Store>,
@@ -93,22 +93,22 @@ impl Duties {
         down_out: Option<Duration>,
         rng: Arc<dyn Rng>,
     ) -> Self {
-        let news =
+        let new_chunks =
             Arc::new(NewChunks { store: store.clone(), few: Mutex::default(), more: AtomicBool::new(false) });
-        store.subscribe(news.clone());
-        Self { raft, store, clock, me, leader, down_out, rng, news }
+        store.subscribe(new_chunks.clone());
+        Self { raft, store, clock, me, leader, down_out, rng, new_chunks }
     }
 
     /// Runs forever.
     pub async fn run(self) {
-        let mut raising = Raising::default();
+        let mut raising = ParityScan::default();
         loop {
-            self.clock.sleep(EVERY).await;
+            self.clock.sleep(INTERVAL).await;
             if !self.leader.on_duty() {
                 self.leader.elected().await;
                 // A new leader starts from scratch.
-                raising = Raising::default();
-                self.news.few.lock().clear();
+                raising = ParityScan::default();
+                self.new_chunks.few.lock().clear();
                 continue;
             }
             let listened = self.leader.listen().await;
@@ -245,24 +245,24 @@ impl Duties {
     }
 
     /// Raises the parity of new chunks, and goes on with the scan.
-    async fn raise_parity(&self, raising: &mut Raising) -> Result<()> {
+    async fn raise_parity(&self, raising: &mut ParityScan) -> Result<()> {
         let (nodes, version) = {
             let map = self.store.map();
             // More nodes than fit into a row change nothing.
             (map.storage_nodes().count().min(PARTITION_WIDTH_MAX), map.version())
         };
         let has_grown = nodes > raising.nodes || version > raising.version;
-        if self.news.more.swap(false, Ordering::Relaxed) || has_grown {
-            *raising = Raising { nodes, version, ..Raising::default() };
+        if self.new_chunks.more.swap(false, Ordering::Relaxed) || has_grown {
+            *raising = ParityScan { nodes, version, ..ParityScan::default() };
         }
         // What is written while the cluster is smaller needs a scan when it grows again.
         raising.nodes = nodes;
         let raised = self.raise_new(nodes).await;
         if raised.is_err() {
-            self.news.more.store(true, Ordering::Relaxed);
+            self.new_chunks.more.store(true, Ordering::Relaxed);
         }
         raised?;
-        let until = self.clock.now().after(RAISE_FOR);
+        let until = self.clock.now().after(RAISE_TIME_MAX);
         while !raising.done && self.clock.now() < until {
             let page = self.view().chunks(raising.after, RAISE_PAGE)?;
             self.add_parity(page.iter().copied(), nodes).await?;
@@ -277,7 +277,7 @@ impl Duties {
 
     async fn raise_new(&self, nodes: usize) -> Result<()> {
         let ids: Vec<ChunkId> = {
-            let mut few = self.news.few.lock();
+            let mut few = self.new_chunks.few.lock();
             let rest = few.iter().nth(RAISE_PAGE).copied().map(|first| few.split_off(&first));
             std::mem::replace(&mut *few, rest.unwrap_or_default()).into_iter().collect()
         };

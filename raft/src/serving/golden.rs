@@ -1,7 +1,7 @@
-//! The messages between light members and their homes, as they are on the wire.
+//! The messages between light members and their serving replicas, as they are on the wire.
 
 use super::calls::{
-    Answered, Attach, CachedInodes, HomeCall, Moved, SessionNews, StatePart, StateRow, SyncRequest, Synced,
+    QueryReply, Attach, CachedInodes, ReplicaCall, Moved, SessionUpdate, StatePart, StateRow, SyncRequest, Synced,
     Want,
 };
 use crate::kv::Table;
@@ -90,21 +90,21 @@ fn messages_are_written_as_ever() {
         forgotten: vec![InodeId(4)],
         wants: vec![Want::Inode(INO), Want::Entries(INO, 1 << 60)],
         stays: false,
-        patience: TIME,
+        timeout: TIME,
         awaits: Some(301),
     };
     let calls = [
-        HomeCall::Sync(request.clone()),
-        HomeCall::Move(request, CachedInodes { index: 5, inodes: vec![INO] }),
-        HomeCall::Leave(u64::MAX),
-        HomeCall::Query { query: Query::Sessions, is_exact: true },
-        HomeCall::Recall([INO].into()),
-        HomeCall::RecallFor(Op::Reap),
-        HomeCall::CatchUp,
-        HomeCall::Probe { inodes: [INO].into(), except: NODE },
+        ReplicaCall::Sync(request.clone()),
+        ReplicaCall::Move(request, CachedInodes { index: 5, inodes: vec![INO] }),
+        ReplicaCall::Leave(u64::MAX),
+        ReplicaCall::Query { query: Query::Sessions, is_exact: true },
+        ReplicaCall::Recall([INO].into()),
+        ReplicaCall::RecallFor(Op::Reap),
+        ReplicaCall::CatchUp,
+        ReplicaCall::Probe { inodes: [INO].into(), except: NODE },
     ];
     golden.variants("call", calls, |call| call);
-    golden.variants("query", queries(), |query| HomeCall::Query { query, is_exact: false });
+    golden.variants("query", queries(), |query| ReplicaCall::Query { query, is_exact: false });
 
     let rows =
         vec![StateRow::new(Table::Dentry, b"key", Some(b"value")), StateRow::new(Table::Inode, b"key", None)];
@@ -119,27 +119,27 @@ fn messages_are_written_as_ever() {
         common: Some(rows.clone()),
         has_quorum: true,
         lease: Some(TIME),
-        session: SessionNews::Unknown,
+        session: SessionUpdate::Unknown,
         leader: Some(NodeId(2)),
         is_full: false,
         totals: Totals { inodes: 7, bytes: 8, chunks: 9, saved: 0 },
     };
     golden.writes("synced", &synced);
     golden.writes("moved", &Moved { outdated: vec![INO], synced: Synced::default() });
-    let news = [
-        SessionNews::Unknown,
-        SessionNews::RenewedBefore(TIME),
-        SessionNews::RenewedAfter(TIME),
-        SessionNews::Ended,
+    let updates = [
+        SessionUpdate::Unknown,
+        SessionUpdate::RenewedBefore(TIME),
+        SessionUpdate::RenewedAfter(TIME),
+        SessionUpdate::Ended,
     ];
-    golden.variants("session", news, |session| Synced { session, ..Synced::default() });
+    golden.variants("session", updates, |session| Synced { session, ..Synced::default() });
     golden.variants("change", changes(), |change| Synced {
         applied: vec![Applied { session: SESSION, changes: vec![change] }],
         ..Synced::default()
     });
-    golden.writes("answered", &Answered { rows, settles_at: 299 });
-    let tables = (0..=u8::MAX).map_while(|n| wire::decode::<Answered>(&[9, 1, n, 0, 0, 0]).ok()?.rows.pop());
-    golden.variants("table", tables.map(|row| row.table), |table| Answered {
+    golden.writes("answered", &QueryReply { rows, settles_at: 299 });
+    let tables = (0..=u8::MAX).map_while(|n| wire::decode::<QueryReply>(&[9, 1, n, 0, 0, 0]).ok()?.rows.pop());
+    golden.variants("table", tables.map(|row| row.table), |table| QueryReply {
         rows: vec![StateRow::new(table, b"", None)],
         settles_at: 0,
     });
