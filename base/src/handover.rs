@@ -46,7 +46,7 @@ pub enum Topic {
     /// Open files, by the number of the handle.
     Handle = 4,
     /// Bytes that are not saved yet.
-    Unsaved = 5,
+    Dirty = 5,
     /// Local copies that the kernel reads by itself, by their number.
     Copy = 6,
     /// The inodes that a decision concerns, until it is in the log. By session and number of the decision.

@@ -13,7 +13,7 @@ use hfcache_base::seam::View;
 use hfcache_base::{InodeId, Kind, Result};
 
 /// How long a light member waits for the quotas. Health checks use `statfs`, so it must not hang.
-const QUOTAS_PATIENCE: std::time::Duration = std::time::Duration::from_secs(1);
+const QUOTAS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StatFs {
@@ -47,7 +47,7 @@ impl Files {
         let resized = set.size.is_some();
         let _uncached = (!self.for_cache).then(|| self.env.uncached_change());
         let open = self.table.file(ino);
-        let open = open.filter(|file| set.size.is_some() || set.mtime.is_some() || file.is_unsaved());
+        let open = open.filter(|file| set.size.is_some() || set.mtime.is_some() || file.is_dirty());
         let attr = match open {
             Some(file) => file.set_attr(set).await?,
             None if !self.for_cache => self.env.commit_set_attr(ino, set).await?,
@@ -95,7 +95,7 @@ impl Files {
         let totals = self.env.meta.read_stale().totals()?;
         // A deleted inode has no quota.
         let quotas = self.env.meta.read_known(|view| view.quotas_on(ino));
-        let quotas = self.env.within(QUOTAS_PATIENCE, quotas).await.unwrap_or_default();
+        let quotas = self.env.within(QUOTAS_TIMEOUT, quotas).await.unwrap_or_default();
         let mut stat =
             StatFs { total: space.total, available: space.free, inodes: totals.inodes, inodes_free: None };
         // An owner's quota does not limit what others can create here.
@@ -116,7 +116,7 @@ impl Files {
         Ok(stat)
     }
 
-    /// Attributes to return: they include unsaved writes and reads, and expire with the lease. So does the name they
+    /// Attributes to return: they include dirty writes and reads, and expire with the lease. So does the name they
     /// were found by, if it may be cached.
     pub(crate) fn entry(&self, mut attr: Attr, lease: &Lease, name: Option<FoundName<'_>>) -> Entry {
         let (attr_ttl, name_ttl) =

@@ -1,7 +1,7 @@
 //! Reacts to changes of the namespace, by this node and by others, before this node reports them as applied.
 
 use crate::Files;
-use crate::env::CHANGE_DEADLINE;
+use crate::env::CHANGE_TIMEOUT;
 use futures::FutureExt;
 use futures::future::join_all;
 use hfcache_base::InodeId;
@@ -13,7 +13,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// How often the session is checked.
-const SESSION_EVERY: Duration = Duration::from_secs(1);
+const SESSION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Subscribes to changes without keeping the files alive.
 pub(crate) struct Sink(pub(crate) Weak<Files>);
@@ -21,7 +21,7 @@ pub(crate) struct Sink(pub(crate) Weak<Files>);
 impl ChangeSink for Sink {
     fn announced(&self, batch: &[Applied]) -> Option<Wait> {
         let files = self.0.upgrade()?;
-        files.note_sizes(batch);
+        files.record_sizes(batch);
         files.cache.announced(batch)
     }
 
@@ -61,7 +61,7 @@ impl ChangeSink for Sink {
 
 impl Files {
     /// Remembers how large open files are before these changes.
-    fn note_sizes(&self, batch: &[Applied]) {
+    fn record_sizes(&self, batch: &[Applied]) {
         for change in batch.iter().flat_map(|applied| &applied.changes) {
             if let Change::Inode { ino, data: true } = change
                 && let Some(file) = self.table.file(*ino)
@@ -99,7 +99,7 @@ impl Files {
                         self.cache.attr_changed(*ino, true);
                         self.cache.attr_changed(*parent, true);
                     }
-                    Change::Reaped(ino) => self.env.pages.distrust(*ino),
+                    Change::Reaped(ino) => self.env.pages.mark_stale(*ino),
                     Change::DirectoryDelegated { dir, is_new: false, .. } if remote => {
                         taken.insert(*dir);
                     }
@@ -122,7 +122,7 @@ impl Files {
             }
         }
         if remote && data {
-            self.env.pages.distrust(ino);
+            self.env.pages.mark_stale(ino);
         }
         if remote || data || own_attrs {
             self.cache.attr_changed(ino, remote);
@@ -139,14 +139,14 @@ impl Files {
         }
         let meta = Arc::clone(&self.env.meta);
         self.env.runtime.spawn(async move {
-            if let Err(e) = meta.recall(kept, CHANGE_DEADLINE).await {
+            if let Err(e) = meta.recall(kept, CHANGE_TIMEOUT).await {
                 tracing::warn!(error = %e, "recall directories with open files");
             }
         });
     }
 
     fn everything_is_stale(&self) {
-        self.env.pages.distrust_all();
+        self.env.pages.mark_all_stale();
         for file in self.table.files() {
             file.mark_stale();
             file.follow_copy();
@@ -180,7 +180,7 @@ impl Files {
 /// Watches this node's session.
 pub(crate) fn start(files: &Arc<Files>) {
     files.check_session();
-    files.every(SESSION_EVERY, |files| async move {
+    files.every(SESSION_INTERVAL, |files| async move {
         files.check_session();
         files.cache.sweep_immutable();
     });

@@ -1,8 +1,8 @@
 //! Committed content of a file. Inline bytes and holes come from memory; extents from the local file, into which
-//! [`flight`] brings the missing cells.
+//! [`fetch`] brings the missing cells.
 
 mod fill;
-mod flight;
+mod fetch;
 pub(crate) mod gaps;
 pub(crate) mod neighbours;
 pub(crate) mod prefetch;
@@ -10,11 +10,11 @@ pub(crate) mod readahead;
 mod ready;
 pub(crate) mod unwritten;
 pub(crate) mod walks;
-pub(crate) mod write_pace;
+pub(crate) mod write_throttle;
 
 use crate::env::Env;
 use bytes::Bytes;
-use flight::{Flight, Landed, Reason};
+use fetch::{PendingFetch, FetchResult, Reason};
 use hfcache_base::limits::{CELL, SMALL_COPY_MAX};
 use hfcache_base::meta::{Attr, ChunkRef, Content, Extent, FileKind, Timestamp};
 use hfcache_base::seam::{LocalFile, LocalKey};
@@ -61,7 +61,7 @@ pub(crate) struct Committed {
     pub(crate) attr: Attr,
     pub(crate) content: Content,
     local: OnceLock<Option<Arc<dyn LocalFile>>>,
-    flights: Mutex<HashMap<u64, Flight>>,
+    pending_fetches: Mutex<HashMap<u64, PendingFetch>>,
     ready: ReadyCells,
     /// Cells that readers have, and the local file does not have yet.
     writing: watch::Sender<usize>,
@@ -75,7 +75,7 @@ impl Committed {
             attr,
             content,
             local: OnceLock::new(),
-            flights: Mutex::default(),
+            pending_fetches: Mutex::default(),
             ready: ReadyCells::default(),
             writing: watch::Sender::new(0),
             skipped_page_cache: AtomicBool::new(false),
@@ -301,15 +301,15 @@ impl Committed {
             return Ok(Unstored::new());
         }
         let cells = self.cells(env, &range);
-        let flights: Vec<(u64, Flight)> =
-            cells.into_iter().map(|c| (c.file.start, self.flight(env, c, Reason::Read))).collect();
+        let pending_fetches: Vec<(u64, PendingFetch)> =
+            cells.into_iter().map(|c| (c.file.start, self.pending_fetch(env, c, Reason::Read))).collect();
         self.lay_plain(env, &range);
         let mut unstored = Unstored::new();
-        for (at, flight) in flights {
-            match flight.landed().await {
-                Landed::Filled => {}
-                Landed::Fetched(cell) => unstored.push((at, cell.data)),
-                Landed::Failed(kind) => return Err(kind),
+        for (at, pending_fetch) in pending_fetches {
+            match pending_fetch.fetched().await {
+                FetchResult::Filled => {}
+                FetchResult::Fetched(cell) => unstored.push((at, cell.data)),
+                FetchResult::Failed(kind) => return Err(kind),
             }
         }
         Ok(unstored)
@@ -322,9 +322,9 @@ impl Committed {
     }
 }
 
-fn no_room() -> Error {
-    let why = "there is no room for a local copy; free some space, or change copies.dirs, copies.size or copies.keep_free";
-    Error::new(Kind::NoSpace, why)
+fn no_space() -> Error {
+    let reason = "there is no room for a local copy; free some space, or change copies.dirs, copies.size or copies.keep_free";
+    Error::new(Kind::NoSpace, reason)
 }
 
 async fn check(local: &Arc<dyn LocalFile>, range: Range<u64>) {

@@ -9,8 +9,8 @@ use crate::committed::gaps::Gaps;
 use crate::committed::prefetch::Prefetches;
 use crate::committed::unwritten::Unwritten;
 use crate::committed::walks::Walks;
-use crate::committed::write_pace::WritePace;
-use crate::traffic::Counting;
+use crate::committed::write_throttle::WriteThrottle;
+use crate::traffic::TrafficCounters;
 use hfcache_base::limits::{CELL, CHUNK_TARGET, Tuning, WRITER_CHUNKS_IN_FLIGHT};
 use hfcache_base::meta::{Attr, Op, Reply, SetAttr};
 use hfcache_base::seam::{Chunks, Clock, Meta, MonotonicTime, View};
@@ -27,11 +27,11 @@ use tokio::sync::Semaphore;
 use trash::TrashSearches;
 
 /// Timeout for a namespace read without a lease.
-const READ_DEADLINE: Duration = Duration::from_secs(25);
+const READ_TIMEOUT: Duration = Duration::from_secs(25);
 /// Timeout for fetching or storing a chunk, with all retries.
-pub(crate) const CHUNK_DEADLINE: Duration = Duration::from_secs(25);
+pub(crate) const CHUNK_TIMEOUT: Duration = Duration::from_secs(25);
 /// Timeout for one change of the namespace.
-pub(crate) const CHANGE_DEADLINE: Duration = Duration::from_secs(35);
+pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(35);
 /// So many files can be stored at full speed. Each chunk in flight is in memory with its parity.
 const FAST_WRITERS: usize = 2;
 
@@ -56,7 +56,7 @@ pub(crate) struct Env {
     pub(crate) saves_early: bool,
     pub(crate) session: Session,
     pub(crate) pages: PageVersions,
-    pub(crate) counting: Counting,
+    pub(crate) counting: TrafficCounters,
     /// Attribute changes by this node that are in flight.
     attr_changes: AtomicUsize,
     /// Changes in flight by front ends of this node without caches.
@@ -78,7 +78,7 @@ pub(crate) struct Env {
     pub(crate) gaps: Mutex<Gaps>,
     /// Copies that are being read into the page cache.
     pub(crate) page_ins: Semaphore,
-    pub(crate) write_pace: Mutex<WritePace>,
+    pub(crate) write_throttle: Mutex<WriteThrottle>,
     pub(crate) unwritten: Unwritten,
     pub(crate) walks: Walks,
     pub(crate) outage: Outage,
@@ -124,7 +124,7 @@ impl Env {
         saves_early: bool,
     ) -> Self {
         Self {
-            counting: Counting::new(Arc::clone(&meta)),
+            counting: TrafficCounters::new(Arc::clone(&meta)),
             meta,
             chunks,
             handover,
@@ -145,7 +145,7 @@ impl Env {
             fills: Semaphore::new(Tuning::get().in_background()),
             gaps: Mutex::default(),
             page_ins: Semaphore::new(1),
-            write_pace: Mutex::default(),
+            write_throttle: Mutex::default(),
             unwritten: Unwritten::default(),
             walks: Walks::default(),
             outage: Outage::default(),
@@ -196,13 +196,13 @@ impl Env {
         self.require_started()?;
         let seen = self.seen();
         let is_light = self.meta.status().serving_replica.is_some();
-        let deadline = if is_light { OVERLOAD_MAX } else { READ_DEADLINE };
+        let deadline = if is_light { OVERLOAD_MAX } else { READ_TIMEOUT };
         // Not cacheable: a lease may have expired by the time the caller gets the result.
         let read = self.meta.read(deadline, |view| read(view, Lease { until: None, seen }));
         tokio::select! {
             biased;
             result = read => result,
-            () = self.timeout_unless(READ_DEADLINE, || self.has_slow_replica()) => {
+            () = self.timeout_unless(READ_TIMEOUT, || self.has_slow_replica()) => {
                 let kind = if self.is_fenced() { Kind::Fenced } else { Kind::TimedOut };
                 Err(Error::new(kind, "the cluster does not respond"))
             }
@@ -216,12 +216,12 @@ impl Env {
 
     /// For `request` see [`Meta::commit_for`].
     pub(crate) async fn commit_for(&self, request: u64, op: Op) -> Result<Reply> {
-        self.commit_with_room(op, |op| self.meta.commit_for(request, op)).await
+        self.commit_making_space(op, |op| self.meta.commit_for(request, op)).await
     }
 
     /// Changes the namespace on behalf of a front end without caches, so that the one with caches hears of it.
     pub(crate) async fn commit_in_log(&self, op: Op) -> Result<Reply> {
-        self.commit_with_room(op, |op| self.meta.commit_in_log(op)).await
+        self.commit_making_space(op, |op| self.meta.commit_in_log(op)).await
     }
 
     /// Makes a change that returns the attributes of an inode.
@@ -283,8 +283,8 @@ impl Env {
             return Err(Kind::ReadOnly.into());
         }
         if self.session.is_after_loss.load(Ordering::Relaxed) {
-            let why = "this node was away for too long: locks and the last changes of programs may be lost";
-            return Err(Error::new(Kind::Fenced, why));
+            let reason = "this node was away for too long: locks and the last changes of programs may be lost";
+            return Err(Error::new(Kind::Fenced, reason));
         }
         self.require_started()?;
         self.handover.check()
@@ -311,7 +311,7 @@ impl Drop for UncachedChange<'_> {
 
 /// Logs data that could not be saved. A full disk or quota is only a debug message: the writer gets the error, and it
 /// can affect thousands of files.
-pub(crate) fn log_unsaved(ino: InodeId, error: &Error, doing: &'static str) {
+pub(crate) fn log_dirty(ino: InodeId, error: &Error, doing: &'static str) {
     if error.kind().is_full() {
         tracing::debug!(ino = %ino, error = %error, "{doing}");
     } else {

@@ -1,14 +1,14 @@
 //! A file that is open on this node, shared by all who have it open: committed content, overlaid with bytes that were
 //! written here and are not saved yet.
 //!
-//! Its bytes are clean, unsaved or being saved ([`Unsaved`]), and its inode has a name or not ([`Link`]). Only the
+//! Its bytes are clean, dirty or being saved ([`Dirty`]), and its inode has a name or not ([`Link`]). Only the
 //! modules below this one change these states.
 
 mod append;
 mod coverage;
 mod end;
 mod follow;
-mod hot;
+mod local_copy;
 mod link;
 mod merge;
 mod passthrough;
@@ -21,7 +21,7 @@ mod write;
 
 pub(crate) use end::Growing;
 pub(crate) use follow::Follower;
-pub(crate) use passthrough::{CopyNote, KernelCopy, NextOpen, Use, twin_of};
+pub(crate) use passthrough::{CopyRecord, KernelCopy, NextOpen, Use, twin_of};
 pub use passthrough::{is_twin, without_twin};
 pub use ranges::Allocate;
 pub use read::Data;
@@ -31,7 +31,7 @@ use crate::committed::Committed;
 use crate::committed::readahead::Readahead;
 use crate::env::{Env, puts_per_file};
 use crate::locks::owners::LockOwners;
-use crate::unsaved::{Left, Unsaved};
+use crate::dirty::{Recovered, Dirty};
 use hfcache_base::meta::{Attr, Content, Timestamp};
 use hfcache_base::seam::{MonotonicTime, View};
 use hfcache_base::{InodeId, Kind, Result};
@@ -67,7 +67,7 @@ pub(crate) struct OpenFile {
 struct State {
     committed: Arc<Committed>,
     /// Written on top of that.
-    unsaved: Option<Unsaved>,
+    dirty: Option<Dirty>,
     /// When the oldest bytes were written that no save has picked up.
     written: Option<MonotonicTime>,
     /// Time of the last write, until it is committed.
@@ -76,24 +76,24 @@ struct State {
     error: Option<Kind>,
     /// Why the last chunk could not be stored.
     put_error: Option<Kind>,
-    /// How many unsaved bytes fit into this file's quotas, and until when that figure is trusted.
-    room: Option<(u64, MonotonicTime)>,
+    /// How many dirty bytes fit into this file's quotas, and until when that figure is trusted.
+    headroom: Option<(u64, MonotonicTime)>,
     end: end::End,
 }
 
 impl State {
-    /// Includes unsaved bytes.
+    /// Includes dirty bytes.
     fn size(&self) -> u64 {
-        match self.unsaved.as_ref() {
-            Some(unsaved) if unsaved.append.is_some() => self.committed.size() + unsaved.data.bytes(),
-            Some(unsaved) => self.committed.size().max(unsaved.end),
+        match self.dirty.as_ref() {
+            Some(dirty) if dirty.append.is_some() => self.committed.size() + dirty.data.bytes(),
+            Some(dirty) => self.committed.size().max(dirty.end),
             None => self.committed.size(),
         }
     }
 
-    /// Whether content read now may include bytes that still count as unsaved.
+    /// Whether content read now may include bytes that still count as dirty.
     fn may_be_committed(&self) -> bool {
-        self.unsaved.as_ref().is_some_and(Unsaved::may_be_committed)
+        self.dirty.as_ref().is_some_and(Dirty::may_be_committed)
     }
 
     /// Installs newer content. Returns `false` while an append is being committed: the content may include it already,
@@ -105,17 +105,17 @@ impl State {
         if self.may_be_committed() {
             return false;
         }
-        if let Some(unsaved) = self.unsaved.as_mut().filter(|u| !u.kept.is_empty()) {
-            unsaved.kept = hot::unchanged(&self.committed.content, &newer.content, &unsaved.kept);
+        if let Some(dirty) = self.dirty.as_mut().filter(|u| !u.kept.is_empty()) {
+            dirty.kept = local_copy::unchanged(&self.committed.content, &newer.content, &dirty.kept);
         }
         self.committed = newer;
         true
     }
 
     /// Drops the stage if nothing in it is needed.
-    fn tidy(&mut self) {
-        if self.unsaved.as_mut().is_some_and(|unsaved| unsaved.is_clean() && !unsaved.finish()) {
-            self.unsaved = None;
+    fn prune(&mut self) {
+        if self.dirty.as_mut().is_some_and(|dirty| dirty.is_clean() && !dirty.finish()) {
+            self.dirty = None;
         }
     }
 }
@@ -130,12 +130,12 @@ impl OpenFile {
             state: Mutex::new(State {
                 end: end::End::new(committed.size()),
                 committed,
-                unsaved: None,
+                dirty: None,
                 written: None,
                 mtime: None,
                 error: None,
                 put_error: None,
-                room: None,
+                headroom: None,
             }),
             commit: tokio::sync::Mutex::new(()),
             progress: Notify::new(),
@@ -155,37 +155,37 @@ impl OpenFile {
     }
 
     /// Takes over what the last process has not saved.
-    pub(crate) fn continue_with(&self, left: Left) {
-        let Left { unsaved, time } = left;
-        if !unsaved.is_clean() {
+    pub(crate) fn continue_with(&self, left: Recovered) {
+        let Recovered { dirty, time } = left;
+        if !dirty.is_clean() {
             let mut state = self.state.lock();
-            state.unsaved = Some(unsaved);
+            state.dirty = Some(dirty);
             state.written = Some(self.env.clock.now());
             state.mtime = Some(time);
         }
     }
 
-    pub(crate) fn is_unsaved(&self) -> bool {
-        self.state.lock().unsaved.as_ref().is_some_and(|u| !u.is_clean())
+    pub(crate) fn is_dirty(&self) -> bool {
+        self.state.lock().dirty.as_ref().is_some_and(|u| !u.is_clean())
     }
 
-    /// Adds unsaved changes to committed attributes.
+    /// Adds dirty changes to committed attributes.
     pub(crate) fn overlay(&self, attr: &mut Attr) {
         let state = self.state.lock();
         if state.committed.version() > attr.data_version {
-            // Saved since these attributes were read: the missing bytes don't count as unsaved any more.
+            // Saved since these attributes were read: the missing bytes don't count as dirty any more.
             *attr = state.committed.attr.clone();
         }
-        if let Some(unsaved) = state.unsaved.as_ref().filter(|u| !u.is_clean()) {
-            attr.size = match &unsaved.append {
+        if let Some(dirty) = state.dirty.as_ref().filter(|u| !u.is_clean()) {
+            attr.size = match &dirty.append {
                 // These attributes may include it already.
-                Some(_) if unsaved.may_be_committed() => {
-                    attr.size.max(state.committed.size() + unsaved.data.bytes())
+                Some(_) if dirty.may_be_committed() => {
+                    attr.size.max(state.committed.size() + dirty.data.bytes())
                 }
-                Some(_) => attr.size + unsaved.data.bytes(),
-                None => attr.size.max(unsaved.end),
+                Some(_) => attr.size + dirty.data.bytes(),
+                None => attr.size.max(dirty.end),
             };
-            attr.allocated = attr.allocated.max((attr.allocated + unsaved.data.bytes()).min(attr.size));
+            attr.allocated = attr.allocated.max((attr.allocated + dirty.data.bytes()).min(attr.size));
         }
         if let Some(mtime) = state.mtime {
             attr.mtime = mtime;

@@ -1,10 +1,10 @@
 //! Checks that handover records for the next process are written as ever: it may have another version.
 
 use crate::cache::immutable::ImmutableNote;
-use crate::file::CopyNote;
-use crate::handle::{Failure, HandleNote};
-use crate::lost::FailedNote;
-use crate::unsaved::UnsavedNote;
+use crate::file::CopyRecord;
+use crate::handle::{Failure, HandleRecord};
+use crate::lost::FailedRecord;
+use crate::dirty::DirtyRecord;
 use hfcache_base::golden::Golden;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::handover::Loss;
@@ -18,14 +18,14 @@ fn notes_are_written_as_ever() {
     let time = Timestamp(1 << 60);
     let bytes = Some(vec![1, 2].into());
     let handover = [
-        UnsavedNote::Wrote { start, end, bytes, append: true, time },
-        UnsavedNote::Wrote { start, end, bytes: None, append: false, time },
-        UnsavedNote::Punched { start, end, time },
-        UnsavedNote::Staged("000000ff".into()),
-        UnsavedNote::Appending { token: ChunkId(300), end },
+        DirtyRecord::Wrote { start, end, bytes, append: true, time },
+        DirtyRecord::Wrote { start, end, bytes: None, append: false, time },
+        DirtyRecord::Punched { start, end, time },
+        DirtyRecord::Staged("000000ff".into()),
+        DirtyRecord::Appending { token: ChunkId(300), end },
     ];
-    golden.variants("unsaved", handover, |note| note);
-    let handle = HandleNote {
+    golden.variants("unsaved", handover, |record| record);
+    let handle = HandleRecord {
         ino: InodeId(300),
         uid: 1_000,
         write: true,
@@ -36,9 +36,9 @@ fn notes_are_written_as_ever() {
         request: 1 << 40,
     };
     golden.writes("handle", &handle);
-    golden.writes("copy", &CopyNote { ino: InodeId(300), version: 5 });
+    golden.writes("copy", &CopyRecord { ino: InodeId(300), version: 5 });
     let failures = [Failure::LostChanges, Failure::NotContinued];
-    golden.variants("failed", failures, |why| FailedNote { handle: handle.clone(), why });
+    golden.variants("failed", failures, |reason| FailedRecord { handle: handle.clone(), why: reason });
     golden.variants("loss", [Loss::New, Loss::Unreported], |loss| loss);
     golden
         .writes("immutable", &ImmutableNote { ino: InodeId(300), names: vec![(InodeId(5), b"a".to_vec())] });

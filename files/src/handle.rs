@@ -25,7 +25,7 @@ pub struct OpenMode {
 
 /// A handle, for the next process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct HandleNote {
+pub(crate) struct HandleRecord {
     /// As the kernel knows it, so it may be a twin.
     pub(crate) ino: InodeId,
     pub(crate) uid: u32,
@@ -39,7 +39,7 @@ pub(crate) struct HandleNote {
     pub(crate) request: u64,
 }
 
-versioned!(5: HandleNote);
+versioned!(5: HandleRecord);
 
 /// Why a handle of an earlier process can only be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,8 +85,8 @@ impl Handle {
             None => Ok(()),
             Some(Failure::NotContinued) => Err(Kind::BadHandle.into()),
             Some(Failure::LostChanges) => {
-                let why = format!("the last changes of {} were lost; open and write it again", self.ino());
-                Err(Error::new(Kind::Io, why))
+                let reason = format!("the last changes of {} were lost; open and write it again", self.ino());
+                Err(Error::new(Kind::Io, reason))
             }
         }
     }

@@ -93,7 +93,7 @@ impl Files {
 
     /// A front end without caches has changed the bytes of a file.
     pub(crate) fn pages_are_old(&self, ino: InodeId) {
-        self.env.pages.distrust(ino);
+        self.env.pages.mark_stale(ino);
         self.cache.pages_changed(ino);
     }
 

@@ -12,8 +12,8 @@
 //! outage     what can be read without a majority
 //! lost       how programs learn that changes were lost
 //! cache      what a front end has cached, and must be told
-//! file       a file that is open on this node: content, unsaved bytes, links
-//! unsaved    committed                           its parts
+//! file       a file that is open on this node: content, dirty bytes, links
+//! dirty      committed                           its parts
 //! env        the cluster, the clock, and limits
 //! traffic    counts bytes by directory and user
 //! ```
@@ -37,7 +37,7 @@ mod names;
 mod open;
 mod outage;
 mod traffic;
-mod unsaved;
+mod dirty;
 mod write_back;
 
 pub use attrs::StatFs;
@@ -50,7 +50,7 @@ pub use committed::prefetch::turn_of;
 #[doc(hidden)]
 pub use committed::readahead::{Ahead, Readahead};
 pub use copies::StoredBytes;
-pub use env::outage::IsSealed;
+pub use env::outage::IsManaged;
 pub use file::{Allocate, Data, is_twin, without_twin};
 pub use handle::{Handle, OpenMode};
 pub use io::loads::Load;
@@ -112,7 +112,7 @@ impl Caller {
 
 /// A file that could not be saved at shutdown.
 #[derive(Debug)]
-pub struct Unsaved {
+pub struct UnsavedFile {
     pub ino: InodeId,
     pub error: Error,
 }
@@ -147,7 +147,7 @@ impl Files {
             atime: atime && !read_only,
             reads: Arc::default(),
             reopened: Arc::default(),
-            write_backs: Arc::new(Semaphore::new(write_back::AT_ONCE_MAX)),
+            write_backs: Arc::new(Semaphore::new(write_back::CONCURRENCY_MAX)),
             loads: broadcast::Sender::new(io::loads::BACKLOG),
             for_cache: true,
         });
@@ -193,7 +193,7 @@ impl Files {
 
     /// How often a file is open on this node, and whether it has changes that are not saved yet.
     pub fn in_use(&self, ino: InodeId) -> (usize, bool) {
-        (self.table.opens(ino), self.table.file(ino).is_some_and(|file| file.is_unsaved()))
+        (self.table.opens(ino), self.table.file(ino).is_some_and(|file| file.is_dirty()))
     }
 
     /// The files that are open or mapped on this node.
@@ -212,29 +212,29 @@ impl Files {
     }
 
     /// Saves everything. Returns the files that could not be saved; they are logged, too.
-    pub async fn save_all(&self) -> Vec<Unsaved> {
-        let mut unsaved = Vec::new();
+    pub async fn save_all(&self) -> Vec<UnsavedFile> {
+        let mut dirty = Vec::new();
         for file in self.table.files() {
-            if file.is_unlinked() || !file.is_unsaved() {
+            if file.is_unlinked() || !file.is_dirty() {
                 continue;
             }
             if let Err(error) = file.save().await {
-                unsaved.push(Unsaved { ino: file.ino, error });
+                dirty.push(UnsavedFile { ino: file.ino, error });
             }
         }
-        unsaved
+        dirty
     }
 
     /// Like [`Files::save_all`], and stops reacting to changes.
-    pub async fn shutdown(&self) -> Vec<Unsaved> {
-        let unsaved = self.save_all().await;
+    pub async fn shutdown(&self) -> Vec<UnsavedFile> {
+        let dirty = self.save_all().await;
         // Access times are not worth a long wait.
         tokio::select! {
             () = self.write_reads() => {}
             () = self.env.clock.sleep(READS_AT_END) => {}
         }
         self.env.session.over.store(true, Ordering::Relaxed);
-        unsaved
+        dirty
     }
 
     /// Does something periodically, as long as these files are in use.

@@ -3,7 +3,7 @@
 pub(crate) mod owners;
 
 use crate::Files;
-use crate::env::{CHANGE_DEADLINE, CHUNK_DEADLINE};
+use crate::env::{CHANGE_TIMEOUT, CHUNK_TIMEOUT};
 use crate::handle::Handle;
 use hfcache_base::meta::{Lock, LockKind};
 use hfcache_base::seam::Unlocked;
@@ -23,7 +23,7 @@ impl Files {
         }
         if let Some(handle) = handle {
             handle.check()?;
-            self.note_lock(handle);
+            self.record_lock(handle);
             if lock.kind == LockKind::Posix {
                 handle.file.lock_owners.take(handle.id, &lock).await;
             }
@@ -33,7 +33,7 @@ impl Files {
             Some(Err(e)) if !(wait && e.kind() == Kind::WouldBlock) => return Err(e),
             // No time limit for who waits.
             _ if wait => self.request_lock(ino, lock, wait).await?,
-            _ => self.env.within(CHANGE_DEADLINE, self.request_lock(ino, lock, wait)).await?,
+            _ => self.env.within(CHANGE_TIMEOUT, self.request_lock(ino, lock, wait)).await?,
         }
         if self.table.is_open(ino) {
             self.cache.pages_invalidated().await;
@@ -44,12 +44,12 @@ impl Files {
     /// Retries, so that waiters survive a change of leader.
     async fn request_lock(&self, ino: InodeId, lock: Lock, wait: bool) -> Result<()> {
         let clock = self.env.clock.as_ref();
-        let mut backoff = Backoff::new(clock, CHUNK_DEADLINE);
+        let mut backoff = Backoff::new(clock, CHUNK_TIMEOUT);
         loop {
             let requested = clock.now();
             let result = self.env.meta.locks().lock(ino, lock, wait).await;
             if wait && clock.now().since(requested) > QUEUED {
-                backoff = Backoff::new(clock, CHUNK_DEADLINE);
+                backoff = Backoff::new(clock, CHUNK_TIMEOUT);
             }
             match result {
                 Err(e) if backoff.again(&e).await => {}
@@ -60,8 +60,8 @@ impl Files {
 
     /// Releases a range. What was written under the lock is saved first, so that the next holder sees it.
     pub async fn unlock(&self, ino: InodeId, lock: Lock) -> Result<()> {
-        let unsaved = self.table.file(ino).filter(|file| file.is_unsaved() && !file.is_unlinked());
-        if let Some(file) = unsaved
+        let dirty = self.table.file(ino).filter(|file| file.is_dirty() && !file.is_unlinked());
+        if let Some(file) = dirty
             && self.env.meta.locks().lock_held(ino, lock.kind, lock.owner)
             && let Err(e) = file.save().await
         {
@@ -75,13 +75,13 @@ impl Files {
     pub(crate) async fn release_lock(&self, ino: InodeId, lock: Lock) -> Result<()> {
         match self.env.meta.locks().unlock_local(ino, lock) {
             Unlocked::Here => Ok(()),
-            Unlocked::Ask => self.env.within(CHANGE_DEADLINE, self.env.meta.locks().unlock(ino, lock)).await,
+            Unlocked::Ask => self.env.within(CHANGE_TIMEOUT, self.env.meta.locks().unlock(ino, lock)).await,
         }
     }
 
     /// The conflicting lock, if any. Processes of other nodes have pid 0.
     pub async fn conflicting_lock(&self, ino: InodeId, lock: Lock) -> Result<Option<Lock>> {
-        let holder = self.env.within(CHANGE_DEADLINE, self.env.meta.locks().lock_test(ino, lock)).await?;
+        let holder = self.env.within(CHANGE_TIMEOUT, self.env.meta.locks().lock_test(ino, lock)).await?;
         let own = self.env.session.id.load(Ordering::Relaxed);
         Ok(holder.map(|h| {
             let here = h.session.0 != 0 && h.session.0 == own;

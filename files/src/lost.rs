@@ -5,8 +5,8 @@
 
 use crate::Files;
 use crate::file::without_twin;
-use crate::handle::{Failure, Handle, HandleNote};
-use crate::unsaved::UnsavedNote;
+use crate::handle::{Failure, Handle, HandleRecord};
+use crate::dirty::DirtyRecord;
 use hfcache_base::handover::{Changes, Loss, OLD_FILES, Topic};
 use hfcache_base::planted::{Bug, planted};
 use hfcache_base::{Error, InodeId, Kind, Result, versioned};
@@ -15,25 +15,25 @@ use std::collections::BTreeSet;
 
 /// A handle that has failed, and that the kernel still has open.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FailedNote {
-    pub(crate) handle: HandleNote,
+pub(crate) struct FailedRecord {
+    pub(crate) handle: HandleRecord,
     pub(crate) why: Failure,
 }
 
-versioned!(8: FailedNote);
+versioned!(8: FailedRecord);
 
 fn inode_of(key: &[u8]) -> Option<InodeId> {
     key.first_chunk().map(|ino| InodeId(u64::from_be_bytes(*ino)))
 }
 
 /// Makes the handle with this key fail, in all later processes, too.
-pub(crate) fn fail_handle(changes: &mut Changes, key: &[u8], handle: HandleNote, why: Failure) {
+pub(crate) fn fail_handle(changes: &mut Changes, key: &[u8], handle: HandleRecord, reason: Failure) {
     changes.remove(Topic::Handle, key);
-    changes.put(Topic::FailedHandle, key, &FailedNote { handle, why });
+    changes.put(Topic::FailedHandle, key, &FailedRecord { handle, why: reason });
 }
 
 impl Files {
-    /// The inodes whose changes were lost since the last process served them. Unsaved bytes end with their session.
+    /// The inodes whose changes were lost since the last process served them. Dirty bytes end with their session.
     pub(crate) fn lost_inodes(&self, session_has_ended: bool) -> Result<BTreeSet<InodeId>> {
         let handover = &self.env.handover;
         let mut lost = BTreeSet::new();
@@ -41,8 +41,8 @@ impl Files {
             lost.extend(inode_of(&key).filter(|_| loss == Loss::New && !planted(Bug::SilentLoss)));
         }
         if session_has_ended {
-            let unsaved = handover.all::<UnsavedNote>(Topic::Unsaved)?;
-            for ino in unsaved.iter().filter_map(|(key, _)| inode_of(key)) {
+            let dirty = handover.all::<DirtyRecord>(Topic::Dirty)?;
+            for ino in dirty.iter().filter_map(|(key, _)| inode_of(key)) {
                 if lost.insert(ino) {
                     tracing::error!(%ino, "written bytes of the last process were not saved and are lost");
                 }
@@ -51,11 +51,11 @@ impl Files {
         Ok(lost)
     }
 
-    /// Fails the noted handles of these inodes and drops their unsaved bytes. If the session has ended, so do all handles
+    /// Fails the noted handles of these inodes and drops their dirty bytes. If the session has ended, so do all handles
     /// that may have had a lock. This is one step, because this process may end at any time, too.
     pub(crate) fn fail_handles(&self, lost: &BTreeSet<InodeId>, session_has_ended: bool) -> Result<()> {
         let mut changes = Changes::default();
-        for (key, handle) in self.env.handover.all::<HandleNote>(Topic::Handle)? {
+        for (key, handle) in self.env.handover.all::<HandleRecord>(Topic::Handle)? {
             if lost.contains(&without_twin(handle.ino)) {
                 fail_handle(&mut changes, &key, handle, Failure::LostChanges);
             } else if session_has_ended && handle.locked {
@@ -64,7 +64,7 @@ impl Files {
         }
         for ino in lost {
             let key = ino.0.to_be_bytes();
-            changes.remove(Topic::Unsaved, &key);
+            changes.remove(Topic::Dirty, &key);
             changes.put(Topic::Lost, &key, &Loss::Unreported);
         }
         changes.remove(Topic::Session, OLD_FILES);

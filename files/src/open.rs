@@ -59,7 +59,7 @@ impl Files {
     ) -> Result<(Arc<OpenFile>, Option<Use>)> {
         let mut opening = self.begin_open(ino, mode.write || mode.truncate).await?;
         if self.for_cache {
-            self.table.note_opened(ino);
+            self.table.record_opened(ino);
             opening.kernel = Some(opening.used(mode).await?);
         }
         opening.prepare(caller, mode).await?;
@@ -176,7 +176,7 @@ impl Files {
             kernel,
             file,
         });
-        self.note_handle(&handle, mode.no_atime, caller.request);
+        self.record_handle(&handle, mode.no_atime, caller.request);
         handle
     }
 
@@ -254,7 +254,7 @@ impl Files {
         let locked = self.env.meta.locks().lock_held(file.ino, LockKind::Posix, lock_owner);
         file.lock_owners.flushed(lock_owner);
         // An unlinked file is only read through handles on this node, which use the staging file.
-        let saved = if file.is_unsaved() && !file.is_unlinked() {
+        let saved = if file.is_dirty() && !file.is_unlinked() {
             file.save().await
         } else {
             file.take_error().map_or(Ok(()), |kind| Err(kind.into()))
@@ -274,7 +274,7 @@ impl Files {
     /// Makes everything written to the file durable, with its name.
     pub async fn fsync(&self, handle: &Handle) -> Result<()> {
         self.report_failure(handle)?;
-        if handle.file.is_unsaved() {
+        if handle.file.is_dirty() {
             handle.file.save().await?;
         } else if let Some(kind) = handle.file.take_error() {
             return Err(kind.into());
@@ -309,7 +309,7 @@ impl Files {
             locks.extend(file.lock_owners.released(OF_LAST_PROCESS));
         }
         let flocked = flocked && self.env.meta.locks().lock_held(ino, LockKind::Flock, handle.id);
-        let saved = if file.is_unsaved() && !file.is_unlinked() { file.save().await } else { Ok(()) };
+        let saved = if file.is_dirty() && !file.is_unlinked() { file.save().await } else { Ok(()) };
         if flocked {
             self.drop_locks(ino, whole(LockKind::Flock, handle.id)).await;
         }
@@ -348,7 +348,7 @@ impl Files {
         let lost = file.abandon();
         if lost > 0 && !file.is_unlinked() {
             tracing::error!(ino = %file.ino, bytes = lost, "written bytes were not saved and are lost");
-            self.env.pages.distrust(file.ino);
+            self.env.pages.mark_stale(file.ino);
         }
         if file.release_hold() {
             self.release(file.ino);

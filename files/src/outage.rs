@@ -1,9 +1,9 @@
 //! Lets a node serve sealed content without a majority, also before it has a session.
 
 use crate::Files;
-use crate::env::outage::{IsSealed, LOOK_EVERY};
+use crate::env::outage::{IsManaged, POLL_INTERVAL};
 use crate::file::without_twin;
-use crate::handle::HandleNote;
+use crate::handle::HandleRecord;
 use hfcache_base::handover::Topic;
 use hfcache_base::{InodeId, Kind, HandoverLog, Result};
 use std::sync::atomic::Ordering::Relaxed;
@@ -11,13 +11,13 @@ use std::sync::atomic::Ordering::Relaxed;
 impl Files {
     /// Says what may be read without a majority. With `is_starting`, the node has no session yet, and nothing else works until
     /// [`Files::session_opened`].
-    pub fn serve_in_outages(&self, is_sealed: IsSealed, is_starting: bool) {
+    pub fn serve_in_outages(&self, is_sealed: IsManaged, is_starting: bool) {
         self.env.outage.is_sealed.get_or_init(|| is_sealed);
         self.env.outage.is_starting.store(is_starting, Relaxed);
     }
 
     pub fn session_opened(&self) -> Result<()> {
-        // No handle has a lock or unsaved bytes, but the next `fsync` has to report changes that were lost.
+        // No handle has a lock or dirty bytes, but the next `fsync` has to report changes that were lost.
         self.fail_handles(&self.lost_inodes(true)?, true)?;
         self.check_session();
         self.env.outage.is_starting.store(false, Relaxed);
@@ -32,7 +32,7 @@ impl Files {
     /// Waits until [`Files::is_in_outage`].
     pub async fn outage(&self) {
         while !self.is_in_outage() {
-            self.env.clock.sleep(LOOK_EVERY).await;
+            self.env.clock.sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -44,7 +44,7 @@ impl Files {
 
 /// The files that the last process had open. [`Kind::InUse`] if one is written or locked: that needs its session.
 pub fn only_read_by_last_process(handover: &HandoverLog) -> Result<Vec<InodeId>> {
-    let handles = handover.all::<HandleNote>(Topic::Handle)?.into_iter();
+    let handles = handover.all::<HandleRecord>(Topic::Handle)?.into_iter();
     handles
         .map(|(_, handle)| {
             if handle.write || handle.locked { Err(Kind::InUse.into()) } else { Ok(without_twin(handle.ino)) }

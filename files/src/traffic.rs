@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Most directories, and most users, to count separately.
-const TALLIES_MAX: usize = 4_096;
+const COUNTERS_MAX: usize = 4_096;
 
 /// Bytes since the start of the node, or in some time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub struct TrafficReport {
 }
 
 #[derive(Default)]
-pub(crate) struct Tally {
+pub(crate) struct Counter {
     read: AtomicU64,
     from_disk: AtomicU64,
     from_nodes: AtomicU64,
@@ -43,7 +43,7 @@ pub(crate) struct Tally {
     used: AtomicU64,
 }
 
-impl Tally {
+impl Counter {
     fn sum(&self) -> Traffic {
         Traffic {
             read: self.read.load(Ordering::Relaxed),
@@ -54,58 +54,58 @@ impl Tally {
     }
 }
 
-/// Tallies by key, without those used least recently.
-struct Tallies<K>(Mutex<HashMap<K, Arc<Tally>>>);
+/// Counters by key, without those used least recently.
+struct CounterMap<K>(Mutex<HashMap<K, Arc<Counter>>>);
 
-impl<K: Copy + Eq + Hash> Tallies<K> {
-    fn get(&self, key: K, now: u64) -> Arc<Tally> {
+impl<K: Copy + Eq + Hash> CounterMap<K> {
+    fn get(&self, key: K, now: u64) -> Arc<Counter> {
         let mut all = self.0.lock();
-        if all.len() >= TALLIES_MAX && !all.contains_key(&key) {
-            let mut used: Vec<u64> = all.values().map(|tally| tally.used.load(Ordering::Relaxed)).collect();
+        if all.len() >= COUNTERS_MAX && !all.contains_key(&key) {
+            let mut used: Vec<u64> = all.values().map(|counter| counter.used.load(Ordering::Relaxed)).collect();
             // Half of them at once, so that this is rare.
-            let (_, middle, _) = used.select_nth_unstable(TALLIES_MAX / 2);
+            let (_, middle, _) = used.select_nth_unstable(COUNTERS_MAX / 2);
             let middle = *middle;
-            all.retain(|_, tally| tally.used.load(Ordering::Relaxed) > middle);
+            all.retain(|_, counter| counter.used.load(Ordering::Relaxed) > middle);
         }
-        let tally = all.entry(key).or_default();
-        tally.used.store(now, Ordering::Relaxed);
-        Arc::clone(tally)
+        let counter = all.entry(key).or_default();
+        counter.used.store(now, Ordering::Relaxed);
+        Arc::clone(counter)
     }
 
     fn sums(&self) -> HashMap<K, Traffic> {
-        self.0.lock().iter().map(|(key, tally)| (*key, tally.sum())).collect()
+        self.0.lock().iter().map(|(key, counter)| (*key, counter.sum())).collect()
     }
 }
 
-impl<K> Default for Tallies<K> {
+impl<K> Default for CounterMap<K> {
     fn default() -> Self {
         Self(Mutex::default())
     }
 }
 
-/// All tallies of this node.
-pub(crate) struct Counting {
+/// All counters of this node.
+pub(crate) struct TrafficCounters {
     meta: Arc<dyn Meta>,
-    directories: Tallies<InodeId>,
-    users: Tallies<u32>,
+    directories: CounterMap<InodeId>,
+    users: CounterMap<u32>,
     clock: AtomicU64,
 }
 
 /// Where the bytes of one handle count.
 pub(crate) struct HandleTraffic {
-    directory: Option<Arc<Tally>>,
-    user: Arc<Tally>,
+    directory: Option<Arc<Counter>>,
+    user: Arc<Counter>,
 }
 
-impl Counting {
+impl TrafficCounters {
     pub(crate) fn new(meta: Arc<dyn Meta>) -> Self {
-        let directories = Tallies::default();
-        let users = Tallies::default();
+        let directories = CounterMap::default();
+        let users = CounterMap::default();
         Self { meta, directories, users, clock: AtomicU64::new(0) }
     }
 
     /// `None` if the file was deleted for good.
-    fn directory(&self, ino: InodeId) -> Option<Arc<Tally>> {
+    fn directory(&self, ino: InodeId) -> Option<Arc<Counter>> {
         let directory = self.meta.read_stale().directory_of(ino).ok()?;
         Some(self.directories.get(directory, self.clock.fetch_add(1, Ordering::Relaxed)))
     }
@@ -119,9 +119,9 @@ impl Counting {
     pub(crate) fn fetched(&self, ino: InodeId, from_disk: u64, from_nodes: u64) {
         counter!("hfcache_read_from_disk_bytes_total").increment(from_disk);
         counter!("hfcache_read_from_nodes_bytes_total").increment(from_nodes);
-        if let Some(tally) = self.directory(ino) {
-            tally.from_disk.fetch_add(from_disk, Ordering::Relaxed);
-            tally.from_nodes.fetch_add(from_nodes, Ordering::Relaxed);
+        if let Some(counter) = self.directory(ino) {
+            counter.from_disk.fetch_add(from_disk, Ordering::Relaxed);
+            counter.from_nodes.fetch_add(from_nodes, Ordering::Relaxed);
         }
     }
 
@@ -133,15 +133,15 @@ impl Counting {
 impl HandleTraffic {
     pub(crate) fn read(&self, bytes: u64) {
         counter!("hfcache_read_bytes_total").increment(bytes);
-        for tally in self.directory.iter().chain([&self.user]) {
-            tally.read.fetch_add(bytes, Ordering::Relaxed);
+        for counter in self.directory.iter().chain([&self.user]) {
+            counter.read.fetch_add(bytes, Ordering::Relaxed);
         }
     }
 
     pub(crate) fn written(&self, bytes: u64) {
         counter!("hfcache_written_bytes_total").increment(bytes);
-        for tally in self.directory.iter().chain([&self.user]) {
-            tally.written.fetch_add(bytes, Ordering::Relaxed);
+        for counter in self.directory.iter().chain([&self.user]) {
+            counter.written.fetch_add(bytes, Ordering::Relaxed);
         }
     }
 }
@@ -152,18 +152,18 @@ mod tests {
 
     #[test]
     fn memory_is_bounded_and_what_is_in_use_is_kept() {
-        let tallies = Tallies::default();
+        let counters = CounterMap::default();
         let mut now = 0;
         let mut touch = |key: u64| {
             now += 1;
-            tallies.get(key, now).read.fetch_add(1, Ordering::Relaxed);
+            counters.get(key, now).read.fetch_add(1, Ordering::Relaxed);
         };
         for key in 1..20_000 {
             touch(key);
             touch(0);
         }
-        let sums = tallies.sums();
-        assert!(sums.len() <= TALLIES_MAX && sums.len() >= TALLIES_MAX / 2 - 1, "{}", sums.len());
+        let sums = counters.sums();
+        assert!(sums.len() <= COUNTERS_MAX && sums.len() >= COUNTERS_MAX / 2 - 1, "{}", sums.len());
         assert_eq!(sums[&0].read, 19_999);
         assert!(sums.contains_key(&19_999) && !sums.contains_key(&1));
     }

@@ -1,7 +1,7 @@
 //! Background saves. Bytes of open files are saved a few seconds after they were written, so that other nodes see a log
 //! while it grows, and a node that dies only loses its last seconds.
 //!
-//! Writers never wait for this. What can't be saved stays unsaved and is retried after the same time. If there is no
+//! Writers never wait for this. What can't be saved stays dirty and is retried after the same time. If there is no
 //! space, the next write gets an error, or the next flush, unless its own attempt succeeds.
 
 use crate::Files;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Files being saved at a time.
-pub(crate) const AT_ONCE_MAX: usize = 32;
+pub(crate) const CONCURRENCY_MAX: usize = 32;
 
 /// Saves bytes `limit` after they were written.
 pub(crate) fn start(files: &Arc<Files>, limit: Option<Duration>) {

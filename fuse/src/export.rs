@@ -291,8 +291,8 @@ impl FrontCache for ShownCache {
         self.tell(dir, |cache, dir| cache.name_gone(dir, name));
     }
 
-    fn name_doubtful(&self, dir: InodeId, name: &[u8]) {
-        self.tell(dir, |cache, dir| cache.name_doubtful(dir, name));
+    fn expire_name(&self, dir: InodeId, name: &[u8]) {
+        self.tell(dir, |cache, dir| cache.expire_name(dir, name));
     }
 
     fn keeps_names(&self) -> bool {

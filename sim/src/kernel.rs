@@ -69,7 +69,7 @@ impl FrontCache for Kernel {
         self.names.lock().remove(&(dir, name.to_vec()));
     }
 
-    fn name_doubtful(&self, dir: InodeId, name: &[u8]) {
+    fn expire_name(&self, dir: InodeId, name: &[u8]) {
         self.name_gone(dir, name);
     }
 

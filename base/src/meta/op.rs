@@ -272,7 +272,7 @@ pub enum Op {
     },
     /// Records the newest cluster version that each of these members supports, see [`crate::ClusterMap::version`].
     UpdateVersions(BTreeMap<NodeId, u8>),
-    /// `Commit` and then `SetAttr`, as one change: attributes that are set while a file has unsaved bytes.
+    /// `Commit` and then `SetAttr`, as one change: attributes that are set while a file has dirty bytes.
     CommitWithAttr {
         ino: InodeId,
         pieces: Vec<Piece>,

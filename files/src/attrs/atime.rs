@@ -16,26 +16,26 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 /// How often recorded reads are committed.
-const WRITE_EVERY: Duration = Duration::from_secs(2);
+const WRITE_INTERVAL: Duration = Duration::from_secs(2);
 /// Most recorded reads; further ones are dropped while none can be committed.
-const NOTES_MAX: usize = 1 << 16;
+const PENDING_MAX: usize = 1 << 16;
 
 /// Reads not committed yet.
 #[derive(Default)]
 pub(crate) struct Reads {
-    notes: Mutex<BTreeMap<InodeId, Timestamp>>,
-    /// Length of `notes`, to check for work without locking.
+    pending: Mutex<BTreeMap<InodeId, Timestamp>>,
+    /// Length of `pending`, to check for work without locking.
     count: AtomicUsize,
 }
 
 impl Reads {
     fn note(&self, ino: InodeId, read: Timestamp) {
-        let mut notes = self.notes.lock();
-        if notes.len() < NOTES_MAX {
+        let mut pending = self.pending.lock();
+        if pending.len() < PENDING_MAX {
             // Keep the first one, as if it had been committed at once.
-            notes.entry(ino).or_insert(read);
+            pending.entry(ino).or_insert(read);
         }
-        self.count.store(notes.len(), Ordering::Release);
+        self.count.store(pending.len(), Ordering::Release);
     }
 
     fn is_empty(&self) -> bool {
@@ -43,15 +43,15 @@ impl Reads {
     }
 
     fn some(&self) -> Vec<(InodeId, Timestamp)> {
-        self.notes.lock().iter().take(TOUCH_MAX).map(|(ino, read)| (*ino, *read)).collect()
+        self.pending.lock().iter().take(TOUCH_MAX).map(|(ino, read)| (*ino, *read)).collect()
     }
 
     pub(crate) fn forget(&self, inodes: impl IntoIterator<Item = InodeId>) {
-        let mut notes = self.notes.lock();
+        let mut pending = self.pending.lock();
         for ino in inodes {
-            notes.remove(&ino);
+            pending.remove(&ino);
         }
-        self.count.store(notes.len(), Ordering::Release);
+        self.count.store(pending.len(), Ordering::Release);
     }
 
     /// Shows the recorded access time.
@@ -59,7 +59,7 @@ impl Reads {
         if self.is_empty() {
             return;
         }
-        let read = self.notes.lock().get(&attr.ino).copied();
+        let read = self.pending.lock().get(&attr.ino).copied();
         // Same rule as for the commit: a later change may have made it void.
         if let Some(read) = read.filter(|read| attr.atime_due(*read)) {
             attr.atime = read;
@@ -71,15 +71,15 @@ impl Files {
     /// Data, entries or the target of an inode were just read. The view may be old: the commit checks again whether an
     /// update is due.
     pub(crate) fn was_read(&self, view: &dyn View, ino: InodeId) {
-        self.note_read(view, ino, Attr::atime_due);
+        self.record_read(view, ino, Attr::atime_due);
     }
 
     /// A file with cached pages was opened for reading.
     pub(crate) fn may_be_read(&self, ino: InodeId) {
-        self.note_read(self.env.meta.read_stale().as_ref(), ino, Attr::atime_is_old);
+        self.record_read(self.env.meta.read_stale().as_ref(), ino, Attr::atime_is_old);
     }
 
-    fn note_read(&self, view: &dyn View, ino: InodeId, due: fn(&Attr, Timestamp) -> bool) {
+    fn record_read(&self, view: &dyn View, ino: InodeId, due: fn(&Attr, Timestamp) -> bool) {
         if !self.atime {
             return;
         }
@@ -110,6 +110,6 @@ impl Files {
 /// Commits recorded reads periodically.
 pub(crate) fn start(files: &Arc<Files>) {
     if files.atime {
-        files.every(WRITE_EVERY, |files| async move { files.write_reads().await });
+        files.every(WRITE_INTERVAL, |files| async move { files.write_reads().await });
     }
 }

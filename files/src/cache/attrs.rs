@@ -9,7 +9,7 @@ use std::collections::HashMap;
 
 /// Most inodes whose attributes may be cached.
 const INODES_MAX: usize = 1 << 18;
-const SWEEP_EVERY_MS: u64 = 1_000;
+const SWEEP_INTERVAL_MS: u64 = 1_000;
 
 /// All times are in milliseconds.
 #[derive(Default)]
@@ -27,7 +27,7 @@ impl CachedAttrs {
         let mut all = self.0.lock();
         if now >= all.next_sweep {
             all.until.retain(|_, until| *until >= now);
-            all.next_sweep = now + SWEEP_EVERY_MS;
+            all.next_sweep = now + SWEEP_INTERVAL_MS;
         }
         if all.until.len() >= INODES_MAX {
             return false;

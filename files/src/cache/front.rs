@@ -17,7 +17,7 @@ pub trait FrontCache: Send + Sync + 'static {
     /// Removes a name that is gone or refers to something else. Waits for requests in flight in that directory.
     fn name_gone(&self, dir: InodeId, name: &[u8]);
     /// Makes the front end look a name up again on its next use. Waits like [`FrontCache::name_gone`].
-    fn name_doubtful(&self, dir: InodeId, name: &[u8]);
+    fn expire_name(&self, dir: InodeId, name: &[u8]);
     /// Whether both are supported. If not, names must not be cacheable.
     fn keeps_names(&self) -> bool;
     /// Whether cached pages show at once what was written past the cache.

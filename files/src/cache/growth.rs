@@ -4,7 +4,7 @@
 //! as applied on this node, and before anyone here reads new bytes, which may point there.
 
 use super::Cache;
-use super::notifier::{Notice, Sent, all_sent};
+use super::notifier::{Notification, Sent, all_sent};
 use crate::file::OpenFile;
 use hfcache_base::seam::Wait;
 use parking_lot::Mutex;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The kernel takes microseconds, unless it is reading that very page: then nobody else should wait.
-const PATIENCE: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Files whose new size is being reported.
 #[derive(Default)]
@@ -23,7 +23,7 @@ impl Cache {
     pub(crate) fn bytes_changed(&self, file: Arc<OpenFile>) {
         let size = self.env.meta.read_stale().attr(file.ino).map_or(0, |attr| attr.size);
         if let Some(growing) = file.grew_to(size) {
-            let sent = self.notifier.send(Notice::Grown(growing));
+            let sent = self.notifier.send(Notification::Grown(growing));
             self.growth.0.lock().push((file, sent));
         } else {
             self.show_new_bytes(&file);
@@ -33,7 +33,7 @@ impl Cache {
     /// Resolves once the front end knows the size of every file that has grown so far, and their new bytes are visible.
     pub(crate) fn grown(self: &Arc<Self>) -> Option<Wait> {
         let (files, sent): (Vec<_>, Vec<_>) = std::mem::take(&mut *self.growth.0.lock()).into_iter().unzip();
-        let sent = all_sent(&self.env.clock, sent, PATIENCE)?;
+        let sent = all_sent(&self.env.clock, sent, TIMEOUT)?;
         let cache = Arc::clone(self);
         Some(Box::pin(async move {
             sent.await;

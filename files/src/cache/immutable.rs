@@ -5,7 +5,7 @@
 //! The top of the mount and the names in it are never cached for long. So each use of a path still reaches
 //! this node, which refuses if it has been cut off for too long.
 
-use super::notifier::{Name, Notice};
+use super::notifier::{Name, Notification};
 use super::{Cache, Entry, FoundName, LATE};
 use crate::Files;
 use crate::env::Lease;
@@ -190,8 +190,8 @@ impl Cache {
         kept.until = until;
         if !kept.names.contains(&name) {
             kept.names.push(name.clone());
-            let note = ImmutableNote { ino, names: kept.names.clone() };
-            self.env.handover.put(Topic::Immutable, &ino.0.to_be_bytes(), &note);
+            let record = ImmutableNote { ino, names: kept.names.clone() };
+            self.env.handover.put(Topic::Immutable, &ino.0.to_be_bytes(), &record);
         }
         names.insert(name, ino);
         true
@@ -218,7 +218,7 @@ impl Cache {
         if let Some(front) = self.front() {
             front.attr_changed(ino);
             for name in names.iter().filter(|name| front.keeps_names() && !self.is_root(name.0)) {
-                let _nobody_waits = self.notifier.send(Notice::Doubtful(name.clone()));
+                let _nobody_waits = self.notifier.send(Notification::Doubtful(name.clone()));
             }
         }
     }

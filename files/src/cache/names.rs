@@ -6,7 +6,7 @@
 //! deadlock, names are not cacheable in directories that this node changes, except those of directories that are
 //! delegated to it: others have to ask for these first.
 
-use super::notifier::{Name, Notice, Sent, all_sent};
+use super::notifier::{Name, Notification, Sent, all_sent};
 use super::{Cache, FoundName, LATE, TTL_MAX};
 use hfcache_base::meta::{Applied, Change, FileKind, Op, RenameMode};
 use hfcache_base::placement::mix;
@@ -49,7 +49,7 @@ impl Shard {
             known.1 = until.max(known.1);
             return true;
         }
-        if self.count >= NAMES_MAX / SHARDS && !self.tidy(now) {
+        if self.count >= NAMES_MAX / SHARDS && !self.prune(now) {
             return false;
         }
         self.names.entry(ino).or_default().push((name, until));
@@ -58,7 +58,7 @@ impl Shard {
     }
 
     /// Drops expired names. Returns whether there is space now.
-    fn tidy(&mut self, now: u64) -> bool {
+    fn prune(&mut self, now: u64) -> bool {
         if now < self.full {
             return false;
         }
@@ -194,9 +194,9 @@ impl Drop for OwnChange<'_> {
         self.cache.cache_no_names_in(&self.dirs);
         for name in &self.names {
             if self.outcome_unknown {
-                let _nobody_waits = self.cache.notifier.send(Notice::Gone(name.clone()));
+                let _nobody_waits = self.cache.notifier.send(Notification::Gone(name.clone()));
             } else if self.was_immutable {
-                let _nobody_waits = self.cache.notifier.send(Notice::Doubtful(name.clone()));
+                let _nobody_waits = self.cache.notifier.send(Notification::Doubtful(name.clone()));
             }
             let mut own = self.cache.names.own.lock();
             if let Some(count) = own.get_mut(name) {
@@ -228,7 +228,7 @@ impl Cache {
         let names = names.into_iter().filter(|(_, until)| *until >= self.now_ms()).map(|(name, _)| name);
         let keeps_names = self.front().is_some_and(super::FrontCache::keeps_names);
         for name in names.chain(self.immutable_names(ino)).filter(|_| keeps_names) {
-            let _nobody_waits = self.notifier.send(Notice::Doubtful(name));
+            let _nobody_waits = self.notifier.send(Notification::Doubtful(name));
         }
     }
 
@@ -289,9 +289,9 @@ impl Cache {
         let now = self.now_ms();
         let mut until = now;
         let mut sent: Vec<Sent> = Vec::new();
-        let mut tell = |notice: Notice, end: u64| {
+        let mut tell = |notification: Notification, end: u64| {
             until = until.max(end);
-            sent.push(self.notifier.send(notice));
+            sent.push(self.notifier.send(notification));
         };
         let state = self.env.meta.read_stale();
         for (session, change) in changes() {
@@ -300,7 +300,7 @@ impl Cache {
                 let name = (*parent, name.clone());
                 if self.release_name(&name) {
                     // If the kernel holds the lock for longer, the cluster must not wait for minutes.
-                    tell(Notice::Gone(name), now + (TTL_MAX + LATE).as_millis() as u64);
+                    tell(Notification::Gone(name), now + (TTL_MAX + LATE).as_millis() as u64);
                 }
             }
             match change {
@@ -313,7 +313,7 @@ impl Cache {
                     let Ok(attr) = state.lookup(name.0, &name.1) else { continue };
                     let known = self.names.shard(attr.ino).lock().take(attr.ino, |known| *known == name);
                     for (name, end) in known.into_iter().filter(|(_, end)| *end >= now) {
-                        tell(Notice::Gone(name), end);
+                        tell(Notification::Gone(name), end);
                     }
                 }
                 // The kernel checks an inode's owner without revalidating stale attributes. It only refreshes them when
@@ -321,7 +321,7 @@ impl Cache {
                 Change::Owner(ino) if remote => {
                     let known = self.names.shard(*ino).lock().take(*ino, |_| true);
                     for (name, end) in known.into_iter().filter(|(_, end)| *end >= now) {
-                        tell(Notice::Doubtful(name), end);
+                        tell(Notification::Doubtful(name), end);
                     }
                 }
                 _ => {}

@@ -19,7 +19,7 @@ const THREADS: usize = 4;
 /// Directory and name.
 pub(crate) type Name = (InodeId, Vec<u8>);
 
-pub(super) enum Notice {
+pub(super) enum Notification {
     Grown(Growing),
     /// This name was removed or refers to something else.
     Gone(Name),
@@ -27,12 +27,12 @@ pub(super) enum Notice {
     Doubtful(Name),
 }
 
-impl Notice {
-    fn tell(self, front: &dyn FrontCache) {
+impl Notification {
+    fn send(self, front: &dyn FrontCache) {
         match self {
             Self::Grown(growing) => front.grown(growing.file.ino, growing.old_last_page(), growing.size),
             Self::Gone((dir, name)) => front.name_gone(dir, &name),
-            Self::Doubtful((dir, name)) => front.name_doubtful(dir, &name),
+            Self::Doubtful((dir, name)) => front.expire_name(dir, &name),
         }
     }
 }
@@ -40,40 +40,40 @@ impl Notice {
 /// Resolves when the notification was sent; an error means that it never will be.
 pub(super) type Sent = oneshot::Receiver<()>;
 
-/// Resolves when all notifications were sent, or after `patience`.
-pub(super) fn all_sent(clock: &Arc<dyn Clock>, notices: Vec<Sent>, patience: Duration) -> Option<Wait> {
-    if notices.is_empty() {
+/// Resolves when all notifications were sent, or after `timeout`.
+pub(super) fn all_sent(clock: &Arc<dyn Clock>, notifications: Vec<Sent>, timeout: Duration) -> Option<Wait> {
+    if notifications.is_empty() {
         return None;
     }
     let clock = Arc::clone(clock);
     Some(Box::pin(async move {
         let sent = async {
-            if join_all(notices).await.iter().any(Result::is_err) {
+            if join_all(notifications).await.iter().any(Result::is_err) {
                 std::future::pending::<()>().await;
             }
         };
         tokio::select! {
             () = sent => {}
-            () = clock.sleep(patience) => {}
+            () = clock.sleep(timeout) => {}
         }
     }))
 }
 
-pub(super) struct Notifier(mpsc::Sender<(Notice, oneshot::Sender<()>)>);
+pub(super) struct Notifier(mpsc::Sender<(Notification, oneshot::Sender<()>)>);
 
 impl Notifier {
     /// The threads end when this is dropped.
     pub(super) fn start(front: &Front) -> Result<Self> {
-        let (send, notices) = mpsc::channel(NOTICES_MAX);
-        let notices = Arc::new(Mutex::new(notices));
+        let (send, notifications) = mpsc::channel(NOTICES_MAX);
+        let notifications = Arc::new(Mutex::new(notifications));
         for _ in 0..THREADS {
             let front = Arc::clone(front);
-            let notices = Arc::clone(&notices);
+            let notifications = Arc::clone(&notifications);
             blocking::start("notify", async move {
-                let next = async || notices.lock().await.recv().await;
-                while let Some::<(Notice, oneshot::Sender<()>)>((notice, sent)) = next().await {
+                let next = async || notifications.lock().await.recv().await;
+                while let Some::<(Notification, oneshot::Sender<()>)>((notification, sent)) = next().await {
                     if let Some(front) = front.get() {
-                        notice.tell(front.as_ref());
+                        notification.send(front.as_ref());
                     }
                     // The waiter may have timed out.
                     let _ = sent.send(());
@@ -84,9 +84,9 @@ impl Notifier {
     }
 
     /// Queues a notification, or drops it if the queue is full.
-    pub(super) fn send(&self, notice: Notice) -> Sent {
+    pub(super) fn send(&self, notification: Notification) -> Sent {
         let (done, sent) = oneshot::channel();
-        let _dropped = self.0.try_send((notice, done));
+        let _dropped = self.0.try_send((notification, done));
         sent
     }
 }

@@ -31,11 +31,11 @@ impl PageVersions {
     }
 
     /// The cached pages of an inode may be wrong.
-    pub(crate) fn distrust(&self, ino: InodeId) {
+    pub(crate) fn mark_stale(&self, ino: InodeId) {
         self.0.lock().remove(&ino);
     }
 
-    pub(crate) fn distrust_all(&self) {
+    pub(crate) fn mark_all_stale(&self) {
         self.0.lock().clear();
     }
 }

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 /// Most queued notifications; if there are more, all open files are invalidated.
 const NOTICES_MAX: usize = 1 << 14;
 
-enum Notice {
+enum Notification {
     Pages(InodeId),
     /// Invalidate attributes again: a result on its way during the first invalidation may have brought back old ones.
     AttrsAgain(Vec<InodeId>),
@@ -24,7 +24,7 @@ enum Notice {
 }
 
 pub(super) struct StaleQueue {
-    send: Sender<Notice>,
+    send: Sender<Notification>,
     state: Arc<Pending>,
 }
 
@@ -47,9 +47,9 @@ impl StaleQueue {
         Ok(Self { send, state })
     }
 
-    fn push(&self, notice: Notice) {
+    fn push(&self, notification: Notification) {
         self.state.count.fetch_add(1, Ordering::SeqCst);
-        if let Err(e) = self.send.try_send(notice) {
+        if let Err(e) = self.send.try_send(notification) {
             if matches!(e, TrySendError::Full(_)) {
                 // The thread is busy with the queue, so it will see this.
                 self.state.overflow.store(true, Ordering::SeqCst);
@@ -59,15 +59,15 @@ impl StaleQueue {
     }
 
     pub(super) fn pages(&self, ino: InodeId) {
-        self.push(Notice::Pages(ino));
+        self.push(Notification::Pages(ino));
     }
 
     pub(super) fn attrs_again(&self, inodes: Vec<InodeId>) {
-        self.push(Notice::AttrsAgain(inodes));
+        self.push(Notification::AttrsAgain(inodes));
     }
 
     pub(super) fn all(&self) {
-        self.push(Notice::All);
+        self.push(Notification::All);
     }
 
     /// Waits until everything queued so far was sent.
@@ -76,14 +76,14 @@ impl StaleQueue {
             return;
         }
         let (done, sent) = oneshot::channel();
-        self.push(Notice::Sent(done));
+        self.push(Notification::Sent(done));
         // An error means that the queue was full.
         let _ = sent.await;
     }
 }
 
-async fn invalidate(mut receive: Receiver<Notice>, front: &Front, table: &Table, pending: &Pending) {
-    while let Some(notice) = receive.recv().await {
+async fn invalidate(mut receive: Receiver<Notification>, front: &Front, table: &Table, pending: &Pending) {
+    while let Some(notification) = receive.recv().await {
         let all = || {
             for file in table.files() {
                 if let Some(front) = front.get() {
@@ -91,13 +91,13 @@ async fn invalidate(mut receive: Receiver<Notice>, front: &Front, table: &Table,
                 }
             }
         };
-        match (notice, front.get()) {
-            (Notice::Pages(ino), Some(front)) if table.is_open(ino) => front.data_changed(ino),
-            (Notice::AttrsAgain(inodes), Some(front)) => {
+        match (notification, front.get()) {
+            (Notification::Pages(ino), Some(front)) if table.is_open(ino) => front.data_changed(ino),
+            (Notification::AttrsAgain(inodes), Some(front)) => {
                 inodes.into_iter().for_each(|ino| front.attr_changed(ino))
             }
-            (Notice::All, _) => all(),
-            (Notice::Sent(sent), _) => {
+            (Notification::All, _) => all(),
+            (Notification::Sent(sent), _) => {
                 // Nobody may wait any more.
                 let _ = sent.send(());
             }

@@ -1,8 +1,8 @@
 //! Fills local copies without a reader: on request, and where readers have left gaps.
 
-use super::flight::{Landed, Reason, announce_whole};
+use super::fetch::{FetchResult, Reason, announce_whole};
 use super::gaps::Version;
-use super::{Cell, Committed, check, no_room};
+use super::{Cell, Committed, check, no_space};
 use crate::env::Env;
 use futures::TryStreamExt;
 use futures::future::join_all;
@@ -16,7 +16,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// Cells that are fetched in the background while readers fetch, too. Not none, because some never pause.
-const BESIDE_READERS: usize = 2;
+const BACKGROUND_CELLS: usize = 2;
 const ROUND: Duration = Duration::from_secs(1);
 /// Gaps are filled when readers have fetched nothing of a file for so many rounds.
 const REST_ROUNDS: u64 = 4;
@@ -39,7 +39,7 @@ impl Committed {
         if range.is_empty() || !self.has_extents(&range) {
             return Ok(());
         }
-        let local = self.local(env).ok_or_else(no_room)?;
+        let local = self.local(env).ok_or_else(no_space)?;
         if local.is_unchecked(&range) {
             // Each part in order, so that the kernel reads ahead.
             let parts = Tuning::get().threads as u64;
@@ -68,20 +68,20 @@ impl Committed {
         let mut _turn = None;
         if yields {
             let is_busy = env.reader_fetches.load(Ordering::Relaxed) > 0;
-            let weight = if is_busy { Tuning::get().in_background() / BESIDE_READERS } else { 1 };
+            let weight = if is_busy { Tuning::get().in_background() / BACKGROUND_CELLS } else { 1 };
             _turn = env.fills.acquire_many(weight as u32).await.ok();
             if env.session.over.load(Ordering::Relaxed) {
                 return Err(Kind::Canceled.into());
             }
         }
         let place = cell.file.clone();
-        let local = Arc::clone(self.local(env).ok_or_else(no_room)?);
-        match self.flight(env, cell, Reason::Copy).finished().await {
-            Landed::Failed(kind) => Err(kind.into()),
-            Landed::Fetched(cell) if !local.missing(place.clone()).is_empty() => {
+        let local = Arc::clone(self.local(env).ok_or_else(no_space)?);
+        match self.pending_fetch(env, cell, Reason::Copy).finished().await {
+            FetchResult::Failed(kind) => Err(kind.into()),
+            FetchResult::Fetched(cell) if !local.missing(place.clone()).is_empty() => {
                 blocking::run_in(&env.runtime, move || local.fill_fetched(&cell, place.start, false)).await
             }
-            Landed::Fetched(_) | Landed::Filled => Ok(()),
+            FetchResult::Fetched(_) | FetchResult::Filled => Ok(()),
         }
     }
 
@@ -92,7 +92,7 @@ impl Committed {
         }
         let mut ranges = IntervalSet::default();
         skipped.into_iter().for_each(|range| ranges.insert(range));
-        if env.gaps.lock().note((self.attr.ino, self.version()), &ranges, REST_ROUNDS) {
+        if env.gaps.lock().record((self.attr.ino, self.version()), &ranges, REST_ROUNDS) {
             env.runtime.spawn(fill_all_gaps(Arc::downgrade(env)));
         }
     }
@@ -108,7 +108,7 @@ async fn fill_all_gaps(env: Weak<Env>) {
             if let Err(error) = fill_gaps(&env, file, &skipped).await {
                 tracing::debug!(ino = %file.0, %error, "fill the gaps of a local copy");
                 if matches!(error.kind(), Kind::Unavailable | Kind::TimedOut) {
-                    env.gaps.lock().note(file, &skipped, RETRY_ROUNDS);
+                    env.gaps.lock().record(file, &skipped, RETRY_ROUNDS);
                 }
             }
             tokio::task::yield_now().await;

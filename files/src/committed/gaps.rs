@@ -20,7 +20,7 @@ pub(crate) struct Gaps {
 
 impl Gaps {
     /// Postpones a file by some rounds. Returns whether a worker has to be started.
-    pub(super) fn note(&mut self, file: Version, skipped: &IntervalSet, rounds: u64) -> bool {
+    pub(super) fn record(&mut self, file: Version, skipped: &IntervalSet, rounds: u64) -> bool {
         if self.files.len() < FILES_MAX || self.files.contains_key(&file) {
             let (when, ranges) = self.files.entry(file).or_default();
             *when = self.round + rounds;

@@ -1,7 +1,7 @@
 //! Small files come in groups. Once a program has missed a few in a directory, the others there are fetched before it asks for
 //! them, with one request for all that share a chunk.
 
-use super::flight::fetch;
+use super::fetch::fetch;
 use super::{Cell, Committed};
 use crate::env::Env;
 use futures::StreamExt;
@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 /// Files that are looked at together. Each may be in memory meanwhile.
 const BATCH: usize = 32;
-const REQUESTS_AT_ONCE: usize = 4;
+const CONCURRENT_REQUESTS: usize = 4;
 
 /// A program reads a small file that is not on this node.
 pub(crate) fn missed(env: &Arc<Env>, ino: InodeId) {
@@ -46,7 +46,7 @@ pub(crate) async fn keep_small(env: &Arc<Env>, files: &[InodeId]) -> Result<()> 
         let mut by_cell: BTreeMap<_, Vec<(Arc<Committed>, Cell)>> = BTreeMap::new();
         for file in env.meta.read_known(|view| Ok(wanted(env, view, files))).await? {
             let all = 0..file.size();
-            if file.local(env).ok_or_else(super::no_room)?.is_unchecked(&all) {
+            if file.local(env).ok_or_else(super::no_space)?.is_unchecked(&all) {
                 file.keep(env, all).await?;
                 continue;
             }
@@ -62,7 +62,7 @@ pub(crate) async fn keep_small(env: &Arc<Env>, files: &[InodeId]) -> Result<()> 
         let mut running = FuturesUnordered::new();
         loop {
             running.extend(
-                groups.by_ref().take(REQUESTS_AT_ONCE - running.len()).map(|parts| keep_together(env, parts)),
+                groups.by_ref().take(CONCURRENT_REQUESTS - running.len()).map(|parts| keep_together(env, parts)),
             );
             let Some(done) = running.next().await else { break };
             done?;

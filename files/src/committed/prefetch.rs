@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Fewest cells at a time, and the number to begin with.
-const FEWEST: usize = 8;
+const WINDOW_MIN: usize = 8;
 /// If a cell takes longer, the network is slow. More of them would only delay what readers wait for, and run into timeouts.
 const SLOW: Duration = Duration::from_millis(1_500);
 /// Most cells that wait for their turn.
@@ -14,7 +14,7 @@ const QUEUE_MAX: usize = 2_048;
 
 /// Most cells at a time. The rest is reserved for readers that wait.
 fn most() -> usize {
-    (Tuning::get().in_flight * 3 / 4).max(FEWEST)
+    (Tuning::get().in_flight * 3 / 4).max(WINDOW_MIN)
 }
 
 /// When to fetch the item with this number, so that up to `spread` later ones may overtake it. Each `seed` gives another order.
@@ -35,7 +35,7 @@ pub struct Prefetches<T> {
 
 impl<T> Default for Prefetches<T> {
     fn default() -> Self {
-        Self { limit: FEWEST, flying: 0, added: 0, turn: 0, queue: BTreeMap::new() }
+        Self { limit: WINDOW_MIN, flying: 0, added: 0, turn: 0, queue: BTreeMap::new() }
     }
 }
 
@@ -71,7 +71,7 @@ impl<T> Prefetches<T> {
         self.flying -= 1;
         if let Some(took) = took {
             let limit = if took > SLOW { self.limit * 7 / 8 } else { self.limit + 1 };
-            self.limit = limit.clamp(FEWEST, most());
+            self.limit = limit.clamp(WINDOW_MIN, most());
         }
     }
 }
@@ -97,7 +97,7 @@ mod tests {
         let fast = SLOW / 2;
         let slow = SLOW * 2;
         let counts = [fast, fast, fast, slow, fast, fast].map(&mut round);
-        assert_eq!(counts, [FEWEST, FEWEST * 2, FEWEST * 4, most(), FEWEST, FEWEST * 2]);
+        assert_eq!(counts, [WINDOW_MIN, WINDOW_MIN * 2, WINDOW_MIN * 4, most(), WINDOW_MIN, WINDOW_MIN * 2]);
     }
 
     #[test]

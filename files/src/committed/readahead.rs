@@ -95,7 +95,7 @@ impl Readahead {
     /// Records a read. `is_shared`: other nodes read along. Each of them then fetches in another order, so
     /// that each is among the first for some cells. Otherwise the same few nodes would have to pass everything
     /// on, while the links of the last ones are idle.
-    pub fn note(&mut self, offset: u64, end: u64, is_shared: bool) -> Option<Ahead> {
+    pub fn record(&mut self, offset: u64, end: u64, is_shared: bool) -> Option<Ahead> {
         let stride = offset.wrapping_sub(self.last);
         self.strides = if stride == self.stride { self.strides.saturating_add(1) } else { 0 };
         self.stride = stride;
@@ -142,7 +142,7 @@ mod tests {
         let mut furthest = 0;
         for at in (0..100 * MIB).step_by(128 << 10) {
             let end = at + (128 << 10);
-            if let Some(ahead) = r.note(at, end, false) {
+            if let Some(ahead) = r.record(at, end, false) {
                 assert!(ahead.range.start >= furthest, "nothing is asked for twice");
                 assert!(ahead.range.end - end <= end.clamp(WINDOW_MIN, full_window()));
                 furthest = ahead.range.end;
@@ -155,7 +155,7 @@ mod tests {
     #[test]
     fn a_reader_among_others_looks_further_ahead_until_its_run_is_forgotten() {
         let mut r = Readahead::default();
-        let mut read = |at: u64| r.note(at * MIB, (at + 1) * MIB, true);
+        let mut read = |at: u64| r.record(at * MIB, (at + 1) * MIB, true);
         let last = (0..200).filter_map(&mut read).last().unwrap();
         assert_eq!((last.range.end, last.spread), ((200 + SPREAD_MAX) * MIB + full_window(), SPREAD_MAX));
         for jump in 1..=RUNS_MAX as u64 {
@@ -169,12 +169,12 @@ mod tests {
     fn a_random_reader_gets_nothing_and_a_strided_one_the_next_row() {
         let mut r = Readahead::default();
         for at in [900 * MIB, 20 * MIB, 500 * MIB, 70 * MIB, 333 * MIB] {
-            assert!(r.note(at, at + 4096, false).is_none());
+            assert!(r.record(at, at + 4096, false).is_none());
         }
         let mut r = Readahead::default();
         let mut last = None;
         for i in 1..8u64 {
-            last = r.note(i * 64 * MIB, i * 64 * MIB + 4096, false).map(|ahead| ahead.range);
+            last = r.record(i * 64 * MIB, i * 64 * MIB + 4096, false).map(|ahead| ahead.range);
         }
         assert_eq!(last, Some(8 * 64 * MIB..8 * 64 * MIB + 4096));
     }

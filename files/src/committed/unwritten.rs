@@ -1,4 +1,4 @@
-//! Cells that are only in memory, because the disk is slow or full. Their flights stay until newer ones need the room.
+//! Cells that are only in memory, because the disk is slow or full. Their fetches stay until newer ones need the room.
 
 use hfcache_base::InodeId;
 use hfcache_base::limits::Tuning;
@@ -14,9 +14,9 @@ impl Unwritten {
         2 * Tuning::get().in_flight
     }
 
-    pub(super) fn add(&self, ino: InodeId, flight: impl Send + 'static) {
+    pub(super) fn add(&self, ino: InodeId, pending_fetch: impl Send + 'static) {
         let mut cells = self.0.lock();
-        cells.push_back((ino, Box::new(flight)));
+        cells.push_back((ino, Box::new(pending_fetch)));
         let oldest = (cells.len() > Self::most()).then(|| cells.pop_front());
         drop((cells, oldest));
     }

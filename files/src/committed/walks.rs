@@ -11,18 +11,18 @@ use tokio::sync::Semaphore;
 const MISSES_FREE: usize = 1;
 /// Each further one allows this many files, so that a few reads do not fetch a huge directory.
 const FILES_PER_MISS: usize = 128;
-const AT_ONCE: usize = 4;
+const CONCURRENCY: usize = 4;
 const DIRECTORIES_MAX: usize = 65_536;
 /// How long a directory is left alone after its end, and all are after a failure, which may mean that the cache is full.
 const PAUSE: Duration = Duration::from_secs(30);
 
 /// The files that were missed last. Their readers fetch them.
-type Asked = [Option<InodeId>; 4];
+type RecentMisses = [Option<InodeId>; 4];
 
 #[derive(Default)]
 struct Walk {
     misses: usize,
-    asked: Asked,
+    asked: RecentMisses,
     /// Entries so far, and where the listing continues.
     listed: usize,
     cookie: u64,
@@ -44,7 +44,7 @@ pub(crate) struct Walks {
 
 impl Default for Walks {
     fn default() -> Self {
-        Self { by_directory: Mutex::default(), failed: Mutex::default(), places: Semaphore::new(AT_ONCE) }
+        Self { by_directory: Mutex::default(), failed: Mutex::default(), places: Semaphore::new(CONCURRENCY) }
     }
 }
 
@@ -81,7 +81,7 @@ impl Walks {
     }
 
     /// Where the walk goes on, and what it leaves out. `None` ends it.
-    pub(super) fn next(&self, dir: InodeId, now: MonotonicTime) -> Option<(u64, Asked)> {
+    pub(super) fn next(&self, dir: InodeId, now: MonotonicTime) -> Option<(u64, RecentMisses)> {
         let mut walks = self.by_directory.lock();
         let walk = walks.get_mut(&dir)?;
         walk.is_running = walk.may_go_on() && !self.is_paused(now);

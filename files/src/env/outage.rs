@@ -9,14 +9,14 @@ use std::time::Duration;
 
 /// An outage begins after so many checks without a lease, one each second. An election takes less.
 const CHECKS: u32 = 3;
-pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(100);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether an inode, or a name in it, may be served now.
-pub type IsSealed = Box<dyn Fn(&dyn View, InodeId, Option<&[u8]>) -> bool + Send + Sync>;
+pub type IsManaged = Box<dyn Fn(&dyn View, InodeId, Option<&[u8]>) -> bool + Send + Sync>;
 
 #[derive(Default)]
 pub(crate) struct Outage {
-    pub(crate) is_sealed: OnceLock<IsSealed>,
+    pub(crate) is_sealed: OnceLock<IsManaged>,
     checks: AtomicU32,
     /// The node has mounted before it had a session. Until it has, nothing else is served.
     pub(crate) is_starting: AtomicBool,
@@ -100,7 +100,7 @@ impl Env {
                 if let Some(result) = self.fetch_in_outage(ino, name, &read).await {
                     return result;
                 }
-                self.clock.sleep(LOOK_EVERY).await;
+                self.clock.sleep(POLL_INTERVAL).await;
             }
         };
         let error = tokio::select! {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// No read waits longer than this, whatever the reason.
 pub(crate) const OVERLOAD_MAX: Duration = Duration::from_secs(600);
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// For so long after its end, a cluster may still seem to be slow.
 const NOTICED_WITHIN: Duration = Duration::from_secs(5);
 
@@ -16,7 +16,7 @@ impl Env {
         let latest = now.after(OVERLOAD_MAX);
         let mut end = now.after(limit);
         while now < end {
-            self.clock.sleep(CHECK_EVERY.min(end.since(now))).await;
+            self.clock.sleep(CHECK_INTERVAL.min(end.since(now))).await;
             now = self.clock.now();
             if is_slow() {
                 end = now.after(limit.saturating_sub(NOTICED_WITHIN)).max(end).min(latest);

@@ -1,6 +1,6 @@
 //! Makes the trash of a user or group give way to their quota, so that deleted files do not fail a write.
 
-use super::{CHANGE_DEADLINE, Env, READ_DEADLINE};
+use super::{CHANGE_TIMEOUT, Env, READ_TIMEOUT};
 use hfcache_base::limits::ORPHAN_GRACE;
 use hfcache_base::meta::{Op, Payer, Piece, Quota, Reply, SET_GID, Subject, TrashId, Usage};
 use hfcache_base::seam::{MonotonicTime, View};
@@ -98,32 +98,32 @@ impl Growth {
 
 impl Env {
     /// Makes a change. If a quota refuses it, tries again after the trash has given way.
-    pub(super) async fn commit_with_room<F>(&self, op: Op, commit: impl Fn(Op) -> F) -> Result<Reply>
+    pub(super) async fn commit_making_space<F>(&self, op: Op, commit: impl Fn(Op) -> F) -> Result<Reply>
     where
         F: Future<Output = Result<Reply>>,
     {
         self.writable()?;
         if let Some(growth) = Growth::of(&op) {
             for _ in 0..ROUNDS_MAX {
-                match self.within(CHANGE_DEADLINE, commit(op.clone())).await {
-                    Err(e) if e.kind() == Kind::Quota && self.make_room(growth).await => {}
+                match self.within(CHANGE_TIMEOUT, commit(op.clone())).await {
+                    Err(e) if e.kind() == Kind::Quota && self.make_space(growth).await => {}
                     reply => return reply,
                 }
             }
         }
-        self.within(CHANGE_DEADLINE, commit(op)).await
+        self.within(CHANGE_TIMEOUT, commit(op)).await
     }
 
     /// Deletes the oldest trash of the payer, if that is enough. Returns whether to try the change again.
-    pub(crate) async fn make_room(&self, growth: Growth) -> bool {
+    pub(crate) async fn make_space(&self, growth: Growth) -> bool {
         // Boxed, because this is rare, and would make the future of every write larger.
-        Box::pin(self.try_make_room(growth)).await.unwrap_or_else(|error| {
+        Box::pin(self.try_make_space(growth)).await.unwrap_or_else(|error| {
             tracing::debug!(%error, "make room in a quota");
             false
         })
     }
 
-    async fn try_make_room(&self, growth: Growth) -> Result<bool> {
+    async fn try_make_space(&self, growth: Growth) -> Result<bool> {
         if self.view(|view, _| view.trash_retention()).await? == 0 {
             return Ok(false);
         }
@@ -150,7 +150,7 @@ impl Env {
 
     /// Empty if all the trash of this quota is less than what is needed.
     async fn choose_trash(&self, quota: &Quota, needed: Usage) -> Result<Vec<TrashId>> {
-        let entries = self.meta.read_recorded(READ_DEADLINE, |view| view.trash_entries()).await?;
+        let entries = self.meta.read_recorded(READ_TIMEOUT, |view| view.trash_entries()).await?;
         let now = self.clock.now();
         let searches = &self.trash_searches.0;
         searches.lock().retain(|_, search| search.entries == entries && now < search.expires);

@@ -1,6 +1,6 @@
 //! Appended bytes: they go to the end of the file, wherever that is when they are committed.
 //!
-//! Unsaved appended records form one run. In the stage it starts where the file ended at the first write; readers see it
+//! Dirty appended records form one run. In the stage it starts where the file ended at the first write; readers see it
 //! behind the committed content, even if that has grown since. The replicated state assigns the offset, so records
 //! appended by several nodes are all kept, each in one piece. A commit whose outcome is unknown is proposed again
 //! unchanged, with the same token.
@@ -8,8 +8,8 @@
 use super::save::Stored;
 use super::{OpenFile, State};
 use crate::committed::Committed;
-use crate::env::CHUNK_DEADLINE;
-use crate::unsaved::{Append, AppendCommit};
+use crate::env::CHUNK_TIMEOUT;
+use crate::dirty::{Append, AppendCommit};
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::{COMMIT_PIECES_MAX, INLINE_MAX};
 use hfcache_base::meta::{Attr, Extent, Op, Piece, Reply};
@@ -19,19 +19,19 @@ use std::ops::Range;
 use std::sync::Arc;
 
 impl State {
-    /// Whether there are unsaved appended bytes.
+    /// Whether there are dirty appended bytes.
     pub(super) fn is_append(&self) -> bool {
-        self.unsaved.as_ref().is_some_and(|u| u.append.is_some() && !u.is_clean())
+        self.dirty.as_ref().is_some_and(|u| u.append.is_some() && !u.is_clean())
     }
 
     /// Where to store the next appended byte in the stage.
     pub(super) fn append_at(&self) -> u64 {
-        let run = self.unsaved.as_ref().filter(|u| u.append.is_some()).and_then(|u| u.data.iter().last());
+        let run = self.dirty.as_ref().filter(|u| u.append.is_some()).and_then(|u| u.data.iter().last());
         run.map_or(self.committed.size(), |run| run.end)
     }
 
     fn set_commit(&mut self, commit: AppendCommit) {
-        if let Some(current) = self.unsaved.as_mut().and_then(|u| u.append.as_mut()) {
+        if let Some(current) = self.dirty.as_mut().and_then(|u| u.append.as_mut()) {
             *current = commit;
         }
     }
@@ -44,7 +44,7 @@ impl OpenFile {
         let until = self.state.lock().append_at();
         let mut may_inline = true;
         loop {
-            let unknown = match self.state.lock().unsaved.as_ref().and_then(|u| u.append.as_ref()) {
+            let unknown = match self.state.lock().dirty.as_ref().and_then(|u| u.append.as_ref()) {
                 Some(AppendCommit::Unknown(append) | AppendCommit::InFlight(append)) => Some(append.clone()),
                 _ => None,
             };
@@ -65,19 +65,19 @@ impl OpenFile {
     async fn next_append(self: &Arc<Self>, until: u64, may_inline: bool) -> Result<Option<Append>> {
         let (inline, version, mtime) = {
             let state = self.state.lock();
-            let Some(unsaved) = state.unsaved.as_ref().filter(|_| state.is_append()) else { return Ok(None) };
-            let Some(run) = unsaved.data.iter().next().filter(|run| run.start < until) else {
+            let Some(dirty) = state.dirty.as_ref().filter(|_| state.is_append()) else { return Ok(None) };
+            let Some(run) = dirty.data.iter().next().filter(|run| run.start < until) else {
                 return Ok(None);
             };
             let fits = state.committed.content.extents.is_empty() && state.size() <= INLINE_MAX as u64;
-            let inline = if may_inline && fits { Some((unsaved.stage.read(&run)?, run)) } else { None };
+            let inline = if may_inline && fits { Some((dirty.stage.read(&run)?, run)) } else { None };
             (inline, state.committed.version(), state.mtime)
         };
         let (pieces, ids, chunks, run) = match inline {
             Some((bytes, run)) => (vec![Piece::Inline(bytes)], Vec::new(), HashSet::new(), run),
             None => front(self.put_rest(u64::MAX).await?)?,
         };
-        let token = self.env.within(CHUNK_DEADLINE, self.env.meta.chunk_id()).await?;
+        let token = self.env.within(CHUNK_TIMEOUT, self.env.meta.chunk_id()).await?;
         Ok(Some(Append { token, pieces, ids, chunks, run, mtime, version }))
     }
 
@@ -85,9 +85,9 @@ impl OpenFile {
     async fn commit_append(&self, append: Arc<Append>) -> Result<bool> {
         {
             let mut state = self.state.lock();
-            if let Some(unsaved) = state.unsaved.as_mut() {
-                unsaved.try_commit(&append.ids);
-                unsaved.appending(append.token, append.run.end);
+            if let Some(dirty) = state.dirty.as_mut() {
+                dirty.try_commit(&append.ids);
+                dirty.appending(append.token, append.run.end);
             }
             state.set_commit(AppendCommit::InFlight(append.clone()));
         }
@@ -126,24 +126,24 @@ impl OpenFile {
         Ok(true)
     }
 
-    /// After a commit: its bytes become committed content and stop being unsaved, in one step.
+    /// After a commit: its bytes become committed content and stop being dirty, in one step.
     fn appended(&self, append: &Append, attr: Option<Attr>) {
         let loaded = self.load();
         let mut unwanted = Vec::new();
         let mut state = self.state.lock();
-        if let Some(unsaved) = state.unsaved.as_mut() {
-            unsaved.appended(&append.ids, append.run.end, self.env.clock.wall());
+        if let Some(dirty) = state.dirty.as_mut() {
+            dirty.appended(&append.ids, append.run.end, self.env.clock.wall());
             if matches!(append.pieces[..], [Piece::Inline(_)]) {
-                unwanted = unsaved.abandon();
+                unwanted = dirty.abandon();
             }
-            unsaved.append = Some(AppendCommit::None);
-            unsaved.eager = true;
+            dirty.append = Some(AppendCommit::None);
+            dirty.eager = true;
         }
         match loaded {
             Ok((now, content)) => {
                 match &attr {
                     Some(attr) => self.pages_saved(append.version, attr, &now),
-                    None => self.env.pages.distrust(self.ino),
+                    None => self.env.pages.mark_stale(self.ino),
                 }
                 state.install(Arc::new(Committed::new(now, content)));
                 // The stage has the bytes at their final offset, unless others appended meanwhile.
@@ -158,7 +158,7 @@ impl OpenFile {
         if state.mtime == append.mtime {
             state.mtime = None;
         }
-        state.tidy();
+        state.prune();
         drop(state);
         self.env.forget(unwanted);
         self.progress.notify_waiters();

@@ -13,7 +13,7 @@ const PAGE: u64 = PAGES[0];
 /// The sizes that pages have on x86-64 and arm64.
 const PAGES: [u64; 3] = [4 << 10, 16 << 10, 64 << 10];
 /// How long the kernel may take to send the rest of an append. There may be none.
-const REST_WITHIN: Duration = Duration::from_millis(250);
+const REMAINDER_TIMEOUT: Duration = Duration::from_millis(250);
 
 #[derive(Default)]
 pub(super) struct End {
@@ -78,7 +78,7 @@ impl OpenFile {
             tokio::select! {
                 biased;
                 _ = released => {}
-                () = file.env.clock.sleep(REST_WITHIN) => {}
+                () = file.env.clock.sleep(REMAINDER_TIMEOUT) => {}
             }
         });
         is_held.await.ok().map(|()| hold)
@@ -87,7 +87,7 @@ impl OpenFile {
     /// A change of the bytes is about to become visible. Until then, the committed content has this size.
     pub(crate) fn is_about_to_change(&self, size: u64) {
         let mut state = self.state.lock();
-        state.end.size = if state.unsaved.is_some() { size.max(state.size()) } else { size };
+        state.end.size = if state.dirty.is_some() { size.max(state.size()) } else { size };
     }
 
     /// Another node has changed the bytes, and this is the new size. `None` if the file has no more pages than before.

@@ -3,7 +3,7 @@
 //! Each save changes the key of the content. So the copy has a key that no reader asks for, until the file is
 //! complete and still shows the same chunks.
 
-use super::hot::unchanged;
+use super::local_copy::unchanged;
 use super::merge::settled_end;
 use crate::committed::Committed;
 use crate::env::Env;

@@ -13,12 +13,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Chunks of similar size that make a merge worthwhile.
-const ENOUGH: usize = 8;
+const MERGE_CHUNKS_MIN: usize = 8;
 /// Boundaries of the size classes; larger chunks are left alone.
 const SIZES: [u64; 3] = [64 * KIB, 512 * KIB, 4 * MIB];
 
 /// The range of the last extents to merge, if any.
-fn worth_it(extents: &[Extent]) -> Option<Range<u64>> {
+fn range_to_merge(extents: &[Extent]) -> Option<Range<u64>> {
     let end = extents.last()?.end();
     let mut found = None;
     let mut smaller = 0;
@@ -33,7 +33,7 @@ fn worth_it(extents: &[Extent]) -> Option<Range<u64>> {
             start = extent.offset;
             count += usize::from(len >= smaller);
         }
-        if count >= ENOUGH {
+        if count >= MERGE_CHUNKS_MIN {
             found = Some(start..end);
         }
         smaller = size;
@@ -56,13 +56,13 @@ impl OpenFile {
         let state = self.state.lock();
         let now = self.env.clock.now();
         state.written.is_some_and(|written| now.since(written) >= age)
-            || state.unsaved.is_some() && worth_it(&state.committed.content.extents).is_some()
+            || state.dirty.is_some() && range_to_merge(&state.committed.content.extents).is_some()
     }
 
     /// Merges the last chunks of the file if that is worthwhile. The caller holds `commit`. The file's bytes stay the
     /// same, even if this fails.
     pub(super) async fn merge_chunks(&self) -> Result<()> {
-        let Some(range) = worth_it(&self.committed().content.extents) else { return Ok(()) };
+        let Some(range) = range_to_merge(&self.committed().content.extents) else { return Ok(()) };
         let (committed, bytes) = self.read_committed(range.clone()).await?;
         let len = bytes.len() as u32;
         let chunk = self.put(PutJob::of(bytes)).await?;
@@ -83,11 +83,11 @@ impl OpenFile {
         let same = now.data_version == after.data_version;
         self.pages_saved(version, &after, &now);
         let mut state = self.state.lock();
-        let kept = state.unsaved.as_ref().map_or_else(Vec::new, |unsaved| unsaved.kept.within(&range));
+        let kept = state.dirty.as_ref().map_or_else(Vec::new, |dirty| dirty.kept.within(&range));
         state.install(Arc::new(Committed::new(now, content)));
-        if let Some(unsaved) = state.unsaved.as_mut().filter(|_| same) {
+        if let Some(dirty) = state.dirty.as_mut().filter(|_| same) {
             // The same bytes, now in another chunk.
-            kept.into_iter().for_each(|part| unsaved.kept.insert(part));
+            kept.into_iter().for_each(|part| dirty.kept.insert(part));
         }
         Ok(())
     }
@@ -119,7 +119,7 @@ mod tests {
             let settled = settled_end(&extents);
             extents.push(extent(offset, step));
             written += step;
-            if let Some(range) = worth_it(&extents) {
+            if let Some(range) = range_to_merge(&extents) {
                 assert!(range.end - range.start <= u64::from(CHUNK_TARGET));
                 assert!(range.start >= settled);
                 extents.retain(|e| e.offset < range.start);
@@ -138,7 +138,7 @@ mod tests {
             [(400, 40 * MIB), (30 * KIB, 400 * MIB), (700 * KIB, 2_000 * MIB), (5 * MIB, 4_000 * MIB)]
         {
             let (last, most, written) = grow(step, to);
-            let chunks = (to / (3 * MIB)) as usize + 3 * ENOUGH;
+            let chunks = (to / (3 * MIB)) as usize + 3 * MERGE_CHUNKS_MIN;
             assert!(last <= most && most <= chunks, "{most} extents in steps of {step}");
             // The smallest ones are rewritten until they add up to 64 KiB.
             assert!(written <= if step < KIB { 30 } else { 6 }, "{written} times in steps of {step}");
@@ -148,11 +148,11 @@ mod tests {
     #[test]
     fn only_neighbours_are_put_together() {
         let apart: Vec<Extent> = (0..100).map(|n| extent(n * 10_000, 5_000)).collect();
-        assert_eq!(worth_it(&apart), None);
+        assert_eq!(range_to_merge(&apart), None);
         let mut close: Vec<Extent> = (0..7).map(|n| extent(1_000_000 + n * 5_000, 5_000)).collect();
-        assert_eq!(worth_it(&close), None);
+        assert_eq!(range_to_merge(&close), None);
         close.push(extent(1_035_000, 10));
-        assert_eq!(worth_it(&close), Some(1_000_000..1_035_010));
-        assert_eq!(worth_it(&[]), None);
+        assert_eq!(range_to_merge(&close), Some(1_000_000..1_035_010));
+        assert_eq!(range_to_merge(&[]), None);
     }
 }

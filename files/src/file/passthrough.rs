@@ -20,11 +20,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// How long an open waits for the check of a copy. If that takes longer, the node serves this handle.
-const CHECK_PATIENCE: Duration = Duration::from_secs(5);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Most bytes that an open fetches to complete a copy.
 const GAPS_MAX: u64 = 64 << 20;
 /// The same for cells that an earlier reader has left to be written.
-const WRITE_PATIENCE: Duration = Duration::from_millis(200);
+const WRITE_TIMEOUT: Duration = Duration::from_millis(200);
 const EXECUTABLE: u32 = 0o111;
 /// Set in the number by which the kernel knows a twin, and in no other.
 const TWIN: u64 = 1 << 63;
@@ -94,12 +94,12 @@ pub(crate) struct KernelCopy {
 
 /// A copy that the kernel has open, for the next process. The key is its number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct CopyNote {
+pub(crate) struct CopyRecord {
     pub(crate) ino: InodeId,
     pub(crate) version: u64,
 }
 
-versioned!(7: CopyNote);
+versioned!(7: CopyRecord);
 
 /// Belongs to a handle of the kernel.
 pub(crate) struct Use {
@@ -153,7 +153,7 @@ impl OpenFile {
         }
         let inode = usage.inode(twin);
         if inode.copy.is_some() {
-            if writes || self.is_unsaved() || !self.copy_is_current(inode, twin) {
+            if writes || self.is_dirty() || !self.copy_is_current(inode, twin) {
                 return Err(Kind::InUse.into());
             }
         } else if !writes
@@ -207,11 +207,11 @@ impl OpenFile {
         }
         let committed = self.committed();
         let env = Arc::clone(&self.env);
-        let _slow = env.within(WRITE_PATIENCE, committed.written().map(Ok)).await;
+        let _slow = env.within(WRITE_TIMEOUT, committed.written().map(Ok)).await;
         let all = 0..committed.size();
         if committed.missing_bytes(&env) > 0 && self.is_nearly_copied(0) {
             let check = self.env.runtime.spawn(async move { committed.keep(&env, all).await });
-            let _slow = self.env.within(CHECK_PATIENCE, check.map(Ok)).await;
+            let _slow = self.env.within(CHECK_TIMEOUT, check.map(Ok)).await;
         }
     }
 
@@ -245,7 +245,7 @@ impl OpenFile {
                 return false;
             }
             copy.version = attr.data_version;
-            self.note_copy(twin, *copy);
+            self.record_copy(twin, *copy);
         }
         inode.stamp = Some(stamp_of(&attr));
         true
@@ -288,7 +288,7 @@ impl OpenFile {
     fn complete_copy(&self) -> Option<(u64, Arc<dyn LocalFile>)> {
         let committed = {
             let state = self.state.lock();
-            state.unsaved.is_none().then(|| Arc::clone(&state.committed))?
+            state.dirty.is_none().then(|| Arc::clone(&state.committed))?
         };
         let copy = committed.local(&self.env)?;
         copy.missing(0..committed.size()).is_empty().then(|| (committed.version(), Arc::clone(copy)))
@@ -297,15 +297,15 @@ impl OpenFile {
     /// Gives the kernel a copy.
     fn share(&self, front: &Front, twin: bool, version: u64, copy: &dyn LocalFile) -> Option<KernelCopy> {
         let copy = KernelCopy { number: front.get()?.share(copy)?, version };
-        self.note_copy(twin, copy);
+        self.record_copy(twin, copy);
         Some(copy)
     }
 
-    fn note_copy(&self, twin: bool, KernelCopy { number, version }: KernelCopy) {
+    fn record_copy(&self, twin: bool, KernelCopy { number, version }: KernelCopy) {
         self.env.handover.put(
             Topic::Copy,
             &number.to_be_bytes(),
-            &CopyNote { ino: self.kernel_ino(twin), version },
+            &CopyRecord { ino: self.kernel_ino(twin), version },
         );
     }
 }

@@ -9,42 +9,42 @@ use std::time::Duration;
 
 /// How long a cached free-space figure is trusted. Writes are never refused without a fresh one. If space has shrunk, a
 /// write may still be accepted, and its commit fails instead.
-const ROOM_TTL: Duration = Duration::from_millis(100);
+const HEADROOM_TTL: Duration = Duration::from_millis(100);
 
 impl OpenFile {
-    /// Checks that the quotas have space for a write and all unsaved bytes of this file. If not, returns how many
+    /// Checks that the quotas have space for a write and all dirty bytes of this file. If not, returns how many
     /// bytes they would add.
-    pub(super) fn check_room(&self, state: &mut State, range: Range<u64>) -> Result<(), u64> {
+    pub(super) fn check_headroom(&self, state: &mut State, range: Range<u64>) -> Result<(), u64> {
         let now = self.env.clock.now();
-        let known = state.room.filter(|(_, until)| now < *until).map(|(room, _)| room);
+        let known = state.headroom.filter(|(_, until)| now < *until).map(|(headroom, _)| headroom);
         if known == Some(u64::MAX) {
             return Ok(());
         }
-        let unsaved = state.unsaved.as_ref();
+        let dirty = state.dirty.as_ref();
         // An upper bound of what the write adds.
-        let most = unsaved.map_or(0, |u| u.data.bytes()).saturating_add(range.end - range.start);
-        if known.is_some_and(|room| most <= room) {
+        let most = dirty.map_or(0, |u| u.data.bytes()).saturating_add(range.end - range.start);
+        if known.is_some_and(|headroom| most <= headroom) {
             return Ok(());
         }
-        // Without a lease the view may be old, and during a save some unsaved bytes may be counted already. Then the
+        // Without a lease the view may be old, and during a save some dirty bytes may be counted already. Then the
         // commit decides.
         let Some((view, _)) = self.env.meta.read_local() else { return Ok(()) };
-        if unsaved.is_some_and(|u| u.may_be_committed() || u.is_being_saved()) {
+        if dirty.is_some_and(|u| u.may_be_committed() || u.is_being_saved()) {
             return Ok(());
         }
         let quotas = view.quotas_on(self.ino).unwrap_or_default();
-        let room = quotas.iter().filter_map(Quota::bytes_left).min().unwrap_or(u64::MAX);
-        state.room = Some((room, now.after(ROOM_TTL)));
-        if most <= room {
+        let headroom = quotas.iter().filter_map(Quota::bytes_left).min().unwrap_or(u64::MAX);
+        state.headroom = Some((headroom, now.after(HEADROOM_TTL)));
+        if most <= headroom {
             return Ok(());
         }
         let Ok((_, content)) = view.content(self.ino) else { return Ok(()) };
-        let unsaved = state.unsaved.as_ref();
-        let (mut data, holes) = unsaved.map(|u| (u.data.clone(), u.holes.clone())).unwrap_or_default();
+        let dirty = state.dirty.as_ref();
+        let (mut data, holes) = dirty.map(|u| (u.data.clone(), u.holes.clone())).unwrap_or_default();
         data.insert(range);
         let freed = allocated(&content, &data) + allocated(&content, &holes);
         let growth = data.bytes().saturating_sub(freed);
-        if growth > room { Err(growth) } else { Ok(()) }
+        if growth > headroom { Err(growth) } else { Ok(()) }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::{OpenFile, State};
 use crate::committed::Committed;
-use crate::unsaved::Unsaved;
+use crate::dirty::Dirty;
 use hfcache_base::meta::{Attr, Op, Reply, SetAttr, SetTime};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use std::ops::Range;
@@ -18,7 +18,7 @@ pub struct Allocate {
 }
 
 impl OpenFile {
-    /// Sets attributes. A new size takes effect at once, for committed and unsaved bytes.
+    /// Sets attributes. A new size takes effect at once, for committed and dirty bytes.
     pub(crate) async fn set_attr(self: &Arc<Self>, mut set: SetAttr) -> Result<Attr> {
         let _one_at_a_time = self.commit.lock().await;
         if set.size.is_none() && self.saves_with_attr() {
@@ -42,8 +42,8 @@ impl OpenFile {
         }
         let (before, mtime) = {
             let state = self.state.lock();
-            let unsaved = state.unsaved.as_ref().filter(|u| !u.is_clean());
-            let cut = unsaved.is_some_and(|u| set.size.is_some_and(|size| size != u.end));
+            let dirty = state.dirty.as_ref().filter(|u| !u.is_clean());
+            let cut = dirty.is_some_and(|u| set.size.is_some_and(|size| size != u.end));
             if cut && set.mtime.is_none() {
                 // The committed size may not change although the visible one does, so the namespace would keep the
                 // mtime.
@@ -57,11 +57,11 @@ impl OpenFile {
         if state.mtime == mtime {
             state.mtime = None;
         }
-        let unwanted = match (size, state.unsaved.as_mut()) {
-            (Some(size), Some(unsaved)) => unsaved.cut(size, self.env.clock.wall()),
+        let unwanted = match (size, state.dirty.as_mut()) {
+            (Some(size), Some(dirty)) => dirty.cut(size, self.env.clock.wall()),
             _ => Vec::new(),
         };
-        state.tidy();
+        state.prune();
         match loaded {
             Ok((now, content)) => {
                 if now.data_version == attr.data_version {
@@ -98,9 +98,9 @@ impl OpenFile {
         if range.is_empty() {
             return;
         }
-        let new = || Unsaved::new(&self.env.handover, self.ino);
-        let unwanted = state.unsaved.get_or_insert_with(new).punch(&range, self.env.clock.wall());
-        self.note_written(&mut state);
+        let new = || Dirty::new(&self.env.handover, self.ino);
+        let unwanted = state.dirty.get_or_insert_with(new).punch(&range, self.env.clock.wall());
+        self.record_written(&mut state);
         drop(state);
         self.env.forget(unwanted);
     }
@@ -137,7 +137,7 @@ impl OpenFile {
         }
         if done > 0 {
             // The caller's pages of this range are dropped. The next open must drop the rest.
-            self.env.pages.distrust(self.ino);
+            self.env.pages.mark_stale(self.ino);
             match self.load() {
                 Ok((attr, content)) => {
                     self.state.lock().install(Arc::new(Committed::new(attr, content)));
@@ -154,16 +154,16 @@ impl State {
     fn kind_at(&self, at: u64) -> (bool, u64) {
         let size = self.committed.size();
         let committed = |at: u64| if at < size { self.committed.kind_at(at) } else { (false, u64::MAX) };
-        let Some(unsaved) = &self.unsaved else { return committed(at) };
-        if unsaved.append.is_some() {
+        let Some(dirty) = &self.dirty else { return committed(at) };
+        if dirty.append.is_some() {
             let (data, until) = committed(at);
             return if at < size { (data, until.min(size)) } else { (true, u64::MAX) };
         }
-        let (written, until) = unsaved.data.at(at);
+        let (written, until) = dirty.data.at(at);
         if written {
             return (true, until);
         }
-        let (hole, end) = unsaved.holes.at(at);
+        let (hole, end) = dirty.holes.at(at);
         if hole {
             return (false, until.min(end));
         }

@@ -2,8 +2,8 @@
 
 use super::OpenFile;
 use crate::committed::{Committed, Unstored, neighbours, zeros};
-use crate::env::{CHUNK_DEADLINE, Env};
-use crate::unsaved::{Stage, Unsaved};
+use crate::env::{CHUNK_TIMEOUT, Env};
+use crate::dirty::{Stage, Dirty};
 use bytes::Bytes;
 use hfcache_base::limits::SMALL_COPY_MAX;
 use hfcache_base::seam::LocalFile;
@@ -67,12 +67,12 @@ impl Plan {
             return Self { committed, parts: Vec::new() };
         }
         let all = offset..end;
-        let parts = match state.unsaved.as_ref() {
+        let parts = match state.dirty.as_ref() {
             None => vec![Part::Committed(all)],
-            Some(unsaved) if unsaved.append.is_some() && !unsaved.is_clean() => {
-                appended(unsaved, committed.size(), all)
+            Some(dirty) if dirty.append.is_some() && !dirty.is_clean() => {
+                appended(dirty, committed.size(), all)
             }
-            Some(unsaved) => written(unsaved, all),
+            Some(dirty) => written(dirty, all),
         };
         Self { committed, parts }
     }
@@ -80,8 +80,8 @@ impl Plan {
     /// Reads only committed bytes, ignoring those written over them.
     fn committed(file: &OpenFile, range: Range<u64>) -> Self {
         let state = file.state.lock();
-        let parts = match state.unsaved.as_ref() {
-            Some(unsaved) => below(unsaved, range),
+        let parts = match state.dirty.as_ref() {
+            Some(dirty) => below(dirty, range),
             None => vec![Part::Committed(range)],
         };
         Self { committed: Arc::clone(&state.committed), parts }
@@ -133,48 +133,48 @@ impl Plan {
 }
 
 /// A range with positioned writes over the committed bytes.
-fn written(unsaved: &Unsaved, all: Range<u64>) -> Vec<Part> {
+fn written(dirty: &Dirty, all: Range<u64>) -> Vec<Part> {
     let mut parts = Vec::new();
     let unwritten = |range: Range<u64>, parts: &mut Vec<Part>| {
         let mut at = range.start;
-        for hole in unsaved.holes.within(&range) {
-            parts.extend(below(unsaved, at..hole.start));
+        for hole in dirty.holes.within(&range) {
+            parts.extend(below(dirty, at..hole.start));
             parts.push(Part::Zero(hole.end - hole.start));
             at = hole.end;
         }
-        parts.extend(below(unsaved, at..range.end));
+        parts.extend(below(dirty, at..range.end));
     };
     let mut at = all.start;
-    for written in unsaved.data.within(&all) {
+    for written in dirty.data.within(&all) {
         unwritten(at..written.start, &mut parts);
         at = written.end;
-        parts.push(staged(unsaved, written));
+        parts.push(staged(dirty, written));
     }
     unwritten(at..all.end, &mut parts);
     parts
 }
 
-/// A range with unsaved bytes appended after the first `size` bytes.
-fn appended(unsaved: &Unsaved, size: u64, all: Range<u64>) -> Vec<Part> {
-    let mut parts = below(unsaved, all.start..all.end.min(size));
-    let start = unsaved.data.iter().next().map_or(0, |run| run.start);
+/// A range with dirty bytes appended after the first `size` bytes.
+fn appended(dirty: &Dirty, size: u64, all: Range<u64>) -> Vec<Part> {
+    let mut parts = below(dirty, all.start..all.end.min(size));
+    let start = dirty.data.iter().next().map_or(0, |run| run.start);
     let written = all.start.max(size)..all.end;
     if !written.is_empty() {
-        parts.push(staged(unsaved, start + (written.start - size)..start + (written.end - size)));
+        parts.push(staged(dirty, start + (written.start - size)..start + (written.end - size)));
     }
     parts
 }
 
 /// Committed bytes, from the stage where it still has them.
-fn below(unsaved: &Unsaved, range: Range<u64>) -> Vec<Part> {
+fn below(dirty: &Dirty, range: Range<u64>) -> Vec<Part> {
     let mut parts = Vec::new();
     let mut at = range.start;
-    for kept in unsaved.kept.within(&range) {
+    for kept in dirty.kept.within(&range) {
         if at < kept.start {
             parts.push(Part::Committed(at..kept.start));
         }
         at = kept.end;
-        parts.push(staged(unsaved, kept));
+        parts.push(staged(dirty, kept));
     }
     if at < range.end {
         parts.push(Part::Committed(at..range.end));
@@ -182,9 +182,9 @@ fn below(unsaved: &Unsaved, range: Range<u64>) -> Vec<Part> {
     parts
 }
 
-fn staged(unsaved: &Unsaved, range: Range<u64>) -> Part {
+fn staged(dirty: &Dirty, range: Range<u64>) -> Part {
     // Copied if in memory, because it may change during a slow read.
-    let stage = match &unsaved.stage {
+    let stage = match &dirty.stage {
         Stage::Memory(bytes) => Stage::Memory(bytes[..range.end as usize].to_vec()),
         Stage::File(file) => Stage::File(Arc::clone(file)),
     };
@@ -226,14 +226,14 @@ impl OpenFile {
         if offset >= end {
             return;
         }
-        if let Some(ahead) = readahead.note(offset, end, self.env.chunks.is_sharing()) {
+        if let Some(ahead) = readahead.record(offset, end, self.env.chunks.is_sharing()) {
             readahead.reached(&ahead, committed.prefetch(&self.env, &ahead, offset));
         }
     }
 
     #[instrument(level = "debug", skip_all, fields(ino = %self.ino, offset, size))]
     async fn read_slowly(self: &Arc<Self>, offset: u64, size: u32) -> Result<Data> {
-        let mut backoff = Backoff::new(self.env.clock.as_ref(), CHUNK_DEADLINE);
+        let mut backoff = Backoff::new(self.env.clock.as_ref(), CHUNK_TIMEOUT);
         loop {
             let error = match self.read_once(offset, size).await {
                 Ok(data) => return Ok(data),

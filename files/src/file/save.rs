@@ -1,13 +1,13 @@
 //! Makes written bytes durable: stores the rest on the shard holders, then commits to the namespace.
 //!
-//! Whatever could not be committed stays unsaved, and the next save retries it. Writes continue meanwhile: a save
-//! commits the bytes as they were when it began, and rewritten ranges stay unsaved.
+//! Whatever could not be committed stays dirty, and the next save retries it. Writes continue meanwhile: a save
+//! commits the bytes as they were when it began, and rewritten ranges stay dirty.
 
 use super::write::PutJob;
 use super::{OpenFile, State};
 use crate::committed::Committed;
-use crate::env::log_unsaved;
-use crate::unsaved::PieceState;
+use crate::env::log_dirty;
+use crate::dirty::PieceState;
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::{COMMIT_PIECES_MAX, INLINE_MAX, LATE_BYTES_MAX};
 use hfcache_base::meta::{Attr, ChunkRef, Extent, Op, Piece, SetAttr, Timestamp};
@@ -21,12 +21,12 @@ use tracing::instrument;
 /// How often a small file that others write, too, is rebuilt and retried inline. After that the written bytes go into a
 /// chunk, which does not depend on the bytes around them.
 const INLINE_TRIES: usize = 8;
-/// Most unsaved bytes that are saved along with new attributes. Those of a larger file are worth a change of their own.
+/// Most dirty bytes that are saved along with new attributes. Those of a larger file are worth a change of their own.
 const WITH_ATTR_MAX: u64 = 1 << 20;
 
 /// What there is to save.
 struct Start {
-    /// Bytes from this offset on stay unsaved.
+    /// Bytes from this offset on stay dirty.
     limit: Option<u64>,
     data: IntervalSet,
     holes: Vec<Range<u64>>,
@@ -60,14 +60,14 @@ struct Saved {
 }
 
 impl OpenFile {
-    /// Makes everything durable that was written before this call. On failure, the rest stays unsaved. Each step has
+    /// Makes everything durable that was written before this call. On failure, the rest stays dirty. Each step has
     /// its own timeout.
     pub(crate) async fn save(self: &Arc<Self>) -> Result<()> {
         let _one_at_a_time = self.commit.lock().await;
         let unreported = self.take_error();
         match (self.save_locked().await, unreported) {
             (Err(e), _) => {
-                log_unsaved(self.ino, &e, "written bytes are not saved");
+                log_dirty(self.ino, &e, "written bytes are not saved");
                 Err(e)
             }
             // This save has stored what there was no space for earlier.
@@ -80,7 +80,7 @@ impl OpenFile {
     pub(crate) async fn save_windows(self: &Arc<Self>) -> Result<()> {
         let _one_at_a_time = self.commit.lock().await;
         self.env.writable()?;
-        self.save_unsaved(None, Scope::Windows).await?;
+        self.save_dirty(None, Scope::Windows).await?;
         if let Some(written) = &mut self.state.lock().written {
             // A background save would split that window.
             *written = self.env.clock.now();
@@ -98,11 +98,11 @@ impl OpenFile {
         self.state.lock().error.get_or_insert(kind);
     }
 
-    /// Whether unsaved bytes may be saved along with new attributes: they are so few that this hardly takes longer.
+    /// Whether dirty bytes may be saved along with new attributes: they are so few that this hardly takes longer.
     pub(super) fn saves_with_attr(&self) -> bool {
         let state = self.state.lock();
-        let unsaved = state.unsaved.as_ref().filter(|u| !u.is_clean() && u.append.is_none());
-        let are_few = unsaved.is_some_and(|u| u.data.bytes() <= WITH_ATTR_MAX);
+        let dirty = state.dirty.as_ref().filter(|u| !u.is_clean() && u.append.is_none());
+        let are_few = dirty.is_some_and(|u| u.data.bytes() <= WITH_ATTR_MAX);
         are_few && self.env.saves_early && !self.is_unlinked()
     }
 
@@ -116,11 +116,11 @@ impl OpenFile {
     #[instrument(name = "save", level = "debug", skip_all, fields(ino = %self.ino))]
     pub(super) async fn save_with(self: &Arc<Self>, set: Option<&SetAttr>) -> Result<Option<Attr>> {
         let written = self.state.lock().written.take();
-        if !self.is_unsaved() {
+        if !self.is_dirty() {
             return Ok(None);
         }
         self.env.writable()?;
-        let saved = self.save_unsaved(set, Scope::All).await;
+        let saved = self.save_dirty(set, Scope::All).await;
         if saved.is_err() {
             let mut state = self.state.lock();
             state.written = written.or(state.written);
@@ -142,7 +142,7 @@ impl OpenFile {
             if self.is_unlinked() {
                 return;
             }
-            log_unsaved(self.ino, &e, "written bytes not saved yet; will retry");
+            log_dirty(self.ino, &e, "written bytes not saved yet; will retry");
             let mut state = self.state.lock();
             state.written = Some(self.env.clock.now());
             if e.kind().is_full() {
@@ -159,13 +159,13 @@ impl OpenFile {
 
     /// Discards what could not be saved: the file is closed. Returns the number of lost bytes.
     pub(crate) fn abandon(&self) -> u64 {
-        let Some(mut unsaved) = self.state.lock().unsaved.take() else { return 0 };
-        self.env.forget(unsaved.give_up());
+        let Some(mut dirty) = self.state.lock().dirty.take() else { return 0 };
+        self.env.forget(dirty.give_up());
         self.progress.notify_waiters();
-        unsaved.data.bytes()
+        dirty.data.bytes()
     }
 
-    async fn save_unsaved(self: &Arc<Self>, set: Option<&SetAttr>, scope: Scope) -> Result<Option<Attr>> {
+    async fn save_dirty(self: &Arc<Self>, set: Option<&SetAttr>, scope: Scope) -> Result<Option<Attr>> {
         for tries in 0.. {
             if !self.state.lock().may_be_committed() {
                 self.refresh_unless_committing().await?;
@@ -202,16 +202,16 @@ impl OpenFile {
         let mut state = self.state.lock();
         let committed = Arc::clone(&state.committed);
         let mtime = state.mtime;
-        let Some(unsaved) = state.unsaved.as_mut().filter(|u| !u.is_clean()) else { return Ok(None) };
-        let limit = unsaved.open_window().filter(|_| scope == Scope::Windows);
-        if limit.is_some_and(|limit| unsaved.data.within(&(0..limit)).is_empty()) {
+        let Some(dirty) = state.dirty.as_mut().filter(|u| !u.is_clean()) else { return Ok(None) };
+        let limit = dirty.open_window().filter(|_| scope == Scope::Windows);
+        if limit.is_some_and(|limit| dirty.data.within(&(0..limit)).is_empty()) {
             return Ok(None);
         }
-        let size = committed.size().max(limit.unwrap_or(unsaved.end));
+        let size = committed.size().max(limit.unwrap_or(dirty.end));
         let mut start = Start {
             limit,
-            data: unsaved.data.clone(),
-            holes: unsaved.holes.iter().collect(),
+            data: dirty.data.clone(),
+            holes: dirty.holes.iter().collect(),
             size,
             mtime,
             version: committed.version(),
@@ -221,8 +221,8 @@ impl OpenFile {
         // file stays in chunks.
         let mut kept = IntervalSet::default();
         kept.insert(0..size);
-        kept.subtract(&unsaved.data);
-        kept.subtract(&unsaved.holes);
+        kept.subtract(&dirty.data);
+        kept.subtract(&dirty.holes);
         if may_inline
             && size <= self.inline_max(size) as u64
             && kept.iter().all(|r| !committed.has_extents(&r))
@@ -235,16 +235,16 @@ impl OpenFile {
                     bytes[part.clone()].copy_from_slice(&committed.content.inline[part]);
                 }
             }
-            for r in unsaved.data.iter() {
-                bytes[r.start as usize..r.end as usize].copy_from_slice(&unsaved.stage.read(&r)?);
+            for r in dirty.data.iter() {
+                bytes[r.start as usize..r.end as usize].copy_from_slice(&dirty.stage.read(&r)?);
             }
             start.inline = Some(bytes);
         }
-        unsaved.begin_save();
+        dirty.begin_save();
         Ok(Some(start))
     }
 
-    /// Ends a save: what was saved becomes committed content and stops being unsaved in one step, so readers always
+    /// Ends a save: what was saved becomes committed content and stops being dirty in one step, so readers always
     /// find it in one of the two.
     fn end_save(&self, start: &Start, saved: Saved, complete: bool) {
         let loaded = saved.attr.as_ref().and_then(|_| self.load().ok());
@@ -252,26 +252,26 @@ impl OpenFile {
         let mut state = self.state.lock();
         if let (Some(after), Some((attr, content))) = (&saved.attr, loaded) {
             self.pages_saved(start.version, after, &attr);
-            if let Some(unsaved) = state.unsaved.as_mut() {
-                unsaved.committed(&saved.pieces, &saved.holes);
+            if let Some(dirty) = state.dirty.as_mut() {
+                dirty.committed(&saved.pieces, &saved.holes);
                 if saved.inline {
-                    unsaved.committed_inline(&start.data);
-                    unwanted.extend(unsaved.abandon());
+                    dirty.committed_inline(&start.data);
+                    unwanted.extend(dirty.abandon());
                 }
             }
             state.install(Arc::new(Committed::new(attr, content)));
             state.keep(&start.data, &saved.chunks);
         } else if saved.attr.is_some() {
-            // Committed but not readable: it stays unsaved and is committed again.
+            // Committed but not readable: it stays dirty and is committed again.
             self.stale.mark();
         }
         if complete && state.mtime == start.mtime {
             state.mtime = None;
         }
-        if let Some(unsaved) = state.unsaved.as_mut() {
-            unwanted.extend(unsaved.end_save(self.env.clock.wall()));
+        if let Some(dirty) = state.dirty.as_mut() {
+            unwanted.extend(dirty.end_save(self.env.clock.wall()));
         }
-        state.tidy();
+        state.prune();
         drop(state);
         self.env.forget(unwanted);
         self.progress.notify_waiters();
@@ -283,7 +283,7 @@ impl OpenFile {
         if now.data_version == after.data_version {
             self.env.pages.advance(self.ino, from, now.data_version);
         } else {
-            self.env.pages.distrust(self.ino);
+            self.env.pages.mark_stale(self.ino);
         }
     }
 
@@ -329,8 +329,8 @@ impl OpenFile {
             batch.sort_by_key(offset_of);
             let end = batch.iter().map(end_of).max().unwrap_or(0);
             let done = left.is_empty() && holes.is_empty();
-            if let Some(unsaved) = self.state.lock().unsaved.as_mut() {
-                unsaved.try_commit(&ids);
+            if let Some(dirty) = self.state.lock().dirty.as_mut() {
+                dirty.try_commit(&ids);
             }
             let size = if done { start.size.max(end) } else { end };
             saved.attr = Some(self.commit(batch, size, start.mtime, None, set.filter(|_| done)).await?);
@@ -370,12 +370,12 @@ impl OpenFile {
             let (jobs, wanted) = {
                 let mut state = self.state.lock();
                 state.put_error = None;
-                let Some(unsaved) = state.unsaved.as_mut() else { return Ok(Vec::new()) };
-                let groups = unsaved.unput(limit);
-                let ids: Vec<u64> = groups.into_iter().map(|ranges| unsaved.add_piece(ranges)).collect();
-                let jobs: Vec<PutJob> = ids.iter().filter_map(|id| PutJob::new(unsaved, *id)).collect();
-                let wanted = unsaved.pieces_before(limit);
-                unsaved.close_save();
+                let Some(dirty) = state.dirty.as_mut() else { return Ok(Vec::new()) };
+                let groups = dirty.unstored_ranges(limit);
+                let ids: Vec<u64> = groups.into_iter().map(|ranges| dirty.add_piece(ranges)).collect();
+                let jobs: Vec<PutJob> = ids.iter().filter_map(|id| PutJob::new(dirty, *id)).collect();
+                let wanted = dirty.pieces_before(limit);
+                dirty.close_save();
                 (jobs, wanted)
             };
             let early = wanted.len() > jobs.len();
@@ -419,18 +419,18 @@ impl Drop for LateSave {
 impl State {
     /// After a commit: `data` is still in the stage and can be read there, where the file shows it from `chunks`.
     pub(super) fn keep(&mut self, data: &IntervalSet, chunks: &HashSet<ChunkId>) {
-        if let Some(unsaved) = &mut self.unsaved {
-            unsaved.keep(&super::hot::shown(data, &self.committed.content, chunks));
+        if let Some(dirty) = &mut self.dirty {
+            dirty.keep(&super::local_copy::shown(data, &self.committed.content, chunks));
         }
     }
 
     /// These pieces with their extents; `None` while some are being stored.
     fn stored(&self, wanted: &[u64]) -> Result<Option<Stored>> {
-        let Some(unsaved) = self.unsaved.as_ref() else { return Ok(Some(Vec::new())) };
+        let Some(dirty) = self.dirty.as_ref() else { return Ok(Some(Vec::new())) };
         let mut done = Vec::with_capacity(wanted.len());
         let mut waiting = false;
         for id in wanted {
-            match unsaved.pieces.get(id).map(|p| (p.state, &p.ranges)) {
+            match dirty.pieces.get(id).map(|p| (p.state, &p.ranges)) {
                 Some((PieceState::Done(chunk), ranges)) => done.push((*id, extents(chunk, ranges))),
                 Some((PieceState::Putting, _)) => waiting = true,
                 // Failed. The others continue, and the next save uses them.

@@ -3,8 +3,8 @@
 
 use super::{OpenFile, State};
 use crate::env::trash::{Growth, ROUNDS_MAX};
-use crate::env::{CHUNK_DEADLINE, log_unsaved, puts_per_file};
-use crate::unsaved::{AppendCommit, Stage, Unsaved, Writing};
+use crate::env::{CHUNK_TIMEOUT, log_dirty, puts_per_file};
+use crate::dirty::{AppendCommit, Stage, Dirty, WriteInfo};
 use bytes::Bytes;
 use hfcache_base::limits::{FILE_SIZE_MAX, MIB};
 use hfcache_base::meta::ChunkRef;
@@ -47,9 +47,9 @@ pub(super) struct PutJob {
 }
 
 impl PutJob {
-    pub(super) fn new(unsaved: &Unsaved, id: u64) -> Option<Self> {
-        let ranges = unsaved.pieces.get(&id)?.ranges.clone();
-        Some(Self { id, stage: unsaved.stage.clone(), ranges })
+    pub(super) fn new(dirty: &Dirty, id: u64) -> Option<Self> {
+        let ranges = dirty.pieces.get(&id)?.ranges.clone();
+        Some(Self { id, stage: dirty.stage.clone(), ranges })
     }
 
     fn read(&self, range: &Range<u64>) -> Result<Bytes> {
@@ -71,22 +71,22 @@ impl State {
     /// Takes windows from the queue that can be stored now.
     fn next_jobs(&mut self) -> Vec<PutJob> {
         let mut jobs = Vec::new();
-        if let Some(unsaved) = &mut self.unsaved {
-            while unsaved.putting < puts_per_file() {
-                let Some(id) = unsaved.next_window() else { break };
-                jobs.extend(PutJob::new(unsaved, id));
+        if let Some(dirty) = &mut self.dirty {
+            while dirty.putting < puts_per_file() {
+                let Some(id) = dirty.next_window() else { break };
+                jobs.extend(PutJob::new(dirty, id));
             }
         }
         jobs
     }
 
     fn writer_must_wait(&self) -> bool {
-        self.unsaved.as_ref().is_some_and(|u| u.eager && u.queue.len() > QUEUED_MAX)
+        self.dirty.as_ref().is_some_and(|u| u.eager && u.queue.len() > QUEUED_MAX)
     }
 
-    /// Whether there are unsaved bytes of the other kind (positioned or appended). The two are never mixed.
-    fn is_unsaved_otherwise(&self, append: bool) -> bool {
-        self.unsaved.as_ref().is_some_and(|u| u.append.is_some() != append && !(append && u.is_idle()))
+    /// Whether there are dirty bytes of the other kind (positioned or appended). The two are never mixed.
+    fn is_dirty_otherwise(&self, append: bool) -> bool {
+        self.dirty.as_ref().is_some_and(|u| u.append.is_some() != append && !(append && u.is_idle()))
     }
 }
 
@@ -112,7 +112,7 @@ impl OpenFile {
                 Staged::AfterSave => self.save().await?,
                 Staged::OverQuota(bytes) => {
                     rounds += 1;
-                    if rounds > ROUNDS_MAX || !self.env.make_room(Growth::Bytes(self.ino, bytes)).await {
+                    if rounds > ROUNDS_MAX || !self.env.make_space(Growth::Bytes(self.ino, bytes)).await {
                         return Err(Kind::Quota.into());
                     }
                 }
@@ -139,7 +139,7 @@ impl OpenFile {
         let len = data.len() as u64;
         let mut state = self.state.lock();
         let append = matches!(at, WriteAt::End { .. });
-        if state.is_unsaved_otherwise(append) {
+        if state.is_dirty_otherwise(append) {
             return Ok(Staged::AfterSave);
         }
         if let Some(full) = state.error.take_if(|kind| kind.is_full()) {
@@ -159,33 +159,33 @@ impl OpenFile {
                 (state.append_at(), written)
             }
         };
-        if let Err(growth) = self.check_room(&mut state, offset..offset + len) {
+        if let Err(growth) = self.check_headroom(&mut state, offset..offset + len) {
             // The next attempt has to learn this, too.
             state.end.was_read |= matches!(written, Written::BehindCache);
             return Ok(Staged::OverQuota(growth));
         }
-        let unsaved = state.unsaved.get_or_insert_with(|| Unsaved::new(&self.env.handover, self.ino));
+        let dirty = state.dirty.get_or_insert_with(|| Dirty::new(&self.env.handover, self.ino));
         let small = self.inline_max(offset + len);
-        let how = Writing { append, time: self.env.clock.wall(), request };
-        let unwanted = match unsaved.write(self.env.chunks.as_ref(), offset, data, small, how) {
+        let how = WriteInfo { append, time: self.env.clock.wall(), request };
+        let unwanted = match dirty.write(self.env.chunks.as_ref(), offset, data, small, how) {
             Ok(unwanted) => unwanted,
             Err(e) => {
                 drop(state);
-                log_unsaved(self.ino, &e, "write staging file");
+                log_dirty(self.ino, &e, "write staging file");
                 return Err(e);
             }
         };
         if append {
-            unsaved.append.get_or_insert(AppendCommit::None);
+            dirty.append.get_or_insert(AppendCommit::None);
         }
-        self.note_written(&mut state);
+        self.record_written(&mut state);
         drop(state);
         self.env.forget(unwanted);
         Ok(Staged::Written(written))
     }
 
     /// Call this after any change that has to be saved.
-    pub(super) fn note_written(&self, state: &mut State) {
+    pub(super) fn record_written(&self, state: &mut State) {
         state.written.get_or_insert_with(|| self.env.clock.now());
         state.mtime = Some(self.env.clock.wall());
     }
@@ -209,7 +209,7 @@ impl OpenFile {
         let _all = env.puts.acquire().await;
         let read = move || -> Result<Vec<Bytes>> { job.ranges.iter().map(|r| job.read(r)).collect() };
         let data = blocking::run_in(&env.runtime, read).await.map_err(|e| e.context("read staging file"))?;
-        let mut backoff = Backoff::new(env.clock.as_ref(), CHUNK_DEADLINE);
+        let mut backoff = Backoff::new(env.clock.as_ref(), CHUNK_TIMEOUT);
         let mut id = None;
         loop {
             let attempt = async {
@@ -234,20 +234,20 @@ impl OpenFile {
     fn put_done(self: &Arc<Self>, id: u64, result: Result<ChunkRef>) {
         let mut guard = self.state.lock();
         let state = &mut *guard;
-        let unsaved = state.unsaved.as_mut().filter(|u| u.pieces.contains_key(&id));
+        let dirty = state.dirty.as_mut().filter(|u| u.pieces.contains_key(&id));
         let mut unwanted = Vec::new();
         let mut failed = None;
-        match (result, unsaved) {
-            (Ok(chunk), Some(unsaved)) => unsaved.put(id, chunk),
+        match (result, dirty) {
+            (Ok(chunk), Some(dirty)) => dirty.put(id, chunk),
             (Ok(chunk), None) => unwanted.push(chunk.id),
-            (Err(e), unsaved) => {
-                if let Some(unsaved) = unsaved {
+            (Err(e), dirty) => {
+                if let Some(dirty) = dirty {
                     state.put_error = Some(e.kind());
                     // The next save will retry, and report any error.
-                    unsaved.drop_piece(id);
-                    unsaved.eager = false;
-                    unsaved.queue.clear();
-                    if !unsaved.is_being_saved() && e.kind() == Kind::NoSpace {
+                    dirty.drop_piece(id);
+                    dirty.eager = false;
+                    dirty.queue.clear();
+                    if !dirty.is_being_saved() && e.kind() == Kind::NoSpace {
                         state.error = Some(Kind::NoSpace);
                     }
                 }
@@ -257,7 +257,7 @@ impl OpenFile {
         let jobs = state.next_jobs();
         drop(guard);
         if let Some(error) = failed {
-            log_unsaved(self.ino, &error, "store chunk");
+            log_dirty(self.ino, &error, "store chunk");
         }
         self.env.forget(unwanted);
         self.put_all(jobs);

@@ -13,7 +13,7 @@ pub(crate) const BACKLOG: usize = 256;
 const POLL_PAUSE: Duration = Duration::from_millis(25);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// So long after a file is complete, readers get its copy, however far behind that is.
-const PUBLISH_WITHIN: Duration = Duration::from_millis(500);
+const PUBLISH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What programs on this node do with a large file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +48,7 @@ impl Files {
             let mut follower = Follower::new(&self.env, ino, len)?;
             let overdue = async {
                 self.wait_for_size(ino, len).await?;
-                self.env.clock.sleep(PUBLISH_WITHIN).await;
+                self.env.clock.sleep(PUBLISH_TIMEOUT).await;
                 Result::<()>::Ok(())
             };
             tokio::select! {

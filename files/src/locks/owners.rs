@@ -28,9 +28,9 @@ struct Taken {
 
 /// The locks of one file: the rules, without any waiting.
 #[derive(Default)]
-struct Notes(Vec<Taken>);
+struct FileLocks(Vec<Taken>);
 
-impl Notes {
+impl FileLocks {
     /// Records a lock request. Returns `false`, and records nothing, while locks of the same owner are being released:
     /// the kernel reuses the number of a closed file, and the new lock would be released with the old one.
     fn take(&mut self, handle: u64, lock: &Lock) -> bool {
@@ -91,7 +91,7 @@ fn lock_of(owner: u64, range: &Range<u64>) -> Lock {
 pub(crate) struct LockOwners {
     /// A lock was ever taken. From then on, new handles have to be flushed on every close.
     used: AtomicBool,
-    notes: Mutex<Notes>,
+    locks: Mutex<FileLocks>,
     given_up: Notify,
 }
 
@@ -103,7 +103,7 @@ impl LockOwners {
             let given_up = self.given_up.notified();
             tokio::pin!(given_up);
             given_up.as_mut().enable();
-            if self.notes.lock().take(handle, lock) {
+            if self.locks.lock().take(handle, lock) {
                 return;
             }
             given_up.await;
@@ -113,10 +113,10 @@ impl LockOwners {
     /// The last process has taken these locks. Through which open file is unknown, so they are released with the last one
     /// at the latest.
     pub(crate) fn of_last_process(&self, locks: &[Lock]) {
-        let mut notes = self.notes.lock();
+        let mut file_locks = self.locks.lock();
         for lock in locks.iter().filter(|lock| lock.kind == LockKind::Posix) {
             self.used.store(true, Ordering::SeqCst);
-            notes.take(OF_LAST_PROCESS, lock);
+            file_locks.take(OF_LAST_PROCESS, lock);
         }
     }
 
@@ -126,17 +126,17 @@ impl LockOwners {
 
     /// A process has closed the file, which releases its locks.
     pub(crate) fn flushed(&self, owner: u64) {
-        self.notes.lock().flushed(owner);
+        self.locks.lock().flushed(owner);
     }
 
     /// An open file is gone. Returns the locks to release; if there are any, [`LockOwners::given_up`] must follow.
     pub(crate) fn released(&self, handle: u64) -> Vec<Lock> {
-        self.notes.lock().released(handle)
+        self.locks.lock().released(handle)
     }
 
     /// The remaining locks of an open file are released.
     pub(crate) fn given_up(&self, handle: u64) {
-        self.notes.lock().given_up(handle);
+        self.locks.lock().given_up(handle);
         self.given_up.notify_waiters();
     }
 }
@@ -149,47 +149,47 @@ mod tests {
         Lock { start, end, ..lock_of(owner, &(0..1)) }
     }
 
-    fn left(notes: &mut Notes, handle: u64) -> Vec<(u64, u64, u64)> {
-        notes.released(handle).iter().map(|l| (l.owner, l.start, l.end)).collect()
+    fn left(locks: &mut FileLocks, handle: u64) -> Vec<(u64, u64, u64)> {
+        locks.released(handle).iter().map(|l| (l.owner, l.start, l.end)).collect()
     }
 
     #[test]
     fn what_no_process_lost_by_closing_goes_with_the_open_file() {
-        let mut notes = Notes::default();
-        assert!(notes.take(1, &lock(70, 0, 9)) && notes.take(1, &lock(80, 20, u64::MAX)));
-        notes.flushed(70);
-        assert_eq!(left(&mut notes, 2), []);
-        assert_eq!(left(&mut notes, 1), [(80, 20, u64::MAX)]);
-        notes.given_up(1);
-        assert_eq!(left(&mut notes, 1), []);
+        let mut locks = FileLocks::default();
+        assert!(locks.take(1, &lock(70, 0, 9)) && locks.take(1, &lock(80, 20, u64::MAX)));
+        locks.flushed(70);
+        assert_eq!(left(&mut locks, 2), []);
+        assert_eq!(left(&mut locks, 1), [(80, 20, u64::MAX)]);
+        locks.given_up(1);
+        assert_eq!(left(&mut locks, 1), []);
     }
 
     #[test]
     fn a_lock_goes_with_the_open_file_it_was_last_taken_through() {
-        let mut notes = Notes::default();
-        assert!(notes.take(1, &lock(80, 0, 9)) && notes.take(2, &lock(80, 5, 14)));
-        assert_eq!(left(&mut notes, 1), [(80, 0, 4)]);
-        notes.given_up(1);
-        assert_eq!(left(&mut notes, 2), [(80, 5, 14)]);
+        let mut locks = FileLocks::default();
+        assert!(locks.take(1, &lock(80, 0, 9)) && locks.take(2, &lock(80, 5, 14)));
+        assert_eq!(left(&mut locks, 1), [(80, 0, 4)]);
+        locks.given_up(1);
+        assert_eq!(left(&mut locks, 2), [(80, 5, 14)]);
     }
 
     #[test]
     fn the_next_owner_of_a_number_waits_until_the_last_one_has_left() {
-        let mut notes = Notes::default();
-        assert!(notes.take(1, &lock(80, 0, 9)));
-        assert_eq!(left(&mut notes, 1).len(), 1);
-        assert!(!notes.take(2, &lock(80, 0, 9)));
-        assert!(notes.take(2, &lock(90, 0, 9)));
-        notes.given_up(1);
-        assert!(notes.take(2, &lock(80, 0, 9)));
+        let mut locks = FileLocks::default();
+        assert!(locks.take(1, &lock(80, 0, 9)));
+        assert_eq!(left(&mut locks, 1).len(), 1);
+        assert!(!locks.take(2, &lock(80, 0, 9)));
+        assert!(locks.take(2, &lock(90, 0, 9)));
+        locks.given_up(1);
+        assert!(locks.take(2, &lock(80, 0, 9)));
     }
 
     #[test]
     fn many_ranges_of_one_owner_are_one() {
-        let mut notes = Notes::default();
+        let mut locks = FileLocks::default();
         for n in 0..2 * RANGES_MAX as u64 {
-            assert!(notes.take(1, &lock(80, 2 * n, 2 * n)));
+            assert!(locks.take(1, &lock(80, 2 * n, 2 * n)));
         }
-        assert_eq!(left(&mut notes, 1), [(80, 0, u64::MAX)]);
+        assert_eq!(left(&mut locks, 1), [(80, 0, u64::MAX)]);
     }
 }

@@ -2,11 +2,11 @@
 //! knows them by the number of their handle.
 
 use super::Opened;
-use crate::file::{CopyNote, KernelCopy, OpenFile, Use, is_twin, without_twin};
-use crate::handle::{Failure, Handle, HandleNote};
-use crate::lost::{FailedNote, fail_handle};
-use crate::unsaved::of_last_process;
-use crate::unsaved::spent_tokens;
+use crate::file::{CopyRecord, KernelCopy, OpenFile, Use, is_twin, without_twin};
+use crate::handle::{Failure, Handle, HandleRecord};
+use crate::lost::{FailedRecord, fail_handle};
+use crate::dirty::of_last_process;
+use crate::dirty::spent_tokens;
 use crate::{Caller, Files, FrontCache};
 use hfcache_base::handover::{Changes, OLD_FILES, Topic};
 use hfcache_base::{Error, InodeId, Kind, Result};
@@ -23,24 +23,24 @@ fn key_of<const N: usize>(key: Vec<u8>) -> Result<[u8; N]> {
 }
 
 impl Files {
-    pub(crate) fn note_handle(&self, handle: &Handle, no_atime: bool, request: u64) {
+    pub(crate) fn record_handle(&self, handle: &Handle, no_atime: bool, request: u64) {
         // Other front ends end with this process.
         if request != 0 {
             let Handle { uid, write, bypasses_cache, needs_flush, .. } = *handle;
             let ino = handle.kernel.as_ref().map_or(handle.ino(), Use::ino);
             let locked = false;
-            let note = HandleNote { ino, uid, write, no_atime, bypasses_cache, needs_flush, locked, request };
-            self.env.handover.put(Topic::Handle, &handle.id.to_be_bytes(), &note);
+            let record = HandleRecord { ino, uid, write, no_atime, bypasses_cache, needs_flush, locked, request };
+            self.env.handover.put(Topic::Handle, &handle.id.to_be_bytes(), &record);
         }
     }
 
     /// A lock was taken through this handle.
-    pub(crate) fn note_lock(&self, handle: &Handle) {
+    pub(crate) fn record_lock(&self, handle: &Handle) {
         if !handle.locked.swap(true, Ordering::Relaxed)
-            && let Ok(Some(note)) = self.env.handover.get::<HandleNote>(Topic::Handle, &handle.id.to_be_bytes())
+            && let Ok(Some(record)) = self.env.handover.get::<HandleRecord>(Topic::Handle, &handle.id.to_be_bytes())
         {
-            let note = HandleNote { locked: true, ..note };
-            self.env.handover.put(Topic::Handle, &handle.id.to_be_bytes(), &note);
+            let record = HandleRecord { locked: true, ..record };
+            self.env.handover.put(Topic::Handle, &handle.id.to_be_bytes(), &record);
         }
     }
 
@@ -49,11 +49,11 @@ impl Files {
         self.env.handover.remove(topic, &handle.id.to_be_bytes());
     }
 
-    /// Opens all files that the last process had open, with their unsaved bytes. Call this before anything else uses them.
+    /// Opens all files that the last process had open, with their dirty bytes. Call this before anything else uses them.
     /// It also returns the handles that have failed ([`Handle::check`]): the kernel keeps their pages or copy until it closes them.
     ///
     /// With `is_continued: false`, its session has ended, and others may have changed everything since. Then handles with locks
-    /// or unsaved bytes fail. Programs that waited for this node may have lost a lock or their last changes without noticing. So
+    /// or dirty bytes fail. Programs that waited for this node may have lost a lock or their last changes without noticing. So
     /// all changes are refused until [`Files::accept_changes_soon`].
     pub async fn resume(self: &Arc<Self>, is_continued: bool) -> Result<Vec<Arc<Handle>>> {
         let handover = &self.env.handover;
@@ -77,7 +77,7 @@ impl Files {
         for (ino, left) in left {
             match (self.table.file(ino), left) {
                 (Some(file), Ok(left)) => file.continue_with(left),
-                _ => handover.remove(Topic::Unsaved, &ino.0.to_be_bytes()),
+                _ => handover.remove(Topic::Dirty, &ino.0.to_be_bytes()),
             }
         }
         self.env.chunks.remove_left();
@@ -92,30 +92,30 @@ impl Files {
         self.table.handle_taken(self.env.clock.wall().0.unsigned_abs());
         let copies: HashMap<InodeId, KernelCopy> = self.copies()?.into_iter().collect();
         let mut handles = Vec::new();
-        for (key, note) in handover.all::<HandleNote>(Topic::Handle)? {
+        for (key, record) in handover.all::<HandleRecord>(Topic::Handle)? {
             match self
-                .reopen_file(Caller { uid: note.uid, ..Caller::default() }, without_twin(note.ino))
+                .reopen_file(Caller { uid: record.uid, ..Caller::default() }, without_twin(record.ino))
                 .await
             {
-                Ok(file) => handles.push(self.handle_again(key, &note, file, None, &copies)?),
+                Ok(file) => handles.push(self.handle_again(key, &record, file, None, &copies)?),
                 Err(e) => {
-                    tracing::warn!(ino = %note.ino, error = %e, "cannot continue with an open file");
+                    tracing::warn!(ino = %record.ino, error = %e, "cannot continue with an open file");
                     let mut changes = Changes::default();
-                    fail_handle(&mut changes, &key, note, Failure::NotContinued);
+                    fail_handle(&mut changes, &key, record, Failure::NotContinued);
                     handover.change(&changes);
                 }
             }
         }
-        for (key, FailedNote { handle, why }) in handover.all(Topic::FailedHandle)? {
+        for (key, FailedRecord { handle, why: reason }) in handover.all(Topic::FailedHandle)? {
             let file = self.attach_unread(without_twin(handle.ino))?;
-            handles.push(self.handle_again(key, &handle, file, Some(why), &copies)?);
+            handles.push(self.handle_again(key, &handle, file, Some(reason), &copies)?);
         }
         Ok(handles)
     }
 
     /// What the last process has given the kernel to read by itself.
     fn copies(&self) -> Result<Vec<(InodeId, KernelCopy)>> {
-        let copy = |(key, CopyNote { ino, version }): (Vec<u8>, _)| {
+        let copy = |(key, CopyRecord { ino, version }): (Vec<u8>, _)| {
             Ok((ino, KernelCopy { number: u32::from_be_bytes(key_of(key)?), version }))
         };
         self.env.handover.all(Topic::Copy)?.into_iter().map(copy).collect()
@@ -135,29 +135,29 @@ impl Files {
     fn handle_again(
         &self,
         key: Vec<u8>,
-        note: &HandleNote,
+        record: &HandleRecord,
         file: Arc<OpenFile>,
         failure: Option<Failure>,
         copies: &HashMap<InodeId, KernelCopy>,
     ) -> Result<Arc<Handle>> {
         let id = u64::from_be_bytes(key_of(key)?);
-        let copy = copies.get(&note.ino).copied();
+        let copy = copies.get(&record.ino).copied();
         file.lock_owners.of_last_process(&self.env.meta.locks().locks_held(file.ino));
         self.table.handle_taken(id);
         let handle = Arc::new(Handle {
             id,
-            uid: note.uid,
-            write: note.write,
-            bypasses_cache: note.bypasses_cache,
-            needs_flush: note.needs_flush,
+            uid: record.uid,
+            write: record.write,
+            bypasses_cache: record.bypasses_cache,
+            needs_flush: record.needs_flush,
             failure,
-            kernel: Some(file.used_before(&self.cache.front, is_twin(note.ino), note.write, copy)),
-            read_noted: AtomicBool::new(note.no_atime),
-            locked: AtomicBool::new(note.locked),
+            kernel: Some(file.used_before(&self.cache.front, is_twin(record.ino), record.write, copy)),
+            read_noted: AtomicBool::new(record.no_atime),
+            locked: AtomicBool::new(record.locked),
             traffic: OnceLock::new(),
             file,
         });
-        self.reopened.lock().insert(note.request, Arc::downgrade(&handle));
+        self.reopened.lock().insert(record.request, Arc::downgrade(&handle));
         Ok(handle)
     }
 

@@ -45,7 +45,7 @@ impl Table {
         self.files.read().keys().copied().collect()
     }
 
-    pub(crate) fn note_opened(&self, ino: InodeId) {
+    pub(crate) fn record_opened(&self, ino: InodeId) {
         let mut opened = self.opened.lock();
         if opened.len() < OPENED_MAX {
             opened.insert(ino);

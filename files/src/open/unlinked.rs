@@ -12,13 +12,13 @@ use std::time::Duration;
 
 /// How often to look for files that are kept for this node, but are not open. No operation takes longer, so whatever was
 /// not open twice is not about to be opened.
-const CHECK_EVERY: Duration = OPERATION_TIMEOUT;
+const CHECK_INTERVAL: Duration = OPERATION_TIMEOUT;
 
 /// Releases files that nobody else would: another node may replace a file just before this one does, which then keeps the
 /// wrong one, and a release may overtake the hold that it ends.
 pub(crate) fn start(files: &Arc<Files>) {
     let before = Arc::new(Mutex::new(BTreeSet::new()));
-    files.every(CHECK_EVERY, move |files| {
+    files.every(CHECK_INTERVAL, move |files| {
         let before = Arc::clone(&before);
         async move {
             let now = files.kept_but_not_open().await;

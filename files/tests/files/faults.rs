@@ -210,8 +210,8 @@ async fn shutdown_saves_and_says_what_it_could_not() {
     let data = noise(9, 100_000);
     let (ino, _) = fresh(&a, &data).await;
     *a.chunks.put_fails.lock() = (usize::MAX, Some(Kind::Unavailable));
-    let unsaved = a.files.shutdown().await;
-    assert_eq!(unsaved.iter().map(|u| u.ino).collect::<Vec<_>>(), [ino]);
+    let dirty = a.files.shutdown().await;
+    assert_eq!(dirty.iter().map(|u| u.ino).collect::<Vec<_>>(), [ino]);
     *a.chunks.put_fails.lock() = (0, None);
     assert!(a.files.shutdown().await.is_empty());
     assert!(b.get(ROOT, "f").await == Ok(data));

@@ -183,7 +183,7 @@ async fn a_file_that_is_removed_meanwhile_is_nobodys_error() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn attributes_take_unsaved_bytes_with_them() {
+async fn attributes_take_dirty_bytes_with_them() {
     let world = World::empty();
     let a = world.node_that_writes_back(1);
     let b = world.node();

@@ -129,7 +129,7 @@ impl FrontCache for Notifier {
         self.inval_entry(dir, name, 0);
     }
 
-    fn name_doubtful(&self, dir: InodeId, name: &[u8]) {
+    fn expire_name(&self, dir: InodeId, name: &[u8]) {
         self.inval_entry(dir, name, flag::EXPIRE_ONLY);
     }
 

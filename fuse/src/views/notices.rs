@@ -92,8 +92,8 @@ impl FrontCache for Notices {
         self.all_numbers(dir).for_each(|id| self.cache.name_gone(id, name));
     }
 
-    fn name_doubtful(&self, dir: InodeId, name: &[u8]) {
-        self.all_numbers(dir).for_each(|id| self.cache.name_doubtful(id, name));
+    fn expire_name(&self, dir: InodeId, name: &[u8]) {
+        self.all_numbers(dir).for_each(|id| self.cache.expire_name(id, name));
     }
 
     fn keeps_names(&self) -> bool {

@@ -37,7 +37,7 @@ fn doubt(world: &World, path: &str) {
     let mut at = world.dir.0.clone();
     for name in path.split('/') {
         let next = { ino(&at.join(name)) };
-        world.fs.notify.get().unwrap().name_doubtful(dir, name.as_bytes());
+        world.fs.notify.get().unwrap().expire_name(dir, name.as_bytes());
         dir = next;
         at = at.join(name);
     }
@@ -66,7 +66,7 @@ fn a_name_is_looked_up_again_after_a_notice_and_not_before() {
         fs::metadata(world.path("other")).unwrap();
     }
     assert_eq!(lookups(), before + 1, "cached again, and the other always was");
-    world.fs.notify.get().unwrap().name_doubtful(InodeId::ROOT, b"f");
+    world.fs.notify.get().unwrap().expire_name(InodeId::ROOT, b"f");
     for _ in 0..10 {
         fs::metadata(&path).unwrap();
     }
@@ -128,7 +128,7 @@ fn what_is_mounted_inside_stays_unless_its_own_place_goes() {
     let dir = ino(&world.path("d"));
     for _ in 0..5 {
         doubt(&world, "d");
-        world.fs.notify.get().unwrap().name_doubtful(dir, b"inner");
+        world.fs.notify.get().unwrap().expire_name(dir, b"inner");
         world.fs.notify.get().unwrap().name_gone(dir, b"f");
         fs::metadata(world.path("d/f")).unwrap();
         assert_ne!(fs::metadata(&inner).unwrap().dev(), outside, "it is still mounted");
@@ -164,7 +164,7 @@ fn notices_amid_traffic_do_no_harm() {
     while workers.iter().any(|worker| !worker.is_finished()) {
         let notify = world.fs.notify.get().unwrap();
         notify.name_gone(dir, format!("{}-{}.moved", round % 3, round % 300).as_bytes());
-        notify.name_doubtful(InodeId::ROOT, b"d");
+        notify.expire_name(InodeId::ROOT, b"d");
         round += 1;
     }
     for worker in workers {

@@ -135,7 +135,7 @@ impl Hub {
     /// Waits until a file that a program on this node has written has a version.
     async fn saved(&self, file: Attr) -> Result<Attr, Refusal> {
         for _ in 0..SAVED_TRIES {
-            if !self.store.files.is_unsaved(file.ino) {
+            if !self.store.files.is_dirty(file.ino) {
                 break;
             }
             tokio::time::sleep(SAVED_PAUSE).await;

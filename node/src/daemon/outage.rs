@@ -6,7 +6,7 @@ use crate::units::later;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::View;
 use hfcache_base::{InodeId, HandoverLog};
-use hfcache_files::{IsSealed, only_read_by_last_process};
+use hfcache_files::{IsManaged, only_read_by_last_process};
 use hfcache_hub::is_in_managed_cache;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -17,7 +17,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const PATIENCE_WITH_MOUNT: Duration = Duration::from_secs(12);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-pub fn is_sealed(node: &RunningNode, root: InodeId) -> IsSealed {
+pub fn is_sealed(node: &RunningNode, root: InodeId) -> IsManaged {
     let clock = node.clock.clone();
     let last = node.last_majority.clone();
     let most = node.config.outage().ok().flatten();

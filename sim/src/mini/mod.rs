@@ -83,7 +83,7 @@ impl FrontCache for Told {
         self.names.lock().push((dir, name.to_vec(), true));
     }
 
-    fn name_doubtful(&self, dir: InodeId, name: &[u8]) {
+    fn expire_name(&self, dir: InodeId, name: &[u8]) {
         self.names.lock().push((dir, name.to_vec(), false));
     }
 

@@ -99,7 +99,7 @@ impl<'a> Holder<'a> {
         let rng = self.rng;
         let most = *rng.pick(&[10, 10, 3_000]);
         let pause = *rng.pick(&[50, 200]);
-        // Unsaved bytes fail a handle anyway. So some programs happen to write nothing while their node is cut off.
+        // Dirty bytes fail a handle anyway. So some programs happen to write nothing while their node is cut off.
         let is_idle_when_cut_off = rng.happens(700);
         while goes_on() && self.is_usable() && self.size < SIZE_MAX as usize / 2 && !rng.happens(3) {
             sleep(rng.millis(0..pause)).await;

@@ -69,13 +69,13 @@ fn the_file_stays_small() {
     let handover = HandoverLog::new(&disk, Path::new(FILE)).unwrap();
     let large = vec![7u8; 1 << 20];
     for n in 0..40u8 {
-        handover.put(Topic::Unsaved, &[n % 2], &large);
+        handover.put(Topic::Dirty, &[n % 2], &large);
     }
     handover.put(Topic::Handle, b"last", &1u64);
     let len = disk.open(Path::new(FILE), false).unwrap().len().unwrap();
     assert!(len < 12 << 20, "{len} bytes");
     let next = HandoverLog::of_last_process(&disk, Path::new(FILE)).unwrap();
-    assert_eq!(next.all::<Vec<u8>>(Topic::Unsaved).unwrap().len(), 2);
+    assert_eq!(next.all::<Vec<u8>>(Topic::Dirty).unwrap().len(), 2);
     assert_eq!(next.get::<u64>(Topic::Handle, b"last").unwrap(), Some(1));
 }
 
@@ -86,7 +86,7 @@ fn old_notes_do_not_come_back_when_the_file_is_used_again() {
         let handover = HandoverLog::new(&disk, Path::new(FILE)).unwrap();
         handover.put(Topic::Handle, b"first", &0u64);
         for n in 1..=count {
-            handover.put(Topic::Unsaved, b"bytes", &vec![7u8; 1_950]);
+            handover.put(Topic::Dirty, b"bytes", &vec![7u8; 1_950]);
             handover.put(Topic::Handle, b"last", &n);
         }
         assert!(disk.open(Path::new(FILE), false).unwrap().len().unwrap() < 300_000);

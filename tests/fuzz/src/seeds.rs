@@ -174,7 +174,7 @@ fn bundle() -> Vec<u8> {
     written.expect("write a bundle")
 }
 
-/// What a process has left about a lock, an open file and unsaved bytes.
+/// What a process has left about a lock, an open file and dirty bytes.
 fn handover() -> Vec<Vec<u8>> {
     let change = |topic: u8, key: &[u8], value: &[u8]| {
         [&[1, topic, key.len() as u8], key, &(value.len() as u32).to_le_bytes(), value].concat()

@@ -1,4 +1,4 @@
-//! A node that is disconnected for longer than its session lasts is fenced: its locks go to others, its unsaved data is
+//! A node that is disconnected for longer than its session lasts is fenced: its locks go to others, its dirty data is
 //! rejected with an error and never merged, and after reconnecting it starts over.
 
 use hfcache_tests::{Agent, Cluster, eventually, require};
@@ -44,7 +44,7 @@ fn a_node_that_was_away_for_too_long_is_fenced() {
     let agent = || Agent::start(env!("CARGO_BIN_EXE_hfcache-test-agent"));
     let [mut locker, mut writer, mut appender, mut reader, mut creator, mut theirs] =
         [(); 6].map(|()| agent());
-    // On the node that will be disconnected: a lock and unsaved data.
+    // On the node that will be disconnected: a lock and dirty data.
     locker.ok(&format!("open locked {} w", text(&here("locked"))));
     locker.ok("flock locked ex nb");
     locker.ok("write locked 0 mine!!");

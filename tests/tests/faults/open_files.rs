@@ -1,4 +1,4 @@
-//! A node's process ends and another one starts: programs on its machine keep their open files, locks and unsaved bytes.
+//! A node's process ends and another one starts: programs on its machine keep their open files, locks and dirty bytes.
 
 use hfcache_tests::conformance::fsx::{Fsx, Mode};
 use hfcache_tests::conformance::{seed, setting};

@@ -429,6 +429,6 @@ fn another_gateway_takes_over() {
     assert_eq!((reply.status, sha256(&reply.body)), (200, HUGE.sha256()));
     let twice = world.sent("acme/slow/huge.bin") - HUGE.len;
     println!("{twice} of {} bytes were downloaded twice", HUGE.len);
-    // Unsaved bytes and ranges in flight: at most 48 MiB for a file of this size.
+    // Dirty bytes and ranges in flight: at most 48 MiB for a file of this size.
     assert!(twice < 48 << 20);
 }

@@ -193,7 +193,7 @@ fn append_after_truncate(two: &Two) {
         file.write_all(b"fresh").expect("append");
         file.sync_all().expect("sync");
         assert_eq!(read(&b), b"fresh");
-        // And on this node, with unsaved data.
+        // And on this node, with dirty data.
         file.write_all(b" more").expect("append");
         assert_eq!(read(&a), b"fresh more");
         file.set_len(7).expect("truncate here");
@@ -274,7 +274,7 @@ fn copy_all(from: &File, at: i64, to: &File, to_at: i64, len: usize) -> usize {
     done
 }
 
-/// copy_file_range: saved and unsaved data, aligned or not, over existing data.
+/// copy_file_range: saved and dirty data, aligned or not, over existing data.
 fn clones(two: &Two) {
     let (a, b) = two.both("source");
     let pattern = Pattern::new(9, 20_000_000);

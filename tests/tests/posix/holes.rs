@@ -8,7 +8,7 @@ use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
-/// SEEK_DATA and SEEK_HOLE, for saved and unsaved data, on both nodes.
+/// SEEK_DATA and SEEK_HOLE, for saved and dirty data, on both nodes.
 pub fn holes_are_found(two: &Two) {
     let (a, b) = two.both("sparse");
     let file = File::create_new(&a).expect("create");

@@ -173,18 +173,18 @@ impl NodeFiles {
     }
 
     /// Whether programs on this node have changed a file, and other nodes cannot see that yet.
-    pub(crate) fn is_unsaved(&self, ino: InodeId) -> bool {
+    pub(crate) fn is_dirty(&self, ino: InodeId) -> bool {
         self.files.in_use(ino).1
     }
 
     /// Fails if the content of a file is not that of this version any more. One that was removed stays the same.
     pub(crate) async fn require_unchanged(&self, file: &Attr) -> Result<()> {
-        let is_unsaved = self.is_unsaved(file.ino);
+        let is_dirty = self.is_dirty(file.ino);
         let is_changed = match self.attr(file.ino).await {
             Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => false,
             now => now?.attr.data_version != file.data_version,
         };
-        if is_unsaved || is_changed {
+        if is_dirty || is_changed {
             Err(Error::new(Kind::Changed, "the file changed while it was read"))
         } else {
             Ok(())

@@ -1,15 +1,15 @@
 //! Bytes written here but not committed yet: where they are stored, and which are already on the shard holders.
 
-mod notes;
+mod log;
 
-pub(crate) use notes::{Left, UnsavedNote, Writing, of_last_process, spent_tokens};
+pub(crate) use log::{Recovered, DirtyRecord, WriteInfo, of_last_process, spent_tokens};
 
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::{CHUNK_TARGET, COMMIT_PIECES_MAX};
 use hfcache_base::meta::{ChunkRef, Piece, Timestamp};
 use hfcache_base::seam::{Chunks, LocalFile};
 use hfcache_base::{ChunkId, InodeId, HandoverLog, Result};
-use notes::UnsavedNotes;
+use log::DirtyLog;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
@@ -82,13 +82,13 @@ pub(crate) struct Append {
 
 /// A save in progress. It commits the bytes as they were when it began.
 struct Save {
-    /// Written since then, so still unsaved afterwards.
+    /// Written since then, so still dirty afterwards.
     rewritten: IntervalSet,
     /// Pieces from this number on belong to the next save.
     next_piece: u64,
 }
 
-pub(crate) struct Unsaved {
+pub(crate) struct Dirty {
     pub(crate) stage: Stage,
     /// Ranges whose current bytes are in the stage.
     pub(crate) data: IntervalSet,
@@ -113,16 +113,16 @@ pub(crate) struct Unsaved {
     pub(crate) end: u64,
     /// Set if all bytes are to be appended, wherever the end of the file is when they are committed.
     pub(crate) append: Option<AppendCommit>,
-    handover: UnsavedNotes,
+    handover: DirtyLog,
 }
 
 /// Piece numbers are never reused, so that a late put finds its own piece or none.
 static NEXT_PIECE: AtomicU64 = AtomicU64::new(1);
 
-impl Unsaved {
+impl Dirty {
     pub(crate) fn new(handover: &Arc<HandoverLog>, ino: InodeId) -> Self {
         Self {
-            handover: UnsavedNotes::new(Arc::clone(handover), ino),
+            handover: DirtyLog::new(Arc::clone(handover), ino),
             stage: Stage::Memory(Vec::new()),
             data: IntervalSet::default(),
             holes: IntervalSet::default(),
@@ -165,7 +165,7 @@ impl Unsaved {
         offset: u64,
         bytes: &[u8],
         small: usize,
-        how: Writing,
+        how: WriteInfo,
     ) -> Result<Vec<ChunkId>> {
         let end = offset + bytes.len() as u64;
         if self.is_clean() {
@@ -227,7 +227,7 @@ impl Unsaved {
         self.data.remove(size..u64::MAX);
         self.holes.remove(size..u64::MAX);
         self.kept.remove(size..u64::MAX);
-        self.note_all(time);
+        self.record_all(time);
         self.drop_pieces(&(size..u64::MAX), 0..u64::MAX)
     }
 
@@ -352,7 +352,7 @@ impl Unsaved {
 
     /// Dirty ranges before `limit` that belong to no piece, in groups of at most one chunk. They are split at
     /// window boundaries; small ones share a chunk.
-    pub(crate) fn unput(&self, limit: u64) -> Vec<Vec<Range<u64>>> {
+    pub(crate) fn unstored_ranges(&self, limit: u64) -> Vec<Vec<Range<u64>>> {
         let mut groups = Vec::new();
         let mut group: Vec<Range<u64>> = Vec::new();
         let mut bytes = 0;
@@ -431,7 +431,7 @@ impl Unsaved {
             }
         }
         self.data.remove(0..end);
-        self.note_all(time);
+        self.record_all(time);
     }
 
     /// Appended bytes up to `end` are about to be committed with this token.
@@ -449,7 +449,7 @@ impl Unsaved {
     /// Ends a save and drops pieces that were overwritten meanwhile. Returns chunks that are no longer needed.
     pub(crate) fn end_save(&mut self, time: Timestamp) -> Vec<ChunkId> {
         let save = self.save.take();
-        self.note_all(time);
+        self.record_all(time);
         self.rewritten.clear();
         // Any size beyond that is committed.
         self.end = self.data.end().max(self.holes.end());

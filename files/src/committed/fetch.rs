@@ -5,7 +5,7 @@ use super::readahead::Ahead;
 use super::unwritten::Unwritten;
 use super::{Cell, Committed};
 use crate::env::overload::OVERLOAD_MAX;
-use crate::env::{CHUNK_DEADLINE, Env, Wanted};
+use crate::env::{CHUNK_TIMEOUT, Env, Wanted};
 use hfcache_base::limits::{CELL, COPY_MAX, Tuning};
 use hfcache_base::seam::Fetched;
 use hfcache_base::{Backoff, Error, Kind, Result, blocking};
@@ -15,11 +15,11 @@ use std::time::Duration;
 use tokio::sync::{SemaphorePermit, watch};
 
 /// How often a cell that waits for its turn to be written checks whether the disk is slow.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// So many readers can read ahead at full speed without a local file.
 const READERS_WITHOUT_COPY: usize = 8;
 /// How long a cell that was fetched ahead waits in memory for its reader.
-const READY_FOR: Duration = Duration::from_secs(5);
+const READY_TTL: Duration = Duration::from_secs(5);
 
 /// Why a cell is fetched.
 pub(super) enum Reason {
@@ -31,7 +31,7 @@ pub(super) enum Reason {
 
 /// Result of a fetch.
 #[derive(Clone)]
-pub(super) enum Landed {
+pub(super) enum FetchResult {
     /// The bytes are in the local file.
     Filled,
     /// The local file may not have them.
@@ -41,19 +41,19 @@ pub(super) enum Landed {
 
 /// A cell on its way to the local file.
 #[derive(Clone)]
-pub(super) struct Flight(watch::Receiver<Option<Landed>>);
+pub(super) struct PendingFetch(watch::Receiver<Option<FetchResult>>);
 
-impl Flight {
-    pub(super) async fn landed(mut self) -> Landed {
-        let landed = self.0.wait_for(Option::is_some).await.ok().and_then(|landed| landed.clone());
+impl PendingFetch {
+    pub(super) async fn fetched(mut self) -> FetchResult {
+        let fetched = self.0.wait_for(Option::is_some).await.ok().and_then(|fetched| fetched.clone());
         // The task may have been dropped with its runtime.
-        landed.unwrap_or(Landed::Failed(Kind::Canceled))
+        fetched.unwrap_or(FetchResult::Failed(Kind::Canceled))
     }
 
     /// Also waits until the cell is written, if it is going to be.
-    pub(super) async fn finished(mut self) -> Landed {
+    pub(super) async fn finished(mut self) -> FetchResult {
         while self.0.changed().await.is_ok() {}
-        self.landed().await
+        self.fetched().await
     }
 }
 
@@ -76,7 +76,7 @@ fn wanted(content: Weak<Committed>, cell: Cell, run: Weak<()>) -> Wanted {
         if let Some(content) = content.upgrade().filter(|_| run.strong_count() > 0)
             && !content.has(env, &cell)
         {
-            content.flight(env, cell, Reason::Ahead(prefetch));
+            content.pending_fetch(env, cell, Reason::Ahead(prefetch));
         }
     })
 }
@@ -141,34 +141,34 @@ impl Committed {
     }
 
     /// Starts to fetch a cell, unless it is on its way.
-    pub(super) fn flight(self: &Arc<Self>, env: &Arc<Env>, cell: Cell, reason: Reason) -> Flight {
-        let mut flights = self.flights.lock();
-        if let Some(flight) = flights.get(&cell.file.start) {
-            return flight.clone();
+    pub(super) fn pending_fetch(self: &Arc<Self>, env: &Arc<Env>, cell: Cell, reason: Reason) -> PendingFetch {
+        let mut pending_fetches = self.pending_fetches.lock();
+        if let Some(pending_fetch) = pending_fetches.get(&cell.file.start) {
+            return pending_fetch.clone();
         }
         let (send, receive) = watch::channel(None);
-        flights.insert(cell.file.start, Flight(receive.clone()));
-        drop(flights);
-        env.runtime.spawn(Arc::clone(self).fly(Arc::clone(env), cell, reason, send));
-        Flight(receive)
+        pending_fetches.insert(cell.file.start, PendingFetch(receive.clone()));
+        drop(pending_fetches);
+        env.runtime.spawn(Arc::clone(self).run_fetch(Arc::clone(env), cell, reason, send));
+        PendingFetch(receive)
     }
 
     /// Fetches a cell, hands it to its readers, and writes it.
-    async fn fly(
+    async fn run_fetch(
         self: Arc<Self>,
         env: Arc<Env>,
         cell: Cell,
         reason: Reason,
-        send: watch::Sender<Option<Landed>>,
+        send: watch::Sender<Option<FetchResult>>,
     ) {
         let at = cell.file.start;
         // Also removes the flight if this task is dropped or panics, so that the next reader retries.
-        let flight = Departed { content: Arc::downgrade(&self), at };
+        let pending_fetch = FetchGuard { content: Arc::downgrade(&self), at };
         let is_ahead = matches!(reason, Reason::Ahead(_));
         let has_reader = !matches!(reason, Reason::Copy);
         let began = env.clock.now();
         env.reader_fetches.fetch_add(has_reader.into(), Ordering::Relaxed);
-        let landed = self.land(&env, &cell).await;
+        let result = self.fetch_cell(&env, &cell).await;
         env.reader_fetches.fetch_sub(has_reader.into(), Ordering::Relaxed);
         let took = env.clock.now().since(began);
         let make_way = || {
@@ -178,17 +178,17 @@ impl Committed {
                 start_prefetches(&env);
             }
         };
-        let Landed::Fetched(fetched) = landed.clone() else {
+        let FetchResult::Fetched(fetched) = result.clone() else {
             // Who reads again after a failure must not find it here.
-            drop(flight);
-            send.send_replace(Some(landed));
+            drop(pending_fetch);
+            send.send_replace(Some(result));
             return make_way();
         };
         let room = if is_ahead { env.ready.try_acquire().ok() } else { None };
         let ready = room.map(|room| (room, self.ready.add(at, fetched.data.clone())));
         let is_ready = ready.is_some();
         self.writing.send_modify(|cells| *cells += 1);
-        send.send_replace(Some(landed));
+        send.send_replace(Some(result));
         let content = Arc::downgrade(&self);
         let env = &env;
         let write = async move {
@@ -196,10 +196,10 @@ impl Committed {
             make_way();
             let is_kept = place.is_some() && self.write_in_turn(env, &cell, fetched, is_ready).await;
             if is_kept {
-                drop(flight);
+                drop(pending_fetch);
             } else {
                 env.chunks.not_kept(cell.chunk, &cell.range);
-                env.unwritten.add(self.attr.ino, flight);
+                env.unwritten.add(self.attr.ino, pending_fetch);
             }
             if has_reader {
                 self.fill_gaps_later(env, place.is_none().then_some(cell.file));
@@ -212,7 +212,7 @@ impl Committed {
             tokio::select! {
                 biased;
                 _ = gone => {}
-                () = env.clock.sleep(READY_FOR) => content.upgrade().iter().for_each(|file| file.ready.remove(at)),
+                () = env.clock.sleep(READY_TTL) => content.upgrade().iter().for_each(|file| file.ready.remove(at)),
             }
         };
         futures::future::join(write, expire).await;
@@ -220,7 +220,7 @@ impl Committed {
 
     /// `is_ready`: its reader gets it from memory.
     async fn write_in_turn(&self, env: &Env, cell: &Cell, fetched: Fetched, is_ready: bool) -> bool {
-        env.write_pace.lock().begin(env.clock.now());
+        env.write_throttle.lock().begin(env.clock.now());
         let _thread = env.write_threads.acquire().await;
         // Fresh pages cost more than all else. They are worth it if other nodes will ask for the cell, and as a
         // buffer for a disk that falls behind.
@@ -228,17 +228,17 @@ impl Committed {
         let direct = is_ready && keeps_up && !env.chunks.is_sharing();
         self.skipped_page_cache.fetch_or(direct, Ordering::Relaxed);
         let is_kept = self.write(env, cell, fetched, direct).await;
-        env.write_pace.lock().end(env.clock.now());
+        env.write_throttle.lock().end(env.clock.now());
         is_kept
     }
 
-    async fn land(&self, env: &Env, cell: &Cell) -> Landed {
+    async fn fetch_cell(&self, env: &Env, cell: &Cell) -> FetchResult {
         let _permit = env.fetches.acquire().await;
         if let Some(local) = self.local(env).filter(|local| local.is_unchecked(&cell.file)) {
             super::check(local, cell.file.clone()).await;
         }
         if self.has(env, cell) {
-            return Landed::Filled;
+            return FetchResult::Filled;
         }
         match fetch(env, cell).await {
             Ok(fetched) => {
@@ -246,11 +246,11 @@ impl Committed {
                 env.counting.fetched(self.attr.ino, fetched.from_disk, len.saturating_sub(fetched.from_disk));
                 let is_kept =
                     len <= u64::from(COPY_MAX) && self.write(env, cell, fetched.clone(), false).await;
-                if is_kept { Landed::Filled } else { Landed::Fetched(fetched) }
+                if is_kept { FetchResult::Filled } else { FetchResult::Fetched(fetched) }
             }
             Err(e) => {
                 tracing::warn!(ino = %self.attr.ino, chunk = %cell.chunk.id, error = %e, "read chunk");
-                Landed::Failed(e.kind())
+                FetchResult::Failed(e.kind())
             }
         }
     }
@@ -263,7 +263,7 @@ impl Committed {
         let is_large = fetched.data.len() > COPY_MAX as usize;
         let fill = move || file.fill_fetched(&fetched, at, direct);
         // If the disk is slower than the network, the kernel makes large writes wait. That must not stop the runtime.
-        let _no_room = if is_large { blocking::run(fill).await } else { fill() };
+        let _no_space = if is_large { blocking::run(fill).await } else { fill() };
         let has_it = self.has(env, cell);
         if has_it {
             env.chunks.arrived(cell.chunk, &cell.range, local, at);
@@ -275,8 +275,8 @@ impl Committed {
 /// `None` if the disk cannot keep up.
 async fn turn_to_write(env: &Env) -> Option<SemaphorePermit<'_>> {
     let is_slow = async {
-        while !env.write_pace.lock().is_slow(env.clock.now()) {
-            env.clock.sleep(LOOK_EVERY).await;
+        while !env.write_throttle.lock().is_slow(env.clock.now()) {
+            env.clock.sleep(POLL_INTERVAL).await;
         }
     };
     tokio::select! {
@@ -286,16 +286,16 @@ async fn turn_to_write(env: &Env) -> Option<SemaphorePermit<'_>> {
     }
 }
 
-/// Removes a flight when it is dropped.
-struct Departed {
+/// Removes a pending fetch when it is dropped.
+struct FetchGuard {
     content: Weak<Committed>,
     at: u64,
 }
 
-impl Drop for Departed {
+impl Drop for FetchGuard {
     fn drop(&mut self) {
         if let Some(content) = self.content.upgrade() {
-            content.flights.lock().remove(&self.at);
+            content.pending_fetches.lock().remove(&self.at);
         }
     }
 }
@@ -303,7 +303,7 @@ impl Drop for Departed {
 /// Fetches a cell, retrying transient errors: a holder may die meanwhile.
 pub(super) async fn fetch(env: &Env, cell: &Cell) -> Result<Fetched> {
     let mut backoff = Backoff::new(env.clock.as_ref(), OVERLOAD_MAX);
-    let mut timeout = std::pin::pin!(env.timeout_unless(CHUNK_DEADLINE, || env.chunks.is_overloaded()));
+    let mut timeout = std::pin::pin!(env.timeout_unless(CHUNK_TIMEOUT, || env.chunks.is_overloaded()));
     let mut last = None;
     loop {
         let got = tokio::select! {

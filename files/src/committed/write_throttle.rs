@@ -9,13 +9,13 @@ const CELLS: usize = 48;
 const WINDOW: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
-pub(crate) struct WritePace {
+pub(crate) struct WriteThrottle {
     running: usize,
     /// When the disk got work after it had none, and when the writes since then have ended. Only the last ones.
     marks: VecDeque<MonotonicTime>,
 }
 
-impl WritePace {
+impl WriteThrottle {
     pub(super) fn begin(&mut self, now: MonotonicTime) {
         if self.running == 0 {
             self.marks = [now].into();
@@ -42,16 +42,16 @@ mod tests {
 
     #[test]
     fn a_disk_is_slow_until_it_has_caught_up() {
-        let mut pace = WritePace::default();
+        let mut throttle = WriteThrottle::default();
         let mut now = MonotonicTime(Duration::from_secs(100));
-        pace.begin(now);
+        throttle.begin(now);
         let mut is_slow_after = |cells, millis| {
             for _ in 0..cells {
-                pace.begin(now);
+                throttle.begin(now);
                 now = now.after(Duration::from_millis(millis));
-                pace.end(now);
+                throttle.end(now);
             }
-            pace.is_slow(now)
+            throttle.is_slow(now)
         };
         assert!(!is_slow_after(200, 5));
         assert!(!is_slow_after(1, 200), "a short stall");

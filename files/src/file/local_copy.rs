@@ -3,7 +3,7 @@
 
 use super::OpenFile;
 use crate::committed::Committed;
-use crate::unsaved::Stage;
+use crate::dirty::Stage;
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::MIB;
 use hfcache_base::meta::{Content, Extent};
@@ -63,10 +63,10 @@ impl OpenFile {
             return;
         }
         let mut state = self.state.lock();
-        let Some(unsaved) = state.unsaved.take_if(|u| u.is_idle()) else { return };
-        let Stage::File(stage) = unsaved.stage else { return };
-        let whole = covers(&unsaved.kept, &state.committed)
-            && fill_holes(&unsaved.kept, stage.as_ref(), state.committed.size());
+        let Some(dirty) = state.dirty.take_if(|u| u.is_idle()) else { return };
+        let Stage::File(stage) = dirty.stage else { return };
+        let whole = covers(&dirty.kept, &state.committed)
+            && fill_holes(&dirty.kept, stage.as_ref(), state.committed.size());
         if whole {
             let Committed { attr, content, .. } = state.committed.as_ref();
             let with_local = Committed::with_local(attr.clone(), content.clone(), Arc::clone(&stage));
@@ -76,8 +76,8 @@ impl OpenFile {
         drop(state);
         if whole {
             self.env.chunks.publish(stage, committed.key());
-        } else if unsaved.kept.bytes() <= CARRY_MAX {
-            self.carry(stage, committed, unsaved.kept);
+        } else if dirty.kept.bytes() <= CARRY_MAX {
+            self.carry(stage, committed, dirty.kept);
         }
     }
 
