@@ -3,9 +3,9 @@
 //! can't, and rewrites the reply.
 //!
 //! ```text
-//! ids      maps user and group ids in both directions, also in ACLs; squashing
-//! rights   permission checks for callers whose identity differs from what the kernel sees
-//! pace     rate limits for users and groups
+//! ids         maps user and group ids in both directions, also in ACLs; squashing
+//! rights      permission checks for callers whose identity differs from what the kernel sees
+//! rate_limit  rate limits for users and groups
 //! ```
 //!
 //! The kernel checks permissions by the attributes it gets and the caller's local identity. For squashed callers that
@@ -14,7 +14,7 @@
 //! everything.
 
 mod ids;
-mod pace;
+mod rate_limit;
 mod rights;
 
 use crate::request::{Answer, Call, FileSystem, Opened, Reply, Request};
@@ -24,8 +24,8 @@ use hfcache_base::seam::{LocalFile, Meta, View};
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, FrontCache, Row};
 pub use ids::{IdMap, Ids, Squash};
-pub use pace::Pace;
-pub use rights::Who;
+pub use rate_limit::RateLimiter;
+pub use rights::Credentials;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -200,7 +200,7 @@ impl Export {
     /// If CREATE has opened an existing file, that file's own mode decides.
     async fn check_opened(
         &self,
-        who: Who,
+        who: Credentials,
         caller: Caller,
         entry: &Entry,
         opened: &Opened,
@@ -266,33 +266,33 @@ struct ShownCache {
 }
 
 impl ShownCache {
-    fn tell(&self, ino: InodeId, tell: impl FnOnce(&dyn FrontCache, InodeId)) {
+    fn notify(&self, ino: InodeId, notify: impl FnOnce(&dyn FrontCache, InodeId)) {
         // The real root is hidden if the mount has another directory as root.
         if ino != InodeId::ROOT || self.root.0 == InodeId::ROOT {
-            tell(self.cache.as_ref(), self.root.shown(ino));
+            notify(self.cache.as_ref(), self.root.shown(ino));
         }
     }
 }
 
 impl FrontCache for ShownCache {
     fn attr_changed(&self, ino: InodeId) {
-        self.tell(ino, |cache, ino| cache.attr_changed(ino));
+        self.notify(ino, |cache, ino| cache.attr_changed(ino));
     }
 
     fn data_changed(&self, ino: InodeId) {
-        self.tell(ino, |cache, ino| cache.data_changed(ino));
+        self.notify(ino, |cache, ino| cache.data_changed(ino));
     }
 
     fn grown(&self, ino: InodeId, from: u64, size: u64) {
-        self.tell(ino, |cache, ino| cache.grown(ino, from, size));
+        self.notify(ino, |cache, ino| cache.grown(ino, from, size));
     }
 
     fn name_gone(&self, dir: InodeId, name: &[u8]) {
-        self.tell(dir, |cache, dir| cache.name_gone(dir, name));
+        self.notify(dir, |cache, dir| cache.name_gone(dir, name));
     }
 
     fn expire_name(&self, dir: InodeId, name: &[u8]) {
-        self.tell(dir, |cache, dir| cache.expire_name(dir, name));
+        self.notify(dir, |cache, dir| cache.expire_name(dir, name));
     }
 
     fn keeps_names(&self) -> bool {

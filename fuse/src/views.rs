@@ -5,21 +5,21 @@
 //! those of other users. Published files keep theirs, and with them their permissions, pages and local copies.
 //!
 //! ```text
-//! lookup    finds and lists names: what is published first, then what the user has added
-//! repos     which repositories the top of a view lists
-//! changes   creates, renames and removes names; never published ones
-//! private   additions to snapshots: ordinary files of the cluster
-//! scratch   all other additions: in the memory of this node
-//! refs      published refs, which accept writes and drop them
-//! rules     what may be added where
-//! nodes     what the inode numbers of views stand for
-//! notices   tells the kernel about changes under these numbers, too
+//! lookup         finds and lists names: what is published first, then what the user has added
+//! repos          which repositories the top of a view lists
+//! changes        creates, renames and removes names; never published ones
+//! private        additions to snapshots: ordinary files of the cluster
+//! scratch        all other additions: in the memory of this node
+//! refs           published refs, which accept writes and drop them
+//! rules          what may be added where
+//! nodes          what the inode numbers of views stand for
+//! notifications  tells the kernel about changes under these numbers, too
 //! ```
 
 mod changes;
 mod lookup;
 mod nodes;
-mod notices;
+mod notifications;
 mod private;
 mod refs;
 mod repos;
@@ -35,7 +35,7 @@ use hfcache_base::seam::{Clock, Meta, View};
 use hfcache_base::{InodeId, Kind, HandoverLog, Result};
 use hfcache_files::{Caller, Entry, Files, FrontCache};
 use nodes::{Backing, Node, Nodes};
-use notices::Notices;
+use notifications::Notifications;
 use parking_lot::Mutex;
 use scratch::Scratch;
 use std::sync::{Arc, OnceLock, Weak};
@@ -62,7 +62,7 @@ pub struct UserViews {
     options: ViewsOptions,
     nodes: Arc<Mutex<Nodes>>,
     scratch: Mutex<Scratch>,
-    notices: OnceLock<Arc<Notices>>,
+    notifications: OnceLock<Arc<Notifications>>,
 }
 
 const fn is_in_view(ino: InodeId) -> bool {
@@ -71,8 +71,8 @@ const fn is_in_view(ino: InodeId) -> bool {
 
 impl FileSystem for UserViews {
     fn mounted(&self, cache: Arc<dyn FrontCache>) {
-        let notices = self.notices.get_or_init(|| Arc::new(Notices::new(cache, Arc::clone(&self.nodes))));
-        self.inner.mounted(notices.clone());
+        let notifications = self.notifications.get_or_init(|| Arc::new(Notifications::new(cache, Arc::clone(&self.nodes))));
+        self.inner.mounted(notifications.clone());
     }
 
     fn serve(&self, request: Request) -> Answer {
@@ -110,8 +110,8 @@ impl UserViews {
     pub fn new(options: ViewsOptions, inner: Arc<dyn FileSystem>) -> Result<Arc<Self>> {
         let nodes = Arc::new(Mutex::new(Nodes::new(Arc::clone(&options.handover), options.clock.wall())?));
         let scratch = Mutex::new(Scratch::new(Arc::clone(&options.handover), Arc::clone(&options.clock))?);
-        let notices = OnceLock::new();
-        Ok(Arc::new_cyclic(|me| Self { me: me.clone(), inner, options, nodes, scratch, notices }))
+        let notifications = OnceLock::new();
+        Ok(Arc::new_cyclic(|me| Self { me: me.clone(), inner, options, nodes, scratch, notifications }))
     }
 
     fn ask(&self, caller: Caller, ino: InodeId, call: Call) -> Answer {
@@ -148,10 +148,10 @@ impl UserViews {
             Call::Copy { to, .. } if is_in_view(to.ino) => return Err(Kind::NotSupported.into()),
             _ => {}
         }
-        let changed = notices::changed_by(&request);
+        let changed = notifications::changed_by(&request);
         let reply = self.inner.serve(request).await?;
-        if let Some(notices) = self.notices.get() {
-            notices.own_change(changed, self.options.files.runtime(), self.options.clock.as_ref()).await;
+        if let Some(notifications) = self.notifications.get() {
+            notifications.own_change(changed, self.options.files.runtime(), self.options.clock.as_ref()).await;
         }
         Ok(reply)
     }

@@ -1,6 +1,6 @@
 //! Maps user and group ids between this machine and the cluster.
 
-use super::rights::Who;
+use super::rights::Credentials;
 use hfcache_base::access::NOBODY;
 use hfcache_base::acl::{Acl, Tag};
 use hfcache_base::{Kind, Result, UserRange};
@@ -77,14 +77,14 @@ impl IdMap {
 pub struct Ids {
     pub squash: Squash,
     /// The anonymous user and group, as cluster ids.
-    pub anon: Who,
+    pub anon: Credentials,
     pub users: IdMap,
     pub groups: IdMap,
     /// The cluster lets this node only act as these users, with these cluster ids. Others are squashed, too.
     pub within: Option<UserRange>,
 }
 
-const NOBODY_AND_GROUP: Who = Who { uid: NOBODY, gid: NOBODY };
+const NOBODY_AND_GROUP: Credentials = Credentials { uid: NOBODY, gid: NOBODY };
 
 impl Default for Ids {
     fn default() -> Self {
@@ -129,13 +129,13 @@ impl Ids {
     }
 
     /// The caller's identity in the cluster.
-    pub fn identity(&self, uid: u32, gid: u32) -> Who {
+    pub fn identity(&self, uid: u32, gid: u32) -> Credentials {
         if self.is_squashed(uid) {
             return self.anon;
         }
         let gid = self.groups.stored(gid, self.anon.gid);
         let gid = if self.is_squashed_group(gid) { self.anon.gid } else { gid };
-        Who { uid: self.users.stored(uid, self.anon.uid), gid }
+        Credentials { uid: self.users.stored(uid, self.anon.uid), gid }
     }
 
     /// An ACL with local ids. Entries for users and groups that have no local id are dropped: they affect nobody here.
@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn who_is_squashed() {
-        let who = |uid, gid| Who { uid, gid };
+        let who = |uid, gid| Credentials { uid, gid };
         let mut ids = Ids { anon: who(99, 98), users: IdMap::new([(1001, 5001)]).unwrap(), ..Ids::default() };
         assert_eq!((ids.identity(0, 0), ids.identity(1001, 10)), (who(0, 0), who(5001, 10)));
         ids.squash = Squash::Root;

@@ -20,12 +20,12 @@ const EXECUTE: u32 = 0x20;
 
 /// A user with a single group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Who {
+pub struct Credentials {
     pub uid: u32,
     pub gid: u32,
 }
 
-impl Who {
+impl Credentials {
     /// Whether this is the owner or root.
     fn owns(self, attr: &Attr) -> bool {
         self.uid == 0 || self.uid == attr.uid
@@ -33,7 +33,7 @@ impl Who {
 }
 
 /// Checks whether a squashed caller may do this. Returns a call to use instead, if it may do less than the kernel thinks.
-pub(super) fn check(view: &dyn View, who: Who, request: &Request) -> Result<Option<Call>> {
+pub(super) fn check(view: &dyn View, who: Credentials, request: &Request) -> Result<Option<Call>> {
     let attr = || view.attr(request.ino);
     match &request.call {
         Call::Lookup { .. } => require(&attr()?, who, SEARCH)?,
@@ -68,12 +68,12 @@ pub(super) fn check(view: &dyn View, who: Who, request: &Request) -> Result<Opti
     Ok(None)
 }
 
-fn require(attr: &Attr, who: Who, want: u32) -> Result<(), Kind> {
+fn require(attr: &Attr, who: Credentials, want: u32) -> Result<(), Kind> {
     if may(attr, who, want) { Ok(()) } else { Err(Kind::AccessDenied) }
 }
 
 /// Whether a name may be removed or replaced.
-fn check_removal(view: &dyn View, dir: InodeId, name: &[u8], who: Who) -> Result<()> {
+fn check_removal(view: &dyn View, dir: InodeId, name: &[u8], who: Credentials) -> Result<()> {
     let dir = view.attr(dir)?;
     match view.lookup(dir.ino, name) {
         Ok(there) => may_remove(&dir, &there, who)?,
@@ -84,7 +84,7 @@ fn check_removal(view: &dyn View, dir: InodeId, name: &[u8], who: Who) -> Result
 }
 
 /// Whether mode bits allow all of `want`.
-pub(super) fn may(attr: &Attr, who: Who, want: u32) -> bool {
+pub(super) fn may(attr: &Attr, who: Credentials, want: u32) -> bool {
     if who.uid == 0 {
         // Root may do everything except run a program that nobody may run.
         let program = attr.kind == FileKind::File && want & SEARCH != 0;
@@ -112,12 +112,12 @@ pub(super) fn wanted(flags: u32) -> u32 {
 }
 
 /// Whether names in a directory may be changed.
-fn may_change_names(dir: &Attr, who: Who) -> Result<(), Kind> {
+fn may_change_names(dir: &Attr, who: Credentials) -> Result<(), Kind> {
     require(dir, who, WRITE | SEARCH)
 }
 
 /// Whether a name may be removed from a directory.
-fn may_remove(dir: &Attr, there: &Attr, who: Who) -> Result<(), Kind> {
+fn may_remove(dir: &Attr, there: &Attr, who: Credentials) -> Result<(), Kind> {
     may_change_names(dir, who)?;
     if dir.mode & STICKY != 0 && !who.owns(there) && !who.owns(dir) {
         return Err(Kind::NotPermitted);
@@ -127,7 +127,7 @@ fn may_remove(dir: &Attr, there: &Attr, who: Who) -> Result<(), Kind> {
 
 /// Checks whether attributes may be set. Returns those to set: without a set-group-id bit if the caller is not in the
 /// group. With `open`, the caller has the file open for writing, so changing its size was permitted then.
-fn may_set(attr: &Attr, who: Who, set: &SetAttr, open: bool) -> Result<SetAttr, Kind> {
+fn may_set(attr: &Attr, who: Credentials, set: &SetAttr, open: bool) -> Result<SetAttr, Kind> {
     let mut set = set.clone();
     let owns = who.owns(attr);
     if let Some(mode) = &mut set.mode {
@@ -166,7 +166,7 @@ fn may_set(attr: &Attr, who: Who, set: &SetAttr, open: bool) -> Result<SetAttr, 
 }
 
 /// Whether an attribute may be read.
-fn may_get_xattr(attr: &Attr, who: Who, space: XattrSpace) -> Result<(), Kind> {
+fn may_get_xattr(attr: &Attr, who: Credentials, space: XattrSpace) -> Result<(), Kind> {
     match space {
         XattrSpace::User => require(attr, who, READ),
         XattrSpace::Trusted => Err(Kind::NoData),
@@ -175,7 +175,7 @@ fn may_get_xattr(attr: &Attr, who: Who, space: XattrSpace) -> Result<(), Kind> {
 }
 
 /// Whether an attribute may be set or removed.
-fn may_set_xattr(attr: &Attr, who: Who, space: XattrSpace) -> Result<(), Kind> {
+fn may_set_xattr(attr: &Attr, who: Credentials, space: XattrSpace) -> Result<(), Kind> {
     let owns = who.owns(attr);
     let sticky = attr.kind == FileKind::Directory && attr.mode & STICKY != 0;
     match space {
@@ -194,10 +194,10 @@ mod tests {
     use hfcache_base::InodeId;
     use hfcache_base::meta::Timestamp;
 
-    const ROOT: Who = Who { uid: 0, gid: 0 };
-    const OWNER: Who = Who { uid: 1, gid: 9 };
-    const MEMBER: Who = Who { uid: 2, gid: 1 };
-    const OTHER: Who = Who { uid: 3, gid: 3 };
+    const ROOT: Credentials = Credentials { uid: 0, gid: 0 };
+    const OWNER: Credentials = Credentials { uid: 1, gid: 9 };
+    const MEMBER: Credentials = Credentials { uid: 2, gid: 1 };
+    const OTHER: Credentials = Credentials { uid: 3, gid: 3 };
 
     fn attr(kind: FileKind, mode: u32) -> Attr {
         let start = Timestamp(0);
@@ -258,7 +258,7 @@ mod tests {
         let theirs = Attr { uid: 8, ..file(0o666) };
         assert_eq!(may_remove(&plain, &theirs, OTHER), Ok(()));
         assert_eq!(may_remove(&sticky, &theirs, OTHER), Err(Kind::NotPermitted));
-        assert_eq!(may_remove(&sticky, &theirs, Who { uid: 8, gid: 8 }), Ok(()));
+        assert_eq!(may_remove(&sticky, &theirs, Credentials { uid: 8, gid: 8 }), Ok(()));
         assert_eq!(may_remove(&sticky, &theirs, OWNER), Ok(()));
         assert_eq!(may_remove(&sticky, &theirs, ROOT), Ok(()));
         assert_eq!(may_remove(&attr(FileKind::Directory, 0o755), &theirs, OTHER), Err(Kind::AccessDenied));
@@ -309,9 +309,9 @@ mod tests {
     #[test]
     fn attributes_need_the_rights_of_the_mode() {
         let mut attr = Attr { gid: 9, ..file(0o640) };
-        let owner = Who { uid: 1, gid: 1 };
-        let member = Who { uid: 2, gid: 9 };
-        let other = Who { uid: 3, gid: 3 };
+        let owner = Credentials { uid: 1, gid: 1 };
+        let member = Credentials { uid: 2, gid: 9 };
+        let other = Credentials { uid: 3, gid: 3 };
         let get = |who, space| may_get_xattr(&attr, who, space).err();
         assert_eq!((get(owner, XattrSpace::User), get(member, XattrSpace::User)), (None, None));
         assert_eq!(get(other, XattrSpace::User), Some(Kind::AccessDenied));

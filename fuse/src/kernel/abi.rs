@@ -195,18 +195,18 @@ const SMALL: usize = 144;
 
 /// A small reply on the stack.
 #[derive(Clone, Copy, Debug)]
-pub struct Small {
+pub struct SmallReply {
     bytes: [u8; SMALL],
     len: usize,
 }
 
-impl Default for Small {
+impl Default for SmallReply {
     fn default() -> Self {
         Self { bytes: [0; SMALL], len: 0 }
     }
 }
 
-impl Small {
+impl SmallReply {
     /// Must not exceed the fixed size; the layout tests would find that.
     pub fn put(&mut self, bytes: &[u8]) {
         let end = self.len + bytes.len();

@@ -53,19 +53,19 @@ pub enum Message {
 }
 
 /// Why a request is not served.
-enum Unserved {
+enum DecodeError {
     Malformed,
     /// With this errno.
     Refused(i32),
 }
 
-impl From<Malformed> for Unserved {
+impl From<Malformed> for DecodeError {
     fn from(_: Malformed) -> Self {
         Self::Malformed
     }
 }
 
-use Unserved::Refused;
+use DecodeError::Refused;
 
 /// Splits the header off a complete message. [`Malformed`] if it is too short or states another length.
 pub fn header(bytes: &[u8]) -> Result<(Header, Reader<'_>), Malformed> {
@@ -85,13 +85,13 @@ pub fn header(bytes: &[u8]) -> Result<(Header, Reader<'_>), Malformed> {
     Ok((Header { pid, opcode, unique, ino, uid, gid }, reader))
 }
 
-/// Decodes what follows the header. `agreed`: the negotiated capabilities. Written data is not copied: it refers to
+/// Decodes what follows the header. `negotiated`: the negotiated capabilities. Written data is not copied: it refers to
 /// `whole`, the message.
 pub fn decode(
     header: &Header,
     mut body: Reader<'_>,
     whole: &Bytes,
-    agreed: u64,
+    negotiated: u64,
 ) -> Result<Message, Malformed> {
     let body = &mut body;
     Ok(match header.opcode {
@@ -103,10 +103,10 @@ pub fn decode(
         _ => {
             let Header { uid, gid, .. } = *header;
             let mut caller = Caller { uid, gid, umask: 0, request: header.request() };
-            match call(header, body, whole, agreed, &mut caller) {
+            match call(header, body, whole, negotiated, &mut caller) {
                 Ok(call) => Message::Request(Request { caller, ino: header.ino, call }),
                 Err(Refused(errno)) => Message::Refused(errno),
-                Err(Unserved::Malformed) => return Err(Malformed),
+                Err(DecodeError::Malformed) => return Err(Malformed),
             }
         }
     })
@@ -116,9 +116,9 @@ fn call(
     header: &Header,
     body: &mut Reader<'_>,
     whole: &Bytes,
-    agreed: u64,
+    negotiated: u64,
     caller: &mut Caller,
-) -> Result<Call, Unserved> {
+) -> Result<Call, DecodeError> {
     let mut umask = |body: &mut Reader<'_>| -> Result<(), Malformed> {
         caller.umask = body.u32()? & 0o777;
         Ok(())
@@ -204,7 +204,7 @@ fn call(
         },
         op::RELEASEDIR => Call::Releasedir,
         op::STATFS => Call::Statfs,
-        op::SETXATTR => setxattr(body, agreed & cap::SETXATTR_EXT != 0)?,
+        op::SETXATTR => setxattr(body, negotiated & cap::SETXATTR_EXT != 0)?,
         op::GETXATTR => {
             let size = body.u32()?;
             body.u32()?;
@@ -267,7 +267,7 @@ fn setattr(body: &mut Reader<'_>) -> Result<Call, Malformed> {
     Ok(Call::Setattr { set, handle: has(fattr::FH).then_some(handle) })
 }
 
-fn special(mode: u32, rdev: u32) -> Result<NewNode, Unserved> {
+fn special(mode: u32, rdev: u32) -> Result<NewNode, DecodeError> {
     Ok(match mode & libc::S_IFMT {
         0 | libc::S_IFREG => NewNode::File,
         libc::S_IFIFO => NewNode::Special(FileKind::Fifo, 0),
@@ -278,7 +278,7 @@ fn special(mode: u32, rdev: u32) -> Result<NewNode, Unserved> {
     })
 }
 
-fn rename(body: &mut Reader<'_>, flagged: bool) -> Result<Call, Unserved> {
+fn rename(body: &mut Reader<'_>, flagged: bool) -> Result<Call, DecodeError> {
     let new_parent = InodeId(body.u64()?);
     let mut flags = 0;
     if flagged {
@@ -310,7 +310,7 @@ fn write(body: &mut Reader<'_>, whole: &Bytes, request: u64) -> Result<Call, Mal
     Ok(Call::Write { handle, offset, data, flags: WriteFlags { append, kill_set_id, request }, cached })
 }
 
-fn copy(body: &mut Reader<'_>, wide: bool) -> Result<Call, Unserved> {
+fn copy(body: &mut Reader<'_>, wide: bool) -> Result<Call, DecodeError> {
     let handle = body.u64()?;
     let offset = body.u64()?;
     let to = Place { ino: InodeId(body.u64()?), handle: body.u64()?, offset: body.u64()? };
@@ -323,13 +323,13 @@ fn copy(body: &mut Reader<'_>, wide: bool) -> Result<Call, Unserved> {
 }
 
 /// Refuses names longer than any attribute can have.
-fn xattr_name(body: &mut Reader<'_>) -> Result<Vec<u8>, Unserved> {
+fn xattr_name(body: &mut Reader<'_>) -> Result<Vec<u8>, DecodeError> {
     let name = body.text()?;
     if name.len() > XATTR_NAME_MAX { Err(Refused(libc::ERANGE)) } else { Ok(name.to_vec()) }
 }
 
 /// `extended`: the request has additional flags.
-fn setxattr(body: &mut Reader<'_>, extended: bool) -> Result<Call, Unserved> {
+fn setxattr(body: &mut Reader<'_>, extended: bool) -> Result<Call, DecodeError> {
     let size = usize::try_from(body.u32()?).map_err(|_| Malformed)?;
     let how = body.u32()?;
     let mut own = 0;

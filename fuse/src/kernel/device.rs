@@ -1,6 +1,6 @@
 //! One descriptor of `/dev/fuse`.
 
-use super::abi::{OUT_HEADER, Small, flag, notice};
+use super::abi::{OUT_HEADER, SmallReply, flag, notice};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
@@ -132,7 +132,7 @@ impl Device {
     /// byte could reach a reader.
     pub(super) fn extend(&self, ino: InodeId, size: u64) -> Result<(), Errno> {
         // `fuse_notify_store_out`: inode, offset, length, padding.
-        let mut store = Small::default();
+        let mut store = SmallReply::default();
         store.u64(ino.0);
         store.u64(size.saturating_sub(1));
         store.u32(1);

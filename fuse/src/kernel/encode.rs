@@ -1,6 +1,6 @@
 //! Encodes replies for the kernel. Pure.
 
-use super::abi::{BLKSIZE, OFFSET_MAX, Small, flag, split_time, type_bits};
+use super::abi::{BLKSIZE, OFFSET_MAX, SmallReply, flag, split_time, type_bits};
 use crate::request::{Call, Opened, Reply};
 use hfcache_base::limits::NAME_MAX;
 use hfcache_base::meta::{Attr, Lock};
@@ -43,14 +43,14 @@ impl Layout {
 
 /// An encoded reply.
 pub(super) enum Encoded {
-    Small(Small),
+    Small(SmallReply),
     Bytes(Vec<u8>),
     Data(Data),
     Errno(i32),
 }
 
 pub(super) fn encode(reply: Reply, layout: Layout) -> Encoded {
-    let mut out = Small::default();
+    let mut out = SmallReply::default();
     match (reply, layout) {
         (Reply::Done, _) => {}
         (Reply::Entry(entry), _) => entry_into(&mut out, &entry),
@@ -85,7 +85,7 @@ pub(super) fn encode(reply: Reply, layout: Layout) -> Encoded {
 }
 
 /// For WRITE, and replies that look the same.
-fn short(out: &mut Small, size: u32) {
+fn short(out: &mut SmallReply, size: u32) {
     out.u32(size);
     out.u32(0);
 }
@@ -94,7 +94,7 @@ fn short(out: &mut Small, size: u32) {
 fn sized(value: Vec<u8>, size: u32) -> Encoded {
     match u32::try_from(value.len()) {
         Ok(len) if size == 0 => {
-            let mut out = Small::default();
+            let mut out = SmallReply::default();
             short(&mut out, len);
             Encoded::Small(out)
         }
@@ -108,7 +108,7 @@ fn joined(names: &[Vec<u8>]) -> Vec<u8> {
     names.iter().flat_map(|name| name.iter().chain(&[0])).copied().collect()
 }
 
-fn attr_into(out: &mut Small, attr: &Attr) {
+fn attr_into(out: &mut SmallReply, attr: &Attr) {
     let times = [attr.atime, attr.mtime, attr.ctime].map(split_time);
     out.u64(without_twin(attr.ino).0);
     out.u64(attr.size);
@@ -128,7 +128,7 @@ fn attr_into(out: &mut Small, attr: &Attr) {
     out.u32(0);
 }
 
-fn entry_into(out: &mut Small, entry: &Entry) {
+fn entry_into(out: &mut SmallReply, entry: &Entry) {
     out.u64(entry.attr.ino.0);
     // Generation: inode numbers are never reused.
     out.u64(0);
@@ -139,7 +139,7 @@ fn entry_into(out: &mut Small, entry: &Entry) {
     attr_into(out, &entry.attr);
 }
 
-fn opened_into(out: &mut Small, opened: &Opened) {
+fn opened_into(out: &mut SmallReply, opened: &Opened) {
     let mut flags = 0;
     if opened.keep_cache {
         flags |= flag::FOPEN_KEEP_CACHE;
@@ -158,7 +158,7 @@ fn opened_into(out: &mut Small, opened: &Opened) {
     out.u32(opened.copy.unwrap_or_default());
 }
 
-fn statfs_into(out: &mut Small, stat: &StatFs) {
+fn statfs_into(out: &mut SmallReply, stat: &StatFs) {
     let free = stat.available / FRAGMENT;
     out.u64(stat.total / FRAGMENT);
     out.u64(free);
@@ -176,7 +176,7 @@ fn statfs_into(out: &mut Small, stat: &StatFs) {
 }
 
 /// The conflicting lock, if any.
-fn lock_into(out: &mut Small, asked: &Lock, found: Option<&Lock>) {
+fn lock_into(out: &mut SmallReply, asked: &Lock, found: Option<&Lock>) {
     let lock = found.unwrap_or(asked);
     let kind = match found {
         None => libc::F_UNLCK,
@@ -201,7 +201,7 @@ fn rows(rows: &[Row], size: usize, plus: bool) -> Vec<u8> {
         let end = out.len() + len;
         if plus {
             // Node 0: the kernel only takes the name.
-            let mut known = Small::default();
+            let mut known = SmallReply::default();
             match &row.entry {
                 Some(entry) => entry_into(&mut known, entry),
                 None => known.put(&[0; ENTRY]),

@@ -1,7 +1,7 @@
 //! What a kernel offers. Its version number does not tell, because vendors backport features.
 
 use super::abi::cap;
-use super::init::Agreed;
+use super::init::Negotiated;
 
 /// Protocol version that can expire a name (Linux 6.2). Not all of these kernels have the capability for it.
 const EXPIRES_SINCE: u32 = 38;
@@ -23,8 +23,8 @@ pub struct Features {
     pub anonymous_files: bool,
 }
 
-impl From<Agreed> for Features {
-    fn from(Agreed { kernel_minor, flags }: Agreed) -> Self {
+impl From<Negotiated> for Features {
+    fn from(Negotiated { kernel_minor, flags }: Negotiated) -> Self {
         Self {
             protocol: kernel_minor,
             expires_names: kernel_minor >= EXPIRES_SINCE || flags & cap::HAS_EXPIRE_ONLY != 0,
@@ -42,7 +42,7 @@ mod tests {
 
     #[test]
     fn a_backported_feature_counts() {
-        let old = |flags| Features::from(Agreed { kernel_minor: 34, flags });
+        let old = |flags| Features::from(Negotiated { kernel_minor: 34, flags });
         assert!(!old(0).expires_names && old(cap::HAS_EXPIRE_ONLY).expires_names);
         assert!(!old(0).passthrough && old(cap::PASSTHROUGH).passthrough);
     }

@@ -1,6 +1,6 @@
 //! Requests in flight: which ones an INTERRUPT may refer to, and what a shutdown waits for.
 
-use super::take_over::Unanswered;
+use super::take_over::PendingRequest;
 use parking_lot::{Condvar, Mutex};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ const SHARDS: usize = 16;
 struct Running {
     interrupted: Arc<Notify>,
     /// Only if the kernel would not repeat it.
-    unanswered: Option<Unanswered>,
+    unanswered: Option<PendingRequest>,
 }
 
 /// Sharded, because every request goes through it.
@@ -32,7 +32,7 @@ impl InFlight {
     }
 
     /// Returns what an interrupt will notify, even if nobody waits for it yet.
-    pub(super) fn begin(&self, unique: u64, unanswered: Option<Unanswered>) -> Arc<Notify> {
+    pub(super) fn begin(&self, unique: u64, unanswered: Option<PendingRequest>) -> Arc<Notify> {
         let interrupted = Arc::new(Notify::new());
         let running = Running { interrupted: Arc::clone(&interrupted), unanswered };
         if self.shard(unique).lock().insert(unique, running).is_none() {
@@ -46,7 +46,7 @@ impl InFlight {
     }
 
     /// The oldest first.
-    pub(super) fn unanswered(&self) -> Vec<Unanswered> {
+    pub(super) fn unanswered(&self) -> Vec<PendingRequest> {
         let mut all = BTreeMap::new();
         for shard in &self.shards {
             all.extend(shard.lock().iter().map(|(unique, running)| (*unique, running.unanswered.clone())));

@@ -1,6 +1,6 @@
 //! The INIT handshake.
 
-use super::abi::{MAJOR, MINOR, MINOR_MIN, REQUEST_EXTRA, Small, cap};
+use super::abi::{MAJOR, MINOR, MINOR_MIN, REQUEST_EXTRA, SmallReply, cap};
 use super::decode::{self, InitIn, Message};
 use super::device::Device;
 use bytes::Bytes;
@@ -56,10 +56,10 @@ const BACKGROUND_MIN: u16 = 64;
 /// For passthrough: the files must be on a file system that is not itself stacked on another one.
 const STACK_DEPTH: u32 = 1;
 /// The kernel sends the first request during `mount`.
-const INIT_DEADLINE: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
+const INIT_TIMEOUT: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Agreed {
+pub(super) struct Negotiated {
     pub(super) kernel_minor: u32,
     pub(super) flags: u64,
 }
@@ -70,10 +70,10 @@ pub(super) const fn buffer_len() -> usize {
 }
 
 /// Reads the kernel's INIT and replies. `checks`: the kernel checks permissions. `as_on_5_10`: ignores what is newer.
-pub(super) fn negotiate(device: &Device, checks: bool, as_on_5_10: bool) -> Result<Agreed> {
+pub(super) fn negotiate(device: &Device, checks: bool, as_on_5_10: bool) -> Result<Negotiated> {
     let mut buf = vec![0; buffer_len()];
     loop {
-        match device.wait_ready(&INIT_DEADLINE) {
+        match device.wait_ready(&INIT_TIMEOUT) {
             Ok(false) => return Err(Error::new(Kind::TimedOut, "the kernel sent no INIT request")),
             Ok(true) | Err(Errno::INTR) => {}
             Err(e) => return Err(Error::io(e.into()).context("wait for the INIT request")),
@@ -91,7 +91,7 @@ pub(super) fn negotiate(device: &Device, checks: bool, as_on_5_10: bool) -> Resu
         };
         if offer.major > MAJOR {
             // The kernel sends another INIT with this version.
-            let mut out = Small::default();
+            let mut out = SmallReply::default();
             out.u32(MAJOR);
             out.u32(MINOR);
             send(device, header.unique, 0, &out)?;
@@ -102,24 +102,24 @@ pub(super) fn negotiate(device: &Device, checks: bool, as_on_5_10: bool) -> Resu
             offer.flags &= OF_5_10.1;
         }
         return match agree(&offer, checks) {
-            Ok((agreed, out)) => {
+            Ok((negotiated, out)) => {
                 send(device, header.unique, 0, &out)?;
-                Ok(agreed)
+                Ok(negotiated)
             }
             Err(e) => {
-                send(device, header.unique, libc::EPROTO, &Small::default())?;
+                send(device, header.unique, libc::EPROTO, &SmallReply::default())?;
                 Err(e)
             }
         };
     }
 }
 
-fn send(device: &Device, unique: u64, errno: i32, out: &Small) -> Result<()> {
+fn send(device: &Device, unique: u64, errno: i32, out: &SmallReply) -> Result<()> {
     let done = device.answer(unique, errno, &[out.as_slice()]);
     done.map_err(|e| Error::io(e.into()).context("reply to the INIT request"))
 }
 
-fn agree(offer: &InitIn, checks: bool) -> Result<(Agreed, Small)> {
+fn agree(offer: &InitIn, checks: bool) -> Result<(Negotiated, SmallReply)> {
     if offer.major != MAJOR || offer.minor < MINOR_MIN {
         let InitIn { major, minor, .. } = offer;
         let message = format!(
@@ -129,7 +129,7 @@ fn agree(offer: &InitIn, checks: bool) -> Result<(Agreed, Small)> {
     }
     let flags = offer.flags & if checks { WANTED | WANTED_TO_CHECK } else { WANTED };
     let pages = FUSE_IO_MAX as usize / rustix::param::page_size();
-    let mut out = Small::default();
+    let mut out = SmallReply::default();
     out.u32(MAJOR);
     out.u32(MINOR.min(offer.minor));
     out.u32(offer.max_readahead);
@@ -148,7 +148,7 @@ fn agree(offer: &InitIn, checks: bool) -> Result<(Agreed, Small)> {
     for _ in 0..6 {
         out.u32(0);
     }
-    Ok((Agreed { kernel_minor: offer.minor, flags }, out))
+    Ok((Negotiated { kernel_minor: offer.minor, flags }, out))
 }
 
 #[cfg(test)]
@@ -161,12 +161,12 @@ mod tests {
 
     #[test]
     fn speaks_no_newer_version_than_the_kernel_and_asks_for_nothing_it_lacks() {
-        let (agreed, out) = agree(&offer(32, cap::POSIX_LOCKS | 1 << 16), true).unwrap();
-        assert_eq!(agreed.flags, cap::POSIX_LOCKS);
+        let (negotiated, out) = agree(&offer(32, cap::POSIX_LOCKS | 1 << 16), true).unwrap();
+        assert_eq!(negotiated.flags, cap::POSIX_LOCKS);
         assert_eq!(out.as_slice().len(), 64);
         assert_eq!(out.as_slice()[4..8], 32_u32.to_ne_bytes());
-        let (agreed, out) = agree(&offer(99, u64::MAX), false).unwrap();
-        assert_eq!((agreed.flags, WANTED & cap::POSIX_ACL), (WANTED, 0));
+        let (negotiated, out) = agree(&offer(99, u64::MAX), false).unwrap();
+        assert_eq!((negotiated.flags, WANTED & cap::POSIX_ACL), (WANTED, 0));
         assert_eq!(out.as_slice()[4..8], MINOR.to_ne_bytes());
         assert_eq!(agree(&offer(99, u64::MAX), true).unwrap().0.flags, WANTED | cap::POSIX_ACL);
         assert_eq!(agree(&offer(27, u64::MAX), true).unwrap_err().kind(), Kind::Version);

@@ -6,7 +6,7 @@ use super::features::Features;
 use super::mount_point::{TYPE, abort, detach, is_mounted, prepare};
 use super::notify::Notifier;
 use super::session::Session;
-use super::take_over::{Orphan, Terms, Unanswered, pack, repeat_requests, unpack};
+use super::take_over::{Orphan, MountParameters, PendingRequest, pack, repeat_requests, unpack};
 use super::{fusermount, init, mountinfo};
 use crate::request::{FileSystem, Gate};
 use hfcache_base::limits::FUSE_IO_MAX;
@@ -29,7 +29,7 @@ const DRAIN: Duration = Duration::from_secs(2);
 /// How long it then waits for the interrupted requests.
 const DRAIN_INTERRUPTED: Duration = Duration::from_secs(1);
 /// How long the kernel may take to release the mount after that.
-const LET_GO: Duration = Duration::from_secs(5);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
 pub struct MountOptions {
@@ -89,7 +89,7 @@ pub struct Mount {
     /// The anchor, or else all queues. See [`super::take_over`].
     kept: Vec<Arc<Device>>,
     point: PathBuf,
-    terms: Terms,
+    terms: MountParameters,
     done: Mutex<bool>,
 }
 
@@ -143,12 +143,12 @@ impl Mount {
         fs: Arc<dyn FileSystem>,
     ) -> Result<Self> {
         let device = Arc::new(device);
-        let agreed = init::negotiate(&device, options.kernel_checks, options.as_on_5_10)?;
+        let negotiated = init::negotiate(&device, options.kernel_checks, options.as_on_5_10)?;
         let mounted = mountinfo::top(point)?.filter(|mounted| mounted.kind == TYPE);
         let number = mounted
             .map(|mounted| mounted.device)
             .ok_or_else(|| Error::new(Kind::Internal, "the new mount is not in /proc/self/mountinfo"))?;
-        let repeats = Features::from(agreed).repeats_requests;
+        let repeats = Features::from(negotiated).repeats_requests;
         let mut queues = more_queues(&device, options.threads() - usize::from(repeats), options);
         let has_anchor = !repeats && !queues.is_empty();
         let kept = if has_anchor {
@@ -160,49 +160,49 @@ impl Mount {
         if let Err(error) = raise_readahead(&number, options.readahead_kib) {
             info!(%error, "using the kernel's default readahead");
         }
-        let minor = agreed.kernel_minor;
-        let flags = agreed.flags;
+        let minor = negotiated.kernel_minor;
+        let flags = negotiated.flags;
         let by_helper = needs_helper();
-        let terms = Terms { minor, flags, device: number, by_helper, has_anchor };
+        let terms = MountParameters { minor, flags, device: number, by_helper, has_anchor };
         Self::serve(point, terms, kept, queues, Vec::new(), options, fs)
     }
 
     fn serve(
         point: &Path,
-        terms: Terms,
+        terms: MountParameters,
         kept: Vec<Arc<Device>>,
         queues: Vec<Arc<Device>>,
-        unanswered: Vec<Unanswered>,
+        unanswered: Vec<PendingRequest>,
         options: &MountOptions,
         fs: Arc<dyn FileSystem>,
     ) -> Result<Self> {
-        let agreed = terms.agreed();
+        let negotiated = terms.negotiated();
         let first = queues.first().map(Arc::clone).ok_or_else(|| Error::from(Kind::NoDevice))?;
         let threads = options.threads();
-        let notifier = Arc::new(Notifier::new(first, agreed));
+        let notifier = Arc::new(Notifier::new(first, negotiated));
         info!(
             point = %point.display(),
-            protocol = agreed.kernel_minor,
-            flags = format_args!("{:#x}", agreed.flags),
+            protocol = negotiated.kernel_minor,
+            flags = format_args!("{:#x}", negotiated.flags),
             threads,
             queues = queues.len(),
             names = notifier.keeps_names(),
             "mounted"
         );
         for (flag, lost) in [(cap::POSIX_LOCKS, "fcntl locks"), (cap::FLOCK_LOCKS, "flock")] {
-            if agreed.flags & flag == 0 {
+            if negotiated.flags & flag == 0 {
                 warn!("this kernel handles {lost} locally: they will not exclude other nodes");
             }
         }
         fs.mounted(Arc::<Notifier>::clone(&notifier));
-        let session = Session::new(fs, options.gate.clone(), options.runtime.clone(), queues, agreed);
+        let session = Session::new(fs, options.gate.clone(), options.runtime.clone(), queues, negotiated);
         session.finish_for_another(unanswered);
         session.spawn(threads)?;
         Ok(Self { session, notifier, kept, point: point.to_owned(), terms, done: Mutex::new(false) })
     }
 
     /// What another process needs to take over, with [`Mount::queues`].
-    pub fn terms(&self) -> &Terms {
+    pub fn terms(&self) -> &MountParameters {
         &self.terms
     }
 
@@ -256,7 +256,7 @@ impl Mount {
         } else {
             warn!(point = %self.point.display(), "already unmounted, or something else is mounted over it");
         }
-        if !self.session.wait_over(LET_GO) {
+        if !self.session.wait_over(RELEASE_TIMEOUT) {
             // Another mount namespace or a bind mount still uses it.
             abort(&self.terms.device);
             if !self.session.wait_over(Duration::from_secs(1)) {
@@ -335,10 +335,10 @@ fn needs_helper() -> bool {
 /// Asks the kernel what it can do, by mounting at an empty directory for a moment.
 pub fn probe(options: &MountOptions) -> Result<Features> {
     let device = mount(&options.point, options)?;
-    let agreed = init::negotiate(&device, false, options.as_on_5_10);
+    let negotiated = init::negotiate(&device, false, options.as_on_5_10);
     drop(device);
     detach(&options.point)?;
-    agreed.map(Features::from)
+    negotiated.map(Features::from)
 }
 
 /// Fewer than `count` if this user cannot open the device. Then threads share a queue.

@@ -27,7 +27,7 @@ pub enum MountPoint {
 /// Checks a mount point without changing it. Fails if something is in the way; the error says how to fix that.
 pub fn check(point: &Path) -> Result<MountPoint> {
     match resolve(point) {
-        Ok(point) => look(&point),
+        Ok(point) => inspect(&point),
         Err(e) if e.kind() == Kind::NotFound => Ok(MountPoint::Missing),
         Err(e) => Err(e),
     }
@@ -44,7 +44,7 @@ pub fn prepare(wanted: &Path) -> Result<PathBuf> {
     };
     let point = resolve(wanted).map_err(|e| if e.kind() == Kind::NotFound { missing() } else { e })?;
     loop {
-        match look(&point)? {
+        match inspect(&point)? {
             MountPoint::Missing => return Err(missing()),
             MountPoint::Empty => return point.canonicalize().map_err(|e| failed(wanted, e)),
             // There may be several.
@@ -56,7 +56,7 @@ pub fn prepare(wanted: &Path) -> Result<PathBuf> {
     }
 }
 
-fn look(point: &Path) -> Result<MountPoint> {
+fn inspect(point: &Path) -> Result<MountPoint> {
     let shown = point.display();
     // Check the mount table first, because accessing a dead mount could hang.
     if let Some(mount) = mountinfo::top(point)? {

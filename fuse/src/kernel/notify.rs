@@ -15,10 +15,10 @@
 //! used: it removes whatever is mounted below the mount, breaks an overlayfs above it, makes `getcwd` fail for a
 //! moment, and shows open files as deleted (docs/adr/0008-names-one-by-one.md).
 
-use super::abi::{Small, flag, notice};
+use super::abi::{SmallReply, flag, notice};
 use super::device::Device;
 use super::features::Features;
-use super::init::Agreed;
+use super::init::Negotiated;
 use super::relay::Relay;
 use hfcache_base::InodeId;
 use hfcache_base::seam::LocalFile;
@@ -47,8 +47,8 @@ pub(super) struct Notifier {
 
 impl Notifier {
     /// The device must have completed the INIT handshake.
-    pub(super) fn new(device: Arc<Device>, agreed: Agreed) -> Self {
-        let Features { expires_names: names, direct_writes: direct, passthrough, .. } = agreed.into();
+    pub(super) fn new(device: Arc<Device>, negotiated: Negotiated) -> Self {
+        let Features { expires_names: names, direct_writes: direct, passthrough, .. } = negotiated.into();
         let passthrough = AtomicBool::new(passthrough);
         Self { device, relay: Relay::default(), names, direct, passthrough }
     }
@@ -64,7 +64,7 @@ impl Notifier {
     }
 
     fn inval_inode(&self, ino: InodeId, offset: i64) {
-        let mut out = Small::default();
+        let mut out = SmallReply::default();
         out.u64(ino.0);
         out.u64(offset as u64);
         // Length: 0 means everything from the offset on.
@@ -82,7 +82,7 @@ impl Notifier {
     }
 
     fn inval_entry(&self, dir: InodeId, name: &[u8], flags: u32) {
-        let mut out = Small::default();
+        let mut out = SmallReply::default();
         out.u64(dir.0);
         out.u32(u32::try_from(name.len()).unwrap_or(0));
         out.u32(flags);

@@ -6,9 +6,9 @@ use super::device::Device;
 use super::encode::{Encoded, Layout, encode};
 use super::features::Features;
 use super::inflight::InFlight;
-use super::init::{Agreed, buffer_len};
+use super::init::{Negotiated, buffer_len};
 use super::standby::Standby;
-use super::take_over::Unanswered;
+use super::take_over::PendingRequest;
 use super::wake::wake;
 use crate::request::{Call, FileSystem, Gate, Reply, Request};
 use bytes::Bytes;
@@ -32,14 +32,14 @@ const SCRATCH_KEPT: usize = 8;
 /// A message that is kept is copied up to this size, so that it does not keep a whole buffer.
 const COPIED_MAX: usize = 8 << 10;
 /// How often a failed request is logged. Some programs repeat theirs as fast as they can.
-const LOG_FAILURE_EVERY: Duration = Duration::from_secs(1);
+const LOG_FAILURE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// State shared by all threads of a mount.
 pub(super) struct Session {
     fs: Arc<dyn FileSystem>,
     pub(super) inflight: InFlight,
     /// Negotiated capabilities.
-    agreed: u64,
+    negotiated: u64,
     gate: Option<Arc<dyn Gate>>,
     runtime: Runtime,
     pub(super) queues: Vec<Arc<Device>>,
@@ -74,17 +74,17 @@ impl Session {
         gate: Option<Arc<dyn Gate>>,
         runtime: Runtime,
         queues: Vec<Arc<Device>>,
-        agreed: Agreed,
+        negotiated: Negotiated,
     ) -> Arc<Self> {
         Arc::new(Self {
             fs,
             inflight: InFlight::default(),
-            agreed: agreed.flags,
+            negotiated: negotiated.flags,
             gate,
             runtime,
             queues,
             scratch: Mutex::default(),
-            keeps_requests: !Features::from(agreed).repeats_requests,
+            keeps_requests: !Features::from(negotiated).repeats_requests,
             threads: AtomicUsize::new(0),
             workers: Mutex::default(),
             standby: Standby::default(),
@@ -102,7 +102,7 @@ impl Session {
     }
 
     /// Serves the requests that the last process has read from these queues.
-    pub(super) fn finish_for_another(self: &Arc<Self>, requests: Vec<Unanswered>) {
+    pub(super) fn finish_for_another(self: &Arc<Self>, requests: Vec<PendingRequest>) {
         let _context = self.runtime.enter();
         requests.into_iter().for_each(|request| self.channel(request.queue).handle(&request.message));
     }
@@ -135,7 +135,7 @@ impl Session {
     }
 
     /// Answers what can be answered soon, and leaves the rest to another process. Returns what the kernel will not repeat.
-    pub(super) fn leave(&self, limit: Duration) -> Vec<Unanswered> {
+    pub(super) fn leave(&self, limit: Duration) -> Vec<PendingRequest> {
         self.leaving.store(true, Ordering::SeqCst);
         let began = Instant::now();
         let mut workers = self.workers.lock();
@@ -153,7 +153,7 @@ impl Session {
     /// Logs an error of which the program sees no more than EIO.
     fn failed(&self, e: &Error) {
         let (logged, more) = &mut *self.failures.lock();
-        if logged.is_some_and(|logged| logged.elapsed() < LOG_FAILURE_EVERY) {
+        if logged.is_some_and(|logged| logged.elapsed() < LOG_FAILURE_INTERVAL) {
             *more += 1;
             return;
         }
@@ -241,11 +241,11 @@ impl Channel {
                 return warn!(len = bytes.len(), "the kernel sent a request without a valid header");
             }
         };
-        match decode::decode(&header, body, bytes, self.session.agreed) {
+        match decode::decode(&header, body, bytes, self.session.negotiated) {
             Ok(Message::Request(request)) => {
                 let size =
                     if let Call::Read { size, .. } = request.call { size as usize } else { bytes.len() };
-                self.session.standby.note(header.pid, size);
+                self.session.standby.record(header.pid, size);
                 self.serve(header.unique, request, bytes);
             }
             Ok(Message::Interrupt { unique }) => self.session.interrupt(unique),
@@ -265,7 +265,7 @@ impl Channel {
         let session = &self.session;
         let copy =
             || if message.len() <= COPIED_MAX { Bytes::copy_from_slice(message) } else { message.clone() };
-        let unanswered = session.keeps_requests.then(|| Unanswered { queue: self.number, message: copy() });
+        let unanswered = session.keeps_requests.then(|| PendingRequest { queue: self.number, message: copy() });
         let interrupted = session.inflight.begin(unique, unanswered);
         let name = request.call.name();
         let span = debug_span!("request", call = name, ino = %request.ino, unique);

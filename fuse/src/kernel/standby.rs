@@ -12,7 +12,7 @@ const STREAM_FROM: u64 = 64;
 /// Transfers of this many bytes are worth several threads.
 const LARGE: usize = 128 << 10;
 /// How often threads that stand by check that requests are still being read.
-const CHECK_EVERY: Duration = Duration::from_millis(5);
+const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
 pub(super) struct Standby {
@@ -28,7 +28,7 @@ struct Stream {
 
 impl Standby {
     /// Notes a request that transfers `bytes`. `caller` is a thread id, or 0 for the kernel itself.
-    pub(super) fn note(&self, caller: u32, bytes: usize) {
+    pub(super) fn record(&self, caller: u32, bytes: usize) {
         let mut stream = self.stream.lock();
         if bytes >= LARGE || caller != 0 && caller != stream.caller {
             *stream = Stream { caller, requests: 0 };
@@ -43,7 +43,7 @@ impl Standby {
         let mut stream = self.stream.lock();
         while stream.requests >= STREAM_FROM {
             let before = stream.requests;
-            if self.ended.wait_for(&mut stream, CHECK_EVERY).timed_out() && stream.requests == before {
+            if self.ended.wait_for(&mut stream, CHECK_INTERVAL).timed_out() && stream.requests == before {
                 stream.requests = 0;
             }
         }
@@ -58,8 +58,8 @@ mod tests {
     fn only_small_requests_of_one_caller_continue_a_stream() {
         for (caller, bytes, continues) in [(7, 4_096, true), (0, 0, true), (8, 0, false), (7, LARGE, false)] {
             let standby = Standby::default();
-            (0..=STREAM_FROM).for_each(|_| standby.note(7, 0));
-            standby.note(caller, bytes);
+            (0..=STREAM_FROM).for_each(|_| standby.record(7, 0));
+            standby.record(caller, bytes);
             assert_eq!(standby.stream.lock().requests >= STREAM_FROM, continues, "{caller} {bytes}");
             // No more requests are read, so this must return.
             standby.wait();

@@ -6,7 +6,7 @@
 
 use super::abi::{cap, notice};
 use super::device::Device;
-use super::init::Agreed;
+use super::init::Negotiated;
 use super::mount_point::{is_mounted, resolve};
 use bytes::Bytes;
 use hfcache_base::{Error, Kind, Result};
@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 /// What was agreed with the kernel when a file system was mounted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Terms {
+pub struct MountParameters {
     /// Protocol version and capabilities.
     pub(super) minor: u32,
     pub(super) flags: u64,
@@ -31,14 +31,14 @@ pub struct Terms {
     pub(super) has_anchor: bool,
 }
 
-impl Terms {
+impl MountParameters {
     /// Whether another process can continue.
     pub const fn can_be_taken_over(&self) -> bool {
         self.has_anchor || self.flags & cap::HAS_RESEND != 0
     }
 
-    pub(super) const fn agreed(&self) -> Agreed {
-        Agreed { kernel_minor: self.minor, flags: self.flags }
+    pub(super) const fn negotiated(&self) -> Negotiated {
+        Negotiated { kernel_minor: self.minor, flags: self.flags }
     }
 
     pub fn device(&self) -> &str {
@@ -49,7 +49,7 @@ impl Terms {
 /// A mount whose process has ended.
 #[derive(Debug)]
 pub struct Orphan {
-    pub terms: Terms,
+    pub terms: MountParameters,
     /// The anchor, or all request queues: the kernel fails the requests of one that nobody has open.
     pub queues: Vec<OwnedFd>,
     /// Sockets for notifications; see [`super::relay`].
@@ -76,16 +76,16 @@ pub(super) fn repeat_requests(device: &Device) -> Result<()> {
 
 /// A request as the kernel has sent it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Unanswered {
+pub(super) struct PendingRequest {
     /// Where it has to be answered.
     pub(super) queue: usize,
     pub(super) message: Bytes,
 }
 
 /// Returns the queues, and last a file with the requests. Each has the number of its queue in front, as one byte.
-pub(super) fn pack(queues: &[Arc<Device>], requests: &[Unanswered]) -> std::io::Result<Vec<OwnedFd>> {
+pub(super) fn pack(queues: &[Arc<Device>], requests: &[PendingRequest]) -> std::io::Result<Vec<OwnedFd>> {
     let mut file = File::from(memfd_create("requests", MemfdFlags::CLOEXEC)?);
-    for Unanswered { queue, message } in requests {
+    for PendingRequest { queue, message } in requests {
         file.write_all(&[u8::try_from(*queue).map_err(std::io::Error::other)?])?;
         file.write_all(message)?;
     }
@@ -93,7 +93,7 @@ pub(super) fn pack(queues: &[Arc<Device>], requests: &[Unanswered]) -> std::io::
 }
 
 /// Takes the file from what [`pack`] has returned, so that the queues are left.
-pub(super) fn unpack(packed: &mut Vec<OwnedFd>) -> Result<Vec<Unanswered>> {
+pub(super) fn unpack(packed: &mut Vec<OwnedFd>) -> Result<Vec<PendingRequest>> {
     let Some(mut file) = packed.pop().map(File::from) else { return Ok(Vec::new()) };
     let mut all = Vec::new();
     file.rewind().and_then(|()| file.read_to_end(&mut all))?;
@@ -106,7 +106,7 @@ pub(super) fn unpack(packed: &mut Vec<OwnedFd>) -> Result<Vec<Unanswered>> {
             len.and_then(|len| after.split_at_checked(len)).filter(|_| usize::from(queue) < packed.len());
         let (message, after) =
             found.ok_or_else(|| Error::new(Kind::Corrupt, "the unanswered requests are damaged"))?;
-        requests.push(Unanswered { queue: queue.into(), message: Bytes::copy_from_slice(message) });
+        requests.push(PendingRequest { queue: queue.into(), message: Bytes::copy_from_slice(message) });
         rest = after;
     }
     Ok(requests)

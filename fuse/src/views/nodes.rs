@@ -51,12 +51,12 @@ impl Node {
 }
 
 #[derive(Serialize, Deserialize)]
-struct NodeNote {
+struct NodeRecord {
     id: InodeId,
     node: Node,
 }
 
-versioned!(10: NodeNote);
+versioned!(10: NodeRecord);
 
 /// How the kernel uses a ref.
 #[derive(Default)]
@@ -92,10 +92,10 @@ pub(super) const fn first_number(now: Timestamp) -> u64 {
 
 impl Nodes {
     pub(super) fn new(handover: Arc<HandoverLog>, now: Timestamp) -> Result<Self> {
-        let noted = handover.all::<NodeNote>(Topic::ViewNode)?;
+        let noted = handover.all::<NodeRecord>(Topic::ViewNode)?;
         let next = FIRST_INODE.0 + first_number(now);
         let mut nodes = Self { slots: HashMap::new(), ids: BTreeMap::new(), next, uses: 0, handover };
-        for (_, NodeNote { id, node }) in noted {
+        for (_, NodeRecord { id, node }) in noted {
             nodes.insert(id, node.owner, node);
         }
         Ok(nodes)
@@ -126,15 +126,15 @@ impl Nodes {
             if *slot.node != node {
                 // It was renamed.
                 slot.node = Arc::new(node.clone());
-                self.note(id, node);
+                self.record(id, node);
             }
             return (id, false);
         }
         if self.slots.len() >= NODES_MAX {
-            self.make_room();
+            self.make_space();
         }
         let id = InodeId(self.next);
-        self.note(id, node.clone());
+        self.record(id, node.clone());
         self.insert(id, user, node);
         (id, true)
     }
@@ -143,8 +143,8 @@ impl Nodes {
         self.slots.get_mut(&id).map(|slot| &mut slot.ref_use)
     }
 
-    fn note(&self, id: InodeId, node: Node) {
-        self.handover.put(Topic::ViewNode, &id.0.to_be_bytes(), &NodeNote { id, node });
+    fn record(&self, id: InodeId, node: Node) {
+        self.handover.put(Topic::ViewNode, &id.0.to_be_bytes(), &NodeRecord { id, node });
     }
 
     fn insert(&mut self, id: InodeId, user: u32, node: Node) {
@@ -162,7 +162,7 @@ impl Nodes {
     }
 
     /// Forgets the older half of the user who has the most, except open refs.
-    fn make_room(&mut self) {
+    fn make_space(&mut self) {
         let mut by_user = BTreeMap::<u32, Vec<(u64, InodeId)>>::new();
         for (id, slot) in self.slots.iter().filter(|(_, slot)| slot.ref_use.handles.is_empty()) {
             by_user.entry(slot.user).or_default().push((slot.used, *id));

@@ -13,7 +13,7 @@ use std::time::Duration;
 const WRITING: u32 = (libc::O_ACCMODE | libc::O_TRUNC | libc::O_APPEND) as u32;
 /// How long a writer waits for readers that use the page cache. It may be one of them.
 const READERS_TIMEOUT: Duration = Duration::from_secs(2);
-const CHECK_EVERY: Duration = Duration::from_millis(2);
+const CHECK_INTERVAL: Duration = Duration::from_millis(2);
 
 impl UserViews {
     pub(super) async fn open_ref(
@@ -30,7 +30,7 @@ impl UserViews {
             }
             let began = clock.now();
             while self.stop_caching(id) && clock.now().since(began) < READERS_TIMEOUT {
-                clock.sleep(CHECK_EVERY).await;
+                clock.sleep(CHECK_INTERVAL).await;
             }
         }
         let ino = node.backing.ino().ok_or(Kind::Stale)?;
@@ -48,10 +48,10 @@ impl UserViews {
             used.handles.insert(opened.handle, !opened.direct_io);
         }
         if !stored.keep_cache
-            && let Some(notices) = self.notices.get()
+            && let Some(notifications) = self.notifications.get()
         {
             // Only one open learns this, and it is about the pages of the stored inode.
-            notices.drop_pages(ino, self.options.files.runtime(), clock).await;
+            notifications.drop_pages(ino, self.options.files.runtime(), clock).await;
         }
         Ok(Reply::Opened(opened))
     }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use tokio::sync::OnceCell;
 
 /// A light member may have to ask another node about each repository.
-const CHECKS_AT_ONCE: usize = 16;
+const CONCURRENT_CHECKS: usize = 16;
 
 impl UserViews {
     /// Keeps the rows of `hub` that are repositories with files which the caller may read.
@@ -30,7 +30,7 @@ impl UserViews {
                 is_usable => is_usable.map(|is_usable| is_usable.then_some(row)),
             }
         });
-        checked.buffered(CHECKS_AT_ONCE).try_filter_map(|row| ready(Ok(row))).try_collect().await
+        checked.buffered(CONCURRENT_CHECKS).try_filter_map(|row| ready(Ok(row))).try_collect().await
     }
 
     async fn is_usable(

@@ -25,7 +25,7 @@ const TOTAL_MAX: usize = 128 << 20;
 const ITEM_COST: usize = 512;
 /// In nanoseconds: what is not open goes an hour after its last use.
 const UNUSED_MAX: i64 = 3_600_000_000_000;
-const SWEEP_EVERY: i64 = UNUSED_MAX / 60;
+const SWEEP_INTERVAL: i64 = UNUSED_MAX / 60;
 const FIRST: u64 = FIRST_INODE.0 + (1 << 56);
 
 pub(super) const fn has_number(id: InodeId) -> bool {
@@ -337,7 +337,7 @@ impl Scratch {
             return Err(Kind::Quota);
         }
         let item = Item { key: key(to.0, to.1), naming: Naming::Listed, ..item };
-        self.make_room(&item)?;
+        self.make_space(&item)?;
         if self.names.contains_key(&item.key) {
             self.unlink(to.0, to.1)?;
         }
@@ -375,7 +375,7 @@ impl Scratch {
 
     /// Adds or replaces an item.
     fn store(&mut self, item: Item) -> Result<(), Kind> {
-        self.make_room(&item)?;
+        self.make_space(&item)?;
         self.take(item.id);
         self.handover.put(Topic::Scratch, &item.id.0.to_be_bytes(), &item);
         self.insert(item);
@@ -399,24 +399,24 @@ impl Scratch {
         }
     }
 
-    fn has_room(&self, item: &Item) -> bool {
+    fn has_space(&self, item: &Item) -> bool {
         let more = item.cost().saturating_sub(self.items.get(&item.id).map_or(0, Item::cost));
         let own = self.costs.get(&item.key.0).unwrap_or(&0);
         more == 0 || own + more <= USER_MAX && self.costs.values().sum::<usize>() + more <= TOTAL_MAX
     }
 
-    fn make_room(&mut self, item: &Item) -> Result<(), Kind> {
-        if !self.has_room(item) {
+    fn make_space(&mut self, item: &Item) -> Result<(), Kind> {
+        if !self.has_space(item) {
             // Clients leave a lock file behind for each download.
             let is_spent = |old: &Item| old.naming == Naming::Removed || old.key.2.ends_with(b".lock");
             self.sweep(|old| old.key.0 == item.key.0 && old.id != item.id && is_spent(old));
         }
-        if self.has_room(item) { Ok(()) } else { Err(Kind::Quota) }
+        if self.has_space(item) { Ok(()) } else { Err(Kind::Quota) }
     }
 
     fn expire(&mut self) {
         let now = self.clock.wall();
-        if (now.0 - self.swept.0).abs() >= SWEEP_EVERY {
+        if (now.0 - self.swept.0).abs() >= SWEEP_INTERVAL {
             self.swept = now;
             self.sweep(|item| item.naming == Naming::Removed || now.0 - item.used.0 > UNUSED_MAX);
         }

@@ -25,10 +25,10 @@ fn take(bytes: &[u8]) -> bool {
 }
 
 /// Like [`take`], with these negotiated capabilities.
-fn take_as(bytes: &[u8], agreed: u64) -> bool {
+fn take_as(bytes: &[u8], negotiated: u64) -> bool {
     let whole = Bytes::copy_from_slice(bytes);
     let Ok((head, body)) = header(&whole) else { return false };
-    let call = match decode(&head, body, &whole, agreed) {
+    let call = match decode(&head, body, &whole, negotiated) {
         Err(_) => return false,
         Ok(Message::Request(Request { call, .. })) => call,
         Ok(_) => return true,
@@ -124,8 +124,8 @@ fn set(
     body.extend_from_slice(value);
     let bytes = Bytes::from(request(op::SETXATTR, &body));
     let (head, body) = header(&bytes).unwrap();
-    let agreed = if extended { cap::SETXATTR_EXT } else { 0 };
-    let call = match decode(&head, body, &bytes, agreed).unwrap() {
+    let negotiated = if extended { cap::SETXATTR_EXT } else { 0 };
+    let call = match decode(&head, body, &bytes, negotiated).unwrap() {
         Message::Request(Request { call, .. }) => call,
         Message::Refused(errno) => return Err(errno),
         other => panic!("{other:?}"),

@@ -18,7 +18,7 @@ fn start(options: MountOptions) -> hfcache_base::Result<Mount> {
     Mount::start(options, Arc::new(Memory::default()) as Arc<dyn FileSystem>)
 }
 
-fn refusal(options: MountOptions) -> (Kind, String) {
+fn mount_error(options: MountOptions) -> (Kind, String) {
     let error = start(options).unwrap_err();
     (error.kind(), error.to_string())
 }
@@ -26,16 +26,16 @@ fn refusal(options: MountOptions) -> (Kind, String) {
 #[test]
 fn says_what_is_wrong_with_a_mount_point() {
     let dir = TempDir::new();
-    let (kind, text) = refusal(MountOptions::new(dir.0.join("none"), runtime()));
+    let (kind, text) = mount_error(MountOptions::new(dir.0.join("none"), runtime()));
     assert!(kind == Kind::NotFound && text.contains("mkdir -p"), "{text}");
-    let (kind, text) = refusal(MountOptions::new(dir.0.join("no/parent"), runtime()));
+    let (kind, text) = mount_error(MountOptions::new(dir.0.join("no/parent"), runtime()));
     assert!(kind == Kind::NotFound && text.contains("mkdir -p"), "{text}");
     fs::write(dir.0.join("file"), b"").unwrap();
-    let (kind, text) = refusal(MountOptions::new(dir.0.join("file"), runtime()));
+    let (kind, text) = mount_error(MountOptions::new(dir.0.join("file"), runtime()));
     assert!(kind == Kind::NotDirectory && text.contains("not a directory"), "{text}");
-    let (kind, text) = refusal(MountOptions::new(&dir.0, runtime()));
+    let (kind, text) = mount_error(MountOptions::new(&dir.0, runtime()));
     assert!(kind == Kind::NotEmpty && text.contains("not empty"), "{text}");
-    assert_eq!(refusal(MountOptions::new("/", runtime())).0, Kind::Invalid);
+    assert_eq!(mount_error(MountOptions::new("/", runtime())).0, Kind::Invalid);
     assert!(unmounted(&dir.0));
 }
 
@@ -44,7 +44,7 @@ fn says_what_is_wrong_with_the_device() {
     let dir = TempDir::new();
     let mut options = MountOptions::new(&dir.0, runtime());
     options.device = "/dev/fuse-that-is-not-there".into();
-    let (kind, text) = refusal(options.clone());
+    let (kind, text) = mount_error(options.clone());
     assert!(kind == Kind::NoDevice && text.contains("modprobe fuse") && text.contains("--device"), "{text}");
     // A file that is not a FUSE device.
     options.device = "/dev/null".into();
@@ -55,7 +55,7 @@ fn says_what_is_wrong_with_the_device() {
 #[test]
 fn a_second_mount_at_the_same_place_is_refused() {
     let world = World::new();
-    let (kind, text) = refusal(MountOptions::new(&world.dir.0, runtime()));
+    let (kind, text) = mount_error(MountOptions::new(&world.dir.0, runtime()));
     assert!(kind == Kind::Busy && text.contains("already"), "{text}");
     world.mount.unmount().unwrap();
     world.mount.unmount().unwrap();

@@ -24,7 +24,7 @@ use crate::socket::short_path;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use hfcache_fuse::kernel::mount_point::{self, is_mounted};
-use hfcache_fuse::kernel::{Mount, Orphan, Terms, relay};
+use hfcache_fuse::kernel::{Mount, Orphan, MountParameters, relay};
 use rustix::io::Errno;
 use rustix::net::sockopt::socket_peercred;
 use rustix::net::{
@@ -66,7 +66,7 @@ const UNFINISHED: u8 = b'u';
 /// What a guard keeps, besides the descriptors.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Kept {
-    terms: Terms,
+    terms: MountParameters,
     /// Options of the mount that cannot change while it is mounted.
     options: String,
     /// How long ago the last process has ended.

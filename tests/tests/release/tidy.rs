@@ -25,7 +25,7 @@ const FOLDER_CYCLES: [&str; 4] = ["files", "net", "raft", "storage"];
 const HUB_LAYERS: &str = "fuzz server api upload bundle ahead managed gateway wanted space http cache xet \
                           accounts layout budget slots threads units";
 /// Names that public types of several crates share, and why.
-const SHARED_NAMES: [(&str, &str); 6] = [
+const SHARED_NAMES: [(&str, &str); 5] = [
     (
         "Answer Call Header Reply Request",
         "the kernel's protocol, the one between nodes and the one for shards",
@@ -33,7 +33,6 @@ const SHARED_NAMES: [(&str, &str); 6] = [
     ("Entry Network Store", "raft: terms of openraft"),
     ("Lock", "base: a lock on a file in the tree; node: the lock of the data directory"),
     ("Opened", "what opening a file returns, in files and to the kernel"),
-    ("Pace", "fuse: limits for users; storage: limits for background work"),
     ("Reader", "fuse: reads a request; raft: reads the state"),
 ];
 

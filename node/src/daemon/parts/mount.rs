@@ -14,7 +14,7 @@ use crate::world::RealRng;
 use anyhow::{Context, Result};
 use hfcache_base::{Allowed, InodeId, HandoverLog};
 use hfcache_files::{Files, FilesOptions};
-use hfcache_fuse::export::{Export, ExportOptions, Pace};
+use hfcache_fuse::export::{Export, ExportOptions, RateLimiter};
 use hfcache_fuse::kernel::{Mount, MountOptions};
 use hfcache_fuse::request::FileSystem;
 use hfcache_fuse::views::{UserViews, ViewsOptions};
@@ -84,7 +84,7 @@ impl Parts {
         options.allow_other = config.mount.allow_other;
         options.read_only = read_only;
         options.kernel_checks = Export::kernel_checks(&export);
-        options.gate = Some(Pace::new(meta.clone(), clock.clone(), export.ids.clone()));
+        options.gate = Some(RateLimiter::new(meta.clone(), clock.clone(), export.ids.clone()));
         let open = match &found {
             Some(found) => files.resume(found.has_session).await.context("continue with open files")?,
             None => Vec::new(),

@@ -10,7 +10,7 @@ use crate::{address, units};
 use anyhow::{Context, Result, anyhow, bail};
 use copies::{CopiesConfig, TuningConfig};
 use hfcache_base::limits::DOWN_OUT;
-use hfcache_fuse::export::{self, IdMap, Ids, Who};
+use hfcache_fuse::export::{self, IdMap, Ids, Credentials};
 use hub::HubConfig;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -137,7 +137,7 @@ impl MountConfig {
             SquashMode::Root => export::Squash::Root,
             SquashMode::All => export::Squash::All,
         };
-        let anon = Who { uid: self.anon_uid, gid: self.anon_gid };
+        let anon = Credentials { uid: self.anon_uid, gid: self.anon_gid };
         let users = self.users.map().context("mount.users")?;
         let groups = self.groups.map().context("mount.groups")?;
         Ok(Ids { squash, anon, users, groups, within: None })
@@ -462,7 +462,7 @@ mod tests {
         let ids = config.mount.ids().unwrap();
         assert_eq!((ids.users.stored(1001, 99), ids.users.stored(2009, 99)), (5001, 7009));
         assert_eq!((ids.users.shown(7009, 99), ids.users.stored(7009, 99)), (2009, 99));
-        assert_eq!((ids.squash, ids.anon), (export::Squash::Root, Who { uid: 99, gid: 65_534 }));
+        assert_eq!((ids.squash, ids.anon), (export::Squash::Root, Credentials { uid: 99, gid: 65_534 }));
         assert!(Config::parse(GOOD).unwrap().mount.ids().unwrap().is_plain());
     }
 

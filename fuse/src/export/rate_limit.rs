@@ -59,7 +59,7 @@ impl Meter {
     }
 }
 
-pub struct Pace {
+pub struct RateLimiter {
     meta: Arc<dyn Meta>,
     clock: Arc<dyn Clock>,
     ids: Ids,
@@ -70,10 +70,10 @@ pub struct Pace {
     meters: Mutex<HashMap<Subject, Meter>>,
 }
 
-impl Pace {
+impl RateLimiter {
     /// Enforces the limits in the namespace for callers of a mount. `ids` maps them to users and groups of the cluster.
     pub fn new(meta: Arc<dyn Meta>, clock: Arc<dyn Clock>, ids: Ids) -> Arc<Self> {
-        let pace = Arc::new(Self {
+        let limiter = Arc::new(Self {
             meta,
             clock,
             ids,
@@ -81,8 +81,8 @@ impl Pace {
             limited: AtomicBool::new(false),
             meters: Mutex::default(),
         });
-        pace.meta.subscribe(Arc::new(Sink(Arc::downgrade(&pace))));
-        pace
+        limiter.meta.subscribe(Arc::new(Sink(Arc::downgrade(&limiter))));
+        limiter
     }
 
     fn reload(&self) {
@@ -104,7 +104,7 @@ impl Pace {
     }
 }
 
-impl Gate for Pace {
+impl Gate for RateLimiter {
     fn wait(&self, caller: Caller, work: Work) -> Duration {
         if self.stale.swap(false, Ordering::AcqRel) {
             self.reload();
@@ -121,12 +121,12 @@ impl Gate for Pace {
 }
 
 /// Does not keep the gate alive.
-struct Sink(Weak<Pace>);
+struct Sink(Weak<RateLimiter>);
 
 impl Sink {
     fn changed(&self) {
-        if let Some(pace) = self.0.upgrade() {
-            pace.stale.store(true, Ordering::Release);
+        if let Some(limiter) = self.0.upgrade() {
+            limiter.stale.store(true, Ordering::Release);
         }
     }
 }

@@ -16,7 +16,7 @@ const INVALIDATE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Inodes, each with the name in it that goes.
 type Changed = Vec<(InodeId, Option<Vec<u8>>)>;
 
-pub(super) struct Notices {
+pub(super) struct Notifications {
     cache: Arc<dyn FrontCache>,
     nodes: Arc<Mutex<Nodes>>,
 }
@@ -32,7 +32,7 @@ pub(super) fn changed_by(request: &Request) -> Changed {
     }
 }
 
-impl Notices {
+impl Notifications {
     pub(super) fn new(cache: Arc<dyn FrontCache>, nodes: Arc<Mutex<Nodes>>) -> Self {
         Self { cache, nodes }
     }
@@ -75,7 +75,7 @@ async fn wait_for(invalidate: impl FnOnce() + Send + 'static, runtime: &Runtime,
     }
 }
 
-impl FrontCache for Notices {
+impl FrontCache for Notifications {
     fn attr_changed(&self, ino: InodeId) {
         self.all_numbers(ino).for_each(|id| self.cache.attr_changed(id));
     }
