@@ -36,7 +36,7 @@ impl Files {
             || committed.local(&self.env).is_some_and(|local| local.missing(range).is_empty())
     }
 
-    /// Waits until a range is in the local copy. [`Kind::NoSpace`] if there is no room for it.
+    /// Waits until a range is in the local copy. [`Kind::NoSpace`] if there is no space for it.
     pub async fn keep(&self, handle: &Handle, range: Range<u64>) -> Result<()> {
         self.was_read(self.env.meta.read_stale().as_ref(), handle.ino());
         handle.file.committed().keep(&self.env, range).await

@@ -73,7 +73,7 @@ impl Files {
         opening.finish().map(|(file, _)| file)
     }
 
-    /// Brings a whole file into the local copy, behind what readers wait for. [`Kind::NoSpace`] without room.
+    /// Brings a whole file into the local copy, behind what readers wait for. [`Kind::NoSpace`] without space.
     pub async fn fill(self: &Arc<Self>, ino: InodeId) -> Result<()> {
         // It counts as open, so that readers find the cells that are on their way.
         let opening = self.begin_open(ino, false).await?;

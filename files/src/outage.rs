@@ -1,4 +1,4 @@
-//! Lets a node serve sealed content without a majority, also before it has a session.
+//! Lets a node serve managed content without a majority, also before it has a session.
 
 use crate::Files;
 use crate::env::outage::{IsManaged, POLL_INTERVAL};
@@ -11,8 +11,8 @@ use std::sync::atomic::Ordering::Relaxed;
 impl Files {
     /// Says what may be read without a majority. With `is_starting`, the node has no session yet, and nothing else works until
     /// [`Files::session_opened`].
-    pub fn serve_in_outages(&self, is_sealed: IsManaged, is_starting: bool) {
-        self.env.outage.is_sealed.get_or_init(|| is_sealed);
+    pub fn serve_in_outages(&self, is_managed: IsManaged, is_starting: bool) {
+        self.env.outage.is_managed.get_or_init(|| is_managed);
         self.env.outage.is_starting.store(is_starting, Relaxed);
     }
 

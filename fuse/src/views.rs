@@ -243,7 +243,7 @@ impl UserViews {
         }
     }
 
-    /// Shows sealed files with one link. The files of folders are hard links, which some loaders refuse
+    /// Shows managed files with one link. The files of folders are hard links, which some loaders refuse
     /// because somebody could change them through another name. Here nobody can.
     async fn without_link_counts(&self, mut reply: Reply) -> Reply {
         match &mut reply {
@@ -263,13 +263,13 @@ impl UserViews {
         if attr.kind != FileKind::File || attr.nlink < 2 || attr.uid != ids.users.shown(0, ids.anon.uid) {
             return;
         }
-        let look = |view: &dyn View| Ok(published.is_sealed(view, attr.ino));
-        let is_sealed = if files.is_in_outage() {
+        let look = |view: &dyn View| Ok(published.is_managed(view, attr.ino));
+        let is_managed = if files.is_in_outage() {
             look(meta.read_stale().as_ref())
         } else {
             Box::pin(meta.read_known(look)).await
         };
-        if is_sealed.unwrap_or(false) {
+        if is_managed.unwrap_or(false) {
             attr.nlink = 1;
         }
     }

@@ -13,7 +13,7 @@ mod passed;
 mod resolve;
 mod space;
 mod unsupported;
-mod visits;
+mod access_cache;
 mod waiting;
 mod wanted;
 
@@ -27,11 +27,11 @@ use crate::gateway::damaged::Damaged;
 use crate::gateway::deadline::DOWNLOAD_TIMEOUT;
 use crate::gateway::message::RepoList;
 use crate::gateway::updates::Updates;
-use crate::http::connection::{Asker, Connection};
+use crate::http::connection::{RequestContext, Connection};
 use crate::http::mounted::Mounted;
 use crate::http::pages::{self, Pages};
-use crate::http::refusal::Refusal;
-use crate::http::response::{Answered, BoxError, HubBody, json_response, refused, text, value, warn};
+use crate::http::error::ApiError;
+use crate::http::response::{ApiResult, BoxError, HubBody, json_response, refused, text, value, warn};
 use crate::http::route::{Query, Route};
 use crate::http::{audit, limits, signed_url};
 use crate::layout::card::{self, CardFault};
@@ -53,7 +53,7 @@ use serde_json::json;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use visits::Visits;
+use access_cache::AccessCache;
 
 /// Tells `hfcache pull` for how many seconds to ask again.
 pub const TIMEOUT_HEADER: &str = "x-hfcache-timeout";
@@ -69,12 +69,12 @@ pub struct Hub {
     damaged: Damaged,
     demands: Demands,
     /// Whom the upstream Hub has let into repositories that are not public.
-    visits: Visits,
+    access_cache: AccessCache,
     /// Whose jobs have waited in vain.
-    timed_out: Visits,
+    timed_out: AccessCache,
     updates: Updates,
     /// Who has asked for a list of files.
-    listings: Visits,
+    listings: AccessCache,
     wanted: Arc<Recorder>,
 }
 
@@ -83,7 +83,7 @@ pub struct HubOptions {
     pub accounts: Arc<dyn AccountNames>,
     /// Downloads what is missing.
     pub gateways: Option<Arc<Gateways>>,
-    /// Keeps what is asked for, and makes room for what comes.
+    /// Keeps what is asked for, and makes space for what comes.
     pub space: Option<Arc<CacheSpace>>,
     /// How long a branch is valid before a gateway checks it again.
     pub recheck: Duration,
@@ -123,10 +123,10 @@ impl Hub {
             budgets: Budgets::default(),
             damaged: Damaged::default(),
             demands: Demands::new(),
-            visits: Visits::default(),
-            timed_out: Visits::default(),
+            access_cache: AccessCache::default(),
+            timed_out: AccessCache::default(),
             updates: Updates::default(),
-            listings: Visits::default(),
+            listings: AccessCache::default(),
             wanted,
         })
     }
@@ -142,23 +142,23 @@ impl Hub {
         B: Body<Error: Into<BoxError>>,
     {
         let (mut head, body) = request.into_parts();
-        notices::Told::take(&mut head);
-        let asker = Asker { user, head: &head };
-        let mut answered = self.answer_within_budget(asker, body).await;
-        if let Err(refusal) = &mut answered {
-            if let Some(advice) = Box::pin(self.gate_advice(&head, refusal)).await {
-                refusal.message = advice;
-                refusal.is_shown = true;
+        notices::SentNotices::take(&mut head);
+        let context = RequestContext { user, head: &head };
+        let mut answered = self.answer_within_budget(context, body).await;
+        if let Err(error) = &mut answered {
+            if let Some(advice) = Box::pin(self.gate_advice(&head, error)).await {
+                error.message = advice;
+                error.is_shown = true;
             }
-            audit::refused(asker, refusal);
+            audit::refused(context, error);
         }
-        let may_pass = answered.as_ref().is_err_and(Refusal::is_transient);
-        let mut response = answered.unwrap_or_else(|refusal| refused(refusal, user.is_some()));
+        let may_pass = answered.as_ref().is_err_and(ApiError::is_transient);
+        let mut response = answered.unwrap_or_else(|error| refused(error, user.is_some()));
         if may_pass {
             response.headers_mut().insert(TIMEOUT_HEADER, self.options.timeout.as_secs().into());
         }
-        if let Some(trouble) = self.options.gateways.as_ref().and_then(|gateways| gateways.trouble()) {
-            warn(&mut response, "offline", &format!("{trouble}: the answer comes from this cluster"));
+        if let Some(failure) = self.options.gateways.as_ref().and_then(|gateways| gateways.upstream_failure()) {
+            warn(&mut response, "offline", &format!("{failure}: the answer comes from this cluster"));
         }
         // Clients print it with an error, so that the request can be found in the log.
         let is_error = response.status() >= StatusCode::BAD_REQUEST;
@@ -171,28 +171,28 @@ impl Hub {
         response
     }
 
-    async fn answer_within_budget<B>(&self, asker: Asker<'_>, body: B) -> Answered
+    async fn answer_within_budget<B>(&self, context: RequestContext<'_>, body: B) -> ApiResult
     where
         B: Body<Error: Into<BoxError>>,
     {
-        limits::check_size(asker.head)?;
-        let client = ClientId::new(asker.user.map(|user| user.uid), Connection::of(asker.head).client);
+        limits::check_size(context.head)?;
+        let client = ClientId::new(context.user.map(|user| user.uid), Connection::of(context.head).client);
         let budget = self.budgets.of(client);
         let body = pin!(body);
         let mut sent = Sent::new(body, &budget);
         // Boxed, so that idle connections do not keep room for it.
-        let response = budget.run(Box::pin(self.try_answer(asker, &mut sent))).await?;
+        let response = budget.run(Box::pin(self.try_answer(context, &mut sent))).await?;
         count_until_sent(response, &budget).await
     }
 
-    async fn try_answer<B>(&self, asker: Asker<'_>, sent: &mut Sent<'_, B>) -> Answered
+    async fn try_answer<B>(&self, context: RequestContext<'_>, sent: &mut Sent<'_, B>) -> ApiResult
     where
         B: Body<Error: Into<BoxError>>,
     {
-        let Asker { user, head } = asker;
+        let RequestContext { user, head } = context;
         if let Some(route) = upload::Route::find(&head.method, head.uri.path()) {
             let push =
-                Push::new(&self.store, &self.options.accounts, self.options.space.as_ref(), asker).await?;
+                Push::new(&self.store, &self.options.accounts, self.options.space.as_ref(), context).await?;
             return push.answer(route, sent).await;
         }
         let Some(route) = Route::find(&head.method, head.uri.path()) else {
@@ -213,67 +213,67 @@ impl Hub {
             Route::File { repo, revision, path }
                 if precedes_download(head) && Mounted::of(head).is_some() =>
             {
-                return self.mounted_head(asker, repo, &revision, &path).await;
+                return self.mounted_head(context, repo, &revision, &path).await;
             }
             Route::File { repo, revision, path } => {
-                let (repo, commit) = self.revision(asker, repo, &revision).await?;
-                return self.file(&repo, &commit, &path, asker).await;
+                let (repo, commit) = self.revision(context, repo, &revision).await?;
+                return self.file(&repo, &commit, &path, context).await;
             }
             Route::OllamaManifest { repo, tag } => {
-                let (repo, commit) = self.revision(asker, repo, DEFAULT_BRANCH).await?;
-                return self.ollama_manifest(&repo, &commit, &tag, asker).await;
+                let (repo, commit) = self.revision(context, repo, DEFAULT_BRANCH).await?;
+                return self.ollama_manifest(&repo, &commit, &tag, context).await;
             }
             Route::OllamaBlob { repo, name } => {
-                let (repo, commit) = self.revision(asker, repo, DEFAULT_BRANCH).await?;
-                return self.ollama_blob(&repo, &commit, &name, asker).await;
+                let (repo, commit) = self.revision(context, repo, DEFAULT_BRANCH).await?;
+                return self.ollama_blob(&repo, &commit, &name, context).await;
             }
             Route::Reserve { repo, revision } => {
                 let selected = sent.read_all(&BodyLimit::JSON).await?;
-                let (repo, commit) = self.revision(asker, repo, &revision).await?;
+                let (repo, commit) = self.revision(context, repo, &revision).await?;
                 self.reserve(&repo, &commit, &selected).await.map(|()| json!({}))?
             }
             Route::Pull { repo, revision, path } => {
-                let (repo, commit) = self.revision(asker, repo, &revision).await?;
-                self.pull(&repo, &commit, &path, asker).await?
+                let (repo, commit) = self.revision(context, repo, &revision).await?;
+                self.pull(&repo, &commit, &path, context).await?
             }
             Route::Info { repo, revision } => {
-                return self.info(asker, repo, revision.as_deref().unwrap_or(DEFAULT_BRANCH), &query).await;
+                return self.info(context, repo, revision.as_deref().unwrap_or(DEFAULT_BRANCH), &query).await;
             }
             Route::Tree { repo, revision, path } => {
-                let (repo, commit) = self.revision(asker, repo, &revision).await?;
-                return self.tree(asker, &repo, &commit, &path, &query).await;
+                let (repo, commit) = self.revision(context, repo, &revision).await?;
+                return self.tree(context, &repo, &commit, &path, &query).await;
             }
             Route::PathsInfo { repo, revision } => {
-                let (repo, commit) = self.revision(asker, repo, &revision).await?;
-                self.paths_info(asker, &repo, &commit, &query).await?
+                let (repo, commit) = self.revision(context, repo, &revision).await?;
+                self.paths_info(context, &repo, &commit, &query).await?
             }
-            Route::Refs { repo } => self.refs(asker, repo, query.is_set("include_prs")).await?,
-            Route::Organization(name) => self.organization(asker, name).await,
+            Route::Refs { repo } => self.refs(context, repo, query.is_set("include_prs")).await?,
+            Route::Organization(name) => self.organization(context, name).await,
             Route::Commits { repo, revision } => {
-                let (repo, commit) = self.revision(asker, repo, &revision).await?;
-                match self.upstream_page(asker, &repo, RepoList::Commits(commit.clone())).await? {
+                let (repo, commit) = self.revision(context, repo, &revision).await?;
+                match self.upstream_page(context, &repo, RepoList::Commits(commit.clone())).await? {
                     Some(page) => return Ok(page),
                     None => history::commits(&repo, commit, &query).await?,
                 }
             }
             Route::PullRequests { repo } => {
-                let repo = self.repo(asker, repo).await?;
-                match self.upstream_page(asker, &repo, RepoList::Discussions).await? {
+                let repo = self.repo(context, repo).await?;
+                match self.upstream_page(context, &repo, RepoList::Discussions).await? {
                     Some(page) => return Ok(page),
                     None => history::pull_requests(&repo, &query).await?,
                 }
             }
             Route::PullRequest { repo, number } => {
-                history::pull_request(&self.repo(asker, repo).await?, number).await?
+                history::pull_request(&self.repo(context, repo).await?, number).await?
             }
-            Route::AuthCheck { repo } => self.repo(asker, repo).await.map(|_| json!({}))?,
-            Route::LargeFiles { repo } => return Ok(self.large_files(&self.repo(asker, repo).await?, head)),
+            Route::AuthCheck { repo } => self.repo(context, repo).await.map(|_| json!({}))?,
+            Route::LargeFiles { repo } => return Ok(self.large_files(&self.repo(context, repo).await?, head)),
             Route::LargePart { pass, part } => {
-                return self.large_part(&self.repo(asker, pass.repo).await?, &part, asker).await;
+                return self.large_part(&self.repo(context, pass.repo).await?, &part, context).await;
             }
-            Route::List(kind) => return self.search(asker, kind, &query).await,
+            Route::List(kind) => return self.search(context, kind, &query).await,
             Route::WhoAmI if !head.headers.contains_key(AUTHORIZATION) => {
-                return Err(Refusal::new(StatusCode::UNAUTHORIZED, "the request has no token"));
+                return Err(ApiError::new(StatusCode::UNAUTHORIZED, "the request has no token"));
             }
             // Any token will do, because the name of a user here does not depend on it.
             Route::WhoAmI => json!({
@@ -297,10 +297,10 @@ impl Hub {
     }
 }
 
-fn check_card(form: Result<Query, Refusal>) -> Response<HubBody> {
+fn check_card(form: Result<Query, ApiError>) -> Response<HubBody> {
     let fault = match form {
         Ok(form) => parse_in_place(form.get("content").unwrap_or_default(), card::check),
-        Err(refusal) => Some(CardFault::Warning(format!("the card was not checked: {}", refusal.message))),
+        Err(error) => Some(CardFault::Warning(format!("the card was not checked: {}", error.message))),
     };
     let mut answer = json!({ "errors": [], "warnings": [] });
     let (status, list, message) = match fault {
@@ -323,19 +323,19 @@ fn precedes_download(head: &Parts) -> bool {
 async fn read_form<B: Body<Error: Into<BoxError>>>(
     head: &Parts,
     sent: &mut Sent<'_, B>,
-) -> Result<Query, Refusal> {
+) -> Result<Query, ApiError> {
     let is_json = text(head, CONTENT_TYPE).is_some_and(|kind| kind.starts_with("application/json"));
     match sent.read_all(&BodyLimit::JSON).await {
         Ok(body) if is_json => parse_in_place(body.as_slice(), Query::from_json),
         Ok(body) => parse_in_place(body.as_slice(), Query::from_form),
-        Err(refusal) => {
+        Err(error) => {
             sent.skip().await;
-            Err(refusal)
+            Err(error)
         }
     }
 }
 
-async fn count_until_sent(mut response: Response<HubBody>, budget: &Arc<Budget>) -> Answered {
+async fn count_until_sent(mut response: Response<HubBody>, budget: &Arc<Budget>) -> ApiResult {
     if let HubBody::Left(body) = response.body_mut() {
         let Ok(whole) = body.collect().await;
         *body = budget.hold(whole.to_bytes())?.into();

@@ -2,10 +2,10 @@
 //! with everything else. The format is described in docs/formats/bundle.md. All calls block.
 //!
 //! ```text
-//! survey      what to pack, from a cache        create   writes a bundle
+//! scan        what to pack, from a cache        create   writes a bundle
 //! manifest    what a bundle contains            verify   checks one without importing it
 //! part        tar files: layout and headers     import   adds one to a cache
-//! sums        hashes of blobs                   signature
+//! checksums   hashes of blobs                   signature
 //! stream      input and output of parts         download gets what to pack from a Hub
 //! cells       compressed parts                  archive  a bundle from a pipe
 //! ```
@@ -19,8 +19,8 @@ mod manifest;
 mod part;
 mod signature;
 mod stream;
-mod sums;
-mod survey;
+mod checksums;
+mod scan;
 mod verify;
 
 pub use archive::{ArchivedParts, BundleArchive};
@@ -29,7 +29,7 @@ pub use download::{Downloader, Remote};
 pub use import::{BundleImport, RefChange};
 pub use manifest::{BundlePart, BundledFile, BundledRepo, Manifest};
 pub use signature::{BundleKey, BundleSigner, generate_key};
-pub use survey::Chosen;
+pub use scan::Chosen;
 pub use verify::verify;
 
 use crate::cache::directory::place::Place;

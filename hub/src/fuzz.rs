@@ -12,7 +12,7 @@ use crate::http::describe::{has_tags, is_found, wanted_tags};
 use crate::http::json::parse_json;
 use crate::http::limits::check_size;
 use crate::http::mounted::Mounted;
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use crate::http::response::{refused, text};
 use crate::http::route::{LargePart, Query, Route};
 use crate::layout::card;
@@ -74,7 +74,7 @@ pub fn request(bytes: &[u8]) {
     match Route::find(&head.method, head.uri.path()) {
         Some(Route::File { repo, path, .. } | Route::Pull { repo, path, .. }) => {
             assert!(split_path(&path).is_some(), "{path:?}");
-            let _ = refused(Refusal::no_entry(&repo, &path), true);
+            let _ = refused(ApiError::no_entry(&repo, &path), true);
         }
         Some(Route::Tree { path, .. }) => {
             let files = [RepoFile::lfs_file("a/b/c".into(), "0".repeat(64), 5)];
@@ -226,8 +226,8 @@ pub fn message(bytes: &[u8]) {
         }
     };
     let reply: fn(&[u8]) = |bytes| {
-        if let Some(Reply::Refused(refusal)) = value::<Reply>(bytes) {
-            let _ = refused(refusal.into(), true);
+        if let Some(Reply::Refused(error)) = value::<Reply>(bytes) {
+            let _ = refused(error.into(), true);
         }
     };
     one_of(&[call, reply], bytes);

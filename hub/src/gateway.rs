@@ -22,8 +22,8 @@ pub(crate) mod updates;
 pub(crate) mod upstream;
 
 use crate::cache::cluster::store::Store;
-use crate::http::refusal::{GATED, Refusal};
-use crate::http::visitor::{Token, Visitor};
+use crate::http::error::{GATED, ApiError};
+use crate::http::credentials::{Token, UpstreamCredentials};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::{Tree, parse_tree};
 use crate::threads::compute;
@@ -35,7 +35,7 @@ use hfcache_base::seam::{Clock, Meta, MonotonicTime, Net};
 use hfcache_base::{Error, InodeId, Kind, Result, wire};
 use hfcache_files::Files;
 use hyper::StatusCode;
-use message::{AHEAD_SINCE, CHECK_SINCE, PREVIEW_SINCE, Question, Reply, Request, Requester, WantedFile};
+use message::{AHEAD_SINCE, CHECK_SINCE, PREVIEW_SINCE, UpstreamQuery, Reply, Request, Requester, WantedFile};
 use parking_lot::Mutex;
 use router::Router;
 use serde_json::Value;
@@ -50,7 +50,7 @@ const ANSWER_AGE_MAX: Duration = Duration::from_secs(10);
 /// The same for a fault, so that waiting jobs soon notice its end.
 const FAULT_AGE_MAX: Duration = Duration::from_secs(2);
 /// How long to say that the upstream Hub could not be asked.
-const TROUBLE_AGE_MAX: Duration = Duration::from_secs(60);
+const FAILURE_AGE_MAX: Duration = Duration::from_secs(60);
 /// Most remembered answers.
 const ANSWERS_MAX: usize = 10_000;
 const PASSED_MAX: usize = 1_000;
@@ -67,10 +67,10 @@ const FULL_PAUSE: Duration = Duration::from_secs(2);
 const REGISTER_PAUSE: Duration = Duration::from_secs(1);
 
 /// The commit of a revision, and when a gateway said so.
-type Resolved = (MonotonicTime, Result<String, Refusal>);
+type Resolved = (MonotonicTime, Result<String, ApiError>);
 
 /// The answer to a request for a part of a file.
-type Fetching = BoxFuture<'static, Result<Arrival, Refusal>>;
+type Fetching = BoxFuture<'static, Result<Arrival, ApiError>>;
 /// Who asks, and the encoded request.
 type FetchKey = (Requester, Vec<u8>);
 
@@ -83,7 +83,7 @@ pub struct Gateways {
     /// The upstream Hub's answers to other questions.
     passed: Mutex<HashMap<Vec<u8>, (MonotonicTime, Value)>>,
     /// Why the upstream Hub could not be asked last time.
-    trouble: Mutex<Option<(MonotonicTime, String)>>,
+    failure: Mutex<Option<(MonotonicTime, String)>>,
     /// Requests for parts of files that clients wait for.
     fetching: Mutex<HashMap<FetchKey, WeakShared<Fetching>>>,
 }
@@ -131,7 +131,7 @@ impl Gateways {
             clock,
             answers: Mutex::default(),
             passed: Mutex::default(),
-            trouble: Mutex::default(),
+            failure: Mutex::default(),
             fetching: Mutex::default(),
         }
     }
@@ -148,25 +148,25 @@ impl Gateways {
 
     /// Whether a gateway responds.
     pub async fn any(&self) -> bool {
-        !self.router.roster().await.up.is_empty()
+        !self.router.gateway_list().await.up.is_empty()
     }
 
     /// The names of the gateways that do not.
     pub async fn away(&self) -> Vec<String> {
-        self.router.names(&self.router.roster().await.away)
+        self.router.names(&self.router.gateway_list().await.away)
     }
 
     /// Whether the cluster has a gateway, also if it is away.
     pub async fn exist(&self) -> bool {
-        let roster = self.router.roster().await;
-        !roster.up.is_empty() || !roster.away.is_empty()
+        let gateway_list = self.router.gateway_list().await;
+        !gateway_list.up.is_empty() || !gateway_list.away.is_empty()
     }
 
     /// Why the upstream Hub cannot be asked at the moment.
-    pub(crate) fn trouble(&self) -> Option<String> {
-        let trouble = self.trouble.lock().clone();
-        let (_, why) = trouble.filter(|(since, _)| self.clock.now().since(*since) < TROUBLE_AGE_MAX)?;
-        Some(why)
+    pub(crate) fn upstream_failure(&self) -> Option<String> {
+        let failure = self.failure.lock().clone();
+        let (_, reason) = failure.filter(|(since, _)| self.clock.now().since(*since) < FAILURE_AGE_MAX)?;
+        Some(reason)
     }
 
     /// Stores the commit of a revision and its list of files in the cache. `is_held` says whether there is an older one, for
@@ -177,14 +177,14 @@ impl Gateways {
         repo: &RepoId,
         revision: &str,
         is_held: bool,
-    ) -> Result<String, Refusal> {
+    ) -> Result<String, ApiError> {
         let key = format!("{}@{revision}", repo.directory());
         let known = self.answers.lock().get(&key).cloned();
         if let Some((answered, answer)) = known {
             let age_max = match &answer {
                 _ if is_held => ANSWER_AGE_MAX,
                 Ok(_) => Duration::ZERO,
-                Err(refusal) if refusal.is_transient() => FAULT_AGE_MAX,
+                Err(error) if error.is_transient() => FAULT_AGE_MAX,
                 Err(_) => ANSWER_AGE_MAX,
             };
             if self.clock.now().since(answered) < age_max {
@@ -196,11 +196,11 @@ impl Gateways {
         let answer = if is_held && !requester.is_background { briefly(asked).await } else { asked.await };
         let now = self.clock.now();
         match &answer {
-            Err(refusal) if refusal.is_busy() => {}
-            Err(refusal) if refusal.is_unavailable() => {
-                *self.trouble.lock() = Some((now, refusal.message.clone()))
+            Err(error) if error.is_busy() => {}
+            Err(error) if error.is_unavailable() => {
+                *self.failure.lock() = Some((now, error.message.clone()))
             }
-            _ => *self.trouble.lock() = None,
+            _ => *self.failure.lock() = None,
         }
         let mut answers = self.answers.lock();
         if answers.len() >= ANSWERS_MAX {
@@ -215,7 +215,7 @@ impl Gateways {
         requester: Requester,
         repo: &RepoId,
         request: &Request,
-    ) -> Result<String, Refusal> {
+    ) -> Result<String, ApiError> {
         match self.router.ask(requester, &repo.directory(), request).await? {
             (Reply::Commit(commit), _) => Ok(commit),
             _ => Err(unexpected()),
@@ -225,12 +225,12 @@ impl Gateways {
     /// The same for a user, who gets the permissions here that they have there.
     pub(crate) async fn resolve_for(
         &self,
-        visitor: Visitor,
+        credentials: UpstreamCredentials,
         repo: &RepoId,
         revision: &str,
-    ) -> Result<String, Refusal> {
-        let requester = Requester { uid: Some(visitor.uid), is_background: false };
-        let request = Request::ResolveFor { repo: repo.directory(), revision: revision.to_owned(), visitor };
+    ) -> Result<String, ApiError> {
+        let requester = Requester { uid: Some(credentials.uid), is_background: false };
+        let request = Request::ResolveFor { repo: repo.directory(), revision: revision.to_owned(), credentials };
         self.ask_commit(requester, repo, &request).await
     }
 
@@ -246,7 +246,7 @@ impl Gateways {
         repo: &RepoId,
         revision: &str,
         token: Option<Token>,
-    ) -> Result<(String, Tree), Refusal> {
+    ) -> Result<(String, Tree), ApiError> {
         let request = Request::Preview { repo: repo.directory(), revision: revision.to_owned(), token };
         match self.router.ask(requester, &repo.directory(), &request).await? {
             (Reply::Commit(commit), json) => {
@@ -260,25 +260,25 @@ impl Gateways {
     pub(crate) async fn pass_on(
         &self,
         requester: Requester,
-        question: Question,
+        query: UpstreamQuery,
         token: Option<Token>,
         age_max: Duration,
     ) -> Option<Value> {
         // Answers for a token are not kept, and neither is the token.
-        let key = Some(wire::encode(&Request::PassOn { question: question.clone(), token: None }))
+        let key = Some(wire::encode(&Request::PassOn { query: query.clone(), token: None }))
             .filter(|_| token.is_none());
         let known = key.as_ref().and_then(|key| self.passed.lock().get(key).cloned());
         if known.as_ref().is_some_and(|(asked, _)| self.clock.now().since(*asked) < age_max)
-            || self.router.cluster_version() < question.since()
-            || known.is_some() && self.trouble().is_some()
+            || self.router.cluster_version() < query.since()
+            || known.is_some() && self.upstream_failure().is_some()
         {
             return known.map(|(_, answer)| answer);
         }
-        let request = Request::PassOn { question, token };
+        let request = Request::PassOn { query, token };
         let asked = briefly(self.router.ask(requester, "", &request)).await;
         let json = match asked {
             Ok((Reply::Answered, json)) => json,
-            Err(refusal) if refusal.is_transient() => return known.map(|(_, answer)| answer),
+            Err(error) if error.is_transient() => return known.map(|(_, answer)| answer),
             _ => return None,
         };
         let key = key.filter(|_| json.len() <= PASSED_BYTES_MAX);
@@ -313,10 +313,10 @@ impl Gateways {
         };
         match self.ask_commit(Requester::default(), repo, &request).await {
             Ok(found) => Ok(found == commit),
-            Err(refusal) if refusal.is_transient() || refusal.status == StatusCode::BAD_GATEWAY => {
-                Err(Error::new(Kind::Unavailable, refusal.message))
+            Err(error) if error.is_transient() || error.status == StatusCode::BAD_GATEWAY => {
+                Err(Error::new(Kind::Unavailable, error.message))
             }
-            Err(refusal) => Ok(was_downloaded && refusal.code == Some(GATED)),
+            Err(error) => Ok(was_downloaded && error.code == Some(GATED)),
         }
     }
 
@@ -325,11 +325,11 @@ impl Gateways {
         self: &Arc<Self>,
         wanted: &FileRequest,
         deadline: &mut Deadline,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         let mut retries = if self.router.cluster_version() < RESERVES_SINCE { FULL_RETRIES } else { 0 };
         loop {
             let arrival = self.fetch(wanted, None, 0, 0).await;
-            if retries > 0 && arrival.as_ref().is_err_and(Refusal::is_full) {
+            if retries > 0 && arrival.as_ref().is_err_and(ApiError::is_full) {
                 retries -= 1;
                 self.clock.sleep(FULL_PAUSE).await;
                 continue;
@@ -350,15 +350,15 @@ impl Gateways {
     }
 
     /// Like [`Gateways::store`], behind all files that somebody waits for. It waits out faults.
-    pub(crate) async fn store_ahead(&self, wanted: &FileRequest) -> Result<(), Refusal> {
+    pub(crate) async fn store_ahead(&self, wanted: &FileRequest) -> Result<(), ApiError> {
         let request = Request::FetchAhead { token: wanted.token.clone(), file: wanted.file.clone() };
         loop {
             let pause = match self.ask_part(wanted.requester, wanted.file.etag(), &request).await {
                 // Whoever needs a damaged file gets the second attempt.
                 Ok(Arrival::Stored | Arrival::Damaged) => return Ok(()),
                 Ok(Arrival::Some { .. }) => POLL_PAUSE,
-                Err(refusal) if refusal.is_transient() => AHEAD_RETRY_PAUSE,
-                Err(refusal) => return Err(refusal),
+                Err(error) if error.is_transient() => AHEAD_RETRY_PAUSE,
+                Err(error) => return Err(error),
             };
             self.clock.sleep(pause).await;
         }
@@ -372,7 +372,7 @@ impl Gateways {
         damages: Option<u32>,
         offset: u64,
         max: u32,
-    ) -> Result<Arrival, Refusal> {
+    ) -> Result<Arrival, ApiError> {
         let FileRequest { requester, file, token } = wanted.clone();
         let etag = file.etag().to_owned();
         let request = match token {
@@ -403,7 +403,7 @@ impl Gateways {
         requester: Requester,
         etag: &str,
         request: &Request,
-    ) -> Result<Arrival, Refusal> {
+    ) -> Result<Arrival, ApiError> {
         match self.router.ask(requester, etag, request).await? {
             (Reply::Arrived { done, damages }, next) => Ok(Arrival::Some { done, damages, next }),
             (Reply::Stored, _) => Ok(Arrival::Stored),
@@ -414,11 +414,11 @@ impl Gateways {
 }
 
 /// Limits a question that a client can do without.
-pub(crate) async fn briefly<T>(asked: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
+pub(crate) async fn briefly<T>(asked: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
     let answer = tokio::time::timeout(OPTIONAL_WAIT, asked).await;
-    answer.unwrap_or_else(|_| Err(Refusal::busy("the upstream Hub is slow")))
+    answer.unwrap_or_else(|_| Err(ApiError::busy("the upstream Hub is slow")))
 }
 
-fn unexpected() -> Refusal {
+fn unexpected() -> ApiError {
     Error::new(Kind::Protocol, "unexpected reply of a gateway").into()
 }

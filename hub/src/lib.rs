@@ -42,8 +42,8 @@ pub use accounts::AccountNames;
 pub use ahead::copies::copy_next_shards;
 pub use api::{Hub, HubOptions, TIMEOUT_HEADER};
 pub use budget::ClientId;
-pub use cache::add::{Delivered, Unpublished};
-pub use cache::branches::Stay;
+pub use cache::add::{ImportOutcome, Unpublished};
+pub use cache::branches::NotMovedReason;
 pub use cache::cluster::catalogue::{CatalogueEntry, CatalogueReader, CatalogueSummary};
 pub use cache::cluster::published::PublishedCache;
 pub use cache::cluster::stored::{
@@ -52,7 +52,7 @@ pub use cache::cluster::stored::{
 };
 pub use cache::directory::found::{FoundCache, FoundRepo};
 pub use cache::directory::import::{ImportOptions, Imported, PlainImport, Refused};
-pub use cache::directory::intake::Inbox;
+pub use cache::directory::import_session::ImportSink;
 pub use cache::directory::verify::{StoredHash, Verification, Verified};
 pub use cache::directory::{PlainCache, PlainRepo};
 pub use cache::evict::{Decision, EvictionRules, EvictionVerdict, plan_eviction};
@@ -82,7 +82,7 @@ pub use layout::pins::{Pin, Pinned, PinningPod, Pins};
 pub use layout::repo_id::{RepoAt, RepoId, RepoKind};
 pub use layout::tree::RepoFile;
 pub use layout::weights::WeightSet;
-pub use managed::Keeper;
+pub use managed::ManagedWriter;
 pub use managed::convert::{Conversion, Examination};
 pub use managed::removal::RemovedCommits;
 pub use managed::restore::RestoreCheck;

@@ -24,12 +24,12 @@ use hfcache_files::Files;
 use std::sync::Arc;
 
 /// Changes a managed cache for users.
-pub struct Keeper {
+pub struct ManagedWriter {
     store: Store,
     accounts: Arc<dyn AccountNames>,
 }
 
-impl Keeper {
+impl ManagedWriter {
     /// For the cache in the directory `hub` of `root`.
     pub fn new(files: &Files, root: InodeId, accounts: Arc<dyn AccountNames>) -> Self {
         Self { store: Store::new(files, root), accounts }
@@ -40,9 +40,9 @@ impl Keeper {
         Ok(self.store.policy().await?.settings())
     }
 
-    /// Makes a sealed cache a managed one.
+    /// Makes a read-only cache a managed one.
     pub async fn put_settings(&self, settings: &ManagedSettings) -> Result<()> {
-        // Creates its file now, because a full cache has no room for that.
+        // Creates its file now, because a full cache has no space for that.
         self.store
             .lock(EVICTION_LOCK, false)
             .await

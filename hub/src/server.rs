@@ -196,10 +196,10 @@ impl Clients {
             let work = async {
                 let peer = who.await;
                 let Some(tls) = tls else {
-                    return converse(&hub, stream, connection, &peer, &gate, &slot).await;
+                    return serve_connection(&hub, stream, connection, &peer, &gate, &slot).await;
                 };
                 match tls.accept(stream).await {
-                    Ok(stream) => converse(&hub, stream, connection, &peer, &gate, &slot).await,
+                    Ok(stream) => serve_connection(&hub, stream, connection, &peer, &gate, &slot).await,
                     Err(error) => tracing::debug!(%error, "encrypt the connection of a client"),
                 }
             };
@@ -210,7 +210,7 @@ impl Clients {
 }
 
 /// Answers the requests of one connection.
-async fn converse<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+async fn serve_connection<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     hub: &Hub,
     stream: S,
     connection: Connection,

@@ -50,7 +50,7 @@ pub struct SpaceOptions {
     pub chunks: Arc<dyn Chunks>,
     pub clock: Arc<dyn Clock>,
     pub host: Arc<dyn SpaceHost>,
-    /// How long a download may wait for room.
+    /// How long a download may wait for space.
     pub timeout: Duration,
 }
 
@@ -68,17 +68,17 @@ pub struct CacheSpace {
     bookings: Mutex<reservations::Bookings>,
     announced: Mutex<needs::Announced>,
     fitting: Mutex<needs::FittingSplits>,
-    surveys: Mutex<inventory::Surveys>,
+    scans: Mutex<inventory::RepoScans>,
     /// The largest recent size of the disks, and when it was seen.
     peak: Mutex<(u64, MonotonicTime)>,
-    doubts: Mutex<inventory::Doubts>,
+    skipped: Mutex<inventory::SkippedCommits>,
     /// Lets only one task of this node wait for the lock of the cluster.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl CacheSpace {
     /// How often to call [`CacheSpace::renew_leases`] and [`CacheSpace::renew_reservations`].
-    pub const RENEW_EVERY: Duration = Duration::from_secs(1);
+    pub const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
     /// For the cache in the directory `hub` of `root`.
     pub fn new(files: &Files, root: InodeId, options: SpaceOptions) -> Arc<Self> {
@@ -96,9 +96,9 @@ impl CacheSpace {
             bookings: Mutex::default(),
             announced: Mutex::default(),
             fitting: Mutex::default(),
-            surveys: Mutex::default(),
+            scans: Mutex::default(),
             peak: Mutex::default(),
-            doubts: Mutex::default(),
+            skipped: Mutex::default(),
             turn: Arc::default(),
         })
     }

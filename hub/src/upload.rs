@@ -26,9 +26,9 @@ use crate::cache::cluster::store::Store;
 use crate::cache::io::Locked;
 use crate::cache::policy::CachePolicy;
 use crate::http::audit;
-use crate::http::connection::Asker;
-use crate::http::refusal::{GATED, Refusal};
-use crate::http::response::{Answered, BoxError, json_response};
+use crate::http::connection::RequestContext;
+use crate::http::error::{GATED, ApiError};
+use crate::http::response::{ApiResult, BoxError, json_response};
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::RepoLock;
 use crate::layout::repo_id::RepoId;
@@ -67,9 +67,9 @@ impl<'a> Push<'a> {
         store: &Store,
         accounts: &'a Arc<dyn AccountNames>,
         space: Option<&'a Arc<CacheSpace>>,
-        asker: Asker<'a>,
-    ) -> Result<Self, Refusal> {
-        let Asker { user, head } = asker;
+        context: RequestContext<'a>,
+    ) -> Result<Self, ApiError> {
+        let RequestContext { user, head } = context;
         let policy = store.policy().await?;
         let store = store.as_user(policy.writer(user));
         Ok(Self { accounts, space, user, head, policy, store: store.for_one_task() })
@@ -79,20 +79,20 @@ impl<'a> Push<'a> {
         &self,
         route: Route,
         sent: &mut Sent<'_, B>,
-    ) -> Answered {
+    ) -> ApiResult {
         let answered = self.act(route, sent).await;
         if answered.is_err() {
             sent.skip().await;
         }
-        answered.map_err(|refusal| match refusal.code {
+        answered.map_err(|error| match error.code {
             Some(GATED) => {
-                Refusal::new(refusal.status, "you have no permission to change this in the shared cache")
+                ApiError::new(error.status, "you have no permission to change this in the shared cache")
             }
-            _ => refusal,
+            _ => error,
         })
     }
 
-    async fn act<B: Body<Error: Into<BoxError>>>(&self, route: Route, sent: &mut Sent<'_, B>) -> Answered {
+    async fn act<B: Body<Error: Into<BoxError>>>(&self, route: Route, sent: &mut Sent<'_, B>) -> ApiResult {
         let answer = match route {
             Route::CreateRepo => return self.create_repo(&sent.json().await?).await,
             Route::DeleteRepo => self.delete_repo(&sent.json().await?).await?,
@@ -128,20 +128,20 @@ impl<'a> Push<'a> {
     }
 
     /// A repository that this user may read.
-    async fn existing(&self, id: &RepoId) -> Result<HeldRepo, Refusal> {
+    async fn existing(&self, id: &RepoId) -> Result<HeldRepo, ApiError> {
         let name = self.store.as_root().stored_name(id).await?;
         // The Hub's words. Clients add the name and what to do.
-        let missing = || Refusal { message: "Repository not found".into(), ..Refusal::no_repo(id) };
+        let missing = || ApiError { message: "Repository not found".into(), ..ApiError::no_repo(id) };
         self.store.as_user(self.user).held(&name).await?.ok_or_else(missing)
     }
 
     /// Records a change, see [`audit::changed`].
     fn note(&self, repo: &RepoId, what: &'static str, name: Option<&str>) {
-        audit::changed(Asker { user: self.user, head: self.head }, repo, what, name);
+        audit::changed(RequestContext { user: self.user, head: self.head }, repo, what, name);
     }
 
     /// A repository that this user may change.
-    async fn writable(&self, id: &RepoId) -> Result<HeldRepo, Refusal> {
+    async fn writable(&self, id: &RepoId) -> Result<HeldRepo, ApiError> {
         let repo = self.existing(id).await?;
         self.authorize(&repo.id).await?;
         self.store.require_write(repo.dir()).await?;
@@ -149,7 +149,7 @@ impl<'a> Push<'a> {
     }
 
     /// In a shared directory, only permissions count.
-    async fn authorize(&self, id: &RepoId) -> Result<(), Refusal> {
+    async fn authorize(&self, id: &RepoId) -> Result<(), ApiError> {
         let Some(settings) = &self.policy.settings() else { return Ok(()) };
         Ok(rights::authorize(settings, self.accounts, self.user, id).await?)
     }
@@ -162,14 +162,14 @@ impl<'a> Push<'a> {
     }
 
     /// Refuses new content that cannot be stored, before it is sent.
-    async fn admit(&self, id: &RepoId, bytes: u64) -> Result<(), Refusal> {
+    async fn admit(&self, id: &RepoId, bytes: u64) -> Result<(), ApiError> {
         self.paying(id).await.require_quota(id, Usage::of_bytes(bytes)).await?;
         let Some(space) = self.space else { return Ok(()) };
         space.announce_upload(id, bytes).await
     }
 
-    /// Makes room for what was admitted.
-    async fn reserve(&self, id: &RepoId) -> Result<(), Refusal> {
+    /// Makes space for what was admitted.
+    async fn reserve(&self, id: &RepoId) -> Result<(), ApiError> {
         let Some(space) = self.space else { return Ok(()) };
         space.reserve_upload(id).await
     }
@@ -184,14 +184,14 @@ impl<'a> Push<'a> {
     }
 
     /// Waits until nobody else changes the commits and branches of this repository, on any node.
-    async fn lock(&self, repo: &HeldRepo) -> Result<Locked, Refusal> {
+    async fn lock(&self, repo: &HeldRepo) -> Result<Locked, ApiError> {
         Ok(self.store.repo(&repo.id).lock(RepoLock::Commit).await?)
     }
 
-    async fn require_free(&self, repo: &HeldRepo, branch: &str) -> Result<(), Refusal> {
+    async fn require_free(&self, repo: &HeldRepo, branch: &str) -> Result<(), ApiError> {
         if repo.pins().await?.hold(branch) {
             let message = format!("a pin holds {branch} of {0} at its commit; see `hfcache ls {0}`", repo.id);
-            return Err(Refusal::new(StatusCode::CONFLICT, message));
+            return Err(ApiError::new(StatusCode::CONFLICT, message));
         }
         Ok(())
     }
@@ -214,7 +214,7 @@ impl<'a> Push<'a> {
         branch: &str,
         commit: &str,
         tree: Tree,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         let addition = self.addition(branch, commit, tree);
         let repo = self.store.repo(id);
         let added = tokio::spawn(async move { repo.add(&lock, &addition).await });

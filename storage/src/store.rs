@@ -369,7 +369,7 @@ impl Store {
         self.upkeep.lost()
     }
 
-    /// Whether this node has room for new data.
+    /// Whether this node has space for new data.
     pub async fn space_status(&self) -> Result<SpaceStatus> {
         self.space_status.measure().await
     }

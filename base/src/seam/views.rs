@@ -29,7 +29,7 @@ pub trait Published: Send + Sync + 'static {
     /// `repo` is the name of its directory.
     async fn listed(&self, repo: &str, commit: &str, path: &str) -> Result<Listed>;
     /// Whether a file is in a managed cache.
-    fn is_sealed(&self, view: &dyn View, ino: InodeId) -> bool;
+    fn is_managed(&self, view: &dyn View, ino: InodeId) -> bool;
 }
 
 pub fn user_directory(uid: u32) -> String {

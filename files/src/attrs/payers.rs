@@ -21,7 +21,7 @@ impl Files {
         self.env.view(|view, _| view.quota(of)).await
     }
 
-    /// The quota of a payer that has no room for this, even without its trash. The usage leaves that out.
+    /// The quota of a payer that has no space for this, even without its trash. The usage leaves that out.
     pub async fn exceeded_quota(&self, payer: Payer, growth: Usage) -> Result<Option<Quota>> {
         for subject in payer.subjects() {
             let Some(needed) = self.quota(subject).await?.shortage(growth) else { continue };

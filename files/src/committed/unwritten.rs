@@ -1,4 +1,4 @@
-//! Cells that are only in memory, because the disk is slow or full. Their fetches stay until newer ones need the room.
+//! Cells that are only in memory, because the disk is slow or full. Their fetches stay until newer ones need the space.
 
 use hfcache_base::InodeId;
 use hfcache_base::limits::Tuning;

@@ -16,7 +16,7 @@ pub type IsManaged = Box<dyn Fn(&dyn View, InodeId, Option<&[u8]>) -> bool + Sen
 
 #[derive(Default)]
 pub(crate) struct Outage {
-    pub(crate) is_sealed: OnceLock<IsManaged>,
+    pub(crate) is_managed: OnceLock<IsManaged>,
     checks: AtomicU32,
     /// The node has mounted before it had a session. Until it has, nothing else is served.
     pub(crate) is_starting: AtomicBool,
@@ -43,7 +43,7 @@ impl Env {
             || self.outage.checks.load(Relaxed) >= CHECKS && self.meta.read_local().is_none()
     }
 
-    /// Reads the last known state, if there is an outage and this is sealed.
+    /// Reads the last known state, if there is an outage and this is managed.
     pub(crate) fn view_in_outage<T>(
         &self,
         ino: InodeId,
@@ -62,7 +62,7 @@ impl Env {
 
     pub(crate) fn may_serve(&self, view: &dyn View, ino: InodeId, name: Option<&[u8]>) -> bool {
         // The latter: the state of this node is broken.
-        self.outage.is_sealed.get().is_some_and(|is_sealed| is_sealed(view, ino, name))
+        self.outage.is_managed.get().is_some_and(|is_managed| is_managed(view, ino, name))
             && view.settles_at() != Some(u64::MAX)
     }
 
@@ -92,7 +92,7 @@ impl Env {
             return result;
         }
         let asking = self.view(&read);
-        if self.outage.is_sealed.get().is_none() {
+        if self.outage.is_managed.get().is_none() {
             return asking.await;
         }
         let in_outage = async {

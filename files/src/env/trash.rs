@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How often one change makes room. Other writers with the same quota may take it first.
+/// How often one change makes space. Other writers with the same quota may take it first.
 pub(crate) const ROUNDS_MAX: usize = 64;
 /// Time for the leader to free a deleted inode once it is due.
 const REAP_DELAY: Duration = Duration::from_secs(3);

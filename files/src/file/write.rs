@@ -35,7 +35,7 @@ enum Staged {
     Written(Written),
     /// Other bytes have to be saved first.
     AfterSave,
-    /// A quota has no room for so many more bytes.
+    /// A quota has no space for so many more bytes.
     OverQuota(u64),
 }
 

@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 const SHARDS_AHEAD: usize = 2;
 const TASKS_MAX: usize = 32;
 /// How long a loader may take to get to a shard that was copied for it.
-const EXPECTED_FOR: Duration = Duration::from_secs(600);
+const EXPECTED_TTL: Duration = Duration::from_secs(600);
 
 struct NextShards {
     store: Store,
@@ -63,7 +63,7 @@ impl NextShards {
         let (Load::MostlyRead(ino) | Load::OpenedCopy(ino)) = load;
         let now = self.clock.now();
         let mut expected = self.expected.lock();
-        expected.retain(|_, since| now.since(*since) < EXPECTED_FOR);
+        expected.retain(|_, since| now.since(*since) < EXPECTED_TTL);
         (expected.remove(&ino).is_some() || load == Load::MostlyRead(ino)).then_some(ino)
     }
 

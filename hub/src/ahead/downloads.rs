@@ -7,7 +7,7 @@ use crate::gateway::interest::{Interest, Waiting};
 use crate::gateway::message::WantedFile;
 use crate::gateway::relay::Relay;
 use crate::gateway::{FileRequest, Gateways};
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use crate::layout::paths::RESUMABLE;
 use crate::layout::repo_id::RepoId;
 use crate::slots::{Slots, Uid};
@@ -21,7 +21,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// Shards of one set that are downloaded ahead at a time.
-const SHARDS_AT_ONCE: usize = 3;
+const CONCURRENT_SHARDS: usize = 3;
 /// Most tasks of all users. Further clients do without.
 const TASKS_MAX: usize = 128;
 /// Smaller files arrive in one range, so there is nothing to overlap.
@@ -150,7 +150,7 @@ impl Group {
     fn start(
         &self,
         task: Task,
-        work: impl Future<Output = Result<(), Refusal>> + Send + 'static,
+        work: impl Future<Output = Result<(), ApiError>> + Send + 'static,
     ) -> Option<watch::Receiver<()>> {
         let mut tasks = self.tasks.lock();
         if let Some(running) = tasks.get(&task).filter(|running| running.has_changed().is_ok()) {
@@ -163,8 +163,8 @@ impl Group {
         let repo = self.repo.clone();
         tokio::spawn(async move {
             let _held = (slot, alive);
-            if let Err(refusal) = interest.run(work).await {
-                tracing::debug!(%repo, reason = refusal.message, "stopped reading ahead");
+            if let Err(error) = interest.run(work).await {
+                tracing::debug!(%repo, reason = error.message, "stopped reading ahead");
             }
         });
         Some(running)
@@ -184,7 +184,7 @@ impl Group {
         }
     }
 
-    async fn copy(self: Arc<Self>, file: WantedFile) -> Result<(), Refusal> {
+    async fn copy(self: Arc<Self>, file: WantedFile) -> Result<(), ApiError> {
         let ino = self.begun(&file).await?;
         Ok(self.store.files.follow(ino, file.size).await?)
     }
@@ -194,15 +194,15 @@ impl Group {
         self: Arc<Self>,
         gateways: Arc<Gateways>,
         first: FileRequest,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         self.begun(&first.file).await?;
         let at = self.files.iter().position(|file| file.path == first.file.path).unwrap_or(0);
         let rest = [&self.files[at + 1..], &self.files[..at]].concat();
         let download = |file| self.download(&gateways, FileRequest { file, ..first.clone() });
-        stream::iter(rest).map(download).buffer_unordered(SHARDS_AT_ONCE).try_collect().await
+        stream::iter(rest).map(download).buffer_unordered(CONCURRENT_SHARDS).try_collect().await
     }
 
-    async fn download(&self, gateways: &Gateways, wanted: FileRequest) -> Result<(), Refusal> {
+    async fn download(&self, gateways: &Gateways, wanted: FileRequest) -> Result<(), ApiError> {
         if self.store.repo(&self.repo).blob(wanted.file.etag()).await?.is_some() {
             return Ok(());
         }

@@ -7,11 +7,11 @@ use crate::gateway::message::{Requester, WantedFile};
 use crate::gateway::relay::Relay;
 use crate::gateway::{Arrival, FileRequest};
 use crate::http::audit;
-use crate::http::connection::Asker;
+use crate::http::connection::RequestContext;
 use crate::http::content::{Part, part};
 use crate::http::mounted::Mounted;
-use crate::http::refusal::Refusal;
-use crate::http::response::{Answered, HubBody, LINKED_ETAG, LINKED_SIZE, REPO_COMMIT, text, value, warn};
+use crate::http::error::ApiError;
+use crate::http::response::{ApiResult, HubBody, LINKED_ETAG, LINKED_SIZE, REPO_COMMIT, text, value, warn};
 use crate::layout::etag::Naming;
 use hfcache_base::access::is_private;
 use hfcache_base::meta::Attr;
@@ -39,8 +39,8 @@ pub(super) enum Located {
 }
 
 impl Hub {
-    pub(super) async fn file(&self, repo: &HeldRepo, commit: &str, path: &str, asker: Asker<'_>) -> Answered {
-        self.send(repo, commit, path, self.locate(repo, commit, path, asker).await?, asker).await
+    pub(super) async fn file(&self, repo: &HeldRepo, commit: &str, path: &str, context: RequestContext<'_>) -> ApiResult {
+        self.send(repo, commit, path, self.locate(repo, commit, path, context).await?, context).await
     }
 
     pub(super) async fn send(
@@ -49,13 +49,13 @@ impl Hub {
         commit: &str,
         path: &str,
         located: Located,
-        asker: Asker<'_>,
-    ) -> Answered {
-        let head = asker.head;
+        context: RequestContext<'_>,
+    ) -> ApiResult {
+        let head = context.head;
         let downloaded = |start: u64| {
             // Clients ask for the other parts, too.
             if start == 0 {
-                audit::downloaded(asker, &repo.id, commit, path);
+                audit::downloaded(context, &repo.id, commit, path);
             }
         };
         let relay = match located {
@@ -68,7 +68,7 @@ impl Hub {
                 }
                 if let Some(range) = range {
                     downloaded(range.start);
-                    let content = Content::open_for(&self.store.files, asker.user, file.ino).await?;
+                    let content = Content::open_for(&self.store.files, context.user, file.ino).await?;
                     *response.body_mut() = HubBody::Right(content.send(file, range));
                 }
                 return Ok(response);
@@ -112,7 +112,7 @@ impl Hub {
         path: &str,
         blob: Blob,
         head: &Parts,
-    ) -> Result<(Attr, String), Refusal> {
+    ) -> Result<(Attr, String), ApiError> {
         let files = &self.store.files;
         let file = self.saved(blob.attr).await?;
         let tree = repo.tree(commit).await?;
@@ -133,7 +133,7 @@ impl Hub {
     }
 
     /// Waits until a file that a program on this node has written has a version.
-    async fn saved(&self, file: Attr) -> Result<Attr, Refusal> {
+    async fn saved(&self, file: Attr) -> Result<Attr, ApiError> {
         for _ in 0..SAVED_TRIES {
             if !self.store.files.is_dirty(file.ino) {
                 break;
@@ -151,9 +151,9 @@ impl Hub {
         repo: &HeldRepo,
         commit: &str,
         path: &str,
-        asker: Asker<'_>,
-    ) -> Result<Value, Refusal> {
-        let (size, arrival) = match self.locate(repo, commit, path, asker).await? {
+        context: RequestContext<'_>,
+    ) -> Result<Value, ApiError> {
+        let (size, arrival) = match self.locate(repo, commit, path, context).await? {
             Located::Here(blob) => (blob.attr.size, Arrival::Stored),
             Located::Upstream(Relay { gateways, wanted, .. }) => {
                 (wanted.file.size, gateways.fetch(&wanted, None, 0, 0).await?)
@@ -162,7 +162,7 @@ impl Hub {
         match arrival {
             Arrival::Some { done, .. } => Ok(json!({ "done": done, "size": size, "stored": false })),
             Arrival::Stored => {
-                audit::downloaded(asker, &repo.id, commit, path);
+                audit::downloaded(context, &repo.id, commit, path);
                 Ok(json!({ "done": size, "size": size, "stored": true }))
             }
             // The next request starts again, unless this happens too often.
@@ -176,22 +176,22 @@ impl Hub {
         repo: &HeldRepo,
         commit: &str,
         path: &str,
-        asker: Asker<'_>,
-    ) -> Result<Located, Refusal> {
+        context: RequestContext<'_>,
+    ) -> Result<Located, ApiError> {
         if let Some(blob) = repo.file(commit, path).await? {
             return Ok(Located::Here(blob));
         }
-        let absent = || Refusal::no_entry(&repo.id, path).in_commit(commit);
+        let absent = || ApiError::no_entry(&repo.id, path).in_commit(commit);
         if repo.tree(commit).await?.is_none() && repo.is_absent(commit, path).await? {
             return Err(absent());
         }
         let Some(tree) = self.complete_tree(repo, commit).await? else {
-            self.note_wanted(asker.user, &repo.id, commit, Some(path));
+            self.record_wanted(context.user, &repo.id, commit, Some(path));
             // Programs ask for many optional files, and get the same answer as without a network. But this library then builds
             // another model than the one that was published.
             let guesses =
-                text(asker.head, USER_AGENT).is_some_and(|agent| agent.contains("sentence-transformers"));
-            return Err(Refusal::unknown_file(&repo.id, path, !guesses));
+                text(context.head, USER_AGENT).is_some_and(|agent| agent.contains("sentence-transformers"));
+            return Err(ApiError::unknown_file(&repo.id, path, !guesses));
         };
         let file = tree.file(path).ok_or_else(absent)?;
         let cluster = self.store.repo(&repo.id);
@@ -207,15 +207,15 @@ impl Hub {
                 gateways: Arc::clone(gateways),
                 store: self.store.clone(),
                 wanted: FileRequest {
-                    requester: Requester::of(asker.user),
+                    requester: Requester::of(context.user),
                     file: WantedFile::new(&repo.id, commit, file),
                     // What everybody may use must not depend on the rights of one user.
-                    token: asker.token().filter(|_| is_private(repo.dir())),
+                    token: context.token().filter(|_| is_private(repo.dir())),
                 },
             })),
             _ => {
-                self.note_wanted(asker.user, &repo.id, commit, Some(path));
-                Err(Refusal::not_held(&repo.id, path, file.sha256.is_some()).recorded())
+                self.record_wanted(context.user, &repo.id, commit, Some(path));
+                Err(ApiError::not_held(&repo.id, path, file.sha256.is_some()).recorded())
             }
         }
     }
@@ -267,13 +267,13 @@ impl Hub {
 }
 
 /// Somebody has changed a file in the cache.
-pub(super) fn changed(repo: &HeldRepo, path: &str) -> Refusal {
+pub(super) fn changed(repo: &HeldRepo, path: &str) -> ApiError {
     tracing::warn!(repo = %repo.id, path, "a file in the cache does not have its hash; run `hfcache verify --remove`");
     let message = format!(
         "{path} of {0} was changed in the shared cache; `hfcache verify {0} --remove` takes it away",
         repo.id
     );
-    Refusal::unusable(message, false).shown()
+    ApiError::unusable(message, false).shown()
 }
 
 /// Whether an `If-None-Match` header names this etag.

@@ -3,10 +3,10 @@
 
 use super::Hub;
 use crate::gateway::briefly;
-use crate::http::connection::Asker;
+use crate::http::connection::RequestContext;
 use crate::http::mounted::Mounted;
-use crate::http::refusal::Refusal;
-use crate::http::visitor::Visitor;
+use crate::http::error::ApiError;
+use crate::http::credentials::UpstreamCredentials;
 use crate::layout::repo_id::RepoId;
 
 impl Hub {
@@ -14,35 +14,35 @@ impl Hub {
     /// the permissions that they have here.
     pub(crate) async fn check_in(
         &self,
-        asker: Asker<'_>,
+        context: RequestContext<'_>,
         id: &RepoId,
         revision: &str,
-    ) -> Result<(), Refusal> {
-        let Some(visitor) = asker.visitor() else { return Ok(()) };
-        if self.visits.is_recent(id, visitor.uid, self.options.recheck)
+    ) -> Result<(), ApiError> {
+        let Some(credentials) = context.credentials() else { return Ok(()) };
+        if self.access_cache.is_recent(id, credentials.uid, self.options.recheck)
             || !self.is_gated(id).await?
             || self.gateways().await.is_none()
         {
             return Ok(());
         }
-        let uid = visitor.uid;
-        let has_access = matches!(self.store.as_user(asker.user).held(id).await, Ok(Some(_)));
-        let visit = self.visit(visitor, id, revision);
+        let uid = credentials.uid;
+        let has_access = matches!(self.store.as_user(context.user).held(id).await, Ok(Some(_)));
+        let visit = self.visit(credentials, id, revision);
         match if has_access { briefly(visit).await } else { visit.await } {
-            Err(refusal) if refusal.is_transient() && has_access => {
+            Err(error) if error.is_transient() && has_access => {
                 // So that not each of their requests waits for the other Hub.
-                self.visits.add(id, uid);
+                self.access_cache.add(id, uid);
                 Ok(())
             }
             // Only jobs wait for the answer. Others have the permissions that they have here.
-            Err(refusal) if refusal.is_transient() && Mounted::of(asker.head).is_some() => Err(refusal),
-            Err(refusal) if refusal.is_final() => Err(refusal),
+            Err(error) if error.is_transient() && Mounted::of(context.head).is_some() => Err(error),
+            Err(error) if error.is_final() => Err(error),
             // The token may have expired.
             _ => Ok(()),
         }
     }
 
-    async fn is_gated(&self, id: &RepoId) -> Result<bool, Refusal> {
+    async fn is_gated(&self, id: &RepoId) -> Result<bool, ApiError> {
         match self.store.find(&id.directory()).await? {
             Some(dir) => Ok(self.store.is_gated(&dir).await?),
             None => Ok(false),
@@ -50,11 +50,11 @@ impl Hub {
     }
 
     /// Lets a gateway store a commit with the token of a user, who may then use the repository.
-    pub(crate) async fn visit(&self, visitor: Visitor, id: &RepoId, revision: &str) -> Result<(), Refusal> {
-        let Some(gateways) = self.gateways().await else { return Err(Refusal::no_repo(id)) };
-        let uid = visitor.uid;
-        gateways.resolve_for(visitor, id, revision).await?;
-        self.visits.add(id, uid);
+    pub(crate) async fn visit(&self, credentials: UpstreamCredentials, id: &RepoId, revision: &str) -> Result<(), ApiError> {
+        let Some(gateways) = self.gateways().await else { return Err(ApiError::no_repo(id)) };
+        let uid = credentials.uid;
+        gateways.resolve_for(credentials, id, revision).await?;
+        self.access_cache.add(id, uid);
         Ok(())
     }
 }

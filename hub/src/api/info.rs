@@ -3,11 +3,11 @@
 use super::history::last_commits;
 use super::{DEFAULT_BRANCH, Hub};
 use crate::cache::cluster::HeldRepo;
-use crate::http::connection::{Asker, endpoint};
+use crate::http::connection::{RequestContext, endpoint};
 use crate::http::describe::{has_tags, is_found, repository, wanted_tags};
 use crate::http::mounted::Mounted;
-use crate::http::refusal::{GATED, Refusal};
-use crate::http::response::{Answered, HubBody, json_response, value, warn};
+use crate::http::error::{GATED, ApiError};
+use crate::http::response::{ApiResult, HubBody, json_response, value, warn};
 use crate::http::route::Query;
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::tree::{RepoEntry, Tree, entries_at, tree};
@@ -26,21 +26,21 @@ const TREE_PAGE: usize = 10_000;
 const REPOS_PAGE: usize = 1_000;
 
 impl Hub {
-    pub(super) async fn info(&self, asker: Asker<'_>, id: RepoId, revision: &str, query: &Query) -> Answered {
+    pub(super) async fn info(&self, context: RequestContext<'_>, id: RepoId, revision: &str, query: &Query) -> ApiResult {
         let siblings = |tree: &Tree| {
             tree.files.iter().map(|file| file.sibling(query.is_set("blobs"))).collect::<Value>()
         };
         if query.is_set("dry_run")
             && self.options.gateways.as_ref().is_some_and(|gateways| gateways.can_preview())
         {
-            let (commit, tree) = self.preview(asker, &id, revision).await?;
+            let (commit, tree) = self.preview(context, &id, revision).await?;
             return Ok(json_response(
                 StatusCode::OK,
                 &json!({ "id": id.name, "sha": commit, "siblings": siblings(&tree) }),
             ));
         }
-        let (repo, commit) = self.revision(asker, id, revision).await?;
-        self.note_listing(asker, &repo.id);
+        let (repo, commit) = self.revision(context, id, revision).await?;
+        self.record_listing(context, &repo.id);
         let tree = self.complete_tree(&repo, &commit).await?;
         let mut info = repository(&repo.id, &repo.snapshot_dir(&commit).await?);
         info["private"] = is_private(repo.dir()).into();
@@ -55,7 +55,7 @@ impl Hub {
             info["behind"] = repo.behind(revision).await?.into();
         }
         let mut response = json_response(StatusCode::OK, &info);
-        if Mounted::of(asker.head).is_some() {
+        if Mounted::of(context.head).is_some() {
             self.warn_if_behind(&repo, revision, &mut response).await;
         }
         // Most clients only need the commit. The others ask for the tree if there are no siblings.
@@ -80,41 +80,41 @@ impl Hub {
     /// The files that are here are never passed off as all: clients keep a list for ever.
     async fn listed(
         &self,
-        asker: Asker<'_>,
+        context: RequestContext<'_>,
         repo: &HeldRepo,
         commit: &str,
         is_whole: bool,
-    ) -> Result<Arc<Tree>, Refusal> {
+    ) -> Result<Arc<Tree>, ApiError> {
         self.complete_tree(repo, commit).await?.ok_or_else(|| {
-            self.note_wanted(asker.user, &repo.id, commit, None);
-            Refusal::unlisted(&repo.id, is_whole)
+            self.record_wanted(context.user, &repo.id, commit, None);
+            ApiError::unlisted(&repo.id, is_whole)
         })
     }
 
     pub(super) async fn tree(
         &self,
-        asker: Asker<'_>,
+        context: RequestContext<'_>,
         repo: &HeldRepo,
         commit: &str,
         path: &str,
         query: &Query,
-    ) -> Answered {
+    ) -> ApiResult {
         let under = path.trim_matches('/');
-        let listed = self.listed(asker, repo, commit, under.is_empty()).await?;
+        let listed = self.listed(context, repo, commit, under.is_empty()).await?;
         let entries = tree(&listed.files, under, query.is_set("recursive"));
-        let entries = entries.ok_or_else(|| Refusal::no_entry(&repo.id, path).in_commit(commit))?;
+        let entries = entries.ok_or_else(|| ApiError::no_entry(&repo.id, path).in_commit(commit))?;
         let (page, next) = page(entries, query, TREE_PAGE);
-        Ok(json_page(describe(repo, commit, query, &page).await?, next, query, asker.head))
+        Ok(json_page(describe(repo, commit, query, &page).await?, next, query, context.head))
     }
 
     pub(super) async fn paths_info(
         &self,
-        asker: Asker<'_>,
+        context: RequestContext<'_>,
         repo: &HeldRepo,
         commit: &str,
         query: &Query,
-    ) -> Result<Value, Refusal> {
-        let listed = self.listed(asker, repo, commit, false).await?;
+    ) -> Result<Value, ApiError> {
+        let listed = self.listed(context, repo, commit, false).await?;
         let mut described = describe(repo, commit, query, &entries_at(&listed, query.all("paths"))).await?;
         if !query.is_set("expand") {
             // Python clients only copy files to another repository if they have this hash.
@@ -127,11 +127,11 @@ impl Hub {
         Ok(described.into())
     }
 
-    pub(super) async fn search(&self, asker: Asker<'_>, kind: RepoKind, query: &Query) -> Answered {
+    pub(super) async fn search(&self, context: RequestContext<'_>, kind: RepoKind, query: &Query) -> ApiResult {
         let tags = wanted_tags(query);
         let mut found = Vec::new();
-        for (repo, dir) in self.store.as_user(asker.user).repos(Some(kind)).await? {
-            if is_found(&repo, query) && (tags.is_empty() || self.is_tagged(asker.user, &repo, &tags).await?)
+        for (repo, dir) in self.store.as_user(context.user).repos(Some(kind)).await? {
+            if is_found(&repo, query) && (tags.is_empty() || self.is_tagged(context.user, &repo, &tags).await?)
             {
                 found.push((repo, dir));
             }
@@ -143,15 +143,15 @@ impl Hub {
             self.describe_gate(dir, &mut info).await?;
             described.push(info);
         }
-        Ok(json_page(described, next, query, asker.head))
+        Ok(json_page(described, next, query, context.head))
     }
 
-    async fn is_tagged(&self, user: Option<&User>, id: &RepoId, tags: &[&str]) -> Result<bool, Refusal> {
+    async fn is_tagged(&self, user: Option<&User>, id: &RepoId, tags: &[&str]) -> Result<bool, ApiError> {
         match self.held(user, id, DEFAULT_BRANCH).await {
             Ok(Some((repo, commit))) => {
                 Ok(repo.tree(&commit).await?.is_some_and(|tree| has_tags(&tree.about["info"], tags)))
             }
-            Err(refusal) if refusal.code != Some(GATED) => Err(refusal),
+            Err(error) if error.code != Some(GATED) => Err(error),
             _ => Ok(false),
         }
     }
@@ -163,7 +163,7 @@ async fn describe(
     commit: &str,
     query: &Query,
     entries: &[RepoEntry<'_>],
-) -> Result<Vec<Value>, Refusal> {
+) -> Result<Vec<Value>, ApiError> {
     let mut described: Vec<Value> = entries.iter().map(RepoEntry::to_json).collect();
     if query.is_set("expand") {
         let commits = last_commits(repo, commit, entries).await?;

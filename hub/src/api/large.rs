@@ -7,13 +7,13 @@ use super::files::changed;
 use crate::cache::cluster::HeldRepo;
 use crate::http::audit;
 use crate::http::body::Pieces;
-use crate::http::connection::{Asker, Connection, endpoint};
+use crate::http::connection::{RequestContext, Connection, endpoint};
 use crate::http::content::{Part, part};
 use crate::http::mounted::Mounted;
-use crate::http::refusal::Refusal;
-use crate::http::response::{Answered, HubBody, json_response, text, value};
+use crate::http::error::ApiError;
+use crate::http::response::{ApiResult, HubBody, json_response, text, value};
 use crate::http::route::LargePart;
-use crate::http::signed_url::{Pass, Purpose, today, token_of};
+use crate::http::signed_url::{TransferToken, Purpose, today, token_of};
 use crate::layout::etag::Naming;
 use crate::xet::plan::{Framer, Plan};
 use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE, HeaderMap, HeaderName, LINK, RANGE, USER_AGENT};
@@ -49,20 +49,20 @@ impl Hub {
 
     /// Tells where the large files of a repository are. The address itself is the secret, because clients send no token there.
     pub(crate) fn large_files(&self, repo: &HeldRepo, head: &Parts) -> Response<HubBody> {
-        Pass::new(Purpose::Download, &repo.id, repo.dir().ino, today(), &token_of(head)).for_xet(head)
+        TransferToken::new(Purpose::Download, &repo.id, repo.dir().ino, today(), &token_of(head)).for_xet(head)
     }
 
     /// Answers requests at that address. What the user may read is checked each time.
-    pub(crate) async fn large_part(&self, repo: &HeldRepo, wanted: &LargePart, asker: Asker<'_>) -> Answered {
-        let head = asker.head;
+    pub(crate) async fn large_part(&self, repo: &HeldRepo, wanted: &LargePart, context: RequestContext<'_>) -> ApiResult {
+        let head = context.head;
         let (LargePart::Plan(sha256) | LargePart::Xorb(sha256, _)) = wanted;
         let blob = repo.blob_named(sha256).await?.filter(|blob| blob.size > 0);
-        let blob = blob.ok_or_else(|| Refusal::no_entry(&repo.id, sha256))?;
+        let blob = blob.ok_or_else(|| ApiError::no_entry(&repo.id, sha256))?;
         if !self.store.files.has_hash(&blob, sha256).await? {
             return Err(changed(repo, sha256));
         }
         let plan = Plan { sha256, size: blob.size };
-        let outside = || Refusal::new(StatusCode::RANGE_NOT_SATISFIABLE, "the file has no such part");
+        let outside = || ApiError::new(StatusCode::RANGE_NOT_SATISFIABLE, "the file has no such part");
         let asked = |size| match part(text(head, RANGE), size) {
             Part::Whole => Ok(0..size),
             Part::Range(range) => Ok(range),
@@ -75,7 +75,7 @@ impl Hub {
                 let url = |xorb| format!("{place}/xorbs/{sha256}/{xorb}");
                 let wanted = asked(plan.size)?;
                 if wanted.start == 0 {
-                    audit::downloaded(asker, &repo.id, sha256, "");
+                    audit::downloaded(context, &repo.id, sha256, "");
                 }
                 let described = plan.describe(&wanted, url);
                 Ok(json_response(StatusCode::OK, &described.ok_or_else(outside)?))

@@ -2,8 +2,8 @@
 
 use super::Hub;
 use crate::cache::pulls::pull_ref;
-use crate::http::refusal::{GATED, Refusal};
-use crate::http::response::{Answered, HubBody, value};
+use crate::http::error::{GATED, ApiError};
+use crate::http::response::{ApiResult, HubBody, value};
 use crate::http::route::{Route, of_repo, parts};
 use crate::layout::repo_id::{RepoId, RepoKind};
 use hyper::header::LOCATION;
@@ -28,10 +28,10 @@ fn page_at(path: &str) -> Option<(RepoId, Option<String>)> {
 }
 
 impl Hub {
-    pub(super) async fn redirect_to_catalogue(&self, head: &Parts) -> Answered {
+    pub(super) async fn redirect_to_catalogue(&self, head: &Parts) -> ApiResult {
         let page = page_at(head.uri.path()).filter(|_| matches!(head.method, Method::GET | Method::HEAD));
-        let (id, revision) = page.filter(|_| self.options.pages.is_some()).ok_or_else(Refusal::no_page)?;
-        self.store.held(&self.store.stored_name(&id).await?).await?.ok_or_else(Refusal::no_page)?;
+        let (id, revision) = page.filter(|_| self.options.pages.is_some()).ok_or_else(ApiError::no_page)?;
+        self.store.held(&self.store.stored_name(&id).await?).await?.ok_or_else(ApiError::no_page)?;
         let mut query = form_urlencoded::Serializer::new(String::new());
         query.append_pair("name", &id.to_string());
         query.extend_pairs(revision.map(|revision| ("revision", revision)));
@@ -42,8 +42,8 @@ impl Hub {
     }
 
     /// What to tell somebody whom a gate of this cluster has kept out. No token would help them.
-    pub(super) async fn gate_advice(&self, head: &Parts, refusal: &Refusal) -> Option<String> {
-        refusal.code.filter(|code| *code == GATED)?;
+    pub(super) async fn gate_advice(&self, head: &Parts, error: &ApiError) -> Option<String> {
+        error.code.filter(|code| *code == GATED)?;
         let (Route::File { repo, .. }
         | Route::Info { repo, .. }
         | Route::Tree { repo, .. }

@@ -9,9 +9,9 @@ use crate::cache::cluster::HeldRepo;
 use crate::gateway::deadline::Deadline;
 use crate::gateway::message::Requester;
 use crate::gateway::updates::Update;
-use crate::http::connection::Asker;
-use crate::http::refusal::{NO_ENTRY, Refusal};
-use crate::http::response::{Answered, HubBody, text, warn};
+use crate::http::connection::RequestContext;
+use crate::http::error::{NO_ENTRY, ApiError};
+use crate::http::response::{ApiResult, HubBody, text, warn};
 use crate::layout::paths::split_last;
 use crate::layout::repo_id::{RepoId, is_commit};
 use futures::FutureExt;
@@ -32,14 +32,14 @@ impl Hub {
     /// Answers HEAD when the file is in the cache.
     pub(super) async fn mounted_head(
         &self,
-        asker: Asker<'_>,
+        context: RequestContext<'_>,
         id: RepoId,
         revision: &str,
         path: &str,
-    ) -> Answered {
-        let wait = Wait::new(self, asker, &id);
-        let awaited = Awaited { hub: self, asker, repo: &id, revision, path, fault: Arc::clone(&wait.fault) };
-        let answered = wait.run(|wait| self.try_head(asker, &id, revision, path, &mut wait.deadline).boxed());
+    ) -> ApiResult {
+        let wait = Wait::new(self, context, &id);
+        let awaited = Awaited { hub: self, context, repo: &id, revision, path, fault: Arc::clone(&wait.fault) };
+        let answered = wait.run(|wait| self.try_head(context, &id, revision, path, &mut wait.deadline).boxed());
         tokio::select! {
             biased;
             answered = answered => answered,
@@ -49,56 +49,56 @@ impl Hub {
 
     async fn try_head(
         &self,
-        asker: Asker<'_>,
+        context: RequestContext<'_>,
         id: &RepoId,
         revision: &str,
         path: &str,
         deadline: &mut Deadline,
-    ) -> Answered {
+    ) -> ApiResult {
         // Downloads need the true size. Who accepts compression, like `has_file` of transformers, only asks if the file exists.
-        let only_looks = asker.head.method == Method::HEAD
-            && text(asker.head, ACCEPT_ENCODING).is_some_and(|codings| codings.contains("gzip"));
+        let is_read_only = context.head.method == Method::HEAD
+            && text(context.head, ACCEPT_ENCODING).is_some_and(|codings| codings.contains("gzip"));
         let mut moves = 0;
         loop {
-            let (repo, commit) = self.try_revision(asker, id, revision).await?;
-            match self.locate(&repo, &commit, path, asker).await {
-                Ok(Located::Upstream(relay)) if !only_looks && moves <= MOVES_MAX => {
+            let (repo, commit) = self.try_revision(context, id, revision).await?;
+            match self.locate(&repo, &commit, path, context).await {
+                Ok(Located::Upstream(relay)) if !is_read_only && moves <= MOVES_MAX => {
                     let demand = self.demands.add(&relay).await?;
                     let copying = demand.copy(&relay.wanted.file);
                     // After a conflict, the commit was removed meanwhile, and is looked up again.
-                    if let Err(why) = relay.gateways.store(&relay.wanted, deadline).await
-                        && why.status != StatusCode::CONFLICT
+                    if let Err(cause) = relay.gateways.store(&relay.wanted, deadline).await
+                        && cause.status != StatusCode::CONFLICT
                     {
                         // Its code keeps programs from going on with defaults instead of a small file.
-                        let missing = Refusal::not_held(&repo.id, path, relay.wanted.file.sha256.is_some());
-                        if why.is_transient() {
-                            self.note_wanted(asker.user, &repo.id, &commit, Some(path));
-                            return Err(Refusal { code: missing.code, ..why });
+                        let missing = ApiError::not_held(&repo.id, path, relay.wanted.file.sha256.is_some());
+                        if cause.is_transient() {
+                            self.record_wanted(context.user, &repo.id, &commit, Some(path));
+                            return Err(ApiError { code: missing.code, ..cause });
                         }
                         // Other errors would make clients wait for half a minute, and then take the file for optional.
-                        return Err(if why.is_hidden() { why } else { missing.because(&why) }.shown());
+                        return Err(if cause.is_hidden() { cause } else { missing.because(&cause) }.shown());
                     }
                     copying.catch_up().await;
                     moves += 1;
                 }
-                Ok(Located::Upstream(_)) if !only_looks => {
-                    return Err(Refusal::not_held(&repo.id, path, false).shown());
+                Ok(Located::Upstream(_)) if !is_read_only => {
+                    return Err(ApiError::not_held(&repo.id, path, false).shown());
                 }
                 Ok(located) => {
-                    if !only_looks && moves == 0 {
+                    if !is_read_only && moves == 0 {
                         self.demands.renew(&repo.id, &commit, path);
                     }
-                    let mut response = self.send(&repo, &commit, path, located, asker).await?;
+                    let mut response = self.send(&repo, &commit, path, located, context).await?;
                     self.warn_if_behind(&repo, revision, &mut response).await;
                     return Ok(response);
                 }
-                Err(refusal) if refusal.code == Some(NO_ENTRY) => {
+                Err(error) if error.code == Some(NO_ENTRY) => {
                     let marked = self.store.files.unless_outage(self.mark_absent(&repo, &commit, path));
                     log(marked.await.unwrap_or(Ok(())));
                     // With the commit, clients would try to write the mark themselves, and print an error.
-                    return Err(Refusal { commit: None, ..refusal });
+                    return Err(ApiError { commit: None, ..error });
                 }
-                Err(refusal) => return Err(refusal),
+                Err(error) => return Err(error),
             }
         }
     }
@@ -112,9 +112,9 @@ impl Hub {
     ) {
         if !is_commit(revision)
             && !self.store.files.is_in_outage()
-            && let Ok(Some(why)) = repo.behind(revision).await
+            && let Ok(Some(reason)) = repo.behind(revision).await
         {
-            warn(response, &format!("behind-{}", repo.id), &why);
+            warn(response, &format!("behind-{}", repo.id), &reason);
         }
     }
 
@@ -163,24 +163,24 @@ impl Hub {
     /// anything to do.
     pub(super) async fn update(
         &self,
-        asker: Asker<'_>,
+        context: RequestContext<'_>,
         repo: &HeldRepo,
         branch: &str,
         is_old: bool,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool, ApiError> {
         if self.store.files.is_in_outage() || !is_old && repo.pending(branch).await?.is_none() {
             return Ok(false);
         }
         let Some(gateways) = self.gateways().await else { return Ok(false) };
         // What everybody may use must not depend on the rights of one user.
-        let visitor = asker.visitor().filter(|_| is_private(repo.dir()));
+        let credentials = context.credentials().filter(|_| is_private(repo.dir()));
         let update = Update {
             gateways: Arc::clone(gateways),
             repo: self.store.repo(&repo.id),
             branch: branch.to_owned(),
             is_old,
-            requester: Requester { is_background: true, ..Requester::of(asker.user) },
-            visitor,
+            requester: Requester { is_background: true, ..Requester::of(context.user) },
+            credentials,
             timeout: self.options.timeout,
         };
         self.store.files.unless_outage(self.updates.wait_for(update)).await;

@@ -7,7 +7,7 @@ use super::Hub;
 use super::waiting::LastFault;
 use crate::gateway::message::Requester;
 use crate::gateway::progress::DownloadProgress;
-use crate::http::connection::Asker;
+use crate::http::connection::RequestContext;
 use crate::http::mounted::Mounted;
 use crate::http::response::{HubBody, text, value, warn};
 use crate::http::route::Route;
@@ -35,20 +35,20 @@ const FAULT: char = 'f';
 
 /// The kinds of the notices that a client has got for this file, a letter for each.
 #[derive(Clone, Default)]
-pub(super) struct Told(String);
+pub(super) struct SentNotices(String);
 
-impl Told {
+impl SentNotices {
     /// Moves it from the path of a request to its extensions.
     pub(super) fn take(head: &mut Parts) {
         if let Some(rest) = head.uri.path().strip_prefix(PREFIX)
-            && let Some((told, path)) = rest.find('/').map(|at| rest.split_at(at))
+            && let Some((sent, path)) = rest.find('/').map(|at| rest.split_at(at))
             // The server has admitted the request by its old path, which was none for uploads.
             && matches!(Route::find(&head.method, path), Some(Route::File { .. }))
 && upload::Route::find(&head.method, path).is_none()
             && Mounted::of(head).is_some()
             && let Ok(uri) = path.parse::<Uri>()
         {
-            head.extensions.insert(Self(told.to_owned()));
+            head.extensions.insert(Self(sent.to_owned()));
             head.uri = uri;
         }
     }
@@ -72,7 +72,7 @@ fn prints_notices(head: &Parts) -> bool {
 /// A file that a job waits for.
 pub(super) struct Awaited<'a> {
     pub(super) hub: &'a Hub,
-    pub(super) asker: Asker<'a>,
+    pub(super) context: RequestContext<'a>,
     pub(super) repo: &'a RepoId,
     pub(super) revision: &'a str,
     pub(super) path: &'a str,
@@ -82,18 +82,18 @@ pub(super) struct Awaited<'a> {
 impl Awaited<'_> {
     /// Returns as soon as there is something to tell, or with `None` if this client cannot be told.
     pub(super) async fn redirect(&self) -> Option<Response<HubBody>> {
-        let head = self.asker.head;
-        let Told(told) = head.extensions.get().cloned().unwrap_or_default();
-        if !prints_notices(head) || told.len() >= NOTICES_MAX {
+        let head = self.context.head;
+        let SentNotices(sent) = head.extensions.get().cloned().unwrap_or_default();
+        if !prints_notices(head) || sent.len() >= NOTICES_MAX {
             return None;
         }
         let Notice { kind, topic, message } = tokio::select! {
-            notice = self.size(), if !told.contains(SIZE) => notice,
-            notice = self.advance(told.matches(PROGRESS).count()), if told.contains(SIZE) => notice,
+            notice = self.size(), if !sent.contains(SIZE) => notice,
+            notice = self.advance(sent.matches(PROGRESS).count()), if sent.contains(SIZE) => notice,
             // The next request has a new deadline, so another fault needs progress first.
-            notice = self.stall(), if !told.trim_end_matches(SIZE).ends_with(FAULT) => notice,
+            notice = self.stall(), if !sent.trim_end_matches(SIZE).ends_with(FAULT) => notice,
         };
-        let location = format!("{}{PREFIX}{told}{kind}{}", Mounted::of(head)?.prefix(), head.uri.path());
+        let location = format!("{}{PREFIX}{sent}{kind}{}", Mounted::of(head)?.prefix(), head.uri.path());
         let mut response = Response::new(HubBody::Left(Default::default()));
         *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
         response.headers_mut().insert(LOCATION, value(&location));
@@ -149,28 +149,28 @@ impl Awaited<'_> {
     async fn stall(&self) -> Notice {
         loop {
             self.hub.options.clock.sleep(QUIET_TIME).await;
-            if let Some(why) = self.recent_fault() {
+            if let Some(reason) = self.recent_fault() {
                 let limit = rough(self.hub.options.timeout.as_secs());
-                let message = format!("waiting up to {limit} for {}, because {why}", self.repo);
-                return Notice { kind: FAULT, topic: why, message };
+                let message = format!("waiting up to {limit} for {}, because {reason}", self.repo);
+                return Notice { kind: FAULT, topic: reason, message };
             }
         }
     }
 
     fn recent_fault(&self) -> Option<String> {
-        let (time, why) = self.fault.lock().clone()?;
-        (self.hub.options.clock.now().since(time) <= QUIET_TIME).then_some(why)
+        let (time, reason) = self.fault.lock().clone()?;
+        (self.hub.options.clock.now().since(time) <= QUIET_TIME).then_some(reason)
     }
 
     /// `None` unless the file is known to be missing, and the user may read it.
     async fn progress(&self, asks_gateways: bool) -> Option<DownloadProgress> {
         let id = self.hub.store.stored_name(self.repo).await.ok()?;
-        let (repo, commit) = self.hub.held(self.asker.user, &id, self.revision).await.ok()??;
+        let (repo, commit) = self.hub.held(self.context.user, &id, self.revision).await.ok()??;
         if repo.has_file(&commit, self.path).await.ok()? {
             return None;
         }
         let gateways = self.hub.gateways().await?;
-        let requester = Requester::of(self.asker.user);
+        let requester = Requester::of(self.context.user);
         let running = if asks_gateways { gateways.running(requester).await.ok()? } else { Vec::new() };
         DownloadProgress::of(&repo, &commit, self.path, &running).await.ok()?
     }

@@ -4,9 +4,9 @@
 use super::Hub;
 use super::files::Located;
 use crate::cache::cluster::HeldRepo;
-use crate::http::connection::Asker;
-use crate::http::refusal::Refusal;
-use crate::http::response::{Answered, HubBody, json_response, value};
+use crate::http::connection::RequestContext;
+use crate::http::error::ApiError;
+use crate::http::response::{ApiResult, HubBody, json_response, value};
 use crate::layout::etag::hex;
 use crate::layout::paths::split_last;
 use crate::layout::repo_id::is_hex;
@@ -70,7 +70,7 @@ fn config(model: &RepoFile) -> Vec<u8> {
 }
 
 /// The files of a commit, or else those that are here: a model is one file, and the user names it.
-async fn choices(repo: &HeldRepo, commit: &str) -> Result<Arc<Tree>, Refusal> {
+async fn choices(repo: &HeldRepo, commit: &str) -> Result<Arc<Tree>, ApiError> {
     if let Some(tree) = repo.tree(commit).await? {
         return Ok(tree);
     }
@@ -95,11 +95,11 @@ impl Hub {
         repo: &HeldRepo,
         commit: &str,
         tag: &str,
-        asker: Asker<'_>,
-    ) -> Answered {
+        context: RequestContext<'_>,
+    ) -> ApiResult {
         let tree = choices(repo, commit).await?;
         let model =
-            choose(&tree, tag).ok_or_else(|| Refusal::no_entry(&repo.id, &format!("GGUF file for {tag}")))?;
+            choose(&tree, tag).ok_or_else(|| ApiError::no_entry(&repo.id, &format!("GGUF file for {tag}")))?;
         let config = config(model);
         let mut layers =
             vec![layer("ollama.image.model", model.sha256.as_deref().unwrap_or_default(), model.size)];
@@ -112,7 +112,7 @@ impl Hub {
         }
         for (path, kind) in SETTINGS {
             if tree.file(path).is_some_and(|file| file.size <= SETTING_MAX)
-                && let Located::Upstream(relay) = self.locate(repo, commit, path, asker).await?
+                && let Located::Upstream(relay) = self.locate(repo, commit, path, context).await?
             {
                 relay.gateways.store(&relay.wanted, &mut self.deadline()).await?;
             }
@@ -129,7 +129,7 @@ impl Hub {
         Ok(json_response(StatusCode::OK, &manifest))
     }
 
-    async fn setting(&self, repo: &HeldRepo, commit: &str, path: &str) -> Result<Option<Vec<u8>>, Refusal> {
+    async fn setting(&self, repo: &HeldRepo, commit: &str, path: &str) -> Result<Option<Vec<u8>>, ApiError> {
         let Some(blob) = repo.file(commit, path).await? else { return Ok(None) };
         Ok(Some(repo.store.open(&blob.attr).await?.read_all(SETTING_MAX).await?))
     }
@@ -140,14 +140,14 @@ impl Hub {
         repo: &HeldRepo,
         commit: &str,
         name: &str,
-        asker: Asker<'_>,
-    ) -> Answered {
-        let head = asker.head;
+        context: RequestContext<'_>,
+    ) -> ApiResult {
+        let head = context.head;
         let wanted =
-            name.strip_prefix("sha256:").filter(|sha256| is_hex(sha256, 64)).ok_or_else(Refusal::no_page)?;
+            name.strip_prefix("sha256:").filter(|sha256| is_hex(sha256, 64)).ok_or_else(ApiError::no_page)?;
         let tree = choices(repo, commit).await?;
         let mut response = match tree.with_blob(wanted).next() {
-            Some(model) => self.file(repo, commit, &model.path, asker).await?,
+            Some(model) => self.file(repo, commit, &model.path, context).await?,
             None => {
                 let mut small: Vec<Vec<u8>> =
                     tree.files.iter().filter(|file| file.sha256.is_some()).map(config).collect();
@@ -155,7 +155,7 @@ impl Hub {
                     small.extend(self.setting(repo, commit, path).await?);
                 }
                 let content = small.into_iter().find(|content| sha256(content) == wanted);
-                let content = content.ok_or_else(|| Refusal::no_entry(&repo.id, name))?;
+                let content = content.ok_or_else(|| ApiError::no_entry(&repo.id, name))?;
                 let mut response = Response::new(HubBody::Left(Default::default()));
                 response.headers_mut().insert(CONTENT_LENGTH, content.len().into());
                 response.headers_mut().insert(CONTENT_TYPE, value("application/octet-stream"));

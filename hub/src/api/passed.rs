@@ -3,11 +3,11 @@
 
 use super::{DEFAULT_BRANCH, Hub};
 use crate::cache::cluster::HeldRepo;
-use crate::gateway::message::{Question, RepoList, Requester};
-use crate::http::connection::{Asker, endpoint};
+use crate::gateway::message::{UpstreamQuery, RepoList, Requester};
+use crate::http::connection::{RequestContext, endpoint};
 use crate::http::describe::refs;
 use crate::http::mounted::Mounted;
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use crate::http::response::{HubBody, json_response, value};
 use crate::http::route::Query;
 use crate::layout::repo_id::RepoId;
@@ -21,22 +21,22 @@ const QUERY_MAX: usize = 1_024;
 
 impl Hub {
     /// Those of the upstream Hub, or else those that are here.
-    pub(super) async fn refs(&self, asker: Asker<'_>, id: RepoId, with_prs: bool) -> Result<Value, Refusal> {
-        let repo = self.repo(asker, id.clone()).await?;
+    pub(super) async fn refs(&self, context: RequestContext<'_>, id: RepoId, with_prs: bool) -> Result<Value, ApiError> {
+        let repo = self.repo(context, id.clone()).await?;
         let mut here = repo.refs().await?;
         if has_uploads(&repo).await? {
             return Ok(refs(&here, with_prs));
         }
-        let question = Question::Refs { repo: repo.id.directory(), with_prs };
-        let upstream = self.ask_upstream(asker, &repo, question).await;
+        let query = UpstreamQuery::Refs { repo: repo.id.directory(), with_prs };
+        let upstream = self.ask_upstream(context, &repo, query).await;
         let Some(upstream) = upstream.filter(|refs| refs["branches"].is_array()) else {
             return Ok(refs(&here, with_prs));
         };
         // llama.cpp only names commits from now on, and relies on the ref that it writes for offline runs.
-        if Mounted::of(asker.head).is_some()
-            && let Err(refusal) = self.try_revision(asker, &id, DEFAULT_BRANCH).await
+        if Mounted::of(context.head).is_some()
+            && let Err(error) = self.try_revision(context, &id, DEFAULT_BRANCH).await
         {
-            tracing::debug!(repo = %id, error = refusal.message, "update the default branch");
+            tracing::debug!(repo = %id, error = error.message, "update the default branch");
         }
         let pins = repo.pins().await?;
         here.retain(|(name, _)| pins.hold(name));
@@ -46,28 +46,28 @@ impl Hub {
     /// A page of the upstream Hub's list. `None` if what is here has to do.
     pub(super) async fn upstream_page(
         &self,
-        asker: Asker<'_>,
+        context: RequestContext<'_>,
         repo: &HeldRepo,
         list: RepoList,
-    ) -> Result<Option<Response<HubBody>>, Refusal> {
+    ) -> Result<Option<Response<HubBody>>, ApiError> {
         if self.gateways().await.is_none() || has_uploads(repo).await? {
             return Ok(None);
         }
-        let query = asker.head.uri.query().unwrap_or_default();
+        let query = context.head.uri.query().unwrap_or_default();
         if query.len() > QUERY_MAX {
-            return Err(Refusal::too_large(QUERY_MAX, "bytes in its query"));
+            return Err(ApiError::too_large(QUERY_MAX, "bytes in its query"));
         }
-        let question = Question::Page { repo: repo.id.directory(), list, query: query.to_owned() };
-        let Some(answer) = self.ask_upstream(asker, repo, question).await else {
+        let upstream_query = UpstreamQuery::Page { repo: repo.id.directory(), list, query: query.to_owned() };
+        let Some(answer) = self.ask_upstream(context, repo, upstream_query).await else {
             // The rest of the Hub's list cannot come from here.
             if Query::parse(query.as_bytes()).get("p").is_some_and(|page| page != "0") {
-                return Err(Refusal::busy("the upstream Hub does not continue this list; try again later"));
+                return Err(ApiError::busy("the upstream Hub does not continue this list; try again later"));
             }
             return Ok(None);
         };
         let mut response = json_response(StatusCode::OK, &answer["page"]);
         if let Some(next) = answer["next"].as_str() {
-            let url = format!("{}{}?{next}", endpoint(asker.head), asker.head.uri.path());
+            let url = format!("{}{}?{next}", endpoint(context.head), context.head.uri.path());
             if !url.contains(['<', '>']) {
                 response.headers_mut().insert(LINK, value(&format!("<{url}>; rel=\"next\"")));
             }
@@ -75,24 +75,24 @@ impl Hub {
         Ok(Some(response))
     }
 
-    async fn ask_upstream(&self, asker: Asker<'_>, repo: &HeldRepo, question: Question) -> Option<Value> {
-        let token = asker.token().filter(|_| is_private(repo.dir()));
-        self.gateways().await?.pass_on(Requester::of(asker.user), question, token, self.options.recheck).await
+    async fn ask_upstream(&self, context: RequestContext<'_>, repo: &HeldRepo, query: UpstreamQuery) -> Option<Value> {
+        let token = context.token().filter(|_| is_private(repo.dir()));
+        self.gateways().await?.pass_on(Requester::of(context.user), query, token, self.options.recheck).await
     }
 
     /// `kernels` only runs the code of publishers that the Hub trusts. Without the Hub, it trusts none.
-    pub(super) async fn organization(&self, asker: Asker<'_>, name: String) -> Value {
+    pub(super) async fn organization(&self, context: RequestContext<'_>, name: String) -> Value {
         let unknown = json!({ "name": name, "fullname": name });
         let Some(gateways) = self.gateways().await else { return unknown };
         gateways
-            .pass_on(Requester::of(asker.user), Question::Organization(name), None, self.options.recheck)
+            .pass_on(Requester::of(context.user), UpstreamQuery::Organization(name), None, self.options.recheck)
             .await
             .unwrap_or(unknown)
     }
 }
 
 /// Then a repository of the same name on the upstream Hub does not matter.
-async fn has_uploads(repo: &HeldRepo) -> Result<bool, Refusal> {
+async fn has_uploads(repo: &HeldRepo) -> Result<bool, ApiError> {
     for (_, commit) in repo.refs().await? {
         if repo.tree(&commit).await?.is_some_and(|tree| tree.is_local()) {
             return Ok(true);

@@ -6,9 +6,9 @@ use super::{DEFAULT_BRANCH, Hub};
 use crate::cache::cluster::{HeldRepo, is_only_rule};
 use crate::gateway::Gateways;
 use crate::gateway::message::Requester;
-use crate::http::connection::Asker;
+use crate::http::connection::RequestContext;
 use crate::http::mounted::Mounted;
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::Tree;
 use futures::FutureExt;
@@ -19,21 +19,21 @@ use std::sync::Arc;
 
 impl Hub {
     /// A repository that this user may read.
-    pub(super) async fn repo(&self, asker: Asker<'_>, id: RepoId) -> Result<HeldRepo, Refusal> {
-        Wait::new(self, asker, &id).run(|_| self.try_repo(asker, &id).boxed()).await
+    pub(super) async fn repo(&self, context: RequestContext<'_>, id: RepoId) -> Result<HeldRepo, ApiError> {
+        Wait::new(self, context, &id).run(|_| self.try_repo(context, &id).boxed()).await
     }
 
-    async fn try_repo(&self, asker: Asker<'_>, name: &RepoId) -> Result<HeldRepo, Refusal> {
+    async fn try_repo(&self, context: RequestContext<'_>, name: &RepoId) -> Result<HeldRepo, ApiError> {
         let id = self.store.stored_name(name).await?;
-        self.check_in(asker, &id, DEFAULT_BRANCH).await?;
-        if let Some(found) = self.held_repo(asker.user, &id).await? {
+        self.check_in(context, &id, DEFAULT_BRANCH).await?;
+        if let Some(found) = self.held_repo(context.user, &id).await? {
             return Ok(found);
         }
-        self.resolve(asker, &id, DEFAULT_BRANCH, false).await?;
-        self.held_repo(asker.user, &id).await?.ok_or_else(|| Refusal::no_repo(&id))
+        self.resolve(context, &id, DEFAULT_BRANCH, false).await?;
+        self.held_repo(context.user, &id).await?.ok_or_else(|| ApiError::no_repo(&id))
     }
 
-    async fn held_repo(&self, user: Option<&User>, id: &RepoId) -> Result<Option<HeldRepo>, Refusal> {
+    async fn held_repo(&self, user: Option<&User>, id: &RepoId) -> Result<Option<HeldRepo>, ApiError> {
         Ok(self.store.as_user(user).held(id).await?)
     }
 
@@ -42,7 +42,7 @@ impl Hub {
         user: Option<&User>,
         id: &RepoId,
         revision: &str,
-    ) -> Result<Option<(HeldRepo, String)>, Refusal> {
+    ) -> Result<Option<(HeldRepo, String)>, ApiError> {
         let Some(repo) = self.held_repo(user, id).await? else { return Ok(None) };
         Ok(repo.commit(revision).await?.map(|commit| (repo, commit)))
     }
@@ -50,49 +50,49 @@ impl Hub {
     /// A repository, and the commit that a revision means.
     pub(super) async fn revision(
         &self,
-        asker: Asker<'_>,
+        context: RequestContext<'_>,
         name: RepoId,
         revision: &str,
-    ) -> Result<(HeldRepo, String), Refusal> {
-        Wait::new(self, asker, &name).run(|_| self.try_revision(asker, &name, revision).boxed()).await
+    ) -> Result<(HeldRepo, String), ApiError> {
+        Wait::new(self, context, &name).run(|_| self.try_revision(context, &name, revision).boxed()).await
     }
 
     /// The same, without waiting for the end of a fault.
     pub(super) async fn try_revision(
         &self,
-        asker: Asker<'_>,
+        context: RequestContext<'_>,
         name: &RepoId,
         revision: &str,
-    ) -> Result<(HeldRepo, String), Refusal> {
-        let (repo, commit) = self.find_revision(asker, name, revision).await?;
+    ) -> Result<(HeldRepo, String), ApiError> {
+        let (repo, commit) = self.find_revision(context, name, revision).await?;
         if self.lease(&repo, &commit).await? {
             return Ok((repo, commit));
         }
         // A commit that is stored again counts as used.
-        Box::pin(self.find_revision(asker, name, revision)).await
+        Box::pin(self.find_revision(context, name, revision)).await
     }
 
     async fn find_revision(
         &self,
-        asker: Asker<'_>,
+        context: RequestContext<'_>,
         name: &RepoId,
         revision: &str,
-    ) -> Result<(HeldRepo, String), Refusal> {
+    ) -> Result<(HeldRepo, String), ApiError> {
         let id = self.store.stored_name(name).await?;
-        self.check_in(asker, &id, revision).await?;
-        let is_mounted = Mounted::of(asker.head).is_some();
+        self.check_in(context, &id, revision).await?;
+        let is_mounted = Mounted::of(context.head).is_some();
         let again = async || {
-            self.held(asker.user, &id, revision).await?.ok_or_else(|| Refusal::no_revision(&id, revision))
+            self.held(context.user, &id, revision).await?.ok_or_else(|| ApiError::no_revision(&id, revision))
         };
-        let (repo, commit) = match self.held(asker.user, &id, revision).await? {
-            None => self.resolve(asker, &id, revision, false).await.map(|()| again())?.await?,
+        let (repo, commit) = match self.held(context.user, &id, revision).await? {
+            None => self.resolve(context, &id, revision, false).await.map(|()| again())?.await?,
             Some(held) => {
                 let is_old = self.is_old(held.0.branch_time(revision).await?);
                 // Better an older commit than none.
                 let is_renewed = if is_mounted {
-                    self.update(asker, &held.0, revision, is_old).await?
+                    self.update(context, &held.0, revision, is_old).await?
                 } else {
-                    is_old && self.resolve(asker, &id, revision, true).await.is_ok()
+                    is_old && self.resolve(context, &id, revision, true).await.is_ok()
                 };
                 if is_renewed { again().await? } else { held }
             }
@@ -111,56 +111,56 @@ impl Hub {
     /// Lets a gateway store the commit of a revision. Records it if that is not possible.
     async fn resolve(
         &self,
-        asker: Asker<'_>,
+        context: RequestContext<'_>,
         id: &RepoId,
         revision: &str,
         is_held: bool,
-    ) -> Result<(), Refusal> {
-        let refusal = match self.gateways().await {
+    ) -> Result<(), ApiError> {
+        let error = match self.gateways().await {
             Some(gateways) => {
-                match gateways.resolve(Requester::of(asker.user), id, revision, is_held).await {
+                match gateways.resolve(Requester::of(context.user), id, revision, is_held).await {
                     Ok(_) => return Ok(()),
-                    Err(refusal) if refusal.is_unavailable() => refusal,
+                    Err(error) if error.is_unavailable() => error,
                     // Their own token may show them more.
-                    Err(refusal) if refusal.is_hidden() => match asker.visitor() {
-                        Some(visitor) => {
-                            let visited = self.visit(visitor, id, revision).await;
+                    Err(error) if error.is_hidden() => match context.credentials() {
+                        Some(credentials) => {
+                            let visited = self.visit(credentials, id, revision).await;
                             // Many use any token, because this endpoint needs none.
-                            let is_unknown = |e: &Refusal| e.status == StatusCode::UNAUTHORIZED;
-                            return visited.map_err(|e| if is_unknown(&e) { refusal } else { e });
+                            let is_unknown = |e: &ApiError| e.status == StatusCode::UNAUTHORIZED;
+                            return visited.map_err(|e| if is_unknown(&e) { error } else { e });
                         }
-                        None => return Err(refusal),
+                        None => return Err(error),
                     },
-                    Err(refusal) => return Err(refusal),
+                    Err(error) => return Err(error),
                 }
             }
-            None => self.missing(asker.user, id, revision).await?.recorded(),
+            None => self.missing(context.user, id, revision).await?.recorded(),
         };
         if !is_held {
-            self.note_request(asker, id, revision);
+            self.record_request(context, id, revision);
         }
-        Err(refusal)
+        Err(error)
     }
 
-    async fn missing(&self, user: Option<&User>, id: &RepoId, revision: &str) -> Result<Refusal, Refusal> {
+    async fn missing(&self, user: Option<&User>, id: &RepoId, revision: &str) -> Result<ApiError, ApiError> {
         Ok(match self.held_repo(user, id).await? {
-            Some(repo) if !is_only_rule(repo.dir()) => Refusal::no_revision(id, revision),
-            _ => Refusal::no_repo(id),
+            Some(repo) if !is_only_rule(repo.dir()) => ApiError::no_revision(id, revision),
+            _ => ApiError::no_repo(id),
         })
     }
 
     /// What a revision would mean, if a gateway has to find that out. Changes nothing.
     pub(super) async fn preview(
         &self,
-        asker: Asker<'_>,
+        context: RequestContext<'_>,
         id: &RepoId,
         revision: &str,
-    ) -> Result<(String, Arc<Tree>), Refusal> {
+    ) -> Result<(String, Arc<Tree>), ApiError> {
         let id = &self.store.stored_name(id).await?;
         let mut held = None;
         let mut is_unlisted = false;
         // The upstream Hub may admit somebody who has no access here yet.
-        if let Ok(Some((repo, commit))) = self.held(asker.user, id, revision).await {
+        if let Ok(Some((repo, commit))) = self.held(context.user, id, revision).await {
             match repo.tree(&commit).await? {
                 Some(tree) if tree.is_local() || repo.pins().await?.hold(revision) => {
                     return Ok((commit, tree));
@@ -172,18 +172,18 @@ impl Hub {
         let Some(gateways) = self.gateways().await else {
             return match held {
                 Some(held) => Ok(held),
-                None if is_unlisted => Err(Refusal::unlisted(id, true)),
-                None => Err(self.missing(asker.user, id, revision).await?),
+                None if is_unlisted => Err(ApiError::unlisted(id, true)),
+                None => Err(self.missing(context.user, id, revision).await?),
             };
         };
-        let requester = Requester::of(asker.user);
-        let found = match (gateways.preview(requester, id, revision, None).await, asker.token()) {
-            (Err(refusal), Some(token)) if refusal.is_hidden() => {
+        let requester = Requester::of(context.user);
+        let found = match (gateways.preview(requester, id, revision, None).await, context.token()) {
+            (Err(error), Some(token)) if error.is_hidden() => {
                 gateways.preview(requester, id, revision, Some(token)).await
             }
             (found, _) => found,
         };
-        found.map(|(commit, tree)| (commit, Arc::new(tree))).or_else(|refusal| held.ok_or(refusal))
+        found.map(|(commit, tree)| (commit, Arc::new(tree))).or_else(|error| held.ok_or(error))
     }
 
     /// The complete list of files. Older clients do not store it, but a gateway can.
@@ -191,7 +191,7 @@ impl Hub {
         &self,
         repo: &HeldRepo,
         commit: &str,
-    ) -> Result<Option<Arc<Tree>>, Refusal> {
+    ) -> Result<Option<Arc<Tree>>, ApiError> {
         if let Some(tree) = repo.tree(commit).await? {
             return Ok(Some(tree));
         }
@@ -200,7 +200,7 @@ impl Hub {
             // While the upstream Hub is away, the files that are here must load without it.
             Some(gateways)
                 if gateways
-                    .resolve(requester, &repo.id, commit, gateways.trouble().is_some())
+                    .resolve(requester, &repo.id, commit, gateways.upstream_failure().is_some())
                     .await
                     .is_ok() =>
             {
@@ -224,6 +224,6 @@ impl Hub {
     /// Whether a download could start now, as far as this node knows.
     pub(super) async fn is_upstream_reachable(&self) -> bool {
         let Some(gateways) = &self.options.gateways else { return false };
-        !self.store.files.is_in_outage() && gateways.trouble().is_none() && gateways.any().await
+        !self.store.files.is_in_outage() && gateways.upstream_failure().is_none() && gateways.any().await
     }
 }

@@ -2,29 +2,29 @@
 
 use super::Hub;
 use crate::cache::cluster::HeldRepo;
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use crate::layout::tree::RepoFile;
 use hyper::StatusCode;
 
 impl Hub {
     /// Keeps a commit from being evicted. Returns `false` if that has just happened.
-    pub(super) async fn lease(&self, repo: &HeldRepo, commit: &str) -> Result<bool, Refusal> {
+    pub(super) async fn lease(&self, repo: &HeldRepo, commit: &str) -> Result<bool, ApiError> {
         let Some(space) = &self.options.space else { return Ok(true) };
         Ok(space.lease(&repo.id, commit).await?)
     }
 
-    /// Makes room for a pull. `selected` has a `1` or `0` for each file of the commit, in the order of their paths.
+    /// Makes space for a pull. `selected` has a `1` or `0` for each file of the commit, in the order of their paths.
     pub(super) async fn reserve(
         &self,
         repo: &HeldRepo,
         commit: &str,
         selected: &[u8],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         let Some(space) = &self.options.space else { return Ok(()) };
         let Some(tree) = repo.tree(commit).await? else { return Ok(()) };
         if selected.len() != tree.files.len() || selected.iter().any(|mark| !b"01".contains(mark)) {
             let message = format!("send a 0 or 1 for each of the {} files", tree.files.len());
-            return Err(Refusal::new(StatusCode::BAD_REQUEST, message));
+            return Err(ApiError::new(StatusCode::BAD_REQUEST, message));
         }
         if !self.is_upstream_reachable().await {
             return Ok(());

@@ -1,7 +1,7 @@
 //! Answers requests for what only the real Hub does, and names the way that works here.
 
-use crate::http::refusal::Refusal;
-use crate::http::response::{Answered, HubBody};
+use crate::http::error::ApiError;
+use crate::http::response::{ApiResult, HubBody};
 use crate::http::route::Query;
 use crate::layout::repo_id::{RepoAt, RepoId, RepoKind};
 use hyper::header::{CONTENT_TYPE, HeaderValue};
@@ -9,7 +9,7 @@ use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 
 /// For a request that has no route. `None` if there is no advice.
-pub(super) fn explain(head: &Parts) -> Option<Answered> {
+pub(super) fn explain(head: &Parts) -> Option<ApiResult> {
     let path = head.uri.path().trim_matches('/');
     let remote = path.strip_suffix("/info/refs").map(|remote| remote.trim_end_matches(".git"));
     if let Some(RepoAt { id, .. }) = remote.and_then(|remote| remote.parse().ok()) {
@@ -17,7 +17,7 @@ pub(super) fn explain(head: &Parts) -> Option<Answered> {
         return Some(Ok(refuse_git(&id, query.get("service") == Some("git-receive-pack"))));
     }
     let advice = advice(&Vec::from_iter(path.split('/')))?;
-    Some(Err(Refusal::new(StatusCode::NOT_FOUND, format!("hfcache {advice}")).shown()))
+    Some(Err(ApiError::new(StatusCode::NOT_FOUND, format!("hfcache {advice}")).shown()))
 }
 
 fn advice(path: &[&str]) -> Option<&'static str> {

@@ -2,9 +2,9 @@
 
 use super::Hub;
 use crate::gateway::deadline::Deadline;
-use crate::http::connection::Asker;
+use crate::http::connection::RequestContext;
 use crate::http::mounted::Mounted;
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use crate::layout::repo_id::RepoId;
 use futures::future::BoxFuture;
 use hfcache_base::seam::MonotonicTime;
@@ -16,7 +16,7 @@ use std::time::Duration;
 /// For clients with a cache of their own. Most give up after 10 seconds, and ask again by themselves.
 const SHORT_WAIT: Duration = Duration::from_secs(5);
 /// After a failure, loaders ask for other files within this time. They do not wait all over again.
-const AFTERMATH: Duration = Duration::from_secs(5);
+const FAILURE_WINDOW: Duration = Duration::from_secs(5);
 
 impl Hub {
     pub(super) fn deadline(&self) -> Deadline {
@@ -38,12 +38,12 @@ pub(super) struct Wait<'a> {
 }
 
 impl<'a> Wait<'a> {
-    pub(super) fn new(hub: &'a Hub, asker: Asker<'_>, repo: &'a RepoId) -> Self {
-        let uid = asker.user.map_or(u32::MAX, |user| user.uid);
-        let is_job = Mounted::of(asker.head).is_some();
+    pub(super) fn new(hub: &'a Hub, context: RequestContext<'_>, repo: &'a RepoId) -> Self {
+        let uid = context.user.map_or(u32::MAX, |user| user.uid);
+        let is_job = Mounted::of(context.head).is_some();
         let limit = if !is_job {
             SHORT_WAIT
-        } else if hub.timed_out.is_recent(repo, uid, AFTERMATH) {
+        } else if hub.timed_out.is_recent(repo, uid, FAILURE_WINDOW) {
             Duration::ZERO
         } else {
             hub.options.timeout
@@ -55,8 +55,8 @@ impl<'a> Wait<'a> {
     /// Repeats an attempt until it succeeds, fails for good, or the time is up.
     pub(super) async fn run<T>(
         mut self,
-        attempt: impl for<'w> Fn(&'w mut Self) -> BoxFuture<'w, Result<T, Refusal>>,
-    ) -> Result<T, Refusal> {
+        attempt: impl for<'w> Fn(&'w mut Self) -> BoxFuture<'w, Result<T, ApiError>>,
+    ) -> Result<T, ApiError> {
         loop {
             let error = match attempt(&mut self).await {
                 Ok(done) => return Ok(done),
@@ -68,7 +68,7 @@ impl<'a> Wait<'a> {
     }
 
     /// Pauses before the next attempt, or returns what to tell the client.
-    async fn retry(&mut self, error: Refusal) -> Result<(), Refusal> {
+    async fn retry(&mut self, error: ApiError) -> Result<(), ApiError> {
         if !self.is_job && !error.is_busy() {
             return Err(error);
         }
@@ -83,7 +83,7 @@ impl<'a> Wait<'a> {
                     error.message
                 );
                 // After a status from 500, clients would ask again and again.
-                Err(Refusal { status: StatusCode::FAILED_DEPENDENCY, message, ..error }.shown())
+                Err(ApiError { status: StatusCode::FAILED_DEPENDENCY, message, ..error }.shown())
             }
             retried => retried,
         }

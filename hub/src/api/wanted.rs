@@ -2,7 +2,7 @@
 
 use super::Hub;
 use super::ollama::DEFAULT_QUANTIZATION;
-use crate::http::connection::Asker;
+use crate::http::connection::RequestContext;
 use crate::http::response::text;
 use crate::http::route::Route;
 use crate::layout::repo_id::{RepoId, RepoKind};
@@ -21,19 +21,19 @@ fn uid(user: Option<&User>) -> u32 {
     user.map_or(NOBODY, |user| user.uid)
 }
 
-fn is_sent_by(asker: Asker<'_>, libraries: &[&str]) -> bool {
-    text(asker.head, USER_AGENT).is_some_and(|agent| libraries.iter().any(|name| agent.contains(name)))
+fn is_sent_by(context: RequestContext<'_>, libraries: &[&str]) -> bool {
+    text(context.head, USER_AGENT).is_some_and(|agent| libraries.iter().any(|name| agent.contains(name)))
 }
 
 impl Hub {
     /// Records a request for a revision that is missing.
-    pub(super) fn note_request(&self, asker: Asker<'_>, repo: &RepoId, revision: &str) {
+    pub(super) fn record_request(&self, context: RequestContext<'_>, repo: &RepoId, revision: &str) {
         let mut wanted = Wanted { revision: revision.to_owned(), path: None, all: false };
-        match Route::find(&asker.head.method, asker.head.uri.path()) {
+        match Route::find(&context.head.method, context.head.uri.path()) {
             Some(Route::File { path, .. } | Route::Pull { path, .. }) => {
                 wanted.path = Some(path);
                 // It begins with the same files as Python's, but goes on with ONNX.
-                wanted.all = is_sent_by(asker, &["transformers.js/"]);
+                wanted.all = is_sent_by(context, &["transformers.js/"]);
             }
             Some(Route::OllamaManifest { tag, .. }) => {
                 let tag = if tag == "latest" { DEFAULT_QUANTIZATION } else { tag.trim_end_matches(".gguf") };
@@ -42,20 +42,20 @@ impl Hub {
             // Tokenizers look for a directory with templates.
             Some(Route::Tree { path, .. }) if path == "additional_chat_templates" => {}
             // Other kinds come whole anyway.
-            _ => wanted.all = repo.kind == RepoKind::Model && !is_sent_by(asker, &LOADERS),
+            _ => wanted.all = repo.kind == RepoKind::Model && !is_sent_by(context, &LOADERS),
         }
-        self.wanted.note(uid(asker.user), repo, wanted);
+        self.wanted.note(uid(context.user), repo, wanted);
     }
 
     /// Remembers that a client may be about to download a whole revision.
-    pub(super) fn note_listing(&self, asker: Asker<'_>, repo: &RepoId) {
-        if !is_sent_by(asker, &LOADERS) {
-            self.listings.add(repo, uid(asker.user));
+    pub(super) fn record_listing(&self, context: RequestContext<'_>, repo: &RepoId) {
+        if !is_sent_by(context, &LOADERS) {
+            self.listings.add(repo, uid(context.user));
         }
     }
 
     /// Records that a commit lacks a file, or its list of files.
-    pub(super) fn note_wanted(&self, user: Option<&User>, repo: &RepoId, commit: &str, path: Option<&str>) {
+    pub(super) fn record_wanted(&self, user: Option<&User>, repo: &RepoId, commit: &str, path: Option<&str>) {
         // Such a client stops at its first failure. Whether it wants all quantisations shows in the record.
         let all = self.listings.is_recent(repo, uid(user), LISTING_AGE_MAX) && !path.is_some_and(is_gguf);
         let wanted = Wanted { revision: commit.to_owned(), path: path.map(str::to_owned), all };

@@ -8,9 +8,9 @@ use super::part::{
 };
 use super::signature::BundleSigner;
 use super::stream::write_part;
-use super::sums::BlobSums;
-use super::survey::Chosen;
-use super::survey::Survey;
+use super::checksums::BlobChecksums;
+use super::scan::Chosen;
+use super::scan::Scan;
 use super::verify::check_part;
 use super::{BundleProgress, MANIFEST, SIGNATURE, explain_full, require_space};
 use crate::cache::directory::PlainCache;
@@ -52,7 +52,7 @@ pub fn parse_blobs(text: &str) -> Result<BTreeSet<String>> {
 
 /// A bundle that can be written.
 pub struct BundlePlan {
-    survey: Survey,
+    scan: Scan,
     parts: Vec<Vec<PartEntry>>,
     part_max: Option<u64>,
     is_compressed: bool,
@@ -70,16 +70,16 @@ impl BundlePlan {
         if part_max.is_some_and(|max| max < PART_MIN) {
             return Err(Error::new(Kind::Invalid, "parts must have at least 1 MiB"));
         }
-        let mut survey = Survey::new(chosen, partial)?;
-        survey.order.retain(|etag| !have.contains(etag));
-        let parts = plan_parts(survey.blobs(), part_max);
-        Ok(Self { survey, parts, part_max, is_compressed: false })
+        let mut scan = Scan::new(chosen, partial)?;
+        scan.order.retain(|etag| !have.contains(etag));
+        let parts = plan_parts(scan.blobs(), part_max);
+        Ok(Self { scan, parts, part_max, is_compressed: false })
     }
 
     /// Compresses the parts. Version 0.1.0 cannot read such a bundle.
     pub fn compress(&mut self) {
         // A part that does not shrink grows by its index.
-        self.parts = plan_parts(self.survey.blobs(), self.part_max.map(|max| max - index_size(max)));
+        self.parts = plan_parts(self.scan.blobs(), self.part_max.map(|max| max - index_size(max)));
         self.is_compressed = true;
     }
 
@@ -104,15 +104,15 @@ impl BundlePlan {
         if !self.is_compressed {
             require_space(dir, left.saturating_sub((0..self.parts.len()).map(old).sum()))?;
         }
-        let mut sums = BlobSums::default();
+        let mut checksums = BlobChecksums::default();
         let mut parts = Vec::new();
         for (number, entries) in self.parts.iter().enumerate() {
             let name = name(number);
             let path = dir.join(&name);
-            let sha256 = match self.keep(&path, entries, &mut sums, progress) {
+            let sha256 = match self.keep(&path, entries, &mut checksums, progress) {
                 Some(sha256) => sha256,
                 None => {
-                    let written = self.part(&path, entries, &mut sums, progress);
+                    let written = self.part(&path, entries, &mut checksums, progress);
                     written.map_err(|e| explain_full(e, dir, left)).doing(|| format!("write {name}"))?
                 }
             };
@@ -120,9 +120,9 @@ impl BundlePlan {
             let size = fs::metadata(&path)?.len();
             parts.push(BundlePart { name, size, sha256, entries: entries.clone() });
         }
-        let mut repositories = self.survey.repositories;
+        let mut repositories = self.scan.repositories;
         for file in repositories.iter_mut().flat_map(|repo| &mut repo.files).filter(|file| !file.missing) {
-            if let Some(sha256) = sums.right.get(file.etag()) {
+            if let Some(sha256) = checksums.right.get(file.etag()) {
                 file.sha256 = Some(sha256.clone());
             }
         }
@@ -159,7 +159,7 @@ impl BundlePlan {
     }
 
     fn size(&self, etag: &str) -> u64 {
-        self.survey.sources.get(etag).map_or(0, |source| source.size)
+        self.scan.sources.get(etag).map_or(0, |source| source.size)
     }
 
     /// The sha256 of a complete part of an interrupted run; `None` if there is none, or if it is another one.
@@ -167,16 +167,16 @@ impl BundlePlan {
         &self,
         path: &Path,
         entries: &[PartEntry],
-        sums: &mut BlobSums,
+        checksums: &mut BlobChecksums,
         progress: BundleProgress<'_>,
     ) -> Option<String> {
         if !self.is_compressed && fs::metadata(path).ok()?.len() != part_size(entries) {
             return None;
         }
-        let mut kept = sums.clone();
+        let mut kept = checksums.clone();
         let sha256 =
             check_part(path, entries, self.is_compressed, |etag| self.size(etag), &mut kept, &|_| ()).ok()?;
-        *sums = kept;
+        *checksums = kept;
         progress(entries.iter().map(|entry| entry.size).sum());
         Some(sha256)
     }
@@ -185,20 +185,20 @@ impl BundlePlan {
         &self,
         path: &Path,
         entries: &[PartEntry],
-        sums: &mut BlobSums,
+        checksums: &mut BlobChecksums,
         progress: BundleProgress<'_>,
     ) -> Result<String> {
         let temporary = path.with_added_extension("incomplete");
         let sha256 = write_part(&temporary, self.is_compressed, |writer| {
             for entry in entries {
                 let Some((etag, _)) = parse_entry_name(&entry.name) else { continue };
-                let Some(source) = self.survey.sources.get(etag) else { continue };
+                let Some(source) = self.scan.sources.get(etag) else { continue };
                 writer.write(header(entry)?.as_bytes())?;
-                sums.entry(entry, source.size, |sum| {
+                checksums.entry(entry, source.size, |checksum| {
                     let mut file = source.place.open()?;
-                    file.seek(SeekFrom::Start(source.size - sum.left()))?;
+                    file.seek(SeekFrom::Start(source.size - checksum.left()))?;
                     writer.copy(&mut file, entry.size, |data| {
-                        sum.update(data);
+                        checksum.update(data);
                         progress(data.len() as u64);
                     })
                 })

@@ -2,13 +2,13 @@
 
 use crate::cache::add::{Addition, NewCommit};
 use crate::cache::directory::hashing::{hash, read_small};
-use crate::cache::directory::intake::origin;
+use crate::cache::directory::import_session::origin;
 use crate::cache::directory::{PlainCache, PlainRepo};
 use crate::gateway::deadline::DOWNLOAD_TIMEOUT;
 use crate::gateway::message::WantedFile;
 use crate::gateway::pieces::{Pieces, Source};
 use crate::gateway::upstream::{Upstream, UpstreamOptions, named_in};
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use crate::layout::etag::Naming;
 use crate::layout::origin::CommitSource;
 use crate::layout::paths::{BLOBS, INCOMPLETE, RepoLock};
@@ -23,13 +23,13 @@ use std::fs::{self, File};
 use std::io::{Seek, Write};
 use std::sync::Arc;
 
-const FILES_AT_ONCE: usize = 4;
+const CONCURRENT_FILES: usize = 4;
 const CONFIG_MAX: u64 = 4 << 20;
 
-fn failure(refusal: Refusal) -> Error {
+fn failure(error: ApiError) -> Error {
     let advice =
-        if refusal.is_hidden() { "; check the name, or set HF_TOKEN to a token with access" } else { "" };
-    Error::new(Kind::Unavailable, refusal.message + advice)
+        if error.is_hidden() { "; check the name, or set HF_TOKEN to a token with access" } else { "" };
+    Error::new(Kind::Unavailable, error.message + advice)
 }
 
 pub struct Downloader {
@@ -73,8 +73,8 @@ impl Downloader {
         let revision = asked.revision.as_deref().unwrap_or("main");
         let (commit, about) = loop {
             match self.upstream.describe(&asked.id, revision).await {
-                Err(refusal) if refusal.is_limited => {
-                    tokio::time::sleep(refusal.pause().unwrap_or_default()).await
+                Err(error) if error.is_limited => {
+                    tokio::time::sleep(error.pause().unwrap_or_default()).await
                 }
                 described => break described.map_err(failure)?,
             }
@@ -100,7 +100,7 @@ impl Downloader {
             let stored = self.store(&repo, WantedFile::new(&repo.id, &remote.commit, file), progress).await;
             stored.map_err(|e| e.context(file.path.clone()))
         });
-        stored.buffer_unordered(FILES_AT_ONCE).try_collect::<()>().await?;
+        stored.buffer_unordered(CONCURRENT_FILES).try_collect::<()>().await?;
         let files = remote.files.iter().map(|file| (file.path.clone(), file.etag().to_owned())).collect();
         let commit = NewCommit {
             commit: remote.commit.clone(),

@@ -3,15 +3,15 @@
 
 use super::archive::ArchivedParts;
 use super::cells::CellIndex;
-use super::manifest::{BlobFacts, BundlePart, BundledRepo, Manifest, Piece};
+use super::manifest::{BlobInfo, BundlePart, BundledRepo, Manifest, Piece};
 use super::part::{BLOCK, PartEntry, check_header, entry_name, part_size};
 use super::stream::BUFFER;
-use super::sums::BlobSum;
+use super::checksums::BlobChecksum;
 use super::verify::check_size;
 use super::{BundleProgress, explain_full, require_space};
-use crate::cache::add::{Addition, Delivered, NewCommit, Unpublished};
-use crate::cache::branches::Stay;
-use crate::cache::directory::intake::{Intake, origin};
+use crate::cache::add::{Addition, ImportOutcome, NewCommit, Unpublished};
+use crate::cache::branches::NotMovedReason;
+use crate::cache::directory::import_session::{ImportSession, origin};
 use crate::cache::directory::parallel::each_on;
 use crate::cache::directory::place::Place;
 use crate::cache::directory::sync::create_dirs;
@@ -48,7 +48,7 @@ pub struct RefChange {
     pub kept: bool,
     /// Why it was kept although it was allowed to move.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub reason: Option<Stay>,
+    pub reason: Option<NotMovedReason>,
 }
 
 /// Where the content of a blob comes from.
@@ -60,12 +60,12 @@ enum Source {
 
 struct Job<'a> {
     etag: &'a str,
-    facts: BlobFacts<'a>,
+    info: BlobInfo<'a>,
     source: Source,
     repo: RepoId,
 }
 
-type Intakes = BTreeMap<RepoId, Intake>;
+type Intakes = BTreeMap<RepoId, ImportSession>;
 /// Receives content, piece by piece.
 type Sink<'s> = &'s mut dyn FnMut(&[u8]) -> Result<()>;
 
@@ -125,11 +125,11 @@ impl<'a> BundleImport<'a> {
             futures::executor::block_on(repo.repo.admit(&new_commit(bundled)))?;
             for file in bundled.present() {
                 let etag = file.etag();
-                let Some(facts) = blobs.get(etag) else { continue };
-                if !seen.insert(repo.blob(etag)) || repo.has_blob(etag, facts.size) {
+                let Some(info) = blobs.get(etag) else { continue };
+                if !seen.insert(repo.blob(etag)) || repo.has_blob(etag, info.size) {
                     continue;
                 }
-                let source = if facts.pieces.is_empty() {
+                let source = if info.pieces.is_empty() {
                     if elsewhere.is_none() {
                         elsewhere = Some(public_blobs(cache)?);
                     }
@@ -141,7 +141,7 @@ impl<'a> BundleImport<'a> {
                 } else {
                     Source::Bundle
                 };
-                jobs.push(Job { etag, facts: facts.clone(), source, repo: repo.id.clone() });
+                jobs.push(Job { etag, info: info.clone(), source, repo: repo.id.clone() });
             }
             let old: BTreeMap<String, String> = repo.refs()?.into_iter().collect();
             for name in bundled.refs.iter().filter(|name| old.get(*name) != Some(&bundled.commit)) {
@@ -172,7 +172,7 @@ impl<'a> BundleImport<'a> {
 
     /// Their size.
     pub fn bytes(&self) -> u64 {
-        self.jobs.iter().map(|job| job.facts.size).sum()
+        self.jobs.iter().map(|job| job.info.size).sum()
     }
 
     pub fn refs(&self) -> &[RefChange] {
@@ -198,9 +198,9 @@ impl<'a> BundleImport<'a> {
                 self.indexes.insert(number, index.doing(advice)?);
             }
         }
-        let intakes = self.begin()?;
-        self.store_blobs(&intakes, progress)?;
-        self.finish(&intakes, &source)
+        let sessions = self.begin()?;
+        self.store_blobs(&sessions, progress)?;
+        self.finish(&sessions, &source)
     }
 
     /// Like [`BundleImport::run`], but one blob after the other, as they arrive.
@@ -210,26 +210,26 @@ impl<'a> BundleImport<'a> {
         source: &CommitSource,
         progress: BundleProgress<'_>,
     ) -> Result<()> {
-        let intakes = self.begin()?;
-        let mut jobs = self.reserve(&intakes, progress)?;
-        jobs.sort_by_key(|job| job.facts.pieces.first().map(|piece| (piece.part, piece.offset)));
+        let sessions = self.begin()?;
+        let mut jobs = self.reserve(&sessions, progress)?;
+        jobs.sort_by_key(|job| job.info.pieces.first().map(|piece| (piece.part, piece.offset)));
         let is_compressed = self.manifest.is_compressed();
         for same in jobs.chunk_by(|a, b| a.etag == b.etag) {
             let Some((first, others)) = same.split_first() else { continue };
-            self.store(&intakes[&first.repo], first, progress, |take| {
+            self.store(&sessions[&first.repo], first, progress, |take| {
                 self.read(first, take, |part, piece, take| {
                     parts.read_range(part, is_compressed, piece.offset, BLOCK + piece.size, take)
                 })
             })?;
             // A blob of several repositories arrives only once.
             for job in others {
-                let file = intakes[&first.repo].open_blob(job.etag)?;
-                self.store(&intakes[&job.repo], job, progress, |take| {
-                    read_range(&file, job.etag, 0, job.facts.size, take)
+                let file = sessions[&first.repo].open_blob(job.etag)?;
+                self.store(&sessions[&job.repo], job, progress, |take| {
+                    read_range(&file, job.etag, 0, job.info.size, take)
                 })?;
             }
         }
-        self.finish(&intakes, source)
+        self.finish(&sessions, source)
     }
 
     fn begin(&self) -> Result<Intakes> {
@@ -238,12 +238,12 @@ impl<'a> BundleImport<'a> {
         let repos: BTreeMap<&RepoId, &PlainRepo> =
             self.repos.iter().map(|(repo, _)| (&repo.id, repo)).collect();
         let begin =
-            |(id, repo): (&RepoId, _)| Ok((id.clone(), Intake::begin(repo).doing(|| id.to_string())?));
+            |(id, repo): (&RepoId, _)| Ok((id.clone(), ImportSession::begin(repo).doing(|| id.to_string())?));
         repos.into_iter().map(begin).collect()
     }
 
-    fn finish(&mut self, intakes: &Intakes, source: &CommitSource) -> Result<()> {
-        for (id, intake) in intakes {
+    fn finish(&mut self, sessions: &Intakes, source: &CommitSource) -> Result<()> {
+        for (id, session) in sessions {
             let name = id.to_string();
             let commits =
                 self.repos.iter().filter(|(repo, _)| repo.id == *id).map(|(_, bundled)| new_commit(bundled));
@@ -256,7 +256,7 @@ impl<'a> BundleImport<'a> {
             }
             let addition =
                 Addition { commits: commits.collect(), refs, aliases, origin: origin(source.clone()) };
-            let Delivered { stayed, unpublished } = intake.finish(&addition).doing(|| name.clone())?;
+            let ImportOutcome { stayed, unpublished } = session.finish(&addition).doing(|| name.clone())?;
             self.unpublished.extend(unpublished.into_iter().map(|file| (id.clone(), file)));
             for change in changes {
                 change.reason = stayed.get(&change.name).copied();
@@ -266,27 +266,27 @@ impl<'a> BundleImport<'a> {
         Ok(())
     }
 
-    /// Makes room for the blobs that no earlier attempt has stored, and returns those.
-    fn reserve(&self, intakes: &Intakes, progress: BundleProgress<'_>) -> Result<Vec<&Job<'a>>> {
+    /// Makes space for the blobs that no earlier attempt has stored, and returns those.
+    fn reserve(&self, sessions: &Intakes, progress: BundleProgress<'_>) -> Result<Vec<&Job<'a>>> {
         let (stored, jobs): (Vec<_>, Vec<_>) =
-            self.jobs.iter().partition(|job| intakes[&job.repo].has_blob(job.etag, job.facts.size));
-        for (id, intake) in intakes {
-            let bytes = jobs.iter().filter(|job| job.repo == *id).map(|job| job.facts.size).sum();
-            intake.reserve(bytes).doing(|| id.to_string())?;
+            self.jobs.iter().partition(|job| sessions[&job.repo].has_blob(job.etag, job.info.size));
+        for (id, session) in sessions {
+            let bytes = jobs.iter().filter(|job| job.repo == *id).map(|job| job.info.size).sum();
+            session.reserve(bytes).doing(|| id.to_string())?;
         }
-        progress(stored.iter().map(|job| job.facts.size).sum());
+        progress(stored.iter().map(|job| job.info.size).sum());
         require_space(self.cache.path(), jobs.iter().map(|job| job.on_disk()).sum())?;
         Ok(jobs)
     }
 
-    fn store_blobs(&self, intakes: &Intakes, progress: BundleProgress<'_>) -> Result<()> {
+    fn store_blobs(&self, sessions: &Intakes, progress: BundleProgress<'_>) -> Result<()> {
         let root = self.cache.path();
-        let jobs = self.reserve(intakes, progress)?;
+        let jobs = self.reserve(sessions, progress)?;
         let left = AtomicU64::new(jobs.iter().map(|job| job.on_disk()).sum());
-        let (small, large): (Vec<_>, Vec<_>) = jobs.into_iter().partition(|job| job.facts.size <= SMALL);
+        let (small, large): (Vec<_>, Vec<_>) = jobs.into_iter().partition(|job| job.info.size <= SMALL);
         for (threads, jobs) in [(SMALL_THREADS, small), (LARGE_THREADS, large)] {
             let stored = until_error(threads, &jobs, |job| {
-                self.store(&intakes[&job.repo], job, progress, |take| {
+                self.store(&sessions[&job.repo], job, progress, |take| {
                     self.read(job, take, |part, piece, take| self.read_piece(part, piece, take))
                 })?;
                 left.fetch_sub(job.on_disk(), Ordering::Relaxed);
@@ -299,21 +299,21 @@ impl<'a> BundleImport<'a> {
 
     fn store(
         &self,
-        intake: &Intake,
+        session: &ImportSession,
         job: &Job<'_>,
         progress: BundleProgress<'_>,
         read: impl FnOnce(Sink<'_>) -> Result<()>,
     ) -> Result<()> {
-        let stored = intake.store(job.etag, |file| {
-            let mut sum = BlobSum::new(job.etag, job.facts.size);
+        let stored = session.store(job.etag, |file| {
+            let mut checksum = BlobChecksum::new(job.etag, job.info.size);
             read(&mut |data| {
-                sum.update(data);
+                checksum.update(data);
                 file.write_all(data).doing(|| format!("write blob {} of {}", job.etag, job.repo))?;
                 progress(data.len() as u64);
                 Ok(())
             })?;
-            let sha256 = sum.finish(job.etag)?;
-            if job.facts.sha256.is_some_and(|expected| expected != sha256) {
+            let sha256 = checksum.finish(job.etag)?;
+            if job.info.sha256.is_some_and(|expected| expected != sha256) {
                 return Err(Error::new(
                     Kind::Corrupt,
                     format!("the content of blob {} is damaged", job.etag),
@@ -350,9 +350,9 @@ impl<'a> BundleImport<'a> {
         if let Source::Cache(path) = &job.source {
             let name = self.cache.path().join(path).display().to_string();
             let file = Place::new(self.cache.path())?.join(path).open().doing(|| format!("open {name}"))?;
-            return read_range(&file, &name, 0, job.facts.size, take);
+            return read_range(&file, &name, 0, job.info.size, take);
         }
-        let pieces = &job.facts.pieces;
+        let pieces = &job.info.pieces;
         for (number, piece) in pieces.iter().enumerate() {
             let Some(part) = self.manifest.parts.get(piece.part) else { continue };
             let name = entry_name(job.etag, (pieces.len() > 1).then_some(number));
@@ -382,12 +382,12 @@ impl<'a> BundleImport<'a> {
 
 impl Job<'_> {
     fn on_disk(&self) -> u64 {
-        self.facts.size.next_multiple_of(DISK_BLOCK)
+        self.info.size.next_multiple_of(DISK_BLOCK)
     }
 
     /// The numbers of the parts that it reads.
     fn parts(&self) -> impl Iterator<Item = usize> {
-        self.facts.pieces.iter().map(|piece| piece.part)
+        self.info.pieces.iter().map(|piece| piece.part)
     }
 }
 

@@ -99,14 +99,14 @@ pub(super) struct Piece {
 
 /// What the manifest says about a blob.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct BlobFacts<'a> {
+pub(super) struct BlobInfo<'a> {
     pub(super) size: u64,
     pub(super) sha256: Option<&'a str>,
     /// Empty if the bundle leaves it out.
     pub(super) pieces: Vec<Piece>,
 }
 
-pub(super) type Blobs<'a> = HashMap<&'a str, BlobFacts<'a>>;
+pub(super) type Blobs<'a> = HashMap<&'a str, BlobInfo<'a>>;
 
 fn wrong(what: impl std::fmt::Display) -> Error {
     Error::new(Kind::Corrupt, format!("the manifest is invalid: {what}"))
@@ -261,7 +261,7 @@ impl Manifest {
                 }
             }
             for file in repo.present() {
-                let blob = blobs.entry(file.etag()).or_insert_with(|| BlobFacts {
+                let blob = blobs.entry(file.etag()).or_insert_with(|| BlobInfo {
                     size: file.size,
                     sha256: file.sha256.as_deref(),
                     pieces: Vec::new(),

@@ -41,7 +41,7 @@ pub(super) struct PartWriter {
 
 impl PartWriter {
     /// Sends the buffer if it is full. There is always room for more afterwards.
-    fn make_room(&mut self) -> Result<usize> {
+    fn make_space(&mut self) -> Result<usize> {
         if self.buffer.len() == BUFFER {
             let full = std::mem::replace(&mut self.buffer, Vec::with_capacity(BUFFER));
             self.full.send(full).map_err(|_| canceled())?;
@@ -51,7 +51,7 @@ impl PartWriter {
 
     pub(super) fn write(&mut self, mut data: &[u8]) -> Result<()> {
         while !data.is_empty() {
-            let (now, rest) = data.split_at(self.make_room()?.min(data.len()));
+            let (now, rest) = data.split_at(self.make_space()?.min(data.len()));
             self.buffer.extend_from_slice(now);
             data = rest;
         }
@@ -66,7 +66,7 @@ impl PartWriter {
         mut seen: impl FnMut(&[u8]),
     ) -> Result<()> {
         while size > 0 {
-            let now = (self.make_room()? as u64).min(size) as usize;
+            let now = (self.make_space()? as u64).min(size) as usize;
             let before = self.buffer.len();
             read_some(source, now, &mut self.buffer)?;
             seen(&self.buffer[before..]);
@@ -86,21 +86,21 @@ pub(super) fn write_part(
     let (full, buffers) = sync_channel::<Vec<u8>>(QUEUE);
     thread::scope(|scope| {
         let output = scope.spawn(move || -> io::Result<String> {
-            let mut sum = Context::new(&SHA256);
+            let mut checksum = Context::new(&SHA256);
             let mut written = 0;
             let mut cells = CellWriter::default();
             for plain in buffers {
                 let buffer = if is_compressed { cells.encode(&plain) } else { &plain };
-                sum.update(buffer);
+                checksum.update(buffer);
                 file.write_all(buffer)?;
                 // The disk starts to write now, so that little is left for the end.
                 fadvise(&file, written, NonZeroU64::new(buffer.len() as u64), Advice::DontNeed)?;
                 written += buffer.len() as u64;
             }
-            sum.update(&cells.index);
+            checksum.update(&cells.index);
             file.write_all(&cells.index)?;
             file.sync_all()?;
-            Ok(hex(sum.finish()))
+            Ok(hex(checksum.finish()))
         });
         let mut writer = PartWriter { full, buffer: Vec::with_capacity(BUFFER) };
         let written = content(&mut writer).and_then(|()| {
@@ -155,26 +155,26 @@ pub(super) fn read_part(
     let (sender, full) = sync_channel(QUEUE);
     thread::scope(|scope| {
         let input = scope.spawn(move || -> Result<String> {
-            let mut sum = Context::new(&SHA256);
+            let mut checksum = Context::new(&SHA256);
             if let Some(plain_size) = plain_size {
                 let cells = CellIndex::read(&file, plain_size)?;
                 for number in 0..cells.count() {
-                    if sender.send(cells.cell(&file, number, |stored| sum.update(stored))?).is_err() {
+                    if sender.send(cells.cell(&file, number, |stored| checksum.update(stored))?).is_err() {
                         break;
                     }
                 }
                 let mut index = Vec::new();
                 (&file).take(index_size(plain_size)).read_to_end(&mut index)?;
-                sum.update(&index);
-                return Ok(hex(sum.finish()));
+                checksum.update(&index);
+                return Ok(hex(checksum.finish()));
             }
             loop {
                 let mut buffer = Vec::with_capacity(BUFFER);
                 (&file).take(BUFFER as u64).read_to_end(&mut buffer)?;
-                sum.update(&buffer);
+                checksum.update(&buffer);
                 // A reader that has found an error does not listen any more.
                 if buffer.is_empty() || sender.send(buffer).is_err() {
-                    return Ok(hex(sum.finish()));
+                    return Ok(hex(checksum.finish()));
                 }
             }
         });

@@ -3,7 +3,7 @@
 use super::manifest::{BundlePart, Manifest};
 use super::part::{BLOCK, END, PartEntry, check_header, parse_entry_name, part_size};
 use super::stream::read_part;
-use super::sums::BlobSums;
+use super::checksums::BlobChecksums;
 use super::{Bundle, BundleProgress};
 use hfcache_base::{Error, Kind, Result};
 use std::io::ErrorKind;
@@ -15,7 +15,7 @@ pub(super) fn check_part(
     entries: &[PartEntry],
     is_compressed: bool,
     size: impl Fn(&str) -> u64,
-    sums: &mut BlobSums,
+    checksums: &mut BlobChecksums,
     progress: BundleProgress<'_>,
 ) -> Result<String> {
     read_part(path, is_compressed.then(|| part_size(entries)), |reader| {
@@ -24,9 +24,9 @@ pub(super) fn check_part(
             reader.read(BLOCK, |data| header.extend_from_slice(data))?;
             check_header(&header, entry)?;
             let size = parse_entry_name(&entry.name).map_or(0, |(etag, _)| size(etag));
-            sums.entry(entry, size, |sum| {
+            checksums.entry(entry, size, |checksum| {
                 reader.read(entry.size, |data| {
-                    sum.update(data);
+                    checksum.update(data);
                     progress(data.len() as u64);
                 })
             })?;
@@ -53,13 +53,13 @@ pub(super) fn check_size(dir: &Path, part: &BundlePart) -> Result<()> {
 pub fn verify(bundle: &Bundle, manifest: &Manifest, progress: BundleProgress<'_>) -> Result<Vec<Error>> {
     let blobs = manifest.blobs()?;
     let mut damage = Vec::new();
-    let mut sums = BlobSums::default();
+    let mut checksums = BlobChecksums::default();
     for part in &manifest.parts {
         let checked = check_size(&bundle.dir, part).and_then(|()| {
             let size = |etag: &str| blobs.get(etag).map_or(0, |blob| blob.size);
             let path = bundle.dir.join(&part.name);
             let sha256 =
-                check_part(&path, &part.entries, manifest.is_compressed(), size, &mut sums, progress)?;
+                check_part(&path, &part.entries, manifest.is_compressed(), size, &mut checksums, progress)?;
             if sha256 == part.sha256 {
                 Ok(())
             } else {
@@ -69,10 +69,10 @@ pub fn verify(bundle: &Bundle, manifest: &Manifest, progress: BundleProgress<'_>
         if let Err(error) = checked {
             damage.push(error.context(part.name.clone()));
             // A blob that began in this part cannot be checked in the next one.
-            sums = BlobSums::default();
+            checksums = BlobChecksums::default();
         }
     }
-    for (etag, sha256) in &sums.right {
+    for (etag, sha256) in &checksums.right {
         if blobs.get(etag.as_str()).is_some_and(|blob| blob.sha256 != Some(sha256)) {
             damage
                 .push(Error::new(Kind::Corrupt, format!("the manifest has another sha256 for blob {etag}")));

@@ -1,8 +1,8 @@
 //! Adds commits and files. Whoever reads the cache at the same time, on any node, finds complete files and links that lead
 //! somewhere: a blob is stored first, under a hash that was checked, then the links to it, and a branch moves last.
 
-use super::branches::Stay;
-use super::door::Door;
+use super::branches::NotMovedReason;
+use super::content_check::ContentCheck;
 use super::io::{Locked, random_suffix};
 use super::repo::{Repo, require_path};
 use crate::layout::etag::{Naming, is_etag};
@@ -43,13 +43,13 @@ pub(crate) struct NewCommit {
 }
 
 /// The branches that have not moved.
-pub(crate) type Stayed = BTreeMap<String, Stay>;
+pub(crate) type NotMoved = BTreeMap<String, NotMovedReason>;
 
 /// What has become of an import.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Delivered {
-    pub stayed: Stayed,
+pub struct ImportOutcome {
+    pub stayed: NotMoved,
     pub unpublished: Vec<Unpublished>,
 }
 
@@ -108,7 +108,7 @@ impl Addition {
 
 impl Repo {
     /// Returns when everything is durable. The lock is that for commits, so that nobody removes the blobs meanwhile.
-    pub(crate) async fn add(&self, lock: &Locked, addition: &Addition) -> Result<Stayed> {
+    pub(crate) async fn add(&self, lock: &Locked, addition: &Addition) -> Result<NotMoved> {
         addition.check()?;
         let blobs = self.blobs().await?;
         if let Some(gone) = addition.blobs().into_iter().find(|etag| !blobs.contains(*etag)) {
@@ -118,9 +118,9 @@ impl Repo {
         for new in &addition.commits {
             self.add_commit(lock, new, &addition.origin).await?;
         }
-        let mut stayed = Stayed::new();
+        let mut stayed = NotMoved::new();
         for (name, commit) in &addition.refs {
-            stayed.extend(self.move_ref(lock, name, commit).await?.map(|why| (name.clone(), why)));
+            stayed.extend(self.move_ref(lock, name, commit).await?.map(|reason| (name.clone(), reason)));
         }
         for alias in &addition.aliases {
             self.add_alias(alias).await?;
@@ -131,11 +131,11 @@ impl Repo {
     }
 
     /// Fails if a commit contradicts the cache. Changes nothing.
-    pub(crate) async fn admit(&self, new: &NewCommit) -> Result<Door> {
-        let mut door = self.door(&new.commit).await?;
-        new.tree.iter().try_for_each(|tree| door.admit_list(tree))?;
-        new.files.iter().try_for_each(|(path, etag)| door.admit_file(path, etag))?;
-        Ok(door)
+    pub(crate) async fn admit(&self, new: &NewCommit) -> Result<ContentCheck> {
+        let mut content_check = self.content_check(&new.commit).await?;
+        new.tree.iter().try_for_each(|tree| content_check.admit_list(tree))?;
+        new.files.iter().try_for_each(|(path, etag)| content_check.admit_file(path, etag))?;
+        Ok(content_check)
     }
 
     /// Whether the list of a commit has come straight from the Hub.
@@ -172,7 +172,7 @@ impl Repo {
         if let Some(list) = tree.as_ref().filter(|_| *is_from_hub) {
             self.put_hub_list(lock, commit, list, origin).await?;
         }
-        let door = self.admit(new).await?;
+        let content_check = self.admit(new).await?;
         self.record_origin(commit, &Origin { unchecked: *unchecked, ..origin.clone() }).await?;
         // Before the files, so that nobody takes the first ones for all.
         if let Some(tree) = tree
@@ -180,13 +180,13 @@ impl Repo {
         {
             self.put_tree(commit, tree).await?;
         }
-        if door.list().is_some_and(|list| list.files.is_empty()) {
+        if content_check.list().is_some_and(|list| list.files.is_empty()) {
             self.io.make_dir(&self.id.snapshot_path(commit)).await?;
         }
-        let links = files.iter().filter(|(path, _)| !door.has_unchecked(path));
+        let links = files.iter().filter(|(path, _)| !content_check.has_unchecked(path));
         self.io.all(links.map(|(path, etag)| self.link(commit, path, etag).boxed()).collect()).await?;
         let linked: BTreeSet<&String> = files.iter().map(|(path, _)| path).collect();
-        let absent = absent.iter().filter(|path| !door.has(path) && !linked.contains(path));
+        let absent = absent.iter().filter(|path| !content_check.has(path) && !linked.contains(path));
         let marks: Vec<String> =
             absent.map(|path| format!("{}/{path}", self.id.absent_path(commit))).collect();
         self.io.all(marks.iter().map(|mark| self.io.mark(mark)).collect()).await?;

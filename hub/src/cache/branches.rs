@@ -2,7 +2,7 @@
 
 use super::io::Locked;
 use super::repo::{Repo, require_path};
-use crate::layout::branch::{Obstacle, needed};
+use crate::layout::branch::{UpdateBlocker, needed};
 use crate::layout::card::README;
 use crate::layout::paths::{RepoLock, TREE_MAX, UPSTREAM};
 use crate::layout::repo_id::{RepoKind, is_commit, split_path};
@@ -15,7 +15,7 @@ use serde_json::json;
 /// Why a branch stays at its commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Stay {
+pub enum NotMovedReason {
     /// A pin holds it.
     Held,
     /// The new commit lacks files that the old one has here.
@@ -52,17 +52,17 @@ impl Repo {
     }
 
     /// Creates a branch, or moves it if the new commit is ready. Links the files that have not changed.
-    pub(crate) async fn move_ref(&self, _: &Locked, name: &str, commit: &str) -> Result<Option<Stay>> {
+    pub(crate) async fn move_ref(&self, _: &Locked, name: &str, commit: &str) -> Result<Option<NotMovedReason>> {
         let old = self.read_ref(name).await?;
         if let Some(old) = old.as_ref().filter(|old| *old != commit) {
             if self.pins().await?.hold(name) {
-                return Ok(Some(Stay::Held));
+                return Ok(Some(NotMovedReason::Held));
             }
             if let Some(tree) = self.tree(commit).await? {
                 self.link_all_here(commit, tree.files.iter().collect()).await?;
             }
             if !self.lacking(name, old, commit).await?.is_empty() {
-                return Ok(Some(Stay::Incomplete));
+                return Ok(Some(NotMovedReason::Incomplete));
             }
         }
         if old.as_deref() != Some(commit) {
@@ -78,7 +78,7 @@ impl Repo {
         let Some(tree) = self.tree(new).await? else { return Ok(Vec::new()) };
         let before = self.tree(old).await?;
         let held = self.held(new).await?;
-        let refused = self.obstacle(name, old, Some(new)).await?.unwrap_or_default().refused;
+        let refused = self.blocker(name, old, Some(new)).await?.unwrap_or_default().refused;
         let mut used = self.held(old).await?;
         // Unless somebody has wanted the whole model, its card is only here for the catalogue.
         if self.id.kind == RepoKind::Model && before.as_ref().is_some_and(|all| used.len() < all.files.len())
@@ -90,9 +90,9 @@ impl Repo {
     }
 
     /// `None` also if the record is about other commits.
-    async fn obstacle(&self, name: &str, old: &str, new: Option<&str>) -> Result<Option<Obstacle>> {
+    async fn blocker(&self, name: &str, old: &str, new: Option<&str>) -> Result<Option<UpdateBlocker>> {
         let json = self.io.read(&self.id.behind_path(name), TREE_MAX).await?;
-        let found: Option<Obstacle> = json.and_then(|json| serde_json::from_slice(&json).ok());
+        let found: Option<UpdateBlocker> = json.and_then(|json| serde_json::from_slice(&json).ok());
         Ok(found.filter(|found| found.old == old && found.new.as_deref() == new))
     }
 
@@ -101,15 +101,15 @@ impl Repo {
         let lock = self.lock(RepoLock::Commit).await?;
         let Some(old) = self.read_ref(name).await? else { return Ok(()) };
         let new = self.pending(name).await?.map(|(_, new)| new);
-        let known = self.obstacle(name, &old, new.as_deref()).await?.unwrap_or_default();
-        let mut now = Obstacle { old, new, reason: reason.to_owned(), ..known.clone() };
+        let known = self.blocker(name, &old, new.as_deref()).await?.unwrap_or_default();
+        let mut now = UpdateBlocker { old, new, reason: reason.to_owned(), ..known.clone() };
         now.refused.extend(paths.iter().cloned());
         if now == known {
             return Ok(());
         }
         self.io.put(&self.id.behind_path(name), json!(now).to_string().as_bytes()).await?;
         if let Some(new) = &now.new
-            && self.move_ref(&lock, name, new).await? == Some(Stay::Incomplete)
+            && self.move_ref(&lock, name, new).await? == Some(NotMovedReason::Incomplete)
         {
             // It may have noted one of these files as the next to wait for.
             self.io.put(&self.id.upstream_path(name), format!("{} {new}", now.old).as_bytes()).await?;
@@ -143,7 +143,7 @@ impl Repo {
         }
         let Some(old) = self.read_ref(name).await? else { return Ok(None) };
         let new = self.pending(name).await?.map(|(_, new)| new);
-        let reason = self.obstacle(name, &old, new.as_deref()).await?.map(|obstacle| obstacle.reason);
+        let reason = self.blocker(name, &old, new.as_deref()).await?.map(|blocker| blocker.reason);
         let id = &self.id;
         let Some(new) = new else {
             return Ok(reason.map(|reason| format!("{id}@{name} gets no updates: {reason}")));
@@ -156,7 +156,7 @@ impl Repo {
 
     /// Records which commit a branch means upstream, and moves it there now or later.
     pub(crate) async fn follow_upstream(&self, lock: &Locked, name: &str, commit: &str) -> Result<()> {
-        if self.move_ref(lock, name, commit).await? == Some(Stay::Incomplete)
+        if self.move_ref(lock, name, commit).await? == Some(NotMovedReason::Incomplete)
             && self.pending(name).await?.is_none_or(|(_, new)| new != commit)
             && let Some(old) = self.read_ref(name).await?
         {
@@ -201,7 +201,7 @@ impl Repo {
             }
             let lock = self.lock(RepoLock::Commit).await?;
             while let Some(old) = self.may_be_ready(&name, commit).await?
-                && self.move_ref(&lock, &name, commit).await? == Some(Stay::Incomplete)
+                && self.move_ref(&lock, &name, commit).await? == Some(NotMovedReason::Incomplete)
             {
                 let lacking = self.lacking(&name, &old, commit).await?;
                 // With the middle one, half of them arrive before the next look, in either order.

@@ -4,7 +4,7 @@ mod files;
 pub(crate) mod found;
 pub(crate) mod hashing;
 pub(crate) mod import;
-pub(crate) mod intake;
+pub(crate) mod import_session;
 pub(crate) mod parallel;
 pub(crate) mod place;
 pub(crate) mod sync;
@@ -14,7 +14,7 @@ use super::history::{LoggedCommit, PruneRule, Pruned};
 use super::inspect::DefectiveFile;
 use super::io::CacheIo;
 use super::policy::CachePolicy;
-use super::remove::Departure;
+use super::remove::RemovalMode;
 use super::repo::Repo;
 use super::scan::{CachedFile, CachedRepo};
 use crate::layout::managed::ManagedSettings;
@@ -24,7 +24,7 @@ use crate::layout::tree::RepoFile;
 use files::Directory;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::views::outside_view;
-use intake::Inbox;
+use import_session::ImportSink;
 use std::collections::BTreeSet;
 use std::io::{Error, ErrorKind, Result};
 use std::path::{Path, PathBuf};
@@ -44,19 +44,19 @@ fn invalid(what: impl Into<String>) -> Error {
 #[derive(Clone)]
 pub struct PlainCache {
     files: Arc<Directory>,
-    inbox: Option<Arc<dyn Inbox>>,
+    sink: Option<Arc<dyn ImportSink>>,
 }
 
 impl PlainCache {
     /// For a user's view, it is the cache itself, without what they have added.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         let path: PathBuf = path.into();
-        Self { files: Arc::new(Directory::new(outside_view(&path))), inbox: None }
+        Self { files: Arc::new(Directory::new(outside_view(&path))), sink: None }
     }
 
     /// For imports into a managed cache.
-    pub fn with_inbox(self, inbox: Arc<dyn Inbox>) -> Self {
-        Self { inbox: Some(inbox), ..self }
+    pub fn with_sink(self, sink: Arc<dyn ImportSink>) -> Self {
+        Self { sink: Some(sink), ..self }
     }
 
     pub fn path(&self) -> &Path {
@@ -213,7 +213,7 @@ impl PlainRepo {
     /// Removes commits, and the content that only they use. With the last commit, all goes except the rule of who may read.
     pub fn remove(&self, commits: &BTreeSet<String>) -> Result<()> {
         let lock = wait(self.repo.lock_to_remove())?;
-        wait(self.repo.remove(&lock, commits, Departure::AtOnce))
+        wait(self.repo.remove(&lock, commits, RemovalMode::AtOnce))
     }
 
     /// Its commits, newest first.

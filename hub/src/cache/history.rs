@@ -52,7 +52,7 @@ pub struct Pruned {
 }
 
 impl LoggedCommit {
-    fn reason_to_stay(&self, in_use: &BTreeSet<String>) -> Option<&'static str> {
+    fn reason_not_to_move(&self, in_use: &BTreeSet<String>) -> Option<&'static str> {
         let reasons = [
             (!self.branches.is_empty(), "branch"),
             (!self.tags.is_empty(), "tag"),
@@ -146,7 +146,7 @@ impl Repo {
         let scanned = self.scan().await?;
         let mut pruned = Pruned::default();
         for entry in rule.select(&self.log(&scanned).await?) {
-            if let Some(reason) = entry.reason_to_stay(in_use) {
+            if let Some(reason) = entry.reason_not_to_move(in_use) {
                 pruned.kept.insert(entry.commit.clone(), reason.to_owned());
             } else {
                 pruned.commits.insert(entry.commit.clone());

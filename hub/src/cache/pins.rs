@@ -12,10 +12,10 @@ pub(crate) fn require_no_pods<'a>(id: &RepoId, pins: impl Iterator<Item = &'a Pi
     let Some(first) = pods.next() else { return Ok(()) };
     let others =
         if pods.next().is_some() { format!(" and others, see `hfcache ls {id}`") } else { String::new() };
-    let why = format!(
+    let reason = format!(
         "{id} is a volume of {first}{others}; delete the pod first. If its machine is gone: hfcache unpin {id} --all-users"
     );
-    Err(Error::new(Kind::NotPermitted, why))
+    Err(Error::new(Kind::NotPermitted, reason))
 }
 
 impl Repo {

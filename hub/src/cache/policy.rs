@@ -2,8 +2,8 @@
 //! for the kind of cache.
 
 use super::io::CacheIo;
-use super::remove::Departure;
-use crate::layout::managed::{ManagedSettings, is_sealed};
+use super::remove::RemovalMode;
+use crate::layout::managed::{ManagedSettings, is_managed};
 use crate::layout::paths::{MANAGED, RECORD_MAX};
 use hfcache_base::access::User;
 use hfcache_base::{Error, Kind, Result};
@@ -23,7 +23,7 @@ impl CachePolicy {
     pub(crate) async fn read(io: &dyn CacheIo) -> Result<Self> {
         let Some(dir) = io.stat("").await? else { return Ok(Self::Shared) };
         let Some(file) = io.stat(MANAGED).await? else { return Ok(Self::Shared) };
-        if !is_sealed(dir.uid, dir.mode, file.uid) {
+        if !is_managed(dir.uid, dir.mode, file.uid) {
             return Ok(Self::Shared);
         }
         let Some(json) = io.read(MANAGED, RECORD_MAX).await? else { return Ok(Self::Shared) };
@@ -49,8 +49,8 @@ impl CachePolicy {
     }
 
     /// How snapshots and repositories are removed.
-    pub(crate) const fn removal(&self) -> Departure {
-        if self.is_managed() { Departure::InPlace } else { Departure::AtOnce }
+    pub(crate) const fn removal(&self) -> RemovalMode {
+        if self.is_managed() { RemovalMode::InPlace } else { RemovalMode::AtOnce }
     }
 
     /// Whoever is let into a repository can also write there, and clients download into it by themselves.
@@ -83,7 +83,7 @@ impl CachePolicy {
         self.is_managed()
     }
 
-    /// Downloads and uploads reserve space, and eviction makes room for them.
+    /// Downloads and uploads reserve space, and eviction makes space for them.
     pub(crate) const fn reserves_space(&self) -> bool {
         self.is_managed()
     }

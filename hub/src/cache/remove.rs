@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 
 /// How a snapshot goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Departure {
+pub(crate) enum RemovalMode {
     /// Nobody finds half of it.
     AtOnce,
     /// File by file, so that the trash knows where each one was.
@@ -21,7 +21,7 @@ pub(crate) enum Departure {
 }
 
 impl Repo {
-    /// The lock for commits. Removing is how people get space again, so it does without if there is no room for its file. Uploads
+    /// The lock for commits. Removing is how people get space again, so it does without if there is no space for its file. Uploads
     /// and imports then get no lock either.
     pub(crate) async fn lock_to_remove(&self) -> Result<Locked> {
         match self.lock(RepoLock::Commit).await {
@@ -32,7 +32,7 @@ impl Repo {
 
     /// Removes commits with their branches and pins. With the last commit, all goes except the rule of who may read.
     /// The lock is that for commits. If this is interrupted, it can be repeated.
-    pub(crate) async fn remove(&self, _: &Locked, commits: &BTreeSet<String>, how: Departure) -> Result<()> {
+    pub(crate) async fn remove(&self, _: &Locked, commits: &BTreeSet<String>, how: RemovalMode) -> Result<()> {
         let pins = self.pins().await?;
         require_no_pods(&self.id, commits.iter().flat_map(|commit| pins.on(commit)))?;
         for commit in commits {
@@ -52,8 +52,8 @@ impl Repo {
         for commit in commits {
             let snapshot = self.id.snapshot_path(commit);
             match how {
-                Departure::InPlace => removed.push(snapshot),
-                Departure::AtOnce => {
+                RemovalMode::InPlace => removed.push(snapshot),
+                RemovalMode::AtOnce => {
                     let away = self.id.path(&format!("{REMOVED}/{commit}.{}", random_suffix()?));
                     self.io.rename(&snapshot, &away).await?;
                 }
@@ -74,7 +74,7 @@ impl Repo {
         self.io
             .all(blobs.iter().map(|blob| self.io.remove(blob).map(|r| r.map(drop)).boxed()).collect())
             .await?;
-        if how == Departure::InPlace {
+        if how == RemovalMode::InPlace {
             // Uploads get a new address, so that clients do not refer to content that has gone.
             self.io.touch(&self.id.path(UNFINISHED)).await?;
         }

@@ -1,12 +1,12 @@
 //! One suite for both ways to reach the files of a cache.
 
-use super::add::{Addition, NewCommit, Stayed};
-use super::branches::Stay;
+use super::add::{Addition, NewCommit, NotMoved};
+use super::branches::NotMovedReason;
 use super::cluster::store::Store;
 use super::directory::PlainCache;
 use super::inspect::Defect;
 use super::io::CacheIo;
-use super::remove::Departure;
+use super::remove::RemovalMode;
 use super::repo::Repo;
 use crate::layout::etag::git_oid;
 use crate::layout::origin::{CommitSource, Origin};
@@ -98,7 +98,7 @@ async fn store(repo: &Repo, content: &str) {
 }
 
 /// Adds a complete commit as `main`.
-async fn add(repo: &Repo, commit: &str, files: Files<'_>) -> Stayed {
+async fn add(repo: &Repo, commit: &str, files: Files<'_>) -> NotMoved {
     for (_, content) in files {
         store(repo, content).await;
     }
@@ -173,15 +173,15 @@ async fn a_held_branch_stays(repo: Repo) {
     let hold = |branch: &str| Pin { what: Pinned::Branch(branch.into()), owner: Some(7), pod: None };
     assert_eq!(repo.pin(&hold("other")).await.unwrap_err().kind(), Kind::NotFound);
     repo.pin(&hold("main")).await.unwrap();
-    assert_eq!(add(&repo, NEW, SECOND).await, Stayed::from([("main".into(), Stay::Held)]));
+    assert_eq!(add(&repo, NEW, SECOND).await, NotMoved::from([("main".into(), NotMovedReason::Held)]));
     assert_eq!(main_of(&repo).await, OLD);
     assert!(!repo.unpin(None, |pin| pin.owner == Some(8)).await.unwrap());
     assert!(repo.unpin(Some(OLD), |pin| pin.owner == Some(7)).await.unwrap());
-    assert_eq!((add(&repo, NEW, SECOND).await, main_of(&repo).await.as_str()), (Stayed::new(), NEW));
+    assert_eq!((add(&repo, NEW, SECOND).await, main_of(&repo).await.as_str()), (NotMoved::new(), NEW));
 }
 
 async fn removing_keeps_what_other_commits_need(repo: Repo) {
-    for how in [Departure::AtOnce, Departure::InPlace] {
+    for how in [RemovalMode::AtOnce, RemovalMode::InPlace] {
         add(&repo, OLD, FIRST).await;
         add(&repo, NEW, SECOND).await;
         let lock = repo.lock_to_remove().await.unwrap();

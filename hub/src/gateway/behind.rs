@@ -4,7 +4,7 @@ use super::message::WantedFile;
 use super::rules::Rules;
 use crate::cache::cluster::store::Store;
 use crate::cache::repo::Repo;
-use crate::http::refusal::{GATED, Refusal};
+use crate::http::error::{GATED, ApiError};
 use crate::layout::repo_id::RepoId;
 use hfcache_base::Result;
 use hfcache_base::access::is_private;
@@ -16,38 +16,38 @@ pub(super) async fn checked(
     rules: &Rules,
     id: &RepoId,
     branch: &str,
-    answer: &Result<String, Refusal>,
+    answer: &Result<String, ApiError>,
 ) {
     let record = async {
         let Some(repo) = store.held(id).await? else { return Ok(()) };
-        if let Err(refusal) = answer {
-            let is_closed = refusal.status == StatusCode::UNAVAILABLE_FOR_LEGAL_REASONS
-                || refusal.code == Some(GATED) && !is_private(repo.dir());
-            return if is_closed { repo.give_up(branch, &[], &refusal.message).await } else { Ok(()) };
+        if let Err(error) = answer {
+            let is_closed = error.status == StatusCode::UNAVAILABLE_FOR_LEGAL_REASONS
+                || error.code == Some(GATED) && !is_private(repo.dir());
+            return if is_closed { repo.give_up(branch, &[], &error.message).await } else { Ok(()) };
         }
         let Some((old, new)) = repo.pending(branch).await? else { return Ok(()) };
         let mut denied = repo.lacking(branch, &old, &new).await?;
         denied.retain(|file| rules.check_file(&file.path).is_err());
         let largest = denied.iter().max_by_key(|file| file.size);
-        let Some(refusal) = largest.and_then(|file| rules.check_file(&file.path).err()) else {
+        let Some(error) = largest.and_then(|file| rules.check_file(&file.path).err()) else {
             return Ok(());
         };
         let paths = Vec::from_iter(denied.into_iter().map(|file| file.path));
-        repo.give_up(branch, &paths, &refusal.message).await
+        repo.give_up(branch, &paths, &error.message).await
     };
     log(record.await);
 }
 
 /// After the download of a file has failed.
-pub(super) async fn refused(repo: &Repo, file: &WantedFile, refusal: &Refusal) {
+pub(super) async fn refused(repo: &Repo, file: &WantedFile, error: &ApiError) {
     // These say nothing about the file, or depend on who asks.
-    if refusal.is_transient() || refusal.status == StatusCode::CONFLICT || refusal.is_hidden() {
+    if error.is_transient() || error.status == StatusCode::CONFLICT || error.is_hidden() {
         return;
     }
-    // A small file that is damaged or has no room will come later, and jobs would miss it.
-    let is_lasting = file.sha256.is_some() || refusal.status.is_client_error();
+    // A small file that is damaged or has no space will come later, and jobs would miss it.
+    let is_lasting = file.sha256.is_some() || error.status.is_client_error();
     let paths = Vec::from_iter(is_lasting.then(|| file.path.clone()));
-    let mut reason = refusal.message.clone();
+    let mut reason = error.message.clone();
     if !reason.contains(&file.path) {
         reason = format!("{}: {reason}", file.path);
     }

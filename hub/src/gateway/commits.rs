@@ -1,13 +1,13 @@
 //! Stores the commits of an upstream Hub with their lists of files, and who may use them.
 
-use super::download::Trouble;
+use super::download::FetchError;
 use super::interest::Interest;
 use super::pieces::Source;
 use super::rules::Rules;
 use super::upstream::{Upstream, is_gated, is_unknown_route, named_in};
 use crate::cache::cluster::store::Store;
-use crate::http::refusal::Refusal;
-use crate::http::visitor::Visitor;
+use crate::http::error::ApiError;
+use crate::http::credentials::UpstreamCredentials;
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::RepoLock;
 use crate::layout::repo_id::{RepoId, is_commit};
@@ -26,8 +26,8 @@ pub(super) struct Commits {
 pub(super) async fn while_listed(
     store: &Store,
     source: &Source,
-    download: impl Future<Output = Result<(), Trouble>>,
-) -> Result<(), Trouble> {
+    download: impl Future<Output = Result<(), FetchError>>,
+) -> Result<(), FetchError> {
     let repo = store.repo(&source.repo);
     let file = &source.file;
     if repo.lists(&file.commit, &file.path, file.etag()).await? {
@@ -37,7 +37,7 @@ pub(super) async fn while_listed(
         }
     }
     let message = format!("{} was removed from the cache during the download; try again", repo.id);
-    Err(Refusal::new(StatusCode::CONFLICT, message).into())
+    Err(ApiError::new(StatusCode::CONFLICT, message).into())
 }
 
 impl Commits {
@@ -47,7 +47,7 @@ impl Commits {
         upstream: &Upstream,
         id: &RepoId,
         revision: &str,
-    ) -> Result<(String, Value), Refusal> {
+    ) -> Result<(String, Value), ApiError> {
         let (commit, about) = upstream.describe(id, revision).await?;
         self.rules.check(id, &about, None)?;
         self.rules.check(&named_in(id, &about), &about, None)?;
@@ -62,43 +62,43 @@ impl Commits {
         id: &RepoId,
         revision: &str,
         uid: u32,
-    ) -> Result<(String, Value), Refusal> {
+    ) -> Result<(String, Value), ApiError> {
         let described = match upstream.check_access(id).await {
             Ok(()) => self.describe(upstream, id, revision).await,
             // Only those with access get the description of a private repository.
             Err(unknown) if is_unknown_route(&unknown) => match self.describe(upstream, id, revision).await {
                 Ok((_, about)) if is_gated(&about) => {
                     let message = format!("{} does not tell who may use {id}", upstream.host());
-                    Err(Refusal::new(StatusCode::FORBIDDEN, message))
+                    Err(ApiError::new(StatusCode::FORBIDDEN, message))
                 }
                 described => described,
             },
-            Err(refusal) => Err(refusal),
+            Err(error) => Err(error),
         };
         // Other errors have other reasons, such as a token that has expired.
-        if described.as_ref().is_err_and(Refusal::is_final) {
-            self.store.expel(id, uid).await?;
+        if described.as_ref().is_err_and(ApiError::is_final) {
+            self.store.revoke(id, uid).await?;
         }
         described
     }
 
-    /// Stores the commit that a revision means, with its list of files. From then on, a visitor may use the repository.
+    /// Stores the commit that a revision means, with its list of files. From then on, a user with their own token may use the repository.
     pub(super) async fn store_commit(
         &self,
         upstream: &Upstream,
         asked: &RepoId,
         revision: &str,
-        visitor: Option<Visitor>,
+        credentials: Option<UpstreamCredentials>,
         interest: &Interest,
-    ) -> Result<String, Refusal> {
+    ) -> Result<String, ApiError> {
         let mut id = self.store.stored_name(asked).await?;
         if let Some(commit) = self.uploaded(&id, revision).await? {
             return Ok(commit);
         }
         let upstream =
-            visitor.as_ref().map_or_else(|| upstream.clone(), |visitor| upstream.with_token(&visitor.token));
-        let (commit, about) = match &visitor {
-            Some(visitor) => self.describe_for(&upstream, &id, revision, visitor.uid).await?,
+            credentials.as_ref().map_or_else(|| upstream.clone(), |credentials| upstream.with_token(&credentials.token));
+        let (commit, about) = match &credentials {
+            Some(credentials) => self.describe_for(&upstream, &id, revision, credentials.uid).await?,
             None => self.describe(&upstream, &id, revision).await?,
         };
         // What is here stays where it is.
@@ -111,9 +111,9 @@ impl Commits {
             }
         }
         let id = &id;
-        let store = if visitor.is_some() { self.store.for_one_task() } else { self.store.clone() };
-        if let Some(visitor) = &visitor {
-            store.admit(id, visitor.uid).await?;
+        let store = if credentials.is_some() { self.store.for_one_task() } else { self.store.clone() };
+        if let Some(credentials) = &credentials {
+            store.admit(id, credentials.uid).await?;
         }
         // A long list takes longer than any client waits, and cannot be continued. Their next attempt finds it.
         let _to_the_end = interest.show();
@@ -130,13 +130,13 @@ impl Commits {
         }
         if let Some(list) = list {
             // What a user's token has shown only goes into the directory that was closed for it.
-            if visitor.is_none() {
+            if credentials.is_none() {
                 store.ensure_repo(id).await?;
             }
             let source = CommitSource::Upstream { url: upstream.url() };
             repo.put_hub_list(&lock, &commit, &list, &Origin::new(source, None, self.clock.wall())).await?;
         } else if repo.commit(&commit).await?.is_none() {
-            return Err(Refusal::busy(format!("{id} was removed meanwhile; try again")));
+            return Err(ApiError::busy(format!("{id} was removed meanwhile; try again")));
         }
         if !is_commit(revision) {
             repo.follow_upstream(&lock, revision, &commit).await?;
@@ -146,13 +146,13 @@ impl Commits {
 
     /// The commit of a revision if the repository was uploaded to this cluster. Another one of the same name elsewhere does not
     /// matter then.
-    async fn uploaded(&self, id: &RepoId, revision: &str) -> Result<Option<String>, Refusal> {
+    async fn uploaded(&self, id: &RepoId, revision: &str) -> Result<Option<String>, ApiError> {
         let Some(repo) = self.store.held(id).await? else { return Ok(None) };
         let wanted = repo.commit(revision).await?;
         let main = repo.commit("main").await?.filter(|main| wanted.as_ref() != Some(main));
         for commit in [wanted.clone(), main].into_iter().flatten() {
             if repo.tree(&commit).await?.is_some_and(|tree| tree.is_local()) {
-                return wanted.map(Some).ok_or_else(|| Refusal::no_revision(id, revision));
+                return wanted.map(Some).ok_or_else(|| ApiError::no_revision(id, revision));
             }
         }
         Ok(None)

@@ -1,7 +1,7 @@
 //! The one deadline of whoever waits for a download. Faults of the upstream Hub, a gateway or the cluster only end
 //! the wait if nothing has arrived for this long.
 
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use hfcache_base::seam::{Clock, MonotonicTime};
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +34,7 @@ impl Deadline {
     }
 
     /// Pauses before the next attempt. Returns the error if it is permanent, or if the time is up.
-    pub(crate) async fn retry(&mut self, error: Refusal) -> Result<(), Refusal> {
+    pub(crate) async fn retry(&mut self, error: ApiError) -> Result<(), ApiError> {
         let now = self.clock.now();
         let waited = now.since(*self.failing_since.get_or_insert(now));
         if !error.is_transient() || waited >= self.limit {

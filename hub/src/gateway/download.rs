@@ -7,11 +7,11 @@ use crate::cache::cluster::draft::Draft;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::Locked;
 use crate::cache::repo::Repo;
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use crate::layout::etag::{BlobHash, Naming};
 use crate::layout::paths::RepoLock;
 use crate::space::CacheSpace;
-use crate::space::needs::refusal_of;
+use crate::space::needs::error_of;
 use crate::threads::compute;
 use bytes::Bytes;
 use futures::future::try_join;
@@ -27,7 +27,7 @@ const CHUNK: u64 = CHUNK_TARGET as u64;
 const SAVE_INTERVAL_MIN: Duration = Duration::from_millis(200);
 /// More bytes are worth another thread, which hashes them while they are written.
 const HASHED_IN_PLACE_MAX: usize = 128 << 10;
-/// How long a client that has the lock of a blob may write nothing. Shorter than the patience of clients.
+/// How long a client that has the lock of a blob may write nothing. Shorter than the timeout of clients.
 const CLIENT_SILENCE_MAX: Duration = Duration::from_secs(3);
 /// Staging files and files outside of the cache reserve nothing, and may take the space. How often to try again then
 /// without getting further, and the pause in which eviction catches up.
@@ -44,23 +44,23 @@ pub(super) struct Progress {
     pub(super) done: u64,
     /// The file as far as it has arrived.
     pub(super) content: Option<Arc<Content>>,
-    pub(super) end: Option<Result<(), Trouble>>,
+    pub(super) end: Option<Result<(), FetchError>>,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum Trouble {
-    Refused(Refusal),
+pub(crate) enum FetchError {
+    Refused(ApiError),
     /// The content is not what the list of files promises.
     Damaged,
 }
 
-impl From<Refusal> for Trouble {
-    fn from(refusal: Refusal) -> Self {
-        Self::Refused(refusal)
+impl From<ApiError> for FetchError {
+    fn from(error: ApiError) -> Self {
+        Self::Refused(error)
     }
 }
 
-impl From<Error> for Trouble {
+impl From<Error> for FetchError {
     fn from(error: Error) -> Self {
         Self::Refused(error.into())
     }
@@ -72,15 +72,15 @@ pub(super) async fn download(
     space: &Arc<CacheSpace>,
     source: &Arc<Source>,
     report: &watch::Sender<Progress>,
-) -> Result<(), Trouble> {
+) -> Result<(), FetchError> {
     let WantedFile { commit, path, .. } = &source.file;
     let mut retries = if space.policy().await?.reserves_space() { FULL_RETRIES } else { 0 };
     let mut furthest = 0;
     loop {
         let reserved = space.reserve_download(&source.repo, commit, path, source.is_background).await;
-        let _room = reserved.map_err(refusal_of)?;
+        let _room = reserved.map_err(error_of)?;
         match store_file(store, source, report).await {
-            Err(Trouble::Refused(refusal)) if refusal.is_full() && retries > 0 => {}
+            Err(FetchError::Refused(error)) if error.is_full() && retries > 0 => {}
             stored => return stored,
         }
         let done = report.borrow().done;
@@ -96,7 +96,7 @@ async fn store_file(
     store: &Store,
     source: &Arc<Source>,
     report: &watch::Sender<Progress>,
-) -> Result<(), Trouble> {
+) -> Result<(), FetchError> {
     let repo = store.repo(&source.repo);
     let etag = source.file.etag();
     if repo.blob(etag).await?.is_none() {
@@ -104,11 +104,11 @@ async fn store_file(
         let _of_clients =
             if store.policy().await?.users_write() { wait_for_client(&repo, etag).await? } else { None };
         // A list of files proves nothing, so content is only taken from where everybody may read it.
-        if repo.blob(etag).await?.is_none() && !store.copy_twin(&store.as_user(None), &repo.id, etag).await? {
+        if repo.blob(etag).await?.is_none() && !store.copy_duplicate(&store.as_user(None), &repo.id, etag).await? {
             let mut draft = store.resume(&repo.id, etag).await?;
             if !is_downloaded(&mut draft, source, report).await? {
                 draft.remove();
-                return Err(Trouble::Damaged);
+                return Err(FetchError::Damaged);
             }
             store.keep_blob(draft, &repo.id, etag).await?;
         }
@@ -150,7 +150,7 @@ async fn is_downloaded(
     draft: &mut Draft,
     source: &Arc<Source>,
     report: &watch::Sender<Progress>,
-) -> Result<bool, Trouble> {
+) -> Result<bool, FetchError> {
     let size = source.file.size;
     let etag = source.file.etag();
     let mut hash = Naming::of(etag).hash(size);
@@ -189,7 +189,7 @@ async fn receive(
     mut hash: BlobHash,
     size: u64,
     report: &watch::Sender<Progress>,
-) -> Result<BlobHash, Trouble> {
+) -> Result<BlobHash, FetchError> {
     let began = Instant::now();
     let resumed_at = draft.len();
     loop {

@@ -1,12 +1,12 @@
 //! A download that many clients share. However many ask for a file, it is downloaded once.
 
 use super::commits::while_listed;
-use super::download::{Progress, Trouble, download};
+use super::download::{Progress, FetchError, download};
 use super::interest::Interest;
 use super::message::{Reply, WantedFile};
 use super::pieces::Source;
 use crate::cache::cluster::store::Store;
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use crate::layout::repo_id::RepoId;
 use crate::slots::{Slot, Slots, Uid};
 use crate::space::CacheSpace;
@@ -21,7 +21,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// How long a call waits for bytes. Shorter than the patience of clients.
+/// How long a call waits for bytes. Shorter than the timeout of clients.
 const WAIT_MAX: Duration = Duration::from_secs(4);
 /// How long read-ahead continues after a call. The node that asks has waited for its clients already.
 const AHEAD_LINGER: Duration = Duration::from_secs(2);
@@ -53,7 +53,7 @@ impl Fetch {
         source: Source,
         slots: Slots,
         ahead: Option<Slot>,
-        over: impl FnOnce(&Result<(), Trouble>) + Send + 'static,
+        over: impl FnOnce(&Result<(), FetchError>) + Send + 'static,
     ) -> Self {
         let (report, progress) = watch::channel(Progress::default());
         let interest = Interest::default();
@@ -76,14 +76,14 @@ impl Fetch {
             let WantedFile { repo, path, size, .. } = &source.file;
             match &end {
                 Ok(()) => tracing::info!(repo, path, bytes = size, "downloaded file"),
-                Err(Trouble::Damaged) => {
+                Err(FetchError::Damaged) => {
                     tracing::warn!(repo, path, "downloaded file has a wrong hash; it was removed")
                 }
-                Err(Trouble::Refused(refusal)) if !source.upstream.window.is_awaited() => {
-                    tracing::info!(repo, path, reason = refusal.message, "stopped reading ahead")
+                Err(FetchError::Refused(error)) if !source.upstream.window.is_awaited() => {
+                    tracing::info!(repo, path, reason = error.message, "stopped reading ahead")
                 }
-                Err(Trouble::Refused(refusal)) => {
-                    tracing::warn!(repo, path, error = refusal.message, "download file")
+                Err(FetchError::Refused(error)) => {
+                    tracing::warn!(repo, path, error = error.message, "download file")
                 }
             }
             over(&end);
@@ -113,18 +113,18 @@ impl Fetch {
     }
 
     /// Waits for bytes after `offset` and returns at most `max` of them.
-    pub(crate) async fn read(&self, offset: u64, max: u32, damages: u32) -> Result<(Reply, Bytes), Refusal> {
+    pub(crate) async fn read(&self, offset: u64, max: u32, damages: u32) -> Result<(Reply, Bytes), ApiError> {
         let _waiting = self.interest.show();
         self.next(offset, max, damages).await
     }
 
     /// Keeps the download going for a node that reads ahead, and tells it the progress.
-    pub(super) async fn watch(&self, damages: u32) -> Result<(Reply, Bytes), Refusal> {
+    pub(super) async fn watch(&self, damages: u32) -> Result<(Reply, Bytes), ApiError> {
         let _waiting = self.interest.show_with(AHEAD_LINGER);
         self.next(0, 0, damages).await
     }
 
-    async fn next(&self, offset: u64, max: u32, damages: u32) -> Result<(Reply, Bytes), Refusal> {
+    async fn next(&self, offset: u64, max: u32, damages: u32) -> Result<(Reply, Bytes), ApiError> {
         // The last byte has to wait until the hash is checked, so that nobody takes a damaged file for complete.
         let readable = |progress: &Progress| progress.done.min(self.source.file.size.saturating_sub(1));
         let mut progress = self.progress.clone();
@@ -134,8 +134,8 @@ impl Fetch {
         let now = progress.borrow().clone();
         Ok(match (now.end.clone(), &now.content) {
             (Some(Ok(())), _) => (Reply::Stored, Bytes::new()),
-            (Some(Err(Trouble::Damaged)), _) => (Reply::Damaged, Bytes::new()),
-            (Some(Err(Trouble::Refused(refusal))), _) => return Err(refusal),
+            (Some(Err(FetchError::Damaged)), _) => (Reply::Damaged, Bytes::new()),
+            (Some(Err(FetchError::Refused(error))), _) => return Err(error),
             (None, Some(content)) if readable(&now) > offset && max > 0 => {
                 let mut parts = content.read(offset, (readable(&now) - offset).min(u64::from(max))).await?;
                 let body = if parts.len() == 1 { parts.remove(0) } else { parts.concat().into() };

@@ -1,6 +1,6 @@
 //! Work that many clients share ends soon after the last one has gone.
 
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use futures::FutureExt;
 use hfcache_base::{Error, Kind};
 use hyper::StatusCode;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-/// How long work continues while nobody waits for it. Clients that have lost their patience try again within 8 seconds.
+/// How long work continues while nobody waits for it. Clients that have timed out try again within 8 seconds.
 const LINGER: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Default)]
@@ -50,18 +50,18 @@ impl Interest {
     }
 
     /// Does the work as long as somebody wants it. Also returns if it panics, so that nobody waits for it in vain.
-    pub(crate) async fn run<T, E: From<Refusal>>(
+    pub(crate) async fn run<T, E: From<ApiError>>(
         &self,
         work: impl Future<Output = Result<T, E>>,
     ) -> Result<T, E> {
-        let refusal = tokio::select! {
+        let error = tokio::select! {
             done = AssertUnwindSafe(work).catch_unwind() => match done {
                 Ok(done) => return done,
                 Err(_) => Error::new(Kind::Internal, "the gateway has failed; see its log").into(),
             },
-            () = self.lost() => Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "nobody waits for this any more"),
+            () = self.lost() => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "nobody waits for this any more"),
         };
-        Err(refusal.into())
+        Err(error.into())
     }
 
     async fn lost(&self) {

@@ -1,7 +1,7 @@
 //! Calls between nodes about files that the cluster does not have yet.
 
-use crate::http::refusal::Refusal;
-use crate::http::visitor::{Token, Visitor};
+use crate::http::error::ApiError;
+use crate::http::credentials::{Token, UpstreamCredentials};
 use crate::layout::repo_id::{RepoId, is_commit, is_hex, split_path};
 use crate::layout::tree::RepoFile;
 use hfcache_base::access::User;
@@ -19,7 +19,7 @@ pub(crate) const CHECK_SINCE: u8 = 10;
 pub(crate) const DOWNLOADS_SINCE: u8 = 11;
 /// The same for [`Request::FetchAhead`].
 pub(crate) const AHEAD_SINCE: u8 = 11;
-/// The first cluster version in which gateways understand [`Question::Page`].
+/// The first cluster version in which gateways understand [`UpstreamQuery::Page`].
 const PAGE_SINCE: u8 = 11;
 
 /// For whom a call is made. This is its body, which older gateways ignore.
@@ -47,7 +47,7 @@ pub(crate) enum Request {
     /// `damages` is from the first reply for the same client.
     Fetch { file: WantedFile, damages: Option<u32>, offset: u64, max: u32 },
     /// Like `Resolve`, for a user who may use the repository if the upstream Hub allows it.
-    ResolveFor { repo: String, revision: String, visitor: Visitor },
+    ResolveFor { repo: String, revision: String, credentials: UpstreamCredentials },
     /// Like `Fetch`, with the token of a user.
     FetchWith { token: Token, file: WantedFile, damages: Option<u32>, offset: u64, max: u32 },
     /// Like `Resolve`, but store nothing. The body of the reply has the list of files.
@@ -55,7 +55,7 @@ pub(crate) enum Request {
     /// Get a part of a file from the upstream Hub, and store nothing. The reply is `Arrived`.
     Range { token: Option<Token>, file: WantedFile, offset: u64, max: u32 },
     /// The body of the reply has the upstream Hub's answer, as JSON.
-    PassOn { question: Question, token: Option<Token> },
+    PassOn { query: UpstreamQuery, token: Option<Token> },
     /// Like `Preview`, without the list of files.
     Check { repo: String, revision: String },
     /// The body of the reply has a list of [`Running`], as JSON.
@@ -75,7 +75,7 @@ impl Request {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Question {
+pub(crate) enum UpstreamQuery {
     Refs {
         repo: String,
         with_prs: bool,
@@ -98,7 +98,7 @@ pub(crate) enum RepoList {
     Discussions,
 }
 
-impl Question {
+impl UpstreamQuery {
     /// The first cluster version in which gateways understand it.
     pub(crate) const fn since(&self) -> u8 {
         match self {
@@ -126,7 +126,7 @@ pub(crate) enum Reply {
     /// The file had a wrong hash since the first reply. What was returned before may be wrong.
     Damaged,
     /// What the upstream Hub says.
-    Refused(RefusalMessage),
+    Refused(ErrorMessage),
     /// To `PassOn` and `Downloads`.
     Answered,
 }
@@ -151,7 +151,7 @@ pub(crate) struct WantedFile {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct RefusalMessage {
+pub(crate) struct ErrorMessage {
     status: u16,
     code: Option<String>,
     message: String,
@@ -183,15 +183,15 @@ impl WantedFile {
     }
 }
 
-impl From<Refusal> for RefusalMessage {
-    fn from(refusal: Refusal) -> Self {
-        let Refusal { status, code, message, .. } = refusal;
+impl From<ApiError> for ErrorMessage {
+    fn from(error: ApiError) -> Self {
+        let ApiError { status, code, message, .. } = error;
         Self { status: status.as_u16(), code: code.map(str::to_owned), message }
     }
 }
 
-impl From<RefusalMessage> for Refusal {
-    fn from(sent: RefusalMessage) -> Self {
+impl From<ErrorMessage> for ApiError {
+    fn from(sent: ErrorMessage) -> Self {
         let status = StatusCode::from_u16(sent.status).unwrap_or(StatusCode::BAD_GATEWAY);
         Self { code: sent.code.as_deref().and_then(Self::known_code), ..Self::new(status, sent.message) }
     }
@@ -218,13 +218,13 @@ mod tests {
         let mut golden = Golden::new(include_str!("../../tests/golden/messages.txt"));
         let resolve = Request::Resolve { repo: "models--acme--tiny".into(), revision: "main".into() };
         let token = Token::new("hf_a").unwrap();
-        let visitor = Visitor { uid: 1000, token: token.clone() };
-        let page = |list| Question::Page { repo: "a".into(), list, query: "p=1".into() };
+        let credentials = UpstreamCredentials { uid: 1000, token: token.clone() };
+        let page = |list| UpstreamQuery::Page { repo: "a".into(), list, query: "p=1".into() };
         let requests = [
             Request::Hello,
             resolve,
             Request::Fetch { file: file(), damages: Some(1), offset: 5, max: 100 },
-            Request::ResolveFor { repo: "models--acme--tiny".into(), revision: "main".into(), visitor },
+            Request::ResolveFor { repo: "models--acme--tiny".into(), revision: "main".into(), credentials },
             Request::FetchWith { token: token.clone(), file: file(), damages: None, offset: 5, max: 100 },
             Request::Preview {
                 repo: "models--acme--tiny".into(),
@@ -233,12 +233,12 @@ mod tests {
             },
             Request::Range { token: None, file: file(), offset: 5, max: 100 },
             Request::PassOn {
-                question: Question::Refs { repo: "models--a".into(), with_prs: true },
+                query: UpstreamQuery::Refs { repo: "models--a".into(), with_prs: true },
                 token: None,
             },
-            Request::PassOn { question: Question::Organization("a".into()), token: None },
-            Request::PassOn { question: page(RepoList::Commits("b".into())), token: None },
-            Request::PassOn { question: page(RepoList::Discussions), token: None },
+            Request::PassOn { query: UpstreamQuery::Organization("a".into()), token: None },
+            Request::PassOn { query: page(RepoList::Commits("b".into())), token: None },
+            Request::PassOn { query: page(RepoList::Discussions), token: None },
             Request::Check { repo: "a".into(), revision: "b".into() },
             Request::Downloads,
             Request::FetchAhead { token: None, file: file() },
@@ -246,14 +246,14 @@ mod tests {
         golden.writes("requester", &Requester { uid: Some(7), is_background: true });
         assert!(!format!("{requests:?}").contains("hf_a"), "tokens are never logged");
         golden.variants("request", requests, |request| request);
-        let refusal = Refusal::no_repo(&RepoId::from_directory(b"models--acme--tiny").unwrap());
+        let error = ApiError::no_repo(&RepoId::from_directory(b"models--acme--tiny").unwrap());
         let replies = [
             Reply::Hello { gateway: true },
             Reply::Commit("0".repeat(40)),
             Reply::Arrived { done: 5, damages: 1 },
             Reply::Stored,
             Reply::Damaged,
-            Reply::Refused(refusal.into()),
+            Reply::Refused(error.into()),
             Reply::Answered,
         ];
         golden.variants("reply", replies, |reply| reply);

@@ -4,7 +4,7 @@ use super::message::WantedFile;
 use super::upstream::Upstream;
 use super::upstream::content::Opened;
 use super::upstream::window::{PIECE_MAX, WindowShare, window_size};
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use crate::layout::repo_id::RepoId;
 use crate::slots::Slot;
 use bytes::Bytes;
@@ -32,7 +32,7 @@ const CONNECT_TIME: Duration = Duration::from_millis(500);
 /// Batches end at multiples of this if enough has arrived. A local copy then gets their checksums without reading.
 const BATCH: u64 = 1 << 20;
 
-type Arrived = Result<Bytes, Refusal>;
+type Arrived = Result<Bytes, ApiError>;
 
 /// What to download from where.
 pub(crate) struct Source {
@@ -64,7 +64,7 @@ pub(crate) struct Pieces {
 
 impl Pieces {
     /// Begins with one request, to see whether the server supports ranges.
-    pub(crate) async fn start(source: Arc<Source>, range: Range<u64>) -> Result<Self, Refusal> {
+    pub(crate) async fn start(source: Arc<Source>, range: Range<u64>) -> Result<Self, ApiError> {
         let piece = (source.file.size / 256).clamp(PIECE_MIN, PIECE_MAX);
         let mut pieces = Self {
             source,
@@ -125,15 +125,15 @@ impl Pieces {
         let source = Arc::clone(&self.source);
         while self.tasks.try_join_next().is_some() {}
         self.tasks.spawn(async move {
-            if let Err(refusal) = source.download(range, opened, &send).await {
+            if let Err(error) = source.download(range, opened, &send).await {
                 // Nobody listens any more if the download was given up.
-                let _ = send.send(Err(refusal)).await;
+                let _ = send.send(Err(error)).await;
             }
         });
     }
 
     /// The next bytes. They are empty at the end.
-    pub(crate) async fn next(&mut self) -> Result<Bytes, Refusal> {
+    pub(crate) async fn next(&mut self) -> Result<Bytes, ApiError> {
         loop {
             self.launch_more().await;
             let Some(first) = self.running.front_mut() else { return Ok(Bytes::new()) };
@@ -174,7 +174,7 @@ impl Retries {
     }
 
     /// Pauses before the next attempt, or returns the error.
-    async fn pause(&mut self, upstream: &Upstream, error: Refusal) -> Result<(), Refusal> {
+    async fn pause(&mut self, upstream: &Upstream, error: ApiError) -> Result<(), ApiError> {
         let is_wrong = error.status == StatusCode::BAD_GATEWAY;
         self.wrong += u32::from(is_wrong);
         let may_pass = error.is_transient() && self.began.elapsed() < upstream.retry_time;
@@ -189,19 +189,19 @@ impl Retries {
 }
 
 impl Source {
-    async fn open(&self, range: &Range<u64>) -> Result<Opened, Refusal> {
+    async fn open(&self, range: &Range<u64>) -> Result<Opened, ApiError> {
         self.upstream.open(&self.repo, &self.file, range).await
     }
 
     /// A few bytes, which no hash covers.
-    pub(crate) async fn read(&self, mut range: Range<u64>) -> Result<Bytes, Refusal> {
+    pub(crate) async fn read(&self, mut range: Range<u64>) -> Result<Bytes, ApiError> {
         let opened = self.open(&range).await?;
         if !opened.is_part {
-            return Err(Refusal::new(StatusCode::NOT_IMPLEMENTED, "the upstream Hub ignores ranges"));
+            return Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, "the upstream Hub ignores ranges"));
         }
         let (send, mut receive) = channel(Semaphore::MAX_PERMITS);
         self.copy(opened, &mut range, &send).await?;
-        let parts: Result<Vec<Bytes>, Refusal> = std::iter::from_fn(|| receive.try_recv().ok()).collect();
+        let parts: Result<Vec<Bytes>, ApiError> = std::iter::from_fn(|| receive.try_recv().ok()).collect();
         Ok(parts?.concat().into())
     }
 
@@ -211,7 +211,7 @@ impl Source {
         mut range: Range<u64>,
         mut opened: Option<Opened>,
         send: &Sender<Arrived>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         let mut retries = Retries::new();
         loop {
             let start = range.start;
@@ -237,13 +237,13 @@ impl Source {
         opened: Opened,
         range: &mut Range<u64>,
         send: &Sender<Arrived>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         let mut skip = if opened.is_part { 0 } else { range.start };
         let mut stream = opened.response.bytes_stream();
         while !range.is_empty() {
             let Some(Ok(mut part)) = stream.next().await else {
                 let message = format!("{} has stopped sending {}", self.upstream.host(), self.file.path);
-                return Err(Refusal::unavailable(message));
+                return Err(ApiError::unavailable(message));
             };
             let skipped = skip.min(part.len() as u64);
             skip -= skipped;

@@ -79,9 +79,9 @@ impl Gateways {
             let what = format!("this needs cluster version {DOWNLOADS_SINCE}; until then, use `hfcache top`");
             return Err(Error::new(Kind::Version, what));
         }
-        let roster = self.router.roster().await;
+        let gateway_list = self.router.gateway_list().await;
         let request = Request::Downloads;
-        let calls = Vec::from_iter(roster.up.iter().map(|node| self.router.call(*node, requester, &request)));
+        let calls = Vec::from_iter(gateway_list.up.iter().map(|node| self.router.call(*node, requester, &request)));
         let mut lists: Vec<Vec<Running>> = Vec::new();
         for answer in join_all(calls).await {
             if let Ok((Reply::Answered, json)) = answer {
@@ -89,7 +89,7 @@ impl Gateways {
             }
         }
         if lists.is_empty() {
-            let gateways = [roster.up, roster.away].concat();
+            let gateways = [gateway_list.up, gateway_list.away].concat();
             if !gateways.is_empty() {
                 return Err(Error::new(Kind::Unavailable, self.router.silent(&gateways).message));
             }

@@ -6,7 +6,7 @@ use super::{Arrival, FileRequest, Gateways};
 use crate::budget::piece_size;
 use crate::cache::cluster::store::Store;
 use crate::http::body::{Pieces, Sender};
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use bytes::Bytes;
 use hfcache_base::{Error, Kind, Result};
 use std::ops::Range;
@@ -23,7 +23,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// Largest range that is passed on without downloading its file: a header, a footer or an index.
 const PEEK_MAX: u64 = 1 << 20;
 /// How far ahead of the download a larger range must be to be passed on, too. These bytes are downloaded twice.
-const FAR: u64 = 256 << 20;
+const DISTANCE_MIN: u64 = 256 << 20;
 
 /// A file that is on its way.
 pub(crate) struct Relay {
@@ -35,7 +35,7 @@ pub(crate) struct Relay {
 
 impl Relay {
     /// `done` and `damages` are what the gateway has said last.
-    async fn next(&self, range: &Range<u64>, done: u64, damages: Option<u32>) -> Result<Arrival, Refusal> {
+    async fn next(&self, range: &Range<u64>, done: u64, damages: Option<u32>) -> Result<Arrival, ApiError> {
         // The last byte is held back until the hash is checked.
         let has_arrived = range.start < done.min(self.wanted.file.size.saturating_sub(1));
         let max =
@@ -51,7 +51,7 @@ impl Relay {
         is_picking: bool,
         deadline: Deadline,
         damaged: impl FnOnce() + Send + 'static,
-    ) -> Result<Pieces, Refusal> {
+    ) -> Result<Pieces, ApiError> {
         let len = range.end - range.start;
         if is_picking
             && len <= PEEK_MAX
@@ -96,7 +96,7 @@ impl Relay {
                 }
             };
             deadline.advance(done);
-            let is_far = |range: &Range<u64>| is_picking && range.start > done + FAR;
+            let is_far = |range: &Range<u64>| is_picking && range.start > done + DISTANCE_MIN;
             if next.is_empty() && is_far(&range) {
                 next = self.pass_on(&range).await.unwrap_or_default();
             }
@@ -114,8 +114,8 @@ impl Relay {
             };
             arrival = match next {
                 Ok(arrival) => arrival,
-                Err(refusal) => {
-                    deadline.retry(refusal).await.map_err(|e| Error::new(Kind::Unavailable, e.message))?;
+                Err(error) => {
+                    deadline.retry(error).await.map_err(|e| Error::new(Kind::Unavailable, e.message))?;
                     Arrival::Some { done, damages, next: Bytes::new() }
                 }
             };

@@ -32,11 +32,11 @@ async fn addresses(host: &str) -> Result<Vec<SocketAddr>> {
         found = others(ask("resolvectl", &args).await.unwrap_or_default());
     }
     if found.is_empty() {
-        let why = format!(
+        let reason = format!(
             "{host} leads to this machine (hub.intercept), and DNS has no other address; check \
              `getent -s dns ahosts {host}`, or set hub.proxy"
         );
-        return Err(Error::new(ErrorKind::NotFound, why));
+        return Err(Error::new(ErrorKind::NotFound, reason));
     }
     Ok(found)
 }
@@ -51,8 +51,8 @@ pub async fn machine_addresses(host: &str) -> Result<Vec<IpAddr>> {
         found => found?,
     };
     if found.is_empty() {
-        let why = format!("this machine knows no address of {host}; check `getent ahosts {host}`");
-        return Err(Error::new(ErrorKind::NotFound, why));
+        let reason = format!("this machine knows no address of {host}; check `getent ahosts {host}`");
+        return Err(Error::new(ErrorKind::NotFound, reason));
     }
     Ok(found)
 }

@@ -2,7 +2,7 @@
 
 use super::message::{Reply, Request, Requester, SINCE};
 use crate::cache::cluster::store::Store;
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use crate::slots::Slots;
 use crate::threads::run_on;
 use bytes::Bytes;
@@ -34,7 +34,7 @@ const SUBSTITUTES_MAX: usize = 10_000;
 const REGISTRATION: &str = "trusted.hfcache.gateway.";
 
 #[derive(Clone, Default)]
-pub(super) struct Roster {
+pub(super) struct GatewayList {
     pub(super) up: Vec<NodeId>,
     /// Gateways that do not respond.
     pub(super) away: Vec<NodeId>,
@@ -48,8 +48,8 @@ pub(super) struct Router {
     /// Limits calls, by gateway and by whether their replies are large.
     slots: Mutex<HashMap<(NodeId, bool), Slots>>,
     /// Locked while all nodes are asked.
-    roster: tokio::sync::Mutex<Roster>,
-    roster_expires: Mutex<MonotonicTime>,
+    gateway_list: tokio::sync::Mutex<GatewayList>,
+    gateway_list_expires: Mutex<MonotonicTime>,
     /// What nodes have said about themselves. Gateways of version 0.1.0 do not register.
     said: Mutex<HashMap<NodeId, bool>>,
     /// The gateways that have taken over a key from the usual one.
@@ -59,13 +59,13 @@ pub(super) struct Router {
 impl Router {
     pub(super) fn new(net: Arc<dyn Net>, meta: Arc<dyn Meta>, clock: Arc<dyn Clock>, store: Store) -> Self {
         Self {
-            roster_expires: Mutex::new(clock.now()),
+            gateway_list_expires: Mutex::new(clock.now()),
             net,
             meta,
             clock,
             store,
             slots: Mutex::default(),
-            roster: tokio::sync::Mutex::default(),
+            gateway_list: tokio::sync::Mutex::default(),
             said: Mutex::default(),
             substitutes: Mutex::default(),
         }
@@ -92,10 +92,10 @@ impl Router {
         Ok(value.map(|value| value == b"1"))
     }
 
-    pub(super) async fn roster(&self) -> Roster {
-        let mut roster = self.roster.lock().await;
-        if self.clock.now() < *self.roster_expires.lock() {
-            return roster.clone();
+    pub(super) async fn gateway_list(&self) -> GatewayList {
+        let mut gateway_list = self.gateway_list.lock().await;
+        if self.clock.now() < *self.gateway_list_expires.lock() {
+            return gateway_list.clone();
         }
         let map = self.meta.map();
         let asked = map.nodes.keys().map(async |node| {
@@ -105,11 +105,11 @@ impl Router {
             (*node, said == Some(true), said.is_none() && self.may_be_gateway(*node).await)
         });
         let nodes = join_all(asked).await;
-        roster.up = nodes.iter().filter_map(|(node, is_up, _)| is_up.then_some(*node)).collect();
-        roster.away = nodes.iter().filter_map(|(node, _, is_away)| is_away.then_some(*node)).collect();
-        let age_max = if roster.up.is_empty() { NO_GATEWAYS_AGE_MAX } else { GATEWAYS_AGE_MAX };
-        *self.roster_expires.lock() = self.clock.now().after(age_max);
-        roster.clone()
+        gateway_list.up = nodes.iter().filter_map(|(node, is_up, _)| is_up.then_some(*node)).collect();
+        gateway_list.away = nodes.iter().filter_map(|(node, _, is_away)| is_away.then_some(*node)).collect();
+        let age_max = if gateway_list.up.is_empty() { NO_GATEWAYS_AGE_MAX } else { GATEWAYS_AGE_MAX };
+        *self.gateway_list_expires.lock() = self.clock.now().after(age_max);
+        gateway_list.clone()
     }
 
     /// Whether a node is a gateway, if it responds.
@@ -135,8 +135,8 @@ impl Router {
         nodes.iter().filter_map(|node| Some(format!("{} ({node})", map.nodes.get(node)?.name))).collect()
     }
 
-    pub(super) fn silent(&self, nodes: &[NodeId]) -> Refusal {
-        Refusal::unavailable(match self.names(nodes).as_slice() {
+    pub(super) fn silent(&self, nodes: &[NodeId]) -> ApiError {
+        ApiError::unavailable(match self.names(nodes).as_slice() {
             [] => "no node of this cluster can download files".into(),
             [one] => format!("the gateway {one} does not respond"),
             all => format!("the gateways {} do not respond", all.join(", ")),
@@ -150,13 +150,13 @@ impl Router {
         requester: Requester,
         key: &str,
         request: &Request,
-    ) -> Result<(Reply, Bytes), Refusal> {
+    ) -> Result<(Reply, Bytes), ApiError> {
         let mut backoff = Backoff::new(self.clock.as_ref(), RETRY_TIME);
         loop {
             if self.store.files.is_in_outage() {
                 return Err(Error::from(Kind::Unavailable).into());
             }
-            let Roster { mut up, away } = self.roster().await;
+            let GatewayList { mut up, away } = self.gateway_list().await;
             if up.is_empty() {
                 return Err(self.silent(&away));
             }
@@ -165,16 +165,16 @@ impl Router {
             let mut unavailable = None;
             for node in &up {
                 let answer = match self.call(*node, requester, request).await {
-                    Ok((Reply::Refused(refusal), _)) => Err(Refusal::from(refusal)),
+                    Ok((Reply::Refused(error), _)) => Err(ApiError::from(error)),
                     Err(e) if !e.kind().is_transient() => Err(e.into()),
                     // The latter: it is no gateway any more.
                     Err(_) | Ok((Reply::Hello { .. }, _)) => {
-                        *self.roster_expires.lock() = self.clock.now();
+                        *self.gateway_list_expires.lock() = self.clock.now();
                         continue;
                     }
                     Ok(reply) => Ok(reply),
                 };
-                if answer.as_ref().is_err_and(Refusal::is_unavailable) {
+                if answer.as_ref().is_err_and(ApiError::is_unavailable) {
                     unavailable.get_or_insert(answer);
                     continue;
                 }

@@ -1,6 +1,6 @@
 //! What gateways may download, by the rules of an administrator. Pure.
 
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use crate::layout::repo_id::RepoId;
 use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
 use hfcache_base::{Error, Kind, Result};
@@ -74,7 +74,7 @@ impl Rules {
     }
 
     /// Refuses what may not be downloaded: a repository with this description, or one of its files.
-    pub(crate) fn check(&self, repo: &RepoId, about: &Value, path: Option<&str>) -> Result<(), Refusal> {
+    pub(crate) fn check(&self, repo: &RepoId, about: &Value, path: Option<&str>) -> Result<(), ApiError> {
         // A repository that was renamed has its new name in the description.
         let now = about["id"].as_str().and_then(|name| RepoId::new(repo.kind, name));
         let names: Vec<String> =
@@ -84,30 +84,30 @@ impl Rules {
             !self.licenses.is_empty()
                 && !self.licenses.iter().any(|allowed| allowed == &license.to_lowercase())
         });
-        let why = if !is_allowed || names.iter().any(|name| self.deny.is_match(name)) {
+        let reason = if !is_allowed || names.iter().any(|name| self.deny.is_match(name)) {
             format!("{repo} may not be downloaded to this cluster")
         } else if let Some(license) = license {
             format!("{repo} may not be downloaded to this cluster because of its license ({license})")
         } else {
             return path.map_or(Ok(()), |path| self.check_file(path));
         };
-        self.refuse(&why)
+        self.refuse(&reason)
     }
 
-    pub(crate) fn check_file(&self, path: &str) -> Result<(), Refusal> {
+    pub(crate) fn check_file(&self, path: &str) -> Result<(), ApiError> {
         if !self.deny_files.is_match(path) {
             return Ok(());
         }
         self.refuse(&format!("{path} may not be downloaded to this cluster because of its type"))
     }
 
-    fn refuse(&self, why: &str) -> Result<(), Refusal> {
+    fn refuse(&self, reason: &str) -> Result<(), ApiError> {
         let contact = match self.contact.as_str() {
             "" => "the administrators of this cluster",
             contact => contact,
         };
         // Unlike 403, this does not depend on who asks.
-        Err(Refusal::new(StatusCode::UNAVAILABLE_FOR_LEGAL_REASONS, format!("{why}; please ask {contact}")))
+        Err(ApiError::new(StatusCode::UNAVAILABLE_FOR_LEGAL_REASONS, format!("{reason}; please ask {contact}")))
     }
 }
 
@@ -145,8 +145,8 @@ mod tests {
 rules.deny = list(&["evil/*"]);
 rules.contact = "hpc@example.org".into();
 });
-        let refusal = denied.check(&model, &renamed, None).unwrap_err();
-        assert!(refusal.message.ends_with("please ask hpc@example.org"), "{}", refusal.message);
+        let error = denied.check(&model, &renamed, None).unwrap_err();
+        assert!(error.message.ends_with("please ask hpc@example.org"), "{}", error.message);
         assert!(DownloadRules { deny: list(&["a[b"]), ..DownloadRules::default() }.check().is_err());
     }
 

@@ -4,7 +4,7 @@ mod card;
 
 use super::behind;
 use super::commits::Commits;
-use super::download::{Trouble, link};
+use super::download::{FetchError, link};
 use super::fetch::{Download, Fetch, key};
 use super::interest::Interest;
 use super::message::{Reply, Request, Requester, Running, WantedFile};
@@ -12,8 +12,8 @@ use super::pieces::Source;
 use super::rules::Rules;
 use super::upstream::{Upstream, UpstreamOptions};
 use crate::cache::cluster::store::Store;
-use crate::http::refusal::Refusal;
-use crate::http::visitor::{Token, Visitor};
+use crate::http::error::ApiError;
+use crate::http::credentials::{Token, UpstreamCredentials};
 use crate::layout::etag::git_oid;
 use crate::layout::paths::RepoLock;
 use crate::layout::repo_id::RepoId;
@@ -60,7 +60,7 @@ const DAMAGE_PAUSE: Duration = Duration::from_secs(600);
 /// How long to remember damaged files. Longer than any download.
 const DAMAGE_AGE_MAX: Duration = Duration::from_secs(7 * 86_400);
 
-type Resolving = Shared<BoxFuture<'static, Result<String, Refusal>>>;
+type Resolving = Shared<BoxFuture<'static, Result<String, ApiError>>>;
 
 /// Handles the calls of [`super::Gateways`].
 pub struct Gateway {
@@ -132,18 +132,18 @@ impl Gateway {
         Answer { body: serde_json::json!(running).to_string().into(), ..answer(&Reply::Answered) }
     }
 
-    /// Many may ask for the same revision at once. The upstream Hub is asked once, and for each visitor with their token.
+    /// Many may ask for the same revision at once. The upstream Hub is asked once, and for each user with their token.
     async fn resolve(
         &self,
         upstream: Upstream,
         repo: RepoId,
         revision: String,
-        visitor: Option<Visitor>,
-    ) -> Result<String, Refusal> {
-        let who = visitor.as_ref().map(|visitor| (visitor.uid, git_oid(visitor.token.secret().as_bytes())));
+        credentials: Option<UpstreamCredentials>,
+    ) -> Result<String, ApiError> {
+        let who = credentials.as_ref().map(|credentials| (credentials.uid, git_oid(credentials.token.secret().as_bytes())));
         let name = format!("{}@{revision} {who:?}", repo.directory());
         let listing =
-            Refusal::busy(format!("{} is still sending the list of files of {repo}", upstream.host()));
+            ApiError::busy(format!("{} is still sending the list of files of {repo}", upstream.host()));
         let (resolving, interest) = {
             let mut all = self.resolving.lock();
             let start = || -> (Resolving, Interest) {
@@ -154,7 +154,7 @@ impl Gateway {
                 let task = tokio::spawn(async move {
                     let Some(me) = me.upgrade() else { return Err(Error::from(Kind::Canceled).into()) };
                     let resolved = interest
-                        .run(me.commits.store_commit(&upstream, &repo, &revision, visitor, &interest))
+                        .run(me.commits.store_commit(&upstream, &repo, &revision, credentials, &interest))
                         .await;
                     behind::checked(&me.store, &me.rules, &repo, &revision, &resolved).await;
                     me.resolving.lock().remove(&name);
@@ -170,11 +170,11 @@ impl Gateway {
     }
 
     /// What the upstream Hub has, without storing anything.
-    async fn preview(&self, upstream: &Upstream, id: &RepoId, revision: &str) -> Result<Answer, Refusal> {
+    async fn preview(&self, upstream: &Upstream, id: &RepoId, revision: &str) -> Result<Answer, ApiError> {
         let (commit, about) = self.commits.describe(upstream, id, revision).await?;
         let body = tree_file(&upstream.tree(id, &commit, about).await?);
         if body.len() > CALL_BODY_MAX {
-            return Err(Refusal::bad_gateway(format!("{id} has too many files to list them")));
+            return Err(ApiError::bad_gateway(format!("{id} has too many files to list them")));
         }
         Ok(Answer { body: body.into(), ..answer(&Reply::Commit(commit)) })
     }
@@ -185,7 +185,7 @@ impl Gateway {
         file: WantedFile,
         offset: u64,
         max: u32,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<Answer, ApiError> {
         let repo = file.check()?;
         let range = offset..offset.saturating_add(max.min(RANGE_MAX).into()).min(file.size);
         if range.is_empty() {
@@ -199,7 +199,7 @@ impl Gateway {
     }
 
     /// What the upstream Hub says about a repository, as far as the rules need it.
-    async fn about(&self, upstream: &Upstream, id: &RepoId, commit: &str) -> Result<Value, Refusal> {
+    async fn about(&self, upstream: &Upstream, id: &RepoId, commit: &str) -> Result<Value, ApiError> {
         if !self.rules.has_licenses() {
             return Ok(Value::Null);
         }
@@ -219,7 +219,7 @@ impl Gateway {
         seen: Option<u32>,
         offset: u64,
         max: u32,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<Answer, ApiError> {
         let repo = file.check()?;
         let Requester { uid, is_background } = requester.unwrap_or_default();
         let is_awaited = upstream.window.is_awaited();
@@ -232,7 +232,7 @@ impl Gateway {
         // Older nodes soon give up after a fault, so they only see a download that is slow.
         let may_wait = requester.is_some();
         if may_wait && self.is_downloaded_elsewhere(&source).await {
-            return Err(Refusal::unavailable(format!("another gateway is downloading {}", file.path)));
+            return Err(ApiError::unavailable(format!("another gateway is downloading {}", file.path)));
         }
         let upstream = Arc::clone(&source.upstream);
         let read = async {
@@ -242,20 +242,20 @@ impl Gateway {
             }
             match fetch.read(offset, max, damages).await {
                 // The budget of updates does not apply to a job, whose next call starts its own download.
-                Err(refusal) if refusal.is_full() && fetch.source.is_background && !is_background => {
-                    Err(Refusal::busy(refusal.message))
+                Err(error) if error.is_full() && fetch.source.is_background && !is_background => {
+                    Err(ApiError::busy(error.message))
                 }
                 Ok(read @ (Reply::Arrived { .. }, _)) if may_wait && max == 0 => {
-                    fetch.source.upstream.fault().map_or(Ok(read), |why| Err(Refusal::busy(why)))
+                    fetch.source.upstream.fault().map_or(Ok(read), |reason| Err(ApiError::busy(reason)))
                 }
                 read => read,
             }
         };
         let read = read.await;
-        if let Err(refusal) = &read
+        if let Err(error) = &read
             && is_awaited
         {
-            behind::refused(&self.store.repo(&repo), &file, refusal).await;
+            behind::refused(&self.store.repo(&repo), &file, error).await;
         }
         let (reply, body) = read?;
         let repo = self.store.repo(&repo);
@@ -288,7 +288,7 @@ impl Gateway {
     }
 
     /// The download of a file. Starts it if there is none.
-    async fn join(&self, source: Source, uid: Uid) -> Result<Arc<Fetch>, Refusal> {
+    async fn join(&self, source: Source, uid: Uid) -> Result<Arc<Fetch>, ApiError> {
         let Source { upstream, repo, file, .. } = &source;
         let key = key(repo, file);
         if !self.fetches.lock().contains_key(&key) {
@@ -300,20 +300,20 @@ impl Gateway {
         if !fetches.contains_key(&key) {
             if fetches.len() + fetches.values().filter(|fetch| fetch.has_user(uid)).count() >= QUEUED_MAX {
                 // Older nodes know this text.
-                return Err(Refusal::busy("too many downloads at a time"));
+                return Err(ApiError::busy("too many downloads at a time"));
             }
-            if let Some(refusal) = self.refuse_damaged(&key, file) {
-                return Err(refusal);
+            if let Some(error) = self.refuse_damaged(&key, file) {
+                return Err(error);
             }
             if !is_awaited {
                 let slot = self.ahead_slots.try_acquire(uid);
-                ahead = Some(slot.ok_or_else(|| Refusal::busy("too many files are read ahead"))?);
+                ahead = Some(slot.ok_or_else(|| ApiError::busy("too many files are read ahead"))?);
             }
         }
         let slots = if file.size <= SMALL_FILE_MAX { &self.small_slots } else { &self.large_slots };
         let fetch = fetches.entry(key.clone()).or_insert_with(|| {
             let me = self.me.clone();
-            let over = move |end: &Result<(), Trouble>| {
+            let over = move |end: &Result<(), FetchError>| {
                 if let Some(me) = me.upgrade() {
                     me.ended(&key, end);
                 }
@@ -333,7 +333,7 @@ impl Gateway {
         Ok(Arc::clone(fetch))
     }
 
-    fn refuse_damaged(&self, key: &str, file: &WantedFile) -> Option<Refusal> {
+    fn refuse_damaged(&self, key: &str, file: &WantedFile) -> Option<ApiError> {
         let mut damaged = self.damaged.lock();
         damaged.retain(|_, (_, last)| last.elapsed() < DAMAGE_AGE_MAX);
         let is_hopeless =
@@ -341,13 +341,13 @@ impl Gateway {
         is_hopeless.then(|| {
             let message =
                 format!("the upstream Hub sends damaged content for {}; try again later", file.path);
-            Refusal::bad_gateway(message)
+            ApiError::bad_gateway(message)
         })
     }
 
-    fn ended(&self, key: &str, end: &Result<(), Trouble>) {
+    fn ended(&self, key: &str, end: &Result<(), FetchError>) {
         self.fetches.lock().remove(key);
-        if let Err(Trouble::Damaged) = end {
+        if let Err(FetchError::Damaged) = end {
             let mut damaged = self.damaged.lock();
             let (times, last) = damaged.entry(key.to_owned()).or_insert((0, Instant::now()));
             *times += 1;
@@ -382,8 +382,8 @@ impl Service for Gateway {
             Request::Resolve { repo, revision } => {
                 self.resolve(upstream, repo_id(&repo)?, revision, None).await.map(found)
             }
-            Request::ResolveFor { repo, revision, visitor } => {
-                self.resolve(upstream, repo_id(&repo)?, revision, Some(visitor)).await.map(found)
+            Request::ResolveFor { repo, revision, credentials } => {
+                self.resolve(upstream, repo_id(&repo)?, revision, Some(credentials)).await.map(found)
             }
             Request::Check { repo, revision } => {
                 let described = self.commits.describe(&upstream, &repo_id(&repo)?, &revision).await;
@@ -393,8 +393,8 @@ impl Service for Gateway {
                 self.preview(&with(token), &repo_id(&repo)?, &revision).await
             }
             Request::Range { token, file, offset, max } => self.range(with(token), file, offset, max).await,
-            Request::PassOn { question, token } => {
-                let body = with(token).answer(&question).await.map(|json| json.to_string().into());
+            Request::PassOn { query, token } => {
+                let body = with(token).answer(&query).await.map(|json| json.to_string().into());
                 body.map(|body| Answer { body, ..answer(&Reply::Answered) })
             }
             Request::FetchWith { token, file, damages, offset, max } => {
@@ -407,6 +407,6 @@ impl Service for Gateway {
                 self.fetch(upstream, requester, file, damages, offset, max).await
             }
         };
-        Ok(answered.unwrap_or_else(|refusal| answer(&Reply::Refused(refusal.into()))))
+        Ok(answered.unwrap_or_else(|error| answer(&Reply::Refused(error.into()))))
     }
 }

@@ -4,8 +4,8 @@ use super::deadline::Deadline;
 use super::message::{Requester, WantedFile};
 use super::{FileRequest, Gateways};
 use crate::cache::repo::Repo;
-use crate::http::refusal::Refusal;
-use crate::http::visitor::Visitor;
+use crate::http::error::ApiError;
+use crate::http::credentials::UpstreamCredentials;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -19,7 +19,7 @@ const CHECK_WAIT: Duration = Duration::from_secs(3);
 const FETCH_WAIT: Duration = Duration::from_secs(20);
 /// How long not to try again after a failure.
 const FAILURE_PAUSE: Duration = Duration::from_secs(60);
-const FILES_AT_ONCE: usize = 8;
+const CONCURRENT_FILES: usize = 8;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
@@ -42,7 +42,7 @@ pub(crate) struct Update {
     /// Whether it is time to ask the upstream Hub again.
     pub(crate) is_old: bool,
     pub(crate) requester: Requester,
-    pub(crate) visitor: Option<Visitor>,
+    pub(crate) credentials: Option<UpstreamCredentials>,
     /// How long its downloads may make no progress.
     pub(crate) timeout: Duration,
 }
@@ -51,8 +51,8 @@ impl Updates {
     /// Starts an update unless one is running. It goes on after this has returned.
     pub(crate) async fn wait_for(&self, update: Update) {
         // An update without a token fails for a gated repository, and must not hold up one with a token.
-        let key = format!("{}@{} {}", update.repo.id.directory(), update.branch, update.visitor.is_some());
-        let check_wait = if update.gateways.trouble().is_some() { CHECK_WAIT / 10 } else { CHECK_WAIT };
+        let key = format!("{}@{} {}", update.repo.id.directory(), update.branch, update.credentials.is_some());
+        let check_wait = if update.gateways.upstream_failure().is_some() { CHECK_WAIT / 10 } else { CHECK_WAIT };
         let start = || {
             let (report, stage) = watch::channel(Stage::Checking);
             let all = Arc::clone(&self.0);
@@ -60,9 +60,9 @@ impl Updates {
             tokio::spawn(async move {
                 let updated = update.run(&report).await;
                 report.send_replace(Stage::Over);
-                if let Err(refusal) = updated {
+                if let Err(error) = updated {
                     let Update { repo, branch, .. } = &update;
-                    tracing::info!(repo = %repo.id, branch, error = refusal.message, "update a branch");
+                    tracing::info!(repo = %repo.id, branch, error = error.message, "update a branch");
                     tokio::time::sleep(FAILURE_PAUSE).await;
                 }
                 all.lock().remove(&key);
@@ -79,7 +79,7 @@ impl Updates {
 }
 
 impl Update {
-    async fn run(&self, report: &watch::Sender<Stage>) -> Result<(), Refusal> {
+    async fn run(&self, report: &watch::Sender<Stage>) -> Result<(), ApiError> {
         if self.is_old {
             self.check().await?;
         }
@@ -93,30 +93,30 @@ impl Update {
         // The gateway moves the branch with the last one.
         let files = Vec::from_iter(lacking.iter().map(|file| WantedFile::new(&self.repo.id, &new, file)));
         let stored = stream::iter(files).map(|file| self.store(file, report));
-        stored.buffer_unordered(FILES_AT_ONCE).try_collect().await
+        stored.buffer_unordered(CONCURRENT_FILES).try_collect().await
     }
 
-    async fn check(&self) -> Result<(), Refusal> {
+    async fn check(&self) -> Result<(), ApiError> {
         let Self { gateways, repo, branch, .. } = self;
-        match (gateways.resolve(self.requester, &repo.id, branch, self.is_old).await, self.visitor.clone()) {
-            (Err(refusal), Some(visitor)) if refusal.is_hidden() => {
-                gateways.resolve_for(visitor, &repo.id, branch).await.map(drop)
+        match (gateways.resolve(self.requester, &repo.id, branch, self.is_old).await, self.credentials.clone()) {
+            (Err(error), Some(credentials)) if error.is_hidden() => {
+                gateways.resolve_for(credentials, &repo.id, branch).await.map(drop)
             }
             (commit, _) => commit.map(drop),
         }
     }
 
-    async fn store(&self, file: WantedFile, report: &watch::Sender<Stage>) -> Result<(), Refusal> {
-        let token = self.visitor.as_ref().map(|visitor| visitor.token.clone());
+    async fn store(&self, file: WantedFile, report: &watch::Sender<Stage>) -> Result<(), ApiError> {
+        let token = self.credentials.as_ref().map(|credentials| credentials.token.clone());
         let wanted = FileRequest { requester: self.requester, file, token };
         let mut deadline = Deadline::new(&self.gateways.clock, self.timeout);
-        while let Err(refusal) = self.gateways.store(&wanted, &mut deadline).await {
+        while let Err(error) = self.gateways.store(&wanted, &mut deadline).await {
             let WantedFile { commit, path, .. } = &wanted.file;
-            if !refusal.is_transient() && !self.repo.waiting_for(commit, path).await?.contains(&self.branch) {
+            if !error.is_transient() && !self.repo.waiting_for(commit, path).await?.contains(&self.branch) {
                 break;
             }
             report.send_replace(Stage::Over);
-            deadline.retry(refusal).await?;
+            deadline.retry(error).await?;
         }
         Ok(())
     }

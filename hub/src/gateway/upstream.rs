@@ -2,14 +2,14 @@
 
 pub(crate) mod content;
 mod memory;
-mod questions;
+mod queries;
 pub(super) mod window;
 
 use super::deadline::DOWNLOAD_TIMEOUT;
 use super::resolver::LikeThisMachine;
 use crate::gateway::rules::DownloadRules;
-use crate::http::refusal::Refusal;
-use crate::http::visitor::Token;
+use crate::http::error::ApiError;
+use crate::http::credentials::Token;
 use crate::layout::etag::git_oid;
 use crate::layout::paths::FILES_MAX;
 use crate::layout::repo_id::{RepoId, is_commit, is_hex, split_path};
@@ -46,8 +46,8 @@ const EARLY_WINDOWS: usize = 5;
 /// How long a download keeps its lock and its ranges while nothing arrives. Then another gateway may try.
 const RETRY_TIME: Duration = Duration::from_secs(90);
 
-/// Pauses between requests to the API while the Hub has trouble. Clients wait meanwhile.
-const TROUBLE_PAUSES: [Duration; 2] = [Duration::from_millis(300), Duration::from_secs(1)];
+/// Pauses between requests to the API while the Hub fails. Clients wait meanwhile.
+const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(300), Duration::from_secs(1)];
 
 const DISABLED: &str = "Access to this resource is disabled.";
 
@@ -195,9 +195,9 @@ impl Upstream {
     }
 
     /// One request to the API.
-    async fn get(&self, url: Url) -> Result<Response, Refusal> {
+    async fn get(&self, url: Url) -> Result<Response, ApiError> {
         let response = self.send(self.client.get(url.clone()), &url, false).await?;
-        if response.status().is_success() { Ok(response) } else { Err(self.refusal(&response)) }
+        if response.status().is_success() { Ok(response) } else { Err(self.error(&response)) }
     }
 
     /// Other hosts get no token, and have no rate limit.
@@ -206,7 +206,7 @@ impl Upstream {
         request: RequestBuilder,
         url: &Url,
         is_for_files: bool,
-    ) -> Result<Response, Refusal> {
+    ) -> Result<Response, ApiError> {
         let budget = self.is_hub(url).then(|| self.budget(is_for_files));
         if let Some(pause) = budget.as_ref().and_then(|budget| self.memory.pause(budget)) {
             return Err(self.limited(pause));
@@ -230,16 +230,16 @@ impl Upstream {
         }
     }
 
-    fn limited(&self, pause: Duration) -> Refusal {
+    fn limited(&self, pause: Duration) -> ApiError {
         let message = format!("{} limits requests for another {} s", self.host(), pause.as_secs() + 1);
-        Refusal { retry_after: Some(pause), is_limited: true, ..Refusal::busy(message) }
+        ApiError { retry_after: Some(pause), is_limited: true, ..ApiError::busy(message) }
     }
 
-    /// Asks the API, again if the Hub has trouble.
-    async fn ask(&self, url: &Url) -> Result<Response, Refusal> {
-        for pause in TROUBLE_PAUSES {
+    /// Asks the API, again if the Hub fails.
+    async fn ask(&self, url: &Url) -> Result<Response, ApiError> {
+        for pause in RETRY_PAUSES {
             match self.get(url.clone()).await {
-                Err(refusal) if refusal.is_busy() && !refusal.is_limited => tokio::time::sleep(pause).await,
+                Err(error) if error.is_busy() && !error.is_limited => tokio::time::sleep(pause).await,
                 answered => return answered,
             }
         }
@@ -248,30 +248,30 @@ impl Upstream {
 
     /// A page of a list, and the address of the next one. It waits out faults, because a long list is expensive to
     /// begin again.
-    async fn page(&self, url: &Url) -> Result<(Value, Option<Url>), Refusal> {
+    async fn page(&self, url: &Url) -> Result<(Value, Option<Url>), ApiError> {
         let began = tokio::time::Instant::now();
         loop {
             let page = async {
                 let response = self.ask(url).await?;
                 let link = response.headers().get(LINK).and_then(|link| link.to_str().ok());
                 let next = link.and_then(|link| next_page(link, url));
-                Ok::<_, Refusal>((self.json(response).await?, next))
+                Ok::<_, ApiError>((self.json(response).await?, next))
             };
             let limit =
-                |refusal: &Refusal| if refusal.is_busy() { DOWNLOAD_TIMEOUT } else { self.retry_time };
+                |error: &ApiError| if error.is_busy() { DOWNLOAD_TIMEOUT } else { self.retry_time };
             match page.await {
-                Err(refusal) if refusal.is_transient() && began.elapsed() < limit(&refusal) => {
-                    tokio::time::sleep(refusal.pause().unwrap_or(TROUBLE_PAUSES[1])).await;
+                Err(error) if error.is_transient() && began.elapsed() < limit(&error) => {
+                    tokio::time::sleep(error.pause().unwrap_or(RETRY_PAUSES[1])).await;
                 }
                 page => return page,
             }
         }
     }
 
-    fn unreachable(&self, error: reqwest::Error) -> Refusal {
+    fn unreachable(&self, error: reqwest::Error) -> ApiError {
         let host = error.url().and_then(Url::host_str).unwrap_or(self.host()).to_owned();
         if error.is_timeout() {
-            return Refusal::unavailable(format!("{host} does not respond"));
+            return ApiError::unavailable(format!("{host} does not respond"));
         }
         // A signed address is a secret.
         let error = error.without_url();
@@ -279,35 +279,35 @@ impl Upstream {
         while let Some(source) = cause.source() {
             cause = source;
         }
-        Refusal::unavailable(format!("{host} cannot be reached: {cause}"))
+        ApiError::unavailable(format!("{host} cannot be reached: {cause}"))
     }
 
     /// Proxies and servers under maintenance send one, also with status 200.
-    fn error_page(&self) -> Refusal {
-        Refusal::unavailable(format!("{} answers with a web page instead of data", self.host()))
+    fn error_page(&self) -> ApiError {
+        ApiError::unavailable(format!("{} answers with a web page instead of data", self.host()))
     }
 
     /// Passes on what clients understand.
-    fn refusal(&self, response: &Response) -> Refusal {
+    fn error(&self, response: &Response) -> ApiError {
         let header = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
-        let code = header("x-error-code").and_then(Refusal::known_code);
+        let code = header("x-error-code").and_then(ApiError::known_code);
         let status = response.status();
         let host = response.url().host_str().unwrap_or_default();
         if matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT)
             || status.is_server_error()
         {
-            let refusal = Refusal::busy(format!("{host} is overloaded ({status})"));
-            return Refusal { retry_after: asked_pause(response.headers()), ..refusal };
+            let error = ApiError::busy(format!("{host} is overloaded ({status})"));
+            return ApiError { retry_after: asked_pause(response.headers()), ..error };
         }
         let said = header("x-error-message").unwrap_or_else(|| status.canonical_reason().unwrap_or_default());
         // Clients recognize this by its text.
         let message =
             if said == DISABLED { said.to_owned() } else { format!("{} says: {said}", self.host()) };
-        Refusal { code, ..Refusal::new(status, message) }
+        ApiError { code, ..ApiError::new(status, message) }
     }
 
-    async fn json(&self, response: Response) -> Result<Value, Refusal> {
-        let invalid = || Refusal::bad_gateway(format!("{} sent an invalid response", self.host()));
+    async fn json(&self, response: Response) -> Result<Value, ApiError> {
+        let invalid = || ApiError::bad_gateway(format!("{} sent an invalid response", self.host()));
         let mut body = Vec::new();
         let mut stream = response.bytes_stream();
         while let Some(part) = stream.next().await {
@@ -325,13 +325,13 @@ impl Upstream {
     }
 
     /// The commit that a revision means at the moment, and the description of the repository.
-    pub(crate) async fn describe(&self, repo: &RepoId, revision: &str) -> Result<(String, Value), Refusal> {
+    pub(crate) async fn describe(&self, repo: &RepoId, revision: &str) -> Result<(String, Value), ApiError> {
         let _slot = self.describing.acquire(self.uid).await;
         let response = self.ask(&self.api(repo, &["revision", revision])).await?;
         let mut about = self.json(response).await?;
         let commit = about["sha"].as_str().filter(|commit| is_commit(commit)).map(str::to_owned);
         let commit = commit
-            .ok_or_else(|| Refusal::bad_gateway(format!("{} does not name the commit", self.host())))?;
+            .ok_or_else(|| ApiError::bad_gateway(format!("{} does not name the commit", self.host())))?;
         if let Some(about) = about.as_object_mut() {
             // These are stored elsewhere, or are about other repositories.
             ["siblings", "sha", "spaces", "_id"].iter().for_each(|key| drop(about.remove(*key)));
@@ -343,25 +343,25 @@ impl Upstream {
     }
 
     /// Fails unless this token may download from a repository. Everybody gets the description of a gated one.
-    pub(crate) async fn check_access(&self, repo: &RepoId) -> Result<(), Refusal> {
+    pub(crate) async fn check_access(&self, repo: &RepoId) -> Result<(), ApiError> {
         self.ask(&self.api(repo, &["auth-check"])).await.map(drop)
     }
 
     /// The same if the description says that the repository is gated.
-    pub(crate) async fn check_gate(&self, repo: &RepoId, about: &Value) -> Result<(), Refusal> {
+    pub(crate) async fn check_gate(&self, repo: &RepoId, about: &Value) -> Result<(), ApiError> {
         if !is_gated(about) {
             return Ok(());
         }
         // A mirror may not know this question. Its answers for the files will tell.
-        self.check_access(repo).await.or_else(|why| if is_unknown_route(&why) { Ok(()) } else { Err(why) })
+        self.check_access(repo).await.or_else(|error| if is_unknown_route(&error) { Ok(()) } else { Err(error) })
     }
 
-    fn invalid_list(&self) -> Refusal {
-        Refusal::bad_gateway(format!("{} sent an invalid list of files", self.host()))
+    fn invalid_list(&self) -> ApiError {
+        ApiError::bad_gateway(format!("{} sent an invalid list of files", self.host()))
     }
 
     /// All files of a commit. Fails if the list may be incomplete.
-    async fn files(&self, repo: &RepoId, commit: &str) -> Result<Vec<RepoFile>, Refusal> {
+    async fn files(&self, repo: &RepoId, commit: &str) -> Result<Vec<RepoFile>, ApiError> {
         let _slot = self.listing.acquire(self.uid).await;
         let mut url = self.api(repo, &["tree", commit]);
         url.query_pairs_mut().append_pair("recursive", "true");
@@ -369,8 +369,8 @@ impl Upstream {
         for number in 0..PAGES_MAX {
             let (page, next) = match self.page(&url).await {
                 // Some mirrors do not know trees.
-                Err(refusal) if number == 0 && refusal.status.is_client_error() && !refusal.is_busy() => {
-                    return self.siblings(repo, commit).await.map_err(|_| refusal);
+                Err(error) if number == 0 && error.status.is_client_error() && !error.is_busy() => {
+                    return self.siblings(repo, commit).await.map_err(|_| error);
                 }
                 page => page?,
             };
@@ -385,11 +385,11 @@ impl Upstream {
                 None => return Ok(files),
             }
         }
-        Err(Refusal::bad_gateway(format!("{repo} has too many files to list them")))
+        Err(ApiError::bad_gateway(format!("{repo} has too many files to list them")))
     }
 
     /// The files as the description of the repository has them.
-    async fn siblings(&self, repo: &RepoId, commit: &str) -> Result<Vec<RepoFile>, Refusal> {
+    async fn siblings(&self, repo: &RepoId, commit: &str) -> Result<Vec<RepoFile>, ApiError> {
         let mut url = self.api(repo, &["revision", commit]);
         url.query_pairs_mut().append_pair("blobs", "true");
         let (about, _) = self.page(&url).await?;
@@ -400,7 +400,7 @@ impl Upstream {
     }
 
     /// A commit with all its files.
-    pub(crate) async fn tree(&self, repo: &RepoId, commit: &str, about: Value) -> Result<Tree, Refusal> {
+    pub(crate) async fn tree(&self, repo: &RepoId, commit: &str, about: Value) -> Result<Tree, ApiError> {
         let mut files = self.files(repo, commit).await?;
         files.sort_by(|a, b| a.path.cmp(&b.path));
         Ok(Tree::new(files, json!({ "info": about })))
@@ -411,8 +411,8 @@ pub(crate) fn is_gated(about: &Value) -> bool {
     !matches!(about["gated"], Value::Null | Value::Bool(false))
 }
 
-pub(crate) fn is_unknown_route(refusal: &Refusal) -> bool {
-    refusal.code.is_none() && matches!(refusal.status, StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED)
+pub(crate) fn is_unknown_route(error: &ApiError) -> bool {
+    error.code.is_none() && matches!(error.status, StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED)
 }
 
 /// What the upstream Hub calls a repository. It redirects other spellings and old names.

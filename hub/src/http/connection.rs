@@ -2,7 +2,7 @@
 
 use crate::http::mounted::Mounted;
 use crate::http::response::text;
-use crate::http::visitor::{Token, Visitor};
+use crate::http::credentials::{Token, UpstreamCredentials};
 use crate::layout::repo_id::RepoId;
 use hfcache_base::access::User;
 use hyper::header::{AUTHORIZATION, HOST};
@@ -49,20 +49,20 @@ pub(crate) fn bearer(head: &Parts) -> Option<&str> {
 
 /// Who sends a request.
 #[derive(Clone, Copy)]
-pub(crate) struct Asker<'a> {
+pub(crate) struct RequestContext<'a> {
     /// `None` is somebody unknown.
     pub(crate) user: Option<&'a User>,
     pub(crate) head: &'a Parts,
 }
 
-impl Asker<'_> {
+impl RequestContext<'_> {
     /// Their own token for the other Hub.
     pub(crate) fn token(&self) -> Option<Token> {
         bearer(self.head).filter(|_| !Connection::of(self.head).has_token).and_then(Token::new)
     }
 
     /// `None` if the other Hub cannot tell what they may use.
-    pub(crate) fn visitor(&self) -> Option<Visitor> {
-        Some(Visitor { uid: self.user?.uid, token: self.token()? })
+    pub(crate) fn credentials(&self) -> Option<UpstreamCredentials> {
+        Some(UpstreamCredentials { uid: self.user?.uid, token: self.token()? })
     }
 }

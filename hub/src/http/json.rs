@@ -12,8 +12,8 @@ const OBJECT_WEIGHT: usize = 10;
 /// Fails with [`Kind::TooLarge`], before it allocates anything, if there are too many values.
 pub fn parse_json<T: DeserializeOwned>(json: &[u8]) -> Result<T> {
     if count_values(json) > VALUES_MAX {
-        let why = format!("the request has more than {VALUES_MAX} JSON values; split it into several");
-        return Err(Error::new(Kind::TooLarge, why));
+        let reason = format!("the request has more than {VALUES_MAX} JSON values; split it into several");
+        return Err(Error::new(Kind::TooLarge, reason));
     }
     serde_json::from_slice(json).map_err(|e| Error::new(Kind::Invalid, format!("parse request: {e}")))
 }

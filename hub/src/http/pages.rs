@@ -56,8 +56,8 @@ pub(crate) async fn respond(
     let (status, page) = match pages.page(request).await {
         Ok(page) => (StatusCode::OK, page),
         Err(NoPage::NotFound) => return None,
-        Err(NoPage::Failed(why)) => {
-            (StatusCode::SERVICE_UNAVAILABLE, Page { content_type: plain, body: why.into() })
+        Err(NoPage::Failed(reason)) => {
+            (StatusCode::SERVICE_UNAVAILABLE, Page { content_type: plain, body: reason.into() })
         }
     };
     let mut response = Response::new(HubBody::Left(page.body.into()));

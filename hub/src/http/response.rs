@@ -1,7 +1,7 @@
 //! Responses, and the headers that clients of the Hub look at.
 
 use crate::http::body::Pieces;
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use bytes::Bytes;
 use http_body_util::{Either, Full};
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER};
@@ -22,7 +22,7 @@ pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// The body of a response: short and complete, or a file that is still being read.
 pub type HubBody = Either<Full<Bytes>, Pieces>;
 /// What a request leads to.
-pub(crate) type Answered = Result<Response<HubBody>, Refusal>;
+pub(crate) type ApiResult = Result<Response<HubBody>, ApiError>;
 
 pub(crate) fn json_response(status: StatusCode, answer: &Value) -> Response<HubBody> {
     let mut response = Response::new(HubBody::Left(answer.to_string().into()));
@@ -31,9 +31,9 @@ pub(crate) fn json_response(status: StatusCode, answer: &Value) -> Response<HubB
     response
 }
 
-pub(crate) fn refused(refusal: Refusal, is_known_user: bool) -> Response<HubBody> {
-    let retry_after = refusal.pause();
-    let Refusal { status, code, message, commit, is_shown, .. } = refusal;
+pub(crate) fn refused(error: ApiError, is_known_user: bool) -> Response<HubBody> {
+    let retry_after = error.pause();
+    let ApiError { status, code, message, commit, is_shown, .. } = error;
     let message: String = message.chars().take(MESSAGE_MAX).collect();
     // Who is unknown may be somebody with more rights.
     let status =

@@ -1,8 +1,8 @@
 //! What a request asks for, by its method, path and query. Pure.
 
 use crate::http::json::parse_json;
-use crate::http::refusal::Refusal;
-use crate::http::signed_url::{Pass, Purpose};
+use crate::http::error::ApiError;
+use crate::http::signed_url::{TransferToken, Purpose};
 use crate::layout::repo_id::{RepoId, RepoKind, is_hex, split_path};
 use hyper::Method;
 use percent_encoding::percent_decode_str;
@@ -77,7 +77,7 @@ pub(crate) enum Route {
         repo: RepoId,
     },
     LargePart {
-        pass: Pass,
+        pass: TransferToken,
         part: LargePart,
     },
     List(RepoKind),
@@ -135,7 +135,7 @@ impl Route {
                     }
                     _ => return None,
                 };
-                Some(Self::LargePart { pass: Pass::parse(Purpose::Download, pass)?, part })
+                Some(Self::LargePart { pass: TransferToken::parse(Purpose::Download, pass)?, part })
             }
             ["api", kind] => RepoKind::from_plural(kind).map(Self::List),
             ["api", kind, rest @ ..] => {
@@ -246,14 +246,14 @@ impl Query {
     }
 
     /// The known fields of a form.
-    pub(crate) fn from_form(form: &[u8]) -> Result<Self, Refusal> {
+    pub(crate) fn from_form(form: &[u8]) -> Result<Self, ApiError> {
         let known = form_urlencoded::parse(form).filter(|(name, _)| FIELDS.contains(&name.as_ref()));
         Self::limited(known.map(|(name, value)| (name.into_owned(), value.into_owned())))
     }
 
     /// The same from a JSON object.
-    pub(crate) fn from_json(json: &[u8]) -> Result<Self, Refusal> {
-        let object: Value = parse_json(json).map_err(Refusal::unparsed)?;
+    pub(crate) fn from_json(json: &[u8]) -> Result<Self, ApiError> {
+        let object: Value = parse_json(json).map_err(ApiError::unparsed)?;
         let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         let known = FIELDS.into_iter().filter_map(|name| Some((name, object.get(name)?)));
         Self::limited(known.flat_map(|(name, value)| {
@@ -262,10 +262,10 @@ impl Query {
         }))
     }
 
-    fn limited(mut pairs: impl Iterator<Item = (String, String)>) -> Result<Self, Refusal> {
+    fn limited(mut pairs: impl Iterator<Item = (String, String)>) -> Result<Self, ApiError> {
         let query = Self(pairs.by_ref().take(PATHS_MAX + FIELDS.len()).collect());
         if pairs.next().is_some() || query.all("paths").count() > PATHS_MAX {
-            return Err(Refusal::too_large(PATHS_MAX, "paths"));
+            return Err(ApiError::too_large(PATHS_MAX, "paths"));
         }
         Ok(query)
     }

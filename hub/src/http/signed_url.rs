@@ -52,7 +52,7 @@ impl Purpose {
 /// So it is the same all day, and an interrupted upload continues. On the next day, or after the repository was deleted, it is
 /// another one, and nobody relies on content that is no longer here.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Pass {
+pub(crate) struct TransferToken {
     pub(crate) purpose: Purpose,
     pub(crate) repo: RepoId,
     /// Its directory.
@@ -68,7 +68,7 @@ pub(crate) fn today() -> u64 {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs() / DAY.as_secs()
 }
 
-impl Pass {
+impl TransferToken {
     /// For a client whose token was accepted.
     pub(crate) fn new(purpose: Purpose, repo: &RepoId, dir: InodeId, day: u64, token: &Digest) -> Self {
         let mut pass = Self { purpose, repo: repo.clone(), dir, day, epoch: None, signature: Vec::new() };
@@ -154,7 +154,7 @@ pub(crate) fn shown(path: &str) -> &str {
 
 /// Whether a client may use this path without the token.
 pub(crate) fn is_admitted(path: &str, token: &Digest) -> bool {
-    let pass = purpose(path).and_then(|(purpose, rest)| Pass::parse(purpose, rest.split('/').next()?));
+    let pass = purpose(path).and_then(|(purpose, rest)| TransferToken::parse(purpose, rest.split('/').next()?));
     pass.is_some_and(|pass| pass.is_valid(today(), token))
 }
 
@@ -179,7 +179,7 @@ mod tests {
             .unwrap()
             .into_parts();
         let repo = RepoId::new(RepoKind::Model, "acme/tiny-0.5").unwrap();
-        let issued = |purpose, day| Pass::new(purpose, &repo, InodeId(7), day, &token_of(&head)).url(&head);
+        let issued = |purpose, day| TransferToken::new(purpose, &repo, InodeId(7), day, &token_of(&head)).url(&head);
         let url = issued(Purpose::Upload, today());
         assert_eq!(url, issued(Purpose::Upload, today()));
         let path = url.strip_prefix("http://node7:8610").unwrap();

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 /// What keeps a branch from following the upstream Hub.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Obstacle {
+pub(crate) struct UpdateBlocker {
     /// The commit of the branch.
     pub(crate) old: String,
     /// The one that it waits for; `None` if the gateway may not find that out.
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn the_new_commit_needs_what_jobs_have_used_or_would_miss() {
-        for (old, held, new, wanted, why) in [
+        for (old, held, new, wanted, reason) in [
             ("a.bin b.bin c", "a.bin c", "a.bin b.bin c", "a.bin c", "only what was here"),
             ("a.bin b.bin", "a.bin", "a.bin b.bin c.bin d", "a.bin d", "new small files"),
             ("a.bin", "a.bin", "a.bin b.bin", "a.bin b.bin", "what was complete stays so"),
@@ -90,7 +90,7 @@ mod tests {
                     .iter()
                     .map(|f| f.path.as_str())
                     .collect();
-            assert_eq!(found.join(" "), wanted, "{why}");
+            assert_eq!(found.join(" "), wanted, "{reason}");
         }
     }
 }

@@ -70,7 +70,7 @@ pub(crate) fn check(readme: &str) -> Option<CardFault> {
             ));
         }
         Ok(card) => card,
-        Err(why) => return Some(CardFault::Warning(why)),
+        Err(error) => return Some(CardFault::Warning(error)),
     };
     let expect = |name: &str, what: &str, fits: fn(&Value) -> bool| {
         let is_wrong = card.get(name).is_some_and(|value| !value.is_null() && !fits(value));

@@ -1,8 +1,8 @@
 //! Takes what a user has imported from their inbox. They can still change the files there, so each one is copied first, which
 //! shares its data, and then the copy is hashed.
 
-use super::{Keeper, rights};
-use crate::cache::add::{Addition, Delivered, Unpublished};
+use super::{ManagedWriter, rights};
+use crate::cache::add::{Addition, ImportOutcome, Unpublished};
 use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
 use crate::cache::repo::Repo;
@@ -22,7 +22,7 @@ use std::time::Duration;
 
 /// Largest description of an import. It has each file twice.
 const ADDITION_MAX: u64 = 4 * TREE_MAX;
-const BLOBS_AT_ONCE: usize = 16;
+const CONCURRENT_BLOBS: usize = 16;
 /// How long to wait for a list of the upstream Hub. Without it, a gateway compares the commit when it next asks for it.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most files to name in an answer.
@@ -42,14 +42,14 @@ async fn conform(
     let mut unpublished = Vec::new();
     for new in &mut addition.commits {
         let is_folder = new.tree.as_ref().is_some_and(|tree| folder_commit(&tree.files) == new.commit);
-        if is_folder || gateways.trouble().is_some() || repo.has_hub_list(&new.commit).await? {
+        if is_folder || gateways.upstream_failure().is_some() || repo.has_hub_list(&new.commit).await? {
             continue;
         }
         let asking = gateways.preview(Requester::of(Some(user)), &repo.id, &new.commit, None);
         let answer = tokio::time::timeout(LIST_TIMEOUT, asking).await;
         match answer {
             Ok(Ok((commit, list))) if commit == new.commit => unpublished.extend(new.conform(list)),
-            Ok(Err(refusal)) if refusal.is_transient() || refusal.is_hidden() => break,
+            Ok(Err(error)) if error.is_transient() || error.is_hidden() => break,
             Ok(_) => {}
             Err(_) => break,
         }
@@ -59,7 +59,7 @@ async fn conform(
     Ok(unpublished)
 }
 
-impl Keeper {
+impl ManagedWriter {
     /// Prepares an import. Returns the path of the user's inbox in the cache. `owner` is who writes there.
     pub async fn open_inbox(&self, user: &User, owner: u32, id: &RepoId) -> Result<String> {
         self.authorize(user, id).await?;
@@ -84,7 +84,7 @@ impl Keeper {
         id: &RepoId,
         now: Timestamp,
         gateways: Option<&Gateways>,
-    ) -> Result<Delivered> {
+    ) -> Result<ImportOutcome> {
         let payer = rights::payer(&self.require_managed().await?, &self.accounts, user, id).await;
         let task = Self { store: self.store.for_one_task().paid_by(payer), accounts: self.accounts.clone() };
         task.take_import(user, id, now, gateways).await
@@ -96,7 +96,7 @@ impl Keeper {
         id: &RepoId,
         now: Timestamp,
         gateways: Option<&Gateways>,
-    ) -> Result<Delivered> {
+    ) -> Result<ImportOutcome> {
         self.authorize(user, id).await?;
         // With their permissions, because a name in the inbox may belong to a file of somebody else.
         let theirs = self.store.as_user(Some(user));
@@ -129,7 +129,7 @@ impl Keeper {
         self.store.ensure_repo(id).await?;
         let blobs: Vec<String> = addition.blobs().into_iter().map(str::to_owned).collect();
         let taken = stream::iter(blobs).map(|etag| self.take(&theirs, staged(id.blob_path(&etag)), id, etag));
-        taken.buffer_unordered(BLOBS_AT_ONCE).try_collect::<()>().await?;
+        taken.buffer_unordered(CONCURRENT_BLOBS).try_collect::<()>().await?;
         let known = repo.commits().await?;
         let stayed = repo.add(&repo.lock(RepoLock::Commit).await?, &addition).await?;
         for new in &addition.commits {
@@ -139,7 +139,7 @@ impl Keeper {
         }
         theirs.remove_all(&staged(id.directory())).await?;
         tracing::info!(target: "hfcache_audit", uid = user.uid, repo = %id, "imported");
-        Ok(Delivered { stayed, unpublished })
+        Ok(ImportOutcome { stayed, unpublished })
     }
 
     async fn take(&self, theirs: &Store, path: String, id: &RepoId, etag: String) -> Result<()> {

@@ -1,8 +1,8 @@
 //! Turns a shared directory into a managed cache, and back. All steps can be repeated.
 
-use super::Keeper;
+use super::ManagedWriter;
 use crate::cache::cluster::entries::if_found;
-use crate::cache::cluster::store::{AT_ONCE, Store};
+use crate::cache::cluster::store::{CONCURRENCY, Store};
 use crate::cache::cluster::stored::hash_shards;
 use crate::cache::inspect::{Check, Defect, DefectiveFile};
 use crate::cache::io::CacheIo;
@@ -27,7 +27,7 @@ use std::collections::{HashMap, HashSet};
 
 /// Set-id, sticky, and writing for all but the owner.
 const UNSEALED: u32 = 0o7022;
-const HASHES_AT_ONCE: usize = 4;
+const CONCURRENT_HASHES: usize = 4;
 
 /// What is in a cache that becomes managed.
 #[derive(Debug, Default)]
@@ -52,7 +52,7 @@ pub struct Conversion<'a> {
     progress: &'a (dyn Fn(u64) + Sync),
 }
 
-impl Keeper {
+impl ManagedWriter {
     pub fn conversion<'a>(&'a self, progress: &'a (dyn Fn(u64) + Sync)) -> Conversion<'a> {
         Conversion { store: &self.store, hashes: Mutex::default(), progress }
     }
@@ -65,11 +65,11 @@ impl Keeper {
         let mut private = self.store.repo_dirs(None).await?;
         private.retain(|(_, dir)| is_private(dir));
         if shares + private.len() + 3 > SHARES_MAX {
-            let why = format!(
+            let reason = format!(
                 "a shared directory can have about {SHARES_MAX} private repositories, not {}",
                 private.len()
             );
-            return Err(Error::new(Kind::NoSpace, why));
+            return Err(Error::new(Kind::NoSpace, reason));
         }
         self.store.remove_all(INBOXES).await?;
         for (_, dir) in private {
@@ -101,7 +101,7 @@ impl Conversion<'_> {
             found.defective.extend(inspection.extra);
             let checks =
                 stream::iter(inspection.checks).map(|check| async { (self.hash(&check).await, check) });
-            let mut checks = checks.buffer_unordered(HASHES_AT_ONCE);
+            let mut checks = checks.buffer_unordered(CONCURRENT_HASHES);
             while let Some((hash, check)) = checks.next().await {
                 found.files += 1;
                 found.bytes += check.stat.size;
@@ -136,7 +136,7 @@ impl Conversion<'_> {
 
     /// Gives everything to root and lets nobody else write, a directory before what is in it. Everybody can read what they could
     /// read before. `shared` are the directories with a policy. Returns the links that were removed because they lead elsewhere.
-    pub async fn seal(&self, shared: &HashSet<InodeId>) -> Result<Vec<String>> {
+    pub async fn make_read_only(&self, shared: &HashSet<InodeId>) -> Result<Vec<String>> {
         // The files will not tell any more who has written them.
         for (id, _) in self.store.repos(None).await? {
             self.record_owners(&self.store.repo(&id)).await?;
@@ -147,7 +147,7 @@ impl Conversion<'_> {
             if shared.contains(&dir.ino) {
                 self.store.files.set_share(dir.ino, None).await?;
             }
-            self.seal_one(&path, &dir).await?;
+            self.make_inode_read_only(&path, &dir).await?;
             let below = |name: &[u8]| {
                 format!("{path}/{}", String::from_utf8_lossy(name)).trim_start_matches('/').to_owned()
             };
@@ -163,8 +163,8 @@ impl Conversion<'_> {
                     _ => files.push((below(&name), attr)),
                 }
             }
-            for some in files.chunks(AT_ONCE) {
-                try_join_all(some.iter().map(|(path, file)| self.seal_one(path, file))).await?;
+            for some in files.chunks(CONCURRENCY) {
+                try_join_all(some.iter().map(|(path, file)| self.make_inode_read_only(path, file))).await?;
             }
         }
         self.store.remove_all(INBOXES).await?;
@@ -195,7 +195,7 @@ impl Conversion<'_> {
         Ok(())
     }
 
-    async fn seal_one(&self, path: &str, inode: &Attr) -> Result<()> {
+    async fn make_inode_read_only(&self, path: &str, inode: &Attr) -> Result<()> {
         if inode.kind == FileKind::Symlink {
             let set = SetAttr { uid: Some(0), ..SetAttr::default() };
             return if_found(self.store.files.set_attr(inode.ino, set).await).map(drop);
@@ -231,7 +231,7 @@ impl Conversion<'_> {
         Ok(Some(path))
     }
 
-    /// In a sealed cache: moves what is wrong out of the way, and brings the records of clients into the form that all clients
+    /// In a read-only cache: moves what is wrong out of the way, and brings the records of clients into the form that all clients
     /// accept without writing.
     pub async fn clean(&self, found: &Examination) -> Result<()> {
         for file in &found.defective {

@@ -1,13 +1,13 @@
 //! Prunes the history of a repository for a user.
 
-use super::Keeper;
+use super::ManagedWriter;
 use crate::cache::history::{PruneRule, Pruned};
 use crate::layout::repo_id::RepoId;
 use hfcache_base::Result;
 use hfcache_base::access::User;
 use hfcache_base::meta::Timestamp;
 
-impl Keeper {
+impl ManagedWriter {
     pub async fn prune(
         &self,
         user: &User,

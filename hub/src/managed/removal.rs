@@ -1,8 +1,8 @@
 //! Removes commits from a managed cache, and tells which entries of the trash that has made.
 
-use super::{Keeper, rights};
+use super::{ManagedWriter, rights};
 use crate::cache::cluster::entries::if_found;
-use crate::cache::remove::Departure;
+use crate::cache::remove::RemovalMode;
 use crate::cache::scan::CachedRepo;
 use crate::layout::paths::DAMAGED;
 use crate::layout::repo_id::RepoId;
@@ -20,7 +20,7 @@ pub struct RemovedCommits {
     pub inodes: HashSet<InodeId>,
 }
 
-impl Keeper {
+impl ManagedWriter {
     /// Removes commits for a user, or with `None` for the cluster, which has no pins of its own.
     pub async fn remove(
         &self,
@@ -39,7 +39,7 @@ impl Keeper {
         let pins = commits.iter().flat_map(|commit| before.pins.on(commit)).collect();
         rights::require_unpinned(&self.accounts, user, id, pins).await?;
         let inodes = self.inodes(id).await?;
-        repo.remove(&lock, &commits, Departure::InPlace).await?;
+        repo.remove(&lock, &commits, RemovalMode::InPlace).await?;
         Ok(RemovedCommits { before, commits, inodes: &inodes - &self.inodes(id).await? })
     }
 

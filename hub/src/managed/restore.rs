@@ -1,9 +1,9 @@
 //! Checks what comes back from the trash into a managed cache. The trash also has what was taken away as wrong, earlier copies of a
 //! commit, and files from the time when all users could write there.
 
-use super::Keeper;
+use super::ManagedWriter;
 use crate::cache::cluster::store::Store;
-use crate::cache::door::Door;
+use crate::cache::content_check::ContentCheck;
 use crate::layout::etag::is_etag;
 use crate::layout::paths::{
     ABSENT, BLOBS, FOLDERS, REFS, SNAPSHOTS, TREE_MAX, TREES, commit_of_folder, follow, split_last,
@@ -19,19 +19,19 @@ use hfcache_base::{Error, Kind, Result};
 pub struct RestoreCheck {
     store: Store,
     /// That of the last snapshot, whose files come one after the other.
-    door: Option<(String, Door)>,
+    content_check: Option<(String, ContentCheck)>,
 }
 
-impl Keeper {
+impl ManagedWriter {
     /// `None` if the cache is not managed.
     pub async fn restore_check(&self) -> Result<Option<RestoreCheck>> {
         let policy = self.store.policy().await?;
-        Ok(policy.checks_restores().then(|| RestoreCheck { store: self.store.clone(), door: None }))
+        Ok(policy.checks_restores().then(|| RestoreCheck { store: self.store.clone(), content_check: None }))
     }
 }
 
-fn refusal(why: &str) -> Error {
-    Error::new(Kind::Corrupt, format!("{why}; restore it outside of the cache with --to"))
+fn error(reason: &str) -> Error {
+    Error::new(Kind::Corrupt, format!("{reason}; restore it outside of the cache with --to"))
 }
 
 impl RestoreCheck {
@@ -61,7 +61,7 @@ impl RestoreCheck {
             return self.admit_link(&id, &names[1..], follow(path, &target)).await;
         }
         if entry.uid != 0 || entry.mode & 0o022 != 0 {
-            return Err(refusal("users could change it, but the cache is managed"));
+            return Err(error("users could change it, but the cache is managed"));
         }
         if entry.kind == FileKind::Directory {
             return Ok(());
@@ -72,34 +72,34 @@ impl RestoreCheck {
                 let Some(commit) = commit_of_entry(name) else { return Ok(()) };
                 let json = self.store.open(entry).await?.read_all(TREE_MAX).await?;
                 let list =
-                    compute(move || parse_tree(&json)).await?.ok_or_else(|| refusal("it is damaged"))?;
-                self.store.repo(&id).door(commit).await?.admit_list(&list)
+                    compute(move || parse_tree(&json)).await?.ok_or_else(|| error("it is damaged"))?;
+                self.store.repo(&id).content_check(commit).await?.admit_list(&list)
             }
             [SNAPSHOTS | FOLDERS, name, file] if is_commit(commit_of_folder(name)) => {
-                let door = self.door(&id, commit_of_folder(name)).await?;
-                match door.blob_at(file).map(str::to_owned) {
+                let content_check = self.content_check(&id, commit_of_folder(name)).await?;
+                match content_check.blob_at(file).map(str::to_owned) {
                     Some(etag) => self.require_hash(entry, &etag).await,
-                    None if door.lacks(file) => Err(refusal("its commit has no such file")),
+                    None if content_check.lacks(file) => Err(error("its commit has no such file")),
                     None => Ok(()),
                 }
             }
-            [ABSENT, commit, file] => self.door(&id, commit).await?.admit_mark(file),
+            [ABSENT, commit, file] => self.content_check(&id, commit).await?.admit_mark(file),
             _ => Ok(()),
         }
     }
 
     /// `names` is its path in the repository, and `target` where it leads in the cache.
     async fn admit_link(&mut self, id: &RepoId, names: &[&str], target: Option<String>) -> Result<()> {
-        let target = target.ok_or_else(|| refusal("it leads out of the cache"))?;
+        let target = target.ok_or_else(|| error("it leads out of the cache"))?;
         match *names {
             [SNAPSHOTS, commit, file] if target == id.blob_path(split_last(&target).1) => {
-                self.door(id, commit).await?.admit_file(file, split_last(&target).1)
+                self.content_check(id, commit).await?.admit_file(file, split_last(&target).1)
             }
             [BLOBS, etag] if is_etag(etag) => {
-                let shared = self.store.find(&target).await?.ok_or_else(|| refusal("it leads nowhere"))?;
+                let shared = self.store.find(&target).await?.ok_or_else(|| error("it leads nowhere"))?;
                 self.require_hash(&shared, etag).await
             }
-            [SNAPSHOTS | FOLDERS | TREES | ABSENT, ..] | [_] => Err(refusal("the cache has no such links")),
+            [SNAPSHOTS | FOLDERS | TREES | ABSENT, ..] | [_] => Err(error("the cache has no such links")),
             _ => Ok(()),
         }
     }
@@ -108,16 +108,16 @@ impl RestoreCheck {
         if self.store.files.has_hash(file, etag).await? {
             Ok(())
         } else {
-            Err(refusal("its content is damaged"))
+            Err(error("its content is damaged"))
         }
     }
 
-    async fn door(&mut self, id: &RepoId, commit: &str) -> Result<&Door> {
+    async fn content_check(&mut self, id: &RepoId, commit: &str) -> Result<&ContentCheck> {
         let snapshot = id.snapshot_path(commit);
-        let known = match self.door.take().filter(|(of, _)| *of == snapshot) {
+        let known = match self.content_check.take().filter(|(of, _)| *of == snapshot) {
             Some(known) => known,
-            None => (snapshot, self.store.repo(id).door(commit).await?),
+            None => (snapshot, self.store.repo(id).content_check(commit).await?),
         };
-        Ok(&self.door.insert(known).1)
+        Ok(&self.content_check.insert(known).1)
     }
 }

@@ -17,7 +17,7 @@ pub(crate) async fn authorize(
     user: Option<&User>,
     id: &RepoId,
 ) -> Result<()> {
-    let refuse = |why: String| Err(Error::new(Kind::NotPermitted, why));
+    let refuse = |reason: String| Err(Error::new(Kind::NotPermitted, reason));
     let Some(user) = user.filter(|user| user.uid != NOBODY) else {
         return refuse(
             "only users that a node can identify may change this cache; work on a node, after `hfcache env`"
@@ -77,8 +77,8 @@ pub(crate) async fn require_unpinned(
     require_no_pods(id, pins.iter().copied())?;
     let Some(pin) = pins.into_iter().find(|pin| !is_own(pin, user)) else { return Ok(()) };
     let owner = accounts::namespace(accounts, pin.owner.unwrap_or(0)).await;
-    let why = format!(
+    let reason = format!(
         "{owner} has pinned {id}; they can remove their pin with `hfcache unpin {id}`, or root with --all-users"
     );
-    Err(Error::new(Kind::NotPermitted, why))
+    Err(Error::new(Kind::NotPermitted, reason))
 }

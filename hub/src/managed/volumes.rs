@@ -1,13 +1,13 @@
 //! What containers need of a cache, managed or not: commits as folders, and that these stay while pods use them.
 
-use super::Keeper;
+use super::ManagedWriter;
 use crate::layout::pins::{Pin, Pinned, PinningPod};
 use crate::layout::repo_id::{RepoId, is_commit};
 use hfcache_base::access::User;
 use hfcache_base::{Error, Kind, Result};
 use std::collections::BTreeSet;
 
-impl Keeper {
+impl ManagedWriter {
     /// Everybody may have a folder of what they can read. It is at [`RepoId::folder_path`].
     pub async fn make_folder(
         &self,

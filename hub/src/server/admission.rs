@@ -2,7 +2,7 @@
 
 use crate::http::audit;
 use crate::http::connection::Connection;
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use crate::http::response::{HubBody, refused};
 use crate::http::signed_url::is_admitted;
 use crate::server::intercept;
@@ -48,7 +48,7 @@ impl Gate {
         is_proven: bool,
     ) -> Option<Response<HubBody>> {
         let path = request.uri().path();
-        let (status, why) = match self {
+        let (status, reason) = match self {
             _ if connection.is_intercepted
                 && let Some(objection) = intercept::objection(request) =>
             {
@@ -56,9 +56,9 @@ impl Gate {
             }
             _ if is_proven => return None,
             Self::Token(token) if !is_authorized(request, token) && !is_admitted(path, token) => {
-                let why =
+                let reason =
                     "this address needs the token in hub.token of the node's configuration (set HF_TOKEN)";
-                (StatusCode::UNAUTHORIZED, why)
+                (StatusCode::UNAUTHORIZED, reason)
             }
             Self::Local(name) => {
                 let name =
@@ -71,8 +71,8 @@ impl Gate {
             ),
             _ => return None,
         };
-        audit::turned_away(connection, path, why);
-        let mut response = refused(Refusal::new(status, why), true);
+        audit::turned_away(connection, path, reason);
+        let mut response = refused(ApiError::new(status, reason), true);
         if status == StatusCode::UNAUTHORIZED && path == "/" {
             // Browsers then ask for a password, and send it with all other requests, too.
             let ask = HeaderValue::from_static("Basic realm=\"hfcache: any user, the token as password\"");

@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// The only interim response that Python's `http.client` skips.
 const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
-const EVERY: Duration = Duration::from_secs(5);
+const INTERVAL: Duration = Duration::from_secs(5);
 /// Clients may limit their number. Downloads wait longer, because they have that variable.
 const RESPONSES_MAX: usize = 90;
 
@@ -29,7 +29,7 @@ impl<S: AsyncWrite + Unpin> SharedStream<S> {
     pub(crate) async fn keep_waiting<T>(&self, response: impl Future<Output = T>) -> T {
         let mut response = pin!(response);
         for _ in 0..RESPONSES_MAX {
-            if let Ok(response) = tokio::time::timeout(EVERY, &mut response).await {
+            if let Ok(response) = tokio::time::timeout(INTERVAL, &mut response).await {
                 return response;
             }
             if self.send(CONTINUE).await.is_err() {

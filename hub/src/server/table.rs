@@ -24,7 +24,7 @@ const PREEMPT_AFTER: Duration = Duration::from_millis(250);
 const BURST: Duration = Duration::from_secs(5);
 const BURST_INTERVAL: Duration = Duration::from_secs(60);
 const BURST_POLL: Duration = Duration::from_millis(1);
-const REFUSAL: &[u8] = b"HTTP/1.1 429 Too Many Requests\r\nretry-after: 5\r\nconnection: close\r\n\
+const TOO_MANY_REQUESTS: &[u8] = b"HTTP/1.1 429 Too Many Requests\r\nretry-after: 5\r\nconnection: close\r\n\
     x-error-message: you have too many connections to this node; close some\r\ncontent-length: 0\r\n\r\n";
 
 pub struct ConnectionTable {
@@ -158,7 +158,7 @@ impl ConnectionSlot {
 
     /// Tells an unencrypted client why it was not admitted.
     pub fn refuse(self, socket: impl AsFd) {
-        let _gone = send(socket, REFUSAL, SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
+        let _gone = send(socket, TOO_MANY_REQUESTS, SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
     }
 
     /// Serves the connection, unless it has to make room for another client.

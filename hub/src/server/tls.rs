@@ -21,7 +21,7 @@ use tokio_rustls::server::TlsStream;
 use x509_parser::parse_x509_certificate;
 
 /// How often to look for a new certificate.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long clients may take for the handshake.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 
@@ -79,7 +79,7 @@ impl Tls {
     /// Uses a new certificate soon after it has replaced the old one. Never returns.
     pub async fn watch(self: Arc<Self>) -> Infallible {
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let tls = Arc::clone(&self);
             if let Ok(Err(error)) = tokio::task::spawn_blocking(move || tls.renew()).await {
                 tracing::warn!(%error, "use the new certificate of the Hub endpoint; the old one stays in use");

@@ -2,10 +2,10 @@
 
 use super::CacheSpace;
 use super::compression::Saving;
-use super::inventory::SKIP_FOR;
+use super::inventory::FAILURE_BACKOFF;
 use super::leases::EVICTING;
 use super::ledger::Ledger;
-use super::plan::{Amounts, Capacity, EvictionPlan, Inventory, Leftover, Reach, SpaceReason, Victim};
+use super::plan::{Amounts, Capacity, EvictionPlan, Inventory, Leftover, EvictionScope, SpaceReason, Victim};
 use crate::cache::io::{CacheIo, Locked};
 use crate::layout::managed::{Evictable, ManagedSettings};
 use crate::layout::paths::{EVICTION_LOCK, RESUMABLE, RepoLock};
@@ -21,15 +21,15 @@ use tokio::sync::OwnedMutexGuard;
 
 /// How long the upstream Hub may take to say whether it has a commit.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-const CHECKS_AT_ONCE: usize = 16;
-const REPOS_AT_ONCE: usize = 8;
+const CONCURRENT_CHECKS: usize = 16;
+const CONCURRENT_REPOS: usize = 8;
 /// How long to pass over a commit after the upstream Hub has said that it lacks it.
-const KEEP_FOR: Duration = Duration::from_secs(600);
+const NOT_UPSTREAM_BACKOFF: Duration = Duration::from_secs(600);
 /// How long an interrupted download can be continued if its space is not needed.
 const LEFTOVER_AGE_MAX: Duration = Duration::from_secs(86_400);
 
 /// The right to evict.
-pub(super) struct Turn {
+pub(super) struct EvictionLock {
     _in_cluster: Locked,
     _on_node: OwnedMutexGuard<()>,
 }
@@ -44,7 +44,7 @@ pub(super) struct Approved {
 }
 
 fn key(victim: &Victim) -> (RepoId, String) {
-    (victim.repo.clone(), victim.stock.commit.clone())
+    (victim.repo.clone(), victim.inventory.commit.clone())
 }
 
 /// What has to go to bring the cache down to its lower level, if it is above the upper one with so many bytes
@@ -61,7 +61,7 @@ pub(super) fn excess(settings: &ManagedSettings, ledger: &Ledger, more: u64) -> 
 }
 
 impl CacheSpace {
-    pub(super) async fn take_turn(&self) -> Result<Turn> {
+    pub(super) async fn take_turn(&self) -> Result<EvictionLock> {
         let on_node = Arc::clone(&self.turn).lock_owned().await;
         let in_cluster = self.store.lock(EVICTION_LOCK, true).await?;
         if let Err(error) = self.renew_leases().await {
@@ -69,7 +69,7 @@ impl CacheSpace {
         }
         // Usage only shows what is in the log.
         self.meta.recorded().await?;
-        Ok(Turn { _in_cluster: in_cluster, _on_node: on_node })
+        Ok(EvictionLock { _in_cluster: in_cluster, _on_node: on_node })
     }
 
     /// Evicts if the cache is above its upper level. Returns `false` if it is, and nothing can go for a while.
@@ -80,7 +80,7 @@ impl CacheSpace {
         for name in &ledger.expired {
             self.remove_record(ledger.file, name).await?;
         }
-        if excess(&settings, &ledger, 0).most() == 0 && ledger.notes.problem.is_none() {
+        if excess(&settings, &ledger, 0).most() == 0 && ledger.evictions.problem.is_none() {
             return Ok(true);
         }
         let turn = self.take_turn().await?;
@@ -92,7 +92,7 @@ impl CacheSpace {
             return self.put_problem(&mut ledger, None).await.map(|()| true);
         }
         let mut inventory = self.inventory(&settings, &ledger).await?;
-        let approved = self.approve(&settings, &mut inventory, wanted, Reach::Routine).await;
+        let approved = self.approve(&settings, &mut inventory, wanted, EvictionScope::Routine).await;
         if !approved.plan.is_empty() {
             return self.carry_out(turn, settings, approved).await.map(|()| true);
         }
@@ -105,18 +105,18 @@ impl CacheSpace {
             inventory.summary(&ledger)
         );
         self.put_problem(&mut ledger, Some(problem)).await?;
-        Ok(!inventory.plan(wanted, Reach::Within(SKIP_FOR)).victims.is_empty())
+        Ok(!inventory.plan(wanted, EvictionScope::Within(FAILURE_BACKOFF)).victims.is_empty())
     }
 
     async fn put_problem(&self, ledger: &mut Ledger, problem: Option<String>) -> Result<()> {
-        if ledger.notes.problem == problem {
+        if ledger.evictions.problem == problem {
             return Ok(());
         }
-        if let (None, Some(problem)) = (&ledger.notes.problem, &problem) {
+        if let (None, Some(problem)) = (&ledger.evictions.problem, &problem) {
             tracing::warn!("{problem}; see `hfcache space`");
         }
-        ledger.notes.problem = problem;
-        self.put_notes(ledger).await
+        ledger.evictions.problem = problem;
+        self.put_evictions(ledger).await
     }
 
     /// Removes old unfinished files.
@@ -140,14 +140,14 @@ impl CacheSpace {
         settings: &ManagedSettings,
         inventory: &mut Inventory,
         wanted: Amounts,
-        reach: Reach,
+        reach: EvictionScope,
     ) -> Approved {
         let mut asked = BTreeSet::new();
         let mut replaceable = BTreeSet::new();
         let mut has_failed = false;
         loop {
             let plan = inventory.plan(wanted, reach);
-            let is_in_vain = reach == Reach::Urgent && plan.unmet.most() > 0;
+            let is_in_vain = reach == EvictionScope::Urgent && plan.unmet.most() > 0;
             if is_in_vain || plan.victims.iter().all(|victim| asked.contains(&key(victim))) {
                 return Approved { plan, replaceable, saving: inventory.saving };
             }
@@ -155,7 +155,7 @@ impl CacheSpace {
             let mut batch =
                 if has_failed { inventory.plan(Amounts::both(u64::MAX), reach) } else { plan }.victims;
             batch.retain(|victim| !asked.contains(&key(victim)));
-            batch.truncate(CHECKS_AT_ONCE);
+            batch.truncate(CONCURRENT_CHECKS);
             let checks = Vec::from_iter(batch.iter().map(|victim| self.is_replaceable(victim)));
             let answers = join_all(checks).await;
             for (victim, answer) in batch.iter().zip(answers) {
@@ -165,7 +165,7 @@ impl CacheSpace {
                 } else if settings.evict == Evictable::Downloads {
                     let reason = if answer.is_some() { SpaceReason::Kept } else { SpaceReason::Skipped };
                     has_failed |= answer.is_none();
-                    self.doubt(victim, reason);
+                    self.skip(victim, reason);
                     inventory.spare(victim, reason);
                 }
             }
@@ -173,12 +173,12 @@ impl CacheSpace {
     }
 
     /// `None` without an answer.
-    async fn is_replaceable(&self, Victim { repo, stock, .. }: &Victim) -> Option<bool> {
-        if stock.is_upload || !self.host.has_gateway().await {
+    async fn is_replaceable(&self, Victim { repo, inventory, .. }: &Victim) -> Option<bool> {
+        if inventory.is_upload || !self.host.has_gateway().await {
             return Some(false);
         }
         let answer =
-            self.within(CHECK_TIMEOUT, self.host.can_download(repo, &stock.commit, stock.is_download)).await;
+            self.within(CHECK_TIMEOUT, self.host.can_download(repo, &inventory.commit, inventory.is_download)).await;
         let answer = answer.unwrap_or_else(|| Err(Kind::TimedOut.into()));
         answer
             .inspect_err(
@@ -187,15 +187,15 @@ impl CacheSpace {
             .ok()
     }
 
-    fn doubt(&self, victim: &Victim, reason: SpaceReason) {
-        let pause = if reason == SpaceReason::Kept { KEEP_FOR } else { SKIP_FOR };
-        self.doubts.lock().insert(key(victim), (reason, self.clock.now().after(pause)));
+    fn skip(&self, victim: &Victim, reason: SpaceReason) {
+        let pause = if reason == SpaceReason::Kept { NOT_UPSTREAM_BACKOFF } else { FAILURE_BACKOFF };
+        self.skipped.lock().insert(key(victim), (reason, self.clock.now().after(pause)));
     }
 
     /// Goes on if the caller gives up, so that no commit is left half removed.
     pub(super) async fn carry_out(
         self: &Arc<Self>,
-        turn: Turn,
+        turn: EvictionLock,
         settings: ManagedSettings,
         approved: Approved,
     ) -> Result<()> {
@@ -234,7 +234,7 @@ impl CacheSpace {
         for victim in &plan.victims {
             repos.entry(&victim.repo).or_default().push(victim);
         }
-        for some in Vec::from_iter(repos.into_values()).chunks(REPOS_AT_ONCE) {
+        for some in Vec::from_iter(repos.into_values()).chunks(CONCURRENT_REPOS) {
             let evictions = Vec::from_iter(
                 some.iter().map(|victims| self.evict_each(settings, victims, replaceable, has_trash)),
             );
@@ -243,9 +243,9 @@ impl CacheSpace {
         self.meta.recorded().await?;
         // Otherwise the same space would be freed again while the disks catch up.
         let mut ledger = self.ledger().await?;
-        ledger.notes.freeing.push((self.clock.wall(), deleted));
-        ledger.notes.problem = None;
-        self.put_notes(&ledger).await
+        ledger.evictions.freeing.push((self.clock.wall(), deleted));
+        ledger.evictions.problem = None;
+        self.put_evictions(&ledger).await
     }
 
     /// Returns the bytes that this frees on the disks.
@@ -264,7 +264,7 @@ impl CacheSpace {
                 Ok(_) => {}
                 Err(error) => {
                     tracing::warn!(repo = %victim.repo, %error, "evict a commit; going on with others");
-                    self.doubt(victim, SpaceReason::Skipped);
+                    self.skip(victim, SpaceReason::Skipped);
                 }
             }
         }
@@ -273,18 +273,18 @@ impl CacheSpace {
 
     /// Returns `false` if somebody has begun to use it.
     async fn evict(&self, settings: &ManagedSettings, victim: &Victim, is_replaceable: bool) -> Result<bool> {
-        let Victim { repo, stock, frees } = victim;
+        let Victim { repo, inventory, frees } = victim;
         let bytes = frees.quota;
         let Some(dir) = self.store.find(&repo.directory()).await? else { return Ok(false) };
-        self.put_record(dir.ino, EVICTING, &stock.commit).await?;
+        self.put_record(dir.ino, EVICTING, &inventory.commit).await?;
         let remove = async {
-            let used = self.store.repo(repo).last_use(&stock.commit).await?;
+            let used = self.store.repo(repo).last_use(&inventory.commit).await?;
             let is_used = used.is_none_or(|used| self.age(used) < settings.lease());
             if is_used || self.orders().await?.0.contains(&dir.ino) {
                 return Ok(false);
             }
-            self.host.remove(repo, &stock.commit, is_replaceable).await?;
-            tracing::info!(target: "hfcache_audit", %repo, commits = ?BTreeSet::from([&stock.commit]), bytes, "evicted");
+            self.host.remove(repo, &inventory.commit, is_replaceable).await?;
+            tracing::info!(target: "hfcache_audit", %repo, commits = ?BTreeSet::from([&inventory.commit]), bytes, "evicted");
             metrics::counter!("hfcache_hub_evicted_bytes_total").increment(bytes);
             Ok(true)
         };
@@ -318,9 +318,9 @@ impl Inventory {
     fn spare(&mut self, victim: &Victim, reason: SpaceReason) {
         let commits =
             self.repos.iter_mut().filter(|repo| repo.id == victim.repo).flat_map(|repo| &mut repo.commits);
-        for stock in commits.filter(|stock| stock.commit == victim.stock.commit) {
-            stock.reason = reason;
-            stock.free_in = (reason == SpaceReason::Skipped).then_some(SKIP_FOR);
+        for inventory in commits.filter(|inventory| inventory.commit == victim.inventory.commit) {
+            inventory.reason = reason;
+            inventory.free_in = (reason == SpaceReason::Skipped).then_some(FAILURE_BACKOFF);
         }
     }
 }

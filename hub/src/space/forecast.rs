@@ -1,7 +1,7 @@
-//! When a request can have its room if too little can be evicted now, and what others must leave to it meanwhile.
+//! When a request can have its space if too little can be evicted now, and what others must leave to it meanwhile.
 
 use super::ledger::{Claim, Ledger, Purpose};
-use super::plan::{Amounts, Inventory, Reach, SpaceReason};
+use super::plan::{Amounts, Inventory, EvictionScope, SpaceReason};
 use std::time::Duration;
 
 pub(super) struct Forecast {
@@ -14,7 +14,7 @@ pub(super) struct Forecast {
 }
 
 impl Inventory {
-    /// `None` if no wait makes the room that a request for `dir` wants.
+    /// `None` if no wait makes the space that a request for `dir` wants.
     pub(super) fn forecast(
         &self,
         ledger: &Ledger,
@@ -25,16 +25,16 @@ impl Inventory {
         let in_transit = self.in_transit(ledger, dir);
         let plan_after = |wait: Duration| {
             let passed = if wait >= lease { in_transit } else { 0 };
-            self.plan(wanted.minus(Amounts::both(passed)), Reach::Within(wait))
+            self.plan(wanted.minus(Amounts::both(passed)), EvictionScope::Within(wait))
         };
         let mut waits = vec![Duration::ZERO, lease];
-        waits.extend(self.repos.iter().flat_map(|repo| &repo.commits).filter_map(|stock| stock.free_in));
+        waits.extend(self.repos.iter().flat_map(|repo| &repo.commits).filter_map(|inventory| inventory.free_in));
         waits.sort_unstable();
         let wait = *waits.get(waits.partition_point(|wait| plan_after(*wait).unmet.most() > 0))?;
         let victims = plan_after(wait).victims;
         Some(Forecast {
             wait,
-            needs_skipped: victims.iter().any(|victim| victim.stock.reason == SpaceReason::Skipped),
+            needs_skipped: victims.iter().any(|victim| victim.inventory.reason == SpaceReason::Skipped),
             is_behind_others: in_transit > 0,
         })
     }
@@ -47,7 +47,7 @@ impl Inventory {
             Amounts { disks: u64::MAX, quota: 0 }
         };
         let unmet = |reach| self.plan(all, reach).unmet.most();
-        unmet(Reach::Urgent).saturating_sub(unmet(Reach::Within(within)))
+        unmet(EvictionScope::Urgent).saturating_sub(unmet(EvictionScope::Within(within)))
     }
 
     /// What the downloads into other directories have reserved or begun. It can go a lease after they end.

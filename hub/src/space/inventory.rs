@@ -4,7 +4,7 @@
 use super::CacheSpace;
 use super::compression::Saving;
 use super::ledger::{Ledger, Purpose};
-use super::plan::{CommitStock, Inventory, Leftover, RepoStock, SpaceReason};
+use super::plan::{CommitInventory, Inventory, Leftover, RepoInventory, SpaceReason};
 use crate::cache::cluster::HeldRepo;
 use crate::cache::cluster::entries::if_found;
 use crate::layout::etag::is_etag;
@@ -21,55 +21,55 @@ use std::time::Duration;
 use tokio::task::consume_budget;
 
 /// How long to pass over a commit after a failure.
-pub(super) const SKIP_FOR: Duration = Duration::from_secs(15);
+pub(super) const FAILURE_BACKOFF: Duration = Duration::from_secs(15);
 /// An unfinished file without a lock, such as that of an upload, is given up after this time.
 const SILENCE_MAX: Duration = Duration::from_secs(3_600);
 /// The trash may take this part of the disks at the cost of models.
 const TRASH_SHARE: u64 = 20;
 /// Background compression changes no counter.
-const SURVEY_AGE_MAX: Duration = Duration::from_secs(300);
+const SCAN_AGE_MAX: Duration = Duration::from_secs(300);
 /// The first cluster version in which all nodes take leases. Earlier ones only leave access times.
 pub const LEASES_SINCE: u8 = 10;
 
 /// By the directory of their repository.
-pub(super) type Surveys = BTreeMap<InodeId, RepoSurvey>;
+pub(super) type RepoScans = BTreeMap<InodeId, RepoScan>;
 
 /// What was found in a repository. It is used again while no file comes or goes, because a full cache takes stock
 /// for almost every download.
 #[derive(Clone)]
-pub(super) struct RepoSurvey {
+pub(super) struct RepoScan {
     made: MonotonicTime,
     usage: Usage,
     /// For each commit, the file that records its use, and the time in it.
     records: Vec<(InodeId, Timestamp)>,
     has_pins: bool,
     /// Without reasons.
-    stock: RepoStock,
+    inventory: RepoInventory,
 }
 
-impl RepoSurvey {
+impl RepoScan {
     /// With the latest uses; `None` if anything else has changed.
     fn updated(&self, view: &dyn View, dir: InodeId) -> Result<Option<Self>> {
         if view.usage(Subject::Tree(dir))? != self.usage {
             return Ok(None);
         }
-        let mut survey = self.clone();
-        for (stock, (file, used)) in survey.stock.commits.iter_mut().zip(&self.records) {
+        let mut scan = self.clone();
+        for (inventory, (file, used)) in scan.inventory.commits.iter_mut().zip(&self.records) {
             let Some(now) = if_found(view.attr(*file))?.filter(|now| now.nlink > 0 && now.mtime >= *used)
             else {
                 return Ok(None);
             };
-            stock.used = stock.used.max(now.mtime);
+            inventory.used = inventory.used.max(now.mtime);
         }
-        Ok(Some(survey))
+        Ok(Some(scan))
     }
 }
 
 /// Commits that this node could not evict, with the reason, and when to try again.
-pub(super) type Doubts = BTreeMap<(RepoId, String), (SpaceReason, MonotonicTime)>;
+pub(super) type SkippedCommits = BTreeMap<(RepoId, String), (SpaceReason, MonotonicTime)>;
 
 /// What applies to all repositories.
-struct Circumstances<'a> {
+struct ScanContext<'a> {
     settings: &'a ManagedSettings,
     ledger: &'a Ledger,
     /// Directories that orders name, and all above them.
@@ -118,7 +118,7 @@ impl CacheSpace {
         let (ordered, is_all_ordered) = self.orders().await?;
         let totals = self.meta.read_known(|view| view.totals()).await?;
         let saving = Saving { saved: totals.saved, of: totals.bytes };
-        let all = Circumstances {
+        let all = ScanContext {
             settings,
             ledger,
             ordered,
@@ -128,13 +128,13 @@ impl CacheSpace {
             is_any_compressed: totals.saved > 0,
             are_leases_current: self.are_leases_current(settings).await?,
         };
-        self.doubts.lock().retain(|_, (_, until)| self.clock.now() < *until);
+        self.skipped.lock().retain(|_, (_, until)| self.clock.now() < *until);
         let mut repos = Vec::new();
-        self.surveys.lock().retain(|_, survey| self.clock.now().since(survey.made) < SURVEY_AGE_MAX);
+        self.scans.lock().retain(|_, scan| self.clock.now().since(scan.made) < SCAN_AGE_MAX);
         for (id, dir) in self.store.repos(None).await? {
             consume_budget().await;
-            match if_found(self.repo_stock(&id, dir.ino, &all).await) {
-                Ok(stock) => repos.extend(stock),
+            match if_found(self.repo_inventory(&id, dir.ino, &all).await) {
+                Ok(inventory) => repos.extend(inventory),
                 Err(e) if e.kind().is_transient() => return Err(e),
                 Err(error) => tracing::warn!(repo = %id, %error, "look at a repository"),
             }
@@ -170,20 +170,20 @@ impl CacheSpace {
         Ok(repos.into_iter().map(|(id, _)| id).collect())
     }
 
-    async fn repo_stock(&self, id: &RepoId, dir: InodeId, all: &Circumstances<'_>) -> Result<RepoStock> {
-        let mut known = self.surveys.lock().get(&dir).filter(|survey| survey.stock.id == *id).cloned();
-        if let Some(survey) = known.take() {
-            known = self.meta.read_known(|view| survey.updated(view, dir)).await?;
+    async fn repo_inventory(&self, id: &RepoId, dir: InodeId, all: &ScanContext<'_>) -> Result<RepoInventory> {
+        let mut known = self.scans.lock().get(&dir).filter(|scan| scan.inventory.id == *id).cloned();
+        if let Some(scan) = known.take() {
+            known = self.meta.read_known(|view| scan.updated(view, dir)).await?;
         }
-        let mut survey = match known {
-            Some(survey) => survey,
-            None => self.survey(&self.store.held(id).await?.ok_or(Kind::NotFound)?, all).await?,
+        let mut scan = match known {
+            Some(scan) => scan,
+            None => self.scan(&self.store.held(id).await?.ok_or(Kind::NotFound)?, all).await?,
         };
-        self.judge(dir, &mut survey, all).await?;
-        Ok(survey.stock)
+        self.classify(dir, &mut scan, all).await?;
+        Ok(scan.inventory)
     }
 
-    async fn survey(&self, repo: &HeldRepo, all: &Circumstances<'_>) -> Result<RepoSurvey> {
+    async fn scan(&self, repo: &HeldRepo, all: &ScanContext<'_>) -> Result<RepoScan> {
         // First, so that changes during the survey outdate it.
         let usage = self.meta.read_known(|view| view.usage(Subject::Tree(repo.dir().ino))).await?;
         let mut records = Vec::new();
@@ -193,7 +193,7 @@ impl CacheSpace {
             let record = repo.use_record(name).await?;
             let used = record.as_ref().map(|(_, stat)| stat.modified).unwrap_or_default();
             records.extend(record.map(|(_, stat)| (InodeId(stat.inode.1), used)));
-            commits.push(commit_stock(repo, name, used).await?);
+            commits.push(commit_inventory(repo, name, used).await?);
         }
         let blobs = repo.blob_attrs().await?;
         // The usual case needs no list of files.
@@ -223,22 +223,22 @@ impl CacheSpace {
         let leftovers = self.leftovers(repo, &blobs, saving, all.ledger).await;
         // An unfinished file can be given up or completed without a change of the counters.
         let is_settled = records.len() == commits.len() && blobs.keys().all(|name| is_etag(name));
-        let survey = RepoSurvey {
+        let scan = RepoScan {
             made: self.clock.now(),
             usage,
             records,
             has_pins: self.store.find_in(repo.dir(), PINS).await?.is_some(),
-            stock: RepoStock { id: repo.id.clone(), commits, shares, leftovers, saving },
+            inventory: RepoInventory { id: repo.id.clone(), commits, shares, leftovers, saving },
         };
         if is_settled && self.meta.map().version() >= LEASES_SINCE {
-            self.surveys.lock().insert(repo.dir().ino, survey.clone());
+            self.scans.lock().insert(repo.dir().ino, scan.clone());
         }
-        Ok(survey)
+        Ok(scan)
     }
 
-    async fn judge(&self, ino: InodeId, survey: &mut RepoSurvey, all: &Circumstances<'_>) -> Result<()> {
-        let RepoStock { id, commits, .. } = &mut survey.stock;
-        let pins = if survey.has_pins { Some(self.store.repo(id).pins().await?) } else { None };
+    async fn classify(&self, ino: InodeId, scan: &mut RepoScan, all: &ScanContext<'_>) -> Result<()> {
+        let RepoInventory { id, commits, .. } = &mut scan.inventory;
+        let pins = if scan.has_pins { Some(self.store.repo(id).pins().await?) } else { None };
         let dir = id.directory();
         let is_ordered = all.is_all_ordered || all.ordered.contains(&ino);
         // A new commit may rely on content that is there already.
@@ -246,23 +246,23 @@ impl CacheSpace {
             claim.dir.ends_with(&dir) && matches!(claim.purpose, Purpose::Upload | Purpose::Import)
         });
         let evict = all.settings.evict;
-        for stock in commits {
-            let doubt = self.doubts.lock().get(&(id.clone(), stock.commit.clone())).map(|doubt| doubt.0);
+        for inventory in commits {
+            let doubt = self.skipped.lock().get(&(id.clone(), inventory.commit.clone())).map(|doubt| doubt.0);
             let is_irreplaceable = !all.has_gateway || doubt == Some(SpaceReason::Kept);
-            let lease_left = all.settings.lease().saturating_sub(self.age(stock.used));
-            stock.reason = if is_ordered || pins.as_ref().is_some_and(|pins| pins.keep(&stock.commit)) {
+            let lease_left = all.settings.lease().saturating_sub(self.age(inventory.used));
+            inventory.reason = if is_ordered || pins.as_ref().is_some_and(|pins| pins.keep(&inventory.commit)) {
                 SpaceReason::Pinned
-            } else if stock.is_upload && evict < Evictable::All {
+            } else if inventory.is_upload && evict < Evictable::All {
                 SpaceReason::Uploads
             } else if evict == Evictable::Nothing || evict == Evictable::Downloads && is_irreplaceable {
                 SpaceReason::Kept
             } else if is_growing || all.open.contains(&ino) {
                 SpaceReason::InUse
             } else if !lease_left.is_zero() || !all.are_leases_current {
-                stock.free_in = Some(lease_left);
+                inventory.free_in = Some(lease_left);
                 SpaceReason::InUse
             } else if doubt == Some(SpaceReason::Skipped) {
-                stock.free_in = Some(SKIP_FOR);
+                inventory.free_in = Some(FAILURE_BACKOFF);
                 SpaceReason::Skipped
             } else {
                 SpaceReason::Evictable
@@ -301,12 +301,12 @@ impl CacheSpace {
     }
 }
 
-async fn commit_stock(repo: &HeldRepo, commit: &str, used: Timestamp) -> Result<CommitStock> {
+async fn commit_inventory(repo: &HeldRepo, commit: &str, used: Timestamp) -> Result<CommitInventory> {
     let origin = repo.origin(commit).await?;
     let is_download =
         origin.as_ref().is_some_and(|origin| matches!(origin.source, CommitSource::Upstream { .. }));
     let is_upload = !is_download && repo.tree(commit).await?.is_some_and(|tree| tree.is_local());
-    Ok(CommitStock {
+    Ok(CommitInventory {
         commit: commit.to_owned(),
         reason: SpaceReason::Kept,
         used,

@@ -108,7 +108,7 @@ impl CacheSpace {
         let repo = self.store.repo(id);
         let age = repo.last_use(commit).await?.map(|used| self.age(used));
         if age.is_some() {
-            self.note_use(id, commit);
+            self.queue_use(id, commit);
         }
         // A cluster that takes no changes evicts nothing either.
         if age.is_some_and(|age| age > settings.lease() / 2) {
@@ -135,7 +135,7 @@ impl CacheSpace {
         Ok(marked.as_deref() == Some(commit) && self.store.is_locked(EVICTION_LOCK).await)
     }
 
-    pub(super) fn note_use(&self, id: &RepoId, commit: &str) {
+    pub(super) fn queue_use(&self, id: &RepoId, commit: &str) {
         let mut leases = self.leases.lock();
         leases.due.insert((id.clone(), commit.to_owned()));
         leases.known.insert((id.clone(), commit.to_owned()), self.clock.now());
@@ -147,7 +147,7 @@ impl CacheSpace {
     }
 
     /// Counts files as used that are not open, such as mappings of local copies.
-    pub fn note_files(&self, files: impl IntoIterator<Item = InodeId>) {
+    pub fn record_files(&self, files: impl IntoIterator<Item = InodeId>) {
         self.leases.lock().files.extend(files);
     }
 
@@ -179,7 +179,7 @@ impl CacheSpace {
     }
 
     /// Returns whether this node is in touch with a majority.
-    pub(super) fn note_connection(&self) -> bool {
+    pub(super) fn record_connection(&self) -> bool {
         if self.files.is_in_outage() || !self.meta.status().leased {
             return false;
         }
@@ -194,13 +194,13 @@ impl CacheSpace {
 
     /// Records what was asked for or opened since the last call, and what is open. An idle node reads nothing.
     pub async fn renew_leases(&self) -> Result<()> {
-        if !self.note_connection() {
+        if !self.record_connection() {
             return Ok(());
         }
         let mut used = Vec::from_iter(self.files.take_used_files());
         self.leases.lock().ignored.retain(|_, upload| upload.strong_count() > 0);
         used.retain(|file| !self.leases.lock().ignored.contains_key(file));
-        self.note_files(used);
+        self.record_files(used);
         {
             let leases = self.leases.lock();
             if leases.files.is_empty() && leases.due.is_empty() && leases.repos.is_empty() {
@@ -283,7 +283,7 @@ impl CacheSpace {
         if let Some(id) = id
             && let Some(repo) = self.store.held(&id).await?
         {
-            self.note_commits(&repo, &files).await?;
+            self.record_commits(&repo, &files).await?;
         }
         let mut leases = self.leases.lock();
         let open = leases.repos.entry(dir).or_default();
@@ -295,7 +295,7 @@ impl CacheSpace {
 
     /// A file that several commits have counts for those that this node is known to use, or else for all. Otherwise
     /// an unchanged `config.json` would keep every old revision of a popular model.
-    async fn note_commits(&self, repo: &HeldRepo, files: &BTreeSet<InodeId>) -> Result<()> {
+    async fn record_commits(&self, repo: &HeldRepo, files: &BTreeSet<InodeId>) -> Result<()> {
         let commits = Vec::from_iter(repo.commits().await?);
         let mut groups = Vec::new();
         if commits.len() > 1 {
@@ -314,7 +314,7 @@ impl CacheSpace {
                 self.leases.lock().due.extend(keys);
             }
             for (id, commit) in certain {
-                self.note_use(&id, &commit);
+                self.queue_use(&id, &commit);
             }
         }
         Ok(())

@@ -20,7 +20,7 @@ const NOTES: &str = "trusted.hfcache.eviction";
 /// A claim that its node does not renew ends after this time.
 pub(super) const CLAIM_LIFETIME: Duration = Duration::from_secs(30);
 /// How long it takes until the disks show the space of a deleted file as free, and how many bytes add a second.
-const FREEING_TAKES: Duration = ORPHAN_GRACE.saturating_add(Duration::from_secs(4));
+const FREEING_DELAY: Duration = ORPHAN_GRACE.saturating_add(Duration::from_secs(4));
 const FREED_PER_SECOND: u64 = 16 * GIB;
 /// Disks that stay smaller for longer have really shrunk.
 const DIP_MAX: Duration = Duration::from_secs(30);
@@ -57,10 +57,10 @@ pub(super) struct Claim {
 /// Only changed by the holder of the lock.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct EvictionNotes {
+pub(super) struct EvictionState {
     /// Bytes that were deleted a moment ago.
     pub(super) freeing: Vec<(Timestamp, u64)>,
-    /// Bytes for which updates of branches have made room, and since when.
+    /// Bytes for which updates of branches have made space, and since when.
     pub(super) updates: (Timestamp, u64),
     /// Why eviction does not reach its goal.
     pub(super) problem: Option<String>,
@@ -77,7 +77,7 @@ pub(super) struct Ledger {
     /// By the name of their attribute.
     pub(super) claims: BTreeMap<String, Claim>,
     pub(super) expired: Vec<String>,
-    pub(super) notes: EvictionNotes,
+    pub(super) evictions: EvictionState,
 }
 
 impl Ledger {
@@ -105,7 +105,7 @@ impl Ledger {
     }
 
     pub(super) fn deleted(&self) -> u64 {
-        self.notes.freeing.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add)
+        self.evictions.freeing.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add)
     }
 
     /// The limit with less free space.
@@ -151,7 +151,7 @@ fn usage(view: &dyn View, hub: InodeId, path: &str) -> Result<u64> {
 pub fn eviction_problem(view: &dyn View, root: InodeId) -> Option<String> {
     let hub = find(view, root, HUB).ok()?;
     find(view, hub, MANAGED).ok()?;
-    record::<EvictionNotes>(view, find(view, hub, EVICTION_LOCK).ok()?, NOTES).ok()??.problem
+    record::<EvictionState>(view, find(view, hub, EVICTION_LOCK).ok()?, NOTES).ok()??.problem
 }
 
 impl CacheSpace {
@@ -175,12 +175,12 @@ impl CacheSpace {
             for name in names.filter(|name| name.starts_with(CLAIM_PREFIX)) {
                 claims.push((name.clone(), record(view, file, &name)?));
             }
-            Ok((claims, record::<EvictionNotes>(view, file, NOTES)?.unwrap_or_default()))
+            Ok((claims, record::<EvictionState>(view, file, NOTES)?.unwrap_or_default()))
         };
-        let (stored, mut notes) = self.meta.read(CALL_TIMEOUT, stored).await?;
+        let (stored, mut evictions) = self.meta.read(CALL_TIMEOUT, stored).await?;
         let delay = if self.meta.map().version() < PROMPT_SINCE { EARLIER_DELAY } else { Duration::ZERO };
-        notes.freeing.retain(|(deleted, bytes)| {
-            self.age(*deleted) < FREEING_TAKES + delay + Duration::from_secs(bytes / FREED_PER_SECOND)
+        evictions.freeing.retain(|(deleted, bytes)| {
+            self.age(*deleted) < FREEING_DELAY + delay + Duration::from_secs(bytes / FREED_PER_SECOND)
         });
         // In one view, so that what a claim has written is either used or still reserved.
         let measure = |view: &dyn View| {
@@ -200,7 +200,7 @@ impl CacheSpace {
                 let granted = claim.granted.min(claim.target.saturating_sub(usage(view, hub, &claim.dir)?));
                 claims.insert(name, Claim { granted, ..claim });
             }
-            Ok(Ledger { file, disks, dip, quota, claims, expired, notes: notes.clone() })
+            Ok(Ledger { file, disks, dip, quota, claims, expired, evictions: evictions.clone() })
         };
         self.meta.read_known(measure).await
     }
@@ -220,8 +220,8 @@ impl CacheSpace {
         self.meta.read_known(|view| usage(view, hub, path)).await
     }
 
-    pub(super) async fn put_notes(&self, ledger: &Ledger) -> Result<()> {
-        self.put_record(ledger.file, NOTES, &ledger.notes).await
+    pub(super) async fn put_evictions(&self, ledger: &Ledger) -> Result<()> {
+        self.put_record(ledger.file, NOTES, &ledger.evictions).await
     }
 
     pub(super) async fn put_record<T: Serialize + Sync>(

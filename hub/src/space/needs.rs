@@ -4,7 +4,7 @@ use super::CacheSpace;
 use super::eviction::excess;
 use super::ledger::{Ledger, Purpose};
 use super::reservations::{Need, SpaceReservation};
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use crate::layout::paths::{INBOXES, RESUMABLE, UNFINISHED};
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::shards::{set_of, split_of};
@@ -35,10 +35,10 @@ pub(super) type FittingSplits = BTreeMap<String, MonotonicTime>;
 pub(super) type Announced = BTreeMap<RepoId, (MonotonicTime, u64)>;
 
 /// For clients of the endpoint.
-pub(crate) fn refusal_of(error: Error) -> Refusal {
+pub(crate) fn error_of(error: Error) -> ApiError {
     match error.kind() {
-        Kind::Busy => Refusal::busy(error.to_string()),
-        Kind::NoSpace => Refusal::new(StatusCode::INSUFFICIENT_STORAGE, error.to_string()),
+        Kind::Busy => ApiError::busy(error.to_string()),
+        Kind::NoSpace => ApiError::new(StatusCode::INSUFFICIENT_STORAGE, error.to_string()),
         _ => error.into(),
     }
 }
@@ -133,10 +133,10 @@ impl CacheSpace {
             Need { commit: Some(commit), ..Need::new(id, Purpose::Download, whole.saturating_sub(stored)) };
         match self.check(&settings, &rest).await {
             Err(error) if error.kind() == Kind::NoSpace => {
-                let why = format!(
+                let reason = format!(
                     "{error}. That is for the rest of {pattern}; `hfcache pull --include` gets a part of it"
                 );
-                return Err(Error::new(Kind::NoSpace, why));
+                return Err(Error::new(Kind::NoSpace, reason));
             }
             checked => checked?,
         }
@@ -158,13 +158,13 @@ impl CacheSpace {
         id: &RepoId,
         commit: &str,
         files: &[&RepoFile],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         if !self.policy().await?.reserves_space() {
             return Ok(());
         }
         let need =
             Need { purpose: Purpose::Pull, linger: BETWEEN_FILES, ..self.missing(id, commit, files).await? };
-        self.reserve(need).await.map(drop).map_err(refusal_of)
+        self.reserve(need).await.map(drop).map_err(error_of)
     }
 
     /// For what an import writes to the inbox of this user. It lasts as long as that grows.
@@ -174,13 +174,13 @@ impl CacheSpace {
     }
 
     /// Refuses files that cannot fit. An announcement alone costs others nothing.
-    pub(crate) async fn announce_upload(self: &Arc<Self>, id: &RepoId, bytes: u64) -> Result<(), Refusal> {
+    pub(crate) async fn announce_upload(self: &Arc<Self>, id: &RepoId, bytes: u64) -> Result<(), ApiError> {
         let Some(settings) = self.settings().await?.filter(|_| bytes > 0) else { return Ok(()) };
         let me = Arc::clone(self);
         let need = Need::new(id, Purpose::Upload, bytes);
         run_on(self.files.runtime(), async move { me.check(&settings, &need).await })
             .await
-            .map_err(refusal_of)?;
+            .map_err(error_of)?;
         let now = self.clock.now();
         let mut announced = self.announced.lock();
         announced.retain(|_, (at, _)| now.since(*at) < ANNOUNCED_AGE_MAX);
@@ -192,13 +192,13 @@ impl CacheSpace {
     }
 
     /// For what was announced, when its first content comes. It lasts as long as more arrives.
-    pub(crate) async fn reserve_upload(self: &Arc<Self>, id: &RepoId) -> Result<(), Refusal> {
+    pub(crate) async fn reserve_upload(self: &Arc<Self>, id: &RepoId) -> Result<(), ApiError> {
         let announced = self.announced.lock().get(id).copied();
         let Some((at, bytes)) = announced else { return Ok(()) };
         let key = Some(format!("{at:?}"));
         let need = Need { key, linger: PAUSE_MAX, ..Need::new(id, Purpose::Upload, bytes) };
-        let reserved = self.reserve(need).await.map(drop).map_err(refusal_of);
-        if !reserved.as_ref().is_err_and(Refusal::is_transient) {
+        let reserved = self.reserve(need).await.map(drop).map_err(error_of);
+        if !reserved.as_ref().is_err_and(ApiError::is_transient) {
             self.announced.lock().retain(|other, (since, _)| other != id || *since != at);
         }
         reserved

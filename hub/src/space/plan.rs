@@ -97,7 +97,7 @@ pub fn reasons_text(sums: &BytesByReason) -> String {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct CommitStock {
+pub(super) struct CommitInventory {
     pub(super) commit: String,
     pub(super) reason: SpaceReason,
     pub(super) used: Timestamp,
@@ -119,16 +119,16 @@ pub(super) struct Leftover {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct RepoStock {
+pub(super) struct RepoInventory {
     pub(super) id: RepoId,
-    pub(super) commits: Vec<CommitStock>,
+    pub(super) commits: Vec<CommitInventory>,
     /// Bytes by the commits that need them, as indexes. Unfinished files belong to none.
     pub(super) shares: BTreeMap<Vec<usize>, u64>,
     pub(super) leftovers: Vec<Leftover>,
     pub(super) saving: Saving,
 }
 
-impl RepoStock {
+impl RepoInventory {
     /// What so many of its bytes take.
     fn amounts(&self, bytes: u64) -> Amounts {
         Amounts { disks: self.saving.stored(bytes), quota: bytes }
@@ -154,7 +154,7 @@ impl RepoStock {
 /// Everything that takes space.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Inventory {
-    pub(super) repos: Vec<RepoStock>,
+    pub(super) repos: Vec<RepoInventory>,
     /// That of all files of the cluster. It stands for that of the trash, too.
     pub(super) saving: Saving,
     /// As stored.
@@ -165,7 +165,7 @@ pub(super) struct Inventory {
 
 /// How far a plan may go. Each includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Reach {
+pub(super) enum EvictionScope {
     Routine,
     /// The whole trash, because the alternative is to refuse somebody.
     Urgent,
@@ -176,7 +176,7 @@ pub(super) enum Reach {
 #[derive(Clone, Debug)]
 pub(super) struct Victim {
     pub(super) repo: RepoId,
-    pub(super) stock: CommitStock,
+    pub(super) inventory: CommitInventory,
     pub(super) frees: Amounts,
 }
 
@@ -203,7 +203,7 @@ impl EvictionPlan {
 }
 
 impl Inventory {
-    pub(super) fn plan(&self, wanted: Amounts, reach: Reach) -> EvictionPlan {
+    pub(super) fn plan(&self, wanted: Amounts, reach: EvictionScope) -> EvictionPlan {
         let mut plan = EvictionPlan { unmet: wanted, ..EvictionPlan::default() };
         let mut leftovers = Vec::from_iter(
             self.repos.iter().flat_map(|repo| repo.leftovers.iter().map(move |file| (repo, file))),
@@ -218,17 +218,17 @@ impl Inventory {
         plan.take_trash(self.trash.saturating_sub(self.trash_kept));
         plan.victims = self.victims(plan.unmet, reach);
         plan.unmet = plan.victims.iter().fold(plan.unmet, |unmet, victim| unmet.minus(victim.frees));
-        if reach >= Reach::Urgent {
+        if reach >= EvictionScope::Urgent {
             plan.take_trash(self.trash - plan.trash);
         }
         plan
     }
 
-    fn victims(&self, mut wanted: Amounts, reach: Reach) -> Vec<Victim> {
+    fn victims(&self, mut wanted: Amounts, reach: EvictionScope) -> Vec<Victim> {
         let mut candidates = Vec::new();
-        for (repo, stock) in self.repos.iter().enumerate() {
-            for (at, commit) in stock.commits.iter().enumerate() {
-                let is_in_reach = commit.free_in.is_some_and(|wait| Reach::Within(wait) <= reach);
+        for (repo, inventory) in self.repos.iter().enumerate() {
+            for (at, commit) in inventory.commits.iter().enumerate() {
+                let is_in_reach = commit.free_in.is_some_and(|wait| EvictionScope::Within(wait) <= reach);
                 if commit.reason == SpaceReason::Evictable || is_in_reach {
                     candidates.push((commit.used, repo, at));
                 }
@@ -250,7 +250,7 @@ impl Inventory {
         chosen.retain(|(repo, at, _)| self.repos[*repo].frees(*at, &gone[*repo]) > 0);
         let victim = |(repo, at, bytes): (usize, usize, u64)| {
             let repo = &self.repos[repo];
-            Victim { repo: repo.id.clone(), stock: repo.commits[at].clone(), frees: repo.amounts(bytes) }
+            Victim { repo: repo.id.clone(), inventory: repo.commits[at].clone(), frees: repo.amounts(bytes) }
         };
         chosen.into_iter().map(victim).collect()
     }
@@ -263,8 +263,8 @@ mod tests {
     use crate::layout::repo_id::RepoKind;
 
     /// Commits are named after the time of their last use.
-    fn repo(commits: &[(i64, SpaceReason)], shares: &[(&[usize], u64)]) -> RepoStock {
-        let stock = |(used, reason): &(i64, SpaceReason)| CommitStock {
+    fn repo(commits: &[(i64, SpaceReason)], shares: &[(&[usize], u64)]) -> RepoInventory {
+        let inventory = |(used, reason): &(i64, SpaceReason)| CommitInventory {
             commit: used.to_string(),
             reason: *reason,
             used: Timestamp(*used),
@@ -273,9 +273,9 @@ mod tests {
             is_upload: false,
             owner: None,
         };
-        RepoStock {
+        RepoInventory {
             id: RepoId::new(RepoKind::Model, "a").unwrap(),
-            commits: commits.iter().map(stock).collect(),
+            commits: commits.iter().map(inventory).collect(),
             shares: shares.iter().map(|(users, bytes)| (users.to_vec(), *bytes)).collect(),
             leftovers: Vec::new(),
             saving: Saving::default(),
@@ -283,7 +283,7 @@ mod tests {
     }
 
     fn commits(plan: &EvictionPlan) -> String {
-        plan.victims.iter().map(|victim| victim.stock.commit.as_str()).collect()
+        plan.victims.iter().map(|victim| victim.inventory.commit.as_str()).collect()
     }
 
     #[test]
@@ -295,26 +295,26 @@ mod tests {
         ];
         let inventory = Inventory { repos, ..Inventory::default() };
         let plan = |bytes, reach| inventory.plan(Amounts::both(bytes), reach);
-        assert_eq!(commits(&plan(10, Reach::Urgent)), "3");
-        assert_eq!(commits(&plan(11, Reach::Urgent)), "234");
-        assert_eq!(plan(165, Reach::Urgent).unmet.most(), 50);
-        assert_eq!(plan(165, Reach::Within(Duration::from_secs(4))).unmet.most(), 50);
-        assert_eq!(plan(165, Reach::Within(Duration::from_secs(5))).unmet.most(), 0);
+        assert_eq!(commits(&plan(10, EvictionScope::Urgent)), "3");
+        assert_eq!(commits(&plan(11, EvictionScope::Urgent)), "234");
+        assert_eq!(plan(165, EvictionScope::Urgent).unmet.most(), 50);
+        assert_eq!(plan(165, EvictionScope::Within(Duration::from_secs(4))).unmet.most(), 50);
+        assert_eq!(plan(165, EvictionScope::Within(Duration::from_secs(5))).unmet.most(), 0);
     }
 
     #[test]
     fn leftovers_go_first_and_the_last_of_the_trash_only_instead_of_a_refusal() {
-        let mut stock = repo(&[(1, Evictable)], &[(&[0], 100)]);
-        stock.leftovers.push(Leftover { name: "x".into(), bytes: 10, stored: 10, modified: Timestamp(5) });
-        let inventory = Inventory { repos: vec![stock], trash: 50, trash_kept: 20, ..Inventory::default() };
+        let mut item = repo(&[(1, Evictable)], &[(&[0], 100)]);
+        item.leftovers.push(Leftover { name: "x".into(), bytes: 10, stored: 10, modified: Timestamp(5) });
+        let inventory = Inventory { repos: vec![item], trash: 50, trash_kept: 20, ..Inventory::default() };
         let outcome = |disks, quota, reach| {
             let plan = inventory.plan(Amounts { disks, quota }, reach);
             (plan.leftovers.len(), plan.trash, plan.victims.len(), plan.unmet.most())
         };
-        assert_eq!(outcome(10, 0, Reach::Urgent), (1, 0, 0, 0));
-        assert_eq!(outcome(40, 0, Reach::Urgent), (1, 30, 0, 0));
-        assert_eq!(outcome(150, 0, Reach::Routine), (1, 30, 1, 10));
-        assert_eq!(outcome(150, 0, Reach::Urgent), (1, 40, 1, 0));
-        assert_eq!(outcome(0, 150, Reach::Urgent), (1, 0, 1, 40), "the trash does not count for a quota");
+        assert_eq!(outcome(10, 0, EvictionScope::Urgent), (1, 0, 0, 0));
+        assert_eq!(outcome(40, 0, EvictionScope::Urgent), (1, 30, 0, 0));
+        assert_eq!(outcome(150, 0, EvictionScope::Routine), (1, 30, 1, 10));
+        assert_eq!(outcome(150, 0, EvictionScope::Urgent), (1, 40, 1, 0));
+        assert_eq!(outcome(0, 150, EvictionScope::Urgent), (1, 0, 1, 40), "the trash does not count for a quota");
     }
 }

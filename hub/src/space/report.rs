@@ -2,7 +2,7 @@
 
 use super::CacheSpace;
 use super::ledger::Ledger;
-use super::plan::{Amounts, BytesByReason, Inventory, Reach, SpaceReason, add, reasons_text};
+use super::plan::{Amounts, BytesByReason, Inventory, EvictionScope, SpaceReason, add, reasons_text};
 use crate::layout::managed::Evictable;
 use crate::layout::repo_id::RepoId;
 use crate::threads::run_on;
@@ -159,7 +159,7 @@ impl CacheSpace {
             free: limit.free().saturating_sub(ledger.reserved()),
             logical: inventory.saving.of,
             stored: inventory.saving.stored(inventory.saving.of),
-            room: limit.size.saturating_sub(inventory.plan(whole, Reach::Urgent).unmet.most()),
+            room: limit.size.saturating_sub(inventory.plan(whole, EvictionScope::Urgent).unmet.most()),
             evict_above: (settings.evict != Evictable::Nothing).then_some(settings.evict_above),
             viewer: None,
             reasons: inventory.reasons(&ledger),
@@ -167,22 +167,22 @@ impl CacheSpace {
             repos: self.repos(&inventory),
             owners: self.owners(&inventory).await?,
             next: self.next(&inventory),
-            problem: ledger.notes.problem,
+            problem: ledger.evictions.problem,
         })
     }
 
     fn repos(&self, inventory: &Inventory) -> Vec<RepoSpace> {
         let mut repos = Vec::new();
-        for stock in &inventory.repos {
+        for item in &inventory.repos {
             let mut reasons = BytesByReason::new();
-            stock.parts().for_each(|(reason, _, bytes)| add(&mut reasons, reason, bytes));
+            item.parts().for_each(|(reason, _, bytes)| add(&mut reasons, reason, bytes));
             repos.push(RepoSpace {
-                repo: stock.id.to_string(),
+                repo: item.id.to_string(),
                 bytes: reasons.values().sum(),
-                stored: stock.saving.stored(reasons.values().sum()),
+                stored: item.saving.stored(reasons.values().sum()),
                 reasons,
-                uids: stock.commits.iter().filter_map(|commit| commit.owner).collect(),
-                unused_seconds: stock.commits.iter().map(|commit| self.age(commit.used).as_secs()).min(),
+                uids: item.commits.iter().filter_map(|commit| commit.owner).collect(),
+                unused_seconds: item.commits.iter().map(|commit| self.age(commit.used).as_secs()).min(),
             });
         }
         repos.sort_by_key(|repo| Reverse(repo.bytes));
@@ -196,12 +196,12 @@ impl CacheSpace {
             bytes,
             unused_seconds: self.age(used).as_secs(),
         };
-        let plan = inventory.plan(Amounts::both(u64::MAX), Reach::Routine);
+        let plan = inventory.plan(Amounts::both(u64::MAX), EvictionScope::Routine);
         let files = plan.leftovers.into_iter().map(|(repo, file)| row(repo, None, file.bytes, file.modified));
         let commits = plan
             .victims
             .into_iter()
-            .map(|next| row(next.repo, Some(next.stock.commit), next.frees.quota, next.stock.used));
+            .map(|next| row(next.repo, Some(next.inventory.commit), next.frees.quota, next.inventory.used));
         files.chain(commits).take(NEXT_MAX).collect()
     }
 

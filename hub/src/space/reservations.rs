@@ -1,13 +1,13 @@
-//! Grants space before the first byte is written, makes room for it, or refuses with the figures.
+//! Grants space before the first byte is written, makes space for it, or refuses with the figures.
 //!
-//! A request waits if its room can come in time, and keeps its place in the queue meanwhile. Later ones may pass it as
+//! A request waits if its space can come in time, and keeps its place in the queue meanwhile. Later ones may pass it as
 //! long as it can still be served in half of that time.
 
 use super::CacheSpace;
 use super::eviction::excess;
 use super::forecast::Forecast;
 use super::ledger::{CLAIM_LIFETIME, CLAIM_PREFIX, Claim, Ledger, Purpose};
-use super::plan::{Inventory, Reach, SpaceReason};
+use super::plan::{Inventory, EvictionScope, SpaceReason};
 use crate::layout::managed::ManagedSettings;
 use crate::layout::repo_id::RepoId;
 use crate::threads::run_on;
@@ -24,9 +24,9 @@ use std::time::Duration;
 /// Smaller files need no claim while they fit.
 const CLAIMED_MIN: u64 = MIB;
 /// Clients ask for several files at once. Before anything is evicted, the first waits this long for the others.
-const GATHER: Duration = Duration::from_millis(300);
+const BATCH_DELAY: Duration = Duration::from_millis(300);
 /// How long a claim outlasts its last byte, so that the commit can be added.
-const FINISH_WITHIN: Duration = Duration::from_secs(3);
+const FINISH_GRACE: Duration = Duration::from_secs(3);
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(500);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// How long uploads and imports wait for leases to end. Their clients have timeouts of their own.
@@ -68,7 +68,7 @@ struct Request {
     active: MonotonicTime,
     is_granted: bool,
     /// Files that were asked for together are refused together.
-    refusal: Option<String>,
+    error: Option<String>,
 }
 
 /// The requests behind one claim.
@@ -92,7 +92,7 @@ impl Booking {
         requests
             .iter()
             .filter(|request| {
-                request.is_granted || request.holder.strong_count() > 0 && request.refusal.is_none()
+                request.is_granted || request.holder.strong_count() > 0 && request.error.is_none()
             })
             .filter(|request| request.need.key.as_ref().is_none_or(|key| keys.insert(key.clone())))
             .filter(|request| request.is_granted == are_granted)
@@ -101,9 +101,9 @@ impl Booking {
 
     /// The answer to a request, if that to another one includes it.
     fn answer(&self, need: &Arc<Need>) -> Option<Result<()>> {
-        self.requests.lock().iter().find_map(|request| match &request.refusal {
-            Some(why) => {
-                Arc::ptr_eq(&request.need, need).then(|| Err(Error::new(Kind::NoSpace, why.clone())))
+        self.requests.lock().iter().find_map(|request| match &request.error {
+            Some(reason) => {
+                Arc::ptr_eq(&request.need, need).then(|| Err(Error::new(Kind::NoSpace, reason.clone())))
             }
             None => {
                 (request.is_granted && need.key.is_some() && request.need.key == need.key).then_some(Ok(()))
@@ -117,15 +117,15 @@ impl Booking {
         }
     }
 
-    fn refuse_waiting(&self, why: &str) {
+    fn refuse_waiting(&self, reason: &str) {
         for request in self.requests.lock().iter_mut().filter(|request| !request.is_granted) {
-            request.refusal = Some(why.to_owned());
+            request.error = Some(reason.to_owned());
         }
     }
 }
 
-enum Prospect {
-    /// Room was made, or is about to be free.
+enum Availability {
+    /// Space was made, or is about to be free.
     Coming,
     /// Too little can be evicted now. With the reason to give for a refusal.
     Blocked(Option<Forecast>, String),
@@ -146,10 +146,10 @@ impl CacheSpace {
             return Ok(SpaceReservation::default());
         }
         let me = Arc::clone(self);
-        let why = format!("the cache is still making room for {}; see `hfcache space`", need.repo);
+        let reason = format!("the cache is still making room for {}; see `hfcache space`", need.repo);
         let limit = self.timeout_of(&need).saturating_add(EVICTION_TIMEOUT);
         let booked = run_on(self.files.runtime(), async move { me.book(Arc::new(need)).await });
-        self.within(limit, Box::pin(booked)).await.unwrap_or_else(|| Err(Error::new(Kind::Busy, why)))
+        self.within(limit, Box::pin(booked)).await.unwrap_or_else(|| Err(Error::new(Kind::Busy, reason)))
     }
 
     /// How long a request may wait for others to give up their space.
@@ -177,8 +177,8 @@ impl CacheSpace {
         if wait.is_some_and(|wait| wait <= self.timeout_of(need)) {
             return Ok(());
         }
-        let unmet = inventory.plan(wanted, Reach::Urgent).unmet.most();
-        Err(refusal(no_room(need, need.bytes, unmet, &inventory.summary(&ledger), wait)))
+        let unmet = inventory.plan(wanted, EvictionScope::Urgent).unmet.most();
+        Err(error(no_space(need, need.bytes, unmet, &inventory.summary(&ledger), wait)))
     }
 
     async fn book(self: &Arc<Self>, need: Arc<Need>) -> Result<SpaceReservation> {
@@ -196,7 +196,7 @@ impl CacheSpace {
             holder: Arc::downgrade(&reservation.0),
             active: self.clock.now(),
             is_granted: false,
-            refusal: None,
+            error: None,
         });
         let arrived = self.clock.now();
         // An upload cannot wait as long as the downloads before it, and exists nowhere else.
@@ -206,7 +206,7 @@ impl CacheSpace {
             Some(answer) => answer.map(|()| booking.grant(&need))?,
             None => {
                 booking.claim.lock().await.since = place;
-                self.wait_for_room(&booking, &need, arrived).await?;
+                self.wait_for_space(&booking, &need, arrived).await?;
             }
         }
         Ok(reservation)
@@ -233,7 +233,7 @@ impl CacheSpace {
         Arc::clone(self.bookings.lock().entry((need.dir.clone(), need.purpose)).or_insert_with(new))
     }
 
-    async fn wait_for_room(
+    async fn wait_for_space(
         self: &Arc<Self>,
         booking: &Booking,
         need: &Arc<Need>,
@@ -248,21 +248,21 @@ impl CacheSpace {
         let mut stalled = self.clock.now();
         let mut is_logged = false;
         while !self.try_grant(booking, need).await? {
-            self.clock.sleep(GATHER.saturating_sub(waited())).await;
+            self.clock.sleep(BATCH_DELAY.saturating_sub(waited())).await;
             let lease = self.settings().await?.ok_or(Kind::Changed)?.lease();
             let stall_max = lease.saturating_mul(LEASES_MAX);
             let due_in = (timeout.min(stall_max) / 2).saturating_sub(waited());
             let mut pause = RETRY_PAUSE_MIN;
-            match self.make_room(booking, need, due_in, timeout.saturating_sub(waited())).await? {
-                Prospect::Coming => stalled = self.clock.now(),
-                Prospect::Blocked(forecast, why) => {
+            match self.make_space(booking, need, due_in, timeout.saturating_sub(waited())).await? {
+                Availability::Coming => stalled = self.clock.now(),
+                Availability::Blocked(forecast, reason) => {
                     if forecast.as_ref().is_some_and(|it| it.needs_skipped || it.is_behind_others) {
                         stalled = self.clock.now();
                     }
                     let Some(forecast) = forecast.filter(|_| self.clock.now().since(stalled) <= stall_max)
                     else {
-                        booking.refuse_waiting(&why);
-                        return Err(refusal(why));
+                        booking.refuse_waiting(&reason);
+                        return Err(error(reason));
                     };
                     if !std::mem::replace(&mut is_logged, true) {
                         tracing::info!(repo = %need.repo, seconds = forecast.wait.as_secs(), "waiting for room");
@@ -343,7 +343,7 @@ impl CacheSpace {
             Purpose::Download => booking.bytes(false).max(need.bytes),
         };
         let mut ledger = self.ledger().await?;
-        // Those who came later need their room later.
+        // Those who came later need their space later.
         for later in ledger.claims.values_mut().filter(|other| other.since > claim.since) {
             later.waiting = 0;
         }
@@ -359,20 +359,20 @@ impl CacheSpace {
         Ok(())
     }
 
-    /// Evicts only if that makes enough room. It should be served within `due_in`, and cannot wait beyond `time_left`.
-    async fn make_room(
+    /// Evicts only if that makes enough space. It should be served within `due_in`, and cannot wait beyond `time_left`.
+    async fn make_space(
         self: &Arc<Self>,
         booking: &Booking,
         need: &Need,
         due_in: Duration,
         time_left: Duration,
-    ) -> Result<Prospect> {
+    ) -> Result<Availability> {
         if let Some(commit) = &need.commit {
-            self.note_use(&need.repo, commit);
+            self.queue_use(&need.repo, commit);
         }
         let (ledger, waiting) = self.ledger_with(booking, need).await?;
         if ledger.shortage(0).most() == 0 {
-            return self.announce(booking, waiting).await.map(|()| Prospect::Coming);
+            return self.announce(booking, waiting).await.map(|()| Availability::Coming);
         }
         // What is larger than the cache need not wait for the evictions of others to be refused.
         let is_too_large = waiting > ledger.tightest().size;
@@ -381,22 +381,22 @@ impl CacheSpace {
         let (mut ledger, waiting) = self.ledger_with(booking, need).await?;
         let wanted = ledger.shortage(0);
         if wanted.most() == 0 {
-            return self.announce(booking, waiting).await.map(|()| Prospect::Coming);
+            return self.announce(booking, waiting).await.map(|()| Availability::Coming);
         }
         let mut inventory = self.inventory(&settings, &ledger).await?;
         inventory.keep_for(need);
-        let approved = self.approve(&settings, &mut inventory, wanted, Reach::Urgent).await;
+        let approved = self.approve(&settings, &mut inventory, wanted, EvictionScope::Urgent).await;
         let unmet = approved.plan.unmet.most();
         if let Some(turn) = turn.filter(|_| unmet == 0) {
             self.announce(booking, waiting).await?;
-            return self.carry_out(turn, settings, approved).await.map(|()| Prospect::Coming);
+            return self.carry_out(turn, settings, approved).await.map(|()| Availability::Coming);
         }
         ledger.claims.remove(&booking.name);
         let forecast = inventory.forecast(&ledger, &need.dir, wanted, settings.lease());
         let wait = forecast.as_ref().map(|forecast| forecast.wait);
-        let why = no_room(need, waiting, unmet, &inventory.summary(&ledger), wait);
+        let reason = no_space(need, waiting, unmet, &inventory.summary(&ledger), wait);
         let forecast = forecast.filter(|forecast| forecast.wait < time_left);
-        // Of the room that there is now, it only holds what will not come in time anyway.
+        // Of the space that there is now, it only holds what will not come in time anyway.
         let held = match &forecast {
             Some(forecast) if !forecast.needs_skipped => {
                 waiting.saturating_sub(inventory.expiring(&ledger, due_in))
@@ -404,10 +404,10 @@ impl CacheSpace {
             _ => 0,
         };
         self.announce(booking, held).await?;
-        Ok(Prospect::Blocked(forecast, why))
+        Ok(Availability::Blocked(forecast, reason))
     }
 
-    /// Lets an update of a branch pass if it displaces nothing, or if the budget for that has room.
+    /// Lets an update of a branch pass if it displaces nothing, or if the budget for that has space.
     async fn charge_update(&self, booking: &Booking, need: &Need) -> Result<()> {
         let _turn = self.take_turn().await?;
         let settings = self.store.policy().await?.settings().ok_or(Kind::Changed)?;
@@ -415,12 +415,12 @@ impl CacheSpace {
         if excess(&settings, &ledger, waiting).most() == 0 {
             return Ok(());
         }
-        if self.age(ledger.notes.updates.0) > UPDATE_PERIOD {
-            ledger.notes.updates = (self.clock.wall(), 0);
+        if self.age(ledger.evictions.updates.0) > UPDATE_PERIOD {
+            ledger.evictions.updates = (self.clock.wall(), 0);
         }
-        let left = (ledger.tightest().size / UPDATE_SHARE).saturating_sub(ledger.notes.updates.1);
+        let left = (ledger.tightest().size / UPDATE_SHARE).saturating_sub(ledger.evictions.updates.1);
         if waiting > left {
-            let why = format!(
+            let reason = format!(
                 "the update needs {}, and updates may only evict {} more today; `hfcache pull {}` downloads it anyway",
                 units::bytes(waiting),
                 units::bytes(left),
@@ -428,13 +428,13 @@ impl CacheSpace {
             );
             for request in booking.requests.lock().iter_mut() {
                 if request.need.is_background && !request.is_granted {
-                    request.refusal = Some(why.clone());
+                    request.error = Some(reason.clone());
                 }
             }
-            return Err(Error::new(Kind::NoSpace, why));
+            return Err(Error::new(Kind::NoSpace, reason));
         }
-        ledger.notes.updates.1 += need.bytes;
-        self.put_notes(&ledger).await
+        ledger.evictions.updates.1 += need.bytes;
+        self.put_evictions(&ledger).await
     }
 
     /// Returns whether a request has ended.
@@ -448,7 +448,7 @@ impl CacheSpace {
                 request.active = now;
             }
             if let Some(commit) = request.need.commit.as_ref().filter(|_| is_held) {
-                self.note_use(&request.need.repo, commit);
+                self.queue_use(&request.need.repo, commit);
             }
             is_held || request.is_granted && now.since(request.active) < request.need.linger.min(linger_max)
         });
@@ -461,7 +461,7 @@ impl CacheSpace {
         for (key, booking) in bookings {
             let mut claim = booking.claim.lock().await;
             let has_grown = self.settle(&booking, &mut claim).await?;
-            let linger_max = if claim.granted == 0 { FINISH_WITHIN } else { Duration::MAX };
+            let linger_max = if claim.granted == 0 { FINISH_GRACE } else { Duration::MAX };
             let has_changed = self.drop_ended(&booking, has_grown, linger_max);
             self.settle(&booking, &mut claim).await?;
             claim.waiting = claim.waiting.min(booking.bytes(false));
@@ -481,7 +481,7 @@ impl CacheSpace {
     }
 }
 
-fn no_room(need: &Need, bytes: u64, unmet: u64, summary: &str, wait: Option<Duration>) -> String {
+fn no_space(need: &Need, bytes: u64, unmet: u64, summary: &str, wait: Option<Duration>) -> String {
     let later = wait.map_or_else(String::new, |wait| {
         format!(" It fits in {} min if jobs are done with their models.", wait.as_secs() / 60 + 1)
     });
@@ -494,19 +494,19 @@ fn no_room(need: &Need, bytes: u64, unmet: u64, summary: &str, wait: Option<Dura
     )
 }
 
-fn refusal(why: String) -> Error {
+fn error(reason: String) -> Error {
     metrics::counter!("hfcache_hub_refused_reservations_total").increment(1);
-    Error::new(Kind::NoSpace, why)
+    Error::new(Kind::NoSpace, reason)
 }
 
 impl Inventory {
-    /// A request cannot get room from what it builds on.
+    /// A request cannot get space from what it builds on.
     fn keep_for(&mut self, need: &Need) {
         for repo in self.repos.iter_mut().filter(|repo| repo.id == need.repo) {
             repo.leftovers.retain(|file| !need.resumes.contains(&file.name));
-            for stock in repo.commits.iter_mut().filter(|stock| Some(&stock.commit) == need.commit.as_ref()) {
-                stock.reason = stock.reason.min(SpaceReason::InUse);
-                stock.free_in = None;
+            for inventory in repo.commits.iter_mut().filter(|inventory| Some(&inventory.commit) == need.commit.as_ref()) {
+                inventory.reason = inventory.reason.min(SpaceReason::InUse);
+                inventory.free_in = None;
             }
         }
     }

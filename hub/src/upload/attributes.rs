@@ -2,7 +2,7 @@
 
 use super::body::invalid;
 use super::operations::DEPTH_MAX;
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use crate::layout::repo_id::split_path;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
@@ -16,7 +16,7 @@ const LARGE: &str = "7z arrow bin bz2 ckpt ftz gz h5 joblib mlmodel model msgpac
 const MEDIA: &str = "aac bmp flac gif jpeg jpg lz4 mp3 mp4 ogg pcm png raw sam tiff wav webm webp";
 
 /// The rules in a `.gitignore`, without those that are invalid, as for git.
-pub(crate) fn ignored(rules: &str) -> Result<Gitignore, Refusal> {
+pub(crate) fn ignored(rules: &str) -> Result<Gitignore, ApiError> {
     if rules.len() > IGNORE_MAX {
         return Err(invalid(format!(".gitignore has more than {IGNORE_MAX} bytes")));
     }
@@ -40,7 +40,7 @@ pub(super) fn initial(is_dataset: bool) -> String {
 }
 
 /// Matches the files in LFS. The patterns are those of `.gitignore`, and the last one counts.
-pub(super) fn large_files(attributes: &str) -> Result<Gitignore, Refusal> {
+pub(super) fn large_files(attributes: &str) -> Result<Gitignore, ApiError> {
     let rule = |line: &str| {
         let mut words = line.split_whitespace();
         let pattern = words.next()?;

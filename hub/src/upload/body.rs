@@ -2,7 +2,7 @@
 
 use crate::budget::{Budget, Reservation};
 use crate::http::json::parse_json;
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use crate::http::response::BoxError;
 use crate::threads::parse_in_place;
 use bytes::{Buf, Bytes};
@@ -51,8 +51,8 @@ pub(crate) struct Sent<'a, B> {
     pause_max: Duration,
 }
 
-pub(crate) fn invalid(why: impl Into<String>) -> Refusal {
-    Refusal::new(StatusCode::BAD_REQUEST, why)
+pub(crate) fn invalid(reason: impl Into<String>) -> ApiError {
+    ApiError::new(StatusCode::BAD_REQUEST, reason)
 }
 
 impl<'a, B: Body<Error: Into<BoxError>>> Sent<'a, B> {
@@ -61,7 +61,7 @@ impl<'a, B: Body<Error: Into<BoxError>>> Sent<'a, B> {
     }
 
     /// Refuses a body that is announced as too large, and waits until the client may use the memory.
-    pub(crate) async fn begin(&mut self, limit: &BodyLimit) -> Result<(), Refusal> {
+    pub(crate) async fn begin(&mut self, limit: &BodyLimit) -> Result<(), ApiError> {
         self.len_max = limit.len_max;
         let len = self.body.size_hint().exact().map_or(limit.len_max, |len| len as usize);
         self.check_len(len)?;
@@ -70,16 +70,16 @@ impl<'a, B: Body<Error: Into<BoxError>>> Sent<'a, B> {
         Ok(())
     }
 
-    fn check_len(&mut self, len: usize) -> Result<(), Refusal> {
+    fn check_len(&mut self, len: usize) -> Result<(), ApiError> {
         if len <= self.len_max {
             return Ok(());
         }
         self.pause_max = REFUSED_PAUSE_MAX;
-        Err(Refusal::too_large(self.len_max, "bytes"))
+        Err(ApiError::too_large(self.len_max, "bytes"))
     }
 
     /// The next bytes; `None` at the end.
-    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Refusal> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, ApiError> {
         loop {
             let began = Instant::now();
             let timeout = self.pause_left.min(self.pause_max);
@@ -90,8 +90,8 @@ impl<'a, B: Body<Error: Into<BoxError>>> Sent<'a, B> {
                 Ok(Some(Err(e))) => return Err(invalid(format!("receive the request: {}", e.into()))),
                 Ok(None) => return Ok(None),
                 Err(_) => {
-                    let why = format!("the request arrives with less than {RATE_MIN} bytes per second");
-                    return Err(Refusal::new(StatusCode::REQUEST_TIMEOUT, why));
+                    let reason = format!("the request arrives with less than {RATE_MIN} bytes per second");
+                    return Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, reason));
                 }
             };
             if let Ok(mut data) = frame.into_data() {
@@ -103,7 +103,7 @@ impl<'a, B: Body<Error: Into<BoxError>>> Sent<'a, B> {
         }
     }
 
-    pub(crate) async fn read_all(&mut self, limit: &BodyLimit) -> Result<Vec<u8>, Refusal> {
+    pub(crate) async fn read_all(&mut self, limit: &BodyLimit) -> Result<Vec<u8>, ApiError> {
         self.begin(limit).await?;
         let mut all = Vec::with_capacity(self.body.size_hint().lower() as usize);
         while let Some(piece) = self.next().await? {
@@ -112,15 +112,15 @@ impl<'a, B: Body<Error: Into<BoxError>>> Sent<'a, B> {
         Ok(all)
     }
 
-    pub(crate) async fn json<T: DeserializeOwned>(&mut self) -> Result<T, Refusal> {
+    pub(crate) async fn json<T: DeserializeOwned>(&mut self) -> Result<T, ApiError> {
         self.json_within(&BodyLimit::JSON).await
     }
 
     /// An empty body counts as `{}`.
-    pub(crate) async fn json_within<T: DeserializeOwned>(&mut self, limit: &BodyLimit) -> Result<T, Refusal> {
+    pub(crate) async fn json_within<T: DeserializeOwned>(&mut self, limit: &BodyLimit) -> Result<T, ApiError> {
         let body = self.read_all(limit).await?;
         let body = if body.is_empty() { b"{}" } else { body.as_slice() };
-        parse_in_place(body, parse_json).map_err(Refusal::unparsed)
+        parse_in_place(body, parse_json).map_err(ApiError::unparsed)
     }
 
     /// Receives the rest, because many clients only read a response after they have sent everything.

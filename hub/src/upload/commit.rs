@@ -12,9 +12,9 @@ use crate::cache::pulls::pull_ref;
 use crate::http::connection::repo_url;
 use crate::http::describe::{HEADS, TAGS};
 use crate::http::json::parse_json;
-use crate::http::refusal::NO_ENTRY;
-use crate::http::refusal::Refusal;
-use crate::http::response::{Answered, BoxError, json_response, warn};
+use crate::http::error::NO_ENTRY;
+use crate::http::error::ApiError;
+use crate::http::response::{ApiResult, BoxError, json_response, warn};
 use crate::http::route::{PATHS_MAX, Query};
 use crate::layout::card::{self, README, README_MAX};
 use crate::layout::etag::{Naming, git_oid};
@@ -34,7 +34,7 @@ use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 /// How many small files are stored at the same time, and which are small enough to wait for others.
-const BLOBS_AT_ONCE: usize = 64;
+const CONCURRENT_BLOBS: usize = 64;
 const SMALL_MAX: u64 = 64 << 10;
 /// Most changes in a commit, and its longest message.
 const OPERATIONS_MAX: usize = 100_000;
@@ -82,9 +82,9 @@ impl Candidate {
 
 impl Push<'_> {
     /// Tells how to upload some files, and what the branch has at their paths: clients skip files that have not changed.
-    pub(super) async fn preupload(&self, id: &RepoId, branch: &str, asked: &Preupload) -> Answered {
+    pub(super) async fn preupload(&self, id: &RepoId, branch: &str, asked: &Preupload) -> ApiResult {
         if asked.files.len() > PATHS_MAX {
-            return Err(Refusal::too_large(PATHS_MAX, "files"));
+            return Err(ApiError::too_large(PATHS_MAX, "files"));
         }
         let repo = self.writable(id).await?;
         let tree = match repo.commit(branch).await? {
@@ -138,7 +138,7 @@ impl Push<'_> {
         &self,
         repo: &HeldRepo,
         files: &[&Candidate],
-    ) -> Result<Option<String>, Refusal> {
+    ) -> Result<Option<String>, ApiError> {
         let sizes: HashSet<u64> = repo.blob_attrs().await?.values().map(|blob| blob.size).collect();
         let mut new: HashSet<(u64, &str)> =
             files.iter().map(|file| (file.size, file.sample.as_str())).collect();
@@ -159,7 +159,7 @@ impl Push<'_> {
         id: &RepoId,
         branch: &str,
         sent: &mut Sent<'_, B>,
-    ) -> Result<Value, Refusal> {
+    ) -> Result<Value, ApiError> {
         let repo = self.writable(id).await?;
         self.reserve(&repo.id).await?;
         let (header, operations) = self.read_commit(&repo.id, sent).await?;
@@ -180,7 +180,7 @@ impl Push<'_> {
         if header.parent_commit.as_ref().is_some_and(|named| !is_parent(named)) {
             // The Hub's words, which programs look for.
             let message = "The branch was updated since you opened this page. Please refresh and try again.";
-            return Err(Refusal::new(StatusCode::PRECONDITION_FAILED, message));
+            return Err(ApiError::new(StatusCode::PRECONDITION_FAILED, message));
         }
         let before = match &parent {
             Some(parent) => known(&repo, parent).await?,
@@ -189,12 +189,12 @@ impl Push<'_> {
         let blobs = repo.blob_attrs().await?;
         let size_of =
             |sha256: &str| blobs.get(sha256).filter(|attr| attr.kind == FileKind::File).map(|attr| attr.size);
-        let unprocessable = |why| Refusal::new(StatusCode::UNPROCESSABLE_ENTITY, why);
-        let files = apply(before.clone(), &operations, size_of).map_err(|why| {
-            if why.ends_with(NOT_THERE) {
-                Refusal { code: Some(NO_ENTRY), ..Refusal::new(StatusCode::NOT_FOUND, why) }
+        let unprocessable = |error| ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, error);
+        let files = apply(before.clone(), &operations, size_of).map_err(|error| {
+            if error.ends_with(NOT_THERE) {
+                ApiError { code: Some(NO_ENTRY), ..ApiError::new(StatusCode::NOT_FOUND, error) }
             } else {
-                unprocessable(why)
+                unprocessable(error)
             }
         })?;
         if let Some(missing) = files.iter().find(|file| !blobs.contains_key(file.etag())) {
@@ -242,7 +242,7 @@ impl Push<'_> {
     }
 
     /// Also removes the earlier commits, unless something else refers to them.
-    pub(super) async fn squash(&self, id: &RepoId, branch: &str, asked: &Squash) -> Result<Value, Refusal> {
+    pub(super) async fn squash(&self, id: &RepoId, branch: &str, asked: &Squash) -> Result<Value, ApiError> {
         if asked.message.len() > MESSAGE_MAX {
             return Err(invalid(format!("the message has more than {MESSAGE_MAX} bytes")));
         }
@@ -250,7 +250,7 @@ impl Push<'_> {
         let lock = self.lock(&repo).await?;
         self.require_free(&repo, branch).await?;
         let newest = head(&repo.id, branch, &repo.refs().await?)?;
-        let newest = newest.ok_or_else(|| Refusal::no_revision(&repo.id, branch))?;
+        let newest = newest.ok_or_else(|| ApiError::no_revision(&repo.id, branch))?;
         let files = known(&repo, &newest).await?;
         let about = json!({
             "commit": self.about_commit(&asked.message, "", None).await,
@@ -273,7 +273,7 @@ impl Push<'_> {
         &self,
         repo: &RepoId,
         sent: &mut Sent<'_, B>,
-    ) -> Result<(Header, Vec<Operation>), Refusal> {
+    ) -> Result<(Header, Vec<Operation>), ApiError> {
         sent.begin(&COMMIT).await?;
         let mut names = 0;
         let mut header = None;
@@ -287,7 +287,7 @@ impl Push<'_> {
             };
             for line in complete {
                 let line = parse_in_place(line, |line| parse_json::<Line>(&line));
-                operations.push(match line.map_err(Refusal::unparsed)? {
+                operations.push(match line.map_err(ApiError::unparsed)? {
                     Line::Header(found) => {
                         header = Some(found);
                         continue;
@@ -301,7 +301,7 @@ impl Push<'_> {
                         let oid = git_oid(&content);
                         let size = content.len() as u64;
                         small.push((oid.clone(), content));
-                        if small.len() >= BLOBS_AT_ONCE || size > SMALL_MAX {
+                        if small.len() >= CONCURRENT_BLOBS || size > SMALL_MAX {
                             self.paying(repo).await.put_blobs(repo, &small).await?;
                             small.clear();
                         }
@@ -315,7 +315,7 @@ impl Push<'_> {
                 });
                 names += operations.last().map_or(0, Operation::text_len);
                 if names > NAMES_MAX {
-                    return Err(Refusal::too_large(NAMES_MAX, "bytes of paths and hashes"));
+                    return Err(ApiError::too_large(NAMES_MAX, "bytes of paths and hashes"));
                 }
                 if operations.len() > OPERATIONS_MAX {
                     return Err(invalid(format!("a commit can have at most {OPERATIONS_MAX} changes")));
@@ -331,7 +331,7 @@ impl Push<'_> {
     }
 
     /// What README.md tells about the repository.
-    async fn info(&self, files: &[RepoFile], blobs: &HashMap<String, Attr>) -> Result<Value, Refusal> {
+    async fn info(&self, files: &[RepoFile], blobs: &HashMap<String, Attr>) -> Result<Value, ApiError> {
         let readme = files.iter().find(|file| file.path == README).and_then(|file| blobs.get(file.etag()));
         let is_readable = |blob: &&Attr| blob.kind == FileKind::File && blob.size <= README_MAX;
         let Some(blob) = readme.filter(is_readable) else { return Ok(Value::Null) };
@@ -352,7 +352,7 @@ impl Push<'_> {
 }
 
 /// The content of a small file with rules; empty if there is none.
-async fn text_of(repo: &HeldRepo, tree: &Tree, path: &str) -> Result<String, Refusal> {
+async fn text_of(repo: &HeldRepo, tree: &Tree, path: &str) -> Result<String, ApiError> {
     let Some(file) = tree.file(path).filter(|file| file.size <= IGNORE_MAX as u64) else {
         return Ok(String::new());
     };
@@ -369,31 +369,31 @@ fn never_downloaded(path: &str, repo: &RepoId) -> String {
 }
 
 /// The newest commit of a branch. `None` in a repository without any.
-fn head(repo: &RepoId, branch: &str, refs: &[(String, String)]) -> Result<Option<String>, Refusal> {
+fn head(repo: &RepoId, branch: &str, refs: &[(String, String)]) -> Result<Option<String>, ApiError> {
     let find = |name: &str| refs.iter().find(|(found, _)| found == name).map(|(_, commit)| commit.clone());
     match find(branch) {
         Some(_) if find(&format!("{TAGS}{branch}")).is_some() => {
             Err(invalid(format!("{branch} is a tag; commits need a branch, such as {HEADS}{branch}")))
         }
         Some(commit) => Ok(Some(commit)),
-        None if is_commit(branch) => Err(Refusal {
+        None if is_commit(branch) => Err(ApiError {
             message: format!("{branch} is a commit; commits need a branch"),
-            ..Refusal::no_revision(repo, branch)
+            ..ApiError::no_revision(repo, branch)
         }),
         None if refs.is_empty() && branch == "main" => Ok(None),
-        None => Err(Refusal::no_revision(repo, branch)),
+        None => Err(ApiError::no_revision(repo, branch)),
     }
 }
 
 /// All files of a commit. A repository that was only downloaded in part cannot be continued.
-async fn known(repo: &HeldRepo, commit: &str) -> Result<Vec<RepoFile>, Refusal> {
+async fn known(repo: &HeldRepo, commit: &str) -> Result<Vec<RepoFile>, ApiError> {
     let tree = repo.tree(commit).await?;
     tree.map(|tree| tree.files.clone()).ok_or_else(|| {
         let message = format!(
             "this cluster does not know all files of {} at {commit}; download it with a current client first",
             repo.id.name
         );
-        Refusal::new(StatusCode::UNPROCESSABLE_ENTITY, message)
+        ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, message)
     })
 }
 

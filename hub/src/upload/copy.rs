@@ -3,14 +3,14 @@
 use super::Push;
 use super::repos::repo_id;
 use crate::cache::cluster::HeldRepo;
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use crate::layout::repo_id::RepoId;
 use futures::future::try_join_all;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 /// Files that are copied at the same time, because each one waits for other nodes a few times.
-const AT_ONCE: usize = 64;
+const CONCURRENCY: usize = 64;
 
 #[derive(Deserialize)]
 pub(crate) struct Duplication {
@@ -32,19 +32,19 @@ struct Original {
 
 impl Push<'_> {
     /// Gives another repository the content of large files. It gets them with a later commit.
-    pub(super) async fn duplicate(&self, id: &RepoId, asked: &Duplication) -> Result<Value, Refusal> {
+    pub(super) async fn duplicate(&self, id: &RepoId, asked: &Duplication) -> Result<Value, ApiError> {
         let from = self.existing(id).await?;
         let to = self.writable(&repo_id(Some(&asked.target.kind), &asked.target.name)?).await?;
         let held = to.blob_attrs().await?;
         let wanted = asked.files.iter().map(|file| file.sha256.as_str());
         let missing: Vec<&str> = wanted.filter(|sha256| !held.contains_key(*sha256)).collect();
         let mut failed = Vec::new();
-        for some in missing.chunks(AT_ONCE) {
+        for some in missing.chunks(CONCURRENCY) {
             let copies = some.iter().map(|sha256| self.copy(&from, sha256, &to.id));
             for (sha256, is_copied) in some.iter().zip(try_join_all(copies).await?) {
                 if !is_copied {
-                    let why = format!("not in this cluster; first run `hfcache pull {}`", from.id);
-                    failed.push(json!({ "sha256": sha256, "error": why }));
+                    let reason = format!("not in this cluster; first run `hfcache pull {}`", from.id);
+                    failed.push(json!({ "sha256": sha256, "error": reason }));
                 }
             }
         }
@@ -52,7 +52,7 @@ impl Push<'_> {
     }
 
     /// Returns whether the repository has this content.
-    async fn copy(&self, from: &HeldRepo, sha256: &str, to: &RepoId) -> Result<bool, Refusal> {
+    async fn copy(&self, from: &HeldRepo, sha256: &str, to: &RepoId) -> Result<bool, ApiError> {
         let Some(blob) = from.blob_named(sha256).await? else { return Ok(false) };
         if !self.store.files.has_hash(&blob, sha256).await? {
             return Ok(false);

@@ -4,10 +4,10 @@ use super::Push;
 use super::body::{BodyLimit, Sent, invalid};
 use super::route::Part;
 use crate::cache::cluster::HeldRepo;
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use crate::http::response::BoxError;
 use crate::http::route::PATHS_MAX;
-use crate::http::signed_url::{Pass, Purpose, today, token_of};
+use crate::http::signed_url::{TransferToken, Purpose, today, token_of};
 use crate::layout::etag::hex;
 use crate::layout::paths::UNFINISHED;
 use crate::layout::repo_id::{RepoId, is_hex};
@@ -38,12 +38,12 @@ pub(crate) struct Object {
 
 impl Push<'_> {
     /// Tells where to send files, and which of them are already here.
-    pub(super) async fn lfs_batch(&self, id: &RepoId, batch: &Batch) -> Result<Value, Refusal> {
+    pub(super) async fn lfs_batch(&self, id: &RepoId, batch: &Batch) -> Result<Value, ApiError> {
         if batch.operation != "upload" {
-            return Err(Refusal::new(StatusCode::NOT_IMPLEMENTED, "download files over HTTP instead of git"));
+            return Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, "download files over HTTP instead of git"));
         }
         if batch.objects.len() > PATHS_MAX {
-            return Err(Refusal::too_large(PATHS_MAX, "files"));
+            return Err(ApiError::too_large(PATHS_MAX, "files"));
         }
         let repo = self.writable(id).await?;
         let blobs = repo.blob_attrs().await?;
@@ -80,8 +80,8 @@ impl Push<'_> {
         Ok(Value::from_iter([("transfer", transfer.into()), ("objects", objects)]))
     }
 
-    pub(super) async fn pass(&self, repo: &HeldRepo) -> Result<Pass, Refusal> {
-        let mut pass = Pass::new(Purpose::Upload, &repo.id, repo.dir().ino, today(), &token_of(self.head));
+    pub(super) async fn pass(&self, repo: &HeldRepo) -> Result<TransferToken, ApiError> {
+        let mut pass = TransferToken::new(Purpose::Upload, &repo.id, repo.dir().ino, today(), &token_of(self.head));
         if self.releases_xorbs() {
             // Creating it later would change the epoch.
             self.unfinished(&repo.id, pass.day).await?;
@@ -91,21 +91,21 @@ impl Push<'_> {
     }
 
     /// The directory for what is sent on a day.
-    pub(super) async fn unfinished(&self, repo: &RepoId, day: u64) -> Result<Attr, Refusal> {
+    pub(super) async fn unfinished(&self, repo: &RepoId, day: u64) -> Result<Attr, ApiError> {
         Ok(self.store.dir(&repo.path(&format!("{UNFINISHED}/{day}"))).await?)
     }
 
     /// Receives content.
     pub(super) async fn receive<B: Body<Error: Into<BoxError>>>(
         &self,
-        pass: &Pass,
+        pass: &TransferToken,
         part: &Part,
         sent: &mut Sent<'_, B>,
-    ) -> Result<Value, Refusal> {
+    ) -> Result<Value, ApiError> {
         let repo = self.writable(&pass.repo).await?;
         if repo.dir().ino != pass.dir {
             let message = format!("{} was deleted and created again; start the upload again", repo.id.name);
-            return Err(Refusal::new(StatusCode::CONFLICT, message));
+            return Err(ApiError::new(StatusCode::CONFLICT, message));
         }
         let repo = repo.id.clone();
         self.reserve(&repo).await?;
@@ -123,7 +123,7 @@ impl Push<'_> {
         day: u64,
         oid: &str,
         sent: &mut Sent<'_, B>,
-    ) -> Result<Value, Refusal> {
+    ) -> Result<Value, ApiError> {
         sent.begin(&FILE).await?;
         let store = self.paying(repo).await;
         let limit = store.payer_limit().await?;
@@ -144,10 +144,10 @@ impl Push<'_> {
         Ok(json!({}))
     }
 
-    async fn verify(&self, repo: &RepoId, object: &Object) -> Result<Value, Refusal> {
+    async fn verify(&self, repo: &RepoId, object: &Object) -> Result<Value, ApiError> {
         match self.existing(repo).await?.blob_attrs().await?.get(&object.oid) {
             Some(attr) if attr.size == object.size => Ok(json!({})),
-            _ => Err(Refusal::new(StatusCode::NOT_FOUND, "this file was not uploaded completely; try again")),
+            _ => Err(ApiError::new(StatusCode::NOT_FOUND, "this file was not uploaded completely; try again")),
         }
     }
 }

@@ -7,7 +7,7 @@ use super::{Push, now};
 use crate::cache::io::Locked;
 use crate::cache::pulls::{PullRequest, TITLE_MAX, pull_ref};
 use crate::http::describe::{HEADS, TAGS};
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use crate::layout::repo_id::{RepoId, is_commit, split_path};
 use crate::threads::task_failed;
 use crate::units::date;
@@ -34,7 +34,7 @@ pub(crate) struct NewDiscussion {
     pull_request: bool,
 }
 
-pub(super) fn no_discussions() -> Refusal {
+pub(super) fn no_discussions() -> ApiError {
     invalid(
         "hfcache has no discussions and does not merge. To accept a pull request, upload its files to the \
          branch; to close it, delete the branch refs/pr/NUMBER",
@@ -51,13 +51,13 @@ pub(super) fn branch_ref(name: &str, refs: &[(String, String)]) -> String {
 }
 
 /// With the Hub's words, which programs look for.
-fn taken(name: &str, is_tag: bool) -> Refusal {
+fn taken(name: &str, is_tag: bool) -> ApiError {
     let prefix = if is_tag { TAGS } else { HEADS };
-    Refusal::new(StatusCode::CONFLICT, format!("Reference {prefix}{name} already exists"))
+    ApiError::new(StatusCode::CONFLICT, format!("Reference {prefix}{name} already exists"))
 }
 
 /// Refuses names that no branch can have next to these.
-fn check_new(name: &str, refs: &[(String, String)]) -> Result<(), Refusal> {
+fn check_new(name: &str, refs: &[(String, String)]) -> Result<(), ApiError> {
     // Git has no such names.
     let is_odd = name.contains(|c: char| c.is_control() || " ~^:?*[\\".contains(c)) || name.contains("..");
     if is_odd || split_path(name).is_none() || is_commit(name) || name.starts_with("refs/") {
@@ -77,7 +77,7 @@ impl Push<'_> {
         id: &RepoId,
         name: &str,
         wanted: &NewBranch,
-    ) -> Result<Value, Refusal> {
+    ) -> Result<Value, ApiError> {
         let start = wanted.starting_point.as_deref().unwrap_or("main");
         self.create_ref(id, name, start, false).await
     }
@@ -87,14 +87,14 @@ impl Push<'_> {
         id: &RepoId,
         revision: &str,
         wanted: &NewTag,
-    ) -> Result<Value, Refusal> {
+    ) -> Result<Value, ApiError> {
         self.create_ref(id, &wanted.tag, revision, true).await
     }
 
-    async fn create_ref(&self, id: &RepoId, name: &str, start: &str, is_tag: bool) -> Result<Value, Refusal> {
+    async fn create_ref(&self, id: &RepoId, name: &str, start: &str, is_tag: bool) -> Result<Value, ApiError> {
         let repo = self.writable(id).await?;
         let lock = self.lock(&repo).await?;
-        let commit = repo.commit(start).await?.ok_or_else(|| Refusal::no_revision(&repo.id, start))?;
+        let commit = repo.commit(start).await?.ok_or_else(|| ApiError::no_revision(&repo.id, start))?;
         let refs = repo.refs().await?;
         let stored = branch_ref(name, &refs);
         if is_tag || stored == name {
@@ -114,7 +114,7 @@ impl Push<'_> {
         id: &RepoId,
         names: Vec<String>,
         commit: String,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         let changed = self.store.repo(id);
         // Also if the client goes away, so that whoever gets the lock next finds the result.
         let created = tokio::spawn(async move {
@@ -131,13 +131,13 @@ impl Push<'_> {
         &self,
         id: &RepoId,
         wanted: &NewDiscussion,
-    ) -> Result<Value, Refusal> {
+    ) -> Result<Value, ApiError> {
         if !wanted.pull_request {
             return Err(no_discussions());
         }
         let repo = self.writable(id).await?;
         let lock = self.lock(&repo).await?;
-        let commit = repo.commit("main").await?.ok_or_else(|| Refusal::no_revision(&repo.id, "main"))?;
+        let commit = repo.commit("main").await?.ok_or_else(|| ApiError::no_revision(&repo.id, "main"))?;
         let number = self.record_pull(&lock, &repo.id, &wanted.title, "main").await?;
         self.store_refs(lock, &repo.id, vec![pull_ref(number)], commit).await?;
         self.note(&repo.id, "created branch or tag", Some(&pull_ref(number)));
@@ -150,7 +150,7 @@ impl Push<'_> {
         id: &RepoId,
         title: &str,
         base: &str,
-    ) -> Result<u64, Refusal> {
+    ) -> Result<u64, ApiError> {
         let pull = PullRequest {
             title: title.chars().take(TITLE_MAX).collect(),
             author: self.user_name().await,
@@ -160,18 +160,18 @@ impl Push<'_> {
         Ok(self.store.repo(id).record_pull(lock, &pull).await?)
     }
 
-    pub(super) async fn delete_branch(&self, id: &RepoId, name: &str) -> Result<Value, Refusal> {
+    pub(super) async fn delete_branch(&self, id: &RepoId, name: &str) -> Result<Value, ApiError> {
         if name == "main" {
-            return Err(Refusal::new(StatusCode::FORBIDDEN, "Cannot delete refs/heads/main"));
+            return Err(ApiError::new(StatusCode::FORBIDDEN, "Cannot delete refs/heads/main"));
         }
         self.delete_ref(id, name, false).await
     }
 
-    pub(super) async fn delete_tag(&self, id: &RepoId, name: &str) -> Result<Value, Refusal> {
+    pub(super) async fn delete_tag(&self, id: &RepoId, name: &str) -> Result<Value, ApiError> {
         self.delete_ref(id, name, true).await
     }
 
-    async fn delete_ref(&self, id: &RepoId, name: &str, is_tag: bool) -> Result<Value, Refusal> {
+    async fn delete_ref(&self, id: &RepoId, name: &str, is_tag: bool) -> Result<Value, ApiError> {
         let repo = self.writable(id).await?;
         let _lock = self.lock(&repo).await?;
         self.require_free(&repo, name).await?;
@@ -181,7 +181,7 @@ impl Push<'_> {
         let stored = if is_tag { format!("{TAGS}{name}") } else { branch.clone() };
         if find(&stored).is_none() {
             let message = format!("Invalid rev id: {name}");
-            return Err(Refusal { message, ..Refusal::no_revision(&repo.id, name) });
+            return Err(ApiError { message, ..ApiError::no_revision(&repo.id, name) });
         }
         self.require_free(&repo, &branch).await?;
         let changed = self.store.repo(&repo.id);
@@ -208,7 +208,7 @@ mod tests {
     fn new_names_fit_the_others() {
         let refs: Vec<(String, String)> =
             ["main", "release/v1"].map(|name| (name.to_owned(), "c0".to_owned())).to_vec();
-        let status = |name: &str| check_new(name, &refs).err().map(|refusal| refusal.status.as_u16());
+        let status = |name: &str| check_new(name, &refs).err().map(|error| error.status.as_u16());
         assert_eq!((status("v1"), status("release/v2"), status("mainly")), (None, None, None));
         assert_eq!((status("main"), status("main/x"), status("release")), (Some(409), Some(409), Some(409)));
         for invalid in ["", "../x", "a//b", "refs/pr/1", &"a".repeat(40)] {

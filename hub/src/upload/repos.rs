@@ -11,10 +11,10 @@ use crate::cache::cluster::store::Store;
 use crate::cache::cluster::{HeldRepo, is_only_rule};
 use crate::cache::io::{CacheIo, Locked, random_suffix};
 use crate::cache::pins::require_no_pods;
-use crate::cache::remove::Departure;
+use crate::cache::remove::RemovalMode;
 use crate::http::connection::repo_url;
-use crate::http::refusal::Refusal;
-use crate::http::response::{Answered, json_response};
+use crate::http::error::ApiError;
+use crate::http::response::{ApiResult, json_response};
 use crate::layout::etag::git_oid;
 use crate::layout::paths::{RepoLock, STAGED_PREFIX};
 use crate::layout::repo_id::{RepoId, RepoKind};
@@ -48,7 +48,7 @@ pub(crate) struct Move {
     kind: Option<String>,
 }
 
-pub(super) fn repo_id(kind: Option<&str>, name: &str) -> Result<RepoId, Refusal> {
+pub(super) fn repo_id(kind: Option<&str>, name: &str) -> Result<RepoId, ApiError> {
     let kind = RepoKind::from_singular(kind.unwrap_or("model"));
     let kind = kind.ok_or_else(|| invalid("type must be model, dataset, space or kernel"))?;
     RepoId::new(kind, name).ok_or_else(|| invalid(format!("{name:?} is not a valid name for a repository")))
@@ -97,7 +97,7 @@ impl NewRepo {
 }
 
 impl Push<'_> {
-    async fn named(&self, repo: &NamedRepo) -> Result<RepoId, Refusal> {
+    async fn named(&self, repo: &NamedRepo) -> Result<RepoId, ApiError> {
         let namespace = match &repo.organization {
             Some(organization) => organization.clone(),
             None => self.user_name().await,
@@ -105,7 +105,7 @@ impl Push<'_> {
         repo_id(repo.kind.as_deref(), &format!("{namespace}/{}", repo.name))
     }
 
-    pub(super) async fn create_repo(&self, wanted: &NamedRepo) -> Answered {
+    pub(super) async fn create_repo(&self, wanted: &NamedRepo) -> ApiResult {
         let mut repo = self.named(wanted).await?;
         let stored = self.store.as_root().stored_name(&repo).await?;
         if stored.name.eq_ignore_ascii_case(&repo.name) {
@@ -128,7 +128,7 @@ impl Push<'_> {
         Ok(json_response(StatusCode::OK, &json!({ "url": repo_url(self.head, &repo), "name": repo.name })))
     }
 
-    fn exists(&self, id: &RepoId) -> Answered {
+    fn exists(&self, id: &RepoId) -> ApiResult {
         // Clients that accept this read the URL.
         let answer =
             json!({ "error": format!("{} already exists", id.name), "url": repo_url(self.head, id) });
@@ -143,7 +143,7 @@ impl Push<'_> {
         id: &RepoId,
         empty: Option<Attr>,
         settings: &Settings,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool, ApiError> {
         let private = settings.is_private()?.unwrap_or(false);
         let readers = match settings.approval(None)? {
             // It gets those that it had before its removal, or that an administrator has chosen.
@@ -174,7 +174,7 @@ impl Push<'_> {
     }
 
     /// The pins of pods hold against everybody, and in a managed cache the others against everybody else.
-    pub(super) async fn require_unpinned(&self, repo: &HeldRepo) -> Result<(), Refusal> {
+    pub(super) async fn require_unpinned(&self, repo: &HeldRepo) -> Result<(), ApiError> {
         let pins = repo.pins().await?;
         if self.policy.enforces_user_pins() {
             rights::require_unpinned(self.accounts, self.user, &repo.id, pins.iter().collect()).await?;
@@ -184,7 +184,7 @@ impl Push<'_> {
         Ok(())
     }
 
-    pub(super) async fn delete_repo(&self, named: &NamedRepo) -> Result<Value, Refusal> {
+    pub(super) async fn delete_repo(&self, named: &NamedRepo) -> Result<Value, ApiError> {
         let repo = self.writable(&self.named(named).await?).await?;
         let removed = self.store.repo(&repo.id);
         let lock = removed.lock_to_remove().await?;
@@ -195,10 +195,10 @@ impl Push<'_> {
         for commit in &commits {
             is_upload &= removed.tree(commit).await?.is_some_and(|tree| tree.is_local());
         }
-        if self.policy.removal() == Departure::AtOnce && (is_upload || !removed.is_restricted().await?) {
+        if self.policy.removal() == RemovalMode::AtOnce && (is_upload || !removed.is_restricted().await?) {
             self.store.remove_repo(&repo.id).await?;
         } else {
-            removed.remove(&lock, &commits, Departure::InPlace).await?;
+            removed.remove(&lock, &commits, RemovalMode::InPlace).await?;
             if is_upload {
                 self.store.remove_dir(&repo.id.directory()).await?;
             }
@@ -207,7 +207,7 @@ impl Push<'_> {
         Ok(json!({}))
     }
 
-    pub(super) async fn move_repo(&self, wanted: &Move) -> Result<Value, Refusal> {
+    pub(super) async fn move_repo(&self, wanted: &Move) -> Result<Value, ApiError> {
         let kind = wanted.kind.as_deref();
         let from = repo_id(kind, &wanted.from_repo)?;
         let to = repo_id(kind, &wanted.to_repo)?;
@@ -216,7 +216,7 @@ impl Push<'_> {
         let _lock = self.lock(&repo).await?;
         self.require_unpinned(&repo).await?;
         match self.store.move_repo(&repo.id, &to).await {
-            Err(e) if e.kind() == Kind::Exists => Err(Refusal::new(
+            Err(e) if e.kind() == Kind::Exists => Err(ApiError::new(
                 StatusCode::CONFLICT,
                 format!("A {} repository called {} already exists", to.kind.singular(), to.name),
             )),

@@ -6,9 +6,9 @@ use super::{Push, now};
 use crate::cache::add::{Addition, NewCommit};
 use crate::cache::history::LoggedCommit;
 use crate::cache::io::Locked;
-use crate::cache::remove::Departure;
+use crate::cache::remove::RemovalMode;
 use crate::cache::repo::Repo;
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::{RepoFile, Tree};
@@ -40,7 +40,7 @@ impl Deletions {
 
 impl Push<'_> {
     /// Each stored content once, with the first branch that has it now: `main`, if that does.
-    pub(super) async fn lfs_files(&self, id: &RepoId) -> Result<Value, Refusal> {
+    pub(super) async fn lfs_files(&self, id: &RepoId) -> Result<Value, ApiError> {
         let repo = self.writable(id).await?;
         let mut refs = repo.refs().await?;
         refs.sort_by_key(|(name, _)| name != "main");
@@ -66,7 +66,7 @@ impl Push<'_> {
         Ok(found.into())
     }
 
-    pub(super) async fn delete_lfs_files(&self, id: &RepoId, changes: LfsChanges) -> Result<Value, Refusal> {
+    pub(super) async fn delete_lfs_files(&self, id: &RepoId, changes: LfsChanges) -> Result<Value, ApiError> {
         let deletions = changes.deletions;
         if !deletions.rewrite_history {
             return Err(invalid("a commit must have all its files here; use rewrite_history=True"));
@@ -81,10 +81,10 @@ impl Push<'_> {
                 (entry.is_pinned, "is pinned"),
                 (in_use.contains(&entry.commit), "is in use"),
             ];
-            if let Some((_, why)) = reasons.iter().find(|(applies, _)| *applies) {
+            if let Some((_, reason)) = reasons.iter().find(|(applies, _)| *applies) {
                 let message =
-                    format!("commit {} {why}, so nothing was deleted; see `hfcache ls {id}`", entry.commit);
-                return Err(Refusal::new(StatusCode::CONFLICT, message));
+                    format!("commit {} {reason}, so nothing was deleted; see `hfcache ls {id}`", entry.commit);
+                return Err(ApiError::new(StatusCode::CONFLICT, message));
             }
         }
         if affected.is_empty() {
@@ -127,7 +127,7 @@ async fn rewrite(
     lock: &Locked,
     affected: &[LoggedCommit],
     deletions: &Deletions,
-    how: Departure,
+    how: RemovalMode,
 ) -> Result<()> {
     let mut replaced: BTreeMap<String, String> = BTreeMap::new();
     for entry in affected {

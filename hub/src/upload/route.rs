@@ -2,7 +2,7 @@
 
 use crate::cache::cluster::gate::AccessStatus;
 use crate::http::route::{of_repo, parts};
-use crate::http::signed_url::{Pass, Purpose};
+use crate::http::signed_url::{TransferToken, Purpose};
 use crate::layout::repo_id::{RepoId, RepoKind, is_hex};
 use hyper::Method;
 
@@ -80,7 +80,7 @@ pub(crate) enum Route {
         repo: RepoId,
     },
     Content {
-        pass: Pass,
+        pass: TransferToken,
         part: Part,
     },
 }
@@ -115,7 +115,7 @@ impl Route {
                     ["v1", "shards"] if post => Part::Shard,
                     _ => return None,
                 };
-                Some(Self::Content { pass: Pass::parse(Purpose::Upload, pass)?, part })
+                Some(Self::Content { pass: TransferToken::parse(Purpose::Upload, pass)?, part })
             }
             ["api", kind, rest @ ..] => {
                 of_repo(RepoKind::from_plural(kind)?, rest, |repo, rest| Self::of_api(method, repo, rest))

@@ -6,7 +6,7 @@ use crate::accounts;
 use crate::cache::cluster::HeldRepo;
 use crate::cache::cluster::gate::{AccessStatus, Approval, RepoGate};
 use crate::cache::io::Locked;
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use crate::layout::repo_id::RepoId;
 use crate::threads::task_failed;
 use crate::units::date;
@@ -38,7 +38,7 @@ pub(crate) struct AccessDecision {
 
 impl Settings {
     /// `None` leaves it as it is.
-    pub(super) fn is_private(&self) -> Result<Option<bool>, Refusal> {
+    pub(super) fn is_private(&self) -> Result<Option<bool>, ApiError> {
         match self.visibility.as_deref() {
             None => Ok(self.private),
             Some("private") => Ok(Some(true)),
@@ -48,7 +48,7 @@ impl Settings {
     }
 
     /// `None` for no gate.
-    pub(super) fn approval(&self, current: Option<Approval>) -> Result<Option<Approval>, Refusal> {
+    pub(super) fn approval(&self, current: Option<Approval>) -> Result<Option<Approval>, ApiError> {
         match &self.gated {
             Value::Null => Ok(current),
             Value::Bool(false) => Ok(None),
@@ -57,21 +57,21 @@ impl Settings {
     }
 }
 
-fn forbidden(message: impl Into<String>) -> Refusal {
-    Refusal::new(StatusCode::FORBIDDEN, message)
+fn forbidden(message: impl Into<String>) -> ApiError {
+    ApiError::new(StatusCode::FORBIDDEN, message)
 }
 
-fn unidentified() -> Refusal {
+fn unidentified() -> ApiError {
     forbidden("only users that this node can identify may use private or gated repositories")
 }
 
-fn no_gate(id: &RepoId) -> Refusal {
+fn no_gate(id: &RepoId) -> ApiError {
     invalid(format!("{id} takes no access requests in this cluster"))
 }
 
 impl Push<'_> {
     /// Who may use a private repository.
-    pub(super) async fn private(&self, id: &RepoId) -> Result<Share, Refusal> {
+    pub(super) async fn private(&self, id: &RepoId) -> Result<Share, ApiError> {
         let user = self.user.ok_or_else(unidentified)?;
         let group = accounts::own_group(self.accounts, user, id.namespace().unwrap_or_default()).await;
         let group = group.or(user.gids.first().copied()).ok_or_else(unidentified)?;
@@ -84,7 +84,7 @@ impl Push<'_> {
         id: &RepoId,
         approval: Approval,
         private: bool,
-    ) -> Result<RepoGate, Refusal> {
+    ) -> Result<RepoGate, ApiError> {
         let user = self.user.filter(|user| user.uid != NOBODY).ok_or_else(unidentified)?;
         let namespace = id.namespace().unwrap_or_default();
         let owners =
@@ -94,7 +94,7 @@ impl Push<'_> {
     }
 
     /// Fails unless this user may change it. In a shared directory, accepted users can write, too.
-    async fn own_gate(&self, repo: &HeldRepo) -> Result<Option<RepoGate>, Refusal> {
+    async fn own_gate(&self, repo: &HeldRepo) -> Result<Option<RepoGate>, ApiError> {
         let Some(gate) = self.store.gate(repo.dir()).await? else { return Ok(None) };
         let user = self.user.ok_or_else(unidentified)?;
         if self.policy.users_write() && !gate.owners.contains(&user.uid) && !user.gids.contains(&gate.group) {
@@ -104,14 +104,14 @@ impl Push<'_> {
     }
 
     /// The repository as it is once nobody else changes it.
-    async fn locked(&self, id: &RepoId) -> Result<(HeldRepo, Locked), Refusal> {
+    async fn locked(&self, id: &RepoId) -> Result<(HeldRepo, Locked), ApiError> {
         let id = self.writable(id).await?.id.clone();
         // Also a full cache must be able to keep somebody out.
         let lock = self.store.repo(&id).lock_to_remove().await?;
         Ok((self.writable(&id).await?, lock))
     }
 
-    pub(super) async fn change_settings(&self, id: &RepoId, settings: &Settings) -> Result<Value, Refusal> {
+    pub(super) async fn change_settings(&self, id: &RepoId, settings: &Settings) -> Result<Value, ApiError> {
         let (repo, lock) = self.locked(id).await?;
         let old = self.own_gate(&repo).await?;
         let old_approval = old.as_ref().map(|gate| gate.approval);
@@ -149,7 +149,7 @@ impl Push<'_> {
     }
 
     /// Goes on if the client goes away.
-    async fn store_gate(&self, lock: Locked, repo: &HeldRepo, gate: RepoGate) -> Result<(), Refusal> {
+    async fn store_gate(&self, lock: Locked, repo: &HeldRepo, gate: RepoGate) -> Result<(), ApiError> {
         if gate.requests.len() > REQUESTS_MAX {
             let advice = "an administrator can open it to a group with `hfcache share set`";
             return Err(forbidden(format!("{} has requests of {REQUESTS_MAX} users; {advice}", repo.id)));
@@ -163,7 +163,7 @@ impl Push<'_> {
         Ok(stored.await.map_err(task_failed)??)
     }
 
-    pub(super) async fn ask_access(&self, id: &RepoId) -> Result<Value, Refusal> {
+    pub(super) async fn ask_access(&self, id: &RepoId) -> Result<Value, ApiError> {
         let user = self.user.filter(|user| user.uid != NOBODY).ok_or_else(unidentified)?;
         let store = self.store.as_root();
         let id = &store.stored_name(id).await?;
@@ -171,7 +171,7 @@ impl Push<'_> {
             let repo = store.held(id).await?.ok_or_else(|| no_gate(id))?;
             let gate =
                 store.gate(repo.dir()).await?.filter(|gate| !gate.private).ok_or_else(|| no_gate(id))?;
-            Ok::<_, Refusal>((repo, gate))
+            Ok::<_, ApiError>((repo, gate))
         };
         let (repo, _) = find().await?;
         let lock = repo.lock_to_remove().await?;
@@ -191,10 +191,10 @@ impl Push<'_> {
         &self,
         id: &RepoId,
         decision: &AccessDecision,
-    ) -> Result<Value, Refusal> {
+    ) -> Result<Value, ApiError> {
         let name = &decision.user;
         let unknown = || {
-            Refusal::new(StatusCode::NOT_FOUND, format!("no user {name:?}; use a login name or uid-NUMBER"))
+            ApiError::new(StatusCode::NOT_FOUND, format!("no user {name:?}; use a login name or uid-NUMBER"))
         };
         let uid = accounts::user_id(self.accounts, name).await.ok_or_else(unknown)?;
         let (repo, lock) = self.locked(id).await?;
@@ -214,7 +214,7 @@ impl Push<'_> {
         Ok(json!({}))
     }
 
-    pub(super) async fn access_requests(&self, id: &RepoId, wanted: AccessStatus) -> Result<Value, Refusal> {
+    pub(super) async fn access_requests(&self, id: &RepoId, wanted: AccessStatus) -> Result<Value, ApiError> {
         let gate = self.own_gate(&self.writable(id).await?).await?.ok_or_else(|| no_gate(id))?;
         let mut found = Vec::new();
         for (uid, (status, time)) in gate.requests {

@@ -6,8 +6,8 @@ use super::body::{BodyLimit, Sent, invalid};
 use super::xorbs::{PIECE, Xorbs, purge_all};
 use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
-use crate::http::refusal::Refusal;
-use crate::http::response::{Answered, BoxError};
+use crate::http::error::ApiError;
+use crate::http::response::{ApiResult, BoxError};
 use crate::layout::paths::UNFINISHED;
 use crate::layout::repo_id::RepoId;
 use crate::xet::shard::{ShardFile, parse};
@@ -25,7 +25,7 @@ const XORB: BodyLimit = BodyLimit::streamed(128 << 20, 6 << 20);
 const PACKED_PIECE: usize = 4 << 10;
 
 impl Push<'_> {
-    pub(super) async fn xet_token(&self, id: &RepoId) -> Answered {
+    pub(super) async fn xet_token(&self, id: &RepoId) -> ApiResult {
         Ok(self.pass(&self.writable(id).await?).await?.for_xet(self.head))
     }
 
@@ -35,7 +35,7 @@ impl Push<'_> {
         day: u64,
         hash: &str,
         sent: &mut Sent<'_, B>,
-    ) -> Result<Value, Refusal> {
+    ) -> Result<Value, ApiError> {
         let xorbs = self.unfinished(repo, day).await?;
         if self.store.find_in(&xorbs, hash).await?.is_some() {
             sent.skip().await;
@@ -71,13 +71,13 @@ impl Push<'_> {
         repo: &RepoId,
         day: u64,
         sent: &mut Sent<'_, B>,
-    ) -> Result<Value, Refusal> {
+    ) -> Result<Value, ApiError> {
         let files = parse(&sent.read_all(&SHARD).await?);
         let files = files.ok_or_else(|| invalid("the shard is damaged or of an unknown version"))?;
         let store = self.paying(repo).await;
         let mut xorbs = Xorbs::new(&store, self.space, repo, self.unfinished(repo, day).await?);
         let mut joined = join_all(&store, repo, &mut xorbs, &files).await;
-        if let Some(space) = self.space.filter(|_| joined.as_ref().is_err_and(Refusal::is_full))
+        if let Some(space) = self.space.filter(|_| joined.as_ref().is_err_and(ApiError::is_full))
             && let Ok(_room) = space.reserve_copy(None, repo).await
         {
             joined = join_all(&store, repo, &mut xorbs, &files).await;
@@ -86,7 +86,7 @@ impl Push<'_> {
             let released = match &joined {
                 Ok(()) => xorbs.release().await,
                 // The client tries again.
-                Err(refusal) if refusal.status.is_server_error() => Ok(()),
+                Err(api_error) if api_error.status.is_server_error() => Ok(()),
                 Err(_) => xorbs.discard().await,
             };
             if let Err(error) = released {
@@ -97,7 +97,7 @@ impl Push<'_> {
     }
 
     /// Xorbs count for nobody, so those of a repository may not be more than all that the user may have.
-    async fn limit_xorbs(&self, repo: &RepoId, dir: &Attr) -> Result<(), Refusal> {
+    async fn limit_xorbs(&self, repo: &RepoId, dir: &Attr) -> Result<(), ApiError> {
         let store = self.paying(repo).await;
         let limit = store.payer_limit().await?;
         if limit == u64::MAX {
@@ -119,7 +119,7 @@ async fn join_all(
     repo: &RepoId,
     xorbs: &mut Xorbs<'_>,
     files: &[ShardFile],
-) -> Result<(), Refusal> {
+) -> Result<(), ApiError> {
     let mut new = Vec::new();
     let mut hashes = HashSet::new();
     let mut growth = Usage::default();
@@ -128,7 +128,7 @@ async fn join_all(
             && (!hashes.insert(sha256) || store.repo(repo).blob(sha256).await?.is_some())
         {
             // The file is stored, so it does not matter if its parts are gone.
-            let _gone = xorbs.note_blob(file, sha256).await;
+            let _gone = xorbs.record_blob(file, sha256).await;
             continue;
         }
         growth.bytes += xorbs.size_of(file).await?;
@@ -142,7 +142,7 @@ async fn join_all(
             return Err(invalid("the parts of a file do not have its sha256; upload it again"));
         }
         store.keep_blob(draft, repo, &sha256).await?;
-        xorbs.note_blob(file, &sha256).await?;
+        xorbs.record_blob(file, &sha256).await?;
     }
     Ok(())
 }

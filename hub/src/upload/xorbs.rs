@@ -5,9 +5,9 @@ use super::body::invalid;
 use crate::cache::cluster::content::Content;
 use crate::cache::cluster::draft::Draft;
 use crate::cache::cluster::entries::if_found;
-use crate::cache::cluster::store::{AT_ONCE, Store};
+use crate::cache::cluster::store::{CONCURRENCY, Store};
 use crate::cache::io::CacheIo;
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use crate::layout::etag::hex;
 use crate::layout::paths::UNFINISHED;
 use crate::layout::repo_id::RepoId;
@@ -83,10 +83,10 @@ fn index_name(hash: &Hash) -> String {
     format!("{}.index", text(hash))
 }
 
-fn gone() -> Refusal {
+fn gone() -> ApiError {
     let message =
         "a part of the file is no longer here; upload it again after deleting ~/.cache/huggingface/xet";
-    Refusal::new(StatusCode::CONFLICT, message)
+    ApiError::new(StatusCode::CONFLICT, message)
 }
 
 impl<'a> Xorbs<'a> {
@@ -131,7 +131,7 @@ impl<'a> Xorbs<'a> {
     }
 
     /// The xorb of a part, and which of its bytes that is.
-    async fn locate(&mut self, part: &FilePart) -> Result<(Arc<Xorb>, Range<u64>), Refusal> {
+    async fn locate(&mut self, part: &FilePart) -> Result<(Arc<Xorb>, Range<u64>), ApiError> {
         let xorb = match self.open.remove(&part.xorb) {
             Some(xorb) => xorb,
             None => Arc::new(self.load(&part.xorb).await?.ok_or_else(gone)?),
@@ -147,7 +147,7 @@ impl<'a> Xorbs<'a> {
         Ok((xorb, range))
     }
 
-    pub(super) async fn size_of(&mut self, file: &ShardFile) -> Result<u64, Refusal> {
+    pub(super) async fn size_of(&mut self, file: &ShardFile) -> Result<u64, ApiError> {
         let mut size = 0;
         for part in &file.parts {
             let (_, range) = self.locate(part).await?;
@@ -157,7 +157,7 @@ impl<'a> Xorbs<'a> {
     }
 
     /// Returns the file and its sha256.
-    pub(super) async fn join(&mut self, file: &ShardFile) -> Result<(Draft, String), Refusal> {
+    pub(super) async fn join(&mut self, file: &ShardFile) -> Result<(Draft, String), ApiError> {
         let mut draft = self.store.draft(&self.dir, "file").await?;
         let mut hash = Context::new(&SHA256);
         for part in &file.parts {
@@ -181,7 +181,7 @@ impl<'a> Xorbs<'a> {
         &self,
         entries: &[IndexEntry],
         bytes: &Range<u64>,
-    ) -> Result<(Content, Range<u64>), Refusal> {
+    ) -> Result<(Content, Range<u64>), ApiError> {
         let entry = entries.iter().find(|entry| entry.bytes.contains(&bytes.start)).ok_or_else(gone)?;
         let start = entry.offset.saturating_add(bytes.start - entry.bytes.start);
         let end = start.saturating_add(bytes.end.min(entry.bytes.end) - bytes.start);
@@ -194,7 +194,7 @@ impl<'a> Xorbs<'a> {
     }
 
     /// Notes that a blob has the parts of a file. If that is wrong, a later file fails its checksum.
-    pub(super) async fn note_blob(&mut self, file: &ShardFile, sha256: &str) -> Result<(), Refusal> {
+    pub(super) async fn record_blob(&mut self, file: &ShardFile, sha256: &str) -> Result<(), ApiError> {
         let mut offset = 0;
         for part in &file.parts {
             let (_, bytes) = self.locate(part).await?;
@@ -214,7 +214,7 @@ impl<'a> Xorbs<'a> {
         let mut used = std::mem::take(&mut self.used).into_iter();
         while used.len() > 0 {
             let batch: Vec<_> =
-                used.by_ref().take(AT_ONCE).map(|(hash, index)| self.release_one(hash, index)).collect();
+                used.by_ref().take(CONCURRENCY).map(|(hash, index)| self.release_one(hash, index)).collect();
             try_join_all(batch).await?;
         }
         Ok(())

@@ -89,7 +89,7 @@ impl Recorder {
             return Ok(());
         }
         if record.requests.is_empty() {
-            self.make_room(uid).await?;
+            self.make_space(uid).await?;
         }
         for (_, wanted) in requests {
             record.add(wanted.clone(), now);
@@ -99,7 +99,7 @@ impl Recorder {
     }
 
     /// Removes the oldest records of a user who has too many.
-    async fn make_room(&self, uid: u32) -> Result<()> {
+    async fn make_space(&self, uid: u32) -> Result<()> {
         // The size of a directory is the number of its entries.
         if self.store.dir(WANTED).await?.size < REPOS_MAX as u64 {
             return Ok(());

@@ -20,23 +20,23 @@ fn weights() -> Vec<u8> {
     (0..3u32 << 20).map(|at| (at % 251) as u8).collect()
 }
 
-struct Shelf {
+struct Fixture {
     node: Node,
     hub: Arc<Hub>,
 }
 
-impl Shelf {
+impl Fixture {
     /// A cache with one model: a large and a small file.
     async fn new() -> Self {
         let node = World::empty().node();
         let hub = Hub::new(&node.files, ROOT, HubOptions::new(Arc::new(FastClock::default())));
-        let shelf = Self { node, hub };
-        shelf.put("hub/models--acme--tiny/refs/main", COMMIT.as_bytes()).await;
-        shelf.put(&format!("hub/models--acme--tiny/blobs/{SHA256}"), &weights()).await;
-        shelf.put(&format!("hub/models--acme--tiny/blobs/{GIT}"), b"{}").await;
-        shelf.link("model.safetensors", &format!("../../blobs/{SHA256}")).await;
-        shelf.link("onnx/config.json", &format!("../../../blobs/{GIT}")).await;
-        shelf
+        let fixture = Self { node, hub };
+        fixture.put("hub/models--acme--tiny/refs/main", COMMIT.as_bytes()).await;
+        fixture.put(&format!("hub/models--acme--tiny/blobs/{SHA256}"), &weights()).await;
+        fixture.put(&format!("hub/models--acme--tiny/blobs/{GIT}"), b"{}").await;
+        fixture.link("model.safetensors", &format!("../../blobs/{SHA256}")).await;
+        fixture.link("onnx/config.json", &format!("../../../blobs/{GIT}")).await;
+        fixture
     }
 
     async fn dir(&self, path: &str) -> InodeId {
@@ -151,11 +151,11 @@ const MODEL: &str = "/acme/tiny/resolve/main/model.safetensors";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_file_has_the_headers_of_the_hub() {
-    let shelf = Shelf::new().await;
+    let fixture = Fixture::new().await;
     let quoted = format!("\"{SHA256}\"");
     let size = (3 << 20).to_string();
     for method in ["HEAD", "GET"] {
-        let response = shelf.ask(None, method, MODEL, &[]).await;
+        let response = fixture.ask(None, method, MODEL, &[]).await;
         assert_eq!(response.status(), StatusCode::OK);
         let wanted = [
             ("accept-ranges", "bytes"),
@@ -170,7 +170,7 @@ async fn a_file_has_the_headers_of_the_hub() {
         let sent = body(response).await;
         assert!(if method == "GET" { sent == weights() } else { sent.is_empty() }, "{method}");
     }
-    let small = shelf.ask(None, "GET", "/acme/tiny/resolve/main/onnx/config.json", &[]).await;
+    let small = fixture.ask(None, "GET", "/acme/tiny/resolve/main/onnx/config.json", &[]).await;
     let wanted = [
         ("accept-ranges", "bytes"),
         ("content-length", "2"),
@@ -184,55 +184,55 @@ async fn a_file_has_the_headers_of_the_hub() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn parts_of_a_file_and_files_that_are_known() {
-    let shelf = Shelf::new().await;
+    let fixture = Fixture::new().await;
     let all = weights();
     let size = 3 << 20;
     for (range, from, to) in
         [("bytes=0-0", 0, 1), ("bytes=1048570-2000000", 1_048_570, 2_000_001), ("bytes=-5", size - 5, size)]
     {
-        let response = shelf.ask(None, "GET", MODEL, &[("range", range)]).await;
+        let response = fixture.ask(None, "GET", MODEL, &[("range", range)]).await;
         assert_eq!(response.status(), StatusCode::PARTIAL_CONTENT);
         assert_eq!(header(&response, "content-range"), Some(format!("bytes {from}-{}/{size}", to - 1)));
         assert_eq!(header(&response, "content-length"), Some((to - from).to_string()));
         assert!(body(response).await == all[from..to], "{range}");
     }
-    let outside = shelf.ask(None, "GET", MODEL, &[("range", "bytes=3145728-")]).await;
+    let outside = fixture.ask(None, "GET", MODEL, &[("range", "bytes=3145728-")]).await;
     assert_eq!(outside.status(), StatusCode::RANGE_NOT_SATISFIABLE);
     assert_eq!(header(&outside, "content-range"), Some(format!("bytes */{size}")));
     let etag = format!("\"{SHA256}\"");
-    let known = shelf.ask(None, "GET", MODEL, &[("if-none-match", &format!("\"x\", W/{etag}"))]).await;
+    let known = fixture.ask(None, "GET", MODEL, &[("if-none-match", &format!("\"x\", W/{etag}"))]).await;
     assert_eq!(
         (known.status(), header(&known, "x-repo-commit")),
         (StatusCode::NOT_MODIFIED, Some(COMMIT.into()))
     );
     for (before, status) in [(etag.as_str(), 206), ("\"older\"", 200)] {
-        let response = shelf.ask(None, "GET", MODEL, &[("range", "bytes=5-"), ("if-range", before)]).await;
+        let response = fixture.ask(None, "GET", MODEL, &[("range", "bytes=5-"), ("if-range", before)]).await;
         assert_eq!(response.status().as_u16(), status, "{before}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn revisions_are_branches_tags_pull_requests_and_commits() {
-    let shelf = Shelf::new().await;
-    shelf.put("hub/models--acme--tiny/refs/refs/pr/1", COMMIT.as_bytes()).await;
-    shelf.put("hub/models--acme--tiny/refs/release/v1", format!("{COMMIT}\n").as_bytes()).await;
-    shelf.put("hub/models--acme--tiny/refs/0123456", COMMIT.as_bytes()).await;
-    shelf.put("hub/models--acme--tiny/refs/torn", b"").await;
+    let fixture = Fixture::new().await;
+    fixture.put("hub/models--acme--tiny/refs/refs/pr/1", COMMIT.as_bytes()).await;
+    fixture.put("hub/models--acme--tiny/refs/release/v1", format!("{COMMIT}\n").as_bytes()).await;
+    fixture.put("hub/models--acme--tiny/refs/0123456", COMMIT.as_bytes()).await;
+    fixture.put("hub/models--acme--tiny/refs/torn", b"").await;
     for revision in
         ["main", "refs%2Fheads%2Fmain", "refs%2Fpr%2F1", "release%2Fv1", "0123456", "0123456789", COMMIT]
     {
-        let info = shelf.json(&format!("/api/models/acme/tiny/revision/{revision}")).await;
+        let info = fixture.json(&format!("/api/models/acme/tiny/revision/{revision}")).await;
         assert_eq!(info["sha"], COMMIT, "{revision}");
     }
     // Two commits begin like this one.
-    shelf.dir(&format!("hub/models--acme--tiny/snapshots/{OLDER}")).await;
+    fixture.dir(&format!("hub/models--acme--tiny/snapshots/{OLDER}")).await;
     let ambiguous = "/api/models/acme/tiny/revision/0123456";
-    assert_eq!(shelf.json(ambiguous).await["sha"], COMMIT, "a client has stored what it means");
+    assert_eq!(fixture.json(ambiguous).await["sha"], COMMIT, "a client has stored what it means");
     for revision in ["gone", "torn", "..%2Frefs%2Fmain", "012345", &OLDER.replace('f', "e")] {
-        let refused = shelf.refused(None, &format!("/api/models/acme/tiny/revision/{revision}")).await;
+        let refused = fixture.refused(None, &format!("/api/models/acme/tiny/revision/{revision}")).await;
         assert_eq!(refused, (404, Some("RevisionNotFound".into()), None), "{revision}");
     }
-    let refs = shelf.json("/api/models/acme/tiny/refs?include_prs=1").await;
+    let refs = fixture.json("/api/models/acme/tiny/refs?include_prs=1").await;
     let branch =
         |name: &str| json!({ "name": name, "ref": format!("refs/heads/{name}"), "targetCommit": COMMIT });
     assert_eq!(refs["branches"], json!([branch("main"), branch("release/v1")]));
@@ -241,58 +241,58 @@ async fn revisions_are_branches_tags_pull_requests_and_commits() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_missing_is_refused_so_that_clients_draw_the_right_conclusion() {
-    let shelf = Shelf::new().await;
+    let fixture = Fixture::new().await;
     let none = |code: &str| (404, Some(code.to_owned()), None);
     let some = Some(COMMIT.to_owned());
-    assert_eq!(shelf.refused(None, "/acme/gone/resolve/main/x").await, none("RepoNotFound"));
-    assert_eq!(shelf.refused(None, "/api/datasets/acme/tiny").await, none("RepoNotFound"));
-    assert_eq!(shelf.refused(None, "/acme/tiny/resolve/gone/x").await, none("RevisionNotFound"));
+    assert_eq!(fixture.refused(None, "/acme/gone/resolve/main/x").await, none("RepoNotFound"));
+    assert_eq!(fixture.refused(None, "/api/datasets/acme/tiny").await, none("RepoNotFound"));
+    assert_eq!(fixture.refused(None, "/acme/tiny/resolve/gone/x").await, none("RevisionNotFound"));
     // Nobody knows whether this one exists, so no client may conclude that it does not.
     let file = |name: &str| format!("/acme/tiny/resolve/main/{name}");
-    assert_eq!(shelf.refused(None, &file("README.md")).await, (404, None, None));
+    assert_eq!(fixture.refused(None, &file("README.md")).await, (404, None, None));
     // Nor that the files here are all.
-    assert_eq!(shelf.json("/api/models/acme/tiny").await.get("siblings"), None);
-    assert_eq!(shelf.refused(None, "/api/models/acme/tiny/tree/main").await, none("RevisionNotFound"));
-    shelf.put(&format!("hub/models--acme--tiny/.no_exist/{COMMIT}/README.md"), b"").await;
+    assert_eq!(fixture.json("/api/models/acme/tiny").await.get("siblings"), None);
+    assert_eq!(fixture.refused(None, "/api/models/acme/tiny/tree/main").await, none("RevisionNotFound"));
+    fixture.put(&format!("hub/models--acme--tiny/.no_exist/{COMMIT}/README.md"), b"").await;
     let sure = (404, Some("EntryNotFound".to_owned()), some);
-    assert_eq!(shelf.refused(None, &file("README.md")).await, sure);
+    assert_eq!(fixture.refused(None, &file("README.md")).await, sure);
     // From now on, the list of all files is known.
-    shelf
+    fixture
         .list(&[("big.bin", &"7".repeat(64)), ("model.safetensors", SHA256)], &[("modules.json", "[]")])
         .await;
-    assert_eq!(shelf.refused(None, &file("big.bin")).await, (404, None, None), "it exists, but not here");
+    assert_eq!(fixture.refused(None, &file("big.bin")).await, (404, None, None), "it exists, but not here");
     // Libraries do without a small file after any other answer.
-    assert_eq!(shelf.refused(None, &file("modules.json")).await, none("RepoNotFound"));
-    assert_eq!(shelf.refused(None, &file("other.bin")).await, sure);
-    assert_eq!(shelf.json("/api/models/acme/tiny").await["siblings"].as_array().map(Vec::len), Some(3));
+    assert_eq!(fixture.refused(None, &file("modules.json")).await, none("RepoNotFound"));
+    assert_eq!(fixture.refused(None, &file("other.bin")).await, sure);
+    assert_eq!(fixture.json("/api/models/acme/tiny").await["siblings"].as_array().map(Vec::len), Some(3));
     for path in ["/", "/acme/tiny", "/api/downloads/x/xorbs/x/0", "/v1/xorbs/x", "/api/buckets/a/b"] {
-        assert_eq!(shelf.refused(None, path).await, (404, None, None), "{path}");
+        assert_eq!(fixture.refused(None, path).await, (404, None, None), "{path}");
     }
-    assert_eq!(shelf.refused(None, "/api/whoami-v2").await, (401, None, None));
-    assert_eq!(shelf.ask(None, "DELETE", "/api/models/acme/tiny", &[]).await.status(), StatusCode::NOT_FOUND);
+    assert_eq!(fixture.refused(None, "/api/whoami-v2").await, (401, None, None));
+    assert_eq!(fixture.ask(None, "DELETE", "/api/models/acme/tiny", &[]).await.status(), StatusCode::NOT_FOUND);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn repositories_are_found_by_tag() {
-    let shelf = Shelf::new().await;
-    shelf.put("hub/models--acme--large/refs/main", COMMIT.as_bytes()).await;
+    let fixture = Fixture::new().await;
+    fixture.put("hub/models--acme--large/refs/main", COMMIT.as_bytes()).await;
     let tree = json!({ "format_version": 1, "files": {}, "hfcache": { "info": { "tags": ["gguf"] } } });
-    shelf.put(&format!("hub/models--acme--tiny/trees/{COMMIT}.json"), tree.to_string().as_bytes()).await;
-    let found = shelf.json("/api/models?filter=gguf").await;
+    fixture.put(&format!("hub/models--acme--tiny/trees/{COMMIT}.json"), tree.to_string().as_bytes()).await;
+    let found = fixture.json("/api/models?filter=gguf").await;
     assert_eq!((&found[0]["id"], found.as_array().map(Vec::len)), (&json!("acme/tiny"), Some(1)));
-    assert_eq!(shelf.json("/api/models?filter=gguf&filter=onnx").await, json!([]));
+    assert_eq!(fixture.json("/api/models?filter=gguf&filter=onnx").await, json!([]));
 }
 
 /// In the order in which Ollama asks.
 #[tokio::test(flavor = "multi_thread")]
 async fn ollama_finds_a_model_with_its_template() {
-    let shelf = Shelf::new().await;
-    shelf.link("tiny-Q8_0.gguf", &format!("../../blobs/{SHA256}")).await;
+    let fixture = Fixture::new().await;
+    fixture.link("tiny-Q8_0.gguf", &format!("../../blobs/{SHA256}")).await;
     let template = git_oid(b"{{ .Prompt }}");
-    shelf.put(&format!("hub/models--acme--tiny/blobs/{template}"), b"{{ .Prompt }}").await;
-    shelf.link("template", &format!("../../blobs/{template}")).await;
-    assert_eq!(shelf.refused(None, "/v2/acme/tiny/manifests/Q2_K").await.0, 404);
-    let manifest = shelf.json("/v2/acme/tiny/manifests/latest").await;
+    fixture.put(&format!("hub/models--acme--tiny/blobs/{template}"), b"{{ .Prompt }}").await;
+    fixture.link("template", &format!("../../blobs/{template}")).await;
+    assert_eq!(fixture.refused(None, "/v2/acme/tiny/manifests/Q2_K").await.0, 404);
+    let manifest = fixture.json("/v2/acme/tiny/manifests/latest").await;
     let layers = manifest["layers"].as_array().expect("layers").iter().chain([&manifest["config"]]);
     let layers: Vec<(&str, u64)> = layers
         .map(|layer| (layer["digest"].as_str().expect("a digest"), layer["size"].as_u64().expect("a size")))
@@ -300,12 +300,12 @@ async fn ollama_finds_a_model_with_its_template() {
     assert_eq!((layers.len(), layers[0]), (3, (format!("sha256:{SHA256}").as_str(), 3 << 20)));
     for (digest, size) in layers {
         let path = format!("/v2/acme/tiny/blobs/{digest}");
-        let head = shelf.ask(None, "HEAD", &path, &[]).await;
+        let head = fixture.ask(None, "HEAD", &path, &[]).await;
         assert_eq!(header(&head, "content-length"), Some(size.to_string()));
-        let first = shelf.ask(None, "GET", &path, &[]).await;
+        let first = fixture.ask(None, "GET", &path, &[]).await;
         let location = header(&first, "location").expect("Ollama needs it");
         let sent =
-            body(shelf.ask(None, "GET", &location, &[("range", &format!("bytes=0-{}", size - 1))]).await)
+            body(fixture.ask(None, "GET", &location, &[("range", &format!("bytes=0-{}", size - 1))]).await)
                 .await;
         assert_eq!(sent.len() as u64, size, "{digest}");
     }
@@ -313,13 +313,13 @@ async fn ollama_finds_a_model_with_its_template() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn links_lead_out_of_no_repository() {
-    let shelf = Shelf::new().await;
-    shelf.put("outside/secret", b"s").await;
-    shelf.put("hub/models--other--one/blobs/x", b"s").await;
-    shelf.put("hub/blobs/ab/abcd", b"shared").await;
+    let fixture = Fixture::new().await;
+    fixture.put("outside/secret", b"s").await;
+    fixture.put("hub/models--other--one/blobs/x", b"s").await;
+    fixture.put("hub/blobs/ab/abcd", b"shared").await;
     let blob = git_oid(b"shared");
-    let blobs = shelf.dir("hub/models--acme--tiny/blobs").await;
-    shelf.node.symlink(blobs, &blob, "../../blobs/ab/abcd").await.expect("make a link");
+    let blobs = fixture.dir("hub/models--acme--tiny/blobs").await;
+    fixture.node.symlink(blobs, &blob, "../../blobs/ab/abcd").await.expect("make a link");
     for (name, target) in [
         ("outside", "../../../../outside/secret"),
         ("absolute", "/hub/models--acme--tiny/refs/main"),
@@ -329,8 +329,8 @@ async fn links_lead_out_of_no_repository() {
         ("loop", "loop"),
         ("shared", &format!("../../blobs/{blob}")),
     ] {
-        shelf.link(name, target).await;
-        let response = shelf.ask(None, "GET", &format!("/acme/tiny/resolve/main/{name}"), &[]).await;
+        fixture.link(name, target).await;
+        let response = fixture.ask(None, "GET", &format!("/acme/tiny/resolve/main/{name}"), &[]).await;
         if name == "shared" {
             assert_eq!(header(&response, "etag"), Some(format!("\"{blob}\"")));
             assert_eq!(body(response).await, b"shared");
@@ -342,67 +342,67 @@ async fn links_lead_out_of_no_repository() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_content_is_served_under_a_hash_that_it_does_not_have() {
-    let shelf = Shelf::new().await;
+    let fixture = Fixture::new().await;
     let config = "/acme/tiny/resolve/main/onnx/config.json";
-    assert_eq!(body(shelf.ask(None, "GET", config, &[]).await).await, b"{}");
+    assert_eq!(body(fixture.ask(None, "GET", config, &[]).await).await, b"{}");
     // The same size in the same inode, as after `open(path, "r+")`.
-    let blobs = shelf.dir("hub/models--acme--tiny/blobs").await;
-    let blob = shelf.node.lookup(blobs, GIT).await.expect("find the blob").attr.ino;
-    let handle = shelf.node.open(blob, libc::O_WRONLY).await.expect("open the blob").handle;
-    shelf.node.write_all(blob, handle, b"[]").await;
-    shelf.node.close(blob, handle).await.expect("close the blob");
+    let blobs = fixture.dir("hub/models--acme--tiny/blobs").await;
+    let blob = fixture.node.lookup(blobs, GIT).await.expect("find the blob").attr.ino;
+    let handle = fixture.node.open(blob, libc::O_WRONLY).await.expect("open the blob").handle;
+    fixture.node.write_all(blob, handle, b"[]").await;
+    fixture.node.close(blob, handle).await.expect("close the blob");
     for range in ["bytes=0-", "bytes=1-1"] {
-        let response = shelf.ask(None, "GET", config, &[("range", range)]).await;
+        let response = fixture.ask(None, "GET", config, &[("range", range)]).await;
         assert!(!response.status().is_success(), "{range}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn everybody_reads_what_they_may_read_on_the_mount() {
-    let shelf = Shelf::new().await;
+    let fixture = Fixture::new().await;
     let member = User { uid: 5, gids: vec![5, 77] };
     let other = User { uid: 5, gids: vec![5] };
-    shelf.list(&[("model.safetensors", SHA256)], &[("onnx/config.json", "{}")]).await;
+    fixture.list(&[("model.safetensors", SHA256)], &[("onnx/config.json", "{}")]).await;
     // The repository of a group, then a single file.
-    shelf.set_mode("hub/models--acme--tiny", 0o750).await;
-    assert_eq!(shelf.refused(None, MODEL).await, (401, Some("GatedRepo".into()), None));
-    assert_eq!(shelf.refused(Some(&other), MODEL).await, (403, Some("GatedRepo".into()), None));
-    assert_eq!(shelf.ask(Some(&member), "GET", MODEL, &[]).await.status(), StatusCode::OK);
-    assert_eq!(shelf.json("/api/models").await, json!([]));
-    shelf.set_mode("hub/models--acme--tiny", 0o755).await;
-    shelf.set_mode(&format!("hub/models--acme--tiny/blobs/{SHA256}"), 0o640).await;
-    assert_eq!(shelf.refused(None, MODEL).await, (401, Some("GatedRepo".into()), None));
-    assert_eq!(shelf.ask(Some(&member), "GET", MODEL, &[]).await.status(), StatusCode::OK);
+    fixture.set_mode("hub/models--acme--tiny", 0o750).await;
+    assert_eq!(fixture.refused(None, MODEL).await, (401, Some("GatedRepo".into()), None));
+    assert_eq!(fixture.refused(Some(&other), MODEL).await, (403, Some("GatedRepo".into()), None));
+    assert_eq!(fixture.ask(Some(&member), "GET", MODEL, &[]).await.status(), StatusCode::OK);
+    assert_eq!(fixture.json("/api/models").await, json!([]));
+    fixture.set_mode("hub/models--acme--tiny", 0o755).await;
+    fixture.set_mode(&format!("hub/models--acme--tiny/blobs/{SHA256}"), 0o640).await;
+    assert_eq!(fixture.refused(None, MODEL).await, (401, Some("GatedRepo".into()), None));
+    assert_eq!(fixture.ask(Some(&member), "GET", MODEL, &[]).await.status(), StatusCode::OK);
     let siblings = json!([{ "rfilename": "model.safetensors" }, { "rfilename": "onnx/config.json" }]);
-    assert_eq!(shelf.json("/api/models/acme/tiny").await["siblings"], siblings, "a part is not the whole");
+    assert_eq!(fixture.json("/api/models/acme/tiny").await["siblings"], siblings, "a part is not the whole");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn trees_and_searches_have_pages_on_the_host_that_was_asked() {
-    let shelf = Shelf::new().await;
-    shelf.dir("hub/models--acme--large").await;
-    shelf.dir("hub/datasets--acme--rows").await;
-    shelf.list(&[("model.safetensors", SHA256)], &[("onnx/config.json", "{}")]).await;
-    let tree = shelf.json("/api/models/acme/tiny/tree/main?recursive=True&expand=True").await;
+    let fixture = Fixture::new().await;
+    fixture.dir("hub/models--acme--large").await;
+    fixture.dir("hub/datasets--acme--rows").await;
+    fixture.list(&[("model.safetensors", SHA256)], &[("onnx/config.json", "{}")]).await;
+    let tree = fixture.json("/api/models/acme/tiny/tree/main?recursive=True&expand=True").await;
     let paths: Vec<&str> =
         tree.as_array().expect("a list").iter().map(|e| e["path"].as_str().expect("a path")).collect();
     assert_eq!(paths, ["onnx", "model.safetensors", "onnx/config.json"]);
     assert_eq!(tree[1]["lfs"], json!({ "oid": SHA256, "size": 3 << 20, "pointerSize": 132 }));
     assert_eq!((&tree[2]["oid"], &tree[0]["lastCommit"]["id"]), (&json!(GIT), &json!(COMMIT)));
-    assert_eq!(shelf.json("/api/models/acme/tiny/tree/main/onnx").await[0]["path"], "onnx/config.json");
-    let response = shelf.ask(None, "GET", "/api/models?search=ACME&limit=1", &[]).await;
+    assert_eq!(fixture.json("/api/models/acme/tiny/tree/main/onnx").await[0]["path"], "onnx/config.json");
+    let response = fixture.ask(None, "GET", "/api/models?search=ACME&limit=1", &[]).await;
     let link = "<http://node7:8610/api/models?search=ACME&limit=1&cursor=1>; rel=\"next\"";
     assert_eq!(header(&response, "link").as_deref(), Some(link));
     let found: Value = serde_json::from_slice(&body(response).await).expect("JSON");
     assert_eq!(found[0]["id"], "acme/large");
-    let last = shelf.ask(None, "GET", "/api/models?search=ACME&limit=1&cursor=1", &[]).await;
+    let last = fixture.ask(None, "GET", "/api/models?search=ACME&limit=1&cursor=1", &[]).await;
     assert_eq!(header(&last, "link"), None);
     for (kind, sent) in [
         ("application/x-www-form-urlencoded", "paths=onnx&paths=gone&paths=onnx%2Fconfig.json&expand=False"),
         ("application/json", r#"{"paths":["onnx","gone","onnx/config.json"],"expand":false}"#),
     ] {
         let path = "/api/models/acme/tiny/paths-info/main";
-        let response = shelf.send(None, "POST", path, &[("content-type", kind)], sent).await;
+        let response = fixture.send(None, "POST", path, &[("content-type", kind)], sent).await;
         let found: Value = serde_json::from_slice(&body(response).await).expect("JSON");
         assert_eq!((found.as_array().map(Vec::len), &found[1]["size"]), (Some(2), &json!(2)), "{kind}");
     }

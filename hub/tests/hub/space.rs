@@ -10,7 +10,7 @@ use hfcache_base::seam::Clock;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Files, OpenMode, WriteFlags};
 use hfcache_hub::{
-    AccountNames, CacheSpace, DOWNLOAD_TIMEOUT, Keeper, ManagedSettings, RepoId, RepoKind, SpaceHost,
+    AccountNames, CacheSpace, DOWNLOAD_TIMEOUT, ManagedWriter, ManagedSettings, RepoId, RepoKind, SpaceHost,
     SpaceOptions,
 };
 use hfcache_sim::clock::SimClock;
@@ -32,11 +32,11 @@ const QUOTA: u64 = 16 * MIB;
 /// Longer than any fault. A node that is away for a whole lease loses it.
 const UNUSED_FOR: u64 = 40;
 const DAY: Duration = Duration::from_secs(300);
-/// Tells a child process its seed and its trouble.
+/// Tells a child process its seed and its fault.
 const SIMULATION: &str = "HFCACHE_SPACE_SIMULATION";
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-enum Trouble {
+enum Fault {
     None,
     Faults,
     /// A planted bug.
@@ -46,7 +46,7 @@ enum Trouble {
 struct Simulation {
     world: Arc<World>,
     rng: SeededRng,
-    trouble: Trouble,
+    fault: Fault,
     /// Stand for the gateway, which downloads each model once.
     downloads: Vec<tokio::sync::Mutex<()>>,
     evicted: Mutex<Vec<String>>,
@@ -65,15 +65,15 @@ impl AccountNames for NoAccounts {
     }
 }
 
-fn keeper(files: &Files) -> Keeper {
-    Keeper::new(files, InodeId::ROOT, Arc::new(NoAccounts))
+fn managed_writer(files: &Files) -> ManagedWriter {
+    ManagedWriter::new(files, InodeId::ROOT, Arc::new(NoAccounts))
 }
 
 fn repo(model: u64) -> RepoId {
     RepoId::new(RepoKind::Model, &format!("m{model}")).expect("a name")
 }
 
-struct Host(Arc<Simulation>, Keeper);
+struct Host(Arc<Simulation>, ManagedWriter);
 
 #[async_trait]
 impl SpaceHost for Host {
@@ -127,7 +127,7 @@ impl Node {
             meta: running.meta.clone(),
             chunks: running.store.clone(),
             clock: clock.clone(),
-            host: Arc::new(Host(sim.clone(), keeper(&running.files))),
+            host: Arc::new(Host(sim.clone(), managed_writer(&running.files))),
             timeout: DOWNLOAD_TIMEOUT,
         };
         let space = CacheSpace::new(&running.files, InodeId::ROOT, options);
@@ -191,7 +191,7 @@ impl Node {
             let _room = self.space.reserve_download(&id, COMMIT, "weights", is_background).await?;
             self.clock.sleep(self.sim.rng.millis(1..4_000)).await;
             let stored = self.put(&blob, &vec![7; size as usize]).await;
-            if self.sim.trouble == Trouble::None && stored.is_err() {
+            if self.sim.fault == Fault::None && stored.is_err() {
                 self.sim.world.wrong(|| format!("the reserved bytes of {id} were not stored: {stored:?}"));
             }
             stored?;
@@ -237,8 +237,8 @@ impl Node {
 
     async fn renew(&self) {
         tokio::join!(
-            self.repeat(CacheSpace::RENEW_EVERY, || self.space.renew_leases()),
-            self.repeat(CacheSpace::RENEW_EVERY, || self.space.renew_reservations()),
+            self.repeat(CacheSpace::RENEW_INTERVAL, || self.space.renew_leases()),
+            self.repeat(CacheSpace::RENEW_INTERVAL, || self.space.renew_reservations()),
         );
     }
 
@@ -246,7 +246,7 @@ impl Node {
         let upkeep = async {
             if !is_light {
                 tokio::join!(self.renew(), self.repeat(Duration::from_secs(5), || self.space.keep_level()));
-            } else if self.sim.trouble != Trouble::LightMembersDoNotRenew {
+            } else if self.sim.fault != Fault::LightMembersDoNotRenew {
                 self.renew().await;
             }
         };
@@ -254,12 +254,12 @@ impl Node {
     }
 }
 
-async fn found(seed: u64, members: (u64, u64), trouble: Trouble) -> Node {
+async fn found(seed: u64, members: (u64, u64), fault: Fault) -> Node {
     let world = World::found(seed, members, false).await.expect("found a cluster");
     let sim = Arc::new(Simulation {
         world,
         rng: SeededRng::new(seed, "space"),
-        trouble,
+        fault,
         downloads: (0..MODELS).map(|_| tokio::sync::Mutex::new(())).collect(),
         evicted: Mutex::default(),
         jobs: Mutex::default(),
@@ -268,7 +268,7 @@ async fn found(seed: u64, members: (u64, u64), trouble: Trouble) -> Node {
     let node = Node::new(&sim, &sim.world.machines[0], &running);
     let subject = Subject::Tree(node.dir("hub").await.expect("make the cache"));
     let settings = ManagedSettings { unused_for_seconds: UNUSED_FOR, ..ManagedSettings::default() };
-    keeper(&node.files).put_settings(&settings).await.expect("manage the cache");
+    managed_writer(&node.files).put_settings(&settings).await.expect("manage the cache");
     let limit = Limit { bytes: Some(QUOTA), inodes: None };
     running.meta.commit(Op::SetQuota { subject, limit }).await.expect("set the quota");
     node
@@ -287,7 +287,7 @@ async fn strike(sim: &Simulation) {
     let Simulation { world, rng, .. } = sim;
     while world.elapsed() < DAY && world.first_wrong().is_none() {
         sleep(rng.millis(5_000..20_000)).await;
-        if sim.trouble != Trouble::Faults {
+        if sim.fault != Fault::Faults {
             continue;
         }
         let machine = rng.pick(&world.machines);
@@ -313,10 +313,10 @@ struct Outcome {
 }
 
 /// In a process of its own, because hash maps and `select!` take their random numbers from the process.
-fn simulate(seed: u64, trouble: Trouble) -> Outcome {
+fn simulate(seed: u64, fault: Fault) -> Outcome {
     let output = Command::new(std::env::current_exe().expect("find this program"))
         .args(["--exact", "space::what_is_in_use_is_never_removed", "--nocapture", "--test-threads=1"])
-        .env(SIMULATION, json!([seed, trouble]).to_string())
+        .env(SIMULATION, json!([seed, fault]).to_string())
         .output()
         .expect("start a simulation");
     let said = String::from_utf8_lossy(&output.stderr);
@@ -324,11 +324,11 @@ fn simulate(seed: u64, trouble: Trouble) -> Outcome {
     serde_json::from_str(&said).expect("an outcome")
 }
 
-fn simulate_here(seed: u64, trouble: Trouble) -> Outcome {
+fn simulate_here(seed: u64, fault: Fault) -> Outcome {
     crate::entropy::set_seed(seed);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.expect("start a runtime").block_on(Box::pin(async {
-        let sim = found(seed, (3, 2), trouble).await.sim;
+        let sim = found(seed, (3, 2), fault).await.sim;
         let machines = sim.world.machines.iter().map(|machine| Box::pin(run_machine(&sim, machine)));
         tokio::select! {
             biased;
@@ -349,24 +349,24 @@ fn simulate_here(seed: u64, trouble: Trouble) -> Outcome {
 #[test]
 fn what_is_in_use_is_never_removed() {
     if let Ok(task) = std::env::var(SIMULATION) {
-        let (seed, trouble) = serde_json::from_str(&task).unwrap();
-        return eprintln!("{}", json!(simulate_here(seed, trouble)));
+        let (seed, fault) = serde_json::from_str(&task).unwrap();
+        return eprintln!("{}", json!(simulate_here(seed, fault)));
     }
-    assert_eq!(simulate(1, Trouble::None).violation, None);
-    assert_eq!(simulate(2, Trouble::Faults).violation, None);
+    assert_eq!(simulate(1, Fault::None).violation, None);
+    assert_eq!(simulate(2, Fault::Faults).violation, None);
 }
 
 #[test]
 #[ignore = "nightly faults: simulates for some minutes"]
 fn many_seeds_remove_nothing_that_is_in_use() {
     for seed in 3..15 {
-        assert_eq!(simulate(seed, Trouble::Faults).violation, None, "seed {seed}");
+        assert_eq!(simulate(seed, Fault::Faults).violation, None, "seed {seed}");
     }
 }
 
 #[test]
 fn a_lease_that_is_not_renewed_is_found() {
-    let run = |seed| simulate(seed, Trouble::LightMembersDoNotRenew);
+    let run = |seed| simulate(seed, Fault::LightMembersDoNotRenew);
     let is_found =
         |outcome: &Outcome| outcome.violation.iter().any(|text| text.contains("removed while in use"));
     let (seed, outcome) =

@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn until(what: &str, condition: impl Fn() -> bool) {
     let wait = async {
@@ -23,7 +23,7 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(PATIENCE, wait).await.expect(what);
+    timeout(TIMEOUT, wait).await.expect(what);
 }
 
 /// A service that never yields, until the test is over.
@@ -92,7 +92,7 @@ async fn tasks_that_spin_for_ever_leave_the_node_alone() {
         let lock = Lock { kind: LockKind::Flock, owner: 1, exclusive: true, start: 0, end: u64::MAX, pid: 1 };
         node.files.lock(file, None, lock, true).await.expect("lock a file");
     };
-    timeout(PATIENCE, work).await.expect("the node finishes the change, and goes on");
+    timeout(TIMEOUT, work).await.expect("the node finishes the change, and goes on");
     // It can stop, too.
     drop(threads);
     assert_eq!(spinner.spinning.load(SeqCst), workers);
@@ -135,7 +135,7 @@ async fn clients_leave_cells_for_the_mount_and_their_files_are_closed() {
     sleep(Duration::from_millis(100)).await;
     let waiting = node.chunks.gets.load(SeqCst) - gets;
     assert!(waiting <= 8, "{waiting} of the node's 64 cells are taken");
-    assert_eq!(timeout(PATIENCE, read(0)).await, Ok(300_000), "what is on this node is still served");
+    assert_eq!(timeout(TIMEOUT, read(0)).await, Ok(300_000), "what is on this node is still served");
 
     drop(clients);
     until("the others are closed", || {

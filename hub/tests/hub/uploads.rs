@@ -243,7 +243,7 @@ async fn a_refused_commit_changes_nothing() {
     ] {
         let (refused, answer) = desk.commit("main", header.clone(), &changes).await;
         assert_eq!(refused, status, "{answer}");
-        assert!(answer["error"].as_str().is_some_and(|why| !why.is_empty()));
+        assert!(answer["error"].as_str().is_some_and(|reason| !reason.is_empty()));
     }
     let stale = json!({ "summary": "s", "parentCommit": "0".repeat(40) });
     assert_eq!(desk.commit("main", stale, &[small("y", b"2")]).await.0, 412);

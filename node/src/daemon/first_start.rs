@@ -9,7 +9,7 @@ use hfcache_base::InodeId;
 use hfcache_base::meta::{Op, Token};
 use hfcache_base::seam::Meta;
 use hfcache_files::Files;
-use hfcache_hub::{Keeper, ManagedSettings};
+use hfcache_hub::{ManagedWriter, ManagedSettings};
 use hfcache_net::Identity;
 use hfcache_raft::consensus::Consensus;
 use std::sync::Arc;
@@ -69,8 +69,8 @@ pub async fn set_up_cluster(meta: &dyn Meta, data: &DataDir) -> Result<()> {
 /// Makes the cache of a new cluster a managed one, before anybody can use it.
 pub async fn set_up_managed(files: &Files, data: &DataDir) -> Result<()> {
     if data.first_managed().exists() {
-        let keeper = Keeper::new(files, InodeId::ROOT, Arc::new(hub::Names(Arc::default())));
-        keeper.put_settings(&ManagedSettings::default()).await.context("set up the managed cache")?;
+        let managed_writer = ManagedWriter::new(files, InodeId::ROOT, Arc::new(hub::Names(Arc::default())));
+        managed_writer.put_settings(&ManagedSettings::default()).await.context("set up the managed cache")?;
         data.remove(&data.first_managed())?;
     }
     Ok(())

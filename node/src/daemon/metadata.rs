@@ -53,7 +53,7 @@ impl Metadata {
                 if damaged { format!(".\nIf it is damaged: {}", data.way_back()) } else { String::new() };
             anyhow::anyhow!("{e:#}{help}").context("open the metadata")
         })?;
-        data.note_ran()?;
+        data.record_ran()?;
         Ok(Self::Replica(consensus))
     }
 
@@ -61,7 +61,7 @@ impl Metadata {
     pub fn tell_first_members(&self, data: &DataDir, net: &dyn Net) -> Result<Epoch> {
         let Self::Replica(consensus) = self else { return Ok(Epoch(0)) };
         let map = consensus.map();
-        data.note_version(map.version())?;
+        data.record_version(map.version())?;
         let joined = match FirstMembers::load(data) {
             Err(e) if !map.nodes.is_empty() => {
                 warn!(error = format!("{e:#}"), "ignoring the list of members");

@@ -17,7 +17,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const PATIENCE_WITH_MOUNT: Duration = Duration::from_secs(12);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-pub fn is_sealed(node: &RunningNode, root: InodeId) -> IsManaged {
+pub fn is_managed(node: &RunningNode, root: InodeId) -> IsManaged {
     let clock = node.clock.clone();
     let last = node.last_majority.clone();
     let most = node.config.outage().ok().flatten();
@@ -33,9 +33,9 @@ pub async fn is_time_to_mount(node: &RunningNode, handover: &HandoverLog, has_mo
     let root_to_serve = |view: &dyn View| {
         let root = look_up(view, &node.paths.subdir)?.ino;
         // Other open files would be lost, while they may survive the wait.
-        let is_sealed = is_sealed(node, root);
+        let is_managed = is_managed(node, root);
         let open = only_read_by_last_process(handover)?;
-        Ok(open.iter().chain([&root]).all(|ino| is_sealed(view, *ino, None)).then_some(root))
+        Ok(open.iter().chain([&root]).all(|ino| is_managed(view, *ino, None)).then_some(root))
     };
     // A light member needs a replica for this, which may boot later.
     loop {

@@ -187,7 +187,7 @@ impl DataDir {
     }
 
     /// Records that this node has state on disk. From now on, missing state is an error.
-    pub fn note_ran(&self) -> Result<()> {
+    pub fn record_ran(&self) -> Result<()> {
         if self.ran_file().exists() {
             return Ok(());
         }
@@ -224,7 +224,7 @@ impl DataDir {
     }
 
     /// Records that this node has left its cluster, for the error message of later starts.
-    pub fn note_left(&self) -> Result<()> {
+    pub fn record_left(&self) -> Result<()> {
         self.write_atomic(&self.0.join("left"), b"this node has left its cluster\n", 0o644)
     }
 
@@ -292,7 +292,7 @@ impl DataDir {
     }
 
     /// Records that the data needs a program that supports this cluster version.
-    pub fn note_version(&self, version: u8) -> Result<()> {
+    pub fn record_version(&self, version: u8) -> Result<()> {
         if self.read_format()? < version { self.write_format(version) } else { Ok(()) }
     }
 
@@ -417,7 +417,7 @@ impl DataDir {
     }
 
     /// Deletes leftovers of the last run: with `with_shards`, unfinished shards, and on a full disk all local files, unless this
-    /// process continues with its open files. The chunk store makes room, too, but the node needs it earlier. Requires the lock.
+    /// process continues with its open files. The chunk store makes space, too, but the node needs it earlier. Requires the lock.
     pub fn clear_leftovers(&self, with_shards: bool, continues: bool) {
         let is_full = RealDisk.space(&self.0).is_ok_and(|space| space.free < START_NEEDS);
         let copies = (is_full && !continues).then(|| self.copies());
@@ -517,7 +517,7 @@ pub mod tests {
         let format = || std::fs::read_to_string(data.format()).unwrap();
         data.finish().unwrap();
         for (version, expected) in [(3, 3), (4, 4), (3, 4)] {
-            data.note_version(version).unwrap();
+            data.record_version(version).unwrap();
             assert_eq!(format(), format!("{FORMAT_WORDS}{expected}\n"));
             data.check().unwrap();
         }
@@ -532,7 +532,7 @@ pub mod tests {
         for name in STATE_FILES {
             std::fs::write(data.raft().join(name), "state").unwrap();
         }
-        data.note_ran().unwrap();
+        data.record_ran().unwrap();
         data.check_state().unwrap();
         std::fs::write(data.raft().join(STATE_FILES[1]), "").unwrap();
         let error = data.check_state().unwrap_err().to_string();

@@ -33,7 +33,7 @@ impl Superseded {
 }
 
 /// Records for later starts that this node has met a newer generation, and returns the error message.
-pub fn note_superseded(data: &DataDir, newer: NewerMember) -> String {
+pub fn record_superseded(data: &DataDir, newer: NewerMember) -> String {
     let superseded = Superseded { generation: newer.generation, by: newer.node };
     let noted = serde_json::to_vec(&superseded).context("encode");
     if let Err(e) = noted.and_then(|text| data.write_atomic(&data.superseded(), &text, 0o644)) {

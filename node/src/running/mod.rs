@@ -32,7 +32,7 @@ use hfcache_base::{
     Allowed, ClusterMap, Epoch, Error, InodeId, Kind, LightMember, Member, Node, NodeId, NodeState, Result,
 };
 use hfcache_files::Files;
-use hfcache_hub::{CacheSpace, Gateways, HUB, Keeper, eviction_problem};
+use hfcache_hub::{CacheSpace, Gateways, HUB, ManagedWriter, eviction_problem};
 use hfcache_net::Identity;
 use hfcache_storage::{CompressOrder, Losses, SpaceStatus, Store, losses};
 use light_traffic::LightTraffic;
@@ -180,11 +180,11 @@ impl RunningNode {
     }
 
     /// The cache in the mount of this node.
-    pub fn keeper(&self) -> Result<Keeper> {
+    pub fn managed_writer(&self) -> Result<ManagedWriter> {
         let files =
             self.mount.files().ok_or_else(|| Error::new(Kind::Unavailable, "the node has not mounted"))?;
         let ids = self.config.mount.ids().map_err(|e| Error::new(Kind::Invalid, format!("{e:#}")))?;
-        Ok(Keeper::new(&files, self.shown_root()?, Arc::new(Names(Arc::new(ids)))))
+        Ok(ManagedWriter::new(&files, self.shown_root()?, Arc::new(Names(Arc::new(ids)))))
     }
 
     pub fn cache_space(&self) -> Result<&Arc<CacheSpace>> {
@@ -202,15 +202,15 @@ impl RunningNode {
         !self.config.mount.read_only && rights.allowed != Allowed::Read && rights.users.is_none()
     }
 
-    /// Like [`RunningNode::keeper`], if it may.
-    pub fn keeper_to_change(&self) -> Result<Keeper> {
+    /// Like [`RunningNode::managed_writer`], if it may.
+    pub fn authorized_writer(&self) -> Result<ManagedWriter> {
         if !self.may_change_cache() {
             return Err(Error::new(
                 Kind::ReadOnly,
                 "this node may not change a managed cache; use another node",
             ));
         }
-        self.keeper()
+        self.managed_writer()
     }
 
     /// `None` if no node can download anything at the moment.

@@ -19,7 +19,7 @@ pub struct CacheQuota {
     pub quota: Quota,
 }
 
-/// What is used of a limit that is as good as reached; `None` if there is room. Writes fail before the last byte is used.
+/// What is used of a limit that is as good as reached; `None` if there is space. Writes fail before the last byte is used.
 pub fn used_up(quota: &Quota) -> Option<String> {
     let Quota { limit, used, .. } = quota;
     let is_reached =

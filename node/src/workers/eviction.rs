@@ -47,7 +47,7 @@ impl Worker for RenewLeases {
 
     async fn step(&mut self) -> Result<Next> {
         self.0.cache_space()?.renew_leases().await?;
-        Ok(Next::Every(CacheSpace::RENEW_EVERY))
+        Ok(Next::Every(CacheSpace::RENEW_INTERVAL))
     }
 }
 
@@ -58,7 +58,7 @@ impl Worker for RenewReservations {
 
     async fn step(&mut self) -> Result<Next> {
         self.0.cache_space()?.renew_reservations().await?;
-        Ok(Next::Every(CacheSpace::RENEW_EVERY))
+        Ok(Next::Every(CacheSpace::RENEW_INTERVAL))
     }
 }
 
@@ -92,7 +92,7 @@ impl Worker for FindMappings {
         if self.last.is_none_or(|(looked, _)| now.since(looked) >= settings.lease() / SCANS_PER_LEASE) {
             let mapped = self.node.mapped_files().await?;
             self.last = Some((now, !mapped.is_empty()));
-            space.note_files(mapped);
+            space.record_files(mapped);
         }
         Ok(Next::Every(CHECK_EVERY))
     }

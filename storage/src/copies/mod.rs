@@ -354,7 +354,7 @@ impl CopyStore {
         self.primary().leaves_files.store(true, Relaxed);
     }
 
-    /// See [`hfcache_base::seam::Chunks::publish`]. Does nothing if there is no room for the copy.
+    /// See [`hfcache_base::seam::Chunks::publish`]. Does nothing if there is no space for the copy.
     pub fn publish(&self, staged: Arc<dyn LocalFile>, key: LocalKey) {
         let staged: Arc<dyn Any + Send + Sync> = staged;
         let Ok(file) = staged.downcast::<SparseFile>() else { return };

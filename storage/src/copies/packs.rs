@@ -179,7 +179,7 @@ impl Packs {
         bytes
     }
 
-    /// Stores a file. `place` gets the cache directory of the current pack and makes room there, or else on one that it chooses.
+    /// Stores a file. `place` gets the cache directory of the current pack and makes space there, or else on one that it chooses.
     pub fn add(
         &self,
         (key, EvictionInfo { dir, priority }): (LocalKey, EvictionInfo),

@@ -14,7 +14,7 @@ use std::time::Duration;
 const EVICTION_BACKOFF: Duration = Duration::from_secs(1);
 
 impl CopyStore {
-    /// The working cache directory with the most room for a copy of this size. If all are full, files are spread over them.
+    /// The working cache directory with the most space for a copy of this size. If all are full, files are spread over them.
     pub(super) fn cache_dir_for(&self, ino: InodeId, len: u64) -> Result<&Arc<CacheDir>> {
         let usable = self.cache_dirs.iter().filter(|cache_dir| cache_dir.dir.size > 0 && cache_dir.broken().is_none());
         let best = usable.zip(0..).max_by_key(|(cache_dir, at)| {
@@ -24,7 +24,7 @@ impl CopyStore {
             .ok_or_else(|| Error::new(Kind::NoSpace, "this node keeps no local copies"))
     }
 
-    /// Makes room for bytes that are about to be written.
+    /// Makes space for bytes that are about to be written.
     pub(super) fn charge(&self, cache_dir: &Arc<CacheDir>, bytes: u64, need: SpaceUse) -> Result<()> {
         let is_copy = matches!(need, SpaceUse::Copy(_));
         if is_copy {
@@ -60,7 +60,7 @@ impl CopyStore {
         Err(Error::new(Kind::NoSpace, format!("there is no room in {dir}: free some space on that disk{or}")))
     }
 
-    /// Makes room for shards on the disk with this directory. Returns `false` if there was nothing to evict.
+    /// Makes space for shards on the disk with this directory. Returns `false` if there was nothing to evict.
     pub fn evict(&self, root: &Path, bytes: u64) -> bool {
         self.cache_dirs_in(root).any(|cache_dir| self.evict_for(cache_dir, SpaceUse::Data, bytes))
     }

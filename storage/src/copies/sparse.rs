@@ -226,7 +226,7 @@ impl Drop for SparseState {
 pub struct SparseFile {
     pub(super) sparse: Arc<SparseState>,
     file: Box<dyn DiskFile>,
-    /// Decides which other copies make room for this one.
+    /// Decides which other copies make space for this one.
     pub(super) priority: Mutex<EvictionPriority>,
     copy_store: Weak<CopyStore>,
 }

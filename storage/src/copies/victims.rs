@@ -1,4 +1,4 @@
-//! Decides which copies make room, and in which order. Pure.
+//! Decides which copies make space, and in which order. Pure.
 
 use std::cmp::Reverse;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Whether this node has room for new data: for shards, and for the staging files of its own writers.
+//! Whether this node has space for new data: for shards, and for the staging files of its own writers.
 
 use super::LocalShards;
 use super::pool::IoPool;

@@ -370,7 +370,7 @@ impl Upkeep {
         Ok(())
     }
 
-    /// Returns whether there was room.
+    /// Returns whether there was space.
     fn remember(&self, round: &mut Round, chunk: ChunkRef) -> bool {
         let has_space = round.todo.len() < REMEMBER_MAX || round.todo.contains_key(&chunk.id);
         if has_space {

@@ -16,7 +16,7 @@ impl Store {
     /// Makes a draft, whose hash the caller has checked, a blob of a repository.
     pub(crate) async fn keep_blob(&self, draft: Draft, repo: &RepoId, etag: &str) -> Result<()> {
         // Whoever has the content learns nothing from a repository that they may not read.
-        if draft.len() >= SHARED_MIN && self.copy_twin(&self.as_root(), repo, etag).await? {
+        if draft.len() >= SHARED_MIN && self.copy_duplicate(&self.as_root(), repo, etag).await? {
             draft.remove();
             return Ok(());
         }
@@ -27,7 +27,7 @@ impl Store {
         let content = draft.content();
         content.save().await?;
         self.charge(repo, content.ino(), draft.len()).await?;
-        self.files.note_hash(&self.files.attr(content.ino()).await?.attr, etag).await;
+        self.files.record_hash(&self.files.attr(content.ino()).await?.attr, etag).await;
         draft.rename(self.dir(&repo.path(BLOBS)).await?.ino, etag).await
     }
 
@@ -46,23 +46,23 @@ impl Store {
     }
 
     /// Takes a blob from another repository that `reader` may read. Returns whether there was one.
-    pub(crate) async fn copy_twin(&self, reader: &Self, repo: &RepoId, etag: &str) -> Result<bool> {
+    pub(crate) async fn copy_duplicate(&self, reader: &Self, repo: &RepoId, etag: &str) -> Result<bool> {
         if !self.policy().await?.deduplicates() {
             return Ok(false);
         }
         for (_, dir) in reader.repos(None).await? {
             // Others may be removed meanwhile, or be restricted further down.
-            let Ok(Some(twin)) = reader.twin_in(&dir, etag).await else { continue };
-            let Ok(content) = reader.open(&twin).await else { continue };
-            if self.files.has_hash(&twin, etag).await.is_ok_and(|is_right| is_right) {
-                let copy = self.copy(&content, twin.size, repo, etag).await?;
+            let Ok(Some(duplicate)) = reader.duplicate_in(&dir, etag).await else { continue };
+            let Ok(content) = reader.open(&duplicate).await else { continue };
+            if self.files.has_hash(&duplicate, etag).await.is_ok_and(|is_right| is_right) {
+                let copy = self.copy(&content, duplicate.size, repo, etag).await?;
                 return self.publish_blob(copy, repo, etag).await.map(|()| true);
             }
         }
         Ok(false)
     }
 
-    async fn twin_in(&self, repo: &Attr, etag: &str) -> Result<Option<Attr>> {
+    async fn duplicate_in(&self, repo: &Attr, etag: &str) -> Result<Option<Attr>> {
         match self.find_in(repo, BLOBS).await? {
             Some(blobs) => self.find_in(&blobs, etag).await,
             None => Ok(None),

@@ -2,7 +2,7 @@
 
 use super::content::Content;
 use super::entries::if_found;
-use super::store::{AT_ONCE, FILE_MODE, Store};
+use super::store::{CONCURRENCY, FILE_MODE, Store};
 use crate::budget::current_user;
 use crate::cache::io::{CacheIo, Locked, Stat};
 use crate::cache::policy::CachePolicy;
@@ -220,7 +220,7 @@ impl CacheIo for Store {
             let (below, files): (Vec<_>, Vec<_>) =
                 self.entries(&dir).await?.into_iter().partition(|(_, attr)| attr.kind == FileKind::Directory);
             dirs.extend(below.into_iter().map(|(name, attr)| (dir.ino, name, attr)));
-            for some in files.chunks(AT_ONCE) {
+            for some in files.chunks(CONCURRENCY) {
                 let removals = some.iter().map(|(name, _)| self.files.unlink(self.caller(), dir.ino, name));
                 let removed = futures::future::join_all(removals).await;
                 removed.into_iter().try_for_each(|removed| if_found(removed).map(drop))?;
@@ -258,7 +258,7 @@ impl CacheIo for Store {
     async fn all<'a>(&self, changes: Vec<BoxFuture<'a, Result<()>>>) -> Result<()> {
         let mut changes = changes.into_iter();
         while changes.len() > 0 {
-            try_join_all(changes.by_ref().take(AT_ONCE).collect::<Vec<_>>()).await?;
+            try_join_all(changes.by_ref().take(CONCURRENCY).collect::<Vec<_>>()).await?;
         }
         Ok(())
     }

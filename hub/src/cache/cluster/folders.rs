@@ -17,8 +17,8 @@ impl Store {
         let name = folder_name(commit, marks);
         let folder = id.folder_path(&name);
         let tree = repo.tree(commit).await?.ok_or_else(|| {
-            let why = format!("nobody knows all files of {id}@{commit}; import it again with --complete");
-            Error::new(Kind::NotFound, why)
+            let reason = format!("nobody knows all files of {id}@{commit}; import it again with --complete");
+            Error::new(Kind::NotFound, reason)
         })?;
         let mut files = Vec::from_iter(&tree.files);
         if let Some(marks) = marks {

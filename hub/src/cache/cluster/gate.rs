@@ -68,18 +68,18 @@ impl Store {
             self.remove_gate(dir).await?;
         }
         let dir = &self.files.attr(dir.ino).await?.attr;
-        let is_sealed = !self.policy().await?.users_write();
+        let is_managed = !self.policy().await?.users_write();
         // Nobody has more access than the record says: they lose it before, and get it afterwards.
         let listed = self.listed_users(dir).await?;
         for uid in listed.iter().filter(|uid| !gate.admits(**uid)) {
-            self.change_acl(dir, ACCESS, *uid, None, is_sealed).await?;
+            self.change_acl(dir, ACCESS, *uid, None, is_managed).await?;
         }
         let json =
             serde_json::to_vec(gate).map_err(|e| Error::new(Kind::Internal, "encode gate").with_source(e))?;
         self.files.set_xattr(dir.ino, GATE, &json).await?;
         let known = gate.owners.iter().chain(gate.requests.keys());
         for uid in known.filter(|uid| gate.admits(**uid) && !listed.contains(uid)) {
-            if is_sealed {
+            if is_managed {
                 // The directory itself decides who gets to what is in it.
                 self.change_acl(dir, ACCESS, *uid, Some(ALL), true).await?;
             } else {

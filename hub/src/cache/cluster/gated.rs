@@ -60,7 +60,7 @@ impl Store {
     }
 
     /// Takes this permission back.
-    pub(crate) async fn expel(&self, repo: &RepoId, uid: u32) -> Result<()> {
+    pub(crate) async fn revoke(&self, repo: &RepoId, uid: u32) -> Result<()> {
         let _lock = self.repo(repo).lock(RepoLock::Commit).await?;
         match self.find(&repo.directory()).await? {
             // Nobody gets past it.
@@ -74,10 +74,10 @@ impl Store {
         if uid == User::SUPERUSER.uid || self.acl(top, ACCESS).await?.permissions(Tag::User(uid)).is_some() {
             return Ok(());
         }
-        let is_sealed = !self.policy().await?.users_write();
+        let is_managed = !self.policy().await?.users_write();
         let open = |inode: Attr, lists: &'static [&'static [u8]]| async move {
             for name in lists.iter().filter(|name| **name == ACCESS || inode.kind == FileKind::Directory) {
-                self.change_acl(&inode, name, uid, Some(ALL), is_sealed).await?;
+                self.change_acl(&inode, name, uid, Some(ALL), is_managed).await?;
             }
             Ok(())
         };
@@ -99,17 +99,17 @@ impl Store {
         Ok(found.unwrap_or_else(|| Acl::of_mode(inode.mode)))
     }
 
-    /// In a sealed directory, the mask of the list keeps everybody from writing. The entries are the same in both kinds of cache.
+    /// In a read-only directory, the mask of the list keeps everybody from writing. The entries are the same in both kinds of cache.
     pub(crate) async fn change_acl(
         &self,
         inode: &Attr,
         name: &[u8],
         uid: u32,
         permissions: Option<u32>,
-        is_sealed: bool,
+        is_managed: bool,
     ) -> Result<()> {
         let mut list = self.acl(inode, name).await?.with_user(uid, permissions);
-        if is_sealed {
+        if is_managed {
             list.set_mode(list.mode() & !0o022);
         }
         if_found(self.files.set_xattr(inode.ino, name, &list.to_bytes()).await).map(drop)

@@ -24,15 +24,15 @@ const WRONG_AGE_MAX: Duration = Duration::from_secs(10);
 /// Larger files that are hashed at a time.
 static HASHING: LazyLock<Slots> = LazyLock::new(|| Slots::new(8));
 
-fn note_prefix(file: &Attr) -> String {
+fn record_prefix(file: &Attr) -> String {
     format!("{} {} ", file.ino.0, file.data_version)
 }
 
 impl NodeFiles {
     /// Records that this version of a file has this hash. Nodes that may not change anything do without.
-    pub(crate) async fn note_hash(&self, file: &Attr, hash: &str) {
+    pub(crate) async fn record_hash(&self, file: &Attr, hash: &str) {
         if file.size >= NOTED_MIN
-            && let Err(error) = self.set_xattr(file.ino, NOTE, (note_prefix(file) + hash).as_bytes()).await
+            && let Err(error) = self.set_xattr(file.ino, NOTE, (record_prefix(file) + hash).as_bytes()).await
         {
             tracing::debug!(ino = %file.ino, %error, "record the hash of a file");
         }
@@ -40,7 +40,7 @@ impl NodeFiles {
 
     pub(crate) async fn noted_hash(&self, file: &Attr) -> Result<Option<String>> {
         let note = self.xattr(file.ino, NOTE).await?.and_then(|note| String::from_utf8(note).ok());
-        Ok(note.and_then(|note| note.strip_prefix(&note_prefix(file)).map(str::to_owned)))
+        Ok(note.and_then(|note| note.strip_prefix(&record_prefix(file)).map(str::to_owned)))
     }
 
     pub(crate) async fn has_hash(self: &Arc<Self>, file: &Attr, etag: &str) -> Result<bool> {
@@ -76,7 +76,7 @@ impl NodeFiles {
                 let _place = HASHING.acquire(user).await;
                 let hash = files.read_hash(&file, naming).await?;
                 if wanted.is_none_or(|wanted| wanted == hash) {
-                    files.note_hash(&file, &hash).await;
+                    files.record_hash(&file, &hash).await;
                 }
                 Ok::<_, Error>(hash)
             });

@@ -24,7 +24,7 @@ impl Store {
         Ok(limit)
     }
 
-    /// Fails unless the payer has room for this, if necessary in place of their trash.
+    /// Fails unless the payer has space for this, if necessary in place of their trash.
     pub(crate) async fn require_quota(&self, repo: &RepoId, growth: Usage) -> Result<()> {
         let Some(payer) = self.payer.filter(|_| growth != Usage::default()) else { return Ok(()) };
         match self.files.exceeded_quota(payer, growth).await? {

@@ -38,7 +38,7 @@ impl Published for PublishedCache {
         Ok(if is_directory { Listed::Directory } else { Listed::Nothing })
     }
 
-    fn is_sealed(&self, view: &dyn View, ino: InodeId) -> bool {
+    fn is_managed(&self, view: &dyn View, ino: InodeId) -> bool {
         is_in_managed_cache(view, self.root, ino, None)
     }
 }

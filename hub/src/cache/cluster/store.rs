@@ -17,7 +17,7 @@ use std::sync::Arc;
 pub(crate) const DIRECTORY_MODE: u32 = 0o755;
 pub(crate) const FILE_MODE: u32 = 0o644;
 /// Names that are changed at the same time.
-pub(crate) const AT_ONCE: usize = 32;
+pub(crate) const CONCURRENCY: usize = 32;
 
 #[derive(Clone)]
 pub(crate) struct Store {
@@ -197,7 +197,7 @@ impl Store {
         while let Some(dir) = todo.pop() {
             let entries = self.entries(&dir).await?.into_iter().map(|(_, attr)| attr);
             let entries: Vec<Attr> = entries.filter(|attr| attr.kind != FileKind::Symlink).collect();
-            for some in entries.chunks(AT_ONCE) {
+            for some in entries.chunks(CONCURRENCY) {
                 let changed = futures::future::join_all(some.iter().cloned().map(&change)).await;
                 changed.into_iter().try_for_each(|changed| if_found(changed).map(drop))?;
             }

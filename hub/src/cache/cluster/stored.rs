@@ -5,7 +5,7 @@ use super::node_files::NodeFiles;
 use super::store::Store;
 use crate::cache::directory::verify::StoredHash;
 use crate::layout::etag::Naming;
-use crate::layout::managed::is_sealed;
+use crate::layout::managed::is_managed;
 use crate::layout::paths::{BLOBS, FOLDERS, HUB, MANAGED, SNAPSHOTS};
 use crate::layout::paths::{PINS, WANTED};
 use crate::layout::repo_id::{RepoId, is_commit};
@@ -53,7 +53,7 @@ pub fn is_pinned(view: &dyn View, repo: InodeId) -> bool {
 pub fn is_in_managed_cache(view: &dyn View, root: InodeId, ino: InodeId, name: Option<&[u8]>) -> bool {
     let find = || -> Result<bool> {
         let hub = view.lookup(root, HUB.as_bytes())?;
-        if !is_sealed(hub.uid, hub.mode, view.lookup(hub.ino, MANAGED.as_bytes())?.uid) {
+        if !is_managed(hub.uid, hub.mode, view.lookup(hub.ino, MANAGED.as_bytes())?.uid) {
             return Ok(false);
         }
         if ino == root {

@@ -4,11 +4,11 @@
 
 use super::found::{Content, FoundCommit, FoundRepo};
 use super::hashing::{copy, guess, hash, require_inside};
-use super::intake::{Intake, origin};
+use super::import_session::{ImportSession, origin};
 use super::parallel::each;
 use super::{PlainRepo, invalid, wait};
-use crate::cache::add::{Addition, Delivered, NewCommit, Unpublished};
-use crate::cache::branches::Stay;
+use crate::cache::add::{Addition, ImportOutcome, NewCommit, Unpublished};
+use crate::cache::branches::NotMovedReason;
 use crate::layout::etag::Naming;
 use crate::layout::origin::CommitSource;
 use crate::layout::repo_id::RepoId;
@@ -46,7 +46,7 @@ pub struct Imported {
     /// Branches that do not mean the commit of the source, because files of it were refused.
     pub partial_refs: Vec<String>,
     /// Other branches that have not moved.
-    pub stayed: Vec<(String, Stay)>,
+    pub stayed: Vec<(String, NotMovedReason)>,
     /// Commits of which nobody knows whether they have more files.
     pub unlisted: Vec<String>,
     /// How many files had no hash to check.
@@ -94,23 +94,23 @@ impl PlainImport {
         // Several files can have the same content. It is known by its hash, or else by its inode.
         let mut known: BTreeMap<std::result::Result<String, (u64, u64)>, usize> = BTreeMap::new();
         for found in &mut from.commits {
-            let mut door = wait(to.repo.door(&found.commit))?;
+            let mut content_check = wait(to.repo.content_check(&found.commit))?;
             let is_listed = found.tree.is_some();
-            found.tree.iter().try_for_each(|tree| door.admit_list(tree)).map_err(Error::other)?;
-            found.tree = door.list().cloned();
+            found.tree.iter().try_for_each(|tree| content_check.admit_list(tree)).map_err(Error::other)?;
+            found.tree = content_check.list().cloned();
             for (path, content) in std::mem::take(&mut found.files) {
-                if door.lacks(&path) && !is_listed {
+                if content_check.lacks(&path) && !is_listed {
                     let is_unchecked = content.is_ok_and(|content| content.etag.is_none());
                     found.unchecked = found.unchecked.saturating_sub(is_unchecked.into());
                     from.skipped.push(path);
                     continue;
                 }
-                let listed = door.blob_at(&path).map(str::to_owned);
+                let listed = content_check.blob_at(&path).map(str::to_owned);
                 let source = content.and_then(|content| {
                     content
                         .etag
                         .iter()
-                        .try_for_each(|etag| door.admit_file(&path, etag))
+                        .try_for_each(|etag| content_check.admit_file(&path, etag))
                         .map_err(|e| e.to_string())?;
                     let content = Content { etag: content.etag.or(listed), ..content };
                     Ok(*known.entry(content.etag.clone().ok_or(content.inode)).or_insert_with(|| {
@@ -184,11 +184,11 @@ impl PlainImport {
     /// Imports the repository, durably. `progress` gets the number of bytes of each piece. An error means that it is not complete;
     /// files with wrong content are only left out.
     pub fn run(self, options: ImportOptions, progress: &(dyn Fn(u64) + Sync)) -> Result<Imported> {
-        let intake = Intake::begin(&self.to)?;
-        let is_staged = |new: &Content| new.etag.as_ref().is_some_and(|etag| intake.has_blob(etag, new.size));
+        let session = ImportSession::begin(&self.to)?;
+        let is_staged = |new: &Content| new.etag.as_ref().is_some_and(|etag| session.has_blob(etag, new.size));
         let missing = self.sources.iter().filter(|source| !source.held && !is_staged(&source.content));
-        intake.reserve(missing.map(|source| source.content.size).sum())?;
-        let stored = each(&self.sources, |source| self.store(&intake, source, progress));
+        session.reserve(missing.map(|source| source.content.size).sum())?;
+        let stored = each(&self.sources, |source| self.store(&session, source, progress));
         let mut imported = self.outcome();
         for (source, stored) in self.sources.iter().zip(&stored) {
             match stored {
@@ -229,8 +229,8 @@ impl PlainImport {
         }
         let refs = imported.sort_refs(self.refs(options)?);
         let origin = origin(CommitSource::Import { path: self.from.dir.display().to_string() });
-        let Delivered { stayed, unpublished } =
-            intake.finish(&Addition { commits, refs, aliases: self.from.aliases.clone(), origin })?;
+        let ImportOutcome { stayed, unpublished } =
+            session.finish(&Addition { commits, refs, aliases: self.from.aliases.clone(), origin })?;
         imported.refs.retain(|name| !stayed.contains_key(name));
         imported.stayed = stayed.into_iter().collect();
         imported.unlisted.retain(|commit| !wait(self.to.repo.has_hub_list(commit)).unwrap_or(false));
@@ -252,7 +252,7 @@ impl PlainImport {
     /// Copies a blob unless it is there. Returns its name, and whether it was copied.
     fn store(
         &self,
-        intake: &Intake,
+        session: &ImportSession,
         source: &Source,
         progress: &(dyn Fn(u64) + Sync),
     ) -> Result<(String, bool)> {
@@ -271,11 +271,11 @@ impl PlainImport {
                 etag
             }
         };
-        if intake.has_blob(&etag, *size) {
+        if session.has_blob(&etag, *size) {
             progress(*size);
             return Ok((etag, false));
         }
-        intake.store(&etag, |file| {
+        session.store(&etag, |file| {
             if copy(&from, file, Naming::of(&etag), progress)? == etag {
                 // Eviction goes by the last use in the other cache.
                 file.set_times(FileTimes::new().set_accessed(*accessed))

@@ -101,8 +101,8 @@ impl Walk {
                     NOBODY => "not all users may read".to_owned(),
                     uid => format!("user {uid}, who owns the source or a link in it, may not read"),
                 };
-                let why = format!("it leads to {}, which {who}", self.path.display());
-                return Err(Error::new(ErrorKind::PermissionDenied, why));
+                let reason = format!("it leads to {}, which {who}", self.path.display());
+                return Err(Error::new(ErrorKind::PermissionDenied, reason));
             }
         }
         Ok(())

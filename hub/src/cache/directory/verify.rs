@@ -59,7 +59,7 @@ impl Shards {
     }
 
     /// Why the list of files of a commit cannot be trusted.
-    fn doubt(&mut self, repo: &PlainRepo, commit: &str) -> Option<Defect> {
+    fn list_defect(&mut self, repo: &PlainRepo, commit: &str) -> Option<Defect> {
         let path = repo.cache.path().join(repo.id.tree_path(commit));
         let naming = Naming::Sha256;
         let read = open(&path).and_then(|file| hash(&file, naming, &|_| ()));
@@ -109,11 +109,11 @@ impl Verification {
     /// Adds a repository, or only one of its commits. Adds nothing if it fails.
     pub fn add(&mut self, repo: &PlainRepo, only: Option<&str>) -> Result<()> {
         // First, because this also repairs the local copies of the lists.
-        let mut doubts = HashMap::new();
+        let mut list_defects = HashMap::new();
         for commit in repo.commits()?.into_iter().filter(|commit| only.is_none_or(|only| only == commit)) {
-            doubts.extend(self.shards.doubt(repo, &commit).map(|doubt| (commit, doubt)));
+            list_defects.extend(self.shards.list_defect(repo, &commit).map(|list_defect| (commit, list_defect)));
         }
-        let doubt = |commit: &Option<String>| doubts.get(commit.as_ref()?).cloned();
+        let list_defect = |commit: &Option<String>| list_defects.get(commit.as_ref()?).cloned();
         let mut found = wait(repo.repo.inspect(only))?;
         if !repo.cache.policy()?.allows_unlisted_files() {
             found.defective.append(&mut found.extra);
@@ -121,11 +121,11 @@ impl Verification {
         for file in
             found.defective.iter_mut().filter(|file| matches!(file.defect, Defect::Mismatch | Defect::Extra))
         {
-            file.defect = doubt(&file.commit).unwrap_or_else(|| file.defect.clone());
+            file.defect = list_defect(&file.commit).unwrap_or_else(|| file.defect.clone());
         }
         for check in found.checks {
             let path = repo.cache.path().join(&check.place);
-            let if_other = doubt(&check.listed_in);
+            let if_other = list_defect(&check.listed_in);
             self.checks.push(Planned { check, path, if_other: if_other.unwrap_or(Defect::Damaged) });
         }
         self.defective.extend(found.defective);

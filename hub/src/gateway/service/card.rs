@@ -4,7 +4,7 @@ use super::Gateway;
 use crate::gateway::message::WantedFile;
 use crate::gateway::pieces::Source;
 use crate::gateway::upstream::Upstream;
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use crate::layout::card::{README, README_MAX};
 use crate::layout::repo_id::{RepoId, RepoKind};
 use hfcache_base::InodeId;
@@ -21,8 +21,8 @@ impl Gateway {
         // It counts for the share of no user.
         let upstream = Arc::new(upstream.for_user(None));
         tokio::spawn(async move {
-            if let Err(refusal) = me.start_card(upstream, &id, &commit).await {
-                tracing::debug!(repo = %id, error = refusal.message, "fetch a model card");
+            if let Err(error) = me.start_card(upstream, &id, &commit).await {
+                tracing::debug!(repo = %id, error = error.message, "fetch a model card");
             }
         });
     }
@@ -35,7 +35,7 @@ impl Gateway {
         asked.insert(snapshot)
     }
 
-    async fn start_card(&self, upstream: Arc<Upstream>, id: &RepoId, commit: &str) -> Result<(), Refusal> {
+    async fn start_card(&self, upstream: Arc<Upstream>, id: &RepoId, commit: &str) -> Result<(), ApiError> {
         let repo = self.store.repo(id);
         let tree = repo.tree(commit).await?.unwrap_or_default();
         let Some(card) = tree.file(README).filter(|card| card.size <= README_MAX) else { return Ok(()) };

@@ -4,7 +4,7 @@
 
 use super::Upstream;
 use crate::gateway::message::WantedFile;
-use crate::http::refusal::Refusal;
+use crate::http::error::ApiError;
 use crate::layout::repo_id::{RepoId, RepoKind};
 use hyper::StatusCode;
 use hyper::header::{CONTENT_RANGE, CONTENT_TYPE, HeaderName, LOCATION, RANGE};
@@ -27,7 +27,7 @@ impl Upstream {
         repo: &RepoId,
         file: &WantedFile,
         range: &Range<u64>,
-    ) -> Result<Opened, Refusal> {
+    ) -> Result<Opened, ApiError> {
         let kind = Some(repo.kind.plural()).filter(|_| repo.kind != RepoKind::Model);
         let names = kind.into_iter().chain(repo.name.split('/')).chain(["resolve", file.commit.as_str()]);
         let url = self.address(names.chain(file.path.split('/')));
@@ -39,7 +39,7 @@ impl Upstream {
         self.check(response, file, range)
     }
 
-    async fn get_range(&self, url: Url, range: &Range<u64>) -> Result<Response, Refusal> {
+    async fn get_range(&self, url: Url, range: &Range<u64>) -> Result<Response, ApiError> {
         let known = self.memory.address(self.budget(true), &url);
         let mut may_have_expired = true;
         loop {
@@ -50,20 +50,20 @@ impl Upstream {
                     unknown.insert(self.locate(url.clone()).await?).clone()
                 }
             };
-            let refusal = match self.get_content(address.clone(), Some(range)).await {
-                Err(refusal) if address != url && !refusal.is_busy() => refusal,
+            let error = match self.get_content(address.clone(), Some(range)).await {
+                Err(error) if address != url && !error.is_busy() => error,
                 answered => return answered,
             };
             // Also if that server has failed, because the Hub may name another one.
             known.lock().await.take_if(|current| *current == address);
-            if refusal.is_transient() || !std::mem::take(&mut may_have_expired) {
-                return Err(from_content_server(refusal));
+            if error.is_transient() || !std::mem::take(&mut may_have_expired) {
+                return Err(from_content_server(error));
             }
         }
     }
 
     /// Where the content is. Only redirects within the Hub are followed: a signed address may be for GET alone.
-    async fn locate(&self, mut url: Url) -> Result<Url, Refusal> {
+    async fn locate(&self, mut url: Url) -> Result<Url, ApiError> {
         for hop in 0..REDIRECTS_MAX {
             let response = self.send(self.content_client.head(url.clone()), &url, true).await?;
             let status = response.status();
@@ -74,13 +74,13 @@ impl Upstream {
                 None if status.is_success() || lacks_head || hop > 0 && status.is_client_error() => {
                     return Ok(url);
                 }
-                None => return Err(self.refusal(&response)),
+                None => return Err(self.error(&response)),
             }
         }
         Err(self.endless_redirects())
     }
 
-    async fn get_content(&self, mut url: Url, range: Option<&Range<u64>>) -> Result<Response, Refusal> {
+    async fn get_content(&self, mut url: Url, range: Option<&Range<u64>>) -> Result<Response, ApiError> {
         for hop in 0..REDIRECTS_MAX {
             let mut request = self.content_client.get(url.clone());
             if let Some(range) = range {
@@ -90,19 +90,19 @@ impl Upstream {
             match redirect(&response) {
                 Some(next) => url = next,
                 None if response.status().is_success() => return Ok(response),
-                None if hop == 0 => return Err(self.refusal(&response)),
-                None => return Err(from_content_server(self.refusal(&response))),
+                None if hop == 0 => return Err(self.error(&response)),
+                None => return Err(from_content_server(self.error(&response))),
             }
         }
         Err(self.endless_redirects())
     }
 
-    fn endless_redirects(&self) -> Refusal {
-        Refusal::bad_gateway(format!("{} redirects without end", self.host()))
+    fn endless_redirects(&self) -> ApiError {
+        ApiError::bad_gateway(format!("{} redirects without end", self.host()))
     }
 
     /// Refuses a response with other bytes than were asked for. The hash would only tell at the end of the file.
-    fn check(&self, response: Response, file: &WantedFile, range: &Range<u64>) -> Result<Opened, Refusal> {
+    fn check(&self, response: Response, file: &WantedFile, range: &Range<u64>) -> Result<Opened, ApiError> {
         let is_part = response.status() == StatusCode::PARTIAL_CONTENT;
         let len = if is_part {
             header(&response, CONTENT_RANGE).and_then(|sent| part_len(sent, range.start, file.size))
@@ -116,16 +116,16 @@ impl Upstream {
             return Err(self.error_page());
         }
         let message = format!("{} sends other bytes of {} than were asked for", self.host(), file.path);
-        Err(Refusal::bad_gateway(message))
+        Err(ApiError::bad_gateway(message))
     }
 }
 
 /// It knows neither whether a file exists nor who may have it, and may accept the next address.
-fn from_content_server(refusal: Refusal) -> Refusal {
-    if refusal.is_transient() || refusal.code.is_some() {
-        refusal
+fn from_content_server(error: ApiError) -> ApiError {
+    if error.is_transient() || error.code.is_some() {
+        error
     } else {
-        Refusal::bad_gateway(refusal.message)
+        ApiError::bad_gateway(error.message)
     }
 }
 

@@ -1,6 +1,6 @@
-//! Who gets room, who waits and who is refused, on one machine with the default lease of an hour.
+//! Who gets space, who waits and who is refused, on one machine with the default lease of an hour.
 
-use super::{COMMIT, Node, QUOTA, Trouble, found, keeper};
+use super::{COMMIT, Node, QUOTA, Fault, found, managed_writer};
 use hfcache_base::limits::MIB;
 use hfcache_base::meta::{SetAttr, SetTime, Timestamp};
 use hfcache_base::seam::{Chunks, Clock};
@@ -50,8 +50,8 @@ impl Node {
 }
 
 async fn with_defaults(steps: impl AsyncFnOnce(&Node)) {
-    let node = Box::pin(found(1, (1, 0), Trouble::None)).await;
-    keeper(&node.files).put_settings(&ManagedSettings::default()).await.expect("change the settings");
+    let node = Box::pin(found(1, (1, 0), Fault::None)).await;
+    managed_writer(&node.files).put_settings(&ManagedSettings::default()).await.expect("change the settings");
     tokio::select! {
         biased;
         () = Box::pin(steps(&node)) => {}
@@ -66,8 +66,8 @@ async fn room_is_made_for_what_can_succeed() {
             node.expires_in(model, 3 * MIB, 0).await.unwrap();
         }
         assert_eq!(node.load(5, QUOTA + 1, false).await.unwrap_err().kind(), Kind::NoSpace);
-        let refusal = node.load(4, 6 * MIB, true).await.unwrap_err().to_string();
-        assert!(refusal.contains("updates may only evict 1.6 MiB"), "{refusal}");
+        let error = node.load(4, 6 * MIB, true).await.unwrap_err().to_string();
+        assert!(error.contains("updates may only evict 1.6 MiB"), "{error}");
         let outcome = timeout(100 * SECOND, node.load(8, 15 * MIB, false)).await;
         assert!(outcome.is_err(), "it fits once the Hub answers about m0: {outcome:?}");
         assert_eq!(node.evicted(), "");
@@ -88,9 +88,9 @@ async fn room_that_comes_too_late_is_refused_at_once() {
         node.expires_in(1, 2 * MIB, 0).await.unwrap();
         node.expires_in(2, 12 * MIB, 1_790).await.unwrap();
         let began = Instant::now();
-        let refusal = node.load(3, 6 * MIB, false).await.unwrap_err().to_string();
+        let error = node.load(3, 6 * MIB, false).await.unwrap_err().to_string();
         for part in ["needs 6.0 MiB", "MiB in use", "It fits in 30 min"] {
-            assert!(refusal.contains(part), "{refusal}");
+            assert!(error.contains(part), "{error}");
         }
         assert!(began.elapsed() < 2 * SECOND);
         assert_eq!(node.evicted(), "");
@@ -142,8 +142,8 @@ async fn a_dataset_that_cannot_fit_fails_after_a_sample() {
     with_defaults(async |node| {
         node.expires_in(1, 6 * MIB, 0).await.unwrap();
         node.expires_in(2, 7 * MIB, 0).await.unwrap();
-        let refusal = node.load_dataset("huge", 20).await.unwrap_err().to_string();
-        assert!(refusal.contains("needs 19.0 MiB") && refusal.contains("data/train-*.parquet"), "{refusal}");
+        let error = node.load_dataset("huge", 20).await.unwrap_err().to_string();
+        assert!(error.contains("needs 19.0 MiB") && error.contains("data/train-*.parquet"), "{error}");
         assert_eq!(node.evicted(), "");
         node.load_dataset("fits", 6).await.unwrap();
         assert_eq!(node.evicted(), "m1");
@@ -153,7 +153,7 @@ async fn a_dataset_that_cannot_fit_fails_after_a_sample() {
 
 #[tokio::test(start_paused = true)]
 async fn the_size_of_the_disks_stays_while_files_come_and_go() {
-    let node = Box::pin(found(1, (1, 0), Trouble::None)).await;
+    let node = Box::pin(found(1, (1, 0), Fault::None)).await;
     let machine = &node.sim.world.machines[0];
     let store = machine.running().unwrap().store;
     machine.disk().leave_free(200 * MIB);

@@ -119,7 +119,7 @@ impl ImportBundle {
         {
             node.ask(&repo.id()?, Action::Check)?;
         }
-        let cache = node.into_iter().fold(cache, |cache, node| cache.with_inbox(Arc::new(node)));
+        let cache = node.into_iter().fold(cache, |cache, node| cache.with_sink(Arc::new(node)));
         let mut import = BundleImport::plan(&bundle.dir, &cache, &manifest, self.update_refs)?;
         if !self.dry_run {
             let bar = self.output.bar(import.bytes(), "importing")?;

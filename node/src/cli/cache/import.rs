@@ -8,7 +8,7 @@ use crate::handlers::cache::changes::Action;
 use crate::units::list;
 use hfcache_base::seam::views::outside_view;
 use hfcache_hub::{
-    FoundCache, FoundRepo, ImportOptions, Imported, PlainCache, PlainImport, RepoAt, RepoId, Stay,
+    FoundCache, FoundRepo, ImportOptions, Imported, PlainCache, PlainImport, RepoAt, RepoId, NotMovedReason,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -58,7 +58,7 @@ struct ImportedRepo {
     kept_refs: Vec<String>,
     partial_refs: Vec<String>,
     /// Other branches that have not moved.
-    stayed_refs: BTreeMap<String, Stay>,
+    stayed_refs: BTreeMap<String, NotMovedReason>,
     /// Commits of which nobody knows all files.
     unlisted: Vec<String>,
     /// How many files had no hash to check.
@@ -112,7 +112,7 @@ impl ImportCommand {
     pub fn run(self) -> Result<u8> {
         let to = self.options.open()?;
         let node = managed(&to)?;
-        let to = node.iter().fold(to, |to, node| to.with_inbox(Arc::new(node.clone())));
+        let to = node.iter().fold(to, |to, node| to.with_sink(Arc::new(node.clone())));
         let from = self.from.canonicalize().with_context(|| format!("open {}", self.from.display()))?;
         if outside_view(&from) == to.path() {
             bail!("{} is the cache to import into", from.display());

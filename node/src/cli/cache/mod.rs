@@ -27,7 +27,7 @@ use crate::data::registry::{self, RegisteredNode};
 use crate::typed::read_text;
 use crate::units::rough;
 use hfcache_base::meta::Timestamp;
-use hfcache_hub::{CachedRepo, PlainCache, PlainRepo, RepoAt, RepoId, Stay};
+use hfcache_hub::{CachedRepo, PlainCache, PlainRepo, RepoAt, RepoId, NotMovedReason};
 use managed::changes::ManagedCache;
 use std::time::SystemTime;
 
@@ -98,10 +98,10 @@ pub fn own_token() -> Option<String> {
 }
 
 /// Why a branch has not moved.
-pub const fn describe_stay(why: Stay) -> &'static str {
+pub const fn describe_stay(why: NotMovedReason) -> &'static str {
     match why {
-        Stay::Held => "a pin holds it",
-        Stay::Incomplete => "the new commit lacks files that the old one has here",
+        NotMovedReason::Held => "a pin holds it",
+        NotMovedReason::Incomplete => "the new commit lacks files that the old one has here",
     }
 }
 

@@ -7,7 +7,7 @@ use crate::cli::prelude::*;
 use crate::cli::terminal::confirm;
 use crate::data::config::Config;
 use crate::data::members::FirstMembers;
-use crate::data::superseded::{Superseded, note_superseded, refuse_superseded};
+use crate::data::superseded::{Superseded, record_superseded, refuse_superseded};
 use crate::data::{DataDir, Lock, private, registry, shard_dirs};
 use crate::running::node_facts;
 use crate::units::{list, rough, utc};
@@ -226,7 +226,7 @@ impl Recovery {
         let newer = *network.newer().borrow();
         network.shutdown().await;
         if let Some(newer) = newer {
-            bail!(note_superseded(&self.data, newer));
+            bail!(record_superseded(&self.data, newer));
         }
         plan
     }

@@ -77,7 +77,7 @@ impl Parts {
             runtime: runtime.clone(),
         };
         let files = Files::new(options, meta.clone(), store.clone())?;
-        files.serve_in_outages(outage::is_sealed(node, export.root), is_starting);
+        files.serve_in_outages(outage::is_managed(node, export.root), is_starting);
         files.cache_immutable(export.root, hfcache_hub::is_immutable)?;
         first_start::set_up_managed(&files, data).await?;
         let mut options = crate::mount::default_options(&config.mount.point, runtime.clone());

@@ -30,7 +30,7 @@ impl Parts {
         let stop = stop.clone();
         self.tasks.spawn(async move {
             let Ok(Some(newer)) = newer.wait_for(Option::is_some).await.map(|newer| *newer) else { return };
-            stop.broken(superseded::note_superseded(&data, newer));
+            stop.broken(superseded::record_superseded(&data, newer));
         });
     }
 

@@ -3,7 +3,7 @@
 use super::removal::purge_if_replaceable;
 use crate::handlers::prelude::*;
 use crate::hub::in_cluster;
-use hfcache_hub::{Delivered, Pinned, RepoId};
+use hfcache_hub::{ImportOutcome, Pinned, RepoId};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
@@ -16,7 +16,7 @@ pub enum Action {
     /// Only ask whether the user may change the repository.
     Check,
     OpenInbox,
-    /// Make room for so many more bytes in the inbox.
+    /// Make space for so many more bytes in the inbox.
     Reserve(u64),
     Adopt,
     Remove {
@@ -45,7 +45,7 @@ pub struct CacheChanged {
     /// In the cache.
     pub inbox: PathBuf,
     #[serde(flatten)]
-    pub delivered: Delivered,
+    pub delivered: ImportOutcome,
     pub is_in_trash: bool,
     pub was_pinned: bool,
 }
@@ -75,26 +75,26 @@ impl AdminRequest for ChangeRepo {
 
 impl ChangeRepo {
     async fn change(self, node: &RunningNode) -> Result<CacheChanged> {
-        let keeper = node.keeper_to_change()?;
+        let managed_writer = node.authorized_writer()?;
         let repo = &self.repo;
         let user = &self.user.clone().unwrap_or(User::SUPERUSER);
         let mut outcome = CacheChanged::default();
         match self.action {
-            Action::Check => keeper.authorize(user, repo).await?,
+            Action::Check => managed_writer.authorize(user, repo).await?,
             Action::OpenInbox => {
                 // Who runs the node counts as root, but has their own permissions in the mount.
                 let runner = User { uid: rustix::process::geteuid().as_raw(), gids: Vec::new() };
                 let owner = self.user.clone().or_else(|| in_cluster(&node.config.mount.ids().ok()?, &runner));
                 outcome.inbox =
-                    keeper.open_inbox(user, owner.map_or(0, |owner| owner.uid), repo).await?.into();
+                    managed_writer.open_inbox(user, owner.map_or(0, |owner| owner.uid), repo).await?.into();
             }
             Action::Reserve(bytes) => {
-                keeper.admit_import(user, repo, bytes).await?;
+                managed_writer.admit_import(user, repo, bytes).await?;
                 node.cache_space()?.reserve_import(user.uid, repo, bytes).await?;
             }
             Action::Adopt => {
                 let gateways = node.gateways().await.map(Arc::as_ref);
-                let adopt = || keeper.adopt(user, repo, node.clock.wall(), gateways);
+                let adopt = || managed_writer.adopt(user, repo, node.clock.wall(), gateways);
                 outcome.delivered = match adopt().await {
                     Err(e) if e.kind().is_full() => {
                         let _room = node.cache_space()?.reserve_copy(Some(user.uid), repo).await?;
@@ -104,12 +104,12 @@ impl ChangeRepo {
                 };
             }
             Action::Remove { commits, evict } => {
-                let removed = keeper.remove(Some(user), repo, &commits).await?;
+                let removed = managed_writer.remove(Some(user), repo, &commits).await?;
                 tracing::info!(target: "hfcache_audit", uid = user.uid, %repo, ?commits, "removed");
                 outcome.is_in_trash = !purge_if_replaceable(node, &removed, evict).await?
                     && node.meta.read_known(|view| view.trash_retention()).await? > 0;
             }
-            Action::MakeFolder(commit) => keeper.make_folder(user, repo, &commit, None).await?,
+            Action::MakeFolder(commit) => managed_writer.make_folder(user, repo, &commit, None).await?,
             Action::MakeSelection { commit, marks } => {
                 // There is no end to the selections of a commit, and no quota counts them.
                 if user.uid != 0 {
@@ -119,14 +119,14 @@ impl ChangeRepo {
                     let why = "choosing files works once all nodes are upgraded; see `hfcache status`";
                     return Err(Error::new(Kind::Unavailable, why));
                 }
-                keeper.make_folder(user, repo, &commit, Some(&marks)).await?;
+                managed_writer.make_folder(user, repo, &commit, Some(&marks)).await?;
             }
             Action::Pin(what) => {
-                keeper.pin(user, repo, what.clone()).await?;
+                managed_writer.pin(user, repo, what.clone()).await?;
                 tracing::info!(target: "hfcache_audit", uid = user.uid, %repo, ?what, "pinned");
             }
             Action::Unpin { commit, all_users } => {
-                outcome.was_pinned = keeper.unpin(user, repo, commit.as_deref(), all_users).await?;
+                outcome.was_pinned = managed_writer.unpin(user, repo, commit.as_deref(), all_users).await?;
                 tracing::info!(target: "hfcache_audit", uid = user.uid, %repo, commit, all_users, "unpinned");
             }
         }

@@ -11,7 +11,7 @@ use hfcache_hub::{Examination, HUB};
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The first cluster version in which all nodes keep a managed cache sealed.
+/// The first cluster version in which all nodes keep a managed cache read-only.
 const SINCE: u8 = 9;
 /// How long a managed cluster keeps deleted files unless it is told otherwise, in seconds.
 pub const TRASH: u64 = 7 * 86_400;
@@ -174,7 +174,7 @@ impl AdminRequest for TurnOn {
 impl TurnOn {
     async fn convert(self, node: &RunningNode, progress: &Progress) -> Result<Converted> {
         let meta = node.meta.as_ref();
-        let keeper = node.keeper_to_change()?;
+        let managed_writer = node.authorized_writer()?;
         meta.map().require(SINCE)?;
         let look = |view: &dyn View| {
             let shared: HashSet<InodeId> = view.shares()?.into_iter().map(|(dir, _)| dir).collect();
@@ -185,15 +185,15 @@ impl TurnOn {
         let done = AtomicU64::new(0);
         let report =
             |size| progress.try_send(Hashed { done: done.fetch_add(size, Ordering::Relaxed) + size, total });
-        let conversion = keeper.conversion(&report);
+        let conversion = managed_writer.conversion(&report);
         // Users go on working during the long part. The second look only reads what they have changed meanwhile.
         let found = conversion.verify().await?;
         if self.dry_run {
             return Ok(Converted::new(&found, true));
         }
         let (shared, _) = meta.read(QUORUM_DEADLINE, look).await?;
-        let old = keeper.settings().await?;
-        let mut removed_links = conversion.seal(&shared).await?;
+        let old = managed_writer.settings().await?;
+        let mut removed_links = conversion.make_read_only(&shared).await?;
         let found = conversion.verify().await?;
         for file in &found.defective {
             tracing::warn!(repo = %file.repo, commit = file.commit, path = file.path, defect = file.defect.name(), "found a wrong file");
@@ -212,7 +212,7 @@ impl TurnOn {
         if turned_on_trash {
             meta.commit(Op::SetTrash { retention: TRASH }).await?;
         }
-        keeper.put_settings(&old.unwrap_or_default()).await?;
+        managed_writer.put_settings(&old.unwrap_or_default()).await?;
         tracing::info!(target: "hfcache_audit", "the cache is managed now");
         removed_links.truncate(NAMES_MAX);
         Ok(Converted { removed_links, turned_on_trash, ..Converted::new(&found, false) })
@@ -234,7 +234,7 @@ impl AdminRequest for TurnOff {
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<TurnedOff> {
         let meta = node.meta.as_ref();
         let shares = meta.read(QUORUM_DEADLINE, |view| view.shares()).await?;
-        let (hub, share) = progress.during(node.keeper_to_change()?.release(shares.len())).await?;
+        let (hub, share) = progress.during(node.authorized_writer()?.release(shares.len())).await?;
         meta.commit(Op::SetShare { dir: hub.ino, share: Some(share) }).await?;
         for name in DERIVED {
             // What is in them keeps its permissions, so the directories of users stay private.

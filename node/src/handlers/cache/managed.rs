@@ -19,7 +19,7 @@ pub struct ManagedStatus {
 
 impl ManagedStatus {
     async fn of(node: &RunningNode) -> Result<Self> {
-        let settings = node.keeper()?.settings().await?;
+        let settings = node.managed_writer()?.settings().await?;
         let gateways_away = match node.hub.get().and_then(|hub| hub.gateways.as_ref()) {
             Some(gateways) => gateways.away().await,
             None => Vec::new(),
@@ -95,8 +95,8 @@ impl AdminRequest for SetManaged {
     type Reply = ManagedStatus;
 
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<ManagedStatus> {
-        let keeper = node.keeper_to_change()?;
-        let old = keeper.require_managed().await?;
+        let managed_writer = node.authorized_writer()?;
+        let old = managed_writer.require_managed().await?;
         let new = ManagedSettings {
             curators: if self.sets_curators { self.curators } else { old.curators },
             evict: self.evict.unwrap_or(old.evict),
@@ -111,7 +111,7 @@ impl AdminRequest for SetManaged {
             );
             return Err(Error::new(Kind::Invalid, why));
         }
-        keeper.put_settings(&new).await?;
+        managed_writer.put_settings(&new).await?;
         tracing::info!(target: "hfcache_audit", settings = ?new, "changed the settings of the managed cache");
         ManagedStatus::of(node).await
     }

@@ -19,8 +19,8 @@ impl AdminRequest for SetPodPins {
     type Reply = ();
 
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<()> {
-        let keeper = node.keeper_to_change()?;
-        progress.during(keeper.set_pod_pins(&self.machine, self.only.as_ref(), &self.uses)).await
+        let managed_writer = node.authorized_writer()?;
+        progress.during(managed_writer.set_pod_pins(&self.machine, self.only.as_ref(), &self.uses)).await
     }
 }
 
@@ -32,6 +32,6 @@ impl AdminRequest for GetPinningMachines {
     type Reply = BTreeSet<String>;
 
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<BTreeSet<String>> {
-        progress.during(node.keeper()?.pinning_machines()).await
+        progress.during(node.managed_writer()?.pinning_machines()).await
     }
 }

@@ -25,8 +25,8 @@ impl AdminRequest for Prune {
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<Pruned> {
         let Self { repo, rule, dry_run, user } = self;
         let user = user.unwrap_or(User::SUPERUSER);
-        let keeper = node.keeper_to_change()?;
-        let pruned = progress.during(keeper.prune(&user, &repo, rule, node.clock.wall(), dry_run)).await?;
+        let managed_writer = node.authorized_writer()?;
+        let pruned = progress.during(managed_writer.prune(&user, &repo, rule, node.clock.wall(), dry_run)).await?;
         if !dry_run {
             tracing::info!(target: "hfcache_audit", uid = user.uid, %repo, commits = ?pruned.commits, "pruned");
         }

@@ -91,7 +91,7 @@ impl SpaceHost for NodeSpaceHost {
     async fn remove(&self, repo: &RepoId, commit: &str, is_replaceable: bool) -> Result<()> {
         let node = self.node()?;
         let removed =
-            node.keeper_to_change()?.remove(None, repo, &BTreeSet::from([commit.to_owned()])).await?;
+            node.authorized_writer()?.remove(None, repo, &BTreeSet::from([commit.to_owned()])).await?;
         if is_replaceable {
             purge(&node, &removed).await?;
         }

@@ -176,7 +176,7 @@ async fn depart(node: &RunningNode) -> Result<()> {
         Err(e) => return Err(e.context("leave the cluster")),
     }
     tracing::info!("left the cluster");
-    if let Err(e) = node.data.note_left() {
+    if let Err(e) = node.data.record_left() {
         tracing::warn!(error = format!("{e:#}"), "record that this node has left");
     }
     point::unprotect(&node.paths.mount);

@@ -66,7 +66,7 @@ impl AdminRequest for Set {
         }
         if let Some(repo) = managed_repo(node, &path).await? {
             if !dry_run {
-                progress.during(node.keeper_to_change()?.restrict(&repo, group)).await?;
+                progress.during(node.authorized_writer()?.restrict(&repo, group)).await?;
                 tracing::info!(target: "hfcache_audit", %repo, group, "changed who may read");
             }
             return Ok(Changed { is_read_only: true, ..Changed::default() });
@@ -89,7 +89,7 @@ impl AdminRequest for Set {
 /// The repository in this directory of a managed cache. Fails for other directories whose policy would open that cache.
 async fn managed_repo(node: &RunningNode, path: &Path) -> Result<Option<RepoId>> {
     let hub = node.paths.mount.join(HUB);
-    if !(path.starts_with(&hub) || hub.starts_with(path)) || node.keeper()?.settings().await?.is_none() {
+    if !(path.starts_with(&hub) || hub.starts_with(path)) || node.managed_writer()?.settings().await?.is_none() {
         return Ok(None);
     }
     let name = path.strip_prefix(&hub).ok().and_then(Path::to_str).filter(|name| !name.contains('/'));

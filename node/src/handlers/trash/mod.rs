@@ -145,7 +145,7 @@ impl<'a> TrashScope<'a> {
     fn contains(&self, entry: &Trashed) -> bool {
         let pays = |user: &User| entry.payer.uid == user.uid && is_below(&entry.path, &self.mounted);
         is_below(&entry.path, &self.above)
-            && (self.user.is_none_or(pays) || self.is_own_repo && is_sealed(entry))
+            && (self.user.is_none_or(pays) || self.is_own_repo && is_read_only(entry))
     }
 }
 
@@ -155,14 +155,14 @@ async fn is_in_own_repo(node: &RunningNode, user: Option<&User>, path: &[u8]) ->
     let repo = path
         .strip_prefix(hub.as_slice())
         .and_then(|rest| RepoId::from_directory(rest.split(|b| *b == b'/').next()?));
-    match (user, repo, node.keeper_to_change()) {
-        (Some(user), Some(repo), Ok(keeper)) => keeper.authorize(user, &repo).await.is_ok(),
+    match (user, repo, node.authorized_writer()) {
+        (Some(user), Some(repo), Ok(managed_writer)) => managed_writer.authorize(user, &repo).await.is_ok(),
         _ => false,
     }
 }
 
-/// Whether a managed cache stays sealed with this entry. Older ones are from when it was a shared directory.
-fn is_sealed(entry: &Trashed) -> bool {
+/// Whether a managed cache stays read-only with this entry. Older ones are from when it was a shared directory.
+fn is_read_only(entry: &Trashed) -> bool {
     entry.attr.kind == FileKind::Symlink || entry.attr.uid == 0 && entry.attr.mode & 0o022 == 0
 }
 

@@ -1,6 +1,6 @@
 //! Restores files from the trash.
 
-use super::{TrashPages, describe, is_below, is_in_own_repo, is_sealed, is_shown, tree_path};
+use super::{TrashPages, describe, is_below, is_in_own_repo, is_read_only, is_shown, tree_path};
 use crate::handlers::exposure::{Destination, PRIVATE, REPLACED, check_directories, levels};
 use crate::handlers::prelude::*;
 use crate::mount::paths::{MountPaths, look_up, require};
@@ -89,7 +89,7 @@ impl AdminRequest for Restore {
         let is_own = to.is_none() && is_in_own_repo(node, user.as_ref(), &from).await;
         let user = user.filter(|_| !is_own);
         let shown =
-            |entry: &Trashed| if is_own { is_sealed(entry) } else { is_shown(entry, paths, user.as_ref()) };
+            |entry: &Trashed| if is_own { is_read_only(entry) } else { is_shown(entry, paths, user.as_ref()) };
         let newest = choose(meta, &from, to.is_none(), most, shown).await?;
         if !newest.keys().any(|path| is_below(path, &from)) {
             let shown = describe(paths, &from);
@@ -103,7 +103,7 @@ impl AdminRequest for Restore {
         let known = HashMap::new();
         let made = HashSet::new();
         let done = Restored::default();
-        let check = node.keeper()?.restore_check().await?;
+        let check = node.managed_writer()?.restore_check().await?;
         let mut work = Restoring { check, meta, paths, user, from, to, dry_run, progress, known, made, done };
         // Sorted by path, so each directory comes before its contents.
         for some in dirs.chunks(CHANGES_MAX) {

@@ -129,12 +129,12 @@ impl Reader<'_> {
         if listed.is_some() || !has_copies {
             return Ok(content);
         }
-        let etag = self.twin(&content).ok_or("it differs from all blobs; it may be cut off or changed")?;
+        let etag = self.duplicate(&content).ok_or("it differs from all blobs; it may be cut off or changed")?;
         Ok(Content { etag: Some(etag), ..content })
     }
 
     /// The blob of which a file should be a copy. Whoever reads the file checks that.
-    fn twin(&self, content: &Content) -> Option<String> {
+    fn duplicate(&self, content: &Content) -> Option<String> {
         match self.blobs.get(&content.size)?.as_slice() {
             [only] => Some(only.clone()),
             several => [Naming::Sha256, Naming::Git].into_iter().find_map(|naming| {

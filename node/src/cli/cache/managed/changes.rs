@@ -3,7 +3,7 @@
 use crate::cli::client::Client;
 use crate::client::admin::RequestError;
 use crate::handlers::cache::changes::{Action, CacheChanged, ChangeRepo};
-use hfcache_hub::{Delivered, Inbox, RepoId};
+use hfcache_hub::{ImportOutcome, ImportSink, RepoId};
 use std::io;
 use std::path::PathBuf;
 
@@ -27,7 +27,7 @@ impl ManagedCache {
     }
 }
 
-impl Inbox for ManagedCache {
+impl ImportSink for ManagedCache {
     fn open(&self, repo: &RepoId) -> io::Result<PathBuf> {
         Ok(self.path.join(self.ask_io(repo, Action::OpenInbox)?.inbox))
     }
@@ -36,7 +36,7 @@ impl Inbox for ManagedCache {
         self.ask_io(repo, Action::Reserve(bytes)).map(drop)
     }
 
-    fn deliver(&self, repo: &RepoId) -> io::Result<Delivered> {
+    fn deliver(&self, repo: &RepoId) -> io::Result<ImportOutcome> {
         Ok(self.ask_io(repo, Action::Adopt)?.delivered)
     }
 }

@@ -231,10 +231,10 @@ async fn origins(node: &RunningNode, asked: &[Vec<u8>], found: &[Vec<u8>]) -> BT
     let Some(id) = RepoId::from_directory(directory).filter(|_| hub == HUB.as_bytes()) else {
         return BTreeMap::new();
     };
-    let Ok(keeper) = node.keeper() else {
+    let Ok(managed_writer) = node.managed_writer() else {
         return BTreeMap::new();
     };
-    let all = keeper.origins(&id).await.unwrap_or_default();
+    let all = managed_writer.origins(&id).await.unwrap_or_default();
     let (named, others): (Vec<_>, Vec<_>) =
         all.into_iter().partition(|(commit, _)| asked.iter().any(|name| name == commit.as_bytes()));
     if named.is_empty() { others } else { named }.into_iter().take(ORIGINS_MAX).collect()

@@ -7,14 +7,14 @@ use std::collections::HashMap;
 
 /// The hashes of a blob that is being read.
 #[derive(Clone)]
-pub(super) struct BlobSum {
+pub(super) struct BlobChecksum {
     left: u64,
     sha256: BlobHash,
     /// For files that git names.
     git: Option<BlobHash>,
 }
 
-impl BlobSum {
+impl BlobChecksum {
     pub(super) fn new(etag: &str, size: u64) -> Self {
         let git = Some(Naming::of(etag)).filter(|naming| *naming == Naming::Git);
         Self { left: size, sha256: Naming::Sha256.hash(size), git: git.map(|git| git.hash(size)) }
@@ -47,27 +47,27 @@ impl BlobSum {
 
 /// Checks blobs while parts are written or read, also those that continue in the next part.
 #[derive(Clone, Default)]
-pub(super) struct BlobSums {
-    unfinished: Option<BlobSum>,
+pub(super) struct BlobChecksums {
+    unfinished: Option<BlobChecksum>,
     /// The sha256 of each blob that was right.
     pub(super) right: HashMap<String, String>,
 }
 
-impl BlobSums {
+impl BlobChecksums {
     /// Starts or continues a blob of `size` bytes, passes its content to `read`, and checks it at its end.
     pub(super) fn entry(
         &mut self,
         entry: &PartEntry,
         size: u64,
-        read: impl FnOnce(&mut BlobSum) -> Result<()>,
+        read: impl FnOnce(&mut BlobChecksum) -> Result<()>,
     ) -> Result<()> {
         let Some((etag, _)) = parse_entry_name(&entry.name) else { return Err(Kind::Internal.into()) };
-        let mut sum = self.unfinished.take().unwrap_or_else(|| BlobSum::new(etag, size));
-        read(&mut sum)?;
-        if sum.left() == 0 {
-            self.right.insert(etag.to_owned(), sum.finish(etag)?);
+        let mut checksum = self.unfinished.take().unwrap_or_else(|| BlobChecksum::new(etag, size));
+        read(&mut checksum)?;
+        if checksum.left() == 0 {
+            self.right.insert(etag.to_owned(), checksum.finish(etag)?);
         } else {
-            self.unfinished = Some(sum);
+            self.unfinished = Some(checksum);
         }
         Ok(())
     }
@@ -83,17 +83,17 @@ mod tests {
     #[test]
     fn both_kinds_of_names_are_checked_over_several_pieces() {
         for etag in [GIT, SHA256] {
-            let mut sums = BlobSums::default();
+            let mut checksums = BlobChecksums::default();
             for (piece, data) in [(1, "he"), (2, "llo")] {
                 let entry = PartEntry { name: format!("blobs/{etag}.000{piece}"), size: data.len() as u64 };
-                sums.entry(&entry, 5, |sum| {
-                    sum.update(data.as_bytes());
+                checksums.entry(&entry, 5, |checksum| {
+                    checksum.update(data.as_bytes());
                     Ok(())
                 })
                 .unwrap();
             }
-            assert_eq!(sums.right[etag], SHA256);
-            let mut other = BlobSum::new(etag, 5);
+            assert_eq!(checksums.right[etag], SHA256);
+            let mut other = BlobChecksum::new(etag, 5);
             other.update(b"hallo");
             assert!(other.left() == 0 && other.finish(etag).is_err());
         }

@@ -27,7 +27,7 @@ impl fmt::Debug for Token {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Visitor {
+pub(crate) struct UpstreamCredentials {
     /// In the cluster.
     pub(crate) uid: u32,
     pub(crate) token: Token,

@@ -14,7 +14,7 @@ pub(crate) const GATED: &str = "GatedRepo";
 pub(crate) const NO_ENTRY: &str = "EntryNotFound";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Refusal {
+pub(crate) struct ApiError {
     pub(crate) status: StatusCode,
     pub(crate) code: Option<&'static str>,
     pub(crate) message: String,
@@ -33,7 +33,7 @@ const CODES: [&str; 5] = ["RepoNotFound", "RevisionNotFound", NO_ENTRY, GATED, "
 /// When clients should try again if nobody knows better.
 const BUSY_PAUSE: Duration = Duration::from_secs(5);
 
-impl Refusal {
+impl ApiError {
     pub(crate) fn new(status: StatusCode, message: impl Into<String>) -> Self {
         Self {
             status,
@@ -52,8 +52,8 @@ impl Refusal {
     }
 
     /// Adds why a gateway could not help.
-    pub(crate) fn because(self, why: &Self) -> Self {
-        Self { message: format!("{}, and {}", self.message, why.message), ..self }
+    pub(crate) fn because(self, reason: &Self) -> Self {
+        Self { message: format!("{}, and {}", self.message, reason.message), ..self }
     }
 
     /// Whether a later attempt may succeed.
@@ -188,7 +188,7 @@ impl Refusal {
     }
 }
 
-impl From<Error> for Refusal {
+impl From<Error> for ApiError {
     fn from(error: Error) -> Self {
         match error.kind() {
             Kind::AccessDenied => {
@@ -214,13 +214,13 @@ impl From<Error> for Refusal {
     }
 }
 
-impl From<OverBudget> for Refusal {
+impl From<OverBudget> for ApiError {
     fn from(OverBudget(advice): OverBudget) -> Self {
         Self::busy(advice)
     }
 }
 
-impl From<AdmitError> for Refusal {
+impl From<AdmitError> for ApiError {
     fn from(error: AdmitError) -> Self {
         match error {
             AdmitError::WasPublic(repo) => {

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// What the cache has told its users about a commit.
-pub(crate) struct Door {
+pub(crate) struct ContentCheck {
     repo: RepoId,
     commit: String,
     list: Option<Arc<Tree>>,
@@ -20,30 +20,30 @@ pub(crate) struct Door {
 }
 
 impl Repo {
-    pub(crate) async fn door(&self, commit: &str) -> Result<Door> {
-        let mut door = Door {
+    pub(crate) async fn content_check(&self, commit: &str) -> Result<ContentCheck> {
+        let mut content_check = ContentCheck {
             repo: self.id.clone(),
             commit: commit.to_owned(),
             list: self.tree(commit).await?,
             held: BTreeMap::new(),
             absent: BTreeSet::new(),
         };
-        if door.list.is_none() {
+        if content_check.list.is_none() {
             let entries = self.snapshot(commit).await?.into_iter().filter(|entry| entry.content.is_some());
-            door.held = entries.map(|entry| (entry.path, entry.etag)).collect();
-            door.absent = self.absent(commit).await?.into_iter().collect();
+            content_check.held = entries.map(|entry| (entry.path, entry.etag)).collect();
+            content_check.absent = self.absent(commit).await?.into_iter().collect();
         }
-        Ok(door)
+        Ok(content_check)
     }
 
     /// Whether the commit is in the cache with a list that names this file.
     pub(crate) async fn lists(&self, commit: &str, path: &str, etag: &str) -> Result<bool> {
-        let door = self.door(commit).await?;
-        Ok(door.list.is_some() && door.admit_file(path, etag).is_ok())
+        let content_check = self.content_check(commit).await?;
+        Ok(content_check.list.is_some() && content_check.admit_file(path, etag).is_ok())
     }
 }
 
-impl Door {
+impl ContentCheck {
     pub(crate) fn list(&self) -> Option<&Tree> {
         self.list.as_deref()
     }
@@ -112,9 +112,9 @@ impl Door {
 
     fn conflict(&self, change: &str, path: &str) -> Error {
         let at = format!("{}@{}", self.repo, self.commit.get(..8).unwrap_or(&self.commit));
-        let why = format!(
+        let reason = format!(
             "{at} would {change} {path}, but a commit never changes; if the cache is wrong, run `hfcache rm {at}` first"
         );
-        Error::new(Kind::Corrupt, why)
+        Error::new(Kind::Corrupt, reason)
     }
 }

@@ -1,29 +1,29 @@
 //! Asks the upstream Hub what clients want to know, and the cache does not store.
 
 use super::{Upstream, next_page};
-use crate::gateway::message::{Question, RepoList};
-use crate::http::refusal::Refusal;
+use crate::gateway::message::{UpstreamQuery, RepoList};
+use crate::http::error::ApiError;
 use crate::layout::repo_id::{RepoId, RepoKind, is_commit};
 use hyper::header::LINK;
 use reqwest::Url;
 use serde_json::{Value, json};
 
 impl Upstream {
-    pub(crate) async fn answer(&self, question: &Question) -> Result<Value, Refusal> {
-        let id = |repo: &str| RepoId::from_directory(repo.as_bytes()).ok_or_else(Refusal::no_page);
-        let url = match question {
-            Question::Refs { repo, with_prs } => {
+    pub(crate) async fn answer(&self, upstream_query: &UpstreamQuery) -> Result<Value, ApiError> {
+        let id = |repo: &str| RepoId::from_directory(repo.as_bytes()).ok_or_else(ApiError::no_page);
+        let url = match upstream_query {
+            UpstreamQuery::Refs { repo, with_prs } => {
                 let mut url = self.api(&id(repo)?, &["refs"]);
                 url.set_query(with_prs.then_some("include_prs=1"));
                 url
             }
-            Question::Organization(name) => {
-                RepoId::new(RepoKind::Model, name).ok_or_else(Refusal::no_page)?;
+            UpstreamQuery::Organization(name) => {
+                RepoId::new(RepoKind::Model, name).ok_or_else(ApiError::no_page)?;
                 self.address(["api", "organizations", name, "overview"])
             }
-            Question::Page { repo, list, query } => {
+            UpstreamQuery::Page { repo, list, query } => {
                 let mut url = match list {
-                    RepoList::Commits(commit) if !is_commit(commit) => return Err(Refusal::no_page()),
+                    RepoList::Commits(commit) if !is_commit(commit) => return Err(ApiError::no_page()),
                     RepoList::Commits(commit) => self.api(&id(repo)?, &["commits", commit]),
                     RepoList::Discussions => self.api(&id(repo)?, &["discussions"]),
                 };
@@ -36,7 +36,7 @@ impl Upstream {
         self.json(self.get(url).await?).await
     }
 
-    async fn page_with_next(&self, url: &Url) -> Result<Value, Refusal> {
+    async fn page_with_next(&self, url: &Url) -> Result<Value, ApiError> {
         let _slot = self.describing.acquire(self.uid).await;
         let response = self.ask(url).await?;
         let next = response.headers().get(LINK).and_then(|link| next_page(link.to_str().ok()?, url));

@@ -29,7 +29,7 @@ pub(super) struct Source {
 }
 
 #[derive(Default)]
-pub(super) struct Survey {
+pub(super) struct Scan {
     pub(super) repositories: Vec<BundledRepo>,
     pub(super) sources: HashMap<String, Source>,
     /// The names of the blobs, in the order of the files.
@@ -130,17 +130,17 @@ fn described(repo: &FoundRepo, path: &str, content: &Content) -> Result<RepoFile
     Ok(RepoFile::of_blob(path.to_owned(), etag, content.size))
 }
 
-impl Survey {
+impl Scan {
     pub(super) fn new(chosen: &Chosen, partial: bool) -> Result<Self> {
-        let mut survey = Self::default();
+        let mut scan = Self::default();
         for (repo, commits) in &chosen.0 {
             for commit in commits {
                 let nothing = FoundCommit { commit: commit.clone(), ..FoundCommit::default() };
                 let found = repo.commits.iter().find(|found| found.commit == *commit).unwrap_or(&nothing);
-                survey.add(repo, found, partial).doing(|| repo.id.to_string())?;
+                scan.add(repo, found, partial).doing(|| repo.id.to_string())?;
             }
         }
-        Ok(survey)
+        Ok(scan)
     }
 
     /// Names and sizes, in their order.
@@ -155,8 +155,8 @@ impl Survey {
         for (path, content) in &found.files {
             match content {
                 Ok(content) => drop(held.insert(path.clone(), content.clone())),
-                Err(why) if !partial => {
-                    return Err(Error::new(Kind::Corrupt, format!("{path}: {why}. --partial leaves it out")));
+                Err(error) if !partial => {
+                    return Err(Error::new(Kind::Corrupt, format!("{path}: {error}. --partial leaves it out")));
                 }
                 Err(_) => {}
             }

@@ -6,15 +6,15 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 /// Most visits to remember.
-const VISITS_MAX: usize = 100_000;
+const ENTRIES_MAX: usize = 100_000;
 
 #[derive(Default)]
-pub(crate) struct Visits(Mutex<HashMap<(String, u32), Instant>>);
+pub(crate) struct AccessCache(Mutex<HashMap<(String, u32), Instant>>);
 
-impl Visits {
+impl AccessCache {
     pub(crate) fn add(&self, repo: &RepoId, uid: u32) {
         let mut all = self.0.lock();
-        if all.len() >= VISITS_MAX {
+        if all.len() >= ENTRIES_MAX {
             all.clear();
         }
         all.insert((repo.directory(), uid), Instant::now());

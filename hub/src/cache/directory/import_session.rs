@@ -3,7 +3,7 @@
 
 use super::place::Place;
 use super::{PlainCache, PlainRepo, wait};
-use crate::cache::add::{Addition, Delivered};
+use crate::cache::add::{Addition, ImportOutcome};
 use crate::cache::io::{Locked, random_suffix};
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::{ADDITION, BLOBS, IMPORTING, RepoLock};
@@ -14,17 +14,17 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 /// Asks the node of a managed cache.
-pub trait Inbox: Send + Sync {
+pub trait ImportSink: Send + Sync {
     /// The cache into which this user puts content for a repository. Fails if they may not change that.
     fn open(&self, repo: &RepoId) -> Result<PathBuf>;
-    /// Makes room for so many more bytes there, or fails with the figures.
+    /// Makes space for so many more bytes there, or fails with the figures.
     fn reserve(&self, repo: &RepoId, bytes: u64) -> Result<()>;
     /// Lets the node take it.
-    fn deliver(&self, repo: &RepoId) -> Result<Delivered>;
+    fn deliver(&self, repo: &RepoId) -> Result<ImportOutcome>;
 }
 
 /// Lets only one import write to a repository.
-pub(crate) struct Intake {
+pub(crate) struct ImportSession {
     target: PlainRepo,
     /// Where the blobs go.
     staging: PlainRepo,
@@ -37,10 +37,10 @@ pub(crate) fn origin(source: CommitSource) -> Origin {
     Origin { source, uid: Some(rustix::process::geteuid().as_raw()), time, unchecked: 0, confirmed: false }
 }
 
-impl Intake {
+impl ImportSession {
     pub(crate) fn begin(target: &PlainRepo) -> Result<Self> {
-        let staging = match &target.cache.inbox {
-            Some(inbox) => PlainCache::new(inbox.open(&target.id)?).repo(target.id.clone()),
+        let staging = match &target.cache.sink {
+            Some(sink) => PlainCache::new(sink.open(&target.id)?).repo(target.id.clone()),
             None => target.clone(),
         };
         let id = &staging.id;
@@ -60,9 +60,9 @@ impl Intake {
         Ok(Self { target: target.clone(), staging, _lock: lock })
     }
 
-    /// Lets a managed cache make room for blobs of this size.
+    /// Lets a managed cache make space for blobs of this size.
     pub(crate) fn reserve(&self, bytes: u64) -> Result<()> {
-        self.target.cache.inbox.as_ref().map_or(Ok(()), |inbox| inbox.reserve(&self.target.id, bytes))
+        self.target.cache.sink.as_ref().map_or(Ok(()), |sink| sink.reserve(&self.target.id, bytes))
     }
 
     /// Whether this or an earlier import has stored a blob.
@@ -95,7 +95,7 @@ impl Intake {
     }
 
     /// Adds the commits, whose blobs are stored.
-    pub(crate) fn finish(&self, addition: &Addition) -> Result<Delivered> {
+    pub(crate) fn finish(&self, addition: &Addition) -> Result<ImportOutcome> {
         let repo = &self.staging.repo;
         if addition.commits.is_empty() {
             // Removes nothing that has content.
@@ -103,13 +103,13 @@ impl Intake {
             if !wait(repo.is_restricted())? {
                 wait(repo.io.remove_dir(&repo.id.directory()))?;
             }
-            return Ok(Delivered::default());
+            return Ok(ImportOutcome::default());
         }
-        let Some(inbox) = &self.target.cache.inbox else {
+        let Some(sink) = &self.target.cache.sink else {
             let stayed = wait(async { repo.add(&repo.lock(RepoLock::Commit).await?, addition).await })?;
-            return Ok(Delivered { stayed, ..Delivered::default() });
+            return Ok(ImportOutcome { stayed, ..ImportOutcome::default() });
         };
         wait(repo.io.put(&repo.id.path(ADDITION), &serde_json::to_vec(addition)?))?;
-        inbox.deliver(&repo.id)
+        sink.deliver(&repo.id)
     }
 }
