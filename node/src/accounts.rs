@@ -70,12 +70,12 @@ impl Database {
 
 struct Getent {
     program: PathBuf,
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Default for Getent {
     fn default() -> Self {
-        Self { program: "getent".into(), patience: Duration::from_secs(5) }
+        Self { program: "getent".into(), timeout: Duration::from_secs(5) }
     }
 }
 
@@ -93,7 +93,7 @@ impl Getent {
             let mut text = Vec::new();
             let _too_late = send.send(output.read_to_end(&mut text).map(|_| text));
         });
-        let text = reading.ok().and_then(|_| said.recv_timeout(self.patience).ok()?.ok());
+        let text = reading.ok().and_then(|_| said.recv_timeout(self.timeout).ok()?.ok());
         if text.is_none() {
             let _ended = child.kill();
         }
@@ -193,7 +193,7 @@ mod tests {
         // Written by another process: a child of another test could inherit the descriptor, which would make the file busy.
         let write = ["-c", "printf %s \"$1\" >$0; chmod +x $0", program.to_str().unwrap(), &script];
         assert!(Command::new("sh").args(write).status().unwrap().success());
-        let getent = Getent { program, patience: Duration::from_secs(2) };
+        let getent = Getent { program, timeout: Duration::from_secs(2) };
         Accounts { getent, ..Accounts::default() }.groups(rustix::process::getuid().as_raw())
     }
 

@@ -27,7 +27,7 @@ pub(crate) struct LocalNetwork {
 
 /// How likely it is that an interface leads to other machines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Likely {
+enum Likelihood {
     /// No link, or a bridge to local containers.
     Hardly,
     /// A tunnel, or the interface of a container.
@@ -39,7 +39,7 @@ enum Likely {
 /// The address for the first node of a cluster. Fails if the machine is in several networks, because only the admin
 /// knows where the other nodes are.
 pub fn for_first() -> Result<SocketAddr> {
-    let ip = match likely(networks(), |name| judge(Path::new("/sys/class/net"), name, 0)).as_slice() {
+    let ip = match likely(networks(), |name| evaluate(Path::new("/sys/class/net"), name, 0)).as_slice() {
         // No local network, as with a point-to-point link: take the default route.
         [] => towards(ELSEWHERE).unwrap_or(Ipv4Addr::LOCALHOST.into()),
         [one] => one.ip,
@@ -165,30 +165,30 @@ pub(crate) fn global(addresses: &str) -> Vec<LocalNetwork> {
 }
 
 /// Keeps the networks that most likely lead to other machines.
-fn likely(mut networks: Vec<LocalNetwork>, judge: impl Fn(&str) -> Likely) -> Vec<LocalNetwork> {
-    let best = networks.iter().map(|n| judge(&n.interface)).max().unwrap_or(Likely::Hardly);
-    networks.retain(|n| best > Likely::Hardly && judge(&n.interface) == best);
+fn likely(mut networks: Vec<LocalNetwork>, evaluate: impl Fn(&str) -> Likelihood) -> Vec<LocalNetwork> {
+    let best = networks.iter().map(|n| evaluate(&n.interface)).max().unwrap_or(Likelihood::Hardly);
+    networks.retain(|n| best > Likelihood::Hardly && evaluate(&n.interface) == best);
     networks
 }
 
 /// Classifies an interface by its entry in `/sys/class/net`.
-fn judge(net: &Path, interface: &str, depth: u32) -> Likely {
+fn evaluate(net: &Path, interface: &str, depth: u32) -> Likelihood {
     let about = net.join(interface);
     if std::fs::read_to_string(about.join("operstate")).is_ok_and(|state| state.trim() == "down") {
-        return Likely::Hardly;
+        return Likelihood::Hardly;
     }
     if about.join("device").exists() {
-        return Likely::Very;
+        return Likelihood::Very;
     }
     let below = std::fs::read_dir(&about).into_iter().flatten().flatten().filter_map(|entry| {
         let name = entry.file_name().into_string().ok()?;
         name.strip_prefix("lower_").map(str::to_owned)
     });
-    let carried = depth < LAYERS_MAX && below.into_iter().any(|b| judge(net, &b, depth + 1) == Likely::Very);
+    let carried = depth < LAYERS_MAX && below.into_iter().any(|b| evaluate(net, &b, depth + 1) == Likelihood::Very);
     match (carried, about.join("bridge").exists()) {
-        (true, _) => Likely::Very,
-        (false, true) => Likely::Hardly,
-        (false, false) => Likely::Perhaps,
+        (true, _) => Likelihood::Very,
+        (false, true) => Likelihood::Hardly,
+        (false, false) => Likelihood::Perhaps,
     }
 }
 
@@ -254,16 +254,16 @@ mod tests {
             std::fs::create_dir_all(sys.path().join(made)).unwrap();
         }
         std::fs::write(sys.path().join("eth1/operstate"), "down\n").unwrap();
-        let judge = |name: &str| judge(sys.path(), name, 0);
-        let judged = ["eth0", "br0", "tun0", "docker0", "eth1"].map(judge);
-        let wanted = [Likely::Very, Likely::Very, Likely::Perhaps, Likely::Hardly, Likely::Hardly];
+        let evaluate = |name: &str| evaluate(sys.path(), name, 0);
+        let judged = ["eth0", "br0", "tun0", "docker0", "eth1"].map(evaluate);
+        let wanted = [Likelihood::Very, Likelihood::Very, Likelihood::Perhaps, Likelihood::Hardly, Likelihood::Hardly];
         assert_eq!(judged, wanted);
         let cable = network("br0", "10.0.0.1");
         let docker = network("docker0", "172.17.0.1");
         let tunnel = network("tun0", "10.7.0.1");
-        assert_eq!(likely(vec![docker.clone(), tunnel.clone(), cable.clone()], judge), [cable]);
-        assert_eq!(likely(vec![docker.clone(), tunnel.clone()], judge), [tunnel]);
-        assert_eq!(likely(vec![docker], judge), []);
+        assert_eq!(likely(vec![docker.clone(), tunnel.clone(), cable.clone()], evaluate), [cable]);
+        assert_eq!(likely(vec![docker.clone(), tunnel.clone()], evaluate), [tunnel]);
+        assert_eq!(likely(vec![docker], evaluate), []);
     }
 
     #[test]

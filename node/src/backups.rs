@@ -26,7 +26,7 @@ const DAYS: u32 = 14;
 /// They may use this part of the disk. The newest one is always kept.
 const DISK_PART: u64 = 20;
 /// None is written or unpacked if less would be left on the disk, which Raft needs more.
-const LEAVE_FREE: u64 = 512 * MIB;
+const FREE_MIN: u64 = 512 * MIB;
 /// How much larger a backup is when it is unpacked, at most.
 const UNPACKED: u64 = 10;
 
@@ -158,12 +158,12 @@ fn require_recent(files: &[BackupFile], before: Timestamp, others: &Writers) -> 
     if files.iter().rfind(|file| file.time <= before).is_some_and(|file| file.written >= due) {
         return Ok(());
     }
-    let why = format!(
+    let reason = format!(
         "this node has no recent backup from {} or before. Run this on a node that saves them: {}",
         utc(before),
         others.names.join(", ")
     );
-    Err(Error::new(Kind::NotFound, why))
+    Err(Error::new(Kind::NotFound, reason))
 }
 
 fn open_newest(
@@ -188,12 +188,12 @@ fn open_newest(
             }
         }
     }
-    let why = format!(
+    let reason = format!(
         "this node has no undamaged backup from {} or before: {oldest}. Choose a later time, try another storage node, or use \
          `hfcache trash restore`",
         utc(before)
     );
-    Err(Error::new(Kind::NotFound, why))
+    Err(Error::new(Kind::NotFound, reason))
 }
 
 fn open(path: &Path) -> Result<File> {
@@ -202,13 +202,13 @@ fn open(path: &Path) -> Result<File> {
 
 fn require_space(dir: &Path, wanted: u64) -> Result<()> {
     let free = RealDisk.space(dir)?.free;
-    let wanted = LEAVE_FREE + wanted;
+    let wanted = FREE_MIN + wanted;
     if free >= wanted {
         return Ok(());
     }
     let dir = dir.display();
-    let why = format!("{} must be free on the disk of {dir}, but only {} are", bytes(wanted), bytes(free));
-    Err(Error::new(Kind::NoSpace, why))
+    let reason = format!("{} must be free on the disk of {dir}, but only {} are", bytes(wanted), bytes(free));
+    Err(Error::new(Kind::NoSpace, reason))
 }
 
 /// Names can be sorted, and copied by tools that take a colon for the end of a host name.

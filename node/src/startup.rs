@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// How long to wait for a quorum.
-const PATIENCE: Duration = Duration::from_secs(5);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub const STAYS_LIGHT: &str = "a light member stays one: keep light = true in hfcache.toml, or let the node leave and join again without --light";
 
@@ -136,7 +136,7 @@ pub async fn shown_root(meta: &dyn Meta, config: &Config) -> Result<InodeId> {
     let look_up = || meta.read_known(|view| paths::look_up(view, &names));
     if look_up().await.is_err() {
         // Another node may have created it a moment ago.
-        meta.catch_up(PATIENCE).await.context("look up mount.subdir")?;
+        meta.catch_up(QUORUM_TIMEOUT).await.context("look up mount.subdir")?;
     }
     match look_up().await {
         Ok(attr) if attr.kind == FileKind::Directory => Ok(attr.ino),

@@ -27,9 +27,9 @@ use tokio::sync::mpsc;
 pub const VERSION: u32 = 1;
 pub const LINE_MAX: usize = 4 << 20;
 /// How long requests wait for a quorum.
-pub const QUORUM_DEADLINE: Duration = Duration::from_secs(5);
+pub const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often to tell a client that a request is still being handled.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 pub const SOCKET: &str = "admin.sock";
 
 /// A request to the running node. They are all in `handlers`.
@@ -43,8 +43,8 @@ pub trait AdminRequest: Serialize + DeserializeOwned + Send + 'static {
     /// The same request for an ordinary user, restricted to what they may see and change. Unless this is implemented, only
     /// root and the user who runs the node may make the request.
     fn for_user(self, _user: &User) -> Result<Self> {
-        let why = "only root may do this. Use sudo, or ask an administrator of this machine";
-        Err(Error::new(Kind::NotPermitted, why))
+        let reason = "only root may do this. Use sudo, or ask an administrator of this machine";
+        Err(Error::new(Kind::NotPermitted, reason))
     }
 
     /// Runs on the node. Dropped if the client disconnects.
@@ -80,7 +80,7 @@ impl Progress {
         loop {
             tokio::select! {
                 done = &mut work => return done,
-                () = tokio::time::sleep(SIGN_OF_LIFE) => self.try_send(()),
+                () = tokio::time::sleep(KEEPALIVE_INTERVAL) => self.try_send(()),
             }
         }
     }

@@ -17,7 +17,7 @@ use tokio::sync::{Semaphore, mpsc};
 
 const CONNECTIONS_MAX: usize = 32;
 /// Timeout for receiving a request, and for sending a line.
-const CLIENT_PATIENCE: Duration = Duration::from_secs(10);
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Parsing a longer request would hold up the threads of the node.
 const LONG_LINE: usize = 64 << 10;
 /// Number of progress lines buffered for a slow client.
@@ -73,7 +73,7 @@ pub(super) async fn connection(stream: UnixStream, handler: Arc<dyn Handler>) ->
     let mut read = BufReader::new(read);
     let mut line = Vec::new();
     let limited = &mut (&mut read).take(LINE_MAX as u64);
-    match tokio::time::timeout(CLIENT_PATIENCE, limited.read_until(b'\n', &mut line)).await {
+    match tokio::time::timeout(CLIENT_TIMEOUT, limited.read_until(b'\n', &mut line)).await {
         Ok(Ok(0)) => return Ok(()),
         Ok(result) => result?,
         Err(_) => return Ok(()),
@@ -90,7 +90,7 @@ pub(super) async fn connection(stream: UnixStream, handler: Arc<dyn Handler>) ->
             return send(&mut write, ReplyContent::Error(error)).await;
         }
     };
-    let (progress, mut told) = mpsc::channel(PROGRESS_QUEUE);
+    let (progress, mut text) = mpsc::channel(PROGRESS_QUEUE);
     let work = handler.handle(&op, request, Progress(progress));
     tokio::pin!(work);
     let mut gone = [0; 1];
@@ -98,7 +98,7 @@ pub(super) async fn connection(stream: UnixStream, handler: Arc<dyn Handler>) ->
     let result = loop {
         tokio::select! {
             result = &mut work => break result,
-            Some(value) = told.recv() => send(&mut write, ReplyContent::Progress(value)).await?,
+            Some(value) = text.recv() => send(&mut write, ReplyContent::Progress(value)).await?,
             // A client that closes only its sending side still waits for the reply. Further bytes stay unread.
             n = read.read(&mut gone), if talking => match n {
                 Ok(_) => talking = false,
@@ -106,7 +106,7 @@ pub(super) async fn connection(stream: UnixStream, handler: Arc<dyn Handler>) ->
             },
         }
     };
-    while let Ok(value) = told.try_recv() {
+    while let Ok(value) = text.try_recv() {
         send(&mut write, ReplyContent::Progress(value)).await?;
     }
     let line = match result {
@@ -141,7 +141,7 @@ pub(crate) fn parse(line: &[u8]) -> Result<(String, Value), String> {
 async fn send(write: &mut (impl AsyncWrite + Unpin), content: ReplyContent) -> std::io::Result<()> {
     let mut text = serde_json::to_vec(&ReplyLine { v: VERSION, content })?;
     text.push(b'\n');
-    tokio::time::timeout(CLIENT_PATIENCE, write.write_all(&text))
+    tokio::time::timeout(CLIENT_TIMEOUT, write.write_all(&text))
         .await
         .unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()))
 }

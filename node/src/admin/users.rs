@@ -33,7 +33,7 @@ pub async fn serve<H: Handler>(listener: UnixListener, handler: impl Fn(User) ->
                 let place_of_user = users.place(user.uid);
                 let handler = Arc::new(handler(user));
                 tokio::spawn(async move {
-                    if let Err(e) = converse(stream, handler, place_of_user).await {
+                    if let Err(e) = serve_connection(stream, handler, place_of_user).await {
                         tracing::debug!(error = %e, "serve a user");
                     }
                     drop(place);
@@ -47,7 +47,7 @@ pub async fn serve<H: Handler>(listener: UnixListener, handler: impl Fn(User) ->
     }
 }
 
-async fn converse<H: Handler>(
+async fn serve_connection<H: Handler>(
     stream: UnixStream,
     handler: Arc<H>,
     place: Option<OwnedSemaphorePermit>,
@@ -55,10 +55,10 @@ async fn converse<H: Handler>(
     match place {
         Some(_place) => connection(stream, handler).await,
         None => {
-            let why = format!(
+            let reason = format!(
                 "you are already running {CONNECTIONS_OF_USER_MAX} commands that ask this node; try again later"
             );
-            refuse(stream, Kind::Busy, why).await
+            refuse(stream, Kind::Busy, reason).await
         }
     }
 }

@@ -306,8 +306,8 @@ mod tests {
     #[test]
     fn commands_that_print_facts_have_json() {
         each(&Cli::command(), "", &mut |command, path| {
-            let no_facts = ["run", "demo", "completions", "man", "csi"].contains(&command.get_name());
-            if !command.has_subcommands() && !no_facts {
+            let no_info = ["run", "demo", "completions", "man", "csi"].contains(&command.get_name());
+            if !command.has_subcommands() && !no_info {
                 assert!(command.get_arguments().any(|a| a.get_id() == "json"), "{path}");
             }
         });

@@ -33,7 +33,7 @@ pub enum RequestError {
 impl fmt::Display for RequestError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unreachable(why) => f.write_str(why),
+            Self::Unreachable(reason) => f.write_str(reason),
             Self::Refused(reply) => f.write_str(&reply.message),
         }
     }
@@ -41,11 +41,11 @@ impl fmt::Display for RequestError {
 
 impl std::error::Error for RequestError {}
 
-/// Sends a request to the node of a data directory. `patience` is the timeout for each line of the reply.
+/// Sends a request to the node of a data directory. `timeout` applies to each line of the reply.
 pub fn ask<R: AdminRequest>(
     data: &DataDir,
     request: R,
-    patience: Duration,
+    timeout: Duration,
     mut progress: impl FnMut(Value),
 ) -> Result<Value, RequestError> {
     let mut stream = connect(data)?;
@@ -58,8 +58,8 @@ pub fn ask<R: AdminRequest>(
             _ => format!("the node in {shown} closed the connection: {e}"),
         })
     };
-    stream.set_read_timeout(Some(patience)).map_err(lost)?;
-    stream.set_write_timeout(Some(patience)).map_err(lost)?;
+    stream.set_read_timeout(Some(timeout)).map_err(lost)?;
+    stream.set_write_timeout(Some(timeout)).map_err(lost)?;
     let text = serde_json::to_string(&RequestLine { v: VERSION, op: R::OP, request })
         .map_err(|e| RequestError::Unreachable(format!("encode request: {e}")))?;
     match stream.write_all(format!("{text}\n").as_bytes()) {
@@ -96,7 +96,7 @@ fn connect(data: &DataDir) -> Result<UnixStream, RequestError> {
     let own = short_path(data.path(), SOCKET).and_then(|(_dir, path)| UnixStream::connect(path));
     let shown = data.path().display();
     let denied = |e: &std::io::Error| e.kind() == ErrorKind::PermissionDenied;
-    let why = match own {
+    let reason = match own {
         Ok(stream) => return Ok(stream),
         Err(e) if denied(&e) => match registry::socket(data.path()).map(UnixStream::connect) {
             Some(Ok(stream)) => return Ok(stream),
@@ -111,7 +111,7 @@ fn connect(data: &DataDir) -> Result<UnixStream, RequestError> {
             None => format!("the node in {shown} is not running; start it: hfcache node run --data {shown}"),
         },
     };
-    Err(RequestError::Unreachable(why))
+    Err(RequestError::Unreachable(reason))
 }
 
 /// Like [`ask`], for asynchronous callers.

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// Files downloaded at a time. A gateway downloads several ranges of each.
-const FILES_AT_ONCE: usize = 8;
+const CONCURRENT_FILES: usize = 8;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The endpoint of a node.
@@ -41,18 +41,18 @@ struct Waiting {
 
 /// The endpoint has answered with an error.
 #[derive(Debug)]
-pub struct EndpointRefusal {
+pub struct EndpointError {
     pub status: StatusCode,
     message: String,
 }
 
-impl fmt::Display for EndpointRefusal {
+impl fmt::Display for EndpointError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)
     }
 }
 
-impl std::error::Error for EndpointRefusal {}
+impl std::error::Error for EndpointError {}
 
 impl HubEndpoint {
     fn new(client: Client, url: Url, token: Option<String>) -> Self {
@@ -61,7 +61,7 @@ impl HubEndpoint {
             url,
             token,
             outlasts_outages: false,
-            on_wait: |why| tracing::info!("{why}"),
+            on_wait: |reason| tracing::info!("{reason}"),
             waiting: Mutex::default(),
         }
     }
@@ -120,7 +120,7 @@ impl HubEndpoint {
         let status = response.status();
         if !status.is_success() {
             let message = header("x-error-message").map_or_else(|| status.to_string(), str::to_owned);
-            bail!(EndpointRefusal { status, message });
+            bail!(EndpointError { status, message });
         }
         response.json().await.context("read the response of the Hub endpoint")
     }
@@ -129,9 +129,9 @@ impl HubEndpoint {
     fn waits_after(&self, error: &anyhow::Error) -> bool {
         let is_away = error.downcast_ref().is_some_and(reqwest::Error::is_request);
         let reason = match error.downcast_ref() {
-            Some(EndpointRefusal { status: StatusCode::TOO_MANY_REQUESTS, message }) => message.as_str(),
+            Some(EndpointError { status: StatusCode::TOO_MANY_REQUESTS, message }) => message.as_str(),
             _ if !self.outlasts_outages => return false,
-            Some(EndpointRefusal { status: StatusCode::SERVICE_UNAVAILABLE, message }) => message,
+            Some(EndpointError { status: StatusCode::SERVICE_UNAVAILABLE, message }) => message,
             _ if is_away => "the node does not respond",
             _ => return false,
         };
@@ -180,10 +180,10 @@ impl Selection {
 
     /// Fails at once if they cannot all fit. Other errors, as from an earlier release, are left to the download.
     async fn reserve(&self, endpoint: &HubEndpoint) -> Result<()> {
-        let is_full = |refusal: &EndpointRefusal| refusal.status == StatusCode::INSUFFICIENT_STORAGE;
+        let is_full = |error: &EndpointError| error.status == StatusCode::INSUFFICIENT_STORAGE;
         let address = self.api(&["reserve-space", self.commit.as_str()]);
         match endpoint.send(Method::POST, &address, "", &self.marks()).await {
-            Err(e) if e.downcast_ref::<EndpointRefusal>().is_some_and(is_full) => Err(e),
+            Err(e) if e.downcast_ref::<EndpointError>().is_some_and(is_full) => Err(e),
             _ => Ok(()),
         }
     }
@@ -195,7 +195,7 @@ impl Selection {
             let RepoFile { path, size, .. } = &self.files[index];
             download(endpoint, self, path, *size, bar).await
         };
-        stream::iter(0..self.files.len()).map(one).buffer_unordered(FILES_AT_ONCE).try_collect().await
+        stream::iter(0..self.files.len()).map(one).buffer_unordered(CONCURRENT_FILES).try_collect().await
     }
 
     /// Why its branch has not moved to this commit in the mount.

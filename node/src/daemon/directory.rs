@@ -12,13 +12,13 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// How long a light member believes what it was told about another one.
-const BELIEVED_FOR: Duration = Duration::from_secs(600);
+const MEMBER_TTL: Duration = Duration::from_secs(600);
 
 pub struct LightMembers {
     meta: Weak<dyn Meta>,
     clock: Arc<dyn Clock>,
     /// What the serving replica has said since when; `None` on a replica, which knows all.
-    told: Option<Mutex<(MonotonicTime, BTreeMap<MemberKey, Member>)>>,
+    learned: Option<Mutex<(MonotonicTime, BTreeMap<MemberKey, Member>)>>,
 }
 
 fn find(view: &dyn View, member_key: MemberKey) -> Result<Option<Member>> {
@@ -31,34 +31,34 @@ fn find(view: &dyn View, member_key: MemberKey) -> Result<Option<Member>> {
 
 impl LightMembers {
     pub fn new(metadata: &Metadata, clock: Arc<dyn Clock>) -> Arc<Self> {
-        let told = metadata.is_light().then(Mutex::default);
-        Arc::new(Self { meta: Arc::downgrade(&metadata.meta()), clock, told })
+        let learned = metadata.is_light().then(Mutex::default);
+        Arc::new(Self { meta: Arc::downgrade(&metadata.meta()), clock, learned })
     }
 }
 
 #[async_trait]
 impl Directory for LightMembers {
     fn known(&self, key: MemberKey) -> Option<Member> {
-        let Some(told) = &self.told else {
+        let Some(learned) = &self.learned else {
             return find(self.meta.upgrade()?.read_stale().as_ref(), key).ok()?;
         };
-        let (since, members) = &*told.lock();
-        members.get(&key).copied().filter(|_| self.clock.now().since(*since) < BELIEVED_FOR)
+        let (since, members) = &*learned.lock();
+        members.get(&key).copied().filter(|_| self.clock.now().since(*since) < MEMBER_TTL)
     }
 
     async fn ask(&self, key: MemberKey) {
         let Some(meta) = self.meta.upgrade() else { return };
-        let Some(told) = &self.told else {
+        let Some(learned) = &self.learned else {
             let _no_quorum = meta.read_point(CONNECT_TIMEOUT).await;
             return;
         };
         if let Ok(Some(member)) = meta.read_known(|view| find(view, key)).await {
             let now = self.clock.now();
-            let mut told = told.lock();
-            if told.1.is_empty() || now.since(told.0) >= BELIEVED_FOR {
-                *told = (now, BTreeMap::new());
+            let mut learned = learned.lock();
+            if learned.1.is_empty() || now.since(learned.0) >= MEMBER_TTL {
+                *learned = (now, BTreeMap::new());
             }
-            told.1.extend([(MemberKey::Id(member.id), member), (MemberKey::Key(member.key), member)]);
+            learned.1.extend([(MemberKey::Id(member.id), member), (MemberKey::Key(member.key), member)]);
         }
     }
 }

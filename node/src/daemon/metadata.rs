@@ -18,9 +18,9 @@ use std::time::Duration;
 use tracing::warn;
 
 /// Timeout of one attempt to reach a quorum.
-const QUORUM_PATIENCE: Duration = Duration::from_secs(5);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often to check whether there is news to report while waiting for the cluster.
-const TELL_EVERY: Duration = Duration::from_secs(2);
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Metadata {
     pub async fn open(
@@ -58,7 +58,7 @@ impl Metadata {
     }
 
     /// Lets the members from the time of joining call until the map is as new. Returns their epoch.
-    pub fn tell_first_members(&self, data: &DataDir, net: &dyn Net) -> Result<Epoch> {
+    pub fn admit_first_members(&self, data: &DataDir, net: &dyn Net) -> Result<Epoch> {
         let Self::Replica(consensus) = self else { return Ok(Epoch(0)) };
         let map = consensus.map();
         data.record_version(map.version())?;
@@ -79,7 +79,7 @@ impl Metadata {
     pub async fn reach_cluster(self, data: DataDir, net: Arc<dyn Net>) -> Result<OpenedSession> {
         tokio::select! {
             reached = self.wait_for_cluster() => reached,
-            removed = self.tell_what_is_missing(&data, net.as_ref()) => Err(removed),
+            removed = self.report_what_is_missing(&data, net.as_ref()) => Err(removed),
         }
     }
 
@@ -95,7 +95,7 @@ impl Metadata {
             Err(e) => return Err(e.into()),
         };
         loop {
-            match meta.read_point(QUORUM_PATIENCE).await {
+            match meta.read_point(QUORUM_TIMEOUT).await {
                 Ok(()) if meta.status().session.is_some() => return Ok(session),
                 // A session that was asked for long ago only holds once it was renewed.
                 Ok(()) => tokio::time::sleep(Duration::from_millis(50)).await,
@@ -106,16 +106,16 @@ impl Metadata {
     }
 
     /// Reports to the log and systemd. Only returns if this is a light member that was removed.
-    async fn tell_what_is_missing(&self, data: &DataDir, net: &dyn Net) -> anyhow::Error {
+    async fn report_what_is_missing(&self, data: &DataDir, net: &dyn Net) -> anyhow::Error {
         let meta = self.meta();
         let mut told = String::new();
         loop {
-            tokio::time::sleep(TELL_EVERY).await;
+            tokio::time::sleep(REPORT_INTERVAL).await;
             let raft = meta.status();
             let missing = match self.old_copy() {
                 Some(waiting) => waiting,
                 None if self.is_removed_light_member(data, net) => return anyhow::anyhow!(quorum::REMOVED),
-                None if self.is_light() => quorum::no_home(&raft, &FirstMembers::addresses(data)),
+                None if self.is_light() => quorum::no_serving_replica(&raft, &FirstMembers::addresses(data)),
                 None if raft.voters.is_empty() => quorum::unheard(&FirstMembers::addresses(data)),
                 None => quorum::missing(&raft, &meta.map(), |node| net.health(node)),
             };
@@ -132,7 +132,7 @@ impl Metadata {
         if !self.is_light() {
             return false;
         }
-        let homes = FirstMembers::load(data).unwrap_or_default().members;
-        homes.iter().filter(|replica| net.health(replica.id) == Health::Refuses).count() * 2 > homes.len()
+        let serving_replicas = FirstMembers::load(data).unwrap_or_default().members;
+        serving_replicas.iter().filter(|replica| net.health(replica.id) == Health::Refuses).count() * 2 > serving_replicas.len()
     }
 }

@@ -29,7 +29,7 @@ use crate::mount::point;
 use crate::process;
 use crate::running::stop::{End, Stop};
 use crate::startup::{self, Occupied};
-use crate::world::RealClock;
+use crate::system::RealClock;
 use anyhow::{Context, Result, anyhow};
 use hfcache_base::limits::Tuning;
 use hfcache_base::seam::Clock;
@@ -42,11 +42,11 @@ use tokio::signal::unix::{SignalKind, signal};
 use tracing::{info, warn};
 
 /// How long a node may take to stop.
-const STOP_DEADLINE: Duration = Duration::from_secs(45);
+const STOP_TIMEOUT: Duration = Duration::from_secs(45);
 /// The same after a failure, when waiting longer is unlikely to help.
-const BROKEN_DEADLINE: Duration = Duration::from_secs(15);
+const BROKEN_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long to wait for remaining tasks after everything was stopped.
-const RUNTIME_DEADLINE: Duration = Duration::from_secs(2);
+const RUNTIME_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs a node until it is stopped. Returns the exit status.
 pub fn run(data: &DataDir, config: Config) -> Result<u8> {
@@ -90,18 +90,18 @@ pub fn run(data: &DataDir, config: Config) -> Result<u8> {
         .context("start runtime")?;
     let result = runtime.block_on(live(data, config, identity, found));
     // A task that hangs on a disk must not keep the process alive.
-    runtime.shutdown_timeout(RUNTIME_DEADLINE);
+    runtime.shutdown_timeout(RUNTIME_TIMEOUT);
     drop(registered);
     drop(lock);
     match result? {
-        After::Exit => Ok(0),
+        AfterStop::Exit => Ok(0),
         // With the same arguments.
-        After::Restart => Err(process::replace(std::env::args_os().skip(1))),
+        AfterStop::Restart => Err(process::replace(std::env::args_os().skip(1))),
     }
 }
 
 /// What to do after the node has stopped.
-enum After {
+enum AfterStop {
     Exit,
     Restart,
 }
@@ -111,7 +111,7 @@ async fn live(
     config: Config,
     identity: Identity,
     found: Option<FoundMount>,
-) -> Result<After> {
+) -> Result<AfterStop> {
     let stop = Stop::default();
     listen_for_signals(&stop)?;
     let mut parts = Parts::default();
@@ -126,19 +126,19 @@ async fn live(
     };
     systemd::notify(if matches!(end, End::Restart(_)) { "RELOADING=1" } else { "STOPPING=1" });
     let deadline = match &end {
-        End::Wished(why) => {
-            info!(why, "stopping");
-            STOP_DEADLINE
+        End::Wished(reason) => {
+            info!(why = reason, "stopping");
+            STOP_TIMEOUT
         }
         End::Replaced => {
             info!("stopping; the next process continues with the mount");
-            STOP_DEADLINE
+            STOP_TIMEOUT
         }
-        End::Restart(why) => {
-            warn!(why, "restarting");
-            BROKEN_DEADLINE
+        End::Restart(reason) => {
+            warn!(why = reason, "restarting");
+            BROKEN_TIMEOUT
         }
-        End::Broken(_) => BROKEN_DEADLINE,
+        End::Broken(_) => BROKEN_TIMEOUT,
     };
     let continues = matches!(end, End::Replaced | End::Restart(_));
     let stopped = tokio::time::timeout(deadline, parts.stop(continues)).await;
@@ -150,23 +150,23 @@ async fn live(
         )),
     };
     match end {
-        // The command prints `why`.
-        End::Broken(why) => {
+        // The command prints `reason`.
+        End::Broken(reason) => {
             if let Err(e) = clean {
                 warn!(error = format!("{e:#}"), "stop after a failure");
             }
-            Err(anyhow!(parts.damage(data).unwrap_or(why)))
+            Err(anyhow!(parts.damage(data).unwrap_or(reason)))
         }
         End::Restart(_) => {
             if let Err(e) = clean {
                 warn!(error = format!("{e:#}"), "stop before restarting");
             }
-            Ok(After::Restart)
+            Ok(AfterStop::Restart)
         }
         End::Wished(_) | End::Replaced => {
             clean?;
             info!("stopped");
-            Ok(After::Exit)
+            Ok(AfterStop::Exit)
         }
     }
 }

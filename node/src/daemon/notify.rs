@@ -15,7 +15,7 @@ use hfcache_base::{Error, Kind, NodeId, NodeState, Result};
 use std::sync::Arc;
 use std::time::Duration;
 
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Whether this node can reach a majority of the voters.
 pub fn reaches_majority(meta: &dyn Meta, net: &dyn Net, me: NodeId) -> bool {
@@ -52,7 +52,7 @@ pub async fn report(node: Arc<RunningNode>) {
             systemd::notify(&format!("STATUS={now}"));
             told = now;
         }
-        node.clock.tick(LOOK_EVERY).await;
+        node.clock.tick(POLL_INTERVAL).await;
     }
 }
 
@@ -66,7 +66,7 @@ fn describe(node: &RunningNode) -> String {
         } else {
             format!(
                 "files cannot be opened: {}",
-                quorum::no_home(&raft, &FirstMembers::addresses(&node.data))
+                quorum::no_serving_replica(&raft, &FirstMembers::addresses(&node.data))
             )
         };
     }

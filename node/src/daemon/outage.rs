@@ -12,9 +12,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 /// How long a starting node waits for a majority before it mounts without one.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// The same if programs wait for it. Their session lasts for ten seconds.
-const PATIENCE_WITH_MOUNT: Duration = Duration::from_secs(12);
+const TIMEOUT_WITH_MOUNT: Duration = Duration::from_secs(12);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub fn is_managed(node: &RunningNode, root: InodeId) -> IsManaged {
@@ -29,7 +29,7 @@ pub fn is_managed(node: &RunningNode, root: InodeId) -> IsManaged {
 
 /// Returns the directory to mount when it is time to do so without a majority, and there is something to serve.
 pub async fn is_time_to_mount(node: &RunningNode, handover: &HandoverLog, has_mount: bool) -> InodeId {
-    node.clock.sleep(if has_mount { PATIENCE_WITH_MOUNT } else { PATIENCE }).await;
+    node.clock.sleep(if has_mount { TIMEOUT_WITH_MOUNT } else { TIMEOUT }).await;
     let root_to_serve = |view: &dyn View| {
         let root = look_up(view, &node.paths.subdir)?.ino;
         // Other open files would be lost, while they may survive the wait.

@@ -26,14 +26,14 @@ use crate::workers::backups::WriteBackups;
 use crate::workers::drain::DrainDisks;
 use crate::workers::eviction::{Evict, FindMappings, RenewLeases, RenewReservations};
 use crate::workers::guard::RenewGuard;
-use crate::workers::light::TellHome;
+use crate::workers::light::ReportToReplica;
 use crate::workers::old_members::RemoveOldMembers;
 use crate::workers::private_files::RemovePrivateFiles;
 use crate::workers::trim::TrimTrash;
 use crate::workers::warm::KeepWarm;
-use crate::workers::watch::{NoteMajority, SaveScrub, WatchActivity, WatchClock, WatchDisks};
+use crate::workers::watch::{RecordMajority, SaveScrub, WatchActivity, WatchClock, WatchDisks};
 use crate::workers::{self, Worker};
-use crate::world::{RealClock, RealRng};
+use crate::system::{RealClock, RealRng};
 use crate::{hub, startup};
 use anyhow::{Context, Result};
 use hfcache_base::HandoverLog;
@@ -54,7 +54,7 @@ use tokio::task::JoinSet;
 use tracing::{info, warn};
 
 /// Longer than the kernel uses names and attributes without asking.
-const CACHED_FOR: Duration = Duration::from_millis(750);
+const KERNEL_CACHE_TTL: Duration = Duration::from_millis(750);
 
 /// Parts that have not started are `None`.
 #[derive(Default)]
@@ -130,13 +130,13 @@ impl Parts {
 
         if let Some(found) = &found {
             // Until then, the kernel may use what the last process told it, and this one does not know that.
-            tokio::time::sleep(CACHED_FOR.saturating_sub(found.ended)).await;
+            tokio::time::sleep(KERNEL_CACHE_TTL.saturating_sub(found.ended)).await;
         }
         let handover = handover(data, Arc::new(RealDisk), found.is_some())?;
         let metadata =
             Metadata::open(data, &config, net.clone(), clock.clone(), rng.clone(), handover.clone()).await?;
         self.metadata = Some(metadata.clone());
-        let map_from = metadata.tell_first_members(data, net.as_ref())?;
+        let map_from = metadata.admit_first_members(data, net.as_ref())?;
         network.set_directory(LightMembers::new(&metadata, clock.clone()));
         self.follow_map(map_from, &metadata, &network, data, stop);
         self.watch_metadata(&metadata, &net, data, stop);
@@ -181,7 +181,7 @@ impl Parts {
         self.work(&node, WatchDisks(node.clone()));
         self.work(&node, SaveScrub { node: node.clone(), saved: store.scrubbed() });
         self.work(&node, WatchActivity(node.clone()));
-        self.work(&node, NoteMajority { node: node.clone(), saved: None });
+        self.work(&node, RecordMajority { node: node.clone(), saved: None });
         Ok(Startup { node, network, handover, found, mounted_early: None })
     }
 
@@ -216,7 +216,7 @@ impl Parts {
         self.open_session(startup).await?;
         let RunningNode { config, store, .. } = startup.node.as_ref();
         light.decide_with(store.clone(), config.mount.small_files == SmallFiles::Fast).await?;
-        self.work(&startup.node, TellHome::new(startup.node.clone()));
+        self.work(&startup.node, ReportToReplica::new(startup.node.clone()));
         Ok(())
     }
 

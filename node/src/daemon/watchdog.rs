@@ -13,11 +13,11 @@ const REPORTS: u32 = 4;
 
 /// Starts a thread that reports for as long as the process works. Does nothing if systemd does not expect it.
 pub fn start(runtime: Handle, mount: NodeMount, point: PathBuf) {
-    let Some(patience) = systemd::watchdog() else { return };
+    let Some(timeout) = systemd::watchdog() else { return };
     let body = move || {
         while is_working(&runtime, &mount, &point) {
             systemd::notify("WATCHDOG=1");
-            std::thread::sleep(patience / REPORTS);
+            std::thread::sleep(timeout / REPORTS);
         }
     };
     if let Err(e) = std::thread::Builder::new().name("watchdog".into()).spawn(body) {

@@ -103,9 +103,9 @@ pub fn examine(
             }
         };
         match problem {
-            Some(why) => {
-                tracing::error!(disk = %dir.display(), why, "cannot use this disk");
-                examined.unusable.push((dir, why));
+            Some(reason) => {
+                tracing::error!(disk = %dir.display(), why = reason, "cannot use this disk");
+                examined.unusable.push((dir, reason));
             }
             None => examined.usable.push(dir),
         }

@@ -22,7 +22,7 @@ impl FirstMembers {
     }
 
     /// The members that can be the serving replica of a light member.
-    pub fn homes(map: &ClusterMap) -> Self {
+    pub fn serving_replicas(map: &ClusterMap) -> Self {
         let mut members = map.members();
         members.retain(|member| map.trusts(member.id));
         Self { epoch: map.epoch, members }

@@ -41,7 +41,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The data directory of the systemd unit.
-pub const USUAL: &str = "/var/lib/hfcache";
+pub const DEFAULT_DIR: &str = "/var/lib/hfcache";
 
 const HOLD: &str = "hold";
 const FORMAT_WORDS: &str = "hfcache data ";

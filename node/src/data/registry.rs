@@ -2,7 +2,7 @@
 //! `/run/hfcache` (root) or `$XDG_RUNTIME_DIR/hfcache`. Stale files do no harm, because the lock of the data directory
 //! decides.
 
-use super::{DataDir, USUAL};
+use super::{DataDir, DEFAULT_DIR};
 use anyhow::{Result, bail};
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
@@ -142,7 +142,7 @@ pub fn resolve(data: Option<&Path>) -> Result<DataDir> {
     let nodes = running();
     match nodes.as_slice() {
         [one] => Ok(DataDir::new(&one.data)),
-        [] if DataDir::new(USUAL).holds_node() => Ok(DataDir::new(USUAL)),
+        [] if DataDir::new(DEFAULT_DIR).holds_node() => Ok(DataDir::new(DEFAULT_DIR)),
         [] => bail!(
             "no running node found on this machine.\n\
              Start it with `hfcache node run --data DIR`, or specify its directory with --data."

@@ -9,8 +9,8 @@ use hfcache_storage::{DiskStatus, DiskUse};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-fn refuse<T>(why: String) -> Result<T> {
-    Err(Error::new(Kind::Invalid, why))
+fn refuse<T>(reason: String) -> Result<T> {
+    Err(Error::new(Kind::Invalid, reason))
 }
 
 pub fn invalid(e: anyhow::Error) -> Error {

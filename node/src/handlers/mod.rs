@@ -32,7 +32,7 @@ use std::time::Duration;
 type Run = for<'a> fn(Value, &'a Requests, &'a Progress) -> BoxFuture<'a, Result<Value>>;
 
 /// Most time for a request of an ordinary user.
-const USER_DEADLINE: Duration = Duration::from_secs(5 * 60);
+const USER_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// The name of a request, and the function that handles it.
 fn entry<R: AdminRequest>() -> (&'static str, Run) {
@@ -50,7 +50,7 @@ async fn run<R: AdminRequest>(request: Value, from: &Requests, progress: &Progre
         }
         Requester::User(user) => {
             let handled = request.for_user(user)?.handle(&from.node, progress);
-            tokio::time::timeout(USER_DEADLINE, handled).await.unwrap_or_else(|_| Err(too_slow()))?
+            tokio::time::timeout(USER_TIMEOUT, handled).await.unwrap_or_else(|_| Err(too_slow()))?
         }
     };
     serde_json::to_value(reply).map_err(|e| Error::new(Kind::Internal, "encode reply").with_source(e))
@@ -77,7 +77,7 @@ fn trusted_node(node: &RunningNode) -> String {
 }
 
 fn too_slow() -> Error {
-    let minutes = USER_DEADLINE.as_secs() / 60;
+    let minutes = USER_TIMEOUT.as_secs() / 60;
     Error::new(
         Kind::TimedOut,
         format!(
@@ -124,9 +124,9 @@ impl Handler for Requests {
             entry::<token::Revoke>(),
         ];
         if self.node.metadata.is_light() && on_replicas.iter().any(|(name, _)| *name == op) {
-            let why =
+            let reason =
                 format!("a light member cannot do this. Run the command on {}", trusted_node(&self.node));
-            return Err(Error::new(Kind::NotPermitted, why));
+            return Err(Error::new(Kind::NotPermitted, reason));
         }
         let everywhere = [
             entry::<config::CheckStart>(),
@@ -150,7 +150,7 @@ impl Handler for Requests {
             entry::<share::List>(),
             entry::<status::GetStatus>(),
             entry::<status::GetMetrics>(),
-            entry::<status::GetFacts>(),
+            entry::<status::GetNodeInfo>(),
             entry::<status::GetOverview>(),
             entry::<trash::List>(),
             entry::<trash::Empty>(),

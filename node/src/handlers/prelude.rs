@@ -1,6 +1,6 @@
 //! What most handlers need.
 
-pub use crate::admin::{AdminRequest, Progress, QUORUM_DEADLINE};
+pub use crate::admin::{AdminRequest, Progress, QUORUM_TIMEOUT};
 pub use crate::running::RunningNode;
 pub use hfcache_base::access::User;
 pub use hfcache_base::{Error, Kind, Result};

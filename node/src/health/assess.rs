@@ -9,7 +9,7 @@ use super::report::{
 use super::{copies, dates, disks, domains, planned, quorum, versions, writes};
 use crate::running::clocks;
 use crate::running::member_names::argument;
-use crate::running::node_facts::{LeaveProgress, NodeFacts, ShardFacts, repair_seconds_left};
+use crate::running::node_info::{LeaveProgress, NodeInfo, ShardStatus, repair_seconds_left};
 use crate::running::quotas::CacheQuota;
 use crate::units::{count, rough, utc};
 use hfcache_base::limits::CHUNK_TARGET;
@@ -24,14 +24,14 @@ use std::time::Duration;
 
 /// Input of [`assess`].
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct HealthInput {
     pub cluster: String,
     pub me: NodeId,
     pub map: Arc<ClusterMap>,
     pub raft: RaftStatus,
     pub quorum: bool,
     /// From all members that responded.
-    pub facts: BTreeMap<NodeId, NodeFacts>,
+    pub facts: BTreeMap<NodeId, NodeInfo>,
     pub health: BTreeMap<NodeId, Health>,
     /// How long ago unreachable members were last heard.
     pub silence: BTreeMap<NodeId, Duration>,
@@ -44,7 +44,7 @@ pub struct Seen {
     pub maintenance: BTreeMap<NodeId, Timestamp>,
 }
 
-impl Seen {
+impl HealthInput {
     /// Trusts the network only if it says `Refuses`: a connected member may still hang.
     fn health_of(&self, node: NodeId) -> Health {
         match self.health.get(&node) {
@@ -55,29 +55,29 @@ impl Seen {
     }
 }
 
-pub fn assess(seen: Seen) -> Status {
+pub fn assess(input: HealthInput) -> Status {
     let leader =
-        seen.raft.leader.map(|id| LeaderStatus { id, addr: seen.map.nodes.get(&id).map(|n| n.addr) });
-    let mut nodes: Vec<NodeStatus> = seen.map.nodes.values().map(|n| member(n, &seen)).collect();
-    let clocks = clocks::ahead(&seen.facts.iter().map(|(node, facts)| (*node, facts.wall)).collect());
+        input.raft.leader.map(|id| LeaderStatus { id, addr: input.map.nodes.get(&id).map(|n| n.addr) });
+    let mut nodes: Vec<NodeStatus> = input.map.nodes.values().map(|n| member(n, &input)).collect();
+    let clocks = clocks::ahead(&input.facts.iter().map(|(node, info)| (*node, info.wall)).collect());
     nodes.iter_mut().for_each(|node| node.clock_offset_seconds = clocks.get(&node.id).copied());
-    let redundancy = redundancy(&seen, &nodes);
+    let redundancy = redundancy(&input, &nodes);
     let mut problems = Vec::new();
-    if leader.is_none() || !seen.quorum {
+    if leader.is_none() || !input.quorum {
         let what = if leader.is_none() { "no leader" } else { "no quorum" };
-        let missing = quorum::missing(&seen.raft, &seen.map, |node| seen.health_of(node));
+        let missing = quorum::missing(&input.raft, &input.map, |node| input.health_of(node));
         problems.push(format!("{what}: {missing}"));
     }
-    problems.extend(quorum::majority_lost(&seen.raft, seen.quorum, |node| seen.health_of(node)));
+    problems.extend(quorum::majority_lost(&input.raft, input.quorum, |node| input.health_of(node)));
     for node in nodes.iter().filter(|n| n.counts() && !n.is_away_as_planned()) {
-        let name = || seen.map.nodes.get(&node.id).map(|n| argument(&seen.map, n)).unwrap_or_default();
+        let name = || input.map.nodes.get(&node.id).map(|n| argument(&input.map, n)).unwrap_or_default();
         match node.state {
             State::Up => {}
             State::Suspect => problems.push(format!("{} ({}) is not responding", node.name, node.addr)),
             State::Down => {
                 let silent = node.silent_seconds.map(|s| format!(" for {}", rough(s)));
                 let silent = format!("{} has not responded{}", node.name, silent.unwrap_or_default());
-                problems.push(if seen.quorum {
+                problems.push(if input.quorum {
                     format!("{silent}. If it is gone for good, run: hfcache node remove {}", name())
                 } else {
                     // Removing a node needs a quorum.
@@ -94,7 +94,7 @@ pub fn assess(seen: Seen) -> Status {
                 let how = progress.map(LeaveProgress::describe).unwrap_or_default();
                 problems.push(format!("{} is leaving: {how}", node.name));
             }
-            State::Drained => problems.extend(planned::draining(&seen.map, node)),
+            State::Drained => problems.extend(planned::draining(&input.map, node)),
         }
     }
     // It responds, but its mount is not ready: it is starting, or restarting because it was disconnected for too long.
@@ -103,16 +103,16 @@ pub fn assess(seen: Seen) -> Status {
     for node in &idle {
         problems.push(format!("{} ({}) is starting; its mount is not ready yet", node.name, node.addr));
     }
-    let few_voters = quorum::few_voters(&nodes, seen.raft.changing_voters);
+    let few_voters = quorum::few_voters(&nodes, input.raft.changing_voters);
     problems.extend(few_voters.clone());
-    let has_room = writes::has_room(&seen.map, &nodes);
-    let full: Vec<_> = nodes.iter().filter_map(|node| disks::problem(node, has_room)).collect();
+    let has_space = writes::has_space(&input.map, &nodes);
+    let full: Vec<_> = nodes.iter().filter_map(|node| disks::problem(node, has_space)).collect();
     problems.extend(full.iter().cloned());
-    let refused = writes::problems(&nodes, seen.me, has_room, &seen.quotas);
+    let refused = writes::problems(&nodes, input.me, has_space, &input.quotas);
     problems.extend(refused.iter().cloned());
     let broken: Vec<_> = nodes.iter().flat_map(disks::broken).collect();
     problems.extend(broken.iter().cloned());
-    let different = copies::problems(&nodes, seen.raft.leader);
+    let different = copies::problems(&nodes, input.raft.leader);
     problems.extend(different.iter().cloned());
     let shards = || nodes.iter().filter_map(NodeStatus::shards);
     let lost: u64 = shards().map(|s| s.lost).sum();
@@ -122,7 +122,7 @@ pub fn assess(seen: Seen) -> Status {
             "{missing} cannot be rebuilt, because too few others are left. `hfcache fsck` lists the files that cannot be read"
         ));
     }
-    let rebuilding: u64 = shards().map(ShardFacts::rebuilding).sum();
+    let rebuilding: u64 = shards().map(ShardStatus::rebuilding).sum();
     if rebuilding > 0 {
         let left = redundancy.repair_seconds_left.map(|left| format!(", about {} left", rough(left)));
         let missing = count(rebuilding, "missing shard", "missing shards");
@@ -153,9 +153,9 @@ pub fn assess(seen: Seen) -> Status {
         let many = "nodes are still checking their data";
         problems.push(count(redundancy.unchecked_nodes, one, many));
     }
-    let own = seen.facts.get(&seen.me).cloned().unwrap_or_default();
+    let own = input.facts.get(&input.me).cloned().unwrap_or_default();
     let works = leader.is_some()
-        && seen.quorum
+        && input.quorum
         && idle.is_empty()
         && few_voters.is_none()
         && full.is_empty()
@@ -172,63 +172,63 @@ pub fn assess(seen: Seen) -> Status {
         problems,
         notes: quorum::single_loss(&nodes)
             .into_iter()
-            .chain(versions::notes(&nodes, seen.map.version()))
-            .chain(domains::notes(&seen.map))
+            .chain(versions::notes(&nodes, input.map.version()))
+            .chain(domains::notes(&input.map))
             .chain(nodes.iter().filter_map(disks::note))
             .chain(nodes.iter().flat_map(disks::without_copies))
             .chain(nodes.iter().flat_map(dates::notes))
-            .chain(nodes.iter().filter_map(|node| planned::note(&seen.map, node)))
+            .chain(nodes.iter().filter_map(|node| planned::note(&input.map, node)))
             .collect(),
-        cluster: seen.cluster,
-        node: seen.me,
+        cluster: input.cluster,
+        node: input.me,
         leader,
-        quorum: seen.quorum,
-        term: seen.raft.term,
-        applied: seen.raft.applied,
-        epoch: seen.map.epoch,
+        quorum: input.quorum,
+        term: input.raft.term,
+        applied: input.raft.applied,
+        epoch: input.map.epoch,
         nodes,
         redundancy,
         totals: StoredTotals {
-            inodes: seen.totals.inodes,
-            bytes: seen.totals.bytes,
-            saved: seen.totals.saved,
-            chunks: seen.totals.chunks,
-            trash: seen.trash,
-            capacity: seen.space.total,
-            free: seen.space.free,
+            inodes: input.totals.inodes,
+            bytes: input.totals.bytes,
+            saved: input.totals.saved,
+            chunks: input.totals.chunks,
+            trash: input.trash,
+            capacity: input.space.total,
+            free: input.space.free,
         },
         mount: MountStatus {
             path: own.mount,
             ready: own.mounted,
-            session: seen.raft.session,
-            leased: seen.raft.leased,
+            session: input.raft.session,
+            leased: input.raft.leased,
         },
         version: crate::version::NUMBER.into(),
         commit: own.commit,
-        cluster_version: Some(seen.map.version()),
+        cluster_version: Some(input.map.version()),
     }
 }
 
-fn member(node: &Node, seen: &Seen) -> NodeStatus {
-    let facts = seen.facts.get(&node.id);
-    let state = match (node.state, facts, seen.health.get(&node.id)) {
-        (NodeState::Leaving, Some(facts), _) if facts.leaving.is_some() => State::Leaving,
+fn member(node: &Node, input: &HealthInput) -> NodeStatus {
+    let info = input.facts.get(&node.id);
+    let state = match (node.state, info, input.health.get(&node.id)) {
+        (NodeState::Leaving, Some(info), _) if info.leaving.is_some() => State::Leaving,
         (NodeState::Leaving, Some(_), _) => State::Drained,
         (_, Some(_), _) => State::Up,
         (NodeState::Joined, None, _) => State::Joined,
         (_, None, Some(Health::Up)) => State::Suspect,
         (_, None, _) => State::Down,
     };
-    let role = if seen.raft.leader == Some(node.id) {
+    let role = if input.raft.leader == Some(node.id) {
         Role::Leader
-    } else if seen.raft.voters.contains(&node.id) {
+    } else if input.raft.voters.contains(&node.id) {
         Role::Voter
-    } else if seen.raft.learners.contains(&node.id) {
+    } else if input.raft.learners.contains(&node.id) {
         Role::Learner
     } else {
         Role::None
     };
-    let rights = seen.map.rights_of(node.id);
+    let rights = input.map.rights_of(node.id);
     NodeStatus {
         id: node.id,
         name: node.name.clone(),
@@ -236,38 +236,38 @@ fn member(node: &Node, seen: &Seen) -> NodeStatus {
         domain: node.domain.clone(),
         storage: node.storage,
         state,
-        silent_seconds: if facts.is_none() {
-            seen.silence.get(&node.id).map(Duration::as_secs)
+        silent_seconds: if info.is_none() {
+            input.silence.get(&node.id).map(Duration::as_secs)
         } else {
             None
         },
         role,
         allowed: rights.allowed,
         users: rights.users.map(|users| users.to_string()),
-        capacity: facts.map_or(node.capacity, |f| f.capacity),
-        used: facts.and_then(|f| f.shards.as_ref()).map_or(0, |s| s.bytes),
+        capacity: info.map_or(node.capacity, |f| f.capacity),
+        used: info.and_then(|f| f.shards.as_ref()).map_or(0, |s| s.bytes),
         clock_offset_seconds: None,
-        maintenance_until: seen.maintenance.get(&node.id).copied().map(utc),
-        facts: facts.cloned(),
+        maintenance_until: input.maintenance.get(&node.id).copied().map(utc),
+        facts: info.cloned(),
     }
 }
 
-fn redundancy(seen: &Seen, nodes: &[NodeStatus]) -> RedundancyStatus {
+fn redundancy(input: &HealthInput, nodes: &[NodeStatus]) -> RedundancyStatus {
     let storage: Vec<_> = nodes.iter().filter(|n| n.storage).collect();
     let shards = || storage.iter().filter_map(|n| n.shards());
-    let takes = seen.map.storage_nodes().count();
+    let takes = input.map.storage_nodes().count();
     let full = storage.iter().filter(|n| n.shards_full()).count();
     let takes_new = takes.saturating_sub(shards().filter(|s| s.no_disk).count());
     let scheme = scheme_for(takes_new, takes_new.saturating_sub(full), CHUNK_TARGET);
     let scheme = scheme.unwrap_or_else(|| Scheme::choose(takes, CHUNK_TARGET));
     // What a node outside the placement holds, others hold too or rebuild.
-    let placed = |n: &NodeStatus| seen.map.nodes.get(&n.id).is_some_and(Node::takes_shards);
+    let placed = |n: &NodeStatus| input.map.nodes.get(&n.id).is_some_and(Node::takes_shards);
     let down: Vec<_> = storage.iter().filter(|n| n.facts.is_none() && placed(n)).collect();
     // Estimated from the other nodes, because an unreachable node cannot be asked.
     let held: u64 = shards().map(|s| s.bytes).sum();
     let answering = shards().count() as u64;
-    let at_risk_bytes = held.checked_div(answering).unwrap_or(seen.totals.bytes) * down.len() as u64;
-    let unchecked = shards().filter(|s| !s.checked || s.epoch != seen.map.epoch).count() as u64;
+    let at_risk_bytes = held.checked_div(answering).unwrap_or(input.totals.bytes) * down.len() as u64;
+    let unchecked = shards().filter(|s| !s.checked || s.epoch != input.map.epoch).count() as u64;
     let mut r = RedundancyStatus {
         full: false,
         scheme: scheme.to_string(),
@@ -280,10 +280,10 @@ fn redundancy(seen: &Seen, nodes: &[NodeStatus]) -> RedundancyStatus {
         unchecked_nodes: unchecked,
         down_nodes: down.len() as u64,
         at_risk_bytes,
-        below_parity: seen.schemes.below_parity,
-        older_scheme: seen.schemes.older_scheme,
-        fragile: seen.schemes.fragile,
-        too_few_nodes: seen.schemes.too_few_nodes,
+        below_parity: input.schemes.below_parity,
+        older_scheme: input.schemes.older_scheme,
+        fragile: input.schemes.fragile,
+        too_few_nodes: input.schemes.too_few_nodes,
         damaged: shards().map(|s| s.damaged).sum(),
     };
     r.full = takes > 0 && unchecked == 0 && r.seems_full();

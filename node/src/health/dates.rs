@@ -24,8 +24,8 @@ fn clock(node: &NodeStatus) -> Option<String> {
 }
 
 fn certificate(node: &NodeStatus) -> Option<String> {
-    let facts = node.facts.as_ref()?;
-    let expiry = expiry(facts.certificate_expires?, facts.wall)?;
+    let info = node.facts.as_ref()?;
+    let expiry = expiry(info.certificate_expires?, info.wall)?;
     Some(format!(
         "{}: the certificate of its Hub endpoint {expiry}. `hfcache doctor` there names the files to replace",
         node.name

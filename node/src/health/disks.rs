@@ -4,9 +4,9 @@ use super::report::NodeStatus;
 use crate::units::count;
 use std::path::PathBuf;
 
-/// Describes full disks of a node that affect the cluster. `has_room`: other nodes can store new data.
-pub fn problem(node: &NodeStatus, has_room: bool) -> Option<String> {
-    let facts = node.facts.as_ref()?;
+/// Describes full disks of a node that affect the cluster. `has_space`: other nodes can store new data.
+pub fn problem(node: &NodeStatus, has_space: bool) -> Option<String> {
+    let info = node.facts.as_ref()?;
     let missing = node.shards().map_or(0, |shards| shards.missing);
     let what = match () {
         () if node.stops_growth() => {
@@ -18,10 +18,10 @@ pub fn problem(node: &NodeStatus, has_room: bool) -> Option<String> {
             let missing = count(missing, "shard", "shards");
             format!("so {missing} cannot be stored there. Delete files, or add disks or nodes")
         }
-        () if facts.staging_full && node.storage => {
+        () if info.staging_full && node.storage => {
             "so programs there cannot write. Delete files, or free space on the disk of its data directory".to_owned()
         }
-        () if node.shards_full() && has_room => {
+        () if node.shards_full() && has_space => {
             "so new data goes to other nodes. Delete files, or add disks or nodes".to_owned()
         }
         () if node.shards_full() => "so it takes no new data".to_owned(),
@@ -32,12 +32,12 @@ pub fn problem(node: &NodeStatus, has_room: bool) -> Option<String> {
 
 /// Describes disks that cannot be used.
 pub fn broken(node: &NodeStatus) -> Vec<String> {
-    let disks = node.facts.iter().flat_map(|facts| &facts.unusable_disks);
-    let describe = |(dir, why): (&PathBuf, &String)| {
+    let disks = node.facts.iter().flat_map(|info| &info.unusable_disks);
+    let describe = |(dir, reason): (&PathBuf, &String)| {
         let name = &node.name;
         let dir = dir.display();
         format!(
-            "{name}: cannot use {dir}: {why}. Mount it or a new disk there and run on {name}: hfcache disk add {dir} (or, without it: hfcache \
+            "{name}: cannot use {dir}: {reason}. Mount it or a new disk there and run on {name}: hfcache disk add {dir} (or, without it: hfcache \
              disk remove {dir})"
         )
     };
@@ -54,10 +54,10 @@ pub fn broken(node: &NodeStatus) -> Vec<String> {
 
 /// Describes a full disk that affects only the node itself.
 pub fn note(node: &NodeStatus) -> Option<String> {
-    let facts = node.facts.as_ref().filter(|_| problem(node, true).is_none())?;
+    let info = node.facts.as_ref().filter(|_| problem(node, true).is_none())?;
     let what = match () {
-        () if facts.disk_full => "its mount may stop working",
-        () if facts.staging_full => "programs there cannot write",
+        () if info.disk_full => "its mount may stop working",
+        () if info.staging_full => "programs there cannot write",
         () => return None,
     };
     Some(format!("{}: disk is full, so {what}. Free space on the disk of its data directory", node.name))
@@ -65,8 +65,8 @@ pub fn note(node: &NodeStatus) -> Option<String> {
 
 /// Such a disk only costs speed.
 pub fn without_copies(node: &NodeStatus) -> impl Iterator<Item = String> {
-    let dirs = node.facts.iter().flat_map(|facts| &facts.unusable_copy_dirs);
-    dirs.map(|(dir, why)| {
-        format!("{}: no local copies in {}, so reads are slower: {why}", node.name, dir.display())
+    let dirs = node.facts.iter().flat_map(|info| &info.unusable_copy_dirs);
+    dirs.map(|(dir, reason)| {
+        format!("{}: no local copies in {}, so reads are slower: {reason}", node.name, dir.display())
     })
 }

@@ -64,8 +64,8 @@ mod tests {
         assert!(told(&["a", "a", "a"]).is_empty(), "nothing else could be lost");
         assert!(told(&["a", "b", "c"]).is_empty());
         assert!(told(&["a", "a", "b", "b", "c", "c"]).is_empty(), "two of six may be missing");
-        let told = told(&["a", "a", "a", "a", "b", "c"]);
-        assert!(told.len() == 1 && told[0].starts_with("if all of a fails"), "{told:?}");
-        assert!(told[0].contains("up to 4 of the 6 shards"), "{told:?}");
+        let text = told(&["a", "a", "a", "a", "b", "c"]);
+        assert!(text.len() == 1 && text[0].starts_with("if all of a fails"), "{text:?}");
+        assert!(text[0].contains("up to 4 of the 6 shards"), "{text:?}");
     }
 }

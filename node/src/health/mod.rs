@@ -1,4 +1,4 @@
-//! How the cluster is: collects the facts of all nodes, and names the problems.
+//! How the cluster is: collects the status of all nodes, and names the problems.
 
 pub mod assess;
 pub mod copies;
@@ -16,8 +16,8 @@ pub mod writes;
 use crate::data::members::FirstMembers;
 use crate::running::RunningNode;
 use crate::running::call::{StatusRequest, ask_for};
-use crate::running::node_facts::{NodeFacts, ask_all};
-use assess::{Seen, assess};
+use crate::running::node_info::{NodeInfo, ask_all};
+use assess::{HealthInput, assess};
 use hfcache_base::limits::CALL_TIMEOUT;
 use hfcache_base::meta::RaftStatus;
 use hfcache_base::seam::Chunks;
@@ -27,9 +27,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-const FACTS_DEADLINE: Duration = Duration::from_millis(1_500);
+const INFO_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Timeout for confirming that there is a leader with a quorum.
-const QUORUM_DEADLINE: Duration = Duration::from_millis(1_500);
+const QUORUM_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How often to ask again while nodes are still checking their shards, and the delay in between.
 const TRIES: u32 = 6;
 const RETRY_DELAY: Duration = Duration::from_millis(60);
@@ -38,7 +38,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(60);
 /// asks again before reporting it.
 pub async fn collect(node: &Arc<RunningNode>) -> Result<Status> {
     if node.metadata.is_light() {
-        return ask_home(node).await;
+        return ask_serving_replica(node).await;
     }
     let mut tries = 0;
     loop {
@@ -60,26 +60,26 @@ pub async fn collect(node: &Arc<RunningNode>) -> Result<Status> {
 }
 
 /// The status as the serving replica of this light member sees it.
-async fn ask_home(node: &RunningNode) -> Result<Status> {
+async fn ask_serving_replica(node: &RunningNode) -> Result<Status> {
     let raft = node.meta.status();
-    let why = || quorum::no_home(&RaftStatus::default(), &FirstMembers::addresses(&node.data));
-    let serving_replica = raft.serving_replica.ok_or_else(|| Error::new(Kind::Unavailable, why()))?;
+    let reason = || quorum::no_serving_replica(&RaftStatus::default(), &FirstMembers::addresses(&node.data));
+    let serving_replica = raft.serving_replica.ok_or_else(|| Error::new(Kind::Unavailable, reason()))?;
     let request = StatusRequest { status: true, ..StatusRequest::default() };
     let status = ask_for::<Status>(node.net.as_ref(), serving_replica, &request, CALL_TIMEOUT).await;
-    let mut status = status.map_err(|e| Error::new(e.kind(), format!("{} ({e})", why())))?;
-    let facts = node.fresh_facts().await;
+    let mut status = status.map_err(|e| Error::new(e.kind(), format!("{} ({e})", reason())))?;
+    let info = node.fresh_info().await;
     status.node = node.net.me();
-    status.applied = facts.applied;
-    status.version = facts.version.clone();
-    status.mount.path = facts.mount.clone();
-    status.mount.session = facts.session;
-    status.commit = facts.commit.clone();
+    status.applied = info.applied;
+    status.version = info.version.clone();
+    status.mount.path = info.mount.clone();
+    status.mount.session = info.session;
+    status.commit = info.commit.clone();
     status.cluster_version = Some(node.meta.map().version());
-    status.mount.ready = facts.mounted && facts.session.is_some();
-    Ok(Status { light: Some(LightStatus { home: serving_replica, facts }), ..status })
+    status.mount.ready = info.mounted && info.session.is_some();
+    Ok(Status { light: Some(LightStatus { home: serving_replica, facts: info }), ..status })
 }
 
-/// Collects facts from all members and assesses them. Fails only if this node's own state is damaged.
+/// Collects the status of all members and assesses it. Fails only if this node's own state is damaged.
 async fn gather(node: &Arc<RunningNode>) -> Result<Status> {
     let me = node.net.me();
     let map = node.meta.map();
@@ -87,33 +87,33 @@ async fn gather(node: &Arc<RunningNode>) -> Result<Status> {
     // Before waiting for nodes that do not respond, so that it is comparable with the clocks of the others.
     let wall = node.clock.wall();
     let others = map.nodes.keys().copied().filter(|n| *n != me);
-    let mut facts: BTreeMap<NodeId, NodeFacts> = BTreeMap::new();
+    let mut info: BTreeMap<NodeId, NodeInfo> = BTreeMap::new();
     // Both at once, so that a node that fails is seen within seconds.
     let (quorum, replies, own, ()) = tokio::join!(
-        node.meta.read_point(QUORUM_DEADLINE),
-        ask_all(net, others, FACTS_DEADLINE),
-        node.fresh_facts(),
+        node.meta.read_point(QUORUM_TIMEOUT),
+        ask_all(net, others, INFO_TIMEOUT),
+        node.fresh_info(),
         node.store.refresh_space()
     );
     for (node, reply) in replies {
         match reply {
-            Ok(reply) => drop(facts.insert(node, reply)),
+            Ok(reply) => drop(info.insert(node, reply)),
             Err(e) => tracing::debug!(%node, error = %e, "ask for facts"),
         }
     }
-    facts.insert(me, NodeFacts { wall, ..own });
+    info.insert(me, NodeInfo { wall, ..own });
     let schemes = node.store.schemes(node.meta.as_ref()).await?;
     let (totals, trash, mut maintenance, quotas) = {
         let view = node.meta.read_stale();
         (view.totals()?, view.trash_entries()?, view.maintenance()?, node.cache_quotas(view.as_ref())?)
     };
     maintenance.retain(|_, until| *until > wall);
-    Ok(assess(Seen {
+    Ok(assess(HealthInput {
         cluster: node.identity.cluster().to_string(),
         me,
         raft: node.meta.status(),
         quorum: quorum.is_ok(),
-        facts,
+        facts: info,
         health: map.nodes.keys().map(|n| (*n, net.health(*n))).collect(),
         silence: map.nodes.keys().filter_map(|n| Some((*n, net.silence(*n)?))).collect(),
         totals,

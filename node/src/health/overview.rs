@@ -3,7 +3,7 @@
 use super::report::Status;
 use crate::health;
 use crate::running::RunningNode;
-use crate::running::activity::{Busy, PlaceFacts, STEP, TrafficFacts, TrafficSum, UserFacts, busiest};
+use crate::running::activity::{Busy, PlaceStatus, STEP, TrafficStatus, TrafficSum, UserStatus, busiest};
 use crate::units::utc;
 use hfcache_base::meta::{Subject, Usage};
 use hfcache_base::seam::View;
@@ -32,7 +32,7 @@ pub struct Overview {
     pub repositories: Option<u64>,
     /// Repositories, and other directories that are in use, the busiest first.
     pub places: Vec<PlaceOverview>,
-    pub users: Vec<UserFacts>,
+    pub users: Vec<UserStatus>,
     /// Repositories that users have asked for and the cache does not have.
     pub missing: Vec<MissingOverview>,
     /// Files that gateways are downloading, the largest first.
@@ -97,18 +97,18 @@ impl Collected {
         Ok(Self::add_up(status?, traffic.into_values().collect()))
     }
 
-    fn add_up(status: Status, traffic: Vec<TrafficFacts>) -> Self {
+    fn add_up(status: Status, traffic: Vec<TrafficStatus>) -> Self {
         let mut all = Self { sum: TrafficSum::default(), downloads: Vec::new(), status };
-        for facts in all.status.nodes.iter_mut().filter_map(|node| node.facts.as_mut()) {
-            all.sum.busy += Busy { per_second: facts.traffic, total: facts.totals() };
+        for info in all.status.nodes.iter_mut().filter_map(|node| node.facts.as_mut()) {
+            all.sum.busy += Busy { per_second: info.traffic, total: info.totals() };
             // Nobody needs the others, and there may be many nodes.
-            facts.counters.clear();
-            facts.workers.clear();
+            info.counters.clear();
+            info.workers.clear();
         }
-        for facts in traffic {
-            all.sum.add(&TrafficSum::of(&facts, Busy::default()));
-            all.sum.add(&facts.light);
-            all.downloads.extend(facts.downloads);
+        for info in traffic {
+            all.sum.add(&TrafficSum::of(&info, Busy::default()));
+            all.sum.add(&info.light);
+            all.downloads.extend(info.downloads);
         }
         all.downloads.sort_by_key(|download| (Reverse(download.size), download.path.clone()));
         all
@@ -140,7 +140,7 @@ impl Collected {
                 let others = self.sum.places.values().map(|(place, _)| *place);
                 let others = others.filter(|place| !known.contains(&place.directory)).collect();
                 // Looking up a path is slow.
-                for place in busiest(others, |place: &PlaceFacts| (place.busy, place.hot)) {
+                for place in busiest(others, |place: &PlaceStatus| (place.busy, place.hot)) {
                     // It may have been deleted.
                     let Ok(path) = view.path(place.directory) else { continue };
                     places.push(self.place(view, place.directory, node.paths.describe(&path), false));
@@ -149,7 +149,7 @@ impl Collected {
             Ok(places)
         };
         let places = node.meta.read_known(places).await?;
-        let users = self.sum.users.iter().map(|(uid, busy)| UserFacts { uid: *uid, busy: *busy });
+        let users = self.sum.users.iter().map(|(uid, busy)| UserStatus { uid: *uid, busy: *busy });
         let users = users.filter(|row| sees_all || user.is_some_and(|user| user.uid == row.uid)).collect();
         let missing = missing.into_iter().take(MISSING_MAX).map(|repo| MissingOverview {
             name: repo.id.to_string(),
@@ -172,7 +172,7 @@ impl Collected {
             history_step_seconds: STEP.as_secs(),
             repositories: is_listed.then_some(repos.len() as u64),
             places: busiest(places, |place: &PlaceOverview| (place.busy, place.bytes)),
-            users: busiest(users, |user: &UserFacts| (user.busy, 0)),
+            users: busiest(users, |user: &UserStatus| (user.busy, 0)),
             missing: missing.collect(),
         })
     }

@@ -39,7 +39,7 @@ pub fn unheard(members: &[SocketAddr]) -> String {
 }
 
 /// Like [`missing`], for a light member with these possible serving replicas.
-pub fn no_home(raft: &RaftStatus, serving_replicas: &[SocketAddr]) -> String {
+pub fn no_serving_replica(raft: &RaftStatus, serving_replicas: &[SocketAddr]) -> String {
     match raft.serving_replica {
         Some(_) => {
             "no storage node with a quorum responds. `hfcache status` on one of them shows what to do".into()

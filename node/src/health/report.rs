@@ -1,6 +1,6 @@
 //! The status of a cluster: what `status --json` prints, and how it is shown on a terminal.
 
-use crate::running::node_facts::{NodeFacts, ShardFacts};
+use crate::running::node_info::{NodeInfo, ShardStatus};
 use hfcache_base::{Allowed, Epoch, NodeId, SessionId};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -61,7 +61,7 @@ pub struct LightCounts {
 pub struct LightStatus {
     /// The replica from which it gets the metadata.
     pub home: NodeId,
-    pub facts: NodeFacts,
+    pub facts: NodeInfo,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -123,7 +123,7 @@ pub struct NodeStatus {
     #[serde(default)]
     pub maintenance_until: Option<String>,
     /// `None` if it does not respond.
-    pub facts: Option<NodeFacts>,
+    pub facts: Option<NodeInfo>,
 }
 
 impl NodeStatus {
@@ -153,7 +153,7 @@ impl NodeStatus {
 
     /// Whether the disk with its metadata is so full that nothing can be created in the cluster.
     pub fn stops_growth(&self) -> bool {
-        self.votes() && self.facts.as_ref().is_some_and(|facts| facts.disk_full)
+        self.votes() && self.facts.as_ref().is_some_and(|info| info.disk_full)
     }
 
     pub fn limits(&self) -> Option<String> {
@@ -162,7 +162,7 @@ impl NodeStatus {
     }
 
     /// `None` if it does not respond, or stores nothing.
-    pub fn shards(&self) -> Option<&ShardFacts> {
+    pub fn shards(&self) -> Option<&ShardStatus> {
         self.facts.as_ref()?.shards.as_ref()
     }
 }

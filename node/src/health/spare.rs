@@ -12,8 +12,8 @@ const LAG_MAX: u64 = 1_000;
 /// Why the others cannot rely on this node.
 pub fn shortfall(status: &Status, node: &NodeStatus) -> Option<String> {
     let name = &node.name;
-    let Some(facts) = &node.facts else { return Some(format!("{name} does not respond")) };
-    if !facts.mounted || facts.session.is_none() || facts.applied + LAG_MAX < status.applied {
+    let Some(info) = &node.facts else { return Some(format!("{name} does not respond")) };
+    if !info.mounted || info.session.is_none() || info.applied + LAG_MAX < status.applied {
         return Some(format!("{name} is catching up"));
     }
     let shards = node.shards()?;

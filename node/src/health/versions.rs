@@ -18,8 +18,8 @@ pub fn notes(nodes: &[NodeStatus], cluster_version: u8) -> Vec<String> {
 
 fn mixed(nodes: &[NodeStatus]) -> Option<String> {
     let mut programs: BTreeMap<String, u64> = BTreeMap::new();
-    for facts in nodes.iter().filter_map(|node| node.facts.as_ref()) {
-        *programs.entry(facts.program()).or_default() += 1;
+    for info in nodes.iter().filter_map(|node| node.facts.as_ref()) {
+        *programs.entry(info.program()).or_default() += 1;
     }
     let shares = programs
         .iter()
@@ -29,9 +29,9 @@ fn mixed(nodes: &[NodeStatus]) -> Option<String> {
 
 /// Light members are not in the table of nodes, but keep the cluster version from rising.
 pub fn older_light_members(nodes: &[NodeStatus]) -> Option<String> {
-    let homes = || nodes.iter().filter_map(|node| node.facts.as_ref());
-    let older = homes().map(|replica| replica.older_light_members).fold(0, u64::saturating_add);
-    let names: Vec<&String> = homes().flat_map(|replica| &replica.older_light_names).collect();
+    let serving_replicas = || nodes.iter().filter_map(|node| node.facts.as_ref());
+    let older = serving_replicas().map(|replica| replica.older_light_members).fold(0, u64::saturating_add);
+    let names: Vec<&String> = serving_replicas().flat_map(|replica| &replica.older_light_names).collect();
     let more = if older > names.len() as u64 { " and others" } else { "" };
     let members = count(older, "light member runs", "light members run");
     (older > 0).then(|| format!("{members} an older version: {}{more}", list(names)))

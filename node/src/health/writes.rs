@@ -10,7 +10,7 @@ use hfcache_storage::scheme_for;
 const EVICT: &str = "Remove unused repositories with `hfcache evict --unused-for 30d`";
 
 /// Whether the nodes that respond can store a new chunk.
-pub fn has_room(map: &ClusterMap, nodes: &[NodeStatus]) -> bool {
+pub fn has_space(map: &ClusterMap, nodes: &[NodeStatus]) -> bool {
     let placed = nodes.iter().filter(|n| map.nodes.get(&n.id).is_some_and(Node::takes_shards));
     let placed: Vec<_> = placed.filter_map(NodeStatus::shards).collect();
     let live = placed.iter().filter(|shards| !shards.no_disk).count();
@@ -19,15 +19,15 @@ pub fn has_room(map: &ClusterMap, nodes: &[NodeStatus]) -> bool {
     scheme_for(live, live - full, CHUNK_TARGET).is_some() && (live > 0 || placed.is_empty())
 }
 
-/// Why writes fail. A node that only mounts is no trouble of the others, so it only counts if it is the one that was asked.
-pub fn problems(nodes: &[NodeStatus], me: NodeId, has_room: bool, quotas: &[CacheQuota]) -> Vec<String> {
+/// Why writes fail. A node that only mounts is no problem for the others, so it only counts if it is the one that was asked.
+pub fn problems(nodes: &[NodeStatus], me: NodeId, has_space: bool, quotas: &[CacheQuota]) -> Vec<String> {
     let mut problems = Vec::new();
     let cannot_stage = |n: &&NodeStatus| n.facts.as_ref().is_some_and(|f| f.staging_full);
     let (members, others): (Vec<_>, Vec<_>) = nodes.iter().filter(cannot_stage).partition(|n| n.storage);
     let make_room = format!("{EVICT}, delete files, or add disks or nodes");
-    if !has_room && !nodes.iter().any(NodeStatus::shards_full) {
+    if !has_space && !nodes.iter().any(NodeStatus::shards_full) {
         problems.push("writes fail: no node has a usable disk".into());
-    } else if !has_room || nodes.iter().any(NodeStatus::stops_growth) {
+    } else if !has_space || nodes.iter().any(NodeStatus::stops_growth) {
         problems.push(format!("writes fail: the disks are too full for new data. {make_room}"));
     } else if !members.is_empty() {
         let names = list(members.iter().map(|n| &n.name));

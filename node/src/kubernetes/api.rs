@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// The files of the pod's service account.
 const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// Leaves out everything but the metadata.
 const ONLY_METADATA: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
 
@@ -45,7 +45,7 @@ impl Api {
         let port = variable("KUBERNETES_SERVICE_PORT")?;
         let host = if host.contains(':') { format!("[{host}]") } else { host };
         let authorities = Certificate::from_pem_bundle(account("ca.crt")?.as_bytes())?;
-        let client = http_client().tls_certs_only(authorities).no_proxy().timeout(PATIENCE).build()?;
+        let client = http_client().tls_certs_only(authorities).no_proxy().timeout(TIMEOUT).build()?;
         Ok(Self {
             client,
             server: format!("https://{host}:{port}").parse()?,

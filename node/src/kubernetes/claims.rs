@@ -85,15 +85,15 @@ async fn provision(api: &Api, rules: &Path, claim: &ObjectMeta) -> Result<()> {
 }
 
 /// For `kubectl describe`.
-async fn explain(api: &Api, claim: &ObjectMeta, why: &str) -> Result<()> {
-    info!(claim.namespace, claim.name, why, "refused a claim");
+async fn explain(api: &Api, claim: &ObjectMeta, reason: &str) -> Result<()> {
+    info!(claim.namespace, claim.name, why = reason, "refused a claim");
     let now = jiff::Timestamp::now().to_string();
     let event = json!({
         "metadata": { "generateName": "hfcache-" },
         "involvedObject": reference(claim),
         "type": "Warning",
         "reason": "ProvisioningFailed",
-        "message": why,
+        "message": reason,
         "source": { "component": DRIVER },
         "firstTimestamp": now,
         "lastTimestamp": now,

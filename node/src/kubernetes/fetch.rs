@@ -3,7 +3,7 @@
 use super::local::{LocalNode, blocking};
 use super::rules::Permissions;
 use super::source::{TreePath, VolumeFiles, failed};
-use crate::client::endpoint::{EndpointRefusal, HubEndpoint, select};
+use crate::client::endpoint::{EndpointError, HubEndpoint, select};
 use crate::client::folder;
 use crate::handlers::cache::warm::{Warm, WarmProgress};
 use crate::units::bytes;
@@ -50,11 +50,11 @@ impl<T> Drop for Job<T> {
 struct Jobs<T>(Mutex<HashMap<String, Job<T>>>);
 
 impl<T: Clone + Send + Sync + 'static> Jobs<T> {
-    /// If the work takes longer than `patience`, the error tells how far it is.
+    /// If the work takes longer than `timeout`, the error tells how far it is.
     async fn wait<F>(
         &self,
         key: String,
-        patience: Duration,
+        timeout: Duration,
         start: impl FnOnce(ProgressBar) -> F,
     ) -> Result<T, Status>
     where
@@ -72,7 +72,7 @@ impl<T: Clone + Send + Sync + 'static> Jobs<T> {
             job.asked = Instant::now();
             (job.result.clone(), job.bar.clone())
         };
-        let Ok(done) = tokio::time::timeout(patience, result).await else {
+        let Ok(done) = tokio::time::timeout(timeout, result).await else {
             // The kubelet would garble a percent sign.
             let share = bar.length().map(|all| format!(": {} of {}", bytes(bar.position()), bytes(all)));
             let share = share.unwrap_or_default();
@@ -106,20 +106,20 @@ impl Fetches {
         files: &VolumeFiles,
         permissions: &Permissions,
         token: Option<&String>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<FetchedCommit, Status> {
         permissions.require_repo(&at.id, false)?;
         let token = token.filter(|_| permissions.has_private(&at.id)).map(|token| token.trim().to_owned());
         let key = format!("{at} {files:?} {token:?}");
         let fetched = self
             .commits
-            .wait(key, patience, |bar| fetch(self.node.clone(), at.clone(), files.clone(), token, bar))
+            .wait(key, timeout, |bar| fetch(self.node.clone(), at.clone(), files.clone(), token, bar))
             .await?;
         permissions.require_repo(&fetched.repo, fetched.is_private).map(|()| fetched)
     }
 
     /// Copies a directory to the disk of this machine. Without the copy, pods are only slower, so a failure is no error.
-    pub async fn warm(&self, path: &TreePath, patience: Duration) -> Result<(), Status> {
+    pub async fn warm(&self, path: &TreePath, timeout: Duration) -> Result<(), Status> {
         let node = self.node.clone();
         let paths = vec![path.below(&self.node.mount()?.there)];
         let warm = async move |bar: ProgressBar| {
@@ -138,7 +138,7 @@ impl Fetches {
             }
             Ok(())
         };
-        self.copies.wait(path.to_string(), patience, warm).await
+        self.copies.wait(path.to_string(), timeout, warm).await
     }
 
     /// Call this from time to time.
@@ -186,7 +186,7 @@ async fn fetch(
 
 fn explain(at: &RepoAt, error: &anyhow::Error) -> Status {
     let message = crate::chart::reword(&format!("cannot get {at}: {error:#}"));
-    match error.downcast_ref::<EndpointRefusal>().map(|refusal| refusal.status) {
+    match error.downcast_ref::<EndpointError>().map(|refusal| refusal.status) {
         Some(StatusCode::NOT_FOUND | StatusCode::UNAUTHORIZED) => Status::not_found(message),
         Some(StatusCode::FORBIDDEN | StatusCode::UNAVAILABLE_FOR_LEGAL_REASONS) => {
             Status::permission_denied(message)

@@ -5,7 +5,7 @@ use crate::admin::AdminRequest;
 use crate::client::admin::{REPLY_TIMEOUT, ask_async};
 use crate::data::DataDir;
 use crate::data::config::Config;
-use crate::handlers::diagnose::status::{GetFacts, GetStatus, HasMajority};
+use crate::handlers::diagnose::status::{GetNodeInfo, GetStatus, HasMajority};
 use crate::health::report;
 use crate::hub::READERS_SOCKET;
 use crate::mount::point::device_name;
@@ -73,7 +73,7 @@ impl LocalNode {
     }
 
     pub async fn is_serving(&self) -> bool {
-        ask_async(&self.data, GetFacts {}, STATUS_TIMEOUT, |_| ()).await.is_ok_and(|facts| facts.mounted)
+        ask_async(&self.data, GetNodeInfo {}, STATUS_TIMEOUT, |_| ()).await.is_ok_and(|info| info.mounted)
     }
 
     /// The repository that a name stands for, which may be an alias.

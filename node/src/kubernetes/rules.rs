@@ -1,7 +1,7 @@
 //! Which namespaces may use which repositories and directories. Whatever no rule allows is refused.
 
 use super::source::{TreePath, failed};
-use crate::typed::read_text;
+use crate::parse::read_text;
 use anyhow::{Context, Result};
 use hfcache_hub::{RepoId, name_patterns};
 use serde::Deserialize;

@@ -102,7 +102,7 @@ pub struct VolumeSource {
 
 impl VolumeSource {
     pub fn parse(attributes: &BTreeMap<String, String>) -> Result<Self, Status> {
-        let invalid = |why: String| Status::invalid_argument(why);
+        let invalid = |reason: String| Status::invalid_argument(reason);
         let known: &[&str] = if attributes.contains_key("repo") {
             &["repo", "revision", "include", "exclude", ALL_FORMATS, "warm"]
         } else {

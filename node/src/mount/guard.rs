@@ -45,12 +45,12 @@ use std::time::{Duration, Instant};
 
 const TAKE_OVER_SECONDS: u64 = 30;
 /// How long to wait for the kernel to notice that the node is gone.
-const PATIENCE: Duration = Duration::from_secs(10);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long threads may take to notice that the node is gone.
-const SOON: Duration = Duration::from_millis(200);
+const THREAD_TIMEOUT: Duration = Duration::from_millis(200);
 /// How often to check whether the process is stuck.
-const LOOK_AT_PROCESS: Duration = Duration::from_secs(1);
+const PROCESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest message, and most descriptors in it.
 const MESSAGE_MAX: usize = 4_096;
 const DESCRIPTORS_MAX: usize = 128;
@@ -59,13 +59,13 @@ pub const KEEPER_VARIABLE: &str = "HFCACHE_KEEPER";
 /// In the data directory.
 const SOCKET: &str = "mount.sock";
 /// Tells the guard to let the mount go.
-const LET_GO: u8 = b'x';
+const RELEASE: u8 = b'x';
 /// Comes with the descriptors for [`Orphan::unfinished`], which replace those that the guard has.
 const UNFINISHED: u8 = b'u';
 
 /// What a guard keeps, besides the descriptors.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Kept {
+struct GuardState {
     terms: MountParameters,
     /// Options of the mount that cannot change while it is mounted.
     options: String,
@@ -119,7 +119,7 @@ impl Guard {
     pub fn keep(&self, mount: &Mount, config: &MountConfig) -> Result<()> {
         let socket = self.socket.as_ref().context("the guard has ended")?;
         let terms = mount.terms().clone();
-        let mut kept = Kept { terms, options: options(config), ended_ms: 0, relay: 0, unfinished: 0 };
+        let mut kept = GuardState { terms, options: options(config), ended_ms: 0, relay: 0, unfinished: 0 };
         if kept.terms.can_be_taken_over() {
             let (to_guard, of_guard) = relay::sockets()?;
             pass(socket, &mut kept, mount.queues(), &of_guard)?;
@@ -140,7 +140,7 @@ impl Guard {
     pub fn let_go(mut self) {
         if let Some(mut socket) = self.socket.take() {
             // If it is gone, so is the mount.
-            let _ = socket.write_all(&[LET_GO]);
+            let _ = socket.write_all(&[RELEASE]);
             let _ = socket.read(&mut [0]);
         }
     }
@@ -216,7 +216,7 @@ pub fn find(data: &DataDir) -> Option<FoundMount> {
     let (_dir, path) = short_path(data.path(), SOCKET).ok()?;
     let socket = UnixStream::connect(path).ok()?;
     match receive(&socket) {
-        Ok(Some(Received { kept: Kept { terms, options, ended_ms, .. }, queues, unfinished, relay })) => {
+        Ok(Some(Received { kept: GuardState { terms, options, ended_ms, .. }, queues, unfinished, relay })) => {
             let guard = Guard { socket: Some(socket), child: None };
             let ended = Duration::from_millis(ended_ms);
             let orphan = Orphan { terms, queues, relay, unfinished };
@@ -233,7 +233,7 @@ pub fn find(data: &DataDir) -> Option<FoundMount> {
 
 /// A mount that another process has passed on.
 struct Received {
-    kept: Kept,
+    kept: GuardState,
     /// Descriptors of `/dev/fuse`.
     queues: Vec<OwnedFd>,
     unfinished: Vec<OwnedFd>,
@@ -244,7 +244,7 @@ struct Received {
 /// Passes a mount to another process, with sockets for notifications.
 fn pass<'a>(
     socket: &UnixStream,
-    kept: &mut Kept,
+    kept: &mut GuardState,
     queues: impl Iterator<Item = BorrowedFd<'a>>,
     relay: &'a [OwnedFd],
 ) -> Result<()> {
@@ -270,7 +270,7 @@ fn receive(socket: &UnixStream) -> Result<Option<Received>> {
     if len == 0 {
         return Ok(None);
     }
-    let kept: Kept = serde_json::from_slice(&text[..len])?;
+    let kept: GuardState = serde_json::from_slice(&text[..len])?;
     let mut last = |count| queues.len().checked_sub(count).map(|at| queues.split_off(at));
     let (relay, unfinished) =
         last(kept.relay).zip(last(kept.unfinished)).context("descriptors are missing")?;
@@ -380,14 +380,14 @@ fn is_let_go(
     end: impl Fn() -> hfcache_base::Result<()>,
 ) -> bool {
     let process = socket_peercred(node).map(|peer| peer.pid.as_raw_nonzero().get());
-    let _ = node.set_read_timeout(Some(LOOK_AT_PROCESS));
+    let _ = node.set_read_timeout(Some(PROCESS_POLL_INTERVAL));
     let mut said = [0];
     let mut was_stuck = false;
     loop {
         match read(node, &mut said) {
             Ok((0, _)) => return false,
             Ok((_, descriptors)) if said[0] == UNFINISHED => *unfinished = descriptors,
-            Ok(_) => return said[0] == LET_GO,
+            Ok(_) => return said[0] == RELEASE,
             Err(e) if e.kind() == ErrorKind::Interrupted => {}
             Err(e) if e.kind() == ErrorKind::WouldBlock => {
                 let is_stuck = process.is_ok_and(is_stuck);
@@ -419,18 +419,18 @@ fn is_stuck(process: i32) -> bool {
 /// `None` if none came in time, or the mount or the data directory is gone.
 fn wait_for_next(
     next: &UnixListener,
-    patience: Duration,
+    timeout: Duration,
     is_needed: impl Fn() -> Result<bool>,
 ) -> Result<Option<UnixStream>> {
     let start = Instant::now();
-    while start.elapsed() < patience && is_needed()? {
+    while start.elapsed() < timeout && is_needed()? {
         match next.accept() {
             Ok((successor, _)) => {
                 successor.set_nonblocking(false)?;
                 return Ok(Some(successor));
             }
             Err(e) if matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
-                std::thread::sleep(LOOK_EVERY);
+                std::thread::sleep(POLL_INTERVAL);
             }
             Err(e) => return Err(e).context("wait for the next process"),
         }
@@ -458,7 +458,7 @@ fn remove_dead(data: &DataDir, point: &Path, device: &str, relaying: &[JoinHandl
             return Ok(0);
         }
         if relaying.iter().any(|thread| !thread.is_finished()) {
-            if start.elapsed() > SOON {
+            if start.elapsed() > THREAD_TIMEOUT {
                 // It waits for a program that waits for the mount, and keeps that alive.
                 mount_point::end(point, device)?;
             }
@@ -467,9 +467,9 @@ fn remove_dead(data: &DataDir, point: &Path, device: &str, relaying: &[JoinHandl
             return Ok(0);
         }
         drop(held);
-        if start.elapsed() > PATIENCE {
+        if start.elapsed() > TIMEOUT {
             bail!("{} is still being served", point.display());
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }

@@ -1,6 +1,6 @@
 //! What this node is doing: how much is read and written, where and by whom, and how fast it rebuilds data.
 
-use super::repair_speed::{RepairFacts, RepairSpeed};
+use super::repair_speed::{RepairStatus, RepairSpeed};
 use hfcache_base::InodeId;
 use hfcache_base::limits::KIB;
 use hfcache_base::seam::{MonotonicTime, View};
@@ -123,7 +123,7 @@ impl AddAssign for Busy {
 /// A repository in the cache, or another directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct PlaceFacts {
+pub struct PlaceStatus {
     pub directory: InodeId,
     #[serde(flatten)]
     pub busy: Busy,
@@ -133,7 +133,7 @@ pub struct PlaceFacts {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct UserFacts {
+pub struct UserStatus {
     /// In the cluster.
     pub uid: u32,
     #[serde(flatten)]
@@ -143,11 +143,11 @@ pub struct UserFacts {
 /// What a node reports to those who want details.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct TrafficFacts {
+pub struct TrafficStatus {
     /// Bytes read and written per second, every [`STEP`], the newest last.
     pub history: VecDeque<(u64, u64)>,
-    pub places: Vec<PlaceFacts>,
-    pub users: Vec<UserFacts>,
+    pub places: Vec<PlaceStatus>,
+    pub users: Vec<UserStatus>,
     pub downloads: Vec<Download>,
     /// Of the light members whose serving replica it is.
     pub light: TrafficSum,
@@ -160,17 +160,17 @@ pub struct TrafficSum {
     pub busy: Busy,
     pub history: VecDeque<(u64, u64)>,
     /// By directory, with the number of nodes that have local copies.
-    pub places: BTreeMap<InodeId, (PlaceFacts, u64)>,
+    pub places: BTreeMap<InodeId, (PlaceStatus, u64)>,
     pub users: BTreeMap<u32, Busy>,
 }
 
 impl TrafficSum {
     /// Of one node, without its light members.
-    pub fn of(facts: &TrafficFacts, busy: Busy) -> Self {
+    pub fn of(info: &TrafficStatus, busy: Busy) -> Self {
         let places =
-            facts.places.iter().map(|place| (place.directory, (*place, u64::from(place.hot > 0)))).collect();
-        let users = facts.users.iter().map(|user| (user.uid, user.busy)).collect();
-        Self { busy, history: facts.history.clone(), places, users }
+            info.places.iter().map(|place| (place.directory, (*place, u64::from(place.hot > 0)))).collect();
+        let users = info.users.iter().map(|user| (user.uid, user.busy)).collect();
+        Self { busy, history: info.history.clone(), places, users }
     }
 
     /// Both histories end now.
@@ -195,7 +195,7 @@ impl TrafficSum {
     /// Keeps only as much as one node reports.
     pub fn shorten(&mut self) {
         self.history.drain(..self.history.len().saturating_sub(HISTORY));
-        let places = busiest(self.places.values().copied().collect(), |(place, _): &(PlaceFacts, u64)| {
+        let places = busiest(self.places.values().copied().collect(), |(place, _): &(PlaceStatus, u64)| {
             (place.busy, place.hot)
         });
         self.places = places.into_iter().map(|place| (place.0.directory, place)).collect();
@@ -251,17 +251,17 @@ impl Activity {
         self.0.lock().now
     }
 
-    pub fn repair(&self) -> RepairFacts {
+    pub fn repair(&self) -> RepairStatus {
         self.0.lock().repair.estimate()
     }
 
     /// Adds up directories by the place they belong to. `hot` are the bytes of local copies by directory.
-    pub fn report(&self, hot: &HashMap<InodeId, u64>, places: &mut Places<'_>) -> TrafficFacts {
+    pub fn report(&self, hot: &HashMap<InodeId, u64>, places: &mut Places<'_>) -> TrafficStatus {
         let (history, directories, users) = {
             let state = self.0.lock();
             (state.history.clone(), state.directories.clone(), state.users.clone())
         };
-        let mut found: HashMap<InodeId, PlaceFacts> = HashMap::new();
+        let mut found: HashMap<InodeId, PlaceStatus> = HashMap::new();
         let mut add = |directory: InodeId, busy: Busy, hot: u64| {
             // It may have been deleted.
             let Some(directory) = places.of(directory) else { return };
@@ -272,10 +272,10 @@ impl Activity {
         };
         directories.into_iter().for_each(|(directory, busy)| add(directory, busy, 0));
         hot.iter().for_each(|(directory, bytes)| add(*directory, Busy::default(), *bytes));
-        let places = busiest(found.into_values().collect(), |place: &PlaceFacts| (place.busy, place.hot));
-        let users = users.into_iter().map(|(uid, busy)| UserFacts { uid, busy }).collect();
-        let users = busiest(users, |user: &UserFacts| (user.busy, 0));
-        TrafficFacts { history, places, users, ..TrafficFacts::default() }
+        let places = busiest(found.into_values().collect(), |place: &PlaceStatus| (place.busy, place.hot));
+        let users = users.into_iter().map(|(uid, busy)| UserStatus { uid, busy }).collect();
+        let users = busiest(users, |user: &UserStatus| (user.busy, 0));
+        TrafficStatus { history, places, users, ..TrafficStatus::default() }
     }
 }
 

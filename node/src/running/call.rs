@@ -1,5 +1,5 @@
 //! Calls that nodes make for the commands of administrators. Encoded as JSON, so that nodes of different versions understand each
-//! other: older ones ignore what they do not know and send their facts.
+//! other: older ones ignore what they do not know and send their status.
 
 use super::activity::TrafficSum;
 use hfcache_base::seam::{Call, Net, ServiceId};
@@ -13,11 +13,11 @@ use std::time::Duration;
 /// Maximum size of a reply.
 const REPLY_MAX: usize = 1 << 20;
 
-/// What a node is asked for; by default, its [`NodeFacts`](super::node_facts::NodeFacts).
+/// What a node is asked for; by default, its [`NodeInfo`](super::node_info::NodeInfo).
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StatusRequest {
-    /// Send [`TrafficFacts`](super::activity::TrafficFacts).
+    /// Send [`TrafficStatus`](super::activity::TrafficStatus).
     pub traffic: bool,
     /// Read this, and send [`HasRead`](super::read_ahead::HasRead).
     pub read: Option<FilePart>,

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Timeout for the reply of another node.
-const PATIENCE: Duration = Duration::from_secs(3);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Most programs to list.
 const PROGRAMS_MAX: usize = 20;
 
@@ -45,7 +45,7 @@ pub struct Program {
 /// Asks another node.
 pub async fn ask(net: &dyn Net, node: NodeId, ino: InodeId) -> Result<FileUse> {
     let request = StatusRequest { file_use: Some(ino), ..StatusRequest::default() };
-    ask_for(net, node, &request, PATIENCE).await
+    ask_for(net, node, &request, REPLY_TIMEOUT).await
 }
 
 /// The directories of the repositories in which a program has a file open, on any node that responds in time.
@@ -55,7 +55,7 @@ pub async fn open_repos(node: &RunningNode) -> Result<BTreeSet<InodeId>> {
         sessions.iter().map(|session| session.node).filter(|id| *id != node.net.me()).collect();
     let request = StatusRequest { open_repos: true, ..StatusRequest::default() };
     let asked =
-        others.into_iter().map(|id| ask_for::<HashSet<InodeId>>(node.net.as_ref(), id, &request, PATIENCE));
+        others.into_iter().map(|id| ask_for::<HashSet<InodeId>>(node.net.as_ref(), id, &request, REPLY_TIMEOUT));
     let answers = join_all(asked).await;
     let own = node.open_places().await?;
     Ok(answers.into_iter().flatten().flatten().chain(own).collect())

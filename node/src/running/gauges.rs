@@ -67,9 +67,9 @@ impl RunningNode {
 
     /// All metrics of this node in the Prometheus text format.
     pub async fn metrics(&self) -> String {
-        let facts = self.fresh_facts().await;
-        let is_full = facts.staging_full
-            || facts.disk_full && self.meta.status().voters.contains(&self.net.me())
+        let info = self.fresh_info().await;
+        let is_full = info.staging_full
+            || info.disk_full && self.meta.status().voters.contains(&self.net.me())
             // Nodes that only mount may be many, and should not keep connections open for this.
             || self.config.storage && self.store.is_cluster_full().await;
         gauge!("hfcache_writes_fail", "reason" => "space").set(gauge_if(is_full));
@@ -77,20 +77,20 @@ impl RunningNode {
         gauge!("hfcache_build_info", "version" => version::NUMBER, "commit" => commit).set(1.0);
         gauge!("hfcache_cluster_version").set(f64::from(self.meta.map().version()));
         gauge!("hfcache_max_cluster_version").set(f64::from(hfcache_base::wire::VERSION));
-        gauge!("hfcache_mounted").set(gauge_if(facts.mounted));
-        gauge!("hfcache_quorum").set(gauge_if(facts.leased));
+        gauge!("hfcache_mounted").set(gauge_if(info.mounted));
+        gauge!("hfcache_quorum").set(gauge_if(info.leased));
         gauge!("hfcache_light_member").set(gauge_if(self.metadata.is_light()));
         // Light members are many, so they only report on themselves.
         if !self.metadata.is_light() {
-            gauge!("hfcache_metadata_differs").set(gauge_if(facts.metadata_differs));
+            gauge!("hfcache_metadata_differs").set(gauge_if(info.metadata_differs));
             self.measure_cluster().await;
         }
         gauge!("hfcache_hot_bytes").set(self.store.copy_store().usage().1 as f64);
-        gauge!("hfcache_uptime_seconds").set(facts.uptime_seconds as f64);
-        gauge!("hfcache_disk_capacity_bytes").set(facts.capacity as f64);
-        gauge!("hfcache_disk_free_bytes").set(facts.free as f64);
-        gauge!("hfcache_unusable_disks").set(facts.unusable_disks.len() as f64);
-        gauge!("hfcache_applied_entries").set(facts.applied as f64);
+        gauge!("hfcache_uptime_seconds").set(info.uptime_seconds as f64);
+        gauge!("hfcache_disk_capacity_bytes").set(info.capacity as f64);
+        gauge!("hfcache_disk_free_bytes").set(info.free as f64);
+        gauge!("hfcache_unusable_disks").set(info.unusable_disks.len() as f64);
+        gauge!("hfcache_applied_entries").set(info.applied as f64);
         let newest = self
             .backups()
             .and_then(|backups| backups.list())
@@ -99,10 +99,10 @@ impl RunningNode {
         if let Some(age) = newest.and_then(|written| written.duration_since(SystemTime::UNIX_EPOCH).ok()) {
             gauge!("hfcache_backup_timestamp_seconds").set(age.as_secs() as f64);
         }
-        if let Some(expires) = facts.certificate_expires {
+        if let Some(expires) = info.certificate_expires {
             gauge!("hfcache_certificate_expiry_timestamp_seconds").set((expires.0 / 1_000_000_000) as f64);
         }
-        if let Some(shards) = &facts.shards {
+        if let Some(shards) = &info.shards {
             gauge!("hfcache_stored_shards").set(shards.held as f64);
             gauge!("hfcache_stored_bytes").set(shards.bytes as f64);
             gauge!("hfcache_missing_bytes").set(shards.repair.missing_bytes as f64);

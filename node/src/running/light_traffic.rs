@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// How often a member reports while it has traffic, and otherwise.
-pub const BUSY_EVERY: Duration = Duration::from_secs(4);
-pub const IDLE_EVERY: Duration = Duration::from_secs(60);
+pub const BUSY_INTERVAL: Duration = Duration::from_secs(4);
+pub const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub struct LightTraffic(Mutex<BTreeMap<NodeId, (MonotonicTime, TrafficSum)>>);
@@ -27,7 +27,7 @@ impl LightTraffic {
         let mut sum = TrafficSum::default();
         for (at, traffic) in self.0.lock().values().filter(|(at, _)| is_running(*at, now)) {
             let mut traffic = traffic.clone();
-            if now.since(*at) > BUSY_EVERY * 2 {
+            if now.since(*at) > BUSY_INTERVAL * 2 {
                 // Nothing has happened since, or it was switched off.
                 traffic.history.extend((0..now.since(*at).as_secs() / STEP.as_secs()).map(|_| (0, 0)));
                 let places = traffic.places.values_mut().map(|(place, _)| &mut place.busy);
@@ -42,5 +42,5 @@ impl LightTraffic {
 }
 
 fn is_running(reported: MonotonicTime, now: MonotonicTime) -> bool {
-    now.since(reported) < IDLE_EVERY + BUSY_EVERY * 2
+    now.since(reported) < IDLE_INTERVAL + BUSY_INTERVAL * 2
 }

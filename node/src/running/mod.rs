@@ -8,7 +8,7 @@ mod gauges;
 pub mod light_traffic;
 pub mod member_names;
 pub mod metadata;
-pub mod node_facts;
+pub mod node_info;
 pub mod orders;
 pub mod quotas;
 pub mod read_ahead;
@@ -22,7 +22,7 @@ use crate::hub::{Endpoint, Names};
 use crate::mount::NodeMount;
 use crate::mount::paths::{MountPaths, look_up};
 use crate::{metrics, version};
-use activity::{Activity, Places, TrafficFacts};
+use activity::{Activity, Places, TrafficStatus};
 use async_trait::async_trait;
 use bytes::Bytes;
 use call::StatusRequest;
@@ -37,8 +37,8 @@ use hfcache_net::Identity;
 use hfcache_storage::{CompressOrder, Losses, SpaceStatus, Store, losses};
 use light_traffic::LightTraffic;
 use metadata::Metadata;
-use node_facts::{LeaveProgress, NodeFacts, ShardFacts, WorkerStates, ask_traffic};
-use orders::KeptFacts;
+use node_info::{LeaveProgress, NodeInfo, ShardStatus, WorkerStates, ask_traffic};
+use orders::KeptStatus;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::PathBuf;
@@ -48,11 +48,11 @@ use std::time::Duration;
 use stop::Stop;
 
 /// Timeout for [`RunningNode::look`].
-const LOOK_DEADLINE: Duration = Duration::from_secs(1);
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for the traffic of other nodes.
-const TRAFFIC_DEADLINE: Duration = Duration::from_millis(1_500);
+const TRAFFIC_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long a report waits for the free space. After this, the last result is used.
-const CHECK_DISKS_DEADLINE: Duration = Duration::from_millis(300);
+const CHECK_DISKS_TIMEOUT: Duration = Duration::from_millis(300);
 /// Light members may be thousands.
 const OLDER_NAMES_MAX: usize = 3;
 
@@ -83,7 +83,7 @@ pub struct RunningNode {
     /// The same by the wall clock, and also of earlier processes.
     pub last_majority: Arc<AtomicI64>,
     /// How far the standing orders for this node are fulfilled.
-    pub kept: Mutex<Vec<KeptFacts>>,
+    pub kept: Mutex<Vec<KeptStatus>>,
     pub workers: WorkerStates,
     /// Unset until it has started.
     pub hub: OnceLock<Endpoint>,
@@ -120,10 +120,10 @@ impl RunningNode {
         }
     }
 
-    /// Like [`RunningNode::facts`], with the space that is free right now.
-    pub async fn fresh_facts(&self) -> NodeFacts {
-        let _slow = tokio::time::timeout(CHECK_DISKS_DEADLINE, self.check_disks()).await;
-        self.facts()
+    /// Like [`RunningNode::info`], with the space that is free right now.
+    pub async fn fresh_info(&self) -> NodeInfo {
+        let _slow = tokio::time::timeout(CHECK_DISKS_TIMEOUT, self.check_disks()).await;
+        self.info()
     }
 
     /// The directory that this node mounts.
@@ -156,13 +156,13 @@ impl RunningNode {
     }
 
     /// Who reads and writes what through this node.
-    pub async fn traffic(&self) -> TrafficFacts {
+    pub async fn traffic(&self) -> TrafficStatus {
         let hot: HashMap<InodeId, u64> = self.store.copy_store().by_directory().into_iter().collect();
         let report = |view: &dyn View| Ok(self.activity.report(&hot, &mut self.places(view)));
-        let mut facts = self.meta.read_known(report).await.unwrap_or_default();
-        facts.downloads =
+        let mut info = self.meta.read_known(report).await.unwrap_or_default();
+        info.downloads =
             self.hub.get().and_then(|hub| Some(hub.gateway.as_ref()?.downloads())).unwrap_or_default();
-        facts
+        info
     }
 
     /// How many percent of a repository are in copies of this size. Only blobs count, and the smallest need no copy.
@@ -220,26 +220,26 @@ impl RunningNode {
     }
 
     /// The traffic of this node, and of those in the map that respond in time.
-    pub async fn traffic_of(&self, map: &ClusterMap) -> BTreeMap<NodeId, TrafficFacts> {
+    pub async fn traffic_of(&self, map: &ClusterMap) -> BTreeMap<NodeId, TrafficStatus> {
         let me = self.net.me();
         let others: Vec<NodeId> = map.nodes.keys().copied().filter(|other| *other != me).collect();
-        let mut all = ask_traffic(self.net.as_ref(), others, TRAFFIC_DEADLINE).await;
-        all.insert(me, self.traffic_with_guests().await);
+        let mut all = ask_traffic(self.net.as_ref(), others, TRAFFIC_TIMEOUT).await;
+        all.insert(me, self.traffic_with_subscribers().await);
         all
     }
 
-    async fn traffic_with_guests(&self) -> TrafficFacts {
-        TrafficFacts { light: self.light_traffic.sum(self.clock.now()), ..self.traffic().await }
+    async fn traffic_with_subscribers(&self) -> TrafficStatus {
+        TrafficStatus { light: self.light_traffic.sum(self.clock.now()), ..self.traffic().await }
     }
 
     /// What this node reports to the others.
-    pub fn facts(&self) -> NodeFacts {
+    pub fn info(&self) -> NodeInfo {
         let raft = self.meta.status();
         let hub = self.hub.get();
         let space_status = *self.space.lock();
         let shards = self.config.storage.then(|| {
             let r = self.store.redundancy();
-            ShardFacts {
+            ShardStatus {
                 held: r.shards,
                 bytes: r.bytes,
                 missing: r.missing,
@@ -256,7 +256,7 @@ impl RunningNode {
         });
         let older = self.meta.older_light_members();
         let name = |id: &NodeId| Some(self.meta.read_stale().light_member(*id).ok()??.name);
-        NodeFacts {
+        NodeInfo {
             version: version::NUMBER.into(),
             commit: version::commit().map(String::from),
             max_cluster_version: Some(hfcache_base::wire::VERSION),
@@ -302,7 +302,7 @@ impl RunningNode {
         F: Future<Output = Result<T>>,
     {
         let files = self.mount.files().ok_or(Kind::Unavailable)?;
-        let found = tokio::time::timeout(LOOK_DEADLINE, look(files, self.shown_root()?)).await;
+        let found = tokio::time::timeout(READ_TIMEOUT, look(files, self.shown_root()?)).await;
         found.map_err(|_| Error::from(Kind::TimedOut))?
     }
 
@@ -350,12 +350,12 @@ impl Service for RunningNode {
                     map.nodes.contains_key(&from) || self.meta.read_stale().light_member(from)?.is_some();
                 serde_json::to_vec(&(map.epoch >= epoch && !is_member))
             }
-            StatusRequest { traffic: true, .. } => serde_json::to_vec(&self.traffic_with_guests().await),
+            StatusRequest { traffic: true, .. } => serde_json::to_vec(&self.traffic_with_subscribers().await),
             StatusRequest { light_traffic: Some(sum), .. } if from.is_light() => {
                 self.light_traffic.note(from, sum, self.clock.now());
                 serde_json::to_vec(&())
             }
-            _ => serde_json::to_vec(&self.fresh_facts().await),
+            _ => serde_json::to_vec(&self.fresh_info().await),
         };
         let head = reply.map_err(|e| Error::new(Kind::Internal, "encode reply").with_source(e))?;
         Ok(Answer { head: head.into(), body: Bytes::new() })

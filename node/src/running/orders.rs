@@ -21,7 +21,7 @@ pub struct Order {
 
 /// What a node has of an order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeptFacts {
+pub struct KeptStatus {
     pub directory: u64,
     pub bytes: u64,
     pub of: u64,

@@ -69,16 +69,16 @@ mod tests {
 
     #[test]
     fn a_quota_is_used_up_when_no_download_fits() {
-        let told = |bytes, inodes, used| {
+        let text = |bytes, inodes, used| {
             let limit = Limit { bytes, inodes };
             let used = Usage { bytes: used, inodes: used };
             used_up(&Quota { subject: Subject::User(1), limit, used })
         };
         assert!(
-            told(Some(GIB), None, GIB - MIB).is_some() && told(Some(GIB), None, GIB - 20 * MIB).is_none()
+            text(Some(GIB), None, GIB - MIB).is_some() && text(Some(GIB), None, GIB - 20 * MIB).is_none()
         );
-        assert!(told(Some(MIB), None, 0).is_none() && told(Some(MIB), None, GIB).is_some());
-        assert!(told(Some(0), None, 0).is_some() && told(None, None, GIB).is_none());
-        assert_eq!(told(Some(GIB), Some(100), 98).as_deref(), Some("98 of 100 files and directories"));
+        assert!(text(Some(MIB), None, 0).is_none() && text(Some(MIB), None, GIB).is_some());
+        assert!(text(Some(0), None, 0).is_some() && text(None, None, GIB).is_none());
+        assert_eq!(text(Some(GIB), Some(100), 98).as_deref(), Some("98 of 100 files and directories"));
     }
 }

@@ -17,13 +17,13 @@ pub const PART_MAX: u64 = 64 * MIB;
 /// Most small files in one part.
 const FILES_MAX: usize = 256;
 /// Time to read a part over a slow and busy link.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Parts that a node reads at a time.
-const PARTS_AT_ONCE: usize = 4;
+const CONCURRENT_PARTS: usize = 4;
 /// Each node reads the parts in its own order, so that each is among the first for some and passes them on. So many may overtake one.
 const PARTS_SPREAD: u64 = 7;
 
-/// Its field tells it from the facts that a node sends if it does not know the request.
+/// Its field tells it from the status that a node sends if it does not know the request.
 #[derive(Serialize, Deserialize)]
 pub struct HasRead {
     read: u64,
@@ -94,7 +94,7 @@ pub async fn walk(meta: &dyn Meta, top: InodeId, mut visit: impl FnMut(InodeId, 
 pub async fn warm(net: &dyn Net, node: NodeId, parts: &[Part], done: &(dyn Fn(u64) + Sync)) -> Result<()> {
     let mut order = Vec::from_iter(0..parts.len());
     order.sort_by_key(|at| turn_of(*at as u64, PARTS_SPREAD, node.0));
-    let mut reads = stream::iter(order).map(|at| ask(net, node, &parts[at])).buffer_unordered(PARTS_AT_ONCE);
+    let mut reads = stream::iter(order).map(|at| ask(net, node, &parts[at])).buffer_unordered(CONCURRENT_PARTS);
     while let Some(bytes) = reads.next().await {
         done(bytes?);
     }
@@ -102,7 +102,7 @@ pub async fn warm(net: &dyn Net, node: NodeId, parts: &[Part], done: &(dyn Fn(u6
 }
 
 async fn ask(net: &dyn Net, node: NodeId, part: &Part) -> Result<u64> {
-    let send = async |request: StatusRequest| ask_for::<HasRead>(net, node, &request, PATIENCE).await;
+    let send = async |request: StatusRequest| ask_for::<HasRead>(net, node, &request, TIMEOUT).await;
     let read = |part| send(StatusRequest { read: Some(part), ..StatusRequest::default() });
     match part {
         Part::Large(part) => _ = read(*part).await?,
@@ -139,7 +139,7 @@ impl RunningNode {
     }
 
     pub(super) async fn read_small(&self, files: &[InodeId]) -> Result<HasRead> {
-        self.meta.read_point(PATIENCE).await?;
+        self.meta.read_point(TIMEOUT).await?;
         self.mounted()?.keep_small(&files[..files.len().min(FILES_MAX)]).await.map(|()| HasRead { read: 0 })
     }
 }

@@ -10,13 +10,13 @@ use std::time::Duration;
 /// The speed is the mean of this time, because single shards differ a lot.
 const WINDOW: Duration = Duration::from_secs(30);
 /// Before that, the speed is not known well enough.
-const ENOUGH: Duration = Duration::from_secs(6);
+const SAMPLE_TIME_MIN: Duration = Duration::from_secs(6);
 /// Rebuilding a small shard takes as long as this many bytes of a large one.
 const SHARD_COST: u64 = MIB;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct RepairFacts {
+pub struct RepairStatus {
     /// Bytes of the missing shards.
     pub missing_bytes: u64,
     /// 0 if unknown.
@@ -43,23 +43,23 @@ impl RepairSpeed {
         }
     }
 
-    pub fn estimate(&self) -> RepairFacts {
+    pub fn estimate(&self) -> RepairStatus {
         let Some((start, before)) = self.0.front() else {
-            return RepairFacts::default();
+            return RepairStatus::default();
         };
         let Some((end, now)) = self.0.back() else {
-            return RepairFacts::default();
+            return RepairStatus::default();
         };
         let missing_bytes = now.missing_bytes;
         let time = end.since(*start);
-        if time < ENOUGH {
-            return RepairFacts { missing_bytes, ..RepairFacts::default() };
+        if time < SAMPLE_TIME_MIN {
+            return RepairStatus { missing_bytes, ..RepairStatus::default() };
         }
         let bytes = now.rebuilt_bytes.saturating_sub(before.rebuilt_bytes);
         let shards = now.rebuilt_shards.saturating_sub(before.rebuilt_shards);
         let cost = |bytes: u64, shards: u64| (bytes + shards * SHARD_COST) as f64;
         let left = cost(missing_bytes, now.missing_shards) / cost(bytes, shards) * time.as_secs_f64();
-        RepairFacts {
+        RepairStatus {
             missing_bytes,
             bytes_per_second: (bytes as f64 / time.as_secs_f64()) as u64,
             seconds_left: Some(left.ceil() as u64),
@@ -72,11 +72,11 @@ mod tests {
     use super::*;
 
     /// How fast the work is at some second: 1 is usual.
-    type Pace = fn(f64) -> f64;
+    type Speed = fn(f64) -> f64;
 
     /// Rebuilds shards one after the other, at the usual pace each in 8 ms and at 100 MiB/s. After 30 seconds, others are lost,
     /// too. Returns when each estimate was made, the estimate, and how long it really took from there.
-    fn rebuild(mut shards: Vec<u64>, others: &[u64], pace: Pace) -> Vec<(f64, Option<u64>, f64)> {
+    fn rebuild(mut shards: Vec<u64>, others: &[u64], pace: Speed) -> Vec<(f64, Option<u64>, f64)> {
         let mut speed = RepairSpeed::default();
         let mut estimates = Vec::new();
         let mut time = 0.0;
@@ -116,8 +116,8 @@ mod tests {
         let small = vec![8_192; 7_000];
         let large_first = [vec![8 * MIB; 700], vec![4_096; 1_300]].concat();
         let mixed = (0..2_000).map(|i| if i % 3 == 0 { 8 * MIB } else { 20_000 }).collect();
-        let steady: Pace = |_| 1.0;
-        let cases: [(&str, Vec<u64>, &[u64], Pace); 9] = [
+        let steady: Speed = |_| 1.0;
+        let cases: [(&str, Vec<u64>, &[u64], Speed); 9] = [
             ("large shards", large.clone(), &[], steady),
             ("small shards", small, &[], steady),
             ("large ones first", large_first, &[], steady),
@@ -133,8 +133,8 @@ mod tests {
             ),
             ("more is lost meanwhile", large.clone(), &large, steady),
         ];
-        for (case, shards, others, pace) in cases {
-            let estimates = rebuild(shards, others, pace);
+        for (case, shards, others, speed) in cases {
+            let estimates = rebuild(shards, others, speed);
             // Nobody can know when a long stall ends, or that more will be lost.
             let from = match case {
                 "a long stall" => 90.0,
@@ -158,7 +158,7 @@ mod tests {
     #[test]
     fn nothing_is_estimated_before_the_speed_is_known() {
         let mut speed = RepairSpeed::default();
-        assert_eq!(speed.estimate(), RepairFacts::default());
+        assert_eq!(speed.estimate(), RepairStatus::default());
         let work = |rebuilt| RepairWork {
             missing_shards: 50 - rebuilt,
             missing_bytes: 100 * (50 - rebuilt),
@@ -169,7 +169,7 @@ mod tests {
             speed.note(MonotonicTime(Duration::from_secs(second)), work(rebuilt));
             speed.estimate()
         };
-        let unknown = |missing_bytes| RepairFacts { missing_bytes, ..RepairFacts::default() };
+        let unknown = |missing_bytes| RepairStatus { missing_bytes, ..RepairStatus::default() };
         for second in 0..100 {
             assert_eq!(note(second, 0), unknown(5_000));
         }
@@ -177,12 +177,12 @@ mod tests {
         assert_eq!(note(104, 5), unknown(4_500));
         assert_eq!(
             note(109, 10),
-            RepairFacts { missing_bytes: 4_000, bytes_per_second: 100, seconds_left: Some(40) }
+            RepairStatus { missing_bytes: 4_000, bytes_per_second: 100, seconds_left: Some(40) }
         );
         for second in 110..150 {
             note(second, 10);
         }
         assert_eq!(note(150, 10), unknown(4_000));
-        assert_eq!(note(160, 50), RepairFacts::default());
+        assert_eq!(note(160, 50), RepairStatus::default());
     }
 }

@@ -26,20 +26,20 @@ impl Default for Stop {
 }
 
 impl Stop {
-    pub fn request(&self, why: &str) {
-        self.end(End::Wished(why.into()));
+    pub fn request(&self, reason: &str) {
+        self.end(End::Wished(reason.into()));
     }
 
     pub fn replaced(&self) {
         self.end(End::Replaced);
     }
 
-    pub fn broken(&self, why: impl Into<String>) {
-        self.end(End::Broken(why.into()));
+    pub fn broken(&self, reason: impl Into<String>) {
+        self.end(End::Broken(reason.into()));
     }
 
-    pub fn restart(&self, why: &str) {
-        self.end(End::Restart(why.into()));
+    pub fn restart(&self, reason: &str) {
+        self.end(End::Restart(reason.into()));
     }
 
     fn end(&self, end: End) {

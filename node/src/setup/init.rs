@@ -4,7 +4,7 @@ use super::{create_directories, finish};
 use crate::data::DataDir;
 use crate::data::config::Config;
 use crate::units::later;
-use crate::world::RealClock;
+use crate::system::RealClock;
 use anyhow::{Result, bail};
 use hfcache_base::NodeId;
 use hfcache_base::seam::Clock;

@@ -4,7 +4,7 @@ use super::{create_directories, finish};
 use crate::address;
 use crate::data::config::Config;
 use crate::data::{DataDir, members};
-use crate::world::RealClock;
+use crate::system::RealClock;
 use anyhow::{Result, bail};
 use hfcache_base::seam::Clock;
 use hfcache_base::{Error, Kind};

@@ -22,7 +22,7 @@ pub async fn announce(node: &RunningNode) -> bool {
     let known = meta.map().nodes.get(&net.me()).map(|node| (node.addr, node.capacity)).or_else(light);
     let Some((known_addr, known_capacity)) = known else { return true };
     let addr = (known_addr != config.listen).then_some(config.listen);
-    let verdict = judge(known_capacity, capacity, is_measured);
+    let verdict = evaluate(known_capacity, capacity, is_measured);
     let capacity = (verdict == Capacity::Changed).then_some(capacity);
     if (addr.is_some() || capacity.is_some())
         && let Err(e) = meta.commit(Op::UpdateNode { id: net.me(), addr, capacity, state: None }).await
@@ -39,7 +39,7 @@ enum Capacity {
     Unknown,
 }
 
-fn judge(announced: u64, now: u64, is_measured: bool) -> Capacity {
+fn evaluate(announced: u64, now: u64, is_measured: bool) -> Capacity {
     // Ignore small changes, which come from other programs on the same disks.
     if announced.abs_diff(now) <= announced / 50 {
         return Capacity::Same;
@@ -99,9 +99,9 @@ mod tests {
     #[test]
     fn a_node_only_shrinks_once_its_shards_are_measured() {
         assert_eq!(
-            [judge(1_000, 400, false), judge(1_000, 400, true)],
+            [evaluate(1_000, 400, false), evaluate(1_000, 400, true)],
             [Capacity::Unknown, Capacity::Changed]
         );
-        assert_eq!([judge(1_000, 990, false), judge(0, 400, false)], [Capacity::Same, Capacity::Changed]);
+        assert_eq!([evaluate(1_000, 990, false), evaluate(0, 400, false)], [Capacity::Same, Capacity::Changed]);
     }
 }

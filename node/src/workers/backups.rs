@@ -4,7 +4,7 @@
 use super::{Next, Worker};
 use crate::backups::Writers;
 use crate::running::RunningNode;
-use crate::running::node_facts::{NodeFacts, ask_all};
+use crate::running::node_info::{NodeInfo, ask_all};
 use hfcache_base::limits::CALL_TIMEOUT;
 use hfcache_base::{Node, NodeId, Result};
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,9 +31,9 @@ fn choose<'n>(nodes: impl Iterator<Item = &'n Node>) -> Vec<&'n Node> {
 }
 
 /// Whether a node is up to date, has backups turned on, and has not failed to save the last one.
-fn is_able(facts: &NodeFacts) -> bool {
-    facts.leased
-        && facts.workers.iter().any(|worker| worker.name == WriteBackups::NAME && worker.error.is_none())
+fn is_able(info: &NodeInfo) -> bool {
+    info.leased
+        && info.workers.iter().any(|worker| worker.name == WriteBackups::NAME && worker.error.is_none())
 }
 
 impl WriteBackups {
@@ -53,7 +53,7 @@ impl WriteBackups {
                 return Some(chosen.iter().map(|node| format!("{} ({})", node.name, node.id)).collect());
             }
             let replies = ask_all(net, new, CALL_TIMEOUT).await.into_iter();
-            unable.extend(replies.filter(|(_, facts)| !facts.as_ref().is_ok_and(is_able)).map(|(id, _)| id));
+            unable.extend(replies.filter(|(_, info)| !info.as_ref().is_ok_and(is_able)).map(|(id, _)| id));
         }
     }
 }

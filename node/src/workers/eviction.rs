@@ -8,10 +8,10 @@ use hfcache_hub::CacheSpace;
 use std::sync::Arc;
 use std::time::Duration;
 
-const CHECK_EVERY: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long not to look at all repositories again if nothing could be evicted.
 const STUCK_PAUSE: Duration = Duration::from_secs(10);
-const EXPIRE_EVERY: Duration = Duration::from_secs(3_600);
+const EXPIRE_INTERVAL: Duration = Duration::from_secs(3_600);
 /// How often to look for mappings within the length of a lease.
 const SCANS_PER_LEASE: u32 = 5;
 
@@ -29,14 +29,14 @@ impl Worker for Evict {
         let is_watching =
             !node.config.hub.upstream.is_empty() || node.meta.status().voters.contains(&node.net.me());
         if !is_watching || !node.may_change_cache() {
-            return Ok(Next::Every(CHECK_EVERY));
+            return Ok(Next::Every(CHECK_INTERVAL));
         }
         let space = node.cache_space()?;
-        if node.clock.now().since(self.expired) > EXPIRE_EVERY {
+        if node.clock.now().since(self.expired) > EXPIRE_INTERVAL {
             self.expired = node.clock.now();
             space.expire().await?;
         }
-        Ok(if space.keep_level().await? { Next::Every(CHECK_EVERY) } else { Next::After(STUCK_PAUSE) })
+        Ok(if space.keep_level().await? { Next::Every(CHECK_INTERVAL) } else { Next::After(STUCK_PAUSE) })
     }
 }
 
@@ -83,17 +83,17 @@ impl Worker for FindMappings {
         let now = self.node.clock.now();
         // Each mapping begins with an open file. So an idle node has nothing to look for.
         if self.last.is_some_and(|(looked, has_found)| !has_found && space.last_open() < looked) {
-            return Ok(Next::Every(CHECK_EVERY));
+            return Ok(Next::Every(CHECK_INTERVAL));
         }
         let Some(settings) = space.settings().await? else {
             self.last = Some((now, false));
-            return Ok(Next::Every(CHECK_EVERY));
+            return Ok(Next::Every(CHECK_INTERVAL));
         };
         if self.last.is_none_or(|(looked, _)| now.since(looked) >= settings.lease() / SCANS_PER_LEASE) {
             let mapped = self.node.mapped_files().await?;
             self.last = Some((now, !mapped.is_empty()));
             space.record_files(mapped);
         }
-        Ok(Next::Every(CHECK_EVERY))
+        Ok(Next::Every(CHECK_INTERVAL))
     }
 }

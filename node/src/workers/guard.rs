@@ -7,7 +7,7 @@ use hfcache_base::{Error, Kind, Result};
 use std::sync::Arc;
 use std::time::Duration;
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct RenewGuard(pub Arc<RunningNode>);
 
@@ -15,7 +15,7 @@ impl Worker for RenewGuard {
     const NAME: &str = "renew-guard";
 
     fn retry_after(&self) -> Duration {
-        LOOK_EVERY
+        POLL_INTERVAL
     }
 
     async fn step(&mut self) -> Result<Next> {
@@ -26,6 +26,6 @@ impl Worker for RenewGuard {
         if renewed.map_err(|e| Error::new(Kind::Unavailable, format!("{e:#}")))? {
             tracing::info!("the keeper has the mount again");
         }
-        Ok(Next::Every(LOOK_EVERY))
+        Ok(Next::Every(POLL_INTERVAL))
     }
 }

@@ -5,45 +5,45 @@ use crate::metrics;
 use crate::running::RunningNode;
 use crate::running::activity::{Busy, Flow, TrafficSum};
 use crate::running::call::{StatusRequest, ask_for};
-use crate::running::light_traffic::{BUSY_EVERY, IDLE_EVERY};
+use crate::running::light_traffic::{BUSY_INTERVAL, IDLE_INTERVAL};
 use hfcache_base::Result;
 use hfcache_base::seam::MonotonicTime;
 use std::sync::Arc;
 
-pub struct TellHome {
+pub struct ReportToReplica {
     node: Arc<RunningNode>,
     /// What it said last, and when.
-    told: Option<(Flow, MonotonicTime)>,
+    reported: Option<(Flow, MonotonicTime)>,
 }
 
-impl TellHome {
+impl ReportToReplica {
     pub const fn new(node: Arc<RunningNode>) -> Self {
-        Self { node, told: None }
+        Self { node, reported: None }
     }
 }
 
-impl Worker for TellHome {
+impl Worker for ReportToReplica {
     const NAME: &str = "tell-home";
 
     async fn step(&mut self) -> Result<Next> {
         let node = &self.node;
         let per_second = self.node.activity.now();
-        let is_known = |(told, at): (Flow, MonotonicTime)| {
-            told == per_second && per_second == Flow::default() && node.clock.now().since(at) < IDLE_EVERY
+        let is_known = |(reported, at): (Flow, MonotonicTime)| {
+            reported == per_second && per_second == Flow::default() && node.clock.now().since(at) < IDLE_INTERVAL
         };
-        if let Some(serving_replica) = node.meta.status().serving_replica.filter(|_| !self.told.is_some_and(is_known)) {
+        if let Some(serving_replica) = node.meta.status().serving_replica.filter(|_| !self.reported.is_some_and(is_known)) {
             // This also keeps cached where the local copies belong, which decides what is evicted first.
-            let facts = node.traffic().await;
+            let info = node.traffic().await;
             let busy = Busy { per_second, total: Flow::of_counters(&metrics::counters()) };
             let request = StatusRequest {
-                light_traffic: Some(TrafficSum::of(&facts, busy)),
+                light_traffic: Some(TrafficSum::of(&info, busy)),
                 ..StatusRequest::default()
             };
-            match ask_for(node.net.as_ref(), serving_replica, &request, BUSY_EVERY).await {
-                Ok(()) => self.told = Some((per_second, node.clock.now())),
+            match ask_for(node.net.as_ref(), serving_replica, &request, BUSY_INTERVAL).await {
+                Ok(()) => self.reported = Some((per_second, node.clock.now())),
                 Err(e) => tracing::debug!(error = %e, "report the traffic"),
             }
         }
-        Ok(Next::Every(BUSY_EVERY))
+        Ok(Next::Every(BUSY_INTERVAL))
     }
 }

@@ -13,7 +13,7 @@ pub mod trim;
 pub mod warm;
 pub mod watch;
 
-use crate::running::node_facts::{WorkerFacts, WorkerState, WorkerStates};
+use crate::running::node_info::{WorkerStatus, WorkerState, WorkerStates};
 use hfcache_base::seam::Clock;
 use hfcache_base::{Kind, Result};
 use std::sync::Arc;
@@ -46,7 +46,7 @@ pub trait Worker: Send + 'static {
 /// Runs a worker until it is done.
 pub async fn run<W: Worker>(mut worker: W, clock: Arc<dyn Clock>, states: WorkerStates) {
     let show =
-        |state, error| states.lock().insert(W::NAME, WorkerFacts { name: W::NAME.into(), state, error });
+        |state, error| states.lock().insert(W::NAME, WorkerStatus { name: W::NAME.into(), state, error });
     let mut next = Next::After(worker.delay());
     let mut failure = None;
     loop {

@@ -2,7 +2,7 @@
 //! one cannot return.
 
 use super::{Next, Worker};
-use crate::admin::QUORUM_DEADLINE;
+use crate::admin::QUORUM_TIMEOUT;
 use crate::handlers::members::remove::{check_gone, remove};
 use crate::units::count;
 use hfcache_base::seam::{Meta, Net};
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// How often a node tries to remove its old membership.
-const REPLACE_EVERY: Duration = Duration::from_secs(15);
+const REPLACE_INTERVAL: Duration = Duration::from_secs(15);
 
 pub struct RemoveOldMembers {
     pub meta: Arc<dyn Meta>,
@@ -23,7 +23,7 @@ impl Worker for RemoveOldMembers {
     const NAME: &str = "old-memberships";
 
     fn retry_after(&self) -> Duration {
-        REPLACE_EVERY
+        REPLACE_INTERVAL
     }
 
     async fn step(&mut self) -> Result<Next> {
@@ -45,15 +45,15 @@ fn old_memberships(map: &ClusterMap, me: &Node) -> Vec<Node> {
 }
 
 async fn replace(meta: &dyn Meta, net: &dyn Net, node: &Node) -> Result<()> {
-    meta.read_point(QUORUM_DEADLINE).await?;
+    meta.read_point(QUORUM_TIMEOUT).await?;
     check_gone(meta, net, node).await?;
     if node.storage {
         let losses = losses(net, &meta.map(), &|| meta.read_stale(), node.id, false, &|_| ()).await?;
         if losses.lost_chunks > 0 {
             let files = count(losses.lost_files, "file", "files");
-            let why =
+            let reason =
                 format!("{files} would become unreadable; see `hfcache node remove {} --dry-run`", node.id);
-            return Err(Error::new(Kind::NotPermitted, why));
+            return Err(Error::new(Kind::NotPermitted, reason));
         }
     }
     remove(meta, node).await

@@ -10,7 +10,7 @@ use hfcache_files::{Caller, Files};
 use std::sync::Arc;
 use std::time::Duration;
 
-const CHECK_EVERY: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Most changes for one user in one round, so that the others get their turn.
 const REMOVALS_MAX: usize = 2_000;
 
@@ -39,7 +39,7 @@ impl Worker for RemovePrivateFiles {
                 }
             }
         }
-        Ok(Next::Every(CHECK_EVERY))
+        Ok(Next::Every(CHECK_INTERVAL))
     }
 }
 

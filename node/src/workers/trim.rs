@@ -14,9 +14,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// How often to check free disk space.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time until unused shards are deleted, also on nodes of earlier releases.
-const TAKES_EFFECT: Duration = Duration::from_secs(8);
+const DELETION_DELAY: Duration = Duration::from_secs(8);
 /// Minimum space to keep free, but at most half of the disks. Must be enough for writes until deleting takes effect.
 const FLOOR_MIN: u64 = 512 * MIB;
 /// Maximum space to keep free, however large the disks are.
@@ -44,11 +44,11 @@ impl Worker for TrimTrash {
         if wanted > 0 && before.is_some() && before != first {
             // Another node has just emptied part of the trash. That may free enough space here, too.
             self.oldest = None;
-            return Ok(Next::After(TAKES_EFFECT));
+            return Ok(Next::After(DELETION_DELAY));
         }
         let ids = self.find_oldest(file_bytes(wanted, self.meta.map().storage_nodes().count()))?;
         if ids.is_empty() {
-            return Ok(Next::After(CHECK_EVERY));
+            return Ok(Next::After(CHECK_INTERVAL));
         }
         tracing::warn!(
             entries = ids.len(),
@@ -60,7 +60,7 @@ impl Worker for TrimTrash {
         let are_small = ids.len() == ENTRIES_MAX;
         self.meta.empty_trash(ids).await?;
         self.oldest = None;
-        Ok(Next::After(if are_small { CHECK_EVERY } else { TAKES_EFFECT + CHECK_EVERY }))
+        Ok(Next::After(if are_small { CHECK_INTERVAL } else { DELETION_DELAY + CHECK_INTERVAL }))
     }
 }
 
@@ -114,7 +114,7 @@ fn file_bytes(shard_bytes: u64, nodes: usize) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::running::node_facts::WorkerStates;
+    use crate::running::node_info::WorkerStates;
     use crate::workers::run;
     use hfcache_base::InodeId;
     use hfcache_base::meta::Op;
@@ -152,7 +152,7 @@ mod tests {
         clock.sleep(ORPHAN_GRACE * 2).await;
         assert_eq!(consensus.read_stale().trash_entries().unwrap(), 1);
         machine.disk().leave_free(100 * MIB);
-        clock.sleep(CHECK_EVERY * 5).await;
+        clock.sleep(CHECK_INTERVAL * 5).await;
         assert_eq!(consensus.read_stale().trash_entries().unwrap(), 0);
         assert_eq!(states.lock()["trim-trash"].error, None);
     }

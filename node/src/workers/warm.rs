@@ -2,7 +2,7 @@
 
 use super::{Next, Worker};
 use crate::running::RunningNode;
-use crate::running::orders::{KeptFacts, Order};
+use crate::running::orders::{KeptStatus, Order};
 use crate::running::read_ahead::{add, walk, warm};
 use hfcache_base::meta::{Subject, Usage};
 use hfcache_base::seam::{Chunks, LocalKey, MonotonicTime, View};
@@ -11,11 +11,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// A light member has to ask for the usage of a directory.
-const LIGHT_LOOK_EVERY: Duration = Duration::from_secs(10);
+const LIGHT_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Files can change, and copies can get lost, without any effect on the usage of their directory.
-const WALK_EVERY: Duration = Duration::from_secs(600);
+const WALK_INTERVAL: Duration = Duration::from_secs(600);
 /// After a change or a failure, it waits so many times as long as the last walk took.
 const RESTS: u32 = 10;
 
@@ -44,20 +44,20 @@ impl Worker for KeepWarm {
         };
         let dirs: Vec<(InodeId, Usage)> = self.node.meta.read_known(own).await?;
         let every =
-            if self.node.metadata.is_light() && !dirs.is_empty() { LIGHT_LOOK_EVERY } else { LOOK_EVERY };
+            if self.node.metadata.is_light() && !dirs.is_empty() { LIGHT_POLL_INTERVAL } else { POLL_INTERVAL };
         self.walked.retain(|dir, _| dirs.iter().any(|(other, _)| other == dir));
         self.node.kept.lock().retain(|kept| self.walked.contains_key(&InodeId(kept.directory)));
         for (dir, usage) in dirs {
             let is_due = self.walked.get(&dir).is_none_or(|last| {
                 let rest = last.took * RESTS;
                 let has_work = last.usage != usage || !last.is_complete;
-                self.node.clock.now().since(last.ended) >= if has_work { rest } else { rest.max(WALK_EVERY) }
+                self.node.clock.now().since(last.ended) >= if has_work { rest } else { rest.max(WALK_INTERVAL) }
             });
             if is_due {
                 let (took, kept) = self.keep(dir).await;
-                self.report(dir, |facts| facts.error = kept.as_ref().err().map(ToString::to_string));
+                self.report(dir, |info| info.error = kept.as_ref().err().map(ToString::to_string));
                 // A cache that is too small is not tried again and again.
-                let took = if kept.is_ok() { took } else { took.max(LOOK_EVERY) };
+                let took = if kept.is_ok() { took } else { took.max(POLL_INTERVAL) };
                 self.walked.insert(
                     dir,
                     Walked { usage, ended: self.node.clock.now(), took, is_complete: kept.is_ok() },
@@ -93,19 +93,19 @@ impl KeepWarm {
         };
         let walked = walk(meta.as_ref(), dir, look).await;
         let took = clock.now().since(began);
-        self.report(dir, |facts| {
-facts.bytes = bytes;
-facts.of = of;
+        self.report(dir, |info| {
+info.bytes = bytes;
+info.of = of;
 });
-        let done = |bytes| self.report(dir, |facts| facts.bytes += bytes);
+        let done = |bytes| self.report(dir, |info| info.bytes += bytes);
         (took, walked.and(warm(net.as_ref(), net.me(), &missing, &done).await))
     }
 
-    fn report(&self, dir: InodeId, change: impl FnOnce(&mut KeptFacts)) {
+    fn report(&self, dir: InodeId, change: impl FnOnce(&mut KeptStatus)) {
         let mut all = self.node.kept.lock();
         let at = all.iter().position(|kept| kept.directory == dir.0).unwrap_or(all.len());
         if at == all.len() {
-            all.push(KeptFacts { directory: dir.0, ..KeptFacts::default() });
+            all.push(KeptStatus { directory: dir.0, ..KeptStatus::default() });
         }
         change(&mut all[at]);
     }

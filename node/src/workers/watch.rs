@@ -6,7 +6,7 @@ use crate::metrics;
 use crate::running::RunningNode;
 use crate::running::activity::{Flow, STEP};
 use crate::running::clocks::ahead;
-use crate::running::node_facts::ask_all;
+use crate::running::node_info::ask_all;
 use hfcache_base::meta::RaftStatus;
 use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{Error, Kind, Result, blocking};
@@ -17,11 +17,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-const CHECK_DISKS_EVERY: Duration = Duration::from_secs(5);
-const SAVE_SCRUB_EVERY: Duration = Duration::from_secs(60);
-const SAVE_MAJORITY_EVERY: Duration = Duration::from_secs(60);
-const COMPARE_CLOCKS_EVERY: Duration = Duration::from_secs(60);
-const CLOCK_DEADLINE: Duration = Duration::from_secs(1);
+const CHECK_DISKS_INTERVAL: Duration = Duration::from_secs(5);
+const SAVE_SCRUB_INTERVAL: Duration = Duration::from_secs(60);
+const SAVE_MAJORITY_INTERVAL: Duration = Duration::from_secs(60);
+const COMPARE_CLOCKS_INTERVAL: Duration = Duration::from_secs(60);
+const CLOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub struct WatchDisks(pub Arc<RunningNode>);
 
@@ -30,7 +30,7 @@ impl Worker for WatchDisks {
 
     async fn step(&mut self) -> Result<Next> {
         self.0.check_disks().await;
-        Ok(Next::Every(CHECK_DISKS_EVERY))
+        Ok(Next::Every(CHECK_DISKS_INTERVAL))
     }
 }
 
@@ -63,22 +63,22 @@ impl Worker for WatchClock {
         let mut clocks = BTreeMap::from([(net.me(), clock.wall())]);
         let RaftStatus { voters, serving_replica, .. } = meta.status();
         let voters = voters.into_iter().chain(serving_replica).filter(|voter| *voter != net.me());
-        let replies = ask_all(net.as_ref(), voters, CLOCK_DEADLINE).await;
-        clocks.extend(replies.into_iter().filter_map(|(node, facts)| Some((node, facts.ok()?.wall))));
+        let replies = ask_all(net.as_ref(), voters, CLOCK_TIMEOUT).await;
+        clocks.extend(replies.into_iter().filter_map(|(node, info)| Some((node, info.ok()?.wall))));
         if let Some(ahead) = ahead(&clocks).get(&net.me()) {
             ::metrics::gauge!("hfcache_clock_offset_seconds").set(*ahead);
         }
-        Ok(Next::After(COMPARE_CLOCKS_EVERY))
+        Ok(Next::After(COMPARE_CLOCKS_INTERVAL))
     }
 }
 
 /// Records when this node last had a majority, also for the next process.
-pub struct NoteMajority {
+pub struct RecordMajority {
     pub node: Arc<RunningNode>,
     pub saved: Option<MonotonicTime>,
 }
 
-impl Worker for NoteMajority {
+impl Worker for RecordMajority {
     const NAME: &str = "majority";
 
     async fn step(&mut self) -> Result<Next> {
@@ -88,7 +88,7 @@ impl Worker for NoteMajority {
             let wall = clock.wall().0;
             let data = data.clone();
             last_majority.store(wall, Relaxed);
-            if self.saved.is_none_or(|saved| now.since(saved) >= SAVE_MAJORITY_EVERY) {
+            if self.saved.is_none_or(|saved| now.since(saved) >= SAVE_MAJORITY_INTERVAL) {
                 self.saved = Some(now);
                 save(data.last_majority(), data, wall.to_string().into()).await?;
             }
@@ -115,7 +115,7 @@ impl Worker for SaveScrub {
     const NAME: &str = "scrub-progress";
 
     fn retry_after(&self) -> Duration {
-        SAVE_SCRUB_EVERY
+        SAVE_SCRUB_INTERVAL
     }
 
     async fn step(&mut self) -> Result<Next> {
@@ -126,6 +126,6 @@ impl Worker for SaveScrub {
             save(data.scrubbed(), data, text).await?;
             self.saved = now;
         }
-        Ok(Next::After(SAVE_SCRUB_EVERY))
+        Ok(Next::After(SAVE_SCRUB_INTERVAL))
     }
 }

@@ -6,7 +6,7 @@ use super::keys::KEY_MAX;
 use super::{Output, own_cache, source};
 use crate::cli::client::NodeChoice;
 use crate::cli::prelude::*;
-use crate::typed::read_text;
+use crate::parse::read_text;
 use crate::units::parse_size;
 use hfcache_hub::bundle::{Bundle, BundlePlan, BundleSigner, Chosen, blobs_of, parse_blobs};
 use hfcache_hub::{FoundRepo, PlainCache, RepoAt};

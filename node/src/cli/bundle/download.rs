@@ -3,7 +3,7 @@
 use super::Output;
 use crate::cli::cache::{Patterns, own_token};
 use crate::cli::prelude::*;
-use crate::typed::read_text;
+use crate::parse::read_text;
 use hfcache_hub::bundle::{Downloader, Remote};
 use hfcache_hub::{FileChoice, PlainCache, RepoAt, RepoId, UpstreamOptions, Wanted};
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,9 +37,9 @@ pub struct Downloaded {
 }
 
 impl Downloaded {
-    fn fail(&mut self, why: String) {
-        note(&why);
-        self.failed.push(why);
+    fn fail(&mut self, reason: String) {
+        note(&reason);
+        self.failed.push(reason);
     }
 }
 
@@ -73,7 +73,7 @@ impl Requests {
                     self.add(RepoAt { id, revision: Some(wanted.revision.clone()) }, FileChoice::of(&wanted));
                 }
                 Ok(None) => {}
-                Err(why) => done.fail(format!("line {number} of {}: {why}", list.display())),
+                Err(error) => done.fail(format!("line {number} of {}: {error}", list.display())),
             }
         }
         anyhow::ensure!(

@@ -3,11 +3,11 @@
 use super::Output;
 use crate::cli::cache::managed::changes::ManagedCache;
 use crate::cli::cache::stored::is_in_cluster;
-use crate::cli::cache::{describe_stay, managed};
+use crate::cli::cache::{describe_not_moved, managed};
 use crate::cli::client::NodeChoice;
 use crate::cli::prelude::*;
 use crate::handlers::cache::changes::Action;
-use crate::handlers::diagnose::status::GetFacts;
+use crate::handlers::diagnose::status::GetNodeInfo;
 use hfcache_hub::bundle::{Bundle, BundleArchive, BundleImport, RefChange};
 use hfcache_hub::{HUB, PlainCache};
 use std::io::{IsTerminal, copy, sink, stdin};
@@ -61,7 +61,7 @@ fn describe(change: &RefChange) -> String {
     let new = short(&change.new);
     let Some(old) = change.old.as_deref().map(short) else { return format!("{name}: {new} (new)") };
     match change.reason {
-        Some(why) => format!("{name}: stays at {old}, because {}", describe_stay(why)),
+        Some(reason) => format!("{name}: stays at {old}, because {}", describe_not_moved(reason)),
         None if change.kept => format!("{name}: stays at {old}; use --update-refs to move it to {new}"),
         None => format!("{name}: {old} -> {new}"),
     }
@@ -91,7 +91,7 @@ impl ImportBundle {
         };
         // A node in another container is not among the running ones.
         let client = Client { data: self.node.data.clone(), json: false };
-        let path = client.ask(GetFacts {}).map_err(|_| not_found)?.mount.join(HUB);
+        let path = client.ask(GetNodeInfo {}).map_err(|_| not_found)?.mount.join(HUB);
         if !is_in_cluster(&path).unwrap_or(false) {
             bail!("{} is not mounted here; if the node is starting, repeat the command", path.display());
         }

@@ -3,7 +3,7 @@
 use super::Output;
 use crate::cli::prelude::*;
 use crate::data::registry;
-use crate::typed::read_text;
+use crate::parse::read_text;
 use anyhow::anyhow;
 use hfcache_hub::bundle::{Bundle, BundleKey, generate_key};
 use serde_json::json;
@@ -35,8 +35,8 @@ impl GenerateKey {
         let public = self.file.with_extension("pub");
         create(&self.file, &secret, 0o600)?;
         create(&public, &key.to_file(), 0o644)?;
-        let facts = json!({ "secret_key": self.file, "public_key": public, "key": key.to_string() });
-        self.output.show(&facts, || {
+        let details = json!({ "secret_key": self.file, "public_key": public, "key": key.to_string() });
+        self.output.show(&details, || {
             format!(
                 "Secret key: {} (keep it)\nPublic key: {} (give it to those who import your bundles)\n  {key}",
                 self.file.display(),

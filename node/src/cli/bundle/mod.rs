@@ -61,9 +61,9 @@ pub struct Output {
 }
 
 impl Output {
-    fn show(&self, facts: &impl Serialize, text: impl FnOnce() -> String) -> Result<()> {
+    fn show(&self, details: &impl Serialize, text: impl FnOnce() -> String) -> Result<()> {
         match (self.json, self.quiet) {
-            (true, _) => print_json(facts),
+            (true, _) => print_json(details),
             (_, true) => Ok(()),
             _ => print(text()),
         }

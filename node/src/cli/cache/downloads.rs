@@ -9,7 +9,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-const EVERY: Duration = Duration::from_secs(2);
+const INTERVAL: Duration = Duration::from_secs(2);
 /// The speed is the average over so many looks.
 const SAMPLES_MAX: usize = 15;
 /// Most downloads on a terminal.
@@ -103,7 +103,7 @@ impl DownloadsCommand {
         let mut downloads = samples.look(&self.client)?;
         if !downloads.is_empty() {
             // A speed needs two looks.
-            std::thread::sleep(EVERY);
+            std::thread::sleep(INTERVAL);
             downloads = samples.look(&self.client)?;
         }
         let screen = ProgressBar::with_draw_target(None, ProgressDrawTarget::stdout());
@@ -125,7 +125,7 @@ impl DownloadsCommand {
         // A job may be between two files.
         let mut was_idle = false;
         loop {
-            std::thread::sleep(EVERY);
+            std::thread::sleep(INTERVAL);
             match samples.look(&self.client) {
                 Ok(downloads) if downloads.is_empty() && was_idle => return Ok(()),
                 Ok(downloads) => {

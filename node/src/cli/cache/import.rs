@@ -1,7 +1,7 @@
 //! `hfcache import`.
 
 use super::managed;
-use super::{CacheOptions, describe_stay, select, stored};
+use super::{CacheOptions, describe_not_moved, select, stored};
 use crate::cli::prelude::*;
 use crate::cli::terminal::progress_bar;
 use crate::handlers::cache::changes::Action;
@@ -255,8 +255,8 @@ impl ImportedRepo {
             let refs = list(&self.kept_refs);
             note(&format!("{}: {refs} not changed, because it exists; --update-refs moves it", self.repo));
         }
-        for (name, why) in &self.stayed_refs {
-            note(&format!("{}: {name} not changed, because {}", self.repo, describe_stay(*why)));
+        for (name, reason) in &self.stayed_refs {
+            note(&format!("{}: {name} not changed, because {}", self.repo, describe_not_moved(*reason)));
         }
         if !self.unlisted.is_empty() {
             note(&format!(

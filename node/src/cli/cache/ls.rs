@@ -289,7 +289,7 @@ fn print_table(repos: &[Summary]) -> Result<()> {
         repos.iter().map(row),
     ))?;
     for revision in repos.iter().flat_map(|summary| &summary.repo.revisions) {
-        revision.behind.iter().for_each(|why| note(&escape(why)));
+        revision.behind.iter().for_each(|reason| note(&escape(reason)));
     }
     let total = repos.iter().map(|summary| summary.size).sum();
     print(format!("{}, {}", count(repos.len() as u64, "repository", "repositories"), bytes(total)))
@@ -307,22 +307,22 @@ fn print_copies(of: &Summary, copies: &[LocalCopy]) -> Result<()> {
 fn print_repo(repo: &CachedRepo) -> Result<()> {
     print(format!("{}  {} in {}", repo.id, bytes(repo.size()), count(repo.files(), "file", "files")))?;
     for revision in &repo.revisions {
-        let mut facts = vec![format!("last used {}", used(revision.accessed()))];
-        facts.extend(repo.pins.on(&revision.commit).map(describe_pin));
-        facts.dedup();
+        let mut details = vec![format!("last used {}", used(revision.accessed()))];
+        details.extend(repo.pins.on(&revision.commit).map(describe_pin));
+        details.dedup();
         match (revision.dangling, revision.missing) {
-            (0, Some(0)) => facts.push("complete".into()),
-            (0, _) => facts.extend(cached_part(revision)),
-            (dangling, _) => facts.push(format!("{} without content", count(dangling, "link", "links"))),
+            (0, Some(0)) => details.push("complete".into()),
+            (0, _) => details.extend(cached_part(revision)),
+            (dangling, _) => details.push(format!("{} without content", count(dangling, "link", "links"))),
         }
         let refs = if revision.refs.is_empty() {
             String::new()
         } else {
             format!(" ({})", escape(&revision.refs.join(", ")))
         };
-        print(format!("  {}{refs}  {}", revision.commit, facts.join(", ")))?;
+        print(format!("  {}{refs}  {}", revision.commit, details.join(", ")))?;
         revision.origin.iter().try_for_each(|origin| print(format!("    {}", describe_origin(origin))))?;
-        revision.behind.iter().try_for_each(|why| print(format!("    {}", escape(why))))?;
+        revision.behind.iter().try_for_each(|reason| print(format!("    {}", escape(reason))))?;
         for file in &revision.files {
             print(format!("    {:>10}  {}", bytes(file.size), escape(&file.path)))?;
         }

@@ -24,7 +24,7 @@ use super::client::NodeChoice;
 use super::prelude::*;
 pub use crate::client::patterns::Patterns;
 use crate::data::registry::{self, RegisteredNode};
-use crate::typed::read_text;
+use crate::parse::read_text;
 use crate::units::rough;
 use hfcache_base::meta::Timestamp;
 use hfcache_hub::{CachedRepo, PlainCache, PlainRepo, RepoAt, RepoId, NotMovedReason};
@@ -98,8 +98,8 @@ pub fn own_token() -> Option<String> {
 }
 
 /// Why a branch has not moved.
-pub const fn describe_stay(why: NotMovedReason) -> &'static str {
-    match why {
+pub const fn describe_not_moved(reason: NotMovedReason) -> &'static str {
+    match reason {
         NotMovedReason::Held => "a pin holds it",
         NotMovedReason::Incomplete => "the new commit lacks files that the old one has here",
     }

@@ -109,8 +109,8 @@ impl PullCommand {
                 ))?;
             }
         }
-        for why in pulled.iter().filter_map(|pulled| pulled.behind.as_deref()) {
-            note(&format!("jobs on the mount get an older commit: {}", escape(why)));
+        for reason in pulled.iter().filter_map(|pulled| pulled.behind.as_deref()) {
+            note(&format!("jobs on the mount get an older commit: {}", escape(reason)));
         }
         Ok(0)
     }

@@ -21,9 +21,9 @@ use std::time::{Duration, Instant};
 
 pub(super) const NODES: usize = 3;
 /// How often to check a condition while waiting for it.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long to wait for a node to stop before killing it.
-const STOP_PATIENCE: Duration = Duration::from_secs(15);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 const RUNTIME_DIR: &str = "XDG_RUNTIME_DIR";
 const LOG_TAIL: usize = 12;
 
@@ -163,7 +163,7 @@ impl Cluster {
     }
 
     /// Starts a node and waits until its mount is ready.
-    pub(super) fn start(&self, node: usize, patience: Duration) -> Result<()> {
+    pub(super) fn start(&self, node: usize, timeout: Duration) -> Result<()> {
         let log = File::options()
             .create(true)
             .append(true)
@@ -183,7 +183,7 @@ impl Cluster {
             }
             state.nodes[node] = Some(command.spawn().context("start a node")?);
         }
-        self.wait(patience, &format!("node {} to be ready", node + 1), || {
+        self.wait(timeout, &format!("node {} to be ready", node + 1), || {
             self.still_runs(node)?;
             Ok(self.status(node).is_ok_and(|s| s.mount.ready).then_some(()))
         })
@@ -203,9 +203,9 @@ impl Cluster {
     }
 
     /// Waits until node 1 reports a healthy cluster with this many members.
-    pub(super) fn wait_healthy(&self, members: usize, patience: Duration) -> Result<Status> {
+    pub(super) fn wait_healthy(&self, members: usize, timeout: Duration) -> Result<Status> {
         let mut last = String::new();
-        self.wait(patience, "a healthy cluster", || match self.status(0) {
+        self.wait(timeout, "a healthy cluster", || match self.status(0) {
             Ok(status) if status.healthy && status.nodes.len() == members => Ok(Some(status)),
             Ok(status) => {
                 last = status.problems.join("; ");
@@ -221,7 +221,7 @@ impl Cluster {
 
     fn wait<T>(
         &self,
-        patience: Duration,
+        timeout: Duration,
         what: &str,
         mut look: impl FnMut() -> Result<Option<T>>,
     ) -> Result<T> {
@@ -230,10 +230,10 @@ impl Cluster {
             if let Some(found) = look()? {
                 return Ok(found);
             }
-            if start.elapsed() > patience {
-                return Err(anyhow!("timed out after {} s waiting for {what}", patience.as_secs()));
+            if start.elapsed() > timeout {
+                return Err(anyhow!("timed out after {} s waiting for {what}", timeout.as_secs()));
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -276,12 +276,12 @@ impl Cluster {
         let start = Instant::now();
         for child in state.nodes.iter_mut().flatten() {
             while child.try_wait()?.is_none() {
-                if start.elapsed() > STOP_PATIENCE {
+                if start.elapsed() > STOP_TIMEOUT {
                     child.kill()?;
                     child.wait()?;
                     break;
                 }
-                std::thread::sleep(LOOK_EVERY);
+                std::thread::sleep(POLL_INTERVAL);
             }
         }
         for mount in self.mounts()?.iter().rev() {

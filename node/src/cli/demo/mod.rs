@@ -12,7 +12,7 @@ pub mod show;
 
 use super::prelude::*;
 use crate::data::config::absolute;
-use crate::world::RealRng;
+use crate::system::RealRng;
 use anyhow::ensure;
 use cache::Manifest;
 use cluster::{Cluster, NODES};
@@ -25,7 +25,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// How long to wait for the cluster to start or recover.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 /// Disk space needed per byte of the cache, for shards and local copies on three nodes.
 const SPACE_FACTOR: u64 = 6;
 
@@ -139,13 +139,13 @@ fn clean_up_on_signal(cluster: Arc<Cluster>) -> Result<()> {
 fn story(cluster: &Cluster, source: Option<PathBuf>, show: &Show) -> Result<()> {
     let step = show.step("create a cluster and add two nodes");
     cluster.init()?;
-    cluster.start(0, PATIENCE)?;
+    cluster.start(0, TIMEOUT)?;
     let token = cluster.token()?;
     for node in 1..NODES {
         cluster.join(node, &token)?;
-        cluster.start(node, PATIENCE)?;
+        cluster.start(node, TIMEOUT)?;
     }
-    let status = cluster.wait_healthy(NODES, PATIENCE)?;
+    let status = cluster.wait_healthy(NODES, TIMEOUT)?;
     step.done(&format!(
         "new data is stored as {} and survives the loss of any node",
         status.redundancy.scheme
@@ -192,8 +192,8 @@ fn story(cluster: &Cluster, source: Option<PathBuf>, show: &Show) -> Result<()> 
     step.done(&format!("{}, all hashes match", bytes(update.bytes())));
 
     let step = show.step("restart node 2 and wait until it has caught up");
-    cluster.start(1, PATIENCE)?;
-    cluster.wait_healthy(NODES, PATIENCE)?;
+    cluster.start(1, TIMEOUT)?;
+    cluster.wait_healthy(NODES, TIMEOUT)?;
     step.done("healthy, full redundancy");
     let step = show.step("read everything on node 2");
     manifest.verify(&cluster.hub(1), &step)?;

@@ -3,8 +3,8 @@
 
 use crate::cli::client::Client;
 use crate::client::admin::{ask, parse};
-use crate::handlers::diagnose::status::GetFacts;
-use crate::running::node_facts::NodeFacts;
+use crate::handlers::diagnose::status::GetNodeInfo;
+use crate::running::node_info::NodeInfo;
 use crate::units::rough;
 use hfcache_base::Result;
 use hfcache_base::limits::SESSION_LEASE;
@@ -13,7 +13,7 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
 /// Timeout for the node, and for its mount.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 /// `f_type` of file systems in user space.
 const FUSE: u64 = 0x6573_5546;
 
@@ -21,29 +21,29 @@ const FUSE: u64 = 0x6573_5546;
 pub fn check(client: &Client, strict: bool) -> (String, bool) {
     match mount(client) {
         Ok((mount, None)) => (format!("OK: hfcache is mounted at {mount}"), true),
-        Ok((mount, Some(why))) => {
-            (format!("WARNING: hfcache only serves cached models at {mount}: {why}"), !strict)
+        Ok((mount, Some(error))) => {
+            (format!("WARNING: hfcache only serves cached models at {mount}: {error}"), !strict)
         }
-        Err(why) => (format!("ERROR: hfcache: {}", why.replace('\n', " ")), false),
+        Err(error) => (format!("ERROR: hfcache: {}", error.replace('\n', " ")), false),
     }
 }
 
 /// The mount point, and a warning.
 fn mount(client: &Client) -> Result<(String, Option<String>), String> {
     let data = client.data_dir().map_err(|e| format!("{e:#}"))?;
-    let reply = ask(&data, GetFacts {}, PATIENCE, |_| ()).map_err(|e| e.to_string())?;
-    let facts: NodeFacts = parse(reply).map_err(|e| format!("{e:#}"))?;
-    let warning = match judge(&facts) {
+    let reply = ask(&data, GetNodeInfo {}, TIMEOUT, |_| ()).map_err(|e| e.to_string())?;
+    let info: NodeInfo = parse(reply).map_err(|e| format!("{e:#}"))?;
+    let warning = match evaluate(&info) {
         // Taking machines out of service would not bring the quorum back.
-        Err(why) if facts.serves_in_outage => Some(why),
+        Err(error) if info.serves_in_outage => Some(error),
         judged => judged.map(|()| None)?,
     };
     // A mount that hangs must not block this command.
     let (send, result) = channel();
-    let path = facts.mount.clone();
-    let shown = facts.mount.display().to_string();
+    let path = info.mount.clone();
+    let shown = info.mount.display().to_string();
     std::thread::spawn(move || send.send(statfs(&path).map(|found| found.f_type as u64)));
-    match result.recv_timeout(PATIENCE) {
+    match result.recv_timeout(TIMEOUT) {
         Ok(Ok(FUSE)) => Ok((shown, warning)),
         Ok(Ok(_)) => Err(format!("nothing is mounted at {shown}; restart the node")),
         Ok(Err(e)) => Err(format!("access {shown}: {e}")),
@@ -53,13 +53,13 @@ fn mount(client: &Client) -> Result<(String, Option<String>), String> {
     }
 }
 
-fn judge(facts: &NodeFacts) -> Result<(), String> {
+fn evaluate(info: &NodeInfo) -> Result<(), String> {
     // Files can still be used for that long.
-    let lost = facts.seconds_without_lease.filter(|seconds| *seconds >= SESSION_LEASE.as_secs());
+    let lost = info.seconds_without_lease.filter(|seconds| *seconds >= SESSION_LEASE.as_secs());
     if let Some(seconds) = lost {
         return Err(format!("no quorum for {}; `hfcache status` shows what to do", rough(seconds)));
     }
-    if facts.mounted && facts.session.is_some() { Ok(()) } else { Err("the node is starting".into()) }
+    if info.mounted && info.session.is_some() { Ok(()) } else { Err("the node is starting".into()) }
 }
 
 #[cfg(test)]
@@ -69,11 +69,11 @@ mod tests {
 
     #[test]
     fn an_election_is_no_reason_to_drain_a_machine() {
-        let mut facts = NodeFacts { mounted: true, session: Some(SessionId(1)), ..NodeFacts::default() };
+        let mut info = NodeInfo { mounted: true, session: Some(SessionId(1)), ..NodeInfo::default() };
         for (seconds, usable) in [(None, true), (Some(3), true), (Some(10), false)] {
-            facts.seconds_without_lease = seconds;
-            assert_eq!(judge(&facts).is_ok(), usable, "{seconds:?}");
+            info.seconds_without_lease = seconds;
+            assert_eq!(evaluate(&info).is_ok(), usable, "{seconds:?}");
         }
-        assert!(judge(&NodeFacts::default()).unwrap_err().contains("is starting"));
+        assert!(evaluate(&NodeInfo::default()).unwrap_err().contains("is starting"));
     }
 }

@@ -26,7 +26,7 @@ const OTHER_CACHES: [&str; 9] = [
     "MODEL_ENDPOINT",
 ];
 /// Seconds for which clients wait for a file: a week.
-const PATIENCE: &str = "604800";
+const CLIENT_TIMEOUT_SECONDS: &str = "604800";
 
 /// `node` is `None` if this user cannot see it. `group` shares prepared datasets and assets.
 pub(super) fn variables(
@@ -76,7 +76,7 @@ fn cache(mount: &Path) -> PathBuf {
 
 pub(super) fn endpoint_variables(url: String) -> Vec<Variable> {
     let mut all = super::without_proxy(&url, |name| std::env::var(name).ok());
-    all.extend([set("HF_ENDPOINT", url), set("HF_HUB_ETAG_TIMEOUT", PATIENCE)]);
+    all.extend([set("HF_ENDPOINT", url), set("HF_HUB_ETAG_TIMEOUT", CLIENT_TIMEOUT_SECONDS)]);
     all
 }
 

@@ -109,7 +109,7 @@ impl Env {
             return self.print_file();
         }
         let found = self.find_mount();
-        let trouble = match &found {
+        let failure = match &found {
             Ok(mount) if mountinfo::top(mount)?.is_some() => None,
             Ok(mount) => Some(anyhow!(
                 "nothing is mounted at {}; run `hfcache status` to find out why",
@@ -119,8 +119,8 @@ impl Env {
             Err(e) => Some(anyhow!("{e:#}")),
         };
         let mount = found.as_deref().unwrap_or(Path::new(NOWHERE));
-        let (mut all, trouble) = match trouble {
-            Some(trouble) => (fixed(mount), Some(trouble)),
+        let (mut all, failure) = match failure {
+            Some(failure) => (fixed(mount), Some(failure)),
             None => match self.variables(mount) {
                 Ok(all) => (all, None),
                 Err(e) if self.json => return Err(e),
@@ -133,7 +133,7 @@ impl Env {
             let paths = self.for_containers(mount).into_iter();
             all.push((files::APPTAINER, paths.fold(before, |before, path| Some(bound(path, before)))));
         }
-        self.print(all, trouble)
+        self.print(all, failure)
     }
 
     /// The node, if it answers for huggingface.co.
@@ -193,7 +193,7 @@ impl Env {
     }
 
     /// Prints the variables and returns the error, if there is one.
-    fn print(&self, mut variables: Vec<Variable>, trouble: Option<anyhow::Error>) -> Result<u8> {
+    fn print(&self, mut variables: Vec<Variable>, failure: Option<anyhow::Error>) -> Result<u8> {
         if let Some(node) = self.intercepting_node() {
             add_intercept_variables(&mut variables, &node);
         }
@@ -209,12 +209,12 @@ impl Env {
                         .map_or_else(|| unset(self.shell, name), |value| export(self.shell, name, value)),
                 )?;
             }
-            if trouble.is_some() && !matches!(self.shell, Shell::Tcl | Shell::Slurm) {
+            if failure.is_some() && !matches!(self.shell, Shell::Tcl | Shell::Slurm) {
                 // `eval` does not see our exit status.
                 print("false;")?;
             }
         }
-        trouble.map_or(Ok(0), Err)
+        failure.map_or(Ok(0), Err)
     }
 
     fn print_endpoint(&self) -> Result<u8> {

@@ -60,12 +60,12 @@ impl DiskCommand {
         match self {
             Self::Ls(client) => client.show(List {}, |disks| listing(&disks)),
             Self::Add(OneDisk { dir, client }) => {
-                let dir = tidy(&dir)?;
+                let dir = normalize(&dir)?;
                 client.show(Add { dir }, |disk| format!("Data is stored on {}.", disk.dir.display()))
             }
-            Self::Drain(OneDisk { dir, client }) => drain(tidy(&dir)?, &client),
+            Self::Drain(OneDisk { dir, client }) => drain(normalize(&dir)?, &client),
             Self::Remove(RemoveDisk { force, dry_run, disk: OneDisk { dir, client } }) => {
-                let dir = tidy(&dir)?;
+                let dir = normalize(&dir)?;
                 client.show(Remove { dir, force, dry_run }, |disk| removed(&disk, dry_run))
             }
         }
@@ -73,7 +73,7 @@ impl DiskCommand {
 }
 
 /// The same path for each way to write it.
-fn tidy(dir: &Path) -> anyhow::Result<PathBuf> {
+fn normalize(dir: &Path) -> anyhow::Result<PathBuf> {
     Ok(absolute(dir)?.components().collect())
 }
 
@@ -105,7 +105,7 @@ fn listing(disks: &[DiskStatus]) -> String {
             DiskUse::Normal => "ok".into(),
             DiskUse::Draining if disk.shards == 0 => "drained".into(),
             DiskUse::Draining => "being drained".into(),
-            DiskUse::Unusable(why) => format!("not used: {why}"),
+            DiskUse::Unusable(reason) => format!("not used: {reason}"),
             DiskUse::Removed => "removed".into(),
         };
         [disk.dir.display().to_string(), bytes(disk.bytes), bytes(disk.free), bytes(disk.capacity), state]

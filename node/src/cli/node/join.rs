@@ -6,7 +6,7 @@ use crate::cli::prelude::*;
 use crate::data::config::Config;
 use crate::process::TOKEN_VARIABLE;
 use crate::setup::join::join;
-use crate::typed::read_text;
+use crate::parse::read_text;
 use hfcache_net::JoinToken;
 use hfcache_net::bounds::TOKEN_TEXT_MAX;
 use std::io::{BufRead, BufReader, IsTerminal, Read};
@@ -57,9 +57,9 @@ impl TokenArgs {
         } else {
             // The same error as for any missing argument. With clap's own `env`, the help would show the token.
             self.token.or_else(|| std::env::var(TOKEN_VARIABLE).ok()).unwrap_or_else(|| {
-                let why = "missing join token. Create one on a node of the cluster (`hfcache token create`) and pass \
+                let reason = "missing join token. Create one on a node of the cluster (`hfcache token create`) and pass \
                            it on standard input (`hfcache node join -`), with --token-file or in HFCACHE_TOKEN\n";
-                clap::Error::raw(clap::error::ErrorKind::MissingRequiredArgument, why).exit()
+                clap::Error::raw(clap::error::ErrorKind::MissingRequiredArgument, reason).exit()
             })
         };
         Ok(text.parse()?)

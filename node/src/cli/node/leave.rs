@@ -3,7 +3,7 @@
 use crate::cli::prelude::*;
 use crate::cli::terminal::spinner;
 use crate::handlers::members::leave::{Cancel, Leave, LeavePlan};
-use crate::running::node_facts::LeaveProgress;
+use crate::running::node_info::LeaveProgress;
 use crate::units::{list, quote};
 
 impl LeavePlan {

@@ -23,11 +23,11 @@ impl PlannedAbsence {
         let left = self.voters_left;
         let all = self.voters;
         if left * 2 <= all {
-            let why = match all {
+            let reason = match all {
                 1 => "it is the only voter. With three nodes, any of them can be away".to_owned(),
                 _ => format!("only {left} of {all} voters would be up. Start the others first"),
             };
-            lines.push(format!("NO FILE can be opened on any node while it is away, because {why}."));
+            lines.push(format!("NO FILE can be opened on any node while it is away, because {reason}."));
         } else if (left - 1) * 2 <= all {
             lines.push("If another node that votes fails in the meantime, no file can be opened.".into());
         }

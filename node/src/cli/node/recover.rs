@@ -9,9 +9,9 @@ use crate::data::config::Config;
 use crate::data::members::FirstMembers;
 use crate::data::superseded::{Superseded, record_superseded, refuse_superseded};
 use crate::data::{DataDir, Lock, private, registry, shard_dirs};
-use crate::running::node_facts;
+use crate::running::node_info;
 use crate::units::{list, rough, utc};
-use crate::world::RealClock;
+use crate::system::RealClock;
 use hfcache_base::NodeId;
 use hfcache_base::seam::{Clock, Net};
 use hfcache_net::identity::next_run;
@@ -308,8 +308,8 @@ impl Recovery {
 async fn applied_by(network: &Network, node: NodeId) -> Option<u64> {
     let start = Instant::now();
     loop {
-        match node_facts::ask(network, node, ATTEMPT).await {
-            Ok(facts) => return Some(facts.applied),
+        match node_info::ask(network, node, ATTEMPT).await {
+            Ok(info) => return Some(info.applied),
             Err(_) if start.elapsed() < ANSWER => tokio::time::sleep(PAUSE).await,
             Err(_) => return None,
         }

@@ -10,7 +10,7 @@ use crate::handlers::cache::space_host::NodeSpaceHost;
 use crate::hub;
 use crate::mount::guard::{self, FoundMount, Guard};
 use crate::running::RunningNode;
-use crate::world::RealRng;
+use crate::system::RealRng;
 use anyhow::{Context, Result};
 use hfcache_base::{Allowed, InodeId, HandoverLog};
 use hfcache_files::{Files, FilesOptions};

@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use tracing::warn;
 
 /// How often a node that lost its session checks whether it can reach the cluster again.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a removed node stays connected, so that a leaving node receives the reply and stops cleanly.
 const REMOVAL_GRACE: Duration = Duration::from_secs(2);
 
@@ -77,8 +77,8 @@ impl Parts {
                 }
                 if metadata.is_light()
                     && FirstMembers::load(&data)
-                        .is_ok_and(|saved| saved.members != FirstMembers::homes(&map).members)
-                    && let Err(e) = FirstMembers::homes(&map).save(&data)
+                        .is_ok_and(|saved| saved.members != FirstMembers::serving_replicas(&map).members)
+                    && let Err(e) = FirstMembers::serving_replicas(&map).save(&data)
                 {
                     warn!(error = format!("{e:#}"), "save the members");
                 }
@@ -124,8 +124,8 @@ impl Parts {
                 // This node is stopping or leaving, and has closed the session itself.
                 Some(Failure::SessionLost) if tree.ending() => {}
                 Some(Failure::Raft(_)) if tree.ending() && metadata.is_light() => {}
-                Some(Failure::Raft(why)) if metadata.is_light() => stop.broken(why),
-                Some(Failure::Raft(why)) => stop.broken(format!("Raft failed: {why}")),
+                Some(Failure::Raft(reason)) if metadata.is_light() => stop.broken(reason),
+                Some(Failure::Raft(reason)) => stop.broken(format!("Raft failed: {reason}")),
                 Some(Failure::SessionLost) => {
                     warn!("session lost: file operations fail until the cluster is reachable again");
                     let me = net.me();
@@ -133,7 +133,7 @@ impl Parts {
                         if metadata.is_removed_light_member(&data, net.as_ref()) {
                             return stop.broken(quorum::REMOVED);
                         }
-                        tokio::time::sleep(LOOK_EVERY).await;
+                        tokio::time::sleep(POLL_INTERVAL).await;
                     }
                     stop.restart("the session was lost, and the cluster is reachable again");
                 }

@@ -22,7 +22,7 @@ const FILES_MAX: usize = 1_000;
 const LIST_TIME: Duration = Duration::from_secs(1);
 const REPO_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a summary is valid if the size of its repository stays the same.
-const SUMMARY_FRESH: Duration = Duration::from_secs(300);
+const SUMMARY_TTL: Duration = Duration::from_secs(300);
 const SUMMARIES_MAX: usize = 200_000;
 
 /// By user, because each is read with their permissions.
@@ -46,7 +46,7 @@ pub(super) async fn list(node: &RunningNode, summaries: &Summaries, user: Option
     let sizes: Vec<u64> =
         node.meta.read_known(|view| Ok(repos.iter().map(|repo| size(view, repo)).collect())).await?;
     let reader = reader(node, user).await?;
-    summaries.lock().retain(|_, known| node.clock.now().since(known.at) < SUMMARY_FRESH);
+    summaries.lock().retain(|_, known| node.clock.now().since(known.at) < SUMMARY_TTL);
     let began = node.clock.now();
     let mut rows = Vec::new();
     for (repo, bytes) in repos.iter().zip(sizes) {

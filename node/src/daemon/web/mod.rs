@@ -13,10 +13,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-/// How long all viewers get the same facts, so that many of them are no load for the cluster.
-const FRESH: Duration = Duration::from_secs(1);
+/// How long all viewers get the same status, so that many of them are no load for the cluster.
+const STATUS_TTL: Duration = Duration::from_secs(1);
 /// The same for the report of space, which looks at all repositories.
-const SPACE_FRESH: Duration = Duration::from_secs(5);
+const SPACE_TTL: Duration = Duration::from_secs(5);
 
 pub struct Web {
     node: Arc<RunningNode>,
@@ -39,7 +39,7 @@ impl Web {
         // Held while asking: others wait for the same answer.
         let mut collected = self.collected.lock().await;
         if let Some((at, known)) = collected.as_ref()
-            && self.node.clock.now().since(*at) < FRESH
+            && self.node.clock.now().since(*at) < STATUS_TTL
         {
             return Ok(Arc::clone(known));
         }
@@ -50,7 +50,7 @@ impl Web {
 
     async fn space(&self, request: &PageRequest<'_>) -> Result<Vec<u8>> {
         let mut known = self.space.lock().await;
-        let report = match known.clone().filter(|(at, _)| self.node.clock.now().since(*at) < SPACE_FRESH) {
+        let report = match known.clone().filter(|(at, _)| self.node.clock.now().since(*at) < SPACE_TTL) {
             Some((_, report)) => report,
             None => {
                 let report = self.node.cache_space()?.report().await?;

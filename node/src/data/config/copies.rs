@@ -34,7 +34,7 @@ fn amount(text: &str, total: u64) -> Result<u64> {
         Some(Ok(percent @ ..=100)) => Ok(total / 100 * u64::from(percent)),
         Some(_) => bail!("{text:?} is no share from 0% to 100%"),
         None if text.trim() == "0" => Ok(0),
-        None => parse_size(text).map_err(|why| anyhow!("{why}, or a share such as 10%")),
+        None => parse_size(text).map_err(|error| anyhow!("{error}, or a share such as 10%")),
     }
 }
 

@@ -135,12 +135,12 @@ impl HubConfig {
 
     /// How long a branch is valid before it is checked again.
     pub fn recheck(&self) -> Result<Duration> {
-        units::parse_span(&self.recheck).map_err(|why| anyhow!("hub.recheck: {why}"))
+        units::parse_span(&self.recheck).map_err(|error| anyhow!("hub.recheck: {error}"))
     }
 
     /// How long a job waits for a download that makes no progress.
     pub fn timeout(&self) -> Result<Duration> {
-        units::parse_span(&self.timeout).map_err(|why| anyhow!("hub.timeout: {why}"))
+        units::parse_span(&self.timeout).map_err(|error| anyhow!("hub.timeout: {error}"))
     }
 
     fn rules(&self) -> DownloadRules {

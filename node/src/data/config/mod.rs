@@ -126,7 +126,7 @@ impl MountConfig {
         match units::parse_span(&self.write_back) {
             Ok(span) if span <= WRITE_BACK_MAX => Ok(Some(span)),
             Ok(_) => bail!("mount.write_back must be at most 1h or \"off\", not {}", self.write_back),
-            Err(why) => bail!("mount.write_back: {why}, or \"off\""),
+            Err(error) => bail!("mount.write_back: {error}, or \"off\""),
         }
     }
 
@@ -491,8 +491,8 @@ mod tests {
         let mut there = Vec::new();
         names("", &table, &mut there);
         there.sort();
-        let mut told: Vec<_> = keys::KEYS.iter().map(|(name, ..)| name.to_string()).collect();
-        told.sort();
-        assert_eq!(there, told);
+        let mut text: Vec<_> = keys::KEYS.iter().map(|(name, ..)| name.to_string()).collect();
+        text.sort();
+        assert_eq!(there, text);
     }
 }

@@ -116,8 +116,8 @@ impl ChangeRepo {
                     return Err(Error::new(Kind::NotPermitted, "only root may make a folder of some files"));
                 }
                 if node.meta.map().version() < SELECTIONS_SINCE {
-                    let why = "choosing files works once all nodes are upgraded; see `hfcache status`";
-                    return Err(Error::new(Kind::Unavailable, why));
+                    let reason = "choosing files works once all nodes are upgraded; see `hfcache status`";
+                    return Err(Error::new(Kind::Unavailable, reason));
                 }
                 managed_writer.make_folder(user, repo, &commit, Some(&marks)).await?;
             }

@@ -147,11 +147,11 @@ fn check_above(node: &RunningNode, view: &dyn View, shared: &HashSet<InodeId>) -
         let dir = look_up(view, names)?;
         let shown = node.paths.describe(&names.join(&b'/'));
         if shared.contains(&dir.ino) || dir.uid != 0 || dir.mode & 0o022 != 0 && dir.mode & STICKY == 0 {
-            let why = format!(
+            let reason = format!(
                 "users could replace the cache through {shown}; stop sharing that (`hfcache share clear`), give it to root, and \
                  run `chmod +t` on it"
             );
-            return Err(Error::new(Kind::Invalid, why));
+            return Err(Error::new(Kind::Invalid, reason));
         }
     }
     Ok(())
@@ -181,7 +181,7 @@ impl TurnOn {
             check_above(node, view, &shared)?;
             Ok((shared, view.usage(Subject::Tree(top(node, view, HUB)?.ino))?.bytes))
         };
-        let (_, total) = meta.read(QUORUM_DEADLINE, look).await?;
+        let (_, total) = meta.read(QUORUM_TIMEOUT, look).await?;
         let done = AtomicU64::new(0);
         let report =
             |size| progress.try_send(Hashed { done: done.fetch_add(size, Ordering::Relaxed) + size, total });
@@ -191,7 +191,7 @@ impl TurnOn {
         if self.dry_run {
             return Ok(Converted::new(&found, true));
         }
-        let (shared, _) = meta.read(QUORUM_DEADLINE, look).await?;
+        let (shared, _) = meta.read(QUORUM_TIMEOUT, look).await?;
         let old = managed_writer.settings().await?;
         let mut removed_links = conversion.make_read_only(&shared).await?;
         let found = conversion.verify().await?;
@@ -233,7 +233,7 @@ impl AdminRequest for TurnOff {
 
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<TurnedOff> {
         let meta = node.meta.as_ref();
-        let shares = meta.read(QUORUM_DEADLINE, |view| view.shares()).await?;
+        let shares = meta.read(QUORUM_TIMEOUT, |view| view.shares()).await?;
         let (hub, share) = progress.during(node.authorized_writer()?.release(shares.len())).await?;
         meta.commit(Op::SetShare { dir: hub.ino, share: Some(share) }).await?;
         for name in DERIVED {

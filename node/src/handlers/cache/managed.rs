@@ -105,11 +105,11 @@ impl AdminRequest for SetManaged {
             unused_for_seconds: self.unused_for_seconds.unwrap_or(old.unused_for_seconds),
         };
         if new.evict_to >= new.evict_above {
-            let why = format!(
+            let reason = format!(
                 "--evict-to ({}) must be less than --evict-above ({})",
                 new.evict_to, new.evict_above
             );
-            return Err(Error::new(Kind::Invalid, why));
+            return Err(Error::new(Kind::Invalid, reason));
         }
         managed_writer.put_settings(&new).await?;
         tracing::info!(target: "hfcache_audit", settings = ?new, "changed the settings of the managed cache");

@@ -26,7 +26,7 @@ impl AdminRequest for HashStored {
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<StoredHash> {
         let files =
             node.mount.files().ok_or_else(|| Error::new(Kind::Unavailable, "the node has not mounted"))?;
-        let file = node.meta.read(crate::admin::QUORUM_DEADLINE, |view| {
+        let file = node.meta.read(crate::admin::QUORUM_TIMEOUT, |view| {
             let file = node.paths.find_for(view, &self.path, self.user.as_ref())?;
             self.user.iter().try_for_each(|user| require(view, user, &file, READ))?;
             Ok(file)

@@ -2,7 +2,7 @@
 
 use crate::handlers::prelude::*;
 use crate::running::member_names::find;
-use crate::running::node_facts::ask_all;
+use crate::running::node_info::ask_all;
 use crate::running::orders::{Order, is_meant, is_pattern};
 use crate::running::read_ahead::{Part, add, walk, warm};
 use futures::{StreamExt, stream};
@@ -14,11 +14,11 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Most nodes that read at a time. They pass the data on to each other, so many hardly take longer than a few.
-const NODES_AT_ONCE: usize = 1_024;
+const CONCURRENT_NODES: usize = 1_024;
 /// Most files and bytes of a request, whose parts are all in memory. A sparse file can have any size.
 const FILES_MAX: u64 = 10_000_000;
 const BYTES_MAX: u64 = 32 << 40;
-const FACTS_DEADLINE: Duration = Duration::from_secs(2);
+const INFO_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn is_off(node: &Node) -> bool {
     node.id.is_light() && node.state == NodeState::Out
@@ -77,9 +77,9 @@ impl AdminRequest for Warm {
 
     /// Makes this node do what the user could also do by reading the files.
     fn for_user(self, user: &User) -> Result<Self> {
-        let why = "only root may copy files to other nodes; leave out --nodes, or use sudo";
+        let reason = "only root may copy files to other nodes; leave out --nodes, or use sudo";
         let own = Some(Self { user: Some(user.clone()), ..self }).filter(|warm| warm.nodes.is_empty());
-        own.ok_or_else(|| Error::new(Kind::NotPermitted, why))
+        own.ok_or_else(|| Error::new(Kind::NotPermitted, reason))
     }
 
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<Vec<WarmedNode>> {
@@ -102,7 +102,7 @@ impl AdminRequest for Warm {
         let mut files = 0;
         let mut bytes = 0_u64;
         let fits = |files, bytes| files <= FILES_MAX && bytes <= BYTES_MAX;
-        for top in node.meta.read_recorded(QUORUM_DEADLINE, tops).await? {
+        for top in node.meta.read_recorded(QUORUM_TIMEOUT, tops).await? {
             let visit = |ino, size| {
                 files += 1;
                 bytes = bytes.saturating_add(size);
@@ -112,8 +112,8 @@ impl AdminRequest for Warm {
             };
             progress.during(walk(node.meta.as_ref(), top, visit)).await?;
             if !fits(files, bytes) {
-                let why = format!("warm at most {FILES_MAX} files and {} TiB at a time", BYTES_MAX >> 40);
-                return Err(Error::new(Kind::TooLarge, why));
+                let reason = format!("warm at most {FILES_MAX} files and {} TiB at a time", BYTES_MAX >> 40);
+                return Err(Error::new(Kind::TooLarge, reason));
             }
         }
         let all = AtomicU64::new(0);
@@ -129,7 +129,7 @@ impl AdminRequest for Warm {
             WarmedNode { node: id, name, bytes: own.into_inner(), error }
         };
         let mut warmed: Vec<_> =
-            stream::iter(members).map(one).buffer_unordered(NODES_AT_ONCE).collect().await;
+            stream::iter(members).map(one).buffer_unordered(CONCURRENT_NODES).collect().await;
         warmed.sort_by_key(|warmed| warmed.node);
         Ok(warmed)
     }
@@ -186,19 +186,19 @@ impl AdminRequest for Orders {
             let gone = gone.map(|order| Ok(Order { nodes: Vec::new(), ..order }));
             gone.chain(self.paths.iter().map(|path| order(node, view, path, &nodes))).collect()
         };
-        for order in node.meta.read(QUORUM_DEADLINE, changes).await? {
+        for order in node.meta.read(QUORUM_TIMEOUT, changes).await? {
             node.meta.commit(order.op()).await.map_err(|e| e.context("store the order"))?;
         }
-        let orders = node.meta.read(QUORUM_DEADLINE, Order::all).await?;
+        let orders = node.meta.read(QUORUM_TIMEOUT, Order::all).await?;
         map.nodes
             .retain(|_, member| !is_off(member) && orders.iter().any(|order| order.is_for(&member.name)));
-        let facts =
-            BTreeMap::from_iter(ask_all(node.net.as_ref(), map.nodes.keys().copied(), FACTS_DEADLINE).await);
+        let info =
+            BTreeMap::from_iter(ask_all(node.net.as_ref(), map.nodes.keys().copied(), INFO_TIMEOUT).await);
         let listed = |view: &dyn View, order: Order| {
             let keeping = map.nodes.values().filter(|member| order.is_for(&member.name)).map(|member| {
-                let facts = facts.get(&member.id).and_then(|facts| facts.as_ref().ok());
+                let info = info.get(&member.id).and_then(|info| info.as_ref().ok());
                 let kept =
-                    facts.and_then(|facts| facts.kept.iter().find(|kept| kept.directory == order.dir.0));
+                    info.and_then(|info| info.kept.iter().find(|kept| kept.directory == order.dir.0));
                 let percent =
                     kept.map(|kept| kept.bytes.saturating_mul(100).checked_div(kept.of).unwrap_or(100));
                 KeepingNode {
@@ -215,7 +215,7 @@ impl AdminRequest for Orders {
         let all = |view: &dyn View| {
             Ok(Order::all(view)?.into_iter().filter_map(|order| listed(view, order)).collect())
         };
-        node.meta.read(QUORUM_DEADLINE, all).await
+        node.meta.read(QUORUM_TIMEOUT, all).await
     }
 }
 

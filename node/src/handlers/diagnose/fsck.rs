@@ -29,7 +29,7 @@ impl AdminRequest for Fsck {
     type Reply = Findings;
 
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<Findings> {
-        node.meta.catch_up(QUORUM_DEADLINE).await.map_err(|e| e.context("check the files"))?;
+        node.meta.catch_up(QUORUM_TIMEOUT).await.map_err(|e| e.context("check the files"))?;
         let total = node.meta.read_stale().totals()?.chunks;
         let tell = |chunks| progress.try_send(ChunksDone { chunks, total });
         let map = node.meta.map();

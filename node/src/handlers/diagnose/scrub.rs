@@ -2,7 +2,7 @@
 
 use crate::handlers::prelude::*;
 use crate::running::call::{StatusRequest, ask_for};
-use crate::running::node_facts::NodeFacts;
+use crate::running::node_info::NodeInfo;
 use futures::future::join_all;
 use hfcache_base::NodeId;
 use hfcache_base::meta::Timestamp;
@@ -47,21 +47,21 @@ impl AdminRequest for Scrub {
         }
         let map = node.meta.map();
         let net = node.net.as_ref();
-        // Nodes reply with their facts after they have followed the order.
+        // Nodes reply with their status after they have followed the order.
         let request = &StatusRequest { scrub: self.order, ..StatusRequest::default() };
         let asked = map.storage_nodes().map(|member| async move {
-            let facts: NodeFacts = ask_for(net, member.id, request, DEADLINE).await.unwrap_or_default();
+            let info: NodeInfo = ask_for(net, member.id, request, DEADLINE).await.unwrap_or_default();
             ScrubbedNode {
                 node: member.id,
                 name: member.name.clone(),
-                now: facts.wall,
-                stored_bytes: facts.shards.map_or(0, |shards| shards.bytes),
-                scrub: facts.scrub,
+                now: info.wall,
+                stored_bytes: info.shards.map_or(0, |shards| shards.bytes),
+                scrub: info.scrub,
             }
         });
         // The others only have local copies to check.
         let others = map.nodes.values().filter(|member| !member.storage && self.order.is_some());
-        let told = others.map(|member| ask_for::<NodeFacts>(net, member.id, request, DEADLINE));
-        Ok(tokio::join!(join_all(asked), join_all(told)).0)
+        let text = others.map(|member| ask_for::<NodeInfo>(net, member.id, request, DEADLINE));
+        Ok(tokio::join!(join_all(asked), join_all(text)).0)
     }
 }

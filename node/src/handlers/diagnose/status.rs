@@ -1,10 +1,10 @@
-//! The health of the cluster, and the facts and metrics of this node.
+//! The health of the cluster, and the status and metrics of this node.
 
 use crate::handlers::prelude::*;
 use crate::health::collect;
 use crate::health::overview::{Collected, Overview, Viewer};
 use crate::health::report::Status;
-use crate::running::node_facts::NodeFacts;
+use crate::running::node_info::NodeInfo;
 
 #[derive(Default, Serialize, Deserialize)]
 pub struct GetOverview {
@@ -56,14 +56,14 @@ impl AdminRequest for GetStatus {
 
 /// What the node itself knows.
 #[derive(Serialize, Deserialize)]
-pub struct GetFacts {}
+pub struct GetNodeInfo {}
 
-impl AdminRequest for GetFacts {
+impl AdminRequest for GetNodeInfo {
     const OP: &str = "facts";
-    type Reply = NodeFacts;
+    type Reply = NodeInfo;
 
-    async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<NodeFacts> {
-        Ok(node.facts())
+    async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<NodeInfo> {
+        Ok(node.info())
     }
 }
 

@@ -32,8 +32,8 @@ impl JoinHandler for RunningNode {
                 return Err(Error::new(e.kind(), why_refused(&tokens, &ask.token, self.clock.wall())));
             }
             Err(e) if e.kind() == Kind::NotPermitted => {
-                let why = "the token is for nodes that store nothing: join with --light or --no-storage";
-                return Err(Error::new(Kind::Invalid, why));
+                let reason = "the token is for nodes that store nothing: join with --light or --no-storage";
+                return Err(Error::new(Kind::Invalid, reason));
             }
             Err(e) => return Err(e.context("admit node")),
         };
@@ -48,8 +48,8 @@ impl RunningNode {
     pub fn may_become_light(&self, member: NodeId) -> Result<()> {
         self.meta.map().require(Op::MakeLight(member).describe().since)?;
         if self.meta.status().voters.contains(&member) {
-            let why = "this node votes, so it cannot become a light member. Add storage nodes until they have all votes";
-            return Err(Error::new(Kind::Invalid, why));
+            let reason = "this node votes, so it cannot become a light member. Add storage nodes until they have all votes";
+            return Err(Error::new(Kind::Invalid, reason));
         }
         Ok(())
     }

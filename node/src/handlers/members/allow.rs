@@ -27,11 +27,11 @@ impl AdminRequest for Allow {
 
     async fn handle(self, this: &Arc<RunningNode>, _: &Progress) -> Result<AllowedNode> {
         let Self { node, rights, dry_run } = self;
-        this.meta.read_point(QUORUM_DEADLINE).await.map_err(|e| e.context("change what a node may do"))?;
+        this.meta.read_point(QUORUM_TIMEOUT).await.map_err(|e| e.context("change what a node may do"))?;
         let map = this.map_with_light_members(false).await?;
         let node = find(&map, &node)?;
-        if let Some(why) = objection(&map, node, &rights) {
-            return Err(Error::new(Kind::Invalid, why));
+        if let Some(reason) = objection(&map, node, &rights) {
+            return Err(Error::new(Kind::Invalid, reason));
         }
         let changed = !dry_run && map.rights_of(node.id) != rights;
         if changed {

@@ -3,13 +3,13 @@
 use super::leave::{LeavePlan, consider, set_state};
 use crate::handlers::prelude::*;
 use crate::running::member_names::find;
-use crate::running::node_facts::{NodeFacts, ask};
+use crate::running::node_info::{NodeInfo, ask};
 use hfcache_base::{NodeId, NodeState};
 
-const FACTS_DEADLINE: Duration = Duration::from_secs(2);
+const INFO_TIMEOUT: Duration = Duration::from_secs(2);
 
-async fn facts_of(this: &RunningNode, node: NodeId) -> Result<NodeFacts> {
-    if node == this.net.me() { Ok(this.facts()) } else { ask(this.net.as_ref(), node, FACTS_DEADLINE).await }
+async fn info_of(this: &RunningNode, node: NodeId) -> Result<NodeInfo> {
+    if node == this.net.me() { Ok(this.info()) } else { ask(this.net.as_ref(), node, INFO_TIMEOUT).await }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -23,13 +23,13 @@ impl AdminRequest for Drain {
     type Reply = LeavePlan;
 
     async fn handle(self, this: &Arc<RunningNode>, progress: &Progress) -> Result<LeavePlan> {
-        this.meta.read_point(QUORUM_DEADLINE).await.map_err(|e| e.context("drain a node"))?;
+        this.meta.read_point(QUORUM_TIMEOUT).await.map_err(|e| e.context("drain a node"))?;
         let node = find(&this.meta.map(), &self.node)?.clone();
-        let refuse = |why: String| Err(Error::new(Kind::Invalid, why));
+        let refuse = |reason: String| Err(Error::new(Kind::Invalid, reason));
         if !node.storage {
             return refuse(format!("{} stores no data", node.name));
         }
-        if facts_of(this, node.id).await.is_err() {
+        if info_of(this, node.id).await.is_err() {
             return refuse(format!(
                 "{} does not respond, so its data cannot be moved. If it is gone for good, use `hfcache node remove`",
                 node.name
@@ -38,12 +38,12 @@ impl AdminRequest for Drain {
         let mut plan = consider(this, node.id, progress).await?;
         // There is no --force: with too few nodes, some data could not be moved away.
         let objection = plan.objection.take();
-        plan.refusal = plan.refusal.or(objection.map(|why| format!("{why}. Add a node first")));
+        plan.refusal = plan.refusal.or(objection.map(|reason| format!("{reason}. Add a node first")));
         if self.dry_run {
             return Ok(plan);
         }
-        if let Some(why) = &plan.refusal {
-            return refuse(format!("{why}."));
+        if let Some(reason) = &plan.refusal {
+            return refuse(format!("{reason}."));
         }
         set_state(this, node.id, NodeState::Leaving).await?;
         tracing::info!(node = %node.id, name = node.name, "draining a node");
@@ -69,17 +69,17 @@ impl AdminRequest for Undrain {
     type Reply = Undrained;
 
     async fn handle(self, this: &Arc<RunningNode>, _: &Progress) -> Result<Undrained> {
-        this.meta.read_point(QUORUM_DEADLINE).await.map_err(|e| e.context("use a node again"))?;
+        this.meta.read_point(QUORUM_TIMEOUT).await.map_err(|e| e.context("use a node again"))?;
         let node = find(&this.meta.map(), &self.node)?.clone();
         if node.state != NodeState::Leaving {
             return Ok(Undrained { node: node.id, changed: false });
         }
-        if facts_of(this, node.id).await.is_ok_and(|facts| facts.leaving.is_some()) {
-            let why = format!(
+        if info_of(this, node.id).await.is_ok_and(|info| info.leaving.is_some()) {
+            let reason = format!(
                 "{} is leaving the cluster. To keep it, run there: hfcache node leave --cancel",
                 node.name
             );
-            return Err(Error::new(Kind::Busy, why));
+            return Err(Error::new(Kind::Busy, reason));
         }
         if !self.dry_run {
             set_state(this, node.id, NodeState::Active).await?;

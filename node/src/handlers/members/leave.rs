@@ -3,7 +3,7 @@
 use crate::handlers::prelude::*;
 use crate::mount::point;
 use crate::running::call::{StatusRequest, ask_for};
-use crate::running::node_facts::{LeaveProgress, ask_all, repair_seconds_left};
+use crate::running::node_info::{LeaveProgress, ask_all, repair_seconds_left};
 use crate::units::{bytes, count, list};
 use hfcache_base::limits::CHUNK_TARGET;
 use hfcache_base::meta::Op;
@@ -14,16 +14,16 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 /// How often to ask the other nodes for their progress.
-const ASK_EVERY: Duration = Duration::from_millis(500);
+const ASK_INTERVAL: Duration = Duration::from_millis(500);
 /// How often to check all chunks while other nodes are down.
-const CHECK_EVERY: Duration = Duration::from_secs(10);
-const FACTS_DEADLINE: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const INFO_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait until a node has stopped leaving.
-const CANCEL_PATIENCE: Duration = Duration::from_secs(30);
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before the node stops, so that the reply reaches the client.
 const STOP_DELAY: Duration = Duration::from_millis(300);
 /// How long to wait for the news of this node's removal after the reply was lost.
-const REMOVAL_PATIENCE: Duration = Duration::from_secs(5);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Leave {
@@ -100,13 +100,13 @@ fn refusal(votes: bool, others: usize, losses: &Losses) -> Option<String> {
         return Some("no other node is reachable, so the cluster would lose its quorum".into());
     }
     (losses.lost_chunks > 0).then(|| {
-        let why = if losses.unheard.is_empty() {
+        let reason = if losses.unheard.is_empty() {
             "too few storage nodes would be left".to_owned()
         } else {
             format!("{} is down, and too few storage nodes would be left", list(&losses.unheard))
         };
         format!(
-            "{} ({}) would become unreadable: {why}. Add a node first",
+            "{} ({}) would become unreadable: {reason}. Add a node first",
             count(losses.lost_files, "file", "files"),
             bytes(losses.lost_bytes)
         )
@@ -132,7 +132,7 @@ async fn leave(node: &Arc<RunningNode>, options: Leave, progress: &Progress) -> 
     node.leaving.canceled.store(false, Ordering::Release);
     let me = node.net.me();
     node.meta
-        .read_point(QUORUM_DEADLINE)
+        .read_point(QUORUM_TIMEOUT)
         .await
         .map_err(|e| e.context("cannot leave while the cluster has no quorum; try again later"))?;
     if node.metadata.is_light() {
@@ -158,7 +158,7 @@ async fn leave(node: &Arc<RunningNode>, options: Leave, progress: &Progress) -> 
     tracing::info!(shards = plan.shards, bytes = %bytes(plan.bytes), "leaving the cluster");
     set_state(node, me, NodeState::Leaving).await?;
     tracing::info!("announced that this node is leaving; other nodes are taking over");
-    let ready = wait_until_dispensable(node, plan.storage && plan.remaining > 0, progress).await;
+    let ready = wait_until_unneeded(node, plan.storage && plan.remaining > 0, progress).await;
     *node.leaving.progress.lock() = None;
     ready?;
     depart(node).await.map(|()| plan)
@@ -193,15 +193,15 @@ pub async fn consider(node: &Arc<RunningNode>, leaving: NodeId, progress: &Progr
     let me = node.net.me();
     let map = node.meta.map();
     let others = map.nodes.keys().copied().filter(|n| *n != me);
-    let mut facts = ask_all(node.net.as_ref(), others, FACTS_DEADLINE).await;
-    facts.insert(me, Ok(node.facts()));
-    let held = facts.remove(&leaving).and_then(Result::ok).and_then(|facts| facts.shards).unwrap_or_default();
+    let mut info = ask_all(node.net.as_ref(), others, INFO_TIMEOUT).await;
+    info.insert(me, Ok(node.info()));
+    let held = info.remove(&leaving).and_then(Result::ok).and_then(|info| info.shards).unwrap_or_default();
     let mut plan =
         plan(&map, leaving, node.store.schemes(node.meta.as_ref()).await?.widest, held.held, held.bytes);
     // Keeps the client from timing out.
     let tell = |_| progress.try_send(());
     let losses = if plan.storage { node.losses(leaving, true, &tell).await? } else { Losses::default() };
-    let reachable = facts.values().filter(|facts| facts.is_ok()).count();
+    let reachable = info.values().filter(|info| info.is_ok()).count();
     plan.refusal = refusal(node.meta.status().voters.contains(&leaving), reachable, &losses);
     plan.down = losses.unheard;
     Ok(plan)
@@ -209,7 +209,7 @@ pub async fn consider(node: &Arc<RunningNode>, leaving: NodeId, progress: &Progr
 
 /// Waits until other nodes have taken over this node's data and vote. What nodes that are down should take over is
 /// rebuilt elsewhere once they are out of the placement.
-async fn wait_until_dispensable(node: &RunningNode, storage: bool, progress: &Progress) -> Result<()> {
+async fn wait_until_unneeded(node: &RunningNode, storage: bool, progress: &Progress) -> Result<()> {
     let me = node.net.me();
     let mut now = LeaveProgress::default();
     let mut held_up = 0;
@@ -220,7 +220,7 @@ async fn wait_until_dispensable(node: &RunningNode, storage: bool, progress: &Pr
         let most = now.most;
         now = if storage { ask_others(node).await } else { LeaveProgress::default() };
         now.most = most.max(now.missing);
-        if now.is_done() && !safe && checked.is_none_or(|at| at.elapsed() >= CHECK_EVERY) {
+        if now.is_done() && !safe && checked.is_none_or(|at| at.elapsed() >= CHECK_INTERVAL) {
             // Check what the other nodes actually hold, not only what they should hold.
             checked = Some(Instant::now());
             match node.losses(me, false, &|_| ()).await {
@@ -239,7 +239,7 @@ safe = losses.lost_chunks == 0;
         }
         progress.try_send(&now);
         *node.leaving.progress.lock() = Some(now.clone());
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(ASK_INTERVAL).await;
     }
 }
 
@@ -254,12 +254,12 @@ fn refuse_canceled(node: &RunningNode) -> Result<()> {
 async fn ask_others(node: &RunningNode) -> LeaveProgress {
     let map = node.meta.map();
     let others = map.storage_nodes().map(|n| n.id).filter(|n| *n != node.net.me());
-    let facts = ask_all(node.net.as_ref(), others, FACTS_DEADLINE).await;
-    let all_up = facts.values().all(|facts| facts.is_ok());
+    let info = ask_all(node.net.as_ref(), others, INFO_TIMEOUT).await;
+    let all_up = info.values().all(|info| info.is_ok());
     let mut now = LeaveProgress::default();
     let mut busy = Vec::new();
-    for (other, facts) in facts {
-        let Some(shards) = facts.ok().and_then(|f| f.shards) else {
+    for (other, info) in info {
+        let Some(shards) = info.ok().and_then(|f| f.shards) else {
             now.down.push(other);
             continue;
         };
@@ -294,9 +294,9 @@ impl AdminRequest for Cancel {
         node.leaving.canceled.store(true, Ordering::Release);
         let late =
             || Error::new(Kind::Busy, "too late: this node has already moved its data away and is stopping");
-        let stopped = tokio::time::timeout(CANCEL_PATIENCE, node.leaving.running.lock()).await;
+        let stopped = tokio::time::timeout(CANCEL_TIMEOUT, node.leaving.running.lock()).await;
         let _one = stopped.map_err(|_| late())?;
-        node.meta.read_point(QUORUM_DEADLINE).await.map_err(|e| e.context("stay in the cluster"))?;
+        node.meta.read_point(QUORUM_TIMEOUT).await.map_err(|e| e.context("stay in the cluster"))?;
         match node.meta.map().nodes.get(&node.net.me()).map(|n| n.state) {
             Some(NodeState::Leaving) => {}
             Some(_) => return Err(Error::new(Kind::Invalid, "this node is not leaving")),
@@ -311,7 +311,7 @@ impl AdminRequest for Cancel {
 /// Whether the cluster has removed this node. The leader may stop sending the log before this node has applied the removal, so it
 /// also asks the others.
 async fn was_removed(node: &RunningNode) -> bool {
-    let until = Instant::now() + REMOVAL_PATIENCE;
+    let until = Instant::now() + REMOVAL_TIMEOUT;
     let me = node.net.me();
     loop {
         let map = node.meta.map();
@@ -328,11 +328,11 @@ async fn was_removed(node: &RunningNode) -> bool {
         }
         let request = StatusRequest { removed_since: Some(map.epoch), ..StatusRequest::default() };
         let others = map.nodes.keys().filter(|other| **other != me);
-        let asked = others.map(|other| ask_for::<bool>(node.net.as_ref(), *other, &request, FACTS_DEADLINE));
+        let asked = others.map(|other| ask_for::<bool>(node.net.as_ref(), *other, &request, INFO_TIMEOUT));
         if futures::future::join_all(asked).await.iter().any(|removed| matches!(removed, Ok(true))) {
             return true;
         }
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(ASK_INTERVAL).await;
     }
 }
 
@@ -389,8 +389,8 @@ mod tests {
         assert_eq!(refusal(true, 1, &Losses::default()), None);
         assert_eq!(refusal(false, 0, &Losses::default()), None);
         assert!(refusal(true, 0, &Losses::default()).unwrap().contains("quorum"));
-        let why = refusal(true, 2, &lost(&[3])).unwrap();
-        assert!(why.contains("2 files") && why.contains("n3 is down"), "{why}");
+        let reason = refusal(true, 2, &lost(&[3])).unwrap();
+        assert!(reason.contains("2 files") && reason.contains("n3 is down"), "{reason}");
         assert!(!refusal(true, 2, &lost(&[])).unwrap().contains("is down"));
     }
 

@@ -9,7 +9,7 @@ use hfcache_base::seam::Health;
 use hfcache_storage::Losses;
 
 /// A node that is away for longer should be drained or removed.
-const MOST: Duration = Duration::from_secs(30 * 86_400);
+const DURATION_MAX: Duration = Duration::from_secs(30 * 86_400);
 
 /// A planned absence and its consequences.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,14 +40,14 @@ impl AdminRequest for Plan {
 
     async fn handle(self, this: &Arc<RunningNode>, progress: &Progress) -> Result<PlannedAbsence> {
         this.meta
-            .read_point(QUORUM_DEADLINE)
+            .read_point(QUORUM_TIMEOUT)
             .await
             .map_err(|e| e.context("plan the maintenance of a node"))?;
         let node = find(&this.meta.map(), &self.node)?.clone();
         let span = Duration::from_secs(self.seconds);
-        if span > MOST {
-            let why = "a node can be in maintenance for at most 30 days. Use `hfcache node drain` or `hfcache node leave`";
-            return Err(Error::new(Kind::Invalid, why));
+        if span > DURATION_MAX {
+            let reason = "a node can be in maintenance for at most 30 days. Use `hfcache node drain` or `hfcache node leave`";
+            return Err(Error::new(Kind::Invalid, reason));
         }
         let until = (!span.is_zero()).then(|| later(this.clock.wall(), span));
         let mut plan = PlannedAbsence {

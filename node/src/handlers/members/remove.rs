@@ -3,7 +3,7 @@
 use crate::handlers::chunks_done::ChunksDone;
 use crate::handlers::prelude::*;
 use crate::running::member_names::find;
-use crate::running::node_facts::ask;
+use crate::running::node_info::ask;
 use hfcache_base::meta::Op;
 use hfcache_base::seam::{Meta, Net};
 use hfcache_base::{Node, NodeId};
@@ -11,7 +11,7 @@ use hfcache_storage::Losses;
 use std::net::SocketAddr;
 
 /// How long to wait for a reply before the node counts as gone.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The consequences of removing a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,7 +77,7 @@ pub async fn remove(meta: &dyn Meta, node: &Node) -> Result<()> {
 
 /// Finds a node and checks that it is really gone.
 async fn find_gone(this: &RunningNode, text: &str) -> Result<Node> {
-    let quorum = this.meta.read_point(QUORUM_DEADLINE).await;
+    let quorum = this.meta.read_point(QUORUM_TIMEOUT).await;
     quorum.map_err(|e| e.context("cannot remove a node while the cluster has no quorum; try again later"))?;
     let node = find(&this.map_with_light_members(false).await?, text)?.clone();
     check_gone(this.meta.as_ref(), this.net.as_ref(), &node).await.map(|()| node)
@@ -90,7 +90,7 @@ pub async fn check_gone(meta: &dyn Meta, net: &dyn Net, node: &Node) -> Result<(
     if id == net.me() {
         return busy(format!("{name} is this node: run `hfcache node leave` instead"));
     }
-    if ask(net, id, PATIENCE).await.is_ok() {
+    if ask(net, id, REPLY_TIMEOUT).await.is_ok() {
         return busy(format!(
             "{name} ({id}) is running: run `hfcache node leave` on it, which moves its data away first"
         ));

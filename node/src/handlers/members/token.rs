@@ -80,7 +80,7 @@ impl AdminRequest for List {
             let tokens = view.tokens()?.into_iter();
             tokens.map(|token| Ok(describe(view.token_rights(&token.id)?, token, now))).collect()
         };
-        node.meta.read(QUORUM_DEADLINE, list).await
+        node.meta.read(QUORUM_TIMEOUT, list).await
     }
 }
 
@@ -135,16 +135,16 @@ mod tests {
         let secret_hash = [7; 32];
         let expires = Timestamp(10);
         let mut token = Token { id, secret_hash, expires, uses: 2, revoked: false };
-        let told = |token: &Token, now| {
+        let text = |token: &Token, now| {
             serde_json::to_value(describe(Rights::default(), token.clone(), Timestamp(now))).unwrap()
         };
-        assert_eq!(told(&token, 9)["state"], "valid");
-        assert_eq!(told(&token, 9)["uses"], 2);
-        assert_eq!(told(&token, 10)["state"], "expired");
+        assert_eq!(text(&token, 9)["state"], "valid");
+        assert_eq!(text(&token, 9)["uses"], 2);
+        assert_eq!(text(&token, 10)["state"], "expired");
         token.uses = 0;
-        assert_eq!(told(&token, 9)["state"], "used");
+        assert_eq!(text(&token, 9)["state"], "used");
         token.revoked = true;
-        let shown = told(&token, 9);
+        let shown = text(&token, 9);
         assert_eq!(shown["state"], "revoked");
         assert_eq!(shown.as_object().map(serde_json::Map::len), Some(6));
     }

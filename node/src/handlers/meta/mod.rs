@@ -25,8 +25,8 @@ impl AdminRequest for Backup {
         // So that it has everything that programs did before. Without a quorum, it is still worth having.
         let recorded = async {
             tokio::select! {
-                _ = node.meta.catch_up(QUORUM_DEADLINE) => {}
-                () = node.clock.sleep(QUORUM_DEADLINE) => {}
+                _ = node.meta.catch_up(QUORUM_TIMEOUT) => {}
+                () = node.clock.sleep(QUORUM_TIMEOUT) => {}
             }
         };
         progress.during(recorded).await;

@@ -73,12 +73,12 @@ impl AdminRequest for Restore {
         let from = tree_path(paths, &self.path)?;
         let to = self.to.map(|to| tree_path(paths, &to)).transpose()?;
         if from.is_empty() && to.is_some() {
-            let why = "--to needs a directory in the tree, not its root; restore one after the other";
-            return Err(Error::new(Kind::Invalid, why));
+            let reason = "--to needs a directory in the tree, not its root; restore one after the other";
+            return Err(Error::new(Kind::Invalid, reason));
         }
         if self.at > node.clock.wall() {
-            let why = format!("{} is in the future; times that end with Z are in UTC", utc(self.at));
-            return Err(Error::new(Kind::Invalid, why));
+            let reason = format!("{} is in the future; times that end with Z are in UTC", utc(self.at));
+            return Err(Error::new(Kind::Invalid, reason));
         }
         let trash_retention = retention(meta).await?;
         let report = progress.clone();
@@ -134,7 +134,7 @@ enum Source {
 }
 
 /// What to do about an entry of the backup.
-enum Fate {
+enum RestoreAction {
     /// It exists.
     Exists(Attr),
     /// It did not exist any more at the time to restore, or it is elsewhere now.
@@ -208,7 +208,7 @@ impl Work<'_> {
     }
 
     async fn run(&mut self) -> Result<()> {
-        self.meta.catch_up(QUORUM_DEADLINE).await?;
+        self.meta.catch_up(QUORUM_TIMEOUT).await?;
         let was_there = self.walk().await?;
         if !was_there && !self.deleted.after.keys().any(|path| is_below(path, &self.from)) {
             let shown = describe(self.paths, &self.from);
@@ -267,10 +267,10 @@ impl Work<'_> {
         let path = join(&dir.path, name);
         let then = was.ino;
         let is_directory = was.kind == FileKind::Directory;
-        let now = match self.judge(&path, dir, was)? {
-            Fate::Skip => return Ok(None),
-            Fate::Exists(now) => Some((now.kind, Some(now.ino))),
-            Fate::Restore(source, attr) => {
+        let now = match self.evaluate(&path, dir, was)? {
+            RestoreAction::Skip => return Ok(None),
+            RestoreAction::Exists(now) => Some((now.kind, Some(now.ino))),
+            RestoreAction::Restore(source, attr) => {
                 let item = Item { target: self.target(&path), parent: dir.now, source, attr };
                 let kind = item.attr.kind;
                 let restored = self.restore(&item).await;
@@ -298,7 +298,7 @@ impl Work<'_> {
                     continue;
                 }
                 let path = join(&dir.path, &row.name);
-                if let Fate::Restore(source, attr) = self.judge(&path, dir, row.attr)? {
+                if let RestoreAction::Restore(source, attr) = self.evaluate(&path, dir, row.attr)? {
                     items.push(Item { target: self.target(&path), parent: dir.now, source, attr });
                 }
             }
@@ -306,7 +306,7 @@ impl Work<'_> {
         }
     }
 
-    fn judge(&mut self, path: &[u8], dir: &Pair, was: Attr) -> Result<Fate> {
+    fn evaluate(&mut self, path: &[u8], dir: &Pair, was: Attr) -> Result<RestoreAction> {
         let view = self.meta.read_stale();
         let target = self.target(path);
         let parent = dir.now;
@@ -322,17 +322,17 @@ impl Work<'_> {
                         let source = Source::Permissions;
                         self.later.push(Item { target, parent: Some(parent), source, attr: was });
                     }
-                    return Ok(Fate::Exists(now));
+                    return Ok(RestoreAction::Exists(now));
                 }
                 Err(e) if e.kind() == Kind::NotFound => {}
                 Err(e) => return Err(e),
             }
         }
         if let Some(entry) = self.deleted.after.remove(path) {
-            return Ok(Fate::Restore(Source::Trash(entry.id), entry.attr));
+            return Ok(RestoreAction::Restore(Source::Trash(entry.id), entry.attr));
         }
         if self.deleted.before.contains(&was.ino) {
-            return Ok(Fate::Skip);
+            return Ok(RestoreAction::Skip);
         }
         let elsewhere = match view.attr(was.ino) {
             Ok(now) => Some(now).filter(|now| now.nlink > 0 || self.deleted.inodes.contains(&was.ino)),
@@ -341,14 +341,14 @@ impl Work<'_> {
         };
         drop(view);
         let Some(now) = elsewhere.filter(|_| self.to.is_none()) else {
-            return Ok(Fate::Restore(Source::Backup(dir.then), was));
+            return Ok(RestoreAction::Restore(Source::Backup(dir.then), was));
         };
         if was.kind != FileKind::Directory && was.nlink > 1 && !has_new_owners_data(&now, &was) {
             self.later.push(Item { target, parent, source: Source::Link(dir.then), attr: was });
         } else {
             self.done.moved += 1;
         }
-        Ok(Fate::Skip)
+        Ok(RestoreAction::Skip)
     }
 
     /// Restores what the trash has and the backup does not: it was created in between.
@@ -472,8 +472,8 @@ impl Work<'_> {
         };
         self.done.failed += 1;
         self.done.lost += u64::from(kind == Kind::NoData);
-        let why = if kind == Kind::NoData { "its data does not exist any more" } else { explain(kind) };
-        self.progress.send(Failed { path: describe(self.paths, &item.target), why: why.into() }).await;
+        let reason = if kind == Kind::NoData { "its data does not exist any more" } else { explain(kind) };
+        self.progress.send(Failed { path: describe(self.paths, &item.target), why: reason.into() }).await;
         Ok(None)
     }
 }

@@ -109,7 +109,7 @@ impl AdminRequest for Get {
             let Quota { limit, used, .. } = view.quota(subject)?;
             ListedQuota::new(&node.paths, view, subject, limit, used)
         };
-        let mut quota = node.meta.read_recorded(QUORUM_DEADLINE, read).await?;
+        let mut quota = node.meta.read_recorded(QUORUM_TIMEOUT, read).await?;
         if let Target::Owner(owner) = self.target
             && !quota.default
         {
@@ -134,7 +134,7 @@ impl AdminRequest for List {
             };
             view.quotas()?.into_iter().map(listed).collect()
         };
-        node.meta.read_recorded(QUORUM_DEADLINE, read).await
+        node.meta.read_recorded(QUORUM_TIMEOUT, read).await
     }
 }
 
@@ -168,7 +168,7 @@ impl AdminRequest for Set {
             let subject = target.subject(&node.paths, view, None)?;
             Ok((subject, limit_of(view, subject)?))
         };
-        let (subject, old) = node.meta.read(QUORUM_DEADLINE, read).await?;
+        let (subject, old) = node.meta.read(QUORUM_TIMEOUT, read).await?;
         let limit = Limit { bytes: bytes.apply(old.bytes), inodes: inodes.apply(old.inodes) };
         if !dry_run {
             node.meta.commit(Op::SetQuota { subject, limit }).await.map_err(|e| explain(e, &target))?;
@@ -182,7 +182,7 @@ impl AdminRequest for Set {
             let limit = effective(subject, limit, limit_of(view, Subject::DEFAULT_USER)?);
             ListedQuota::new(&node.paths, view, subject, limit, view.usage(subject)?)
         };
-        let quota = node.meta.read_recorded(QUORUM_DEADLINE, read).await?;
+        let quota = node.meta.read_recorded(QUORUM_TIMEOUT, read).await?;
         Ok(SetQuota { quota, changed: limit != old })
     }
 }
@@ -243,6 +243,6 @@ impl AdminRequest for Du {
             Ok(PathUsage { path: path.clone(), bytes: used.bytes, inodes: used.inodes })
         };
         let read = |view: &dyn View| self.paths.iter().map(|path| one(view, path)).collect();
-        node.meta.read_recorded(QUORUM_DEADLINE, read).await
+        node.meta.read_recorded(QUORUM_TIMEOUT, read).await
     }
 }

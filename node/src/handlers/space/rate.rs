@@ -25,7 +25,7 @@ impl ListedRate {
 }
 
 async fn rate_of(node: &RunningNode, owner: Subject) -> Result<Rate> {
-    let rates = node.meta.read(QUORUM_DEADLINE, |view| view.rates()).await?;
+    let rates = node.meta.read(QUORUM_TIMEOUT, |view| view.rates()).await?;
     Ok(rates.into_iter().find(|(of, _)| *of == owner).map(|(_, rate)| rate).unwrap_or_default())
 }
 
@@ -51,7 +51,7 @@ impl AdminRequest for List {
     type Reply = Vec<ListedRate>;
 
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<Vec<ListedRate>> {
-        let rates = node.meta.read(QUORUM_DEADLINE, |view| view.rates()).await?;
+        let rates = node.meta.read(QUORUM_TIMEOUT, |view| view.rates()).await?;
         Ok(rates.into_iter().map(ListedRate::new).collect())
     }
 }

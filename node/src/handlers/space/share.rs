@@ -60,7 +60,7 @@ impl AdminRequest for Set {
         let Self { path, group, keep, dry_run } = self;
         let meta = node.meta.as_ref();
         let share = Share { group };
-        let dir = meta.read(QUORUM_DEADLINE, |view| node.paths.find(view, &path)).await?;
+        let dir = meta.read(QUORUM_TIMEOUT, |view| node.paths.find(view, &path)).await?;
         if dir.kind != FileKind::Directory {
             return Err(not_a_directory(&path));
         }
@@ -94,8 +94,8 @@ async fn managed_repo(node: &RunningNode, path: &Path) -> Result<Option<RepoId>>
     }
     let name = path.strip_prefix(&hub).ok().and_then(Path::to_str).filter(|name| !name.contains('/'));
     name.and_then(|name| RepoId::from_directory(name.as_bytes())).map(Some).ok_or_else(|| {
-        let why = format!("{} is managed, so users cannot write there; name a repository in it, or run `hfcache managed off`", hub.display());
-        Error::new(Kind::Invalid, why)
+        let reason = format!("{} is managed, so users cannot write there; name a repository in it, or run `hfcache managed off`", hub.display());
+        Error::new(Kind::Invalid, reason)
     })
 }
 
@@ -107,7 +107,7 @@ pub async fn open_below(
     dry_run: bool,
     progress: &Progress,
 ) -> Result<Changed> {
-    meta.catch_up(QUORUM_DEADLINE).await?;
+    meta.catch_up(QUORUM_TIMEOUT).await?;
     let mut shares: BTreeMap<InodeId, Share> = meta.read_stale().shares()?.into_iter().collect();
     shares.insert(top.ino, share);
     let mut done = Changed::default();
@@ -241,7 +241,7 @@ impl AdminRequest for List {
             }
             Ok(found)
         };
-        let mut found = node.meta.read(QUORUM_DEADLINE, read).await?;
+        let mut found = node.meta.read(QUORUM_TIMEOUT, read).await?;
         found.sort_by(|a, b| a.path.cmp(&b.path));
         Ok(found)
     }
@@ -273,7 +273,7 @@ impl AdminRequest for Clear {
 
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<Cleared> {
         let path = self.path;
-        let dir = node.meta.read(QUORUM_DEADLINE, |view| node.paths.find(view, &path)).await?.ino;
+        let dir = node.meta.read(QUORUM_TIMEOUT, |view| node.paths.find(view, &path)).await?.ino;
         node.meta.commit(Op::SetShare { dir, share: None }).await.map_err(|e| match e.kind() {
             Kind::NotDirectory => not_a_directory(&path),
             kind @ Kind::NoData => Error::new(

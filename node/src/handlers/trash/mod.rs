@@ -204,7 +204,7 @@ impl AdminRequest for Retention {
 }
 
 pub async fn retention(meta: &dyn Meta) -> Result<u64> {
-    meta.read(QUORUM_DEADLINE, |view| view.trash_retention()).await
+    meta.read(QUORUM_TIMEOUT, |view| view.trash_retention()).await
 }
 
 /// Reads the trash page by page, oldest first.
@@ -223,8 +223,8 @@ impl<'a> TrashPages<'a> {
         tokio::task::yield_now().await;
         let read = |view: &dyn View| view.trash(self.after, PAGE);
         let page = match self.after {
-            None => self.meta.read_recorded(QUORUM_DEADLINE, read).await?,
-            Some(_) => self.meta.read(QUORUM_DEADLINE, read).await?,
+            None => self.meta.read_recorded(QUORUM_TIMEOUT, read).await?,
+            Some(_) => self.meta.read(QUORUM_TIMEOUT, read).await?,
         };
         self.after = page.last().map(|t| t.id).or(self.after);
         Ok(page)

@@ -266,9 +266,9 @@ impl Restoring<'_> {
         let Some((check, below)) = self.check.as_mut().zip(in_cache(self.paths, path)) else {
             return Ok(false);
         };
-        let Some(why) = check.objection(&below, &entry.attr).await? else { return Ok(false) };
+        let Some(reason) = check.objection(&below, &entry.attr).await? else { return Ok(false) };
         self.done.failed += 1;
-        self.progress.send(Failed { path: describe(self.paths, path), why }).await;
+        self.progress.send(Failed { path: describe(self.paths, path), why: reason }).await;
         Ok(true)
     }
 

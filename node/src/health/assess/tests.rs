@@ -2,7 +2,7 @@ use super::*;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::{Epoch, SessionId};
 
-fn seen(storage: u64, mount_only: u64) -> Seen {
+fn seen(storage: u64, mount_only: u64) -> HealthInput {
     let mut map = ClusterMap::default();
     for i in 1..=storage + mount_only {
         let id = NodeId(i);
@@ -17,12 +17,12 @@ fn seen(storage: u64, mount_only: u64) -> Seen {
         map.nodes.insert(id, node);
     }
     map.rebuild();
-    let facts = (1..=storage).map(|i| {
+    let info = (1..=storage).map(|i| {
         let shards =
-            ShardFacts { held: 9, bytes: 900, checked: true, epoch: map.epoch, ..Default::default() };
+            ShardStatus { held: 9, bytes: 900, checked: true, epoch: map.epoch, ..Default::default() };
         (
             NodeId(i),
-            NodeFacts {
+            NodeInfo {
                 mounted: true,
                 session: Some(SessionId(i)),
                 capacity: 1 << 40,
@@ -31,7 +31,7 @@ fn seen(storage: u64, mount_only: u64) -> Seen {
             },
         )
     });
-    let facts = facts.collect();
+    let info = info.collect();
     let raft = RaftStatus {
         leader: Some(NodeId(1)),
         voters: (1..=storage).map(NodeId).collect(),
@@ -39,13 +39,13 @@ fn seen(storage: u64, mount_only: u64) -> Seen {
         ..RaftStatus::default()
     };
     let health = map.nodes.keys().map(|n| (*n, Health::Up)).collect();
-    Seen {
+    HealthInput {
         cluster: "c".into(),
         me: NodeId(1),
         map: Arc::new(map),
         raft,
         quorum: true,
-        facts,
+        facts: info,
         health,
         silence: BTreeMap::new(),
         totals: Totals { bytes: 1_800, ..Totals::default() },
@@ -110,8 +110,8 @@ fn all_up_is_healthy_and_mount_only_nodes_do_not_count() {
 #[test]
 fn a_disk_that_is_not_mounted_is_named_with_what_to_do() {
     let mut s = seen(3, 0);
-    let facts = s.facts.get_mut(&NodeId(2)).unwrap();
-    facts.unusable_disks.insert("/disk1".into(), "no disk is mounted at /disk1".into());
+    let info = s.facts.get_mut(&NodeId(2)).unwrap();
+    info.unusable_disks.insert("/disk1".into(), "no disk is mounted at /disk1".into());
     let status = assess(s);
     let said = &status.problems[0];
     assert!(!status.healthy && said.starts_with("node2: cannot use /disk1: no disk is mounted"), "{said}");
@@ -121,7 +121,7 @@ fn a_disk_that_is_not_mounted_is_named_with_what_to_do() {
 #[test]
 fn the_node_with_different_metadata_is_named() {
     let mut s = seen(3, 0);
-    let said = |s: &Seen| assess(s.clone()).problems.first().cloned().unwrap_or_default();
+    let said = |s: &HealthInput| assess(s.clone()).problems.first().cloned().unwrap_or_default();
     s.facts.get_mut(&NodeId(3)).unwrap().metadata_differs = true;
     assert!(
         !assess(s.clone()).healthy && said(&s).starts_with("node3: its copy of the metadata differs"),
@@ -135,7 +135,7 @@ fn the_node_with_different_metadata_is_named() {
 
 #[test]
 fn a_full_disk_is_named_with_what_to_do() {
-    let shards = |s: &mut Seen, id, full, missing| {
+    let shards = |s: &mut HealthInput, id, full, missing| {
         let shards = s.facts.get_mut(&NodeId(id)).unwrap().shards.as_mut().unwrap();
         shards.full = full;
         shards.missing = missing;
@@ -156,7 +156,7 @@ fn a_full_disk_is_named_with_what_to_do() {
 
     // A full disk of a learner affects only itself.
     let mut s = seen(3, 1);
-    s.facts.insert(NodeId(4), NodeFacts { disk_full: true, ..s.facts[&NodeId(3)].clone() });
+    s.facts.insert(NodeId(4), NodeInfo { disk_full: true, ..s.facts[&NodeId(3)].clone() });
     let status = assess(s.clone());
     assert!(status.healthy && status.problems.is_empty(), "{:?}", status.problems);
     assert!(status.notes.iter().any(|n| n.starts_with("node4: disk is full")), "{:?}", status.notes);
@@ -185,7 +185,7 @@ fn new_data_only_goes_to_other_nodes_if_enough_of_them_have_space() {
 #[test]
 fn writes_that_fail_on_a_node_without_storage_are_only_its_own_problem() {
     let mut s = seen(3, 1);
-    s.facts.insert(NodeId(4), NodeFacts { staging_full: true, ..NodeFacts::default() });
+    s.facts.insert(NodeId(4), NodeInfo { staging_full: true, ..NodeInfo::default() });
     let elsewhere = assess(s.clone());
     assert!(elsewhere.healthy && elsewhere.notes[0].contains("cannot write"), "{elsewhere}");
     s.me = NodeId(4);
@@ -195,8 +195,8 @@ fn writes_that_fail_on_a_node_without_storage_are_only_its_own_problem() {
 
 #[test]
 fn shards_that_cannot_be_rebuilt_are_not_said_to_be() {
-    for (change, why) in [
-        ((|s| s.no_disk = true) as fn(&mut ShardFacts), "node2 has no usable disk, so 5 shards"),
+    for (change, reason) in [
+        ((|s| s.no_disk = true) as fn(&mut ShardStatus), "node2 has no usable disk, so 5 shards"),
         (|s| s.lost = 5, "hfcache fsck"),
     ] {
         let mut s = seen(3, 0);
@@ -204,7 +204,7 @@ fn shards_that_cannot_be_rebuilt_are_not_said_to_be() {
         shards.missing = 5;
         change(shards);
         let text = assess(s).to_string();
-        assert!(text.starts_with("DEGRADED") && text.contains(why) && !text.contains("rebuilding"), "{text}");
+        assert!(text.starts_with("DEGRADED") && text.contains(reason) && !text.contains("rebuilding"), "{text}");
     }
 }
 
@@ -212,10 +212,10 @@ fn shards_that_cannot_be_rebuilt_are_not_said_to_be() {
 fn wrong_clocks_and_old_certificates_are_named_but_no_problem() {
     let mut s = seen(3, 0);
     let minute = 60 * 1_000_000_000;
-    s.facts.values_mut().for_each(|facts| facts.wall = Timestamp(100 * minute));
-    let facts = s.facts.get_mut(&NodeId(2)).unwrap();
-    facts.wall = Timestamp(95 * minute);
-    facts.certificate_expires = Some(Timestamp(90 * minute));
+    s.facts.values_mut().for_each(|info| info.wall = Timestamp(100 * minute));
+    let info = s.facts.get_mut(&NodeId(2)).unwrap();
+    info.wall = Timestamp(95 * minute);
+    info.certificate_expires = Some(Timestamp(90 * minute));
     let status = assess(s);
     assert!(status.healthy, "{:?}", status.problems);
     let offsets: Vec<_> = status.nodes.iter().map(|node| node.clock_offset_seconds).collect();
@@ -248,9 +248,9 @@ fn a_silent_storage_node_is_suspect_then_down_and_never_healthy() {
     s.silence.insert(NodeId(2), Duration::from_secs(720));
     let status = assess(s);
     assert_eq!(status.nodes[1].state, State::Down);
-    let told = |status: &Status, what: &str| status.problems.iter().any(|p| p.contains(what));
-    assert!(told(&status, "hfcache node remove node2"), "{:?}", status.problems);
-    assert!(told(&status, "node2 has not responded for 12 minutes"), "{:?}", status.problems);
+    let text = |status: &Status, what: &str| status.problems.iter().any(|p| p.contains(what));
+    assert!(text(&status, "hfcache node remove node2"), "{:?}", status.problems);
+    assert!(text(&status, "node2 has not responded for 12 minutes"), "{:?}", status.problems);
 }
 
 #[test]
@@ -289,7 +289,7 @@ fn three_nodes_are_healthy_only_if_any_one_may_fail() {
 
 #[test]
 fn redundancy_is_full_only_when_every_node_has_compared_this_map_and_misses_nothing() {
-    let change: [fn(&mut Seen); 7] = [
+    let change: [fn(&mut HealthInput); 7] = [
         |s| s.schemes.too_few_nodes = 2,
         |s| s.facts.get_mut(&NodeId(3)).unwrap().shards.as_mut().unwrap().missing = 1,
         |s| s.facts.get_mut(&NodeId(3)).unwrap().shards.as_mut().unwrap().checked = false,
@@ -335,10 +335,10 @@ fn the_table_is_short_and_names_every_node() {
 
 #[test]
 fn a_node_can_be_spared_while_the_others_have_everything() {
-    fn shards(s: &mut Seen) -> &mut ShardFacts {
+    fn shards(s: &mut HealthInput) -> &mut ShardStatus {
         s.facts.get_mut(&NodeId(3)).unwrap().shards.as_mut().unwrap()
     }
-    let after = |spared, change: fn(&mut Seen)| {
+    let after = |spared, change: fn(&mut HealthInput)| {
         let mut s = seen(3, 1);
         change(&mut s);
         crate::health::spare::objection(&assess(s), Some(NodeId(spared))).unwrap_or_default()
@@ -351,7 +351,7 @@ fn a_node_can_be_spared_while_the_others_have_everything() {
     assert_eq!(after(1, |s| s.raft.applied = 5_000), "node2 is catching up");
     assert_eq!(after(1, |s| s.schemes.below_parity = 1), "1 chunk lacks redundancy");
     assert_eq!(after(1, |s| s.quorum = false), "there is no quorum");
-    let in_maintenance = |s: &mut Seen| {
+    let in_maintenance = |s: &mut HealthInput| {
         s.facts.remove(&NodeId(3));
         s.maintenance.insert(NodeId(3), Timestamp(0));
     };

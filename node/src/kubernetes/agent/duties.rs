@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-const EVERY: Duration = Duration::from_secs(5);
+const INTERVAL: Duration = Duration::from_secs(5);
 
 pub async fn run(api: Api, node: LocalNode, name: String, rules: PathBuf) {
     let mut members = Members::default();
@@ -46,9 +46,9 @@ pub async fn run(api: Api, node: LocalNode, name: String, rules: PathBuf) {
                 note("forget deleted machines", members.forget_deleted(&api, &node, &status.nodes).await);
             }
             note("get the status", looked.map(drop));
-            note("warm", warmups.fulfil(&api).await);
+            note("warm", warmups.reconcile(&api).await);
         }
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(INTERVAL).await;
     }
 }
 

@@ -9,7 +9,7 @@ use crate::kubernetes::api::Api;
 use crate::kubernetes::local::LocalNode;
 use crate::setup::USES_MAX;
 use crate::units::{count, later, list};
-use crate::world::RealClock;
+use crate::system::RealClock;
 use anyhow::{Result, bail};
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::Clock;
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 const RENEW_AFTER: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// How long a member must be silent before Kubernetes is asked whether its machine exists.
 pub const SILENCE_SECONDS: u64 = 60;
-const PINS_EVERY: Duration = Duration::from_secs(120);
+const PINS_INTERVAL: Duration = Duration::from_secs(120);
 
 /// Replaces tokens that are old, or that may only name members that are gone.
 pub async fn renew_tokens(api: &Api, node: &LocalNode, status: &Status) -> Result<()> {
@@ -59,7 +59,7 @@ pub struct Members {
 
 impl Members {
     pub async fn forget_deleted(&mut self, api: &Api, node: &LocalNode, all: &[NodeStatus]) -> Result<()> {
-        if self.pins_checked.is_none_or(|time| time.elapsed() > PINS_EVERY) {
+        if self.pins_checked.is_none_or(|time| time.elapsed() > PINS_INTERVAL) {
             self.pins_checked = Some(Instant::now());
             let pinning = node.ask(GetPinningMachines {}).await?;
             if !pinning.is_empty() {

@@ -31,7 +31,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long an agent that has made way lets the other one go first.
 const STEP_BACK: Duration = Duration::from_secs(2);
 /// After so many failures in a row, the container ends. Kubernetes then shows that, and an older pod takes over again.
@@ -55,7 +55,7 @@ pub struct Agent {
 }
 
 /// The right to run the node of this machine.
-struct Turn {
+struct NodeLock {
     _lock: File,
     /// Whoever connects wants it.
     successors: UnixListener,
@@ -113,7 +113,7 @@ impl Agent {
     }
 
     /// A new agent asks for it. Others wait until that has ended.
-    async fn take_turn(&self, is_new: bool) -> Result<Turn> {
+    async fn take_turn(&self, is_new: bool) -> Result<NodeLock> {
         let [lock, socket] = ["lock", "agent"].map(|end| self.setup.mount.with_added_extension(end));
         let lock = File::create(&lock).with_context(|| format!("open {}", lock.display()))?;
         if !is_new {
@@ -127,10 +127,10 @@ impl Agent {
                 }
                 locked => break locked?,
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
         let _old = std::fs::remove_file(&socket);
-        Ok(Turn { _lock: lock, successors: UnixListener::bind(socket)? })
+        Ok(NodeLock { _lock: lock, successors: UnixListener::bind(socket)? })
     }
 
     /// Only returns with an error. The process is in `node` while it runs.

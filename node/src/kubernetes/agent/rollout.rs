@@ -54,8 +54,8 @@ impl Rollout {
         }
         // Before the status, so that the update fails if another node was restarted in between.
         let mut secret = JoinSecret::read(&self.api, secrets::STORAGE).await?;
-        if let Some(why) = self.objection(&secret).await? {
-            bail!("{why}. See `hfcache status`; `storage.forceRollout` of the chart goes on anyway");
+        if let Some(reason) = self.objection(&secret).await? {
+            bail!("{reason}. See `hfcache status`; `storage.forceRollout` of the chart goes on anyway");
         }
         if !is_last_look {
             return Ok(None);
@@ -95,8 +95,8 @@ impl Rollout {
     async fn end_turn(&self) -> Result<()> {
         let status = self.node.status().await?;
         let own = status.nodes.iter().find(|node| node.id == status.node).context("it is no member")?;
-        if let Some(why) = spare::shortfall(&status, own) {
-            bail!(why);
+        if let Some(reason) = spare::shortfall(&status, own) {
+            bail!(reason);
         }
         let mut secret = JoinSecret::read(&self.api, secrets::STORAGE).await?;
         if restarting(&secret).is_some_and(|machine| machine == self.machine) {

@@ -18,8 +18,8 @@ const API: &str = "/apis/hfcache.internal/v1";
 /// Stands among the nodes of the orders that are made here. No machine can have this name.
 const MARK: &str = "kubernetes/warmup";
 /// How often to look at machines and copies while nothing is under way.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
-const PATIENCE: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Deserialize)]
 struct Warmup {
@@ -70,7 +70,7 @@ enum Phase {
 }
 
 /// The directory of an order in the node's mount, and the machines.
-type Wish = (String, BTreeSet<String>);
+type DesiredState = (String, BTreeSet<String>);
 
 pub struct Warmups {
     node: LocalNode,
@@ -87,23 +87,23 @@ impl Warmups {
         Self { fetches: Fetches::new(node.clone()), node, rules, downloaded: BTreeMap::new(), settled: None }
     }
 
-    pub async fn fulfil(&mut self, api: &Api) -> Result<()> {
+    pub async fn reconcile(&mut self, api: &Api) -> Result<()> {
         let all: Vec<Warmup> =
             serde_json::from_value(api.get(&format!("{API}/warmups")).await?["items"].take())?;
         let objects: Vec<Metadata> = all.iter().map(|warmup| warmup.metadata.clone()).collect();
-        if self.settled.as_ref().is_some_and(|(time, same)| time.elapsed() < LOOK_EVERY && *same == objects) {
+        if self.settled.as_ref().is_some_and(|(time, same)| time.elapsed() < POLL_INTERVAL && *same == objects) {
             return Ok(());
         }
         self.fetches.forget_old();
         self.downloaded.retain(|object, _| objects.contains(object));
-        let mut wishes = Vec::new();
+        let mut desired = Vec::new();
         for warmup in &all {
-            wishes.push(self.wish(api, warmup).await);
+            desired.push(self.desired_state(api, warmup).await);
         }
-        let orders = self.order(&mut wishes).await?;
+        let orders = self.order(&mut desired).await?;
         let mut is_settled = true;
-        for (warmup, wish) in all.iter().zip(&wishes) {
-            let status = status(wish, &orders);
+        for (warmup, desired_state) in all.iter().zip(&desired) {
+            let status = status(desired_state, &orders);
             let Metadata { namespace, name, .. } = &warmup.metadata;
             is_settled &= matches!(status.phase, Phase::Ready | Phase::Failed);
             if status != warmup.status {
@@ -115,7 +115,7 @@ impl Warmups {
         Ok(())
     }
 
-    async fn wish(&mut self, api: &Api, Warmup { metadata, spec, .. }: &Warmup) -> Result<Wish, Status> {
+    async fn desired_state(&mut self, api: &Api, Warmup { metadata, spec, .. }: &Warmup) -> Result<DesiredState, Status> {
         let permissions = Permissions::of(&self.rules, &metadata.namespace)?;
         let mount = self.node.mount()?;
         let mut attributes = spec.attributes.clone();
@@ -130,7 +130,7 @@ impl Warmups {
                 (path, permissions.require_repo(&at.id, false).map(|()| usize::MAX)?)
             }
             (VolumeContent::Commit(at, files), None) => {
-                let fetched = self.fetches.commit(&at, &files, &permissions, None, PATIENCE).await?;
+                let fetched = self.fetches.commit(&at, &files, &permissions, None, TIMEOUT).await?;
                 let whole = TreePath::in_cache(&fetched.repo.directory());
                 (if files.all_formats.is_some() { fetched.folder } else { whole }, usize::MAX)
             }
@@ -144,10 +144,10 @@ impl Warmups {
     }
 
     /// Makes the orders what is wished, and returns them.
-    async fn order(&self, wishes: &mut [Result<Wish, Status>]) -> Result<Vec<ListedOrder>> {
+    async fn order(&self, desired: &mut [Result<DesiredState, Status>]) -> Result<Vec<ListedOrder>> {
         let mut orders = self.node.ask(Orders::default()).await?;
         let mut wanted: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-        for (dir, machines) in wishes.iter().flatten() {
+        for (dir, machines) in desired.iter().flatten() {
             wanted
                 .entry(dir.clone())
                 .or_insert_with(|| [MARK.to_owned()].into())
@@ -155,7 +155,7 @@ impl Warmups {
         }
         let is_ours = |order: &ListedOrder| order.patterns.iter().any(|node| node == MARK);
         // An order may belong to a Warmup whose directory is not known yet.
-        if !wishes.iter().any(|wish| wish.as_ref().is_err_and(is_passing)) {
+        if !desired.iter().any(|desired_state| desired_state.as_ref().is_err_and(is_passing)) {
             let ended = orders.iter().filter(|order| is_ours(order) && !wanted.contains_key(&order.path));
             for path in Vec::from_iter(ended.map(|order| PathBuf::from(&order.path))) {
                 orders = self.node.ask(Orders { paths: vec![path], ..Orders::default() }).await?;
@@ -178,8 +178,8 @@ impl Warmups {
             match ordered {
                 Ok(now) => orders = now,
                 Err(e) => {
-                    (wishes.iter_mut().filter(|wish| wish.as_ref().is_ok_and(|(other, _)| *other == dir)))
-                        .for_each(|wish| *wish = Err(e.clone()))
+                    (desired.iter_mut().filter(|desired_state| desired_state.as_ref().is_ok_and(|(other, _)| *other == dir)))
+                        .for_each(|desired_state| *desired_state = Err(e.clone()))
                 }
             }
         }
@@ -198,16 +198,16 @@ fn is_passing(error: &Status) -> bool {
     matches!(error.code(), Code::Aborted | Code::Unavailable)
 }
 
-fn status(wish: &Result<Wish, Status>, orders: &[ListedOrder]) -> WarmupStatus {
+fn status(desired_state: &Result<DesiredState, Status>, orders: &[ListedOrder]) -> WarmupStatus {
     let only =
         |phase, message: &str| WarmupStatus { phase, message: message.into(), ..WarmupStatus::default() };
-    let (dir, machines) = match wish {
+    let (dir, machines) = match desired_state {
         Err(e) if e.code() == Code::Aborted => return only(Phase::Downloading, e.message()),
         Err(e) => return only(if is_passing(e) { Phase::Pending } else { Phase::Failed }, e.message()),
         Ok((_, machines)) if machines.is_empty() => {
             return only(Phase::Pending, "no node matches nodeSelector");
         }
-        Ok(wish) => wish,
+        Ok(desired_state) => desired_state,
     };
     let keeping = orders.iter().filter(|order| order.path == *dir).flat_map(|order| &order.nodes);
     let keeping: BTreeMap<&str, _> =

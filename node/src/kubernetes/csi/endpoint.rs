@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::io::{AsyncWriteExt, BufReader, copy_buf, sink};
 use tokio::net::{TcpListener, TcpStream};
 
-const REFUSAL: &str = "this endpoint only answers pods on its machine, and cannot tell which one this is; use \
+const FORBIDDEN_MESSAGE: &str = "this endpoint only answers pods on its machine, and cannot tell which one this is; use \
                        status.hostIP in HF_ENDPOINT, or a volume";
 /// Closing a connection with unread bytes would discard the last answer.
 const LINGER: Duration = Duration::from_secs(2);
@@ -31,8 +31,8 @@ async fn pass_on(stream: TcpStream, node: LocalNode, clients: Arc<PodClients>, r
         },
         Some(PodClient::InNamespace(namespace)) => proxy::serve(stream, node, rules, namespace).await,
         None => {
-            tracing::info!(target: "hfcache_audit", client = %from.ip(), why = REFUSAL, "refused");
-            http::answer(stream, StatusCode::FORBIDDEN, REFUSAL.into()).await;
+            tracing::info!(target: "hfcache_audit", client = %from.ip(), why = FORBIDDEN_MESSAGE, "refused");
+            http::answer(stream, StatusCode::FORBIDDEN, FORBIDDEN_MESSAGE.into()).await;
         }
     }
 }

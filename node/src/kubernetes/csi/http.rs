@@ -17,7 +17,7 @@ pub const CONNECTIONS_MAX: usize = 2_048;
 const SCRAPES_MAX: usize = 16;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// For a request that the plugin answers by itself.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// During an upgrade, the next plugin listens before this one ends.
 pub fn listen(address: SocketAddr) -> Result<TcpListener> {
@@ -65,7 +65,7 @@ pub fn response(status: StatusCode, text: &str) -> hyper::http::Result<Response<
 pub async fn answer(stream: TcpStream, status: StatusCode, text: String) {
     let respond = service_fn(|_| std::future::ready(response(status, &text)));
     let served = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(stream), respond);
-    let _gone = tokio::time::timeout(PATIENCE, served).await;
+    let _gone = tokio::time::timeout(TIMEOUT, served).await;
 }
 
 pub async fn serve_metrics(listener: TcpListener, node: LocalNode) {

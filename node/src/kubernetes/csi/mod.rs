@@ -18,7 +18,7 @@ use super::local::LocalNode;
 use super::rules::Permissions;
 use super::source::DRIVER;
 use super::{in_container, stopped};
-use crate::data::{DataDir, USUAL};
+use crate::data::{DataDir, DEFAULT_DIR};
 use crate::log::LogOptions;
 use anyhow::{Context, Result, bail};
 use clap::Args;
@@ -51,7 +51,7 @@ pub struct CsiCommand {
     #[arg(long, value_name = "FILE")]
     rules: PathBuf,
     /// Data directory of the hfcache node
-    #[arg(long, value_name = "DIR", default_value = USUAL)]
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
     data: PathBuf,
     /// Where the root directory of that node is, if it runs outside of this container
     #[arg(long, value_name = "DIR", default_value = "/")]

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 /// What the kubelet has asked for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Asked {
+pub struct PublishRequest {
     pub volume_id: String,
     pub target: PathBuf,
     /// Without those that Kubernetes adds.
@@ -30,7 +30,7 @@ pub struct Asked {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct VolumeRecord {
-    pub asked: Asked,
+    pub asked: PublishRequest,
     /// What is mounted at the target.
     pub path: TreePath,
     pub commit: Option<(RepoId, String)>,

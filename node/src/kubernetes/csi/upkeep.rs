@@ -9,20 +9,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::{debug, info, warn};
 
-const EVERY: Duration = Duration::from_secs(10);
+const INTERVAL: Duration = Duration::from_secs(10);
 /// How often to look at all repositories, for the pins of an earlier machine with this name.
-const ALL_PINS_EVERY: Duration = Duration::from_secs(3_600);
+const ALL_PINS_INTERVAL: Duration = Duration::from_secs(3_600);
 
 pub async fn run(volumes: Arc<Volumes>) {
     let mut all_pinned: Option<Instant> = None;
     loop {
         volumes.fetches.forget_old();
         let mending = volumes.clone();
-        if let Err(e) = blocking(move || mend_mounts(&mending)).await {
+        if let Err(e) = blocking(move || repair_mounts(&mending)).await {
             warn!(error = format!("{e:#}"), "check the volumes");
         }
         let outdated = std::mem::take(&mut *volumes.outdated.lock());
-        let is_due = all_pinned.is_none_or(|time| time.elapsed() > ALL_PINS_EVERY);
+        let is_due = all_pinned.is_none_or(|time| time.elapsed() > ALL_PINS_INTERVAL);
         for only in outdated.iter().map(Some).chain(is_due.then_some(None)) {
             match volumes.pin(only).await {
                 Ok(true) if only.is_none() => all_pinned = Some(Instant::now()),
@@ -30,13 +30,13 @@ pub async fn run(volumes: Arc<Volumes>) {
                 Err(e) => debug!(error = format!("{e:#}"), "update the pins of pods"),
             }
         }
-        let _in_time = tokio::time::timeout(EVERY, volumes.has_outdated.notified()).await;
+        let _in_time = tokio::time::timeout(INTERVAL, volumes.has_outdated.notified()).await;
     }
 }
 
 /// Forgets the volumes of pods that are gone. If the node has made a new mount, mounts the others again, so that their containers
 /// work when they restart.
-fn mend_mounts(volumes: &Volumes) -> Result<()> {
+fn repair_mounts(volumes: &Volumes) -> Result<()> {
     let mount = volumes.node.mount().ok();
     let mounted = mountinfo::mounts()?;
     for record in volumes.records.all()? {

@@ -5,7 +5,7 @@ use super::messages::{
     SINGLE_NODE_MULTI_WRITER, SINGLE_NODE_READER_ONLY, SINGLE_NODE_SINGLE_WRITER, SINGLE_NODE_WRITER,
 };
 use super::mounts;
-use super::records::{Asked, Records, VolumeRecord};
+use super::records::{PublishRequest, Records, VolumeRecord};
 use crate::handlers::cache::pods::SetPodPins;
 use crate::kubernetes::fetch::Fetches;
 use crate::kubernetes::local::{LocalNode, blocking};
@@ -22,7 +22,7 @@ use tokio::sync::Notify;
 use tonic::Status;
 
 /// How long a call waits for a download, and then for the local copy. The kubelet waits for two minutes.
-const PATIENCE: Duration = Duration::from_secs(45);
+const TIMEOUT: Duration = Duration::from_secs(45);
 /// The beginnings of attributes that Kubernetes adds.
 const ADDED: [&str; 2] = ["csi.storage.k8s.io/", "storage.kubernetes.io/"];
 /// The key in the Secret of a volume.
@@ -45,9 +45,9 @@ pub struct Volumes {
 }
 
 /// The right to change a target.
-pub struct Turn<'a>(&'a Volumes, PathBuf);
+pub struct TargetLock<'a>(&'a Volumes, PathBuf);
 
-impl Drop for Turn<'_> {
+impl Drop for TargetLock<'_> {
     fn drop(&mut self) {
         self.0.busy.lock().remove(&self.1);
     }
@@ -69,10 +69,10 @@ impl Volumes {
         }
     }
 
-    pub fn turn(&self, target: &Path) -> Result<Turn<'_>, Status> {
+    pub fn turn(&self, target: &Path) -> Result<TargetLock<'_>, Status> {
         let is_free = self.busy.lock().insert(target.to_owned());
         is_free
-            .then(|| Turn(self, target.to_owned()))
+            .then(|| TargetLock(self, target.to_owned()))
             .ok_or_else(|| Status::aborted("an earlier call for this volume goes on"))
     }
 
@@ -93,7 +93,7 @@ impl Volumes {
         published.map(|()| Empty {})
     }
 
-    async fn try_publish(&self, asked: &Asked, token: Option<&String>) -> Result<(), Status> {
+    async fn try_publish(&self, asked: &PublishRequest, token: Option<&String>) -> Result<(), Status> {
         let VolumeSource { content, warm } = VolumeSource::parse(&asked.attributes)?;
         let earlier = self.records.get(&asked.target);
         self.require_no_conflict(asked, earlier.as_ref())?;
@@ -108,7 +108,7 @@ impl Volumes {
                 // After a reboot, a pod gets the same commit.
                 let same = earlier.as_ref().and_then(|earlier| earlier.commit.clone());
                 let at = same.map_or(at, |(id, commit)| RepoAt { id, revision: Some(commit) });
-                let fetched = self.fetches.commit(&at, &files, &permissions, token, PATIENCE).await?;
+                let fetched = self.fetches.commit(&at, &files, &permissions, token, TIMEOUT).await?;
                 (fetched.folder, Some((fetched.repo, fetched.commit)), usize::MAX, false)
             }
             VolumeContent::Directory { path, create } => {
@@ -123,7 +123,7 @@ impl Volumes {
         };
         if warm {
             open().await?;
-            self.fetches.warm(&path, PATIENCE).await?;
+            self.fetches.warm(&path, TIMEOUT).await?;
         }
         let record = VolumeRecord { asked: asked.clone(), path: path.clone(), commit };
         self.records.put(&record).map_err(failed)?;
@@ -144,7 +144,7 @@ impl Volumes {
         mounted
     }
 
-    fn require_no_conflict(&self, asked: &Asked, earlier: Option<&VolumeRecord>) -> Result<(), Status> {
+    fn require_no_conflict(&self, asked: &PublishRequest, earlier: Option<&VolumeRecord>) -> Result<(), Status> {
         if earlier.is_some_and(|earlier| earlier.asked != *asked) {
             return Err(Status::already_exists(
                 "another volume, or this one with other options, is at the target",
@@ -220,7 +220,7 @@ fn target(volume_id: &str, path: &str) -> Result<PathBuf, Status> {
     }
 }
 
-pub(super) fn parse(request: &NodePublishVolumeRequest, machine: &str) -> Result<Asked, Status> {
+pub(super) fn parse(request: &NodePublishVolumeRequest, machine: &str) -> Result<PublishRequest, Status> {
     let target = target(&request.volume_id, &request.target_path)?;
     let capability = request.volume_capability.as_ref();
     let mode = capability.and_then(|capability| Some(capability.access_mode.as_ref()?.mode));
@@ -249,7 +249,7 @@ pub(super) fn parse(request: &NodePublishVolumeRequest, machine: &str) -> Result
         || has("ro")
         || matches!(access_mode, SINGLE_NODE_READER_ONLY | MULTI_NODE_READER_ONLY);
     let volume_id = request.volume_id.clone();
-    Ok(Asked {
+    Ok(PublishRequest {
         volume_id,
         target,
         attributes,

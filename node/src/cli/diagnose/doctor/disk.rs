@@ -2,7 +2,7 @@
 
 use super::Finding;
 use crate::cli::prelude::*;
-use crate::world::RealRng;
+use crate::system::RealRng;
 use hfcache_base::seam::Rng;
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;

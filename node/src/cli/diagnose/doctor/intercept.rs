@@ -6,7 +6,7 @@ use crate::data::config::hub::HubConfig;
 use crate::hub;
 use crate::intercept::certificate;
 use crate::intercept::system::{self, TrustStore};
-use crate::world::RealClock;
+use crate::system::RealClock;
 use anyhow::{Context, Result};
 use hfcache_base::seam::Clock;
 use hfcache_hub::{HUB_NAMES, INTERCEPT_ADDRESS, http_client, machine_addresses};

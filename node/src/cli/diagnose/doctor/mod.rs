@@ -8,7 +8,7 @@ pub mod node;
 
 use crate::cli::prelude::*;
 use crate::data::config::Config;
-use crate::data::{DataDir, USUAL};
+use crate::data::{DataDir, DEFAULT_DIR};
 
 #[derive(Debug, Args)]
 #[command(after_help = "Exit status: 1 if any check fails; warnings do not count.\n\n\
@@ -99,7 +99,7 @@ fn examine(data: Option<&DataDir>) -> Vec<Finding> {
     let Some(data) = data else {
         // The documented default for root. Other users probably use a directory below the current one.
         let place = if rustix::process::geteuid().is_root() {
-            USUAL.into()
+            DEFAULT_DIR.into()
         } else {
             std::env::current_dir().unwrap_or_else(|_| "/".into())
         };

@@ -12,7 +12,7 @@ use crate::health::report::{NodeStatus, State, Status};
 use crate::health::versions;
 use crate::hub;
 use crate::mount::point;
-use crate::world::RealClock;
+use crate::system::RealClock;
 use hfcache_base::seam::Clock;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -75,16 +75,16 @@ pub(super) fn examine(data: &DataDir, config: &Config) -> Vec<Finding> {
     }
     let reply = admin::ask(data, GetStatus {}, Duration::from_secs(15), |_| ());
     match reply.map_err(anyhow::Error::from).and_then(admin::parse::<Status>) {
-        Ok(status) => [judge(&status), mtu::examine(data)].concat(),
+        Ok(status) => [evaluate(&status), mtu::examine(data)].concat(),
         Err(e) => vec![Finding::fail("node", format!("{e:#}"), "check its log; if it hangs, restart it")],
     }
 }
 
-fn judge(status: &Status) -> Vec<Finding> {
+fn evaluate(status: &Status) -> Vec<Finding> {
     let mut found = Vec::new();
     found.push(match (status.healthy, status.problems.join("; ")) {
         (true, _) => Finding::ok("cluster", "healthy"),
-        (false, why) => Finding::warn("cluster", why, "run `hfcache status` for details"),
+        (false, reason) => Finding::warn("cluster", reason, "run `hfcache status` for details"),
     });
     found.push(if status.mount.ready {
         Finding::ok("mount", format!("{} is ready", status.mount.path.display()))
@@ -94,7 +94,7 @@ fn judge(status: &Status) -> Vec<Finding> {
     let own = status.nodes.iter().find(|n| n.id == status.node).and_then(|n| n.facts.as_ref());
     found.extend(own.and_then(|own| blocked(&own.counters)));
     found.extend(status.nodes.iter().filter_map(clock));
-    let program = own.or(status.light.as_ref().map(|light| &light.facts)).map(|facts| facts.program());
+    let program = own.or(status.light.as_ref().map(|light| &light.facts)).map(|info| info.program());
     if let Some((program, in_use)) = program.as_ref().zip(status.cluster_version) {
         found.push(Finding::ok("version", format!("this node runs {program}; cluster version {in_use}")));
     }
@@ -102,7 +102,7 @@ fn judge(status: &Status) -> Vec<Finding> {
     found.extend(older.map(|older| Finding::warn("version", older, "upgrade them, or their image")));
     for node in status.nodes.iter().filter(|n| n.id != status.node && n.state != State::Joined) {
         let name = format!("{} ({})", node.name, node.addr);
-        let Some(facts) = &node.facts else {
+        let Some(info) = &node.facts else {
             found.push(Finding::fail(
                 "reach",
                 format!("{name} is unreachable"),
@@ -115,10 +115,10 @@ fn judge(status: &Status) -> Vec<Finding> {
             continue;
         };
         found.push(Finding::ok("reach", format!("{name} is reachable")));
-        if program.as_ref().is_some_and(|program| *program != facts.program()) {
+        if program.as_ref().is_some_and(|program| *program != info.program()) {
             found.push(Finding::warn(
                 "version",
-                format!("{name} runs {}", facts.program()),
+                format!("{name} runs {}", info.program()),
                 "after an upgrade, run the same version on all nodes",
             ));
         }

@@ -25,7 +25,7 @@ impl fmt::Display for Status {
                 n.state.word().into(),
                 n.limits().map_or_else(|| n.role.word().into(), |limits| format!("may {limits}")),
                 storage,
-                n.facts.as_ref().map_or_else(|| "-".into(), |facts| facts.program()),
+                n.facts.as_ref().map_or_else(|| "-".into(), |info| info.program()),
             ]);
         }
         writeln!(f, "{}", table(["ID", "NAME", "ADDRESS", "STATE", "ROLE", "STORAGE", "VERSION"], rows))?;
@@ -102,7 +102,7 @@ impl fmt::Display for Status {
         if let Some((own, in_use)) = own.zip(self.cluster_version) {
             writeln!(f, "version     {} on this node; cluster version {in_use}", own.program())?;
         }
-        if let Some(hub) = own.map(|facts| &facts.hub).filter(|hub| !hub.is_empty()) {
+        if let Some(hub) = own.map(|info| &info.hub).filter(|hub| !hub.is_empty()) {
             writeln!(f, "endpoint    {hub}")?;
         }
         write!(

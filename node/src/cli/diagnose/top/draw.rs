@@ -215,14 +215,14 @@ fn traffic(overview: &Overview) -> Vec<Line> {
 }
 
 fn nodes(status: &Status) -> Table<6> {
-    let flow = |node: &NodeStatus| node.facts.as_ref().map(|facts| facts.traffic).unwrap_or_default();
+    let flow = |node: &NodeStatus| node.facts.as_ref().map(|info| info.traffic).unwrap_or_default();
     let mut nodes: Vec<&NodeStatus> = status.nodes.iter().collect();
     nodes.sort_by_key(|node| (node.state == State::Up, Reverse(flow(node).sum())));
     let row = |node: &NodeStatus| {
         let style = if node.state == State::Up { Style::Plain } else { Style::Bad };
         let disk = match &node.facts {
-            Some(facts) if node.storage && node.capacity > 0 => {
-                percent(Some(1.0 - facts.free as f64 / node.capacity as f64))
+            Some(info) if node.storage && node.capacity > 0 => {
+                percent(Some(1.0 - info.free as f64 / node.capacity as f64))
             }
             _ => "-".into(),
         };

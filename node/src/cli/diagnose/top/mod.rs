@@ -15,9 +15,9 @@ use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::time::Duration;
 
 /// Pause between two updates.
-const EVERY: Duration = Duration::from_secs(2);
+const INTERVAL: Duration = Duration::from_secs(2);
 /// How long to wait for the node.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// Size without a terminal.
 const PAPER: (usize, usize) = (100, 60);
 
@@ -53,7 +53,7 @@ impl TopCommand {
         }
         let data = self.client.data_dir()?;
         // Fails before the screen changes if there is no node.
-        let first: Overview = parse(ask(&data, GetOverview::default(), PATIENCE, |_| ())?)?;
+        let first: Overview = parse(ask(&data, GetOverview::default(), TIMEOUT, |_| ())?)?;
         watch(first, &updates(data))
     }
 }
@@ -63,8 +63,8 @@ fn updates(data: DataDir) -> Receiver<Result<Overview, String>> {
     let (send, updates) = sync_channel(1);
     std::thread::spawn(move || {
         loop {
-            std::thread::sleep(EVERY);
-            let reply = ask(&data, GetOverview::default(), PATIENCE, |_| ());
+            std::thread::sleep(INTERVAL);
+            let reply = ask(&data, GetOverview::default(), TIMEOUT, |_| ());
             let update = reply.map_err(|e: RequestError| e.to_string());
             let update = update.and_then(|reply| parse(reply).map_err(|e| format!("{e:#}")));
             if send.send(update).is_err() {
@@ -78,11 +78,11 @@ fn updates(data: DataDir) -> Receiver<Result<Overview, String>> {
 fn watch(mut overview: Overview, updates: &Receiver<Result<Overview, String>>) -> Result<u8> {
     let mut screen = Screen::open()?;
     let mut names = Names::default();
-    let mut trouble = None;
+    let mut failure = None;
     loop {
         let mut lines = draw(&overview, &mut names, screen.size());
-        if let (Some(trouble), Some(line)) = (&trouble, lines.first_mut()) {
-            *line = Line::new(Style::Bad, format!("No news from the node: {trouble}"));
+        if let (Some(failure), Some(line)) = (&failure, lines.first_mut()) {
+            *line = Line::new(Style::Bad, format!("No news from the node: {failure}"));
         }
         screen.show(&lines)?;
         let size = screen.size();
@@ -93,11 +93,11 @@ fn watch(mut overview: Overview, updates: &Receiver<Result<Overview, String>>) -
             match updates.try_recv() {
                 Ok(Ok(new)) => {
                     overview = new;
-                    trouble = None;
+                    failure = None;
                     break;
                 }
-                Ok(Err(why)) => {
-                    trouble = Some(why);
+                Ok(Err(reason)) => {
+                    failure = Some(reason);
                     break;
                 }
                 Err(TryRecvError::Empty) => {}

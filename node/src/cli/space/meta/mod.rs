@@ -8,8 +8,8 @@ use crate::handlers::meta::{
     self, Backup, BackupList, Check, CheckedBackup, List, ListedBackup, WITHOUT_TRASH,
 };
 use crate::mount::paths::resolve_parent;
-use crate::typed::parse_past;
-use crate::world::RealClock;
+use crate::parse::parse_past;
+use crate::system::RealClock;
 use hfcache_base::Result;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::Clock;

@@ -38,11 +38,11 @@ pub fn restore(request: Restore, client: &Client) -> anyhow::Result<u8> {
     let bar = spinner("reading the backup")?;
     let mut failures: Vec<Value> = Vec::new();
     let reply = client.ask_json(request, |progress| {
-        if let Ok(Failed { path, why }) = parse(progress.clone()) {
+        if let Ok(Failed { path, why: reason }) = parse(progress.clone()) {
             if client.json {
                 failures.push(progress)
             } else {
-                bar.suspend(|| eprintln!("hfcache: {}: {why}", escape(&path)))
+                bar.suspend(|| eprintln!("hfcache: {}: {reason}", escape(&path)))
             }
         } else if let Ok(Restored { files, .. }) = parse(progress) {
             bar.set_message(format!("restored {}", count(files, "file", "files")));

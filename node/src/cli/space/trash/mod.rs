@@ -115,7 +115,7 @@ pub enum TrashCommand {
 pub fn parse_retention(text: &str) -> Result<u64, String> {
     match text {
         "off" => Ok(0),
-        _ => parse_span(text).map(|span| span.as_secs()).map_err(|why| format!("{why}; or off")),
+        _ => parse_span(text).map(|span| span.as_secs()).map_err(|error| format!("{error}; or off")),
     }
 }
 

@@ -10,11 +10,11 @@ pub fn restore(request: Restore, client: &Client) -> anyhow::Result<u8> {
     let mut failures: Vec<Value> = Vec::new();
     let mut reply = client.ask_json(request, |progress| {
         // The other lines only report progress.
-        let Ok(Failed { path, why }) = parse(progress.clone()) else { return };
+        let Ok(Failed { path, why: reason }) = parse(progress.clone()) else { return };
         if client.json {
             failures.push(progress);
         } else {
-            eprintln!("hfcache: {}: {why}", escape(&path));
+            eprintln!("hfcache: {}: {reason}", escape(&path));
         }
     })?;
     let Restored { files, directories, bytes: size, failed } = parse(reply.clone())?;

@@ -19,13 +19,13 @@ pub enum State {
 /// Picks the most important reason. `me` is the node that was asked.
 pub fn explain(report: &Report, me: NodeId, has_quorum: bool) -> (State, String) {
     if !has_quorum {
-        let why = "This node cannot reach a majority of the cluster, so no file can be opened here: see `hfcache status`.";
-        return (State::Unavailable, why.into());
+        let reason = "This node cannot reach a majority of the cluster, so no file can be opened here: see `hfcache status`.";
+        return (State::Unavailable, reason.into());
     }
     let away = list(report.nodes.iter().filter(|node| !node.answers).map(|node| &node.name));
     if report.unreadable_chunks > 0 {
         let chunks = format!("{} of {}", report.unreadable_chunks, count(report.chunks, "chunk", "chunks"));
-        let why = if away.is_empty() {
+        let reason = if away.is_empty() {
             format!(
                 "Data is lost: {chunks} cannot be read from any node. Unless `hfcache status` names a disk that can be mounted \
                  again, delete it and download it again."
@@ -35,40 +35,40 @@ pub fn explain(report: &Report, me: NodeId, has_quorum: bool) -> (State, String)
                 "Data is unavailable: {chunks} cannot be read while {away} cannot be reached. Start these nodes."
             )
         };
-        return (State::Unavailable, why);
+        return (State::Unavailable, reason);
     }
     if let Some(lock) = report.locks.iter().find(|lock| lock.exclusive) {
         let pid = lock.pid;
         let node = lock.holder();
-        let why = format!("Process {pid} on {node} has locked it, so other programs that lock it wait.");
-        return (State::Locked, why);
+        let reason = format!("Process {pid} on {node} has locked it, so other programs that lock it wait.");
+        return (State::Locked, reason);
     }
     if report.incomplete_chunks > 0 {
         let chunks = count(report.incomplete_chunks, "chunk", "chunks");
         if report.nodes.iter().all(|node| node.missing == 0) {
-            let why =
+            let reason =
                 format!("It can be read, but redundancy is reduced for {chunks}. `hfcache status` says why.");
-            return (State::Fine, why);
+            return (State::Fine, reason);
         }
-        let why = if away.is_empty() {
+        let reason = if away.is_empty() {
             format!("It can be read, but slower than usual: missing data of {chunks} has to be rebuilt.")
         } else {
             format!(
                 "It can be read, but slower than usual: {away} cannot be reached, which has data of {chunks}."
             )
         };
-        return (State::Slow, why);
+        return (State::Slow, reason);
     }
     let here = report.nodes.iter().find(|node| node.node == me);
     let is_hot = here.is_some_and(|node| node.hot_bytes > 0);
-    let why = match (report.chunks, is_hot) {
+    let reason = match (report.chunks, is_hot) {
         (0, _) => "Nothing is wrong. It is so small that every node has it.",
         (_, true) => "Nothing is wrong, and this node has a local copy.",
         (_, false) => {
             "Nothing is wrong. The first read on this node gets the data from the disks of the cluster; later ones are faster."
         }
     };
-    (State::Fine, why.into())
+    (State::Fine, reason.into())
 }
 
 #[cfg(test)]
@@ -98,25 +98,25 @@ mod tests {
             locks: Vec::new(),
             origins: Default::default(),
         };
-        let told = |report: &Report, me, has_quorum| explain(report, NodeId(me), has_quorum);
-        assert!(told(&report, 1, true).1.contains("The first read on this node"));
-        assert!(told(&report, 2, true).1.contains("local copy"));
+        let text = |report: &Report, me, has_quorum| explain(report, NodeId(me), has_quorum);
+        assert!(text(&report, 1, true).1.contains("The first read on this node"));
+        assert!(text(&report, 2, true).1.contains("local copy"));
         report.incomplete_chunks = 2;
-        assert!(told(&report, 1, true).1.contains("redundancy is reduced for 2 chunks"));
+        assert!(text(&report, 1, true).1.contains("redundancy is reduced for 2 chunks"));
         report.nodes[0].missing = 2;
-        assert!(told(&report, 1, true).1.contains("of 2 chunks has to be rebuilt"));
+        assert!(text(&report, 1, true).1.contains("of 2 chunks has to be rebuilt"));
         report.locks.push(LockReport {
             node: Some(NodeId(2)),
             kind: "flock".into(),
             exclusive: true,
             pid: 7,
         });
-        assert_eq!(told(&report, 1, true).0, State::Locked);
+        assert_eq!(text(&report, 1, true).0, State::Locked);
         report.unreadable_chunks = 1;
-        assert!(told(&report, 1, true).1.contains("Data is lost: 1 of 3 chunks"));
+        assert!(text(&report, 1, true).1.contains("Data is lost: 1 of 3 chunks"));
         report.nodes[2].answers = false;
-        let (state, why) = told(&report, 1, true);
-        assert!(state == State::Unavailable && why.contains("while node3 cannot be reached"), "{why}");
-        assert!(told(&report, 1, false).1.contains("majority"));
+        let (state, reason) = text(&report, 1, true);
+        assert!(state == State::Unavailable && reason.contains("while node3 cannot be reached"), "{reason}");
+        assert!(text(&report, 1, false).1.contains("majority"));
     }
 }

@@ -28,7 +28,7 @@ const FILES_MAX: usize = 10_000;
 const LINKS_MAX: usize = 40;
 /// Most commits whose origin is shown.
 const ORIGINS_MAX: usize = 20;
-const LOCK_PATIENCE: Duration = Duration::from_secs(2);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Output of `why --json`. Scripts depend on it: add fields, but never remove any.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -127,7 +127,7 @@ impl AdminRequest for Why {
     }
 
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<Report> {
-        let has_quorum = node.meta.catch_up(QUORUM_DEADLINE).await.is_ok();
+        let has_quorum = node.meta.catch_up(QUORUM_TIMEOUT).await.is_ok();
         let names = node.paths.names(&self.path)?;
         let found =
             node.meta.read_known(|view| follow(view, &node.paths, names.clone(), self.user.as_ref())).await;
@@ -189,8 +189,8 @@ impl AdminRequest for Why {
 
 impl Why {
     fn forbidden(&self) -> Error {
-        let why = format!("you do not have permission to read {}", self.path.display());
-        Error::new(Kind::AccessDenied, why)
+        let reason = format!("you do not have permission to read {}", self.path.display());
+        Error::new(Kind::AccessDenied, reason)
     }
 
     /// Why there is nothing at this path.
@@ -213,13 +213,13 @@ impl Why {
             }
         }
         let shown = describe(&node.paths, &path);
-        let why = match deleted {
+        let reason = match deleted {
             Some(at) => {
                 format!("{shown} was deleted at {}. To restore it: hfcache trash restore {shown}", utc(at))
             }
             None => format!("{shown} does not exist, or is a link to something that does not exist"),
         };
-        Ok(Error::new(Kind::NotFound, why))
+        Ok(Error::new(Kind::NotFound, reason))
     }
 }
 
@@ -346,7 +346,7 @@ async fn locks(node: &RunningNode, ino: InodeId) -> Vec<LockReport> {
     let mut found = Vec::new();
     for (kind, word) in [(LockKind::Flock, "flock"), (LockKind::Posix, "fcntl")] {
         let any = Lock { kind, owner: u64::MAX, exclusive: true, start: 0, end: u64::MAX, pid: 0 };
-        let tested = tokio::time::timeout(LOCK_PATIENCE, node.meta.locks().lock_test(ino, any)).await;
+        let tested = tokio::time::timeout(LOCK_TIMEOUT, node.meta.locks().lock_test(ino, any)).await;
         let Ok(Ok(Some(holder))) = tested else { continue };
         let sessions = node.meta.read_known(|view| view.sessions()).await.unwrap_or_default();
         found.push(LockReport {

@@ -1,10 +1,10 @@
 //! What nodes report about themselves, for `status`. Missing fields get their default, so that nodes of different
 //! versions understand each other.
 
-use super::activity::{Flow, TrafficFacts};
+use super::activity::{Flow, TrafficStatus};
 use super::call::{StatusRequest, ask_for};
-use super::orders::KeptFacts;
-use super::repair_speed::RepairFacts;
+use super::orders::KeptStatus;
+use super::repair_speed::RepairStatus;
 use crate::units::{count, list, rough};
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::Net;
@@ -19,7 +19,7 @@ use std::time::Duration;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct NodeFacts {
+pub struct NodeInfo {
     pub version: String,
     pub commit: Option<String>,
     /// The newest cluster version that its program supports.
@@ -59,25 +59,25 @@ pub struct NodeFacts {
     /// The same for the directories of local copies.
     pub unusable_copy_dirs: BTreeMap<PathBuf, String>,
     /// Its standing orders.
-    pub kept: Vec<KeptFacts>,
+    pub kept: Vec<KeptStatus>,
     /// The URL of its Hub endpoint, or why there is none.
     pub hub: String,
     /// When the certificate of the Hub endpoint expires; `None` if it has none.
     pub certificate_expires: Option<Timestamp>,
     /// `None` for a node without storage.
-    pub shards: Option<ShardFacts>,
+    pub shards: Option<ShardStatus>,
     /// How far it has checked its stored data.
     pub scrub: Option<ScrubProgress>,
     /// Traffic of the last seconds.
     pub traffic: Flow,
     /// Counters since the start, by the names in docs/monitoring.md.
     pub counters: BTreeMap<String, u64>,
-    pub workers: Vec<WorkerFacts>,
+    pub workers: Vec<WorkerStatus>,
 }
 
 /// Background work of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WorkerFacts {
+pub struct WorkerStatus {
     pub name: String,
     pub state: WorkerState,
     /// Why its last step has failed.
@@ -92,9 +92,9 @@ pub enum WorkerState {
     Done,
 }
 
-pub type WorkerStates = Arc<Mutex<BTreeMap<&'static str, WorkerFacts>>>;
+pub type WorkerStates = Arc<Mutex<BTreeMap<&'static str, WorkerStatus>>>;
 
-impl NodeFacts {
+impl NodeInfo {
     /// Version and commit.
     pub fn program(&self) -> String {
         match &self.commit {
@@ -112,7 +112,7 @@ impl NodeFacts {
 /// The shards of a storage node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ShardFacts {
+pub struct ShardStatus {
     pub held: u64,
     pub bytes: u64,
     /// Shards that should be here but are not yet.
@@ -133,10 +133,10 @@ pub struct ShardFacts {
     pub full: bool,
     /// None of its disks can be used for new shards.
     pub no_disk: bool,
-    pub repair: RepairFacts,
+    pub repair: RepairStatus,
 }
 
-impl ShardFacts {
+impl ShardStatus {
     /// How many shards it is rebuilding. The other missing ones need help.
     pub fn rebuilding(&self) -> u64 {
         if self.full || self.no_disk { 0 } else { self.missing.saturating_sub(self.lost) }
@@ -144,7 +144,7 @@ impl ShardFacts {
 }
 
 /// How long it takes until these nodes miss nothing. They work at the same time. `None` if that is unknown for one of them.
-pub fn repair_seconds_left<'a>(nodes: impl IntoIterator<Item = &'a ShardFacts>) -> Option<u64> {
+pub fn repair_seconds_left<'a>(nodes: impl IntoIterator<Item = &'a ShardStatus>) -> Option<u64> {
     let busy = nodes.into_iter().filter(|shards| shards.rebuilding() > 0);
     let left: Option<Vec<u64>> = busy.map(|shards| shards.repair.seconds_left).collect();
     left?.into_iter().max()
@@ -198,7 +198,7 @@ impl LeaveProgress {
     }
 }
 
-pub async fn ask(net: &dyn Net, node: NodeId, deadline: Duration) -> Result<NodeFacts> {
+pub async fn ask(net: &dyn Net, node: NodeId, deadline: Duration) -> Result<NodeInfo> {
     ask_for(net, node, &StatusRequest::default(), deadline).await
 }
 
@@ -207,7 +207,7 @@ pub async fn ask_traffic(
     net: &dyn Net,
     nodes: impl IntoIterator<Item = NodeId>,
     deadline: Duration,
-) -> BTreeMap<NodeId, TrafficFacts> {
+) -> BTreeMap<NodeId, TrafficStatus> {
     let request = StatusRequest { traffic: true, ..StatusRequest::default() };
     let ask = async |node| Some((node, ask_for(net, node, &request, deadline).await.ok()?));
     let asked = nodes.into_iter().map(ask);
@@ -219,7 +219,7 @@ pub async fn ask_all(
     net: &dyn Net,
     nodes: impl IntoIterator<Item = NodeId>,
     deadline: Duration,
-) -> BTreeMap<NodeId, Result<NodeFacts>> {
+) -> BTreeMap<NodeId, Result<NodeInfo>> {
     let asked = nodes.into_iter().map(|node| async move { (node, ask(net, node, deadline).await) });
     futures::future::join_all(asked).await.into_iter().collect()
 }
@@ -230,24 +230,24 @@ mod tests {
 
     #[test]
     fn facts_of_another_version_are_understood() {
-        let old: NodeFacts = serde_json::from_str(r#"{"version":"0.0.9"}"#).unwrap();
-        assert_eq!(old, NodeFacts { version: "0.0.9".into(), ..NodeFacts::default() });
+        let old: NodeInfo = serde_json::from_str(r#"{"version":"0.0.9"}"#).unwrap();
+        assert_eq!(old, NodeInfo { version: "0.0.9".into(), ..NodeInfo::default() });
         let new = r#"{"version":"9","colour":"red","shards":{"held":3,"speed":1}}"#;
-        let new: NodeFacts = serde_json::from_str(new).unwrap();
+        let new: NodeInfo = serde_json::from_str(new).unwrap();
         assert_eq!(new.shards.unwrap().held, 3);
     }
 
     #[test]
     fn the_slowest_node_decides_how_long_it_takes() {
         let node = |missing, seconds_left| {
-            let repair = RepairFacts { seconds_left, ..RepairFacts::default() };
-            ShardFacts { missing, repair, ..ShardFacts::default() }
+            let repair = RepairStatus { seconds_left, ..RepairStatus::default() };
+            ShardStatus { missing, repair, ..ShardStatus::default() }
         };
         let done = node(0, None);
         let fast = node(3, Some(9));
         let slow = node(3, Some(80));
         let new = node(3, None);
-        let full = ShardFacts { full: true, ..new.clone() };
+        let full = ShardStatus { full: true, ..new.clone() };
         assert_eq!(repair_seconds_left([&done, &fast, &slow, &full]), Some(80));
         assert_eq!(repair_seconds_left([&fast, &new]), None);
         assert_eq!(repair_seconds_left([&done]), None);
