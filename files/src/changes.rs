@@ -155,7 +155,7 @@ impl Files {
         self.cache.all_pages_changed();
     }
 
-    /// Notes which changes are this node's own, and whether its session was lost.
+    /// Records which changes are this node's own, and whether its session was lost.
     pub(crate) fn check_session(&self) {
         let session = &self.env.session;
         let status = self.env.meta.status();

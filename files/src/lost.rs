@@ -51,7 +51,7 @@ impl Files {
         Ok(lost)
     }
 
-    /// Fails the noted handles of these inodes and drops their dirty bytes. If the session has ended, so do all handles
+    /// Fails the recorded handles of these inodes and drops their dirty bytes. If the session has ended, so do all handles
     /// that may have had a lock. This is one step, because this process may end at any time, too.
     pub(crate) fn fail_handles(&self, lost: &BTreeSet<InodeId>, session_has_ended: bool) -> Result<()> {
         let mut changes = Changes::default();

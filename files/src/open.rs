@@ -139,7 +139,7 @@ impl Files {
         if has_copy {
             self.report_load(Load::OpenedCopy(file.ino));
         }
-        // Notes which version the pages have from now on.
+        // Records which version the pages have from now on.
         let keep_cache = self.for_cache
             && !has_copy
             && !mode.twin

@@ -32,12 +32,12 @@ pub fn linearizable(operations: &[Operation]) -> Option<String> {
     for_each_register(operations, register)
 }
 
-fn for_each_register(operations: &[Operation], judge: fn(&[Operation]) -> Option<String>) -> Option<String> {
+fn for_each_register(operations: &[Operation], evaluate: fn(&[Operation]) -> Option<String>) -> Option<String> {
     let mut keys: BTreeMap<usize, Vec<Operation>> = BTreeMap::new();
     for o in operations {
         keys.entry(o.key).or_default().push(*o);
     }
-    keys.into_iter().find_map(|(key, of_key)| Some(format!("register {key}: {}", judge(&of_key)?)))
+    keys.into_iter().find_map(|(key, of_key)| Some(format!("register {key}: {}", evaluate(&of_key)?)))
 }
 
 fn missed(operations: &[Operation]) -> Option<String> {

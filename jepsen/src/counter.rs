@@ -19,7 +19,7 @@ const POLL: Duration = Duration::from_millis(4);
 const AFTER_ERROR: Duration = Duration::from_millis(50);
 /// How long a lock is guaranteed to last, whatever happens to its holder's node. A node that is away for longer loses
 /// its session, but its client notices only at its next call. So it may correctly report an increment late.
-const LOCK_LASTS: Duration = Duration::from_secs(9);
+const LOCK_LIFETIME: Duration = Duration::from_secs(9);
 /// Fixed length, so that one write replaces the number.
 const DIGITS: usize = 20;
 
@@ -101,19 +101,19 @@ fn attempt(dir: &Path, stop: &AtomicBool) -> Attempt {
                 Ok(()) => return Ok(Some(lock)),
                 Err(fs::TryLockError::WouldBlock) if stop.load(Ordering::Relaxed) => return Ok(None),
                 Err(fs::TryLockError::WouldBlock) => thread::sleep(POLL),
-                Err(fs::TryLockError::Error(why)) => return Err(why),
+                Err(fs::TryLockError::Error(error)) => return Err(error),
             }
         }
     };
     let lock = match held() {
         Ok(Some(lock)) => lock,
         Ok(None) => return Attempt::Refused(io::ErrorKind::WouldBlock.into()),
-        Err(why) => return Attempt::Refused(why),
+        Err(error) => return Attempt::Refused(error),
     };
     let from = sys::monotonic();
     let value = match value(dir) {
         Ok(old) => old + 1,
-        Err(why) => return Attempt::Refused(why),
+        Err(error) => return Attempt::Refused(error),
     };
     let written = || -> io::Result<()> {
         let file = File::options().write(true).open(dir.join("counter"))?;
@@ -138,8 +138,8 @@ fn client(dir: &Path, stop: &AtomicBool, random: SeededRng) {
                 tell(Line::Counted(increment));
                 thread::sleep(Duration::from_micros(random.below(5_000) as u64));
             }
-            Attempt::Refused(why) => {
-                assert_ne!(why.kind(), io::ErrorKind::InvalidData, "under the lock: {why}");
+            Attempt::Refused(reason) => {
+                assert_ne!(reason.kind(), io::ErrorKind::InvalidData, "under the lock: {reason}");
                 thread::sleep(AFTER_ERROR);
             }
             Attempt::Unknown => {
@@ -167,7 +167,7 @@ pub fn clients(dir: &Path, seeds: &[u64]) {
 }
 
 /// What is wrong with a run that left the counter at `last`, if anything.
-pub fn judge(done: &[Increment], unknown: u64, last: u64) -> Option<String> {
+pub fn evaluate(done: &[Increment], unknown: u64, last: u64) -> Option<String> {
     let mut done = done.to_vec();
     done.sort_by_key(|i| (i.value, i.from));
     for pair in done.windows(2) {
@@ -176,7 +176,7 @@ pub fn judge(done: &[Increment], unknown: u64, last: u64) -> Option<String> {
         if one.value == two.value {
             return Some(format!("{} was counted twice", one.value));
         }
-        let until = one.until.min(one.from + LOCK_LASTS);
+        let until = one.until.min(one.from + LOCK_LIFETIME);
         if two.from < until {
             let by = until - two.from;
             return Some(format!(
@@ -219,10 +219,10 @@ mod tests {
     #[test]
     fn what_is_wrong_is_found() {
         let good = [at(2, 20, 30), at(1, 0, 10), at(4, 30, 50)];
-        assert_eq!(judge(&good, 1, 4), None);
-        assert_eq!(judge(&good, 2, 5), None);
-        assert_eq!(judge(&[], 0, 0), None);
-        assert_eq!(judge(&[at(1, 0, 26_000), at(2, 11_000, 11_010)], 0, 2), None, "its node was frozen");
+        assert_eq!(evaluate(&good, 1, 4), None);
+        assert_eq!(evaluate(&good, 2, 5), None);
+        assert_eq!(evaluate(&[], 0, 0), None);
+        assert_eq!(evaluate(&[at(1, 0, 26_000), at(2, 11_000, 11_010)], 0, 2), None, "its node was frozen");
         for (done, unknown, last, word) in [
             (vec![at(1, 0, 10), at(1, 20, 30)], 1, 2, "twice"),
             (vec![at(1, 0, 10), at(2, 9, 30)], 0, 2, "at once"),
@@ -232,7 +232,7 @@ mod tests {
             (vec![at(1, 0, 10)], 1, 3, "ends at 3"),
             (vec![at(1, 0, 10), at(2, 20, 30)], 0, 1, "ends at 1"),
         ] {
-            let found = judge(&done, unknown, last).unwrap();
+            let found = evaluate(&done, unknown, last).unwrap();
             assert!(found.contains(word), "{found}");
         }
     }

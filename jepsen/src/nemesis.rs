@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 /// Upper limit of `HFCACHE_JEPSEN_SECONDS`.
 const SPAN_MAX: Duration = Duration::from_secs(3_600);
 /// For everything else in a test. After that, it counts as hanging.
-const PATIENCE: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 /// Shortest outage, in milliseconds.
 const OUTAGE_MIN: f64 = 300.0;
 /// Longest short outage: longer than an election.
@@ -21,7 +21,7 @@ const OUTAGE_SHORT: f64 = 2_800.0;
 /// A node that was away for this long may have lost its session. After [`OUTAGE_LOST`] it certainly has.
 const OUTAGE_LOSES: Duration = Duration::from_secs(7);
 /// Time for a node to notice that it lost its session.
-const BEGINS_ANEW: Duration = Duration::from_secs(3);
+const SESSION_LOSS_DELAY: Duration = Duration::from_secs(3);
 /// Shortest long outage: longer than a session lasts.
 const OUTAGE_LOST: f64 = 12_000.0;
 /// Longest outage.
@@ -52,7 +52,7 @@ impl Fault {
         all
     }
 
-    fn strike(self, cluster: &mut Cluster, node: usize) {
+    fn inject(self, cluster: &mut Cluster, node: usize) {
         match self {
             Self::Kill => cluster.node_mut(node).kill(),
             Self::Pause | Self::Stutter => cluster.node(node).pause(),
@@ -102,7 +102,7 @@ fn between(from: f64, to: f64, random: &SeededRng) -> Duration {
 }
 
 /// How often each fault was injected into a leader (`true`) or another node.
-pub type Struck = BTreeMap<(Fault, bool), usize>;
+pub type InjectedFault = BTreeMap<(Fault, bool), usize>;
 
 /// How long to inject faults; zero: one round of all faults.
 fn span() -> Duration {
@@ -112,7 +112,7 @@ fn span() -> Duration {
 
 /// A cluster whose nodes can be disconnected, if possible. With `HFCACHE_LIGHT`, it also has two light members.
 pub fn cluster(name: &str, nodes: usize) -> Cluster {
-    let lab = Arc::new(Lab::with_patience(name, span() + PATIENCE));
+    let lab = Arc::new(Lab::with_timeout(name, span() + TIMEOUT));
     let network = Need::Namespaces.is_met().then(|| Network::new("c"));
     let mut cluster = Cluster::empty(&lab, "", network);
     cluster.grow_to(nodes);
@@ -124,19 +124,19 @@ pub fn cluster(name: &str, nodes: usize) -> Cluster {
 
 /// Runs clients while injecting faults for `HFCACHE_JEPSEN_SECONDS`, or for one round of all faults. Then stops the
 /// clients, even on failure. `keeper` is a program that holds files on every node meanwhile, see [`Held`].
-pub fn amid<'a>(
+pub fn with_faults<'a>(
     cluster: &mut Cluster,
     keeper: &str,
     restarts: &[AtomicU64],
     random: &SeededRng,
     stop: &AtomicBool,
     clients: Vec<Box<dyn FnOnce() + Send + 'a>>,
-) -> Struck {
+) -> InjectedFault {
     let struck = thread::scope(|scope| {
         for client in clients {
             scope.spawn(client);
         }
-        let struck = catch_unwind(AssertUnwindSafe(|| rampage(cluster, keeper, restarts, span(), random)));
+        let struck = catch_unwind(AssertUnwindSafe(|| inject_faults(cluster, keeper, restarts, span(), random)));
         stop.store(true, Ordering::Relaxed);
         struck
     });
@@ -151,15 +151,15 @@ pub fn amid<'a>(
 /// Injects faults for at least `span`: each possible one at least once into a leader and once into another node.
 /// Returns how often each was injected. Everything is repaired at the end. A node's value in `restarts` is odd while
 /// the node is down or may be starting over.
-fn rampage(
+fn inject_faults(
     cluster: &mut Cluster,
     keeper: &str,
     restarts: &[AtomicU64],
     span: Duration,
     random: &SeededRng,
-) -> Struck {
+) -> InjectedFault {
     let mut held = Held::start(keeper, cluster);
-    let mut done = Struck::new();
+    let mut done = InjectedFault::new();
     let mut plan: Vec<(Fault, bool)> =
         Fault::possible().into_iter().flat_map(|f| [(f, true), (f, false)]).collect();
     // More of these: a strict check needs nodes that lag slightly behind others, which happens only by chance.
@@ -197,12 +197,12 @@ fn rampage(
             }
         };
         count_restart();
-        next.0.strike(cluster, victim);
+        next.0.inject(cluster, victim);
         next.0.last(cluster, victim, outage, random);
         next.0.undo(cluster, victim);
         if !spared && next.0 != Fault::Kill {
             // It notices that its session has expired, and starts over.
-            thread::sleep(BEGINS_ANEW);
+            thread::sleep(SESSION_LOSS_DELAY);
             cluster.wait_healthy();
         }
         count_restart();

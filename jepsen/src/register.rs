@@ -90,7 +90,7 @@ pub fn write(dir: &Path, key: usize, value: u64) -> Outcome {
 }
 
 /// Operations of each client that succeed. A busy machine needs longer for them than all faults take.
-const LEAST: usize = 70;
+const OPERATIONS_MIN: usize = 70;
 
 /// Runs one client on one mount until told to stop, but does not end before it has done enough. `restarts` is
 /// incremented before the mount's node is killed, and again once it is back: in between, the path may lead to the empty
@@ -98,7 +98,7 @@ const LEAST: usize = 70;
 pub fn client(me: usize, dir: &Path, run: &Run, restarts: &AtomicU64, random: SeededRng) {
     let Run { history, values, stop } = run;
     let mut done = 0;
-    while !stop.load(Ordering::Relaxed) || done < LEAST {
+    while !stop.load(Ordering::Relaxed) || done < OPERATIONS_MIN {
         let before = restarts.load(Ordering::SeqCst);
         let key = random.below(KEYS);
         let outcome = if random.below(5) < 2 {
@@ -107,11 +107,11 @@ pub fn client(me: usize, dir: &Path, run: &Run, restarts: &AtomicU64, random: Se
         } else {
             history.record(me, key, Ask::Read, || match read(dir, key) {
                 Ok(value) => Outcome::Ok(value),
-                Err(why) => {
-                    assert_ne!(why.kind(), io::ErrorKind::InvalidData, "register {key}: {why}");
+                Err(error) => {
+                    assert_ne!(error.kind(), io::ErrorKind::InvalidData, "register {key}: {error}");
                     let mounted = before.is_multiple_of(2) && restarts.load(Ordering::SeqCst) == before;
-                    let missing = why.kind() == io::ErrorKind::NotFound;
-                    assert!(!(mounted && missing), "register {key} is missing: {why}");
+                    let missing = error.kind() == io::ErrorKind::NotFound;
+                    assert!(!(mounted && missing), "register {key} is missing: {error}");
                     Outcome::Fail
                 }
             })

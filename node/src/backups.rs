@@ -93,7 +93,7 @@ impl Backups {
         Ok(())
     }
 
-    /// Notes that other nodes save the backups, and deletes those that no newer ones will push out.
+    /// Records that other nodes save the backups, and deletes those that no newer ones will push out.
     pub async fn leave_to(&self, others: Writers) -> Result<()> {
         *self.others.lock() = Some(others);
         let dir = self.dir.clone();

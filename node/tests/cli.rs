@@ -109,8 +109,8 @@ fn a_node_is_made_once_and_knows_itself() {
     let dir = Dir::new();
     let out = dir.init();
     assert_eq!(out.status.code(), Some(0), "{}", text(&out.stderr));
-    let said = text(&out.stdout);
-    assert!(said.contains("echo hfc2.") && said.contains("| hfcache node join - --data"), "{said}");
+    let output = text(&out.stdout);
+    assert!(output.contains("echo hfc2.") && output.contains("| hfcache node join - --data"), "{output}");
     assert!(dir.0.path().join("mnt").is_dir());
 
     let again = dir.init();
@@ -153,8 +153,8 @@ fn damage_is_named_with_the_way_back() {
     std::fs::write(dir.0.path().join("data/hfcache.toml"), format!("colour = \"red\"\n{config}")).unwrap();
     let out = run();
     assert_eq!(out.status.code(), Some(1));
-    let said = text(&out.stderr);
-    assert!(said.contains("colour") && said.contains("line 1") && said.contains("hfcache.toml"), "{said}");
+    let output = text(&out.stderr);
+    assert!(output.contains("colour") && output.contains("line 1") && output.contains("hfcache.toml"), "{output}");
     // Cut inside a string: half a file can be a valid configuration, with which the node would run.
     let cut = config.find("listen = \"").unwrap() + "listen = \"".len();
     std::fs::write(dir.0.path().join("data/hfcache.toml"), &config[..cut]).unwrap();
@@ -164,8 +164,8 @@ fn damage_is_named_with_the_way_back() {
     let format = std::fs::read_to_string(dir.0.path().join("data/format")).unwrap();
     for (number, age) in [("99", "newer"), ("1", "older")] {
         std::fs::write(dir.0.path().join("data/format"), format!("hfcache data {number}\n")).unwrap();
-        let said = text(&run().stderr);
-        assert!(said.contains(&format!("format {number}")) && said.contains(age), "{said}");
+        let output = text(&run().stderr);
+        assert!(output.contains(&format!("format {number}")) && output.contains(age), "{output}");
     }
     std::fs::write(dir.0.path().join("data/format"), format).unwrap();
 
@@ -196,13 +196,13 @@ fn what_would_fail_at_the_start_is_said_before_it() {
         text(&out.stderr)
     };
     std::fs::write(dir.0.path().join("mnt/file"), "").unwrap();
-    let said = run();
-    assert!(said.contains("not empty") || said.contains("/dev/fuse"), "{said}");
+    let output = run();
+    assert!(output.contains("not empty") || output.contains("/dev/fuse"), "{output}");
     std::fs::remove_file(dir.0.path().join("mnt/file")).unwrap();
     let gossip = format!("127.0.0.1:{}", dir.1 + 1);
     let _taken = std::net::UdpSocket::bind(&gossip).unwrap();
-    let said = run();
-    assert!(said.contains(&gossip) || said.contains("/dev/fuse"), "{said}");
+    let output = run();
+    assert!(output.contains(&gossip) || output.contains("/dev/fuse"), "{output}");
 }
 
 #[test]

@@ -36,7 +36,7 @@ const MARK: usize = 6;
 
 /// What all clients of a simulation did.
 #[derive(Default)]
-pub struct Notes {
+pub struct ClientLog {
     pub operations: Mutex<Vec<Operation>>,
     pub increments: Mutex<Vec<Increment>>,
     /// Increments that may have taken effect.
@@ -54,7 +54,7 @@ pub struct Notes {
 pub struct Client {
     pub world: Arc<World>,
     pub machine: Arc<Machine>,
-    pub notes: Arc<Notes>,
+    pub client_log: Arc<ClientLog>,
     pub rng: SeededRng,
     pub id: usize,
 }
@@ -162,14 +162,14 @@ pub async fn read_file(node: &Running, dir: InodeId, name: &str) -> Result<Vec<u
 }
 
 /// Creates the files that clients use.
-pub async fn prepare(node: &Running, notes: &Notes) -> Result<()> {
+pub async fn prepare(node: &Running, client_log: &ClientLog) -> Result<()> {
     for key in 0..REGISTERS {
-        let value = notes.next.fetch_add(1, Ordering::Relaxed);
+        let value = client_log.next.fetch_add(1, Ordering::Relaxed);
         write_value(node, key, value, &format!("r{key}")).await?;
         let ask = Ask::Write(value);
         let outcome = Outcome::Ok(value);
         let made = Operation { client: 0, key, ask, outcome, called: 0, answered: 1 };
-        notes.operations.lock().push(made);
+        client_log.operations.lock().push(made);
     }
     write_file(node, ROOT, "counter", format!("{:0DIGITS$}", 0).as_bytes()).await?;
     write_file(node, ROOT, "lock", b"").await?;
@@ -184,7 +184,7 @@ impl Client {
     /// Runs until told to stop.
     pub async fn run(self) {
         let work = if self.id < self.world.machines.len() { MARK } else { self.rng.below(MARK) };
-        while !self.notes.stop.load(Ordering::Relaxed) {
+        while !self.client_log.stop.load(Ordering::Relaxed) {
             let Some(node) = self.machine.running() else {
                 tokio::time::sleep(AFTER_ERROR).await;
                 continue;
@@ -210,7 +210,7 @@ impl Client {
 
     fn record(&self, key: usize, ask: Ask, outcome: Outcome, called: u64) -> bool {
         let operation = Operation { client: self.id, key, ask, outcome, called, answered: self.now() };
-        self.notes.operations.lock().push(operation);
+        self.client_log.operations.lock().push(operation);
         matches!(outcome, Outcome::Ok(_))
     }
 
@@ -225,7 +225,7 @@ impl Client {
 
     async fn write_register(&self, node: &Running, key: usize) -> bool {
         let called = self.now();
-        let value = self.notes.next.fetch_add(1, Ordering::Relaxed);
+        let value = self.client_log.next.fetch_add(1, Ordering::Relaxed);
         let temporary = format!("t{value}");
         let made = node.power.run(write_value(node, key, value, &temporary)).await;
         self.knows(&temporary, &made);
@@ -315,11 +315,11 @@ impl Client {
                     match node.power.run(written).await {
                         Some(Ok(())) => {
                             let done = Increment { value: old + 1, from, until: self.world.elapsed() };
-                            self.notes.increments.lock().push(done);
+                            self.client_log.increments.lock().push(done);
                             true
                         }
                         _ => {
-                            self.notes.unknown.fetch_add(1, Ordering::Relaxed);
+                            self.client_log.unknown.fetch_add(1, Ordering::Relaxed);
                             false
                         }
                     }
@@ -341,7 +341,7 @@ impl Client {
         let Some(Ok(handle)) = node.power.run(open(node, ROOT, "log", mode)).await else { return false };
         let writer = self.id as u64;
         let number = {
-            let mut logged = self.notes.logged.lock();
+            let mut logged = self.client_log.logged.lock();
             let tried = &mut logged.entry(writer).or_default().1;
             *tried += 1;
             *tried
@@ -354,7 +354,7 @@ impl Client {
         };
         let good = matches!(node.power.run(appended).await, Some(Ok(())));
         if good {
-            self.notes.logged.lock().entry(writer).or_default().0.push(number);
+            self.client_log.logged.lock().entry(writer).or_default().0.push(number);
         }
         node.power.run(close(node, &handle)).await;
         good
@@ -368,7 +368,7 @@ impl Client {
             Some(Err(e)) if e.kind() == Kind::NoData => Some(0),
             _ => return,
         };
-        let possible = self.notes.marks.lock().get(&of).cloned().unwrap_or_else(|| [0].into());
+        let possible = self.client_log.marks.lock().get(&of).cloned().unwrap_or_else(|| [0].into());
         if !found.is_some_and(|found| possible.contains(&found)) {
             self.world.wrong(|| format!("mark {of} is {found:?}, but was set to one of {possible:?}"));
         }
@@ -376,7 +376,7 @@ impl Client {
 
     async fn mark(&self, node: &Running) -> bool {
         self.check_mark(node, self.id).await;
-        let next = self.notes.next.fetch_add(1, Ordering::Relaxed);
+        let next = self.client_log.next.fetch_add(1, Ordering::Relaxed);
         let name = format!("user.{}", self.id);
         let value = format!("{next:0DIGITS$}");
         let set = async {
@@ -384,7 +384,7 @@ impl Client {
             node.files.fsync_names(ROOT).await
         };
         let good = matches!(node.power.run(set).await, Some(Ok(())));
-        let mut marks = self.notes.marks.lock();
+        let mut marks = self.client_log.marks.lock();
         let possible = marks.entry(self.id).or_insert_with(|| [0].into());
         if good {
             possible.clear();

@@ -17,7 +17,7 @@ const REPLICAS: u64 = 5;
 const WRITES: u32 = 200;
 const WINDOW: Duration = Duration::from_secs(20);
 /// Until members are idle, and the voters are chosen.
-const CALM: Duration = Duration::from_secs(10);
+const SETTLE_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Costs {
@@ -75,9 +75,9 @@ pub async fn measure(members: u64) -> Result<Costs> {
     let output = make_directory(writer, "output").await?;
     try_join_all(all.iter().map(load)).await?;
     // The members have fetched this directory along with its neighbour. They drop it at its first change.
-    sleep(CALM).await;
+    sleep(SETTLE_TIME).await;
     write(writer, output, "first").await?;
-    sleep(CALM).await;
+    sleep(SETTLE_TIME).await;
 
     let idle = messages_in_window(&world, async { Ok(()) }).await?;
     let writes = async {
@@ -153,7 +153,7 @@ async fn check_shard(node: &Running, number: u8) -> Result<()> {
 /// its replica. In the end, some have round trips of 1 to 3 s.
 pub async fn storm(members: u64) -> Result<Storm> {
     let world: Arc<World> = World::found(1, (REPLICAS, 0), false).await?;
-    sleep(CALM).await;
+    sleep(SETTLE_TIME).await;
     let writer = world.replicas()[0].running().ok_or(Kind::Unavailable)?;
     for number in 0..4 {
         let dir = make_directory(&writer, &number.to_string()).await?;

@@ -151,7 +151,7 @@ fn pieces(offset: u64, len: usize) -> impl Iterator<Item = (u64, Range<usize>, R
 }
 
 #[derive(Debug)]
-struct Platter {
+struct DiskState {
     /// Not by `Path`, which is slow to compare.
     names: BTreeMap<OsString, Name>,
     /// Changes that are not durable: names, and what they were before.
@@ -168,7 +168,7 @@ struct Platter {
     run: u64,
 }
 
-impl Platter {
+impl DiskState {
     fn set_name(&mut self, path: &Path, name: Option<Name>) -> Option<Name> {
         match name {
             Some(name) => self.names.insert(path.into(), name),
@@ -232,14 +232,14 @@ impl Platter {
 /// A disk, as one run of a node sees it.
 #[derive(Clone, Debug)]
 pub struct SimDisk {
-    platter: Arc<Mutex<Platter>>,
+    state: Arc<Mutex<DiskState>>,
     run: u64,
     power: Power,
 }
 
 impl Default for SimDisk {
     fn default() -> Self {
-        let platter = Platter {
+        let state = DiskState {
             names: BTreeMap::from([("/".into(), Name::Directory)]),
             journal: Vec::new(),
             files: BTreeMap::new(),
@@ -251,7 +251,7 @@ impl Default for SimDisk {
             changes_left: None,
             run: 0,
         };
-        Self { platter: Arc::new(Mutex::new(platter)), run: 0, power: Power::default() }
+        Self { state: Arc::new(Mutex::new(state)), run: 0, power: Power::default() }
     }
 }
 
@@ -259,59 +259,59 @@ impl SimDisk {
     /// The disk for the next run of the node. With `rng`, the machine has lost power since the last one; otherwise only the
     /// program has ended.
     pub fn restarted(&self, power: Power, rng: Option<&SeededRng>) -> Self {
-        let mut platter = self.platter.lock();
+        let mut state = self.state.lock();
         if let Some(rng) = rng {
-            let kept = rng.below(platter.journal.len() + 1);
-            for (path, old) in platter.journal.split_off(kept).into_iter().rev().flatten() {
-                platter.set_name(&path, old);
+            let kept = rng.below(state.journal.len() + 1);
+            for (path, old) in state.journal.split_off(kept).into_iter().rev().flatten() {
+                state.set_name(&path, old);
             }
-            platter.journal.clear();
-            platter.files.values_mut().for_each(|file| file.lose_power(rng));
+            state.journal.clear();
+            state.files.values_mut().for_each(|file| file.lose_power(rng));
         }
-        platter.collect();
-        platter.changes_left = None;
-        platter.faulty = false;
-        platter.run += 1;
-        Self { platter: self.platter.clone(), run: platter.run, power }
+        state.collect();
+        state.changes_left = None;
+        state.faulty = false;
+        state.run += 1;
+        Self { state: self.state.clone(), run: state.run, power }
     }
 
     /// The power fails in the middle of the work, after this many changes.
     pub fn fail_after(&self, changes: u64) {
-        self.platter.lock().changes_left = Some(changes);
+        self.state.lock().changes_left = Some(changes);
     }
 
     /// Every call fails, or no longer.
     pub fn set_failing(&self, failing: bool) {
-        self.platter.lock().failing = failing;
+        self.state.lock().failing = failing;
     }
 
     /// Ends all faults, also those to come.
     pub fn repair(&self) {
-        let mut platter = self.platter.lock();
-        platter.size = SIZE;
-        platter.failing = false;
-        platter.changes_left = None;
+        let mut state = self.state.lock();
+        state.size = SIZE;
+        state.failing = false;
+        state.changes_left = None;
     }
 
     /// Whether this run of the node has seen its disk fail.
     pub fn is_faulty(&self) -> bool {
-        self.platter.lock().faulty
+        self.state.lock().faulty
     }
 
     /// Leaves this many free bytes.
     pub fn leave_free(&self, bytes: u64) {
-        let mut platter = self.platter.lock();
-        platter.size = platter.used + bytes;
+        let mut state = self.state.lock();
+        state.size = state.used + bytes;
     }
 
     pub fn enlarge(&self) {
-        self.platter.lock().size = SIZE;
+        self.state.lock().size = SIZE;
     }
 
     /// Flips a bit in some of the files below a directory. Returns how many.
     pub fn rot(&self, below: &Path, rng: &SeededRng) -> usize {
-        let mut platter = self.platter.lock();
-        let found: Vec<FileId> = platter
+        let mut state = self.state.lock();
+        let found: Vec<FileId> = state
             .names
             .iter()
             .filter_map(|(path, name)| match name {
@@ -321,7 +321,7 @@ impl SimDisk {
             .collect();
         let mut flipped = 0;
         for id in found.into_iter().filter(|_| rng.happens(300)) {
-            let Some(file) = platter.files.get_mut(&id).filter(|file| file.len > 0) else { continue };
+            let Some(file) = state.files.get_mut(&id).filter(|file| file.len > 0) else { continue };
             let at = rng.within(0..file.len);
             if let Some(page) = file.pages.get_mut(&(at / PAGE)) {
                 Arc::make_mut(page)[(at % PAGE) as usize] ^= 1 << rng.below(8);
@@ -332,16 +332,16 @@ impl SimDisk {
     }
 
     /// Runs a call of this run of the node.
-    fn act<T>(&self, changes: bool, act: impl FnOnce(&mut Platter) -> Result<T>) -> Result<T> {
-        let mut platter = self.platter.lock();
-        if platter.run != self.run || !self.power.is_on() {
+    fn act<T>(&self, changes: bool, act: impl FnOnce(&mut DiskState) -> Result<T>) -> Result<T> {
+        let mut state = self.state.lock();
+        if state.run != self.run || !self.power.is_on() {
             return Err(Error::new(Kind::Io, "the simulated machine is off"));
         }
-        if platter.failing {
-            platter.faulty = true;
+        if state.failing {
+            state.faulty = true;
             return Err(Error::new(Kind::Io, "the simulated disk fails"));
         }
-        if changes && let Some(left) = &mut platter.changes_left {
+        if changes && let Some(left) = &mut state.changes_left {
             match left.checked_sub(1) {
                 Some(less) => *left = less,
                 None => {
@@ -350,26 +350,26 @@ impl SimDisk {
                 }
             }
         }
-        act(&mut platter)
+        act(&mut state)
     }
 
     fn open_file(&self, path: &Path, create: bool, truncate: bool) -> Result<SimFile> {
-        let id = self.act(create, |platter| {
-            let id = match platter.names.get(path.as_os_str()) {
+        let id = self.act(create, |state| {
+            let id = match state.names.get(path.as_os_str()) {
                 Some(Name::File(id)) => *id,
                 Some(Name::Directory) => return Err(Kind::IsDirectory.into()),
                 None if create => {
-                    platter.check_directory(path)?;
-                    platter.next += 1;
-                    let id = platter.next;
-                    platter.files.insert(id, File::default());
-                    platter.set_names(&[(path, Some(Name::File(id)))]);
+                    state.check_directory(path)?;
+                    state.next += 1;
+                    let id = state.next;
+                    state.files.insert(id, File::default());
+                    state.set_names(&[(path, Some(Name::File(id)))]);
                     id
                 }
                 None => return Err(Kind::NotFound.into()),
             };
             if truncate {
-                platter.change(id, 0, |file| file.set_len(0))?;
+                state.change(id, 0, |file| file.set_len(0))?;
             }
             Ok(id)
         });
@@ -385,9 +385,9 @@ impl Disk for SimDisk {
 
     fn open_alone(&self, path: &Path) -> Result<Box<dyn DiskFile>> {
         let mut file = self.open_file(path, true, false)?;
-        self.act(false, |platter| {
-            let run = platter.run;
-            let locked = &mut platter.file(file.id)?.locked;
+        self.act(false, |state| {
+            let run = state.run;
+            let locked = &mut state.file(file.id)?.locked;
             if *locked == Some(run) {
                 return Err(Error::new(Kind::Busy, format!("{} is open", path.display())));
             }
@@ -399,53 +399,53 @@ impl Disk for SimDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
-        self.act(true, |platter| {
-            let name = platter.names.get(from.as_os_str()).copied().ok_or(Kind::NotFound)?;
-            platter.check_directory(to)?;
-            platter.set_names(&[(from, None), (to, Some(name))]);
+        self.act(true, |state| {
+            let name = state.names.get(from.as_os_str()).copied().ok_or(Kind::NotFound)?;
+            state.check_directory(to)?;
+            state.set_names(&[(from, None), (to, Some(name))]);
             Ok(())
         })
         .doing(|| format!("rename {} to {}", from.display(), to.display()))
     }
 
     fn remove(&self, path: &Path) -> Result<()> {
-        self.act(true, |platter| {
-            if let Some(Name::File(_)) = platter.names.get(path.as_os_str()) {
-                platter.set_names(&[(path, None)]);
+        self.act(true, |state| {
+            if let Some(Name::File(_)) = state.names.get(path.as_os_str()) {
+                state.set_names(&[(path, None)]);
             }
             Ok(())
         })
     }
 
     fn create_dir(&self, path: &Path) -> Result<()> {
-        self.act(true, |platter| {
+        self.act(true, |state| {
             let missing: Vec<&Path> =
-                path.ancestors().take_while(|dir| !platter.names.contains_key(dir.as_os_str())).collect();
+                path.ancestors().take_while(|dir| !state.names.contains_key(dir.as_os_str())).collect();
             let made: Vec<_> = missing.into_iter().map(|dir| (dir, Some(Name::Directory))).collect();
-            platter.set_names(&made);
+            state.set_names(&made);
             Ok(())
         })
     }
 
     fn list(&self, path: &Path) -> Result<Vec<PathBuf>> {
-        self.act(false, |platter| {
+        self.act(false, |state| {
             let prefix = path.join("").into_os_string();
-            let all = platter.names.range(prefix.clone()..).map(|(at, _)| at);
+            let all = state.names.range(prefix.clone()..).map(|(at, _)| at);
             let below = all.take_while(|at| at.as_encoded_bytes().starts_with(prefix.as_encoded_bytes()));
             Ok(below.map(PathBuf::from).filter(|at| at.parent() == Some(path)).collect())
         })
     }
 
     fn sync_dir(&self, _: &Path) -> Result<()> {
-        self.act(true, |platter| {
-            platter.journal.clear();
+        self.act(true, |state| {
+            state.journal.clear();
             Ok(())
         })
     }
 
     fn space(&self, _: &Path) -> Result<Space> {
-        self.act(false, |platter| {
-            Ok(Space { total: platter.size, free: platter.size.saturating_sub(platter.used) })
+        self.act(false, |state| {
+            Ok(Space { total: state.size, free: state.size.saturating_sub(state.used) })
         })
     }
 }
@@ -459,20 +459,20 @@ struct SimFile {
 
 impl DiskFile for SimFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize> {
-        self.disk.act(false, |platter| Ok(platter.file(self.id)?.read(buf, offset)))
+        self.disk.act(false, |state| Ok(state.file(self.id)?.read(buf, offset)))
     }
 
     fn write_at(&self, data: &[u8], offset: u64) -> Result<()> {
-        self.disk.act(true, |platter| {
+        self.disk.act(true, |state| {
             let end = offset + data.len() as u64;
-            let file = platter.file(self.id)?;
+            let file = state.file(self.id)?;
             let grows = if file.solid {
                 end.saturating_sub(file.len)
             } else {
                 let pages = offset / PAGE..end.div_ceil(PAGE);
                 pages.filter(|at| !file.pages.contains_key(at)).count() as u64 * PAGE
             };
-            platter.change(self.id, grows, |file| file.write(data, offset))
+            state.change(self.id, grows, |file| file.write(data, offset))
         })
     }
 
@@ -481,24 +481,24 @@ impl DiskFile for SimFile {
     }
 
     fn sync(&self) -> Result<()> {
-        self.disk.act(true, |platter| {
-            platter.file(self.id)?.sync();
-            platter.journal.clear();
+        self.disk.act(true, |state| {
+            state.file(self.id)?.sync();
+            state.journal.clear();
             Ok(())
         })
     }
 
     fn len(&self) -> Result<u64> {
-        self.disk.act(false, |platter| Ok(platter.file(self.id)?.len))
+        self.disk.act(false, |state| Ok(state.file(self.id)?.len))
     }
 
     fn set_len(&self, len: u64) -> Result<()> {
-        self.disk.act(true, |platter| platter.change(self.id, 0, |file| file.set_len(len)))
+        self.disk.act(true, |state| state.change(self.id, 0, |file| file.set_len(len)))
     }
 
     fn extend(&self, by: u64) -> Result<()> {
-        self.disk.act(true, |platter| {
-            platter.change(self.id, by, |file| {
+        self.disk.act(true, |state| {
+            state.change(self.id, by, |file| {
                 file.solid = true;
                 file.len += by;
             })
@@ -506,8 +506,8 @@ impl DiskFile for SimFile {
     }
 
     fn punch(&self, offset: u64, len: u64) -> Result<()> {
-        self.disk.act(true, |platter| {
-            platter.change(self.id, 0, |file| {
+        self.disk.act(true, |state| {
+            state.change(self.id, 0, |file| {
                 let end = (offset + len).min(file.len);
                 if offset < end {
                     file.zero(offset..end);
@@ -519,9 +519,9 @@ impl DiskFile for SimFile {
 
 impl Drop for SimFile {
     fn drop(&mut self) {
-        let mut platter = self.disk.platter.lock();
+        let mut state = self.disk.state.lock();
         if self.alone
-            && let Some(file) = platter.files.get_mut(&self.id)
+            && let Some(file) = state.files.get_mut(&self.id)
             && file.locked == Some(self.disk.run)
         {
             file.locked = None;

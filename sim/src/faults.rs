@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Breaks things for this long, and ends with the last of them still broken. `pause`: most milliseconds between two faults.
-pub async fn strike(world: &Arc<World>, rng: &SeededRng, time: Duration, pause: u64) -> usize {
+pub async fn inject(world: &Arc<World>, rng: &SeededRng, time: Duration, pause: u64) -> usize {
     let end = world.elapsed() + time;
     let mut count = 0;
     // Only the disk of this one damages data or fails, so that enough shards of each chunk remain.
@@ -25,7 +25,7 @@ pub async fn strike(world: &Arc<World>, rng: &SeededRng, time: Duration, pause: 
         count += 1;
         let machine = rng.pick(&world.machines).clone();
         if rng.happens(400) {
-            start_chores(world);
+            start_maintenance(world);
         }
         match rng.below(15) {
             0 | 1 => isolate(world, rng, &machine),
@@ -64,7 +64,7 @@ pub async fn strike(world: &Arc<World>, rng: &SeededRng, time: Duration, pause: 
 }
 
 /// Makes all nodes scrub, and compress what is stored plain, so that faults hit that work, too.
-pub fn start_chores(world: &World) {
+pub fn start_maintenance(world: &World) {
     tracing::info!("scrubbing and compression begin");
     for node in world.running().values() {
         node.store.scrub(ScrubOrder::Start);

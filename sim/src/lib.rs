@@ -6,7 +6,7 @@
 //! clients  programs that use the files of the cluster
 //! trees    programs that work in delegated directories
 //! faults   what goes wrong while they work
-//! ordeals  accidents in a healthy cluster
+//! accidents  accidents in a healthy cluster
 //! world    machines, and the real parts that run on them
 //! net  disk  clock  power  kernel            the simulated machines
 //! ```
@@ -24,7 +24,7 @@ pub mod kernel;
 pub mod link;
 pub mod mini;
 pub mod net;
-pub mod ordeals;
+pub mod accidents;
 pub mod power;
 pub mod run;
 pub mod trees;

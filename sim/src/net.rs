@@ -268,9 +268,9 @@ impl SimNet {
             && let Some(rng) = &self.wires.rng
             && rng.happens(BROKEN_PER_MILLE)
         {
-            let patience = rng.millis(0..2 * self.wires.slowness.load(Ordering::Relaxed));
+            let timeout = rng.millis(0..2 * self.wires.slowness.load(Ordering::Relaxed));
             let lost = |_| Error::new(Kind::Unavailable, "connection lost");
-            tokio::time::timeout(patience, answered).await.map_err(lost)?
+            tokio::time::timeout(timeout, answered).await.map_err(lost)?
         } else {
             answered.await
         };

@@ -1,10 +1,10 @@
 //! One simulation: clients work while things break. Then everything is repaired, and the cluster must recover completely.
 
-use crate::clients::{self, Client, Notes, REGISTERS};
+use crate::clients::{self, Client, ClientLog, REGISTERS};
 use crate::seeded_rng::SeededRng;
 use crate::trees::Trees;
 use crate::world::World;
-use crate::{faults, ordeals};
+use crate::{faults, accidents};
 use hfcache_base::meta::FileKind;
 use hfcache_base::seam::Meta;
 use hfcache_base::{InodeId, NodeId, Result};
@@ -145,7 +145,7 @@ async fn work_in_trees(world: &Arc<World>, rng: &SeededRng, plan: Plan) -> (usiz
     let faults = if only_kills {
         faults::kill(world, rng, plan.trouble, loses_journals).await
     } else {
-        faults::strike(world, rng, plan.trouble, 4_000).await
+        faults::inject(world, rng, plan.trouble, 4_000).await
     };
     faults::repair(world);
     trees.stop();
@@ -153,60 +153,60 @@ async fn work_in_trees(world: &Arc<World>, rng: &SeededRng, plan: Plan) -> (usiz
     recover(world, "the nodes", not_ready).await;
     recover(world, "the data", not_whole).await;
     if world.first_wrong().is_none()
-        && let Some(why) =
-            trees.judge(!only_kills || loses_journals).await.or(different_states(&world.states()).await)
+        && let Some(reason) =
+            trees.evaluate(!only_kills || loses_journals).await.or(different_states(&world.states()).await)
     {
-        world.wrong(|| why);
+        world.wrong(|| reason);
     }
     (faults, trees.steps())
 }
 
 /// Returns the numbers of faults and operations.
 async fn work(world: &Arc<World>, rng: &SeededRng, plan: Plan) -> Result<(usize, usize)> {
-    let notes = &Arc::new(Notes::default());
+    let client_log = &Arc::new(ClientLog::default());
     let first = world.machines[0].running().ok_or(hfcache_base::Kind::Unavailable)?;
-    clients::prepare(&first, notes).await?;
+    clients::prepare(&first, client_log).await?;
     let client = |name: &str, id: usize| Client {
         world: world.clone(),
         machine: world.machines[id % world.machines.len()].clone(),
-        notes: notes.clone(),
+        client_log: client_log.clone(),
         rng: SeededRng::new(plan.seed, &format!("{name} {id}")),
         id,
     };
     let trouble = async {
-        let faults = faults::strike(world, rng, plan.trouble, 6_000).await;
+        let faults = faults::inject(world, rng, plan.trouble, 6_000).await;
         faults::repair(world);
         faults
     };
-    let faults = endure(world, notes, |id| client("client", id), trouble).await;
+    let faults = run_with_faults(world, client_log, |id| client("client", id), trouble).await;
     if world.first_wrong().is_none() {
-        endure(world, notes, |id| client("later client", id), ordeals::strike(world, rng)).await;
+        run_with_faults(world, client_log, |id| client("later client", id), accidents::inject(world, rng)).await;
     }
     let is_acknowledged = |operation: &&Operation| matches!(operation.outcome, Outcome::Ok(_));
     let operations =
-        notes.operations.lock().iter().filter(is_acknowledged).count() + notes.increments.lock().len();
+        client_log.operations.lock().iter().filter(is_acknowledged).count() + client_log.increments.lock().len();
     if world.first_wrong().is_none() {
         if let [_, .., last] = world.replicas() {
             faults::damage(last, rng);
         }
-        judge(world, notes, &client("judge", 0)).await;
+        evaluate(world, client_log, &client("judge", 0)).await;
     }
     Ok((faults, operations))
 }
 
 /// Lets clients work while something goes wrong. Then everything must recover.
-async fn endure<T>(
+async fn run_with_faults<T>(
     world: &World,
-    notes: &Notes,
+    client_log: &ClientLog,
     client: impl Fn(usize) -> Client,
     accidents: impl Future<Output = T>,
 ) -> T {
-    notes.stop.store(false, Ordering::Relaxed);
+    client_log.stop.store(false, Ordering::Relaxed);
     let clients = world.machines.len() * CLIENTS;
     let working: Vec<_> = (0..clients).map(|id| tokio::spawn(client(id).run())).collect();
     let done = accidents.await;
     recover(world, "the nodes", not_ready).await;
-    notes.stop.store(true, Ordering::Relaxed);
+    client_log.stop.store(true, Ordering::Relaxed);
     for client in working {
         // It waits for its last operation, which may take until a deadline.
         let _panicked = client.await;
@@ -276,7 +276,7 @@ fn not_freed(world: &World) -> Option<String> {
 }
 
 /// Looks for violations after the end.
-async fn judge(world: &World, notes: &Notes, client: &Client) {
+async fn evaluate(world: &World, client_log: &ClientLog, client: &Client) {
     let running = world.running();
     for node in running.values() {
         for key in 0..REGISTERS {
@@ -288,9 +288,9 @@ async fn judge(world: &World, notes: &Notes, client: &Client) {
             client.check_mark(node, of).await;
         }
     }
-    let operations = lasting(world, &notes.operations.lock());
-    if let Some(why) = check::linearizable(&operations) {
-        return world.wrong(|| why);
+    let operations = lasting(world, &client_log.operations.lock());
+    if let Some(reason) = check::linearizable(&operations) {
+        return world.wrong(|| reason);
     }
     for node in running.values() {
         let count = client.read(node, "counter").await;
@@ -299,16 +299,16 @@ async fn judge(world: &World, notes: &Notes, client: &Client) {
             return world
                 .wrong(|| "the counter or the log cannot be read after the end of all faults".into());
         };
-        let increments = notes.increments.lock().clone();
-        if let Some(why) = counter::judge(&increments, notes.unknown.load(Ordering::Relaxed), count) {
-            return world.wrong(|| why);
+        let increments = client_log.increments.lock().clone();
+        if let Some(reason) = counter::evaluate(&increments, client_log.unknown.load(Ordering::Relaxed), count) {
+            return world.wrong(|| reason);
         }
-        if let Some(why) = wrong_log(&log, notes) {
-            return world.wrong(|| why);
+        if let Some(reason) = wrong_log(&log, client_log) {
+            return world.wrong(|| reason);
         }
     }
-    if let Some(why) = different_states(&world.states()).await {
-        world.wrong(|| why);
+    if let Some(reason) = different_states(&world.states()).await {
+        world.wrong(|| reason);
     }
 }
 
@@ -332,7 +332,7 @@ fn lasting(world: &World, operations: &[Operation]) -> Vec<Operation> {
     operations.iter().filter(|operation| !is_gone(operation)).cloned().collect()
 }
 
-fn wrong_log(log: &[u8], notes: &Notes) -> Option<String> {
+fn wrong_log(log: &[u8], client_log: &ClientLog) -> Option<String> {
     let text = String::from_utf8_lossy(log);
     let mut found: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
     for record in text.split_inclusive('>') {
@@ -343,7 +343,7 @@ fn wrong_log(log: &[u8], notes: &Notes) -> Option<String> {
             _ => return Some(format!("the log contains {record:?}")),
         }
     }
-    for (writer, (acknowledged, _)) in notes.logged.lock().iter() {
+    for (writer, (acknowledged, _)) in client_log.logged.lock().iter() {
         let there = found.remove(writer).unwrap_or_default();
         if !there.is_sorted_by(|a, b| a < b) {
             return Some(format!("the records of writer {writer} are out of order or doubled: {there:?}"));

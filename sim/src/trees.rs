@@ -183,14 +183,14 @@ impl Trees {
                 if facts.contains(&(Fact::Name(name), 0)) {
                     name = rng.below(NAMES);
                 }
-                tree.history.lock().saw(facts, from);
+                tree.history.lock().observe(facts, from);
                 sleep(rng.millis(0..80)).await;
             }
         }
     }
 
     /// Reads all trees on all nodes. `may_lose`: there were worse faults than programs that were killed and started again at once.
-    pub async fn judge(&self, may_lose: bool) -> Option<String> {
+    pub async fn evaluate(&self, may_lose: bool) -> Option<String> {
         let all = self.all.lock().clone();
         for tree in all {
             let mut end = Vec::new();
@@ -202,7 +202,7 @@ impl Trees {
                     }
                 }
             }
-            if let Some(wrong) = tree.history.lock().judge(&end, may_lose && !tree.power.is_on()) {
+            if let Some(wrong) = tree.history.lock().evaluate(&end, may_lose && !tree.power.is_on()) {
                 return Some(format!("tree {} of {}: {wrong}", tree.number, tree.node));
             }
         }

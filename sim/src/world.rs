@@ -184,7 +184,7 @@ pub struct World {
     excused: Mutex<BTreeMap<SessionId, BTreeSet<NodeId>>>,
 }
 
-/// Notes when a session is closed. Its node may learn of that much later, when its excuse has expired.
+/// Records when a session is closed. Its node may learn of that much later, when its excuse has expired.
 struct ClosedSessions(Weak<World>);
 
 impl ChangeSink for ClosedSessions {
@@ -460,14 +460,14 @@ impl World {
         let mut failure = member.failure();
         tokio::spawn(async move {
             let failed = async { failure.wait_for(Option::is_some).await.ok()?.clone() };
-            let Some(Some(why)) = power.run(failed).await else { return };
-            tracing::info!(node = %machine.id, %why, "failed");
-            let expected = match why {
+            let Some(Some(reason)) = power.run(failed).await else { return };
+            tracing::info!(node = %machine.id, why = %reason, "failed");
+            let expected = match reason {
                 Failure::Raft(_) => machine.disk().is_faulty(),
                 Failure::SessionLost => world.may_lose_session(&machine),
             };
             if !expected {
-                world.wrong(|| format!("{} failed: {why}", machine.id));
+                world.wrong(|| format!("{} failed: {reason}", machine.id));
             }
             tokio::time::sleep(RESTART_AFTER).await;
             if power.is_on() {

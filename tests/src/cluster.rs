@@ -385,8 +385,8 @@ impl Drop for Cluster {
         for point in points {
             crate::mounts::detach_below(&point);
         }
-        if let Some(why) = panicked.filter(|_| self.panics_are_errors && !thread::panicking()) {
-            panic!("{why}");
+        if let Some(reason) = panicked.filter(|_| self.panics_are_errors && !thread::panicking()) {
+            panic!("{reason}");
         }
     }
 }

@@ -72,21 +72,21 @@ impl World {
         for (number, step) in steps.iter().enumerate() {
             let (mount, ext4) = actors[step.role].does(&step.op);
             if mount != ext4 {
-                let why = format!("{step}\n  on the mount: {mount:?}\n  on ext4:      {ext4:?}");
-                return Err(Difference { after: number, why });
+                let reason = format!("{step}\n  on the mount: {mount:?}\n  on ext4:      {ext4:?}");
+                return Err(Difference { after: number, why: reason });
             }
         }
         drop(actors);
         let first = tree::of(&dirs[0]);
         let second = tree::of(&dirs[1]);
         let native = tree::of(&dirs[2]);
-        let mut why = String::new();
+        let mut reason = String::new();
         for (name, seen) in [("the first node", &first), ("the second node", &second)] {
             for line in tree::difference(seen, &native) {
-                let _ = writeln!(why, "{name}: {line}");
+                let _ = writeln!(reason, "{name}: {line}");
             }
         }
-        if why.is_empty() { Ok(()) } else { Err(Difference { after: steps.len(), why }) }
+        if reason.is_empty() { Ok(()) } else { Err(Difference { after: steps.len(), why: reason }) }
     }
 
     /// Removes all steps that are not needed to reproduce a difference.

@@ -10,7 +10,7 @@ use std::time::Duration;
 /// Size of each file.
 const LEN: usize = 8_192;
 /// A lock may be refused for a moment, until its node has a quorum again.
-const SOON: Duration = Duration::from_secs(30);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One process per node, each with its own file.
 #[derive(Debug)]
@@ -35,10 +35,10 @@ impl Held {
     fn hold(&self, cluster: &Cluster, node: usize) -> Agent {
         let mut keeper = Agent::start(&self.program);
         let path = cluster.path(node, &name(node));
-        eventually("a file can be opened", SOON, || {
+        eventually("a file can be opened", LOCK_TIMEOUT, || {
             keeper.ask(&format!("open f {} w", path.display())) == "ok"
         });
-        eventually("its lock is free", SOON, || keeper.ask("flock f ex nb") == "ok");
+        eventually("its lock is free", LOCK_TIMEOUT, || keeper.ask("flock f ex nb") == "ok");
         keeper.ok(&format!("map f {LEN}"));
         assert!(keeper.ask("mapped f 0").starts_with("byte "));
         keeper
@@ -64,17 +64,17 @@ impl Held {
             // 45 is a dash, which the file was filled with.
             (format!("mapped f {}", LEN - 1), "byte 45"),
         ] {
-            until(&format!("node {} still has its file: {command}", node + 1), SOON, || {
+            until(&format!("node {} still has its file: {command}", node + 1), LOCK_TIMEOUT, || {
                 let answer = keeper.ask(&command);
                 if answer == good { Ok(()) } else { Err(answer) }
             });
         }
         let path = cluster.path(other, &name(node));
         let mut rival = Agent::start(&self.program);
-        eventually("the file can be opened elsewhere", SOON, || {
+        eventually("the file can be opened elsewhere", LOCK_TIMEOUT, || {
             rival.ask(&format!("open f {} w", path.display())) == "ok"
         });
-        eventually("the lock is granted or refused", SOON, || match rival.ask("flock f ex nb").as_str() {
+        eventually("the lock is granted or refused", LOCK_TIMEOUT, || match rival.ask("flock f ex nb").as_str() {
             "busy" => true,
             "ok" => panic!("node {} lost its lock", node + 1),
             _ => false,

@@ -92,7 +92,7 @@ impl Pins {
         let output = node::run(create, INSTALL);
         let output =
             output.unwrap_or_else(|| panic!("install {}: not finished within {INSTALL:?}", self.file()));
-        Path::new(must_say(&output).trim_end()).join("bin").join(name)
+        Path::new(successful_output(&output).trim_end()).join("bin").join(name)
     }
 }
 
@@ -273,7 +273,7 @@ pub fn end(child: Child) -> Output {
 }
 
 /// The output of a program, which must have succeeded.
-pub fn must_say(output: &Output) -> String {
+pub fn successful_output(output: &Output) -> String {
     let out = String::from_utf8_lossy(&output.stdout);
     let err = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "a client failed: {}\n{out}{err}", output.status);
@@ -282,8 +282,8 @@ pub fn must_say(output: &Output) -> String {
 
 /// The output of a program, which must be JSON.
 pub fn json_of(child: Child) -> Value {
-    let said = must_say(&end(child));
-    serde_json::from_str(&said).unwrap_or_else(|why| panic!("invalid JSON ({why}): {said}"))
+    let output = successful_output(&end(child));
+    serde_json::from_str(&output).unwrap_or_else(|error| panic!("invalid JSON ({error}): {output}"))
 }
 
 /// Runs a program that prints JSON.

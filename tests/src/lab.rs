@@ -11,9 +11,9 @@ use std::thread;
 use std::time::Duration;
 
 /// A test that takes longer hangs. Its nodes are killed, so that blocked calls return.
-const PATIENCE: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 /// Time for the test to fail after that, before the whole test process is ended.
-const LAST_WORDS: Duration = Duration::from_secs(30);
+const ABORT_GRACE: Duration = Duration::from_secs(30);
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
@@ -50,14 +50,14 @@ impl Lab {
     /// Waits for its turn on this machine, cleans up after earlier runs and creates an empty directory. If this machine
     /// can't mount FUSE file systems, panics with advice.
     pub fn new(name: &str) -> Self {
-        Self::with_patience(name, PATIENCE)
+        Self::with_timeout(name, TIMEOUT)
     }
 
     /// Like [`Lab::new`], for tests that take longer.
-    pub fn with_patience(name: &str, patience: Duration) -> Self {
-        if let Err(why) = File::options().read(true).write(true).open("/dev/fuse") {
+    pub fn with_timeout(name: &str, timeout: Duration) -> Self {
+        if let Err(error) = File::options().read(true).write(true).open("/dev/fuse") {
             panic!(
-                "cluster tests need /dev/fuse, which can't be opened here: {why} (load the fuse module; in a container add --device /dev/fuse --cap-add SYS_ADMIN)"
+                "cluster tests need /dev/fuse, which can't be opened here: {error} (load the fuse module; in a container add --device /dev/fuse --cap-add SYS_ADMIN)"
             );
         }
         let labs = janitor::labs_root();
@@ -70,7 +70,7 @@ impl Lab {
         let alive = File::create(root.join("alive")).expect("create the alive file");
         alive.lock().expect("lock the alive file");
         let watch = Arc::new(Watch::default());
-        spawn_watchdog(name.to_owned(), root.clone(), watch.clone(), patience);
+        spawn_watchdog(name.to_owned(), root.clone(), watch.clone(), timeout);
         Self { name: name.to_owned(), root, watch, _alive: alive, _turn: turn }
     }
 
@@ -90,18 +90,18 @@ impl Lab {
     }
 }
 
-fn spawn_watchdog(name: String, root: PathBuf, watch: Arc<Watch>, patience: Duration) {
+fn spawn_watchdog(name: String, root: PathBuf, watch: Arc<Watch>, timeout: Duration) {
     let body = move || {
-        if watch.wait(patience) {
+        if watch.wait(timeout) {
             return;
         }
-        eprintln!("WATCHDOG: {name} is still running after {patience:?}; killing its nodes");
+        eprintln!("WATCHDOG: {name} is still running after {timeout:?}; killing its nodes");
         crate::node::print_logs(&name, &root);
         for pid in janitor::processes_of(&root) {
             let _ = sys::kill(pid, libc::SIGKILL);
         }
         mounts::detach_below(&root);
-        if !watch.wait(LAST_WORDS) {
+        if !watch.wait(ABORT_GRACE) {
             eprintln!("WATCHDOG: {name} still hangs; ending the test process");
             std::process::exit(101);
         }

@@ -15,7 +15,7 @@ pub fn record(test: &str, what: &str, value: f64, unit: &str) {
     let kept = std::fs::create_dir_all(&dir)
         .and_then(|()| File::options().create(true).append(true).open(dir.join("measured.jsonl")))
         .and_then(|mut file| writeln!(file, "{line}"));
-    if let Err(why) = kept {
-        println!("  (could not store that: {why})");
+    if let Err(error) = kept {
+        println!("  (could not store that: {error})");
     }
 }

@@ -21,8 +21,8 @@ impl Need {
     /// Whether this machine has it. If not, records a skip: the caller is going to leave something out.
     #[track_caller]
     pub fn is_met(self) -> bool {
-        let Some(why) = self.missing() else { return true };
-        record_skip(why);
+        let Some(reason) = self.missing() else { return true };
+        record_skip(reason);
         false
     }
 
@@ -42,9 +42,9 @@ impl Need {
 
 /// Reports that a test leaves something out.
 #[track_caller]
-pub fn record_skip(why: impl Display) {
+pub fn record_skip(reason: impl Display) {
     let at = Location::caller();
-    let line = format!("SKIPPED: {why} ({}:{})\n", at.file(), at.line());
+    let line = format!("SKIPPED: {reason} ({}:{})\n", at.file(), at.line());
     // `cargo test` would hide what `eprintln!` prints, because the test passes.
     std::io::stderr().write_all(line.as_bytes()).expect("report a skip");
 }
@@ -62,8 +62,8 @@ macro_rules! require {
 /// Records a skip with a formatted reason, and returns `()` or `None`. For what a test only learns by trying.
 #[macro_export]
 macro_rules! skip {
-    ($($why:tt)+) => {{
-        $crate::record_skip(format_args!($($why)+));
+    ($($reason:tt)+) => {{
+        $crate::record_skip(format_args!($($reason)+));
         return Default::default();
     }};
 }

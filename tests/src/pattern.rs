@@ -138,8 +138,8 @@ impl Pattern {
             at += n as u64;
         }
         if at != self.len {
-            let why = format!("{}: {at} bytes instead of {}", path.display(), self.len);
-            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+            let reason = format!("{}: {at} bytes instead of {}", path.display(), self.len);
+            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
         Ok(longest.0)
     }

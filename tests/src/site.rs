@@ -169,22 +169,22 @@ impl Login<'_> {
 
     #[track_caller]
     pub fn json(&self, script: &str) -> Value {
-        let said = self.ok(script);
-        serde_json::from_str(&said).unwrap_or_else(|e| panic!("{script}: {e}: {said}"))
+        let output = self.ok(script);
+        serde_json::from_str(&output).unwrap_or_else(|e| panic!("{script}: {e}: {output}"))
     }
 
     /// Runs a script that must succeed and print these words.
     #[track_caller]
     pub fn sees(&self, script: &str, words: &str) {
-        let said = self.ok(&format!("exec 2>&1; {script}"));
-        assert!(said.contains(words), "{}: {script}: no {words:?} in: {said}", self.user);
+        let output = self.ok(&format!("exec 2>&1; {script}"));
+        assert!(output.contains(words), "{}: {script}: no {words:?} in: {output}", self.user);
     }
 
     /// Runs a script that must fail and print these words.
     #[track_caller]
     pub fn refused(&self, script: &str, words: &str) {
-        let said = self.machine.fails(&self.wrap(script));
-        assert!(said.contains(words), "{}: {script}: no {words:?} in: {said}", self.user);
+        let output = self.machine.fails(&self.wrap(script));
+        assert!(output.contains(words), "{}: {script}: no {words:?} in: {output}", self.user);
     }
 
     /// Runs `fetch.py`, which must get exactly these files. Returns the snapshot.

@@ -25,7 +25,7 @@ pub fn until<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Result<T
     loop {
         match probe() {
             Ok(value) => return value,
-            Err(why) => assert!(start.elapsed() < limit, "{what}: timed out after {limit:?}: {why}"),
+            Err(error) => assert!(start.elapsed() < limit, "{what}: timed out after {limit:?}: {error}"),
         }
         thread::sleep(POLL);
     }

@@ -165,7 +165,7 @@ impl OpenFile {
     }
 }
 
-/// Notes that the outcome of a commit is unknown if nobody waits for it any more.
+/// Records that the outcome of a commit is unknown if nobody waits for it any more.
 struct Dropped<'a> {
     file: &'a OpenFile,
     append: &'a Arc<Append>,

@@ -16,7 +16,7 @@ pub(super) struct Coverage {
 }
 
 impl OpenFile {
-    /// Notes a read. Returns `true` once, when programs have read more than half of a large file.
+    /// Records a read. Returns `true` once, when programs have read more than half of a large file.
     pub(crate) fn passes_half(&self, read: Range<u64>) -> bool {
         let size = self.state.lock().size();
         if size <= SMALL_COPY_MAX || read.is_empty() {

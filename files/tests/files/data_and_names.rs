@@ -69,7 +69,7 @@ async fn without_a_lease_everything_still_works() {
     a.meta.leased.store(true, Ordering::SeqCst);
     let entry = a.lookup(ROOT, "f").await.expect("lookup");
     assert!(!entry.attr_ttl.is_zero() && entry.name_ttl.is_zero(), "names only where they can expire");
-    b.told.keeps_names.store(true, Ordering::SeqCst);
+    b.notifications.keeps_names.store(true, Ordering::SeqCst);
     assert!(!b.lookup(ROOT, "f").await.expect("lookup").name_ttl.is_zero());
     assert_eq!(a.lookup(ROOT, "g").await.err(), Some(libc::ENOENT));
 }
@@ -101,13 +101,13 @@ async fn what_is_not_settled_is_told_when_it_is_and_never_kept() {
         ];
         let first = futures::future::select_all(&mut asked);
         let first = tokio::time::timeout(std::time::Duration::from_millis(100), first).await;
-        assert!(first.is_err(), "returned before it was settled: {:?}", first.map(|(told, ..)| told));
+        assert!(first.is_err(), "returned before it was settled: {:?}", first.map(|(notifications, ..)| notifications));
         b.meta.settled.send_replace(true);
-        let told = futures::future::join_all(asked).await;
+        let notifications = futures::future::join_all(asked).await;
         let new = format!("{:?}", Ok::<_, i32>(b"new and longer".to_vec()));
         let target = format!("{:?}", Ok::<_, i32>(b"target".to_vec()));
         let want = ["Ok((14, 0ns, 0ns))", "Some(2)", "Ok(14)", "4", &target, "true", &new];
-        assert_eq!(told, want);
+        assert_eq!(notifications, want);
     }
     assert!(!b.lookup(ROOT, "f").await.expect("lookup").attr_ttl.is_zero());
 }
@@ -117,10 +117,10 @@ async fn the_kernel_is_told_of_each_name_it_keeps_and_of_no_other() {
     let world = World::empty();
     let a = world.node();
     let b = world.node();
-    let told = |node: &Node| std::mem::take(&mut *node.told.names.lock());
+    let notifications = |node: &Node| std::mem::take(&mut *node.notifications.names.lock());
     let kept = async |node: &Node, name| !node.lookup(ROOT, name).await.expect("lookup").name_ttl.is_zero();
     for node in [&a, &b] {
-        node.told.keeps_names.store(true, Ordering::SeqCst);
+        node.notifications.keeps_names.store(true, Ordering::SeqCst);
     }
     for name in ["f", "g", "t", "unknown"] {
         a.put(ROOT, name, name.as_bytes()).await;
@@ -128,18 +128,18 @@ async fn the_kernel_is_told_of_each_name_it_keeps_and_of_no_other() {
     assert!(!kept(&a, "f").await, "names are not cacheable where this node changes them");
     assert!(kept(&b, "f").await && kept(&b, "g").await);
     a.rename((ROOT, "t"), (ROOT, "f")).await.expect("rename");
-    assert_eq!(told(&b), [(ROOT, b"f".to_vec(), true)]);
+    assert_eq!(notifications(&b), [(ROOT, b"f".to_vec(), true)]);
     a.unlink(ROOT, "unknown").await.expect("unlink");
     a.put(ROOT, "new", b"").await;
-    assert_eq!(told(&b), [], "these names were never cached");
+    assert_eq!(notifications(&b), [], "these names were never cached");
     a.unlink(ROOT, "f").await.expect("unlink");
-    assert_eq!(told(&b), [], "this one was not looked up again");
+    assert_eq!(notifications(&b), [], "this one was not looked up again");
     a.unlink(ROOT, "g").await.expect("unlink");
-    assert_eq!(told(&b), [(ROOT, b"g".to_vec(), true)]);
+    assert_eq!(notifications(&b), [(ROOT, b"g".to_vec(), true)]);
     b.list(ROOT, 400, true).await;
     a.unlink(ROOT, "new").await.expect("unlink");
-    assert_eq!(told(&b), [(ROOT, b"new".to_vec(), true)], "a listing has cached this one");
-    assert_eq!(told(&a), [], "replies report its own changes");
+    assert_eq!(notifications(&b), [(ROOT, b"new".to_vec(), true)], "a listing has cached this one");
+    assert_eq!(notifications(&a), [], "replies report its own changes");
 }
 
 /// On a rename, the kernel keeps the expiry time of the name.
@@ -148,12 +148,12 @@ async fn a_name_that_was_moved_here_is_known_by_its_new_one() {
     let world = World::empty();
     let a = world.node();
     let b = world.node();
-    b.told.keeps_names.store(true, Ordering::SeqCst);
+    b.notifications.keeps_names.store(true, Ordering::SeqCst);
     a.put(ROOT, "f", b"1").await;
     assert!(!b.lookup(ROOT, "f").await.expect("lookup").name_ttl.is_zero());
     b.rename((ROOT, "f"), (ROOT, "g")).await.expect("rename");
     a.unlink(ROOT, "g").await.expect("unlink");
-    assert!(b.told.names.lock().contains(&(ROOT, b"g".to_vec(), true)));
+    assert!(b.notifications.names.lock().contains(&(ROOT, b"g".to_vec(), true)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -163,9 +163,9 @@ async fn the_kernel_asks_for_attributes_that_are_changed_here_as_soon_as_others_
     let _other = world.node();
     let ino = a.put(ROOT, "g", b"").await;
     a.getattr(ino).await.expect("getattr");
-    let before = a.told.attrs.lock().len();
+    let before = a.notifications.attrs.lock().len();
     a.setattr(ino, SetAttr { mode: Some(0o600), ..SetAttr::default() }).await.expect("chmod");
-    assert!(a.told.attrs.lock()[before..].contains(&ino));
+    assert!(a.notifications.attrs.lock()[before..].contains(&ino));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -371,12 +371,12 @@ async fn an_open_reader_follows_a_remote_change() {
     b.getattr(ino).await.expect("getattr");
     let new = noise(2, 100_000);
     a.put(ROOT, "f", &new).await;
-    assert!(b.told.attrs.lock().contains(&ino), "invalidated before the writer got its reply");
-    until("pages are dropped", || b.told.data.lock().contains(&ino)).await;
+    assert!(b.notifications.attrs.lock().contains(&ino), "invalidated before the writer got its reply");
+    until("pages are dropped", || b.notifications.data.lock().contains(&ino)).await;
     assert!(b.read(ino, hb.handle, 0, 100_000).await.expect("read") == new, "old chunks are gone by now");
     assert!(!b.open(ino, libc::O_RDONLY).await.expect("open").keep_cache);
     assert!(b.open(ino, libc::O_RDONLY).await.expect("open").keep_cache);
-    assert!(a.told.data.lock().is_empty(), "the writer's own pages are right");
+    assert!(a.notifications.data.lock().is_empty(), "the writer's own pages are right");
     assert!(a.open(ino, libc::O_RDONLY).await.expect("open").keep_cache, "and are kept");
 }
 
@@ -533,11 +533,11 @@ async fn the_kernel_is_told_what_a_front_end_without_caches_changes() {
     let world = World::empty();
     let a = world.node();
     let b = world.node();
-    b.told.keeps_names.store(true, Ordering::SeqCst);
+    b.notifications.keeps_names.store(true, Ordering::SeqCst);
     let dir = a.mkdir(ROOT, "d").await.expect("mkdir");
     let old = a.put(dir, "f", b"old").await;
-    let names = || std::mem::take(&mut *b.told.names.lock());
-    let attrs = || std::mem::take(&mut *b.told.attrs.lock());
+    let names = || std::mem::take(&mut *b.notifications.names.lock());
+    let attrs = || std::mem::take(&mut *b.notifications.attrs.lock());
     assert!(!b.lookup(dir, "f").await.expect("lookup").name_ttl.is_zero());
     b.getattr(dir).await.expect("getattr");
     let opened = b.open(old, libc::O_RDONLY).await.expect("open");

@@ -58,15 +58,15 @@ async fn a_full_cluster_is_told_to_the_writer() {
     *a.chunks.put_fails.lock() = (usize::MAX, Some(Kind::NoSpace));
     let (ino, h) = fresh(&a, &noise(3, CHUNK_TARGET as usize)).await;
     until("putting the window has failed", || a.chunks.puts.load(Ordering::SeqCst) > 0).await;
-    let mut told = false;
+    let mut notifications = false;
     for i in 0..1000 {
-        told |= a.write(ino, h, u64::from(CHUNK_TARGET) + i, b"x").await == Err(libc::ENOSPC);
-        if told {
+        notifications |= a.write(ino, h, u64::from(CHUNK_TARGET) + i, b"x").await == Err(libc::ENOSPC);
+        if notifications {
             break;
         }
         tokio::time::sleep(std::time::Duration::from_millis(1)).await;
     }
-    assert!(told);
+    assert!(notifications);
     assert_eq!(a.close(ino, h).await, Err(libc::ENOSPC));
 }
 

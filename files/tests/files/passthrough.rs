@@ -26,7 +26,7 @@ async fn read_only_file(node: &Node, name: &str) -> InodeId {
 async fn a_copy_is_passed_once_and_taken_back_with_the_last_handle() {
     let world = World::empty();
     let node = world.node();
-    node.told.passes.store(true, Ordering::SeqCst);
+    node.notifications.passes.store(true, Ordering::SeqCst);
     let ino = read_only_file(&node, "f").await;
     let (one, copy) = open(&node, ino, libc::O_RDONLY).await;
     assert_eq!(copy, Some(1));
@@ -36,9 +36,9 @@ async fn a_copy_is_passed_once_and_taken_back_with_the_last_handle() {
         assert_eq!(node.open(ino, flags).await.expect_err("the kernel has it"), libc::ETXTBSY);
     }
     node.close(ino, one).await.expect("close");
-    assert!(node.told.unshared.lock().is_empty());
+    assert!(node.notifications.unshared.lock().is_empty());
     node.close(ino, two).await.expect("close");
-    assert_eq!(*node.told.unshared.lock(), [1]);
+    assert_eq!(*node.notifications.unshared.lock(), [1]);
     let (writer, copy) = open(&node, ino, libc::O_RDWR).await;
     assert_eq!(copy, None);
     node.close(ino, writer).await.expect("close");
@@ -51,7 +51,7 @@ async fn nothing_is_passed_that_is_incomplete_open_otherwise_or_writable() {
     let node = world.node();
     let other = world.node();
     for node in [&node, &other] {
-        node.told.passes.store(true, Ordering::SeqCst);
+        node.notifications.passes.store(true, Ordering::SeqCst);
     }
     let ino = read_only_file(&node, "f").await;
     let (handle, copy) = open(&other, ino, libc::O_RDONLY).await;
@@ -72,7 +72,7 @@ async fn nothing_is_passed_that_is_incomplete_open_otherwise_or_writable() {
 async fn with_copy(world: &World) -> (Node, Node, InodeId) {
     let node = world.node_with(false, 20);
     let other = world.node();
-    node.told.passes.store(true, Ordering::SeqCst);
+    node.notifications.passes.store(true, Ordering::SeqCst);
     let ino = read_only_file(&node, "f").await;
     assert_eq!(open(&node, ino, libc::O_RDONLY).await.1, Some(1));
     (node, other, ino)
@@ -100,7 +100,7 @@ async fn a_reconnection_does_not_make_a_copy_busy() {
         tokio::task::yield_now().await;
     }
     node.meta.cut_off.store(false, Ordering::SeqCst);
-    until("it distrusts its pages", || node.told.data.lock().contains(&ino)).await;
+    until("it distrusts its pages", || node.notifications.data.lock().contains(&ino)).await;
     assert_eq!(open(&node, ino, libc::O_RDONLY).await.1, Some(1));
 }
 

@@ -148,7 +148,7 @@ async fn what_a_busy_disk_has_missed_is_filled_in_afterwards() {
 #[tokio::test(start_paused = true)]
 async fn a_first_load_is_served_from_memory_and_the_copy_is_paged_in_afterwards() {
     let reader = Reader::of(8, 10, 1).await;
-    reader.node.told.passes.store(true, Ordering::SeqCst);
+    reader.node.notifications.passes.store(true, Ordering::SeqCst);
     reader.read(0..8).await;
     let copy = reader.node.chunks.copies.lock().values().next().cloned().expect("a copy");
     assert_eq!(copy.bytes_read(), 0);

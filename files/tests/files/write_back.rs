@@ -154,15 +154,15 @@ async fn no_room_is_told_to_the_writer_and_tried_again() {
     *a.chunks.put_fails.lock() = (usize::MAX, Some(Kind::NoSpace));
     let (attr, h) = a.create(ROOT, "f", RW).await.expect("create");
     a.write(attr.ino, h, 0, &data).await.expect("write");
-    let mut told = Ok(1);
+    let mut notifications = Ok(1);
     for _ in 0..2_000 {
-        told = a.write(attr.ino, h, 0, &data[..1]).await;
-        if told.is_err() {
+        notifications = a.write(attr.ino, h, 0, &data[..1]).await;
+        if notifications.is_err() {
             break;
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    assert_eq!(told, Err(libc::ENOSPC));
+    assert_eq!(notifications, Err(libc::ENOSPC));
     *a.chunks.put_fails.lock() = (0, None);
     seen(&b, "f", &data).await;
     a.close(attr.ino, h).await.expect("all is saved by now");

@@ -25,8 +25,8 @@ fn list(user: u16, mask: u16) -> Vec<u8> {
     out
 }
 
-fn told(node: &Node, ino: hfcache_base::InodeId) -> usize {
-    node.told.attrs.lock().iter().filter(|told| **told == ino).count()
+fn notifications(node: &Node, ino: hfcache_base::InodeId) -> usize {
+    node.notifications.attrs.lock().iter().filter(|notifications| **notifications == ino).count()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -74,8 +74,8 @@ async fn the_kernel_forgets_a_list_that_changes() {
     for round in 0..3 {
         a.getattr(ino).await.expect("getattr");
         b.getattr(ino).await.expect("getattr");
-        let here = told(&a, ino);
-        let there = told(&b, ino);
+        let here = notifications(&a, ino);
+        let there = notifications(&b, ino);
         match round {
             0 => assert_eq!(a.setxattr(ino, access, &list(4, 4), ANY).await, Ok(())),
             1 => {
@@ -86,7 +86,7 @@ async fn the_kernel_forgets_a_list_that_changes() {
             _ => assert_eq!(a.removexattr(ino, access).await, Ok(())),
         }
         // Before the reply to the change, on both.
-        assert!(told(&a, ino) > here && told(&b, ino) > there, "round {round}");
+        assert!(notifications(&a, ino) > here && notifications(&b, ino) > there, "round {round}");
     }
 }
 
@@ -97,14 +97,14 @@ async fn names_are_looked_up_again_when_an_owner_changes() {
     let a = world.node();
     let b = world.node();
     for node in [&a, &b] {
-        node.told.keeps_names.store(true, Ordering::SeqCst);
+        node.notifications.keeps_names.store(true, Ordering::SeqCst);
     }
     let ino = a.put(ROOT, "f", b"x").await;
     b.lookup(ROOT, "f").await.expect("lookup");
     a.setattr(ino, SetAttr { mode: Some(0o600), ..SetAttr::default() }).await.expect("chmod");
-    assert_eq!(*b.told.names.lock(), [], "its owner is the same");
+    assert_eq!(*b.notifications.names.lock(), [], "its owner is the same");
     a.setattr(ino, SetAttr { uid: Some(7), ..SetAttr::default() }).await.expect("chown");
-    assert_eq!(*b.told.names.lock(), [(ROOT, b"f".to_vec(), false)], "the name is expired, not removed");
+    assert_eq!(*b.notifications.names.lock(), [(ROOT, b"f".to_vec(), false)], "the name is expired, not removed");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -129,10 +129,10 @@ async fn a_writer_takes_set_id_bits_away() {
         // Callers with the right to keep them do.
         assert_eq!(write(WriteFlags::default()).await, Ok(1));
         assert_eq!(mode(&a).await, before);
-        let knew = told(&b, ino);
+        let knew = notifications(&b, ino);
         assert_eq!(write(kills).await, Ok(1));
         assert_eq!((mode(&a).await, mode(&b).await), (after, after), "{before:o}");
-        assert!(before == after || told(&b, ino) > knew, "the kernel there has cached the old mode");
+        assert!(before == after || notifications(&b, ino) > knew, "the kernel there has cached the old mode");
     }
     // Identified by the caller if there is no flag.
     let punch = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;

@@ -27,7 +27,7 @@ struct Stream {
 }
 
 impl Standby {
-    /// Notes a request that transfers `bytes`. `caller` is a thread id, or 0 for the kernel itself.
+    /// Records a request that transfers `bytes`. `caller` is a thread id, or 0 for the kernel itself.
     pub(super) fn record(&self, caller: u32, bytes: usize) {
         let mut stream = self.stream.lock();
         if bytes >= LARGE || caller != 0 && caller != stream.caller {

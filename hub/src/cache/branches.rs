@@ -111,7 +111,7 @@ impl Repo {
         if let Some(new) = &now.new
             && self.move_ref(&lock, name, new).await? == Some(NotMovedReason::Incomplete)
         {
-            // It may have noted one of these files as the next to wait for.
+            // It may have recorded one of these files as the next to wait for.
             self.io.put(&self.id.upstream_path(name), format!("{} {new}", now.old).as_bytes()).await?;
             drop(lock);
             self.advance(new).await?;
@@ -192,7 +192,7 @@ impl Repo {
         Ok(may_move.then(|| ((old, new.to_owned()), path.map(str::to_owned))))
     }
 
-    /// Moves the branches that have only waited for files of this commit. This follows each download, so a branch notes one of
+    /// Moves the branches that have only waited for files of this commit. This follows each download, so a branch records one of
     /// its missing files, and only looks at the others when that has arrived.
     pub(crate) async fn advance(&self, commit: &str) -> Result<()> {
         for name in self.io.names_below(&self.id.path(UPSTREAM)).await? {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 
-/// Notes whether it was read to its end. [`Incoming`] only knows that if it has a length.
+/// Records whether it was read to its end. [`Incoming`] only knows that if it has a length.
 pub(super) struct TrackedBody {
     body: Incoming,
     is_read: Arc<AtomicBool>,

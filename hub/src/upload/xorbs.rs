@@ -193,7 +193,7 @@ impl<'a> Xorbs<'a> {
         Ok((self.store.open(&blob).await?, start..end))
     }
 
-    /// Notes that a blob has the parts of a file. If that is wrong, a later file fails its checksum.
+    /// Records that a blob has the parts of a file. If that is wrong, a later file fails its checksum.
     pub(super) async fn record_blob(&mut self, file: &ShardFile, sha256: &str) -> Result<(), ApiError> {
         let mut offset = 0;
         for part in &file.parts {

@@ -166,12 +166,12 @@ fn content(cache: &PlainCache) -> BTreeMap<PathBuf, String> {
     let describe = |(path, (_, _, content)): (PathBuf, (u64, i64, Vec<u8>))| {
         let path = path.strip_prefix(cache.path()).unwrap().to_owned();
         let text = String::from_utf8_lossy(&content);
-        let said = match path.components().nth(1).unwrap().as_os_str().to_str().unwrap() {
+        let output = match path.components().nth(1).unwrap().as_os_str().to_str().unwrap() {
             "blobs" => hex(digest(&SHA256, &content)),
             "trees" => serde_json::from_str::<Value>(&text).unwrap().to_string(),
             _ => text.into_owned(),
         };
-        (path, said)
+        (path, output)
     };
     let all = tree(cache.path()).into_iter().map(describe);
     all.filter(|(path, _)| !path.iter().any(|name| name == ".locks" || name == ".origins")).collect()

@@ -283,7 +283,7 @@ async fn run_machine(sim: &Arc<Simulation>, machine: &Machine) {
     }
 }
 
-async fn strike(sim: &Simulation) {
+async fn inject(sim: &Simulation) {
     let Simulation { world, rng, .. } = sim;
     while world.elapsed() < DAY && world.first_wrong().is_none() {
         sleep(rng.millis(5_000..20_000)).await;
@@ -319,9 +319,9 @@ fn simulate(seed: u64, fault: Fault) -> Outcome {
         .env(SIMULATION, json!([seed, fault]).to_string())
         .output()
         .expect("start a simulation");
-    let said = String::from_utf8_lossy(&output.stderr);
-    println!("seed {seed}: {said}");
-    serde_json::from_str(&said).expect("an outcome")
+    let printed = String::from_utf8_lossy(&output.stderr);
+    println!("seed {seed}: {printed}");
+    serde_json::from_str(&printed).expect("an outcome")
 }
 
 fn simulate_here(seed: u64, fault: Fault) -> Outcome {
@@ -332,7 +332,7 @@ fn simulate_here(seed: u64, fault: Fault) -> Outcome {
         let machines = sim.world.machines.iter().map(|machine| Box::pin(run_machine(&sim, machine)));
         tokio::select! {
             biased;
-            () = strike(&sim) => {}
+            () = inject(&sim) => {}
             _ = futures::future::join_all(machines) => {}
         }
         let jobs = *sim.jobs.lock();

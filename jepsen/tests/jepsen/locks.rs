@@ -15,7 +15,7 @@ const NODES: usize = 3;
 const KEEPER: &str = env!("CARGO_BIN_EXE_hfcache-jepsen-keeper");
 const CLIENTS_PER_NODE: usize = 3;
 /// With fewer increments, a run proves nothing. A killed holder blocks the others for 10 s.
-const LEAST: usize = 50;
+const OPERATIONS_MIN: usize = 50;
 const DIR: &str = "HFCACHE_COUNTER_DIR";
 const SEEDS: &str = "HFCACHE_COUNTER_SEEDS";
 
@@ -55,12 +55,12 @@ fn a_counter_under_a_lock_counts_under_faults() {
     let listeners: Vec<_> = clients
         .iter_mut()
         .map(|child| {
-            let said = BufReader::new(child.stdout.take().expect("piped"));
-            std::thread::spawn(move || said.lines().map_while(Result::ok).collect::<Vec<String>>())
+            let output = BufReader::new(child.stdout.take().expect("piped"));
+            std::thread::spawn(move || output.lines().map_while(Result::ok).collect::<Vec<String>>())
         })
         .collect();
     let stop = AtomicBool::new(false);
-    let struck = nemesis::amid(&mut cluster, KEEPER, &restarts, &random, &stop, Vec::new());
+    let struck = nemesis::with_faults(&mut cluster, KEEPER, &restarts, &random, &stop, Vec::new());
     for child in &mut clients {
         drop(child.stdin.take());
         assert!(child.wait().expect("wait for clients").success(), "clients failed");
@@ -81,8 +81,8 @@ fn a_counter_under_a_lock_counts_under_faults() {
     }
     println!("  {} increments, {unknown} unknown, final value {last}; {struck:?}", done.len());
     measure::record("jepsen", "increments under a lock", done.len() as f64, "");
-    if let Some(why) = counter::judge(&done, unknown, last) {
-        panic!("{why}");
+    if let Some(reason) = counter::evaluate(&done, unknown, last) {
+        panic!("{reason}");
     }
-    assert!(done.len() >= LEAST, "too few increments: {}", done.len());
+    assert!(done.len() >= OPERATIONS_MIN, "too few increments: {}", done.len());
 }

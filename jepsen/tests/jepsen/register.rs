@@ -43,7 +43,7 @@ fn names_are_linearizable_under_faults() {
         let random = SeededRng::seeded(random.below(1 << 30) as u64);
         clients.push(Box::new(move || register::client(client, dir, run, restarts, random)));
     }
-    let struck = nemesis::amid(&mut cluster, KEEPER, &restarts, &random, &run.stop, clients);
+    let struck = nemesis::with_faults(&mut cluster, KEEPER, &restarts, &random, &run.stop, clients);
     cluster.wait_healthy();
     // Everything is repaired, so all nodes must return the same value.
     for key in 0..register::KEYS {
@@ -73,11 +73,11 @@ fn names_are_linearizable_under_faults() {
     measure::record("jepsen", "operations of the register history", operations.len() as f64, "");
 
     // The second check implies the first, but the first gives clearer errors.
-    if let Some(why) = check::acknowledged(&operations) {
-        panic!("an acknowledged write was missed: {why}; the history is in {}", kept.display());
+    if let Some(reason) = check::acknowledged(&operations) {
+        panic!("an acknowledged write was missed: {reason}; the history is in {}", kept.display());
     }
-    if let Some(why) = check::linearizable(&operations) {
-        panic!("not linearizable: {why}; the history is in {}", kept.display());
+    if let Some(reason) = check::linearizable(&operations) {
+        panic!("not linearizable: {reason}; the history is in {}", kept.display());
     }
     // With fewer operations, a run proves nothing.
     assert!(reads > 500 && writes > 200, "too few operations: {reads} reads, {writes} writes");

@@ -252,8 +252,8 @@ async fn a_port_in_use_is_named() {
         let started = Network::start(ids[1].clone(), NetConfig { listen, ..config() }).await;
         let Err(e) = started else { panic!("two nodes on {listen}") };
         assert_eq!(e.kind(), Kind::Busy, "{e}");
-        let said = e.to_string();
-        assert!(said.contains("in use") && said.contains(&one.listen().ip().to_string()), "{said}");
+        let output = e.to_string();
+        assert!(output.contains("in use") && output.contains(&one.listen().ip().to_string()), "{output}");
     }
     for (listen, kind) in [("0.0.0.0:0", Kind::Invalid), ("127.0.0.1:65535", Kind::Invalid)] {
         let config = NetConfig { listen: listen.parse().unwrap(), ..config() };

@@ -50,7 +50,7 @@ impl AtRisk {
         Ok(noted.is_none() && recorded.is_none_or(|recorded| number >= recorded))
     }
 
-    /// All noted decisions: session, number and inodes.
+    /// All recorded decisions: session, number and inodes.
     fn all(&self) -> Result<Vec<(SessionId, u64, Vec<u64>)>> {
         let read = |(key, inodes): (Vec<u8>, _)| {
             let key = key.try_into().map_err(|_| Error::new(Kind::Corrupt, "malformed notes"))?;

@@ -57,7 +57,7 @@ impl OwnDelegations {
         needed.is_some_and(|(times, at)| now.since(*at) < BACKOFF_MIN * (1 << (*times).min(7)))
     }
 
-    /// Notes a change in a directory. Returns the lowest directory around it in which there were many recently.
+    /// Records a change in a directory. Returns the lowest directory around it in which there were many recently.
     fn busy_around(&mut self, dir: InodeId, view: &dyn View, now: MonotonicTime) -> Option<InodeId> {
         let mut at = dir;
         loop {

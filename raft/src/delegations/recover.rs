@@ -32,7 +32,7 @@ impl Delegations {
         state::journaled(&self.rows_of(session).await?, session)
     }
 
-    /// What cannot be recorded is noted as lost.
+    /// What cannot be recorded is marked as lost.
     pub(super) async fn recover(&self) -> Result<()> {
         let left = JournalFile::left(&self.disk, &self.dir).unwrap_or_else(|e| {
             tracing::error!(error = %e, "cannot read the last changes of the previous run");
@@ -59,7 +59,7 @@ impl Delegations {
         Ok(())
     }
 
-    /// Notes what the decisions in a journal concern, unless the last process has. Earlier versions do not.
+    /// Records what the decisions in a journal concern, unless the last process has. Earlier versions do not.
     async fn complete_records(&self, left: &Recovered) -> Result<()> {
         let done = self.journaled(left.session).await?.unwrap_or_default();
         for (number, decision) in (left.first..=u64::MAX).zip(&left.decisions) {

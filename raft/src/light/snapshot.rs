@@ -1,4 +1,4 @@
-//! Reads a snapshot of the cache as if it were the whole state, and notes what is missing.
+//! Reads a snapshot of the cache as if it were the whole state, and records what is missing.
 
 use super::cache::{Cache, PartId, is_seen_by_programs, want_for};
 use crate::delegations::pending::{JournalEnd, WithDecisions};

@@ -194,7 +194,7 @@ impl Subscribers {
         Ok(Arc::new(Self { clock, quarantine, table }))
     }
 
-    /// Notes a request. Returns what signals updates for it, unless there are some.
+    /// Records a request. Returns what signals updates for it, unless there are some.
     pub(super) fn arrive(&self, id: SubscriberId, request: &SyncRequest) -> Result<Option<watch::Receiver<()>>> {
         let mut table = self.table.lock();
         if request.applied > table.now.1 {

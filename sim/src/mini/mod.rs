@@ -52,7 +52,7 @@ impl Clock for FastClock {
 
 /// Notifications sent to the front end.
 #[derive(Default)]
-pub struct Told {
+pub struct Notifications {
     pub attrs: Mutex<Vec<InodeId>>,
     pub data: Mutex<Vec<InodeId>>,
     pub grown: Mutex<Vec<(InodeId, u64)>>,
@@ -66,7 +66,7 @@ pub struct Told {
     pub unshared: Mutex<Vec<u32>>,
 }
 
-impl FrontCache for Told {
+impl FrontCache for Notifications {
     fn attr_changed(&self, ino: InodeId) {
         self.attrs.lock().push(ino);
     }
@@ -112,7 +112,7 @@ pub struct Node {
     pub files: Arc<Files>,
     pub meta: Arc<NodeMeta>,
     pub chunks: Arc<MemChunks>,
-    pub told: Arc<Told>,
+    pub notifications: Arc<Notifications>,
     handles: Mutex<HashMap<u64, Arc<Handle>>>,
 }
 
@@ -173,7 +173,7 @@ impl World {
         };
         set(&mut options);
         let files = Files::new(options, meta.clone(), chunks.clone()).expect("start");
-        Node { files, meta, chunks, told: Arc::default(), handles: Mutex::default() }
+        Node { files, meta, chunks, notifications: Arc::default(), handles: Mutex::default() }
     }
 }
 
@@ -219,7 +219,7 @@ pub fn flock(owner: u64, exclusive: bool) -> Lock {
 
 impl Node {
     fn without_a_kernel(self) -> Self {
-        self.files.attach_cache(self.told.clone());
+        self.files.attach_cache(self.notifications.clone());
         self
     }
 

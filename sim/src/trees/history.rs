@@ -25,7 +25,7 @@ struct Step {
 
 /// What another node saw.
 #[derive(Debug)]
-struct Look {
+struct Observation {
     fact: Fact,
     value: u32,
     /// From the number of steps that were answered before it began to that of the steps that had begun when it ended.
@@ -37,7 +37,7 @@ pub struct History {
     steps: Vec<Step>,
     /// How many of them `fsync` has confirmed.
     synced: usize,
-    looks: Vec<Look>,
+    looks: Vec<Observation>,
 }
 
 impl History {
@@ -61,9 +61,9 @@ impl History {
     }
 
     /// `from`: [`History::answered`] before the look began.
-    pub fn saw(&mut self, facts: Facts, from: usize) {
+    pub fn observe(&mut self, facts: Facts, from: usize) {
         let to = self.steps.len();
-        self.looks.extend(facts.into_iter().map(|(fact, value)| Look { fact, value, steps: from..=to }));
+        self.looks.extend(facts.into_iter().map(|(fact, value)| Observation { fact, value, steps: from..=to }));
     }
 
     fn value(&self, fact: Fact, steps: usize) -> u32 {
@@ -81,16 +81,16 @@ impl History {
     }
 
     /// What is wrong if these facts hold in the end. `may_lose`: the writer's machine has failed.
-    pub fn judge(&self, end: &Facts, may_lose: bool) -> Option<String> {
+    pub fn evaluate(&self, end: &Facts, may_lose: bool) -> Option<String> {
         let mut wrong = format!("the files were never like this: {end:?}");
         for kept in (0..=self.steps.len()).filter(|kept| self.leads_to(end, *kept)) {
-            wrong = self.judge_loss(kept, may_lose)?;
+            wrong = self.check_loss(kept, may_lose)?;
         }
         Some(wrong)
     }
 
     /// What is wrong if only the first `kept` steps have lasted.
-    fn judge_loss(&self, kept: usize, may_lose: bool) -> Option<String> {
+    fn check_loss(&self, kept: usize, may_lose: bool) -> Option<String> {
         let answered = self.answered();
         if kept < answered {
             let span = self.steps[answered - 1].called.saturating_sub(self.steps[kept].answered?);
@@ -102,7 +102,7 @@ impl History {
                 ));
             }
         }
-        let is_right = |Look { fact, value, steps }: &Look| {
+        let is_right = |Observation { fact, value, steps }: &Observation| {
             (kept.min(*steps.start())..=kept.min(*steps.end())).any(|at| self.value(*fact, at) == *value)
         };
         let wrong = self.looks.iter().find(|look| !is_right(look))?;
@@ -131,11 +131,11 @@ mod tests {
 
     #[test]
     fn only_the_last_second_of_a_failed_machine_may_be_lost() {
-        assert_eq!(history().judge(&modes(&[1, 1, 1]), false), None);
-        assert_eq!(history().judge(&modes(&[1, 0, 0]), true), None);
-        assert!(history().judge(&modes(&[1, 1, 0]), false).is_some());
-        assert!(history().judge(&modes(&[1, 0, 1]), true).is_some());
-        assert!(history().judge(&modes(&[0, 0, 0]), true).is_some());
+        assert_eq!(history().evaluate(&modes(&[1, 1, 1]), false), None);
+        assert_eq!(history().evaluate(&modes(&[1, 0, 0]), true), None);
+        assert!(history().evaluate(&modes(&[1, 1, 0]), false).is_some());
+        assert!(history().evaluate(&modes(&[1, 0, 1]), true).is_some());
+        assert!(history().evaluate(&modes(&[0, 0, 0]), true).is_some());
     }
 
     #[test]
@@ -144,10 +144,10 @@ mod tests {
         let mut seen = history();
         let mut old = history();
         synced.sync();
-        seen.saw(modes(&[1, 1, 1]), 0);
-        old.saw(modes(&[0]), 1);
+        seen.observe(modes(&[1, 1, 1]), 0);
+        old.observe(modes(&[0]), 1);
         for history in [synced, seen, old] {
-            assert!(history.judge(&modes(&[1, 1, 0]), true).is_some());
+            assert!(history.evaluate(&modes(&[1, 1, 0]), true).is_some());
         }
     }
 }

@@ -3,6 +3,6 @@
 mod crowd;
 mod disk;
 mod link;
-mod notes;
+mod handover;
 mod seeds;
 mod sessions;

@@ -6,7 +6,7 @@ use std::process::Command;
 /// Runs a simulation and returns what it prints, and whether nothing went wrong.
 fn simulate(trouble: &str, arguments: &[&str]) -> (String, bool) {
     let run = Command::new(env!("CARGO_BIN_EXE_sim")).args(["--trouble", trouble]).args(arguments).output();
-    let run = run.unwrap_or_else(|why| panic!("run the simulator: {why}"));
+    let run = run.unwrap_or_else(|error| panic!("run the simulator: {error}"));
     let text = String::from_utf8_lossy(&run.stdout).into_owned() + &String::from_utf8_lossy(&run.stderr);
     (text, run.status.success())
 }

@@ -257,7 +257,7 @@ impl SparseFile {
         Ok(())
     }
 
-    /// Notes the checksums of the whole blocks in bytes that were just written. `crc` is that of all of them.
+    /// Records the checksums of the whole blocks in bytes that were just written. `crc` is that of all of them.
     fn add_checksums(&self, data: &[u8], offset: u64, crc: Option<u32>) {
         let range = offset..offset + data.len() as u64;
         let whole: Vec<_> = {

@@ -205,7 +205,7 @@ impl ShardFiles {
         matches!(self.at(at).fault(), Some(Fault::Hangs))
     }
 
-    /// Notes whether a small file has just been refused for lack of space. Only blocks if so.
+    /// Records whether a small file has just been refused for lack of space. Only blocks if so.
     pub(crate) fn set_exhausted(&self, disk: &ShardDisk, is_refused: bool) {
         let has_space = || self.disk.space(&disk.root).is_ok_and(|space| space.free > self.reserve);
         disk.is_exhausted.store(is_refused && has_space(), Ordering::Relaxed);

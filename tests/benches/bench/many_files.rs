@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub fn run(large: u64) {
-    let lab = Arc::new(Lab::with_patience("many-files", Duration::from_secs(7_200)));
+    let lab = Arc::new(Lab::with_timeout("many-files", Duration::from_secs(7_200)));
     let repos = lab.dir("upstream").join("repos");
     let sizes = [1_000, large];
     for files in sizes {
@@ -24,7 +24,7 @@ pub fn run(large: u64) {
     let node = cluster.node(0);
     let seconds = |args: &[&str]| {
         let began = Instant::now();
-        hf::must_say(&node.command(args).args(["--data", &node.data_arg()]).output().expect("run hfcache"));
+        hf::successful_output(&node.command(args).args(["--data", &node.data_arg()]).output().expect("run hfcache"));
         began.elapsed().as_secs_f64()
     };
     let [few, many] = sizes.map(|files| {

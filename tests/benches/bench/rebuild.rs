@@ -25,7 +25,7 @@ const COPIES: usize = 2_000;
 const READS: usize = 1_000;
 const PAUSE: Duration = Duration::from_millis(20);
 /// Each `status` is a new process that asks all nodes, which readers would notice.
-const STATUS_EVERY: Duration = Duration::from_millis(500);
+const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 const STORAGE: usize = 8;
 const VERY_LONG: Duration = Duration::from_secs(7_200);
 
@@ -101,7 +101,7 @@ fn rebuild(cluster: &Cluster, node: usize) -> f64 {
     });
     let began = Instant::now();
     eventually("the data is rebuilt", VERY_LONG, || {
-        thread::sleep(STATUS_EVERY);
+        thread::sleep(STATUS_INTERVAL);
         cluster.status(0)["redundancy"]["full"] == true
     });
     began.elapsed().as_secs_f64()
@@ -110,7 +110,7 @@ fn rebuild(cluster: &Cluster, node: usize) -> f64 {
 pub fn run(gib: u64, files: usize) {
     assert!(files > 4 * READS, "too few files to read each one only once");
     let size = (gib << 30) / files as u64;
-    let lab = Arc::new(Lab::with_patience("rebuild", VERY_LONG));
+    let lab = Arc::new(Lab::with_timeout("rebuild", VERY_LONG));
     let disk = copy_speed(&lab.dir("copies"), size / size.div_ceil(1 << 20).min(4));
     let mut cluster = Cluster::start_in(&lab, "", STORAGE);
     let reader = cluster.add_node(&["--no-storage"]);

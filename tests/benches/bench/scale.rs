@@ -93,7 +93,7 @@ const STEPS: &[fn(&mut Cluster) -> Figures] = &[restart, idle, light_member];
 
 pub fn run(counts: [u64; 2]) {
     assert!(SAMPLE < counts[0] && counts[0] <= counts[1], "the smaller number of files comes first");
-    let lab = Arc::new(Lab::with_patience("scale", VERY_LONG));
+    let lab = Arc::new(Lab::with_timeout("scale", VERY_LONG));
     let mut cluster = Cluster::start_in(&lab, "", 1);
     let mut written = 0;
     // The first one could be due while the node should be idle.

@@ -118,7 +118,7 @@ fn watch(input: &Path, here: &Path, there: &Path) {
 }
 
 pub fn run() {
-    let lab = Arc::new(Lab::with_patience("small-files", Duration::from_secs(1_800)));
+    let lab = Arc::new(Lab::with_timeout("small-files", Duration::from_secs(1_800)));
     let input = lab.dir("input");
     prepare(&input);
     let mut cluster = Cluster::start_in(&lab, "", 3);

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Time limit for a check. If it takes longer, a call hangs.
-const PATIENCE: Duration = Duration::from_secs(150);
+const TIMEOUT: Duration = Duration::from_secs(150);
 
 /// A name and a function.
 pub type Check = (&'static str, fn(&Two));
@@ -32,7 +32,7 @@ fn run(a: &Path, b: &Path, all: &[Check]) {
         let two = Two { a: a.join(name), b: b.join(name) };
         checks.run(name, || {
             fs::create_dir(&two.a).expect("create the check's directory");
-            within(PATIENCE, name, move || body(&two));
+            within(TIMEOUT, name, move || body(&two));
         });
     }
     checks.finish();
@@ -60,18 +60,18 @@ pub fn errno<T: std::fmt::Debug>(result: std::io::Result<T>) -> i32 {
 
 #[track_caller]
 pub fn write(path: &Path, bytes: &[u8]) {
-    fs::write(path, bytes).unwrap_or_else(|why| panic!("write {}: {why}", path.display()));
+    fs::write(path, bytes).unwrap_or_else(|error| panic!("write {}: {error}", path.display()));
 }
 
 #[track_caller]
 pub fn read(path: &Path) -> Vec<u8> {
-    fs::read(path).unwrap_or_else(|why| panic!("read {}: {why}", path.display()))
+    fs::read(path).unwrap_or_else(|error| panic!("read {}: {error}", path.display()))
 }
 
 /// Does not follow symlinks.
 #[track_caller]
 pub fn stat(path: &Path) -> fs::Metadata {
-    fs::symlink_metadata(path).unwrap_or_else(|why| panic!("stat {}: {why}", path.display()))
+    fs::symlink_metadata(path).unwrap_or_else(|error| panic!("stat {}: {error}", path.display()))
 }
 
 /// Access time, in seconds and nanoseconds.

@@ -58,8 +58,8 @@ pub fn seek(file: &File, at: u64, data: bool) -> io::Result<Option<u64>> {
     // SAFETY: no memory is passed; the descriptor is open.
     match check(unsafe { libc::lseek(file.as_raw_fd(), offset(at)?, whence) }) {
         Ok(found) => Ok(Some(found)),
-        Err(why) if why.raw_os_error() == Some(libc::ENXIO) => Ok(None),
-        Err(why) => Err(why),
+        Err(error) if error.raw_os_error() == Some(libc::ENXIO) => Ok(None),
+        Err(error) => Err(error),
     }
 }
 

@@ -15,13 +15,13 @@ use std::path::PathBuf;
 /// Alignment required by O_DIRECT.
 const SECTOR: u64 = 4096;
 /// Operations per file. The next file has a different maximum size.
-const LIFE: u64 = 5_000;
+const OPERATIONS_PER_FILE: u64 = 5_000;
 /// Maximum file sizes, in turn: below and above one cell.
 const SIZES: [u64; 3] = [256 << 10, 40 << 10, 3 << 20];
 /// Maximum size of one operation.
 const SPAN: u64 = 64 << 10;
 /// Operations to print on failure.
-const TOLD: usize = 40;
+const HISTORY_MAX: usize = 40;
 
 #[derive(Clone, Debug)]
 pub struct Plan {
@@ -61,13 +61,13 @@ impl Aligned {
 type Wrong = String;
 
 fn said<T>(what: &str, result: io::Result<T>) -> Result<T, Wrong> {
-    result.map_err(|why| format!("{what}: {why}"))
+    result.map_err(|error| format!("{what}: {error}"))
 }
 
 struct Exerciser<'a> {
     plan: &'a Plan,
     random: SeededRng,
-    told: VecDeque<String>,
+    history: VecDeque<String>,
     /// The expected content.
     model: Vec<u8>,
     size_max: u64,
@@ -85,12 +85,12 @@ pub fn exercise(plan: &Plan) -> Result<(), Wrong> {
     let mut done = 0;
     let mut round = 0;
     while done < plan.operations {
-        let count = LIFE.min(plan.operations - done);
+        let count = OPERATIONS_PER_FILE.min(plan.operations - done);
         let seed = random.number();
-        let mut told = VecDeque::new();
-        life(plan, seed, round, done, count, &mut told).map_err(|why| {
-            let before: Vec<String> = told.into_iter().collect();
-            format!("seed {} (HFCACHE_SEED): {why}\nthe last operations:\n{}", plan.seed, before.join("\n"))
+        let mut history = VecDeque::new();
+        life(plan, seed, round, done, count, &mut history).map_err(|error| {
+            let before: Vec<String> = history.into_iter().collect();
+            format!("seed {} (HFCACHE_SEED): {error}\nthe last operations:\n{}", plan.seed, before.join("\n"))
         })?;
         done += count;
         round += 1;
@@ -105,7 +105,7 @@ fn life(
     round: u64,
     done: u64,
     count: u64,
-    told: &mut VecDeque<String>,
+    history: &mut VecDeque<String>,
 ) -> Result<(), Wrong> {
     let name = format!("exercised-{round}");
     let path = plan.views[0].join(&name);
@@ -114,7 +114,7 @@ fn life(
     let mut it = Exerciser {
         plan,
         random: SeededRng::seeded(seed),
-        told: std::mem::take(told),
+        history: std::mem::take(history),
         model: Vec::new(),
         size_max: SIZES[(round % 3) as usize],
         name,
@@ -136,7 +136,7 @@ fn life(
         }
     }
     result = result.and_then(|()| it.next_view()).and_then(|()| it.compare_all());
-    *told = it.told;
+    *history = it.history;
     result?;
     said("remove", std::fs::remove_file(path))
 }
@@ -151,11 +151,11 @@ fn open(plan: &Plan, view: usize, name: &str) -> Result<(File, File), Wrong> {
 }
 
 impl Exerciser<'_> {
-    fn tell(&mut self, step: u64, what: &str) {
-        if self.told.len() == TOLD {
-            self.told.pop_front();
+    fn log_step(&mut self, step: u64, what: &str) {
+        if self.history.len() == HISTORY_MAX {
+            self.history.pop_front();
         }
-        self.told.push_back(format!("  {step} on view {}: {what}", self.view));
+        self.history.push_back(format!("  {step} on view {}: {what}", self.view));
     }
 
     fn size(&self) -> u64 {
@@ -233,9 +233,9 @@ impl Exerciser<'_> {
             if self.plan.views.len() > 1 {
                 self.next_view()?;
                 let view = self.view;
-                self.tell(step, &format!("switch to view {view}"));
+                self.log_step(step, &format!("switch to view {view}"));
                 self.compare_all()
-                    .map_err(|why| format!("after operation {step}, when switching views: {why}"))?;
+                    .map_err(|error| format!("after operation {step}, when switching views: {error}"))?;
             }
         }
         Ok(())
@@ -278,7 +278,7 @@ impl Exerciser<'_> {
         }
         let other = self.plan.direct && self.random.under(4) == 0;
         let (at, len) = self.inside();
-        self.tell(step, &format!("read {len:#x} at {at:#x}{}", if other { ", buffered" } else { "" }));
+        self.log_step(step, &format!("read {len:#x} at {at:#x}{}", if other { ", buffered" } else { "" }));
         // O_DIRECT reads whole sectors and stops at the end of the file.
         let room = if self.plan.direct { len.div_ceil(SECTOR) * SECTOR } else { len };
         let mut bytes = Aligned::new(room as usize);
@@ -292,12 +292,12 @@ impl Exerciser<'_> {
             got += n;
         }
         let got = got.min((self.size() - at) as usize);
-        self.compare(at, &bytes.get()[..got]).map_err(|why| format!("operation {step}, read: {why}"))
+        self.compare(at, &bytes.get()[..got]).map_err(|error| format!("operation {step}, read: {error}"))
     }
 
     fn write(&mut self, step: u64) -> Result<(), Wrong> {
         let (at, len) = self.range();
-        self.tell(step, &format!("write {len:#x} at {at:#x}"));
+        self.log_step(step, &format!("write {len:#x} at {at:#x}"));
         let bytes = self.fresh(len);
         said("write", self.file.write_all_at(bytes.get(), at))?;
         self.put(at, bytes.get());
@@ -314,14 +314,14 @@ impl Exerciser<'_> {
             return Ok(());
         }
         let (at, len) = self.inside();
-        self.tell(step, &format!("read {len:#x} at {at:#x} of a mapping"));
+        self.log_step(step, &format!("read {len:#x} at {at:#x} of a mapping"));
         let map = said("map", Map::new(&self.buffered, (at + len) as usize, MapKind::Read))?;
-        self.compare(at, &map[at as usize..]).map_err(|why| format!("operation {step}, mapping: {why}"))
+        self.compare(at, &map[at as usize..]).map_err(|error| format!("operation {step}, mapping: {error}"))
     }
 
     fn map_write(&mut self, step: u64) -> Result<(), Wrong> {
         let (at, len) = self.range();
-        self.tell(step, &format!("write {len:#x} at {at:#x} of a mapping"));
+        self.log_step(step, &format!("write {len:#x} at {at:#x} of a mapping"));
         let end = at + len;
         if end > self.size() {
             said("extend", self.buffered.set_len(end))?;
@@ -338,7 +338,7 @@ impl Exerciser<'_> {
 
     fn truncate(&mut self, step: u64) -> Result<(), Wrong> {
         let size = self.random.under(self.size_max + 1);
-        self.tell(step, &format!("truncate from {:#x} to {size:#x}", self.size()));
+        self.log_step(step, &format!("truncate from {:#x} to {size:#x}", self.size()));
         said("truncate", self.file.set_len(size))?;
         self.model.resize(size as usize, 0);
         Ok(())
@@ -355,7 +355,7 @@ impl Exerciser<'_> {
         // Unaligned, even with O_DIRECT: partial sectors are where bugs show.
         let at = self.random.under(self.size_max);
         let len = (self.random.under(SPAN) + 1).min(self.size_max - at);
-        self.tell(step, &format!("{what:?} {len:#x} at {at:#x}"));
+        self.log_step(step, &format!("{what:?} {len:#x} at {at:#x}"));
         said(&format!("{what:?}"), calls::fallocate(&self.file, what, at, len))?;
         match what {
             Space::Allocate => self.grow(at + len),
@@ -378,7 +378,7 @@ impl Exerciser<'_> {
         len = len.min(self.size_max - to);
         // Ranges in the same file must not overlap.
         len = len.min(from.abs_diff(to));
-        self.tell(step, &format!("copy {len:#x} from {from:#x} to {to:#x}"));
+        self.log_step(step, &format!("copy {len:#x} from {from:#x} to {to:#x}"));
         let mut done = 0;
         while done < len {
             let rest = (len - done) as usize;
@@ -397,7 +397,7 @@ impl Exerciser<'_> {
     }
 
     fn sync(&mut self, step: u64, choice: u64) -> Result<(), Wrong> {
-        self.tell(step, "sync");
+        self.log_step(step, "sync");
         if choice.is_multiple_of(2) {
             said("fsync", self.file.sync_all())
         } else {
@@ -407,7 +407,7 @@ impl Exerciser<'_> {
 
     /// Wherever `lseek` reports a hole, there must be zeros.
     fn seek(&mut self, step: u64) -> Result<(), Wrong> {
-        self.tell(step, "look for holes");
+        self.log_step(step, "look for holes");
         let size = self.size();
         let mut at = 0;
         while at < size {
@@ -439,7 +439,7 @@ impl Exerciser<'_> {
     }
 
     fn reopen(&mut self, step: u64) -> Result<(), Wrong> {
-        self.tell(step, "close and open");
+        self.log_step(step, "close and open");
         (self.file, self.buffered) = self.opened_after_close(self.view)?;
         Ok(())
     }
@@ -487,7 +487,7 @@ mod tests {
 
     #[test]
     fn one_wrong_byte_is_found() {
-        let why = local("exercise-wrong", false, Some(500)).unwrap_err();
-        assert!(why.starts_with("seed ") && why.contains("should be"), "{why}");
+        let error = local("exercise-wrong", false, Some(500)).unwrap_err();
+        assert!(error.starts_with("seed ") && error.contains("should be"), "{error}");
     }
 }

@@ -40,13 +40,13 @@ impl Fsx {
         dir: &Path,
         operations: u64,
         seed: u64,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(), String> {
         let config = self.scratch.join(format!("fsx-{mode:?}.toml"));
         std::fs::write(&config, configuration(mode)).expect("write a configuration");
         for (round, done) in (0..operations).step_by(ROUND as usize).enumerate() {
             let seed = seed.wrapping_add(round as u64);
-            self.round(&config, dir, ROUND.min(operations - done), seed, patience)?;
+            self.round(&config, dir, ROUND.min(operations - done), seed, timeout)?;
         }
         Ok(())
     }
@@ -57,23 +57,23 @@ impl Fsx {
         dir: &Path,
         operations: u64,
         seed: u64,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(), String> {
         let mut command = Command::new(&self.program);
         command.arg("-f").arg(config).arg("-N").arg(operations.to_string()).arg("-S").arg(seed.to_string());
         command.arg("-P").arg(&self.scratch).arg(dir.join("fsx")).env("NO_COLOR", "1");
-        let output = node::run(command, patience)
-            .ok_or_else(|| format!("seed {seed} (HFCACHE_SEED): fsx did not finish within {patience:?}"))?;
+        let output = node::run(command, timeout)
+            .ok_or_else(|| format!("seed {seed} (HFCACHE_SEED): fsx did not finish within {timeout:?}"))?;
         if output.status.success() {
             return Ok(());
         }
-        let said =
+        let printed =
             String::from_utf8_lossy(&output.stderr).into_owned() + &String::from_utf8_lossy(&output.stdout);
-        let lines: Vec<&str> = said.lines().collect();
+        let lines: Vec<&str> = printed.lines().collect();
         let first = lines.iter().take(30).copied();
         let last = lines.iter().skip(30.max(lines.len().saturating_sub(60))).copied();
-        let told: Vec<&str> = first.chain(last).collect();
-        Err(format!("seed {seed} (HFCACHE_SEED): fsx: {}\n{}", output.status, told.join("\n")))
+        let history: Vec<&str> = first.chain(last).collect();
+        Err(format!("seed {seed} (HFCACHE_SEED): fsx: {}\n{}", output.status, history.join("\n")))
     }
 }
 

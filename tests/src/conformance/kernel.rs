@@ -29,13 +29,13 @@ impl Messages {
     }
 
     /// Problems reported since then.
-    pub fn harm(&self) -> Vec<String> {
+    pub fn problems(&self) -> Vec<String> {
         let Some(before) = &self.0 else { return Vec::new() };
-        harm(before, &lines().unwrap_or_default())
+        problems(before, &lines().unwrap_or_default())
     }
 }
 
-fn harm(before: &[String], after: &[String]) -> Vec<String> {
+fn problems(before: &[String], after: &[String]) -> Vec<String> {
     // The ring buffer drops its oldest lines, so counting lines would not work.
     let old: std::collections::BTreeSet<&String> = before.iter().collect();
     after.iter().filter(|l| !old.contains(l) && BAD.iter().any(|b| l.contains(b))).cloned().collect()
@@ -70,6 +70,6 @@ mod tests {
         let before = say(&["[1.0] WARNING: old", "[1.1] usb"]);
         let after =
             say(&["[1.1] usb", "[2.0] EXT4-fs mounted", "[2.1] INFO: task x blocked for more than 120 s"]);
-        assert_eq!(harm(&before, &after), say(&["[2.1] INFO: task x blocked for more than 120 s"]));
+        assert_eq!(problems(&before, &after), say(&["[2.1] INFO: task x blocked for more than 120 s"]));
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 const VERSION: &str = "0.2.2";
 /// It takes seconds on ext4. If it takes longer than this, a call hangs.
-const PATIENCE: Duration = Duration::from_secs(400);
+const TIMEOUT: Duration = Duration::from_secs(400);
 /// Cases that remount the file system run separately: others leave files open, and a file system with a file open for
 /// writing can't be made read-only.
 const REMOUNTS: &str = "erofs";
@@ -60,12 +60,12 @@ impl Pjdfstest {
             stand_in(&self.scratch, "mount", "exec \"$(PATH=${PATH#*:} command -v mount)\" -i \"$@\"");
             command.env("PATH", path_with(&self.scratch));
         }
-        let output = node::run(command, PATIENCE)
-            .unwrap_or_else(|| panic!("pjdfstest in {} did not finish within {PATIENCE:?}", dir.display()));
-        let said = String::from_utf8_lossy(&output.stdout);
-        let (mut outcomes, total) = parse(&said)
-            .unwrap_or_else(|why| panic!("{why}\n{said}{}", String::from_utf8_lossy(&output.stderr)));
-        assert_eq!(outcomes.len(), total, "number of cases parsed and run\n{said}");
+        let output = node::run(command, TIMEOUT)
+            .unwrap_or_else(|| panic!("pjdfstest in {} did not finish within {TIMEOUT:?}", dir.display()));
+        let printed = String::from_utf8_lossy(&output.stdout);
+        let (mut outcomes, total) = parse(&printed)
+            .unwrap_or_else(|error| panic!("{error}\n{printed}{}", String::from_utf8_lossy(&output.stderr)));
+        assert_eq!(outcomes.len(), total, "number of cases parsed and run\n{printed}");
         if !remounts {
             outcomes.retain(|case, _| !case.contains(REMOUNTS));
         }
@@ -99,11 +99,11 @@ fn path_with(dir: &Path) -> String {
 }
 
 /// The cases, and the total from the summary.
-fn parse(said: &str) -> Result<(Outcomes, usize), String> {
+fn parse(output: &str) -> Result<(Outcomes, usize), String> {
     let mut outcomes = Outcomes::new();
     let mut last: Option<String> = None;
     let mut total = None;
-    for line in said.lines() {
+    for line in output.lines() {
         if let Some(summary) = line.strip_prefix("Summary: ") {
             total = summary.rsplit(", ").next().and_then(|t| t.strip_suffix(" total")?.parse().ok());
             break;
@@ -116,9 +116,9 @@ fn parse(said: &str) -> Result<(Outcomes, usize), String> {
             [_, "skipped"] => Outcome::Skipped(String::new()),
             _ => {
                 let reason = last.as_ref().and_then(|case| outcomes.get_mut(case));
-                if let Some(Outcome::Failed(why) | Outcome::Skipped(why)) = reason {
-                    let gap = if why.is_empty() { "" } else { " " };
-                    *why += &format!("{gap}{}", words.join(" "));
+                if let Some(Outcome::Failed(message) | Outcome::Skipped(message)) = reason {
+                    let gap = if message.is_empty() { "" } else { " " };
+                    *message += &format!("{gap}{}", words.join(" "));
                 }
                 continue;
             }
@@ -145,14 +145,14 @@ impl InC {
     }
 
     /// Runs all its assertions in a directory.
-    pub fn run(&self, scratch: &Path, dir: &Path, patience: Duration) -> Outcomes {
+    pub fn run(&self, scratch: &Path, dir: &Path, timeout: Duration) -> Outcomes {
         let mut command = Command::new("prove");
         command.args(["-r", "-v", "-m"]).arg(self.0.join("tests")).current_dir(dir);
         // The suite asks `df` for the file system type and checks less on unknown ones. Report ext4 for both.
         stand_in(scratch, "df", "echo Filesystem Type\necho suite ext4");
         command.env("PATH", path_with(scratch));
-        let output = node::run(command, patience)
-            .unwrap_or_else(|| panic!("pjdfstest in {} did not finish within {patience:?}", dir.display()));
+        let output = node::run(command, timeout)
+            .unwrap_or_else(|| panic!("pjdfstest in {} did not finish within {timeout:?}", dir.display()));
         let outcomes = parse_prove(&String::from_utf8_lossy(&output.stdout));
         assert!(!outcomes.is_empty(), "prove: {}", String::from_utf8_lossy(&output.stderr));
         outcomes
@@ -160,10 +160,10 @@ impl InC {
 }
 
 /// The outcome of each assertion, by names like `rename/00.t:17`.
-fn parse_prove(said: &str) -> Outcomes {
+fn parse_prove(output: &str) -> Outcomes {
     let mut outcomes = Outcomes::new();
     let mut file = String::new();
-    for line in said.lines() {
+    for line in output.lines() {
         let (head, tail) = line.split_once(' ').unwrap_or((line, ""));
         if let Some((_, name)) = line.split_once("/tests/")
             && let Some((name, _)) = name.split_once(".t ..")
@@ -194,9 +194,9 @@ mod tests {
 
     #[test]
     fn what_the_crate_prints_is_understood() {
-        let said = "chmod::a        ok\nchmod::b::fifo   FAILED\n\tassertion failed\n  left: 1\n\
+        let output = "chmod::a        ok\nchmod::b::fifo   FAILED\n\tassertion failed\n  left: 1\n\
                     open::c   skipped\n\trequires x\n\nSummary: 1 failed, 1 skipped, 1 passed, 0 expected failures, 3 total\n";
-        let (outcomes, total) = parse(said).unwrap();
+        let (outcomes, total) = parse(output).unwrap();
         assert_eq!(total, 3);
         assert_eq!(outcomes["chmod::a"], Outcome::Passed);
         assert_eq!(outcomes["chmod::b::fifo"], Outcome::Failed("assertion failed left: 1".into()));
@@ -206,9 +206,9 @@ mod tests {
 
     #[test]
     fn what_prove_prints_is_understood() {
-        let said = "/x/tests/chmod/00.t ..\n1..3\nok 1\nnot ok 2 - tried 'x', got y\nok 3 # TODO later\nFailed\n\
+        let output = "/x/tests/chmod/00.t ..\n1..3\nok 1\nnot ok 2 - tried 'x', got y\nok 3 # TODO later\nFailed\n\
                     /x/tests/open/01.t .. ok\nok 1\n";
-        let outcomes = parse_prove(said);
+        let outcomes = parse_prove(output);
         assert_eq!(outcomes["chmod/00.t:1"], Outcome::Passed);
         assert_eq!(outcomes["chmod/00.t:2"], Outcome::Failed("ok 2 - tried 'x', got y".into()));
         assert!(matches!(outcomes["chmod/00.t:3"], Outcome::Skipped(_)));

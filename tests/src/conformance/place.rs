@@ -8,7 +8,7 @@ use std::time::Duration;
 /// Enough for every suite; the image is sparse.
 const IMAGE_BYTES: u64 = 4 << 30;
 /// Time for a suite on both file systems on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(1800);
+const TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// A cluster of three nodes, and an ext4 file system.
 #[derive(Debug)]
@@ -21,12 +21,12 @@ pub struct Places {
 
 impl Places {
     /// Needs root, because the suites change users and mount file systems.
-    pub fn new(name: &str, patience: Option<Duration>) -> Self {
+    pub fn new(name: &str, timeout: Option<Duration>) -> Self {
         assert!(
             sys::is_root(),
             "{name} needs root: it changes users, creates devices and mounts an ext4 image"
         );
-        let lab = std::sync::Arc::new(Lab::with_patience(name, patience.unwrap_or(PATIENCE)));
+        let lab = std::sync::Arc::new(Lab::with_timeout(name, timeout.unwrap_or(TIMEOUT)));
         let image = lab.root().join("ext4.img");
         let file = std::fs::File::create_new(&image).expect("create the image");
         file.set_len(IMAGE_BYTES).expect("size the image");
@@ -87,6 +87,6 @@ impl Drop for Places {
 
 fn fresh(root: &Path, name: &str) -> PathBuf {
     let dir = root.join(name);
-    std::fs::create_dir(&dir).unwrap_or_else(|why| panic!("create {}: {why}", dir.display()));
+    std::fs::create_dir(&dir).unwrap_or_else(|error| panic!("create {}: {error}", dir.display()));
     dir
 }

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 /// How much longer a stressor may take than asked, including its clean-up.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 /// Sizes that fit into the time. The default is 1 GiB.
 const SIZES: [(&str, &str); 5] = [
     ("hdd", "--hdd-bytes=16M"),
@@ -53,16 +53,16 @@ impl StressNg {
             .process_group(0);
         let child = command.spawn().expect("start stress-ng");
         let pid = child.id();
-        let limit = Duration::from_secs(seconds) + PATIENCE;
+        let limit = Duration::from_secs(seconds) + TIMEOUT;
         let Some(output) =
             wait::try_within(limit, move || child.wait_with_output().expect("wait for stress-ng"))
         else {
             calls::kill_group(pid);
             return Outcome::Failed(format!("not finished within {limit:?}"));
         };
-        let mut said = String::from_utf8_lossy(&output.stdout).into_owned();
-        said += &String::from_utf8_lossy(&output.stderr);
-        outcome(output.status.code(), &said)
+        let mut printed = String::from_utf8_lossy(&output.stdout).into_owned();
+        printed += &String::from_utf8_lossy(&output.stderr);
+        outcome(output.status.code(), &printed)
     }
 
     /// Runs all stressors in a directory.
@@ -79,14 +79,14 @@ impl StressNg {
     }
 }
 
-fn outcome(code: Option<i32>, said: &str) -> Outcome {
-    let telling: Vec<&str> = said.lines().filter(|l| !l.contains("info:") && !l.contains("debug:")).collect();
+fn outcome(code: Option<i32>, output: &str) -> Outcome {
+    let telling: Vec<&str> = output.lines().filter(|l| !l.contains("info:") && !l.contains("debug:")).collect();
     let telling = telling.join("; ");
     match code {
         Some(0) => Outcome::Passed,
         // Not enough resources, or not supported on this machine.
         Some(3 | 4) => Outcome::Skipped(
-            said.lines().find(|l| l.contains("skip")).unwrap_or("no reason given").to_owned(),
+            output.lines().find(|l| l.contains("skip")).unwrap_or("no reason given").to_owned(),
         ),
         Some(code) => Outcome::Failed(format!("exit status {code}: {telling}")),
         None => Outcome::Failed(format!("killed by a signal: {telling}")),

@@ -45,6 +45,6 @@ pub fn from_debian(name: &str, package: &str) -> PathBuf {
 /// Runs a program that must succeed.
 pub fn call(program: &Path, args: &[&str]) {
     let output = Command::new(program).args(args).stdin(Stdio::null()).output().expect("start a program");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{} {}: {said}", program.display(), args.join(" "));
+    let printed = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{} {}: {printed}", program.display(), args.join(" "));
 }

@@ -28,7 +28,7 @@ pub struct Verdict {
     pub wrong: Vec<String>,
 }
 
-fn judge_by(exclusions: &[&Exclusion], native: &Outcomes, mount: &Outcomes) -> Verdict {
+fn evaluate_with(exclusions: &[&Exclusion], native: &Outcomes, mount: &Outcomes) -> Verdict {
     let mut verdict = Verdict::default();
     for (case, on_ext4) in native {
         let excluded = exclusions.iter().find(|e| e.case == case);
@@ -44,9 +44,9 @@ fn judge_by(exclusions: &[&Exclusion], native: &Outcomes, mount: &Outcomes) -> V
                 verdict.wrong.push(format!("{case}: passes now; remove it from the exclusions"));
             }
             (_, Some(_)) => verdict.excluded += 1,
-            (Outcome::Failed(why), None) => verdict.wrong.push(format!("{case}: {why}")),
-            (Outcome::Skipped(why), None) => {
-                verdict.wrong.push(format!("{case}: skipped on the mount: {why}"))
+            (Outcome::Failed(reason), None) => verdict.wrong.push(format!("{case}: {reason}")),
+            (Outcome::Skipped(reason), None) => {
+                verdict.wrong.push(format!("{case}: skipped on the mount: {reason}"))
             }
         }
     }
@@ -61,8 +61,8 @@ fn judge_by(exclusions: &[&Exclusion], native: &Outcomes, mount: &Outcomes) -> V
 
 /// Fails the test if a case that passes on ext4 neither passes on the mount nor is excluded, or if an excluded case
 /// passes. Fewer than `least` cases passing on ext4 also fail it: then the suite itself did not run.
-pub fn judge(suite: Suite, least: usize, native: &Outcomes, mount: &Outcomes) {
-    let verdict = judge_by(&exclusions::of(suite), native, mount);
+pub fn evaluate(suite: Suite, least: usize, native: &Outcomes, mount: &Outcomes) {
+    let verdict = evaluate_with(&exclusions::of(suite), native, mount);
     let mut text = format!(
         "{suite:?}: {} cases pass on ext4, {} of them on the mount, {} are excluded",
         verdict.native, verdict.mount, verdict.excluded
@@ -111,7 +111,7 @@ mod tests {
             case,
             why: "a test",
         });
-        let verdict = judge_by(&list.iter().collect::<Vec<_>>(), &native, &mount);
+        let verdict = evaluate_with(&list.iter().collect::<Vec<_>>(), &native, &mount);
         assert_eq!((verdict.native, verdict.mount, verdict.excluded), (5, 2, 1));
         assert_eq!(
             verdict.wrong,

@@ -12,7 +12,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// An operation that takes longer hangs.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What an operation returned: text to compare, or an errno.
 pub(super) type Answer = Result<String, i32>;
@@ -48,9 +48,9 @@ impl Actor {
         let ask = self.ask.as_ref().expect("running");
         let told = self.told.as_ref().expect("running");
         ask.send(op.clone()).expect("the user's thread is running");
-        match told.recv_timeout(PATIENCE) {
+        match told.recv_timeout(TIMEOUT) {
             Ok(answers) => answers,
-            Err(why) => panic!("{op:?}: no result within {PATIENCE:?}: {why}"),
+            Err(error) => panic!("{op:?}: no result within {TIMEOUT:?}: {error}"),
         }
     }
 }
@@ -60,7 +60,7 @@ impl Drop for Actor {
         self.ask = None;
         self.told = None;
         if let Some(thread) = self.thread.take() {
-            within(PATIENCE, "stop a user's thread", move || thread.join().is_ok());
+            within(TIMEOUT, "stop a user's thread", move || thread.join().is_ok());
         }
     }
 }
@@ -77,7 +77,7 @@ impl Place {
     }
 
     fn does(&mut self, op: &Op) -> Answer {
-        self.tries(op).map_err(|why| why.raw_os_error().unwrap_or(-1))
+        self.tries(op).map_err(|error| error.raw_os_error().unwrap_or(-1))
     }
 
     /// Formatted as a string to keep a trailing slash.

@@ -13,12 +13,12 @@ pub(super) type Tree = BTreeMap<String, String>;
 
 /// Creates a directory that is open to all users.
 pub(super) fn fresh(dir: &Path) {
-    fs::create_dir(dir).unwrap_or_else(|why| panic!("create {}: {why}", dir.display()));
+    fs::create_dir(dir).unwrap_or_else(|error| panic!("create {}: {error}", dir.display()));
     fs::set_permissions(dir, fs::Permissions::from_mode(0o777)).expect("open it to all users");
 }
 
 pub(super) fn remove(dir: &Path) {
-    fs::remove_dir_all(dir).unwrap_or_else(|why| panic!("remove {}: {why}", dir.display()));
+    fs::remove_dir_all(dir).unwrap_or_else(|error| panic!("remove {}: {error}", dir.display()));
 }
 
 /// Short content as it is, long content as a hash.

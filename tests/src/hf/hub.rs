@@ -93,7 +93,7 @@ impl Hub {
         let mut curl = program(self.namespace.as_deref(), "curl");
         curl.args(["-sS", "--fail", "--globoff", "--noproxy", "*", "--max-time", "30"])
             .arg(self.endpoint() + path);
-        super::must_say(&curl.output().expect("run curl"))
+        super::successful_output(&curl.output().expect("run curl"))
     }
 }
 

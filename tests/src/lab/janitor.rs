@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 /// The directory of all labs of this user.
 pub fn labs_root() -> PathBuf {
     let root = std::env::temp_dir().join(format!("hfcache-tests-{}", sys::uid()));
-    if let Err(why) = std::fs::DirBuilder::new().mode(0o755).create(&root) {
-        assert_eq!(why.kind(), std::io::ErrorKind::AlreadyExists, "create {}: {why}", root.display());
+    if let Err(error) = std::fs::DirBuilder::new().mode(0o755).create(&root) {
+        assert_eq!(error.kind(), std::io::ErrorKind::AlreadyExists, "create {}: {error}", root.display());
     }
     let found = std::fs::symlink_metadata(&root).expect("stat the directory of all labs");
     assert!(found.is_dir() && found.uid() == sys::uid(), "{} is not our directory", root.display());

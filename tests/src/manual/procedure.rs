@@ -16,7 +16,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 /// Time until a status is as described. A disk may have to be rebuilt first.
-const PATIENCE: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 /// What the program says if the operator was too fast.
 const TOO_EARLY: &str = "try again";
 /// The users on the pages, apart from root.
@@ -93,9 +93,9 @@ impl Procedure {
             match step {
                 Step::Run(place, script) => {
                     for on in named(place).iter().map(machine) {
-                        let said = run(on, place.alice, &filled(script, &token));
-                        if let Some(at) = said.find("hfc2.") {
-                            token = said[at..].split_whitespace().next().unwrap_or_default().to_owned();
+                        let output = run(on, place.alice, &filled(script, &token));
+                        if let Some(at) = output.find("hfc2.") {
+                            token = output[at..].split_whitespace().next().unwrap_or_default().to_owned();
                         }
                     }
                 }
@@ -137,7 +137,7 @@ fn run(machine: &Machine, alice: bool, script: &str) -> String {
     let session = format!(
         "set -eu; export HOME={home}; cd; if [ -e .session ]; then . ./.session; fi; {script}\nexport -p >{home}/.session"
     );
-    wait::until(&what, PATIENCE, || {
+    wait::until(&what, TIMEOUT, || {
         // Like commands typed at a terminal, so that the program asks questions. At the end of its input, `script` would wait for
         // two seconds.
         let quoted = session.replace('\'', r"'\''");
@@ -146,21 +146,21 @@ fn run(machine: &Machine, alice: bool, script: &str) -> String {
              {user} env SHELL=/bin/sh script --quiet --return --command '{quoted}' /dev/null <&3"
         ));
         command.stdin(Stdio::null());
-        let output = crate::node::run(command, PATIENCE).expect("the commands finish");
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
+        let output = crate::node::run(command, TIMEOUT).expect("the commands finish");
+        let printed = String::from_utf8_lossy(&output.stdout).into_owned();
         if output.status.success() {
-Ok(said)
-} else if said.contains(TOO_EARLY) {
-Err(said)
+Ok(printed)
+} else if printed.contains(TOO_EARLY) {
+Err(printed)
 } else {
-panic!("{what}: {}\n{said}\n{}", output.status, machine.log())
+panic!("{what}: {}\n{printed}\n{}", output.status, machine.log())
 }
     })
 }
 
 #[track_caller]
 fn shows(machine: &Machine, lines: &[String]) {
-    wait::until(&format!("the status of {} is as documented", machine.name()), PATIENCE, || {
+    wait::until(&format!("the status of {} is as documented", machine.name()), TIMEOUT, || {
         let output = machine.sh("hfcache status");
         let out = String::from_utf8_lossy(&output.stdout);
         let err = String::from_utf8_lossy(&output.stderr);

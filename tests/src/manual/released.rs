@@ -14,13 +14,13 @@ pub fn check(kind: &str, present: &BTreeSet<String>) {
 #[track_caller]
 pub fn check_with(kind: &str, present: &BTreeSet<String>, is_kept: impl Fn(&str) -> bool) {
     let path = workspace().join(format!("tests/released/{kind}.txt"));
-    let text = fs::read_to_string(&path).unwrap_or_else(|why| panic!("read {}: {why}", path.display()));
+    let text = fs::read_to_string(&path).unwrap_or_else(|error| panic!("read {}: {error}", path.display()));
     let gone: Vec<&str> = text.lines().filter(|line| !is_kept(line)).collect();
     assert!(gone.is_empty(), "these {kind} were released, and are gone or changed:\n{}", gone.join("\n"));
     if std::env::var_os("HFCACHE_RELEASE").is_some() {
         let all: BTreeSet<&str> = text.lines().chain(present.iter().map(String::as_str)).collect();
         fs::write(&path, all.into_iter().flat_map(|line| [line, "\n"]).collect::<String>())
-            .unwrap_or_else(|why| panic!("write {}: {why}", path.display()));
+            .unwrap_or_else(|error| panic!("write {}: {error}", path.display()));
     } else {
         assert!(!text.is_empty(), "{} is empty", path.display());
     }

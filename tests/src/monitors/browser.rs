@@ -24,8 +24,8 @@ impl Browser {
             Err(e) if e.kind() == ErrorKind::NotFound => return None,
             started => started.expect("start chromedriver"),
         };
-        let said = BufReader::new(driver.stdout.take().expect("the output")).lines().map_while(Result::ok);
-        let port = said.filter_map(|line| {
+        let output = BufReader::new(driver.stdout.take().expect("the output")).lines().map_while(Result::ok);
+        let port = output.filter_map(|line| {
             line.split_once("successfully on port ")?.1.trim_end_matches('.').parse().ok()
         });
         let port = port.take(1).next().expect("chromedriver names its port");

@@ -82,9 +82,9 @@ impl Admin {
     /// Runs a playbook that must succeed. Returns the number of changes on all hosts.
     #[track_caller]
     pub fn must_play(&self, script: &str) -> u32 {
-        let (said, done) = self.play(script);
+        let (output, done) = self.play(script);
         let fine = done.values().all(|host| host.failed + host.unreachable == 0);
-        assert!(fine, "{script}:\n{said}");
+        assert!(fine, "{script}:\n{output}");
         done.values().map(|host| host.changed).sum()
     }
 }
@@ -111,8 +111,8 @@ pub fn play_here(lab: &Lab, playbook: &str, variables: &Value, prepare: &str) ->
     command.args(["-i", "hosts", "--limit", "here", "-e", &variables.to_string()]).current_dir(&home);
     command.env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", home.display()));
     configure(&mut command, &home);
-    let (said, done) = play(command, playbook);
-    (said, done["here"])
+    let (output, done) = play(command, playbook);
+    (output, done["here"])
 }
 
 /// Runs a playbook with its options on a machine that has run `own-etc.sh`. Returns the number of changes.
@@ -125,8 +125,8 @@ pub fn play_on(machine: &Machine, playbook: &str, variables: &Value) -> u32 {
          {program:?} {playbooks:?}/{playbook} -i hosts --limit here -e '{variables}'"
     ));
     configure(&mut command, Path::new("/var/home/root"));
-    let (said, done) = play(command, playbook);
-    assert_eq!(done["here"].failed + done["here"].unreachable, 0, "{said}");
+    let (output, done) = play(command, playbook);
+    assert_eq!(done["here"].failed + done["here"].unreachable, 0, "{output}");
     done["here"].changed
 }
 
@@ -139,15 +139,15 @@ fn configure(command: &mut Command, home: &Path) {
 fn play(command: Command, what: &str) -> (String, BTreeMap<String, Done>) {
     let output = node::run(command, PLAY).unwrap_or_else(|| panic!("{what}: takes too long"));
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let said = text(&output.stdout) + &text(&output.stderr);
-    let done = recap(&said);
-    assert!(!done.is_empty(), "{what}: {}\n{said}", output.status);
-    (said, done)
+    let printed = text(&output.stdout) + &text(&output.stderr);
+    let done = recap(&printed);
+    assert!(!done.is_empty(), "{what}: {}\n{printed}", output.status);
+    (printed, done)
 }
 
 /// Parses the lines below `PLAY RECAP`: `node1 : ok=9 changed=2 unreachable=0 failed=0 …`.
-fn recap(said: &str) -> BTreeMap<String, Done> {
-    let lines = said.lines().skip_while(|line| !line.starts_with("PLAY RECAP")).skip(1);
+fn recap(output: &str) -> BTreeMap<String, Done> {
+    let lines = output.lines().skip_while(|line| !line.starts_with("PLAY RECAP")).skip(1);
     let host = |line: &str| {
         let (host, counts) = line.split_once(" : ")?;
         let count = |name: &str| {
@@ -193,8 +193,8 @@ mod tests {
 
     #[test]
     fn the_recap_is_understood() {
-        let said = "TASK [x]\nnode1 : no\n\nPLAY RECAP ***\nnode1   : ok=9    changed=2    unreachable=0    failed=1    skipped=3\n";
+        let output = "TASK [x]\nnode1 : no\n\nPLAY RECAP ***\nnode1   : ok=9    changed=2    unreachable=0    failed=1    skipped=3\n";
         let done = Done { changed: 2, failed: 1, unreachable: 0 };
-        assert_eq!(recap(said), BTreeMap::from([("node1".to_owned(), done)]));
+        assert_eq!(recap(output), BTreeMap::from([("node1".to_owned(), done)]));
     }
 }

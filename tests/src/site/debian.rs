@@ -16,7 +16,7 @@ const UNNEEDED: &str = "console-getty.service e2scrub_reap.service systemd-netwo
 /// Downloading and unpacking takes minutes.
 const INSTALL: Duration = Duration::from_secs(900);
 /// Time limit for a test, which may have to install Debian first.
-pub const PATIENCE: Duration = Duration::from_secs(1_800);
+pub const TIMEOUT: Duration = Duration::from_secs(1_800);
 /// Control groups of machines have this prefix, followed by the test's process ID.
 const GROUP_PREFIX: &str = "hfcache-tests-";
 /// Where control groups are: with version 2, with both versions, with version 1.

@@ -59,8 +59,8 @@ pub struct Network {
 impl Network {
     /// A bridge without nodes. Check [`missing`] first.
     pub fn new(tag: &str) -> Self {
-        if let Some(why) = missing() {
-            panic!("{why}");
+        if let Some(reason) = missing() {
+            panic!("{reason}");
         }
         let network = Self { prefix: format!("{PREFIX}{}-{tag}", std::process::id()), nodes: 0 };
         let switch = network.switch();

@@ -30,7 +30,7 @@ pub struct Listing {
 
 impl Listing {
     pub fn of(path: &Path) -> Self {
-        let dir = File::open(path).unwrap_or_else(|why| panic!("open {}: {why}", path.display()));
+        let dir = File::open(path).unwrap_or_else(|error| panic!("open {}: {error}", path.display()));
         Self::of_open(dir)
     }
 

@@ -12,7 +12,7 @@ pub const ACCESS: &str = "system.posix_acl_access";
 /// The attribute of a directory with the ACL that new entries inherit.
 pub const DEFAULT: &str = "system.posix_acl_default";
 /// Large enough for any value.
-const ROOM: usize = 1 << 17;
+const BUFFER_LEN: usize = 1 << 17;
 
 fn args(path: &Path, name: &str) -> io::Result<(CString, CString)> {
     let invalid = |_| io::Error::from(io::ErrorKind::InvalidInput);
@@ -49,7 +49,7 @@ pub fn get_into(path: &Path, name: &str, size: usize) -> io::Result<Vec<u8>> {
 }
 
 pub fn get(path: &Path, name: &str) -> io::Result<Vec<u8>> {
-    get_into(path, name, ROOM)
+    get_into(path, name, BUFFER_LEN)
 }
 
 /// `fsetxattr` without flags.
@@ -64,10 +64,10 @@ pub fn set_open(file: &File, name: &str, value: &[u8]) -> io::Result<()> {
 /// `fgetxattr`.
 pub fn get_open(file: &File, name: &str) -> io::Result<Vec<u8>> {
     let (_, name) = args(Path::new(""), name)?;
-    let mut value = vec![0; ROOM];
-    // SAFETY: the name outlives the call, and it writes no more than `ROOM` bytes.
+    let mut value = vec![0; BUFFER_LEN];
+    // SAFETY: the name outlives the call, and it writes no more than `BUFFER_LEN` bytes.
     let len =
-        length(unsafe { libc::fgetxattr(file.as_raw_fd(), name.as_ptr(), value.as_mut_ptr().cast(), ROOM) })?;
+        length(unsafe { libc::fgetxattr(file.as_raw_fd(), name.as_ptr(), value.as_mut_ptr().cast(), BUFFER_LEN) })?;
     value.truncate(len);
     Ok(value)
 }
@@ -87,7 +87,7 @@ pub fn list_into(path: &Path, size: usize) -> io::Result<(usize, Vec<String>)> {
 
 /// The names of all attributes, sorted, without those added by security modules.
 pub fn list(path: &Path) -> io::Result<Vec<String>> {
-    let (_, mut names) = list_into(path, ROOM)?;
+    let (_, mut names) = list_into(path, BUFFER_LEN)?;
     names.retain(|n| n != "security.selinux");
     Ok(names)
 }
@@ -126,13 +126,13 @@ pub fn acl(text: &str) -> Vec<u8> {
 /// Sets an attribute; must succeed.
 #[track_caller]
 pub fn sets(path: &Path, name: &str, value: &[u8]) {
-    set(path, name, value).unwrap_or_else(|why| panic!("set {name} of {}: {why}", path.display()));
+    set(path, name, value).unwrap_or_else(|error| panic!("set {name} of {}: {error}", path.display()));
 }
 
 /// Checks an attribute's value.
 #[track_caller]
 pub fn has(path: &Path, name: &str, value: &[u8]) {
-    let found = get(path, name).unwrap_or_else(|why| panic!("{name} of {}: {why}", path.display()));
+    let found = get(path, name).unwrap_or_else(|error| panic!("{name} of {}: {error}", path.display()));
     assert!(found == value, "{name} of {}: {found:?}", path.display());
 }
 

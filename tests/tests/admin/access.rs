@@ -161,8 +161,8 @@ fn a_node_can_do_no_more_than_its_token_allows() {
     assert_eq!(error(3, "closed/new"), Some(libc::EACCES));
     assert_eq!(error(3, "open/by nobody"), None);
     let path = |name: &str| cluster.path(3, name).to_str().expect("a UTF-8 path").to_owned();
-    let said = as_user("1002", &["sh", "-c", &format!("echo x >{} && rm {0}", path("home/new"))]);
-    assert_eq!(said, "");
+    let output = as_user("1002", &["sh", "-c", &format!("echo x >{} && rm {0}", path("home/new"))]);
+    assert_eq!(output, "");
     assert!(as_user("2002", &["touch", &path("home/new")]).contains("Permission denied"));
     let settings = cluster.node(3).call(&["trash", "retention", "1d", "--data", &cluster.node(3).data_arg()]);
     assert!(
@@ -270,8 +270,8 @@ fn members_know_each_other_after_an_absence_and_removed_ones_stay_out() {
     assert!(!mounts::is_fuse(&removed.mount()), "it must not mount anything");
     eventually("it reports what happened", Duration::from_secs(60), || {
         let status = removed.call(&["status", "--data", &removed.data_arg()]);
-        let said = String::from_utf8_lossy(&status.stdout).into_owned();
-        said.contains("it left or was removed") && !said.contains("hfcache recover")
+        let output = String::from_utf8_lossy(&status.stdout).into_owned();
+        output.contains("it left or was removed") && !output.contains("hfcache recover")
     });
     removed.kill();
     cluster.wait_healthy();

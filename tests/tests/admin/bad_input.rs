@@ -18,12 +18,12 @@ fn words(output: &Output) -> String {
 /// The command must fail without a panic, and print one of these words.
 #[track_caller]
 fn refused(output: &Output, any_of: &[&str]) {
-    let said = words(output);
-    assert!(!output.status.success(), "not refused: {said}");
-    assert!(output.status.code().is_some(), "killed by a signal: {said}");
-    assert!(!said.contains("panicked at"), "{said}");
-    let lower = said.to_lowercase();
-    assert!(any_of.iter().any(|w| lower.contains(w)), "none of {any_of:?} in: {said}");
+    let printed = words(output);
+    assert!(!output.status.success(), "not refused: {printed}");
+    assert!(output.status.code().is_some(), "killed by a signal: {printed}");
+    assert!(!printed.contains("panicked at"), "{printed}");
+    let lower = printed.to_lowercase();
+    assert!(any_of.iter().any(|w| lower.contains(w)), "none of {any_of:?} in: {printed}");
 }
 
 /// `node run` must fail quickly, and print one of these words.
@@ -96,8 +96,8 @@ fn wrong_use(cluster: &mut Cluster) {
         &["status", "--help"],
         &["env", "--help"],
     ] {
-        let said = node.call_ok(args);
-        assert!(said.contains("EXAMPLE"), "{args:?} has no example: {said}");
+        let printed = node.call_ok(args);
+        assert!(printed.contains("EXAMPLE"), "{args:?} has no example: {printed}");
     }
     let nobody = cluster.lab().dir("nobody");
     let output = node.call(&["status", "--data", nobody.to_str().expect("a UTF-8 path"), "--json"]);
@@ -267,8 +267,8 @@ struct PutBack<'a> {
 
 impl Drop for PutBack<'_> {
     fn drop(&mut self) {
-        if let Err(why) = fs::write(self.file, &self.good) {
-            eprintln!("restore {}: {why}", self.file.display());
+        if let Err(error) = fs::write(self.file, &self.good) {
+            eprintln!("restore {}: {error}", self.file.display());
         }
     }
 }
@@ -282,8 +282,8 @@ fn damaged(cluster: &Cluster, file: &Path, damage: impl FnOnce(&Path), any_of: &
     drop(good);
     refused(&output, any_of);
     let name = file.file_name().and_then(|n| n.to_str()).expect("a UTF-8 name");
-    let said = words(&output);
-    assert!(said.contains(name), "{name} is not mentioned: {said}");
+    let printed = words(&output);
+    assert!(printed.contains(name), "{name} is not mentioned: {printed}");
 }
 
 fn formats(cluster: &mut Cluster) {
@@ -350,8 +350,8 @@ fn halved(cluster: &Cluster, file: &Path, any_of: &[&str]) {
     let handle = fs::File::options().write(true).open(file).expect("open");
     handle.set_len(good.good.len() as u64 / 2).expect("truncate");
     let node = cluster.node(2);
-    let said = cluster.lab().root().join("halved.log");
-    let log = fs::File::create(&said).expect("create a log");
+    let output = cluster.lab().root().join("halved.log");
+    let log = fs::File::create(&output).expect("create a log");
     let mut command = node.command(&["node", "run", "--data", &node.data_arg()]);
     let mut child = command.stderr(log).spawn().expect("start the node");
     let ended = until("the node is healthy or refuses the file", Duration::from_secs(60), || {
@@ -363,11 +363,11 @@ fn halved(cluster: &Cluster, file: &Path, any_of: &[&str]) {
     });
     match ended {
         Some(status) => {
-            let said = fs::read_to_string(&said).expect("read the log");
-            assert!(!status.success(), "{said}");
+            let output = fs::read_to_string(&output).expect("read the log");
+            assert!(!status.success(), "{output}");
             let name = file.file_name().and_then(|n| n.to_str()).expect("a UTF-8 name");
-            assert!(said.contains(name), "{name} is not mentioned: {said}");
-            assert!(any_of.iter().any(|word| said.contains(word)), "no advice: {said}");
+            assert!(output.contains(name), "{name} is not mentioned: {output}");
+            assert!(any_of.iter().any(|word| output.contains(word)), "no advice: {output}");
         }
         None => {
             assert_eq!(fs::read(cluster.path(2, "witness")).expect("read the witness"), b"seen by all");

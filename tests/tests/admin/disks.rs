@@ -49,8 +49,8 @@ fn as_of_earlier_release(node: &Node) {
 #[track_caller]
 fn refused(command: Command, words: &str) {
     let output = node::run(command, TIMEOUT).expect("it ends");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && said.contains(words), "no {words:?} in: {said}");
+    let printed = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && printed.contains(words), "no {words:?} in: {printed}");
 }
 
 fn command(node: &Node, args: &[&str]) -> Command {

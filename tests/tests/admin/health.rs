@@ -54,12 +54,12 @@ fn all_agree(cluster: &Cluster, is_full: bool) -> Value {
     wait::until("status, fsck and why agree", SOON, || {
         let status = cluster.status(0);
         let fsck = node.json(&["fsck"]);
-        let why = node.json(&["why", text(&hub)]);
+        let reason = node.json(&["why", text(&hub)]);
         let redundancy = &status["redundancy"];
         let agree = redundancy["full"] == is_full
             && (fsck["incomplete_chunks"] == 0) == is_full
-            && why["incomplete_chunks"] == fsck["incomplete_chunks"];
-        if agree { Ok(fsck) } else { Err(format!("{redundancy}\n{fsck}\n{why}")) }
+            && reason["incomplete_chunks"] == fsck["incomplete_chunks"];
+        if agree { Ok(fsck) } else { Err(format!("{redundancy}\n{fsck}\n{reason}")) }
     })
 }
 

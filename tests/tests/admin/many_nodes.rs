@@ -21,7 +21,7 @@ fn all_see(cluster: &Cluster, name: &str, pattern: Pattern) {
                 wait::eventually(&format!("node {node} to see {name}"), Duration::from_secs(60), || {
                     path.exists()
                 });
-                pattern.check(&path).unwrap_or_else(|why| panic!("node {node} reads {name}: {why}"));
+                pattern.check(&path).unwrap_or_else(|error| panic!("node {node} reads {name}: {error}"));
             });
         }
     });

@@ -79,8 +79,8 @@ fn traffic(cluster: &Cluster) {
     let (code, text, _) = cluster.node(0).tell(&["top", "--once"]);
     assert_eq!(code, Some(0));
     assert!(text.starts_with("HEALTHY  3 of 3 nodes up") && text.contains("\nacme/tiny "), "{text}");
-    let (code, _, said) = cluster.node(0).tell(&["top"]);
-    assert!(code == Some(1) && said.contains("--once"), "{said}");
+    let (code, _, output) = cluster.node(0).tell(&["top"]);
+    assert!(code == Some(1) && output.contains("--once"), "{output}");
 }
 
 /// On a small terminal, until somebody presses q.
@@ -115,8 +115,8 @@ fn permissions(cluster: &Cluster) {
     let private = cluster.path(0, "hub/datasets--acme--secret");
     fs::create_dir_all(private.join("refs")).expect("create a repository");
     let private = private.to_str().expect("a UTF-8 path");
-    let (code, _, said) = cluster.node(0).tell(&["share", "set", private, "--group", "3000"]);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, _, output) = cluster.node(0).tell(&["share", "set", private, "--group", "3000"]);
+    assert_eq!(code, Some(0), "{output}");
     let elsewhere = cluster.path(0, "datasets/secret");
     fs::create_dir_all(&elsewhere).expect("create a directory");
     fs::write(elsewhere.join("file"), "content").expect("write a file");
@@ -194,8 +194,8 @@ fn metrics(cluster: &Cluster) {
         assert_eq!(wanted.difference(&emitted).collect::<Vec<_>>(), Vec::<&&str>::new(), "{file}");
     }
     let file = node.data().with_file_name("hfcache.prom");
-    let (code, out, said) = node.tell(&["status", "--metrics-file", file.to_str().expect("UTF-8")]);
-    assert_eq!((code, out.as_str()), (Some(0), ""), "{said}");
+    let (code, out, printed) = node.tell(&["status", "--metrics-file", file.to_str().expect("UTF-8")]);
+    assert_eq!((code, out.as_str()), (Some(0), ""), "{printed}");
     let written = fs::read_to_string(&file).expect("read the metrics");
     assert_eq!(metric_names(&written), metric_names(&node.tell(&["status", "--metrics"]).1));
     let clock = written.lines().find_map(|line| line.strip_prefix("hfcache_clock_offset_seconds "));

@@ -12,8 +12,8 @@ type Check = (&'static str, fn(&Machine));
 /// The command must be refused with these words.
 #[track_caller]
 fn refused(machine: &Machine, user: &str, command: &str, words: &str) {
-    let said = machine.fails(&format!("{user} {command}"));
-    assert!(said.contains(words), "{command}: no {words:?} in: {said}");
+    let output = machine.fails(&format!("{user} {command}"));
+    assert!(output.contains(words), "{command}: no {words:?} in: {output}");
 }
 
 fn everybody_sees_the_status(one: &Machine) {
@@ -31,8 +31,8 @@ fn shared_directories_are_listed_where_users_can_find_them(one: &Machine) {
 fn usage_is_shown_of_what_users_can_read(one: &Machine) {
     one.ok(&format!("{ALICE} dd if=/dev/zero of=/hf/hub/zeros bs=1M count=3 status=none"));
     for command in ["quota get --uid 1001", "quota get /hf/hub", "du /hf/hub/zeros"] {
-        let said = one.ok(&format!("{ALICE} hfcache {command}"));
-        assert!(said.contains("3.0 MiB"), "{command}: {said}");
+        let output = one.ok(&format!("{ALICE} hfcache {command}"));
+        assert!(output.contains("3.0 MiB"), "{command}: {output}");
     }
     one.ok(&format!("{BOB} hfcache quota get --gid 3000"));
     refused(one, ALICE, "hfcache quota get --uid 1002", "other users");
@@ -92,8 +92,8 @@ fn only_root_administers(one: &Machine) {
     // Root in a container might see only this socket, and gets no more rights through it.
     let ask = "import glob,socket; s=socket.socket(socket.AF_UNIX); s.connect(glob.glob(\"/run/hfcache/*.sock\")[0]); \
                s.sendall(b\"{\\\"v\\\":1,\\\"op\\\":\\\"token-list\\\"}\\n\"); print(s.recv(4096))";
-    let said = one.ok(&format!("python3 -c '{ask}'"));
-    assert!(said.contains("only root may"), "{said}");
+    let output = one.ok(&format!("python3 -c '{ask}'"));
+    assert!(output.contains("only root may"), "{output}");
 }
 
 fn a_user_leaves_room_for_others(one: &Machine) {

@@ -216,7 +216,7 @@ fn statfs_tells_of_the_quota(w: &World, two: &Two) {
 fn wrong_use_is_explained(w: &World, two: &Two) {
     write(&two.a.join("f"), b"x");
     let file = text(&two.a).to_owned() + "/f";
-    for (args, code, said) in [
+    for (args, code, output) in [
         (vec!["quota", "set", &file, "--bytes", "1MiB"], 1, "is not a directory"),
         (vec!["quota", "set", "--uid", "0", "--bytes", "1MiB"], 1, "set one on a directory"),
         (vec!["quota", "set", "/", "--bytes", "1MiB"], 1, "not in this node's mount"),
@@ -229,7 +229,7 @@ fn wrong_use_is_explained(w: &World, two: &Two) {
     ] {
         let (status, _, err) = w.cluster.node(0).tell(&args);
         assert_eq!(status, Some(code), "{args:?}: {err}");
-        assert!(err.contains(said), "{args:?}: {err}");
+        assert!(err.contains(output), "{args:?}: {err}");
     }
     let (status, out, _) = w.cluster.node(0).tell(&["du", &file]);
     assert_eq!(status, Some(0));

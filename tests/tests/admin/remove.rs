@@ -21,13 +21,13 @@ fn files(seed: u64) -> Vec<(String, Pattern)> {
 
 fn check(cluster: &Cluster, node: usize, files: &[(String, Pattern)]) {
     for (name, pattern) in files {
-        pattern.check(&cluster.path(node, name)).unwrap_or_else(|why| panic!("read {name}: {why}"));
+        pattern.check(&cluster.path(node, name)).unwrap_or_else(|error| panic!("read {name}: {error}"));
     }
 }
 
 fn write(cluster: &Cluster, node: usize, files: &[(String, Pattern)]) {
     for (name, pattern) in files {
-        pattern.write(&cluster.path(node, name)).unwrap_or_else(|why| panic!("write {name}: {why}"));
+        pattern.write(&cluster.path(node, name)).unwrap_or_else(|error| panic!("write {name}: {error}"));
     }
 }
 
@@ -81,9 +81,9 @@ fn a_dead_node_is_replaced_and_removed() {
     write(&cluster, 0, &first);
 
     // Nodes that respond can't be removed, and names must match.
-    for (who, why) in [("n3", "hfcache node leave"), ("n1", "hfcache node leave"), ("n7", "has no node")] {
+    for (who, reason) in [("n3", "hfcache node leave"), ("n1", "hfcache node leave"), ("n7", "has no node")] {
         let (code, _, err) = cluster.node(0).tell(&["node", "remove", who, "--yes"]);
-        assert!(code == Some(1) && err.contains(why), "{who}: {code:?} {err}");
+        assert!(code == Some(1) && err.contains(reason), "{who}: {code:?} {err}");
     }
 
     // Replace the first node: the cluster's log begins with maps that contain only this one.
@@ -101,8 +101,8 @@ fn a_dead_node_is_replaced_and_removed() {
     assert!(plan["losses"]["chunks"].as_u64() >= Some(4), "{plan}");
     let (code, _, err) = cluster.node(1).tell(&["node", "remove", "n1"]);
     assert!(code == Some(1) && err.contains("--yes"), "not confirmed: {code:?} {err}");
-    let said = remove(&cluster, 1, "n1");
-    assert!(said.contains("No file would be lost"), "{said}");
+    let output = remove(&cluster, 1, "n1");
+    assert!(output.contains("No file would be lost"), "{output}");
     cluster.wait_healthy();
 
     // Redundancy is restored: any node may fail, old or new.
@@ -153,8 +153,8 @@ fn a_node_may_stay_after_all_or_leave_while_another_is_down() {
 
     // Another node is gone for good, and this one can leave anyway.
     cluster.node_mut(2).kill();
-    let (code, said, err) = cluster.node(3).tell(&["node", "leave", "--force"]);
-    assert!(code == Some(0) && said.contains("unreachable: n3"), "{code:?} {said} {err}");
+    let (code, output, err) = cluster.node(3).tell(&["node", "leave", "--force"]);
+    assert!(code == Some(0) && output.contains("unreachable: n3"), "{code:?} {output} {err}");
     cluster.forget(3);
     check(&cluster, 0, &first);
     remove(&cluster, 0, "n3");
@@ -177,15 +177,15 @@ fn work(dir: &Path, stop: &AtomicBool) -> usize {
             break;
         }
         for (name, pattern) in files(seed) {
-            pattern.write(&dir.join(&name)).unwrap_or_else(|why| panic!("write {name}: {why}"));
+            pattern.write(&dir.join(&name)).unwrap_or_else(|error| panic!("write {name}: {error}"));
             written.push((name, pattern));
         }
         let (name, pattern) = &written[seed as usize * 7 % written.len()];
-        pattern.check(&dir.join(name)).unwrap_or_else(|why| panic!("read {name}: {why}"));
+        pattern.check(&dir.join(name)).unwrap_or_else(|error| panic!("read {name}: {error}"));
         thread::sleep(Duration::from_millis(500));
     }
     for (name, pattern) in &written {
-        pattern.check(&dir.join(name)).unwrap_or_else(|why| panic!("read {name} at the end: {why}"));
+        pattern.check(&dir.join(name)).unwrap_or_else(|error| panic!("read {name} at the end: {error}"));
     }
     written.len()
 }

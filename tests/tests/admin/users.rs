@@ -36,9 +36,9 @@ impl Person {
             command.args(["-euc", script]).current_dir(dir);
         }
         let output = run(command, Duration::from_secs(60)).expect("the script finishes");
-        let said = String::from_utf8_lossy(&output.stdout).trim_end().to_owned();
+        let printed = String::from_utf8_lossy(&output.stdout).trim_end().to_owned();
         if output.status.success() {
-            Ok(said)
+            Ok(printed)
         } else {
             Err(String::from_utf8_lossy(&output.stderr).into_owned())
         }
@@ -46,14 +46,14 @@ impl Person {
 
     #[track_caller]
     fn does(self, dir: &Path, script: &str) -> String {
-        self.tries(dir, script).unwrap_or_else(|why| panic!("user {}: {script}: {why}", self.uid))
+        self.tries(dir, script).unwrap_or_else(|error| panic!("user {}: {script}: {error}", self.uid))
     }
 
     #[track_caller]
-    fn may_not(self, dir: &Path, script: &str, why: &str) {
+    fn may_not(self, dir: &Path, script: &str, reason: &str) {
         match self.tries(dir, script) {
-            Ok(said) => panic!("user {} could: {script}: {said}", self.uid),
-            Err(said) => assert!(said.contains(why), "user {}: {script}: {said}", self.uid),
+            Ok(output) => panic!("user {} could: {script}: {output}", self.uid),
+            Err(output) => assert!(output.contains(reason), "user {}: {script}: {output}", self.uid),
         }
     }
 }
@@ -183,8 +183,8 @@ fn gated_group(world: &mut World) {
     ALICE.does(&a, "mkdir gated; echo weights >gated/early");
     let gated_a = a.join("gated");
     let gated_b = b.join("gated");
-    let said = world.call(0, &["share", "set", text(&gated_a), "--group", "3000"]);
-    assert!(said.contains("group 3000") && said.contains("1 of 1"), "{said}");
+    let output = world.call(0, &["share", "set", text(&gated_a), "--group", "3000"]);
+    assert!(output.contains("group 3000") && output.contains("1 of 1"), "{output}");
     ALICE.does(&gated_a, "echo more >late; chmod 666 late; chgrp 1001 late; mkdir -m 777 d; touch d/f");
     for name in ["early", "late", "d/f"] {
         let found = stat(&gated_b.join(name));
@@ -272,8 +272,8 @@ fn subdir(world: &mut World) {
     fs::write(&file, config.replace("/team/part", "/team/gone")).expect("write the configuration");
     node.stop();
     let output = node.call(&["node", "run", "--data", &node.data_arg()]);
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(!output.status.success() && said.contains("/team/gone does not exist"), "{said}");
+    let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(!output.status.success() && printed.contains("/team/gone does not exist"), "{printed}");
     fs::write(&file, config).expect("write the configuration");
     node.start();
 }
@@ -295,9 +295,9 @@ fn squash_root(world: &mut World) {
     assert_eq!(errno(xattr::get(&b.join("private"), "trusted.x")), libc::ENODATA);
     assert_eq!(xattr::list(&b.join("private")).expect("list"), ["security.x", "user.x"]);
     assert_eq!(xattr::get(&b.join("public"), "user.x").expect("get"), b"x");
-    for (name, why) in [("user.x", libc::EACCES), ("trusted.x", libc::EPERM), ("security.x", libc::EPERM)] {
-        assert_eq!(errno(xattr::set(&b.join("public"), name, b"y")), why, "{name}");
-        assert_eq!(errno(xattr::remove(&b.join("public"), name)), why, "{name}");
+    for (name, reason) in [("user.x", libc::EACCES), ("trusted.x", libc::EPERM), ("security.x", libc::EPERM)] {
+        assert_eq!(errno(xattr::set(&b.join("public"), name, b"y")), reason, "{name}");
+        assert_eq!(errno(xattr::remove(&b.join("public"), name)), reason, "{name}");
     }
     let list = acl("u::rw u:1002:rw g::r m::rw o::-");
     assert_eq!(errno(xattr::set(&b.join("public"), ACCESS, &list)), libc::EPERM);

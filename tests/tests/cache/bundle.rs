@@ -34,9 +34,9 @@ fn succeed(args: &[&str]) -> Value {
 #[track_caller]
 fn fail(args: &[&str]) -> String {
     let output = bundle(args);
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(1), "{args:?}: {said}");
-    said
+    let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(1), "{args:?}: {printed}");
+    printed
 }
 
 /// Stores a model with one file in a cache, like a client.
@@ -109,11 +109,11 @@ fn a_full_disk_is_reported_with_what_is_missing() {
     fs::create_dir(&small).expect("create a mount point");
     sys::mount_tmpfs(&small, 8 << 20).expect("mount a small disk");
     let args = create(&small.join("usb"));
-    let said = fail(&args.each_ref().map(String::as_str));
-    assert!(said.contains("MiB more are needed"), "{said}");
+    let output = fail(&args.each_ref().map(String::as_str));
+    assert!(output.contains("MiB more are needed"), "{output}");
     succeed(&create(&usb).each_ref().map(String::as_str));
-    let said = fail(&["import", text(&usb), "--unsigned", "--cache", text(&small.join("hub"))]);
-    assert!(said.contains("12 MiB more are needed") || said.contains("13 MiB more are needed"), "{said}");
+    let output = fail(&["import", text(&usb), "--unsigned", "--cache", text(&small.join("hub"))]);
+    assert!(output.contains("12 MiB more are needed") || output.contains("13 MiB more are needed"), "{output}");
 }
 
 // --- real clients ---
@@ -196,8 +196,8 @@ fn damage(usb: &Path, key: &str, import: &[&str]) {
         let middle = wrong.len() / 2;
         wrong[middle] ^= 1;
         fs::write(&path, wrong).expect("damage the bundle");
-        let said = fail(import);
-        assert!(said.contains(expected), "{said}");
+        let output = fail(import);
+        assert!(output.contains(expected), "{output}");
         let verify = ["verify", text(usb), "--key", key];
         assert_eq!(bundle(&verify).status.code(), Some(1), "{name}");
         fs::write(&path, right).expect("repair the bundle");

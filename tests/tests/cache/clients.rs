@@ -267,7 +267,7 @@ fn worker_processes_read_small_images(users: &Users) {
     let children = (0..writers)
         .map(|i| hf::start(users.command(0, "images_user.py", "images", &["make", &part(i), &part(i + 1)])));
     for child in children.collect::<Vec<_>>() {
-        hf::must_say(&hf::end(child));
+        hf::successful_output(&hf::end(child));
     }
     let numbers = [IMAGES, WORKERS, EPOCHS].map(|n| n.to_string());
     let args = ["read", &numbers[0], &numbers[1], &numbers[2]];
@@ -302,7 +302,7 @@ fn model(seed: u64) -> Vec<(&'static str, Pattern)> {
 /// hf-hub 0.5 and 1.0.
 const VERSIONS: [&str; 2] = ["older", "newer"];
 const FIRST: [&str; 2] = ["acme/first-older", "acme/first-newer"];
-const AT_ONCE: [&str; 2] = ["acme/at-once-older", "acme/at-once-newer"];
+const CONCURRENCY: [&str; 2] = ["acme/at-once-older", "acme/at-once-newer"];
 const OF_PYTHON: &str = "acme/of-python";
 const MIXED: &str = "acme/mixed";
 
@@ -347,7 +347,7 @@ fn the_checks_of_crates_hold_on_a_local_cache() {
 impl Crates {
     fn new(scratch: &Path, caches: [PathBuf; 3]) -> Self {
         let repos = scratch.join("repos");
-        let all = FIRST.iter().chain(&AT_ONCE).chain([&OF_PYTHON, &MIXED]);
+        let all = FIRST.iter().chain(&CONCURRENCY).chain([&OF_PYTHON, &MIXED]);
         for (repo, seed) in all.zip((100..).step_by(10)) {
             Hub::put(&repos, repo, &model(seed));
         }
@@ -419,7 +419,7 @@ fn a_download_of_python_is_found_by_crates(crates: &Crates) {
 
 fn crates_on_two_nodes_at_once_are_both_right(crates: &Crates) {
     for (which, version) in VERSIONS.iter().enumerate() {
-        let repo = AT_ONCE[which];
+        let repo = CONCURRENCY[which];
         let files = model(120 + 10 * which as u64);
         let start = crates.scratch.join(format!("start-{version}"));
         let more = ["--start", start.to_str().expect("a UTF-8 path")];

@@ -65,7 +65,7 @@ fn run(mut command: Command, cache: &Path, args: &[&str]) -> (Option<i32>, Strin
 fn json(status: i32, cache: &Path, args: &[&str]) -> Value {
     let (code, out, err) = run(Command::new(binary::hfcache()), cache, &[args, &["--json"]].concat());
     assert_eq!(code, Some(status), "{args:?}: {out}{err}");
-    serde_json::from_str(&out).unwrap_or_else(|why| panic!("{args:?}: {why}: {out}{err}"))
+    serde_json::from_str(&out).unwrap_or_else(|error| panic!("{args:?}: {error}: {out}{err}"))
 }
 
 /// The files with the content of a repository.
@@ -112,8 +112,8 @@ fn a_cache_moves_into_a_cluster() {
 
     // Two nodes run on this machine, so the command cannot know which one is meant.
     let asked = cluster.node(0).call(&["ls"]);
-    let why = String::from_utf8_lossy(&asked.stderr).into_owned();
-    assert!(!asked.status.success() && why.contains("--cache"), "{why}");
+    let reason = String::from_utf8_lossy(&asked.stderr).into_owned();
+    assert!(!asked.status.success() && reason.contains("--cache"), "{reason}");
 
     let imported = json(0, &hub, &["import", from]);
     assert_eq!(names(&imported), REPOS.map(|(repo, ..)| repo));
@@ -187,8 +187,8 @@ fn other_nodes_have_copies_before_a_job_starts(cluster: &mut Cluster) {
     assert!(warm >= start + size, "fetched {start}, then {warm}");
     assert_eq!(fs::read(&model).expect("read a model").len() as u64, size);
     assert_eq!(fetched(cluster), warm, "nothing is left to fetch");
-    let (status, _, why) = cluster.node(0).tell(&["warm", "acme/unknown"]);
-    assert!(status == Some(1) && why.contains("hfcache ls"), "{why}");
+    let (status, _, reason) = cluster.node(0).tell(&["warm", "acme/unknown"]);
+    assert!(status == Some(1) && reason.contains("hfcache ls"), "{reason}");
 }
 
 #[test]
@@ -220,7 +220,7 @@ fn caches_of_all_clients_are_understood() {
         format!("acme/v2@{}", old.expect("the old one has no branch")["commit"].as_str().expect("a commit"));
     assert_eq!(json(0, cache, &["rm", &old, "--yes"])[0]["bytes"], 700);
     client.offline().fetch(&["acme/v2"]);
-    let known = hf::must_say(&hf::end(hf::start(client.hf(&["cache", "ls", "--format", "json"]))));
+    let known = hf::successful_output(&hf::end(hf::start(client.hf(&["cache", "ls", "--format", "json"]))));
     assert!(REPOS.iter().all(|(repo, ..)| known.contains(repo)), "{known}");
 
     left_out_for_others(cache);

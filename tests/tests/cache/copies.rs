@@ -207,8 +207,8 @@ fn warm_takes_directories_and_standing_orders() {
         let absent = once.join("absent");
         let file = once.join("model.bin");
         for args in [&["warm", text(&absent)][..], &["warm", "/etc"], &["warm", text(&file), "--keep"]] {
-            let (status, _, why) = cluster.node(0).tell(args);
-            assert!(status == Some(1) && why.contains(args[1]), "{args:?}: {why}");
+            let (status, _, reason) = cluster.node(0).tell(args);
+            assert!(status == Some(1) && reason.contains(args[1]), "{args:?}: {reason}");
         }
     });
     checks.run("standing", || {

@@ -197,7 +197,7 @@ fn a_new_revision_is_seen_whole(world: &World) {
     let b = world.on(1, Pins::Hub2);
     let before = a.fetch(&[MOVING]);
     let refs = world.at(1, MOVING, "refs/main");
-    let read = |path: &Path| fs::read_to_string(path).unwrap_or_else(|why| panic!("refs/main: {why}"));
+    let read = |path: &Path| fs::read_to_string(path).unwrap_or_else(|error| panic!("refs/main: {error}"));
     let old = read(&refs);
     assert_eq!(Path::new(before["snapshot"].as_str().expect("a path")).file_name(), Some(old.as_ref()));
 
@@ -283,7 +283,7 @@ fn blobs_replaced_from_two_nodes_stay_whole(world: &World) {
                 match pattern::sha256_file(&path) {
                     Ok(seen) => assert_eq!(seen, wanted, "never incomplete, never other data"),
                     // The client removes a link before it creates it again.
-                    Err(why) => assert_eq!(why.kind(), std::io::ErrorKind::NotFound, "{why}"),
+                    Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::NotFound, "{error}"),
                 }
                 looks += 1;
             }
@@ -318,7 +318,7 @@ fn the_command_line_lists_verifies_and_removes(world: &World) {
     };
     let of_b = listed(&b).expect("the other node lists it");
     assert_eq!(Some(&of_b), listed(&a).as_ref(), "both list the same");
-    hf::must_say(&hf::end(hf::start(b.hf(&["cache", "verify", LISTED]))));
+    hf::successful_output(&hf::end(hf::start(b.hf(&["cache", "verify", LISTED]))));
 
     // A blob is damaged on one node; the client on the other node detects it.
     let commit = fs::read_to_string(world.at(0, LISTED, "refs/main")).expect("read refs/main");
@@ -327,13 +327,13 @@ fn the_command_line_lists_verifies_and_removes(world: &World) {
     bytes[12_345] ^= 1;
     fs::write(&vocab, &bytes).expect("damage a file");
     let verified = hf::end(hf::start(b.hf(&["cache", "verify", LISTED])));
-    let said = String::from_utf8_lossy(&verified.stderr) + String::from_utf8_lossy(&verified.stdout);
-    assert!(!verified.status.success() && said.contains("vocab.txt"), "the damage is found: {said}");
+    let output = String::from_utf8_lossy(&verified.stderr) + String::from_utf8_lossy(&verified.stdout);
+    assert!(!verified.status.success() && output.contains("vocab.txt"), "the damage is found: {output}");
 
     // Removed on one node while it is open on another.
     let path = world.at(2, LISTED, &format!("snapshots/{commit}/model.safetensors"));
     let mut open = File::open(&path).expect("open a file that will be removed");
-    hf::must_say(&hf::end(hf::start(a.hf(&["cache", "rm", &id, "--yes"]))));
+    hf::successful_output(&hf::end(hf::start(a.hf(&["cache", "rm", &id, "--yes"]))));
     assert_eq!(listed(&b), None, "the other node no longer lists it");
     for node in 0..3 {
         let gone = fs::metadata(world.at(node, LISTED, "")).expect_err("the repository is gone");

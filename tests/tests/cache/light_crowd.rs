@@ -31,7 +31,7 @@ const ROUNDS: u64 = 3;
 #[ignore = "nightly light: starts 200 light members"]
 fn many_light_members_read_a_model_and_then_cost_little() {
     let members = setting("HFCACHE_LIGHT_MEMBERS", 200) as usize;
-    let lab = Lab::with_patience("light-many", Duration::from_secs(1_800));
+    let lab = Lab::with_timeout("light-many", Duration::from_secs(1_800));
     let mut cluster = Cluster::empty(&Arc::new(lab), "", None);
     cluster.grow_to(3);
     let record = |what, value, unit| measure::record("light", what, value, unit);

@@ -125,9 +125,9 @@ fn no_mistake_changes_a_model(site: &Site) {
             // In his own view, some succeed for him alone.
             bob.run(mistake);
             for bob in [&in_cache, &as_visitor] {
-                let said = bob.ok(&format!("if ({mistake}) 2>&1; then echo succeeded; fi"));
-                let is_denied = said.contains("Permission denied") || said.contains("not permitted");
-                assert!(is_denied && !said.ends_with("succeeded"), "{mistake}: {said}");
+                let output = bob.ok(&format!("if ({mistake}) 2>&1; then echo succeeded; fi"));
+                let is_denied = output.contains("Permission denied") || output.contains("not permitted");
+                assert!(is_denied && !output.ends_with("succeeded"), "{mistake}: {output}");
             }
         }
         bob.run(&format!("hf cache rm model/{repo} -y; hf download {repo} --force-download"));

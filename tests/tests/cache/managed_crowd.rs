@@ -41,7 +41,7 @@ fn twelve_jobs_cause_one_download() {
     for job in jobs {
         assert_eq!(hf::json_of(job)["files"], wanted);
     }
-    hf::must_say(&hf::end(asking));
+    hf::successful_output(&hf::end(asking));
     assert!(began.elapsed().as_secs() >= 90, "the download was too fast to prove anything");
     let sent = ["config.json", "model.bin"].map(|path| site.hub.count(&format!("BYTES acme/slow/{path}")));
     assert_eq!(sent, [700, SIZE]);

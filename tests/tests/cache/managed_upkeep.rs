@@ -91,11 +91,11 @@ fn without_a_gateway_jobs_fail_at_once_and_say_what_to_do() {
     let bob = site.login("bob", 0);
     for pins in [Pins::Hub0, Pins::Hub1, Pins::Hub2] {
         // Each would wait and try again after most other answers.
-        let said =
+        let output =
             bob.job(pins).ok("python $TESTS/fetch.py acme/m0 --file config.json 2>&1 && echo loaded || true");
         assert!(
-            said.contains("`hfcache wanted`") && !said.contains("Retrying") && !said.ends_with("loaded"),
-            "{said}"
+            output.contains("`hfcache wanted`") && !output.contains("Retrying") && !output.ends_with("loaded"),
+            "{output}"
         );
     }
     eventually("the request is recorded", SOON, || root.ok("hfcache wanted").contains("acme/m0"));

@@ -60,9 +60,9 @@ fn vllm_answers_with_an_empty_cache() {
         let mut job = hf::job(cluster.node(1), &home, Pins::Vllm, "tools/vllm_user.py", &args);
         job.env("VLLM_CPU_KVCACHE_SPACE", "1").env("VLLM_NO_USAGE_STATS", "1");
         job.envs((case == "offline").then_some(("HF_HUB_OFFLINE", "1")));
-        let said = hf::must_say(&node::run(job, Duration::from_secs(900)).expect("vLLM ends"));
-        let is_right = said.split_once("ANSWER").is_some_and(|(_, answer)| answer.contains("Paris"));
-        assert!(is_right, "{case}: {said}");
+        let output = hf::successful_output(&node::run(job, Duration::from_secs(900)).expect("vLLM ends"));
+        let is_right = output.split_once("ANSWER").is_some_and(|(_, answer)| answer.contains("Paris"));
+        assert!(is_right, "{case}: {output}");
         assert!(cluster.path(0, "hub/models--HuggingFaceTB--SmolLM2-135M-Instruct/refs/main").exists());
         assert!(!home.join(".cache/huggingface/hub").exists(), "{case}");
     }

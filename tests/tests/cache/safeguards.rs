@@ -59,8 +59,8 @@ fn damage(node: &Node, path: &Path, at: usize, bytes: &[u8]) {
 fn verify(node: &Node, more: &[&str]) -> (Option<i32>, Value, String) {
     let output =
         node.call(&[&["verify", "--remove", "--json", "--cache", text(&node.path("hub"))], more].concat());
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    (output.status.code(), serde_json::from_slice(&output.stdout).expect(&said), said)
+    let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+    (output.status.code(), serde_json::from_slice(&output.stdout).expect(&printed), printed)
 }
 
 #[test]
@@ -85,10 +85,10 @@ fn a_damaged_local_copy_is_repaired_and_nothing_is_removed() {
     let hash_at = fs::read_to_string(&tree).expect("read the list").find(&FILES[0].1.sha256());
     damage(node, &tree, hash_at.expect("a hash"), b"00000000");
 
-    let (status, found, said) = verify(node, &[]);
-    assert_eq!((status, &found["defective"]), (Some(0), &json!([])), "{found} {said}");
+    let (status, found, output) = verify(node, &[]);
+    assert_eq!((status, &found["defective"]), (Some(0), &json!([])), "{found} {output}");
     assert_eq!(found["repaired"].as_array().map(Vec::len), Some(4), "{found}");
-    assert!(said.contains("repaired the damaged copy"), "{said}");
+    assert!(output.contains("repaired the damaged copy"), "{output}");
     let mut bytes = vec![0; FILES[1].1.len as usize];
     held.read_exact_at(&mut bytes, 0).expect("read the open file");
     assert!(bytes == FILES[1].1.bytes(), "who has the file open gets the right bytes, too");
@@ -193,10 +193,10 @@ fn a_configuration_that_cannot_start_is_refused() {
     let good = fs::read_to_string(&file).expect("read the configuration");
     let accepted = |node: &Node, wrong: &[(String, &str)]| {
         let is_accepted = |(changes, named): &&(String, &str)| {
-            let (status, _, why) = node.tell(&[vec!["config", "set"], changes.split(' ').collect()].concat());
+            let (status, _, reason) = node.tell(&[vec!["config", "set"], changes.split(' ').collect()].concat());
             let is_changed = fs::read_to_string(&file).expect("read the configuration") != good;
             fs::write(&file, &good).expect("write the configuration");
-            status != Some(1) || !why.contains(named) || is_changed
+            status != Some(1) || !reason.contains(named) || is_changed
         };
         Vec::from_iter(wrong.iter().filter(is_accepted).map(|(changes, _)| changes.clone()))
     };
@@ -214,10 +214,10 @@ fn a_configuration_that_cannot_start_is_refused() {
     ] {
         fs::write(&file, good.replace(&right, &edited)).expect("write the configuration");
         for check in [&["config", "check"][..], &["config", "check", "--file-only"]] {
-            let (status, out, why) = node.tell(check);
+            let (status, out, reason) = node.tell(check);
             assert!(
-                status == Some(1) && out.is_empty() && why.contains("hfcache.toml"),
-                "{edited}: {out}{why}"
+                status == Some(1) && out.is_empty() && reason.contains("hfcache.toml"),
+                "{edited}: {out}{reason}"
             );
         }
         let key = right.replace("upstream", "hub.upstream").replace("level", "log.level");

@@ -110,17 +110,17 @@ impl Plugin {
             .expect("run curl");
         let head = fs::read_to_string(head).ok().filter(|_| done.status.success())?;
         let header = |name: &str| head.lines().find_map(|line| line.strip_prefix(name));
-        let said = header("grpc-message: ").map(|text| text.replace("%20", " "));
+        let output = header("grpc-message: ").map(|text| text.replace("%20", " "));
         Some((
             header("grpc-status: ")?.parse().ok()?,
-            said.unwrap_or_else(|| String::from_utf8_lossy(&done.stdout).into()),
+            output.unwrap_or_else(|| String::from_utf8_lossy(&done.stdout).into()),
         ))
     }
 
     #[track_caller]
     fn expect(&self, method: &str, message: &[u8], code: u32, words: &str) {
-        let (got, said) = self.try_call(method, message).expect("an answer");
-        assert!(got == code && said.contains(words), "{method}: status {got}: {said}");
+        let (got, output) = self.try_call(method, message).expect("an answer");
+        assert!(got == code && output.contains(words), "{method}: status {got}: {output}");
     }
 
     fn target(&self, pod: &str) -> PathBuf {
@@ -305,8 +305,8 @@ fn pods_get_their_volumes() {
 
     let model = "repo=acme/model warm=true";
     let [a, b] = ["team/a", "team/b"].map(|pod| plugin.publish(pod, model, MULTI_NODE_READER_ONLY, OK, ""));
-    let (code, _, said) = cluster.node(0).tell(&["rm", "acme/model", "--yes"]);
-    assert!(code == Some(1) && said.contains("pod team/a on gpu1"), "{said}");
+    let (code, _, output) = cluster.node(0).tell(&["rm", "acme/model", "--yes"]);
+    assert!(code == Some(1) && output.contains("pod team/a on gpu1"), "{output}");
     drop(plugin);
     has_model(&a);
 

@@ -128,14 +128,14 @@ fn a_full_disk_gives_enospc_and_loses_nothing() {
         let pattern = Pattern::new(i, 8 << 20);
         match pattern.write(&cluster.path(0, &format!("f{i}"))) {
             Ok(_) => whole.push((i, pattern)),
-            Err(why) => {
-                full = Some(why);
+            Err(error) => {
+                full = Some(error);
                 break;
             }
         }
     }
-    let why = full.expect("the disks fill up");
-    assert_eq!(why.raw_os_error(), Some(libc::ENOSPC), "{why}");
+    let error = full.expect("the disks fill up");
+    assert_eq!(error.raw_os_error(), Some(libc::ENOSPC), "{error}");
     let stored = whole.iter().map(|(_, p)| p.len).sum::<u64>();
     measure::record("damage", "stored before ENOSPC, of 3 disks with 400 MiB", stored as f64 / 1e6, "MB");
     assert!(whole.len() >= 10, "only {} files fit", whole.len());
@@ -159,8 +159,8 @@ fn a_full_disk_gives_enospc_and_loses_nothing() {
         let _ = fs::remove_file(&path);
         match again.write(&path) {
             Ok(_) => true,
-            Err(why) => {
-                assert_eq!(why.kind(), ErrorKind::StorageFull, "{why}");
+            Err(error) => {
+                assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}");
                 thread::sleep(Duration::from_secs(1));
                 false
             }

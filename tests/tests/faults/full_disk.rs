@@ -141,8 +141,8 @@ fn fill_up(name: &str, mount: fn(&Path, u64) -> io::Result<()>, files: u64, limi
         fill(disk, "others", 16 << 20);
     }
     eventually("hot copies are deleted, whoever fills the disk", SOON, || copy_blocks(&cluster) == 0);
-    let why = Pattern::new(2, 8 << 20).write(&cluster.path(1, "large")).expect_err("it does not fit");
-    assert_eq!(why.kind(), ErrorKind::StorageFull, "{why}");
+    let error = Pattern::new(2, 8 << 20).write(&cluster.path(1, "large")).expect_err("it does not fit");
+    assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}");
     eventually("df shows full disks", SOON, || (0..3).all(|node| left(&cluster, node) == 0));
     let start = Instant::now();
     let (made, refused) = small_files(&cluster, files, limit);
@@ -188,8 +188,8 @@ fn fill_up(name: &str, mount: fn(&Path, u64) -> io::Result<()>, files: u64, limi
     // Logged once per run, not for every refused file.
     for node in 0..3 {
         let log = cluster.node(node).log_text();
-        let said = log.lines().filter(|line| line.contains("full")).count();
-        assert!((1..12).contains(&said), "{said} lines about full disks");
+        let output = log.lines().filter(|line| line.contains("full")).count();
+        assert!((1..12).contains(&output), "{output} lines about full disks");
     }
 
     // Free the space again.

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const FILE: usize = 4_000;
 
 /// A counter of the daemon's input and output.
@@ -31,7 +31,7 @@ fn create(cluster: &Cluster, numbers: Range<usize>) {
 fn wait_until_quiet(node: &Node) {
     let written =
         || fs::metadata(node.data().join("raft/log.redb")).and_then(|log| log.modified()).expect("stat");
-    eventually("the log is quiet", PATIENCE, || {
+    eventually("the log is quiet", TIMEOUT, || {
         let before = written();
         std::thread::sleep(Duration::from_secs(4));
         written() == before
@@ -53,7 +53,7 @@ fn read_by_restarts(node: &mut Node) -> [u64; 2] {
 fn failure(node: &mut Node) -> String {
     let before = node.log_text().len();
     node.spawn();
-    eventually("the node ends", PATIENCE, || node.proc("status").contains("State:\tZ"));
+    eventually("the node ends", TIMEOUT, || node.proc("status").contains("State:\tZ"));
     assert!(!node.wait_end().success());
     node.log_text().split_off(before)
 }
@@ -84,8 +84,8 @@ fn a_restart_reads_no_more_with_more_files_and_still_notices_damage() {
     fs::write(&path, state).expect("damage the state");
     let first = failure(node);
     let second = failure(node);
-    for said in [&first, &second] {
-        assert!(said.contains("state.redb is damaged") && said.contains("join the cluster again"), "{said}");
+    for output in [&first, &second] {
+        assert!(output.contains("state.redb is damaged") && output.contains("join the cluster again"), "{output}");
     }
     assert!(!second.contains("ready"), "it has mounted again: {second}");
 }
@@ -147,10 +147,10 @@ fn a_voter_with_an_old_data_directory_is_not_counted_until_it_has_caught_up() {
     for node in [1, 2] {
         cluster.node_mut(node).spawn();
     }
-    eventually("it says what it waits for", PATIENCE, || {
+    eventually("it says what it waits for", TIMEOUT, || {
         cluster.node(1).log_text().contains("waiting for the cluster: this node runs from an old copy")
     });
-    let status = until("a status", PATIENCE, || cluster.node(2).status().ok_or("none".into())).0;
+    let status = until("a status", TIMEOUT, || cluster.node(2).status().ok_or("none".into())).0;
     let nodes = status["nodes"].as_array().expect("a list");
     let listed =
         nodes.iter().find(|node| node["addr"] == cluster.node(1).addr().to_string()).expect("a member");
@@ -177,8 +177,8 @@ fn a_single_node_with_an_old_raft_directory_stops_until_it_is_recovered() {
     fs::write(node.path("after"), "lost").expect("write");
     node.stop();
     copy(&old, &raft);
-    let said = failure(node);
-    assert!(said.contains("old copy") && said.contains("hfcache recover"), "{said}");
+    let output = failure(node);
+    assert!(output.contains("old copy") && output.contains("hfcache recover"), "{output}");
     node.call_ok(&["recover", "--yes", "--data", &node.data_arg()]);
     node.start();
     assert_eq!(fs::read(node.path("before")).expect("read"), b"kept");

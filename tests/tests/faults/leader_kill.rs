@@ -16,9 +16,9 @@ const KILL_AT: usize = 300;
 
 /// Creates a file with its own name as content. The application must not see any error.
 fn create(path: &Path, id: &str) {
-    let mut file = File::create_new(path).unwrap_or_else(|why| panic!("create {id}: {why}"));
-    file.write_all(id.as_bytes()).unwrap_or_else(|why| panic!("write {id}: {why}"));
-    file.sync_all().unwrap_or_else(|why| panic!("sync {id}: {why}"));
+    let mut file = File::create_new(path).unwrap_or_else(|error| panic!("create {id}: {error}"));
+    file.write_all(id.as_bytes()).unwrap_or_else(|error| panic!("write {id}: {error}"));
+    file.sync_all().unwrap_or_else(|error| panic!("sync {id}: {error}"));
 }
 
 fn listed(dir: &Path) -> BTreeMap<String, String> {
@@ -26,7 +26,7 @@ fn listed(dir: &Path) -> BTreeMap<String, String> {
     for entry in fs::read_dir(dir).expect("list") {
         let entry = entry.expect("list");
         let name = entry.file_name().into_string().expect("UTF-8 names");
-        let content = fs::read_to_string(entry.path()).unwrap_or_else(|why| panic!("read {name}: {why}"));
+        let content = fs::read_to_string(entry.path()).unwrap_or_else(|error| panic!("read {name}: {error}"));
         assert!(found.insert(name.clone(), content).is_none(), "{name} is listed twice");
     }
     found

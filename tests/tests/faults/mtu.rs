@@ -59,8 +59,8 @@ impl World {
     /// What `doctor` warns of about the MTU.
     fn warnings(&self, node: usize) -> Vec<String> {
         let (_, out, err) = self.cluster.node(node).tell(&["doctor", "--json"]);
-        let said: Value = serde_json::from_str(&out).unwrap_or_else(|_| panic!("{err}"));
-        let checks = said["checks"].as_array().expect("a list").iter();
+        let output: Value = serde_json::from_str(&out).unwrap_or_else(|_| panic!("{err}"));
+        let checks = output["checks"].as_array().expect("a list").iter();
         let found = checks.filter(|check| check["check"] == "mtu" && check["level"] == "warn");
         found.map(|check| check["found"].as_str().expect("text").to_owned()).collect()
     }

@@ -204,8 +204,8 @@ fn a_node_leaves_and_takes_nothing_with_it() {
     ]);
     assert!(plan.contains("scheme_after"), "{plan}");
     // Four nodes tolerate two failures, three only one. Leaving lowers redundancy, so it must be confirmed.
-    let said = cluster.node(3).call(&["node", "leave", "--data", &cluster.node(3).data_arg()]);
-    assert!(!said.status.success(), "lower redundancy must be confirmed");
+    let output = cluster.node(3).call(&["node", "leave", "--data", &cluster.node(3).data_arg()]);
+    assert!(!output.status.success(), "lower redundancy must be confirmed");
     cluster.node(3).call_ok(&["node", "leave", "--data", &cluster.node(3).data_arg(), "--force"]);
     cluster.forget(3);
     cluster.wait_healthy();
@@ -255,9 +255,9 @@ fn a_node_runs_as_an_ordinary_user() {
     let body = "set -e; cd \"$0\"; mkdir d; echo hello >d/f; ln -s f d/l; cat d/l; mv d/f d/g; stat -c %u:%s d/g; rm -r d; ls";
     script.args(["-c", body]).arg(&mount);
     let output = hfcache_tests::node::run(script, Duration::from_secs(60)).expect("the script finishes");
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
+    let printed = String::from_utf8_lossy(&output.stdout).into_owned();
     assert_eq!(
-        said,
+        printed,
         format!("hello\n{USER}:6\nassets\ndatasets\nhub\njit\n"),
         "{}",
         String::from_utf8_lossy(&output.stderr)

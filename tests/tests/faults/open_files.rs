@@ -282,7 +282,7 @@ fn under_kills(name: &str, kills: u64) {
         renew(&mut cluster, 1, End::Killed);
     }
     stop.store(true, Ordering::Relaxed);
-    let rounds = checking.join().expect("fsx ran").unwrap_or_else(|why| panic!("fsx: {why}"));
+    let rounds = checking.join().expect("fsx ran").unwrap_or_else(|error| panic!("fsx: {error}"));
     let changed: Vec<u64> =
         changing.into_iter().map(|thread| thread.join().expect("names are right")).collect();
     let lines = appending.join().expect("appending works");

@@ -11,13 +11,13 @@ fn files(sizes: &[u64]) -> Vec<(String, Pattern)> {
 
 fn write(cluster: &Cluster, node: usize, files: &[(String, Pattern)]) {
     for (name, pattern) in files {
-        pattern.write(&cluster.path(node, name)).unwrap_or_else(|why| panic!("write {name}: {why}"));
+        pattern.write(&cluster.path(node, name)).unwrap_or_else(|error| panic!("write {name}: {error}"));
     }
 }
 
 fn check(cluster: &Cluster, node: usize, files: &[(String, Pattern)]) {
     for (name, pattern) in files {
-        pattern.check(&cluster.path(node, name)).unwrap_or_else(|why| panic!("read {name}: {why}"));
+        pattern.check(&cluster.path(node, name)).unwrap_or_else(|error| panic!("read {name}: {error}"));
     }
 }
 
@@ -26,8 +26,8 @@ fn the_second_of_two_nodes_goes_on_without_the_first() {
     let mut cluster = Cluster::start("recover-two", 2);
     let all = files(&[700, 90_000, 3_000_000, 17 << 20]);
     write(&cluster, 0, &all);
-    let (_, said, _) = cluster.node(0).tell(&["status"]);
-    assert!(said.starts_with("HEALTHY") && said.contains("`hfcache recover` on another node"), "{said}");
+    let (_, output, _) = cluster.node(0).tell(&["status"]);
+    assert!(output.starts_with("HEALTHY") && output.contains("`hfcache recover` on another node"), "{output}");
 
     // Refused while this node is running, and while the other one is healthy.
     let (code, _, err) = cluster.node(1).tell(&["recover", "--yes"]);
@@ -42,8 +42,8 @@ fn the_second_of_two_nodes_goes_on_without_the_first() {
     cluster.node_mut(1).kill();
     let plan = cluster.node(1).json(&["recover", "--dry-run"]);
     assert_eq!((&plan["losses"]["lost_files"], &plan["recovered"]), (&0.into(), &false.into()), "{plan}");
-    let (code, said, err) = cluster.node(1).tell(&["recover", "--yes"]);
-    assert!(code == Some(0) && said.contains("All files can still be read"), "{code:?} {said} {err}");
+    let (code, output, err) = cluster.node(1).tell(&["recover", "--yes"]);
+    assert!(code == Some(0) && output.contains("All files can still be read"), "{code:?} {output} {err}");
     cluster.node_mut(1).start();
     check(&cluster, 1, &all);
     fs::write(cluster.path(1, "after"), "the loss").expect("write");
@@ -92,8 +92,8 @@ fn an_old_member_is_refused_and_rejoins_with_its_data() {
         assert!(!status.success() && log.contains("hfcache node rejoin --data"), "{status} {log}");
     }
     fs::write(cluster.path(0, "still"), "there").expect("the newer generation keeps working");
-    let (code, said, err) = cluster.node(1).tell(&["node", "rejoin"]);
-    assert!(code == Some(0) && said.contains("generation 2"), "{code:?} {said} {err}");
+    let (code, output, err) = cluster.node(1).tell(&["node", "rejoin"]);
+    assert!(code == Some(0) && output.contains("generation 2"), "{code:?} {output} {err}");
     cluster.node_mut(1).start();
     check(&cluster, 0, &large);
     check(&cluster, 1, &large);

@@ -35,7 +35,7 @@ fn everything_acknowledged_survives_the_death_of_all() {
                             match pattern.write(&dir.join(format!("f{i}"))) {
                                 Ok(_) => done.push((format!("r{round}n{n}/f{i}"), pattern)),
                                 Err(_) if stop.load(Ordering::Relaxed) => break,
-                                Err(why) => panic!("write {i} before the kill: {why}"),
+                                Err(error) => panic!("write {i} before the kill: {error}"),
                             }
                             *enough.lock().expect("count") += 1;
                         }

@@ -27,12 +27,12 @@ fn size() -> u64 {
 /// Reads a whole file, checks each byte and reports its progress.
 fn read_along(path: &Path, pattern: Pattern, progress: &AtomicU64) -> Duration {
     let mut longest = Longest::default();
-    let mut file = longest.time(|| File::open(path)).unwrap_or_else(|why| panic!("open: {why}"));
+    let mut file = longest.time(|| File::open(path)).unwrap_or_else(|error| panic!("open: {error}"));
     let mut buf = vec![0; STEP];
     let mut want = vec![0; STEP];
     let mut at = 0;
     loop {
-        let n = longest.time(|| file.read(&mut buf)).unwrap_or_else(|why| panic!("read at {at}: {why}"));
+        let n = longest.time(|| file.read(&mut buf)).unwrap_or_else(|error| panic!("read at {at}: {error}"));
         if n == 0 {
             break;
         }
@@ -67,7 +67,7 @@ fn round(cluster: &mut Cluster, number: u64, fault: Fault, victim: usize, role: 
         let to = cluster.path(writer, &new_name);
         let progress = &progress;
         let read = scope.spawn(move || read_along(&from, old, progress));
-        let write = scope.spawn(move || new.write(&to).unwrap_or_else(|why| panic!("write: {why}")));
+        let write = scope.spawn(move || new.write(&to).unwrap_or_else(|error| panic!("write: {error}")));
         let at = (size() as f64 * FAULT_AT) as u64;
         while progress.load(Ordering::Relaxed) < at && !read.is_finished() {
             thread::sleep(Duration::from_millis(1));

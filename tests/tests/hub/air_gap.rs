@@ -185,7 +185,7 @@ const ROWS: &str = r#"python -c 'import datasets; print(datasets.load_dataset("a
 fn transformers_and_datasets_load_after_one_bundle() {
     let publish = |repos: &Path| {
         let mut save = std::process::Command::new(Pins::Torch.program("python"));
-        hf::must_say(
+        hf::successful_output(
             &save.args(["-c", SAVE]).arg(repos.join("acme/sharded")).output().expect("save a model"),
         );
         Hub::put(repos, "acme/sharded", &FILES[6..7]);
@@ -220,7 +220,7 @@ fn llama_cpp_loads_after_one_bundle() {
     let publish = |repos: &Path| {
         Hub::put(repos, "acme/both", FILES);
         let file = repos.join("acme/both/m-F32.gguf");
-        hf::must_say(&hf::script(Pins::Gguf, "tiny_gguf.py").arg(file).output().expect("write a model"));
+        hf::successful_output(&hf::script(Pins::Gguf, "tiny_gguf.py").arg(file).output().expect("write a model"));
     };
     let Some(site) = Site::new("llama-trip", 1, publish) else { return };
     site.start("--managed");

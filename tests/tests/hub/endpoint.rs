@@ -104,11 +104,11 @@ fn files(cluster: &Cluster) {
 fn settings(cluster: &Cluster) {
     let node = cluster.node(1);
     let url = format!("http://{}", node.hub());
-    let (_, said, _) = node.tell(&["status"]);
-    assert!(said.contains(&format!("endpoint    {url}\n")), "{said}");
+    let (_, output, _) = node.tell(&["status"]);
+    assert!(output.contains(&format!("endpoint    {url}\n")), "{output}");
     assert_eq!(node.json(&["env", "--endpoint"])["HF_ENDPOINT"], url);
-    let (_, said, _) = node.tell(&["env", "--endpoint"]);
-    assert!(said.contains(&format!("export HF_ENDPOINT='{url}';")), "{said}");
+    let (_, output, _) = node.tell(&["env", "--endpoint"]);
+    assert!(output.contains(&format!("export HF_ENDPOINT='{url}';")), "{output}");
 }
 
 /// What browsers on this machine send for pages of other websites.
@@ -160,10 +160,10 @@ fn encryption(cluster: &mut Cluster) {
     let url = format!("https://{address}");
     assert_eq!(node.json(&["env", "--endpoint"])["HF_ENDPOINT"], url);
     // The certificate is valid for two days.
-    let (_, said, _) = node.tell(&["status"]);
-    assert!(said.contains("the certificate of its Hub endpoint expires in 47 hours"), "{said}");
-    let (_, said, _) = node.tell(&["doctor"]);
-    assert!(said.contains("its certificate expires in 47 hours"), "{said}");
+    let (_, output, _) = node.tell(&["status"]);
+    assert!(output.contains("the certificate of its Hub endpoint expires in 47 hours"), "{output}");
+    let (_, output, _) = node.tell(&["doctor"]);
+    assert!(output.contains("its certificate expires in 47 hours"), "{output}");
     assert!(
         node.tell(&["status", "--metrics"]).1.contains("\nhfcache_certificate_expiry_timestamp_seconds ")
     );
@@ -179,13 +179,13 @@ fn encryption(cluster: &mut Cluster) {
     fetch(Pins::Hub0, "hub0");
     let mut pull = node.command(&["pull", &format!("acme/tiny@{COMMIT}"), "--endpoint", &url]);
     pull.env("SSL_CERT_FILE", authority.file());
-    hf::must_say(&run(pull, Duration::from_secs(30)).expect("the command finishes"));
+    hf::successful_output(&run(pull, Duration::from_secs(30)).expect("the command finishes"));
 
     let served = || {
         let mut ask = Command::new(hf::system_python());
         let script = "import ssl, sys; print(ssl.get_server_certificate((sys.argv[1], int(sys.argv[2]))))";
         ask.args(["-c", script, &address.ip().to_string(), &address.port().to_string()]);
-        hf::must_say(&run(ask, Duration::from_secs(30)).expect("the script finishes")).trim().to_owned()
+        hf::successful_output(&run(ask, Duration::from_secs(30)).expect("the script finishes")).trim().to_owned()
     };
     let is_served = |certificate: &Path| served() == fs::read_to_string(certificate).expect("read it").trim();
     assert!(is_served(&used.certificate));
@@ -215,9 +215,9 @@ fn users(cluster: &mut Cluster) {
     require!(Root);
     put_model(&cluster.path(0, "hub"), "gated");
     let gated = cluster.path(0, "hub/models--acme--gated");
-    let (code, _, said) =
+    let (code, _, printed) =
         cluster.node(0).tell(&["share", "set", gated.to_str().expect("a UTF-8 path"), "--group", "3000"]);
-    assert_eq!(code, Some(0), "{said}");
+    assert_eq!(code, Some(0), "{printed}");
 
     // Other users cannot access the data directory.
     let socket = cluster.lab().dir("sockets").join("hub.sock");
@@ -299,7 +299,7 @@ fn clients_need_nothing_but_the_endpoint() {
     Hub::put(&repos, BY_NEW, &model(20));
     let mut make = hf::script(Pins::Newest, "endpoint_user.py");
     make.arg("make").arg(&repos);
-    hf::must_say(&hf::end(hf::start(make)));
+    hf::successful_output(&hf::end(hf::start(make)));
     // Somebody downloads everything through the mount of the first node. Then that Hub is gone.
     let hub = Hub::start(&repos);
     let cache = cluster.path(0, "hub");
@@ -335,7 +335,7 @@ fn the_command_line_downloads(world: &World) {
     let client = world.python(2, Pins::Newest, "command-line");
     let to = world.scratch.join("downloaded");
     let to = to.to_str().expect("a UTF-8 path");
-    hf::must_say(&hf::end(hf::start(client.hf(&["download", BY_NEW, "--local-dir", to]))));
+    hf::successful_output(&hf::end(hf::start(client.hf(&["download", BY_NEW, "--local-dir", to]))));
     for (path, content) in model(20) {
         content.check(&Path::new(to).join(path)).expect("the downloaded file is right");
     }

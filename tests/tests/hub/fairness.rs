@@ -24,7 +24,7 @@ fn start_alice(site: &Site, options: &str) -> Child {
 /// Also checks the most memory that the node has ever had.
 fn stop_alice(site: &Site, load: Child) -> String {
     site.login("alice", 0).ok("touch stop");
-    let statuses = hf::must_say(&load.wait_with_output().expect("wait for Alice"));
+    let statuses = hf::successful_output(&load.wait_with_output().expect("wait for Alice"));
     let peak = site
         .machine(0)
         .ok("awk '/VmHWM/ { print int($2 / 1024) }' /proc/$(cat /var/lib/hfcache/lock)/status");

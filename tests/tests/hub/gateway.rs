@@ -246,9 +246,9 @@ fn a_whole_repository_is_pulled(world: &World) {
     world.hub.commit("acme/pulled", &[("copy/model.bin", LARGE)]);
     let node = world.cluster.node(2);
     let endpoint = format!("http://{}", node.hub());
-    let said =
+    let output =
         node.call_ok(&["pull", "acme/pulled", "--exclude", "*.json", "--endpoint", &endpoint, "--json"]);
-    let pulled: serde_json::Value = serde_json::from_str(&said).expect("JSON");
+    let pulled: serde_json::Value = serde_json::from_str(&output).expect("JSON");
     assert_eq!((&pulled[0]["files"], &pulled[0]["bytes"]), (&2.into(), &(2 * LARGE.len).into()));
     let snapshot =
         format!("hub/models--acme--pulled/snapshots/{}", pulled[0]["commit"].as_str().expect("a commit"));

@@ -33,11 +33,11 @@ fn site(name: &str, size: usize, publish: impl FnOnce(&Path)) -> Option<Site> {
 
 /// Restarts a node with new settings. Returns the commands that hfcache has printed, except `doctor`.
 fn configure(root: &Login<'_>, settings: &str) -> String {
-    let said = root.ok(&format!("hfcache config set {settings}; systemctl restart hfcache"));
+    let output = root.ok(&format!("hfcache config set {settings}; systemctl restart hfcache"));
     eventually("the endpoint runs", Duration::from_secs(120), || {
         root.run("curl -s http://127.0.0.1:8610/api/whoami-v2").status.success()
     });
-    let steps = said.lines().filter(|line| line.starts_with("  ") && !line.contains("doctor"));
+    let steps = output.lines().filter(|line| line.starts_with("  ") && !line.contains("doctor"));
     Vec::from_iter(steps).join("\n")
 }
 
@@ -308,7 +308,7 @@ fn tools_work_unchanged() {
         {
             std::fs::create_dir_all(repos.join(repo)).expect("create a repository");
             let mut python = std::process::Command::new(pins.program("python"));
-            hf::must_say(
+            hf::successful_output(
                 &python.args(["-c", script]).current_dir(repos.join(repo)).output().expect("run Python"),
             );
         }

@@ -149,6 +149,6 @@ async fn clients_refuse_them_over_plain_http() {
     let address = model.serve(u64::MAX, TcpAccess::default()).await;
     let client = client(Pins::Newest, &format!("http://{address}"), home);
     let ended = tokio::task::spawn_blocking(move || hf::end(hf::start(client.script("fetch.py", &FETCH))));
-    let said = ended.await.expect("the client ends").stderr;
-    assert!(String::from_utf8_lossy(&said).contains("too large"), "{}", String::from_utf8_lossy(&said));
+    let output = ended.await.expect("the client ends").stderr;
+    assert!(String::from_utf8_lossy(&output).contains("too large"), "{}", String::from_utf8_lossy(&output));
 }

@@ -22,8 +22,8 @@ fn site(name: &str, nodes: usize) -> Option<Site> {
 #[track_caller]
 fn comes(user: &Login<'_>, command: &str, words: &str) {
     wait::until(words, Duration::from_secs(90), || {
-        let said = user.ok(&format!("{command} 2>&1 || true"));
-        if said.contains(words) { Ok(()) } else { Err(said) }
+        let output = user.ok(&format!("{command} 2>&1 || true"));
+        if output.contains(words) { Ok(()) } else { Err(output) }
     });
 }
 
@@ -36,7 +36,7 @@ fn finish(user: &Login<'_>, job: Child) -> String {
     let output = job.wait_with_output().expect("wait for the job");
     let log = user.ok("cat log");
     println!("{log}");
-    assert!(hf::must_say(&output).contains(&SHARDS[0].1.sha256()));
+    assert!(hf::successful_output(&output).contains(&SHARDS[0].1.sha256()));
     log
 }
 
@@ -85,7 +85,7 @@ fn logs_and_the_command_show_the_progress_on_any_node() {
     for (user, job) in users.iter().zip(jobs) {
         finish(user, job);
     }
-    let shown = hf::must_say(&terminal.wait_with_output().expect("wait for the command"));
+    let shown = hf::successful_output(&terminal.wait_with_output().expect("wait for the command"));
     for words in [NAME, "[#", " left", "Your downloads have ended"] {
         assert!(shown.contains(words), "no {words:?} in: {shown}");
     }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const CLIENTS: usize = 100;
 /// More than a node has connections for shards to another one.
 const FILES: usize = 12;
@@ -33,7 +33,7 @@ fn path(file: usize) -> String {
 /// A client that has sent its request. It leaves when it is dropped.
 fn client(address: SocketAddr, path: &str) -> TcpStream {
     let stream = http::send(address, "localhost", "GET", path, "", &[]);
-    stream.set_read_timeout(Some(PATIENCE)).expect("set a timeout");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("set a timeout");
     stream
 }
 
@@ -83,7 +83,7 @@ impl World {
         for (writer, reader) in [(0, 1), (1, 0), (0, 1)] {
             let number = self.written.fetch_add(1, Ordering::Relaxed);
             let [to, from] = [writer, reader].map(|node| self.cluster.path(node, &format!("file{number}")));
-            within(PATIENCE, "use the mounts", move || {
+            within(TIMEOUT, "use the mounts", move || {
                 let content = Pattern::new(100 + number, 4 << 20);
                 content.write(&to).expect("write");
                 content.check(&from).expect("read");
@@ -93,7 +93,7 @@ impl World {
     }
 
     fn becomes_idle(&self) {
-        wait::until("the nodes are idle", PATIENCE, || {
+        wait::until("the nodes are idle", TIMEOUT, || {
             let endpoints = || [0, 1].map(|node| endpoint_time(self.cluster.node(node)));
             let before = endpoints();
             let used = self.cluster.cpu_during(Duration::from_secs(1));
@@ -116,7 +116,7 @@ fn a_hundred_clients_of_a_bad_upstream_do_no_harm() {
         http::ask(cluster.node(node).hub(), "GET", path, "", b"")
     };
     for node in 0..2 {
-        eventually("a gateway is found", PATIENCE, || {
+        eventually("a gateway is found", TIMEOUT, || {
             ask(&cluster, node, "/api/models/acme/model").status == 200
         });
     }
@@ -130,7 +130,7 @@ fn a_hundred_clients_of_a_bad_upstream_do_no_harm() {
     world.mounts_work();
     assert!(hub.count("STALLED") >= FILES as u64);
     drop((clients, others));
-    eventually("the gateway gives up", PATIENCE, || hub.count("STALLED") == 0);
+    eventually("the gateway gives up", TIMEOUT, || hub.count("STALLED") == 0);
     world.becomes_idle();
     assert_eq!(hub.count("STALLED"), 0);
 
@@ -141,7 +141,7 @@ fn a_hundred_clients_of_a_bad_upstream_do_no_harm() {
     clients.iter_mut().for_each(|client| client.read_exact(&mut [0; 2_000]).expect("bytes arrive"));
     world.mounts_work();
     drop(clients);
-    eventually("the downloads end", PATIENCE, || {
+    eventually("the downloads end", TIMEOUT, || {
         let before = hub.counts();
         std::thread::sleep(Duration::from_secs(1));
         hub.counts() == before
@@ -158,7 +158,7 @@ fn a_hundred_clients_of_a_bad_upstream_do_no_harm() {
     world.mounts_work();
     drop(clients);
     let refused = || status(&mut client(world.cluster.node(1).hub(), &path(FILES))) == "503";
-    eventually("what is missing is refused", PATIENCE, refused);
+    eventually("what is missing is refused", TIMEOUT, refused);
     world.becomes_idle();
     assert!(ask(&world.cluster, 0, &path(0)).body == content(0).bytes());
     assert_eq!(World::sessions(&world.cluster), world.sessions);
@@ -176,7 +176,7 @@ fn clients_cannot_take_all_file_descriptors() {
     run.args(["node", "run", "--data", &node.data_arg()]).stdin(Stdio::null());
     let mut daemon =
         run.stderr(fs::File::create(node.log()).expect("create the log")).spawn().expect("start");
-    eventually("the node is up", PATIENCE, || {
+    eventually("the node is up", TIMEOUT, || {
         mounts::is_fuse(&node.mount()) && TcpStream::connect(node.hub()).is_ok()
     });
 

@@ -72,7 +72,7 @@ impl World {
     fn pull(&self, model: &str, include: &str) {
         let endpoint = format!("http://{}", self.node().hub());
         let args = ["pull", "--endpoint", &endpoint, &format!("acme/{model}"), "--include", include];
-        hf::must_say(&node::run(self.node().command(&args), SOON).expect("the pull ends"));
+        hf::successful_output(&node::run(self.node().command(&args), SOON).expect("the pull ends"));
     }
 
     fn counts(&self, what: &str, model: &str) -> [u64; 5] {
@@ -102,7 +102,7 @@ impl World {
 }
 
 fn gets(job: Child, model: &str, number: u64) {
-    assert!(hf::must_say(&hf::end(job)).contains(&content(model, number).sha256()));
+    assert!(hf::successful_output(&hf::end(job)).contains(&content(model, number).sha256()));
 }
 
 fn kill(mut client: Child) {

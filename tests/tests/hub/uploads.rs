@@ -78,7 +78,7 @@ fn private(cluster: &Cluster) {
         command.args([&format!("--reuid={user}"), &format!("--regid={user}"), "--clear-groups"]);
         let url = format!("http://{}{path}", cluster.node(node).hub());
         command.args([hf::system_python(), "-c", AS_USER, method, &url, body]);
-        hf::must_say(&hf::end(hf::start(command))).trim().to_owned()
+        hf::successful_output(&hf::end(hf::start(command))).trim().to_owned()
     };
     let create = r#"{"name":"secret","visibility":"private"}"#;
     assert_eq!(as_user("daemon", 0, "POST", "/api/repos/create", create), "200");
@@ -254,15 +254,15 @@ fn clients_without_xet(world: &World) {
 
 fn the_command_line_uploads(world: &World) {
     let client = world.client(2, Pins::Newest, "command-line").with_token("hf_any");
-    let said = hf::must_say(&hf::end(hf::start(client.hf(&["upload", "acme/typed", world.files()]))));
-    assert!(said.contains("/acme/typed"), "{said}");
+    let output = hf::successful_output(&hf::end(hf::start(client.hf(&["upload", "acme/typed", world.files()]))));
+    assert!(output.contains("/acme/typed"), "{output}");
     world.check("acme/typed", "typed");
 }
 
 /// From one repository to another, and in the same one. Large files are never sent.
 fn the_command_line_copies(world: &World) {
     let client = world.client(0, Pins::Newest, "copies").with_token("hf_any");
-    let run = |args: &[&str]| hf::must_say(&hf::end(hf::start(client.hf(args))));
+    let run = |args: &[&str]| hf::successful_output(&hf::end(hf::start(client.hf(args))));
     run(&["upload", "acme/original", world.files()]);
     run(&["repos", "create", "acme/copied"]);
     run(&["cp", "hf://acme/original/", "hf://acme/copied/"]);
@@ -275,7 +275,7 @@ fn the_command_line_copies(world: &World) {
 
 fn the_rust_client_uploads(world: &World) {
     let client = world.client(0, Pins::Newest, "rust");
-    hf::must_say(&hf::end(hf::start(client.hub_user(&["upload", "acme/by-rust", world.files()]))));
+    hf::successful_output(&hf::end(hf::start(client.hub_user(&["upload", "acme/by-rust", world.files()]))));
     world.check("acme/by-rust", "rust");
 }
 

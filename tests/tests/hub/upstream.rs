@@ -242,7 +242,7 @@ fn large_files_arrive_with_ten_requests_a_minute() {
     site.hub.get("/_cdn");
     site.hub.get("/_limit?requests=10&seconds=60");
     let pull = site.login("bob", 0).start("hfcache pull acme/huge; hfcache verify acme/huge");
-    hf::must_say(&pull.wait_with_output().expect("wait for the download"));
+    hf::successful_output(&pull.wait_with_output().expect("wait for the download"));
     assert_eq!((site.hub.count("LIMITED"), site.hub.count("BYTES acme/huge/2")), (0, 1 << 30));
 }
 
@@ -276,7 +276,7 @@ fn llama_cpp_loads_a_model_by_name() {
     let publish = |repos: &Path| {
         Hub::put(repos, "acme/tiny-GGUF", &[("tiny-Q8_0.gguf", Pattern::new(1, 100_000))]);
         file = repos.join("acme/tiny-GGUF/tiny-F32.gguf");
-        hf::must_say(&hf::script(Pins::Gguf, "tiny_gguf.py").arg(&file).output().expect("write a model"));
+        hf::successful_output(&hf::script(Pins::Gguf, "tiny_gguf.py").arg(&file).output().expect("write a model"));
         Hub::put(repos, "acme/part-GGUF", &[("part-F16.gguf", Pattern::new(2, 100_000))]);
         std::fs::copy(&file, repos.join("acme/part-GGUF/part-Q4_K_M.gguf")).expect("copy the model");
     };

@@ -84,12 +84,12 @@ impl World {
 fn succeeds(mut program: Child) -> (String, String) {
     eventually("the program ends", SOON, || program.try_wait().expect("look at it").is_some());
     let output = program.wait_with_output().expect("read its output");
-    (hf::must_say(&output), String::from_utf8_lossy(&output.stderr).into_owned())
+    (hf::successful_output(&output), String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
 fn gets(job: Child, files: &hf::Files<'_>) -> String {
-    let (said, log) = succeeds(job);
-    let got: serde_json::Value = serde_json::from_str(&said).expect("JSON");
+    let (output, log) = succeeds(job);
+    let got: serde_json::Value = serde_json::from_str(&output).expect("JSON");
     for (path, content) in files {
         assert_eq!(got["files"][path], content.sha256(), "{path}: {log}");
     }
@@ -318,9 +318,9 @@ fn a_branch_that_is_behind_says_why(world: &World) {
     spoil(1000);
     let job = world.loads("stuck", &model("stuck"));
     let (_, pull) = succeeds(hf::start(world.pull(&["acme/stuck", "--include", "*.json"])));
-    for said in [job, pull, ls(&[]), ls(&["acme/stuck"]), ls(&["--json"])] {
-        assert!(said.contains("acme/stuck@main is behind the Hub"), "{said}");
-        assert!(said.contains("model.safetensors: 127.0.0.1 says: Forbidden"), "{said}");
+    for output in [job, pull, ls(&[]), ls(&["acme/stuck"]), ls(&["--json"])] {
+        assert!(output.contains("acme/stuck@main is behind the Hub"), "{output}");
+        assert!(output.contains("model.safetensors: 127.0.0.1 says: Forbidden"), "{output}");
     }
     spoil(0);
     succeeds(hf::start(world.pull(&["acme/stuck", "--exclude", "*.bin"])));

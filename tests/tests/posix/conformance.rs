@@ -6,7 +6,7 @@ use hfcache_tests::conformance::kernel::{Messages, never_silent};
 use hfcache_tests::conformance::pjdfstest::{InC, Pjdfstest};
 use hfcache_tests::conformance::place::Places;
 use hfcache_tests::conformance::stress::StressNg;
-use hfcache_tests::conformance::verdict::judge;
+use hfcache_tests::conformance::verdict::evaluate;
 use hfcache_tests::conformance::{setting, verdict};
 use hfcache_tests::skip;
 use std::thread;
@@ -16,8 +16,8 @@ use std::time::Duration;
 const LONG: Duration = Duration::from_secs(1500);
 
 fn no_harm(messages: &Messages) {
-    let harm = messages.harm();
-    assert!(harm.is_empty(), "kernel messages:\n{}", harm.join("\n"));
+    let problems = messages.problems();
+    assert!(problems.is_empty(), "kernel messages:\n{}", problems.join("\n"));
 }
 
 #[test]
@@ -28,7 +28,7 @@ fn pjdfstest() {
     let suite = Pjdfstest::new(&places.scratch("suite"), places.other());
     let native = suite.run(&places.ext4("s"));
     let mount = suite.run(&places.mount("s"));
-    judge(Suite::Pjdfstest, 390, &native, &mount);
+    evaluate(Suite::Pjdfstest, 390, &native, &mount);
     no_harm(&messages);
     places.finish();
 }
@@ -43,7 +43,7 @@ fn pjdfstest_in_c() {
     let scratch = places.scratch("scratch");
     let native = suite.run(&scratch, &places.ext4("suite"), LONG);
     let mount = suite.run(&scratch, &places.mount("suite"), LONG);
-    judge(Suite::PjdfstestC, 8_000, &native, &mount);
+    evaluate(Suite::PjdfstestC, 8_000, &native, &mount);
     places.finish();
 }
 
@@ -64,7 +64,7 @@ fn stress_ng() {
             (native.join().expect("stress-ng on ext4"), mount)
         })
     });
-    judge(Suite::StressNg, 35, &native, &mount);
+    evaluate(Suite::StressNg, 35, &native, &mount);
     no_harm(&messages);
     places.finish();
 }

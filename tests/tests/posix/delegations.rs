@@ -33,9 +33,9 @@ fn whole(dir: &Path) -> u64 {
     let names = fs::read_dir(dir).expect("list").count() as u64;
     let mut n = 0;
     while n < names && dir.join(format!("f{n}")).exists() {
-        if let Err(why) = pattern(n).check(&dir.join(format!("f{n}"))) {
+        if let Err(error) = pattern(n).check(&dir.join(format!("f{n}"))) {
             // The last one may not have been written yet.
-            assert_eq!(n + 1, names, "{why}");
+            assert_eq!(n + 1, names, "{error}");
             return n;
         }
         n += 1;

@@ -28,7 +28,7 @@ fn kept() -> Vec<Vec<Step>> {
     vec![appended]
 }
 
-fn judge(world: &World, seed: u64) {
+fn evaluate(world: &World, seed: u64) {
     let steps = draw(seed, STEPS);
     if let Err(difference) = world.run(&format!("run{seed}"), &steps) {
         let first = difference.why.clone();
@@ -67,7 +67,7 @@ fn nodes_and_ext4_answer_the_same() {
     let runs = setting("HFCACHE_DIFFERENTIAL_RUNS", RUNS);
     println!("{runs} runs of {STEPS} operations from HFCACHE_SEED={first}");
     for seed in first..first + runs {
-        judge(&world, seed);
+        evaluate(&world, seed);
     }
     places.finish();
 }

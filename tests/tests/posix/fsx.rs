@@ -16,21 +16,21 @@ fn operations() -> u64 {
 }
 
 /// Even a busy machine with an unoptimised binary does 20 operations per second.
-fn patience() -> Duration {
+fn timeout() -> Duration {
     Duration::from_secs(120 + operations() / 20)
 }
 
 /// Runs `body` with a new cluster of three nodes and a seed.
 fn on_cluster(name: &str, body: impl FnOnce(&Cluster, &Lab, u64) -> Result<(), String>) {
-    let lab = Arc::new(Lab::with_patience(name, patience() + Duration::from_secs(120)));
+    let lab = Arc::new(Lab::with_timeout(name, timeout() + Duration::from_secs(120)));
     let mut cluster = Cluster::start_in(&lab, "", 3);
     let seed = seed();
     println!("  {name}: {} operations from HFCACHE_SEED={seed}", operations());
     let start = Instant::now();
     let result = body(&cluster, &lab, seed);
     measure::record(name, "operations", operations() as f64 / start.elapsed().as_secs_f64(), "per s");
-    if let Err(why) = result {
-        panic!("{name}: {why}");
+    if let Err(error) = result {
+        panic!("{name}: {error}");
     }
     cluster.wait_healthy();
     cluster.stop_all();
@@ -38,7 +38,7 @@ fn on_cluster(name: &str, body: impl FnOnce(&Cluster, &Lab, u64) -> Result<(), S
 
 fn by_fsx(name: &str, mode: Mode) {
     on_cluster(name, |cluster, lab, seed| {
-        Fsx::new(&lab.dir("scratch")).run(mode, &cluster.path(0, ""), operations(), seed, patience())
+        Fsx::new(&lab.dir("scratch")).run(mode, &cluster.path(0, ""), operations(), seed, timeout())
     });
 }
 

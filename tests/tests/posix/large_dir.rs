@@ -41,7 +41,7 @@ fn listed(dir: &Path, what: &str) -> Vec<Row> {
 #[test]
 fn a_large_directory_is_listed_with_stable_cookies_on_every_node() {
     let names = count();
-    let lab = Arc::new(Lab::with_patience("large-dir", Duration::from_secs(300 + names / 100)));
+    let lab = Arc::new(Lab::with_timeout("large-dir", Duration::from_secs(300 + names / 100)));
     let mut cluster = Cluster::start_in(&lab, "", 1);
     let made = cluster.path(0, "large");
     fs::create_dir(&made).expect("mkdir");

@@ -19,7 +19,7 @@ fn a_reader_of_lmdb_stays_alive_while_another_node_adds() {
         command.arg(cluster.path(node, "db")).args(args);
         command
     };
-    let add = |round: usize| hf::must_say(&hf::end(hf::start(on(1, &["add", &round.to_string()]))));
+    let add = |round: usize| hf::successful_output(&hf::end(hf::start(on(1, &["add", &round.to_string()]))));
     add(0);
     let mut reader =
         on(0, &["follow"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("start the reader");

@@ -49,8 +49,8 @@ fn two(three: &Three, name: &str) -> (Agent, Agent) {
 fn soon(agent: &mut Agent, ask: &str) {
     eventually(ask, Duration::from_secs(10), || match agent.ask(ask).as_str() {
         "busy" => false,
-        said => {
-            assert_eq!(said, "ok", "{ask}");
+        output => {
+            assert_eq!(output, "ok", "{ask}");
             true
         }
     });

@@ -62,7 +62,7 @@ fn exclusive_create(two: &Two) {
                         Ok(_) => {
                             won.fetch_add(1, Ordering::Relaxed);
                         }
-                        Err(why) => assert_eq!(why.kind(), ErrorKind::AlreadyExists, "{why}"),
+                        Err(error) => assert_eq!(error.kind(), ErrorKind::AlreadyExists, "{error}"),
                     }
                 }
             });

@@ -23,7 +23,7 @@ impl Three {
     }
 
     fn do_on(&self, node: usize, name: &str, args: &[&str]) -> String {
-        hf::must_say(&hf::end(hf::start(self.on(node, name, args))))
+        hf::successful_output(&hf::end(hf::start(self.on(node, name, args))))
     }
 
     fn read(&self, node: usize, name: &str) -> Value {
@@ -69,7 +69,7 @@ fn transactions_of_three_nodes_all_count(three: &Three) {
     let writers = [(0, "a"), (1, "b"), (0, "c"), (1, "d"), (2, "e")];
     let children = writers.map(|(node, who)| hf::start(three.on(node, db, &["add", who, &each])));
     for child in children {
-        hf::must_say(&hf::end(child));
+        hf::successful_output(&hf::end(child));
     }
     let notes: serde_json::Map<_, _> = writers.iter().map(|(_, who)| ((*who).into(), json!(EACH))).collect();
     for node in 0..3 {
@@ -83,18 +83,18 @@ fn a_killed_writer_is_rolled_back_elsewhere(three: &Three) {
     three.do_on(0, db, &["make"]);
     three.do_on(1, db, &["add", "first", "3"]);
     let mut dying = hf::start(three.on(0, db, &["die", "killed"]));
-    let mut said = String::new();
+    let mut output = String::new();
     BufReader::new(dying.stdout.take().expect("piped"))
-        .read_line(&mut said)
+        .read_line(&mut output)
         .expect("read the writer's output");
-    assert_eq!(said, "held\n");
+    assert_eq!(output, "held\n");
     // The next writer waits for the lock until this one is dead.
     let waits = hf::start(three.on(1, db, &["add", "second", "2"]));
     std::thread::sleep(Duration::from_millis(700));
     sys::kill(dying.id(), libc::SIGKILL).expect("kill the writer");
     let killed = Instant::now();
     let _ = dying.wait();
-    hf::must_say(&hf::end(waits));
+    hf::successful_output(&hf::end(waits));
     assert!(killed.elapsed() < SOON, "the lock of a killed writer was held for {:?}", killed.elapsed());
     let whole = json!([5, { "first": 3, "second": 2 }, "ok"]);
     for node in [1, 2, 0] {

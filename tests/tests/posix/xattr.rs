@@ -56,24 +56,24 @@ fn as_user(uid: u32, dir: &Path, script: &str) -> Option<Result<String, String>>
     command.arg(format!("--reuid={uid}")).arg(format!("--regid={uid}")).arg(format!("--groups={groups}"));
     command.args(["sh", "-euc", script]).current_dir(dir);
     let output = run(command, Duration::from_secs(60)).expect("the script finishes");
-    let said = String::from_utf8_lossy(&output.stdout).trim_end().to_owned();
-    let why = String::from_utf8_lossy(&output.stderr).into_owned();
-    Some(if output.status.success() { Ok(said) } else { Err(why) })
+    let printed = String::from_utf8_lossy(&output.stdout).trim_end().to_owned();
+    let reason = String::from_utf8_lossy(&output.stderr).into_owned();
+    Some(if output.status.success() { Ok(printed) } else { Err(reason) })
 }
 
 #[track_caller]
 fn does(uid: u32, dir: &Path, script: &str) {
-    if let Some(Err(why)) = as_user(uid, dir, script) {
-        panic!("user {uid}: {script}: {why}");
+    if let Some(Err(reason)) = as_user(uid, dir, script) {
+        panic!("user {uid}: {script}: {reason}");
     }
 }
 
 #[track_caller]
 fn may_not(uid: u32, dir: &Path, script: &str) {
     match as_user(uid, dir, script) {
-        Some(Ok(said)) => panic!("user {uid} could: {script}: {said}"),
-        Some(Err(why)) => {
-            assert!(why.contains("ermission denied") || why.contains("not permitted"), "{script}: {why}")
+        Some(Ok(output)) => panic!("user {uid} could: {script}: {output}"),
+        Some(Err(reason)) => {
+            assert!(reason.contains("ermission denied") || reason.contains("not permitted"), "{script}: {reason}")
         }
         None => {}
     }

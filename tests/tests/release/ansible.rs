@@ -41,8 +41,8 @@ impl World {
     }
 
     fn status(&self, host: usize) -> serde_json::Value {
-        let said = self.hosts[host].ok("hfcache status --wait 3m --json");
-        serde_json::from_str(&said).expect("JSON")
+        let output = self.hosts[host].ok("hfcache status --wait 3m --json");
+        serde_json::from_str(&output).expect("JSON")
     }
 
     #[track_caller]
@@ -59,7 +59,7 @@ impl World {
 #[ignore = "nightly hosts: boots three hosts with their own Debian"]
 fn a_cluster_is_run_with_ansible() {
     require!(Debian);
-    let lab = Lab::with_patience("ansible", debian::PATIENCE);
+    let lab = Lab::with_timeout("ansible", debian::TIMEOUT);
     let mut network = Network::new("a");
     let (_, release) = release(&lab);
     let hosts: Vec<Machine> =
@@ -105,18 +105,18 @@ fn removing_a_host_deletes_nothing_through_a_mount() {
     let variables = json!({ "hfcache_data": data, "hfcache_mount": mount, "hfcache_disks": [link] });
     // Of the same file system, so `find -xdev` would not stop at them.
     let bind = |from: &Path, at: &Path| format!("mount --bind '{}' '{}'\n", from.display(), at.display());
-    let (said, done) =
+    let (output, done) =
         play_here(&lab, "remove.yml", &variables, &(bind(&other, &below_data) + &bind(&other, &below_disk)));
-    assert!(precious.iter().all(|path| path.exists()), "files were deleted:\n{said}");
-    assert_eq!((done.failed, done.changed), (1, 0), "{said}");
+    assert!(precious.iter().all(|path| path.exists()), "files were deleted:\n{output}");
+    assert_eq!((done.failed, done.changed), (1, 0), "{output}");
     for path in [&mount, &below_data, &below_disk] {
-        assert!(said.contains(&path.display().to_string()), "{} is not named:\n{said}", path.display());
+        assert!(output.contains(&path.display().to_string()), "{} is not named:\n{output}", path.display());
     }
 
     cluster.stop_all();
     // The data directory may be a disk of its own.
-    let (said, done) = play_here(&lab, "remove.yml", &variables, &bind(&data, &data));
-    assert_eq!(done.failed, 0, "{said}");
+    let (output, done) = play_here(&lab, "remove.yml", &variables, &bind(&data, &data));
+    assert_eq!(done.failed, 0, "{output}");
     assert_eq!(
         (names(&data), names(&disk), mount.exists()),
         (vec!["foreign".to_owned()], vec!["foreign".to_owned()], false)
@@ -187,10 +187,10 @@ fn changes_settings(world: &World) {
     let before = world.hosts[1].ok("cat /var/lib/hfcache/hfcache.toml; systemctl show hfcache -P MainPID");
     let inventory = world.page.block("ini", "[hfcache]");
     world.admin.inventory(&format!("{inventory}hfcache_settings={{'mount.write_back': '10s'}}\n"));
-    let (said, done) = world.admin.play(&world.page.command("--check --diff"));
-    assert!(said.contains("-write_back = \"5s\"\n+write_back = \"10s\""), "{said}");
+    let (output, done) = world.admin.play(&world.page.command("--check --diff"));
+    assert!(output.contains("-write_back = \"5s\"\n+write_back = \"10s\""), "{output}");
     // The file and the restart.
-    assert!(done.values().all(|host| host.changed == 2 && host.failed == 0), "{said}");
+    assert!(done.values().all(|host| host.changed == 2 && host.failed == 0), "{output}");
     let now = world.hosts[1].ok("cat /var/lib/hfcache/hfcache.toml; systemctl show hfcache -P MainPID");
     assert_eq!(now, before, "--check changes nothing");
     assert_eq!(world.play("site.yml"), 6);
@@ -210,9 +210,9 @@ fn upgrades_without_errors_elsewhere(world: &World) {
     for (host, load) in world.hosts.iter().zip(loads) {
         host.ok("touch /run/stop; hfcache config check");
         let output = load.wait_with_output().expect("wait for the load");
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert!(said.starts_with("started"), "{said}");
-        let errors: Vec<f64> = said.lines().filter_map(|line| line.parse().ok()).collect();
+        let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+        assert!(printed.starts_with("started"), "{printed}");
+        let errors: Vec<f64> = printed.lines().filter_map(|line| line.parse().ok()).collect();
         let journal = host.ok("journalctl --unit=hfcache --output=short-unix --no-pager");
         let last = |words: &str| -> f64 {
             let line = journal.lines().rfind(|line| line.contains(words)).expect("a line of the journal");

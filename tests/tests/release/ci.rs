@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::sync::Mutex;
 
-/// Lists its tests like a Rust test program, or else notes which it was asked to run.
+/// Lists its tests like a Rust test program, or else records which it was asked to run.
 const START: &str = r#"
 [ "$*" != "--list --ignored" ] || exit 0
 [ "$1" != --list ] || exec printf '%s: test\n' topic::a topic::b other::c
@@ -74,11 +74,11 @@ fn a_test_that_would_pass_the_second_time_fails() {
 #[test]
 fn a_skipped_test_is_counted_and_fails_in_ci() {
     let body = format!("{PASS}; echo 'SKIPPED: no tool' >&2");
-    let Run { passed, said, .. } = run(&body, "", "topic", false);
-    assert!(passed && said.contains("incomplete: bin/flaky::topic\nSKIPPED: no tool"), "{said}");
-    assert!(said.contains("1 passed, 0 failed, 1 skipped"), "{said}");
-    let Run { passed, said, .. } = run(&body, "", "topic", true);
-    assert!(!passed && said.contains("FAILED: bin/flaky::topic\nSKIPPED: no tool"), "{said}");
+    let Run { passed, said: output, .. } = run(&body, "", "topic", false);
+    assert!(passed && output.contains("incomplete: bin/flaky::topic\nSKIPPED: no tool"), "{output}");
+    assert!(output.contains("1 passed, 0 failed, 1 skipped"), "{output}");
+    let Run { passed, said: output, .. } = run(&body, "", "topic", true);
+    assert!(!passed && output.contains("FAILED: bin/flaky::topic\nSKIPPED: no tool"), "{output}");
 }
 
 #[test]

@@ -93,8 +93,8 @@ fn weights_of_the_release_are_compressed_under_running_readers() {
     let mut reader = python.stdin(Stdio::piped()).spawn().expect("start a reader");
 
     restart_with(&mut cluster, 0, None);
-    let (status, _, said) = cluster.node(0).tell(&["compress", "start"]);
-    assert!(status == Some(1) && said.contains("upgrade it there first"), "{said}");
+    let (status, _, output) = cluster.node(0).tell(&["compress", "start"]);
+    assert!(status == Some(1) && output.contains("upgrade it there first"), "{output}");
     (1..3).for_each(|node| restart_with(&mut cluster, node, None));
     let has_risen = |node| cluster.status(node)["cluster_version"] == hfcache_base::wire::VERSION;
     eventually("the cluster version rises", SOON, || (0..3).all(has_risen));

@@ -86,10 +86,10 @@ fn describe(root: &Path) -> BTreeMap<PathBuf, String> {
 /// With what counts for each quota.
 fn settings(machine: &Machine) -> Vec<Vec<String>> {
     let list = |command: &str| {
-        let said: Value =
+        let output: Value =
             serde_json::from_str(&machine.ok(&format!("hfcache {command} --json {DATA}"))).expect("JSON");
         let mut rows: Vec<String> =
-            said.as_array().unwrap_or(&vec![said.clone()]).iter().map(Value::to_string).collect();
+            output.as_array().unwrap_or(&vec![output.clone()]).iter().map(Value::to_string).collect();
         rows.sort();
         rows
     };

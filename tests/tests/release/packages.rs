@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How a package is installed and removed.
 struct Kind {
@@ -85,7 +85,7 @@ fn whole_life(world: &World, host: &Machine, kind: &Kind) {
 #[ignore = "nightly hosts: boots hosts with their own Debian"]
 fn packages_leave_only_data() {
     require!(Debian);
-    let lab = Lab::with_patience("packages", debian::PATIENCE);
+    let lab = Lab::with_timeout("packages", debian::TIMEOUT);
     let mut network = Network::new("p");
     let world = World { packages: release(&lab).0, page: Page::read("docs/packages.md") };
     for (name, kind) in [("deb", &DEB), ("rpm", &RPM), ("archive", &ARCHIVE)] {
@@ -107,7 +107,7 @@ fn boot_again(world: &World, host: &mut Machine) {
 #[ignore = "nightly hosts: boots hosts with their own Debian"]
 fn hosts_can_boot_from_an_image() {
     require!(Debian);
-    let lab = Lab::with_patience("image", debian::PATIENCE);
+    let lab = Lab::with_timeout("image", debian::TIMEOUT);
     let mut network = Network::new("i");
     let world = World { packages: release(&lab).0, page: Page::read("docs/packages.md") };
 
@@ -133,7 +133,7 @@ fn hosts_can_boot_from_an_image() {
         second.ok("until grep -q ' /hf fuse' /proc/mounts; do sleep 0.1; done");
         assert_eq!(second.ok("cat /hf/hub/file"), "data");
     }
-    wait::until("it counts once, as a light member", PATIENCE, || {
+    wait::until("it counts once, as a light member", TIMEOUT, || {
         let status: Value = serde_json::from_str(&first.ok("hfcache status --json")).expect("JSON");
         let is_so = status["nodes"][1].is_null() && status["light_members"]["running"] == 1;
         is_so.then_some(()).ok_or_else(|| status.to_string())
@@ -145,7 +145,7 @@ fn hosts_can_boot_from_an_image() {
 #[ignore = "nightly hosts: boots hosts with their own Debian"]
 fn systemd_watches_nodes() {
     require!(Debian);
-    let lab = Lab::with_patience("watchdog", debian::PATIENCE);
+    let lab = Lab::with_timeout("watchdog", debian::TIMEOUT);
     let mut network = Network::new("w");
     let world = World { packages: release(&lab).0, page: Page::read("docs/packages.md") };
     let [first, second] = ["first", "second"].map(|name| world.host(&lab, &mut network, name, &DEB));
@@ -161,7 +161,7 @@ fn systemd_watches_nodes() {
         "echo {token} | hfcache node join - --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache"
     ));
     let shows = |words: &str| {
-        wait::until(&format!("systemd shows {words:?}"), PATIENCE, || {
+        wait::until(&format!("systemd shows {words:?}"), TIMEOUT, || {
             let status = second.ok("systemctl show hfcache -P StatusText");
             if status.contains(words) { Ok(()) } else { Err(status) }
         });
@@ -180,7 +180,7 @@ fn systemd_watches_nodes() {
     assert!(second.ok("journalctl --unit=hfcache -p warning --output=cat").contains("lost contact"));
 
     second.ok("kill -STOP $(systemctl show hfcache -P MainPID)");
-    wait::until("systemd restarts the node", PATIENCE, || {
+    wait::until("systemd restarts the node", TIMEOUT, || {
         let now = second.ok(run);
         if now != before && second.sh("ls /hf/hub").status.success() { Ok(()) } else { Err(now) }
     });

@@ -85,7 +85,7 @@ fn put_repository(cache: &Path, kind: &str) {
 }
 
 fn text(path: &str) -> String {
-    fs::read_to_string(workspace().join(path)).unwrap_or_else(|why| panic!("read {path}: {why}"))
+    fs::read_to_string(workspace().join(path)).unwrap_or_else(|error| panic!("read {path}: {error}"))
 }
 
 /// `tidy.rs` keeps the page equal to the code, which emits some metrics only after rare events.
@@ -124,8 +124,8 @@ fn keys(cluster: &Cluster) {
             continue;
         }
         let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        let (code, _, said) = node.tell(&["config", "set", &format!("{key}={value}"), "--dry-run"]);
-        assert_eq!(code, Some(0), "{key}={value}: {said}");
+        let (code, _, output) = node.tell(&["config", "set", &format!("{key}={value}"), "--dry-run"]);
+        assert_eq!(code, Some(0), "{key}={value}: {output}");
         present.insert(key);
     }
     released::check("keys", &present);

@@ -145,7 +145,7 @@ struct World {
 }
 
 impl World {
-    /// Runs commands, each with `--json`, and notes their fields. The name of the command is what is documented.
+    /// Runs commands, each with `--json`, and records their fields. The name of the command is what is documented.
     fn run(&mut self, machine: &Machine, commands: &[(&str, &str)]) {
         for (command, arguments) in commands {
             self.run_until(machine, command, arguments, &[]);
@@ -159,9 +159,9 @@ impl World {
         // A node may have been seen a moment ago.
         wait::until(&format!("{command} {arguments}"), SOON, || {
             let output = machine.sh(&format!("cd /var; hfcache {command} {arguments} --json"));
-            let said = String::from_utf8_lossy(&output.stderr).into_owned();
-            assert_ne!(output.status.code(), Some(2), "{command} {arguments}: {said}");
-            let value: Value = serde_json::from_slice(&output.stdout).map_err(|_| said)?;
+            let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+            assert_ne!(output.status.code(), Some(2), "{command} {arguments}: {printed}");
+            let value: Value = serde_json::from_slice(&output.stdout).map_err(|_| printed)?;
             fields(&value, "", seen);
             missing.retain(|pointer| value.pointer(pointer).is_none_or(Value::is_null));
             if missing.is_empty() { Ok(()) } else { Err(format!("{missing:?} are empty in {value}")) }

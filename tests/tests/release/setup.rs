@@ -53,9 +53,9 @@ fn wait_healthy(machine: &Machine, nodes: usize) {
 /// Must be refused with these words, before anything is created.
 #[track_caller]
 fn refused(machine: &Machine, command: &str, words: &[&str]) {
-    let said = machine.fails(command);
+    let output = machine.fails(command);
     for word in words {
-        assert!(said.contains(word), "{command}: no {word:?} in: {said}");
+        assert!(output.contains(word), "{command}: no {word:?} in: {output}");
     }
     machine.ok("test ! -e /var/lib/hfcache; test ! -e /hf");
 }
@@ -82,8 +82,8 @@ fn a_wrong_address_is_refused_before_anything_is_made(world: &mut World) {
         let command = with_port(kind, &ip, port, &format!("{init} {right}"));
         refused(one, &command, &[&format!("{ip}:{port} is in use")]);
     }
-    let said = one.ok(&format!("{init} {right} --no-run"));
-    let join = said.lines().find(|line| line.contains("hfcache node join")).expect("a join command");
+    let output = one.ok(&format!("{init} {right} --no-run"));
+    let join = output.lines().find(|line| line.contains("hfcache node join")).expect("a join command");
     world.join = join.trim().to_owned();
     one.ok("systemctl enable --now hfcache");
 }
@@ -131,8 +131,8 @@ fn the_first_directories_come_once(world: &mut World) {
 fn commands_find_a_node_that_was_killed_and_started_again(world: &mut World) {
     let one = &world.one;
     one.ok("kill -9 $(cat /run/hfcache.pid); until ! grep -q ' /hf fuse' /proc/mounts; do sleep 0.05; done");
-    let said = one.fails("hfcache status");
-    assert!(said.contains("/var/lib/hfcache is not running; start it"), "{said}");
+    let output = one.fails("hfcache status");
+    assert!(output.contains("/var/lib/hfcache is not running; start it"), "{output}");
     one.ok("systemctl start hfcache");
     wait_healthy(one, 2);
     one.ok("hfcache token list; hfcache share ls; hfcache env");
@@ -163,22 +163,22 @@ fn a_node_that_waits_for_a_quorum_says_for_whom(world: &mut World) {
     two.ok("NOTIFY_SOCKET=/var/notify setsid hfcache node run --data /var/lib/hfcache </dev/null \
          >>/var/log/hfcache.log 2>&1 & echo $! >/run/hfcache.pid");
     let missing = format!("1 of 1 voters unreachable: node1 ({}:7946)", one.address());
-    let mut said = [0; 1024];
-    let len = socket.recv(&mut said).expect("the node tells systemd what it is waiting for");
-    let said = String::from_utf8_lossy(&said[..len]).into_owned();
-    assert!(said.starts_with("STATUS=") && said.contains(&missing), "{said}");
+    let mut printed = [0; 1024];
+    let len = socket.recv(&mut printed).expect("the node tells systemd what it is waiting for");
+    let printed = String::from_utf8_lossy(&printed[..len]).into_owned();
+    assert!(printed.starts_with("STATUS=") && printed.contains(&missing), "{printed}");
     let output = two.sh("hfcache status");
     let shown = String::from_utf8_lossy(&output.stdout).into_owned();
     assert_eq!(output.status.code(), Some(1), "{shown}");
     assert!(shown.contains(&missing) && shown.contains("Start them"), "{shown}");
     // There is no place for caches yet.
-    let said = two.fails("hfcache env");
-    assert!(said.contains("nothing is mounted at /hf") && said.contains("hfcache status"), "{said}");
+    let printed = two.fails("hfcache env");
+    assert!(printed.contains("nothing is mounted at /hf") && printed.contains("hfcache status"), "{printed}");
     one.ok("systemctl start hfcache");
     eventually("the node reports that it is ready", SOON, || {
-        let mut said = [0; 1024];
-        let len = socket.recv(&mut said).expect("a message from the node");
-        said[..len].starts_with(b"READY=1\nSTATUS=")
+        let mut printed = [0; 1024];
+        let len = socket.recv(&mut printed).expect("a message from the node");
+        printed[..len].starts_with(b"READY=1\nSTATUS=")
     });
     wait_healthy(two, 2);
 }
@@ -217,8 +217,8 @@ fn a_job_without_its_cache_fails_in_every_shell(world: &mut World) {
     }
     one.ok("systemctl stop hfcache");
     for (shell, take, show) in &shells {
-        let said = run(shell, &format!("{take} {show}"));
-        assert_eq!(said, "failed /dev/null/hfcache-is-not-running/hub", "{shell}");
+        let output = run(shell, &format!("{take} {show}"));
+        assert_eq!(output, "failed /dev/null/hfcache-is-not-running/hub", "{shell}");
     }
     let job = one.fails(&format!("{ALICE} sh -euc 'eval \"$(hfcache env)\"; echo it goes on'"));
     assert!(job.contains("no running node") && !job.contains("it goes on"), "{job}");
@@ -248,14 +248,14 @@ fn root_writes_into_the_mount_or_nowhere(world: &mut World) {
         skip!("this kernel does not support immutable directories on tmpfs");
     }
     two.ok("systemctl stop hfcache; test -d /hf");
-    let said = two.fails("echo backup >/hf/file");
-    assert!(said.contains("ermitted") || said.contains("denied"), "{said}");
+    let output = two.fails("echo backup >/hf/file");
+    assert!(output.contains("ermitted") || output.contains("denied"), "{output}");
     two.ok("systemctl start hfcache; echo backup >/hf/file");
     // After a node has left, root can remove its mount point, and all commands give the same advice.
     two.ok("hfcache node leave --force; while pgrep -x hfcache; do sleep 0.05; done; rmdir /hf");
     for command in ["hfcache node run --data /var/lib/hfcache", &world.join] {
-        let said = two.fails(command);
-        assert!(said.contains("has left its cluster") && said.contains("rm -r /var/lib/hfcache"), "{said}");
+        let output = two.fails(command);
+        assert!(output.contains("has left its cluster") && output.contains("rm -r /var/lib/hfcache"), "{output}");
     }
 }
 

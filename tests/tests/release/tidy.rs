@@ -64,7 +64,7 @@ fn short(path: &Path) -> String {
 }
 
 fn text(path: &Path) -> String {
-    fs::read_to_string(path).unwrap_or_else(|why| panic!("read {}: {why}", short(path)))
+    fs::read_to_string(path).unwrap_or_else(|error| panic!("read {}: {error}", short(path)))
 }
 
 fn metadata() -> Value {

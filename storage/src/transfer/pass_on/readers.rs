@@ -82,7 +82,7 @@ fn around(all: Range<usize>, at: usize) -> Range<usize> {
 }
 
 impl Readers {
-    /// Notes that a node wants a cell. Returns the node where it should get it; `None`: from the holder.
+    /// Records that a node wants a cell. Returns the node where it should get it; `None`: from the holder.
     ///
     /// The holder has one in `shares` of the cells of the chunk. So it can send each that often in the time that a reader needs for all.
     pub fn source(

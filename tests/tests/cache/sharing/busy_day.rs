@@ -69,7 +69,7 @@ fn run(name: &str, seconds: u64, limit: Limit, seed: u64) {
     require!(Root);
     println!("  {name}: seed {seed}");
     let python = Pins::Hub2.program("python");
-    let lab = Arc::new(Lab::with_patience(name, Duration::from_secs(seconds + EXTRA_SECONDS)));
+    let lab = Arc::new(Lab::with_timeout(name, Duration::from_secs(seconds + EXTRA_SECONDS)));
     let dir = lab.dir("day");
     let script = |name: &str| {
         let mut command = hf::plain_script(name);
@@ -77,7 +77,7 @@ fn run(name: &str, seconds: u64, limit: Limit, seed: u64) {
         command
     };
     let planned = script("busy_day/plan.py").arg(seed.to_string()).arg(seconds.to_string()).output();
-    hf::must_say(&planned.expect("plan the day"));
+    hf::successful_output(&planned.expect("plan the day"));
     let hub = Hub::start(&dir.join("repos"));
     let mut cluster = start_cluster(&lab, &hub.endpoint(), limit);
     let nodes = (0..cluster.len()).map(|index| cluster.node(index));

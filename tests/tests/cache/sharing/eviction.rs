@@ -98,7 +98,7 @@ fn disks_count_stored_bytes_and_quotas_the_full_size() {
 #[ignore = "nightly faults: stores and evicts 100,000 files"]
 fn a_repository_of_many_files_makes_way() {
     require!(Root);
-    let lab = Arc::new(Lab::with_patience("evict-many", Duration::from_secs(3_600)));
+    let lab = Arc::new(Lab::with_timeout("evict-many", Duration::from_secs(3_600)));
     let hub = Hub::start(&publish(&lab, &[("many", 2), ("kept", 2), ("new", 8)]));
     let mut cluster = Cluster::empty(&lab, "", None);
     cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);

@@ -1,7 +1,7 @@
 //! Many users share a managed cache: what they may add, read and write, and how much space they get.
 
 mod busy_day;
-mod door;
+mod content_check;
 mod eviction;
 mod others;
 mod owners;

@@ -90,8 +90,8 @@ fn room_comes_first() {
         alice.sees("hfcache space", "Your share is 51");
         for command in ["hfcache space --all", "curl -sSf http://127.0.0.1:8610/space.json"] {
             alice.sees(command, "alice/secret");
-            let said = bob.ok(command);
-            assert!(said.contains("acme/busy") && !said.contains("alice"), "{said}");
+            let output = bob.ok(command);
+            assert!(output.contains("acme/busy") && !output.contains("alice"), "{output}");
         }
     });
     checks.run("status and a metric say what holds the space", || {
@@ -138,8 +138,8 @@ fn leases_of_all_members_count_and_none_is_asked() {
     let mut mapper = Command::new("python3");
     mapper.args(["-c", MAP]).arg(blob("mapped", 1)).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut mapper = mapper.spawn().expect("start Python");
-    let said = BufReader::new(mapper.stdout.take().expect("its output")).lines().next();
-    assert_eq!(said.and_then(Result::ok).as_deref(), Some("mapped"));
+    let output = BufReader::new(mapper.stdout.take().expect("its output")).lines().next();
+    assert_eq!(output.and_then(Result::ok).as_deref(), Some("mapped"));
     let _open = std::fs::File::open(blob("open", 3)).expect("open a blob");
     // So that without renewals, all other leases would end before that of the idle model.
     std::thread::sleep(Duration::from_secs(3));

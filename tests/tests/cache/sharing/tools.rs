@@ -13,7 +13,7 @@ const ONE_LINE: &str = "eval \"$(hfcache env)\"";
 const OFFLINE: &str = "export HF_HUB_OFFLINE=1";
 
 fn run(command: &mut Command) {
-    hf::must_say(&command.output().expect("start a program"));
+    hf::successful_output(&command.output().expect("start a program"));
 }
 
 fn libraries_choose_as_on_the_hub(pins: Pins, transformers: u8) {

@@ -38,7 +38,7 @@ fn job<'a>(site: &'a Site, user: &'static str, machine: usize, name: &str) -> Lo
 }
 
 fn finish(job: Child) {
-    hf::must_say(&job.wait_with_output().expect("wait for a job"));
+    hf::successful_output(&job.wait_with_output().expect("wait for a job"));
 }
 
 fn the_table_of_tools_is_true(site: &Site) {
@@ -82,7 +82,7 @@ fn users_of_one_machine_write_at_the_same_time(site: &Site) {
     carol.ok("touch end");
     readers.into_iter().for_each(finish);
     for output in &written {
-        hf::must_say(output);
+        hf::successful_output(output);
     }
 }
 

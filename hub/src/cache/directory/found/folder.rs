@@ -1,4 +1,4 @@
-//! A folder with the files themselves. `hf download --local-dir` has noted their commit and hashes. Otherwise, they become a
+//! A folder with the files themselves. `hf download --local-dir` has recorded their commit and hashes. Otherwise, they become a
 //! commit of this cluster.
 
 use super::{Content, FoundCommit, FoundRepo, is_stray};

@@ -121,7 +121,7 @@ impl UncheckedPages {
         self.descend(page, read).is_some() && self.by_offset.remove(&offset).is_some()
     }
 
-    /// Checks a page and notes its children. `None` if it is damaged.
+    /// Checks a page and records its children. `None` if it is damaged.
     fn descend(&mut self, page: Page, read: &[u8]) -> Option<()> {
         let check = |used: usize| (XxHash3_128::oneshot(read.get(..used)?) == page.checksum).then_some(());
         let (key, value) = match page.tree {

@@ -2,7 +2,7 @@
 
 use crate::clients;
 use crate::seeded_rng::SeededRng;
-use crate::faults::{freeze, start_chores};
+use crate::faults::{freeze, start_maintenance};
 use crate::world::{Machine, Running, World};
 use hfcache_base::limits::OPERATION_TIMEOUT;
 use hfcache_base::meta::Op;
@@ -11,12 +11,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Enough for an election, or a change of voters.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 const DAY: i64 = 86_400;
 
-pub async fn strike(world: &Arc<World>, rng: &SeededRng) {
-    start_chores(world);
+pub async fn inject(world: &Arc<World>, rng: &SeededRng) {
+    start_maintenance(world);
     wrong_clock(world).await;
     match world.replicas() {
         [] | [_] => {}
@@ -24,7 +24,7 @@ pub async fn strike(world: &Arc<World>, rng: &SeededRng) {
         [voter, _] => {
             let time = OPERATION_TIMEOUT + rng.millis(1_000..10_000);
             freeze(voter, time);
-            tokio::time::sleep(time + PATIENCE).await;
+            tokio::time::sleep(time + TIMEOUT).await;
         }
         machines => {
             let at = rng.below(machines.len());
@@ -44,7 +44,7 @@ async fn wrong_clock(world: &World) {
     let Some(machine) = world.machines.iter().find(|machine| Some(machine.id) == leader) else { return };
     tracing::info!(node = %machine.id, "its wall clock is a day ahead");
     machine.clock.set_ahead(DAY);
-    tokio::time::sleep(PATIENCE).await;
+    tokio::time::sleep(TIMEOUT).await;
     machine.clock.set_ahead(0);
 }
 
@@ -54,10 +54,10 @@ async fn leave(world: &Arc<World>, leaving: &Machine, others: &[&Arc<Machine>]) 
     let node = healthy.running().ok_or(Kind::Unavailable)?;
     tracing::info!(leaving = %leaving.id, down = %down.id, "a node leaves while another one is down");
     down.kill();
-    tokio::time::sleep(PATIENCE).await;
+    tokio::time::sleep(TIMEOUT).await;
     set_state(&node, leaving, NodeState::Leaving).await?;
     // The leader changes the voters.
-    tokio::time::sleep(PATIENCE).await;
+    tokio::time::sleep(TIMEOUT).await;
     clients::write_file(&node, InodeId::ROOT, "ordeal", b"done").await?;
     set_state(&node, leaving, NodeState::Active).await?;
     world.restart(down, false);

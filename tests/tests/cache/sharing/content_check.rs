@@ -240,9 +240,9 @@ fn a_download_under_way_stays_restricted(site: &Site) {
     let holder = root.start(&format!("flock {lock} {hold}"));
     eventually("the lock is held", SOON, || root.run("test -e held").status.success());
     let pull = alice.start("hfcache pull acme/queued");
-    let said =
+    let output =
         alice.ok("curl -sS -X POST --oauth2-bearer $HF_TOKEN $E/api/models/acme/queued/pull/main/model.bin");
-    assert!(said.contains(r#""stored":false"#) || said.contains("another gateway"), "{said}");
+    assert!(output.contains(r#""stored":false"#) || output.contains("another gateway"), "{output}");
     root.ok("hfcache rm acme/queued --yes; rm held");
     hf::end(holder);
     stays_restricted(pull);

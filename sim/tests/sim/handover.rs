@@ -96,15 +96,15 @@ fn old_notes_do_not_come_back_when_the_file_is_used_again() {
 
 #[test]
 fn notes_that_cannot_be_written_are_reported_until_they_are_removed() {
-    let platter = SimDisk::default();
-    let disk: Arc<dyn Disk> = Arc::new(platter.clone());
+    let state = SimDisk::default();
+    let disk: Arc<dyn Disk> = Arc::new(state.clone());
     disk.create_dir(Path::new("/data")).unwrap();
     let handover = HandoverLog::new(&disk, Path::new(FILE)).unwrap();
     handover.put(Topic::Handle, b"old", &1u64);
-    platter.set_failing(true);
+    state.set_failing(true);
     handover.put(Topic::Handle, b"new", &2u64);
     assert!(handover.check().is_err());
-    platter.set_failing(false);
+    state.set_failing(false);
     handover.check().unwrap();
     assert!(read(&disk).is_empty(), "incomplete notes would be wrong");
 }
