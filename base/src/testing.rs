@@ -1,10 +1,10 @@
 //! What tests, fuzzers and the simulator share.
 
-pub mod seeded_rng;
 #[doc(hidden)]
 pub mod fuzz;
 pub mod golden;
 pub mod planted;
+pub mod seeded_rng;
 
 /// An access control list of (tag, permissions, id) in the kernel's format. It need not be valid.
 pub fn raw_acl(entries: &[(u16, u16, u32)]) -> Vec<u8> {

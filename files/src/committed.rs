@@ -1,8 +1,8 @@
 //! Committed content of a file. Inline bytes and holes come from memory; extents from the local file, into which
 //! [`fetch`] brings the missing cells.
 
-mod fill;
 mod fetch;
+mod fill;
 pub(crate) mod gaps;
 pub(crate) mod neighbours;
 pub(crate) mod prefetch;
@@ -14,7 +14,7 @@ pub(crate) mod write_throttle;
 
 use crate::env::Env;
 use bytes::Bytes;
-use fetch::{PendingFetch, FetchResult, Reason};
+use fetch::{FetchResult, PendingFetch, Reason};
 use hfcache_base::limits::{CELL, SMALL_COPY_MAX};
 use hfcache_base::meta::{Attr, ChunkRef, Content, Extent, FileKind, Timestamp};
 use hfcache_base::seam::{LocalFile, LocalKey};

@@ -2,13 +2,13 @@
 
 mod log;
 
-pub(crate) use log::{Recovered, DirtyRecord, WriteInfo, of_last_process, spent_tokens};
+pub(crate) use log::{DirtyRecord, Recovered, WriteInfo, of_last_process, spent_tokens};
 
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::{CHUNK_TARGET, COMMIT_PIECES_MAX};
 use hfcache_base::meta::{ChunkRef, Piece, Timestamp};
 use hfcache_base::seam::{Chunks, LocalFile};
-use hfcache_base::{ChunkId, InodeId, HandoverLog, Result};
+use hfcache_base::{ChunkId, HandoverLog, InodeId, Result};
 use log::DirtyLog;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::ops::Range;

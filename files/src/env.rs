@@ -14,7 +14,7 @@ use crate::traffic::TrafficCounters;
 use hfcache_base::limits::{CELL, CHUNK_TARGET, Tuning, WRITER_CHUNKS_IN_FLIGHT};
 use hfcache_base::meta::{Attr, Op, Reply, SetAttr};
 use hfcache_base::seam::{Chunks, Clock, Meta, MonotonicTime, View};
-use hfcache_base::{ChunkId, Error, InodeId, Kind, HandoverLog, Result};
+use hfcache_base::{ChunkId, Error, HandoverLog, InodeId, Kind, Result};
 use outage::Outage;
 use overload::OVERLOAD_MAX;
 use parking_lot::Mutex;
@@ -283,7 +283,8 @@ impl Env {
             return Err(Kind::ReadOnly.into());
         }
         if self.session.is_after_loss.load(Ordering::Relaxed) {
-            let reason = "this node was away for too long: locks and the last changes of programs may be lost";
+            let reason =
+                "this node was away for too long: locks and the last changes of programs may be lost";
             return Err(Error::new(Kind::Fenced, reason));
         }
         self.require_started()?;

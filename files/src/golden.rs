@@ -1,13 +1,13 @@
 //! Checks that handover records for the next process are written as ever: it may have another version.
 
 use crate::cache::immutable::ImmutableNote;
+use crate::dirty::DirtyRecord;
 use crate::file::CopyRecord;
 use crate::handle::{Failure, HandleRecord};
 use crate::lost::FailedRecord;
-use crate::dirty::DirtyRecord;
 use hfcache_base::golden::Golden;
-use hfcache_base::meta::Timestamp;
 use hfcache_base::handover::Loss;
+use hfcache_base::meta::Timestamp;
 use hfcache_base::{ChunkId, InodeId};
 
 #[test]

@@ -23,6 +23,7 @@ mod cache;
 mod changes;
 mod committed;
 mod copies;
+mod dirty;
 mod env;
 mod file;
 #[doc(hidden)]
@@ -37,7 +38,6 @@ mod names;
 mod open;
 mod outage;
 mod traffic;
-mod dirty;
 mod write_back;
 
 pub use attrs::StatFs;
@@ -62,7 +62,7 @@ pub use traffic::{Traffic, TrafficReport};
 
 use attrs::atime;
 use hfcache_base::seam::{Chunks, Clock, Meta};
-use hfcache_base::{Error, InodeId, HandoverLog, Result};
+use hfcache_base::{Error, HandoverLog, InodeId, Result};
 use open::{table, unlinked};
 use parking_lot::Mutex;
 use std::collections::HashMap;

@@ -4,9 +4,9 @@
 //! A node only loses changes between two of its processes, so all of this is kept in the handover log.
 
 use crate::Files;
+use crate::dirty::DirtyRecord;
 use crate::file::without_twin;
 use crate::handle::{Failure, Handle, HandleRecord};
-use crate::dirty::DirtyRecord;
 use hfcache_base::handover::{Changes, Loss, OLD_FILES, Topic};
 use hfcache_base::planted::{Bug, planted};
 use hfcache_base::{Error, InodeId, Kind, Result, versioned};

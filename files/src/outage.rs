@@ -5,7 +5,7 @@ use crate::env::outage::{IsManaged, POLL_INTERVAL};
 use crate::file::without_twin;
 use crate::handle::HandleRecord;
 use hfcache_base::handover::Topic;
-use hfcache_base::{InodeId, Kind, HandoverLog, Result};
+use hfcache_base::{HandoverLog, InodeId, Kind, Result};
 use std::sync::atomic::Ordering::Relaxed;
 
 impl Files {

@@ -61,7 +61,8 @@ impl<K: Copy + Eq + Hash> CounterMap<K> {
     fn get(&self, key: K, now: u64) -> Arc<Counter> {
         let mut all = self.0.lock();
         if all.len() >= COUNTERS_MAX && !all.contains_key(&key) {
-            let mut used: Vec<u64> = all.values().map(|counter| counter.used.load(Ordering::Relaxed)).collect();
+            let mut used: Vec<u64> =
+                all.values().map(|counter| counter.used.load(Ordering::Relaxed)).collect();
             // Half of them at once, so that this is rare.
             let (_, middle, _) = used.select_nth_unstable(COUNTERS_MAX / 2);
             let middle = *middle;

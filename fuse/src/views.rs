@@ -32,7 +32,7 @@ use hfcache_base::acl::{ACCESS, Acl};
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::seam::views::{FIRST_INODE, Published, view_owner};
 use hfcache_base::seam::{Clock, Meta, View};
-use hfcache_base::{InodeId, Kind, HandoverLog, Result};
+use hfcache_base::{HandoverLog, InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Files, FrontCache};
 use nodes::{Backing, Node, Nodes};
 use notifications::Notifications;
@@ -71,7 +71,8 @@ const fn is_in_view(ino: InodeId) -> bool {
 
 impl FileSystem for UserViews {
     fn mounted(&self, cache: Arc<dyn FrontCache>) {
-        let notifications = self.notifications.get_or_init(|| Arc::new(Notifications::new(cache, Arc::clone(&self.nodes))));
+        let notifications =
+            self.notifications.get_or_init(|| Arc::new(Notifications::new(cache, Arc::clone(&self.nodes))));
         self.inner.mounted(notifications.clone());
     }
 
@@ -151,7 +152,9 @@ impl UserViews {
         let changed = notifications::changed_by(&request);
         let reply = self.inner.serve(request).await?;
         if let Some(notifications) = self.notifications.get() {
-            notifications.own_change(changed, self.options.files.runtime(), self.options.clock.as_ref()).await;
+            notifications
+                .own_change(changed, self.options.files.runtime(), self.options.clock.as_ref())
+                .await;
         }
         Ok(reply)
     }

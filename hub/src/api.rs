@@ -1,5 +1,6 @@
 //! Answers requests.
 
+mod access_cache;
 mod files;
 mod gated;
 mod history;
@@ -13,7 +14,6 @@ mod passed;
 mod resolve;
 mod space;
 mod unsupported;
-mod access_cache;
 mod waiting;
 mod wanted;
 
@@ -27,10 +27,10 @@ use crate::gateway::damaged::Damaged;
 use crate::gateway::deadline::DOWNLOAD_TIMEOUT;
 use crate::gateway::message::RepoList;
 use crate::gateway::updates::Updates;
-use crate::http::connection::{RequestContext, Connection};
+use crate::http::connection::{Connection, RequestContext};
+use crate::http::error::ApiError;
 use crate::http::mounted::Mounted;
 use crate::http::pages::{self, Pages};
-use crate::http::error::ApiError;
 use crate::http::response::{ApiResult, BoxError, HubBody, json_response, refused, text, value, warn};
 use crate::http::route::{Query, Route};
 use crate::http::{audit, limits, signed_url};
@@ -40,6 +40,7 @@ use crate::threads::parse_in_place;
 use crate::upload::body::{BodyLimit, Sent};
 use crate::upload::{self, Push};
 use crate::wanted::recorder::Recorder;
+use access_cache::AccessCache;
 use hfcache_base::access::User;
 use hfcache_base::seam::Clock;
 use hfcache_base::{InodeId, Result};
@@ -53,7 +54,6 @@ use serde_json::json;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use access_cache::AccessCache;
 
 /// Tells `hfcache pull` for how many seconds to ask again.
 pub const TIMEOUT_HEADER: &str = "x-hfcache-timeout";
@@ -157,7 +157,8 @@ impl Hub {
         if may_pass {
             response.headers_mut().insert(TIMEOUT_HEADER, self.options.timeout.as_secs().into());
         }
-        if let Some(failure) = self.options.gateways.as_ref().and_then(|gateways| gateways.upstream_failure()) {
+        if let Some(failure) = self.options.gateways.as_ref().and_then(|gateways| gateways.upstream_failure())
+        {
             warn(&mut response, "offline", &format!("{failure}: the answer comes from this cluster"));
         }
         // Clients print it with an error, so that the request can be found in the log.

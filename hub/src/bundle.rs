@@ -12,15 +12,15 @@
 
 mod archive;
 mod cells;
+mod checksums;
 mod create;
 mod download;
 mod import;
 mod manifest;
 mod part;
+mod scan;
 mod signature;
 mod stream;
-mod checksums;
-mod scan;
 mod verify;
 
 pub use archive::{ArchivedParts, BundleArchive};
@@ -28,8 +28,8 @@ pub use create::{BundlePlan, blobs_of, parse_blobs};
 pub use download::{Downloader, Remote};
 pub use import::{BundleImport, RefChange};
 pub use manifest::{BundlePart, BundledFile, BundledRepo, Manifest};
-pub use signature::{BundleKey, BundleSigner, generate_key};
 pub use scan::Chosen;
+pub use signature::{BundleKey, BundleSigner, generate_key};
 pub use verify::verify;
 
 use crate::cache::directory::place::Place;

@@ -4,8 +4,8 @@
 pub(crate) mod add;
 pub(crate) mod branches;
 pub(crate) mod cluster;
-pub(crate) mod directory;
 pub(crate) mod content_check;
+pub(crate) mod directory;
 pub(crate) mod evict;
 pub(crate) mod history;
 pub(crate) mod inspect;

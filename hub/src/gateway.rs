@@ -22,8 +22,8 @@ pub(crate) mod updates;
 pub(crate) mod upstream;
 
 use crate::cache::cluster::store::Store;
-use crate::http::error::{GATED, ApiError};
 use crate::http::credentials::{Token, UpstreamCredentials};
+use crate::http::error::{ApiError, GATED};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::{Tree, parse_tree};
 use crate::threads::compute;
@@ -35,7 +35,9 @@ use hfcache_base::seam::{Clock, Meta, MonotonicTime, Net};
 use hfcache_base::{Error, InodeId, Kind, Result, wire};
 use hfcache_files::Files;
 use hyper::StatusCode;
-use message::{AHEAD_SINCE, CHECK_SINCE, PREVIEW_SINCE, UpstreamQuery, Reply, Request, Requester, WantedFile};
+use message::{
+    AHEAD_SINCE, CHECK_SINCE, PREVIEW_SINCE, Reply, Request, Requester, UpstreamQuery, WantedFile,
+};
 use parking_lot::Mutex;
 use router::Router;
 use serde_json::Value;
@@ -197,9 +199,7 @@ impl Gateways {
         let now = self.clock.now();
         match &answer {
             Err(error) if error.is_busy() => {}
-            Err(error) if error.is_unavailable() => {
-                *self.failure.lock() = Some((now, error.message.clone()))
-            }
+            Err(error) if error.is_unavailable() => *self.failure.lock() = Some((now, error.message.clone())),
             _ => *self.failure.lock() = None,
         }
         let mut answers = self.answers.lock();
@@ -230,7 +230,8 @@ impl Gateways {
         revision: &str,
     ) -> Result<String, ApiError> {
         let requester = Requester { uid: Some(credentials.uid), is_background: false };
-        let request = Request::ResolveFor { repo: repo.directory(), revision: revision.to_owned(), credentials };
+        let request =
+            Request::ResolveFor { repo: repo.directory(), revision: revision.to_owned(), credentials };
         self.ask_commit(requester, repo, &request).await
     }
 

@@ -27,7 +27,7 @@ use crate::cache::io::Locked;
 use crate::cache::policy::CachePolicy;
 use crate::http::audit;
 use crate::http::connection::RequestContext;
-use crate::http::error::{GATED, ApiError};
+use crate::http::error::{ApiError, GATED};
 use crate::http::response::{ApiResult, BoxError, json_response};
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::RepoLock;

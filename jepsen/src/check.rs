@@ -32,7 +32,10 @@ pub fn linearizable(operations: &[Operation]) -> Option<String> {
     for_each_register(operations, register)
 }
 
-fn for_each_register(operations: &[Operation], evaluate: fn(&[Operation]) -> Option<String>) -> Option<String> {
+fn for_each_register(
+    operations: &[Operation],
+    evaluate: fn(&[Operation]) -> Option<String>,
+) -> Option<String> {
     let mut keys: BTreeMap<usize, Vec<Operation>> = BTreeMap::new();
     for o in operations {
         keys.entry(o.key).or_default().push(*o);

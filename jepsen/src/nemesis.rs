@@ -136,7 +136,8 @@ pub fn with_faults<'a>(
         for client in clients {
             scope.spawn(client);
         }
-        let struck = catch_unwind(AssertUnwindSafe(|| inject_faults(cluster, keeper, restarts, span(), random)));
+        let struck =
+            catch_unwind(AssertUnwindSafe(|| inject_faults(cluster, keeper, restarts, span(), random)));
         stop.store(true, Ordering::Relaxed);
         struck
     });

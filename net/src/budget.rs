@@ -113,7 +113,10 @@ async fn acquire(from: &Semaphore, count: usize) -> Result<SemaphorePermit<'_>> 
 impl Share {
     /// Its own part first, so that a member never has more than its share in the queue of all.
     async fn take(&self, bytes: usize) -> Result<MemoryPermit<'_>> {
-        Ok(MemoryPermit { _own: acquire(&self.own, bytes).await?, _all: Some(acquire(&self.all, bytes).await?) })
+        Ok(MemoryPermit {
+            _own: acquire(&self.own, bytes).await?,
+            _all: Some(acquire(&self.all, bytes).await?),
+        })
     }
 
     fn try_take(&self, bytes: usize) -> Option<MemoryPermit<'_>> {

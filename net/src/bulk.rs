@@ -16,8 +16,8 @@
 //! KiB except for the last, so that each can be decrypted in place.
 
 mod client;
-mod dial;
 mod connection;
+mod dial;
 mod path;
 mod progress;
 mod server;

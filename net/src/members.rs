@@ -63,7 +63,8 @@ impl Members {
     }
 
     pub(crate) fn contains(&self, node: NodeId) -> bool {
-        self.known.values().any(|n| *n == node) || self.introduced_members.values().any(|g| g.introduction.node == node)
+        self.known.values().any(|n| *n == node)
+            || self.introduced_members.values().any(|g| g.introduction.node == node)
     }
 
     /// The reply to other nodes that ask about a key. Excludes introduced members, because this node only knows them from others.

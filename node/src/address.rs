@@ -184,7 +184,8 @@ fn evaluate(net: &Path, interface: &str, depth: u32) -> Likelihood {
         let name = entry.file_name().into_string().ok()?;
         name.strip_prefix("lower_").map(str::to_owned)
     });
-    let carried = depth < LAYERS_MAX && below.into_iter().any(|b| evaluate(net, &b, depth + 1) == Likelihood::Very);
+    let carried =
+        depth < LAYERS_MAX && below.into_iter().any(|b| evaluate(net, &b, depth + 1) == Likelihood::Very);
     match (carried, about.join("bridge").exists()) {
         (true, _) => Likelihood::Very,
         (false, true) => Likelihood::Hardly,
@@ -256,7 +257,8 @@ mod tests {
         std::fs::write(sys.path().join("eth1/operstate"), "down\n").unwrap();
         let evaluate = |name: &str| evaluate(sys.path(), name, 0);
         let judged = ["eth0", "br0", "tun0", "docker0", "eth1"].map(evaluate);
-        let wanted = [Likelihood::Very, Likelihood::Very, Likelihood::Perhaps, Likelihood::Hardly, Likelihood::Hardly];
+        let wanted =
+            [Likelihood::Very, Likelihood::Very, Likelihood::Perhaps, Likelihood::Hardly, Likelihood::Hardly];
         assert_eq!(judged, wanted);
         let cable = network("br0", "10.0.0.1");
         let docker = network("docker0", "172.17.0.1");

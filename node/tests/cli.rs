@@ -154,7 +154,10 @@ fn damage_is_named_with_the_way_back() {
     let out = run();
     assert_eq!(out.status.code(), Some(1));
     let output = text(&out.stderr);
-    assert!(output.contains("colour") && output.contains("line 1") && output.contains("hfcache.toml"), "{output}");
+    assert!(
+        output.contains("colour") && output.contains("line 1") && output.contains("hfcache.toml"),
+        "{output}"
+    );
     // Cut inside a string: half a file can be a valid configuration, with which the node would run.
     let cut = config.find("listen = \"").unwrap() + "listen = \"".len();
     std::fs::write(dir.0.path().join("data/hfcache.toml"), &config[..cut]).unwrap();

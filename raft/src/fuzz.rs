@@ -2,20 +2,20 @@
 
 use crate::consensus::locks::UntilReleased;
 use crate::consensus::log::records::{
-    AppendReply, EntryRecord, LogIdRecord, Position, RaftCall, SnapshotRecord, SnapshotReply,
-    StoredMembershipRecord, CountReply, TransferReply, VoteRecord, VoteReply, RollbackRecord,
+    AppendReply, CountReply, EntryRecord, LogIdRecord, Position, RaftCall, RollbackRecord, SnapshotRecord,
+    SnapshotReply, StoredMembershipRecord, TransferReply, VoteRecord, VoteReply,
 };
+use crate::consensus::machine::checksums::Comparison;
 use crate::consensus::machine::database::pages::{HEADER_LEN, UncheckedPages};
 use crate::consensus::machine::store;
-use crate::consensus::machine::checksums::Comparison;
 use crate::consensus::rpc::calls::{MetaCall, Proposed, Renewed};
 use crate::consensus::types::{Entry, LogId, SnapshotMeta, StoredMembership, Types, Vote};
 use crate::delegations::journal_file::JournalFile;
 use crate::delegations::recall::Recall;
-use crate::serving::calls::{QueryReply, ReplicaCall, Synced};
 use crate::kv::{Memory, PairVisitor, Read, Table, Value, Write};
 use crate::locks::LocalLockRecord;
 use crate::member::OwnSessionRecord;
+use crate::serving::calls::{QueryReply, ReplicaCall, Synced};
 use crate::state::record::{
     ChunkBatch, ChunkRecord, Counters, ExtentRecord, Inode, JournalRecord, Maintenance, MapRecord, NextKeys,
     Orphan, ReplyRecord, SessionRecord, Shares, TrashRecord,

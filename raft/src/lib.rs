@@ -15,9 +15,9 @@ pub mod consensus;
 mod delegations;
 #[doc(hidden)]
 pub mod fuzz;
-mod serving;
 pub mod kv;
 pub mod light;
 pub mod locks;
 pub mod member;
+mod serving;
 pub mod state;

@@ -1,8 +1,8 @@
 //! Accidents in a cluster that is well otherwise. It must endure them without lasting consequences.
 
 use crate::clients;
-use crate::seeded_rng::SeededRng;
 use crate::faults::{freeze, start_maintenance};
+use crate::seeded_rng::SeededRng;
 use crate::world::{Machine, Running, World};
 use hfcache_base::limits::OPERATION_TIMEOUT;
 use hfcache_base::meta::Op;

@@ -6,7 +6,7 @@ use hfcache_base::placement::mix;
 use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{ChunkId, NodeId};
 use hfcache_files::{Prefetches, Readahead};
-use hfcache_storage::{CellId, NodeInDomain, ARRIVAL_TIMEOUT, Readers, SHARING};
+use hfcache_storage::{ARRIVAL_TIMEOUT, CellId, NodeInDomain, Readers, SHARING};
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::time::Duration;
@@ -177,7 +177,8 @@ impl Cluster {
                 node.readahead = Readahead::default();
             }
             let is_shared = node.shared.is_some_and(|last| TICK * (self.now - last) < SHARING);
-            if let Some(ahead) = node.readahead.record(bytes(cell - file), bytes(cell - file + 1), is_shared) {
+            if let Some(ahead) = node.readahead.record(bytes(cell - file), bytes(cell - file + 1), is_shared)
+            {
                 let cell_at = |offset: u64| file + per_file.min((offset / u64::from(CELL)) as usize);
                 let start = cell_at(ahead.range.start);
                 let mut end = cell_at(ahead.range.end);

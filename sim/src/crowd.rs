@@ -174,13 +174,19 @@ pub async fn storm(members: u64) -> Result<Storm> {
         // The first requests have their replies then.
         sleep(Duration::from_millis(5)).await;
         world.replicas().iter().filter(|replica| Some(replica.id) == leader).for_each(|leader| leader.kill());
-        all.iter().zip(&serving_replicas).for_each(|((id, _), serving_replica)| world.wires.isolate(*id, *serving_replica));
+        all.iter()
+            .zip(&serving_replicas)
+            .for_each(|((id, _), serving_replica)| world.wires.isolate(*id, *serving_replica));
     };
     let began = Instant::now();
     reads.extend(tokio::join!(read_on_all(1), faults).0);
     reads.extend(read_on_all(2).await);
     let seconds_of_disturbed_load = began.elapsed().as_secs_f64();
-    let moved = all.iter().zip(&serving_replicas).filter(|((_, node), serving_replica)| node.meta.status().serving_replica != **serving_replica).count();
+    let moved = all
+        .iter()
+        .zip(&serving_replicas)
+        .filter(|((_, node), serving_replica)| node.meta.status().serving_replica != **serving_replica)
+        .count();
 
     for ((id, _), round_trip) in all.iter().step_by(10).zip((1..=3).cycle()) {
         world.wires.script.inject(id.0, Fault::Distant(Duration::from_secs(round_trip) / 2));

@@ -4,8 +4,8 @@
 //! mixture of sectors. Names follow the journal, as on ext4 and XFS: the newest changes may be gone, but never one before
 //! another, and syncing a file also saves the names that were changed before.
 
-use crate::seeded_rng::SeededRng;
 use crate::power::Power;
+use crate::seeded_rng::SeededRng;
 use hfcache_base::error::Context;
 use hfcache_base::limits::GIB;
 use hfcache_base::seam::{Disk, DiskFile, Space};
@@ -444,9 +444,7 @@ impl Disk for SimDisk {
     }
 
     fn space(&self, _: &Path) -> Result<Space> {
-        self.act(false, |state| {
-            Ok(Space { total: state.size, free: state.size.saturating_sub(state.used) })
-        })
+        self.act(false, |state| Ok(Space { total: state.size, free: state.size.saturating_sub(state.used) }))
     }
 }
 

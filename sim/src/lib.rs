@@ -14,6 +14,7 @@
 //! [`mini`] is a smaller cluster, for the tests of single crates. [`broadcast`] is a much larger one that only loads a model.
 //! [`crowd`] measures what many light members cost, and [`link`] what one reader has in flight.
 
+pub mod accidents;
 pub mod broadcast;
 pub mod clients;
 pub mod clock;
@@ -24,7 +25,6 @@ pub mod kernel;
 pub mod link;
 pub mod mini;
 pub mod net;
-pub mod accidents;
 pub mod power;
 pub mod run;
 pub mod trees;

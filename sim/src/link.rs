@@ -10,7 +10,7 @@ use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::{CELL, CHUNK_TARGET, GIB, Tuning};
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::{Chunks, Fetched, LocalFile, LocalKey, Space};
-use hfcache_base::{ChunkId, InodeId, Kind, HandoverLog, Result, Scheme};
+use hfcache_base::{ChunkId, HandoverLog, InodeId, Kind, Result, Scheme};
 use hfcache_files::{Files, FilesOptions, OpenMode, Position, WriteFlags};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

@@ -8,8 +8,8 @@ mod script;
 
 pub use script::{Fault, Script};
 
-use crate::seeded_rng::SeededRng;
 use crate::power::Power;
+use crate::seeded_rng::SeededRng;
 use async_trait::async_trait;
 use hfcache_base::limits::{CALL_TIMEOUT, SUSPECT_AFTER};
 use hfcache_base::placement::mix;

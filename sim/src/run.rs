@@ -4,7 +4,7 @@ use crate::clients::{self, Client, ClientLog, REGISTERS};
 use crate::seeded_rng::SeededRng;
 use crate::trees::Trees;
 use crate::world::World;
-use crate::{faults, accidents};
+use crate::{accidents, faults};
 use hfcache_base::meta::FileKind;
 use hfcache_base::seam::Meta;
 use hfcache_base::{InodeId, NodeId, Result};
@@ -180,11 +180,12 @@ async fn work(world: &Arc<World>, rng: &SeededRng, plan: Plan) -> Result<(usize,
     };
     let faults = run_with_faults(world, client_log, |id| client("client", id), trouble).await;
     if world.first_wrong().is_none() {
-        run_with_faults(world, client_log, |id| client("later client", id), accidents::inject(world, rng)).await;
+        run_with_faults(world, client_log, |id| client("later client", id), accidents::inject(world, rng))
+            .await;
     }
     let is_acknowledged = |operation: &&Operation| matches!(operation.outcome, Outcome::Ok(_));
-    let operations =
-        client_log.operations.lock().iter().filter(is_acknowledged).count() + client_log.increments.lock().len();
+    let operations = client_log.operations.lock().iter().filter(is_acknowledged).count()
+        + client_log.increments.lock().len();
     if world.first_wrong().is_none() {
         if let [_, .., last] = world.replicas() {
             faults::damage(last, rng);
@@ -300,7 +301,9 @@ async fn evaluate(world: &World, client_log: &ClientLog, client: &Client) {
                 .wrong(|| "the counter or the log cannot be read after the end of all faults".into());
         };
         let increments = client_log.increments.lock().clone();
-        if let Some(reason) = counter::evaluate(&increments, client_log.unknown.load(Ordering::Relaxed), count) {
+        if let Some(reason) =
+            counter::evaluate(&increments, client_log.unknown.load(Ordering::Relaxed), count)
+        {
             return world.wrong(|| reason);
         }
         if let Some(reason) = wrong_log(&log, client_log) {
@@ -361,7 +364,9 @@ async fn different_states(running: &BTreeMap<NodeId, Arc<Consensus>>) -> Option<
         let mut states = BTreeMap::new();
         for (id, node) in running {
             match node.digest() {
-                Ok(StateChecksum { index, sum }) => states.entry(index).or_insert_with(Vec::new).push((*id, sum)),
+                Ok(StateChecksum { index, sum }) => {
+                    states.entry(index).or_insert_with(Vec::new).push((*id, sum))
+                }
                 Err(e) => return Some(format!("{id} cannot read its state: {e}")),
             }
         }

@@ -1,21 +1,21 @@
 //! The machines of a cluster, and the real program on each: consensus, chunk store and files.
 
 use crate::clock::{MachineClock, SimClock};
-use crate::seeded_rng::SeededRng;
 use crate::disk::SimDisk;
 use crate::kernel::Kernel;
 use crate::net::Wires;
 use crate::power::Power;
+use crate::seeded_rng::SeededRng;
 use futures::future::try_join_all;
 use hfcache_base::limits::{GIB, MIB};
 use hfcache_base::meta::{Applied, Change, Op, Reply, Timestamp, Token, TokenUse};
 use hfcache_base::seam::{ChangeSink, Chunks, Clock, Disk, Meta};
-use hfcache_base::{Error, Kind, NodeId, HandoverLog, Result, SessionId};
+use hfcache_base::{Error, HandoverLog, Kind, NodeId, Result, SessionId};
 use hfcache_files::{Files, FilesOptions, Handle};
 use hfcache_raft::consensus::{Consensus, LogRetention, OpenOptions};
 use hfcache_raft::light::{Light, LightOptions};
 use hfcache_raft::member::{Failure, Participant};
-use hfcache_storage::{UpkeepThrottle, ShardFiles, ShardKey, Store, StoreOptions};
+use hfcache_storage::{ShardFiles, ShardKey, Store, StoreOptions, UpkeepThrottle};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -238,7 +238,11 @@ impl World {
             machines: (1..=nodes).chain(light).map(NodeId).map(machine).collect(),
             keeps_mounts,
             // With a short log, nodes that were away need a snapshot.
-            log_keep: if rng.happens(500) { LogRetention { entries: 200, bytes: MIB } } else { LogRetention::default() },
+            log_keep: if rng.happens(500) {
+                LogRetention { entries: 200, bytes: MIB }
+            } else {
+                LogRetention::default()
+            },
             down_out: Duration::from_secs(if rng.happens(300) { 20 } else { 600 }),
             repaired: AtomicBool::new(false),
             wrong: Mutex::default(),
@@ -383,8 +387,11 @@ impl World {
             let options =
                 LightOptions::new(raft, disk.clone(), net.clone(), clock.clone(), rng.clone(), seeds);
             // It keeps only what it has just used.
-            let light =
-                light.insert(Light::start(LightOptions { handover: handover.clone(), cache_bytes: 0, ..options }));
+            let light = light.insert(Light::start(LightOptions {
+                handover: handover.clone(),
+                cache_bytes: 0,
+                ..options
+            }));
             (light.clone(), light.member.clone())
         } else {
             let mut options =

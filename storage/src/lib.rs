@@ -12,8 +12,8 @@
 //! format    compression, erasure coding, the shard file, and the redundancy of a chunk (pure)
 //! ```
 
-mod format;
 mod copies;
+mod format;
 mod local;
 mod namespace;
 mod status;
@@ -22,26 +22,26 @@ mod survey;
 mod transfer;
 mod upkeep;
 
+pub use copies::{CopyDir, CopyStore, CopyStoreOptions, EvictionInfo, EvictionPriority};
 pub use format::codec::encode;
 pub use format::condition::{Condition, RedundancyCheck, wanted};
 pub use format::shard::{HEADER_LARGE, HEADER_SMALL, Header, ShardKey};
 pub use format::{codec, compressed};
 pub use hfcache_galois::Instructions;
-pub use copies::{CopyDir, CopyStore, CopyStoreOptions, EvictionInfo, EvictionPriority};
 pub use local::LocalShards;
 pub use local::disk::RealDisk;
 pub use local::files::ShardFiles;
 pub use local::pool::IoPool;
 pub use local::space_monitor::SpaceStatus;
 pub use status::{
-    CompressOrder, CompressProgress, DiskStatus, DiskUse, ScanCounts, Redundancy, RepairWork, ScrubOrder,
+    CompressOrder, CompressProgress, DiskStatus, DiskUse, Redundancy, RepairWork, ScanCounts, ScrubOrder,
 };
-pub use store::{Store, StoreOptions, PriorityOf};
+pub use store::{PriorityOf, Store, StoreOptions};
 pub use survey::chunk_counts::SchemeCounts;
 pub use survey::fsck::{Findings, Held, Located, fsck, locate};
 pub use survey::losses::{Losses, losses, serve_stopped};
-pub use transfer::pass_on::{CellId, NodeInDomain, ARRIVAL_TIMEOUT, Readers, SHARING};
+pub use transfer::pass_on::{ARRIVAL_TIMEOUT, CellId, NodeInDomain, Readers, SHARING};
 pub use transfer::put::scheme_for;
 pub use transfer::service::{Reply, Request, ShardService};
-pub use upkeep::throttle::UpkeepThrottle;
 pub use upkeep::scrub::ScrubProgress;
+pub use upkeep::throttle::UpkeepThrottle;

@@ -5,10 +5,10 @@ use crate::local::LocalShards;
 use crate::local::files::ShardFiles;
 use crate::local::pool::IoPool;
 use crate::local::probe::Prober;
-use crate::local::space_monitor::{SpaceStatus, SpaceMonitor};
+use crate::local::space_monitor::{SpaceMonitor, SpaceStatus};
 use crate::namespace::Namespace;
 use crate::status::{CompressOrder, CompressProgress, ScrubOrder};
-use crate::status::{DiskStatus, ScanCounts, Redundancy, RepairWork};
+use crate::status::{DiskStatus, Redundancy, RepairWork, ScanCounts};
 use crate::survey::chunk_counts::{ChunkCounts, SchemeCounts};
 use crate::survey::free_space::FreeSpace;
 use crate::transfer::fetch::Fetcher;
@@ -17,10 +17,10 @@ use crate::transfer::pass_on::{PassOn, Received};
 use crate::transfer::put::ChunkWriter;
 use crate::transfer::service::ShardService;
 use crate::upkeep::Upkeep;
-use crate::upkeep::throttle::UpkeepThrottle;
 use crate::upkeep::recode::Recoder;
 use crate::upkeep::recompress::Recompressor;
 use crate::upkeep::scrub::{ScrubProgress, Scrubber};
+use crate::upkeep::throttle::UpkeepThrottle;
 use async_trait::async_trait;
 use bytes::Bytes;
 use hfcache_base::interval::IntervalSet;
@@ -145,7 +145,8 @@ fn eviction_info(
         let meta = namespace.get().ok()?;
         let view = meta.read_stale();
         let Ok(dir) = view.directory_of(ino) else {
-            return (!view.is_incomplete()).then_some(EvictionInfo { dir: InodeId::ROOT, priority: EvictionPriority::Deleted });
+            return (!view.is_incomplete())
+                .then_some(EvictionInfo { dir: InodeId::ROOT, priority: EvictionPriority::Deleted });
         };
         let now = clock.now();
         let mut known = known.lock();
@@ -166,14 +167,24 @@ impl Store {
     pub async fn open(options: StoreOptions) -> Result<Arc<Self>> {
         let StoreOptions { dir, disks, storage, disk, net, clock, rng, priority, .. } = options;
         let StoreOptions { copies_size, copy_dirs, salt, .. } = options;
-        let StoreOptions { threads, reserve, copies_floor, throttle, scrub, scrubbed, continues, unusable, .. } =
-            options;
+        let StoreOptions {
+            threads,
+            reserve,
+            copies_floor,
+            throttle,
+            scrub,
+            scrubbed,
+            continues,
+            unusable,
+            ..
+        } = options;
         let pool = Arc::new(IoPool::new("read", threads, threads * 32)?);
         let writers = Arc::new(IoPool::new("write", threads, threads * 32)?);
         let readers = pool.clone();
         let shards_clock = clock.clone();
         let primary = CopyDir { path: dir.join("hot"), size: copies_size, keep_free: copies_floor };
-        let copy_store = CopyStoreOptions { primary, others: copy_dirs, reserve: 2 * reserve, salt, scrub, continues };
+        let copy_store =
+            CopyStoreOptions { primary, others: copy_dirs, reserve: 2 * reserve, salt, scrub, continues };
         let staging_disk = disk.clone();
         let staging = (dir.clone(), copy_store.reserve);
         let open = move || {

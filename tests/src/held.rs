@@ -74,10 +74,12 @@ impl Held {
         eventually("the file can be opened elsewhere", LOCK_TIMEOUT, || {
             rival.ask(&format!("open f {} w", path.display())) == "ok"
         });
-        eventually("the lock is granted or refused", LOCK_TIMEOUT, || match rival.ask("flock f ex nb").as_str() {
-            "busy" => true,
-            "ok" => panic!("node {} lost its lock", node + 1),
-            _ => false,
+        eventually("the lock is granted or refused", LOCK_TIMEOUT, || {
+            match rival.ask("flock f ex nb").as_str() {
+                "busy" => true,
+                "ok" => panic!("node {} lost its lock", node + 1),
+                _ => false,
+            }
         });
         assert_eq!(rival.ask("read f 0 8"), format!("bytes {text}"), "node {} on {}", node + 1, other + 1);
     }

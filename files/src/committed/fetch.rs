@@ -141,7 +141,12 @@ impl Committed {
     }
 
     /// Starts to fetch a cell, unless it is on its way.
-    pub(super) fn pending_fetch(self: &Arc<Self>, env: &Arc<Env>, cell: Cell, reason: Reason) -> PendingFetch {
+    pub(super) fn pending_fetch(
+        self: &Arc<Self>,
+        env: &Arc<Env>,
+        cell: Cell,
+        reason: Reason,
+    ) -> PendingFetch {
         let mut pending_fetches = self.pending_fetches.lock();
         if let Some(pending_fetch) = pending_fetches.get(&cell.file.start) {
             return pending_fetch.clone();

@@ -62,7 +62,10 @@ pub(crate) async fn keep_small(env: &Arc<Env>, files: &[InodeId]) -> Result<()> 
         let mut running = FuturesUnordered::new();
         loop {
             running.extend(
-                groups.by_ref().take(CONCURRENT_REQUESTS - running.len()).map(|parts| keep_together(env, parts)),
+                groups
+                    .by_ref()
+                    .take(CONCURRENT_REQUESTS - running.len())
+                    .map(|parts| keep_together(env, parts)),
             );
             let Some(done) = running.next().await else { break };
             done?;

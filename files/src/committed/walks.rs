@@ -92,9 +92,9 @@ impl Walks {
     pub(super) fn listed(&self, dir: InodeId, entries: usize, cookie: Option<u64>, now: MonotonicTime) {
         self.by_directory.lock().entry(dir).and_modify(|walk| match cookie {
             Some(cookie) => {
-walk.cookie = cookie;
-walk.listed += entries;
-},
+                walk.cookie = cookie;
+                walk.listed += entries;
+            }
             None => walk.ended = Some(now),
         });
     }

@@ -1,12 +1,12 @@
 //! Handover records of dirty bytes, so that the next process of this node can continue with them. They are removed when
 //! everything is saved.
 
-use super::{AppendCommit, Stage, Dirty};
+use super::{AppendCommit, Dirty, Stage};
+use hfcache_base::handover::{Changes, RequestRecord, Topic};
 use hfcache_base::limits::{FILE_SIZE_MAX, LATE_BYTES_MAX};
 use hfcache_base::meta::Timestamp;
-use hfcache_base::handover::{Changes, RequestRecord, Topic};
 use hfcache_base::seam::{Chunks, View};
-use hfcache_base::{ChunkId, Error, InodeId, Kind, HandoverLog, Result, versioned};
+use hfcache_base::{ChunkId, Error, HandoverLog, InodeId, Kind, Result, versioned};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use std::collections::BTreeSet;

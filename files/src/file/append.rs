@@ -8,8 +8,8 @@
 use super::save::Stored;
 use super::{OpenFile, State};
 use crate::committed::Committed;
-use crate::env::CHUNK_TIMEOUT;
 use crate::dirty::{Append, AppendCommit};
+use crate::env::CHUNK_TIMEOUT;
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::{COMMIT_PIECES_MAX, INLINE_MAX};
 use hfcache_base::meta::{Attr, Extent, Op, Piece, Reply};

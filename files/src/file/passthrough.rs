@@ -11,8 +11,8 @@
 use super::OpenFile;
 use crate::cache::front::Front;
 use futures::FutureExt;
-use hfcache_base::meta::{Attr, Timestamp};
 use hfcache_base::handover::Topic;
+use hfcache_base::meta::{Attr, Timestamp};
 use hfcache_base::seam::LocalFile;
 use hfcache_base::{InodeId, Kind, Result, versioned};
 use serde::{Deserialize, Serialize};

@@ -2,8 +2,8 @@
 
 use super::OpenFile;
 use crate::committed::{Committed, Unstored, neighbours, zeros};
+use crate::dirty::{Dirty, Stage};
 use crate::env::{CHUNK_TIMEOUT, Env};
-use crate::dirty::{Stage, Dirty};
 use bytes::Bytes;
 use hfcache_base::limits::SMALL_COPY_MAX;
 use hfcache_base::seam::LocalFile;

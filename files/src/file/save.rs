@@ -6,8 +6,8 @@
 use super::write::PutJob;
 use super::{OpenFile, State};
 use crate::committed::Committed;
-use crate::env::log_dirty;
 use crate::dirty::PieceState;
+use crate::env::log_dirty;
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::{COMMIT_PIECES_MAX, INLINE_MAX, LATE_BYTES_MAX};
 use hfcache_base::meta::{Attr, ChunkRef, Extent, Op, Piece, SetAttr, Timestamp};

@@ -2,9 +2,9 @@
 //! continues.
 
 use super::{OpenFile, State};
+use crate::dirty::{AppendCommit, Dirty, Stage, WriteInfo};
 use crate::env::trash::{Growth, ROUNDS_MAX};
 use crate::env::{CHUNK_TIMEOUT, log_dirty, puts_per_file};
-use crate::dirty::{AppendCommit, Stage, Dirty, WriteInfo};
 use bytes::Bytes;
 use hfcache_base::limits::{FILE_SIZE_MAX, MIB};
 use hfcache_base::meta::ChunkRef;

@@ -2,11 +2,11 @@
 //! knows them by the number of their handle.
 
 use super::Opened;
+use crate::dirty::of_last_process;
+use crate::dirty::spent_tokens;
 use crate::file::{CopyRecord, KernelCopy, OpenFile, Use, is_twin, without_twin};
 use crate::handle::{Failure, Handle, HandleRecord};
 use crate::lost::{FailedRecord, fail_handle};
-use crate::dirty::of_last_process;
-use crate::dirty::spent_tokens;
 use crate::{Caller, Files, FrontCache};
 use hfcache_base::handover::{Changes, OLD_FILES, Topic};
 use hfcache_base::{Error, InodeId, Kind, Result};
@@ -29,7 +29,8 @@ impl Files {
             let Handle { uid, write, bypasses_cache, needs_flush, .. } = *handle;
             let ino = handle.kernel.as_ref().map_or(handle.ino(), Use::ino);
             let locked = false;
-            let record = HandleRecord { ino, uid, write, no_atime, bypasses_cache, needs_flush, locked, request };
+            let record =
+                HandleRecord { ino, uid, write, no_atime, bypasses_cache, needs_flush, locked, request };
             self.env.handover.put(Topic::Handle, &handle.id.to_be_bytes(), &record);
         }
     }
@@ -37,7 +38,8 @@ impl Files {
     /// A lock was taken through this handle.
     pub(crate) fn record_lock(&self, handle: &Handle) {
         if !handle.locked.swap(true, Ordering::Relaxed)
-            && let Ok(Some(record)) = self.env.handover.get::<HandleRecord>(Topic::Handle, &handle.id.to_be_bytes())
+            && let Ok(Some(record)) =
+                self.env.handover.get::<HandleRecord>(Topic::Handle, &handle.id.to_be_bytes())
         {
             let record = HandleRecord { locked: true, ..record };
             self.env.handover.put(Topic::Handle, &handle.id.to_be_bytes(), &record);

@@ -101,7 +101,11 @@ async fn what_is_not_settled_is_told_when_it_is_and_never_kept() {
         ];
         let first = futures::future::select_all(&mut asked);
         let first = tokio::time::timeout(std::time::Duration::from_millis(100), first).await;
-        assert!(first.is_err(), "returned before it was settled: {:?}", first.map(|(notifications, ..)| notifications));
+        assert!(
+            first.is_err(),
+            "returned before it was settled: {:?}",
+            first.map(|(notifications, ..)| notifications)
+        );
         b.meta.settled.send_replace(true);
         let notifications = futures::future::join_all(asked).await;
         let new = format!("{:?}", Ok::<_, i32>(b"new and longer".to_vec()));

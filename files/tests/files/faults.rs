@@ -1,9 +1,9 @@
 //! Faults in the layers below: errors are reported, and nothing hangs for ever.
 
-use hfcache_base::limits::CHUNK_TARGET;
 use hfcache_base::handover::{OLD_FILES, Topic};
+use hfcache_base::limits::CHUNK_TARGET;
 use hfcache_base::seam::Disk;
-use hfcache_base::{InodeId, Kind, HandoverLog};
+use hfcache_base::{HandoverLog, InodeId, Kind};
 use hfcache_files::{Caller, Handle, OpenMode, WriteFlags};
 use hfcache_sim::SimDisk;
 use hfcache_sim::mini::{Node, ROOT, USER, World, flock, noise, until};

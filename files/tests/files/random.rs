@@ -2,8 +2,8 @@
 
 use hfcache_base::InodeId;
 use hfcache_base::seam::Rng as _;
-use hfcache_sim::seeded_rng::SeededRng;
 use hfcache_sim::mini::{Node, ROOT, World, noise};
+use hfcache_sim::seeded_rng::SeededRng;
 use std::sync::atomic::Ordering;
 
 const FILE_MAX: u64 = 3 << 20;

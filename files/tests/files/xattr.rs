@@ -104,7 +104,11 @@ async fn names_are_looked_up_again_when_an_owner_changes() {
     a.setattr(ino, SetAttr { mode: Some(0o600), ..SetAttr::default() }).await.expect("chmod");
     assert_eq!(*b.notifications.names.lock(), [], "its owner is the same");
     a.setattr(ino, SetAttr { uid: Some(7), ..SetAttr::default() }).await.expect("chown");
-    assert_eq!(*b.notifications.names.lock(), [(ROOT, b"f".to_vec(), false)], "the name is expired, not removed");
+    assert_eq!(
+        *b.notifications.names.lock(),
+        [(ROOT, b"f".to_vec(), false)],
+        "the name is expired, not removed"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -35,4 +35,4 @@ mod wake;
 
 pub use features::Features;
 pub use mount::{Mount, MountMethod, MountOptions, mount_method, probe};
-pub use take_over::{Orphan, MountParameters};
+pub use take_over::{MountParameters, Orphan};

@@ -6,7 +6,7 @@ use super::features::Features;
 use super::mount_point::{TYPE, abort, detach, is_mounted, prepare};
 use super::notify::Notifier;
 use super::session::Session;
-use super::take_over::{Orphan, MountParameters, PendingRequest, pack, repeat_requests, unpack};
+use super::take_over::{MountParameters, Orphan, PendingRequest, pack, repeat_requests, unpack};
 use super::{fusermount, init, mountinfo};
 use crate::request::{FileSystem, Gate};
 use hfcache_base::limits::FUSE_IO_MAX;

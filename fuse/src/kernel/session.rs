@@ -265,7 +265,8 @@ impl Channel {
         let session = &self.session;
         let copy =
             || if message.len() <= COPIED_MAX { Bytes::copy_from_slice(message) } else { message.clone() };
-        let unanswered = session.keeps_requests.then(|| PendingRequest { queue: self.number, message: copy() });
+        let unanswered =
+            session.keeps_requests.then(|| PendingRequest { queue: self.number, message: copy() });
         let interrupted = session.inflight.begin(unique, unanswered);
         let name = request.call.name();
         let span = debug_span!("request", call = name, ino = %request.ino, unique);

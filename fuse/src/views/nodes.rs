@@ -1,9 +1,9 @@
 //! What the inode numbers of views stand for. They are recorded, because the kernel keeps them across restarts.
 
-use hfcache_base::meta::Timestamp;
 use hfcache_base::handover::Topic;
+use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::views::FIRST_INODE;
-use hfcache_base::{InodeId, HandoverLog, Result, versioned};
+use hfcache_base::{HandoverLog, InodeId, Result, versioned};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

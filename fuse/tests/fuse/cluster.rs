@@ -4,8 +4,8 @@
 use hfcache_base::seam::Rng as _;
 use hfcache_fuse::Server;
 use hfcache_fuse::kernel::{Mount, MountOptions};
-use hfcache_sim::seeded_rng::SeededRng;
 use hfcache_sim::mini::{Node, World, noise};
+use hfcache_sim::seeded_rng::SeededRng;
 use hfcache_tests::skip;
 use std::fs::{self, File, OpenOptions};
 use std::io::{BufRead, BufReader, Read, Seek, SeekFrom, Write};

@@ -3,9 +3,9 @@
 #![expect(clippy::unwrap_used, reason = "a test that can not go on panics")]
 
 use bytes::Bytes;
-use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::limits::{XATTR_NAME_MAX, XATTR_VALUE_MAX};
 use hfcache_base::meta::XattrMode;
+use hfcache_base::seeded_rng::SeededRng;
 use hfcache_fuse::kernel::abi::{IN_HEADER, cap, op};
 use hfcache_fuse::kernel::decode::{Message, decode, header};
 use hfcache_fuse::request::{Call, Request};

@@ -9,8 +9,8 @@ use crate::gateway::{Arrival, FileRequest};
 use crate::http::audit;
 use crate::http::connection::RequestContext;
 use crate::http::content::{Part, part};
-use crate::http::mounted::Mounted;
 use crate::http::error::ApiError;
+use crate::http::mounted::Mounted;
 use crate::http::response::{ApiResult, HubBody, LINKED_ETAG, LINKED_SIZE, REPO_COMMIT, text, value, warn};
 use crate::layout::etag::Naming;
 use hfcache_base::access::is_private;
@@ -39,7 +39,13 @@ pub(super) enum Located {
 }
 
 impl Hub {
-    pub(super) async fn file(&self, repo: &HeldRepo, commit: &str, path: &str, context: RequestContext<'_>) -> ApiResult {
+    pub(super) async fn file(
+        &self,
+        repo: &HeldRepo,
+        commit: &str,
+        path: &str,
+        context: RequestContext<'_>,
+    ) -> ApiResult {
         self.send(repo, commit, path, self.locate(repo, commit, path, context).await?, context).await
     }
 

@@ -4,9 +4,9 @@
 use super::Hub;
 use crate::gateway::briefly;
 use crate::http::connection::RequestContext;
-use crate::http::mounted::Mounted;
-use crate::http::error::ApiError;
 use crate::http::credentials::UpstreamCredentials;
+use crate::http::error::ApiError;
+use crate::http::mounted::Mounted;
 use crate::layout::repo_id::RepoId;
 
 impl Hub {
@@ -50,7 +50,12 @@ impl Hub {
     }
 
     /// Lets a gateway store a commit with the token of a user, who may then use the repository.
-    pub(crate) async fn visit(&self, credentials: UpstreamCredentials, id: &RepoId, revision: &str) -> Result<(), ApiError> {
+    pub(crate) async fn visit(
+        &self,
+        credentials: UpstreamCredentials,
+        id: &RepoId,
+        revision: &str,
+    ) -> Result<(), ApiError> {
         let Some(gateways) = self.gateways().await else { return Err(ApiError::no_repo(id)) };
         let uid = credentials.uid;
         gateways.resolve_for(credentials, id, revision).await?;

@@ -5,8 +5,8 @@ use super::{DEFAULT_BRANCH, Hub};
 use crate::cache::cluster::HeldRepo;
 use crate::http::connection::{RequestContext, endpoint};
 use crate::http::describe::{has_tags, is_found, repository, wanted_tags};
+use crate::http::error::{ApiError, GATED};
 use crate::http::mounted::Mounted;
-use crate::http::error::{GATED, ApiError};
 use crate::http::response::{ApiResult, HubBody, json_response, value, warn};
 use crate::http::route::Query;
 use crate::layout::repo_id::{RepoId, RepoKind};
@@ -26,7 +26,13 @@ const TREE_PAGE: usize = 10_000;
 const REPOS_PAGE: usize = 1_000;
 
 impl Hub {
-    pub(super) async fn info(&self, context: RequestContext<'_>, id: RepoId, revision: &str, query: &Query) -> ApiResult {
+    pub(super) async fn info(
+        &self,
+        context: RequestContext<'_>,
+        id: RepoId,
+        revision: &str,
+        query: &Query,
+    ) -> ApiResult {
         let siblings = |tree: &Tree| {
             tree.files.iter().map(|file| file.sibling(query.is_set("blobs"))).collect::<Value>()
         };
@@ -127,11 +133,17 @@ impl Hub {
         Ok(described.into())
     }
 
-    pub(super) async fn search(&self, context: RequestContext<'_>, kind: RepoKind, query: &Query) -> ApiResult {
+    pub(super) async fn search(
+        &self,
+        context: RequestContext<'_>,
+        kind: RepoKind,
+        query: &Query,
+    ) -> ApiResult {
         let tags = wanted_tags(query);
         let mut found = Vec::new();
         for (repo, dir) in self.store.as_user(context.user).repos(Some(kind)).await? {
-            if is_found(&repo, query) && (tags.is_empty() || self.is_tagged(context.user, &repo, &tags).await?)
+            if is_found(&repo, query)
+                && (tags.is_empty() || self.is_tagged(context.user, &repo, &tags).await?)
             {
                 found.push((repo, dir));
             }

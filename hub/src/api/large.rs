@@ -7,13 +7,13 @@ use super::files::changed;
 use crate::cache::cluster::HeldRepo;
 use crate::http::audit;
 use crate::http::body::Pieces;
-use crate::http::connection::{RequestContext, Connection, endpoint};
+use crate::http::connection::{Connection, RequestContext, endpoint};
 use crate::http::content::{Part, part};
-use crate::http::mounted::Mounted;
 use crate::http::error::ApiError;
+use crate::http::mounted::Mounted;
 use crate::http::response::{ApiResult, HubBody, json_response, text, value};
 use crate::http::route::LargePart;
-use crate::http::signed_url::{TransferToken, Purpose, today, token_of};
+use crate::http::signed_url::{Purpose, TransferToken, today, token_of};
 use crate::layout::etag::Naming;
 use crate::xet::plan::{Framer, Plan};
 use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE, HeaderMap, HeaderName, LINK, RANGE, USER_AGENT};
@@ -49,11 +49,17 @@ impl Hub {
 
     /// Tells where the large files of a repository are. The address itself is the secret, because clients send no token there.
     pub(crate) fn large_files(&self, repo: &HeldRepo, head: &Parts) -> Response<HubBody> {
-        TransferToken::new(Purpose::Download, &repo.id, repo.dir().ino, today(), &token_of(head)).for_xet(head)
+        TransferToken::new(Purpose::Download, &repo.id, repo.dir().ino, today(), &token_of(head))
+            .for_xet(head)
     }
 
     /// Answers requests at that address. What the user may read is checked each time.
-    pub(crate) async fn large_part(&self, repo: &HeldRepo, wanted: &LargePart, context: RequestContext<'_>) -> ApiResult {
+    pub(crate) async fn large_part(
+        &self,
+        repo: &HeldRepo,
+        wanted: &LargePart,
+        context: RequestContext<'_>,
+    ) -> ApiResult {
         let head = context.head;
         let (LargePart::Plan(sha256) | LargePart::Xorb(sha256, _)) = wanted;
         let blob = repo.blob_named(sha256).await?.filter(|blob| blob.size > 0);

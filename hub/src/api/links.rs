@@ -2,7 +2,7 @@
 
 use super::Hub;
 use crate::cache::pulls::pull_ref;
-use crate::http::error::{GATED, ApiError};
+use crate::http::error::{ApiError, GATED};
 use crate::http::response::{ApiResult, HubBody, value};
 use crate::http::route::{Route, of_repo, parts};
 use crate::layout::repo_id::{RepoId, RepoKind};

@@ -10,7 +10,7 @@ use crate::gateway::deadline::Deadline;
 use crate::gateway::message::Requester;
 use crate::gateway::updates::Update;
 use crate::http::connection::RequestContext;
-use crate::http::error::{NO_ENTRY, ApiError};
+use crate::http::error::{ApiError, NO_ENTRY};
 use crate::http::response::{ApiResult, HubBody, text, warn};
 use crate::layout::paths::split_last;
 use crate::layout::repo_id::{RepoId, is_commit};
@@ -38,8 +38,10 @@ impl Hub {
         path: &str,
     ) -> ApiResult {
         let wait = Wait::new(self, context, &id);
-        let awaited = Awaited { hub: self, context, repo: &id, revision, path, fault: Arc::clone(&wait.fault) };
-        let answered = wait.run(|wait| self.try_head(context, &id, revision, path, &mut wait.deadline).boxed());
+        let awaited =
+            Awaited { hub: self, context, repo: &id, revision, path, fault: Arc::clone(&wait.fault) };
+        let answered =
+            wait.run(|wait| self.try_head(context, &id, revision, path, &mut wait.deadline).boxed());
         tokio::select! {
             biased;
             answered = answered => answered,

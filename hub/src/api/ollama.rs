@@ -98,8 +98,8 @@ impl Hub {
         context: RequestContext<'_>,
     ) -> ApiResult {
         let tree = choices(repo, commit).await?;
-        let model =
-            choose(&tree, tag).ok_or_else(|| ApiError::no_entry(&repo.id, &format!("GGUF file for {tag}")))?;
+        let model = choose(&tree, tag)
+            .ok_or_else(|| ApiError::no_entry(&repo.id, &format!("GGUF file for {tag}")))?;
         let config = config(model);
         let mut layers =
             vec![layer("ollama.image.model", model.sha256.as_deref().unwrap_or_default(), model.size)];

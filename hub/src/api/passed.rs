@@ -3,11 +3,11 @@
 
 use super::{DEFAULT_BRANCH, Hub};
 use crate::cache::cluster::HeldRepo;
-use crate::gateway::message::{UpstreamQuery, RepoList, Requester};
+use crate::gateway::message::{RepoList, Requester, UpstreamQuery};
 use crate::http::connection::{RequestContext, endpoint};
 use crate::http::describe::refs;
-use crate::http::mounted::Mounted;
 use crate::http::error::ApiError;
+use crate::http::mounted::Mounted;
 use crate::http::response::{HubBody, json_response, value};
 use crate::http::route::Query;
 use crate::layout::repo_id::RepoId;
@@ -21,7 +21,12 @@ const QUERY_MAX: usize = 1_024;
 
 impl Hub {
     /// Those of the upstream Hub, or else those that are here.
-    pub(super) async fn refs(&self, context: RequestContext<'_>, id: RepoId, with_prs: bool) -> Result<Value, ApiError> {
+    pub(super) async fn refs(
+        &self,
+        context: RequestContext<'_>,
+        id: RepoId,
+        with_prs: bool,
+    ) -> Result<Value, ApiError> {
         let repo = self.repo(context, id.clone()).await?;
         let mut here = repo.refs().await?;
         if has_uploads(&repo).await? {
@@ -75,7 +80,12 @@ impl Hub {
         Ok(Some(response))
     }
 
-    async fn ask_upstream(&self, context: RequestContext<'_>, repo: &HeldRepo, query: UpstreamQuery) -> Option<Value> {
+    async fn ask_upstream(
+        &self,
+        context: RequestContext<'_>,
+        repo: &HeldRepo,
+        query: UpstreamQuery,
+    ) -> Option<Value> {
         let token = context.token().filter(|_| is_private(repo.dir()));
         self.gateways().await?.pass_on(Requester::of(context.user), query, token, self.options.recheck).await
     }
@@ -85,7 +95,12 @@ impl Hub {
         let unknown = json!({ "name": name, "fullname": name });
         let Some(gateways) = self.gateways().await else { return unknown };
         gateways
-            .pass_on(Requester::of(context.user), UpstreamQuery::Organization(name), None, self.options.recheck)
+            .pass_on(
+                Requester::of(context.user),
+                UpstreamQuery::Organization(name),
+                None,
+                self.options.recheck,
+            )
             .await
             .unwrap_or(unknown)
     }

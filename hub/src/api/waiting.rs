@@ -3,8 +3,8 @@
 use super::Hub;
 use crate::gateway::deadline::Deadline;
 use crate::http::connection::RequestContext;
-use crate::http::mounted::Mounted;
 use crate::http::error::ApiError;
+use crate::http::mounted::Mounted;
 use crate::layout::repo_id::RepoId;
 use futures::future::BoxFuture;
 use hfcache_base::seam::MonotonicTime;

@@ -86,11 +86,12 @@ mod tests {
             let mut checksums = BlobChecksums::default();
             for (piece, data) in [(1, "he"), (2, "llo")] {
                 let entry = PartEntry { name: format!("blobs/{etag}.000{piece}"), size: data.len() as u64 };
-                checksums.entry(&entry, 5, |checksum| {
-                    checksum.update(data.as_bytes());
-                    Ok(())
-                })
-                .unwrap();
+                checksums
+                    .entry(&entry, 5, |checksum| {
+                        checksum.update(data.as_bytes());
+                        Ok(())
+                    })
+                    .unwrap();
             }
             assert_eq!(checksums.right[etag], SHA256);
             let mut other = BlobChecksum::new(etag, 5);

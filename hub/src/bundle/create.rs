@@ -1,16 +1,16 @@
 //! Writes bundles.
 
 use super::cells::index_size;
+use super::checksums::BlobChecksums;
 use super::import::public_blobs;
 use super::manifest::{BundlePart, Manifest};
 use super::part::{
     BLOCK, END, PartEntry, header, parse_entry_name, part_name, part_size, plan as plan_parts,
 };
-use super::signature::BundleSigner;
-use super::stream::write_part;
-use super::checksums::BlobChecksums;
 use super::scan::Chosen;
 use super::scan::Scan;
+use super::signature::BundleSigner;
+use super::stream::write_part;
 use super::verify::check_part;
 use super::{BundleProgress, MANIFEST, SIGNATURE, explain_full, require_space};
 use crate::cache::directory::PlainCache;

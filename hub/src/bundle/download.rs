@@ -73,9 +73,7 @@ impl Downloader {
         let revision = asked.revision.as_deref().unwrap_or("main");
         let (commit, about) = loop {
             match self.upstream.describe(&asked.id, revision).await {
-                Err(error) if error.is_limited => {
-                    tokio::time::sleep(error.pause().unwrap_or_default()).await
-                }
+                Err(error) if error.is_limited => tokio::time::sleep(error.pause().unwrap_or_default()).await,
                 described => break described.map_err(failure)?,
             }
         };

@@ -3,10 +3,10 @@
 
 use super::archive::ArchivedParts;
 use super::cells::CellIndex;
+use super::checksums::BlobChecksum;
 use super::manifest::{BlobInfo, BundlePart, BundledRepo, Manifest, Piece};
 use super::part::{BLOCK, PartEntry, check_header, entry_name, part_size};
 use super::stream::BUFFER;
-use super::checksums::BlobChecksum;
 use super::verify::check_size;
 use super::{BundleProgress, explain_full, require_space};
 use crate::cache::add::{Addition, ImportOutcome, NewCommit, Unpublished};

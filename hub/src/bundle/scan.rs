@@ -156,7 +156,10 @@ impl Scan {
             match content {
                 Ok(content) => drop(held.insert(path.clone(), content.clone())),
                 Err(error) if !partial => {
-                    return Err(Error::new(Kind::Corrupt, format!("{path}: {error}. --partial leaves it out")));
+                    return Err(Error::new(
+                        Kind::Corrupt,
+                        format!("{path}: {error}. --partial leaves it out"),
+                    ));
                 }
                 Err(_) => {}
             }

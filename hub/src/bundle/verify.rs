@@ -1,9 +1,9 @@
 //! Checks all parts of a bundle without importing it.
 
+use super::checksums::BlobChecksums;
 use super::manifest::{BundlePart, Manifest};
 use super::part::{BLOCK, END, PartEntry, check_header, parse_entry_name, part_size};
 use super::stream::read_part;
-use super::checksums::BlobChecksums;
 use super::{Bundle, BundleProgress};
 use hfcache_base::{Error, Kind, Result};
 use std::io::ErrorKind;

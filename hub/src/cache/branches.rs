@@ -52,7 +52,12 @@ impl Repo {
     }
 
     /// Creates a branch, or moves it if the new commit is ready. Links the files that have not changed.
-    pub(crate) async fn move_ref(&self, _: &Locked, name: &str, commit: &str) -> Result<Option<NotMovedReason>> {
+    pub(crate) async fn move_ref(
+        &self,
+        _: &Locked,
+        name: &str,
+        commit: &str,
+    ) -> Result<Option<NotMovedReason>> {
         let old = self.read_ref(name).await?;
         if let Some(old) = old.as_ref().filter(|old| *old != commit) {
             if self.pins().await?.hold(name) {

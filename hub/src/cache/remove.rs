@@ -32,7 +32,12 @@ impl Repo {
 
     /// Removes commits with their branches and pins. With the last commit, all goes except the rule of who may read.
     /// The lock is that for commits. If this is interrupted, it can be repeated.
-    pub(crate) async fn remove(&self, _: &Locked, commits: &BTreeSet<String>, how: RemovalMode) -> Result<()> {
+    pub(crate) async fn remove(
+        &self,
+        _: &Locked,
+        commits: &BTreeSet<String>,
+        how: RemovalMode,
+    ) -> Result<()> {
         let pins = self.pins().await?;
         require_no_pods(&self.id, commits.iter().flat_map(|commit| pins.on(commit)))?;
         for commit in commits {

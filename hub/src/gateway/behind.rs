@@ -4,7 +4,7 @@ use super::message::WantedFile;
 use super::rules::Rules;
 use crate::cache::cluster::store::Store;
 use crate::cache::repo::Repo;
-use crate::http::error::{GATED, ApiError};
+use crate::http::error::{ApiError, GATED};
 use crate::layout::repo_id::RepoId;
 use hfcache_base::Result;
 use hfcache_base::access::is_private;

@@ -6,8 +6,8 @@ use super::pieces::Source;
 use super::rules::Rules;
 use super::upstream::{Upstream, is_gated, is_unknown_route, named_in};
 use crate::cache::cluster::store::Store;
-use crate::http::error::ApiError;
 use crate::http::credentials::UpstreamCredentials;
+use crate::http::error::ApiError;
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::RepoLock;
 use crate::layout::repo_id::{RepoId, is_commit};
@@ -95,8 +95,9 @@ impl Commits {
         if let Some(commit) = self.uploaded(&id, revision).await? {
             return Ok(commit);
         }
-        let upstream =
-            credentials.as_ref().map_or_else(|| upstream.clone(), |credentials| upstream.with_token(&credentials.token));
+        let upstream = credentials
+            .as_ref()
+            .map_or_else(|| upstream.clone(), |credentials| upstream.with_token(&credentials.token));
         let (commit, about) = match &credentials {
             Some(credentials) => self.describe_for(&upstream, &id, revision, credentials.uid).await?,
             None => self.describe(&upstream, &id, revision).await?,

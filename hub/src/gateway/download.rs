@@ -104,7 +104,9 @@ async fn store_file(
         let _of_clients =
             if store.policy().await?.users_write() { wait_for_client(&repo, etag).await? } else { None };
         // A list of files proves nothing, so content is only taken from where everybody may read it.
-        if repo.blob(etag).await?.is_none() && !store.copy_duplicate(&store.as_user(None), &repo.id, etag).await? {
+        if repo.blob(etag).await?.is_none()
+            && !store.copy_duplicate(&store.as_user(None), &repo.id, etag).await?
+        {
             let mut draft = store.resume(&repo.id, etag).await?;
             if !is_downloaded(&mut draft, source, report).await? {
                 draft.remove();

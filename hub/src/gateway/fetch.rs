@@ -1,7 +1,7 @@
 //! A download that many clients share. However many ask for a file, it is downloaded once.
 
 use super::commits::while_listed;
-use super::download::{Progress, FetchError, download};
+use super::download::{FetchError, Progress, download};
 use super::interest::Interest;
 use super::message::{Reply, WantedFile};
 use super::pieces::Source;

@@ -1,7 +1,7 @@
 //! Calls between nodes about files that the cluster does not have yet.
 
-use crate::http::error::ApiError;
 use crate::http::credentials::{Token, UpstreamCredentials};
+use crate::http::error::ApiError;
 use crate::layout::repo_id::{RepoId, is_commit, is_hex, split_path};
 use crate::layout::tree::RepoFile;
 use hfcache_base::access::User;

@@ -81,7 +81,8 @@ impl Gateways {
         }
         let gateway_list = self.router.gateway_list().await;
         let request = Request::Downloads;
-        let calls = Vec::from_iter(gateway_list.up.iter().map(|node| self.router.call(*node, requester, &request)));
+        let calls =
+            Vec::from_iter(gateway_list.up.iter().map(|node| self.router.call(*node, requester, &request)));
         let mut lists: Vec<Vec<Running>> = Vec::new();
         for answer in join_all(calls).await {
             if let Ok((Reply::Answered, json)) = answer {

@@ -107,7 +107,10 @@ impl Rules {
             contact => contact,
         };
         // Unlike 403, this does not depend on who asks.
-        Err(ApiError::new(StatusCode::UNAVAILABLE_FOR_LEGAL_REASONS, format!("{reason}; please ask {contact}")))
+        Err(ApiError::new(
+            StatusCode::UNAVAILABLE_FOR_LEGAL_REASONS,
+            format!("{reason}; please ask {contact}"),
+        ))
     }
 }
 
@@ -140,11 +143,10 @@ mod tests {
         assert!(!may(&others, &model) && !may(&others, &data));
         let renamed = json!({ "id": "evil/tiny" });
         assert!(some.check(&model, &renamed, None).is_err());
-        let denied =
-            rules(|rules| {
-rules.deny = list(&["evil/*"]);
-rules.contact = "hpc@example.org".into();
-});
+        let denied = rules(|rules| {
+            rules.deny = list(&["evil/*"]);
+            rules.contact = "hpc@example.org".into();
+        });
         let error = denied.check(&model, &renamed, None).unwrap_err();
         assert!(error.message.ends_with("please ask hpc@example.org"), "{}", error.message);
         assert!(DownloadRules { deny: list(&["a[b"]), ..DownloadRules::default() }.check().is_err());

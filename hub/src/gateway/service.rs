@@ -12,8 +12,8 @@ use super::pieces::Source;
 use super::rules::Rules;
 use super::upstream::{Upstream, UpstreamOptions};
 use crate::cache::cluster::store::Store;
-use crate::http::error::ApiError;
 use crate::http::credentials::{Token, UpstreamCredentials};
+use crate::http::error::ApiError;
 use crate::layout::etag::git_oid;
 use crate::layout::paths::RepoLock;
 use crate::layout::repo_id::RepoId;
@@ -140,7 +140,9 @@ impl Gateway {
         revision: String,
         credentials: Option<UpstreamCredentials>,
     ) -> Result<String, ApiError> {
-        let who = credentials.as_ref().map(|credentials| (credentials.uid, git_oid(credentials.token.secret().as_bytes())));
+        let who = credentials
+            .as_ref()
+            .map(|credentials| (credentials.uid, git_oid(credentials.token.secret().as_bytes())));
         let name = format!("{}@{revision} {who:?}", repo.directory());
         let listing =
             ApiError::busy(format!("{} is still sending the list of files of {repo}", upstream.host()));

@@ -4,8 +4,8 @@ use super::deadline::Deadline;
 use super::message::{Requester, WantedFile};
 use super::{FileRequest, Gateways};
 use crate::cache::repo::Repo;
-use crate::http::error::ApiError;
 use crate::http::credentials::UpstreamCredentials;
+use crate::http::error::ApiError;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -51,8 +51,10 @@ impl Updates {
     /// Starts an update unless one is running. It goes on after this has returned.
     pub(crate) async fn wait_for(&self, update: Update) {
         // An update without a token fails for a gated repository, and must not hold up one with a token.
-        let key = format!("{}@{} {}", update.repo.id.directory(), update.branch, update.credentials.is_some());
-        let check_wait = if update.gateways.upstream_failure().is_some() { CHECK_WAIT / 10 } else { CHECK_WAIT };
+        let key =
+            format!("{}@{} {}", update.repo.id.directory(), update.branch, update.credentials.is_some());
+        let check_wait =
+            if update.gateways.upstream_failure().is_some() { CHECK_WAIT / 10 } else { CHECK_WAIT };
         let start = || {
             let (report, stage) = watch::channel(Stage::Checking);
             let all = Arc::clone(&self.0);
@@ -98,7 +100,10 @@ impl Update {
 
     async fn check(&self) -> Result<(), ApiError> {
         let Self { gateways, repo, branch, .. } = self;
-        match (gateways.resolve(self.requester, &repo.id, branch, self.is_old).await, self.credentials.clone()) {
+        match (
+            gateways.resolve(self.requester, &repo.id, branch, self.is_old).await,
+            self.credentials.clone(),
+        ) {
             (Err(error), Some(credentials)) if error.is_hidden() => {
                 gateways.resolve_for(credentials, &repo.id, branch).await.map(drop)
             }

@@ -8,8 +8,8 @@ pub(super) mod window;
 use super::deadline::DOWNLOAD_TIMEOUT;
 use super::resolver::LikeThisMachine;
 use crate::gateway::rules::DownloadRules;
-use crate::http::error::ApiError;
 use crate::http::credentials::Token;
+use crate::http::error::ApiError;
 use crate::layout::etag::git_oid;
 use crate::layout::paths::FILES_MAX;
 use crate::layout::repo_id::{RepoId, is_commit, is_hex, split_path};
@@ -257,8 +257,7 @@ impl Upstream {
                 let next = link.and_then(|link| next_page(link, url));
                 Ok::<_, ApiError>((self.json(response).await?, next))
             };
-            let limit =
-                |error: &ApiError| if error.is_busy() { DOWNLOAD_TIMEOUT } else { self.retry_time };
+            let limit = |error: &ApiError| if error.is_busy() { DOWNLOAD_TIMEOUT } else { self.retry_time };
             match page.await {
                 Err(error) if error.is_transient() && began.elapsed() < limit(&error) => {
                     tokio::time::sleep(error.pause().unwrap_or(RETRY_PAUSES[1])).await;
@@ -353,7 +352,9 @@ impl Upstream {
             return Ok(());
         }
         // A mirror may not know this question. Its answers for the files will tell.
-        self.check_access(repo).await.or_else(|error| if is_unknown_route(&error) { Ok(()) } else { Err(error) })
+        self.check_access(repo)
+            .await
+            .or_else(|error| if is_unknown_route(&error) { Ok(()) } else { Err(error) })
     }
 
     fn invalid_list(&self) -> ApiError {

@@ -1,7 +1,7 @@
 //! Records who downloaded, changed or was refused what. These log messages have a target of their own, `hfcache_audit`.
 
-use crate::http::connection::{RequestContext, Connection};
-use crate::http::error::{GATED, ApiError};
+use crate::http::connection::{Connection, RequestContext};
+use crate::http::error::{ApiError, GATED};
 use crate::http::signed_url::shown;
 use crate::layout::repo_id::RepoId;
 use hyper::StatusCode;

@@ -1,8 +1,8 @@
 //! Who sends a request, over which connection.
 
+use crate::http::credentials::{Token, UpstreamCredentials};
 use crate::http::mounted::Mounted;
 use crate::http::response::text;
-use crate::http::credentials::{Token, UpstreamCredentials};
 use crate::layout::repo_id::RepoId;
 use hfcache_base::access::User;
 use hyper::header::{AUTHORIZATION, HOST};

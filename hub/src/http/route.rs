@@ -1,8 +1,8 @@
 //! What a request asks for, by its method, path and query. Pure.
 
-use crate::http::json::parse_json;
 use crate::http::error::ApiError;
-use crate::http::signed_url::{TransferToken, Purpose};
+use crate::http::json::parse_json;
+use crate::http::signed_url::{Purpose, TransferToken};
 use crate::layout::repo_id::{RepoId, RepoKind, is_hex, split_path};
 use hyper::Method;
 use percent_encoding::percent_decode_str;

@@ -154,7 +154,8 @@ pub(crate) fn shown(path: &str) -> &str {
 
 /// Whether a client may use this path without the token.
 pub(crate) fn is_admitted(path: &str, token: &Digest) -> bool {
-    let pass = purpose(path).and_then(|(purpose, rest)| TransferToken::parse(purpose, rest.split('/').next()?));
+    let pass =
+        purpose(path).and_then(|(purpose, rest)| TransferToken::parse(purpose, rest.split('/').next()?));
     pass.is_some_and(|pass| pass.is_valid(today(), token))
 }
 
@@ -179,7 +180,8 @@ mod tests {
             .unwrap()
             .into_parts();
         let repo = RepoId::new(RepoKind::Model, "acme/tiny-0.5").unwrap();
-        let issued = |purpose, day| TransferToken::new(purpose, &repo, InodeId(7), day, &token_of(&head)).url(&head);
+        let issued =
+            |purpose, day| TransferToken::new(purpose, &repo, InodeId(7), day, &token_of(&head)).url(&head);
         let url = issued(Purpose::Upload, today());
         assert_eq!(url, issued(Purpose::Upload, today()));
         let path = url.strip_prefix("http://node7:8610").unwrap();

@@ -71,8 +71,7 @@ impl RestoreCheck {
             [TREES, name] => {
                 let Some(commit) = commit_of_entry(name) else { return Ok(()) };
                 let json = self.store.open(entry).await?.read_all(TREE_MAX).await?;
-                let list =
-                    compute(move || parse_tree(&json)).await?.ok_or_else(|| error("it is damaged"))?;
+                let list = compute(move || parse_tree(&json)).await?.ok_or_else(|| error("it is damaged"))?;
                 self.store.repo(&id).content_check(commit).await?.admit_list(&list)
             }
             [SNAPSHOTS | FOLDERS, name, file] if is_commit(commit_of_folder(name)) => {

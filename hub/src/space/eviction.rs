@@ -5,7 +5,7 @@ use super::compression::Saving;
 use super::inventory::FAILURE_BACKOFF;
 use super::leases::EVICTING;
 use super::ledger::Ledger;
-use super::plan::{Amounts, Capacity, EvictionPlan, Inventory, Leftover, EvictionScope, SpaceReason, Victim};
+use super::plan::{Amounts, Capacity, EvictionPlan, EvictionScope, Inventory, Leftover, SpaceReason, Victim};
 use crate::cache::io::{CacheIo, Locked};
 use crate::layout::managed::{Evictable, ManagedSettings};
 use crate::layout::paths::{EVICTION_LOCK, RESUMABLE, RepoLock};
@@ -177,8 +177,9 @@ impl CacheSpace {
         if inventory.is_upload || !self.host.has_gateway().await {
             return Some(false);
         }
-        let answer =
-            self.within(CHECK_TIMEOUT, self.host.can_download(repo, &inventory.commit, inventory.is_download)).await;
+        let answer = self
+            .within(CHECK_TIMEOUT, self.host.can_download(repo, &inventory.commit, inventory.is_download))
+            .await;
         let answer = answer.unwrap_or_else(|| Err(Kind::TimedOut.into()));
         answer
             .inspect_err(

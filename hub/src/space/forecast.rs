@@ -1,7 +1,7 @@
 //! When a request can have its space if too little can be evicted now, and what others must leave to it meanwhile.
 
 use super::ledger::{Claim, Ledger, Purpose};
-use super::plan::{Amounts, Inventory, EvictionScope, SpaceReason};
+use super::plan::{Amounts, EvictionScope, Inventory, SpaceReason};
 use std::time::Duration;
 
 pub(super) struct Forecast {
@@ -28,7 +28,9 @@ impl Inventory {
             self.plan(wanted.minus(Amounts::both(passed)), EvictionScope::Within(wait))
         };
         let mut waits = vec![Duration::ZERO, lease];
-        waits.extend(self.repos.iter().flat_map(|repo| &repo.commits).filter_map(|inventory| inventory.free_in));
+        waits.extend(
+            self.repos.iter().flat_map(|repo| &repo.commits).filter_map(|inventory| inventory.free_in),
+        );
         waits.sort_unstable();
         let wait = *waits.get(waits.partition_point(|wait| plan_after(*wait).unmet.most() > 0))?;
         let victims = plan_after(wait).victims;

@@ -170,7 +170,12 @@ impl CacheSpace {
         Ok(repos.into_iter().map(|(id, _)| id).collect())
     }
 
-    async fn repo_inventory(&self, id: &RepoId, dir: InodeId, all: &ScanContext<'_>) -> Result<RepoInventory> {
+    async fn repo_inventory(
+        &self,
+        id: &RepoId,
+        dir: InodeId,
+        all: &ScanContext<'_>,
+    ) -> Result<RepoInventory> {
         let mut known = self.scans.lock().get(&dir).filter(|scan| scan.inventory.id == *id).cloned();
         if let Some(scan) = known.take() {
             known = self.meta.read_known(|view| scan.updated(view, dir)).await?;
@@ -250,7 +255,8 @@ impl CacheSpace {
             let doubt = self.skipped.lock().get(&(id.clone(), inventory.commit.clone())).map(|doubt| doubt.0);
             let is_irreplaceable = !all.has_gateway || doubt == Some(SpaceReason::Kept);
             let lease_left = all.settings.lease().saturating_sub(self.age(inventory.used));
-            inventory.reason = if is_ordered || pins.as_ref().is_some_and(|pins| pins.keep(&inventory.commit)) {
+            inventory.reason = if is_ordered || pins.as_ref().is_some_and(|pins| pins.keep(&inventory.commit))
+            {
                 SpaceReason::Pinned
             } else if inventory.is_upload && evict < Evictable::All {
                 SpaceReason::Uploads

@@ -315,6 +315,10 @@ mod tests {
         assert_eq!(outcome(40, 0, EvictionScope::Urgent), (1, 30, 0, 0));
         assert_eq!(outcome(150, 0, EvictionScope::Routine), (1, 30, 1, 10));
         assert_eq!(outcome(150, 0, EvictionScope::Urgent), (1, 40, 1, 0));
-        assert_eq!(outcome(0, 150, EvictionScope::Urgent), (1, 0, 1, 40), "the trash does not count for a quota");
+        assert_eq!(
+            outcome(0, 150, EvictionScope::Urgent),
+            (1, 0, 1, 40),
+            "the trash does not count for a quota"
+        );
     }
 }

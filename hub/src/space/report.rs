@@ -2,7 +2,7 @@
 
 use super::CacheSpace;
 use super::ledger::Ledger;
-use super::plan::{Amounts, BytesByReason, Inventory, EvictionScope, SpaceReason, add, reasons_text};
+use super::plan::{Amounts, BytesByReason, EvictionScope, Inventory, SpaceReason, add, reasons_text};
 use crate::layout::managed::Evictable;
 use crate::layout::repo_id::RepoId;
 use crate::threads::run_on;

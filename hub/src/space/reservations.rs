@@ -7,7 +7,7 @@ use super::CacheSpace;
 use super::eviction::excess;
 use super::forecast::Forecast;
 use super::ledger::{CLAIM_LIFETIME, CLAIM_PREFIX, Claim, Ledger, Purpose};
-use super::plan::{Inventory, EvictionScope, SpaceReason};
+use super::plan::{EvictionScope, Inventory, SpaceReason};
 use crate::layout::managed::ManagedSettings;
 use crate::layout::repo_id::RepoId;
 use crate::threads::run_on;
@@ -504,7 +504,9 @@ impl Inventory {
     fn keep_for(&mut self, need: &Need) {
         for repo in self.repos.iter_mut().filter(|repo| repo.id == need.repo) {
             repo.leftovers.retain(|file| !need.resumes.contains(&file.name));
-            for inventory in repo.commits.iter_mut().filter(|inventory| Some(&inventory.commit) == need.commit.as_ref()) {
+            for inventory in
+                repo.commits.iter_mut().filter(|inventory| Some(&inventory.commit) == need.commit.as_ref())
+            {
                 inventory.reason = inventory.reason.min(SpaceReason::InUse);
                 inventory.free_in = None;
             }

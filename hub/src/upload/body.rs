@@ -1,8 +1,8 @@
 //! What clients send, read piece by piece and never without a limit.
 
 use crate::budget::{Budget, Reservation};
-use crate::http::json::parse_json;
 use crate::http::error::ApiError;
+use crate::http::json::parse_json;
 use crate::http::response::BoxError;
 use crate::threads::parse_in_place;
 use bytes::{Buf, Bytes};
@@ -117,7 +117,10 @@ impl<'a, B: Body<Error: Into<BoxError>>> Sent<'a, B> {
     }
 
     /// An empty body counts as `{}`.
-    pub(crate) async fn json_within<T: DeserializeOwned>(&mut self, limit: &BodyLimit) -> Result<T, ApiError> {
+    pub(crate) async fn json_within<T: DeserializeOwned>(
+        &mut self,
+        limit: &BodyLimit,
+    ) -> Result<T, ApiError> {
         let body = self.read_all(limit).await?;
         let body = if body.is_empty() { b"{}" } else { body.as_slice() };
         parse_in_place(body, parse_json).map_err(ApiError::unparsed)

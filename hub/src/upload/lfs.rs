@@ -7,7 +7,7 @@ use crate::cache::cluster::HeldRepo;
 use crate::http::error::ApiError;
 use crate::http::response::BoxError;
 use crate::http::route::PATHS_MAX;
-use crate::http::signed_url::{TransferToken, Purpose, today, token_of};
+use crate::http::signed_url::{Purpose, TransferToken, today, token_of};
 use crate::layout::etag::hex;
 use crate::layout::paths::UNFINISHED;
 use crate::layout::repo_id::{RepoId, is_hex};
@@ -40,7 +40,10 @@ impl Push<'_> {
     /// Tells where to send files, and which of them are already here.
     pub(super) async fn lfs_batch(&self, id: &RepoId, batch: &Batch) -> Result<Value, ApiError> {
         if batch.operation != "upload" {
-            return Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, "download files over HTTP instead of git"));
+            return Err(ApiError::new(
+                StatusCode::NOT_IMPLEMENTED,
+                "download files over HTTP instead of git",
+            ));
         }
         if batch.objects.len() > PATHS_MAX {
             return Err(ApiError::too_large(PATHS_MAX, "files"));
@@ -81,7 +84,8 @@ impl Push<'_> {
     }
 
     pub(super) async fn pass(&self, repo: &HeldRepo) -> Result<TransferToken, ApiError> {
-        let mut pass = TransferToken::new(Purpose::Upload, &repo.id, repo.dir().ino, today(), &token_of(self.head));
+        let mut pass =
+            TransferToken::new(Purpose::Upload, &repo.id, repo.dir().ino, today(), &token_of(self.head));
         if self.releases_xorbs() {
             // Creating it later would change the epoch.
             self.unfinished(&repo.id, pass.day).await?;
@@ -147,7 +151,9 @@ impl Push<'_> {
     async fn verify(&self, repo: &RepoId, object: &Object) -> Result<Value, ApiError> {
         match self.existing(repo).await?.blob_attrs().await?.get(&object.oid) {
             Some(attr) if attr.size == object.size => Ok(json!({})),
-            _ => Err(ApiError::new(StatusCode::NOT_FOUND, "this file was not uploaded completely; try again")),
+            _ => {
+                Err(ApiError::new(StatusCode::NOT_FOUND, "this file was not uploaded completely; try again"))
+            }
         }
     }
 }

@@ -91,7 +91,13 @@ impl Push<'_> {
         self.create_ref(id, &wanted.tag, revision, true).await
     }
 
-    async fn create_ref(&self, id: &RepoId, name: &str, start: &str, is_tag: bool) -> Result<Value, ApiError> {
+    async fn create_ref(
+        &self,
+        id: &RepoId,
+        name: &str,
+        start: &str,
+        is_tag: bool,
+    ) -> Result<Value, ApiError> {
         let repo = self.writable(id).await?;
         let lock = self.lock(&repo).await?;
         let commit = repo.commit(start).await?.ok_or_else(|| ApiError::no_revision(&repo.id, start))?;

@@ -82,8 +82,10 @@ impl Push<'_> {
                 (in_use.contains(&entry.commit), "is in use"),
             ];
             if let Some((_, reason)) = reasons.iter().find(|(applies, _)| *applies) {
-                let message =
-                    format!("commit {} {reason}, so nothing was deleted; see `hfcache ls {id}`", entry.commit);
+                let message = format!(
+                    "commit {} {reason}, so nothing was deleted; see `hfcache ls {id}`",
+                    entry.commit
+                );
                 return Err(ApiError::new(StatusCode::CONFLICT, message));
             }
         }

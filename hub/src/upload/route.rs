@@ -2,7 +2,7 @@
 
 use crate::cache::cluster::gate::AccessStatus;
 use crate::http::route::{of_repo, parts};
-use crate::http::signed_url::{TransferToken, Purpose};
+use crate::http::signed_url::{Purpose, TransferToken};
 use crate::layout::repo_id::{RepoId, RepoKind, is_hex};
 use hyper::Method;
 

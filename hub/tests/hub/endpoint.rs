@@ -269,7 +269,10 @@ async fn what_is_missing_is_refused_so_that_clients_draw_the_right_conclusion() 
         assert_eq!(fixture.refused(None, path).await, (404, None, None), "{path}");
     }
     assert_eq!(fixture.refused(None, "/api/whoami-v2").await, (401, None, None));
-    assert_eq!(fixture.ask(None, "DELETE", "/api/models/acme/tiny", &[]).await.status(), StatusCode::NOT_FOUND);
+    assert_eq!(
+        fixture.ask(None, "DELETE", "/api/models/acme/tiny", &[]).await.status(),
+        StatusCode::NOT_FOUND
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -10,12 +10,12 @@ use hfcache_base::seam::Clock;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Files, OpenMode, WriteFlags};
 use hfcache_hub::{
-    AccountNames, CacheSpace, DOWNLOAD_TIMEOUT, ManagedWriter, ManagedSettings, RepoId, RepoKind, SpaceHost,
+    AccountNames, CacheSpace, DOWNLOAD_TIMEOUT, ManagedSettings, ManagedWriter, RepoId, RepoKind, SpaceHost,
     SpaceOptions,
 };
 use hfcache_sim::clock::SimClock;
-use hfcache_sim::seeded_rng::SeededRng;
 use hfcache_sim::faults::freeze;
+use hfcache_sim::seeded_rng::SeededRng;
 use hfcache_sim::world::{Machine, Running, World};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

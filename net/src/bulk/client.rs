@@ -1,7 +1,7 @@
 //! The calling side of the bulk transport: a few connections per peer, each with one call at a time.
 
-use super::dial::{greet, open};
 use super::connection::BulkConnection;
+use super::dial::{greet, open};
 use super::path::Path;
 use super::progress::BytesReceived;
 use crate::bounds::{BULK_KEEP, BULK_RETRY, PROBE_TIMEOUT};

@@ -41,7 +41,10 @@ async fn unless_overtaken<T>(connection: &Connection, work: impl Future<Output =
     }
 }
 
-async fn exchange_greetings(connection: &Connection, mut stream: TcpStream) -> Result<(BulkConnection, bool)> {
+async fn exchange_greetings(
+    connection: &Connection,
+    mut stream: TcpStream,
+) -> Result<(BulkConnection, bool)> {
     stream.set_nodelay(true).map_err(Error::io)?;
     let mut nonces = [0; 2 * NONCE];
     nonces[..NONCE].copy_from_slice(&nonce()?);

@@ -3,9 +3,9 @@
 //! If a switch has a smaller MTU than the hosts, it drops large packets without a word. TCP connects, and then hangs with the
 //! first full segment. QUIC finds the size that gets through, so transfers use it until a probe succeeds again.
 
-use super::dial::dial;
 use super::connection::BulkConnection;
-use crate::bounds::{BULK_RETRY, PROBE, PROBE_TIMEOUT, PROBE_PAUSE, UDP_PAYLOAD_MAX};
+use super::dial::dial;
+use crate::bounds::{BULK_RETRY, PROBE, PROBE_PAUSE, PROBE_TIMEOUT, UDP_PAYLOAD_MAX};
 use crate::frame::{Frame, Type};
 use hfcache_base::seam::{Call, MtuFault};
 use hfcache_base::{Error, Kind, NodeId, Result};
@@ -84,7 +84,9 @@ impl Path {
         let verdict = probe(&self.connection).await.unwrap_or_else(|e| {
             // The peer is gone or TCP is blocked. Calls find that out by themselves.
             debug!(op = "probe", %node, error = %e, "cannot probe the path");
-            Some(*self.verdict.borrow()).filter(|old| *old != ProbeResult::Pending).unwrap_or(ProbeResult::Open)
+            Some(*self.verdict.borrow())
+                .filter(|old| *old != ProbeResult::Pending)
+                .unwrap_or(ProbeResult::Open)
         });
         let was_narrow = matches!(self.verdict.send_replace(verdict), ProbeResult::Narrow(_));
         let ProbeResult::Narrow(mtu) = verdict else {

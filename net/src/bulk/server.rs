@@ -39,7 +39,8 @@ pub(crate) async fn accept(services: Arc<Services>, received: Arc<BytesReceived>
                 continue;
             }
         };
-        let permit = strangers.clone().try_acquire_owned().ok().filter(|_| connections.len() < BULK_SERVED_MAX);
+        let permit =
+            strangers.clone().try_acquire_owned().ok().filter(|_| connections.len() < BULK_SERVED_MAX);
         let Some(permit) = permit else {
             counter!("hfcache_rejected_connections_total").increment(1);
             continue;
@@ -164,11 +165,15 @@ async fn serve_one(
     let permit = account.reserve(&frame).await?;
     drop(record);
     let arrival = async {
-        Ok((connection.complete_head(start, frame.head).await?, connection.receive_body(frame.body, received).await?))
+        Ok((
+            connection.complete_head(start, frame.head).await?,
+            connection.receive_body(frame.body, received).await?,
+        ))
     };
     let (head, body) = in_time(&frame, arrival).await?;
     let is_read = service == ServiceId::Shards && body.is_empty();
-    let _reading = if is_read { Some(account.turn_to_read(|| connection.free_buffer()).await?) } else { None };
+    let _reading =
+        if is_read { Some(account.turn_to_read(|| connection.free_buffer()).await?) } else { None };
     if is_read && !connection.is_quiet() {
         return Err(Error::new(Kind::Unavailable, "the caller is gone"));
     }

@@ -136,7 +136,7 @@ impl DatagramCipher {
         let current = self.keys.current();
         if self.from != current {
             self.key = self.run.key(&current)?;
-self.from = current;
+            self.from = current;
         }
         let header = self.run.header(self.counter);
         let mut out = Vec::with_capacity(HEADER + message.len() + TAG);

@@ -1,6 +1,6 @@
 //! Encrypted transport for chitchat.
 
-use super::datagram::{MESSAGE_MAX, DatagramCipher};
+use super::datagram::{DatagramCipher, MESSAGE_MAX};
 use crate::bounds::DATAGRAM_MAX;
 use crate::peers::Peers;
 use anyhow::{Result, anyhow};

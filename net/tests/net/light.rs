@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use hfcache_base::limits::CONNECT_TIMEOUT;
 use hfcache_base::seam::{Call, Health, Net, ServiceId};
 use hfcache_base::{Epoch, Kind, Member, NodeId};
-use hfcache_net::{Directory, Identity, Network, MemberKey};
+use hfcache_net::{Directory, Identity, MemberKey, Network};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;

@@ -38,7 +38,8 @@ fn ask(data: &DataDir, config: &Config, identity: &Identity) -> Result<Identity>
         Some(map) => FirstMembers::serving_replicas(&map),
         None => FirstMembers::load(data)?,
     };
-    let others = serving_replicas.members.iter().filter(|member| member.id != identity.node()).take(TOKEN_SEEDS_MAX);
+    let others =
+        serving_replicas.members.iter().filter(|member| member.id != identity.node()).take(TOKEN_SEEDS_MAX);
     let seeds = others.map(|member| Seed { addr: member.addr, key: member.key }).collect();
     // It only says whom to ask. The cluster knows this node by its key.
     let token = JoinToken::new(identity.cluster(), seeds, Timestamp(0))?;

@@ -9,7 +9,7 @@ use hfcache_base::InodeId;
 use hfcache_base::meta::{Op, Token};
 use hfcache_base::seam::Meta;
 use hfcache_files::Files;
-use hfcache_hub::{ManagedWriter, ManagedSettings};
+use hfcache_hub::{ManagedSettings, ManagedWriter};
 use hfcache_net::Identity;
 use hfcache_raft::consensus::Consensus;
 use std::sync::Arc;

@@ -8,7 +8,7 @@ use crate::health::quorum;
 use crate::running::metadata::Metadata;
 use anyhow::{Context, Result, bail};
 use hfcache_base::seam::{Clock, Health, Meta, Net, Rng};
-use hfcache_base::{Epoch, Kind, HandoverLog};
+use hfcache_base::{Epoch, HandoverLog, Kind};
 use hfcache_raft::consensus::{Consensus, OpenOptions};
 use hfcache_raft::light::{Light, LightOptions};
 use hfcache_raft::member::OpenedSession;
@@ -133,6 +133,7 @@ impl Metadata {
             return false;
         }
         let serving_replicas = FirstMembers::load(data).unwrap_or_default().members;
-        serving_replicas.iter().filter(|replica| net.health(replica.id) == Health::Refuses).count() * 2 > serving_replicas.len()
+        serving_replicas.iter().filter(|replica| net.health(replica.id) == Health::Refuses).count() * 2
+            > serving_replicas.len()
     }
 }

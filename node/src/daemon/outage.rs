@@ -5,7 +5,7 @@ use crate::running::RunningNode;
 use crate::units::later;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::View;
-use hfcache_base::{InodeId, HandoverLog};
+use hfcache_base::{HandoverLog, InodeId};
 use hfcache_files::{IsManaged, only_read_by_last_process};
 use hfcache_hub::is_in_managed_cache;
 use std::sync::atomic::Ordering::Relaxed;

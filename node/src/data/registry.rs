@@ -2,7 +2,7 @@
 //! `/run/hfcache` (root) or `$XDG_RUNTIME_DIR/hfcache`. Stale files do no harm, because the lock of the data directory
 //! decides.
 
-use super::{DataDir, DEFAULT_DIR};
+use super::{DEFAULT_DIR, DataDir};
 use anyhow::{Result, bail};
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};

@@ -45,7 +45,10 @@ pub fn no_serving_replica(raft: &RaftStatus, serving_replicas: &[SocketAddr]) ->
             "no storage node with a quorum responds. `hfcache status` on one of them shows what to do".into()
         }
         None => {
-            format!("no storage node responds. Check that this node can reach one of these: {}", list(serving_replicas))
+            format!(
+                "no storage node responds. Check that this node can reach one of these: {}",
+                list(serving_replicas)
+            )
         }
     }
 }

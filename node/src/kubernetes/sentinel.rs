@@ -17,7 +17,8 @@ pub async fn run(data: DataDir) -> Result<()> {
             Ok(status) => spare::objection(&status, None),
             Err(_) => Some("the node of this machine does not respond".into()),
         };
-        let explain = |reason| format!("drains of storage machines wait, because {reason}; see `hfcache status`");
+        let explain =
+            |reason| format!("drains of storage machines wait, because {reason}; see `hfcache status`");
         probe::report(objection.map(explain).as_deref());
         tokio::time::sleep(INTERVAL).await;
     }

@@ -24,7 +24,7 @@ use crate::socket::short_path;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use hfcache_fuse::kernel::mount_point::{self, is_mounted};
-use hfcache_fuse::kernel::{Mount, Orphan, MountParameters, relay};
+use hfcache_fuse::kernel::{Mount, MountParameters, Orphan, relay};
 use rustix::io::Errno;
 use rustix::net::sockopt::socket_peercred;
 use rustix::net::{
@@ -216,7 +216,12 @@ pub fn find(data: &DataDir) -> Option<FoundMount> {
     let (_dir, path) = short_path(data.path(), SOCKET).ok()?;
     let socket = UnixStream::connect(path).ok()?;
     match receive(&socket) {
-        Ok(Some(Received { kept: GuardState { terms, options, ended_ms, .. }, queues, unfinished, relay })) => {
+        Ok(Some(Received {
+            kept: GuardState { terms, options, ended_ms, .. },
+            queues,
+            unfinished,
+            relay,
+        })) => {
             let guard = Guard { socket: Some(socket), child: None };
             let ended = Duration::from_millis(ended_ms);
             let orphan = Orphan { terms, queues, relay, unfinished };

@@ -59,12 +59,7 @@ pub async fn keep(
     Ok(())
 }
 
-async fn start_guard(
-    listener: &UnixListener,
-    data: &DataDir,
-    point: &Path,
-    timeout: Duration,
-) -> Result<()> {
+async fn start_guard(listener: &UnixListener, data: &DataDir, point: &Path, timeout: Duration) -> Result<()> {
     let node = listener.accept().await?.0.into_std()?;
     node.set_nonblocking(false)?;
     let mut command = tokio::process::Command::from(guard::command(data, point, node));

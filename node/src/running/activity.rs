@@ -1,6 +1,6 @@
 //! What this node is doing: how much is read and written, where and by whom, and how fast it rebuilds data.
 
-use super::repair_speed::{RepairStatus, RepairSpeed};
+use super::repair_speed::{RepairSpeed, RepairStatus};
 use hfcache_base::InodeId;
 use hfcache_base::limits::KIB;
 use hfcache_base::seam::{MonotonicTime, View};

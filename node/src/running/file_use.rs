@@ -54,8 +54,9 @@ pub async fn open_repos(node: &RunningNode) -> Result<BTreeSet<InodeId>> {
     let others: HashSet<NodeId> =
         sessions.iter().map(|session| session.node).filter(|id| *id != node.net.me()).collect();
     let request = StatusRequest { open_repos: true, ..StatusRequest::default() };
-    let asked =
-        others.into_iter().map(|id| ask_for::<HashSet<InodeId>>(node.net.as_ref(), id, &request, REPLY_TIMEOUT));
+    let asked = others
+        .into_iter()
+        .map(|id| ask_for::<HashSet<InodeId>>(node.net.as_ref(), id, &request, REPLY_TIMEOUT));
     let answers = join_all(asked).await;
     let own = node.open_places().await?;
     Ok(answers.into_iter().flatten().flatten().chain(own).collect())
@@ -82,8 +83,9 @@ impl RunningNode {
     pub async fn file_use(&self, ino: InodeId) -> Result<FileUse> {
         let (opens, unsaved) = self.mount.files().map(|files| files.in_use(ino)).unwrap_or_default();
         let content = self.meta.read_known(|view| view.content(ino)).await;
-        let hot_bytes = content
-            .map_or(0, |(attr, content)| self.store.copy_store().bytes_of(LocalKey::of(&attr, &content), attr.size));
+        let hot_bytes = content.map_or(0, |(attr, content)| {
+            self.store.copy_store().bytes_of(LocalKey::of(&attr, &content), attr.size)
+        });
         let mount = self.paths.mount.clone();
         let programs = match opens {
             0 => Vec::new(),

@@ -94,7 +94,8 @@ pub async fn walk(meta: &dyn Meta, top: InodeId, mut visit: impl FnMut(InodeId, 
 pub async fn warm(net: &dyn Net, node: NodeId, parts: &[Part], done: &(dyn Fn(u64) + Sync)) -> Result<()> {
     let mut order = Vec::from_iter(0..parts.len());
     order.sort_by_key(|at| turn_of(*at as u64, PARTS_SPREAD, node.0));
-    let mut reads = stream::iter(order).map(|at| ask(net, node, &parts[at])).buffer_unordered(CONCURRENT_PARTS);
+    let mut reads =
+        stream::iter(order).map(|at| ask(net, node, &parts[at])).buffer_unordered(CONCURRENT_PARTS);
     while let Some(bytes) = reads.next().await {
         done(bytes?);
     }

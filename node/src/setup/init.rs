@@ -3,8 +3,8 @@
 use super::{create_directories, finish};
 use crate::data::DataDir;
 use crate::data::config::Config;
-use crate::units::later;
 use crate::system::RealClock;
+use crate::units::later;
 use anyhow::{Result, bail};
 use hfcache_base::NodeId;
 use hfcache_base::seam::Clock;
@@ -41,11 +41,11 @@ pub fn create(
         data.write_atomic(&data.first_trash(), format!("{trash}\n").as_bytes(), 0o644)?;
     }
     if is_managed {
-data.write_atomic(&data.first_managed(), b"sealed at the first start\n", 0o644)?;
-} else if data.first_managed().exists() {
+        data.write_atomic(&data.first_managed(), b"sealed at the first start\n", 0o644)?;
+    } else if data.first_managed().exists() {
         // From an earlier attempt.
-data.remove(&data.first_managed())?;
-}
+        data.remove(&data.first_managed())?;
+    }
     data.write_atomic(&data.first_directories(), b"made at the first start\n", 0o644)?;
     identity.save(&data.identity())?;
     finish(data, config)?;

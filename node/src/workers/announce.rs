@@ -102,6 +102,9 @@ mod tests {
             [evaluate(1_000, 400, false), evaluate(1_000, 400, true)],
             [Capacity::Unknown, Capacity::Changed]
         );
-        assert_eq!([evaluate(1_000, 990, false), evaluate(0, 400, false)], [Capacity::Same, Capacity::Changed]);
+        assert_eq!(
+            [evaluate(1_000, 990, false), evaluate(0, 400, false)],
+            [Capacity::Same, Capacity::Changed]
+        );
     }
 }

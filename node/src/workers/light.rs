@@ -29,9 +29,13 @@ impl Worker for ReportToReplica {
         let node = &self.node;
         let per_second = self.node.activity.now();
         let is_known = |(reported, at): (Flow, MonotonicTime)| {
-            reported == per_second && per_second == Flow::default() && node.clock.now().since(at) < IDLE_INTERVAL
+            reported == per_second
+                && per_second == Flow::default()
+                && node.clock.now().since(at) < IDLE_INTERVAL
         };
-        if let Some(serving_replica) = node.meta.status().serving_replica.filter(|_| !self.reported.is_some_and(is_known)) {
+        if let Some(serving_replica) =
+            node.meta.status().serving_replica.filter(|_| !self.reported.is_some_and(is_known))
+        {
             // This also keeps cached where the local copies belong, which decides what is evicted first.
             let info = node.traffic().await;
             let busy = Busy { per_second, total: Flow::of_counters(&metrics::counters()) };

@@ -13,7 +13,7 @@ pub mod trim;
 pub mod warm;
 pub mod watch;
 
-use crate::running::node_info::{WorkerStatus, WorkerState, WorkerStates};
+use crate::running::node_info::{WorkerState, WorkerStates, WorkerStatus};
 use hfcache_base::seam::Clock;
 use hfcache_base::{Kind, Result};
 use std::sync::Arc;
@@ -60,9 +60,9 @@ pub async fn run<W: Worker>(mut worker: W, clock: Arc<dyn Clock>, states: Worker
         show(WorkerState::Working, failure.clone());
         match worker.step().await {
             Ok(then) => {
-next = then;
-failure = None;
-},
+                next = then;
+                failure = None;
+            }
             Err(e) => {
                 let error = e.to_string();
                 if e.kind().is_transient() || e.kind() == Kind::Busy || failure.as_ref() == Some(&error) {

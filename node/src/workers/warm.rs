@@ -43,15 +43,19 @@ impl Worker for KeepWarm {
                 .collect())
         };
         let dirs: Vec<(InodeId, Usage)> = self.node.meta.read_known(own).await?;
-        let every =
-            if self.node.metadata.is_light() && !dirs.is_empty() { LIGHT_POLL_INTERVAL } else { POLL_INTERVAL };
+        let every = if self.node.metadata.is_light() && !dirs.is_empty() {
+            LIGHT_POLL_INTERVAL
+        } else {
+            POLL_INTERVAL
+        };
         self.walked.retain(|dir, _| dirs.iter().any(|(other, _)| other == dir));
         self.node.kept.lock().retain(|kept| self.walked.contains_key(&InodeId(kept.directory)));
         for (dir, usage) in dirs {
             let is_due = self.walked.get(&dir).is_none_or(|last| {
                 let rest = last.took * RESTS;
                 let has_work = last.usage != usage || !last.is_complete;
-                self.node.clock.now().since(last.ended) >= if has_work { rest } else { rest.max(WALK_INTERVAL) }
+                self.node.clock.now().since(last.ended)
+                    >= if has_work { rest } else { rest.max(WALK_INTERVAL) }
             });
             if is_due {
                 let (took, kept) = self.keep(dir).await;
@@ -94,9 +98,9 @@ impl KeepWarm {
         let walked = walk(meta.as_ref(), dir, look).await;
         let took = clock.now().since(began);
         self.report(dir, |info| {
-info.bytes = bytes;
-info.of = of;
-});
+            info.bytes = bytes;
+            info.of = of;
+        });
         let done = |bytes| self.report(dir, |info| info.bytes += bytes);
         (took, walked.and(warm(net.as_ref(), net.me(), &missing, &done).await))
     }

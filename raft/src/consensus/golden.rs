@@ -2,23 +2,23 @@
 
 use super::locks::UntilReleased;
 use super::log::records::{
-    AppendReply, EntryRecord, LogIdRecord, Position, RaftCall, SnapshotRecord, SnapshotReply,
-    StoredMembershipRecord, CountReply, TransferReply, VoteRecord, VoteReply, RollbackRecord,
+    AppendReply, CountReply, EntryRecord, LogIdRecord, Position, RaftCall, RollbackRecord, SnapshotRecord,
+    SnapshotReply, StoredMembershipRecord, TransferReply, VoteRecord, VoteReply,
 };
 use super::machine::checksums::{Comparison, StateChecksum};
-use super::rpc::calls::{SubscriberSession, MetaCall, Proposed, Renewal, Renewed};
+use super::rpc::calls::{MetaCall, Proposed, Renewal, Renewed, SubscriberSession};
 use super::types::{Batch, Entry, LogId, Replies, SnapshotMeta, StoredMembership, Types, Vote};
 use crate::delegations::journal_file::{JournalOf, Numbered};
 use crate::delegations::recall::Recall;
 use crate::locks::LocalLockRecord;
 use crate::member::OwnSessionRecord;
 use hfcache_base::golden::Golden;
+use hfcache_base::handover::RequestRecord;
 use hfcache_base::meta::{
     ChunkRef, Command, Extent, FileKind, Journal, JournalEntry, Limit, Lock, LockHolder, LockKind, NewNode,
     Op, Piece, Rate, RenameMode, Reply, SetAttr, SetTime, Share, Subject, Timestamp, Token, TokenUse,
     TrashId, XattrMode,
 };
-use hfcache_base::handover::RequestRecord;
 use hfcache_base::{
     Allowed, ChunkId, InodeId, Kind, NodeId, NodeState, Rights, Scheme, Secret, SessionId, UserRange, wire,
 };
@@ -235,7 +235,8 @@ fn the_log_is_written_as_ever() {
     golden.writes("journal", &JournalOf(SessionId(300)));
     let decision = wire::encode(&decision()).into();
     golden.writes("journal-decision", &Numbered { number: 300, decision });
-    golden.writes("note-session", &OwnSessionRecord { session: SessionId(300), nonce: u64::MAX, restarts: 3 });
+    golden
+        .writes("note-session", &OwnSessionRecord { session: SessionId(300), nonce: u64::MAX, restarts: 3 });
     let held = vec![lock(LockKind::Posix)];
     let early = Some(lock(LockKind::Flock));
     golden.writes("note-lock", &LocalLockRecord { held, early });
@@ -301,7 +302,11 @@ fn messages_are_written_as_ever() {
         MetaCall::Supports(4),
         MetaCall::Compare(vec![StateChecksum { index: 300, sum: 1 << 60 }]),
         MetaCall::RenewGuests {
-            sessions: vec![SubscriberSession { node: NodeId::FIRST_LIGHT, session: SessionId(5), applied: 300 }],
+            sessions: vec![SubscriberSession {
+                node: NodeId::FIRST_LIGHT,
+                session: SessionId(5),
+                applied: 300,
+            }],
             readers: vec![NodeId::FIRST_LIGHT],
         },
     ];

@@ -2,14 +2,14 @@
 
 use super::decisions::ReplicaHost;
 use super::leader::Leader;
-use super::leader::tasks::LeaderTasks;
 use super::leader::reaper::Reaper;
+use super::leader::tasks::LeaderTasks;
 use super::lease::lengthened;
 use super::locks::{LockCalls, LockService};
 use super::log::sizes::LogRetention;
 use super::log::{LogStore, trim};
-use super::machine::store::{self, STATE_FILE, Store};
 use super::machine::checksums::StateChecksum;
+use super::machine::store::{self, STATE_FILE, Store};
 use super::machine::{Raft, StateMachine};
 use super::replica::failure::{check_pages, flush_often, watch_raft};
 use super::replica::follower::Follower;
@@ -17,16 +17,16 @@ use super::replica::rollback::{CountFile, RollbackDetector};
 use super::rpc::network::Network;
 use super::rpc::receiver::{Receiver, Snapshots};
 use crate::delegations::{DelegationChanges, Delegations};
-use crate::serving::{Subscribers, ServingReplica};
 use crate::member::chunk_ids::ChunkIds;
 use crate::member::propose::{ProposalQueue, Proposer};
 use crate::member::request_log::RequestLog;
 use crate::member::{Failure, Participant};
+use crate::serving::{ServingReplica, Subscribers};
 use hfcache_base::limits::{DOWN_OUT, RAFT_ELECTION_MAX, RAFT_ELECTION_MIN, RAFT_HEARTBEAT};
 use hfcache_base::map::VERSIONS_SINCE;
 use hfcache_base::meta::{Op, RaftStatus, Reply};
 use hfcache_base::seam::{Chunks, Clock, Disk, MonotonicTime, Net, Rng, ServiceId};
-use hfcache_base::{Error, Kind, NodeId, HandoverLog, Result, blocking, wire};
+use hfcache_base::{Error, HandoverLog, Kind, NodeId, Result, blocking, wire};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Config, EmptyNode, SnapshotPolicy, StepDownPolicy};
 use parking_lot::Mutex;
@@ -220,7 +220,12 @@ impl Consensus {
         let neighbours = Arc::new(LockCalls::new(net.clone(), store.clone()));
         let member = Participant::new(me, (proposer, chunk_ids), handover, (delegations.clone(), neighbours));
         store.subscribe(member.sink());
-        let serving_replica = Arc::new(ServingReplica::new(subscribers.clone(), follower.clone(), leader.clone(), delegations.clone()));
+        let serving_replica = Arc::new(ServingReplica::new(
+            subscribers.clone(),
+            follower.clone(),
+            leader.clone(),
+            delegations.clone(),
+        ));
         let this = Arc::new(Self {
             me,
             clock: clock.clone(),
@@ -245,7 +250,8 @@ impl Consensus {
         let raft = this.raft.clone();
         let store = this.store.clone();
         let leader = this.leader.clone();
-        let receiver = Receiver::new(raft, snapshots, clock.clone(), silent_until, store, leader, rollback_detector);
+        let receiver =
+            Receiver::new(raft, snapshots, clock.clone(), silent_until, store, leader, rollback_detector);
         net.serve(ServiceId::Raft, Arc::new(receiver));
         net.serve(ServiceId::Meta, this.leader.clone());
         let locks = this.member.locks.clone();
@@ -421,7 +427,10 @@ impl Consensus {
     /// leadership and syncs the state. If it fails, everything is still in the log.
     pub async fn shutdown(&self, keeps_session: bool) -> Result<()> {
         // Their leases are part of this node's.
-        tokio::join!(self.serving_replica.close(), self.member.close_session(keeps_session, self.delegations.end()));
+        tokio::join!(
+            self.serving_replica.close(),
+            self.member.close_session(keeps_session, self.delegations.end())
+        );
         self.follower.give_back().await;
         self.hand_over().await;
         self.stop().await;

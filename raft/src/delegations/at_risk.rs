@@ -1,10 +1,10 @@
 //! Which inodes are concerned by decisions that are not in the log yet. If these decisions are lost, programs must not go on
 //! as if nothing had happened. This is kept in the handover log, because the journal itself may be what is lost.
 
-use hfcache_base::meta::{JournalEntry, Op};
 use hfcache_base::handover::{Changes, Loss, Topic};
+use hfcache_base::meta::{JournalEntry, Op};
 use hfcache_base::seam::View;
-use hfcache_base::{Error, InodeId, Kind, HandoverLog, Result, SessionId};
+use hfcache_base::{Error, HandoverLog, InodeId, Kind, Result, SessionId};
 use std::collections::BTreeSet;
 use std::ops::RangeBounds;
 use std::sync::Arc;

@@ -3,8 +3,8 @@
 use super::Light;
 use crate::consensus::Consensus;
 use crate::consensus::machine::store::position;
-use crate::serving::parts::OF_INODE;
 use crate::kv::Table;
+use crate::serving::parts::OF_INODE;
 use crate::state::record::{self, InodeHead};
 use crate::state::{StateView, key};
 use hfcache_base::Result;

@@ -1,7 +1,7 @@
 //! The rows that a light member has. Pure, and a clone costs nothing, so each reader has its own snapshot.
 
-use crate::serving::calls::{LAST_HASH, StatePart, StateRow, Want};
 use crate::kv::{Key, Table, Value};
+use crate::serving::calls::{LAST_HASH, StatePart, StateRow, Want};
 use crate::state::key;
 use crate::state::record::{self, InodeHead};
 use hfcache_base::InodeId;

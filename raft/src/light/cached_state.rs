@@ -6,11 +6,11 @@ use crate::consensus::machine::disk_space;
 use crate::consensus::rpc::calls::{MetaCall, Proposed};
 use crate::consensus::types::Batch;
 use crate::delegations::pending::PendingRows;
-use crate::serving::calls::{QueryReply, ReplicaCall, StateRow, WANTS_MAX, Want};
 use crate::kv::Memory;
 use crate::member::query::Query;
 use crate::member::route::{Route, backoff};
 use crate::member::session::OwnSession;
+use crate::serving::calls::{QueryReply, ReplicaCall, StateRow, WANTS_MAX, Want};
 use crate::state::{LockRecord, StateView};
 use async_trait::async_trait;
 use hfcache_base::limits::{CALL_TIMEOUT, IDLE_AFTER, OPERATION_TIMEOUT};
@@ -164,9 +164,18 @@ impl CachedState {
         self.until(|| self.progress.borrow().applied >= index).await;
     }
 
-    pub async fn call<T: Versioned>(&self, serving_replica: NodeId, call: &ReplicaCall, deadline: Duration) -> Result<T> {
+    pub async fn call<T: Versioned>(
+        &self,
+        serving_replica: NodeId,
+        call: &ReplicaCall,
+        deadline: Duration,
+    ) -> Result<T> {
         wire::decode(
-            &self.net.call(serving_replica, Call::new(ServiceId::Home, wire::encode(call)), deadline).await?.body,
+            &self
+                .net
+                .call(serving_replica, Call::new(ServiceId::Home, wire::encode(call)), deadline)
+                .await?
+                .body,
         )
     }
 
@@ -208,7 +217,8 @@ impl CachedState {
 
     /// The rows that answer a query, and when they are settled.
     pub async fn answer(&self, query: Query, is_exact: bool, deadline: Duration) -> Result<(Memory, u64)> {
-        let QueryReply { rows, settles_at } = self.ask(&ReplicaCall::Query { query, is_exact }, deadline).await?;
+        let QueryReply { rows, settles_at } =
+            self.ask(&ReplicaCall::Query { query, is_exact }, deadline).await?;
         Ok((StateRow::collect(&rows)?, settles_at))
     }
 }

@@ -12,15 +12,14 @@
 
 mod audit;
 mod cache;
+mod cached_state;
 mod decisions;
 mod evict;
-mod cached_state;
 mod snapshot;
 mod sync;
 mod view;
 
 use crate::delegations::{DelegationChanges, Delegations};
-use crate::serving::calls::{ReplicaCall, Want};
 use crate::locks::Neighbours;
 use crate::member::chunk_ids::ChunkIds;
 use crate::member::propose::Proposer;
@@ -28,7 +27,9 @@ use crate::member::request_log::RequestLog;
 use crate::member::route::Route;
 use crate::member::session::session_ended;
 use crate::member::{Failure, Participant};
+use crate::serving::calls::{ReplicaCall, Want};
 use async_trait::async_trait;
+use cached_state::CachedState;
 use decisions::LightHost;
 use hfcache_base::limits::{IDLE_RENEW, READ_LEASE};
 use hfcache_base::meta::{LockHolder, Op, RaftStatus, Reply, SharedMap};
@@ -36,8 +37,7 @@ use hfcache_base::planted::{Bug, planted};
 use hfcache_base::seam::{
     ChangeSink, Chunks, Clock, Disk, FileLocks, Meta, MonotonicTime, Net, Rng, ServiceId, View,
 };
-use hfcache_base::{ChunkId, InodeId, NodeId, HandoverLog, Result, wire};
-use cached_state::CachedState;
+use hfcache_base::{ChunkId, HandoverLog, InodeId, NodeId, Result, wire};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -162,7 +162,8 @@ impl Light {
         let serving_replica = self.cached_state.known.lock().serving_replica;
         // With the session, the kernel keeps its caches.
         if let Some((serving_replica, ticket)) = serving_replica.filter(|_| !keeps_session)
-            && let Err(e) = self.cached_state.call::<()>(serving_replica, &ReplicaCall::Leave(ticket), READ_LEASE).await
+            && let Err(e) =
+                self.cached_state.call::<()>(serving_replica, &ReplicaCall::Leave(ticket), READ_LEASE).await
         {
             tracing::debug!(error = %e, "cannot return lease");
         }

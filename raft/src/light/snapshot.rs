@@ -2,9 +2,9 @@
 
 use super::cache::{Cache, PartId, is_seen_by_programs, want_for};
 use crate::delegations::pending::{JournalEnd, WithDecisions};
+use crate::kv::{Memory, PairVisitor, Read, Table, Value};
 use crate::serving::calls::{LAST_HASH, Want};
 use crate::serving::parts::inode_of;
-use crate::kv::{Memory, PairVisitor, Read, Table, Value};
 use crate::state::{key, record};
 use hfcache_base::planted::{Bug, planted};
 use hfcache_base::seam::MonotonicTime;

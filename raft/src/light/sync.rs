@@ -2,16 +2,16 @@
 //! cross a change.
 
 use super::cache::Cache;
-use super::evict::{Evictor, IDLE_MIN};
 use super::cached_state::{CachedState, Progress};
+use super::evict::{Evictor, IDLE_MIN};
 use crate::consensus::lease::{lengthened, shortened};
 use crate::delegations::pending::PendingRows;
-use crate::serving::calls::{
-    QueryReply, Attach, CachedInodes, ReplicaCall, Moved, SessionUpdate, StatePart, StateRow, SyncRequest, Synced,
-    WANTS_MAX, Want,
-};
 use crate::member::query::Query;
 use crate::member::route::Route;
+use crate::serving::calls::{
+    Attach, CachedInodes, Moved, QueryReply, ReplicaCall, SessionUpdate, StatePart, StateRow, SyncRequest,
+    Synced, WANTS_MAX, Want,
+};
 use crate::state::{self, StateView};
 use futures::FutureExt;
 use futures::future::join_all;
@@ -78,7 +78,12 @@ impl Syncer {
                 Ok(true) => {
                     self.attach_timeout = SLOW_AFTER;
                     let error = self.follow().await;
-                    let serving_replica = self.cached_state.known.lock().serving_replica.map(|(serving_replica, _)| serving_replica);
+                    let serving_replica = self
+                        .cached_state
+                        .known
+                        .lock()
+                        .serving_replica
+                        .map(|(serving_replica, _)| serving_replica);
                     self.silent = serving_replica.filter(|_| error.kind() == Kind::TimedOut);
                     tracing::info!(%error, "looking for a home");
                 }
@@ -112,10 +117,12 @@ impl Syncer {
             // One at a time, because the present serving replica may still answer what readers need.
             let serving_replica = self.cached_state.known.lock().serving_replica;
             nodes.retain(|node| {
-                serving_replica.is_none_or(|(serving_replica, _)| serving_replica != *node) && self.cached_state.net.health(*node) == Health::Up
+                serving_replica.is_none_or(|(serving_replica, _)| serving_replica != *node)
+                    && self.cached_state.net.health(*node) == Health::Up
             });
-            nodes =
-                Vec::from_iter(nodes.get(self.cached_state.rng.next_u64() as usize % nodes.len().max(1)).copied());
+            nodes = Vec::from_iter(
+                nodes.get(self.cached_state.rng.next_u64() as usize % nodes.len().max(1)).copied(),
+            );
         }
         for node in nodes {
             match self.attach(node, needs_quorum).await {
@@ -137,7 +144,12 @@ impl Syncer {
         let request = SyncRequest {
             ticket: cached_state.rng.next_u64(),
             attach: Some(Attach { version: self.version, needs_quorum }),
-            wants: cached_state.in_use(&cached_state.cache()).into_iter().take(WANTS_MAX).map(Want::Inode).collect(),
+            wants: cached_state
+                .in_use(&cached_state.cache())
+                .into_iter()
+                .take(WANTS_MAX)
+                .map(Want::Inode)
+                .collect(),
             forgotten: Vec::new(),
             timeout: Duration::ZERO,
             ..self.request()
@@ -154,22 +166,30 @@ impl Syncer {
         let sinks = cached_state.sinks.read().clone();
         sinks.iter().for_each(|sink| sink.replaced());
         self.finish(&request, &reply, sent).await;
-        cached_state.want(&Vec::from_iter(cached_state.in_use(&cached_state.cache()).into_iter().map(Want::Inode)));
+        cached_state
+            .want(&Vec::from_iter(cached_state.in_use(&cached_state.cache()).into_iter().map(Want::Inode)));
         Ok(())
     }
 
     /// Also returns what is still valid of the cache.
-    async fn send_first(&mut self, serving_replica: NodeId, request: &SyncRequest) -> Result<(Cache, Synced)> {
+    async fn send_first(
+        &mut self,
+        serving_replica: NodeId,
+        request: &SyncRequest,
+    ) -> Result<(Cache, Synced)> {
         let cached_state = &self.cached_state;
         let mut cache = cached_state.cache();
         if cached_state.map().version() < MOVES_SINCE || cache.bytes() == 0 {
-            let reply = cached_state.call(serving_replica, &ReplicaCall::Sync(request.clone()), self.attach_timeout).await?;
+            let reply = cached_state
+                .call(serving_replica, &ReplicaCall::Sync(request.clone()), self.attach_timeout)
+                .await?;
             self.forgotten.clear();
             return Ok((Cache::default(), reply));
         }
         let cached = CachedInodes { index: cached_state.known.lock().index, inodes: cache.inodes() };
         let call = ReplicaCall::Move(request.clone(), cached);
-        let Moved { outdated, synced } = cached_state.call(serving_replica, &call, self.attach_timeout).await?;
+        let Moved { outdated, synced } =
+            cached_state.call(serving_replica, &call, self.attach_timeout).await?;
         self.forgotten.clear();
         if outdated.len() == cache.inodes().len() {
             return Ok((Cache::default(), synced));
@@ -190,9 +210,9 @@ impl Syncer {
         loop {
             match self.sync_once().await {
                 Ok(()) => {
-answered = cached_state.clock.now();
-tries = 0;
-},
+                    answered = cached_state.clock.now();
+                    tries = 0;
+                }
                 // Whoever waits for these parts gets a timeout.
                 Err(e) if e.kind() == Kind::TooLarge => {
                     tracing::warn!(error = %e, "cannot fetch metadata");
@@ -454,8 +474,9 @@ tries = 0;
         }
         let now = cached_state.clock.now();
         let mut known = cached_state.known.lock();
-        known.lease =
-            known.lease.max(reply.lease.map_or(MonotonicTime::default(), |lease| sent.after(shortened(lease))));
+        known.lease = known
+            .lease
+            .max(reply.lease.map_or(MonotonicTime::default(), |lease| sent.after(shortened(lease))));
         known.quorum = if reply.has_quorum { Some(now) } else { None };
         let is_refused = request.wants_lease && known.lease <= now;
         self.refused = if is_refused { self.refused.saturating_add(1) } else { 0 };

@@ -130,8 +130,9 @@ impl View for LightView {
         let is_exact = cached_state.known.lock().lease > cached_state.clock.now();
         Some(Box::pin(async move {
             for some in queries.chunks(CONCURRENT_QUERIES) {
-                let asked =
-                    try_join_all(some.iter().map(|query| cached_state.answer(query.clone(), is_exact, deadline)));
+                let asked = try_join_all(
+                    some.iter().map(|query| cached_state.answer(query.clone(), is_exact, deadline)),
+                );
                 let asked = cached_state.session.unless_lost(asked).await?;
                 answers.extend(
                     some.iter().zip(asked).map(|(query, (rows, at))| (query.clone(), Arc::new(rows), at)),

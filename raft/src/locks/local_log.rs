@@ -1,9 +1,9 @@
 //! Handover records of the locks that only this node knows about, for the next process of this node.
 
 use crate::state::lock_rules::HeldLocks;
-use hfcache_base::meta::Lock;
 use hfcache_base::handover::Topic;
-use hfcache_base::{InodeId, HandoverLog, Result, versioned};
+use hfcache_base::meta::Lock;
+use hfcache_base::{HandoverLog, InodeId, Result, versioned};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 

@@ -36,12 +36,12 @@ use crate::state::lock_rules::normal;
 use async_trait::async_trait;
 use hfcache_base::meta::{Applied, Change, Lock, LockHolder, LockKind, Op, Reply};
 use hfcache_base::seam::{Clock, MonotonicTime, Unlocked};
-use hfcache_base::{Error, InodeId, Kind, HandoverLog, Result, SessionId};
+use hfcache_base::{Error, HandoverLog, InodeId, Kind, Result, SessionId};
 use local_log::LocalLockLog;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
-use table::{Attempt, LockTable, Place, LockOutcome};
+use table::{Attempt, LockOutcome, LockTable, Place};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 

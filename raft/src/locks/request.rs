@@ -1,7 +1,7 @@
 //! The life of one request: tried locally, proposed, cancelled, undone. Never holds the table's mutex across an
 //! `await`.
 
-use super::table::{Attempt, Place, LockOutcome};
+use super::table::{Attempt, LockOutcome, Place};
 use super::{Inner, PROBE, RECALL_TIMEOUT};
 use hfcache_base::meta::{Lock, LockHolder, LockKind, LockReply, Op, Reply};
 use hfcache_base::seam::Unlocked;

@@ -146,7 +146,12 @@ impl LockTable {
         }
     }
 
-    pub fn register(&mut self, ino: InodeId, lock: Lock, place: Place) -> (u64, oneshot::Receiver<LockOutcome>) {
+    pub fn register(
+        &mut self,
+        ino: InodeId,
+        lock: Lock,
+        place: Place,
+    ) -> (u64, oneshot::Receiver<LockOutcome>) {
         let id = self.number();
         let (tell, outcome) = oneshot::channel();
         self.requests.insert(id, Request { ino, lock, place, tell });
@@ -161,7 +166,13 @@ impl LockTable {
     }
 
     /// Notifies the oldest request for exactly this lock; `false` if there is none.
-    fn notify_first(&mut self, ino: InodeId, lock: &Lock, at: impl Fn(Place) -> bool, outcome: LockOutcome) -> bool {
+    fn notify_first(
+        &mut self,
+        ino: InodeId,
+        lock: &Lock,
+        at: impl Fn(Place) -> bool,
+        outcome: LockOutcome,
+    ) -> bool {
         let mut of_inode = self.requests.iter();
         let found = of_inode.find(|(_, r)| r.ino == ino && r.lock == *lock && at(r.place)).map(|(id, _)| *id);
         found.is_some_and(|id| self.notify(id, outcome))

@@ -12,10 +12,10 @@ use crate::locks::{LocalLocks, Neighbours, Propose};
 use crate::state;
 use async_trait::async_trait;
 use chunk_ids::ChunkIds;
-use hfcache_base::meta::{Lock, LockHolder, LockKind, Op, Reply};
 use hfcache_base::handover::{OLD_FILES, Topic};
+use hfcache_base::meta::{Lock, LockHolder, LockKind, Op, Reply};
 use hfcache_base::seam::{ChangeSink, Clock, FileLocks, Unlocked};
-use hfcache_base::{Error, InodeId, Kind, NodeId, HandoverLog, Result, SessionId, versioned};
+use hfcache_base::{Error, HandoverLog, InodeId, Kind, NodeId, Result, SessionId, versioned};
 use locks::{LockChanges, LockReplica};
 use propose::Proposer;
 use query::Query;
@@ -96,7 +96,8 @@ impl Participant {
         let requests = proposer.requests.clone();
         let replica = Arc::new(LockReplica(route.clone()));
         let runtime = tokio::runtime::Handle::current();
-        let locks = LocalLocks::new(for_locks.0, replica, for_locks.1, clock.clone(), runtime, handover.clone());
+        let locks =
+            LocalLocks::new(for_locks.0, replica, for_locks.1, clock.clone(), runtime, handover.clone());
         Self {
             me,
             clock,

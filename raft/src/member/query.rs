@@ -49,10 +49,12 @@ impl Query {
             Self::Common(node) => view.map().and(view.rates()).and(view.light_member(node)).map(drop),
             Self::NextNonce(node) => state::next_nonce(&recording, node).map(drop),
             Self::OfSession(session) => {
-                let replies =
-                    state::record::scan_prefix(&recording, Table::Reply, &key::session(session), &mut |_, _| {
-                        true
-                    });
+                let replies = state::record::scan_prefix(
+                    &recording,
+                    Table::Reply,
+                    &key::session(session),
+                    &mut |_, _| true,
+                );
                 replies.and(state::locks_of(&recording, session)).map(drop)
             }
             Self::KeptFor(session) => view.kept_for(session).map(drop),

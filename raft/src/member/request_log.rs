@@ -8,7 +8,7 @@
 use crate::kv::Read;
 use crate::state;
 use hfcache_base::handover::{RequestRecord, Topic};
-use hfcache_base::{Error, Kind, HandoverLog, Result, SessionId};
+use hfcache_base::{Error, HandoverLog, Kind, Result, SessionId};
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -35,7 +35,8 @@ impl RequestLog {
                 earlier.insert(request, record);
             }
         }
-        let proposed = |record: &RequestRecord| if let RequestRecord::Proposed(s) = record { Some(*s) } else { None };
+        let proposed =
+            |record: &RequestRecord| if let RequestRecord::Proposed(s) = record { Some(*s) } else { None };
         Ok(earlier.values().filter_map(proposed).collect())
     }
 

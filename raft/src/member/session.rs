@@ -75,9 +75,9 @@ impl OwnSession {
     /// It was opened by a command that was proposed at `asked`.
     pub fn opened(&self, id: SessionId, asked: MonotonicTime) {
         self.state.send_modify(|s| {
-s.id = Some(id);
-s.asked = Some(asked);
-});
+            s.id = Some(id);
+            s.asked = Some(asked);
+        });
         self.awake.notify_one();
     }
 

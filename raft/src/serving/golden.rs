@@ -1,8 +1,8 @@
 //! The messages between light members and their serving replicas, as they are on the wire.
 
 use super::calls::{
-    QueryReply, Attach, CachedInodes, ReplicaCall, Moved, SessionUpdate, StatePart, StateRow, SyncRequest, Synced,
-    Want,
+    Attach, CachedInodes, Moved, QueryReply, ReplicaCall, SessionUpdate, StatePart, StateRow, SyncRequest,
+    Synced, Want,
 };
 use crate::kv::Table;
 use crate::member::query::Query;
@@ -138,7 +138,8 @@ fn messages_are_written_as_ever() {
         ..Synced::default()
     });
     golden.writes("answered", &QueryReply { rows, settles_at: 299 });
-    let tables = (0..=u8::MAX).map_while(|n| wire::decode::<QueryReply>(&[9, 1, n, 0, 0, 0]).ok()?.rows.pop());
+    let tables =
+        (0..=u8::MAX).map_while(|n| wire::decode::<QueryReply>(&[9, 1, n, 0, 0, 0]).ok()?.rows.pop());
     golden.variants("table", tables.map(|row| row.table), |table| QueryReply {
         rows: vec![StateRow::new(table, b"", None)],
         settles_at: 0,

@@ -8,22 +8,22 @@ pub(crate) mod calls;
 mod deciders;
 #[cfg(test)]
 mod golden;
-mod subscribers;
 mod history;
 pub(crate) mod parts;
+mod subscribers;
 
 pub(crate) use subscribers::Subscribers;
 
 use crate::consensus::leader::Leader;
 use crate::consensus::lease::settle::ChangeKey;
 use crate::consensus::replica::follower::Follower;
-use crate::consensus::rpc::calls::{SubscriberSession, MetaCall};
+use crate::consensus::rpc::calls::{MetaCall, SubscriberSession};
 use crate::delegations::Delegations;
 use crate::member::route::Route;
 use crate::state::{self, StateView};
 use async_trait::async_trait;
 use bytes::Bytes;
-use calls::{QueryReply, Attach, CachedInodes, ReplicaCall, Moved, StateRow, SyncRequest, Synced, WANTS_MAX};
+use calls::{Attach, CachedInodes, Moved, QueryReply, ReplicaCall, StateRow, SyncRequest, Synced, WANTS_MAX};
 use hfcache_base::limits::{
     CALL_BODY_MAX, CALL_TIMEOUT, IDLE_RENEW, LEASE_RENEW, READ_LEASE, SESSION_LEASE, Tuning,
 };
@@ -123,7 +123,8 @@ impl ServingReplica {
         if planted(Bug::LongLease) {
             lease = Some(clock.now().after(READ_LEASE));
         }
-        let mut reply = self.subscribers.answer(id, &request, arrived, lease.filter(|_| request.wants_lease))?;
+        let mut reply =
+            self.subscribers.answer(id, &request, arrived, lease.filter(|_| request.wants_lease))?;
         if store.is_broken() {
             return Err(Error::new(Kind::Io, "the state of this node is damaged"));
         }

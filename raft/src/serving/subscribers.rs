@@ -162,12 +162,12 @@ impl Registry {
     fn state_for(&mut self, id: SubscriberId, request: &SyncRequest) -> Result<(Reader, u64)> {
         let next = self.subscriber(id)?.due.front().map(|written| written.index);
         if !request.stays {
-Ok(self.now.clone())
-} else if next == Some(self.now.1) {
-Ok(self.before.clone())
-} else {
-Err(Error::new(Kind::Changed, "that state is gone"))
-}
+            Ok(self.now.clone())
+        } else if next == Some(self.now.1) {
+            Ok(self.before.clone())
+        } else {
+            Err(Error::new(Kind::Changed, "that state is gone"))
+        }
     }
 }
 
@@ -195,7 +195,11 @@ impl Subscribers {
     }
 
     /// Records a request. Returns what signals updates for it, unless there are some.
-    pub(super) fn arrive(&self, id: SubscriberId, request: &SyncRequest) -> Result<Option<watch::Receiver<()>>> {
+    pub(super) fn arrive(
+        &self,
+        id: SubscriberId,
+        request: &SyncRequest,
+    ) -> Result<Option<watch::Receiver<()>>> {
         let mut table = self.table.lock();
         if request.applied > table.now.1 {
             return Err(Error::new(Kind::Unavailable, "this node is behind"));
@@ -203,7 +207,9 @@ impl Subscribers {
         if let Some(attach) = request.attach {
             let now = self.clock.now();
             let of_node = (id.0, 0)..=(id.0, u64::MAX);
-            let is_left = |other: &SubscriberId, subscriber: &mut Subscriber| other.1 != id.1 && subscriber.lease <= now;
+            let is_left = |other: &SubscriberId, subscriber: &mut Subscriber| {
+                other.1 != id.1 && subscriber.lease <= now
+            };
             if table.subscribers.range(of_node.clone()).count() >= TICKETS_MAX
                 && table.subscribers.extract_if(of_node, is_left).count() == 0
             {
@@ -265,7 +271,9 @@ impl Subscribers {
     ) -> Result<Synced> {
         // Usually no transaction comes between, and then none has to wait for this.
         let (state, read_at) = self.table.lock().state_for(id, request)?;
-        let has = |ino| self.table.lock().subscribers.get(&id).is_some_and(|subscriber| subscriber.inodes.contains(&ino));
+        let has = |ino| {
+            self.table.lock().subscribers.get(&id).is_some_and(|subscriber| subscriber.inodes.contains(&ino))
+        };
         let mut fetched = parts::read(&state, &request.wants, &has)?;
         let mut table = self.table.lock();
         let (state, index) = table.state_for(id, request)?;
@@ -339,7 +347,11 @@ impl Subscribers {
         for ((node, _), subscriber) in &mut table.subscribers {
             if let Some(session) = subscriber.session.filter(|_| !subscriber.is_forwarded) {
                 subscriber.is_forwarded = true;
-                sessions.push(SubscriberSession { node: *node, session, applied: subscriber.heard.borrow().applied });
+                sessions.push(SubscriberSession {
+                    node: *node,
+                    session,
+                    applied: subscriber.heard.borrow().applied,
+                });
             }
             if subscriber.lease > now && readers.len() < 2 && !readers.contains(node) {
                 readers.push(*node);
@@ -349,10 +361,16 @@ impl Subscribers {
     }
 
     /// The leader has answered a call for these sessions that was sent at `asked`. `ended` is `None` if it has not.
-    pub(super) fn renewed(&self, sessions: &[SubscriberSession], asked: MonotonicTime, ended: Option<&[u64]>) {
+    pub(super) fn renewed(
+        &self,
+        sessions: &[SubscriberSession],
+        asked: MonotonicTime,
+        ended: Option<&[u64]>,
+    ) {
         let mut table = self.table.lock();
         for SubscriberSession { node, session, .. } in sessions {
-            let of_node = table.subscribers.range_mut((*node, 0)..=(*node, u64::MAX)).map(|(_, subscriber)| subscriber);
+            let of_node =
+                table.subscribers.range_mut((*node, 0)..=(*node, u64::MAX)).map(|(_, subscriber)| subscriber);
             for subscriber in of_node.filter(|subscriber| subscriber.session == Some(*session)) {
                 match ended {
                     None => subscriber.is_forwarded = false,
@@ -384,11 +402,19 @@ impl Subscribers {
         let mut table = self.table.lock();
         table.is_closed = true;
         table.subscribers.values().for_each(|subscriber| subscriber.updates.send_replace(()));
-        table.subscribers.values().map(|subscriber| subscriber.lease).fold(self.quarantine, MonotonicTime::max)
+        table
+            .subscribers
+            .values()
+            .map(|subscriber| subscriber.lease)
+            .fold(self.quarantine, MonotonicTime::max)
     }
 
     /// Resolves when each of these members has applied an index, or has lost its lease.
-    fn confirmed(&self, index: u64, readers: Vec<(watch::Receiver<LastRequest>, MonotonicTime)>) -> Option<Wait> {
+    fn confirmed(
+        &self,
+        index: u64,
+        readers: Vec<(watch::Receiver<LastRequest>, MonotonicTime)>,
+    ) -> Option<Wait> {
         let clock = self.clock.clone();
         let quarantine = self.quarantine;
         if readers.is_empty() && clock.now() >= quarantine {
@@ -433,7 +459,8 @@ impl RowSink for Subscribers {
         for ((node, _), subscriber) in subscribers {
             let concerns_decisions = subscriber.note(&updates, index);
             let has_any = concerns_decisions || subscriber.has_any(&inodes);
-            let is_urgent = concerns_decisions || urgent.iter().any(|change| subscriber.is_notified(*node, change));
+            let is_urgent =
+                concerns_decisions || urgent.iter().any(|change| subscriber.is_notified(*node, change));
             if has_any && subscriber.lease > now {
                 readers.push((subscriber.heard.subscribe(), subscriber.lease));
             }
@@ -471,7 +498,11 @@ impl RowSink for Subscribers {
         table.subscribers.values_mut().for_each(Subscriber::void);
         self.confirmed(
             u64::MAX,
-            table.subscribers.values().map(|subscriber| (subscriber.heard.subscribe(), subscriber.lease)).collect(),
+            table
+                .subscribers
+                .values()
+                .map(|subscriber| (subscriber.heard.subscribe(), subscriber.lease))
+                .collect(),
         )
     }
 }

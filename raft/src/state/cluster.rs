@@ -207,12 +207,12 @@ impl Executor<'_> {
         planned.0.remove(&node);
         planned.0.extend(until.map(|until| (node, until)));
         if !planned.0.is_empty() {
-self.put(Table::Single, key::MAINTENANCE, &planned)
-} else if was_empty {
-Ok(())
-} else {
-self.delete(Table::Single, key::MAINTENANCE)
-}
+            self.put(Table::Single, key::MAINTENANCE, &planned)
+        } else if was_empty {
+            Ok(())
+        } else {
+            self.delete(Table::Single, key::MAINTENANCE)
+        }
     }
 
     /// Stores a changed map under a new epoch.

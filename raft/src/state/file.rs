@@ -116,7 +116,13 @@ impl Executor<'_> {
     }
 
     /// Writes pieces into a file, shifted by `shift` bytes.
-    fn write_pieces(&mut self, inode: &mut Inode, pieces: &[Piece], shift: u64, delta: &mut Delta) -> Result<()> {
+    fn write_pieces(
+        &mut self,
+        inode: &mut Inode,
+        pieces: &[Piece],
+        shift: u64,
+        delta: &mut Delta,
+    ) -> Result<()> {
         for piece in pieces {
             match piece {
                 Piece::Inline(bytes) => {

@@ -18,6 +18,7 @@
 //! bytes everywhere. A command that fails changes nothing but its remembered reply, unless it recalls the
 //! reservations of a quota.
 
+mod anonymous;
 mod cluster;
 mod delegation;
 mod executor;
@@ -28,7 +29,6 @@ pub(crate) mod key;
 pub(crate) mod light;
 pub(crate) mod lock_rules;
 mod locks;
-mod anonymous;
 mod namespace;
 pub(crate) mod record;
 mod rights;

@@ -10,7 +10,7 @@ use hfcache_base::meta::{
     Trashed, Usage,
 };
 use hfcache_base::seam::{ChangeSink, Clock, FileLocks, Meta, MonotonicTime, Unlocked, View};
-use hfcache_base::{ChunkId, Error, InodeId, Kind, NodeId, HandoverLog, Result, Rights, SessionId};
+use hfcache_base::{ChunkId, Error, HandoverLog, InodeId, Kind, NodeId, Result, Rights, SessionId};
 use hfcache_raft::kv::Memory;
 use hfcache_raft::kv::Overlay;
 use hfcache_raft::locks::{LocalLocks, Neighbours, Propose, Replica};

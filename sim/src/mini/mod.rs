@@ -11,7 +11,7 @@ use async_trait::async_trait;
 use chunks::{MemChunks, Store};
 use hfcache_base::meta::{Attr, Lock, LockKind, NewNode, RenameMode, SetAttr, Timestamp, XattrMode};
 use hfcache_base::seam::{Clock, LocalFile, MonotonicTime, Rng};
-use hfcache_base::{InodeId, HandoverLog, Result};
+use hfcache_base::{HandoverLog, InodeId, Result};
 use hfcache_files::{
     Allocate, Caller, Data, Entry, Files, FilesOptions, FrontCache, Handle, OpenMode, Row, WriteFlags,
 };

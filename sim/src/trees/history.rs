@@ -63,7 +63,11 @@ impl History {
     /// `from`: [`History::answered`] before the look began.
     pub fn observe(&mut self, facts: Facts, from: usize) {
         let to = self.steps.len();
-        self.looks.extend(facts.into_iter().map(|(fact, value)| Observation { fact, value, steps: from..=to }));
+        self.looks.extend(facts.into_iter().map(|(fact, value)| Observation {
+            fact,
+            value,
+            steps: from..=to,
+        }));
     }
 
     fn value(&self, fact: Fact, steps: usize) -> u32 {

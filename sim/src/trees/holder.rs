@@ -70,7 +70,12 @@ pub struct Holder<'a> {
 
 impl<'a> Holder<'a> {
     /// `number` must be unique, and not 0.
-    pub async fn open(machine: &'a Machine, node: &Running, rng: &'a SeededRng, number: usize) -> Result<Self> {
+    pub async fn open(
+        machine: &'a Machine,
+        node: &Running,
+        rng: &'a SeededRng,
+        number: usize,
+    ) -> Result<Self> {
         let files = &node.files;
         let caller = Caller::default();
         let name = number.to_string();
@@ -134,9 +139,9 @@ impl<'a> Holder<'a> {
             let is_same = |new: &&Arc<Handle>| (new.id(), new.ino()) == (self.handle.id(), self.handle.ino());
             match next.reopened.iter().find(is_same).cloned() {
                 Some(handle) => {
-self.node = next;
-self.handle = handle;
-},
+                    self.node = next;
+                    self.handle = handle;
+                }
                 None => self.is_gone = true,
             }
         }

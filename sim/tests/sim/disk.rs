@@ -5,8 +5,8 @@
 use hfcache_base::Kind;
 use hfcache_base::seam::Disk;
 use hfcache_sim::SimDisk;
-use hfcache_sim::seeded_rng::SeededRng;
 use hfcache_sim::power::Power;
+use hfcache_sim::seeded_rng::SeededRng;
 use std::path::Path;
 
 const PAGE: u64 = 4_096;

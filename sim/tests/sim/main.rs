@@ -2,7 +2,7 @@
 
 mod crowd;
 mod disk;
-mod link;
 mod handover;
+mod link;
 mod seeds;
 mod sessions;

@@ -59,8 +59,11 @@ impl CopyStore {
         self.load_packs();
         for (at, cache_dir) in self.cache_dirs.iter().enumerate() {
             let is_broken = cache_dir.broken().is_some();
-            let is_due =
-                if is_broken { maintenance.round.is_multiple_of(RETRY_ROUNDS) } else { cache_dir.take_failure() };
+            let is_due = if is_broken {
+                maintenance.round.is_multiple_of(RETRY_ROUNDS)
+            } else {
+                cache_dir.take_failure()
+            };
             if is_due {
                 let claimed = if is_broken && at > 0 { cache_dir.claim() } else { Ok(()) };
                 if !cache_dir.tested(claimed.and_then(|()| cache_dir.probe())) {
@@ -68,7 +71,8 @@ impl CopyStore {
                 }
             }
             // Something else may fill the disk. Writers will get the error themselves.
-            let _full = cache_dir.require_working().and_then(|()| self.make_space(cache_dir, 0, SpaceUse::LIMITS));
+            let _full =
+                cache_dir.require_working().and_then(|()| self.make_space(cache_dir, 0, SpaceUse::LIMITS));
         }
         self.move_staged();
         self.save_checksums();

@@ -1,27 +1,29 @@
 //! Local files: what writers have staged, and *local copies* of what was read. Copies outlast the process, and stay until their space
 //! is needed; shards and staging files always take priority.
 
+mod cache_dir;
+mod checksums;
+mod maintenance;
 mod packs;
 mod range_lock;
-mod cache_dir;
 mod small;
 mod space;
 mod sparse;
-mod checksums;
-mod maintenance;
 mod victims;
 
 pub use cache_dir::CopyDir;
 pub use victims::EvictionPriority;
 
 use crate::status::ScrubOrder;
+use cache_dir::{CacheDir, number_of};
+use checksums::checksum;
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::{MIB, SMALL_COPY_MAX};
 use hfcache_base::seam::{Clock, Disk, LocalFile, LocalKey, MonotonicTime};
 use hfcache_base::{Error, InodeId, Kind, Result};
+use maintenance::MaintenanceState;
 use packs::Packs;
 use parking_lot::Mutex;
-use cache_dir::{CacheDir, number_of};
 use small::SmallCopy;
 use sparse::{BLOCK, SparseFile, SparseState};
 use std::any::Any;
@@ -30,8 +32,6 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Once, OnceLock, Weak};
 use std::time::Duration;
-use checksums::checksum;
-use maintenance::MaintenanceState;
 use victims::SpaceUse;
 
 /// Most descriptors of large copies that nobody uses.
@@ -133,7 +133,11 @@ impl CopyStore {
         primary.keep_free = primary.keep_free.max(reserve);
         disk.create_dir(&primary.path)?;
         let copy_store = Arc::new_cyclic(|myself| Self {
-            cache_dirs: [primary].into_iter().chain(others).map(|dir| CacheDir::new(disk.clone(), dir)).collect(),
+            cache_dirs: [primary]
+                .into_iter()
+                .chain(others)
+                .map(|dir| CacheDir::new(disk.clone(), dir))
+                .collect(),
             maintenance: Mutex::new(MaintenanceState::new(scrub, clock.now())),
             clock,
             reserve,
@@ -202,7 +206,9 @@ impl CopyStore {
         self.packs_loaded.call_once(|| {
             let mut packs = std::mem::take(&mut *self.unloaded.lock());
             packs.sort_by_key(|(number, _)| *number);
-            packs.iter().for_each(|(number, cache_dir)| self.packs.load(cache_dir, *number, self.clock.now()));
+            packs
+                .iter()
+                .for_each(|(number, cache_dir)| self.packs.load(cache_dir, *number, self.clock.now()));
         });
     }
 
@@ -285,11 +291,16 @@ impl CopyStore {
     }
 
     fn create(&self, cache_dir: &Arc<CacheDir>, len: u64) -> Result<Arc<SparseFile>> {
-        let sparse = SparseState::staging(cache_dir, self.next.fetch_add(1, Relaxed), IntervalSet::default(), len);
+        let sparse =
+            SparseState::staging(cache_dir, self.next.fetch_add(1, Relaxed), IntervalSet::default(), len);
         let again = |_| {
             // Out of space or file descriptors.
             self.close_unused(Duration::ZERO);
-            self.evict_for(cache_dir, if len == 0 { SpaceUse::Data } else { SpaceUse::Copy(EvictionPriority::Ordinary) }, MIB);
+            self.evict_for(
+                cache_dir,
+                if len == 0 { SpaceUse::Data } else { SpaceUse::Copy(EvictionPriority::Ordinary) },
+                MIB,
+            );
             sparse.open(&self.myself, true).inspect_err(|e| cache_dir.note(e))
         };
         sparse.open(&self.myself, true).or_else(again)
@@ -322,12 +333,15 @@ impl CopyStore {
     fn pack(&self, key: LocalKey, bytes: &[u8]) -> Result<()> {
         let eviction_info = self.eviction_info(key.ino);
         let place = |current: Option<&Arc<CacheDir>>| {
-            let current =
-                current.filter(|cache_dir| cache_dir.broken().is_none() && cache_dir.available() >= bytes.len() as u64);
+            let current = current.filter(|cache_dir| {
+                cache_dir.broken().is_none() && cache_dir.available() >= bytes.len() as u64
+            });
             let cache_dir = current.map_or_else(|| self.cache_dir_for(key.ino, bytes.len() as u64), Ok)?;
-            self.charge(cache_dir, bytes.len() as u64, SpaceUse::Copy(eviction_info.priority)).map(|()| cache_dir.clone())
+            self.charge(cache_dir, bytes.len() as u64, SpaceUse::Copy(eviction_info.priority))
+                .map(|()| cache_dir.clone())
         };
-        self.packs.add((key, eviction_info), bytes, self.clock.now(), place, || self.next.fetch_add(1, Relaxed))
+        self.packs
+            .add((key, eviction_info), bytes, self.clock.now(), place, || self.next.fetch_add(1, Relaxed))
     }
 
     pub fn stage(&self) -> Result<Arc<SparseFile>> {
@@ -392,8 +406,10 @@ impl CopyStore {
         let large: Vec<_> =
             self.large.lock().copies.iter().map(|(key, copy)| (key.ino, copy.sparse.bytes())).collect();
         let large = large.into_iter().map(|(ino, bytes)| (self.eviction_info(ino), bytes));
-        let mut all: Vec<_> =
-            large.filter(|(of, _)| of.priority != EvictionPriority::Deleted).map(|(of, bytes)| (of.dir, bytes)).collect();
+        let mut all: Vec<_> = large
+            .filter(|(of, _)| of.priority != EvictionPriority::Deleted)
+            .map(|(of, bytes)| (of.dir, bytes))
+            .collect();
         all.extend(self.packs.index.lock().by_directory());
         let mut checksums = BTreeMap::new();
         all.into_iter().for_each(|(dir, bytes)| *checksums.entry(dir).or_default() += bytes);
@@ -411,6 +427,9 @@ impl CopyStore {
 
     /// Directories that take no copies, and why.
     pub fn broken(&self) -> BTreeMap<PathBuf, String> {
-        self.cache_dirs.iter().filter_map(|cache_dir| Some((cache_dir.dir.path.clone(), cache_dir.broken()?))).collect()
+        self.cache_dirs
+            .iter()
+            .filter_map(|cache_dir| Some((cache_dir.dir.path.clone(), cache_dir.broken()?)))
+            .collect()
     }
 }

@@ -152,7 +152,8 @@ impl Packs {
         let file = cache_dir.disk.open_to_read(&cache_dir.path(&names(slot.pack)[0]));
         let read = file.and_then(|file| file.read_bytes(slot.offset.into(), len + CHECKSUM_LEN));
         let mut bytes = Vec::from(read.inspect_err(|e| cache_dir.note(e)).unwrap_or_default());
-        if bytes.len() == len + CHECKSUM_LEN && bytes[len..] == checksum(key, 0, &bytes[..len]).to_le_bytes() {
+        if bytes.len() == len + CHECKSUM_LEN && bytes[len..] == checksum(key, 0, &bytes[..len]).to_le_bytes()
+        {
             bytes.truncate(len);
             return Some(bytes);
         }
@@ -245,7 +246,8 @@ impl Packs {
             Err(_) => self.index.lock().slots.retain(|_, slot| slot.pack != number),
         }
         // It may still be open to add files, which would keep its space.
-        let _gone = cache_dir.disk.open(&cache_dir.path(&names(number)[0]), false).and_then(|file| file.set_len(0));
+        let _gone =
+            cache_dir.disk.open(&cache_dir.path(&names(number)[0]), false).and_then(|file| file.set_len(0));
         names(number).iter().for_each(|name| cache_dir.remove(name));
         bytes
     }

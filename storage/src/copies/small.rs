@@ -28,14 +28,20 @@ impl SmallCopy {
     pub fn open(copy_store: Arc<CopyStore>, key: LocalKey, len: u64) -> Self {
         copy_store.in_memory.fetch_add(len, Relaxed);
         let is_unchecked = !copy_store.packs_loaded.is_completed();
-        let copy =
-            Self { copy_store, key, len, content: Mutex::new(Content { is_unchecked, ..Content::default() }) };
+        let copy = Self {
+            copy_store,
+            key,
+            len,
+            content: Mutex::new(Content { is_unchecked, ..Content::default() }),
+        };
         copy.load();
         copy
     }
 
     fn load(&self) {
-        if let Some(bytes) = self.copy_store.packs.read(self.key, self.len as usize, self.copy_store.clock.now()) {
+        if let Some(bytes) =
+            self.copy_store.packs.read(self.key, self.len as usize, self.copy_store.clock.now())
+        {
             let mut content = self.content.lock();
             content.bytes = bytes;
             content.is_unchecked = false;
@@ -56,7 +62,8 @@ impl SmallCopy {
             content.bytes[part.start as usize..part.end as usize].copy_from_slice(new);
             content.present.insert(part);
         }
-        let is_due = content.present.contains(&(0..self.len)) && (replace || !self.copy_store.packs.has(self.key));
+        let is_due =
+            content.present.contains(&(0..self.len)) && (replace || !self.copy_store.packs.has(self.key));
         if is_due { self.copy_store.pack(self.key, &content.bytes) } else { Ok(()) }
     }
 }

@@ -16,7 +16,8 @@ const EVICTION_BACKOFF: Duration = Duration::from_secs(1);
 impl CopyStore {
     /// The working cache directory with the most space for a copy of this size. If all are full, files are spread over them.
     pub(super) fn cache_dir_for(&self, ino: InodeId, len: u64) -> Result<&Arc<CacheDir>> {
-        let usable = self.cache_dirs.iter().filter(|cache_dir| cache_dir.dir.size > 0 && cache_dir.broken().is_none());
+        let usable =
+            self.cache_dirs.iter().filter(|cache_dir| cache_dir.dir.size > 0 && cache_dir.broken().is_none());
         let best = usable.zip(0..).max_by_key(|(cache_dir, at)| {
             (cache_dir.available().min(len), cache_dir.available() / (4 * CHECK_INTERVAL), mix(ino.0 ^ at))
         });
@@ -40,11 +41,18 @@ impl CopyStore {
             let over = cache_dir.bytes.load(Relaxed).saturating_add(bytes).saturating_sub(cache_dir.dir.size);
             Ok(match need {
                 SpaceUse::Data => self.reserve.saturating_sub(free),
-                SpaceUse::Copy(_) => over.max(cache_dir.dir.keep_free.saturating_add(bytes).saturating_sub(free)),
+                SpaceUse::Copy(_) => {
+                    over.max(cache_dir.dir.keep_free.saturating_add(bytes).saturating_sub(free))
+                }
             })
         };
         let mut lack = lacking().inspect_err(|e| cache_dir.note(e))?;
-        if lack > 0 && self.evict_for(cache_dir, need, lack.saturating_add(CHECK_INTERVAL.min(cache_dir.dir.size / 32)))
+        if lack > 0
+            && self.evict_for(
+                cache_dir,
+                need,
+                lack.saturating_add(CHECK_INTERVAL.min(cache_dir.dir.size / 32)),
+            )
         {
             lack = lacking()?;
         }
@@ -69,9 +77,13 @@ impl CopyStore {
     pub fn evictable(&self, root: &Path) -> u64 {
         let large = self.large.lock();
         let used = large.open.keys().filter_map(|key| large.copies.get(key).filter(|_| large.is_used(key)));
-        let used =
-            used.filter(|copy| copy.sparse.cache_dir.dir.path.starts_with(root)).map(|copy| copy.sparse.bytes());
-        self.cache_dirs_in(root).map(|cache_dir| cache_dir.bytes.load(Relaxed)).sum::<u64>().saturating_sub(used.sum())
+        let used = used
+            .filter(|copy| copy.sparse.cache_dir.dir.path.starts_with(root))
+            .map(|copy| copy.sparse.bytes());
+        self.cache_dirs_in(root)
+            .map(|cache_dir| cache_dir.bytes.load(Relaxed))
+            .sum::<u64>()
+            .saturating_sub(used.sum())
     }
 
     /// Whether local files are below this directory, so that they use the same disk.
@@ -104,14 +116,18 @@ impl CopyStore {
     /// Evicts unused copies until `bytes` are free. Returns whether there were any.
     pub(super) fn evict_for(&self, cache_dir: &Arc<CacheDir>, need: SpaceUse, bytes: u64) -> bool {
         let now = self.clock.now();
-        let refusal = if let SpaceUse::Copy(priority) = need { Some((cache_dir.dir.path.clone(), priority)) } else { None };
-        if refusal
-            .as_ref()
-            .is_some_and(|what| self.refused.lock().get(what).is_some_and(|at| now.since(*at) < EVICTION_BACKOFF))
-        {
+        let refusal = if let SpaceUse::Copy(priority) = need {
+            Some((cache_dir.dir.path.clone(), priority))
+        } else {
+            None
+        };
+        if refusal.as_ref().is_some_and(|what| {
+            self.refused.lock().get(what).is_some_and(|at| now.since(*at) < EVICTION_BACKOFF)
+        }) {
             return false;
         }
-        let candidate = |(what, ino, idle)| Candidate { what, priority: self.eviction_info(ino).priority, idle };
+        let candidate =
+            |(what, ino, idle)| Candidate { what, priority: self.eviction_info(ino).priority, idle };
         let mut order = victims(self.places(cache_dir).into_iter().map(candidate).collect(), need);
         let mut freed = 0;
         while freed < bytes

@@ -3,10 +3,10 @@
 //! Nothing is synced. Instead, each block of a copy has a checksum, and counts as missing after a start until it was checked.
 
 use super::CopyStore;
-use super::range_lock::RangeLock;
 use super::cache_dir::{CacheDir, number_of};
 use super::checksums::mask;
-use super::victims::{SpaceUse, EvictionPriority};
+use super::range_lock::RangeLock;
+use super::victims::{EvictionPriority, SpaceUse};
 use bytes::Bytes;
 use hfcache_base::buffer::Buffer;
 use hfcache_base::interval::IntervalSet;
@@ -245,7 +245,10 @@ impl SparseFile {
         let write =
             || if direct { self.file.write_once(data, offset) } else { self.file.write_at(data, offset) };
         let written = match write() {
-            Err(e) if e.kind() == Kind::NoSpace && copy_store.is_some_and(|copy_store| copy_store.evict_for(cache_dir, need, len)) => {
+            Err(e)
+                if e.kind() == Kind::NoSpace
+                    && copy_store.is_some_and(|copy_store| copy_store.evict_for(cache_dir, need, len)) =>
+            {
                 write()
             }
             other => other,

@@ -51,7 +51,9 @@ pub(super) fn victims<T>(mut all: Vec<Candidate<T>>, need: SpaceUse) -> impl Ite
     };
     let is_ordinary = matches!(need, SpaceUse::Copy(priority) if priority <= EvictionPriority::Ordinary);
     all.retain(|copy| match need {
-        _ if is_ordinary => is_forgotten(copy) || copy.priority == EvictionPriority::Ordinary && copy.idle >= ACTIVE,
+        _ if is_ordinary => {
+            is_forgotten(copy) || copy.priority == EvictionPriority::Ordinary && copy.idle >= ACTIVE
+        }
         SpaceUse::Copy(_) => copy.priority != EvictionPriority::Pinned,
         SpaceUse::Data => true,
     });
@@ -78,8 +80,11 @@ mod tests {
             ('p', Pinned, 90_000),
             ('x', Deleted, 0),
         ];
-        let all =
-            all.map(|(what, priority, minutes)| Candidate { what, priority, idle: Duration::from_mins(minutes) });
+        let all = all.map(|(what, priority, minutes)| Candidate {
+            what,
+            priority,
+            idle: Duration::from_mins(minutes),
+        });
         victims(all.into(), need).collect()
     }
 

@@ -132,7 +132,8 @@ pub(crate) fn encode_cells(scheme: Scheme, cells: Vec<CellParts>) -> Result<Vec<
         return Ok(shards);
     }
     let given: Vec<u8> = (0..scheme.data).collect();
-    let reconstructors = (scheme.data..scheme.total()).map(|parity| Reconstructor::new(scheme, parity, &given));
+    let reconstructors =
+        (scheme.data..scheme.total()).map(|parity| Reconstructor::new(scheme, parity, &given));
     let reconstructors = reconstructors.collect::<Result<Vec<_>>>()?;
     let mut parity = vec![Shard::default(); reconstructors.len()];
     for row in 0..shards[0].cells.len() {
@@ -198,7 +199,8 @@ impl Reconstructor {
 
 /// Computes a cell of `len` bytes for each reconstructor, in one pass over the given cells. Those come in pieces, and may end early.
 fn make(reconstructors: &[Reconstructor], mut cells: Vec<VecDeque<&[u8]>>, len: usize) -> Vec<Bytes> {
-    let factors = (0..cells.len()).map(|cell| reconstructors.iter().map(|reconstructor| reconstructor.factors[cell]).collect());
+    let factors = (0..cells.len())
+        .map(|cell| reconstructors.iter().map(|reconstructor| reconstructor.factors[cell]).collect());
     let factors: Vec<Vec<u8>> = factors.collect();
     let mut made: Vec<_> = reconstructors.iter().map(|_| Buffer::take(len)).collect();
     let mut at = 0;

@@ -1,8 +1,8 @@
 //! Shard files on this node's disks. All functions block and must run on an [`super::pool::IoPool`].
 
+use crate::copies::CopyStore;
 use crate::format::compressed;
 use crate::format::shard::{HEADER_LARGE, Header, ShardKey, directory_of};
-use crate::copies::CopyStore;
 use crate::status::DiskUse;
 use bytes::Bytes;
 use hfcache_base::error::Context;
@@ -289,7 +289,9 @@ impl ShardFiles {
             let root = &disk.root;
             let free = self.disk.space(root).unwrap_or_default().free.saturating_sub(self.reserve);
             match self.copy_store.upgrade().filter(|copy_store| copy_store.is_below(root)) {
-                Some(copy_store) => free.saturating_add(copy_store.evictable(root)).saturating_sub(self.reserve),
+                Some(copy_store) => {
+                    free.saturating_add(copy_store.evictable(root)).saturating_sub(self.reserve)
+                }
                 None => free,
             }
         };
@@ -364,7 +366,9 @@ impl ShardFiles {
         let free = || self.disk.space(root).map_or(0, |s| s.free);
         let want = need.saturating_add(self.reserve);
         let now = free();
-        now >= want || self.copy_store.upgrade().is_some_and(|copy_store| copy_store.evict(root, want - now)) && free() >= want
+        now >= want
+            || self.copy_store.upgrade().is_some_and(|copy_store| copy_store.evict(root, want - now))
+                && free() >= want
     }
 
     fn write_to(&self, at: usize, header: &Header, parts: &[Bytes]) -> Result<()> {

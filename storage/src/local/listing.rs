@@ -5,7 +5,7 @@
 
 use super::files::{Scan, ShardFiles};
 use super::index::{Entry, Index};
-use super::{LocalShards, DRAIN_PAUSE, abandoned};
+use super::{DRAIN_PAUSE, LocalShards, abandoned};
 use crate::format::shard::ShardKey;
 use hfcache_base::limits::PARTITIONS;
 use hfcache_base::seam::MonotonicTime;

@@ -36,7 +36,8 @@ pub async fn fsck(
     let (answering, unheard) = ask_around(net, map).await;
     let mut findings = Findings { unheard, ..Findings::default() };
     let mut lost = BTreeSet::new();
-    let condition = |chunk: ChunkRef, found: &Found| redundancy_check.condition(chunk, Some(found.of(chunk.id)));
+    let condition =
+        |chunk: ChunkRef, found: &Found| redundancy_check.condition(chunk, Some(found.of(chunk.id)));
     let is_lost = |chunk: ChunkRef, found: &Found| condition(chunk, found) == Condition::Lost;
     let check = |chunks: Vec<ChunkRef>, found: Found| {
         let now = view();
@@ -117,7 +118,9 @@ pub async fn locate(
         for (node, _) in shards {
             located.holders.entry(*node).or_default().shards += 1;
         }
-        for assigned_node in assigned_nodes(map, *chunk).into_iter().filter(|assigned_node| !shards.contains(assigned_node)) {
+        for assigned_node in
+            assigned_nodes(map, *chunk).into_iter().filter(|assigned_node| !shards.contains(assigned_node))
+        {
             located.holders.entry(assigned_node.0).or_default().missing += 1;
         }
     }

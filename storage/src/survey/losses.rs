@@ -64,10 +64,13 @@ impl ClusterWithout {
         let assigned_nodes = assigned_nodes(&self.map, chunk);
         // With fewer assigned nodes than shards, a shard is given up, or some node has two, and losing it costs both.
         let crowded = assigned_nodes.len() < total;
-        let assigned_nodes = assigned_nodes.into_iter().filter(|(assigned_node, _)| self.answering.contains(assigned_node));
+        let assigned_nodes =
+            assigned_nodes.into_iter().filter(|(assigned_node, _)| self.answering.contains(assigned_node));
         // Rebuilt from others, or moved.
         after.extend(
-            pieces(chunk, assigned_nodes).into_iter().filter(|piece| now.len() >= data || now.contains(piece)),
+            pieces(chunk, assigned_nodes)
+                .into_iter()
+                .filter(|piece| now.len() >= data || now.contains(piece)),
         );
         if after.len() < data {
             Remaining::Lost
@@ -118,7 +121,8 @@ pub async fn losses(
     let without = ClusterWithout::new(map, node, answering);
 
     let mut lost = BTreeSet::new();
-    let is_lost = |chunk: ChunkRef, found: &Found| without.assess(chunk, found.of(chunk.id)) == Remaining::Lost;
+    let is_lost =
+        |chunk: ChunkRef, found: &Found| without.assess(chunk, found.of(chunk.id)) == Remaining::Lost;
     let redundancy_check = |chunks: Vec<ChunkRef>, found: Found| {
         let now = view();
         for chunk in chunks {

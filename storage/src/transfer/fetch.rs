@@ -312,7 +312,8 @@ impl Fetcher {
         let mut order: Vec<NodeId> = Vec::new();
         if chunk.scheme.data == 1 {
             let copies = usize::from(wanted(map, chunk).total());
-            let mut assigned_nodes: Vec<NodeId> = map.assigned_nodes(chunk.id).iter().take(copies).copied().collect();
+            let mut assigned_nodes: Vec<NodeId> =
+                map.assigned_nodes(chunk.id).iter().take(copies).copied().collect();
             if !assigned_nodes.is_empty() {
                 let turn = self.turn.fetch_add(1, Ordering::Relaxed) % assigned_nodes.len();
                 assigned_nodes.rotate_left(turn);
@@ -542,7 +543,10 @@ fn reconstruct(mut read: Read) -> Result<Read> {
             let data = if is_compressed {
                 let longest = from.iter().map(|cell| cell.len()).max().unwrap_or(0);
                 let number = row * u32::from(scheme.data) + u32::from(wanted);
-                compressed::trim(&reconstructor.cell(&from, longest), number + 1 == read.chunk.len.div_ceil(CELL))?
+                compressed::trim(
+                    &reconstructor.cell(&from, longest),
+                    number + 1 == read.chunk.len.div_ceil(CELL),
+                )?
             } else {
                 reconstructor.cell(&from, codec::cell_len(scheme, read.chunk.len, wanted, row) as usize)
             };

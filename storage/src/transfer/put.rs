@@ -336,7 +336,10 @@ mod tests {
                     assert_eq!(all.len(), usable.len());
                     for (at, node) in first.iter().enumerate() {
                         let assigned_node = map.assigned_nodes(id)[at];
-                        assert!(*node == assigned_node || assigned_node.0 == lost, "{assigned_node} passed over");
+                        assert!(
+                            *node == assigned_node || assigned_node.0 == lost,
+                            "{assigned_node} passed over"
+                        );
                     }
                 }
             }

@@ -8,16 +8,16 @@
 //! New, freed and damaged chunks are handled as they are reported. For when others are looked at, see [`pass`].
 
 pub(crate) mod compare;
-pub(crate) mod throttle;
 mod pass;
 pub(crate) mod recode;
 pub(crate) mod recompress;
 pub(crate) mod repair;
 pub(crate) mod scrub;
+pub(crate) mod throttle;
 
 use crate::format::shard::ShardKey;
 use crate::local::pool::IoPool;
-use crate::status::{ScanCounts, Redundancy, RepairWork};
+use crate::status::{Redundancy, RepairWork, ScanCounts};
 use crate::transfer::fetch::Fetcher;
 use crate::transfer::holders::Holders;
 use futures::stream::{self, StreamExt};
@@ -25,7 +25,6 @@ use hfcache_base::limits::CALL_TIMEOUT;
 use hfcache_base::meta::{Applied, Change, ChunkRef, SharedMap};
 use hfcache_base::seam::{ChangeSink, Meta, MonotonicTime, Rng};
 use hfcache_base::{ChunkId, ClusterMap, Epoch, NodeId, Partition, Result};
-use throttle::UpkeepThrottle;
 use parking_lot::Mutex;
 use pass::{Scope, changed_partitions};
 use repair::Repairer;
@@ -33,6 +32,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
+use throttle::UpkeepThrottle;
 use tokio::sync::Notify;
 
 /// Most events and unfinished chunks to remember. Beyond that, a full pass finds the rest.
@@ -195,7 +195,10 @@ impl Upkeep {
         let stored = local.map(|local| local.index.counts()).unwrap_or_default();
         let quiet = {
             let work_queue = self.work_queue.lock();
-            work_queue.added.is_empty() && work_queue.freed.is_empty() && !work_queue.full_pass && work_queue.changed.is_empty()
+            work_queue.added.is_empty()
+                && work_queue.freed.is_empty()
+                && !work_queue.full_pass
+                && work_queue.changed.is_empty()
         };
         let epoch = self.holders.map().map(|map| map.epoch).ok();
         let rebuilt = self.rebuilt();
@@ -303,7 +306,8 @@ impl Upkeep {
     }
 
     async fn forgotten(&self) {
-        let chunks: Vec<ChunkId> = std::mem::take(&mut self.work_queue.lock().forgotten).into_iter().collect();
+        let chunks: Vec<ChunkId> =
+            std::mem::take(&mut self.work_queue.lock().forgotten).into_iter().collect();
         if chunks.is_empty() {
             return;
         }
@@ -331,7 +335,11 @@ impl Upkeep {
         let (epoch, asked, changed) = {
             let mut work_queue = self.work_queue.lock();
             work_queue.follow(meta.map(), self.holders.me());
-            (work_queue.map.epoch, std::mem::take(&mut work_queue.full_pass), std::mem::take(&mut work_queue.changed))
+            (
+                work_queue.map.epoch,
+                std::mem::take(&mut work_queue.full_pass),
+                std::mem::take(&mut work_queue.changed),
+            )
         };
         let scope = if asked {
             Some(Scope::All)

@@ -149,7 +149,9 @@ impl Upkeep {
         let mut garbage = Vec::new();
         for &key in keys {
             let Some(entry) = local.index.get(key) else { continue };
-            if view.chunk(key.chunk)?.is_some() { continue; }
+            if view.chunk(key.chunk)?.is_some() {
+                continue;
+            }
             // A damaged shard is of no use to anybody, and counts as missing while it is here.
             let is_due = entry.damaged || now.since(entry.since) >= self.throttle.grace;
             if is_current && is_due && view.chunk_session(key.chunk)?.is_none() {

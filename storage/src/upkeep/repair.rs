@@ -202,7 +202,9 @@ impl Repairer {
             };
             // Holders confirm shards without reading them. That is not enough if none of them can be spared.
             let has_spare = assigned_nodes.len() > usize::from(chunk.scheme.data);
-            if assigned_nodes.iter().all(confirmed) && (has_spare || self.are_intact(chunk, &assigned_nodes).await) {
+            if assigned_nodes.iter().all(confirmed)
+                && (has_spare || self.are_intact(chunk, &assigned_nodes).await)
+            {
                 for key in keys {
                     report(key, self.local.give_up(&[key], || meta.map().epoch == map.epoch).await);
                 }

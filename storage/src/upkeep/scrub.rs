@@ -172,7 +172,9 @@ impl Scrubber {
     /// least half of the time to others.
     fn pause(&self, progress: &ScrubProgress, len: u64, took: Duration) -> Duration {
         let Some(every) = self.every else { return took };
-if progress.hurry { return took; }
+        if progress.hurry {
+            return took;
+        }
         let left = every.mul_f64(0.9).saturating_sub(self.since(progress));
         let bytes_left = self.local.index.counts().bytes.saturating_sub(progress.bytes).max(len).max(1);
         left.mul_f64(len as f64 / bytes_left as f64).min(PAUSE_MAX).max(took)

@@ -3,13 +3,13 @@
 #![expect(clippy::unwrap_used, reason = "helpers of tests")]
 
 use crate::harness::{Cluster, FullableDisk, SharedDisk, bytes, temp_dir};
-use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::limits::MIB;
 use hfcache_base::seam::{Chunks, Disk, Fetched, LocalFile, LocalKey};
+use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::{InodeId, Kind};
 use hfcache_sim::SimDisk;
 use hfcache_sim::clock::SimClock;
-use hfcache_storage::{CopyDir, CopyStore, CopyStoreOptions, ScrubOrder, EvictionInfo, EvictionPriority};
+use hfcache_storage::{CopyDir, CopyStore, CopyStoreOptions, EvictionInfo, EvictionPriority, ScrubOrder};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -362,7 +362,10 @@ fn pinned_copies_make_room_for_data_but_not_for_other_copies() {
     let has = |ino| copy_store.has(key(ino, 1));
     assert!(read(1, 30) && read(2, 20) && read(3, 20));
     assert_eq!([has(1), has(2), has(3)], [true, false, true]);
-    assert!(!read(4, 200) && copy_store.usage().1 < 80 * MIB, "a model that is too large must not fill the disk");
+    assert!(
+        !read(4, 200) && copy_store.usage().1 < 80 * MIB,
+        "a model that is too large must not fill the disk"
+    );
     assert!(has(1));
     let staged = copy_store.stage().unwrap();
     (0..75).for_each(|at| staged.write_at(&part, at * MIB).unwrap());

@@ -1,12 +1,12 @@
 //! Chunk stores of several nodes in one process.
 
 mod compression;
+mod copies;
 mod deleting;
 mod disks;
 mod galois;
 mod golden;
 mod harness;
-mod copies;
 mod pass_on;
 mod put_get;
 mod scale;

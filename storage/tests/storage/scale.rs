@@ -5,7 +5,7 @@ use hfcache_base::meta::Op;
 use hfcache_base::seam::{Call, Chunks, ServiceId};
 use hfcache_base::{ChunkId, Kind, NodeId, Result, wire};
 use hfcache_sim::net::Fault;
-use hfcache_storage::{UpkeepThrottle, Reply, Request, SchemeCounts, ShardKey};
+use hfcache_storage::{Reply, Request, SchemeCounts, ShardKey, UpkeepThrottle};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -72,10 +72,11 @@ async fn an_idle_node_checks_a_slice_at_a_time_and_finds_all_garbage_in_the_end(
     cluster.free(chunks[3_400].id);
     cluster.end_session(1);
     start(&mut cluster, 1, |throttle| {
-throttle.full_pass = every;
-throttle.slice = 1_000;
-throttle.grace = every / 2;
-}).await;
+        throttle.full_pass = every;
+        throttle.slice = 1_000;
+        throttle.grace = every / 2;
+    })
+    .await;
     until_idle(&cluster).await;
     let orphan = cluster.store(2, 300).await.unwrap();
     cluster.end_session(2);
@@ -175,9 +176,10 @@ async fn only_one_of_many_nodes_asks_all_others_for_their_free_space() {
     let mut cluster = Cluster::new(0).await;
     for node in 1..=14 {
         start(&mut cluster, node, |throttle| {
-throttle.full_pass = HOUR;
-throttle.probe = HOUR;
-}).await;
+            throttle.full_pass = HOUR;
+            throttle.probe = HOUR;
+        })
+        .await;
     }
     cluster.start(15, false).await;
     cluster.disks.values().for_each(|disk| *disk.left.lock() = Some((1 << 30) + (2 << 20)));

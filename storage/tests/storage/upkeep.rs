@@ -359,7 +359,8 @@ async fn more_parity_is_made_when_the_cluster_can_afford_it() {
     cluster.settle().await;
     in_place(&cluster, chunk);
     // Any two shards are enough now, also the two with parity.
-    let assigned_nodes: Vec<u64> = cluster.state.map().assigned_nodes(chunk.id)[..4].iter().map(|node| node.0).collect();
+    let assigned_nodes: Vec<u64> =
+        cluster.state.map().assigned_nodes(chunk.id)[..4].iter().map(|node| node.0).collect();
     cluster.kill(assigned_nodes[0]).await;
     cluster.kill(assigned_nodes[1]).await;
     cluster.check(assigned_nodes[2], chunk).await;

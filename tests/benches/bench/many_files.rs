@@ -24,7 +24,9 @@ pub fn run(large: u64) {
     let node = cluster.node(0);
     let seconds = |args: &[&str]| {
         let began = Instant::now();
-        hf::successful_output(&node.command(args).args(["--data", &node.data_arg()]).output().expect("run hfcache"));
+        hf::successful_output(
+            &node.command(args).args(["--data", &node.data_arg()]).output().expect("run hfcache"),
+        );
         began.elapsed().as_secs_f64()
     };
     let [few, many] = sizes.map(|files| {

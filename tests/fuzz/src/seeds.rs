@@ -1,8 +1,8 @@
 //! Real values for each target. The fuzzer begins with them, and the tests check that they are still read.
 
 use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
-use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::meta::ChunkRef;
+use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::{ChunkId, Scheme};
 use hfcache_hub::bundle::{BundlePlan, Chosen};
 use hfcache_hub::{PlainCache, RepoId, RepoKind};
@@ -72,9 +72,9 @@ fn commands() -> Vec<Vec<u8>> {
             while let Some(first) = rest.first() {
                 match rest.strip_prefix(ABSENT) {
                     Some(after) => {
-changed = [changed.as_slice(), &[ino]].concat();
-rest = after;
-},
+                        changed = [changed.as_slice(), &[ino]].concat();
+                        rest = after;
+                    }
                     None => {
                         changed.push(*first);
                         rest = &rest[1..];

@@ -11,7 +11,7 @@ use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::{CELL, MIB, XATTR_NAME_MAX};
 use hfcache_base::meta::{ChunkRef, Timestamp};
 use hfcache_base::seam::{Chunks, Clock, Disk, Fetched, LocalFile, LocalKey, MonotonicTime, Service, Space};
-use hfcache_base::{ChunkId, InodeId, Kind, NodeId, HandoverLog, Result, records};
+use hfcache_base::{ChunkId, HandoverLog, InodeId, Kind, NodeId, Result, records};
 use hfcache_fuse::kernel::abi::{IN_HEADER, cap};
 use hfcache_fuse::kernel::decode::{Message, decode, header};
 use hfcache_fuse::request::{Call, Request};
@@ -21,8 +21,8 @@ use hfcache_net::JoinToken;
 use hfcache_raft::kv::Memory;
 use hfcache_raft::state::StateView;
 use hfcache_storage::{
-    CellId, CopyDir, HEADER_LARGE, HEADER_SMALL, Header, CopyStore, CopyStoreOptions, IoPool, LocalShards, Redundancy,
-    Reply, Request as ShardRequest, ShardFiles, ShardKey, ShardService, compressed,
+    CellId, CopyDir, CopyStore, CopyStoreOptions, HEADER_LARGE, HEADER_SMALL, Header, IoPool, LocalShards,
+    Redundancy, Reply, Request as ShardRequest, ShardFiles, ShardKey, ShardService, compressed,
 };
 use sha2::{Digest, Sha256};
 use std::fs;
@@ -293,8 +293,10 @@ fn copies(bytes: &[u8]) {
             .expect("write to memory");
     }
     let primary = CopyDir { path: dir.into(), size: 1 << 30, keep_free: 0 };
-    let options = CopyStoreOptions { primary, others: Vec::new(), reserve: 0, salt: 0, scrub: None, continues: false };
-    let copy_store = CopyStore::open(&disk, Arc::new(NoClock), options).expect("no copy keeps a node from starting");
+    let options =
+        CopyStoreOptions { primary, others: Vec::new(), reserve: 0, salt: 0, scrub: None, continues: false };
+    let copy_store =
+        CopyStore::open(&disk, Arc::new(NoClock), options).expect("no copy keeps a node from starting");
     copy_store.maintain();
     let key = LocalKey { ino: InodeId(5), version: 1, print: 9 };
     // A disk in memory has no sparse files, so a large copy is only opened if it has this length.

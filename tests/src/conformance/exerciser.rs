@@ -455,7 +455,7 @@ impl Exerciser<'_> {
     fn opened_after_close(&mut self, view: usize) -> Result<(File, File), Wrong> {
         let nothing = || said("open /dev/null", File::open("/dev/null"));
         self.file = nothing()?;
-self.buffered = nothing()?;
+        self.buffered = nothing()?;
         open(self.plan, view, &self.name)
     }
 }

@@ -80,7 +80,8 @@ impl StressNg {
 }
 
 fn outcome(code: Option<i32>, output: &str) -> Outcome {
-    let telling: Vec<&str> = output.lines().filter(|l| !l.contains("info:") && !l.contains("debug:")).collect();
+    let telling: Vec<&str> =
+        output.lines().filter(|l| !l.contains("info:") && !l.contains("debug:")).collect();
     let telling = telling.join("; ");
     match code {
         Some(0) => Outcome::Passed,

@@ -149,12 +149,12 @@ fn run(machine: &Machine, alice: bool, script: &str) -> String {
         let output = crate::node::run(command, TIMEOUT).expect("the commands finish");
         let printed = String::from_utf8_lossy(&output.stdout).into_owned();
         if output.status.success() {
-Ok(printed)
-} else if printed.contains(TOO_EARLY) {
-Err(printed)
-} else {
-panic!("{what}: {}\n{printed}\n{}", output.status, machine.log())
-}
+            Ok(printed)
+        } else if printed.contains(TOO_EARLY) {
+            Err(printed)
+        } else {
+            panic!("{what}: {}\n{printed}\n{}", output.status, machine.log())
+        }
     })
 }
 
@@ -209,11 +209,11 @@ fn parse(text: &str) -> Vec<Step> {
     while let Some(line) = lines.next() {
         let Some(kind) = line.strip_prefix("```") else {
             if !line.is_empty() {
-paragraph = format!("{paragraph}{line} ");
-} else if !lines.peek().is_some_and(|next| next.starts_with("```")) {
+                paragraph = format!("{paragraph}{line} ");
+            } else if !lines.peek().is_some_and(|next| next.starts_with("```")) {
                 // A block belongs to the paragraph before it.
-paragraph.clear();
-}
+                paragraph.clear();
+            }
             continue;
         };
         let block: Vec<String> =

@@ -66,8 +66,9 @@ pub fn get_open(file: &File, name: &str) -> io::Result<Vec<u8>> {
     let (_, name) = args(Path::new(""), name)?;
     let mut value = vec![0; BUFFER_LEN];
     // SAFETY: the name outlives the call, and it writes no more than `BUFFER_LEN` bytes.
-    let len =
-        length(unsafe { libc::fgetxattr(file.as_raw_fd(), name.as_ptr(), value.as_mut_ptr().cast(), BUFFER_LEN) })?;
+    let len = length(unsafe {
+        libc::fgetxattr(file.as_raw_fd(), name.as_ptr(), value.as_mut_ptr().cast(), BUFFER_LEN)
+    })?;
     value.truncate(len);
     Ok(value)
 }

@@ -56,7 +56,9 @@ impl World {
 
     fn check(&self, node: usize) {
         for (file, pattern) in &self.files {
-            pattern.check(&self.machines[node].path(file)).unwrap_or_else(|error| panic!("read {file}: {error}"));
+            pattern
+                .check(&self.machines[node].path(file))
+                .unwrap_or_else(|error| panic!("read {file}: {error}"));
         }
     }
 }

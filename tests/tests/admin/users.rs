@@ -295,7 +295,8 @@ fn squash_root(world: &mut World) {
     assert_eq!(errno(xattr::get(&b.join("private"), "trusted.x")), libc::ENODATA);
     assert_eq!(xattr::list(&b.join("private")).expect("list"), ["security.x", "user.x"]);
     assert_eq!(xattr::get(&b.join("public"), "user.x").expect("get"), b"x");
-    for (name, reason) in [("user.x", libc::EACCES), ("trusted.x", libc::EPERM), ("security.x", libc::EPERM)] {
+    for (name, reason) in [("user.x", libc::EACCES), ("trusted.x", libc::EPERM), ("security.x", libc::EPERM)]
+    {
         assert_eq!(errno(xattr::set(&b.join("public"), name, b"y")), reason, "{name}");
         assert_eq!(errno(xattr::remove(&b.join("public"), name)), reason, "{name}");
     }

@@ -113,7 +113,10 @@ fn a_full_disk_is_reported_with_what_is_missing() {
     assert!(output.contains("MiB more are needed"), "{output}");
     succeed(&create(&usb).each_ref().map(String::as_str));
     let output = fail(&["import", text(&usb), "--unsigned", "--cache", text(&small.join("hub"))]);
-    assert!(output.contains("12 MiB more are needed") || output.contains("13 MiB more are needed"), "{output}");
+    assert!(
+        output.contains("12 MiB more are needed") || output.contains("13 MiB more are needed"),
+        "{output}"
+    );
 }
 
 // --- real clients ---

@@ -1,7 +1,7 @@
 //! Local copies: what a node that only mounts has to fetch again after restarts and damage, and what `warm` brings there.
 
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Checks, Cluster, SeededRng, Node, eventually, require, sys};
+use hfcache_tests::{Checks, Cluster, Node, SeededRng, eventually, require, sys};
 use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;

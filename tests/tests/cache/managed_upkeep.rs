@@ -94,7 +94,9 @@ fn without_a_gateway_jobs_fail_at_once_and_say_what_to_do() {
         let output =
             bob.job(pins).ok("python $TESTS/fetch.py acme/m0 --file config.json 2>&1 && echo loaded || true");
         assert!(
-            output.contains("`hfcache wanted`") && !output.contains("Retrying") && !output.ends_with("loaded"),
+            output.contains("`hfcache wanted`")
+                && !output.contains("Retrying")
+                && !output.ends_with("loaded"),
             "{output}"
         );
     }

@@ -193,7 +193,8 @@ fn a_configuration_that_cannot_start_is_refused() {
     let good = fs::read_to_string(&file).expect("read the configuration");
     let accepted = |node: &Node, wrong: &[(String, &str)]| {
         let is_accepted = |(changes, named): &&(String, &str)| {
-            let (status, _, reason) = node.tell(&[vec!["config", "set"], changes.split(' ').collect()].concat());
+            let (status, _, reason) =
+                node.tell(&[vec!["config", "set"], changes.split(' ').collect()].concat());
             let is_changed = fs::read_to_string(&file).expect("read the configuration") != good;
             fs::write(&file, &good).expect("write the configuration");
             status != Some(1) || !reason.contains(named) || is_changed

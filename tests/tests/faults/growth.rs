@@ -85,7 +85,10 @@ fn a_restart_reads_no_more_with_more_files_and_still_notices_damage() {
     let first = failure(node);
     let second = failure(node);
     for output in [&first, &second] {
-        assert!(output.contains("state.redb is damaged") && output.contains("join the cluster again"), "{output}");
+        assert!(
+            output.contains("state.redb is damaged") && output.contains("join the cluster again"),
+            "{output}"
+        );
     }
     assert!(!second.contains("ready"), "it has mounted again: {second}");
 }

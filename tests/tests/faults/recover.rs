@@ -27,7 +27,10 @@ fn the_second_of_two_nodes_goes_on_without_the_first() {
     let all = files(&[700, 90_000, 3_000_000, 17 << 20]);
     write(&cluster, 0, &all);
     let (_, output, _) = cluster.node(0).tell(&["status"]);
-    assert!(output.starts_with("HEALTHY") && output.contains("`hfcache recover` on another node"), "{output}");
+    assert!(
+        output.starts_with("HEALTHY") && output.contains("`hfcache recover` on another node"),
+        "{output}"
+    );
 
     // Refused while this node is running, and while the other one is healthy.
     let (code, _, err) = cluster.node(1).tell(&["recover", "--yes"]);

@@ -220,7 +220,9 @@ fn llama_cpp_loads_after_one_bundle() {
     let publish = |repos: &Path| {
         Hub::put(repos, "acme/both", FILES);
         let file = repos.join("acme/both/m-F32.gguf");
-        hf::successful_output(&hf::script(Pins::Gguf, "tiny_gguf.py").arg(file).output().expect("write a model"));
+        hf::successful_output(
+            &hf::script(Pins::Gguf, "tiny_gguf.py").arg(file).output().expect("write a model"),
+        );
     };
     let Some(site) = Site::new("llama-trip", 1, publish) else { return };
     site.start("--managed");

@@ -185,7 +185,9 @@ fn encryption(cluster: &mut Cluster) {
         let mut ask = Command::new(hf::system_python());
         let script = "import ssl, sys; print(ssl.get_server_certificate((sys.argv[1], int(sys.argv[2]))))";
         ask.args(["-c", script, &address.ip().to_string(), &address.port().to_string()]);
-        hf::successful_output(&run(ask, Duration::from_secs(30)).expect("the script finishes")).trim().to_owned()
+        hf::successful_output(&run(ask, Duration::from_secs(30)).expect("the script finishes"))
+            .trim()
+            .to_owned()
     };
     let is_served = |certificate: &Path| served() == fs::read_to_string(certificate).expect("read it").trim();
     assert!(is_served(&used.certificate));

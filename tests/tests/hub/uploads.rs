@@ -254,7 +254,8 @@ fn clients_without_xet(world: &World) {
 
 fn the_command_line_uploads(world: &World) {
     let client = world.client(2, Pins::Newest, "command-line").with_token("hf_any");
-    let output = hf::successful_output(&hf::end(hf::start(client.hf(&["upload", "acme/typed", world.files()]))));
+    let output =
+        hf::successful_output(&hf::end(hf::start(client.hf(&["upload", "acme/typed", world.files()]))));
     assert!(output.contains("/acme/typed"), "{output}");
     world.check("acme/typed", "typed");
 }

@@ -276,7 +276,9 @@ fn llama_cpp_loads_a_model_by_name() {
     let publish = |repos: &Path| {
         Hub::put(repos, "acme/tiny-GGUF", &[("tiny-Q8_0.gguf", Pattern::new(1, 100_000))]);
         file = repos.join("acme/tiny-GGUF/tiny-F32.gguf");
-        hf::successful_output(&hf::script(Pins::Gguf, "tiny_gguf.py").arg(&file).output().expect("write a model"));
+        hf::successful_output(
+            &hf::script(Pins::Gguf, "tiny_gguf.py").arg(&file).output().expect("write a model"),
+        );
         Hub::put(repos, "acme/part-GGUF", &[("part-F16.gguf", Pattern::new(2, 100_000))]);
         std::fs::copy(&file, repos.join("acme/part-GGUF/part-Q4_K_M.gguf")).expect("copy the model");
     };

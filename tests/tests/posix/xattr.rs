@@ -73,7 +73,10 @@ fn may_not(uid: u32, dir: &Path, script: &str) {
     match as_user(uid, dir, script) {
         Some(Ok(output)) => panic!("user {uid} could: {script}: {output}"),
         Some(Err(reason)) => {
-            assert!(reason.contains("ermission denied") || reason.contains("not permitted"), "{script}: {reason}")
+            assert!(
+                reason.contains("ermission denied") || reason.contains("not permitted"),
+                "{script}: {reason}"
+            )
         }
         None => {}
     }

@@ -252,7 +252,8 @@ fn the_book_is_built_with_working_links() {
     let mut wrong = Vec::new();
     for page in pages() {
         let page = page.with_extension("html").display().to_string().replace("README", "index");
-        let html = fs::read_to_string(book.join(&page)).unwrap_or_else(|error| panic!("read {page}: {error}"));
+        let html =
+            fs::read_to_string(book.join(&page)).unwrap_or_else(|error| panic!("read {page}: {error}"));
         for address in addresses(&html).filter(|address| !address.is_empty() && !address.contains(':')) {
             if !book.join(&page).with_file_name(address).exists() {
                 wrong.push(format!("{page}: {address}"));

@@ -255,7 +255,10 @@ fn root_writes_into_the_mount_or_nowhere(world: &mut World) {
     two.ok("hfcache node leave --force; while pgrep -x hfcache; do sleep 0.05; done; rmdir /hf");
     for command in ["hfcache node run --data /var/lib/hfcache", &world.join] {
         let output = two.fails(command);
-        assert!(output.contains("has left its cluster") && output.contains("rm -r /var/lib/hfcache"), "{output}");
+        assert!(
+            output.contains("has left its cluster") && output.contains("rm -r /var/lib/hfcache"),
+            "{output}"
+        );
     }
 }
 

@@ -166,7 +166,7 @@ impl FoundRepo {
             repo.refs.push(("main".into(), commit));
             if repo.is_empty() {
                 repo.commits.clear();
-repo.refs.clear();
+                repo.refs.clear();
             }
         }
         Ok(repo)

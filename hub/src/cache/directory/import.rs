@@ -185,7 +185,8 @@ impl PlainImport {
     /// files with wrong content are only left out.
     pub fn run(self, options: ImportOptions, progress: &(dyn Fn(u64) + Sync)) -> Result<Imported> {
         let session = ImportSession::begin(&self.to)?;
-        let is_staged = |new: &Content| new.etag.as_ref().is_some_and(|etag| session.has_blob(etag, new.size));
+        let is_staged =
+            |new: &Content| new.etag.as_ref().is_some_and(|etag| session.has_blob(etag, new.size));
         let missing = self.sources.iter().filter(|source| !source.held && !is_staged(&source.content));
         session.reserve(missing.map(|source| source.content.size).sum())?;
         let stored = each(&self.sources, |source| self.store(&session, source, progress));

@@ -111,7 +111,8 @@ impl Verification {
         // First, because this also repairs the local copies of the lists.
         let mut list_defects = HashMap::new();
         for commit in repo.commits()?.into_iter().filter(|commit| only.is_none_or(|only| only == commit)) {
-            list_defects.extend(self.shards.list_defect(repo, &commit).map(|list_defect| (commit, list_defect)));
+            list_defects
+                .extend(self.shards.list_defect(repo, &commit).map(|list_defect| (commit, list_defect)));
         }
         let list_defect = |commit: &Option<String>| list_defects.get(commit.as_ref()?).cloned();
         let mut found = wait(repo.repo.inspect(only))?;

@@ -122,11 +122,7 @@ impl Upstream {
 
 /// It knows neither whether a file exists nor who may have it, and may accept the next address.
 fn from_content_server(error: ApiError) -> ApiError {
-    if error.is_transient() || error.code.is_some() {
-        error
-    } else {
-        ApiError::bad_gateway(error.message)
-    }
+    if error.is_transient() || error.code.is_some() { error } else { ApiError::bad_gateway(error.message) }
 }
 
 fn header(response: &Response, name: HeaderName) -> Option<&str> {

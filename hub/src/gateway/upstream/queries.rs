@@ -1,7 +1,7 @@
 //! Asks the upstream Hub what clients want to know, and the cache does not store.
 
 use super::{Upstream, next_page};
-use crate::gateway::message::{UpstreamQuery, RepoList};
+use crate::gateway::message::{RepoList, UpstreamQuery};
 use crate::http::error::ApiError;
 use crate::layout::repo_id::{RepoId, RepoKind, is_commit};
 use hyper::header::LINK;

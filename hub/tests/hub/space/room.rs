@@ -1,6 +1,6 @@
 //! Who gets space, who waits and who is refused, on one machine with the default lease of an hour.
 
-use super::{COMMIT, Node, QUOTA, Fault, found, managed_writer};
+use super::{COMMIT, Fault, Node, QUOTA, found, managed_writer};
 use hfcache_base::limits::MIB;
 use hfcache_base::meta::{SetAttr, SetTime, Timestamp};
 use hfcache_base::seam::{Chunks, Clock};

@@ -8,7 +8,7 @@ use crate::handlers::cache::changes::Action;
 use crate::units::list;
 use hfcache_base::seam::views::outside_view;
 use hfcache_hub::{
-    FoundCache, FoundRepo, ImportOptions, Imported, PlainCache, PlainImport, RepoAt, RepoId, NotMovedReason,
+    FoundCache, FoundRepo, ImportOptions, Imported, NotMovedReason, PlainCache, PlainImport, RepoAt, RepoId,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -27,7 +27,7 @@ use crate::data::registry::{self, RegisteredNode};
 use crate::parse::read_text;
 use crate::units::rough;
 use hfcache_base::meta::Timestamp;
-use hfcache_hub::{CachedRepo, PlainCache, PlainRepo, RepoAt, RepoId, NotMovedReason};
+use hfcache_hub::{CachedRepo, NotMovedReason, PlainCache, PlainRepo, RepoAt, RepoId};
 use managed::changes::ManagedCache;
 use std::time::SystemTime;
 

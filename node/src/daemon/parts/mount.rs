@@ -12,7 +12,7 @@ use crate::mount::guard::{self, FoundMount, Guard};
 use crate::running::RunningNode;
 use crate::system::RealRng;
 use anyhow::{Context, Result};
-use hfcache_base::{Allowed, InodeId, HandoverLog};
+use hfcache_base::{Allowed, HandoverLog, InodeId};
 use hfcache_files::{Files, FilesOptions};
 use hfcache_fuse::export::{Export, ExportOptions, RateLimiter};
 use hfcache_fuse::kernel::{Mount, MountOptions};

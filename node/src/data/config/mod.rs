@@ -10,7 +10,7 @@ use crate::{address, units};
 use anyhow::{Context, Result, anyhow, bail};
 use copies::{CopiesConfig, TuningConfig};
 use hfcache_base::limits::DOWN_OUT;
-use hfcache_fuse::export::{self, IdMap, Ids, Credentials};
+use hfcache_fuse::export::{self, Credentials, IdMap, Ids};
 use hub::HubConfig;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;

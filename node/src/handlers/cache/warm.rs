@@ -197,8 +197,7 @@ impl AdminRequest for Orders {
         let listed = |view: &dyn View, order: Order| {
             let keeping = map.nodes.values().filter(|member| order.is_for(&member.name)).map(|member| {
                 let info = info.get(&member.id).and_then(|info| info.as_ref().ok());
-                let kept =
-                    info.and_then(|info| info.kept.iter().find(|kept| kept.directory == order.dir.0));
+                let kept = info.and_then(|info| info.kept.iter().find(|kept| kept.directory == order.dir.0));
                 let percent =
                     kept.map(|kept| kept.bytes.saturating_mul(100).checked_div(kept.of).unwrap_or(100));
                 KeepingNode {

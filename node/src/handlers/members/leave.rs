@@ -225,9 +225,9 @@ async fn wait_until_unneeded(node: &RunningNode, storage: bool, progress: &Progr
             checked = Some(Instant::now());
             match node.losses(me, false, &|_| ()).await {
                 Ok(losses) => {
-held_up = losses.lost_chunks;
-safe = losses.lost_chunks == 0;
-},
+                    held_up = losses.lost_chunks;
+                    safe = losses.lost_chunks == 0;
+                }
                 // One of them may have just stopped.
                 Err(e) => tracing::warn!(error = %e, "check the data on the other nodes"),
             }

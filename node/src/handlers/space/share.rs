@@ -89,7 +89,9 @@ impl AdminRequest for Set {
 /// The repository in this directory of a managed cache. Fails for other directories whose policy would open that cache.
 async fn managed_repo(node: &RunningNode, path: &Path) -> Result<Option<RepoId>> {
     let hub = node.paths.mount.join(HUB);
-    if !(path.starts_with(&hub) || hub.starts_with(path)) || node.managed_writer()?.settings().await?.is_none() {
+    if !(path.starts_with(&hub) || hub.starts_with(path))
+        || node.managed_writer()?.settings().await?.is_none()
+    {
         return Ok(None);
     }
     let name = path.strip_prefix(&hub).ok().and_then(Path::to_str).filter(|name| !name.contains('/'));

@@ -88,8 +88,9 @@ impl AdminRequest for Restore {
         let most = if user.is_some() { USER_RESTORE_MAX } else { RESTORE_MAX };
         let is_own = to.is_none() && is_in_own_repo(node, user.as_ref(), &from).await;
         let user = user.filter(|_| !is_own);
-        let shown =
-            |entry: &Trashed| if is_own { is_read_only(entry) } else { is_shown(entry, paths, user.as_ref()) };
+        let shown = |entry: &Trashed| {
+            if is_own { is_read_only(entry) } else { is_shown(entry, paths, user.as_ref()) }
+        };
         let newest = choose(meta, &from, to.is_none(), most, shown).await?;
         if !newest.keys().any(|path| is_below(path, &from)) {
             let shown = describe(paths, &from);

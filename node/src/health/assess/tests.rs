@@ -204,7 +204,10 @@ fn shards_that_cannot_be_rebuilt_are_not_said_to_be() {
         shards.missing = 5;
         change(shards);
         let text = assess(s).to_string();
-        assert!(text.starts_with("DEGRADED") && text.contains(reason) && !text.contains("rebuilding"), "{text}");
+        assert!(
+            text.starts_with("DEGRADED") && text.contains(reason) && !text.contains("rebuilding"),
+            "{text}"
+        );
     }
 }
 

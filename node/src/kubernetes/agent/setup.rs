@@ -196,7 +196,7 @@ fn has_entry(dir: &Path, path: &Path) -> bool {
 
 async fn is_removed(api: &Api, data: &DataDir) -> bool {
     let Ok(identity) = Identity::load(&data.identity()) else { return false };
-let Ok(secret) = JoinSecret::read(api, secrets::STORAGE).await else { return false };
+    let Ok(secret) = JoinSecret::read(api, secrets::STORAGE).await else { return false };
     secret.get(secrets::CLUSTER) == Some(identity.cluster().to_string())
         && secret.get(&secrets::member(identity.node())).as_deref() == Some(secrets::REMOVED)
 }

@@ -91,7 +91,11 @@ impl Warmups {
         let all: Vec<Warmup> =
             serde_json::from_value(api.get(&format!("{API}/warmups")).await?["items"].take())?;
         let objects: Vec<Metadata> = all.iter().map(|warmup| warmup.metadata.clone()).collect();
-        if self.settled.as_ref().is_some_and(|(time, same)| time.elapsed() < POLL_INTERVAL && *same == objects) {
+        if self
+            .settled
+            .as_ref()
+            .is_some_and(|(time, same)| time.elapsed() < POLL_INTERVAL && *same == objects)
+        {
             return Ok(());
         }
         self.fetches.forget_old();
@@ -115,7 +119,11 @@ impl Warmups {
         Ok(())
     }
 
-    async fn desired_state(&mut self, api: &Api, Warmup { metadata, spec, .. }: &Warmup) -> Result<DesiredState, Status> {
+    async fn desired_state(
+        &mut self,
+        api: &Api,
+        Warmup { metadata, spec, .. }: &Warmup,
+    ) -> Result<DesiredState, Status> {
         let permissions = Permissions::of(&self.rules, &metadata.namespace)?;
         let mount = self.node.mount()?;
         let mut attributes = spec.attributes.clone();
@@ -177,10 +185,10 @@ impl Warmups {
             };
             match ordered {
                 Ok(now) => orders = now,
-                Err(e) => {
-                    (desired.iter_mut().filter(|desired_state| desired_state.as_ref().is_ok_and(|(other, _)| *other == dir)))
-                        .for_each(|desired_state| *desired_state = Err(e.clone()))
-                }
+                Err(e) => (desired
+                    .iter_mut()
+                    .filter(|desired_state| desired_state.as_ref().is_ok_and(|(other, _)| *other == dir)))
+                .for_each(|desired_state| *desired_state = Err(e.clone())),
             }
         }
         Ok(orders)

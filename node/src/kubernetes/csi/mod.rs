@@ -18,7 +18,7 @@ use super::local::LocalNode;
 use super::rules::Permissions;
 use super::source::DRIVER;
 use super::{in_container, stopped};
-use crate::data::{DataDir, DEFAULT_DIR};
+use crate::data::{DEFAULT_DIR, DataDir};
 use crate::log::LogOptions;
 use anyhow::{Context, Result, bail};
 use clap::Args;

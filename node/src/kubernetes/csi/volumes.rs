@@ -144,7 +144,11 @@ impl Volumes {
         mounted
     }
 
-    fn require_no_conflict(&self, asked: &PublishRequest, earlier: Option<&VolumeRecord>) -> Result<(), Status> {
+    fn require_no_conflict(
+        &self,
+        asked: &PublishRequest,
+        earlier: Option<&VolumeRecord>,
+    ) -> Result<(), Status> {
         if earlier.is_some_and(|earlier| earlier.asked != *asked) {
             return Err(Status::already_exists(
                 "another volume, or this one with other options, is at the target",

@@ -4,8 +4,8 @@ use super::super::lease::CONFIRMED_WITHIN;
 use super::super::rpc::calls::SubscriberSession;
 use super::super::types::Batch;
 use super::Leader;
-use crate::serving::calls::ReplicaCall;
 use crate::kv::{Read, Table};
+use crate::serving::calls::ReplicaCall;
 use crate::state::{StateView, key, record};
 use futures::future::join_all;
 use hfcache_base::limits::{LEASE_RENEW, READ_LEASE};
@@ -25,7 +25,9 @@ impl Leader {
         let (index, term) = self.confirm(CONFIRMED_WITHIN).await?;
         self.store.wait_applied(index).await;
         let view = StateView::new(self.store.reader());
-        let is_open = |subscriber: &SubscriberSession| view.node_of(subscriber.session).is_ok_and(|node| node == subscriber.node);
+        let is_open = |subscriber: &SubscriberSession| {
+            view.node_of(subscriber.session).is_ok_and(|node| node == subscriber.node)
+        };
         let (open, mut ended): (Vec<_>, Vec<_>) = sessions.iter().copied().partition(is_open);
         self.in_term(term, |t, now| {
             t.confirmed(now);
@@ -67,8 +69,12 @@ impl Leader {
             return;
         }
         let probe = Call::new(ServiceId::Home, wire::encode(&ReplicaCall::Probe { inodes, except: from }));
-        join_all(serving_replicas.into_iter().map(|serving_replica| self.net.call(serving_replica, probe.clone(), READ_LEASE + LEASE_RENEW)))
-            .await;
+        join_all(
+            serving_replicas.into_iter().map(|serving_replica| {
+                self.net.call(serving_replica, probe.clone(), READ_LEASE + LEASE_RENEW)
+            }),
+        )
+        .await;
     }
 }
 

@@ -1,11 +1,11 @@
 //! The leader's side: handles proposals, read-index requests and lease renewals.
 
 pub(crate) mod cluster_version;
-pub(crate) mod tasks;
 mod light;
 pub(crate) mod limited;
 pub(crate) mod membership;
 pub(crate) mod reaper;
+pub(crate) mod tasks;
 pub(crate) mod time;
 
 use super::lease::{CONFIRMED_WITHIN, Grants, Sessions, Silence, lengthened, quarantine, shortened};

@@ -33,7 +33,7 @@ use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{LogIdOptionExt, OptionalSend};
 use parking_lot::Mutex;
-use records::{EntryRecord, LogIdRecord, VoteRecord, RollbackRecord};
+use records::{EntryRecord, LogIdRecord, RollbackRecord, VoteRecord};
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use sizes::{LogRetention, LogSizes};
 use std::collections::VecDeque;

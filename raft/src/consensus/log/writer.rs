@@ -109,7 +109,8 @@ impl Writer {
         let (committed, rollback_record, commits) = {
             let mut memory = self.memory.lock();
             let committed = memory.committed.filter(|_| memory.committed_changed);
-            let rollback_record = memory.rollback_record_changed.then(|| wire::encode(&memory.rollback_record));
+            let rollback_record =
+                memory.rollback_record_changed.then(|| wire::encode(&memory.rollback_record));
             memory.committed_changed = false;
             memory.rollback_record_changed = false;
             (committed, rollback_record, memory.commits + u64::from(promises))

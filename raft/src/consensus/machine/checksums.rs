@@ -61,10 +61,9 @@ impl Checksums {
     }
 
     fn all(&self) -> impl DoubleEndedIterator<Item = StateChecksum> {
-        let known = self
-            .first
-            .get()
-            .map(|first| self.latest.iter().map(|at| StateChecksum { sum: first.wrapping_add(at.sum), ..*at }));
+        let known = self.first.get().map(|first| {
+            self.latest.iter().map(|at| StateChecksum { sum: first.wrapping_add(at.sum), ..*at })
+        });
         known.into_iter().flatten()
     }
 
@@ -117,7 +116,10 @@ mod tests {
         new.changed(1, Some(2));
         // The state was read after the first change.
         first.set(100 - change).expect("it is new");
-        assert_eq!(new.newest(), [StateChecksum { index: 2, sum: 102 }, StateChecksum { index: 1, sum: 100 }]);
+        assert_eq!(
+            new.newest(),
+            [StateChecksum { index: 2, sum: 102 }, StateChecksum { index: 1, sum: 100 }]
+        );
         assert!(new.unknown().is_none());
     }
 

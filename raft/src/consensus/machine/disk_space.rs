@@ -222,7 +222,13 @@ impl DiskSpace {
 
     /// Leader only: records whether a node's disk is nearly full, and returns whether that of any voter is. Other nodes
     /// just wait for space, so that one client's full disk does not stop everyone.
-    pub fn heard(&self, node: NodeId, short: bool, now: MonotonicTime, is_voter: impl Fn(NodeId) -> bool) -> bool {
+    pub fn heard(
+        &self,
+        node: NodeId,
+        short: bool,
+        now: MonotonicTime,
+        is_voter: impl Fn(NodeId) -> bool,
+    ) -> bool {
         let mut shortages = self.shortages.lock();
         if short {
             shortages.insert(node, now);

@@ -4,12 +4,12 @@
 //! a restart replays what was lost. Everything a snapshot claims to contain is synced first, because the log may be
 //! purged up to that point.
 
+pub(crate) mod checksums;
 pub(crate) mod compare;
 pub(crate) mod database;
 pub mod disk_space;
 pub(crate) mod snapshot;
 pub(crate) mod store;
-pub(crate) mod checksums;
 
 use super::types::{Batch, Entry, LogId, Replies, SnapshotMeta, StoredMembership, Types};
 use crate::kv::Write;

@@ -1,9 +1,9 @@
 //! The state file of this node: provides snapshots for readers, serializes writes, and notifies subscribers of applied
 //! batches.
 
+use super::checksums::{Checksums, Comparison, StateChecksum};
 use super::database::{DatabaseFile, commit_for_restart, open_database};
 use super::disk_space::DiskSpace;
-use super::checksums::{Comparison, StateChecksum, Checksums};
 use crate::consensus::lease::settle::Settling;
 use crate::consensus::log::records::{Position, StoredMembershipRecord};
 use crate::consensus::types::{LogId, StoredMembership};

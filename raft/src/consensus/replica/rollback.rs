@@ -10,7 +10,7 @@
 //! it is as new itself, it is sound again.
 
 use crate::consensus::log::LogStore;
-use crate::consensus::log::records::{RaftCall, CountReply, VoteReply, RollbackRecord};
+use crate::consensus::log::records::{CountReply, RaftCall, RollbackRecord, VoteReply};
 use crate::consensus::machine::Raft;
 use crate::consensus::machine::store::Store;
 use crate::consensus::types::{LogId, Types, Vote};
@@ -247,7 +247,8 @@ impl RollbackDetector {
 
     /// The nodes that keep the count of this one. None unless it votes.
     fn rollback_detector(&self, raft: &Raft) -> BTreeSet<NodeId> {
-        let mut rollback_detector: BTreeSet<NodeId> = voters(raft).into_iter().flatten().map(NodeId).collect();
+        let mut rollback_detector: BTreeSet<NodeId> =
+            voters(raft).into_iter().flatten().map(NodeId).collect();
         if !rollback_detector.remove(&self.net.me()) {
             return BTreeSet::new();
         }
@@ -256,7 +257,8 @@ impl RollbackDetector {
             .nodes
             .keys()
             .filter(|id| **id != self.net.me() && !rollback_detector.contains(id) && map.trusts(**id));
-        let more: Vec<NodeId> = others.take(PEERS_MIN.saturating_sub(rollback_detector.len())).copied().collect();
+        let more: Vec<NodeId> =
+            others.take(PEERS_MIN.saturating_sub(rollback_detector.len())).copied().collect();
         rollback_detector.extend(more);
         rollback_detector
     }

@@ -80,7 +80,16 @@ impl Receiver {
         leader: Arc<Leader>,
         rollback_detector: Arc<RollbackDetector>,
     ) -> Self {
-        Self { raft, snapshots, clock, silent_until, store, leader, rollback_detector, incoming: Mutex::new(None) }
+        Self {
+            raft,
+            snapshots,
+            clock,
+            silent_until,
+            store,
+            leader,
+            rollback_detector,
+            incoming: Mutex::new(None),
+        }
     }
 
     /// A vote names its candidate or leader, which must be the sender. One that is not trusted any more may still have to hand
@@ -232,7 +241,9 @@ impl Service for Receiver {
                 self.piece(from, id, offset, body).await?;
                 Ok(reply(&()))
             }
-            RaftCall::Witness { count } => Ok(reply(&self.rollback_detector.answer_count(&self.raft, from, count))),
+            RaftCall::Witness { count } => {
+                Ok(reply(&self.rollback_detector.answer_count(&self.raft, from, count)))
+            }
             RaftCall::SnapshotEnd { id } => {
                 Ok(reply(&SnapshotReply(self.end(from, id).await?.map(Into::into))))
             }

@@ -7,8 +7,8 @@ use hfcache_base::meta::{Op, Reply, Timestamp};
 use hfcache_base::seam::{Clock, Meta, ServiceId};
 use hfcache_base::{InodeId, Kind, NodeId, NodeState, SessionId};
 use hfcache_sim::clock::SimClock;
-use hfcache_sim::seeded_rng::SeededRng;
 use hfcache_sim::power::Power;
+use hfcache_sim::seeded_rng::SeededRng;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

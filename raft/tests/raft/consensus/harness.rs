@@ -4,13 +4,13 @@
 
 use hfcache_base::meta::{NewNode, Op, Reply, Timestamp};
 use hfcache_base::seam::{Disk, Meta, View};
-use hfcache_base::{InodeId, NodeId, HandoverLog, Result, wire};
+use hfcache_base::{HandoverLog, InodeId, NodeId, Result, wire};
 use hfcache_raft::consensus::{Consensus, LogRetention, OpenOptions};
 use hfcache_sim::SimDisk;
 use hfcache_sim::clock::SimClock;
-use hfcache_sim::seeded_rng::SeededRng;
 use hfcache_sim::net::Wires;
 use hfcache_sim::power::Power;
+use hfcache_sim::seeded_rng::SeededRng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;

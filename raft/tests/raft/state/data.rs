@@ -239,7 +239,14 @@ fn an_anonymous_file_lives_with_its_session_or_gets_a_name() {
             },
         )
         .unwrap();
-    let make = |anonymous| Op::CreateNameless { parent: dir, mode: 0o640, umask: 0, uid: 1, gid: 2, nameless: anonymous };
+    let make = |anonymous| Op::CreateNameless {
+        parent: dir,
+        mode: 0o640,
+        umask: 0,
+        uid: 1,
+        gid: 2,
+        nameless: anonymous,
+    };
     let made = |reply| match reply {
         Ok(Reply::Entry { attr, created: true }) => attr,
         other => panic!("{other:?}"),

@@ -3,11 +3,11 @@
 #![expect(clippy::unwrap_used, reason = "a failure ends the test")]
 
 use super::support::*;
-use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::limits::INLINE_MAX;
 use hfcache_base::meta::*;
 use hfcache_base::placement::mix;
 use hfcache_base::seam::View;
+use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::{ChunkId, InodeId, Kind, NodeId, SessionId, wire};
 use hfcache_raft::kv::Overlay;
 use hfcache_raft::kv::{Memory, Read as _, Table};

@@ -6,10 +6,10 @@
 use super::support::World;
 use async_trait::async_trait;
 use hfcache_base::Error;
-use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::meta::*;
 use hfcache_base::seam::{Clock, MonotonicTime, Unlocked};
-use hfcache_base::{InodeId, Kind, HandoverLog, Result, SessionId};
+use hfcache_base::seeded_rng::SeededRng;
+use hfcache_base::{HandoverLog, InodeId, Kind, Result, SessionId};
 use hfcache_raft::kv::Memory;
 use hfcache_raft::locks::{LocalLocks, Neighbours, Propose, Replica};
 use hfcache_raft::state::{LockRecord, StateView, apply};
@@ -211,11 +211,13 @@ impl Cluster {
             let here = tokio::runtime::Handle::current();
             let wires_here = wires.clone();
             let ticks = Arc::new(Ticks::default());
-            let locks = LocalLocks::new(node.clone(), node.clone(), wires_here, ticks, here, HandoverLog::unread());
+            let locks =
+                LocalLocks::new(node.clone(), node.clone(), wires_here, ticks, here, HandoverLog::unread());
             wires.nodes.lock().unwrap().insert(session, locks.clone());
             locks.set_session(Some(session));
-            followers
-                .push(tokio::spawn(node.clone().follow(locks.clone(), SeededRng::seeded(seed ^ session.0 << 32))));
+            followers.push(tokio::spawn(
+                node.clone().follow(locks.clone(), SeededRng::seeded(seed ^ session.0 << 32)),
+            ));
             nodes.push((node, locks));
         }
         Self { log, nodes, files, wires, followers }

@@ -3,9 +3,9 @@
 #![expect(clippy::unwrap_used, reason = "a failure ends the test")]
 
 use super::support::*;
-use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::limits::FILE_SIZE_MAX;
 use hfcache_base::meta::*;
+use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::{InodeId, Kind, SessionId};
 use hfcache_raft::kv::Table;
 use hfcache_raft::state::{Queue, Verdict, conflict};

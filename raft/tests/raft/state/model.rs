@@ -5,10 +5,10 @@
 mod tree;
 
 use super::support::*;
-use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::limits::*;
 use hfcache_base::meta::*;
 use hfcache_base::seam::View as _;
+use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::{ChunkId, InodeId, Kind, SessionId};
 use hfcache_raft::kv::Memory;
 use hfcache_raft::state::apply;

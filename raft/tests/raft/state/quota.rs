@@ -3,9 +3,9 @@
 #![expect(clippy::unwrap_used, reason = "a failure ends the test")]
 
 use super::support::*;
-use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::meta::*;
 use hfcache_base::seam::View as _;
+use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::{InodeId, Kind, SessionId};
 use hfcache_raft::kv::{Memory, Table, Write as _};
 use hfcache_raft::state::{StateView, apply};

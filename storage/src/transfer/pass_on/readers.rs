@@ -179,7 +179,13 @@ impl Readers {
 mod tests {
     use super::*;
 
-    fn ask(readers: &mut Readers, number: u32, node: u64, domain: &str, now: MonotonicTime) -> Option<NodeId> {
+    fn ask(
+        readers: &mut Readers,
+        number: u32,
+        node: u64,
+        domain: &str,
+        now: MonotonicTime,
+    ) -> Option<NodeId> {
         let cell = CellId { chunk: ChunkId(7), number };
         let holder = NodeInDomain { node: NodeId(5_000), domain: "" };
         readers.source((cell, 2), holder, NodeInDomain { node: NodeId(node), domain }, now)

@@ -129,7 +129,8 @@ impl Reader<'_> {
         if listed.is_some() || !has_copies {
             return Ok(content);
         }
-        let etag = self.duplicate(&content).ok_or("it differs from all blobs; it may be cut off or changed")?;
+        let etag =
+            self.duplicate(&content).ok_or("it differs from all blobs; it may be cut off or changed")?;
         Ok(Content { etag: Some(etag), ..content })
     }
 

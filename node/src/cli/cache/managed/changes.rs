@@ -21,7 +21,9 @@ impl ManagedCache {
 
     fn ask_io(&self, repo: &RepoId, action: Action) -> io::Result<CacheChanged> {
         self.ask(repo, action).map_err(|e| match e.downcast_ref() {
-            Some(RequestError::Unreachable(reason)) => io::Error::new(io::ErrorKind::NotConnected, reason.clone()),
+            Some(RequestError::Unreachable(reason)) => {
+                io::Error::new(io::ErrorKind::NotConnected, reason.clone())
+            }
             _ => io::Error::other(format!("{e:#}")),
         })
     }

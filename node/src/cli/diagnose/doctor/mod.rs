@@ -8,7 +8,7 @@ pub mod node;
 
 use crate::cli::prelude::*;
 use crate::data::config::Config;
-use crate::data::{DataDir, DEFAULT_DIR};
+use crate::data::{DEFAULT_DIR, DataDir};
 
 #[derive(Debug, Args)]
 #[command(after_help = "Exit status: 1 if any check fails; warnings do not count.\n\n\
